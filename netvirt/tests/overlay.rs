@@ -464,10 +464,12 @@ async fn loopback_dns_works_and_other_loopback_is_blocked() {
     let on_a = a.start_network(&all).await;
     let (one, two) = (attach_machine(&on_a, &all[0]).await, attach_machine(&on_a, &all[1]).await);
     let server = on_a.switch.start_dns().unwrap();
-    let hosts = [("web".to_owned(), vec![all[1].addresses[0]])].into();
-    server.set_zone(DnsZone { tenant: "acme".into(), hosts, ..DnsZone::default() });
+    let hosts = Arc::new(vec![("web".to_owned(), vec![all[1].addresses[0]])]);
+    server.set_zone(DnsZone { tenant: "acme".into(), hosts, subnets: vec![] });
     // Service changes must not remove the DNS address.
     on_a.switch.set_services(&service(&[(&all[1], true)])).await.unwrap();
+    on_a.switch.change_services(&service(&[(&all[1], true)]), &[]).await.unwrap();
+    on_a.switch.change_services(&[], &service(&[(&all[1], true)])).await.unwrap();
     on_a.switch.set_services(&[]).await.unwrap();
     let mut builder = MessageBuilder::new_vec().question();
     builder.push((Name::vec_from_str("web").unwrap(), Rtype::A)).unwrap();
@@ -591,7 +593,7 @@ async fn a_connection_survives_the_move_of_its_machine() {
         .set_firewall(&[MachineFirewall { port: port(&after[1]), rules }], &LabelsByAddress::new())
         .await
         .unwrap();
-    on_c.switch.allow_migrated(&port(&after[1])).await.unwrap();
+    on_c.switch.allow_migrated(&port(&after[1])).unwrap();
     on_c.switch.attach(&port(&after[1]), &client.namespace, "eth0", true).await.unwrap();
     for (node, on) in [(b, &on_b), (a, &on_a)] {
         assert!(node.plane.set_network(&network(), on.switch.clone(), 2, after.to_vec()).unwrap());
@@ -644,13 +646,18 @@ async fn service_address_balances_across_both_nodes() {
     let client = attach_machine(&on_a, &all[0]).await;
     let (near, far) = (attach_machine(&on_a, &all[1]).await, attach_machine(&on_b, &all[2]).await);
     let servers = [listen_in(&near), listen_in(&far)];
-    let serve = async |machines: &[(&Endpoint, bool)]| {
+    let mut applied = Vec::new();
+    let mut serve = async |machines: &[(&Endpoint, bool)]| {
         for (node, on) in [(&a, &on_a), (&b, &on_b)] {
             let mut network = network();
             network.service_ips = service(machines)[0].addresses.iter().copied().collect();
             node.plane.set_network(&network, on.switch.clone(), 2, all.to_vec()).unwrap();
-            on.switch.set_services(&service(machines)).await.unwrap();
+            match applied.is_empty() {
+                true => on.switch.set_services(&service(machines)).await.unwrap(),
+                false => on.switch.change_services(&applied, &service(machines)).await.unwrap(),
+            }
         }
+        applied = service(machines).to_vec();
     };
     serve(&[(&all[1], true), (&all[2], true)]).await;
     for address in ["10.9.0.200:7", "[fd09::200]:7"] {

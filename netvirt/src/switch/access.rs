@@ -5,9 +5,7 @@ use std::net::IpAddr;
 use fabric::model::Subnet;
 
 use super::links::Links;
-use super::{
-    BRIDGE, PORT_PREFIX, Port, Switch, SwitchError, disable_dad, guests, kernel_error, nft, rules, write_sysctl,
-};
+use super::{BRIDGE, PORT_PREFIX, Port, Switch, SwitchError, disable_dad, guests, kernel_error, nft, write_sysctl};
 use crate::directory::Network;
 use crate::netns::Netns;
 use crate::tap::Tap;
@@ -35,7 +33,7 @@ impl Switch {
     /// Creates a VPN client's port with the same rules as a machine's port. The caller reads and writes its frames.
     pub async fn add_vpn_port(&self, port: &Port) -> Result<Tap, SwitchError> {
         let name = port.name();
-        nft(&self.namespace, &rules::port(&name, port)).await?;
+        self.install_rules(port)?;
         self.links.remove(&name).await?;
         let tap = self.namespace.within(|| Tap::open_plain(&name)).map_err(kernel_error("create a VPN client port"))?;
         self.links.add_to_bridge(&name, BRIDGE, self.network.mtu, false).await?;

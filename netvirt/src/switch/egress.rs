@@ -253,7 +253,7 @@ impl EgressGateway {
             // namespace is being deleted.
             self.links.remove(&host_veth).await?;
             inside.remove(EGRESS_INTERFACE).await?;
-            inside.create_veth(EGRESS_INTERFACE, &host_veth, &self.host).await?;
+            inside.create_veth(EGRESS_INTERFACE, &host_veth, &self.links).await?;
         }
         let ifindex = self
             .links

@@ -8,7 +8,9 @@
 //! has never seen them ([`allow_migrated`]). ARP, neighbour discovery and gateway traffic are never filtered.
 //!
 //! Multicast cannot be matched to a machine by address, so each machine has a third chain at its bridge port. That
-//! chain applies the inbound rules to multicast, and drops unicast frames for addresses that the machine does not own.
+//! chain applies the inbound rules to multicast.
+//!
+//! Machines without rules have no chains, so starting or deleting one does not change the script.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -18,13 +20,13 @@ use fabric::model::Labels;
 use fabric::model::firewall::{Action, Direction, FirewallRule, Peer, Protocol, Tag};
 
 use super::Port;
+use super::nftables::Batch;
+use super::rules::{DENIED, LINK_RULES};
 
 /// The table for bridge forwarding rules.
 pub(super) const TABLE: &str = "inet smartnode";
 /// The table for bridge port rules.
 pub(super) const PORTS_TABLE: &str = "bridge firewall";
-/// Name of the dropped-packet counter in each table.
-pub(super) const DENIED: &str = "denied";
 
 /// Maps from addresses to chains, with their key types.
 const MAPS: [(&str, &str); 4] =
@@ -49,15 +51,6 @@ const FORWARD_RULES: [&str; 7] = [
     "ip6 daddr vmap @to6",
 ];
 
-/// Traffic that always reaches a machine: ARP, neighbour discovery, multicast membership and DHCP replies.
-const LINK_RULES: [&str; 4] = [
-    "ether type != { ip, ip6 } return",
-    "icmpv6 type { nd-router-solicit, nd-router-advert, nd-neighbor-solicit, nd-neighbor-advert, mld-listener-query, \
-     mld-listener-report, 143 } return",
-    "ip protocol igmp return",
-    "udp sport 67 udp dport 68 return",
-];
-
 /// The firewall rules of a machine on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MachineFirewall {
@@ -71,6 +64,7 @@ pub type LabelsByAddress = BTreeMap<IpAddr, Labels>;
 
 /// Generates a script that replaces the whole firewall and preserves the counters.
 pub(super) fn ruleset(firewalls: &[MachineFirewall], tagged: &LabelsByAddress) -> String {
+    let firewalls: Vec<_> = firewalls.iter().filter(|firewall| !firewall.rules.is_empty()).collect();
     let mut text = format!("table {TABLE} {{\n{MIGRATED_SETS}  counter {DENIED} {{ }}\n  chain deny {{ }}\n");
     for (map, kind) in MAPS {
         let _ = writeln!(text, "  map {map} {{ type {kind} : verdict; }}");
@@ -89,7 +83,7 @@ pub(super) fn ruleset(firewalls: &[MachineFirewall], tagged: &LabelsByAddress) -
         rules.iter().for_each(|rule| text += &format!("add rule {TABLE} {chain} {rule}\n"));
     }
     for (n, firewall) in firewalls.iter().enumerate() {
-        for ip in addresses(&firewall.port) {
+        for ip in firewall.port.all_addresses() {
             let version = if ip.is_ipv4() { 4 } else { 6 };
             let _ = writeln!(text, "add element {TABLE} from{version} {{ {ip} : jump out-{n} }}");
             let _ = writeln!(text, "add element {TABLE} to{version} {{ {ip} : jump in-{n} }}");
@@ -101,26 +95,24 @@ pub(super) fn ruleset(firewalls: &[MachineFirewall], tagged: &LabelsByAddress) -
             }
         }
     }
-    text + &port_rules(firewalls, tagged)
+    text + &port_rules(&firewalls, tagged)
 }
 
-/// Generates a script that accepts the open TCP connections of a migrated machine. A connection that stays idle for the
-/// first ten minutes is subject to the firewall rules again.
-pub(super) fn allow_migrated(port: &Port) -> String {
-    let mut text = format!("table {TABLE} {{\n{MIGRATED_SETS}}}\n");
-    for ip in addresses(port) {
-        let _ = writeln!(text, "add element {TABLE} moved{} {{ {ip} }}", if ip.is_ipv4() { 4 } else { 6 });
+/// Accepts the open TCP connections of a migrated machine. A connection that stays idle for the first ten minutes is
+/// subject to the firewall rules again.
+pub(super) fn allow_migrated(port: &Port) -> Batch {
+    let mut batch = Batch::new(TABLE);
+    for address in port.all_addresses() {
+        match address {
+            IpAddr::V4(ip) => batch.add_element("moved4", &ip.octets(), None),
+            IpAddr::V6(ip) => batch.add_element("moved6", &ip.octets(), None),
+        }
     }
-    text
-}
-
-/// All addresses of a machine, including its link-local one.
-fn addresses(port: &Port) -> impl Iterator<Item = IpAddr> {
-    port.addresses.iter().copied().chain([port.mac.link_local().into()])
+    batch
 }
 
 /// Generates the per-port chains, which filter the frames delivered to each machine.
-fn port_rules(firewalls: &[MachineFirewall], tagged: &LabelsByAddress) -> String {
+fn port_rules(firewalls: &[&MachineFirewall], tagged: &LabelsByAddress) -> String {
     let mut text = format!(
         "table {PORTS_TABLE} {{
   counter {DENIED} {{ }}
@@ -139,16 +131,12 @@ fn port_rules(firewalls: &[MachineFirewall], tagged: &LabelsByAddress) -> String
         let mut rule = |line: &str| {
             let _ = writeln!(text, "add rule {PORTS_TABLE} to-{n} {line}");
         };
-        for ip in addresses(&firewall.port) {
+        for ip in firewall.port.all_addresses() {
             rule(&format!("{} daddr {ip} return", if ip.is_ipv4() { "ip" } else { "ip6" }));
         }
-        // The port is in hairpin mode, but a machine must not receive its own broadcasts.
-        let port = firewall.port.name();
-        rule(&format!("iifname {port} ether daddr & 01:00:00:00:00:00 == 01:00:00:00:00:00 drop"));
         for needed in LINK_RULES {
             rule(needed);
         }
-        rule("ether daddr & 01:00:00:00:00:00 == 00:00:00:00:00:00 goto deny");
         for in_rule in firewall.rules.iter().filter(|rule| rule.direction == Direction::In) {
             to_nft(in_rule, tagged).for_each(|nft_rule| rule(&nft_rule));
         }
@@ -257,8 +245,14 @@ mod tests {
     }
 
     #[test]
+    fn machines_without_rules_do_not_change_the_script() {
+        let (strict, labels) = (firewall(2, &["deny in any"]), LabelsByAddress::new());
+        assert_eq!(ruleset(&[firewall(1, &[]), strict.clone()], &labels), ruleset(&[strict], &labels));
+    }
+
+    #[test]
     fn every_address_maps_to_its_machine_chains() {
-        let text = ruleset(&[firewall(1, &[])], &LabelsByAddress::new());
+        let text = ruleset(&[firewall(1, &["deny in any"])], &LabelsByAddress::new());
         for element in
             ["from4 { 10.0.0.11 : jump out-0 }", "to4 { 10.0.0.11 : jump in-0 }", "to6 { fd00::b : jump in-0 }"]
         {

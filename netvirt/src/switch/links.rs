@@ -17,9 +17,11 @@ use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
+use rtnetlink::sys::protocols::NETLINK_ROUTE;
 use rtnetlink::{Error, Handle, LinkBridge, LinkBridgePort, LinkMacVlan, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::netlink::Netlink;
 use super::{SwitchError, is_family_supported, kernel_error};
 use crate::limits::MULTICAST_GROUPS_MAX;
 use crate::netns::Netns;
@@ -28,6 +30,7 @@ use crate::netns::Netns;
 #[derive(Debug)]
 pub(super) struct Links {
     handle: Handle,
+    namespace: Netns,
     _connection: AbortOnDropHandle<()>,
 }
 
@@ -70,7 +73,8 @@ impl Links {
     pub(super) fn connect(namespace: &Netns) -> Result<Self, SwitchError> {
         let opened = namespace.within(rtnetlink::new_connection).map_err(kernel_error("open a netlink socket"))?;
         let (connection, handle, _) = opened;
-        Ok(Links { handle, _connection: AbortOnDropHandle::new(fabric::task::spawn(connection)) })
+        let namespace = namespace.try_clone().map_err(kernel_error("open a network namespace"))?;
+        Ok(Links { handle, namespace, _connection: AbortOnDropHandle::new(fabric::task::spawn(connection)) })
     }
 
     /// The index of the interface with this name, if there is one.
@@ -140,10 +144,19 @@ impl Links {
     }
 
     /// Creates a veth pair with the interface `name` in this namespace and its peer `end` in `other`.
-    pub(super) async fn create_veth(&self, name: &str, end: &str, other: &Netns) -> Result<(), SwitchError> {
+    pub(super) async fn create_veth(&self, name: &str, end: &str, other: &Links) -> Result<(), SwitchError> {
+        // Create the peer in its namespace, since moving it there takes about 15 ms.
+        let peer = LinkUnspec::new_with_name(end).setns_by_fd(other.namespace.as_fd().as_raw_fd()).build();
+        let pair = LinkVeth::new(name, end).set_info_data(InfoData::Veth(InfoVeth::Peer(peer))).build();
+        self.handle.link().add(pair).execute().await.map_err(netlink_error(format!("create interface {name}")))?;
+        if self.require_index(name).await? != other.require_index(end).await? {
+            return Ok(());
+        }
+        // If both ends have the same index, the kernel may take a second to report their carrier.
+        self.remove(name).await?;
         let pair = LinkVeth::new(name, end).build();
         self.handle.link().add(pair).execute().await.map_err(netlink_error(format!("create interface {name}")))?;
-        self.move_to_namespace(end, other).await
+        self.move_to_namespace(end, &other.namespace).await
     }
 
     /// Like [`Links::create_veth`], for a pair that needs no address resolution.
@@ -255,6 +268,20 @@ impl Links {
             added.map_err(netlink_error(format!("add address {address} to interface {name}")))?;
         }
         Ok(())
+    }
+
+    /// Adds or removes one /32 or /128 address.
+    pub(super) async fn set_host_address(&self, name: &str, address: IpAddr, add: bool) -> Result<(), SwitchError> {
+        if !is_family_supported(&address) {
+            return Ok(());
+        }
+        let index = self.require_index(name).await?;
+        let mut request = self.handle.address().add(index, address, host_prefix(address));
+        let result = match add {
+            true => request.execute().await,
+            false => self.handle.address().del(request.message_mut().clone()).execute().await,
+        };
+        result.map_err(netlink_error(format!("change address {address} of interface {name}")))
     }
 
     /// Enables hairpin mode on a bridge port, since a service may route a machine to itself.
@@ -396,8 +423,12 @@ impl Links {
     /// Removes an interface if it exists.
     pub(super) async fn remove(&self, name: &str) -> Result<(), SwitchError> {
         let Some(index) = self.index(name).await? else { return Ok(()) };
-        match self.handle.link().del(index).execute().await {
-            Err(error) if !is_no_device(&error) => Err(netlink_error(format!("delete interface {name}"))(error)),
+        // An `ifinfomsg` with only the index. The kernel blocks the sender for about 20 ms, so use another thread.
+        let request = [0, index, 0, 0].map(u32::to_ne_bytes).concat();
+        match self.namespace.within(|| Netlink::open(NETLINK_ROUTE)?.execute(libc::RTM_DELLINK, &request)) {
+            Err(error) if error.raw_os_error() != Some(libc::ENODEV) => {
+                Err(kernel_error(format!("delete interface {name}"))(error))
+            }
             _ => Ok(()),
         }
     }

@@ -26,10 +26,13 @@ mod host_names;
 mod links;
 mod loopback;
 mod netlink;
+mod nftables;
+mod port_rules;
 mod ports;
 mod rules;
 mod services;
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, IoSlice, Write};
 use std::net::IpAddr;
@@ -38,7 +41,7 @@ use std::sync::Arc;
 
 use fabric::binaries;
 use fabric::compact::CompactCollect;
-use fabric::ids::{MachineId, NodeId};
+use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::model::Mac;
 use thiserror::Error;
 use tokio::io::AsyncWriteExt;
@@ -54,6 +57,7 @@ pub use self::firewall::{LabelsByAddress, MachineFirewall};
 pub use self::guests::create_nics;
 pub use self::host_firewall::{blocking_chains, default_deny_chains, is_auto_configured, remedy};
 use self::links::Links;
+use self::nftables::Nftables;
 pub use self::ports::flows::end_flows;
 pub use self::ports::link::MachinePorts;
 pub use self::ports::table::{ConnectionLimit, HostPort, Listen, PortLink, PortTable, Reach, is_forwardable};
@@ -141,6 +145,11 @@ impl Port {
     fn name(&self) -> String {
         port_name(self.machine)
     }
+
+    /// Includes the link-local address.
+    fn all_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.addresses.iter().copied().chain([self.mac.link_local().into()])
+    }
 }
 
 fn port_name(machine: MachineId) -> String {
@@ -154,19 +163,31 @@ pub struct Switch {
     name: String,
     namespace: Netns,
     links: Links,
+    nftables: Nftables,
+    /// Digest of the firewall script that is in effect, if known.
+    firewall: tokio::sync::Mutex<Option<Digest>>,
     tap: Arc<Tap>,
     network: Network,
 }
 
 impl Switch {
     /// Creates or reopens a network's switch in the namespace `name`. Ports not listed in `ports` are removed; the
-    /// others are untouched. Needs a tokio runtime with IO. Safe to retry after an error.
+    /// others stay attached. Needs a tokio runtime with IO. Safe to retry after an error.
     pub async fn open(name: &str, network: &Network, ports: &[Port]) -> Result<Self, SwitchError> {
         let namespace =
             Netns::open_or_create(name).map_err(kernel_error(format!("create network namespace {name}")))?;
         let links = Links::connect(&namespace)?;
+        let nftables = namespace.within(Nftables::open).map_err(kernel_error("open a netlink socket"))?;
+        let mut script = rules::base(network) + &loopback::guard_rules(network.gateway_mac(), UPLINK);
+        let mut firewall = tokio::sync::Mutex::new(None);
+        if links.index(BRIDGE).await?.is_none() {
+            // No machine is attached, so an empty firewall is safe. Most networks never need another one.
+            let empty = firewall::ruleset(&[], &LabelsByAddress::new());
+            *firewall.get_mut() = Some(Digest::of(empty.as_bytes()));
+            script += &empty;
+        }
         // Install the rules first, so that no machine can send unfiltered frames.
-        nft(&namespace, &(rules::base(network) + &loopback::guard_rules(network.gateway_mac(), UPLINK))).await?;
+        nft(&namespace, &script).await?;
         namespace.within(disable_default_ipv6).map_err(kernel_error("configure the network namespace"))?;
         enable_br_netfilter(&namespace).await?;
         if links.index(BRIDGE).await?.is_none() {
@@ -182,12 +203,16 @@ impl Switch {
         links.bring_up(BRIDGE, network.mtu, addresses.chain(resolver)).await?;
         let tap = namespace.within(|| Tap::open(UPLINK)).map_err(kernel_error("create the TAP device"))?;
         links.add_to_bridge(UPLINK, BRIDGE, network.mtu, true).await?;
-        let switch = Switch { name: name.to_owned(), namespace, links, tap: Arc::new(tap), network: network.clone() };
+        let switch = Switch { name: name.to_owned(), namespace, links, nftables, firewall, tap: Arc::new(tap), network: network.clone() };
         let wanted: Vec<String> = ports.iter().map(Port::name).collect();
         for name in switch.port_names().await? {
-            if !wanted.contains(&name) {
+            let Some(index) = wanted.iter().position(|wanted| *wanted == name) else {
                 switch.remove_port(&name).await?;
-            } else if let Err(error) = switch.links.enable_hairpin(&name).await {
+                continue;
+            };
+            // Ports created by older versions lack the chain for received frames.
+            switch.install_rules(&ports[index])?;
+            if let Err(error) = switch.links.enable_hairpin(&name).await {
                 // Ports created by older versions lack hairpin mode, so it is enabled above. This is expected to fail
                 // for a stopped machine, which has no interface.
                 tracing::debug!(%error, "failed to enable hairpin mode on port {name}");
@@ -206,14 +231,18 @@ impl Switch {
         is_default: bool,
     ) -> Result<(), SwitchError> {
         let name = port.name();
-        nft(&self.namespace, &rules::port(&name, port)).await?;
+        self.install_rules(port)?;
         let (inside, is_guest) = self.ensure_veth(port, machine_ns, interface).await?;
         if is_guest {
             self.links.add_to_bridge(&name, BRIDGE, self.network.mtu, false).await?;
             return self.links.add_fdb_entry(&name, port.mac).await;
         }
-        let disable_autoconf = || disable_dad(interface).and_then(|()| set_ipv6_conf(interface, "accept_ra", "0"));
-        machine_ns.within(disable_autoconf).map_err(kernel_error(format!("configure interface {interface}")))?;
+        let configure = || {
+            disable_dad(interface)?;
+            set_ipv6_conf(interface, "accept_ra", "0")?;
+            if is_default && port.addresses.iter().any(IpAddr::is_ipv4) { allow_localnet(interface) } else { Ok(()) }
+        };
+        machine_ns.within(configure).map_err(kernel_error(format!("configure interface {interface}")))?;
         let prefix = |ip: IpAddr| Some((ip, self.network.subnet_of(ip)?.prefix()));
         inside.bring_up(interface, self.network.mtu, port.addresses.iter().copied().filter_map(prefix)).await?;
         self.links.add_to_bridge(&name, BRIDGE, self.network.mtu, false).await?;
@@ -221,9 +250,13 @@ impl Switch {
         if is_default {
             let gateways = self.network.subnets.iter().filter_map(|subnet| subnet.gateway());
             inside.add_default_routes(interface, gateways).await?;
-            self.route_to_resolver(port, machine_ns, &inside, interface).await?;
+            self.route_to_resolver(port, &inside, interface).await?;
         }
         Ok(())
+    }
+
+    fn install_rules(&self, port: &Port) -> Result<(), SwitchError> {
+        self.nftables.commit(port_rules::install(port)).map_err(kernel_error("add the nftables rules of a port"))
     }
 
     /// Runs the slow part of [`Switch::attach`] in advance: creates the machine's interface without connecting it.
@@ -240,15 +273,14 @@ impl Switch {
         interface: &str,
     ) -> Result<(Links, bool), SwitchError> {
         let name = port.name();
-        // The machine's end of the pair gets a temporary unique name, and is renamed to `interface` once it is in the
-        // machine's namespace.
+        // The machine's end of the pair gets a temporary unique name, and is renamed when it gets its MAC.
         let (inside, temp_name) = (Links::connect(machine_ns)?, name.replace(PORT_PREFIX, "e-"));
         let is_inside = inside.index(&temp_name).await?.is_some() || inside.index(interface).await?.is_some();
         if self.links.index(&name).await?.is_none() || !is_inside {
             // Remove any interface left from the machine's previous run. An open connection can keep that run's
             // namespace alive.
             self.links.remove(&name).await?;
-            self.links.create_veth(&name, &temp_name, machine_ns).await?;
+            self.links.create_veth(&name, &temp_name, &inside).await?;
         }
         let guest_bridge = guests::bridge_of(&inside, interface).await?;
         if inside.index(&temp_name).await?.is_some() {
@@ -266,7 +298,6 @@ impl Switch {
     async fn route_to_resolver(
         &self,
         port: &Port,
-        machine_ns: &Netns,
         inside: &Links,
         interface: &str,
     ) -> Result<(), SwitchError> {
@@ -276,21 +307,17 @@ impl Switch {
                 _ => None,
             });
         let Some((source, gateway)) = ends else { return Ok(()) };
-        machine_ns
-            .within(|| allow_localnet(interface))
-            .map_err(kernel_error(format!("configure interface {interface}")))?;
         inside.add_host_route(interface, loopback::RESOLVER, gateway, source).await
     }
 
     /// Detaches a machine, if it is attached.
     pub async fn detach(&self, machine: MachineId) -> Result<(), SwitchError> {
-        let name = port_name(machine);
-        if self.port_names().await?.contains(&name) { self.remove_port(&name).await } else { Ok(()) }
+        self.remove_port(&port_name(machine)).await
     }
 
     async fn remove_port(&self, name: &str) -> Result<(), SwitchError> {
         self.links.remove(name).await?;
-        nft(&self.namespace, &rules::remove_port(name)).await
+        self.nftables.commit(port_rules::remove(name)).map_err(kernel_error("delete the nftables rules of a port"))
     }
 
     /// Names of the ports that have rules.
@@ -334,7 +361,15 @@ impl Switch {
         firewalls: &[MachineFirewall],
         tagged: &LabelsByAddress,
     ) -> Result<(), SwitchError> {
-        nft(&self.namespace, &firewall::ruleset(firewalls, tagged)).await
+        let script = firewall::ruleset(firewalls, tagged);
+        let (digest, mut applied) = (Some(Digest::of(script.as_bytes())), self.firewall.lock().await);
+        let exists = |table: &str| self.nftables.has_chain(table, "forward");
+        // `take` leaves the state unknown if `nft` fails or this future is dropped.
+        if applied.take() != digest || !exists(firewall::TABLE) || !exists(firewall::PORTS_TABLE) {
+            nft(&self.namespace, &script).await?;
+        }
+        *applied = digest;
+        Ok(())
     }
 
     /// Replaces the rules that forward service addresses to machines. Safe to retry after an error.
@@ -343,11 +378,32 @@ impl Switch {
         // may have set them. If no rules exist yet, the listing fails and there are no marks.
         let listing =
             run_nft(&self.namespace, &[&["--json", "list", "set"][..], &services::MARK_SET].concat(), "").await;
-        let mut removed = listing.ok().and_then(|listing| services::parse_marks(&listing)).unwrap_or_default();
+        let known = listing.ok().and_then(|listing| services::parse_marks(&listing)).unwrap_or_default();
         nft(&self.namespace, &services::rules(services)).await?;
         let addresses = services.iter().flat_map(|service| &service.addresses).copied();
         let addresses = addresses.chain(resolver_of(&self.network)).compact_collect();
         self.links.set_host_addresses(BRIDGE, &addresses).await?;
+        self.end_removed_flows(known, services);
+        Ok(())
+    }
+
+    /// Replaces the services `old`, which must be in effect, by `new`. After an error, call [`Switch::set_services`].
+    pub async fn change_services(&self, old: &[Service], new: &[Service]) -> Result<(), SwitchError> {
+        let script = services::changes(old, new);
+        if !script.is_empty() {
+            nft(&self.namespace, &script).await?;
+            self.end_removed_flows(services::marks(old), new);
+        }
+        let [before, after]: [BTreeSet<IpAddr>; 2] =
+            [old, new].map(|services| services.iter().flat_map(|it| &it.addresses).copied().compact_collect());
+        for address in before.symmetric_difference(&after) {
+            self.links.set_host_address(BRIDGE, *address, after.contains(address)).await?;
+        }
+        Ok(())
+    }
+
+    /// Ends the connections whose mark is in `removed` and belongs to no machine of `services`.
+    fn end_removed_flows(&self, mut removed: BTreeSet<u32>, services: &[Service]) {
         let present = services::marks(services);
         removed.retain(|mark| !present.contains(mark));
         // Flush the conntrack entries of removed machines. Otherwise connecting TCP clients would hang, and UDP clients
@@ -356,22 +412,21 @@ impl Switch {
         if let Err(error) = self.namespace.within(flush) {
             tracing::debug!(network = %self.name, %error, "failed to delete the conntrack entries of removed machines; their connections will time out");
         }
-        Ok(())
     }
 
     /// Lets the open connections of a live-migrated machine through the firewall, which did not see them start. Call
     /// before attaching. Not needed for cold moves, which close all connections.
-    pub async fn allow_migrated(&self, port: &Port) -> Result<(), SwitchError> {
-        nft(&self.namespace, &firewall::allow_migrated(port)).await
+    pub fn allow_migrated(&self, port: &Port) -> Result<(), SwitchError> {
+        self.nftables.commit(firewall::allow_migrated(port)).map_err(kernel_error("allow migrated connections"))
     }
 
     /// Packets that the firewall has dropped.
     pub async fn denied_packets(&self) -> Result<u64, SwitchError> {
         let mut total = 0;
-        for table in [firewall::TABLE, firewall::PORTS_TABLE] {
+        for table in [TABLE, firewall::TABLE, firewall::PORTS_TABLE] {
             let args = ["--json", "list", "table"].into_iter().chain(table.split(' ')).collect::<Vec<_>>();
             let listing = run_nft(&self.namespace, &args, "").await?;
-            let counted = rules::parse_counter(&listing, firewall::DENIED);
+            let counted = rules::parse_counter(&listing, rules::DENIED);
             total += counted.ok_or_else(|| {
                 SwitchError::Rules("the firewall's counter of dropped packets was not found in nftables".into())
             })?;

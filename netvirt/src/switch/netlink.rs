@@ -30,15 +30,29 @@ impl Netlink {
         self.request(kind, libc::NLM_F_DUMP, body, visit)
     }
 
+    /// Sends several [`message`]s at once, and returns the first error. The kernel handles them during the send, and
+    /// responds only to those that fail.
+    pub(super) fn execute_all(&self, messages: &[u8]) -> io::Result<()> {
+        self.0.send(messages, 0)?;
+        let first = self.receive(libc::MSG_DONTWAIT, &mut |_| {});
+        if first.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
+            return Ok(());
+        }
+        // The next request must not receive the remaining errors.
+        while self.0.recv(&mut Vec::<u8>::with_capacity(HEADER_BYTES), libc::MSG_DONTWAIT).is_ok() {}
+        first
+    }
+
     fn request(&self, kind: u16, flags: i32, body: &[u8], visit: &mut dyn FnMut(&[u8])) -> io::Result<()> {
-        let (length, flags) = ((HEADER_BYTES + body.len()) as u32, (flags | libc::NLM_F_REQUEST) as u16);
-        // The sequence number and the sender's port stay zero, since requests never overlap.
-        let request = [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8], body].concat();
-        self.0.send(&request, 0)?;
+        self.0.send(&message(kind, flags, body), 0)?;
+        self.receive(0, visit)
+    }
+
+    fn receive(&self, flags: i32, visit: &mut dyn FnMut(&[u8])) -> io::Result<()> {
         let mut datagram = Vec::with_capacity(DATAGRAM_BYTES_MAX);
         loop {
             datagram.clear();
-            self.0.recv(&mut datagram, 0)?;
+            self.0.recv(&mut datagram, flags)?;
             let mut rest = &datagram[..];
             while let Some(&[a, b, c, d, e, f]) = rest.first_chunk() {
                 let length = u32::from_ne_bytes([a, b, c, d]) as usize;
@@ -54,10 +68,18 @@ impl Netlink {
     }
 }
 
-/// Encodes an attribute. The length of `value` must be a multiple of four.
+/// Encodes a request.
+pub(super) fn message(kind: u16, flags: i32, body: &[u8]) -> Vec<u8> {
+    let (length, flags) = ((HEADER_BYTES + body.len()) as u32, (flags | libc::NLM_F_REQUEST) as u16);
+    // The sequence number and the sender's port stay zero, since requests never overlap.
+    [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8], body].concat()
+}
+
+/// Encodes an attribute, padded to a multiple of four bytes.
 pub(super) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     let length = (ATTRIBUTE_HEADER_BYTES + value.len()) as u16;
-    [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), value].concat()
+    let padding = &[0u8; 3][..value.len().next_multiple_of(4) - value.len()];
+    [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), value, padding].concat()
 }
 
 /// The value of the attribute at the end of a `path` of nested attributes.

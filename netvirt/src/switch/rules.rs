@@ -1,13 +1,12 @@
-//! Generates the `nft(8)` rules that restrict what machines may send into a bridge. No IO.
+//! Generates the `nft(8)` rules that all ports of a bridge share; [`super::port_rules`] has those of each port. No IO.
 //!
 //! Each port blocks spoofed addresses and rogue routers or DHCP servers, and rate-limits broadcasts. These are the
 //! checks of [`crate::forward`], applied to frames that never leave the node. Frames from other nodes were checked at
 //! both ends of the tunnel. All scripts are idempotent and preserve counters.
 
 use std::fmt::Write;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::{Port, resolver_of};
+use super::resolver_of;
 use crate::directory::Network;
 use crate::drops::Reason;
 use crate::limits::{BROADCAST_BURST, BROADCASTS_PER_SECOND, DNS_QUERIES_PER_SECOND, DNS_QUERY_BURST};
@@ -16,6 +15,17 @@ use crate::limits::{BROADCAST_BURST, BROADCASTS_PER_SECOND, DNS_QUERIES_PER_SECO
 pub(super) const TABLE: &str = "bridge smartnode";
 /// The interface through which frames from other nodes arrive.
 pub(super) const UPLINK: &str = "fabric";
+/// Name of the dropped-packet counter in each table.
+pub(super) const DENIED: &str = "denied";
+/// Traffic that always reaches a machine: ARP, neighbour discovery, multicast membership and DHCP replies.
+pub(super) const LINK_RULES: [&str; 4] = [
+    "ether type != { ip, ip6 } return",
+    "icmpv6 type { nd-router-solicit, nd-router-advert, nd-neighbor-solicit, nd-neighbor-advert, mld-listener-query, \
+     mld-listener-report, 143 } return",
+    "ip protocol igmp return",
+    "udp sport 67 udp dport 68 return",
+];
+
 /// Drop reasons that have an nft counter, named after the reason.
 const COUNTED_REASONS: [Reason; 6] = [
     Reason::VlanTagged,
@@ -66,56 +76,35 @@ flush chain {TABLE} ingress
 add rule {TABLE} ingress iifname {UPLINK} accept
 add rule {TABLE} ingress iifname vmap @ports"
     );
-    text
+    text + &receiver_rules()
 }
 
-/// The rules of one port.
-pub(super) fn port(name: &str, port: &Port) -> String {
-    let mac = port.mac;
-    let v4: Vec<Ipv4Addr> =
-        port.addresses.iter().filter_map(|ip| if let IpAddr::V4(ip) = ip { Some(*ip) } else { None }).collect();
-    let v6 = port.addresses.iter().filter_map(|ip| if let IpAddr::V6(ip) = ip { Some(*ip) } else { None });
-    let v6: Vec<Ipv6Addr> = v6.chain([mac.link_local()]).collect();
-    let arp = format_set(v4.iter().copied().chain([Ipv4Addr::UNSPECIFIED]));
-    // `nft` rejects empty sets, so for a machine without IPv4 addresses, treat all IPv4 packets as spoofed.
-    let spoofed_v4 =
-        if v4.is_empty() { "ether type ip".to_owned() } else { format!("ip saddr != {}", format_set(&v4)) };
-    let v6_hex_set = format_set(v6.iter().map(|ip| format!("{:#034x}", u128::from(*ip))));
-    let rules = [
-        format!("ether saddr != {mac} goto spoofed-mac"),
-        "ether type { 8021q, 8021ad } goto tagged".into(),
-        format!("ether type arp arp saddr ether != {mac} goto spoofed-mac"),
-        format!("ether type arp arp saddr ip != {arp} goto spoofed-address"),
-        "ether type arp goto passes".into(),
-        // Allow DHCP requests from a client that has no address yet.
-        "ether type ip ip saddr 0.0.0.0 udp sport 68 udp dport 67 goto passes".into(),
-        format!("{spoofed_v4} goto spoofed-address"),
-        "ether type ip udp sport 67 goto rogue-service".into(),
-        // Only the bridge may query multicast membership (RFC 3376, 4.1).
-        "ip protocol igmp @th,0,8 0x11 goto rogue-service".into(),
-        "ether type ip goto passes".into(),
-        "ether type != ip6 goto protocol".into(),
-        "icmpv6 type { nd-router-advert, nd-redirect, mld-listener-query } goto rogue-service".into(),
-        "udp sport 547 goto rogue-service".into(),
-        // A machine may only advertise its own addresses. `@th,64,128` is the target address field (RFC 4861, 4.4).
-        format!("icmpv6 type nd-neighbor-advert @th,64,128 != {v6_hex_set} goto spoofed-address"),
-        // Type 143 is an MLDv2 report (RFC 3810, 5.2).
-        "ip6 saddr :: icmpv6 type { nd-neighbor-solicit, nd-router-solicit, mld-listener-report, 143 } goto passes"
-            .into(),
-        format!("ip6 saddr != {} goto spoofed-address", format_set(&v6)),
-        "goto passes".into(),
-    ];
-    let mut text = format!("table {TABLE} {{\n  chain {name} {{ }}\n}}\nflush chain {TABLE} {name}\n");
-    for rule in rules {
-        let _ = writeln!(text, "add rule {TABLE} {name} {rule}");
+/// Generates the shared rules for frames that a machine receives. Unicast for an address that the machine does not own
+/// is dropped, since it has bypassed the machine's firewall. Ports are in hairpin mode, but a machine must not receive
+/// its own broadcasts.
+fn receiver_rules() -> String {
+    let mut text = format!(
+        "table {TABLE} {{
+  map receivers {{ type ifname : verdict; }}
+  counter {DENIED} {{ }}
+  chain own-address {{ }}
+  chain other-address {{ }}
+  chain hairpin {{ }}
+  chain deliver {{ type filter hook forward priority -210; policy accept; }}
+}}
+flush chain {TABLE} deliver
+add rule {TABLE} deliver oifname vmap @receivers
+flush chain {TABLE} hairpin
+add rule {TABLE} hairpin ether daddr & 01:00:00:00:00:00 == 01:00:00:00:00:00 drop
+add rule {TABLE} hairpin goto other-address
+flush chain {TABLE} other-address
+"
+    );
+    let unicast = format!("ether daddr & 01:00:00:00:00:00 == 00:00:00:00:00:00 counter name {DENIED} drop");
+    for rule in LINK_RULES.iter().copied().chain([unicast.as_str()]) {
+        let _ = writeln!(text, "add rule {TABLE} other-address {rule}");
     }
-    let _ = writeln!(text, "add element {TABLE} ports {{ {name} : goto {name} }}");
     text
-}
-
-/// Removes the rules of a port.
-pub(super) fn remove_port(name: &str) -> String {
-    format!("delete element {TABLE} ports {{ {name} }}\ndelete chain {TABLE} {name}\n")
 }
 
 pub(super) fn format_set(items: impl IntoIterator<Item = impl ToString>) -> String {

@@ -10,7 +10,7 @@
 //!
 //! A floating address is handled as a service with one machine.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::net::IpAddr;
 
@@ -22,6 +22,8 @@ use super::rules::format_set;
 const TABLE: &str = "inet services";
 /// Family, table and name of the nft set that lists the conntrack marks in use (see [`mark`]).
 pub(super) const MARK_SET: [&str; 3] = ["inet", "services", "known"];
+/// Whether a family is IPv4, and its keyword.
+const FAMILIES: [(bool, &str); 2] = [(true, "ip"), (false, "ip6")];
 /// A fixed hash seed. The kernel would otherwise pick a new one per node and rule change.
 const HASH_SEED: u32 = 0x736e;
 
@@ -74,61 +76,86 @@ pub(super) fn marks(services: &[Service]) -> BTreeSet<u32> {
 
 /// The rules for these services, which replace all earlier ones at once.
 pub(super) fn rules(services: &[Service]) -> String {
-    let marks = marks(services);
-    let elements = if marks.is_empty() { String::new() } else { format!(" elements = {};", format_set(marks)) };
     let mut text = format!(
-        "table {TABLE} {{ }}\ndelete table {TABLE}\ntable {TABLE} {{\n  set {} {{ type mark;{elements} }}\n",
-        MARK_SET[2]
+        "table {TABLE} {{ }}
+delete table {TABLE}
+table {TABLE} {{
+  set known {{ type mark; }}
+  chain leads {{ type nat hook prerouting priority dstnat; policy accept; }}
+  chain led {{ type nat hook postrouting priority srcnat; policy accept; }}
+}}
+"
     );
-    for (n, service) in services.iter().enumerate() {
-        let _ = writeln!(text, "  chain to-{n} {{");
-        for (is_v4, ip) in [(true, "ip"), (false, "ip6")] {
-            let _ = match &service.targets(is_v4)[..] {
-                [] => Ok(()),
-                [only] => writeln!(text, "    dnat {ip} to {only}"),
-                targets => {
-                    let numbered = targets.iter().enumerate().map(|(n, target)| format!("{n} : {target}"));
-                    let (count, map) = (targets.len(), format_set(numbered));
-                    writeln!(
-                        text,
-                        "    dnat {ip} to jhash {ip} saddr . th sport mod {count} seed {HASH_SEED} map {map}"
-                    )
-                }
-            };
-        }
-        text += "  }\n";
+    // The mark depends on both service and machine address, so that a machine's connections can be flushed for one
+    // service only. Hairpin traffic uses the service address as its source, or the machine would reply to itself.
+    for (ip, address) in [("ip", "ipv4_addr"), ("ip6", "ipv6_addr")] {
+        let _ = writeln!(
+            text,
+            "add map {TABLE} targets-{ip} {{ type {address} . inet_proto : verdict; }}
+add map {TABLE} marks-{ip} {{ type {address} . {address} : mark; }}
+add map {TABLE} hairpins-{ip} {{ type {address} . {address} . {address} : {address}; }}
+add rule {TABLE} leads {ip} daddr . meta l4proto vmap @targets-{ip}
+add rule {TABLE} led ct status dnat ct mark set ct original {ip} daddr . {ip} daddr map @marks-{ip}
+add rule {TABLE} led ct status dnat snat {ip} to ct original {ip} daddr . {ip} saddr . {ip} daddr map @hairpins-{ip}"
+        );
     }
-    text += "  chain leads {\n    type nat hook prerouting priority dstnat; policy accept;\n";
-    for (is_v4, ip) in [(true, "ip"), (false, "ip6")] {
-        let active = services.iter().enumerate().filter(|(_, service)| !service.targets(is_v4).is_empty());
-        let active = active.filter_map(|(n, service)| Some((n, service.address(is_v4)?)));
-        let entries = active.flat_map(|(n, vip)| ["tcp", "udp"].map(|kind| format!("{vip} . {kind} : goto to-{n}")));
-        text += &map_rule(&format!("{ip} daddr . meta l4proto vmap"), entries);
-    }
-    text += "  }\n  chain led {\n    type nat hook postrouting priority srcnat; policy accept;\n";
-    for (is_v4, ip) in [(true, "ip"), (false, "ip6")] {
-        let machines = || services.iter().flat_map(|service| service.machines.iter().map(move |it| (service, it)));
-        let address = |machine: &ServiceMachine| machine.addresses.iter().copied().find(|ip| ip.is_ipv4() == is_v4);
-        // Choose the mark by both service and machine address, so that a machine's connections can be flushed for one
-        // service only.
-        let marked = machines().filter_map(|(service, it)| {
-            Some(format!("{} . {} : {}", service.address(is_v4)?, address(it)?, mark(it.machine)))
-        });
-        text += &map_rule(&format!("ct status dnat ct mark set ct original {ip} daddr . {ip} daddr map"), marked);
-        // Hairpin traffic uses the service address as its source. Otherwise the machine would reply directly to itself.
-        let hairpin: BTreeMap<IpAddr, IpAddr> =
-            machines().filter_map(|(service, it)| Some((address(it)?, service.address(is_v4)?))).compact_collect();
-        let hairpin = hairpin.into_iter().map(|(ip, vip)| format!("{ip} . {ip} : {vip}"));
-        text += &map_rule(&format!("ct status dnat snat {ip} to {ip} saddr . {ip} daddr map"), hairpin);
-    }
-    text + "  }\n}\n"
+    text + &changes(&[], services)
 }
 
-/// Formats `rule` followed by a map of `elements`. Returns an empty string if there are none, since `nft` rejects empty
-/// maps.
-fn map_rule(rule: &str, elements: impl Iterator<Item = String>) -> String {
-    let elements: Vec<String> = elements.collect();
-    if elements.is_empty() { String::new() } else { format!("    {rule} {}\n", format_set(elements)) }
+/// A script that replaces the rules of `old` by those of `new`. Empty if none of them has a machine.
+pub(super) fn changes(old: &[Service], new: &[Service]) -> String {
+    let mut text = String::new();
+    for (services, is_new) in [(old, false), (new, true)] {
+        for family in FAMILIES {
+            write_family(&mut text, services, family, is_new);
+        }
+    }
+    let (mut removed, present) = (marks(old), marks(new));
+    removed.retain(|mark| !present.contains(mark));
+    // Services can share a mark, so a removed one may already be missing.
+    for (verb, marks) in [("add", &present), ("add", &removed), ("delete", &removed)] {
+        if !marks.is_empty() {
+            let _ = writeln!(text, "{verb} element {TABLE} known {}", format_set(marks));
+        }
+    }
+    text
+}
+
+/// Adds or deletes the chains and map elements of one address family.
+fn write_family(text: &mut String, services: &[Service], (is_v4, ip): (bool, &str), is_new: bool) {
+    let (mut chains, mut verdicts, mut marked, mut hairpins) = (String::new(), Vec::new(), Vec::new(), Vec::new());
+    let element = |key: String, value: String| if is_new { format!("{key} : {value}") } else { key };
+    for service in services {
+        let Some(vip) = service.address(is_v4) else { continue };
+        for machine in &service.machines {
+            let Some(own) = machine.addresses.iter().find(|own| own.is_ipv4() == is_v4) else { continue };
+            marked.push(element(format!("{vip} . {own}"), mark(machine.machine).to_string()));
+            hairpins.push(element(format!("{vip} . {own} . {own}"), vip.to_string()));
+        }
+        let target = match &service.targets(is_v4)[..] {
+            [] => continue,
+            [only] => only.to_string(),
+            targets => {
+                let map = format_set(targets.iter().enumerate().map(|(n, target)| format!("{n} : {target}")));
+                format!("jhash {ip} saddr . th sport mod {} seed {HASH_SEED} map {map}", targets.len())
+            }
+        };
+        let chain = format!("to-{vip}").replace(['.', ':'], "-");
+        verdicts.extend(["tcp", "udp"].map(|kind| element(format!("{vip} . {kind}"), format!("goto {chain}"))));
+        let _ = match is_new {
+            true => writeln!(chains, "add chain {TABLE} {chain}\nadd rule {TABLE} {chain} dnat {ip} to {target}"),
+            false => writeln!(chains, "flush chain {TABLE} {chain}\ndelete chain {TABLE} {chain}"),
+        };
+    }
+    let (verb, mut elements) = (if is_new { "add" } else { "delete" }, String::new());
+    for (map, list) in [("targets", verdicts), ("marks", marked), ("hairpins", hairpins)] {
+        // The elements of one command must fit into a netlink attribute of 64 KiB.
+        for batch in list.chunks(256) {
+            let _ = writeln!(elements, "{verb} element {TABLE} {map}-{ip} {}", format_set(batch));
+        }
+    }
+    // A chain must exist as long as an element refers to it.
+    text.extend(if is_new { [chains, elements] } else { [elements, chains] });
 }
 
 /// Parses the active marks from `nft --json list set`.
@@ -161,10 +188,9 @@ mod tests {
             "dnat ip to jhash ip saddr . th sport mod 2 seed 29550 map { 0 : 10.0.0.11, 1 : 10.0.0.13 }",
             "dnat ip6 to jhash ip6 saddr . th sport mod 2 seed 29550 map { 0 : fd00::b, 1 : fd00::d }",
             "dnat ip to 10.0.0.14",
-            "ip daddr . meta l4proto vmap { 10.0.0.200 . tcp : goto to-0, 10.0.0.200 . udp : goto to-0, \
-             10.0.0.201 . tcp : goto to-1, 10.0.0.201 . udp : goto to-1 }",
+            "10.0.0.201 . tcp : goto to-10-0-0-201, 10.0.0.201 . udp : goto to-10-0-0-201 }",
         ] {
-            assert!(text.lines().any(|line| line.trim() == rule), "{rule}\n{text}");
+            assert!(text.lines().any(|line| line.ends_with(rule)), "{rule}\n{text}");
         }
         assert!(text.contains("10.0.0.12 . 10.0.0.12 : 10.0.0.200"), "it keeps its connections\n{text}");
         assert!(text.contains(&format!("10.0.0.200 . 10.0.0.12 : {}", mark(machine(2)))), "{text}");
@@ -174,9 +200,16 @@ mod tests {
     fn service_without_machines_has_no_dnat_rule() {
         for services in [&[][..], &[service(200, &[])], &[service(200, &[(1, false)])]] {
             let text = rules(services);
-            assert!(!text.contains("vmap") && !text.contains("{  }"), "{text}");
+            assert!(!text.contains("goto") && !text.contains("{  }"), "{text}");
             assert!(text.contains("chain leads") && text.contains("set known { type mark;"), "{text}");
         }
+    }
+
+    #[test]
+    fn a_change_deletes_only_the_marks_of_removed_machines() {
+        assert_eq!(changes(&[service(200, &[])], &[service(201, &[])]), "");
+        let text = changes(&[service(200, &[(1, true), (2, true)])], &[service(200, &[(1, true)])]);
+        assert!(text.ends_with(&format!("delete element {TABLE} known {{ {} }}\n", mark(machine(2)))), "{text}");
     }
 
     #[test]

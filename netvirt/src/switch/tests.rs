@@ -1,4 +1,4 @@
-use super::rules::{base, parse_counter, parse_drop_counts, parse_port_names, port, remove_port};
+use super::rules::{base, parse_counter, parse_drop_counts, parse_port_names};
 use super::*;
 use crate::fixtures::{endpoint, machine, network};
 
@@ -7,44 +7,54 @@ fn test_port(n: u8, addresses: &[&str]) -> Port {
     Port { machine: machine(n), mac: endpoint(n, 1, 1).mac, addresses }
 }
 
-#[test]
-fn port_rules_allow_only_the_machine_addresses() {
-    let machine_port = test_port(1, &["10.9.0.2", "fd09::2"]);
-    let text = port("m-010101010101", &machine_port);
-    let (mac, link_local) = (machine_port.mac, machine_port.mac.link_local());
+/// The rules of a chain as `nft` decodes them.
+async fn listed_rules(namespace: &Netns, chain: &str) -> Vec<String> {
+    let listing = run_nft(namespace, &["list", "chain", "bridge", "smartnode", chain], "").await.unwrap();
+    String::from_utf8(listing).unwrap().lines().map(|line| line.trim().to_owned()).collect()
+}
+
+#[tokio::test]
+#[ignore = "needs root and namespaces"]
+async fn port_rules_are_installed_replaced_and_removed() {
+    let name = format!("snrules{}", std::process::id());
+    let namespace = Netns::open_or_create(&name).unwrap();
+    Netns::remove(&name).unwrap();
+    let (nftables, port) = (namespace.within(Nftables::open).unwrap(), test_port(1, &["10.9.0.2", "fd09::2"]));
+    assert!(nftables.commit(port_rules::install(&port)).is_err(), "the table does not exist yet");
+    nft(&namespace, &base(&network())).await.unwrap();
+    nftables.commit(port_rules::install(&port)).unwrap();
+    let (name, mac, link_local) = (port.name(), port.mac, port.mac.link_local());
+    let listed =
+        [listed_rules(&namespace, &name).await, listed_rules(&namespace, &format!("to-{name}")).await].concat();
     for rule in [
         format!("ether saddr != {mac} goto spoofed-mac"),
         format!("arp saddr ether != {mac} goto spoofed-mac"),
-        "arp saddr ip != { 10.9.0.2, 0.0.0.0 } goto spoofed-address".into(),
-        "\nadd rule bridge smartnode m-010101010101 ip saddr != { 10.9.0.2 } goto spoofed-address".into(),
-        format!("ip6 saddr != {{ fd09::2, {link_local} }} goto spoofed-address"),
-        format!("@th,64,128 != {{ 0xfd090000000000000000000000000002, {:#034x} }}", u128::from(link_local)),
+        "arp saddr ip != 10.9.0.2 arp saddr ip != 0.0.0.0 goto spoofed-address".into(),
+        "ip saddr 0.0.0.0 udp sport 68 udp dport 67 goto passes".into(),
+        "ip saddr != 10.9.0.2 goto spoofed-address".into(),
+        "icmpv6 type nd-router-advert goto rogue-service".into(),
+        format!("ip6 saddr != fd09::2 ip6 saddr != {link_local} goto spoofed-address"),
+        "ip daddr 10.9.0.2 goto own-address".into(),
+        "ip6 daddr fd09::2 goto own-address".into(),
+        format!("iifname \"{name}\" goto hairpin"),
     ] {
-        assert!(text.contains(&rule), "{rule:?} is not in\n{text}");
+        assert!(listed.iter().any(|line| line.ends_with(&rule)), "{rule:?} is not in {listed:#?}");
     }
-}
 
-#[test]
-fn a_machine_without_an_ipv4_address_sends_no_ipv4() {
-    let text = port("m-010101010101", &test_port(1, &["fd09::2"]));
-    assert!(text.contains("ether type ip goto spoofed-address") && !text.contains("{  }"), "{text}");
-    assert!(text.contains("arp saddr ip != { 0.0.0.0 }"), "{text}");
+    // A machine without an IPv4 address sends no IPv4.
+    nftables.commit(port_rules::install(&test_port(1, &["fd09::2"]))).unwrap();
+    let listed = listed_rules(&namespace, &name).await.join("\n");
+    assert!(listed.contains("ether type ip goto spoofed-address") && !listed.contains("10.9.0.2"), "{listed}");
+    for exists in [true, false] {
+        assert_eq!(nftables.has_chain(TABLE, &name), exists);
+        nftables.commit(port_rules::remove(&name)).unwrap();
+    }
 }
 
 #[test]
 fn port_names_are_valid_and_unique() {
     let names: std::collections::BTreeSet<String> = (0..200).map(|n| test_port(n, &[]).name()).collect();
     assert!(names.len() == 200 && names.iter().all(|name| name.len() <= 15 && name.starts_with(PORT_PREFIX)));
-}
-
-#[test]
-fn every_goto_target_chain_exists() {
-    let (base, rules) = (base(&network()), port("m-1", &test_port(1, &["10.9.0.2"])));
-    let targets = rules.split("goto ").skip(1).filter_map(|rest| rest.split_whitespace().next());
-    for target in targets.filter(|target| *target != "m-1") {
-        assert!(base.contains(&format!("  chain {target} {{")), "{target}");
-    }
-    assert!(remove_port("m-1").contains("delete chain bridge smartnode m-1"));
 }
 
 #[test]

@@ -200,7 +200,7 @@ impl Switch for HostSwitch {
     }
 
     async fn adopt_connections(&self, port: &Port) -> Result<(), NetworkError> {
-        self.switch.allow_migrated(port).await.map_err(NetworkError::from)
+        self.switch.allow_migrated(port).map_err(NetworkError::from)
     }
 
     async fn detach(&self, machine: MachineId) -> Result<(), NetworkError> {
@@ -213,6 +213,10 @@ impl Switch for HostSwitch {
 
     async fn set_firewall(&self, firewalls: &[MachineFirewall], labels: &LabelsByAddress) -> Result<(), NetworkError> {
         self.switch.set_firewall(firewalls, labels).await.map_err(NetworkError::from)
+    }
+
+    async fn change_services(&self, old: &[Service], new: &[Service]) -> Result<(), NetworkError> {
+        self.switch.change_services(old, new).await.map_err(NetworkError::from)
     }
 
     async fn set_services(&self, services: &[Service]) -> Result<(), NetworkError> {

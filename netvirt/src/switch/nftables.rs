@@ -1,0 +1,190 @@
+//! Changes nftables over netlink, for the rules that every machine start needs. Running `nft` instead would take 10 to
+//! 30 ms. The constants are from `linux/netfilter/nf_tables.h`.
+
+use std::io;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use rtnetlink::sys::protocols::NETLINK_NETFILTER;
+
+use super::netlink::{Netlink, attribute, message};
+
+const SUBSYSTEM: u16 = 10;
+const MSG_BATCH_BEGIN: u16 = 16;
+const MSG_BATCH_END: u16 = 17;
+const MSG_NEWCHAIN: u16 = SUBSYSTEM << 8 | 3;
+const MSG_GETCHAIN: u16 = SUBSYSTEM << 8 | 4;
+const MSG_DELCHAIN: u16 = SUBSYSTEM << 8 | 5;
+const MSG_NEWRULE: u16 = SUBSYSTEM << 8 | 6;
+const MSG_DELRULE: u16 = SUBSYSTEM << 8 | 8;
+const MSG_NEWSETELEM: u16 = SUBSYSTEM << 8 | 12;
+const MSG_DELSETELEM: u16 = SUBSYSTEM << 8 | 14;
+
+/// The attribute that names the table has the same number in all messages.
+const TABLE_NAME: u16 = 1;
+const CHAIN_NAME: u16 = 3;
+const RULE_CHAIN: u16 = 2;
+const RULE_EXPRESSIONS: u16 = 4;
+const ELEMENTS_SET: u16 = 2;
+const ELEMENTS_LIST: u16 = 3;
+const ELEMENT_KEY: u16 = 1;
+const ELEMENT_DATA: u16 = 2;
+const LIST_ITEM: u16 = 1;
+const EXPRESSION_NAME: u16 = 1;
+const EXPRESSION_DATA: u16 = 2;
+const DATA_VALUE: u16 = 1;
+const DATA_VERDICT: u16 = 2;
+const VERDICT_CODE: u16 = 1;
+const VERDICT_CHAIN: u16 = 2;
+
+const GOTO: i32 = -4;
+const VERDICT_REGISTER: u32 = 0;
+const DATA_REGISTER: u32 = 1;
+const LINK_HEADER: u32 = 0;
+const NETWORK_HEADER: u32 = 1;
+const TRANSPORT_HEADER: u32 = 2;
+const META_IIFNAME: u32 = 6;
+const META_L4PROTO: u32 = 16;
+
+/// A part of a frame. The numbers are byte offsets in a header.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Field {
+    Link(u32),
+    Network(u32),
+    Transport(u32),
+    /// The protocol that follows all IP headers.
+    TransportProtocol,
+    /// Compared with an [`interface_key`].
+    InputInterface,
+}
+
+/// Encoded comparisons, all of which must hold.
+pub(super) type Condition = Vec<u8>;
+
+impl Field {
+    pub(super) fn is(self, value: &[u8]) -> Condition {
+        self.compare(value, false)
+    }
+
+    pub(super) fn is_not(self, value: &[u8]) -> Condition {
+        self.compare(value, true)
+    }
+
+    fn compare(self, value: &[u8], is_negated: bool) -> Condition {
+        let payload =
+            |header, offset| expression("payload", &[DATA_REGISTER, header, offset, value.len() as u32], None);
+        let load = match self {
+            Field::Link(offset) => payload(LINK_HEADER, offset),
+            Field::Network(offset) => payload(NETWORK_HEADER, offset),
+            Field::Transport(offset) => payload(TRANSPORT_HEADER, offset),
+            Field::TransportProtocol => expression("meta", &[DATA_REGISTER, META_L4PROTO], None),
+            Field::InputInterface => expression("meta", &[DATA_REGISTER, META_IIFNAME], None),
+        };
+        [load, expression("cmp", &[DATA_REGISTER, is_negated.into()], Some(attribute(DATA_VALUE, value)))].concat()
+    }
+}
+
+/// An interface name as the kernel compares it.
+pub(super) fn interface_key(name: &str) -> Vec<u8> {
+    let mut key = name.as_bytes().to_vec();
+    key.resize(libc::IFNAMSIZ, 0);
+    key
+}
+
+fn text(kind: u16, value: &str) -> Vec<u8> {
+    attribute(kind, format!("{value}\0").as_bytes())
+}
+
+fn nested(kind: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
+    attribute(kind | libc::NLA_F_NESTED as u16, &attributes.concat())
+}
+
+/// The attributes of an expression are numbered from one: first its `numbers`, then its `data`.
+fn expression(name: &str, numbers: &[u32], data: Option<Vec<u8>>) -> Vec<u8> {
+    let mut attributes: Vec<_> = (1..).zip(numbers).map(|(kind, it)| attribute(kind, &it.to_be_bytes())).collect();
+    attributes.extend(data.map(|data| nested(numbers.len() as u16 + 1, &[data])));
+    nested(LIST_ITEM, &[text(EXPRESSION_NAME, name), nested(EXPRESSION_DATA, &attributes)])
+}
+
+fn goto(chain: &str) -> Vec<u8> {
+    nested(DATA_VERDICT, &[attribute(VERDICT_CODE, &GOTO.to_be_bytes()), text(VERDICT_CHAIN, chain)])
+}
+
+/// The body of a request. `table` is `bridge NAME` or `inet NAME`, as in scripts.
+fn body(table: &str, attributes: &[Vec<u8>]) -> Vec<u8> {
+    let (family, name) = table.split_once(' ').unwrap_or_default();
+    let family = if family == "bridge" { libc::NFPROTO_BRIDGE } else { libc::NFPROTO_INET };
+    [vec![family as u8, 0, 0, 0], text(TABLE_NAME, name), attributes.concat()].concat()
+}
+
+/// Changes to one table, which take effect together or not at all.
+#[derive(Debug)]
+pub(super) struct Batch {
+    table: &'static str,
+    messages: Vec<u8>,
+}
+
+impl Batch {
+    pub(super) fn new(table: &'static str) -> Self {
+        Batch { table, messages: Vec::new() }
+    }
+
+    fn push(&mut self, kind: u16, flags: i32, attributes: &[Vec<u8>]) {
+        self.messages.extend(message(kind, flags, &body(self.table, attributes)));
+    }
+
+    /// Creates a chain, or empties it if it exists.
+    pub(super) fn reset_chain(&mut self, chain: &str) {
+        self.push(MSG_NEWCHAIN, libc::NLM_F_CREATE, &[text(CHAIN_NAME, chain)]);
+        self.push(MSG_DELRULE, 0, &[text(RULE_CHAIN, chain)]);
+    }
+
+    pub(super) fn delete_chain(&mut self, chain: &str) {
+        self.push(MSG_DELCHAIN, 0, &[text(CHAIN_NAME, chain)]);
+    }
+
+    /// Appends a rule that goes to the chain `target` if all conditions hold.
+    pub(super) fn add_rule(&mut self, chain: &str, conditions: &[&[u8]], target: &str) {
+        let verdict = expression("immediate", &[VERDICT_REGISTER], Some(goto(target)));
+        let rule = [text(RULE_CHAIN, chain), nested(RULE_EXPRESSIONS, &[conditions.concat(), verdict])];
+        self.push(MSG_NEWRULE, libc::NLM_F_CREATE | libc::NLM_F_APPEND, &rule);
+    }
+
+    /// Adds a key to a set or, with a `target` chain, to a verdict map. The element may already exist.
+    pub(super) fn add_element(&mut self, set: &str, key: &[u8], target: Option<&str>) {
+        self.push(MSG_NEWSETELEM, libc::NLM_F_CREATE, &element(set, key, target));
+    }
+
+    pub(super) fn delete_element(&mut self, set: &str, key: &[u8]) {
+        self.push(MSG_DELSETELEM, 0, &element(set, key, None));
+    }
+}
+
+fn element(set: &str, key: &[u8], target: Option<&str>) -> [Vec<u8>; 2] {
+    let data = target.map(|chain| nested(ELEMENT_DATA, &[goto(chain)])).unwrap_or_default();
+    let element = nested(LIST_ITEM, &[nested(ELEMENT_KEY, &[attribute(DATA_VALUE, key)]), data]);
+    [text(ELEMENTS_SET, set), nested(ELEMENTS_LIST, &[element])]
+}
+
+/// A connection to the namespace of the thread that opened it. Keep it open: closing it blocks until the kernel has
+/// freed all deleted rules.
+#[derive(Debug)]
+pub(super) struct Nftables(Mutex<Netlink>);
+
+impl Nftables {
+    pub(super) fn open() -> io::Result<Self> {
+        Ok(Nftables(Mutex::new(Netlink::open(NETLINK_NETFILTER)?)))
+    }
+
+    fn socket(&self) -> MutexGuard<'_, Netlink> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn commit(&self, batch: Batch) -> io::Result<()> {
+        let boundary = |kind| message(kind, 0, &u32::from(SUBSYSTEM).to_be_bytes());
+        self.socket().execute_all(&[boundary(MSG_BATCH_BEGIN), batch.messages, boundary(MSG_BATCH_END)].concat())
+    }
+
+    pub(super) fn has_chain(&self, table: &str, chain: &str) -> bool {
+        self.socket().execute(MSG_GETCHAIN, &body(table, &[text(CHAIN_NAME, chain)])).is_ok()
+    }
+}
