@@ -166,14 +166,9 @@ pub(crate) fn open_root(options: &MachineOptions) -> io::Result<RootMounts> {
     })
 }
 
-/// Makes `root` the root directory, with /proc, /sys and /dev of the calling process's namespaces, and adds the machine's
-/// files and mounts. The process must be the machine's root user, and in the directory where [`open_root`] left it.
-pub(crate) fn enter(
-    root: RootMounts,
-    launch: &LaunchRecord,
-    secrets: &SecretFiles,
-    resolv_conf: Option<String>,
-) -> io::Result<()> {
+/// Makes `root` the root directory, with /proc, /sys and /dev of the calling process's namespaces. The process must
+/// be the machine's root user, and in the directory where [`open_root`] left it.
+pub(crate) fn enter(root: &RootMounts, launch: &LaunchRecord) -> io::Result<()> {
     let options = &launch.spec.options;
     let parts = SystemMounts::create(options.shm_bytes, options.guarded)?;
     io_context("failed to mount the root file system", sys::attach_mount(&root.tree, c"."))?;
@@ -189,11 +184,17 @@ pub(crate) fn enter(
     // A failure is fatal only for systemd. Other processes still run without cgroupfs, and assume that they have the
     // host's resources.
     cgroupfs::mount_cgroups(delegate)
-        .or_else(|error| if delegate { io_context("failed to mount cgroups", Err(error)) } else { Ok(()) })?;
+        .or_else(|error| if delegate { io_context("failed to mount cgroups", Err(error)) } else { Ok(()) })
+}
+
+/// Adds the machine's files and mounts after [`enter`]. The networks must be attached, since sysctls and `/etc/hosts`
+/// depend on them.
+pub(crate) fn configure(root: RootMounts, launch: &LaunchRecord, secrets: &SecretFiles) -> io::Result<()> {
+    let options = &launch.spec.options;
     sysctl::set(&options.sysctls)?;
     system_mounts::mask_paths(options.guarded)?;
     nix_context("failed to set the hostname", nix::unistd::sethostname(launch.host_name()))?;
-    standard_files::populate(launch, resolv_conf)?;
+    standard_files::populate(launch, launch.resolv_conf())?;
     nested::mount(options, &root.volumes)?;
     root.sockets.iter().try_for_each(system_mounts::attach_sockets)?;
     injected::mount_files(&options.files, secrets)?;

@@ -39,8 +39,10 @@ const ISOLATION_TIMEOUT: Duration = Duration::from_secs(15);
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause after a failed action.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Wakeups within this time share one pass.
+/// Average pause between passes under constant changes.
 const DEBOUNCE: Duration = Duration::from_millis(2);
+/// Idle time that counts towards later pauses, so that the passes of a single start follow each other at once.
+const IDLE_CREDIT_MAX: Duration = Duration::from_millis(20);
 
 enum ActionResult {
     Succeeded(MachineId),
@@ -83,8 +85,10 @@ pub(crate) async fn run(agent: Arc<Agent>) {
     // Runs as a separate task, so that `select!` does not cancel the read.
     let mut first_read = JoinSet::from_iter([wait_until_caught_up(agent.cluster.clone())]);
     let mut isolated = pin!(tokio::time::sleep(ISOLATION_TIMEOUT));
+    let mut idle_credit = Duration::ZERO;
     loop {
         reconciler.reconcile().await;
+        let idle_since = Instant::now();
         tokio::select! {
             biased;
             () = agent.cluster.shutdown().cancelled() => return,
@@ -104,7 +108,11 @@ pub(crate) async fn run(agent: Arc<Agent>) {
         while let Ok(outcome) = finished.try_recv() {
             reconciler.on_finished(outcome);
         }
-        tokio::time::sleep(DEBOUNCE).await;
+        idle_credit = IDLE_CREDIT_MAX.min(idle_credit + idle_since.elapsed());
+        match idle_credit.checked_sub(DEBOUNCE) {
+            Some(rest) => idle_credit = rest,
+            None => tokio::time::sleep(DEBOUNCE).await,
+        }
     }
 }
 

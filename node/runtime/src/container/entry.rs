@@ -18,6 +18,7 @@ use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
 
 use super::client::{StatusFeed, dial, send_request};
+use super::usage_cache::UsageCache;
 use super::{io_error, machine_dir};
 use crate::cgroup::{self, Group, Host, Usage};
 use crate::limits::{ADOPTIONS_MAX, CONTROL_TIMEOUT, KILL_TIMEOUT};
@@ -64,12 +65,14 @@ pub(crate) struct Shared {
     /// See [`Shared::hold_root`].
     pub(super) roots: Mutex<BTreeMap<MachineId, OwnedFd>>,
     adopted: OnceCell<()>,
+    usage: Mutex<UsageCache>,
 }
 
 impl Shared {
     pub(crate) fn new(data: PathBuf, prefix: String, host: Host) -> Arc<Self> {
         let (changed, adopted) = (watch::Sender::new(0), OnceCell::new());
-        Arc::new(Shared { data, prefix, host, changed, entries: Mutex::default(), roots: Mutex::default(), adopted })
+        let (entries, roots, usage) = Default::default();
+        Arc::new(Shared { data, prefix, host, changed, entries, roots, adopted, usage })
     }
 
     pub(crate) fn machines_dir(&self) -> PathBuf {
@@ -432,7 +435,11 @@ impl Shared {
     }
 
     fn observe(&self, id: MachineId) -> Option<ObservedMachine> {
-        let status = self.status(id).ok()?;
+        let recent_usage = || {
+            let mut cache = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
+            cache.get(id, KernelClock.boottime(), &|| self.group(id).usage())
+        };
+        let status = self.status_with(id, &recent_usage).ok()?;
         let entries = self.entries();
         let entry = entries.get(&id)?;
         let LastStatus { line, was_killed: lost, .. } = entry.status.borrow().clone();
@@ -455,10 +462,14 @@ impl Shared {
 
     /// The status of a machine with its use of CPU and memory now.
     pub(crate) fn status(&self, id: MachineId) -> Result<MachineStatus, RuntimeError> {
+        self.status_with(id, &|| self.group(id).usage())
+    }
+
+    fn status_with(&self, id: MachineId, usage: &dyn Fn() -> Usage) -> Result<MachineStatus, RuntimeError> {
         let LastStatus { line, up, .. } = self.last_status(id)?;
         let launched = self.launch_counters(id);
         let unrecorded = || (up && launched.is_none()).then(|| NO_RECORD_REASON.to_owned());
-        let usage = if up { self.group(id).usage() } else { Usage::default() };
+        let usage = if up { usage() } else { Usage::default() };
         Ok(MachineStatus {
             id,
             epoch: launched.map_or(0, |(epoch, _)| epoch),

@@ -23,6 +23,7 @@ mod reply_routing;
 mod resize;
 mod sessions;
 mod sweep;
+mod usage_cache;
 
 use std::fs;
 use std::io;

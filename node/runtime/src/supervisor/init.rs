@@ -26,7 +26,8 @@ use crate::cgroup::Group;
 use crate::record::LaunchRecord;
 use crate::{SecretFiles, kernel_tables, process, rootfs, sys, terminal};
 
-/// From the supervisor: the UID and GID maps are written and the overlay is mounted.
+/// From the supervisor, twice: when the id maps are written and the overlay is mounted, and when the networks are
+/// attached.
 pub(crate) const PROCEED: u8 = b'G';
 /// From the supervisor: forward the signal in the next byte to the main process.
 pub(crate) const SIGNAL: u8 = b'S';
@@ -86,10 +87,35 @@ fn run(args: &InitArguments<'_>) -> io::Result<()> {
     // Join the cgroup while this process still has the host's mounts and privileges. The supervisor mounts the root
     // meanwhile.
     args.join_cgroup.map_or(Ok(()), |group| group.join())?;
-    let mut go = [0; 2];
-    if read(&args.supervisor, &mut go)? == 0 || go[0] != PROCEED {
+    wait_to_proceed(args)?;
+    // The daemon attaches the networks meanwhile. Report a failure only afterwards, or the daemon would report its own
+    // error in place of this one.
+    let root = enter_root(args);
+    wait_to_proceed(args)?;
+    rootfs::configure(root?, args.launch, args.secrets)?;
+    sys::loopback_up()?;
+    if args.launch.spec.options.init.is_main_process() {
+        write(&args.supervisor, &[WILL_EXEC])?;
+        return Err(exec_main_process(args));
+    }
+    let child = spawn_main_process(args)?;
+    write(&args.supervisor, &[RUNNING])?;
+    let code = wait_for_main_process(args, child)?;
+    let mut message = vec![EXITED];
+    message.extend_from_slice(&code.to_le_bytes());
+    write(&args.supervisor, &message)?;
+    Ok(())
+}
+
+fn wait_to_proceed(args: &InitArguments<'_>) -> io::Result<()> {
+    let mut message = [0; 2];
+    if read(&args.supervisor, &mut message)? == 0 || message[0] != PROCEED {
         return Err(io::Error::other("the supervisor has exited"));
     }
+    Ok(())
+}
+
+fn enter_root(args: &InitArguments<'_>) -> io::Result<rootfs::RootMounts> {
     let options = &args.launch.spec.options;
     rootfs::sysctl::set_early(&options.sysctls);
     // Unshare only now, so that the cgroup namespace is rooted at the machine's cgroup and the mount namespace includes
@@ -104,19 +130,8 @@ fn run(args: &InitArguments<'_>) -> io::Result<()> {
     // Changing UIDs cleared the parent-death signal.
     prctl::set_pdeathsig(Signal::SIGKILL)?;
     kernel_tables::set_machine_limits();
-    rootfs::enter(root, args.launch, args.secrets, args.launch.resolv_conf())?;
-    sys::loopback_up()?;
-    if options.init.is_main_process() {
-        write(&args.supervisor, &[WILL_EXEC])?;
-        return Err(exec_main_process(args));
-    }
-    let child = spawn_main_process(args)?;
-    write(&args.supervisor, &[RUNNING])?;
-    let code = wait_for_main_process(args, child)?;
-    let mut message = vec![EXITED];
-    message.extend_from_slice(&code.to_le_bytes());
-    write(&args.supervisor, &message)?;
-    Ok(())
+    rootfs::enter(&root, args.launch)?;
+    Ok(root)
 }
 
 /// Makes this process root of its user namespace.
