@@ -191,7 +191,7 @@ impl Agent {
         self.upgrade_hook(|hooks| &hooks.migration)
     }
 
-    pub(crate) fn network(&self) -> Result<Arc<dyn NetworkHooks>, Refusal> {
+    pub fn network(&self) -> Result<Arc<dyn NetworkHooks>, Refusal> {
         self.upgrade_hook(|hooks| &hooks.network)
     }
 

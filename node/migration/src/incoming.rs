@@ -57,7 +57,7 @@ pub(crate) async fn serve(starting: Starting<Migrator>, request: StreamRequest) 
 }
 
 /// Checks that the ledger has this move from `source` to this node. Writes the marker before any data arrives, and
-/// fetches the image up front so that it does not add to the outage.
+/// prepares the networks and the image up front so that they do not add to the outage.
 async fn prepare_move(migrator: &Migrator, source: NodeId, id: MoveId, machine: MachineId) -> Result<(), Refusal> {
     let announced = || {
         migrator.cluster.ledger().read(|state| {
@@ -65,7 +65,7 @@ async fn prepare_move(migrator: &Migrator, source: NodeId, id: MoveId, machine: 
             let placement = record.placement?;
             let moving = placement.active_move?;
             let ours = moving.id == id && moving.to == migrator.cluster.me() && placement.node == source;
-            ours.then_some((record.image, placement.epoch))
+            ours.then_some((record.image, placement.epoch, record.interfaces.first().map(|_| record.revision)))
         })
     };
     let mut changed = migrator.cluster.ledger().changed();
@@ -78,12 +78,15 @@ async fn prepare_move(migrator: &Migrator, source: NodeId, id: MoveId, machine: 
         }
     };
     let found = tokio::time::timeout(ANNOUNCE_TIMEOUT, wait).await.ok().flatten();
-    let (image, epoch) = found.ok_or_else(|| {
+    let (image, epoch, network_revision) = found.ok_or_else(|| {
         Refusal::new("no-move", "cannot receive the machine: the ledger has no record of this move to this node")
     })?;
     let marker = MarkerV1 { machine, id, epoch };
     migrator.agent.markers().incoming.add(marker).map_err(storage_error)?;
     migrator.agent.runtime().prepare_incoming(machine).await;
+    if let Some(revision) = network_revision {
+        migrator.agent.network()?.wait_synced(revision).await;
+    }
     migrator.images.ensure_image(image).await.map(drop)
 }
 

@@ -113,14 +113,19 @@ impl Payload {
         Ok(remaining)
     }
 
+    /// Zero if the amount is unknown.
+    async fn unsent_bytes(&mut self) -> Result<u64, Refusal> {
+        let mut unsent = 0;
+        for part in &mut self.parts {
+            unsent += part.unsent_bytes().await.map_err(transfer_error)?;
+        }
+        Ok(unsent)
+    }
+
     /// Syncs until the machine has written little since the last sync.
     async fn sync_until_quiet(&mut self) -> Result<(), Refusal> {
         for _ in 0..QUIET_SYNCS_MAX {
-            let mut unsent = 0;
-            for part in &mut self.parts {
-                unsent += part.unsent_bytes().await.map_err(transfer_error)?;
-            }
-            if unsent <= QUIET_BYTES {
+            if self.unsent_bytes().await? <= QUIET_BYTES {
                 break;
             }
             self.sync_once().await?;
@@ -268,7 +273,10 @@ async fn send_live(
                 STOP_PERMILLE + (u128::from(total - remaining) * MEMORY_PERMILLE / u128::from(total)) as u32,
             );
             if next <= Instant::now() {
-                payload.sync_once().await?;
+                // A sync that is still running when the guest pauses adds to the outage, so skip small ones.
+                if !(1..=QUIET_BYTES).contains(&payload.unsent_bytes().await?) {
+                    payload.sync_once().await?;
+                }
                 next = Instant::now() + SYNC_INTERVAL;
             } else if updates.changed().await.is_err() {
                 break Err(cancelled_error());

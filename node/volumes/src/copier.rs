@@ -16,9 +16,9 @@ use fabric::transport::Class;
 use fabric::{human, records, wire};
 use futures_util::future::join_all;
 use raft_store::command::{Command, VolumeCommand};
-use raft_store::state::State;
+use raft_store::state::{Topic, State};
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_cluster::wait_for_ledger;
+use smartnode_cluster::wait_for_topics;
 use smartnode_storage::volumes::{SyncResult, VolumeError};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -93,7 +93,7 @@ fn is_current(state: &State, set: &[MemberConfig], me: NodeId) -> bool {
 /// Syncs copies until shutdown.
 pub(crate) async fn run(manager: Arc<VolumeManager>) {
     let cluster = &manager.cluster;
-    let (mut ledger, mut tasks) = (cluster.ledger().changed(), JoinSet::new());
+    let (mut ledger, mut tasks) = (cluster.ledger().watch(&[Topic::Node(cluster.me()), Topic::Settings]), JoinSet::new());
     let (mut busy, mut tracked) = (BTreeSet::new(), BTreeSet::new());
     loop {
         let copied: BTreeSet<VolumeId> = cluster.ledger().read(|state| {
@@ -136,6 +136,7 @@ async fn sync_set(manager: Arc<VolumeManager>, set: Vec<MemberConfig>) -> Vec<Me
     // complete.
     let interval_ms = |member: &MemberConfig| if member.is_stranded { 0 } else { member.every_ms };
     let every_ms = set.iter().filter(|member| member.is_replicated).map(interval_ms).min().unwrap_or_default();
+    let topics = [Topic::Node(cluster.me()), Topic::Nodes, Topic::Tenants, Topic::Settings];
     while cluster.ledger().read(|state| is_current(state, &set, cluster.me())) {
         let started = Instant::now();
         let updated = update_copies(&manager, &set).await;
@@ -151,7 +152,7 @@ async fn sync_set(manager: Arc<VolumeManager>, set: Vec<MemberConfig>) -> Vec<Me
         tokio::select! {
             biased;
             () = tokio::time::sleep(delay.max(SYNC_GAP_MIN)) => {}
-            () = wait_for_ledger(cluster, |state| !is_current(state, &set, cluster.me())) => {}
+            () = wait_for_topics(cluster, &topics, |state| !is_current(state, &set, cluster.me())) => {}
         }
     }
     set
@@ -364,7 +365,7 @@ async fn catch_up(
     is_current: &(dyn Fn() -> bool + Sync),
 ) -> Result<UpdateOutcome, Refusal> {
     while is_current() {
-        let (at_ms, results) = match sets::sync(manager, &plan.members, Some(PASS_TIME_LIMIT), is_current).await {
+        let (at_ms, results) = match sets::sync(manager, &plan.members, Some(PASS_TIME_LIMIT), false, is_current).await {
             Err(VolumeError::Preempted) => break,
             result => result?,
         };

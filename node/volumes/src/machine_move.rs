@@ -9,6 +9,7 @@ use fabric::compact::CompactSort;
 use fabric::ids::{Digest, NodeId, VolumeId};
 use fabric::model::{MachineRecord, VolumeRecord};
 use fabric::rpc::Refusal;
+use futures_util::future::join_all;
 use smartnode_agent::mounted_volumes;
 use smartnode_storage::stream::StreamError;
 use smartnode_storage::transfer::{LayerSender, PreparedLayer, SendError};
@@ -37,6 +38,8 @@ struct SetTransfer {
     /// The members that have a stream to the destination.
     connected: BTreeSet<VolumeId>,
     sent_bytes: u64,
+    /// Whether the machines of all members are stopped or paused.
+    is_idle: bool,
 }
 
 /// Creates the transfer of one local volume to another node, with or without a machine.
@@ -59,6 +62,7 @@ fn set_transfer(manager: &Arc<VolumeManager>, members: Vec<Member>, to: NodeId) 
         retries_left: RETRIES_MAX,
         connected: BTreeSet::new(),
         sent_bytes: 0,
+        is_idle: false,
     })
 }
 
@@ -109,7 +113,7 @@ impl SetTransfer {
                     self.connected.insert(member.volume);
                 }
             }
-            let syncs = match sets::sync(&self.manager, &self.members, None, &|| true).await {
+            let syncs = match sets::sync(&self.manager, &self.members, None, self.is_idle, &|| true).await {
                 // The sync was preempted, because another machine attached a volume or a volume grew. Empty results
                 // make all copies reconnect.
                 Err(VolumeError::Preempted) => vec![SyncResult::default(); self.members.len()],
@@ -198,6 +202,8 @@ impl LayerSender for SetTransfer {
     }
 
     async fn unsent_bytes(&mut self) -> Result<u64, SendError> {
+        // The machine may be stopped next, and its last sync must not queue behind the previous one.
+        join_all(self.members.iter().map(|member| self.manager.store.wait_applied(member.volume, self.to))).await;
         let mut bytes = 0;
         for member in &self.members {
             bytes += self.manager.store.unsent_bytes(member.volume).await.map_err(|error| send_error(error.into()))?;
@@ -213,6 +219,7 @@ impl LayerSender for SetTransfer {
     }
 
     async fn finish_paused(mut self: Box<Self>) -> Result<PreparedLayer, SendError> {
+        self.is_idle = self.moving_count == self.members.len();
         while self.sync_once().await?.is_some() {}
         // Dropping `self` detaches the copy in the background, so the stopped machine does not wait for that.
         Ok(PreparedLayer { digest: Digest::default(), sent_bytes: self.sent_bytes, passes: Vec::new() })

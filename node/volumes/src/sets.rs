@@ -99,6 +99,7 @@ pub(crate) async fn sync(
     manager: &VolumeManager,
     members: &[Member],
     pass_time: Option<Duration>,
+    is_idle: bool,
     is_current: &(dyn Fn() -> bool + Sync),
 ) -> Result<(u64, Vec<SyncResult>), VolumeError> {
     let (at_ms, members) =
@@ -110,7 +111,7 @@ pub(crate) async fn sync(
     };
     let is_current = || is_current() && !members.iter().any(is_newly_listed);
     let atomic = manager.cluster.ledger().read(|state| state.settings.feature_level >= ATOMIC_LEVEL);
-    let set = SetSync { members: members.clone(), atomic, pass_time_limit: pass_time, is_current: &is_current };
+    let set = SetSync { members: members.clone(), atomic, pass_time_limit: pass_time, is_idle, is_current: &is_current };
     Ok((at_ms, manager.store.sync_set(&set).await?))
 }
 
@@ -149,7 +150,7 @@ async fn send_locally(
 ) -> Result<u64, Refusal> {
     while wanted() {
         let (at_ms, members) = stamp_members(manager, members, &|_| vec![copy]);
-        let set = SetSync { members, atomic: false, pass_time_limit: None, is_current: &|| true };
+        let set = SetSync { members, atomic: false, pass_time_limit: None, is_idle: false, is_current: &|| true };
         let syncs = manager.store.sync_set(&set).await?;
         if syncs.iter().all(|result| result.copies.contains(&copy)) {
             return Ok(at_ms);

@@ -487,6 +487,12 @@ impl Volumes for HostVolumes {
         problem.await.ok()?
     }
 
+    async fn wait_applied(&self, volume: VolumeId, node: NodeId) {
+        let state = self.state(volume);
+        let mut live = state.live.lock().await;
+        live.wait_applied(node, &mut state.preempt.subscribe()).await;
+    }
+
     async fn unsent_bytes(&self, volume: VolumeId) -> Result<u64, VolumeError> {
         self.state(volume).live.clone().lock_owned().await.unsent_bytes().await
     }

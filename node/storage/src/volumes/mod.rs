@@ -297,6 +297,12 @@ pub trait Volumes: Send + Sync {
         None
     }
 
+    /// Waits until the copy on `node` has applied its last checkpoint to its image. A copy acknowledges a checkpoint
+    /// before that, and its next sync would have to wait.
+    async fn wait_applied(&self, volume: VolumeId, node: NodeId) {
+        let _ = (volume, node);
+    }
+
     /// The largest lag of an active copy: the bytes written since the last checkpoint.
     async fn unsent_bytes(&self, volume: VolumeId) -> Result<u64, VolumeError> {
         let _ = volume;

@@ -86,12 +86,14 @@ pub(super) struct WriteWatch {
 }
 
 impl WriteWatch {
-    pub(super) fn collect_changes(&mut self, image: &Image) -> io::Result<()> {
-        match self.changes.take(image)? {
-            Some(changed) => self.pending.union_with(&changed),
+    /// Returns whether anything may have been written since the last call.
+    pub(super) fn collect_changes(&mut self, image: &Image) -> io::Result<bool> {
+        let changed = self.changes.take(image)?;
+        match &changed {
+            Some(changed) => self.pending.union_with(changed),
             None => self.overflowed = true,
         }
-        Ok(())
+        Ok(changed.is_none_or(|changed| !changed.is_empty()))
     }
 }
 
@@ -163,6 +165,12 @@ impl Replica {
         }
     }
 
+    async fn compare(&mut self, request: CompareRequestV1) -> Result<CompareResponseV1, VolumeError> {
+        write_record(&mut self.pipe.writer, &request).await?;
+        stream::flush(&mut self.pipe.writer).await?;
+        Ok(read_record::<CompareResponseV1>(&mut self.pipe.reader, RESPONSE_TIMEOUT).await?)
+    }
+
     /// Compares some chunks of unknown state, and sends some of the missing blocks.
     async fn run_pass(
         &mut self,
@@ -182,9 +190,7 @@ impl Replica {
                 .iter()
                 .zip(first..)
                 .for_each(|(digest, chunk)| lock_watch(watch).changes.record_read(chunk, digest));
-            write_record(&mut self.pipe.writer, &CompareRequestV1 { first, digests }).await?;
-            stream::flush(&mut self.pipe.writer).await?;
-            let response: CompareResponseV1 = read_record(&mut self.pipe.reader, RESPONSE_TIMEOUT).await?;
+            let response = self.compare(CompareRequestV1 { first, digests }).await?;
             for chunk in response.chunks.into_iter().filter(|chunk| (first..first + count).contains(chunk)) {
                 self.missing.insert(chunk * CHUNK_BLOCKS, CHUNK_BLOCKS);
             }
@@ -358,6 +364,15 @@ impl LiveVolume {
 
     fn handles(&self) -> Option<VolumeHandles> {
         Some((self.device.clone()?, self.image.clone()?, self.watch.clone()?))
+    }
+
+    /// See [`super::Volumes::wait_applied`]. A copy that fails or is preempted is disconnected.
+    pub(crate) async fn wait_applied(&mut self, node: NodeId, preempt: &mut Preemption) {
+        let Some(mut replica) = self.replicas.remove(&node) else { return };
+        // A copy handles requests in order, so any response will do.
+        let empty = CompareRequestV1 { first: 0, digests: Vec::new() };
+        let Ok(response) = preemptible(preempt, replica.compare(empty)).await else { return };
+        self.restore_replicas(vec![(node, response.map(|_| replica))]);
     }
 
     /// The largest lag of an active copy in bytes, including unflushed data; 0 if measuring it would take as long as a

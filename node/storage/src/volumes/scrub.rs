@@ -160,7 +160,7 @@ impl LiveVolume {
         let primary = blocking(move || {
             let _guard = guard;
             let primary = image.chunk_digests(&wanted)?;
-            lock_watch(&shared).collect_changes(&image).map(|()| primary)
+            lock_watch(&shared).collect_changes(&image).map(|_| primary)
         });
         let primary = primary.await??;
         self.record_writes(&watch);

@@ -40,6 +40,8 @@ pub struct SetSync<'a> {
     pub atomic: bool,
     /// Time limit for sending a large batch in one pass. The rest is sent in the next pass.
     pub pass_time_limit: Option<Duration>,
+    /// Whether all machines that use the volumes are stopped or paused, so that freezing them is usually unnecessary.
+    pub is_idle: bool,
     /// Whether the request is still valid. Called between the checkpoint and its commit, because a machine may have
     /// started to write to an additional volume by then.
     pub is_current: &'a (dyn Fn() -> bool + Sync),
@@ -126,7 +128,7 @@ mod tests {
             required: required.to_vec(),
         };
         let members = vec![member(0, &[node]), member(1, &[node]), member(2, &[])];
-        let mut set = SetSync { members, atomic: true, pass_time_limit: None, is_current: &|| true };
+        let mut set = SetSync { members, atomic: true, pass_time_limit: None, is_idle: false, is_current: &|| true };
         assert_eq!(set.committable_members(node, &|_| true), [0, 1, 2]);
         assert_eq!(
             set.committable_members(node, &|index| index != 2),

@@ -279,7 +279,13 @@ async fn a_paused_first_copy_resumes_and_commits_only_when_complete() {
         primary.connect_copy(VOLUME, COPY, near).await.unwrap();
         for syncs in 1..100 {
             let members = vec![SetMember { volume: VOLUME, stamp: stamp(syncs), copies: vec![COPY], required: vec![] }];
-            let set = SetSync { members, atomic: true, pass_time_limit: Some(Duration::ZERO), is_current: &|| true };
+            let set = SetSync {
+                members,
+                atomic: true,
+                pass_time_limit: Some(Duration::ZERO),
+                is_idle: false,
+                is_current: &|| true,
+            };
             if primary.sync_set(&set).await.unwrap()[0].copies == [COPY] {
                 assert!(syncs > 3, "the transfer did not pause");
                 return primary.disconnect_copy(VOLUME, COPY).await;
@@ -292,4 +298,39 @@ async fn a_paused_first_copy_resumes_and_commits_only_when_complete() {
     let path = |name| directory.path().join(name).join(VOLUME.to_string()).join(IMAGE);
     let digests = |name| Image::open(&path(name)).unwrap().digests(0, SIZE >> 20).unwrap();
     assert_eq!(digests("pauses"), digests("slow"));
+}
+
+#[tokio::test]
+#[ignore = "needs root and loop devices"]
+async fn idle_volume_is_copied_without_a_freeze() {
+    unshare_mounts();
+    let directory = tempfile::tempdir().unwrap();
+    let primary = node_with_volume(directory.path(), "idle").await;
+    let mounted = Mounted::new(&primary, VOLUME, directory.path().join("mounted")).await;
+    let other = HostVolumes::new(directory.path().join("next"), format!("smartnode-next-{}", std::process::id()));
+    let (near, far) = pipes();
+    let sending = async {
+        primary.connect_copy(VOLUME, COPY, near).await.unwrap();
+        primary.sync_one(VOLUME, stamp(1)).await.unwrap();
+        // Background writeback can force a freeze, so allow several attempts.
+        for nonce in 2..20 {
+            fs::write(mounted.0.join(nonce.to_string()), "not flushed").unwrap();
+            let members = vec![SetMember { volume: VOLUME, stamp: stamp(nonce), copies: vec![COPY], required: vec![] }];
+            let set = SetSync { members, atomic: true, pass_time_limit: None, is_idle: true, is_current: &|| true };
+            let result = primary.sync_set(&set).await.unwrap().remove(0);
+            if result.copies == [COPY] && result.pause.is_zero() {
+                primary.wait_applied(VOLUME, COPY).await;
+                assert_eq!(other.list_local().await.unwrap()[&VOLUME].stamp, Some(stamp(nonce)));
+                primary.disconnect_copy(VOLUME, COPY).await;
+                return nonce.to_string();
+            }
+        }
+        panic!("every sync froze the volume");
+    };
+    let mut space = |_: u64| -> Option<u64> { None };
+    let (last_file, received) = tokio::join!(sending, other.receive(VOLUME, far, &mut space));
+    received.unwrap();
+    other.begin_epoch(VOLUME, 2, EpochOrigin::Epoch(1), SIZE).await.unwrap();
+    let moved = Mounted::new(&other, VOLUME, directory.path().join("moved")).await;
+    assert_eq!(fs::read_to_string(moved.0.join(last_file)).unwrap(), "not flushed");
 }

@@ -78,7 +78,7 @@ impl HostVolumes {
         let copies = self.state(volume).live.lock().await.replicas.keys().copied().collect();
         let members = vec![crate::volumes::SetMember { volume, stamp, copies, required: Vec::new() }];
         Ok(self
-            .send_set(&SetSync { members, atomic: true, pass_time_limit: None, is_current: &|| true })
+            .send_set(&SetSync { members, atomic: true, pass_time_limit: None, is_idle: false, is_current: &|| true })
             .await?
             .remove(0))
     }

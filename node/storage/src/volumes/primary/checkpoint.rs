@@ -123,7 +123,7 @@ pub(crate) async fn sync(
     }
     if is_unchanged {
         active.iter_mut().for_each(|source| source.result.copies = source.ready_copies.clone());
-    } else if let Some(deltas) = capture_deltas(&mut active).await? {
+    } else if let Some(deltas) = capture_deltas(&mut active, set.is_idle).await? {
         if !(set.is_current)() {
             return Err(VolumeError::Preempted);
         }
@@ -149,7 +149,7 @@ fn drop_blocked_copies(set: &SetSync<'_>, sources: &mut [Source<'_>]) {
 }
 
 /// Reads the remaining changes of all sources as of one instant. Returns `None` if too much has changed.
-async fn capture_deltas(sources: &mut [&mut Source<'_>]) -> Result<Option<Vec<Delta>>, VolumeError> {
+async fn capture_deltas(sources: &mut [&mut Source<'_>], is_idle: bool) -> Result<Option<Vec<Delta>>, VolumeError> {
     let (mut targets, mut guards) = (Vec::new(), Vec::new());
     for source in sources.iter_mut() {
         targets.push(source.pause_target()?);
@@ -157,7 +157,7 @@ async fn capture_deltas(sources: &mut [&mut Source<'_>]) -> Result<Option<Vec<De
     }
     let captured = blocking(move || {
         let _guards = guards;
-        pause::capture(targets)
+        pause::capture(targets, is_idle)
     });
     let Capture { deltas, pause } = captured.await??;
     for source in sources {

@@ -74,8 +74,9 @@ impl Paused {
     }
 }
 
-/// Reads the missing blocks of all targets as of one instant, by pausing all volumes before reading any.
-pub(super) fn capture(mut targets: Vec<Target>) -> io::Result<Capture> {
+/// Reads the missing blocks of all targets as of one instant, by pausing all volumes before reading any. See
+/// [`crate::volumes::SetSync::is_idle`].
+pub(super) fn capture(mut targets: Vec<Target>, is_idle: bool) -> io::Result<Capture> {
     let (mut limit, mut are_traced) = (Duration::ZERO, true);
     for Target { handles: (device, _, watch), .. } in &targets {
         if device.is_mounted() {
@@ -88,6 +89,13 @@ pub(super) fn capture(mut targets: Vec<Target>) -> io::Result<Capture> {
     }
     if are_traced && !add_latest_writes(&mut targets)? {
         return Ok(Capture::default());
+    }
+    if is_idle
+        && are_traced
+        && targets.iter().all(|target| target.handles.0.is_mounted())
+        && let Some(deltas) = read_unfrozen(&targets)?
+    {
+        return Ok(Capture { deltas: Some(deltas), pause: Duration::ZERO });
     }
     let paused = pause_all(&targets, limit)?;
     let since = paused.iter().filter_map(Paused::frozen_since).min();
@@ -135,14 +143,29 @@ fn read_deltas(targets: &mut [Target], paused: &[Paused]) -> io::Result<Option<V
         return Ok(None);
     }
     let mut deltas = Vec::new();
-    for (Target { handles: (_, image, _), missing }, paused) in targets.iter().zip(paused) {
-        let runs =
-            missing.runs(CHUNK_BLOCKS).into_iter().map(|run| BlockRun::read(image, run)).collect::<io::Result<_>>()?;
-        deltas.push(Delta {
-            runs,
-            size_bytes: image.block_count()? * BLOCK,
-            is_unmounted: paused.frozen_since().is_none(),
-        });
+    for (target, paused) in targets.iter().zip(paused) {
+        deltas.push(read_delta(target, paused.frozen_since().is_none())?);
     }
     Ok(Some(deltas))
+}
+
+/// Reads flushed volumes without freezing them, which would take about 50 ms. Returns `None` if a write has completed
+/// since [`add_latest_writes`]. Otherwise the blocks are those that a power cut would have left, and the next mount
+/// replays the ext4 journal.
+fn read_unfrozen(targets: &[Target]) -> io::Result<Option<Vec<Delta>>> {
+    let mut deltas = Vec::new();
+    for target in targets {
+        deltas.push(read_delta(target, false)?);
+    }
+    for Target { handles: (_, image, watch), .. } in targets {
+        if lock_watch(watch).collect_changes(image)? {
+            return Ok(None);
+        }
+    }
+    Ok(Some(deltas))
+}
+
+fn read_delta(Target { handles: (_, image, _), missing }: &Target, is_unmounted: bool) -> io::Result<Delta> {
+    let runs = missing.runs(CHUNK_BLOCKS).into_iter().map(|run| BlockRun::read(image, run));
+    Ok(Delta { runs: runs.collect::<io::Result<_>>()?, size_bytes: image.block_count()? * BLOCK, is_unmounted })
 }
