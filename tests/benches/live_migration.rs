@@ -12,7 +12,7 @@ const MOVES: usize = 20;
 
 /// Measures the outage that the nodes report, and a client's longest wait.
 pub(crate) fn bench_live_moves(log: &ProgressLog) -> Result<Vec<Row>> {
-    let title = "VM live migration downtime, from pause to confirmation by the destination";
+    let title = "VM live migration downtime, from pause to confirmation by the destination (veth)";
     let mut reported = Row::new("move-live", title, "ms", &[Goal::at_most(Statistic::P95, 130.0)]);
     let mut observed = Row::new("move-live-client", "Longest client echo delay during a VM live migration", "ms", &[]);
     let cluster = Cluster::new(3, "blive");

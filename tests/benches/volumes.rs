@@ -10,12 +10,14 @@ use smartnode_tests::report::{Goal, Row, Statistic};
 use smartnode_tests::{Cluster, poll, smartnode};
 
 use crate::ProgressLog;
+use crate::disks::NodeDisk;
 use crate::idle::{pause, process_usage};
 use crate::moves::{lxd_moves, move_once};
 use crate::nodes::until_image_everywhere;
 use crate::peers::lxd;
 
 /// Writes a 1 GiB file once, then runs `counter-server` while rewriting a different 1 % of the file every second.
+/// Records when the stop signal arrives.
 const WRITE_SCRIPT: &str = r#"
     [ -f /data/whole ] || { dd if=/dev/urandom of=/data/blob bs=1M count=1024 && echo > /data/whole; } || exit 1
     part=0
@@ -24,13 +26,25 @@ const WRITE_SCRIPT: &str = r#"
         part=$(((part + 1) % 100))
         sleep 1
     done &
-    exec "$1" counter-server --port 8080 --file /data/count
+    trap 'echo $EPOCHREALTIME > /data/stopped; exit' TERM
+    "$1" counter-server --port 8080 --file /data/count &
+    wait
 "#;
 const MOVES: usize = 8;
 
+/// Milliseconds from the stop signal of the machine's previous run to the exec of its current one.
+fn stop_to_exec_ms(cluster: &Cluster) -> Result<f64> {
+    let stopped: f64 = cluster.exec(0, "counter", &["/bin/dd", "if=/data/stopped"]).ok().stdout.trim().parse()?;
+    let machine = cluster.inspect(0, "counter").context("machine counter not found")?;
+    Ok(machine["status"]["started_ms"].as_f64().context("the machine has no start time")? - stopped * 1e3)
+}
+
 /// Measures moves of a machine that rewrites 1 % of its 1 GiB volume every second.
 pub(crate) fn bench_moves(log: &ProgressLog) -> Result<Vec<Row>> {
-    let title = "Migration downtime of a machine with a 1 GiB volume (1% rewritten per second)";
+    let title = "Move of a machine with a 1 GiB volume (1% rewritten per second), from stop signal to exec (veth)";
+    let mut exec = Row::new("move-volume-exec", title, "ms", &[Goal::at_most(Statistic::P95, 70.0)]);
+    exec.add_note("Each node has its own loop device with journaled ext4. The devices share one physical disk");
+    let title = "Longest client wait during the move of a machine with a 1 GiB volume (1% rewritten per second)";
     let mut row = Row::new("move-volume", title, "ms", &[Goal::at_most(Statistic::P95, 100.0)]);
     let mut total = Row::new(
         "move-volume-command",
@@ -38,13 +52,18 @@ pub(crate) fn bench_moves(log: &ProgressLog) -> Result<Vec<Row>> {
         "ms",
         &[],
     );
-    let cluster = Cluster::new(3, "bmvol");
+    let disks = [NodeDisk::create()?, NodeDisk::create()?, NodeDisk::create()?];
+    let mut cluster = Cluster::with_hosts(disks.len(), "bmvol");
+    for (at, disk) in disks.iter().enumerate() {
+        cluster.lab.host_mut(at).data_dir = disk.data_dir();
+    }
+    cluster.form();
     let binary = smartnode().display().to_string();
-    cluster.cli(0, &["image", "from-host", "busy", &binary, "/bin/sh", "/bin/dd", "/bin/sleep"]).ok();
+    cluster.cli(0, &["image", "from-host", "busy", &binary, "/bin/bash", "/bin/dd", "/bin/sleep"]).ok();
     until_image_everywhere(&cluster);
     cluster.cli(0, &["volume", "create", "data", "--size", "2GiB"]).ok();
-    let head = ["machine", "create", "counter", "--image", "busy", "--network", "none", "--volume", "data:/data"];
-    let serve = ["--publish", "8080:8080", "--wait", "--", "/bin/sh", "-c", WRITE_SCRIPT, "busy", &binary];
+    let head = ["machine", "create", "counter", "--image", "busy", "--volume", "data:/data"];
+    let serve = ["--publish", "8080:8080", "--wait", "--", "/bin/bash", "-c", WRITE_SCRIPT, "busy", &binary];
     cluster.cli(0, &[&head[..], &serve].concat()).ok();
     let nodes = cluster.lab.hosts().iter().map(|host| SocketAddr::new(host.address, 8080));
     let client = ExternalClient::start(&cluster.lab.switch_namespace(), nodes.collect())
@@ -53,13 +72,15 @@ pub(crate) fn bench_moves(log: &ProgressLog) -> Result<Vec<Row>> {
         let (outage, command) = move_once(&cluster, &client)?;
         row.ours.push(outage);
         total.ours.push(command);
-        log.info(&format!("moved: downtime {outage:.0} ms, total {command:.0} ms"));
+        let exec_ms = stop_to_exec_ms(&cluster)?;
+        exec.ours.push(exec_ms);
+        log.info(&format!("moved: stop to exec {exec_ms:.0} ms, longest wait {outage:.0} ms, total {command:.0} ms"));
     }
     drop(client);
     drop(cluster);
     row.add_peer(lxd::NAME, lxd_moves(log, 1024));
     row.add_note("LXD: total time to stop, move and start a container with 1 GiB of unchanging data on its disk");
-    Ok(vec![row, total])
+    Ok(vec![exec, row, total])
 }
 
 /// Returns the timestamp of a volume's newest complete copy, and how long its sync paused writers. Both are in
