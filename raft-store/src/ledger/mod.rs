@@ -11,11 +11,14 @@ mod demotion;
 mod error;
 mod feed_sync;
 mod freshness;
+mod group;
 mod handlers;
 mod leases;
 mod messages;
+mod proposals;
 mod reads;
 mod recovery;
+mod revisions;
 mod status;
 mod ticks;
 mod timekeeping;
@@ -42,26 +45,28 @@ pub use demotion::erase_replica;
 pub use error::{LedgerError, StartError};
 
 /// The ledger's files in the data directory: the database, the journal, a marker that identifies the database, a
-/// spare's view, and a demoted node's vote floor.
-pub const FILES: [&str; 5] =
-    [crate::store::FILE, crate::store::JOURNAL, crate::store::MARKER_FILE, crate::feed::FILE, crate::store::FLOOR_FILE];
+/// spare's view and its deltas, and a demoted node's vote floor.
+pub const FILES: [&str; 6] =
+    [crate::store::FILE, crate::store::JOURNAL, crate::store::MARKER_FILE, crate::feed::FILE, crate::feed::DELTAS_FILE, crate::store::FLOOR_FILE];
 /// The subset of [`FILES`] that holds secrets.
-pub const SECRET_FILES: [&str; 3] = [crate::store::FILE, crate::store::JOURNAL, crate::feed::FILE];
+pub const SECRET_FILES: [&str; 4] = [crate::store::FILE, crate::store::JOURNAL, crate::feed::FILE, crate::feed::DELTAS_FILE];
 
-pub use crate::store::{HaltKind, HaltReason, Versioned};
+pub use crate::store::{HaltKind, HaltReason, Versioned, Watcher};
+pub use feed_sync::FeedStats;
+pub use group::RaftGroup;
 pub use leases::Renewal;
 #[cfg(test)]
 pub(crate) use messages::fuzz_decoders;
+pub use proposals::Applied;
 pub use recovery::{Recovery, newest_ca, restore};
 pub use status::{LedgerRole, LedgerStatus};
-pub use writes::Applied;
 
 use crate::adaptive_timeouts::clock::{PacedClock, PacedRuntime};
 use crate::command::{Actor, Command};
-use crate::feed::{BlobCache, FeedView};
+use crate::feed::FeedView;
 use crate::network::{Network, Server};
 use crate::state::State;
-use crate::store::{AppliedEntry, LogStore, Raft, Shared, StateMachine, Store};
+use crate::store::{AppliedEntry, AppliedState, LogStore, Raft, Shared, StateMachine, Store};
 use crate::tuning::{self, CLOSE_TIMEOUT, FORWARD_QUEUE_MAX, FORWARDS_IN_FLIGHT};
 use crate::types::{Member, TC};
 use crate::witness;
@@ -139,6 +144,7 @@ struct Inner {
     freshness: Mutex<freshness::Freshness>,
     heartbeat_gap: Arc<Notify>,
     contact: Mutex<LeaderContact>,
+    proposals: proposals::Proposals,
     forward_queue: mpsc::Sender<writes::PendingWrite>,
     forward_permits: Arc<Semaphore>,
     /// Round-robin counter for choosing a relay, or a node to try while no leader is known.
@@ -147,17 +153,13 @@ struct Inner {
     disk: Arc<dyn Disk>,
     /// On a spare, the records that concern this node.
     view: watch::Sender<Arc<FeedView>>,
-    /// Locked while a newer view replaces `view`, on disk and in memory.
-    view_lock: Mutex<()>,
     /// A spare's copy of the whole state, for reads.
     replica: Mutex<Option<Arc<Replica>>>,
     /// `view` converted to a partial [`State`], for reads.
     view_state: Mutex<Option<Arc<Replica>>>,
     fetch_permit: Semaphore,
-    /// Cache of encoded views and states, which spares fetch page by page.
-    blobs: Mutex<BlobCache>,
-    /// Build time and digest of the last full state copy for spares.
-    last_state_blob: Mutex<Option<(Instant, Digest)>>,
+    feed: feed_sync::Feed,
+    recorded_feed: Mutex<revisions::RecordedFeed>,
     /// The newest log index that is visible to local readers.
     announced_index: watch::Sender<u64>,
     /// Nodes that are about to be removed. As leader, this node does not make them voters before the given time.
@@ -243,18 +245,18 @@ impl Registration {
                 freshness: Mutex::default(),
                 heartbeat_gap: Arc::default(),
                 contact: Mutex::default(),
+                proposals: Default::default(),
                 forward_queue: forward,
                 forward_permits: Arc::new(Semaphore::new(FORWARDS_IN_FLIGHT)),
                 next_target: AtomicUsize::new(0),
                 tasks: Mutex::default(),
                 disk: seams.disk.clone(),
                 view: watch::Sender::new(Arc::new(view)),
-                view_lock: Mutex::default(),
                 replica: Mutex::default(),
                 view_state: Mutex::default(),
                 fetch_permit: Semaphore::new(1),
-                blobs: Mutex::default(),
-                last_state_blob: Mutex::default(),
+                feed: feed_sync::Feed::new(store.clone()),
+                recorded_feed: Mutex::default(),
                 announced_index: watch::Sender::new(index),
                 leaving: Mutex::default(),
             });
@@ -291,17 +293,15 @@ impl Ledger {
 
     /// Not generic, so that it is compiled once and not for each of several hundred callers.
     fn with_state(&self, f: &mut dyn FnMut(u64, &State)) {
-        let fetched = self.inner.replica().clone();
-        let view_state = self.inner.view_state();
+        let copies = self.inner.copies();
         let machine = self.inner.shared.read();
-        // The feed view is partial, so prefer a full state even if it is older.
-        match fetched.or(view_state.filter(|_| machine.applied.is_none() || self.inner.shared.is_worker())) {
-            Some(copy) if copy.position > machine.position() => {
+        match self.inner.newer_copy(copies, &machine) {
+            Some(copy) => {
                 drop(machine);
                 f(copy.position.1, &copy.state)
             }
-            _ if self.inner.shared.is_worker() => f(0, &machine.state),
-            _ => f(machine.applied_index(), &machine.state),
+            None if self.inner.shared.is_worker() => f(0, &machine.state),
+            None => f(machine.applied_index(), &machine.state),
         }
     }
 
@@ -314,8 +314,8 @@ impl Ledger {
         self.inner.me
     }
 
-    /// Watches the newest index visible through [`Ledger::read`] or [`Ledger::local_view`]. Use it only as a change
-    /// notification.
+    /// Watches the newest index visible through [`Ledger::read`] or [`Ledger::local_view`]. It changes with every
+    /// write, so a background loop uses [`Ledger::watch`] instead.
     pub fn changed(&self) -> watch::Receiver<u64> {
         self.inner.announced_index.subscribe()
     }
@@ -373,6 +373,7 @@ impl Inner {
         snapshot_every: u64,
     ) -> Weak<Self> {
         self.update_view_state(&self.view.borrow());
+        self.record_feed();
         let weak = Arc::downgrade(self);
         self.spawn(writes::forward_loop(weak.clone(), queue));
         self.spawn(compaction::compaction_loop(weak.clone(), growth, snapshot_every));
@@ -392,6 +393,7 @@ impl Inner {
     /// Stops openraft. The shutdown runs in a detached task, because cancelling it midway would make pending requests
     /// panic.
     async fn stop_raft(&self) {
+        self.feed.close();
         let raft = self.raft.clone();
         let stopped = fabric::task::spawn(async move { raft.shutdown().await }).await;
         if let Err(error) = stopped.and_then(|stopped| stopped) {
@@ -429,9 +431,25 @@ impl Inner {
         self.view_state.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// A spare's whole and partial states.
+    fn copies(&self) -> [Option<Arc<Replica>>; 2] {
+        let whole = self.replica().clone();
+        [whole, self.view_state()]
+    }
+
+    /// The copy that readers get instead of `local`. A whole state is preferred even if the partial one is newer.
+    fn newer_copy(&self, [whole, partial]: [Option<Arc<Replica>>; 2], local: &AppliedState) -> Option<Arc<Replica>> {
+        let partial = partial.filter(|_| local.applied.is_none() || self.shared.is_worker());
+        whole.or(partial).filter(|copy| copy.position > local.position())
+    }
+
     /// Converts the newest view to a state for readers.
     fn update_view_state(&self, view: &FeedView) {
-        let Some(state) = view.to_state().filter(|_| view.at != (0, 0)) else { return };
+        if view.at == (0, 0) {
+            return;
+        }
+        let previous = self.view_state().map(|copy| copy.state.clone()).unwrap_or_default();
+        let state = view.to_state(&previous);
         let copy = Replica {
             position: view.at,
             digest: Digest::default(),
@@ -441,10 +459,6 @@ impl Inner {
         *self.view_state.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(copy));
     }
 
-    fn blobs(&self) -> MutexGuard<'_, BlobCache> {
-        self.blobs.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Announces that this node can now read entries up to `index`.
     fn announce_index(&self, index: u64) {
         self.announced_index.send_if_modified(|announced| {
@@ -452,6 +466,8 @@ impl Inner {
             *announced = index.max(*announced);
             is_newer
         });
+        self.record_feed();
+        self.shared.revisions.notify();
     }
 
     fn server_metrics(&self) -> RaftServerMetrics<TC> {

@@ -4,6 +4,39 @@ use std::ops::Index;
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+
+/// The records that differ, as (old, new). Skips the tree nodes that the maps share.
+pub fn changed_records<'a, K: Ord, V: PartialEq>(
+    before: &'a OrdMap<K, V>,
+    after: &'a OrdMap<K, V>,
+) -> impl Iterator<Item = (Option<&'a V>, Option<&'a V>)> {
+    let differences = (!before.ptr_eq(after)).then(|| before.diff(after));
+    differences.into_iter().flatten().map(|difference| match difference {
+        DiffItem::Add(_, new) => (None, Some(new)),
+        DiffItem::Update { old, new } => (Some(old.1), Some(new.1)),
+        DiffItem::Remove(_, old) => (Some(old), None),
+    })
+}
+
+#[cfg(test)]
+thread_local! {
+    static VISITS: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
+}
+
+/// The number of records that `work` reads from any [`Table`].
+#[cfg(test)]
+pub(crate) fn count_visits(work: impl FnOnce()) -> u64 {
+    let before = VISITS.get();
+    work();
+    VISITS.get() - before
+}
+
+fn visit<V>(record: &Arc<V>) -> &V {
+    #[cfg(test)]
+    VISITS.set(VISITS.get() + 1);
+    record
+}
 
 /// An ordered map that stores each record in an `Arc`, so that clones of the map share their records.
 ///
@@ -14,7 +47,7 @@ pub struct Table<K: Ord, V>(pub(super) OrdMap<K, Arc<V>>);
 
 impl<K: Ord + Clone, V: Clone> Table<K, V> {
     pub fn get(&self, key: &K) -> Option<&V> {
-        self.0.get(key).map(Arc::as_ref)
+        self.0.get(key).map(visit)
     }
 
     /// Looks up a record, and copies it first if it is shared.
@@ -25,6 +58,19 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
     /// Returns the record's `Arc` without copying the record.
     pub(crate) fn get_shared(&self, key: &K) -> Option<Arc<V>> {
         self.0.get(key).cloned()
+    }
+
+    /// Whether both are clones of one table, and neither has been written since.
+    pub fn ptr_eq(&self, other: &Self) -> bool {
+        self.0.ptr_eq(&other.0)
+    }
+
+    /// See [`changed_records`].
+    pub fn changes_since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = (Option<&'a V>, Option<&'a V>)>
+    where
+        V: Eq,
+    {
+        changed_records(&before.0, &self.0).map(|(old, new)| (old.map(Arc::as_ref), new.map(Arc::as_ref)))
     }
 
     pub fn contains_key(&self, key: &K) -> bool {
@@ -49,7 +95,7 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
 
     /// All keys and records, ordered by key.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&K, &V)> + ExactSizeIterator {
-        self.0.iter().map(|(key, record)| (key, record.as_ref()))
+        self.0.iter().map(|(key, record)| (key, visit(record)))
     }
 
     /// All keys in order.
@@ -59,7 +105,7 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
 
     /// All records, ordered by key.
     pub fn values(&self) -> impl DoubleEndedIterator<Item = &V> + ExactSizeIterator {
-        self.0.values().map(Arc::as_ref)
+        self.0.values().map(visit)
     }
 }
 
@@ -85,7 +131,31 @@ impl<K: Ord + Clone, V> FromIterator<(K, V)> for Table<K, V> {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use super::*;
+
+    /// Counts its comparisons.
+    #[derive(Clone)]
+    struct Counted<'a>(u32, &'a Cell<u32>);
+
+    impl PartialEq for Counted<'_> {
+        fn eq(&self, other: &Self) -> bool {
+            self.1.set(self.1.get() + 1);
+            self.0 == other.0
+        }
+    }
+
+    #[test]
+    fn finding_a_change_visits_one_leaf_at_any_size() {
+        for size in [100_u32, 50_000] {
+            let visits = Cell::new(0);
+            let before: OrdMap<u32, Counted<'_>> = (0..size).map(|key| (key, Counted(0, &visits))).collect();
+            let after = before.update(size / 2, Counted(1, &visits));
+            assert_eq!(changed_records(&before, &after).count(), 1);
+            assert!(visits.get() <= 17, "{} of {size} records", visits.get());
+        }
+    }
 
     #[test]
     fn a_write_copies_only_the_changed_record() {

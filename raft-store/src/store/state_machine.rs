@@ -17,16 +17,17 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::{broadcast, watch};
 
-use super::Store;
+use super::{Origin, Revisions, Store};
 use super::applied::AppliedState;
 use super::error::{StoreError, damaged};
 use super::halt::Halt;
 use super::panic_guard::catch_db_panic;
 use super::snapshots::{decode_state, encode_state};
+use crate::append_pacing::Forwarders;
 use crate::command::{Command, Envelope};
 use crate::lease::LeaseTable;
 use crate::snapshot::CaKeys;
-use crate::state::{EntryContext, State};
+use crate::state::{EntryContext, State, Topic};
 use crate::tuning::{APPLIED_BACKLOG, APPLY_BATCH, LOG_READ_BYTES};
 use crate::types::{LogId, Payload, Reply, Snapshot, SnapshotData, SnapshotMeta, StoredMembership, TC, term_of};
 
@@ -60,7 +61,10 @@ pub(crate) struct Shared {
     pub(crate) max_feature_level: u32,
     pub(crate) applied: watch::Sender<u64>,
     pub(crate) events: broadcast::Sender<AppliedEntry>,
+    /// Recorded under the lock of the state, so that no reader sees a change before its revision.
+    pub(crate) revisions: Revisions,
     pub(crate) halt: Halt,
+    pub(crate) forwarders: Forwarders,
     /// Set on workers and witnesses. A witness has a log, but does not apply its commands.
     is_worker: AtomicBool,
 }
@@ -70,7 +74,10 @@ impl Shared {
         let index = applied_state.applied_index();
         let mut leases = LeaseTable::default();
         restore_absences(&mut leases, clock.boottime(), &applied_state.state);
+        let revisions = Revisions::default();
+        revisions.record(Origin::Log, &applied_state.state);
         Shared {
+            revisions,
             applied_state: RwLock::new(applied_state),
             leases: Mutex::new(leases),
             rebuilder: Mutex::default(),
@@ -79,6 +86,7 @@ impl Shared {
             applied: watch::Sender::new(index),
             events: broadcast::Sender::new(APPLIED_BACKLOG),
             halt: Halt::default(),
+            forwarders: Forwarders::default(),
             is_worker: AtomicBool::new(false),
         }
     }
@@ -129,6 +137,7 @@ impl Shared {
             EntryPayload::Normal(_) if self.is_worker() => None,
             EntryPayload::Membership(membership) => {
                 applied_state.membership = StoredMembership::new(Some(id), membership);
+                self.revisions.advance(Topic::Nodes);
                 None
             }
             EntryPayload::Normal(proposal) => {
@@ -139,15 +148,16 @@ impl Shared {
                 if let Ok(outcome) = &result {
                     applied_state.results.record(&applied_state.state, &envelope, outcome);
                 }
-                // There may be no subscribers.
-                let _ = self.events.send(AppliedEntry {
-                    index: id.index,
-                    at_ms: applied_state.state.now_ms(),
-                    verb: envelope.command.verb(),
-                    target: envelope.command.audit_target(),
-                    subject: envelope.actor.subject,
-                    error_code: result.as_ref().err().map(|refusal| refusal.code.clone()),
-                });
+                if self.events.receiver_count() > 0 {
+                    let _ = self.events.send(AppliedEntry {
+                        index: id.index,
+                        at_ms: applied_state.state.now_ms(),
+                        verb: envelope.command.verb(),
+                        target: envelope.command.audit_target(),
+                        subject: envelope.actor.subject,
+                        error_code: result.as_ref().err().map(|refusal| refusal.code.clone()),
+                    });
+                }
                 Some(result)
             }
         };
@@ -177,7 +187,10 @@ impl Shared {
     fn replace_state(&self, applied_state: AppliedState) {
         let index = applied_state.applied_index();
         restore_absences(&mut self.leases(), self.clock.boottime(), &applied_state.state);
-        *self.write() = applied_state;
+        let mut current = self.write();
+        *current = applied_state;
+        self.revisions.record(Origin::Log, &current.state);
+        drop(current);
         self.applied.send_replace(index);
     }
 }
@@ -290,6 +303,7 @@ impl RaftStateMachine<TC> for StateMachine {
                         replies.push((responder, reply));
                     }
                 }
+                self.shared.revisions.record(Origin::Log, &applied_state.state);
                 applied_state.applied_index()
             };
             self.shared.applied.send_replace(index);
