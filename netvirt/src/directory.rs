@@ -61,6 +61,14 @@ pub struct RoutedEndpoint {
     pub epoch: u64,
 }
 
+/// Some of the addresses that a network knows.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Entries {
+    pub endpoints: Vec<Endpoint>,
+    pub routed: Vec<(IpAddr, RoutedEndpoint)>,
+    pub service_ips: Vec<IpAddr>,
+}
+
 /// Why a list of endpoints was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum EndpointError {
@@ -111,6 +119,7 @@ pub struct Network {
     endpoints: BTreeMap<Mac, Endpoint>,
     macs_by_ip: BTreeMap<IpAddr, Mac>,
     nodes: BTreeSet<NodeId>,
+    macs_by_node: BTreeSet<(NodeId, Mac)>,
 }
 
 impl Network {
@@ -129,6 +138,7 @@ impl Network {
             endpoints,
             macs_by_ip: owners,
             nodes,
+            macs_by_node: BTreeSet::new(),
         }
     }
 
@@ -168,6 +178,62 @@ impl Network {
         Ok(true)
     }
 
+    /// Replaces the entries `old` by `new`, and visits no others. Returns the addresses whose MAC has changed, or `None`
+    /// without changes if the view is outdated.
+    ///
+    /// # Errors
+    /// Stops at a duplicate or unassignable address. The entries from there on are missing.
+    pub fn update(
+        &mut self,
+        revision: u64,
+        old: &Entries,
+        new: &Entries,
+    ) -> Result<Option<Vec<(IpAddr, Mac)>>, EndpointError> {
+        if revision < self.revision {
+            return Ok(None);
+        }
+        self.revision = revision;
+        let gateway = self.gateway_mac();
+        let mut changed: Vec<(IpAddr, Mac)> = new.service_ips.iter().map(|ip| (*ip, gateway)).collect();
+        changed.extend(new.endpoints.iter().flat_map(|it| it.addresses.iter().map(move |ip| (*ip, it.mac))));
+        changed.retain(|(ip, mac)| self.macs_by_ip.get(ip) != Some(mac) && self.subnet_of(*ip).is_some());
+        old.endpoints.iter().for_each(|endpoint| self.remove(endpoint.mac));
+        for (address, _) in &old.routed {
+            self.routes.endpoints.remove(address);
+        }
+        for address in &old.service_ips {
+            if self.service_ips.remove(address) {
+                self.macs_by_ip.remove(address);
+            }
+        }
+        self.routes.endpoints.extend(new.routed.iter().copied());
+        for &address in &new.service_ips {
+            if let Some(owner) = self.owner_of(address) {
+                return Err(EndpointError::Unassignable { address, machine: owner.machine });
+            }
+            self.service_ips.insert(address);
+            self.macs_by_ip.insert(address, gateway);
+        }
+        new.endpoints.iter().try_for_each(|endpoint| self.add(endpoint.clone()))?;
+        Ok(Some(changed))
+    }
+
+    fn remove(&mut self, mac: Mac) {
+        let Some(endpoint) = self.endpoints.remove(&mac) else { return };
+        for address in endpoint.addresses.iter().copied().chain([IpAddr::V6(mac.link_local())]) {
+            self.macs_by_ip.remove(&address);
+        }
+        self.macs_by_node.remove(&(endpoint.node, mac));
+        if self.macs_on(endpoint.node).next().is_none() {
+            self.nodes.remove(&endpoint.node);
+        }
+    }
+
+    /// The MACs of a node's machines.
+    pub fn macs_on(&self, node: NodeId) -> impl Iterator<Item = Mac> + '_ {
+        self.macs_by_node.range((node, Mac([0; 6]))..=(node, Mac::BROADCAST)).map(|(_, mac)| *mac)
+    }
+
     fn add(&mut self, endpoint: Endpoint) -> Result<(), EndpointError> {
         let (mac, machine) = (endpoint.mac, endpoint.machine);
         let link_local = IpAddr::V6(mac.link_local());
@@ -179,12 +245,14 @@ impl Network {
             return Err(EndpointError::Unassignable { address: *address, machine });
         }
         for address in endpoint.addresses.iter().copied().chain([link_local]) {
-            if let Some(holder) = self.macs_by_ip.insert(address, mac) {
-                let one = self.endpoints.get(&holder).map_or(machine, |endpoint| endpoint.machine);
+            if let Some(holder) = self.macs_by_ip.get(&address) {
+                let one = self.endpoints.get(holder).map_or(machine, |endpoint| endpoint.machine);
                 return Err(EndpointError::Duplicate { address, one, other: machine });
             }
         }
+        self.macs_by_ip.extend(endpoint.addresses.iter().copied().chain([link_local]).map(|address| (address, mac)));
         self.nodes.insert(endpoint.node);
+        self.macs_by_node.insert((endpoint.node, mac));
         self.endpoints.insert(mac, endpoint);
         Ok(())
     }
@@ -262,6 +330,22 @@ mod tests {
         assert_eq!(network.changed_addresses(&swapped_once).collect::<Vec<_>>(), expected);
         assert_eq!(network.changed_addresses(&network).count(), 0);
         assert_eq!(network.owner_of(address).map(|owner| owner.machine), Some(one));
+    }
+
+    #[test]
+    fn an_update_announces_new_owners_and_takes_no_address_from_a_machine() {
+        let mut network = network();
+        let (first, address) = (endpoint(1, 1, 1), ip("10.0.0.11"));
+        network.replace_endpoints(2, vec![first.clone()]).unwrap();
+        let (before, none) = (network.clone(), Entries::default());
+        let successor = Endpoint { addresses: vec![address], ..endpoint(2, 2, 1) };
+        let [old, new] = [&first, &successor].map(|it| Entries { endpoints: vec![it.clone()], ..Entries::default() });
+        assert_eq!(network.update(1, &old, &new), Ok(None));
+        assert!(network.update(2, &none, &new).is_err());
+        assert!(network.update(2, &none, &Entries { service_ips: vec![address], ..Entries::default() }).is_err());
+        assert_eq!(network, before);
+        assert_eq!(network.update(3, &old, &new), Ok(Some(vec![(address, successor.mac)])));
+        assert_eq!(network.nodes(), &BTreeSet::from([node(2)]));
     }
 
     #[test]

@@ -7,8 +7,8 @@ mod resolvers;
 pub mod server;
 pub mod txt;
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
 
 use domain::base::iana::{Class, Opcode, Rcode};
 use domain::base::message_builder::AnswerBuilder;
@@ -26,23 +26,31 @@ const UDP_BYTES_MAX: u16 = 1_232;
 /// Prefixing a service name with this label resolves to the service's machines instead of its virtual IP.
 pub const TASKS_LABEL: &str = "tasks";
 
-/// Names of one tenant's machines and services, each with its addresses.
-pub type HostTable = BTreeMap<String, Vec<IpAddr>>;
+/// Looks up the machines and services that a client can reach. Names have no tenant suffix.
+pub trait Hosts: std::fmt::Debug + Send + Sync {
+    fn addresses(&self, client: IpAddr, name: &str) -> Option<Vec<IpAddr>>;
+    fn name_at(&self, client: IpAddr, address: IpAddr) -> Option<String>;
+}
+
+/// A fixed table that is the same for all clients.
+impl Hosts for Vec<(String, Vec<IpAddr>)> {
+    fn addresses(&self, _: IpAddr, name: &str) -> Option<Vec<IpAddr>> {
+        self.iter().find(|(own, _)| own == name).map(|(_, addresses)| addresses.clone())
+    }
+
+    fn name_at(&self, _: IpAddr, address: IpAddr) -> Option<String> {
+        self.iter().find(|(_, addresses)| addresses.contains(&address)).map(|(name, _)| name.clone())
+    }
+}
 
 /// The names that resolve in a network.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct DnsZone {
     /// The network's tenant.
     pub tenant: String,
     /// Reverse lookups in these subnets are never forwarded.
     pub subnets: Vec<Subnet>,
-    /// Machines and services in the network.
-    pub hosts: HostTable,
-    /// Machine names by address, for reverse lookups.
-    pub names_by_ip: BTreeMap<IpAddr, String>,
-    /// For clients attached to several networks: the names in their other networks, keyed by the client's address in
-    /// this one.
-    pub other_networks: BTreeMap<IpAddr, HostTable>,
+    pub hosts: Arc<dyn Hosts>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,10 +78,7 @@ impl DnsZone {
         transport: DnsTransport,
         rotation: usize,
     ) -> Option<Resolution> {
-        // An empty `tenant` means that the zone is not configured yet. Stay silent then, since clients would trust a
-        // negative response.
-        let query =
-            Message::from_octets(question).ok().filter(|query| !query.header().qr() && !self.tenant.is_empty())?;
+        let query = Message::from_octets(question).ok().filter(|query| !query.header().qr())?;
         let reply = |rcode| {
             let mut answer = MessageBuilder::new_vec();
             if transport == DnsTransport::Udp {
@@ -90,7 +95,7 @@ impl DnsZone {
         // The last label is the root's, which is empty.
         let labels: Vec<&str> = labels.iter().map(String::as_str).filter(|label| !label.is_empty()).collect();
         let reverse_ip = parse_reverse_name(&labels);
-        let owner = reverse_ip.and_then(|ip| self.machine_name_at(client, ip));
+        let owner = reverse_ip.and_then(|ip| self.hosts.name_at(client, ip));
         let is_local = |ip: IpAddr| self.subnets.iter().any(|subnet| subnet.contains(ip));
         if owner.is_none() && reverse_ip.is_some_and(is_local) {
             return finish_response(&query, reply(Rcode::NXDOMAIN)?);
@@ -102,7 +107,7 @@ impl DnsZone {
             return finish_response(&query, answer);
         }
         let is_internal = labels.last() == Some(&INTERNAL_DOMAIN);
-        let addresses = self.addresses(client, &self.relative_name(&labels));
+        let addresses = self.hosts.addresses(client, &self.relative_name(&labels));
         // Never forward single-label names: they do not exist in public DNS (RFC 7085), and forwarding would leak a
         // tenant's machine names.
         let is_ours = matches!(sole.qtype(), Rtype::A | Rtype::AAAA) && (labels.len() == 1 || addresses.is_some());
@@ -131,14 +136,6 @@ impl DnsZone {
         finish_response(&query, answer)
     }
 
-    /// The name of the machine at `ip`, if `client` can reach it.
-    fn machine_name_at(&self, client: IpAddr, ip: IpAddr) -> Option<&String> {
-        // Skip dotted names, which may refer to several machines.
-        let is_owner = |(name, addresses): &(&String, &Vec<IpAddr>)| addresses.contains(&ip) && !name.contains('.');
-        let in_other_network = || self.other_networks.get(&client)?.iter().find(is_owner);
-        self.names_by_ip.get(&ip).or_else(|| in_other_network().map(|(name, _)| name))
-    }
-
     /// Converts a queried name to a key of the host table by stripping `.TENANT.internal`. Other `.internal` names
     /// yield an empty string, which matches nothing.
     ///
@@ -150,11 +147,6 @@ impl DnsZone {
             [.., last] if *last == INTERNAL_DOMAIN => String::new(),
             whole => whole.join("."),
         }
-    }
-
-    /// The addresses of a machine or service that `client` can reach.
-    fn addresses(&self, client: IpAddr, name: &str) -> Option<&Vec<IpAddr>> {
-        self.hosts.get(name).or_else(|| self.other_networks.get(&client)?.get(name))
     }
 }
 
@@ -212,23 +204,36 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn names() -> DnsZone {
-        let host_table = |all: &[(&str, &[&str])]| {
-            all.iter().map(|(name, ips)| ((*name).to_owned(), ips.iter().map(|text| ip(text)).collect())).collect()
-        };
-        DnsZone {
-            tenant: "acme".into(),
-            subnets: ["10.0.0.0/16", "fd00::/64"].map(|subnet| subnet.parse().unwrap()).into(),
-            names_by_ip: [(ip("10.0.0.2"), "db".to_owned()), (ip("fd00::2"), "db".to_owned())].into(),
-            hosts: host_table(&[
-                ("db", &["10.0.0.2", "fd00::2"]),
-                ("shop", &["10.0.0.200"]),
-                ("tasks.shop", &["10.0.0.6", "10.0.0.7"]),
-                ("web", &["10.0.0.3", "10.0.0.4", "10.0.0.5"]),
-                ("xmpp.meet.jitsi", &["10.0.0.2"]),
-            ]),
-            other_networks: [(ip("10.0.0.3"), host_table(&[("backup", &["10.1.0.9"])]))].into(),
+    /// Only the client 10.0.0.3 can reach `backup`.
+    #[derive(Debug)]
+    struct TwoNetworks;
+
+    fn table_for(client: IpAddr) -> Vec<(String, Vec<IpAddr>)> {
+        let all = [
+            ("db", "10.0.0.2 fd00::2"),
+            ("shop", "10.0.0.200"),
+            ("tasks.shop", "10.0.0.6 10.0.0.7"),
+            ("web", "10.0.0.3 10.0.0.4 10.0.0.5"),
+            ("xmpp.meet.jitsi", "10.0.0.2"),
+            ("backup", "10.1.0.9"),
+        ];
+        let visible = all.into_iter().filter(|(name, _)| *name != "backup" || client == ip("10.0.0.3"));
+        visible.map(|(name, addresses)| (name.to_owned(), addresses.split(' ').map(ip).collect())).collect()
+    }
+
+    impl Hosts for TwoNetworks {
+        fn addresses(&self, client: IpAddr, name: &str) -> Option<Vec<IpAddr>> {
+            table_for(client).addresses(client, name)
         }
+
+        fn name_at(&self, client: IpAddr, address: IpAddr) -> Option<String> {
+            table_for(client).name_at(client, address)
+        }
+    }
+
+    fn names() -> DnsZone {
+        let subnets = ["10.0.0.0/16", "fd00::/64"].map(|subnet| subnet.parse().unwrap()).into();
+        DnsZone { tenant: "acme".into(), subnets, hosts: Arc::new(TwoNetworks) }
     }
 
     fn question(name: &str, kind: Rtype) -> Vec<u8> {
@@ -323,7 +328,7 @@ mod tests {
     #[test]
     fn oversized_udp_response_sets_the_truncated_flag() {
         let all: Vec<IpAddr> = (0..100).map(|n| ip(&format!("10.0.1.{n}"))).collect();
-        let names = DnsZone { hosts: [("web".to_owned(), all)].into(), ..names() };
+        let names = DnsZone { hosts: Arc::new(vec![("web".to_owned(), all)]), ..names() };
         let query = question("web.acme.internal", Rtype::A);
         let length = |transport| {
             let Some(Resolution::Local(answer)) = names.answer(ip("10.0.0.2"), &query, transport, 0) else { panic!() };

@@ -32,7 +32,7 @@ const PUBLIC_TCP_PAUSE: Duration = Duration::from_millis(50);
 /// A network's DNS server, which stops when dropped.
 #[derive(Debug)]
 pub struct Server {
-    zone: watch::Sender<Arc<DnsZone>>,
+    zone: watch::Sender<Option<Arc<DnsZone>>>,
     _tasks: JoinSet<()>,
 }
 
@@ -44,7 +44,7 @@ pub struct ChallengeServer {
 }
 
 enum Shared {
-    Network { zone: watch::Receiver<Arc<DnsZone>>, rotation: AtomicUsize, resolvers: Resolvers },
+    Network { zone: watch::Receiver<Option<Arc<DnsZone>>>, rotation: AtomicUsize, resolvers: Resolvers },
     Public { zone: watch::Receiver<Option<ChallengeZone>>, received: AtomicUsize },
 }
 
@@ -82,13 +82,7 @@ impl Server {
 
     /// Replaces the zone.
     pub fn set_zone(&self, zone: DnsZone) {
-        self.zone.send_if_modified(|current| {
-            let changed = **current != zone;
-            if changed {
-                *current = Arc::new(zone);
-            }
-            changed
-        });
+        self.zone.send_replace(Some(Arc::new(zone)));
     }
 }
 
@@ -106,7 +100,9 @@ impl Shared {
             Shared::Network { zone, rotation, resolvers } => (zone, rotation, resolvers),
             Shared::Public { zone, .. } => return zone.borrow().as_ref()?.answer(question, transport),
         };
-        let (zone, rotation) = (zone.borrow().clone(), rotation.fetch_add(1, Ordering::Relaxed));
+        // Stay silent until the zone is set, since clients would trust a negative response.
+        let zone = zone.borrow().clone();
+        let (zone, rotation) = (zone?, rotation.fetch_add(1, Ordering::Relaxed));
         match zone.answer(client, question, transport, rotation)? {
             Resolution::Local(answer) => Some(answer),
             // Return SERVFAIL if no resolver responds; otherwise the client would retry for half a minute.

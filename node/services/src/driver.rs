@@ -10,19 +10,21 @@ use std::time::Duration;
 use fabric::compact::CompactCollect;
 use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::limits::SWEEP_INTERVAL;
-use fabric::model::{Desired, MachineRecord, MachineState, MachineStatus, Name, RolloutState, ServiceRecord};
+use fabric::model::{Desired, MachineRecord, MachineState, MachineStatus, RolloutState, ServiceRecord};
 use fabric::rpc::Refusal;
 use raft_store::codes;
 use raft_store::command::{Command, ServiceCommand, ServiceStep, ServiceSteps};
 use raft_store::limits::{BACKGROUND_DRAIN_LEVEL, JOB_STOP_LEVEL};
-use raft_store::state::{Purpose, State};
+use raft_store::state::{Purpose, State, Topic};
 use smartnode_agent::Agent;
 use smartnode_cluster::Cluster;
 use smartnode_ingress::Rates;
 use smartnode_scheduler::{Candidate, ImageFit, inventory, rejection_reason, rescheduler_of, reschedulers};
 use smartnode_settings::cron;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::agenda::{Agenda, Pass, Revisit, ServiceKey};
 use crate::decide::{Condition, Facts, MachineFacts, NodeFacts, condition_of, decide, every_node_count, node_facts};
 use crate::handle::ServiceController;
 use crate::metric::MetricTotal;
@@ -34,17 +36,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of output lines saved for a job run that times out.
 const LOG_TAIL_LINES: u32 = 20;
+/// Proposals in flight. Concurrent writes share their disk syncs.
+const PROPOSALS_MAX: usize = 32;
+/// The topics that decide which nodes may run a service.
+const NODE_TOPICS: [Topic; 3] = [Topic::Nodes, Topic::Tenants, Topic::Settings];
 
-/// Tenant and name of a service.
-type ServiceKey = (Name, Name);
 /// One run of a machine: id, epoch and start time.
 type RunKey = (MachineId, u64, Option<u64>);
 
 /// Reconciles services while this node is a voter or standby. Returns when the node stops.
 pub(crate) async fn run(controller: Arc<ServiceController>) {
     let cluster = &controller.cluster;
-    let mut changes = cluster.ledger().changed();
-    let (mut history, mut next) = (History::default(), Instant::now() + SWEEP_INTERVAL);
+    let mut changes = cluster.ledger().watch(&[&[Topic::Services, Topic::Replicas][..], &NODE_TOPICS[..]].concat());
+    let (mut history, mut next) = (History::default(), Instant::now() + POLL_INTERVAL);
+    let mut next_sweep = next;
     loop {
         tokio::select! {
             biased;
@@ -52,8 +57,12 @@ pub(crate) async fn run(controller: Arc<ServiceController>) {
             changed = changes.changed() => if changed.is_err() { return },
             () = sleep_until(next) => {}
         }
-        let is_busy = reconcile(&controller, &mut history).await;
-        next = Instant::now() + if is_busy { POLL_INTERVAL } else { SWEEP_INTERVAL };
+        let is_sweep = Instant::now() >= next_sweep;
+        let is_busy = reconcile(&controller, &mut history, is_sweep).await;
+        if is_sweep {
+            next_sweep = Instant::now() + SWEEP_INTERVAL;
+        }
+        next = if is_busy { next_sweep.min(Instant::now() + POLL_INTERVAL) } else { next_sweep };
         tokio::select! {
             biased;
             () = cluster.shutdown().cancelled() => return,
@@ -66,6 +75,7 @@ pub(crate) async fn run(controller: Arc<ServiceController>) {
 /// takes over a service.
 #[derive(Debug, Default)]
 struct History {
+    agenda: Agenda,
     /// When each run was first seen ready.
     ready_since: BTreeMap<RunKey, Duration>,
     /// When each run was first seen.
@@ -96,7 +106,7 @@ struct WorkItem {
 }
 
 /// Runs one pass over the services assigned to this node. Returns true if another pass is needed soon.
-async fn reconcile(controller: &ServiceController, history: &mut History) -> bool {
+async fn reconcile(controller: &ServiceController, history: &mut History, is_sweep: bool) -> bool {
     let ServiceController { cluster, agent, .. } = controller;
     let controllers = reschedulers(cluster);
     if !controllers.contains(&cluster.me()) {
@@ -104,19 +114,15 @@ async fn reconcile(controller: &ServiceController, history: &mut History) -> boo
         return false;
     }
     let (now_ms, now) = (cluster.ledger().confirmed_time().as_millis() as u64, cluster.clock().boottime());
-    let (work, level) = cluster.ledger().read(|state| {
-        history.due_cache.retain(|(tenant, name), _| state.service(tenant, name).is_some());
-        history.scaling.retain(|(tenant, name), _| state.service(tenant, name).is_some());
-        let assigned = state.services.values().filter(|service| is_assigned(service, cluster.me(), &controllers));
-        let work: Vec<WorkItem> =
-            assigned.filter_map(|service| gather_work(state, service, history, (now_ms, now))).collect();
-        (work, state.settings.feature_level)
-    });
+    let pass = Pass { controllers, nodes_revision: cluster.ledger().revision(&NODE_TOPICS), is_sweep, now_ms };
+    let (work, level) = cluster
+        .ledger()
+        .read(|state| (find_work(state, cluster.me(), history, &pass, now), state.settings.feature_level));
     let polled = work.iter().filter(|work| work.needs_status || work.needs_load);
     let polled: Vec<MachineRecord> = polled.flat_map(|work| work.records.values().cloned()).collect();
     let statuses = if polled.is_empty() { BTreeMap::new() } else { agent.observe(&polled).await.statuses };
     let (mut ready, mut up) = (BTreeMap::new(), BTreeMap::new());
-    let mut is_busy = false;
+    let (mut is_busy, mut proposals) = (false, JoinSet::new());
     for work in work {
         is_busy |= work.needs_status;
         let mut machines = BTreeMap::new();
@@ -157,10 +163,39 @@ async fn reconcile(controller: &ServiceController, history: &mut History) -> boo
             let rates = controller.rates.total();
             steps.extend(autoscale(usage, &service, machines, (&statuses, &rates), (now_ms, now)));
         }
-        propose(cluster, service, steps).await;
+        enqueue(&mut proposals, cluster, service, steps).await;
     }
+    while proposals.join_next().await.is_some() {}
     (history.ready_since, history.up_since) = (ready, up);
     is_busy
+}
+
+/// Visits the services that are due, and schedules their next visits.
+fn find_work(state: &State, me: NodeId, history: &mut History, pass: &Pass, now: Duration) -> Vec<WorkItem> {
+    let mut work = Vec::new();
+    for key in history.agenda.due(state, pass) {
+        let Some(service) = state.services.get(&key).filter(|it| is_assigned(it, me, &pass.controllers)) else {
+            history.due_cache.remove(&key);
+            history.scaling.remove(&key);
+            history.agenda.schedule(&key, Revisit::default());
+            continue;
+        };
+        let item = gather_work(state, service, history, (pass.now_ms, now));
+        let mut times = vec![service.not_before_ms];
+        times.extend(history.due_cache.get_mut(&key).and_then(|cache| next_due_ms(service, cache)));
+        if service.spec.every_node {
+            times.extend(state.nodes.values().filter_map(|node| node.absent_until_ms));
+        }
+        let revisit = Revisit {
+            every_pass: item.as_ref().is_some_and(|item| item.needs_status),
+            every_sweep: item.is_some() || (service.spec.scaling.is_some() && service.replicas() > 0),
+            on_node_change: service.spec.every_node || service.members.values().any(|member| member.node.is_some()),
+            at_ms: times.into_iter().filter(|at_ms| *at_ms > pass.now_ms).min(),
+        };
+        history.agenda.schedule(&key, revisit);
+        work.extend(item);
+    }
+    work
 }
 
 /// The machines that an update must not stop yet because their replacements cannot be placed, each with the reason.
@@ -322,10 +357,20 @@ fn autoscale(
     Some(ServiceStep::Scale { replicas })
 }
 
-async fn propose(cluster: &Cluster, service: ServiceRecord, steps: Vec<ServiceStep>) {
+/// Starts a proposal. Waits for the steps of an update, since the next update depends on the capacity that they leave.
+async fn enqueue(proposals: &mut JoinSet<()>, cluster: &Cluster, service: ServiceRecord, steps: Vec<ServiceStep>) {
     if steps.is_empty() {
         return;
     }
+    let is_update = service.members.values().any(|member| member.template != service.template);
+    proposals.spawn(fabric::task::boxed(propose(cluster.clone(), service, steps)));
+    let limit = if is_update { 1 } else { PROPOSALS_MAX };
+    while proposals.len() >= limit {
+        proposals.join_next().await;
+    }
+}
+
+async fn propose(cluster: Cluster, service: ServiceRecord, steps: Vec<ServiceStep>) {
     let action = Box::new(ServiceCommand::Reconcile(ServiceSteps { expected_step_count: service.step_count, steps }));
     let command = Command::Service { tenant: service.tenant, name: service.name.clone(), command: action };
     match cluster.submit(command).await {

@@ -6,6 +6,7 @@
 //! Only services behind the ingress can scale to zero: the ingress counts requests and holds one until a machine has
 //! started, whereas connections to published ports and within networks would be refused.
 
+mod agenda;
 mod api;
 mod decide;
 mod driver;

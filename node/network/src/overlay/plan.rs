@@ -1,350 +1,286 @@
 //! Decides which networks a node needs, with which machines and rules. Pure.
+//!
+//! A pass visits this node's machines and the members that have changed, however large a network is.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use fabric::compact::CompactCollect;
 use fabric::ids::{MachineId, NodeId};
-pub(crate) use fabric::model::MTU;
-use fabric::model::{Labels, Mac, MachineRecord, SERVICE_LABEL, Vni};
-use netvirt::directory::{Endpoint, Network, RoutedEndpoint, Routes, Tenant};
-use netvirt::dns::{DnsZone, HostTable, TASKS_LABEL};
-use netvirt::switch::{EgressPolicy, LabelsByAddress, MachineFirewall, Port, Service, ServiceMachine};
-use raft_store::feed::{FeedView, Neighbour, NetworkService, NetworkView};
-use smartnode_settings::ALIASES_LABEL;
+use fabric::model::firewall::{Peer, Tag};
+use fabric::model::{MTU, Mac, MachineRecord, Name, NetworkRecord, Subnet, Vni};
+use netvirt::directory::{Endpoint, Entries, Network, RoutedEndpoint, Tenant};
+use netvirt::switch::{EgressPolicy, LabelsByAddress, MachineFirewall, Port, Service};
+use raft_store::feed::{FeedView, Neighbour, NetworkUpdate};
+use raft_store::state::ChangedMembers;
+use smartnode_cluster::Health;
+use tokio::time::Instant;
 
-/// A machine's service name and aliases, in lower case.
-pub(crate) fn service_aliases(labels: &Labels) -> impl Iterator<Item = String> {
-    let aliases = labels.get(ALIASES_LABEL).into_iter().flat_map(|aliases| aliases.split(','));
-    let names = labels.get(SERVICE_LABEL).map(String::as_str).into_iter().chain(aliases);
-    names.map(|name| name.trim().to_ascii_lowercase()).filter(|name| !name.is_empty())
-}
+use super::members::{Conditions, Members};
 
-/// The desired state of one network on one node.
+/// The desired state of one network on one node, apart from its members on other nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NetworkPlan {
     pub network: Network,
-    /// All machines in the network, on any node.
-    pub endpoints: Vec<Endpoint>,
+    pub tenant: Name,
     /// Local machines and VPN clients, with their firewall rules.
     pub local_ports: Vec<MachineFirewall>,
-    /// Machine labels by address, for rules that match labels.
+    /// The labels of the machines that those rules match, by address.
     pub labels_by_address: LabelsByAddress,
-    /// Services that have their own addresses in the network.
-    pub services: Vec<Service>,
-    pub routes: Routes,
-    /// The DNS names that machines can resolve.
-    pub dns_zone: DnsZone,
+    /// The subnets of peered networks.
+    pub routed_subnets: Vec<Subnet>,
     /// Whether any local machine may use the API.
     pub serves_api: bool,
-    /// Egress restrictions.
     pub egress: EgressPolicy,
 }
 
 impl NetworkPlan {
-    fn from_view(view: &NetworkView, me: NodeId, local: &BTreeMap<MachineId, &MachineRecord>) -> Self {
-        let mut plan = Self::without_routes(view, me, local);
-        plan.network.lan_interface.clone_from(&view.extras.lan);
-        for other in &view.routed {
-            let peer = Self::without_routes(other, me, &BTreeMap::new());
-            let (vni, same_tenant) = (other.network.vni, other.network.tenant == view.network.tenant);
-            plan.routes.subnets.extend(&other.network.subnets);
-            for Endpoint { addresses, mac, node, epoch, .. } in peer.endpoints {
-                plan.routes
-                    .endpoints
-                    .extend(addresses.into_iter().map(|ip| (ip, RoutedEndpoint { vni, mac, node, epoch })));
-            }
-            plan.services.extend(peer.services);
-            // Import DNS names and labels only from the same tenant. Another tenant could otherwise inject names, or
-            // labels that match this network's firewall rules.
-            if same_tenant {
-                plan.labels_by_address.extend(peer.labels_by_address);
-                peer.dns_zone
-                    .hosts
-                    .into_iter()
-                    .for_each(|(name, ips)| _ = plan.dns_zone.hosts.entry(name).or_insert(ips));
-            }
-        }
-        plan
-    }
-
-    fn without_routes(view: &NetworkView, me: NodeId, local: &BTreeMap<MachineId, &MachineRecord>) -> Self {
-        let NetworkView { network, neighbours, services, extras: extension, .. } = view;
-        let vni = network.vni;
-        let endpoint = |neighbour: &Neighbour| Endpoint {
-            machine: neighbour.machine,
-            mac: Mac::for_interface(neighbour.machine, vni),
-            addresses: neighbour.addresses.clone(),
-            node: neighbour.node,
-            epoch: neighbour.epoch,
-            previous: neighbour.previous,
-        };
-        let endpoints: Vec<Endpoint> = neighbours.iter().map(endpoint).collect();
-        let local_ports =
-            endpoints.iter().filter(|it| it.node == me).map(|Endpoint { machine, mac, addresses, .. }| {
-                let own = local.get(machine).into_iter().flat_map(|machine| &machine.spec.firewall);
-                let port = Port { machine: *machine, mac: *mac, addresses: addresses.clone() };
-                MachineFirewall { port, rules: own.chain(&network.firewall).cloned().collect() }
-            });
-        let floating = extension.floating.iter().map(|(name, it)| (name.clone(), it.addresses.clone()));
-        let labels = |n: &Neighbour| {
-            let labels = n.labels.clone();
-            let own = Mac::for_interface(n.machine, vni).link_local().into();
-            n.addresses.iter().copied().chain([own]).map(move |address| (address, labels.clone())).collect::<Vec<_>>()
-        };
-        let machine_names = |n: &Neighbour| {
-            let name = n.name.to_string();
-            n.addresses.iter().map(move |address| (*address, name.clone())).collect::<Vec<_>>()
-        };
-        let service_names = |service: &NetworkService| {
-            let name = service.name.to_string();
-            service.addresses.iter().map(move |address| (*address, name.clone())).collect::<Vec<_>>()
-        };
-        NetworkPlan {
-            network: Network::new(
-                vni,
-                Tenant::from_name(network.tenant.as_str()),
-                network.subnets.clone(),
-                network.mtu.unwrap_or(MTU),
-            ),
-            local_ports: local_ports.collect(),
-            labels_by_address: neighbours.iter().flat_map(labels).compact_collect(),
-            services: services_with_backends(services, neighbours).into_iter().chain(floating_services(view)).collect(),
-            routes: Routes::default(),
-            dns_zone: DnsZone {
-                tenant: network.tenant.to_string(),
-                subnets: network.subnets.clone(),
-                hosts: floating.chain(dns_records(services, neighbours)).compact_collect(),
-                names_by_ip: neighbours
-                    .iter()
-                    .flat_map(machine_names)
-                    .chain(services.iter().flat_map(service_names))
-                    .compact_collect(),
-                other_networks: BTreeMap::new(),
-            },
-            serves_api: endpoints
-                .iter()
-                .any(|it| local.get(&it.machine).is_some_and(|machine| machine.spec.options.api)),
-            egress: EgressPolicy { tenant: Some(network.tenant.clone()), ..EgressPolicy::default() },
-            endpoints,
-        }
-    }
-
-    pub(crate) fn empty(network: Network) -> Self {
-        let (endpoints, local_ports, tagged, services, routes, names, egress) = Default::default();
-        NetworkPlan {
-            network,
-            endpoints,
-            local_ports,
-            labels_by_address: tagged,
-            services,
-            routes,
-            dns_zone: names,
-            serves_api: false,
-            egress,
-        }
+    pub(crate) fn empty(network: Network, tenant: Name) -> Self {
+        let (local_ports, labels_by_address, routed_subnets, serves_api, egress) = Default::default();
+        NetworkPlan { network, tenant, local_ports, labels_by_address, routed_subnets, serves_api, egress }
     }
 
     /// The ports of this node's machines.
     pub(crate) fn ports(&self) -> Vec<Port> {
         self.local_ports.iter().map(|firewall| firewall.port.clone()).collect()
     }
+}
 
-    /// The network with the addresses of its services, and its routes.
-    pub(crate) fn full_network(&self) -> Network {
-        let mut network = self.network.clone();
-        network.service_ips = self.services.iter().flat_map(|service| &service.addresses).copied().compact_collect();
-        network.routes.clone_from(&self.routes);
-        network
+/// Members of a network and its peers, as the data plane and the switch need them.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Content {
+    pub entries: Entries,
+    pub services: Vec<Service>,
+}
+
+impl Content {
+    fn add_machine(&mut self, neighbour: &Neighbour, vni: Vni, is_routed: bool) {
+        let Neighbour { machine, node, epoch, previous, ref addresses, .. } = *neighbour;
+        let mac = Mac::for_interface(machine, vni);
+        if is_routed {
+            self.entries.routed.extend(addresses.iter().map(|ip| (*ip, RoutedEndpoint { vni, mac, node, epoch })));
+        } else {
+            self.entries.endpoints.push(Endpoint { machine, mac, addresses: addresses.clone(), node, epoch, previous });
+        }
     }
 
-    /// Fallback for a host that cannot load-balance: service names resolve to machine addresses.
-    pub(crate) fn fallback_dns_zone(&self) -> DnsZone {
-        let (mut names, service_ips) = (self.dns_zone.clone(), self.full_network().service_ips);
-        for (name, addresses) in &mut names.hosts {
-            if addresses.iter().any(|address| service_ips.contains(address)) {
-                *addresses = self.dns_zone.hosts.get(&format!("{TASKS_LABEL}.{name}")).cloned().unwrap_or_default();
+    fn add_service(&mut self, service: Service) {
+        self.entries.service_ips.extend_from_slice(&service.addresses);
+        self.services.push(service);
+    }
+}
+
+/// The old and new versions of the members that changed since the previous pass.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Delta {
+    pub old: Content,
+    pub new: Content,
+}
+
+/// The result of a pass for one network.
+pub(super) struct PlannedNetwork {
+    pub plan: NetworkPlan,
+    /// `None` if all members must be replaced with [`Planner::content`].
+    pub delta: Option<Delta>,
+}
+
+/// A network and its peers.
+#[derive(Debug)]
+struct Topology {
+    /// The network itself comes first.
+    members: Vec<Members>,
+    /// Set if no pass has seen these members.
+    is_new: bool,
+    /// The labels that local firewall rules match, and the machines that have any of them.
+    tags: Vec<Tag>,
+    tagged: LabelsByAddress,
+}
+
+/// The members of this node's networks.
+#[derive(Debug, Default)]
+pub(super) struct Planner {
+    networks: Vec<Topology>,
+    health: Health,
+    has_planned: bool,
+    /// The interfaces of each local machine that has several.
+    multihomed: Vec<Vec<(Vni, IpAddr)>>,
+}
+
+impl Planner {
+    /// Applies changes from the ledger. [`Planner::plan`] must follow before the next update.
+    pub(super) fn update(&mut self, me: NodeId, updates: Vec<NetworkUpdate>, changed: &ChangedMembers, now: Instant) {
+        let (mut known, default_start) = (std::mem::take(&mut self.networks), self.has_planned.then_some(now));
+        for NetworkUpdate { mut view, is_complete } in updates {
+            let at = known.iter().position(|it| it.record().vni == view.network.vni);
+            let mut replaced = at.map(|at| known.swap_remove(at));
+            let mut views = std::mem::take(&mut view.routed);
+            views.insert(0, view);
+            let mut topology = replaced.take_if(|_| !is_complete).unwrap_or_else(|| {
+                let members = views.iter().map(|it| Members::new(me, it.network.clone())).collect();
+                Topology { members, is_new: true, tags: Vec::new(), tagged: LabelsByAddress::new() }
+            });
+            let start_time = |id: MachineId| {
+                replaced.iter().flat_map(|it| &it.members).find_map(|it| it.start_time(id)).unwrap_or(default_start)
+            };
+            let conditions = Conditions { now, health: &self.health, start_time: &start_time };
+            for (members, view) in topology.members.iter_mut().zip(views) {
+                members.update(view, changed, &conditions);
+            }
+            self.networks.push(topology);
+        }
+    }
+
+    /// Plans the networks in which `me` owns machines or serves VPN clients.
+    pub(super) fn plan(&mut self, me: NodeId, view: &FeedView, health: Health, now: Instant) -> Vec<PlannedNetwork> {
+        let owned = |machine: &&MachineRecord| machine.placement.is_some_and(|placement| placement.node == me);
+        let local: BTreeMap<MachineId, &MachineRecord> =
+            view.machines.iter().filter(owned).map(|machine| (machine.id, machine)).compact_collect();
+        // A moving machine is down while it is attached at the destination, so open its networks in advance.
+        let is_incoming =
+            |it: &&MachineRecord| it.placement.and_then(|at| at.active_move).is_some_and(|to| to.to == me);
+        let incoming: Vec<Vni> =
+            view.machines.iter().filter(is_incoming).flat_map(|it| &it.interfaces).map(|it| it.vni).collect();
+        let mut planned = Vec::new();
+        for topology in &mut self.networks {
+            let delta = topology.settle(&self.health, &Conditions { now, health: &health, start_time: &|_| None });
+            let plan = topology.plan(&local);
+            if !plan.local_ports.is_empty() || incoming.contains(&plan.network.vni) {
+                planned.push(PlannedNetwork { plan, delta });
             }
         }
-        names.hosts.retain(|_, addresses| !addresses.is_empty());
-        names
-    }
-}
-
-/// The service that a machine belongs to by its label, in lower case.
-fn service_of(neighbour: &Neighbour) -> Option<String> {
-    Some(neighbour.labels.get(SERVICE_LABEL)?.trim().to_ascii_lowercase())
-}
-
-/// Pairs each service with its machines in the network. Stopped and unready machines are included but get no new
-/// connections.
-fn services_with_backends(services: &[NetworkService], neighbours: &[Neighbour]) -> Vec<Service> {
-    let mut machines: BTreeMap<String, Vec<ServiceMachine>> =
-        services.iter().map(|service| (service.name.to_string(), Vec::new())).compact_collect();
-    for neighbour in neighbours {
-        if let Some(machines) = service_of(neighbour).and_then(|service| machines.get_mut(&service)) {
-            let (machine, addresses, is_open) = (neighbour.machine, neighbour.addresses.clone(), neighbour.is_running);
-            machines.push(ServiceMachine { machine, addresses, is_accepting: is_open });
+        for bounds in view.bounds.values() {
+            let mut own: Vec<_> = planned.iter_mut().filter(|it| it.plan.tenant == bounds.tenant).collect();
+            let egress = EgressPolicy {
+                tenant: Some(bounds.tenant.clone()),
+                is_restricted: bounds.is_restricted,
+                allowed_ranges: bounds.allowed_ranges.clone(),
+                traffic_bytes: bounds.traffic_bytes.and_then(|bytes| bytes.checked_div(own.len() as u64)),
+            };
+            own.iter_mut().for_each(|it| it.plan.egress = egress.clone());
         }
-    }
-    let build = |service: &NetworkService| Service {
-        addresses: service.addresses.clone(),
-        machines: machines.remove(service.name.as_str()).unwrap_or_default(),
-    };
-    services.iter().map(build).collect()
-}
-
-/// Models each floating address as a service whose only backend is the first running machine on its list. Connections
-/// to the other machines are closed, so that only one serves the address at a time.
-fn floating_services(view: &NetworkView) -> impl Iterator<Item = Service> {
-    view.extras.floating.iter().map(|(_, floating)| {
-        let running = |name: &fabric::model::Name| view.neighbours.iter().find(|it| it.name == *name && it.is_running);
-        let first = floating.machines.iter().find_map(running);
-        let machine = first.map(|it| {
-            let mut id = it.machine;
-            let digest = fabric::ids::Digest::of(format!("{id} {:?}", floating.addresses).as_bytes());
-            id.0.copy_from_slice(&digest.0[..16]);
-            ServiceMachine { machine: id, addresses: it.addresses.clone(), is_accepting: true }
-        });
-        Service { addresses: floating.addresses.clone(), machines: machine.into_iter().collect() }
-    })
-}
-
-/// Builds the DNS records. A service's names resolve to its own address, or to its running machines if it has none. A
-/// machine name takes precedence over a service name.
-fn dns_records(services: &[NetworkService], neighbours: &[Neighbour]) -> HostTable {
-    let (mut records, mut names_of) = (HostTable::new(), BTreeMap::new());
-    for service in services {
-        let names: BTreeSet<String> = service_aliases(&service.labels).collect();
-        for name in &names {
-            records.entry(name.clone()).or_default().extend(&service.addresses);
+        self.multihomed.clear();
+        for machine in local.values().filter(|machine| machine.interfaces.len() > 1) {
+            let addresses = machine.interfaces.iter().flat_map(|it| it.addresses.iter().map(move |ip| (it.vni, *ip)));
+            self.multihomed.push(addresses.collect());
         }
-        names_of.insert(service.name.to_string(), names);
+        (self.health, self.has_planned) = (health, true);
+        planned
     }
-    for neighbour in neighbours.iter().filter(|neighbour| neighbour.is_running) {
-        let service_names = service_of(neighbour).and_then(|service| names_of.get(&service));
-        for name in service_aliases(&neighbour.labels).collect::<BTreeSet<_>>() {
-            records.entry(format!("{TASKS_LABEL}.{name}")).or_default().extend(&neighbour.addresses);
-            if service_names.is_none_or(|names| !names.contains(&name)) {
-                records.entry(name).or_default().extend(&neighbour.addresses);
+
+    fn topology(&self, vni: Vni) -> Option<&Topology> {
+        self.networks.iter().find(|it| it.record().vni == vni)
+    }
+
+    /// All members of a network and its peers.
+    pub(super) fn content(&self, vni: Vni) -> Content {
+        let mut content = Content::default();
+        for members in self.topology(vni).into_iter().flat_map(|it| &it.members) {
+            members
+                .neighbours()
+                .for_each(|it| content.add_machine(it, members.network.vni, members.network.vni != vni));
+            members.services().for_each(|it| content.add_service(it.clone()));
+        }
+        content
+    }
+
+    /// The networks whose names a client of `vni` can resolve, in order of precedence. A machine in several networks
+    /// can resolve names from all of them, whichever network's DNS server it queries.
+    pub(super) fn visible_to(&self, vni: Vni, client: IpAddr) -> impl Iterator<Item = &Members> {
+        let interfaces = self.multihomed.iter().find(|it| it.contains(&(vni, client)));
+        let others = interfaces.into_iter().flatten().rev().map(|(other, _)| *other);
+        [vni].into_iter().chain(others).filter_map(move |vni| self.topology(vni)).flat_map(Topology::trusted)
+    }
+}
+
+impl Topology {
+    fn record(&self) -> &NetworkRecord {
+        &self.members[0].network
+    }
+
+    /// The networks of the same tenant. Another tenant could inject DNS names, or labels that match firewall rules.
+    fn trusted(&self) -> impl Iterator<Item = &Members> {
+        self.members.iter().filter(move |it| it.network.tenant == self.record().tenant)
+    }
+
+    fn settle(&mut self, before: &Health, conditions: &Conditions<'_>) -> Option<Delta> {
+        let (mut delta, tenant) = (Delta::default(), self.record().tenant.clone());
+        for (at, members) in self.members.iter_mut().enumerate() {
+            let changes = members.settle(before, conditions);
+            if self.is_new {
+                continue;
+            }
+            let (vni, is_trusted) = (members.network.vni, members.network.tenant == tenant);
+            for neighbour in &changes.old_machines {
+                delta.old.add_machine(neighbour, vni, at > 0);
+                for address in tagged_addresses(neighbour, vni, &self.tags).into_iter().filter(|_| is_trusted) {
+                    self.tagged.remove(&address);
+                }
+            }
+            for neighbour in &changes.new_machines {
+                delta.new.add_machine(neighbour, vni, at > 0);
+                for address in tagged_addresses(neighbour, vni, &self.tags).into_iter().filter(|_| is_trusted) {
+                    self.tagged.insert(address, neighbour.labels.clone());
+                }
+            }
+            changes.old_services.into_iter().for_each(|it| delta.old.add_service(it));
+            changes.new_services.into_iter().for_each(|it| delta.new.add_service(it));
+        }
+        (!std::mem::take(&mut self.is_new)).then_some(delta)
+    }
+
+    fn plan(&mut self, local: &BTreeMap<MachineId, &MachineRecord>) -> NetworkPlan {
+        let NetworkRecord { vni, tenant, subnets, mtu, firewall, .. } = self.record();
+        let network = Network::new(*vni, Tenant::from_name(tenant.as_str()), subnets.clone(), mtu.unwrap_or(MTU));
+        let mut plan = NetworkPlan::empty(network, tenant.clone());
+        plan.network.lan_interface.clone_from(&self.members[0].extras.lan);
+        plan.egress.tenant = Some(tenant.clone());
+        plan.routed_subnets = self.members[1..].iter().flat_map(|it| &it.network.subnets).copied().collect();
+        for Neighbour { machine, addresses, .. } in self.members[0].local() {
+            let spec = local.get(machine).map(|record| &record.spec);
+            let port =
+                Port { machine: *machine, mac: Mac::for_interface(*machine, *vni), addresses: addresses.clone() };
+            let rules = spec.into_iter().flat_map(|spec| &spec.firewall).chain(firewall).cloned().collect();
+            plan.local_ports.push(MachineFirewall { port, rules });
+            plan.serves_api |= spec.is_some_and(|spec| spec.options.api);
+        }
+        self.track_tags(&plan.local_ports);
+        plan.labels_by_address.clone_from(&self.tagged);
+        plan
+    }
+
+    /// Scans the members only if the rules match other labels than before.
+    fn track_tags(&mut self, firewalls: &[MachineFirewall]) {
+        let mut tags: Vec<Tag> = Vec::new();
+        for rule in firewalls.iter().flat_map(|it| &it.rules) {
+            if let Peer::Tag(tag) = &rule.peer
+                && !tags.contains(tag)
+            {
+                tags.push(tag.clone());
             }
         }
+        if tags.len() == self.tags.len() && tags.iter().all(|tag| self.tags.contains(tag)) {
+            return;
+        }
+        let mut tagged = LabelsByAddress::new();
+        for members in self.trusted() {
+            for neighbour in members.neighbours() {
+                for address in tagged_addresses(neighbour, members.network.vni, &tags) {
+                    tagged.insert(address, neighbour.labels.clone());
+                }
+            }
+        }
+        (self.tags, self.tagged) = (tags, tagged);
     }
-    records.extend(neighbours.iter().map(|neighbour| (neighbour.name.to_string(), neighbour.addresses.clone())));
-    records
 }
 
-/// Plans the networks in which `me` owns machines or serves VPN clients.
-pub(crate) fn plan_networks(view: &FeedView, me: NodeId) -> BTreeMap<Vni, NetworkPlan> {
-    let owned = |machine: &&MachineRecord| machine.placement.is_some_and(|placement| placement.node == me);
-    let local: BTreeMap<_, _> =
-        view.machines.iter().filter(owned).map(|machine| (machine.id, machine)).compact_collect();
-    let plans = view.networks.iter().map(|network| (network.network.vni, NetworkPlan::from_view(network, me, &local)));
-    // A migrating VM is paused while it is attached at the destination, so open its networks in advance.
-    let is_incoming = |it: &&MachineRecord| {
-        it.spec.options.is_vm()
-            && it.placement.and_then(|placement| placement.active_move).is_some_and(|to| to.to == me)
-    };
-    let incoming: BTreeSet<Vni> =
-        view.machines.iter().filter(is_incoming).flat_map(|it| &it.interfaces).map(|it| it.vni).compact_collect();
-    let mut plans: BTreeMap<Vni, NetworkPlan> =
-        plans.filter(|(vni, wanted)| !wanted.local_ports.is_empty() || incoming.contains(vni)).compact_collect();
-    for bounds in view.bounds.values() {
-        let mut own: Vec<_> =
-            plans.values_mut().filter(|plan| plan.dns_zone.tenant == bounds.tenant.as_str()).collect();
-        let traffic_bytes = bounds.traffic_bytes.and_then(|bytes| bytes.checked_div(own.len() as u64));
-        let egress = EgressPolicy {
-            tenant: Some(bounds.tenant.clone()),
-            is_restricted: bounds.is_restricted,
-            allowed_ranges: bounds.allowed_ranges.clone(),
-            traffic_bytes,
-        };
-        own.iter_mut().for_each(|plan| plan.egress = egress.clone());
+/// All addresses of a machine that has one of `tags`, including the link-local one.
+fn tagged_addresses(neighbour: &Neighbour, vni: Vni, tags: &[Tag]) -> Vec<IpAddr> {
+    if !tags.iter().any(|tag| neighbour.labels.get(&tag.key) == Some(&tag.value)) {
+        return Vec::new();
     }
-    // A machine in several networks can resolve names from all of them, whichever network's DNS server it queries.
-    for machine in local.values().filter(|machine| machine.interfaces.len() > 1) {
-        for interface in &machine.interfaces {
-            let others = machine.interfaces.iter().filter(|other| other.vni != interface.vni);
-            let other_names: HostTable = others
-                .filter_map(|other| plans.get(&other.vni))
-                .flat_map(|it| it.dns_zone.hosts.clone())
-                .compact_collect();
-            let Some(wanted) = plans.get_mut(&interface.vni) else { continue };
-            wanted
-                .dns_zone
-                .other_networks
-                .extend(interface.addresses.iter().map(|address| (*address, other_names.clone())));
-        }
-    }
-    plans
+    let link_local = IpAddr::V6(Mac::for_interface(neighbour.machine, vni).link_local());
+    neighbour.addresses.iter().copied().chain([link_local]).collect()
 }
 
 #[cfg(test)]
-mod tests {
-    use std::net::IpAddr;
-
-    use fabric::model::NetworkRecord;
-
-    use super::*;
-
-    fn neighbour(n: u8, labels: &[(&str, &str)], runs: bool) -> Neighbour {
-        Neighbour {
-            machine: MachineId([n; 16]),
-            name: format!("m{n}").parse().unwrap(),
-            labels: labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect(),
-            addresses: vec![[10, 0, 0, n].into()],
-            node: NodeId([1; 32]),
-            epoch: 1,
-            previous: None,
-            is_running: runs,
-        }
-    }
-
-    /// A network with the service `web`, which has the address 10.0.0.200 and the alias `www`.
-    fn plan(neighbours: Vec<Neighbour>) -> NetworkPlan {
-        let network = NetworkRecord {
-            vni: Vni::new(1).unwrap(),
-            tenant: "acme".parse().unwrap(),
-            name: "lan".parse().unwrap(),
-            subnets: vec!["10.0.0.0/24".parse().unwrap()],
-            mtu: None,
-            firewall: vec![],
-            last_assigned: vec![0],
-            created_ms: 0,
-            revision: 1,
-        };
-        let labels = neighbour(0, &[("service", "web"), ("aliases", "www")], true).labels;
-        let services =
-            vec![NetworkService { name: "web".parse().unwrap(), labels, addresses: vec![[10, 0, 0, 200].into()] }];
-        NetworkPlan::from_view(
-            &NetworkView { neighbours, services, ..NetworkView::empty(network) },
-            NodeId([2; 32]),
-            &BTreeMap::new(),
-        )
-    }
-
-    #[test]
-    fn service_names_resolve_to_service_address() {
-        let web = [("service", "Web"), ("aliases", "www,old")];
-        let db = neighbour(4, &[("service", "db")], true);
-        let plan = plan(vec![neighbour(2, &web, true), neighbour(3, &web, false), db]);
-        let resolve = |names: &DnsZone, name: &str| -> Vec<String> {
-            names.hosts.get(name).into_iter().flatten().map(IpAddr::to_string).collect()
-        };
-        let names = ["web", "www", "old", "tasks.web", "db", "tasks.db", "m3"];
-        let expected = ["10.0.0.200", "10.0.0.200", "10.0.0.2", "10.0.0.2", "10.0.0.4", "10.0.0.4", "10.0.0.3"];
-        assert_eq!(names.map(|name| resolve(&plan.dns_zone, name)), expected.map(|ip| vec![ip.to_owned()]));
-        let own = IpAddr::from([10, 0, 0, 200]);
-        assert_eq!(plan.dns_zone.names_by_ip[&own], "web");
-        assert!(plan.full_network().service_ips.contains(&own));
-        let machines = plan.services[0].machines.iter().map(|it| (it.machine.0[0], it.is_accepting));
-        assert_eq!(machines.collect::<Vec<_>>(), [(2, true), (3, false)]);
-        assert_eq!(resolve(&plan.fallback_dns_zone(), "web"), ["10.0.0.2"], "where the host cannot lead there");
-    }
-
-    #[test]
-    fn a_service_has_its_address_while_it_has_no_machines() {
-        let plan = plan(vec![]);
-        assert_eq!((plan.dns_zone.hosts.len(), plan.services[0].machines.len()), (2, 0));
-        assert!(plan.fallback_dns_zone().hosts.is_empty());
-    }
-}
+mod tests;
