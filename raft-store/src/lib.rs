@@ -15,6 +15,7 @@
 //! old nodes into account before it raises the cluster's level, even if they predate feature levels.
 
 mod adaptive_timeouts;
+mod append_pacing;
 pub mod audit_text;
 mod codec;
 pub mod command;

@@ -15,17 +15,20 @@ use fabric::limits::CHUNK_BYTES;
 use fabric::model::Role;
 use fabric::rpc::{CallError, Kind, Peer, Refusal, Rpc};
 use fabric::wire::{self, Record, WireError};
+use futures_util::future::BoxFuture;
+use futures_util::stream::{BoxStream, Stream};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Timeout, Unreachable};
-use openraft::network::RPCOption;
+use openraft::network::{RPCOption, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::adaptive_timeouts::clock::PacedClock;
+use crate::append_pacing;
 use crate::codec::{
     AppendResponseV1, AppendV1, SnapshotMetaV1, SnapshotPartResponseV1, SnapshotPartV1, TransferLeaderRequestV1,
     TransferLeaderResponseV1, VoteRequestV1, VoteResponseV1, VoteV1,
@@ -232,6 +235,19 @@ impl RaftNetworkV2<TC> for Client {
             false => self.call(action, APPEND, &append, self.pace.real_duration(APPEND_TIMEOUT)).await?,
         };
         Ok(wire::decode::<AppendResponseV1>(&bytes).map_err(decode_error)?.into())
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<TC>, RPCError<TC>>>, RPCError<TC>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TC>> + OptionalSend + Unpin + 'static,
+    {
+        let (forwarders, applied) = (self.shared.forwarders.clone(), self.shared.applied.subscribe());
+        let paced = append_pacing::pace(Box::pin(input), self.target, forwarders, applied);
+        stream_append_sequential::<TC, _, _>(self, paced, option)
     }
 
     async fn vote(&mut self, request: VoteRequest<TC>, option: RPCOption) -> Result<VoteResponse<TC>, RPCError<TC>> {

@@ -16,53 +16,26 @@ use fabric::model::Role;
 use fabric::rpc::{CallError, Kind, Peer, Refusal};
 use fabric::seams::random_bytes;
 use fabric::wire;
-use futures_util::StreamExt;
 use futures_util::future::{Either, select};
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::{ClientWriteError, RaftError};
-use openraft::raft::ClientWriteResponse;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::messages::{FORWARD, ForwardResponseV1, ForwardV1, RELAY, RelayV1, WriteResponseV1};
+use super::proposals::{Applied, Attempt, AttemptError, PreparedWrite, run_ready_tasks};
 use super::{Inner, Ledger, LedgerError, leases};
 use crate::codes;
 use crate::command::{Actor, Command, Envelope, Outcome};
-use crate::store::{Shared, Versioned};
+use crate::store::Versioned;
 use crate::tuning::{
     FORWARD_BATCH_MAX, FORWARD_BYTES_MAX, FORWARD_TIMEOUT, RELAY_AFTER, RELAYED_TIMEOUT, RETRY_MAX, RETRY_MIN,
 };
-use crate::types::{Proposal, TC};
-
-/// A write that was applied.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Applied {
-    /// Log index of the write. For a retried request, this is the index of the retry.
-    pub index: u64,
-    pub outcome: Outcome,
-}
-
-#[derive(Debug)]
-pub(super) enum AttemptError {
-    Refused(Refusal),
-    NotLeader(Option<NodeId>),
-    Unreachable,
-    OutcomeUnknown,
-}
-
-/// A command that is ready for the log.
-struct PreparedWrite {
-    proposal: Proposal,
-    /// For a machine takeover: the Raft term and the owning node, whose leases are withheld until the command is
-    /// applied.
-    takeover: Option<(u64, NodeId)>,
-}
+use crate::types::Proposal;
 
 /// A write queued for forwarding to the leader.
 pub(super) struct PendingWrite {
     frame: Vec<u8>,
-    reply: oneshot::Sender<Result<Applied, AttemptError>>,
+    reply: oneshot::Sender<Attempt>,
 }
 
 impl Ledger {
@@ -83,14 +56,7 @@ impl Ledger {
                 self.linearizable().await?;
             }
             self.read(|state| state.check_level(&command))?;
-            let envelope = Envelope { actor, idempotency: Some(key), at_ms: 0, command };
-            let frame = extension::encode(&envelope);
-            if frame.len() > COMMAND_FRAME_BYTES_MAX {
-                let message =
-                    format!("the request ({} bytes) exceeds the limit of {COMMAND_FRAME_BYTES_MAX} bytes", frame.len());
-                return Err(Refusal::new(codes::LIMIT, message).into());
-            }
-            self.inner.write(envelope, frame).await
+            self.inner.write(Envelope { actor, idempotency: Some(key), at_ms: 0, command }).await
         })
     }
 
@@ -114,7 +80,7 @@ impl Ledger {
 }
 
 impl Inner {
-    async fn write(self: &Arc<Self>, envelope: Envelope, frame: Vec<u8>) -> Result<Applied, LedgerError> {
+    async fn write(self: &Arc<Self>, envelope: Envelope) -> Result<Applied, LedgerError> {
         let deadline = Instant::now() + WRITE_TIMEOUT;
         let (mut maybe_applied, mut pause) = (false, RETRY_MIN);
         loop {
@@ -122,7 +88,7 @@ impl Inner {
                 self.wait_for_clock().await;
                 self.propose(envelope.clone(), deadline).await
             } else {
-                self.forward(frame.clone(), deadline).await
+                self.forward(encode_within_limit(&envelope)?, deadline).await
             };
             match attempt {
                 Ok(applied) => return Ok(applied),
@@ -207,34 +173,21 @@ impl Inner {
         self.admit_proposal(&mut envelope)?;
         envelope.at_ms = self.next_stamp();
         let takeover = leases::takeover_of(&envelope);
-        Ok(PreparedWrite { proposal: Proposal(Bytes::from(extension::encode(&envelope))), takeover })
+        let frame = encode_within_limit(&envelope).inspect_err(|_| {
+            takeover.into_iter().for_each(|(term, owner)| self.shared.leases().end_takeover(term, owner));
+        })?;
+        Ok(PreparedWrite { proposal: Proposal(Bytes::from(frame)), takeover })
     }
 
-    pub(super) async fn propose(&self, envelope: Envelope, deadline: Instant) -> Result<Applied, AttemptError> {
+    pub(super) async fn propose(&self, envelope: Envelope, deadline: Instant) -> Attempt {
         let prepared = self.prepare_write(envelope).map_err(AttemptError::Refused)?;
-        let proposing = async {
-            match prepared.takeover {
-                None => proposal_result(&self.shared, self.raft.client_write(prepared.proposal).await),
-                Some(_) => self.propose_detached(prepared).await.unwrap_or(Err(AttemptError::OutcomeUnknown)),
-            }
-        };
-        timeout_at(deadline, proposing).await.unwrap_or(Err(AttemptError::OutcomeUnknown))
+        match timeout_at(deadline, self.proposals.submit(&self.raft, &self.shared, prepared)).await {
+            Ok(Ok(attempt)) => attempt,
+            Ok(Err(_)) | Err(_) => Err(AttemptError::OutcomeUnknown),
+        }
     }
 
-    /// Proposes a takeover in a separate task that outlives a cancelled caller. A rejected proposal must always reach
-    /// `end_takeover`, or the machine's owner would get no lease for the rest of the term.
-    fn propose_detached(&self, prepared: PreparedWrite) -> JoinHandle<Result<Applied, AttemptError>> {
-        let (raft, shared) = (self.raft.clone(), self.shared.clone());
-        tokio::spawn(async move {
-            let attempt = proposal_result(&shared, raft.client_write(prepared.proposal).await);
-            if let (Err(AttemptError::NotLeader(_)), Some((term, owner))) = (&attempt, prepared.takeover) {
-                shared.leases().end_takeover(term, owner);
-            }
-            attempt
-        })
-    }
-
-    async fn forward(&self, frame: Vec<u8>, deadline: Instant) -> Result<Applied, AttemptError> {
+    async fn forward(&self, frame: Vec<u8>, deadline: Instant) -> Attempt {
         let (reply, response) = oneshot::channel();
         if timeout_at(deadline, self.forward_queue.send(PendingWrite { frame, reply })).await.is_err() {
             return Err(AttemptError::Unreachable);
@@ -259,8 +212,8 @@ impl Inner {
         })
     }
 
-    async fn send_batch(&self, target: NodeId, batch: Vec<PendingWrite>) {
-        let envelopes: Vec<_> = batch.iter().map(|pending| pending.frame.clone()).collect();
+    async fn send_batch(&self, target: NodeId, mut batch: Vec<PendingWrite>) {
+        let envelopes: Vec<_> = batch.iter_mut().map(|pending| std::mem::take(&mut pending.frame)).collect();
         match self.send_writes(target, envelopes).await {
             Ok(responses) if responses.len() == batch.len() => {
                 for (pending, response) in batch.into_iter().zip(responses) {
@@ -286,8 +239,8 @@ impl Inner {
     /// one-way or affect only two nodes). Idempotency keys make duplicates harmless. The writes count as failed only if
     /// neither request can have had an effect.
     async fn send_writes(&self, target: NodeId, envelopes: Vec<Vec<u8>>) -> Result<Vec<WriteResponseV1>, CallError> {
-        let body = wire::encode(&ForwardV1 { envelopes: envelopes.clone() });
-        let direct = self.call_batch(target, FORWARD, body);
+        let request = ForwardV1 { envelopes };
+        let direct = self.call_batch(target, FORWARD, wire::encode(&request));
         tokio::pin!(direct);
         let failed = match timeout(RELAY_AFTER, direct.as_mut()).await {
             Ok(Err(error @ CallError::Unreachable { .. })) => Some(error),
@@ -299,7 +252,7 @@ impl Inner {
             None => return if let Some(error) = failed { Err(error) } else { direct.await },
         };
         tracing::debug!(leader = %target.short(), through = %relay.short(), "the leader is unreachable; relaying through another node");
-        let body = wire::encode(&RelayV1 { origin: self.me, envelopes });
+        let body = wire::encode(&RelayV1 { origin: self.me, envelopes: request.envelopes });
         let relayed = self.call_batch(relay, RELAY, body);
         if failed.is_some() {
             return relayed.await;
@@ -417,12 +370,18 @@ impl Inner {
         let mut proposals = Vec::with_capacity(responses.len());
         for (index, frame) in envelopes.iter().enumerate() {
             match self.prepare_forwarded(origin, frame) {
-                Ok(proposal) => proposals.push((index, proposal)),
+                Ok(write) => proposals.push((index, self.proposals.submit(&self.raft, &self.shared, write))),
                 Err(refusal) => responses[index] = WriteResponseV1::Refused(refusal),
             }
         }
+        self.shared.forwarders.record(origin);
+        let collecting = async {
+            for (index, attempt) in proposals {
+                responses[index] = attempt.await.map_or(WriteResponseV1::Unknown, to_response);
+            }
+        };
         // The sender uses the same timeout, so waiting longer is pointless.
-        let _ = timeout(FORWARD_TIMEOUT, self.propose_many(proposals, &mut responses)).await;
+        let _ = timeout(FORWARD_TIMEOUT, collecting).await;
         ForwardResponseV1 { responses }
     }
 
@@ -446,72 +405,23 @@ impl Inner {
         }
         self.prepare_write(envelope)
     }
+}
 
-    async fn propose_many(&self, proposals: Vec<(usize, PreparedWrite)>, responses: &mut [WriteResponseV1]) {
-        if proposals.is_empty() {
-            return;
-        }
-        let (takeovers, batched): (Vec<_>, Vec<_>) =
-            proposals.into_iter().partition(|(_, prepared)| prepared.takeover.is_some());
-        let takeovers: Vec<_> =
-            takeovers.into_iter().map(|(index, prepared)| (index, self.propose_detached(prepared))).collect();
-        let indexes: Vec<_> = batched.iter().map(|(index, _)| *index).collect();
-        let proposals = batched.into_iter().map(|(_, prepared)| prepared.proposal);
-        let mut results = match self.raft.client_write_many(proposals).await {
-            // When openraft stops, this stream ends after the first error, and panics if it is polled again.
-            Ok(results) => results.fuse(),
-            Err(error) => return self.shared.halt.on_fatal(&error),
-        };
-        for index in indexes {
-            responses[index] = match results.next().await {
-                Some(Ok(Ok(response))) => to_response(reply_to_result(response.log_id.index, response.response)),
-                Some(Ok(Err(error))) => to_response(Err(proposal_error(error))),
-                Some(Err(_)) | None => WriteResponseV1::Unknown,
-            };
-        }
-        for (index, proposing) in takeovers {
-            responses[index] = to_response(proposing.await.unwrap_or(Err(AttemptError::OutcomeUnknown)));
-        }
+fn encode_within_limit(envelope: &Envelope) -> Result<Vec<u8>, Refusal> {
+    let frame = extension::encode(envelope);
+    if frame.len() > COMMAND_FRAME_BYTES_MAX {
+        let message =
+            format!("the request ({} bytes) exceeds the limit of {COMMAND_FRAME_BYTES_MAX} bytes", frame.len());
+        return Err(Refusal::new(codes::LIMIT, message));
     }
+    Ok(frame)
 }
 
 fn had_no_effect(error: &CallError) -> bool {
     matches!(error, CallError::Unreachable { .. } | CallError::Refused(_))
 }
 
-fn proposal_result(
-    shared: &Shared,
-    result: Result<ClientWriteResponse<TC>, RaftError<TC, ClientWriteError<TC>>>,
-) -> Result<Applied, AttemptError> {
-    match result {
-        Ok(response) => reply_to_result(response.log_id.index, response.data),
-        Err(RaftError::APIError(error)) => Err(proposal_error(error)),
-        Err(RaftError::Fatal(error)) => {
-            shared.halt.on_fatal(&error);
-            // The entry may already be in the logs of other nodes.
-            Err(AttemptError::OutcomeUnknown)
-        }
-    }
-}
-
-/// Only a redirect proves that the entry was not appended. Any other error leaves the outcome unknown.
-fn proposal_error(error: ClientWriteError<TC>) -> AttemptError {
-    match error {
-        ClientWriteError::ForwardToLeader(forward) => AttemptError::NotLeader(forward.leader_id.map(|leader| leader.0)),
-        _ => AttemptError::OutcomeUnknown,
-    }
-}
-
-fn reply_to_result(index: u64, reply: crate::types::Reply) -> Result<Applied, AttemptError> {
-    match reply {
-        Some(Ok(outcome)) => Ok(Applied { index, outcome }),
-        Some(Err(refusal)) => Err(AttemptError::Refused(refusal)),
-        // A command entry always has a reply.
-        None => Err(AttemptError::OutcomeUnknown),
-    }
-}
-
-fn to_response(result: Result<Applied, AttemptError>) -> WriteResponseV1 {
+fn to_response(result: Attempt) -> WriteResponseV1 {
     match result {
         Ok(applied) => WriteResponseV1::Applied { index: applied.index, outcome: applied.outcome },
         Err(AttemptError::Refused(refusal)) => WriteResponseV1::Refused(refusal),
@@ -520,7 +430,7 @@ fn to_response(result: Result<Applied, AttemptError>) -> WriteResponseV1 {
     }
 }
 
-fn from_response(response: WriteResponseV1) -> Result<Applied, AttemptError> {
+fn from_response(response: WriteResponseV1) -> Attempt {
     match response {
         WriteResponseV1::Applied { index, outcome } => Ok(Applied { index, outcome }),
         WriteResponseV1::Refused(refusal) => Err(AttemptError::Refused(refusal)),
@@ -538,6 +448,7 @@ pub(super) async fn forward_loop(inner: Weak<Inner>, mut queue: mpsc::Receiver<P
         let permits = ledger.forward_permits.clone();
         while !waiting.is_empty() {
             let Ok(permit) = permits.clone().acquire_owned().await else { return };
+            run_ready_tasks().await;
             // Writes that arrived while waiting for a permit join this batch.
             while waiting.len() < FORWARD_BATCH_MAX
                 && let Ok(pending) = queue.try_recv()

@@ -21,6 +21,28 @@ fn single_node_cluster_survives_a_restart() {
 }
 
 #[test]
+fn concurrent_writes_share_syncs_and_survive_their_leader() {
+    run(async {
+        let mut cluster = Cluster::bootstrap(3).await;
+        cluster.wait_for_voters(3).await;
+        let leader = cluster.leader().await;
+        let before = cluster.ledger(leader).disk_sync_count();
+        // Each wave is large enough for the leader to pace its appends.
+        for wave in 0..5 {
+            let writes = (0..30).map(|number| cluster.write(leader, create_tenant(30 * wave + number)));
+            futures_util::future::try_join_all(writes).await.unwrap();
+        }
+        let syncs = cluster.ledger(leader).disk_sync_count() - before;
+        assert!(syncs < 50, "{syncs} syncs for 150 writes");
+        cluster.kill(leader).await;
+        for at in (0..3).filter(|at| *at != leader) {
+            let has_all = || (cluster.read(at, |state| state.tenants.len()) == 151).then_some(());
+            eventually("a survivor has every write", has_all).await;
+        }
+    });
+}
+
+#[test]
 fn rejected_write_is_not_reported_as_timeout() {
     run(async {
         let cluster = Cluster::new(1).await;
