@@ -34,6 +34,9 @@ pub(crate) struct Params(Vec<(String, String)>);
 
 impl Params {
     fn from_parts(parts: &Parts) -> Result<Self, Failure> {
+        if parts.uri.query().is_none() {
+            return Ok(Params(Vec::new()));
+        }
         let Ok(UrlQuery(pairs)) = UrlQuery::<Vec<(String, String)>>::try_from_uri(&parts.uri) else {
             return Err(Failure::invalid("query", parts.uri.query().unwrap_or(""), "URL-encoded key=value pairs"));
         };

@@ -451,6 +451,9 @@ impl MachineBackend for Fake {
         }
         Ok(view)
     }
+    async fn machine_labels(&self, read: &Read, tenant: &Name, machine: &Name) -> Result<Labels> {
+        Ok(MachineBackend::machine(self, read, tenant, machine).await?.item.record.spec.labels)
+    }
     async fn update_labels(&self, write: &Write, _: &Name, machine: &Name, labels: Labels) -> Result<MachineView> {
         self.write_machine(write, machine, |record| record.spec.labels = labels)
     }

@@ -65,6 +65,9 @@ enum RequestKind {
 
 impl RequestKind {
     fn classify(parts: &Parts) -> Self {
+        if parts.method == Method::GET && !PUBLIC_PATHS.contains(&parts.uri.path()) {
+            return RequestKind::Standard;
+        }
         // The segments after `/v1/tenants/NAME`.
         let segments: Vec<&str> = parts.uri.path().split('/').skip(4).collect();
         let is_bulk = match segments[..] {

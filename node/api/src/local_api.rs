@@ -13,7 +13,7 @@ use super::backend::{Caller, Duplex, LocalApi, Method, Result, TokenResolver};
 use super::client::IDEMPOTENCY_KEY;
 use super::failure::Failure;
 use super::gate::redact_response;
-use super::handlers::ApiState;
+use super::handlers::{ApiState, HandlerState};
 use super::types::Problem;
 use crate::backends::Backends;
 use crate::limits::CLIENT_RESPONSE_BYTES_MAX;
@@ -35,7 +35,8 @@ impl LocalServer {
     }
 
     fn router(&self) -> Router {
-        self.router.get_or_init(|| crate::router::router(ApiState::without_stream_limits(self.backends()))).clone()
+        let state = || ApiState(HandlerState::without_stream_limits(self.backends()).into());
+        self.router.get_or_init(|| crate::router::router(state())).clone()
     }
 }
 

@@ -30,7 +30,7 @@ use tokio_util::task::TaskTracker;
 use super::auth_failures::{FailedAttempts, client_key};
 use super::failure::Failure;
 use super::gate::{Gate, PageHandler, Transport};
-use super::handlers::{ApiState, RemoteAddress};
+use super::handlers::{ApiState, HandlerState, RemoteAddress};
 use super::metrics::HttpMetrics;
 use super::router::router;
 use super::types::Problem;
@@ -93,13 +93,13 @@ impl AdminPort {
         let remote = bound.filter(|_| tls.is_some());
         let remote =
             remote.map(|bound| RemoteAddress { host_name: config.allowed_hosts.first().cloned(), port: bound.port() });
-        let mut shared = ApiState::new(backends.clone(), metrics.clone());
+        let mut shared = HandlerState::new(backends.clone(), metrics.clone());
         shared.remote_address = remote;
         shared.tcp_url = bound.map(|bound| format!("{}://{bound}", if tls.is_some() { "https" } else { "http" }));
         let gate = Arc::new(Gate {
             page_handler: config.page_handler,
             sessions: shared.sessions.clone(),
-            router: router(shared),
+            router: router(ApiState(shared.into())),
             backends,
             allowed_hosts: config.allowed_hosts,
             custom_cert: config.custom_cert,

@@ -1,6 +1,6 @@
 //! Responses: JSON with an ETag, operations with a `Location` header, and failures as problem documents.
 
-use axum::Json;
+use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
@@ -17,6 +17,31 @@ pub(crate) const PROBLEM_JSON: &str = "application/problem+json";
 pub(crate) struct ErrorCode(pub String);
 
 pub(crate) type ApiResult<T> = Result<T, ApiError>;
+
+/// A JSON response. `axum::Json` is slower, because it starts with a small buffer and writes through `BufMut`.
+pub(crate) struct Json<T>(pub T);
+
+impl<T: Serialize> IntoResponse for Json<T> {
+    fn into_response(self) -> Response {
+        json_response(StatusCode::OK, None, &|buffer| serde_json::to_writer(buffer, &self.0))
+    }
+}
+
+type Serializer<'a> = &'a dyn Fn(&mut Vec<u8>) -> serde_json::Result<()>;
+
+fn json_response(status: StatusCode, revision: Option<u64>, serialize: Serializer<'_>) -> Response {
+    let mut buffer = Vec::with_capacity(1024);
+    if let Err(error) = serialize(&mut buffer) {
+        return (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response();
+    }
+    let mut response = Response::new(Body::from(buffer));
+    *response.status_mut() = status;
+    response.headers_mut().insert(header::CONTENT_TYPE, const { HeaderValue::from_static("application/json") });
+    if let Some(Ok(tag)) = revision.map(|revision| HeaderValue::try_from(format!("\"{revision}\""))) {
+        response.headers_mut().insert(header::ETAG, tag);
+    }
+    response
+}
 
 /// A failure as an HTTP response.
 pub struct ApiError(pub Failure);
@@ -66,11 +91,7 @@ impl<T> WithEtag<T> {
 
 impl<T: Serialize> IntoResponse for WithEtag<T> {
     fn into_response(self) -> Response {
-        let mut response = (self.status, Json(self.body)).into_response();
-        if let Ok(tag) = HeaderValue::from_str(&format!("\"{}\"", self.revision)) {
-            response.headers_mut().insert(header::ETAG, tag);
-        }
-        response
+        json_response(self.status, Some(self.revision), &|buffer| serde_json::to_writer(buffer, &self.body))
     }
 }
 

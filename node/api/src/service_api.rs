@@ -24,7 +24,7 @@ use super::denials::RequestTrace;
 use super::extract::parse_body;
 use super::failure::Failure;
 use super::gate::{read_body, redact_response};
-use super::handlers::{ApiState, service};
+use super::handlers::{ApiState, HandlerState, service};
 use super::types::UpdateService;
 use crate::backends::Backends;
 use crate::limits::*;
@@ -47,7 +47,7 @@ where
 {
     let handlers = get(service::inspect).patch(service::update);
     let router = Router::new().route("/v1/tenants/{tenant}/services/{name}", handlers);
-    let router = router.with_state(ApiState::new(backends.clone(), Arc::default()));
+    let router = router.with_state(ApiState(HandlerState::new(backends.clone(), Arc::default()).into()));
     let api = Arc::new(ServiceApi { router, backends, resolve_token });
     let handler = service_fn(|request| {
         let api = api.clone();

@@ -54,8 +54,19 @@ pub struct RemoteAddress {
     pub port: u16,
 }
 
+/// One pointer, because axum clones its state several times per request.
 #[derive(Clone)]
-pub struct ApiState {
+pub struct ApiState(pub(crate) Arc<HandlerState>);
+
+impl std::ops::Deref for ApiState {
+    type Target = HandlerState;
+
+    fn deref(&self) -> &HandlerState {
+        &self.0
+    }
+}
+
+pub struct HandlerState {
     pub backends: Arc<Backends>,
     pub metrics: Arc<HttpMetrics>,
     /// `None` if the port serves only the local host.
@@ -71,13 +82,13 @@ pub struct ApiState {
     token_streams: Arc<Shares<String>>,
 }
 
-impl ApiState {
-    pub fn new(backends: Arc<Backends>, metrics: Arc<HttpMetrics>) -> Self {
+impl HandlerState {
+    pub(crate) fn new(backends: Arc<Backends>, metrics: Arc<HttpMetrics>) -> Self {
         let streams = Arc::new(Semaphore::new(API_STREAMS_MAX));
         let token_streams = Shares::new(API_ALL_TOKENS_STREAMS_MAX, API_ALL_TOKENS_STREAMS_MAX);
         let (sessions, session_streams) =
             (Arc::default(), Shares::new(API_SESSION_STREAMS_MAX, API_SESSION_STREAMS_MAX));
-        ApiState {
+        HandlerState {
             backends,
             metrics,
             remote_address: None,
@@ -92,13 +103,15 @@ impl ApiState {
     /// Creates the state for in-process requests. Stream limits do not apply, since these requests use no connection
     /// and must not fail when many run concurrently.
     pub(crate) fn without_stream_limits(backends: Arc<Backends>) -> Self {
-        ApiState {
+        HandlerState {
             stream_slots: Arc::new(Semaphore::new(Semaphore::MAX_PERMITS)),
             token_streams: Shares::new(usize::MAX, usize::MAX),
-            ..ApiState::new(backends, Arc::default())
+            ..HandlerState::new(backends, Arc::default())
         }
     }
+}
 
+impl ApiState {
     /// Parses a tenant name from the path and checks the caller's access to that tenant.
     pub fn authorize_tenant(&self, caller: &Caller, tenant: &str) -> Result<Name> {
         let tenant = parse_name("tenant", tenant)?;

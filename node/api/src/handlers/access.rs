@@ -1,6 +1,5 @@
 //! Tenant members, API tokens and permission checks.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use fabric::ids::TokenId;
@@ -12,7 +11,7 @@ use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::{Class, Failure};
-use crate::respond::{ApiResult, WithEtag};
+use crate::respond::{ApiResult, Json, WithEtag};
 use crate::rights::{self, roles};
 #[cfg(test)]
 use crate::schema;

@@ -2,7 +2,6 @@
 
 use std::convert::Infallible;
 
-use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -16,7 +15,7 @@ use crate::extract::JsonBody;
 #[cfg(test)]
 use crate::extract::WriteParams;
 use crate::failure::Failure;
-use crate::respond::ApiResult;
+use crate::respond::{ApiResult, Json};
 use crate::rights;
 #[cfg(test)]
 use crate::schema;

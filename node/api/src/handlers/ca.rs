@@ -1,6 +1,5 @@
 //! Rotation of the cluster CA.
 
-use axum::Json;
 use axum::extract::State;
 
 use super::ApiState;
@@ -9,7 +8,7 @@ use crate::extract::JsonBody;
 #[cfg(test)]
 use crate::extract::{ReadParams, WriteParams};
 use crate::failure::Failure;
-use crate::respond::ApiResult;
+use crate::respond::{ApiResult, Json};
 use crate::rights;
 #[cfg(test)]
 use crate::schema;

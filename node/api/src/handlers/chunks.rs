@@ -1,6 +1,5 @@
 //! Chunked uploads. Clients send each chunk of large content once; projects, apps and images refer to chunks by digest.
 
-use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -13,7 +12,7 @@ use crate::extract::WriteParams;
 use crate::extract::{BulkBody, PathParams, too_large};
 use crate::failure::Failure;
 use crate::limits::UPLOAD_CHUNK_BYTES_MAX;
-use crate::respond::{ApiResult, WithEtag};
+use crate::respond::{ApiResult, Json, WithEtag};
 #[cfg(test)]
 use crate::schema;
 use crate::types::{Chunks, Image, parse_chunks};

@@ -1,6 +1,5 @@
 //! Endpoints for health probes, version, status, metrics, stopping or removing this node, join tokens and operations.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
@@ -13,7 +12,7 @@ use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WaitParams, WriteParams};
 use crate::failure::Failure;
-use crate::respond::{Accepted, ApiResult};
+use crate::respond::{Accepted, ApiResult, Json};
 #[cfg(test)]
 use crate::schema;
 use crate::types::*;

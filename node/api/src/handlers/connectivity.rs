@@ -1,6 +1,5 @@
 //! VPN clients, floating addresses and routes of networks.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 
@@ -9,7 +8,7 @@ use crate::backend::{Query, Read, Result, Write};
 use crate::extract::{JsonBody, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
-use crate::respond::ApiResult;
+use crate::respond::{ApiResult, Json};
 use crate::rights;
 #[cfg(test)]
 use crate::schema;

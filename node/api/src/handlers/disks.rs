@@ -1,7 +1,6 @@
 //! Endpoints for quarantined disks. The backend checks tenant permissions, because a disk's tenant is not known until
 //! the disk is looked up.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use fabric::model::Name;
@@ -11,7 +10,7 @@ use crate::backend::{Query, Read, Write};
 use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
-use crate::respond::{Accepted, ApiResult, WithEtag};
+use crate::respond::{Accepted, ApiResult, Json, WithEtag};
 use crate::rights;
 #[cfg(test)]
 use crate::schema;

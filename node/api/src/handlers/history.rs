@@ -1,6 +1,5 @@
 //! Resource usage history of machines.
 
-use axum::Json;
 use axum::extract::State;
 use fabric::seams::Clock;
 use fabric::seams::real::KernelClock;
@@ -12,7 +11,7 @@ use crate::backend::{HistoryScope, Read, Result};
 #[cfg(test)]
 use crate::extract::ReadParams;
 use crate::extract::{Params, PathParams};
-use crate::respond::ApiResult;
+use crate::respond::{ApiResult, Json};
 use crate::rights;
 #[cfg(test)]
 use crate::schema;

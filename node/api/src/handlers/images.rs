@@ -6,7 +6,6 @@ use std::io;
 use std::pin::pin;
 use std::time::Duration;
 
-use axum::Json;
 use axum::body::{Body, BodyDataStream, Bytes};
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -26,7 +25,7 @@ use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::Failure;
-use crate::respond::{Accepted, ApiResult, WithEtag};
+use crate::respond::{Accepted, ApiResult, Json, WithEtag};
 use crate::rights;
 #[cfg(test)]
 use crate::schema;

@@ -1,6 +1,5 @@
 //! Access to the key-value stores of apps, for users and tools. Apps use a separate socket.
 
-use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -13,7 +12,7 @@ use super::{ApiState, ResourcePath};
 use crate::backend::{Caller, Read, Result, Write};
 use crate::extract::{Params, PathParams};
 use crate::failure::Failure;
-use crate::respond::ApiResult;
+use crate::respond::{ApiResult, Json};
 #[cfg(test)]
 use crate::schema;
 use crate::types::{List, StoredKey};

@@ -1,6 +1,5 @@
 //! OpenID Connect logins, and login-protected domains.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::header::ORIGIN;
 use axum::http::{HeaderMap, StatusCode};
@@ -12,7 +11,7 @@ use crate::extract::{JsonBody, PathParams};
 #[cfg(test)]
 use crate::extract::{ReadParams, WriteParams};
 use crate::failure::Failure;
-use crate::respond::ApiResult;
+use crate::respond::{ApiResult, Json};
 use crate::rights;
 #[cfg(test)]
 use crate::schema;

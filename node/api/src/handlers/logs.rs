@@ -1,6 +1,5 @@
 //! Endpoints for searching retained logs and configuring log retention.
 
-use axum::Json;
 use axum::extract::State;
 
 use super::ApiState;
@@ -9,7 +8,7 @@ use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ReadParams, WriteParams};
 use crate::failure::Failure;
-use crate::respond::ApiResult;
+use crate::respond::{ApiResult, Json};
 #[cfg(test)]
 use crate::schema;
 use crate::types::{LogMatches, LogRetention};

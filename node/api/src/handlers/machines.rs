@@ -1,6 +1,5 @@
 //! Machine endpoints, except streams.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
@@ -12,7 +11,7 @@ use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WaitParams, WriteParams};
 use crate::failure::Failure;
-use crate::respond::{Accepted, ApiResult, WithEtag};
+use crate::respond::{Accepted, ApiResult, Json, WithEtag};
 use crate::rights;
 #[cfg(test)]
 use crate::schema;
@@ -122,11 +121,17 @@ pub(crate) async fn update(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
-    JsonBody(request): JsonBody<UpdateMachine>,
+    JsonBody(mut request): JsonBody<UpdateMachine>,
 ) -> ApiResult<WithEtag<UpdatedMachine>> {
     let (tenant, name) = shared.authorize_resource(&write.caller, "machine", &path)?;
+    if request.is_labels_only()
+        && let Some(labels) = request.labels.take()
+    {
+        return Ok(update::update_labels(&shared.backends, &write, (&tenant, &name), labels).await?);
+    }
     let attempt = |read, write| update::try_update_machine(&shared.backends, (read, write), (&tenant, &name), &request);
-    Ok(update::retry_on_conflict(&write, attempt).await?)
+    // Boxed, because this future holds several specs, and every request would copy it.
+    Ok(Box::pin(update::retry_on_conflict(&write, attempt)).await?)
 }
 
 async fn set_desired(

@@ -40,7 +40,7 @@ use crate::backend::{Caller, ClusterBackend, Read, Result, Rights};
 use crate::extract::Params;
 use crate::rights;
 use crate::shared::{ACCESS_REVOKED, ResourcePath, StreamSlot};
-pub(crate) use crate::shared::{ApiState, RemoteAddress};
+pub(crate) use crate::shared::{ApiState, HandlerState, RemoteAddress};
 
 #[cfg(test)]
 #[derive(Debug, utoipa::IntoParams)]

@@ -1,6 +1,5 @@
 //! Tenant networks and firewall rules.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use fabric::model::firewall::Protocol;
@@ -11,7 +10,7 @@ use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::Failure;
-use crate::respond::{ApiResult, WithEtag};
+use crate::respond::{ApiResult, Json, WithEtag};
 #[cfg(test)]
 use crate::schema;
 use crate::types::{CreateNetwork, Firewall, ItemResponse, List, Machine, Network, Trace, parse_rules};

@@ -1,6 +1,5 @@
 //! Nodes.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use fabric::limits::BALANCE_AFTER_MS;
@@ -11,7 +10,7 @@ use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::Failure;
-use crate::respond::{Accepted, ApiResult, WithEtag};
+use crate::respond::{Accepted, ApiResult, Json, WithEtag};
 use crate::rights;
 #[cfg(test)]
 use crate::schema;

@@ -1,7 +1,6 @@
 //! Endpoints for compose projects. A change runs as a background operation, which makes further API calls with the
 //! original caller's permissions.
 
-use axum::Json;
 use axum::extract::State;
 use axum::response::Response;
 
@@ -10,7 +9,7 @@ use crate::backend::{DeployOutcome, Query, Read, Result, Write};
 use crate::extract::{BulkBody, JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{DeployTimeoutParams, ListParams, ReadParams, WriteParams};
-use crate::respond::{ApiResult, DeployResponse, WithEtag};
+use crate::respond::{ApiResult, DeployResponse, Json, WithEtag};
 #[cfg(test)]
 use crate::schema;
 use crate::types::*;

@@ -1,7 +1,6 @@
 //! Endpoints for retained volumes: data that nodes keep for a while after a volume is deleted or replaced. The backend
 //! checks tenant permissions, because the tenant is not known until the data is looked up.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use fabric::model::Name;
@@ -11,7 +10,7 @@ use crate::backend::{Query, Read, Write};
 use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
-use crate::respond::{Accepted, ApiResult};
+use crate::respond::{Accepted, ApiResult, Json};
 use crate::rights;
 #[cfg(test)]
 use crate::schema;

@@ -1,6 +1,5 @@
 //! Secrets of tenants.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 
@@ -9,7 +8,7 @@ use crate::backend::{Query, Read, Write};
 use crate::extract::{JsonBody, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
-use crate::respond::{ApiResult, WithEtag};
+use crate::respond::{ApiResult, Json, WithEtag};
 use crate::rights;
 #[cfg(test)]
 use crate::schema;

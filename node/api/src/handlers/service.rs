@@ -1,6 +1,5 @@
 //! Services and jobs.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
@@ -13,7 +12,7 @@ use crate::extract::{JsonBody, Params, PathParams, invalid_json};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WaitParams, WriteParams};
 use crate::failure::Failure;
-use crate::respond::{ApiResult, WithEtag};
+use crate::respond::{ApiResult, Json, WithEtag};
 use crate::rights;
 #[cfg(test)]
 use crate::schema;

@@ -4,13 +4,13 @@ use axum::extract::State;
 use axum::http::header::{CACHE_CONTROL, ORIGIN, SET_COOKIE};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json};
+use axum::Extension;
 
 use super::ApiState;
 use crate::backend::{Caller, Read, Result, Rights};
 use crate::failure::Failure;
 use crate::limits::{SESSION_CODE_TTL, SESSION_TTL};
-use crate::respond::ApiResult;
+use crate::respond::{ApiResult, Json};
 #[cfg(test)]
 use crate::schema;
 use crate::sessions::Credential;

@@ -1,6 +1,5 @@
 //! Sinks and alarms, of the cluster and of tenants.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 
@@ -11,7 +10,7 @@ use crate::backend::{Query, Read, Write};
 use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
-use crate::respond::ApiResult;
+use crate::respond::{ApiResult, Json};
 #[cfg(test)]
 use crate::schema;
 use crate::types::{AcknowledgeAlert, Alarms, List, MuteAlarms, PutSink, Sink, parse_name};

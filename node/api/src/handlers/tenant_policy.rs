@@ -1,6 +1,5 @@
 //! Domain ownership, dedicated nodes and the audit log.
 
-use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -16,7 +15,7 @@ use crate::extract::{JsonBody, Params, PathParams};
 use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::Failure;
 use crate::limits::{DENIALS_DEFAULT, DENIALS_MAX};
-use crate::respond::ApiResult;
+use crate::respond::{ApiResult, Json};
 use crate::rights;
 #[cfg(test)]
 use crate::schema;

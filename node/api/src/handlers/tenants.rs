@@ -1,6 +1,5 @@
 //! Tenants.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use fabric::model::TenantRecord;
@@ -10,7 +9,7 @@ use crate::backend::{Query, Read, TenantPolicyChange, Write};
 use crate::extract::{JsonBody, PathParams, invalid_json};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
-use crate::respond::{Accepted, ApiResult, WithEtag};
+use crate::respond::{Accepted, ApiResult, Json, WithEtag};
 use crate::rights;
 #[cfg(test)]
 use crate::schema;

@@ -46,6 +46,21 @@ where
     }
 }
 
+/// Label-only updates use a cheaper command that all node versions support. It cannot conflict without `If-Match`.
+pub(crate) async fn update_labels(
+    backends: &Backends,
+    write: &Write,
+    (tenant, name): (&Name, &Name),
+    labels: model::Labels,
+) -> Result<WithEtag<UpdatedMachine>> {
+    let read = Read { caller: write.caller.clone(), linearizable: write.if_revision.is_some() };
+    let has_changed = backends.machine.machine_labels(&read, tenant, name).await? != labels;
+    check::labels(&labels)?;
+    let after = backends.machine.update_labels(write, tenant, name, labels).await?;
+    let changes = Changes { at_once: Vec::from_iter(has_changed.then(|| "labels".to_owned())), ..Changes::default() };
+    Ok(WithEtag::ok(after.record.revision, UpdatedMachine { machine: after.into(), changes }))
+}
+
 /// Merges the request into a machine's current spec and writes the result.
 pub(crate) async fn try_update_machine(
     backends: &Backends,
@@ -54,14 +69,6 @@ pub(crate) async fn try_update_machine(
     update: &UpdateMachine,
 ) -> Result<WithEtag<UpdatedMachine>> {
     let before = backends.machine.machine(&read, tenant, name).await?.item;
-    // Label-only updates use a cheaper command that all node versions support.
-    if let Some(labels) = update.labels.as_ref().filter(|_| update.is_labels_only()) {
-        check::labels(labels)?;
-        let at_once = Vec::from_iter((*labels != before.record.spec.labels).then(|| "labels".to_owned()));
-        let after = backends.machine.update_labels(&write, tenant, name, labels.clone()).await?;
-        let changes = Changes { at_once, ..Changes::default() };
-        return Ok(WithEtag::ok(after.record.revision, UpdatedMachine { machine: after.into(), changes }));
-    }
     let current = Machine::from(before.clone()).spec;
     let desired = update.applied_to(&current).map_err(|error| invalid_json(&error))?;
     if desired.kind != current.kind {

@@ -1,6 +1,5 @@
 //! Usage, prices and budgets.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use fabric::model::parse_month;
@@ -13,7 +12,7 @@ use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ReadParams, WriteParams};
 use crate::failure::Failure;
-use crate::respond::ApiResult;
+use crate::respond::{ApiResult, Json};
 use crate::rights;
 #[cfg(test)]
 use crate::schema;

@@ -1,7 +1,6 @@
 //! Endpoints for the backups in the target of a volume's schedule. Tenants may use them, because an operator chose the
 //! target.
 
-use axum::Json;
 use axum::extract::State;
 
 use super::{ApiState, ResourcePath};
@@ -9,7 +8,7 @@ use crate::backend::{Query, Read, Write};
 use crate::extract::{JsonBody, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
-use crate::respond::{Accepted, ApiResult};
+use crate::respond::{Accepted, ApiResult, Json};
 #[cfg(test)]
 use crate::schema;
 use crate::types::{List, RestoreBackup, VolumeBackup};

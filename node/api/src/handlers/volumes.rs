@@ -3,7 +3,6 @@
 //! Only operators may choose a backup target or import volumes. A target can be any directory or server that the node
 //! can reach, and an import makes the node mount an uploaded file system.
 
-use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -15,7 +14,7 @@ use crate::extract::{JsonBody, Params, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::Failure;
-use crate::respond::{Accepted, ApiResult, WithEtag};
+use crate::respond::{Accepted, ApiResult, Json, WithEtag};
 use crate::rights;
 #[cfg(test)]
 use crate::schema;
