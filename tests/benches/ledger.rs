@@ -5,12 +5,13 @@
 //! that other load on the host affects both.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
 use serde_json::{Value, json};
-use smartnode_tests::report::{Goal, Row, Statistic};
-use smartnode_tests::{Cluster, poll};
+use smartnode_tests::report::{Bound, Goal, Row, Statistic};
+use smartnode_tests::{Cluster, external_files, poll, smartnode};
 
 use crate::ProgressLog;
 use crate::load::{self, Endpoint, LoadResult, Request};
@@ -20,7 +21,7 @@ const CLIENT_COUNTS: [usize; 4] = [1, 16, 64, 256];
 const ROUNDS: usize = 5;
 const ROUND_DURATION: Duration = Duration::from_secs(3);
 const KILLS: usize = 10;
-const READERS: usize = 16;
+pub(crate) const READERS: usize = 16;
 /// Length of a label's value.
 const VALUE_BYTES: usize = 100;
 
@@ -30,6 +31,12 @@ pub(crate) fn admin_endpoint(cluster: &Cluster, at: usize) -> Result<Endpoint> {
     let token = std::fs::read_to_string(host.data_dir.join("admin.token")).context("failed to read admin.token")?;
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 7421));
     Endpoint::new(host, address, &format!("Authorization: Bearer {}\r\n", token.trim()))
+}
+
+/// The admin ports of three nodes. The leader comes first, so that the rate of one client does not depend on an election.
+pub(crate) fn leader_first(cluster: &Cluster) -> Result<Vec<Endpoint>> {
+    let leader = cluster.leader(0);
+    (0..3).map(|at| admin_endpoint(cluster, (leader + at) % 3)).collect()
 }
 
 /// etcd's HTTP gateway.
@@ -47,6 +54,11 @@ fn unique_value(client: usize, number: usize) -> String {
 pub(crate) fn label_request(client: usize, number: usize) -> Request {
     let body = json!({ "labels": { "bench": unique_value(client, number) } });
     ("PATCH", format!("/v1/tenants/default/machines/m{client}"), body.to_string())
+}
+
+/// Reads the client's own machine.
+pub(crate) fn inspect_request(client: usize, _: usize) -> Request {
+    ("GET", format!("/v1/tenants/default/machines/m{client}"), String::new())
 }
 
 /// Puts a value under the client's own key.
@@ -68,7 +80,20 @@ fn base64(text: &str) -> String {
 
 /// Three nodes with `machines` stopped machines.
 pub(crate) fn cluster_with_machines(machines: usize, tag: &str) -> Result<Cluster> {
-    let cluster = Cluster::new(3, tag);
+    cluster_of_binary(&smartnode(), machines, tag)
+}
+
+/// Like [`cluster_with_machines`], for any release.
+pub(crate) fn cluster_of_binary(binary: &Path, machines: usize, tag: &str) -> Result<Cluster> {
+    let mut cluster = Cluster::with_hosts(3, tag);
+    (0..3).for_each(|at| cluster.lab.host_mut(at).binary = binary.to_owned());
+    cluster.init();
+    let (peer, token) = (format!("{}:7420", cluster.lab.host(0).address), cluster.create_token(2));
+    for at in 1..3 {
+        cluster.lab.start_daemon(at, &["join", &peer, "--token", &token])?;
+    }
+    cluster.wait_members(3);
+    cluster.wait_tolerance(0);
     cluster.pack_image(0);
     let first = admin_endpoint(&cluster, 0)?;
     for number in 0..machines {
@@ -111,13 +136,13 @@ fn log_load(log: &ProgressLog, system: &str, clients: usize, load: &LoadResult) 
 pub(crate) fn bench_writes(log: &ProgressLog) -> Result<Vec<Row>> {
     let max_clients = *CLIENT_COUNTS.last().context("CLIENT_COUNTS is empty")?;
     let cluster = cluster_with_machines(max_clients, "bled")?;
-    let endpoints = (0..3).map(|at| admin_endpoint(&cluster, at)).collect::<Result<Vec<_>>>()?;
+    let endpoints = leader_first(&cluster)?;
     let etcd = Etcd::new(3, "eled").map_err(|error| format!("{error:#}"));
     let mut rows = Vec::new();
     for clients in CLIENT_COUNTS {
         let title =
             format!("Acknowledged ledger write rate (distinct 100-byte labels, 3 nodes, concurrency {clients})");
-        let goals = [Goal::at_least_peer(Statistic::Median)];
+        let goals = [Goal { statistic: Statistic::Median, bound: Bound::AtLeastPeerTimes(1.5) }];
         let mut row = Row::new(&format!("writes-{clients}"), &title, "1/s", &goals);
         let before = ledger_counters(&endpoints)?;
         let (mut tails, mut peers, mut failed) = (Vec::new(), Vec::new(), None);
@@ -139,8 +164,8 @@ pub(crate) fn bench_writes(log: &ProgressLog) -> Result<Vec<Row>> {
         row.add_peer(etcd::NAME, failed.map_or(Ok(peers), Err));
         row.add_note(
             "Writes update existing, stopped machines. Clients use persistent connections spread across the three \
-             nodes (for etcd, its HTTP gateways). Both systems sync to the same disk before acknowledging, and run in \
-             alternating rounds",
+             nodes (for etcd, its HTTP gateways), starting with the leader. Both systems sync to the same disk before \
+             acknowledging, and run in alternating rounds",
         );
         let noun = if clients == 1 { "client" } else { "clients" };
         row.add_note(format!(
@@ -154,7 +179,8 @@ pub(crate) fn bench_writes(log: &ProgressLog) -> Result<Vec<Row>> {
 }
 
 fn etcd_write_round(etcd: &Etcd, clients: usize) -> Result<LoadResult> {
-    let endpoints = (0..3).map(|at| etcd_endpoint(etcd, at)).collect::<Result<Vec<_>>>()?;
+    let leader = poll::until("etcd has a leader", || etcd_leader_index(etcd)).0;
+    let endpoints = (0..3).map(|at| etcd_endpoint(etcd, (leader + at) % 3)).collect::<Result<Vec<_>>>()?;
     load::closed_loop(&endpoints, clients, ROUND_DURATION, put_request)
 }
 
@@ -217,7 +243,12 @@ fn etcd_leader_index(etcd: &Etcd) -> Option<usize> {
 /// Measures read requests to one node's admin API from clients on the same host.
 pub(crate) fn bench_reads(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = "Admin API read rate (machine inspect, one node, 16 local clients)";
-    let mut rate = Row::new("reads", title, "1/s", &[Goal::at_least(Statistic::Median, 10_000.0)]);
+    let mut rate = Row::new(
+        "reads",
+        title,
+        "1/s",
+        &[Goal::at_least(Statistic::Median, 10_000.0), Goal::at_least_peer(Statistic::Median)],
+    );
     let mut tail = Row::new(
         "reads-p99",
         "Admin API read p99 latency (machine inspect, one node, 16 local clients)",
@@ -230,14 +261,19 @@ pub(crate) fn bench_reads(log: &ProgressLog) -> Result<Vec<Row>> {
     );
     let cluster = cluster_with_machines(READERS, "bread")?;
     let endpoint = [admin_endpoint(&cluster, 1)?];
-    let inspect = |client: usize, _| ("GET", format!("/v1/tenants/default/machines/m{client}"), String::new());
+    let binary = cluster.path("smartnode-0.3");
+    external_files::unpack_release("f84ac8b", &binary);
+    let released = cluster_of_binary(&binary, READERS, "breado")?;
+    let (released_endpoint, mut released_rates) = ([admin_endpoint(&released, 1)?], Vec::new());
     let etcd = Etcd::new(3, "eread").map_err(|error| format!("{error:#}"));
     let (mut rates, mut tails, mut failed) = (Vec::new(), Vec::new(), None);
     for _ in 0..ROUNDS {
-        let load = load::closed_loop(&endpoint, READERS, ROUND_DURATION, inspect)?;
+        let load = load::closed_loop(&endpoint, READERS, ROUND_DURATION, inspect_request)?;
         log_load(log, "smartnode", READERS, &load);
         rate.ours.push(load.per_second);
         tail.ours.push(load.percentile(99));
+        released_rates
+            .push(load::closed_loop(&released_endpoint, READERS, ROUND_DURATION, inspect_request)?.per_second);
         match etcd.as_ref().map_err(|reason| anyhow!("{reason}")).and_then(etcd_read_round) {
             Ok(load) => {
                 log_load(log, etcd::NAME, READERS, &load);
@@ -248,6 +284,7 @@ pub(crate) fn bench_reads(log: &ProgressLog) -> Result<Vec<Row>> {
         }
     }
     let peer = |samples| failed.clone().map_or(Ok(samples), |reason| Err(anyhow::Error::msg(reason)));
+    rate.add_peer("smartnode 0.3", Ok(released_rates));
     rate.add_peer(etcd::NAME, peer(rates));
     tail.add_peer(etcd::NAME, peer(tails));
     Ok(vec![rate, tail])

@@ -3,16 +3,19 @@
 //! `cargo bench --bench fabric [-- ROW...] [--record]`. Progress goes to stderr, the table to stdout, raw samples to
 //! `target/bench/<row>.json`. `--record` updates the measured rows in `tests/benches/results.json` and regenerates
 //! docs/figures.md from it. A missed goal is reported, but the exit code stays 0. A row that cannot be measured is an
-//! error.
+//! error. `--check [BINARY]` runs `make bench-check` instead.
 #![expect(clippy::disallowed_methods, clippy::print_stdout, reason = "measures real processes and prints a table")]
 
 mod apps;
 mod console;
+mod disks;
 mod full_cluster;
+mod growth;
 mod idle;
 mod images;
 mod ingress;
 mod joins;
+mod large_cluster;
 mod ledger;
 mod live_migration;
 mod load;
@@ -25,6 +28,7 @@ mod noisy_neighbour;
 mod overlay;
 mod peers;
 mod ports;
+mod release_check;
 mod remote_ports;
 mod resource_sharing;
 mod simulator;
@@ -36,10 +40,10 @@ mod volumes;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 use std::time::Instant;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use smartnode_tests::poll;
 use smartnode_tests::report::{self, Results, Row, Summary};
 use smartnode_tests::slow_link::Conditions;
@@ -66,6 +70,8 @@ const BENCHMARKS: &[(&str, Benchmark)] = &[
     ("leader", ledger::bench_leader_failure),
     ("reads", ledger::bench_reads),
     ("create", machines::bench_create),
+    ("growth", growth::bench_growth),
+    ("large", large_cluster::bench_large_cluster),
     ("image", images::bench_peer_transfer),
     ("pull", images::bench_registry_pull),
     ("share", resource_sharing::bench_cpu_shares),
@@ -111,6 +117,8 @@ const BENCHMARKS: &[(&str, Benchmark)] = &[
     ("reach-relay", nat_and_vpn::bench_relay),
 ];
 
+/// Names the commit of sources that are not a git checkout.
+const COMMIT_VAR: &str = "SMARTNODE_BENCH_COMMIT";
 /// Path of the committed results in the repository.
 const RESULTS_PATH: &str = "tests/benches/results.json";
 /// The documentation page generated from the results.
@@ -121,7 +129,12 @@ fn main() -> ExitCode {
     let (flags, rows): (Vec<_>, Vec<_>) = std::env::args().skip(1).partition(|word| word.starts_with("--"));
     // Release 0.4 called this benchmark `door`.
     let rows: Vec<String> = rows.into_iter().map(|row| if row == "door" { "ingress".into() } else { row }).collect();
-    match run(&rows, flags.iter().any(|flag| flag == "--record")) {
+    let has_flag = |name: &str| flags.iter().any(|flag| flag == name);
+    let result = match has_flag("--check") {
+        true => prepare_host().and_then(|()| release_check::run(rows.first().map(Path::new))),
+        false => run(&rows, has_flag("--record")),
+    };
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("error: {error:#}");
@@ -130,15 +143,37 @@ fn main() -> ExitCode {
     }
 }
 
+fn prepare_host() -> Result<()> {
+    if !nix::unistd::geteuid().is_root() {
+        bail!("benchmarks must run as root to create network namespaces and containers");
+    }
+    poll::handle_signals()?;
+    Ok(())
+}
+
+/// The commit of the sources. Fails if they differ from it, since nobody could reproduce such figures.
+fn measured_commit() -> Result<String> {
+    if let Ok(commit) = std::env::var(COMMIT_VAR) {
+        return Ok(commit);
+    }
+    let git = |arguments: &[&str]| -> Result<String> {
+        let output = Command::new("git").args(["-C", env!("CARGO_MANIFEST_DIR"), "-C", ".."]).args(arguments).output();
+        let output = output.ok().filter(|output| output.status.success());
+        let output = output.with_context(|| format!("failed to read the commit from git; set {COMMIT_VAR}"))?;
+        Ok(String::from_utf8(output.stdout)?.trim().to_owned())
+    };
+    let changed = git(&["diff", "--name-only", "HEAD", "--", ":!*.md", &format!(":!{RESULTS_PATH}")])?;
+    ensure!(changed.is_empty(), "cannot record figures of uncommitted changes; commit these files:\n{changed}");
+    git(&["rev-parse", "--short=8", "HEAD"])
+}
+
 fn run(selected: &[String], record: bool) -> Result<()> {
     if let Some(unknown) = selected.iter().find(|row| !BENCHMARKS.iter().any(|(name, _)| name == row)) {
         let names: Vec<_> = BENCHMARKS.iter().map(|(name, _)| *name).collect();
         bail!("invalid row {unknown:?}: expected one of {}", names.join(", "));
     }
-    if !nix::unistd::geteuid().is_root() {
-        bail!("benchmarks must run as root to create network namespaces and containers");
-    }
-    poll::handle_signals()?;
+    prepare_host()?;
+    let commit = if record { measured_commit()? } else { String::new() };
     let directory = samples_directory()?;
     let log = ProgressLog(Instant::now());
     let (mut rows, mut failed) = (Vec::new(), Vec::new());
@@ -150,7 +185,7 @@ fn run(selected: &[String], record: bool) -> Result<()> {
         match run_measurement(*measure, &log) {
             Ok(found) => {
                 for (place, mut row) in found.into_iter().enumerate() {
-                    (row.group, row.place) = ((*name).to_owned(), place);
+                    (row.group, row.place, row.commit) = ((*name).to_owned(), place, commit.clone());
                     let json = serde_json::to_string(&row)?;
                     std::fs::write(directory.join(format!("{}.json", row.id)), json)?;
                     rows.push(row.summary());

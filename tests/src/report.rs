@@ -29,6 +29,8 @@ pub enum Bound {
     AtMostPeer,
     /// At least the same statistic of the first peer, in the same run.
     AtLeastPeer,
+    /// At least this multiple of the same statistic of the first peer, in the same run.
+    AtLeastPeerTimes(f64),
 }
 
 /// A performance target for a row.
@@ -79,6 +81,8 @@ pub struct Row<T = Vec<f64>> {
     /// Position among that benchmark's rows. Set by the benchmark runner.
     #[serde(default)]
     pub place: usize,
+    /// The commit that was measured. Set by the benchmark runner.
+    pub commit: String,
     /// The row's title, which describes the measured quantity.
     pub what: String,
     /// `ms`, `MiB`, `1/s`, ...
@@ -132,7 +136,7 @@ impl Row {
     pub fn new(id: &str, title: &str, unit: &str, goals: &[Goal]) -> Self {
         let (id, title, unit) = (id.to_owned(), title.to_owned(), unit.to_owned());
         let (group, ours, peers, notes) = (String::new(), Vec::new(), Vec::new(), Vec::new());
-        Row { id, group, place: 0, what: title, unit, aims: goals.to_vec(), ours, peers, notes }
+        Row { id, group, place: 0, commit: String::new(), what: title, unit, aims: goals.to_vec(), ours, peers, notes }
     }
 
     /// Adds a peer: its samples, or the reason why there are none.
@@ -158,6 +162,7 @@ impl Row {
             id: self.id.clone(),
             group: self.group.clone(),
             place: self.place,
+            commit: self.commit.clone(),
             what: self.what.clone(),
             unit: self.unit.clone(),
             aims: self.aims.clone(),
@@ -191,6 +196,7 @@ impl Row<Summary> {
                 Bound::AtLeast(value) => ours >= value,
                 Bound::AtMostPeer => peer().is_some_and(|value| ours <= value),
                 Bound::AtLeastPeer => peer().is_some_and(|value| ours >= value),
+                Bound::AtLeastPeerTimes(factor) => peer().is_some_and(|value| ours >= factor * value),
             }
     }
 
@@ -205,6 +211,7 @@ impl Row<Summary> {
                 Bound::AtLeast(value) => format!("≥ {}", self.format_value(value)),
                 Bound::AtMostPeer => format!("≤ {name}'s"),
                 Bound::AtLeastPeer => format!("≥ {name}'s"),
+                Bound::AtLeastPeerTimes(factor) => format!("≥ {factor} times {name}'s"),
             };
             let met = if self.meets(*goal) { "met" } else { "**missed**" };
             format!("{} {bound}: {met}", statistic_name(goal.statistic))
@@ -237,7 +244,7 @@ impl Row<Summary> {
         format!("{} (n={})", parts.join(", "), summary.count)
     }
 
-    fn cells(&self) -> [String; 5] {
+    fn cells(&self) -> [String; 6] {
         let peers = self.peers.iter().map(|peer| match peer {
             Peer::Measured { name, got } => format!("{name}: {}", self.format_summary(got)),
             Peer::Missing { name, reason } => format!("{name}: not measured, {reason}"),
@@ -245,7 +252,7 @@ impl Row<Summary> {
         let peers = peers.collect::<Vec<_>>().join("; ");
         let peers = if peers.is_empty() { "-".to_owned() } else { peers };
         let command = format!("make bench ROW={}", self.group);
-        [self.what.clone(), self.format_summary(&self.ours), self.describe_goals(), peers, command]
+        [self.what.clone(), self.format_summary(&self.ours), self.describe_goals(), peers, command, self.commit.clone()]
     }
 }
 
@@ -282,7 +289,7 @@ impl Results {
     }
 }
 
-const COLUMNS: [&str; 5] = ["measurement", "smartnode", "target", "compared with", "command"];
+const COLUMNS: [&str; 6] = ["measurement", "smartnode", "target", "compared with", "command", "commit"];
 
 /// Ids of the rows in the opening table of docs/figures.md. The second table has all other rows.
 const HEADLINES: [&str; 13] = [
@@ -305,7 +312,7 @@ const HEADLINES: [&str; 13] = [
 pub fn render_text(rows: &[Row<Summary>]) -> String {
     let mut text = String::new();
     for row in rows {
-        let [what, ours, goal, peers, command] = row.cells();
+        let [what, ours, goal, peers, command, _] = row.cells();
         let _ = writeln!(text, "{:<13} {what}", row.id);
         for (name, value) in [("smartnode", ours), ("target", goal.replace("**", "")), ("peer", peers)] {
             let _ = writeln!(text, "{:14}{name:<10} {value}", "");
@@ -371,7 +378,7 @@ mod tests {
     fn row() -> Row {
         let aims = [Goal::at_most(Statistic::Median, 40.0), Goal::at_most_peer(Statistic::P95)];
         let mut row = Row::new("join", "join a node", "ms", &aims);
-        row.group = "join".into();
+        (row.group, row.commit) = ("join".into(), "0123abcd".into());
         row.ours = vec![30.0, 10.0, 20.0, 50.0];
         row.add_peer("LXD", Ok(vec![45.0]));
         row
@@ -403,6 +410,8 @@ mod tests {
         let mut none = row();
         none.ours.clear();
         assert!(!none.summary().meets(Goal::at_most(Statistic::Max, 1.0)), "no samples prove nothing");
+        let times = |factor| summary.meets(Goal { statistic: Statistic::Max, bound: Bound::AtLeastPeerTimes(factor) });
+        assert!(times(1.1) && !times(1.2));
         let more = Goal::at_least(Statistic::Median, 20.0);
         assert!(summary.meets(more) && !summary.meets(Goal::at_least_peer(Statistic::Median)));
     }
@@ -463,6 +472,7 @@ mod tests {
         let once = replace_section(&page, &results).unwrap();
         assert!(once.starts_with("before\n\n") && once.ends_with("\nafter\n") && !once.contains("old"), "{once}");
         assert!(once.contains("| join a node [1] | median 20 ms") && once.contains("1. one | two"), "{once}");
+        assert!(once.contains("| `make bench ROW=join` | 0123abcd |"), "{once}");
         assert_eq!(replace_section(&once, &results).unwrap(), once);
         assert_eq!(replace_section("no marks", &results), None);
         let json = serde_json::to_string(&results).unwrap();
