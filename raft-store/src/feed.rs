@@ -5,37 +5,45 @@
 //! that a restarted node can run its machines before it reaches any peer. An object that is missing from a view may
 //! still exist, so the node does a linearizable read before stopping or deleting it.
 
+mod changes;
+mod delta;
 mod ingress;
+mod ingress_table;
 mod networks;
+mod overlay;
 mod ports;
+mod saved;
 mod services;
+mod sorted;
+mod view_delta;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 
-use bytes::Bytes;
+use fabric::compact::CompactCollect;
 use fabric::extension::{self, Extensible, ExtensionV1};
-use fabric::ids::{ClusterId, Digest, MachineId, NodeId, VolumeId};
+use fabric::ids::{ClusterId, MachineId, NodeId, VolumeId};
 use fabric::model::{Desired, MachineRecord, Name, NodeRecord, PortKind, Publish, TenantBounds, Vni, VolumeRecord};
 use fabric::records;
-use fabric::seams::Disk;
 use fabric::wire::{self, HEADER_BYTES, Record, WireError};
 use rkyv::with::Skip;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::limits::FEATURE_LEVEL;
-use crate::snapshot::{self, SnapshotEnd};
-use crate::state::{RoleRecord, Settings, SettingsExtension, State, TimeCorrection};
+use crate::state::{RoleRecord, Settings, SettingsExtension, State, StateDelta, TimeCorrection};
 
+pub(crate) use changes::{Changes, Checkpoint};
+pub(crate) use delta::{Update, encode_state_delta, update_state};
+pub(crate) use ingress_table::{IngressDelta, IngressTable};
+pub(crate) use networks::DELTA_LEVEL;
+pub(crate) use view_delta::{ViewChange, ViewDelta};
 pub use ingress::{IngressRoute, IngressRouteV1, IngressView, LoginV1, RouteOptionsV1};
 pub use networks::{Neighbour, NeighbourV1, NetworkExtras, NetworkExtrasV1, NetworkView};
+pub use overlay::{NetworkUpdate, OverlayCursor, OverlayUpdate};
 pub(crate) use ports::port_owners;
 use ports::{IngressListenersV1, PORT_OWNERS_LEVEL};
 pub use ports::{PortOwner, PortOwnerV1};
+pub(crate) use saved::{DELTAS_FILE, FILE, SavedDeltas};
 pub use services::{NetworkService, NetworkServiceV1};
-
-/// File with the newest view.
-pub(crate) const FILE: &str = "feed";
 
 /// A node with a Raft replica.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -81,23 +89,40 @@ const PORTS_PER_FRAME: usize = 1_024;
 /// new connections.
 pub(crate) fn published_ports(state: &State) -> Vec<PublishedPort> {
     let ports = state.port_holders().filter_map(|((kind, host_port), id, ip)| {
-        let is_active =
-            |machine: &&MachineRecord| machine.desired == Desired::Running && !state.is_machine_draining(id);
-        let machine = state.machines.get(&id).filter(is_active)?;
+        let machine = state.machines.get(&id)?;
         let is_match = |(port_kind, port): &(PortKind, Publish)| {
             (port_kind.host_protocol(), port.host_port, port.ip) == (kind, host_port, ip)
         };
-        let (kind, port) = machine.spec.ports().find(is_match)?;
-        Some(PublishedPort { port, machine: id, node: machine.placement.map(|placement| placement.node), kind })
+        published_port(state, machine, machine.spec.ports().find(is_match)?)
     });
     ports.collect()
 }
 
-/// The volumes that are stored on `node` or mounted by `machines`.
-fn volumes_for_node(state: &State, node: NodeId, machines: &[MachineRecord]) -> Vec<VolumeRecord> {
-    let used = machines.iter().flat_map(|machine| state.mounts_of(machine)).map(|(_, volume)| volume);
+fn published_port(state: &State, machine: &MachineRecord, (kind, port): (PortKind, Publish)) -> Option<PublishedPort> {
+    let is_active = machine.desired == Desired::Running && !state.is_machine_draining(machine.id);
+    let node = machine.placement.map(|placement| placement.node);
+    is_active.then_some(PublishedPort { port, machine: machine.id, node, kind })
+}
+
+fn machines_for_node(state: &State, node: NodeId) -> impl Iterator<Item = &MachineRecord> {
+    state.machines_on(node).chain(state.machines_reserved_on(node))
+}
+
+pub(crate) fn networks_for_node(state: &State, node: NodeId) -> BTreeSet<Vni> {
+    let vnis = machines_for_node(state, node).flat_map(|machine| &machine.interfaces).map(|interface| interface.vni);
+    vnis.chain(networks::vpn_networks(state, node)).compact_collect()
+}
+
+fn bounds_for_node(state: &State, node: NodeId) -> BTreeMap<Name, TenantBounds> {
+    let tenants: BTreeSet<&Name> = machines_for_node(state, node).map(|machine| &machine.tenant).compact_collect();
+    tenants.into_iter().filter_map(|tenant| Some((tenant.clone(), state.bounds_of(tenant)?))).compact_collect()
+}
+
+/// The volumes that are stored on `node` or mounted by its machines.
+fn volumes_for_node(state: &State, node: NodeId) -> Vec<VolumeRecord> {
+    let used = machines_for_node(state, node).flat_map(|machine| state.mounts_of(machine)).map(|(_, volume)| volume);
     let all: BTreeMap<VolumeId, &VolumeRecord> =
-        used.chain(state.volumes_on(node)).map(|volume| (volume.id, volume)).collect();
+        used.chain(state.volumes_on(node)).map(|volume| (volume.id, volume)).compact_collect();
     all.into_values().cloned().collect()
 }
 
@@ -166,19 +191,8 @@ pub(crate) struct FeedViewHeadV1 {
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct WitnessesV1(Vec<NodeId>);
 
-/// A view saved to disk: its frames and the log position of the source state.
-#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub(crate) struct SavedViewV1 {
-    at: (u64, u64),
-    at_ms: u64,
-    /// The node that the view was built for. Detects a data directory that belongs to another node.
-    node: NodeId,
-    frames: Vec<u8>,
-}
-
 records!(
     FeedViewHeadV1 = (161, 1),
-    SavedViewV1 = (162, 1),
     WitnessesV1 = (593, 1),
     RoleRecordsV1 = (670, 1),
     TimeCorrectionsV1 = (624, 1),
@@ -190,31 +204,46 @@ records!(
 impl FeedView {
     /// Builds a node's view from a state that has applied the log up to `at`.
     pub(crate) fn from_state(state: &State, node: NodeId, at: (u64, u64), members: Vec<LedgerMember>) -> Self {
-        let machines: Vec<_> = state.machines_on(node).chain(state.machines_reserved_on(node)).cloned().collect();
-        let vnis = machines.iter().flat_map(|m| &m.interfaces).map(|interface| interface.vni);
-        let vnis: BTreeSet<Vni> = vnis.chain(networks::vpn_networks(state, node)).collect();
-        let tenants: BTreeSet<&Name> = machines.iter().map(|machine| &machine.tenant).collect();
-        let bounds = tenants.into_iter().filter_map(|tenant| Some((tenant.clone(), state.bounds_of(tenant)?)));
+        let vnis = networks_for_node(state, node);
+        FeedView {
+            machines: machines_for_node(state, node).cloned().collect(),
+            volumes: volumes_for_node(state, node),
+            bounds: bounds_for_node(state, node),
+            networks: vnis.into_iter().filter_map(|vni| NetworkView::from_state(state, vni)).collect(),
+            published_ports: published_ports(state),
+            port_owners: port_owners(state),
+            ingress_listeners: ports::ingress_listeners(state),
+            ..FeedView::head(state, node, at, members)
+        }
+    }
+
+    /// The small fields, which every delta repeats.
+    fn head(state: &State, node: NodeId, at: (u64, u64), members: Vec<LedgerMember>) -> Self {
         FeedView {
             at,
-            bounds: bounds.collect(),
             at_ms: state.settings.at_ms,
             cluster: state.settings.cluster_id,
             feature_level: state.settings.feature_level,
             node: state.nodes.get(&node).cloned(),
             removed: state.tombstones.contains_key(&node),
             placement_revision: state.placement_revision(node),
-            networks: vnis.into_iter().filter_map(|vni| NetworkView::from_state(state, vni)).collect(),
-            published_ports: published_ports(state),
-            port_owners: port_owners(state),
-            ingress_listeners: ports::ingress_listeners(state),
-            volumes: volumes_for_node(state, node, &machines),
-            machines,
             members,
             roles: state.settings.extension.roles.clone(),
-            witnesses: Vec::new(),
             time_corrections: state.settings.extension.time_corrections.clone(),
+            ..FeedView::default()
         }
+    }
+
+    /// Replaces the fields of [`FeedView::head`], and the witnesses.
+    fn set_head(&mut self, head: FeedView) {
+        let FeedView { machines, volumes, bounds, networks, published_ports, port_owners, ingress_listeners, .. } =
+            std::mem::take(self);
+        *self = FeedView { machines, volumes, bounds, networks, published_ports, port_owners, ingress_listeners, ..head };
+    }
+
+    /// Number of neighbours and services in all networks.
+    pub(crate) fn member_count(&self) -> usize {
+        self.networks.iter().map(NetworkView::member_count).sum()
     }
 
     /// Encodes the view as a sequence of frames. `at` is omitted, so that an unchanged view encodes to the same bytes.
@@ -328,7 +357,7 @@ impl FeedView {
             port_owners,
             ingress_listeners,
             volumes,
-            bounds: bounds.into_iter().map(|bounds| (bounds.tenant.clone(), bounds)).collect(),
+            bounds: bounds.into_iter().map(|bounds| (bounds.tenant.clone(), bounds)).compact_collect(),
             members: head.members,
             roles,
             witnesses,
@@ -337,7 +366,8 @@ impl FeedView {
     }
 
     /// Builds a partial `State` from this view. An object missing from it may still exist in the ledger.
-    pub(crate) fn to_state(&self) -> Option<State> {
+    /// Unchanged records are shared with `previous`.
+    pub(crate) fn to_state(&self, previous: &State) -> State {
         let settings = Settings {
             cluster_id: self.cluster,
             epoch: self.at.0,
@@ -351,38 +381,16 @@ impl FeedView {
             },
             ..Settings::default()
         };
-        let mut frames: Vec<_> = snapshot::frames_with_extensions(std::iter::once(&settings)).collect();
-        frames.extend(self.node.iter().map(wire::encode));
-        frames.extend(self.networks.iter().map(|view| wire::encode(&view.network)));
-        frames.extend(snapshot::frames_with_extensions(self.machines.iter()));
-        frames.extend(snapshot::frames_with_extensions(self.volumes.iter()));
-        let end = SnapshotEnd { record_count: frames.len() as u64, digest: Digest::of(&frames.concat()) };
-        frames.push(wire::encode(&end));
-        snapshot::from_records(frames).ok()
-    }
-
-    /// Digest of the frames: equal views have equal digests.
-    pub(crate) fn digest(frames: &[u8]) -> Digest {
-        Digest::of(frames)
-    }
-
-    pub(crate) fn save(&self, disk: &dyn Disk, node: NodeId) -> io::Result<()> {
-        let frames = self.encode();
-        // Skip saving a view that does not fit in one frame; it is fetched again after a restart.
-        if frames.len() + 1024 > fabric::limits::FRAME_BYTES_MAX {
-            return Ok(());
+        let mut records = State { settings, machines: previous.machines.clone(), ..State::default() };
+        let ids: BTreeSet<MachineId> = self.machines.iter().map(|machine| machine.id).compact_collect();
+        previous.machines.keys().filter(|id| !ids.contains(*id)).for_each(|id| drop(records.machines.remove(id)));
+        for machine in self.machines.iter().filter(|it| previous.machines.get(&it.id) != Some(*it)) {
+            records.machines.insert(machine.id, machine.clone());
         }
-        disk.write(FILE, &wire::encode(&SavedViewV1 { at: self.at, at_ms: self.at_ms, node, frames }))
-    }
-
-    /// The saved view; none when it cannot be read.
-    pub(crate) fn load(disk: &dyn Disk, node: NodeId) -> Option<Self> {
-        let saved: SavedViewV1 = wire::decode(&disk.read(FILE).ok()??).ok()?;
-        if saved.node != node {
-            return None;
-        }
-        let view = FeedView::decode((saved.at, saved.at_ms), &saved.frames).ok();
-        view.filter(|view| view.feature_level <= FEATURE_LEVEL)
+        records.nodes.extend(self.node.iter().map(|node| (node.id, node.clone())));
+        records.networks.extend(self.networks.iter().map(|view| (view.network.vni, view.network.clone())));
+        records.volumes.extend(self.volumes.iter().map(|volume| (volume.id, volume.clone())));
+        previous.with_delta(&StateDelta::between(previous, &records))
     }
 }
 
@@ -409,34 +417,6 @@ impl<'a> Iterator for Frames<'a> {
             Ok(length) => Some(Err(WireError::Truncated { have: rest.len(), need: length })),
             Err(error) => Some(Err(error)),
         }
-    }
-}
-
-/// Encoded data that is served page by page, with the log position of the source state.
-#[derive(Debug, Clone)]
-pub(crate) struct Blob {
-    pub(crate) at: (u64, u64),
-    /// Timestamp of the last entry applied to the source state.
-    pub(crate) at_ms: u64,
-    pub(crate) digest: Digest,
-    pub(crate) bytes: Bytes,
-}
-
-/// A cache of recent blobs, so that a reader can fetch the remaining pages of a blob after a newer one has replaced it.
-#[derive(Debug, Default)]
-pub(crate) struct BlobCache(std::collections::VecDeque<Blob>);
-
-impl BlobCache {
-    const CAPACITY: usize = 8;
-
-    pub(crate) fn find(&self, digest: Digest) -> Option<Blob> {
-        self.0.iter().find(|blob| blob.digest == digest).cloned()
-    }
-
-    pub(crate) fn insert(&mut self, blob: Blob) {
-        self.0.retain(|cached| cached.digest != blob.digest);
-        self.0.push_front(blob);
-        self.0.truncate(BlobCache::CAPACITY);
     }
 }
 

@@ -1,17 +1,16 @@
 //! The ledger records that the ingress needs: routes and certificates.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use fabric::ids::{Digest, MachineId, NodeId};
-use fabric::model::{Desired, Domain, Name, ServiceMember, ServiceRecord, wildcard_of};
+use fabric::model::{Desired, Domain, MachineRecord, Name, ServiceMember, ServiceRecord};
 use fabric::records;
 use fabric::wire::{self, Record, WireError};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::Frames;
-use crate::command::{AcmeAccount, PolicyKind};
-use crate::snapshot::CaKeys;
+use crate::command::AcmeAccount;
 use crate::state::{AcmeDns, CertificateRecord, State};
 
 /// Routes a host name and path to a machine, or to a service that currently has no machine.
@@ -73,7 +72,9 @@ fn placeholder_id(service: &ServiceRecord) -> MachineId {
 }
 
 /// Separates routes from their options.
-fn group_options(entries: impl Iterator<Item = (IngressRoute, String)>) -> (Vec<IngressRoute>, Vec<RouteOptionsV1>) {
+pub(super) fn group_options(
+    entries: impl Iterator<Item = (IngressRoute, String)>,
+) -> (Vec<IngressRoute>, Vec<RouteOptionsV1>) {
     let (mut routes, mut groups) = (Vec::new(), Vec::<RouteOptionsV1>::new());
     let mut positions: BTreeMap<String, usize> = BTreeMap::new();
     for (route, text) in entries {
@@ -90,46 +91,42 @@ fn group_options(entries: impl Iterator<Item = (IngressRoute, String)>) -> (Vec<
     (routes, groups)
 }
 
-/// A service's routes, with their options, while it has no machine.
-fn placeholder_routes(
-    service: &ServiceRecord,
-    machine: MachineId,
-) -> impl Iterator<Item = (IngressRoute, String)> + '_ {
-    let domains = service.spec.machine.options.domains.iter().filter_map(|text| Domain::parse(text));
-    domains.map(move |Domain { host, path, port, options }| {
-        let route = IngressRoute {
-            host,
-            path,
-            port,
-            tenant: service.tenant.clone(),
-            machine,
-            node: None,
-            share: service.spec.options.share.unwrap_or([0, 100]),
-        };
-        (route, options)
-    })
+/// A machine's routes, with their options.
+pub(super) fn machine_routes(state: &State, machine: &MachineRecord) -> Vec<(IngressRoute, String)> {
+    let is_active = machine.desired == Desired::Running && !state.is_machine_draining(machine.id);
+    let node = machine.placement.filter(|_| is_active).map(|placement| placement.node);
+    let share = state.service_of(machine.id).and_then(|service| service.spec.options.share);
+    parse_routes(&machine.spec.options.domains, &machine.tenant, machine.id, node, share)
 }
 
-/// The hosts that require a login, each with the tenant that serves it, sorted.
-fn required_logins(state: &State, routes: &[IngressRoute]) -> Vec<LoginV1> {
-    let logins: Vec<_> =
-        state.policies_of(PolicyKind::IngressLogin).map(|it| (it, wildcard_of(&it.key.name))).collect();
-    let mut by_host: BTreeMap<&str, Vec<_>> = BTreeMap::new();
-    for (login, wildcard) in &logins {
-        // A protected name may have no route except for a wildcard.
-        for host in wildcard.iter().chain([&login.key.name]) {
-            by_host.entry(host).or_default().push(*login);
-        }
+/// A service's routes, with their options, while it has no machine.
+pub(super) fn placeholder_routes(state: &State, service: &ServiceRecord) -> Vec<(IngressRoute, String)> {
+    let is_active = |(id, member): (&MachineId, &ServiceMember)| {
+        let machine = state.machines.get(id).filter(|machine| machine.desired == Desired::Running);
+        member.drain_start_ms.is_none() && machine.is_some()
+    };
+    let spec = &service.spec;
+    // Requests do not wait for a stopped service.
+    let holds_requests = !service.options.stopped && (spec.scales_to_zero() || expects_machines(service));
+    if spec.machine.options.domains.is_empty() || !holds_requests || service.members.iter().any(is_active) {
+        return Vec::new();
     }
-    let mut required = BTreeSet::new();
-    for route in routes {
-        for login in by_host.get(route.host.as_str()).into_iter().flatten() {
-            if state.login_applies(login, &route.tenant) {
-                required.insert((route.tenant.clone(), login.key.name.clone()));
-            }
-        }
-    }
-    required.into_iter().map(|(tenant, host)| LoginV1(tenant, host)).collect()
+    let machine = if spec.scales_to_zero() { MachineId::default() } else { placeholder_id(service) };
+    parse_routes(&spec.machine.options.domains, &service.tenant, machine, None, spec.options.share)
+}
+
+fn parse_routes(
+    domains: &[String],
+    tenant: &Name,
+    machine: MachineId,
+    node: Option<NodeId>,
+    share: Option<[u8; 2]>,
+) -> Vec<(IngressRoute, String)> {
+    let share = share.unwrap_or([0, 100]);
+    let routes = domains.iter().filter_map(|text| Domain::parse(text)).map(|Domain { host, path, port, options }| {
+        (IngressRoute { host, path, port, tenant: tenant.clone(), machine, node, share }, options)
+    });
+    routes.collect()
 }
 
 /// All records that the ingress needs.
@@ -151,63 +148,6 @@ pub struct IngressView {
 }
 
 impl IngressView {
-    /// Reads the records from a state that has applied the log up to `at`.
-    pub(crate) fn from_state(state: &State, at: (u64, u64), keys: CaKeys) -> Self {
-        let routes = state.machines_with_domains().flat_map(|machine| {
-            let is_active = machine.desired == Desired::Running && !state.is_machine_draining(machine.id);
-            let owner = machine.placement.filter(|_| is_active);
-            let share = state.service_of(machine.id).and_then(|service| service.spec.options.share);
-            let domains = machine.spec.options.domains.iter().filter_map(|text| Domain::parse(text));
-            domains.map(move |Domain { host, path, port, options }| {
-                let route = IngressRoute {
-                    host,
-                    path,
-                    port,
-                    tenant: machine.tenant.clone(),
-                    machine: machine.id,
-                    node: owner.map(|placement| placement.node),
-                    share: share.unwrap_or([0, 100]),
-                };
-                (route, options)
-            })
-        });
-        let is_active_member = |(id, member): (&MachineId, &ServiceMember)| {
-            let machine = state.machines.get(id).filter(|machine| machine.desired == Desired::Running);
-            member.drain_start_ms.is_none() && machine.is_some()
-        };
-        // Requests do not wait for a stopped service.
-        let has_no_machine =
-            |service: &&ServiceRecord| !service.options.stopped && !service.members.iter().any(is_active_member);
-        let asleep = state
-            .scale_to_zero_services()
-            .filter(has_no_machine)
-            .flat_map(|service| placeholder_routes(service, MachineId::default()));
-        let pending = state.services.values().filter(|service| expects_machines(service) && has_no_machine(service));
-        let pending = pending.flat_map(|service| placeholder_routes(service, placeholder_id(service)));
-        let certificate = |record: &Arc<CertificateRecord>| match keys {
-            CaKeys::With => record.clone(),
-            CaKeys::Without => Arc::new(record.without_key()),
-        };
-        let account = |account: &AcmeAccount| match keys {
-            CaKeys::With => account.clone(),
-            CaKeys::Without => AcmeAccount { credentials: None, ..account.clone() },
-        };
-        let allowed = state.login_exception_filter();
-        let (routes, options) = group_options(routes.chain(asleep).chain(pending).map(|(route, options)| {
-            let options = allowed(&route.tenant, &route.host, options);
-            (route, options)
-        }));
-        IngressView {
-            at,
-            logins: required_logins(state, &routes),
-            routes,
-            options,
-            certificates: state.certificates.values().map(certificate).collect(),
-            acme_dns: state.settings.extension.acme_dns.clone(),
-            accounts: state.acme_accounts.values().map(account).collect(),
-        }
-    }
-
     /// Whether both have the same records, apart from `at`.
     pub(crate) fn has_same_records(&self, other: &Self) -> bool {
         self.options == other.options
@@ -250,6 +190,7 @@ mod tests {
     use super::*;
     use crate::command::{CertificateCommand, Command, ServiceCommand, ServiceStep};
     use crate::limits::FEATURE_LEVEL;
+    use crate::snapshot::CaKeys;
     use crate::state::tests::*;
 
     #[test]

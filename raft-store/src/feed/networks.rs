@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use fabric::ids::{MachineId, NodeId};
-use fabric::model::{Desired, Labels, Name, NetworkRecord, SERVICE_LABEL, Vni};
+use fabric::model::{Desired, Labels, MachineRecord, Name, NetworkRecord, SERVICE_LABEL, Vni};
 use fabric::records;
 use fabric::wire::{self, Record, WireError};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -12,6 +12,9 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::services::{self, NetworkService, NetworkServicesV1};
 use crate::command::{FloatingAddressV1, Policy, PolicyKind};
 use crate::state::{PolicyRecord, State};
+
+/// The feature level from which members send deltas.
+pub(crate) const DELTA_LEVEL: u32 = 5;
 
 /// A scheduled machine, as seen by its peers in a network.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -33,12 +36,35 @@ pub struct NeighbourV1 {
 }
 pub type Neighbour = NeighbourV1;
 
+impl NeighbourV1 {
+    /// Returns `None` unless the machine is scheduled and attached to the network.
+    pub(crate) fn of(state: &State, machine: &MachineRecord, vni: Vni) -> Option<Self> {
+        let placement = machine.placement.as_ref()?;
+        let interface = machine.interfaces.iter().find(|interface| interface.vni == vni)?;
+        Some(Neighbour {
+            machine: machine.id,
+            name: machine.name.clone(),
+            labels: machine.spec.labels.clone(),
+            addresses: interface.addresses.clone(),
+            node: placement.node,
+            epoch: placement.epoch,
+            previous: placement.previous.map(|previous| previous.node),
+            is_running: machine.desired == Desired::Running
+                && placement.confirmed
+                && !state.is_machine_draining(machine.id),
+        })
+    }
+}
+
 /// A network with its scheduled machines and the services that have addresses in it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetworkView {
     pub network: NetworkRecord,
     /// VPN clients first, then machines in id order.
     pub neighbours: Vec<Neighbour>,
+    /// Number of VPN clients in `neighbours`. Always zero below feature level 5.
+    pub client_count: usize,
+    /// Sorted by name.
     pub services: Vec<NetworkService>,
     pub extras: NetworkExtras,
     /// Peered networks. Their own `routed` lists are empty.
@@ -47,14 +73,38 @@ pub struct NetworkView {
 
 impl NetworkView {
     pub fn empty(network: NetworkRecord) -> Self {
-        NetworkView { network, neighbours: vec![], services: vec![], extras: NetworkExtras::default(), routed: vec![] }
+        NetworkView {
+            network,
+            neighbours: vec![],
+            client_count: 0,
+            services: vec![],
+            extras: NetworkExtras::default(),
+            routed: vec![],
+        }
     }
 
     /// Returns `None` if no network has this VNI.
     pub fn from_state(state: &State, vni: Vni) -> Option<Self> {
+        Self::with_routes(state, vni, &Self::without_routes)
+    }
+
+    /// Finds a machine or VPN client. Requires feature level 5.
+    pub fn neighbour(&self, id: MachineId) -> Option<&Neighbour> {
+        let (clients, machines) = self.neighbours.split_at_checked(self.client_count)?;
+        let machine = machines.binary_search_by(|it| it.machine.cmp(&id)).ok().map(|at| &machines[at]);
+        machine.or_else(|| clients.iter().find(|it| it.machine == id))
+    }
+
+    /// Number of neighbours and services, including those of peers.
+    pub(super) fn member_count(&self) -> usize {
+        self.neighbours.len() + self.services.len() + self.routed.iter().map(Self::member_count).sum::<usize>()
+    }
+
+    /// Calls `build` for the network and its peers, and removes the details that a peer does not share.
+    pub(crate) fn with_routes(state: &State, vni: Vni, build: &dyn Fn(&State, &NetworkRecord) -> Self) -> Option<Self> {
         let network = state.networks.get(&vni)?;
         let routed = state.peered_networks(network).map(|other| {
-            let mut view = Self::without_routes(state, other);
+            let mut view = build(state, other);
             view.network.firewall.clear();
             if other.tenant != network.tenant {
                 view.neighbours.iter_mut().for_each(|it| it.labels.retain(|key, _| key == SERVICE_LABEL));
@@ -62,7 +112,7 @@ impl NetworkView {
             }
             view
         });
-        Some(NetworkView { routed: routed.collect(), ..Self::without_routes(state, network) })
+        Some(NetworkView { routed: routed.collect(), ..build(state, network) })
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
@@ -78,42 +128,37 @@ impl NetworkView {
         for batch in self.neighbours.chunks(NEIGHBOURS_PER_FRAME) {
             out.extend(wire::encode(&NeighboursV1(batch.to_vec())));
         }
+        if self.client_count > 0 {
+            out.extend(wire::encode(&ClientCountV1(self.client_count as u32)));
+        }
         services::encode(&self.services).for_each(|frame| out.extend(frame));
         if self.extras != NetworkExtras::default() {
             out.extend(wire::encode(&self.extras));
         }
     }
 
-    fn without_routes(state: &State, network: &NetworkRecord) -> Self {
-        let machines = state.members_of(network.vni).filter_map(|(machine, interface)| {
-            let placement = machine.placement.as_ref()?;
-            Some(Neighbour {
-                machine: machine.id,
-                name: machine.name.clone(),
-                labels: machine.spec.labels.clone(),
-                addresses: interface.addresses.clone(),
-                node: placement.node,
-                epoch: placement.epoch,
-                previous: placement.previous.map(|previous| previous.node),
-                is_running: machine.desired == Desired::Running
-                    && placement.confirmed
-                    && !state.is_machine_draining(machine.id),
-            })
-        });
-        let clients = state
-            .policies_on_network(PolicyKind::Client, network)
-            .into_iter()
-            .filter_map(|record| vpn_client_neighbour(record));
+    pub(super) fn without_routes(state: &State, network: &NetworkRecord) -> Self {
+        let (mut view, vni) = (Self::without_members(state, network), network.vni);
+        view.neighbours.extend(state.members_of(vni).filter_map(|(machine, _)| Neighbour::of(state, machine, vni)));
+        view.services.extend(state.services_in(vni).filter_map(|service| NetworkService::of(state, service, network)));
+        view
+    }
+
+    /// The network with its VPN clients, but without machines, services and peers.
+    pub(crate) fn without_members(state: &State, network: &NetworkRecord) -> Self {
+        let clients = state.policies_on_network(PolicyKind::Client, network);
+        let clients: Vec<_> = clients.into_iter().filter_map(|record| vpn_client_neighbour(record)).collect();
         let floating =
             state.policies_on_network(PolicyKind::Floating, network).into_iter().filter_map(|it| match &it.policy {
                 Policy::Floating(floating) => Some((it.key.name.clone(), floating.clone())),
                 _ => None,
             });
         NetworkView {
-            neighbours: clients.chain(machines).collect(),
-            services: services::network_services(state, network),
+            client_count: if state.settings.feature_level >= DELTA_LEVEL { clients.len() } else { 0 },
+            neighbours: clients,
             extras: NetworkExtras { lan: state.lan_of(network).map(str::to_owned), floating: floating.collect() },
-            ..Self::empty(network.clone())
+            // Only the ledger assigns addresses. Its cursors would change the view with each unscheduled machine.
+            ..Self::empty(NetworkRecord { last_assigned: vec![0; network.subnets.len()], ..network.clone() })
         }
     }
 }
@@ -139,7 +184,11 @@ pub type NetworkExtras = NetworkExtrasV1;
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RoutedNetworkV1(NetworkRecord);
 
-records!(NeighboursV1 = (163, 1), NetworkExtrasV1 = (591, 1), RoutedNetworkV1 = (592, 1));
+/// [`NetworkView::client_count`]. Follows the neighbours.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ClientCountV1(u32);
+
+records!(ClientCountV1 = (844, 1), NeighboursV1 = (163, 1), NetworkExtrasV1 = (591, 1), RoutedNetworkV1 = (592, 1));
 
 /// Represents a VPN client as a neighbour located on its active gateway.
 fn vpn_client_neighbour(record: &PolicyRecord) -> Option<Neighbour> {
@@ -171,7 +220,8 @@ pub(super) fn decode_frame(networks: &mut Vec<NetworkView>, kind: u16, frame: &[
         networks.push(NetworkView::empty(wire::decode(frame)?));
         return Ok(true);
     }
-    if ![RoutedNetworkV1::TYPE, NeighboursV1::TYPE, NetworkServicesV1::TYPE, NetworkExtrasV1::TYPE].contains(&kind) {
+    let content = [NeighboursV1::TYPE, ClientCountV1::TYPE, NetworkServicesV1::TYPE, NetworkExtrasV1::TYPE];
+    if kind != RoutedNetworkV1::TYPE && !content.contains(&kind) {
         return Ok(false);
     }
     let network = networks.last_mut().ok_or(WireError::Body)?;
@@ -183,6 +233,9 @@ pub(super) fn decode_frame(networks: &mut Vec<NetworkView>, kind: u16, frame: &[
     match kind {
         NeighboursV1::TYPE => target.neighbours.extend(wire::decode::<NeighboursV1>(frame)?.0),
         NetworkServicesV1::TYPE => target.services.extend(wire::decode::<NetworkServicesV1>(frame)?.0),
+        ClientCountV1::TYPE => {
+            target.client_count = target.neighbours.len().min(wire::decode::<ClientCountV1>(frame)?.0 as usize);
+        }
         _ => target.extras = wire::decode(frame)?,
     }
     Ok(true)

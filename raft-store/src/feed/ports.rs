@@ -1,7 +1,8 @@
 //! Ownership of the cluster's host ports. Every node listens on every published port, so each needs the owner's limit.
 
+use fabric::compact::CompactSort;
 use fabric::ids::{MachineId, NodeId};
-use fabric::model::{Bound, Name};
+use fabric::model::{Bound, MachineRecord, Name};
 use fabric::records;
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -32,8 +33,13 @@ records!(PortOwnerV1 = (740, 1), IngressListenersV1 = (741, 1));
 
 /// Lists the tenants that publish ports, sorted by name.
 pub(crate) fn port_owners(state: &State) -> Vec<PortOwner> {
+    owners_of(state, &mut state.port_holders().filter_map(|(_, id, _)| state.machines.get(&id)))
+}
+
+/// Groups machines that publish ports by tenant.
+pub(super) fn owners_of(state: &State, machines: &mut dyn Iterator<Item = &MachineRecord>) -> Vec<PortOwner> {
     let mut owners: Vec<PortOwner> = Vec::new();
-    for machine in state.port_holders().filter_map(|(_, id, _)| state.machines.get(&id)) {
+    for machine in machines {
         let tenant = &machine.tenant;
         let at = owners.binary_search_by(|owner| owner.tenant.cmp(tenant)).unwrap_or_else(|at| {
             let root = state.root_tenant(tenant);
@@ -52,5 +58,8 @@ pub(crate) fn port_owners(state: &State) -> Vec<PortOwner> {
 
 pub(super) fn ingress_listeners(state: &State) -> Vec<(NodeId, u16)> {
     let nodes = state.settings.extension.ingress_ports.iter().filter(|(node, _)| state.nodes.contains_key(*node));
-    nodes.flat_map(|(node, ports)| ports.iter().map(|port| (*node, *port))).collect()
+    let mut listeners: Vec<_> = nodes.flat_map(|(node, ports)| ports.iter().map(|port| (*node, *port))).collect();
+    listeners.compact_sort();
+    listeners.dedup();
+    listeners
 }

@@ -30,20 +30,20 @@ const SERVICES_PER_FRAME: usize = 256;
 
 records!(NetworkServicesV1 = (564, 1));
 
-/// Services that have addresses in `network` and are attached to it, either by their spec or by machines that an update
-/// has not replaced yet.
-pub(super) fn network_services(state: &State, network: &NetworkRecord) -> Vec<NetworkService> {
-    let is_attached = |service: &&ServiceRecord| {
-        let in_spec = service.spec.machine.networks.iter().any(|attachment| attachment.network == network.name);
+impl NetworkServiceV1 {
+    /// Returns `None` unless the service has addresses in `network` and is attached to it, either by its spec or by
+    /// machines that an update has not replaced yet.
+    pub(crate) fn of(state: &State, service: &ServiceRecord, network: &NetworkRecord) -> Option<Self> {
+        let addresses = service.options.addresses.get(&network.vni).filter(|addresses| !addresses.is_empty())?;
         let mut machines = service.members.keys().filter_map(|id| state.machines.get(id));
-        in_spec || machines.any(|machine| machine.interfaces.iter().any(|interface| interface.vni == network.vni))
-    };
-    let to_network_service = |service: &ServiceRecord| NetworkService {
-        name: service.name.clone(),
-        labels: service.spec.machine.labels.clone(),
-        addresses: service.options.addresses.get(&network.vni).cloned().unwrap_or_default(),
-    };
-    state.services_in(network.vni).filter(is_attached).map(to_network_service).collect()
+        let is_attached = service.spec.machine.networks.iter().any(|attachment| attachment.network == network.name)
+            || machines.any(|machine| machine.interfaces.iter().any(|interface| interface.vni == network.vni));
+        is_attached.then(|| NetworkService {
+            name: service.name.clone(),
+            labels: service.spec.machine.labels.clone(),
+            addresses: addresses.clone(),
+        })
+    }
 }
 
 pub(super) fn encode(services: &[NetworkService]) -> impl Iterator<Item = Vec<u8>> {

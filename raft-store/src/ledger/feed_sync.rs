@@ -2,67 +2,90 @@
 //! long-polls a Raft member for its view: the records that concern that spare. To serve reads, it can also fetch a copy
 //! of the whole state, without CA keys.
 //!
-//! Views and state copies are encoded as a blob, identified by its digest, and sent in pages. This handles any size, is
-//! resumable, and needs only one small response when nothing has changed.
+//! A client receives the whole data once, and then deltas from its log position. Below feature level 5, it receives the
+//! whole data whenever that differs. Each response is a blob, identified by its digest and sent in pages.
 
+mod fetch;
+mod history;
 mod ingress;
+mod server;
+mod view;
 
 use futures_util::future::BoxFuture;
-use std::collections::BTreeSet;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
-use fabric::ids::{Digest, NodeId};
-use fabric::limits::CHUNK_BYTES;
+use fabric::ids::NodeId;
 use fabric::model::Role;
-use fabric::rpc::{Peer, Refusal};
-use fabric::wire;
-use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use fabric::rpc::Refusal;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::messages::{DATED_PAGE, PAGE, PageAgeV1, PageRequestV1, PageV1, SubjectV1};
+use super::messages::SubjectV1;
 use super::{Inner, Ledger, LedgerError, LedgerRole, Replica};
 use crate::codes;
-use crate::feed::{self, Blob, FeedView, Frames, LedgerMember, PublishedPort};
-use crate::snapshot::{CaKeys, Reader};
-use crate::state::State;
-use crate::store::{HaltKind, HaltReason, encode_state};
+use crate::feed::{self, FeedView, PublishedPort, Update};
+use crate::store::Store;
 use crate::tuning::{
-    FEED_WAIT, FULL_COPY_EVERY, NOTIFY_PAUSE, NOTIFY_PAUSE_MAX, NOTIFY_PAUSE_PER_ENTRY, PAGE_TIMEOUT,
-    PARTITIONED_AFTER, READ_TIMEOUT, REPLICA_BYTES_MAX, RETRY_MAX, RETRY_MIN,
+    FEED_WAIT, NOTIFY_PAUSE, NOTIFY_PAUSE_MAX, NOTIFY_PAUSE_PER_ENTRY, READ_TIMEOUT, RETRY_MAX, RETRY_MIN,
 };
-use crate::types::Member;
-use crate::witness;
 
-/// The feature level from which members report the age of their pages.
-const DATED_PAGE_LEVEL: u32 = 5;
+use fetch::{Download, Protocol, Query};
+pub use history::FeedStats;
 
-struct FetchRequest {
-    subject: SubjectV1,
-    known_at: (u64, u64),
-    known_digest: Option<Digest>,
-    min_index: u64,
-    wait: Duration,
+/// Requests to one member per refresh: a resumed download, a whole copy, and the delta after it.
+const REFRESH_ROUNDS_MAX: usize = 3;
+
+/// The state of the feed's server and client.
+#[derive(Default)]
+pub(super) struct Feed {
+    history: Mutex<history::History>,
+    /// The source of replayed entries, until the ledger closes.
+    store: Mutex<Option<Store>>,
+    /// Held while the whole state is encoded, so that concurrent clients share the result.
+    encoding: tokio::sync::Mutex<()>,
+    /// The member that responded last.
+    last_source: Mutex<Option<NodeId>>,
+    view_log: Mutex<view::ViewLog>,
+    /// Locked during a refresh.
+    refresh: tokio::sync::Mutex<RefreshProgress>,
+    ingress: tokio::sync::Mutex<ingress::IngressCache>,
 }
 
-struct FetchedBlob {
-    at: (u64, u64),
-    at_ms: u64,
-    digest: Digest,
-    /// None when this node has the content already.
-    bytes: Option<Vec<u8>>,
+/// The progress of an interrupted refresh. Downloading the whole state can take longer than any caller waits.
+#[derive(Default)]
+struct RefreshProgress {
+    partial: Option<Download>,
+    /// A copy that may be older than what readers have seen. They get it once a delta has made it current.
+    staged: Option<Arc<Replica>>,
+    /// The member that is sending the state.
+    source: Option<NodeId>,
+}
+
+impl Feed {
+    pub(super) fn new(store: Store) -> Self {
+        Feed { store: Mutex::new(Some(store)), ..Feed::default() }
+    }
+
+    fn store(&self) -> MutexGuard<'_, Option<Store>> {
+        self.store.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Releases the database, so that it can be reopened.
+    pub(super) fn close(&self) {
+        *self.store() = None;
+    }
 }
 
 impl Ledger {
     /// The records that concern this node: from its own replica or, on a spare, from its feed.
     pub fn local_view(&self) -> FeedView {
         let feed_view = self.inner.view.borrow().clone();
-        let replica_view = self.inner.build_view(self.inner.me);
-        if replica_view.at >= feed_view.at && !self.inner.shared.is_worker() {
-            replica_view
-        } else {
-            (*feed_view).clone()
-        }
+        let is_newer = self.inner.shared.read().position() >= feed_view.at && !self.inner.shared.is_worker();
+        if is_newer { self.inner.checkpoint().view(self.inner.me) } else { (*feed_view).clone() }
+    }
+
+    pub fn feed_stats(&self) -> FeedStats {
+        self.inner.history().stats
     }
 
     /// The ports that every node listens on, and their target machines.
@@ -106,203 +129,6 @@ impl Ledger {
 }
 
 impl Inner {
-    fn members(&self) -> Vec<LedgerMember> {
-        let machine = self.shared.read();
-        let member = |node: NodeId, join_address: &String, voter: bool| LedgerMember {
-            node,
-            address: machine
-                .state
-                .nodes
-                .get(&node)
-                .map_or_else(|| join_address.clone(), |record| record.address.clone()),
-            is_voter: voter,
-        };
-        let voters: BTreeSet<Member> = machine.membership.voter_ids().collect();
-        let nodes = machine.membership.nodes().filter(|(_, join_address)| *join_address != witness::ADDRESS_MARKER);
-        nodes.map(|(id, join_address)| member(id.0, join_address, voters.contains(id))).collect()
-    }
-
-    fn build_view(&self, node: NodeId) -> FeedView {
-        let members = self.members();
-        let machine = self.shared.read();
-        let voters = machine.membership.voter_ids().map(|member| member.0);
-        let witnesses = voters.filter(|node| witness::is_marked(machine.membership.membership(), *node)).collect();
-        FeedView { witnesses, ..FeedView::from_state(&machine.state, node, machine.position(), members) }
-    }
-
-    /// Serves [`PAGE`].
-    pub(super) async fn serve_page(&self, peer: Peer, body: &[u8]) -> Result<PageV1, Refusal> {
-        let request: PageRequestV1 =
-            wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
-        if self.raft_role() == LedgerRole::Spare {
-            return Err(Refusal::new(codes::SPARE, "this node is not a Raft member"));
-        }
-        if request.subject == SubjectV1::State && peer.role != Role::Voter {
-            return Err(Refusal::new(codes::DENIED, "a worker can only read its own part of the ledger"));
-        }
-        // A member without leader contact gets no new entries. Reject the request, so that the spare polls another
-        // member.
-        let is_partitioned = self.staleness().is_none_or(|age| age > PARTITIONED_AFTER);
-        if request.subject != SubjectV1::State && is_partitioned {
-            return Err(Refusal::new(codes::BEHIND, "this node has no contact with the leader"));
-        }
-        let cached_blob =
-            request.known_digest.filter(|_| request.offset > 0).and_then(|digest| self.blobs().find(digest));
-        let blob = match cached_blob {
-            Some(blob) => blob,
-            None => {
-                let deadline = Instant::now() + Duration::from_millis(request.wait_ms).min(FEED_WAIT);
-                self.wait_for_index(request.known_at.1.max(request.min_index)).await?;
-                self.next_blob(peer, &request, deadline).await
-            }
-        };
-        if blob.at < request.known_at {
-            return Err(Refusal::new(codes::BEHIND, "this node's ledger replica is older than the caller's"));
-        }
-        Ok(build_page(&blob, &request))
-    }
-
-    /// Serves [`DATED_PAGE`].
-    pub(super) async fn serve_dated_page(&self, peer: Peer, body: &[u8]) -> Result<Vec<u8>, Refusal> {
-        let (received, before) = (Instant::now(), self.current_at());
-        let page = self.serve_page(peer, body).await?;
-        let after = self.current_at();
-        let is_latest = page.at == self.shared.read().position();
-        let age =
-            if is_latest { after.map(|at| at.elapsed()) } else { before.map(|at| at.elapsed() + FULL_COPY_EVERY) };
-        // Only the first page has an age. The others come from a cached blob whose age is unknown.
-        let age_ms = age.filter(|_| page.offset == 0).map(|age| age.as_millis() as u64);
-        let mut response = wire::encode(&page);
-        response.extend(wire::encode(&PageAgeV1 { held_ms: received.elapsed().as_millis() as u64, age_ms }));
-        Ok(response)
-    }
-
-    /// Fetches one page, and records its age for [`Ledger::state_age`].
-    async fn fetch_page(&self, target: NodeId, request: &PageRequestV1, deadline: Duration) -> Option<PageV1> {
-        let kind = if self.feature_level() >= DATED_PAGE_LEVEL { DATED_PAGE } else { PAGE };
-        let sent = Instant::now();
-        let response = self.rpc.call(target, kind, wire::encode(request), deadline).await.ok()?;
-        let mut frames = Frames(&response);
-        let page: PageV1 = wire::decode(frames.next()?.ok()?).ok()?;
-        let age = match frames.next() {
-            Some(frame) => {
-                let PageAgeV1 { held_ms, age_ms } = wire::decode(frame.ok()?).ok()?;
-                let transit = sent.elapsed().saturating_sub(Duration::from_millis(held_ms));
-                age_ms.map(|age_ms| Duration::from_millis(age_ms) + transit)
-            }
-            // No age was sent. Use the upper bound: a member rejects the request after `PARTITIONED_AFTER` without a
-            // leader.
-            None => Some(PARTITIONED_AFTER),
-        };
-        if let Some(at) = age.and_then(|age| Instant::now().checked_sub(age)) {
-            self.record_current(page.at.1, at);
-        }
-        Some(page)
-    }
-
-    async fn wait_for_index(&self, index: u64) -> Result<(), Refusal> {
-        let waited = self.wait_applied(index, Instant::now() + PAGE_TIMEOUT / 2).await;
-        waited.map_err(|_| {
-            Refusal::new(codes::BEHIND, "this node's ledger replica has not caught up to the requested log index yet")
-        })
-    }
-
-    /// Long-polls for the requested blob. Returns as soon as it differs from the peer's version, or at `deadline`.
-    async fn next_blob(&self, peer: Peer, request: &PageRequestV1, deadline: Instant) -> Blob {
-        let mut applied = self.shared.applied.subscribe();
-        loop {
-            applied.mark_unchanged();
-            let polled_at = Instant::now();
-            let blob = match request.subject {
-                SubjectV1::View => self.view_blob(peer.id),
-                SubjectV1::State => self.state_blob(request.min_index).await,
-                SubjectV1::Ingress => self.ingress_blob(peer),
-            };
-            let is_new = request.known_digest != Some(blob.digest) || request.subject == SubjectV1::State;
-            if is_new || timeout_at(deadline, applied.changed()).await.is_err() {
-                return blob;
-            }
-            // Pause between rebuilds to coalesce bursts. After an idle period this deadline has already passed, so
-            // there is no delay.
-            sleep_until(polled_at + RETRY_MAX / 4).await;
-        }
-    }
-
-    fn view_blob(&self, node: NodeId) -> Blob {
-        let view = self.build_view(node);
-        let bytes = Bytes::from(view.encode());
-        let blob = Blob { at: view.at, at_ms: view.at_ms, digest: FeedView::digest(&bytes), bytes };
-        // A single-page blob is never requested again, and caching the views of many nodes would evict larger blobs.
-        if blob.bytes.len() > CHUNK_BYTES {
-            self.blobs().insert(blob.clone());
-        }
-        blob
-    }
-
-    /// Returns the encoded state without CA keys. The result is reused for `FULL_COPY_EVERY`, unless it is older than
-    /// `min_index`.
-    async fn state_blob(&self, min_index: u64) -> Blob {
-        let recent = *self.last_state_blob.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        if let Some((built_at, digest)) = recent
-            && let Some(blob) = self.blobs().find(digest)
-            && blob.at.1 >= min_index
-            && (built_at.elapsed() < FULL_COPY_EVERY || blob.at == self.shared.read().position())
-        {
-            return blob;
-        }
-        let (at, state) = {
-            let machine = self.shared.read();
-            (machine.position(), machine.state.clone_records())
-        };
-        let chunks = encode_state(&state, CaKeys::Without).await.chunks;
-        let bytes = Bytes::from(chunks.concat());
-        let blob = Blob { at, at_ms: state.settings.at_ms, digest: Digest::of(&bytes), bytes };
-        self.blobs().insert(blob.clone());
-        *self.last_state_blob.lock().unwrap_or_else(std::sync::PoisonError::into_inner) =
-            Some((Instant::now(), blob.digest));
-        blob
-    }
-
-    /// Fetches all pages of a blob from `target`.
-    async fn fetch(&self, target: NodeId, query: &FetchRequest) -> Option<FetchedBlob> {
-        let mut request = PageRequestV1 {
-            subject: query.subject,
-            known_at: query.known_at,
-            known_digest: query.known_digest,
-            min_index: query.min_index,
-            wait_ms: query.wait.as_millis() as u64,
-            offset: 0,
-        };
-        let mut bytes: Vec<u8> = Vec::new();
-        let deadline = query.wait + PAGE_TIMEOUT;
-        loop {
-            let page = self.fetch_page(target, &request, deadline).await?;
-            if page.at < query.known_at || page.total_bytes > REPLICA_BYTES_MAX {
-                return None;
-            }
-            if request.offset == 0 && query.known_digest == Some(page.digest) {
-                return Some(FetchedBlob { at: page.at, at_ms: page.at_ms, digest: page.digest, bytes: None });
-            }
-            if request.known_digest != Some(page.digest) || page.offset != bytes.len() as u64 {
-                if page.offset != 0 {
-                    return None;
-                }
-                bytes.clear();
-            }
-            bytes.extend_from_slice(&page.data);
-            if bytes.len() as u64 >= page.total_bytes {
-                let is_intact = bytes.len() as u64 == page.total_bytes && Digest::of(&bytes) == page.digest;
-                let PageV1 { at, at_ms, digest, .. } = page;
-                return is_intact.then_some(FetchedBlob { at, at_ms, digest, bytes: Some(bytes) });
-            }
-            if page.data.is_empty() {
-                return None;
-            }
-            request =
-                PageRequestV1 { known_digest: Some(page.digest), offset: bytes.len() as u64, wait_ms: 0, ..request };
-        }
-    }
-
     /// The other Raft members, except witnesses. Taken from the feed view or the local log, whichever is newer.
     pub(super) fn other_members(&self) -> Vec<NodeId> {
         let view = self.view.borrow().clone();
@@ -345,12 +171,13 @@ impl Inner {
         }
         let fetching = async {
             // Only one fetch runs at a time. Tasks that waited for it find a fresh copy.
-            let Ok(_permit) = self.fetch_permit.acquire().await else { return false };
+            let mut progress = self.feed.refresh.lock().await;
             if fresh(self) {
                 return true;
             }
-            for target in self.feed_sources() {
-                if self.refresh_from(target, min_index).await {
+            let resumed = progress.source.filter(|_| progress.partial.is_some() || progress.staged.is_some());
+            for target in self.read_sources(resumed) {
+                if self.refresh_from(target, min_index, &mut progress).await.is_some() {
                     return true;
                 }
             }
@@ -365,101 +192,51 @@ impl Inner {
         }
     }
 
-    async fn refresh_from(&self, target: NodeId, min_index: u64) -> bool {
-        let (known_at, known_digest) =
-            self.replica().as_ref().map_or(((0, 0), None), |copy| (copy.position, Some(copy.digest)));
-        let requested_at = Instant::now();
-        let query = FetchRequest { subject: SubjectV1::State, known_at, known_digest, min_index, wait: Duration::ZERO };
-        let Some(FetchedBlob { at, digest, bytes, .. }) = self.fetch(target, &query).await else { return false };
-        let state = match bytes {
-            None => None,
-            Some(bytes) => match decode_state(&bytes) {
-                Some(state) => Some(state),
-                None => return false,
-            },
-        };
-        let mut replica = self.replica();
-        match (state, replica.as_mut()) {
-            (Some(state), _) => {
-                *replica =
-                    Some(Arc::new(Replica { position: at, digest, fetched_at: requested_at, state: Arc::new(state) }))
+    async fn refresh_from(&self, target: NodeId, min_index: u64, progress: &mut RefreshProgress) -> Option<()> {
+        progress.source = Some(target);
+        let (started, mut accepts_delta) = (Instant::now(), true);
+        for _ in 0..REFRESH_ROUNDS_MAX {
+            let uses_deltas = self.uses_deltas();
+            let base = progress.staged.clone().or_else(|| self.replica().clone());
+            let protocol = match uses_deltas {
+                true => Protocol::Delta { has_base: accepts_delta && base.is_some(), has_keys: false },
+                false => Protocol::Whole(base.as_ref().map(|copy| copy.digest)),
+            };
+            let known_at = base.as_ref().map_or((0, 0), |copy| copy.position);
+            let query = Query { subject: SubjectV1::State, known_at, protocol, min_index, wait: Duration::ZERO };
+            let Download { at, digest, requested_at, bytes, .. } =
+                self.fetch(target, query, &mut progress.partial).await?;
+            let update = Update::parse(&bytes).ok()?;
+            let state = feed::update_state(base.as_ref().map(|copy| &*copy.state), update).map(Arc::new);
+            accepts_delta = state.is_some();
+            let Some(state) = state else { continue };
+            // A member reuses a whole copy for a while, so only the next delta makes it current.
+            let may_be_old = uses_deltas && matches!(update, Update::Whole(_));
+            progress.staged = Some(Arc::new(Replica { position: at, digest, fetched_at: requested_at, state }));
+            if !may_be_old && at.1 >= min_index && requested_at >= started {
+                *self.replica() = progress.staged.take();
+                self.announce_index(at.1);
+                return Some(());
             }
-            (None, Some(copy)) => {
-                let state = copy.state.clone();
-                *copy = Arc::new(Replica { position: at, digest, fetched_at: requested_at, state });
-            }
-            (None, None) => return false,
         }
-        drop(replica);
-        self.announce_index(at.1);
-        true
+        None
     }
 
     /// Polls the feed once for a view of at least `min_index`. Returns whether it succeeded.
     async fn poll_feed(&self, target: NodeId, min_index: u64, wait: Duration) -> bool {
-        let (known_at, known_digest) = {
-            let view = self.view.borrow();
-            (view.at, (view.at != (0, 0)).then(|| FeedView::digest(&view.encode())))
-        };
-        let query = FetchRequest { subject: SubjectV1::View, known_at, known_digest, min_index, wait };
-        let Some(fetched) = self.fetch(target, &query).await else { return false };
-        self.record_feed_contact();
-        self.install_view(&fetched) && self.expose_to_readers(fetched.at).await
-    }
-
-    /// Installs a fetched view, unless a concurrent fetch has already installed a newer one. If `fetched` has no bytes,
-    /// the content is unchanged and only the position advances. Returns whether the local view is now at least as new
-    /// as `fetched`.
-    fn install_view(&self, fetched: &FetchedBlob) -> bool {
-        let FetchedBlob { at, at_ms, digest, ref bytes } = *fetched;
-        let _guard = self.view_lock.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        let current = self.view.borrow().clone();
-        if at <= current.at {
-            return true;
-        }
-        let Some(bytes) = bytes else {
-            if FeedView::digest(&current.encode()) != digest {
-                return false; // a newer view has replaced the one that this page confirms
-            }
-            self.publish_view(FeedView { at, at_ms, ..(*current).clone() });
-            return true;
-        };
-        let Ok(view) = FeedView::decode((at, at_ms), bytes) else { return false };
-        if view.feature_level > self.shared.max_feature_level {
-            let (level, current) = (view.feature_level, self.shared.max_feature_level);
-            let message = format!(
-                "the cluster requires feature level {level}, but this binary supports up to {current}; upgrade this \
-                 node"
-            );
-            self.shared.halt.trigger(HaltReason { kind: HaltKind::Outdated, message });
-            return false;
-        }
-        // Persist the view before any task acts on it, so that a restart cannot revert to an older view.
-        if let Err(error) = view.save(&*self.disk, self.me) {
-            tracing::warn!(%error, "failed to save this node's view of the ledger");
-            return false;
-        }
-        self.publish_view(view);
-        true
-    }
-
-    /// Updates the state behind [`Ledger::read`], then notifies the tasks that wait for the view.
-    fn publish_view(&self, view: FeedView) {
-        self.update_view_state(&view);
-        self.view.send_replace(Arc::new(view));
+        let Some(at) = self.fetch_view(target, min_index, wait).await else { return false };
+        self.expose_to_readers(at).await
     }
 
     /// On a worker, waits until the view reaches `index`. The background long poll does not return for entries that do
-    /// not affect this worker, so this polls the members directly, starting with the last known leader.
+    /// not affect this worker, so this polls the members directly.
     pub(super) async fn wait_for_view(&self, index: u64, deadline: Instant) -> Result<(), LedgerError> {
         let reached = |ledger: &Inner| ledger.view.borrow().at.1 >= index;
         let polling = async {
             while !reached(self) {
                 // One task polls on behalf of all waiters.
                 let Ok(_permit) = self.fetch_permit.acquire().await else { return };
-                let hint = self.contact().hint;
-                let others = self.feed_sources().into_iter().filter(|source| Some(*source) != hint);
-                for target in hint.into_iter().chain(others) {
+                for target in self.read_sources(None) {
                     if reached(self) || self.poll_feed(target, index, Duration::ZERO).await {
                         break;
                     }
@@ -485,29 +262,15 @@ impl Inner {
     /// Brings the state behind [`Ledger::read`] up to `at`, then notifies watchers. Returns whether it succeeded. Only
     /// a node that serves reads from a full state copy needs to fetch; the others read the feed view directly.
     async fn expose_to_readers(&self, at: (u64, u64)) -> bool {
-        if self.shared.is_worker() || (self.replica().is_none() && self.shared.read().applied.is_none()) {
+        let has_copy = self.replica().is_some();
+        let reads_view = self.shared.is_worker() || (!has_copy && self.shared.read().applied.is_none());
+        let is_readable = reads_view || self.refresh(Duration::MAX, at.1).await.is_ok();
+        // A node that has just joined Raft skips the refresh, and announces entries as it applies them.
+        if is_readable && (reads_view || self.raft_role() == LedgerRole::Spare) {
             self.announce_index(at.1);
-            return true;
         }
-        self.refresh(Duration::MAX, at.1).await.is_ok()
+        is_readable
     }
-}
-
-fn decode_state(bytes: &[u8]) -> Option<State> {
-    let mut reader = Reader::default();
-    for frame in Frames(bytes) {
-        reader.push(frame.ok()?).ok()?;
-    }
-    reader.finish().ok()
-}
-
-fn build_page(blob: &Blob, request: &PageRequestV1) -> PageV1 {
-    // If the peer started with a different blob, restart at the first page of the current one.
-    let same = request.known_digest == Some(blob.digest);
-    let offset = if same { request.offset } else { 0 };
-    let rest = blob.bytes.get(offset as usize..).unwrap_or_default();
-    let data = if same && request.offset == 0 { Vec::new() } else { rest[..rest.len().min(CHUNK_BYTES)].to_vec() };
-    PageV1 { at: blob.at, at_ms: blob.at_ms, digest: blob.digest, total_bytes: blob.bytes.len() as u64, offset, data }
 }
 
 /// Follows the feed of any reachable member while this node is a spare.
@@ -516,6 +279,7 @@ pub(super) async fn follow_feed(inner: Weak<Inner>) {
     let mut pause = RETRY_MAX;
     loop {
         let Some(ledger) = inner.upgrade() else { return };
+        ledger.maintain_history();
         let sources = if ledger.raft_role() == LedgerRole::Spare { ledger.feed_sources() } else { Vec::new() };
         let succeeded = match sources.get(attempt % sources.len().max(1)) {
             Some(target) => ledger.poll_feed(*target, 0, FEED_WAIT).await,
@@ -543,6 +307,7 @@ pub(super) async fn notify_watchers(inner: Weak<Inner>) {
         let index = *applied.borrow_and_update();
         let Some(ledger) = inner.upgrade() else { return };
         ledger.announce_index(index);
+        ledger.maintain_history();
         drop(ledger);
         let entries = u32::try_from(index.saturating_sub(previous)).unwrap_or(u32::MAX);
         previous = index;

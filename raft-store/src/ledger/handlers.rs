@@ -8,7 +8,7 @@ use fabric::wire;
 
 use super::Inner;
 use super::messages::{
-    CHECK_LEASE, DATED_PAGE, FORWARD, PAGE, READ_INDEX, RELAY, RELAY_READ_INDEX, RELAY_RENEW, RENEW, TIME,
+    CHECK_LEASE, DELTA_PAGE, FORWARD, PAGE, READ_INDEX, RELAY, RELAY_READ_INDEX, RELAY_RENEW, RENEW, TIME,
 };
 use super::recovery::LOG_POSITION;
 use crate::network::{APPEND, AppendResult, PRE_VOTE, SNAPSHOT, TRANSFER, VOTE};
@@ -85,8 +85,8 @@ pub(super) fn register(router: &mut Router, slot: &LedgerSlot) {
     add_handler(
         router,
         slot,
-        DATED_PAGE,
-        |ledger, peer, body| async move { ledger.serve_dated_page(peer, &body).await },
+        DELTA_PAGE,
+        |ledger, peer, body| async move { ledger.serve_delta_page(peer, &body).await },
     );
     add_handler(router, slot, TIME, |ledger, _, _| async move { Ok(ledger.serve_time()) });
     add_handler(router, slot, LOG_POSITION, |ledger, peer, body| async move { ledger.serve_log_position(peer, &body) });

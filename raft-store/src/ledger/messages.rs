@@ -29,8 +29,8 @@ pub(crate) const RELAY_READ_INDEX: Kind = 111;
 pub(crate) const RELAY_RENEW: Kind = 112;
 /// Reads a node's clocks.
 pub(crate) const TIME: Kind = 390;
-/// Like [`PAGE`], but a [`PageAgeV1`] follows the page.
-pub(crate) const DATED_PAGE: Kind = 391;
+/// Like [`PAGE`], but takes a [`DeltaRequestV1`]. The blob may be a delta, and a [`PageAgeV1`] follows the page.
+pub(crate) const DELTA_PAGE: Kind = 391;
 
 /// The response to [`TIME`], in Unix milliseconds.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
@@ -144,6 +144,17 @@ pub(crate) struct PageRequestV1 {
     pub(crate) offset: u64,
 }
 
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DeltaRequestV1 {
+    pub(crate) page: PageRequestV1,
+    /// Whether the client has the complete data as of `page.known_at`, and can therefore apply a delta.
+    pub(crate) has_base: bool,
+    /// Whether that data includes the private keys of the ingress.
+    pub(crate) has_keys: bool,
+}
+
+records!(DeltaRequestV1 = (845, 1));
+
 /// One part of a blob. Empty `data` at offset zero means that the client's blob is up to date.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PageV1 {
@@ -167,5 +178,5 @@ pub(crate) fn fuzz_decoders(body: &[u8]) {
         ($($record:ty),+ $(,)?) => { $( let _ = decode::<$record>(&framed::<$record>(body)); )+ };
     }
     feed!(ForwardV1, RelayV1, ForwardResponseV1, ReadIndexV1, EmptyV1, RenewResponseV1, CheckLeaseV1, VerdictV1);
-    feed!(PageRequestV1, PageV1, RelayRenewV1, TimeV1, PageAgeV1);
+    feed!(PageRequestV1, PageV1, RelayRenewV1, TimeV1, PageAgeV1, DeltaRequestV1);
 }

@@ -1,42 +1,67 @@
-//! Provides the ingress view on every node, from the local replica or by long-polling a member.
+//! Provides the ingress view on every node, from the local replica or by long-polling a member. Both apply deltas.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use bytes::Bytes;
 use fabric::ids::{Digest, NodeId};
-use fabric::model::Role;
-use fabric::rpc::Peer;
 use futures_util::future::BoxFuture;
 use tokio::time::{sleep, timeout};
 
-use super::FetchRequest;
-use crate::feed::{Blob, IngressView};
+use super::fetch::{Protocol, Query};
+use crate::feed::{Changes, Checkpoint, IngressDelta, IngressTable, IngressView, Update};
 use crate::ledger::messages::SubjectV1;
 use crate::ledger::{Inner, Ledger, LedgerRole};
 use crate::snapshot::CaKeys;
+use crate::state::Topic;
 use crate::tuning::{FEED_WAIT, RETRY_MAX};
+
+/// This node's newest ingress records.
+#[derive(Default)]
+pub(super) struct IngressCache {
+    at: (u64, u64),
+    view: Arc<IngressView>,
+    /// The table behind `view`, if deltas can be applied to it.
+    table: Option<IngressTable>,
+    /// The state behind `table`, if that is the local replica.
+    base: Option<Box<Checkpoint>>,
+    /// Number of failed fetches, which selects the member to poll.
+    attempt: usize,
+}
+
+impl IngressCache {
+    fn set_table(&mut self, table: IngressTable, at: (u64, u64)) {
+        self.view = Arc::new(table.to_view(at));
+        self.table = Some(table);
+    }
+}
 
 impl Ledger {
     /// Waits until the ingress view differs from `current`, which may take indefinitely.
     pub fn next_ingress_view(&self, current: Arc<IngressView>) -> BoxFuture<'_, Arc<IngressView>> {
         Box::pin(async move {
-            let mut changes = self.changed();
-            let mut attempt = 0;
+            let mut changes = self.watch(&[Topic::Ingress]);
             loop {
                 changes.mark_unchanged();
+                let mut cache = self.inner.feed.ingress.lock().await;
                 let is_spare = self.inner.raft_role() == LedgerRole::Spare;
-                let fetched = if is_spare { self.inner.fetch_ingress_view(&current, attempt).await } else { None };
-                let failed = is_spare && fetched.is_none();
+                let wait = if Arc::ptr_eq(&cache.view, &current) { FEED_WAIT } else { Duration::ZERO };
+                let is_fetched = is_spare && self.inner.fetch_ingress(&mut cache, current.at.1, wait).await.is_some();
                 // If no member is reachable, fall back to the local state. A stale view is better than none.
-                let found = fetched.unwrap_or_else(|| self.inner.local_ingress_view());
-                if found.at >= current.at && !found.has_same_records(&current) {
-                    return Arc::new(found);
+                if !is_fetched {
+                    cache.attempt += usize::from(is_spare);
+                    self.inner.read_ingress(&mut cache);
                 }
-                if failed {
-                    attempt += 1;
-                    sleep(RETRY_MAX).await;
-                } else if !is_spare {
+                if cache.at >= current.at && !Arc::ptr_eq(&cache.view, &current) {
+                    if !cache.view.has_same_records(&current) {
+                        return cache.view.clone();
+                    }
+                    cache.view = current.clone();
+                }
+                drop(cache);
+                if !is_spare {
                     let _ = timeout(FEED_WAIT, changes.changed()).await;
+                } else if !is_fetched {
+                    sleep(RETRY_MAX).await;
                 }
             }
         })
@@ -47,51 +72,64 @@ impl Ledger {
     pub fn current_ingress_view(&self, attempt: usize) -> BoxFuture<'_, Option<IngressView>> {
         Box::pin(async move {
             self.linearizable().await.ok()?;
-            if self.inner.raft_role() != LedgerRole::Spare {
-                return Some(self.inner.local_ingress_view());
+            // The shared cache may be locked by a long poll.
+            let mut cache = IngressCache { attempt, ..IngressCache::default() };
+            if self.inner.raft_role() == LedgerRole::Spare {
+                let index = self.read_at(|index, _| index);
+                self.inner.fetch_ingress(&mut cache, index, Duration::ZERO).await?;
+            } else {
+                self.inner.read_ingress(&mut cache);
             }
-            // A member that lags behind this node's feed does not return its view.
-            let known = IngressView { at: self.inner.view.borrow().at, ..IngressView::default() };
-            self.inner.fetch_ingress_view(&known, attempt).await.filter(|view| view.at >= known.at)
+            Some(IngressView { at: cache.at, ..Arc::unwrap_or_clone(cache.view) })
         })
     }
 }
 
 impl Inner {
-    fn local_ingress_view(&self) -> IngressView {
-        let machine = self.shared.read();
-        IngressView::from_state(&machine.state, machine.position(), CaKeys::With)
-    }
-
-    /// On a node outside the Raft group, long-polls a Raft member for the view.
-    async fn fetch_ingress_view(&self, current: &IngressView, attempt: usize) -> Option<IngressView> {
-        let sources = self.feed_sources();
-        let target: NodeId = *sources.get(attempt % sources.len().max(1))?;
-        let known_digest = Some(Digest::of(&current.encode()));
-        let query = FetchRequest {
-            subject: SubjectV1::Ingress,
-            known_at: current.at,
-            known_digest,
-            min_index: 0,
-            wait: FEED_WAIT,
-        };
-        let fetched = self.fetch(target, &query).await?;
-        match fetched.bytes {
-            Some(bytes) => IngressView::decode(fetched.at, &bytes).ok(),
-            None => Some(current.clone()),
+    /// Updates the cache from the local replica, if that is newer.
+    fn read_ingress(&self, cache: &mut IngressCache) {
+        if self.shared.is_worker() || self.shared.read().position() <= cache.at {
+            return;
         }
+        let head = self.checkpoint();
+        match (cache.base.take().filter(|base| base.precedes(&head)), &mut cache.table) {
+            (Some(base), Some(table)) => {
+                let changes = Changes::between(&base, &head);
+                if let Some(delta) = IngressDelta::between(&base.state, &head.state, &changes, CaKeys::With) {
+                    delta.apply(table);
+                    cache.view = Arc::new(table.to_view(head.at));
+                }
+            }
+            _ => cache.set_table(IngressTable::from_state(&head.state, CaKeys::With), head.at),
+        }
+        (cache.at, cache.base) = (head.at, Some(Box::new(head)));
     }
 
-    pub(super) fn ingress_blob(&self, peer: Peer) -> Blob {
-        // Voter-eligible nodes are trusted with the CA key, so they may receive the ingress keys too.
-        let keys = if peer.role == Role::Voter { CaKeys::With } else { CaKeys::Without };
-        let (view, at_ms) = {
-            let machine = self.shared.read();
-            (IngressView::from_state(&machine.state, machine.position(), keys), machine.state.settings.at_ms)
+    /// Updates the cache from a member that has reached `min_index`.
+    async fn fetch_ingress(&self, cache: &mut IngressCache, min_index: u64, wait: Duration) -> Option<()> {
+        let sources = self.feed_sources();
+        let source: NodeId = *sources.get(cache.attempt % sources.len().max(1))?;
+        let has_keys = cache.table.as_ref().is_some_and(|table| table.has_keys);
+        let protocol = match self.uses_deltas() {
+            true => Protocol::Delta { has_base: cache.table.is_some(), has_keys },
+            false => Protocol::Whole(Some(Digest::of(&cache.view.encode()))),
         };
-        let bytes = Bytes::from(view.encode());
-        let blob = Blob { at: view.at, at_ms, digest: Digest::of(&bytes), bytes };
-        self.blobs().insert(blob.clone());
-        blob
+        let query = Query { subject: SubjectV1::Ingress, known_at: cache.at, protocol, min_index, wait };
+        let download = self.fetch(source, query, &mut None).await?;
+        // After an invalid response there is no table, so the next one is whole.
+        let table = cache.table.take();
+        match (protocol, Update::parse(&download.bytes).ok()?) {
+            (Protocol::Whole(digest), _) if digest == Some(download.digest) => {}
+            (Protocol::Whole(_), _) => cache.view = Arc::new(IngressView::decode(download.at, &download.bytes).ok()?),
+            (_, Update::Unchanged) => cache.table = table,
+            (_, Update::Whole(bytes)) => cache.set_table(IngressTable::decode(bytes).ok()?, download.at),
+            (_, Update::Delta { removed, added }) => {
+                let mut table = table?;
+                IngressDelta::decode(removed, added).ok()?.apply(&mut table);
+                cache.set_table(table, download.at);
+            }
+        }
+        (cache.at, cache.base) = (download.at, None);
+        Some(())
     }
 }

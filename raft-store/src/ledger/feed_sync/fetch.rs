@@ -1,0 +1,143 @@
+//! Downloads a blob from a member, page by page.
+
+use std::sync::{MutexGuard, PoisonError};
+use std::time::Duration;
+
+use fabric::ids::{Digest, NodeId};
+use fabric::wire;
+use futures_util::future::BoxFuture;
+use tokio::time::Instant;
+
+use crate::feed::{DELTA_LEVEL, Frames};
+use crate::ledger::Inner;
+use crate::ledger::messages::{DELTA_PAGE, DeltaRequestV1, PAGE, PageAgeV1, PageRequestV1, PageV1, SubjectV1};
+use crate::tuning::{PAGE_TIMEOUT, PARTITIONED_AFTER, REPLICA_BYTES_MAX};
+
+/// How a request describes the client's data.
+#[derive(Clone, Copy)]
+pub(super) enum Protocol {
+    /// Release 0.4's protocol: the member sends the whole data unless it has this digest.
+    Whole(Option<Digest>),
+    /// See [`DeltaRequestV1`].
+    Delta { has_base: bool, has_keys: bool },
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Query {
+    pub(super) subject: SubjectV1,
+    pub(super) known_at: (u64, u64),
+    pub(super) protocol: Protocol,
+    pub(super) min_index: u64,
+    pub(super) wait: Duration,
+}
+
+pub(super) struct Download {
+    pub(super) source: NodeId,
+    pub(super) requested_at: Instant,
+    pub(super) at: (u64, u64),
+    pub(super) at_ms: u64,
+    pub(super) digest: Digest,
+    /// Empty if the client's data is current.
+    pub(super) bytes: Vec<u8>,
+}
+
+impl Inner {
+    pub(super) fn uses_deltas(&self) -> bool {
+        self.feature_level() >= DELTA_LEVEL
+    }
+
+    fn last_source(&self) -> MutexGuard<'_, Option<NodeId>> {
+        self.feed.last_source.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The members to query for a read. The last one that responded comes early, since it has this node's position.
+    pub(super) fn read_sources(&self, first: Option<NodeId>) -> Vec<NodeId> {
+        let (last, mut sources) = (*self.last_source(), Vec::new());
+        let leader = self.contact().hint;
+        for node in [first, last, leader].into_iter().flatten().chain(self.feed_sources()) {
+            if node != self.me && !sources.contains(&node) {
+                sources.push(node);
+            }
+        }
+        sources
+    }
+
+    /// Fetches all pages of a blob. A cancelled call leaves its pages in `partial`, and the next call resumes.
+    pub(super) fn fetch<'a>(
+        &'a self,
+        source: NodeId,
+        query: Query,
+        partial: &'a mut Option<Download>,
+    ) -> BoxFuture<'a, Option<Download>> {
+        Box::pin(async move {
+            partial.take_if(|download| download.source != source);
+            let is_complete = self.fetch_pages(source, query, partial).await.is_some();
+            let mut last = self.last_source();
+            *last = if is_complete { Some(source) } else { last.filter(|last| *last != source) };
+            partial.take().filter(|_| is_complete)
+        })
+    }
+
+    async fn fetch_pages(&self, source: NodeId, query: Query, partial: &mut Option<Download>) -> Option<()> {
+        let Query { subject, known_at, protocol, min_index, wait } = query;
+        let own_digest = if let Protocol::Whole(digest) = protocol { digest } else { None };
+        loop {
+            let (known_digest, offset, wait_ms) = match partial.as_ref() {
+                Some(download) => (Some(download.digest), download.bytes.len() as u64, 0),
+                None => (own_digest, 0, wait.as_millis() as u64),
+            };
+            let request = PageRequestV1 { subject, known_at, known_digest, min_index, wait_ms, offset };
+            let requested_at = Instant::now();
+            let page = self.fetch_page(source, request, protocol, wait + PAGE_TIMEOUT).await?;
+            let PageV1 { at, at_ms, digest, total_bytes, .. } = page;
+            if at < known_at || total_bytes > REPLICA_BYTES_MAX {
+                return None;
+            }
+            if page.offset == 0 {
+                *partial = Some(Download { source, requested_at, at, at_ms, digest, bytes: Vec::new() });
+                if own_digest == Some(digest) {
+                    return Some(());
+                }
+            }
+            let download = partial.as_mut().filter(|it| it.digest == digest && it.bytes.len() as u64 == page.offset)?;
+            download.bytes.extend_from_slice(&page.data);
+            if download.bytes.len() as u64 >= total_bytes || page.data.is_empty() {
+                return (Digest::of(&download.bytes) == digest).then_some(());
+            }
+        }
+    }
+
+    /// Fetches one page, and records its age for [`crate::ledger::Ledger::state_age`].
+    async fn fetch_page(
+        &self,
+        source: NodeId,
+        page: PageRequestV1,
+        protocol: Protocol,
+        timeout: Duration,
+    ) -> Option<PageV1> {
+        let (kind, body) = match protocol {
+            Protocol::Whole(_) => (PAGE, wire::encode(&page)),
+            Protocol::Delta { has_base, has_keys } => {
+                (DELTA_PAGE, wire::encode(&DeltaRequestV1 { page, has_base, has_keys }))
+            }
+        };
+        let sent = Instant::now();
+        let response = self.rpc.call(source, kind, body, timeout).await.ok()?;
+        let mut frames = Frames(&response);
+        let page: PageV1 = wire::decode(frames.next()?.ok()?).ok()?;
+        let age = match frames.next() {
+            Some(frame) => {
+                let PageAgeV1 { held_ms, age_ms } = wire::decode(frame.ok()?).ok()?;
+                let transit = sent.elapsed().saturating_sub(Duration::from_millis(held_ms));
+                age_ms.map(|age_ms| Duration::from_millis(age_ms) + transit)
+            }
+            // No age was sent. Use the upper bound: a member rejects the request after `PARTITIONED_AFTER` without a
+            // leader.
+            None => Some(PARTITIONED_AFTER),
+        };
+        if let Some(at) = age.and_then(|age| Instant::now().checked_sub(age)) {
+            self.record_current(page.at.1, at);
+        }
+        Some(page)
+    }
+}
