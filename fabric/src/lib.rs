@@ -26,6 +26,7 @@ mod send_sync;
 pub mod shares;
 pub mod task;
 pub mod testing;
+pub mod timer_grid;
 pub mod token;
 pub mod traffic_threads;
 pub mod transport;

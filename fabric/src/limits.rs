@@ -27,7 +27,9 @@ pub const PUBLISHED_PORTS_MAX: usize = 256;
 /// Maximum published ports per machine at feature level 2 or earlier.
 pub const PUBLISHED_PORTS_MAX_LEVEL_2: usize = 32;
 /// Maximum machines per cluster.
-pub const MACHINES_MAX: usize = 100_000;
+pub const MACHINES_MAX: usize = 120_000;
+/// Maximum machines per cluster at feature level 4 or earlier.
+pub const MACHINES_MAX_LEVEL_4: usize = 100_000;
 /// Maximum nodes per cluster. All nodes currently form a single gossip cell.
 pub const NODES_MAX: usize = CELL_NODES_MAX;
 /// Maximum number of tenants.
@@ -143,7 +145,7 @@ pub const BALANCE_AFTER_MS: std::ops::RangeInclusive<u64> = 1_000..=86_400_000;
 pub const BALANCE_COOLDOWN: Duration = Duration::from_secs(3600);
 /// Maximum rebalancing moves within [`BALANCE_COOLDOWN`].
 pub const BALANCE_MOVES_MAX: usize = 1_000;
-/// Interval at which reschedulers check all machines, even without a wakeup.
+/// Interval at which reschedulers look for machines that need a node, even without a wakeup.
 pub const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// Lifetime of a node certificate.
 pub const CERTIFICATE_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -169,6 +171,9 @@ pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 pub const HANDSHAKE_LINGER: Duration = Duration::from_secs(3);
 /// A connection is closed after this long without traffic.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Replaces [`IDLE_TIMEOUT`] for a direct control connection. It outlasts the time between two probes of one member in
+/// the largest cluster, so that probes and gossip need no handshakes.
+pub const CONTROL_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long a connection with retryable requests may go without an acknowledgement. After that, a control connection is
 /// reopened, and a joining node tries the next peer.
 pub const ACK_TIMEOUT: Duration = Duration::from_secs(4);

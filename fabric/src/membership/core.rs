@@ -3,6 +3,7 @@
 //! The core owns foca, its timers, and the features added on top of it (see [`super`]). It reads no clock: every input
 //! carries [`Now`]. It is deterministic for a given seed, so tests can run a thousand nodes in virtual time.
 
+mod idle_timers;
 mod quiet_probes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,6 +15,7 @@ use foca::{Codec, Foca, Header, Member as FocaMember, Message, NoCustomBroadcast
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use self::idle_timers::IdleTimers;
 use self::quiet_probes::QuietProbes;
 use super::health::Health;
 use super::identity::{GuardedCodec, INCARNATION_SKEW_MAX, Identity};
@@ -130,6 +132,7 @@ pub struct Core {
     foca_config_inputs: (usize, u8),
     suspicion_counter: foca::Incarnation,
     quiet: QuietProbes,
+    idle_timers: IdleTimers,
     has_left: bool,
     outgoing: Vec<Outgoing>,
     changes: Vec<Change>,
@@ -178,6 +181,7 @@ impl Core {
             foca_config_inputs: (1, 0),
             suspicion_counter: 0,
             quiet: QuietProbes::default(),
+            idle_timers: IdleTimers::default(),
             has_left: false,
             outgoing: Vec::new(),
             changes: Vec::new(),
@@ -343,6 +347,7 @@ impl Core {
         if suspect {
             self.remind_suspect(now, from);
         }
+        self.finish_answered_probe(now, from, bytes);
     }
 
     /// Reminds a suspect that has just sent a datagram to refute the suspicion. A suspicion only ends by refutation or
@@ -375,7 +380,7 @@ impl Core {
                 self.start_suspicion(now, member_id, *incarnation);
             }
             if self.timers.len() < TIMERS_MAX || !matches!(timer, foca::Timer::RemoveDown(_)) {
-                self.schedule_timer(now.elapsed + after, Timer::Foca(timer));
+                self.schedule_foca_timer(now.elapsed + after, timer);
             }
         }
         let counter = {
@@ -404,6 +409,7 @@ impl Core {
         if idle || rejoined {
             self.discover_now(now);
         }
+        self.resume_gossip(now);
         self.update_foca_config();
     }
 

@@ -27,6 +27,8 @@ pub trait DatagramSender: Debug + Send + Sync {
     fn send(&self, to: NodeId, address: SocketAddr, bytes: Bytes);
     /// The measured round trip to a connected peer.
     fn round_trip(&self, to: NodeId) -> Option<Duration>;
+    /// Tests the connection to a peer that has failed or restarted, so that no later request is lost on it.
+    fn check_connection(&self, to: NodeId);
 }
 
 /// One-way reliable messages of at most `GOSSIP_MESSAGE_BYTES_MAX` to an authenticated peer.
@@ -47,6 +49,10 @@ impl DatagramSender for Transport {
 
     fn round_trip(&self, to: NodeId) -> Option<Duration> {
         self.round_trip_to(to)
+    }
+
+    fn check_connection(&self, to: NodeId) {
+        self.check_control_link(to);
     }
 }
 

@@ -312,8 +312,12 @@ impl Driver {
         if changes.is_empty() {
             return;
         }
-        self.members_tx.send_replace(Arc::new(self.core.members().clone()));
+        let previous = self.members_tx.send_replace(Arc::new(self.core.members().clone()));
         for change in changes {
+            let has_restarted = previous.get(&change.node).is_some_and(|old| old.incarnation != change.incarnation);
+            if has_restarted || change.to == Some(State::Down) {
+                self.link.check_connection(change.node);
+            }
             self.record_event(change);
         }
     }

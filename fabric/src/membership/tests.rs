@@ -218,6 +218,22 @@ fn failure_is_detected_everywhere_within_2500_ms() {
     assert!(worst <= ms(4_500), "worst {worst:?}");
 }
 
+#[test]
+fn idle_node_needs_one_timer_and_two_datagrams_per_probe_at_any_size() {
+    for nodes in [10, 100] {
+        let mut world = World::preloaded(nodes, 2);
+        world.run(ms(1_000));
+        let sent = |world: &World| world.hosts.iter().map(|host| host.core.counters().datagrams_out).sum::<u64>();
+        let (before, mut wakeups) = (sent(&world), 0);
+        for _ in 0..20 * PROBE_PERIOD.as_millis() {
+            wakeups += u32::from(world.hosts[0].core.next_timer().is_some_and(|due| due <= world.now + ms(1)));
+            world.step(ms(1));
+        }
+        let datagrams = (sent(&world) - before) / nodes as u64;
+        assert!((19..=24).contains(&wakeups) && datagrams <= 42, "{nodes} nodes: {wakeups} wake-ups, {datagrams} sent");
+    }
+}
+
 fn is_full_run() -> bool {
     std::env::var_os(crate::limits::TEST_ALL_ENV).is_some()
 }

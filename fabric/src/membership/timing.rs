@@ -15,7 +15,7 @@
 //! times, and any reply refutes the suspicion. A false positive requires losing all of them (0.1^6). The timeout
 //! therefore need not grow in large clusters, where gossip takes longer to reach the suspect and return.
 //!
-//! The idle cost is 3.3 probes and replies per second in each direction. The gossip timer sends nothing without
+//! The idle cost is 3.3 probes and replies per second in each direction. The gossip timer is suspended without
 //! updates.
 
 use std::num::{NonZeroU8, NonZeroUsize};

@@ -70,10 +70,10 @@ fn endpoint_config(seams: &Seams, key: &NodeKey) -> EndpointConfig {
 
 /// Configuration shared by all connections. quinn's keep-alive is off so that idle connections time out; `Link` keeps
 /// active ones alive. quinn reserves memory for each of the `streams` that the peer may open.
-fn transport_config(seams: &Seams, streams: u32) -> Arc<quinn::TransportConfig> {
+fn transport_config(seams: &Seams, streams: u32, idle_timeout: Duration) -> Arc<quinn::TransportConfig> {
     let mut config = quinn::TransportConfig::default();
     let congestion = CongestionFactory { clock: seams.clock.clone(), has_lazy_acks: streams == 0 };
-    let idle = IdleTimeout::try_from(IDLE_TIMEOUT).expect("the idle timeout is within QUIC's range");
+    let idle = IdleTimeout::try_from(idle_timeout).expect("the idle timeout is within QUIC's range");
     config
         .congestion_controller_factory(Arc::new(congestion))
         .max_idle_timeout(Some(idle))
@@ -96,7 +96,7 @@ fn transport_config(seams: &Seams, streams: u32) -> Arc<quinn::TransportConfig> 
 pub(super) fn client_config(seams: &Seams, tls: QuicClientConfig) -> quinn::ClientConfig {
     let mut config = quinn::ClientConfig::new(Arc::new(tls));
     let entropy = seams.entropy.clone();
-    config.transport_config(transport_config(seams, PEER_STREAMS_MAX));
+    config.transport_config(transport_config(seams, PEER_STREAMS_MAX, IDLE_TIMEOUT));
     config.initial_dst_cid_provider(Arc::new(move || ConnectionId::new(&random_bytes::<16>(&*entropy))));
     config.token_store(Arc::new(quinn::NoneTokenStore));
     config
@@ -105,7 +105,7 @@ pub(super) fn client_config(seams: &Seams, tls: QuicClientConfig) -> quinn::Clie
 /// Settings of a dialled connection that carries only datagrams.
 pub(super) fn datagram_client_config(seams: &Seams, tls: QuicClientConfig) -> quinn::ClientConfig {
     let mut config = client_config(seams, tls);
-    config.transport_config(transport_config(seams, 0));
+    config.transport_config(transport_config(seams, 0, IDLE_TIMEOUT));
     let entropy = seams.entropy.clone();
     config.initial_dst_cid_provider(Arc::new(move || {
         ConnectionId::new(&random_bytes::<DATA_INITIAL_ID_BYTES>(&*entropy))
@@ -116,7 +116,7 @@ pub(super) fn datagram_client_config(seams: &Seams, tls: QuicClientConfig) -> qu
 /// Settings of an accepted connection that carries only datagrams.
 pub(super) fn datagram_server_config(seams: &Seams, key: &NodeKey, tls: QuicServerConfig) -> Arc<quinn::ServerConfig> {
     let mut config = server_config(seams, key, tls);
-    config.transport_config(transport_config(seams, 0));
+    config.transport_config(transport_config(seams, 0, IDLE_TIMEOUT));
     Arc::new(config)
 }
 
@@ -138,8 +138,10 @@ impl ClientConfigs {
         published.initial_dst_cid_provider(Arc::new(move || {
             ConnectionId::new(&random_bytes::<PUBLISHED_INITIAL_ID_BYTES>(&*entropy))
         }));
+        let mut control = client(Alpn::Control);
+        control.transport_config(transport_config(seams, PEER_STREAMS_MAX, CONTROL_IDLE_TIMEOUT));
         ClientConfigs {
-            control: client(Alpn::Control),
+            control,
             bulk: client(Alpn::Bulk),
             session: client(Alpn::Session),
             published,
@@ -167,8 +169,9 @@ fn server_config(seams: &Seams, key: &NodeKey, tls: QuicServerConfig) -> quinn::
     let mut config = quinn::ServerConfig::new(Arc::new(tls), Arc::new(token_key));
     let mut tokens = quinn::ValidationTokenConfig::default();
     tokens.sent(0).log(Arc::new(quinn::NoneTokenLog));
+    // The shorter idle timeout of the two ends applies, so the dialling end chooses it.
     config
-        .transport_config(transport_config(seams, PEER_STREAMS_MAX))
+        .transport_config(transport_config(seams, PEER_STREAMS_MAX, CONTROL_IDLE_TIMEOUT))
         .time_source(Arc::new(WallClock(seams.clock.clone())))
         .validation_token_config(tokens)
         .max_incoming(HANDSHAKES_MAX)

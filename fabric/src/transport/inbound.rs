@@ -158,6 +158,8 @@ pub(super) async fn receive_message(shared: Arc<Shared>, link: Arc<Link>, mut re
         recv.read_exact(&mut head).await?;
         let length = u32::from_le_bytes([head[2], head[3], head[4], head[5]]) as usize;
         let body = read_body(&shared, Some(&link), &mut recv, length, GOSSIP_MESSAGE_BYTES_MAX).await?;
+        // Dropping a stream before its end would cost a STOP_SENDING packet and its acknowledgement.
+        expect_end(&mut recv).await.map_err(|()| InboundError::Trailing)?;
         Ok((Kind::from_le_bytes([head[0], head[1]]), body))
     };
     match timeout(REQUEST_READ_TIMEOUT, read).await.unwrap_or(Err(InboundError::Timeout)) {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 use quinn::{Connection, VarInt};
 use tokio::sync::{Notify, Semaphore};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::congestion::Congestion;
 use super::credit::Credits;
@@ -22,6 +22,7 @@ use crate::limits::{
 use crate::model::Name;
 use crate::rpc::Peer;
 use crate::shares::Shares;
+use crate::timer_grid::TimerGrid;
 
 /// First byte of a keep-alive datagram. These are never delivered to handlers.
 pub const KEEPALIVE: u8 = 0;
@@ -184,6 +185,10 @@ impl Link {
         self.received_count.load(Ordering::Relaxed)
     }
 
+    pub(super) fn received_packets(&self) -> u64 {
+        self.connection.stats().udp_rx.datagrams
+    }
+
     /// Sends a datagram, or drops it.
     pub(super) fn send_datagram(&self, content: &[u8]) {
         let mut datagram = BytesMut::with_capacity(1 + content.len());
@@ -198,18 +203,23 @@ impl Link {
     /// Monitors the link while it is in use: sends a keep-alive if no packet has arrived since the last check, and
     /// closes the connection if the peer stays silent. QUIC's own idle timeout is too slow for this. It is at least
     /// three probe timeouts (RFC 9000, 10.1), which can be minutes after congestion.
-    pub(super) async fn keep_alive<T>(&self) -> T {
+    pub(super) async fn keep_alive<T>(&self, grid: TimerGrid) -> T {
         let (mut silence, ack_timeout) = (SilenceTimer::default(), self.ack_timeout());
         let interval = ack_timeout / MISSED_CHECKS_MAX;
         let mut mtu_probe = MtuProbe::default();
         loop {
-            if !self.is_used() {
+            // A control connection would outlive its peer by minutes, so it is checked until there is a result.
+            let is_in_doubt = self.class == Class::Control && !silence.0.is_zero();
+            if !self.is_used() && !is_in_doubt {
                 self.activity.notified().await;
             }
             self.has_sent.store(false, Ordering::Relaxed);
-            let before = self.connection.stats().udp_rx.datagrams;
-            sleep(interval).await;
-            let has_received = self.connection.stats().udp_rx.datagrams != before;
+            let (before, deadline) = (self.received_packets(), Instant::now() + interval);
+            sleep_until(grid.floor(deadline)).await;
+            if self.received_packets() == before {
+                sleep_until(deadline).await;
+            }
+            let has_received = self.received_packets() != before;
             if silence.tick(has_received, interval, ack_timeout) {
                 self.close(close_reason::CLOSE_SILENT, "connection timed out");
             }

@@ -31,6 +31,7 @@ mod custom_cert;
 pub mod data;
 mod dial;
 mod endpoint;
+mod expiry;
 mod handlers;
 mod handshake_limit;
 mod inbound;
@@ -70,6 +71,7 @@ use crate::limits::*;
 use crate::model::NatInfo;
 use crate::rpc::{CallError, Kind, Peer, Router, Rpc};
 use crate::seams::Seams;
+use crate::timer_grid::TimerGrid;
 use close_reason::{CLOSE_REFUSED, CLOSE_REMOVED, CLOSE_SHUTDOWN};
 use link::{Link, LinkGuard};
 use pool::{Checkout, Pool};
@@ -191,7 +193,9 @@ impl Transport {
             relay,
             nat: Mutex::default(),
             transfer_limit: Arc::default(),
+            timer_grid: TimerGrid::starting_now(),
         });
+        crate::task::spawn(expiry::run(Arc::downgrade(&shared), shared.timer_grid));
         crate::task::spawn(relay::run(Arc::downgrade(&shared), relay_queue));
         crate::task::spawn(accept::run(shared.clone()));
         Ok(Transport { shared, datagram_receiver: Arc::new(Mutex::new(Some(received))) })
@@ -264,6 +268,20 @@ impl Transport {
     pub fn keep_open(&self, peer: NodeId) {
         let link = self.shared.pool().live_link(peer, Class::Control);
         link.iter().for_each(|link| link.send_keepalive());
+    }
+
+    /// Tests the control connection to a peer, if one is open. It closes unless the peer still has its end.
+    pub(crate) fn check_control_link(&self, peer: NodeId) {
+        let link = self.shared.pool().live_link(peer, Class::Control);
+        if let Some(link) = link {
+            link.touch();
+            link.send_keepalive();
+        }
+    }
+
+    /// The ticks that this node's periodic tasks share.
+    pub fn timer_grid(&self) -> TimerGrid {
+        self.shared.timer_grid
     }
 
     /// The receiver of peers' datagrams. Only the first call returns it.

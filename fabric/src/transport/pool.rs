@@ -329,6 +329,18 @@ impl Pool {
         self.slots.values().map(|slot| slot.links().count()).sum()
     }
 
+    /// The control connections, each with whether new requests use it.
+    pub(super) fn control_links(&self) -> Vec<(Arc<Link>, bool)> {
+        let mut links = Vec::new();
+        for ((peer, _), slot) in self.slots.iter().filter(|((_, class), _)| *class == Class::Control) {
+            let preferred = slot.pick(self.me < *peer);
+            for link in slot.links() {
+                links.push((link.clone(), preferred.as_ref().is_some_and(|it| Arc::ptr_eq(it, link))));
+            }
+        }
+        links
+    }
+
     /// Every connection, in order of peer and class.
     pub(super) fn links(&self) -> Vec<Arc<Link>> {
         self.slots.values().flat_map(Slot::links).cloned().collect()

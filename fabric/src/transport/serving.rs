@@ -53,7 +53,7 @@ async fn run(shared: Arc<Shared>, link: Arc<Link>) {
 
 /// Serves the connection until it ends, and returns the reason.
 async fn serve(link: &Arc<Link>, shared: &Arc<Shared>) -> ConnectionError {
-    let keep_alive = link.keep_alive::<ConnectionError>();
+    let keep_alive = link.keep_alive::<ConnectionError>(shared.timer_grid);
     tokio::pin!(keep_alive);
     let mut last_report = None;
     if let Some(credits) = link.credits.clone() {
@@ -92,8 +92,8 @@ async fn serve(link: &Arc<Link>, shared: &Arc<Shared>) -> ConnectionError {
 /// Serves a connection that carries only frames of overlay networks.
 async fn serve_data(link: &Arc<Link>, shared: &Shared) -> ConnectionError {
     // A separate task, so that its timer is not polled for every frame.
-    let monitored = link.clone();
-    let keep_alive = crate::task::spawn(async move { monitored.keep_alive::<()>().await });
+    let (monitored, grid) = (link.clone(), shared.timer_grid);
+    let keep_alive = crate::task::spawn(async move { monitored.keep_alive::<()>(grid).await });
     let reason = receive(link, shared).await;
     keep_alive.abort();
     shared.relay.close_channels(link.connection.stable_id());

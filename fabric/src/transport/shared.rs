@@ -20,6 +20,7 @@ use crate::identity::{NodeKey, SharedTrust};
 use crate::ids::NodeId;
 use crate::rpc::{Peer, Router};
 use crate::seams::Seams;
+use crate::timer_grid::TimerGrid;
 
 /// The state of a transport: its settings, its connections and its handlers.
 pub(super) struct Shared {
@@ -49,6 +50,7 @@ pub(super) struct Shared {
     pub(super) relay: Arc<Relay>,
     pub(super) nat: Mutex<NatState>,
     pub(super) transfer_limit: Arc<RateLimit>,
+    pub(super) timer_grid: TimerGrid,
 }
 
 impl Shared {

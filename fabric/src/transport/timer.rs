@@ -2,6 +2,7 @@
 //!
 //! A connection moves its deadline back and forth with almost every packet. Moving a tokio timer earlier locks the
 //! timer wheel and may cost a system call, so the underlying timer here stays at the earliest deadline until it fires.
+//! The exception is a control connection that becomes idle, where that would be a wasted wake-up after every probe.
 
 use std::io;
 use std::pin::Pin;
@@ -11,6 +12,8 @@ use std::time::Instant;
 
 use quinn::{AsyncTimer, AsyncUdpSocket};
 use tokio::time::{Sleep, sleep_until};
+
+use crate::limits::CONTROL_IDLE_TIMEOUT;
 
 #[derive(Debug)]
 pub(super) struct Runtime;
@@ -61,6 +64,10 @@ impl AsyncTimer for LazyTimer {
         self.deadline = deadline;
         if deadline < self.armed_for {
             self.arm();
+        } else if deadline > self.armed_for + CONTROL_IDLE_TIMEOUT / 2 {
+            // A timer that is merely postponed still wakes tokio's driver at its old deadline.
+            (self.armed_for, self.waker) = (deadline, None);
+            self.sleep.set(sleep_until(deadline.into()));
         }
     }
 
@@ -93,7 +100,7 @@ mod tests {
     async fn timer_fires_at_its_last_deadline() {
         let start = Runtime.now();
         let mut timer = Runtime.new_timer(start + Duration::from_secs(5));
-        for deadlines in [[2, 9], [30, 12], [13, 13]] {
+        for deadlines in [[2, 9], [30, 12], [13, 13], [14, 400]] {
             for seconds in deadlines {
                 timer.as_mut().reset(start + Duration::from_secs(seconds));
                 assert!(poll_fn(|cx| Poll::Ready(timer.as_mut().poll(cx))).await.is_pending());

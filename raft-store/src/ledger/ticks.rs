@@ -18,7 +18,7 @@ use std::sync::Weak;
 use fabric::ids::NodeId;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 
 use super::Inner;
 use crate::adaptive_timeouts::STRETCH_NONE;
@@ -56,6 +56,9 @@ impl Inner {
         };
         if let Some(silence) = silence {
             self.pace.record_gap(silence);
+            if silence >= HEARTBEAT / 2 {
+                self.heartbeat.notify_one();
+            }
         }
     }
 }
@@ -106,17 +109,20 @@ pub(super) async fn control_ticks(inner: Weak<Inner>) {
         let committed = ledger.raft.metrics().borrow_watched().committed_membership_config.clone();
         let state = effective_state(state, committed.voter_ids().any(|member| member.0 == ledger.me));
         let max_silence = if ledger.shared.is_worker() { WITNESS_ELECTION_DELAY } else { ELECTION_DELAY };
-        let silent = ledger.contact().at.is_none_or(|at| at.elapsed() >= max_silence);
+        let silence = ledger.contact().at.map_or(max_silence, |at| at.elapsed());
+        let silent = silence >= max_silence;
         ledger.raft.runtime_config().tick(needs_ticks(state, silent));
-        let pace = ledger.pace.clone();
+        let (pace, heartbeat) = (ledger.pace.clone(), ledger.heartbeat.clone());
         drop(ledger);
-        let started = Instant::now();
+        // On an idle follower, each heartbeat restarts this timer before it costs a wake-up.
+        let due = Instant::now() + ELECTION_DELAY.saturating_sub(silence).max(HEARTBEAT);
         tokio::select! {
             biased;
             changed = metrics.changed() => if changed.is_err() { return },
-            () = sleep(HEARTBEAT), if matches!(state, ServerState::Follower | ServerState::Leader) => {
-                pace.record_gap(started.elapsed());
+            () = sleep_until(due), if matches!(state, ServerState::Follower | ServerState::Leader) => {
+                pace.record_gap(HEARTBEAT + due.elapsed());
             }
+            () = heartbeat.notified(), if state == ServerState::Follower => {}
         }
     }
 }

@@ -116,7 +116,11 @@ async fn idle_connection_closes_and_reopens_on_demand() {
     let net = Arc::new(Net::default());
     let (a, b) = pair_on(&net);
     a.echo(&b, b"x").await.unwrap();
-    tokio::time::sleep(IDLE_TIMEOUT + SECOND).await;
+    tokio::time::sleep(IDLE_TIMEOUT).await;
+    let settled = net.packet_count.load(Ordering::Relaxed);
+    tokio::time::sleep(CONTROL_IDLE_TIMEOUT - 2 * IDLE_TIMEOUT).await;
+    assert_eq!((a.links_to(&b), net.packet_count.load(Ordering::Relaxed)), (1, settled), "open without keep-alives");
+    tokio::time::sleep(2 * IDLE_TIMEOUT).await;
     assert_eq!((a.links_to(&b), b.links_to(&a)), (0, 0));
     let quiet = net.packet_count.load(Ordering::Relaxed);
     tokio::time::sleep(600 * SECOND).await;
@@ -168,7 +172,30 @@ async fn open_stream_or_call_keeps_the_connection_alive() {
     assert!(a.links_to(&b) >= 1, "the call itself was waited for");
     drop(stream);
     tokio::time::sleep(2 * IDLE_TIMEOUT).await;
-    assert_eq!(a.links_to(&b), 0);
+    assert_eq!(a.transport.peers().iter().map(|open| open.class).collect::<Vec<_>>(), [Class::Control]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_control_connection_through_nat_closes_early() {
+    let (a, b) = pair_on(&Arc::default());
+    a.echo(&b, b"x").await.unwrap();
+    let nat = crate::model::NatInfo { address: b.addr(), anchors: vec![], relayed: vec![] };
+    a.transport.set_nat_nodes([(b.id(), nat)].into(), &[]);
+    tokio::time::sleep(2 * IDLE_TIMEOUT).await;
+    assert_eq!((a.links_to(&b), b.links_to(&a)), (0, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn checked_control_connection_closes_only_if_the_peer_is_silent() {
+    let net = Arc::new(Net::default());
+    let (a, b) = pair_on(&net);
+    a.echo(&b, b"x").await.unwrap();
+    for (is_partitioned, links) in [(false, 1), (true, 0)] {
+        net.partitioned.store(is_partitioned, Ordering::Relaxed);
+        a.transport.check_control_link(b.id());
+        tokio::time::sleep(ACK_TIMEOUT + SECOND).await;
+        assert_eq!(a.links_to(&b), links);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -235,7 +262,7 @@ async fn partition_times_out_then_is_unreachable_then_heals() {
     a.echo(&b, b"x").await.unwrap();
     net.partitioned.store(true, Ordering::Relaxed);
     // The request may have arrived, so its outcome is unknown.
-    assert!(matches!(a.echo(&b, b"x").await, Err(CallError::Timeout { .. })));
+    assert!(matches!(a.echo(&b, b"x").await, Err(CallError::Timeout { .. } | CallError::ConnectionLost { .. })));
     tokio::time::sleep(2 * IDLE_TIMEOUT).await;
     let started = Instant::now();
     assert!(unreachable_cause(a.echo(&b, b"x").await.unwrap_err()).contains("timed out"));
