@@ -1,7 +1,7 @@
 //! Validates and filters messages before they reach chitchat. No IO.
 //!
 //! chitchat trusts its peers. It stores every node listed in a digest, so memory could grow without bound. It
-//! decompresses deltas of any size. It also keeps old generations of a node for 15 minutes, so nodes in a restart loop
+//! decompresses deltas of any size. It also keeps old generations of a node, so nodes in a restart loop
 //! would grow every message until its arithmetic overflows. This module therefore parses each message first (format
 //! version 0, chitchat 0.11):
 //!
@@ -47,12 +47,14 @@ pub(super) enum EnvelopeError {
     TooManyBlocks,
     #[error("unexpected trailing bytes")]
     Trailing,
+    #[error("invalid size or version of a gossip value")]
+    InvalidValue,
 }
 
 /// The first 18 bytes of a node id. chitchat identifies nodes by socket address, so these bytes are presented to it as
 /// an IPv6 address and a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Slot([u8; 18]);
+pub(super) struct Slot(pub [u8; 18]);
 
 impl Slot {
     pub(crate) fn of(node: NodeId) -> Self {
@@ -193,10 +195,10 @@ fn check_delta(input: &mut Input<'_>) -> Result<(), EnvelopeError> {
     Err(EnvelopeError::TooManyBlocks)
 }
 
-struct Input<'a>(&'a [u8]);
+pub(super) struct Input<'a>(pub &'a [u8]);
 
 impl<'a> Input<'a> {
-    fn bytes(&mut self, count: usize) -> Result<&'a [u8], EnvelopeError> {
+    pub(super) fn bytes(&mut self, count: usize) -> Result<&'a [u8], EnvelopeError> {
         let (taken, rest) = self.0.split_at_checked(count).ok_or(EnvelopeError::Truncated)?;
         self.0 = rest;
         Ok(taken)
@@ -204,13 +206,13 @@ impl<'a> Input<'a> {
     fn array<const N: usize>(&mut self) -> Result<[u8; N], EnvelopeError> {
         Ok(*self.bytes(N)?.first_chunk().expect("the slice has N bytes"))
     }
-    fn u8(&mut self) -> Result<u8, EnvelopeError> {
+    pub(super) fn u8(&mut self) -> Result<u8, EnvelopeError> {
         self.array().map(u8::from_le_bytes)
     }
-    fn u16(&mut self) -> Result<u16, EnvelopeError> {
+    pub(super) fn u16(&mut self) -> Result<u16, EnvelopeError> {
         self.array().map(u16::from_le_bytes)
     }
-    fn u64(&mut self) -> Result<u64, EnvelopeError> {
+    pub(super) fn u64(&mut self) -> Result<u64, EnvelopeError> {
         self.array().map(u64::from_le_bytes)
     }
 }

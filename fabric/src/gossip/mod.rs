@@ -6,11 +6,17 @@
 //! uses them. If chitchat crashes anyway, it is restarted and the sender of the last message is temporarily banned
 //! (`run`).
 //!
-//! Gossip is not authoritative. Membership decides which nodes are alive (chitchat's failure detector only evicts
-//! long-dead nodes), the ledger holds the agreed state, and a gossiped state may be seconds old. A member that
-//! falsifies chitchat metadata (heartbeats, versions) can delay another node's updates but cannot forge them.
+//! A chitchat round lists every node, so rounds run only while nodes disagree. A node sends its own changes directly to
+//! all members, and compares a checksum with random ones to detect anything that it has missed (`notice`, `pace`).
+//!
+//! Gossip is not authoritative. Membership decides which nodes are alive, the ledger holds the agreed state, and a
+//! gossiped state may be seconds old. A member that falsifies chitchat metadata (heartbeats, versions) can delay another
+//! node's updates but cannot forge them.
 
 mod envelope;
+mod exchange;
+mod notice;
+mod pace;
 mod quiet_rounds;
 mod socket;
 mod statement;
@@ -26,35 +32,31 @@ use std::time::Duration;
 use bytes::Bytes;
 use chitchat::{ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, ListenerHandle, spawn_chitchat};
 use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::{Instant, sleep_until};
 
-use crate::compact::CompactCollect;
 use crate::identity::NodeKey;
 use crate::ids::{ClusterId, NodeId};
-use crate::limits::CELL_NODES_MAX;
 use crate::membership::link::{GOSSIP, MessageSender};
 use crate::membership::{Members, QuietNodes};
 use crate::model::NodeState;
-use crate::seams::{Clock, Seams};
+use crate::seams::{Entropy, Seams};
 use crate::transport::StreamRouter;
 use envelope::Slot;
 use socket::{Shared, Transport};
 use statement::{StateCache, StatementError};
 pub use supplement::{Supplement, Supplements};
 
-/// Each node sends gossip to three others this often.
+/// The unit of time in which gossip is paced.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The chitchat key of a node's state. The only other key in use is [`supplement::KEY`]; values under unknown keys are
 /// forwarded unchanged.
 const KEY: &str = "state";
-/// How long chitchat keeps a dead node. Evicting dead nodes keeps messages small.
-const DEAD_GRACE: Duration = Duration::from_secs(15 * 60);
-/// chitchat marks a node dead after about this many intervals. Slow detection is fine, since membership decides which
-/// nodes are alive.
-const PHI_THRESHOLD: f64 = 60.0;
+/// Disables chitchat's own rounds and evictions. Its failure detector would take idle nodes for dead.
+const NEVER: Duration = Duration::from_secs(365 * 24 * 3600);
+/// Reading changes visits every node, so it pauses for this long per node and handles them in batches.
+const READ_PAUSE_PER_NODE: Duration = Duration::from_millis(1);
 /// Delay before restarting chitchat after a crash.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
-/// Maximum number of members to contact per tick among those that chitchat has no state for.
-const NEW_CONTACTS_MAX: usize = 3;
 /// Capacity of the receive queue; further messages are dropped.
 const INBOX_CAPACITY: usize = 256;
 /// Sequence numbers start at the boot stamp times this value, so that they keep increasing across restarts.
@@ -148,8 +150,9 @@ impl Gossip {
             supplements: Supplements::default(),
             supplements_tx,
             last_versions: BTreeMap::new(),
-            last_contacted: NodeId::default(),
-            clock: seams.clock.clone(),
+            has_old_peers: false,
+            has_unsent_change: false,
+            entropy: seams.entropy.clone(),
         };
         crate::task::spawn(task.run());
         let (publish, publish_supplement) = (Arc::new(publish), Arc::new(publish_supplement));
@@ -203,6 +206,8 @@ enum RunExit {
     Crashed,
     /// chitchat must restart with this generation.
     Restart(u64),
+    /// chitchat must continue with only these entries.
+    Compact(Vec<chitchat::NodeState>),
 }
 
 struct Task {
@@ -220,16 +225,22 @@ struct Task {
     supplements_tx: watch::Sender<Arc<Supplements>>,
     /// The last chitchat version read for each (slot, generation).
     last_versions: BTreeMap<(Slot, u64), u64>,
-    /// Round-robin cursor over the members.
-    last_contacted: NodeId,
-    clock: Arc<dyn Clock>,
+    /// Whether an active member runs a release without notices.
+    has_old_peers: bool,
+    has_unsent_change: bool,
+    entropy: Arc<dyn Entropy>,
 }
 
 impl Task {
     async fn run(mut self) {
+        let mut entries = Vec::new();
         loop {
-            match self.run_once().await {
+            match self.run_once(std::mem::take(&mut entries)).await {
                 RunExit::Stop => return,
+                RunExit::Compact(kept) => {
+                    entries = kept;
+                    continue;
+                }
                 RunExit::Restart(generation) => self.generation = generation,
                 RunExit::Crashed => {
                     let banned = self.shared.ban_last_sender();
@@ -240,27 +251,31 @@ impl Task {
                 }
             }
             self.shared.update_counters(|counters| counters.restarts += 1);
+            // A new chitchat has none of this node's values yet, so they are published again.
+            self.last_versions.clear();
+            self.own_state.mark_changed();
+            if *self.own_supplement.borrow() != Supplement::default() {
+                self.own_supplement.mark_changed();
+            }
         }
     }
 
     /// Runs one chitchat instance until it exits.
-    async fn run_once(&mut self) -> RunExit {
-        self.last_versions.clear();
+    async fn run_once(&mut self, entries: Vec<chitchat::NodeState>) -> RunExit {
         self.shared.set_own_generation(self.generation);
         let id = ChitchatId::new("", self.generation, Slot::of(self.node).address());
         let Ok(handle) = spawn_chitchat(self.chitchat_config(id), Vec::new(), &Transport(self.shared.clone())).await
         else {
             return RunExit::Crashed;
         };
+        let chitchat = handle.chitchat();
+        exchange::restore(&mut *chitchat.lock().await, entries);
         let (updates, _listener) = subscribe_to_updates(&handle).await;
+        updates.notify_one();
+        let mut read_at = Instant::now();
         let mut tick = tokio::time::interval(INTERVAL);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut exit = std::pin::pin!(handle.termination_watcher());
-        // A new chitchat has none of this node's values yet, so they are published again.
-        self.own_state.mark_changed();
-        if *self.own_supplement.borrow() != Supplement::default() {
-            self.own_supplement.mark_changed();
-        }
         loop {
             tokio::select! {
                 biased;
@@ -276,27 +291,47 @@ impl Task {
                     let closed = self.shared.inbox.lock().await.is_closed();
                     return if closed || exit.is_ok() { RunExit::Stop } else { RunExit::Crashed };
                 }
-                () = updates.notified() => self.read_updates(&handle).await,
+                () = notified_after(&updates, read_at) => {
+                    if std::mem::take(&mut self.has_unsent_change) {
+                        self.broadcast(&mut *chitchat.lock().await);
+                    }
+                    self.read_updates(&handle).await;
+                    read_at = Instant::now() + READ_PAUSE_PER_NODE * self.last_versions.len() as u32;
+                }
                 // A node without gossip peers contacts new members immediately. Other nodes wait for the next tick.
                 changed = self.members.changed() => {
                     if changed.is_err() {
                         return RunExit::Stop;
                     }
-                    if self.last_versions.len() <= 1 {
-                        self.contact_new_members(&handle).await;
+                    self.shared.pace().speed_up();
+                    updates.notify_one();
+                    if self.knows_no_peer() {
+                        self.start_random_rounds(&handle);
                     }
                 }
                 _ = tick.tick() => {
-                    self.contact_new_members(&handle).await;
-                    if let Some(generation) = self.restart_generation(&handle).await {
-                        return RunExit::Restart(generation);
+                    if let Some(exit) = self.tick(&handle).await {
+                        return exit;
                     }
-                    self.read_updates(&handle).await;
-                    let due = self.shared.quiet().tick();
-                    due.into_iter().for_each(|node| drop(handle.gossip(Slot::of(node).address())));
                 }
+                () = self.shared.has_notices.notified() => self.handle_notices(&handle, &mut *chitchat.lock().await),
             }
         }
+    }
+
+    /// Runs once per interval. Returns the reason if chitchat must be replaced.
+    async fn tick(&mut self, handle: &ChitchatHandle) -> Option<RunExit> {
+        // A round can reveal a new generation without changing any value.
+        if self.shared.pace().is_active() {
+            self.read_updates(handle).await;
+        }
+        if let Some(newer) = self.shared.newest_generation(Slot::of(self.node)).filter(|it| *it > self.generation) {
+            return Some(RunExit::Restart(newer.saturating_add(1)));
+        }
+        let chitchat = handle.chitchat();
+        let chitchat = chitchat.lock().await;
+        self.contact_peers(handle, &chitchat);
+        self.compacted_entries(&chitchat).map(RunExit::Compact)
     }
 
     fn chitchat_config(&self, chitchat_id: ChitchatId) -> ChitchatConfig {
@@ -304,16 +339,14 @@ impl Task {
             listen_addr: chitchat_id.gossip_advertise_addr,
             chitchat_id,
             cluster_id: self.config.cluster.to_string(),
-            gossip_interval: INTERVAL,
+            gossip_interval: NEVER,
             seed_nodes: Vec::new(),
             failure_detector_config: FailureDetectorConfig {
-                phi_threshold: PHI_THRESHOLD,
-                sampling_window_size: 100,
-                max_interval: Duration::from_secs(30),
-                initial_interval: INTERVAL,
-                dead_node_grace_period: DEAD_GRACE,
+                sampling_window_size: 1,
+                dead_node_grace_period: 100 * NEVER,
+                ..FailureDetectorConfig::default()
             },
-            marked_for_deletion_grace_period: DEAD_GRACE,
+            marked_for_deletion_grace_period: NEVER,
             catchup_callback: None,
             extra_liveness_predicate: None,
         }
@@ -328,7 +361,7 @@ impl Task {
             Ok(text) => handle.with_chitchat(|chitchat| chitchat.self_node_state().set(KEY, &text)).await,
             Err(error) => tracing::error!(%error, "failed to gossip this node's state"),
         }
-        self.read_updates(handle).await;
+        self.has_unsent_change = true;
     }
 
     /// Signs and publishes this node's supplement.
@@ -337,7 +370,7 @@ impl Task {
         let text =
             supplement::sign_and_encode(&self.config.key, self.sequence, &self.own_supplement.borrow_and_update());
         handle.with_chitchat(|chitchat| chitchat.self_node_state().set(supplement::KEY, &text)).await;
-        self.read_updates(handle).await;
+        self.has_unsent_change = true;
     }
 
     /// Reads every value that changed since the last time.
@@ -366,8 +399,8 @@ impl Task {
         let (mut changed, mut supplements_changed) = (false, false);
         for (key, text, told) in updates {
             let Some(node) = self.shared.node_for_slot(key.0) else {
-                // The node is not currently a member. Forget its version, so that its values are read again on the next
-                // tick.
+                // The node is not currently a member. Forget its version, so that its values are read again when the
+                // members change.
                 self.last_versions.remove(&key);
                 continue;
             };
@@ -384,6 +417,7 @@ impl Task {
         let keep = |node: &NodeId| *node == self.node || members.contains_key(node);
         changed |= self.state_cache.retain(keep);
         supplements_changed |= self.supplements.retain(keep);
+        self.find_old_peers();
         if changed {
             self.states_tx.send_replace(Arc::new(self.state_cache.states().clone()));
         }
@@ -432,41 +466,13 @@ impl Task {
             false
         })
     }
+}
 
-    /// Starts gossiping with members that are unknown to chitchat.
-    async fn contact_new_members(&mut self, handle: &ChitchatHandle) {
-        let members = self.members.borrow_and_update().clone();
-        let known_slots: Vec<Slot> = handle
-            .with_chitchat(|chitchat| {
-                chitchat.node_states().keys().filter_map(|id| Slot::from_address(id.gossip_advertise_addr)).collect()
-            })
-            .await;
-        let known_slots: BTreeSet<Slot> = known_slots.into_iter().compact_collect();
-        let is_new = |node: &NodeId| members[node].is_active() && !known_slots.contains(&Slot::of(*node));
-        let after = members.keys().filter(|node| **node > self.last_contacted);
-        let before = members.keys().filter(|node| **node <= self.last_contacted);
-        let next: Vec<NodeId> =
-            after.chain(before).filter(|node| is_new(node)).take(NEW_CONTACTS_MAX).copied().collect();
-        for node in next {
-            self.last_contacted = node;
-            let _ = handle.gossip(Slot::of(node).address());
-        }
-        self.shared.prune();
+async fn notified_after(updates: &Notify, not_before: Instant) {
+    if Instant::now() < not_before {
+        sleep_until(not_before).await;
     }
-
-    /// Returns a new generation if chitchat must restart: either peers have a newer generation of this node, or old
-    /// generations of other nodes are crowding out live ones.
-    async fn restart_generation(&self, handle: &ChitchatHandle) -> Option<u64> {
-        let newer_generation =
-            self.shared.newest_generation(Slot::of(self.node)).filter(|newest| *newest > self.generation);
-        if let Some(newest) = newer_generation {
-            return Some(newest.saturating_add(1));
-        }
-        let nodes = handle.with_chitchat(|chitchat| chitchat.node_states().len()).await;
-        let live_nodes = self.members.borrow().len() + 1;
-        let wall = self.clock.wall().as_millis() as u64;
-        (nodes > live_nodes + CELL_NODES_MAX).then(|| wall.max(self.generation.saturating_add(1)))
-    }
+    updates.notified().await;
 }
 
 /// Notifies on every value that changes. The notification carries no data.

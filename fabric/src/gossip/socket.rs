@@ -13,18 +13,24 @@ use anyhow::anyhow;
 use async_trait::async_trait;
 use bytes::Bytes;
 use chitchat::{ChitchatMessage, Deserializable, Serializable};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
 use super::GossipCounters;
 use super::envelope::{Generations, Slot, sanitize};
+use super::notice::{self, Notice};
+use super::pace::Pace;
 use super::quiet_rounds::QuietRounds;
 use crate::ids::NodeId;
 use crate::membership::Members;
 use crate::membership::link::{GOSSIP_SEND_TIMEOUT, MessageSender};
 use crate::seams::Clock;
 
-/// Maximum concurrent sends.
+/// How long the values of a dead node are still exchanged.
+const DEAD_GRACE: Duration = Duration::from_secs(5 * 60);
+/// Maximum notices that wait for the gossip task.
+const NOTICES_MAX: usize = 512;
+/// Maximum concurrent sends of chitchat messages.
 const SENDS_MAX: usize = 64;
 /// Messages accepted from one peer in one [`RATE_PERIOD`]. A peer needs about four a second.
 const RATE_MAX: u32 = 64;
@@ -49,6 +55,8 @@ pub(super) struct Shared {
     pub sends: Arc<Semaphore>,
     state: Mutex<State>,
     quiet: Mutex<QuietRounds>,
+    pace: Mutex<Pace>,
+    pub has_notices: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -61,6 +69,7 @@ struct State {
     last_sender: Option<NodeId>,
     banned: BTreeMap<NodeId, Instant>,
     rates: BTreeMap<NodeId, (Instant, u32)>,
+    notices: Vec<(NodeId, Notice)>,
 }
 
 impl Shared {
@@ -72,7 +81,30 @@ impl Shared {
         inbox: mpsc::Receiver<(NodeId, Bytes)>,
     ) -> Self {
         let (inbox, sends) = (tokio::sync::Mutex::new(inbox), Arc::new(Semaphore::new(SENDS_MAX)));
-        Shared { node, boot, clock, link, members, inbox, sends, state: Mutex::default(), quiet: Mutex::default() }
+        let (state, quiet, pace, has_notices) = Default::default();
+        Shared { node, boot, clock, link, members, inbox, sends, state, quiet, pace, has_notices }
+    }
+
+    pub(super) fn pace(&self) -> MutexGuard<'_, Pace> {
+        self.pace.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn take_notices(&self) -> Vec<(NodeId, Notice)> {
+        std::mem::take(&mut self.state().notices)
+    }
+
+    /// Sends a message in the background, and then releases `permit`.
+    pub(super) fn send(&self, to: NodeId, bytes: Bytes, permit: Option<OwnedSemaphorePermit>) {
+        self.update_counters(|counters| {
+            counters.messages_out += 1;
+            counters.bytes_out += bytes.len() as u64;
+        });
+        let link = self.link.clone();
+        crate::task::spawn(async move {
+            // Failures are ignored: unreachable peers are handled by membership.
+            let _ = tokio::time::timeout(GOSSIP_SEND_TIMEOUT, link.send(to, bytes)).await;
+            drop(permit);
+        });
     }
 
     pub(super) fn quiet(&self) -> MutexGuard<'_, QuietRounds> {
@@ -102,7 +134,12 @@ impl Shared {
         self.members.borrow().get(node).map_or(0, |member| member.incarnation)
     }
 
-    fn is_active(&self, node: &NodeId) -> bool {
+    pub(super) fn is_long_dead(&self, node: &NodeId) -> bool {
+        let died_ms = self.members.borrow().get(node).filter(|it| !it.is_active()).map(|it| it.since_ms);
+        died_ms.is_some_and(|ms| self.clock.wall() > Duration::from_millis(ms) + DEAD_GRACE)
+    }
+
+    pub(super) fn is_active(&self, node: &NodeId) -> bool {
         self.members.borrow().get(node).is_some_and(|member| member.is_active())
     }
 
@@ -142,8 +179,8 @@ impl Shared {
         state.rates.retain(|_, (since, _)| now.duration_since(*since) < RATE_PERIOD);
     }
 
-    /// Checks a message and returns the part of it that chitchat may see.
-    fn receive(&self, from: NodeId, bytes: &[u8]) -> anyhow::Result<ChitchatMessage> {
+    /// Checks a message and returns the part of it that chitchat may see. Queues a notice for the gossip task.
+    fn receive(&self, from: NodeId, bytes: &[u8]) -> anyhow::Result<Option<ChitchatMessage>> {
         if !self.is_active(&from) {
             return Err(anyhow!("sender is not a cluster member"));
         }
@@ -169,14 +206,29 @@ impl Shared {
         // A node that started with its clock far ahead has a generation in the future. Its membership incarnation is
         // just as far ahead, so also accept generations close to that.
         let admits = |slot, generation| {
-            let Some(node) = self.node_for_slot(slot) else { return false };
+            let Some(node) = self.node_for_slot(slot).filter(|node| !self.is_long_dead(node)) else { return false };
             let boot = if node == self.node { self.boot } else { self.incarnation(&node) };
             generation <= generation_max.max(boot.saturating_add(CLOCK_SKEW_MAX.as_millis() as u64))
         };
+        if let Some(notice) = notice::decode(bytes)? {
+            if let Notice::Update { generation, .. } = notice
+                && !(admits(Slot::of(from), generation) && state.generations.record(Slot::of(from), generation))
+            {
+                return Err(anyhow!("the update's generation is superseded or in the future"));
+            }
+            if state.notices.len() >= NOTICES_MAX {
+                return Err(anyhow!("too many messages"));
+            }
+            state.notices.push((from, notice));
+            self.has_notices.notify_one();
+            return Ok(None);
+        }
         let sanitized = sanitize(bytes, &mut state.generations, &state.old_generations, admits)?;
         let message = ChitchatMessage::deserialize(&mut &sanitized[..])?;
         state.last_sender = Some(from);
-        Ok(message)
+        drop(guard);
+        self.pace().speed_up();
+        Ok(Some(message))
     }
 }
 
@@ -219,16 +271,7 @@ impl chitchat::transport::Socket for Socket {
             shared.update_counters(|counters| counters.messages_dropped += 1);
             return Ok(());
         };
-        shared.update_counters(|counters| {
-            counters.messages_out += 1;
-            counters.bytes_out += bytes.len() as u64;
-        });
-        let link = shared.link.clone();
-        crate::task::spawn(async move {
-            // Failures are ignored: unreachable peers are handled by membership.
-            let _ = tokio::time::timeout(GOSSIP_SEND_TIMEOUT, link.send(node, bytes.into())).await;
-            drop(permit);
-        });
+        shared.send(node, bytes.into(), Some(permit));
         Ok(())
     }
 
@@ -238,7 +281,8 @@ impl chitchat::transport::Socket for Socket {
         loop {
             let (from, bytes) = inbox.recv().await.ok_or_else(|| anyhow!("the transport is closed"))?;
             match self.0.receive(from, &bytes) {
-                Ok(message) => return Ok((Slot::of(from).address(), message)),
+                Ok(Some(message)) => return Ok((Slot::of(from).address(), message)),
+                Ok(None) => {}
                 Err(error) => {
                     self.0.update_counters(|counters| counters.messages_refused += 1);
                     tracing::debug!(node = %from.short(), %error, "rejected a gossip message");

@@ -103,7 +103,12 @@ pub(super) fn decode_and_verify(node: NodeId, text: &str) -> Result<NodeState, S
 }
 
 pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    let mut text = String::with_capacity(2 * bytes.len());
+    for byte in bytes {
+        text.push(b"0123456789abcdef"[usize::from(byte >> 4)].into());
+        text.push(b"0123456789abcdef"[usize::from(byte & 15)].into());
+    }
+    text
 }
 
 pub(super) fn unhex(text: &str) -> Option<Vec<u8>> {
@@ -172,7 +177,7 @@ pub(super) mod tests {
             sequence,
             address: ([10, 0, 0, 1], 7420).into(),
             host_addresses: vec![],
-            version: "0.1.0".into(),
+            version: "0.5.0".into(),
             capacity: model::Capacity::default(),
             free: model::Capacity::default(),
             memory_available_bytes: 1 << 30,

@@ -178,6 +178,11 @@ impl Supplements {
         self.0.get(&node).is_some_and(|cached| cached.supplement.unready.contains(&machine))
     }
 
+    /// All machines that are reported as not ready, each with the reporting node, in order.
+    pub fn unready(&self) -> impl Iterator<Item = (NodeId, MachineId)> + '_ {
+        self.0.iter().flat_map(|(node, cached)| cached.supplement.unready.iter().map(move |id| (*node, *id)))
+    }
+
     /// The host pressure reported by `node`, if any.
     pub fn pressure(&self, node: NodeId) -> Option<Pressure> {
         self.0.get(&node)?.supplement.pressure

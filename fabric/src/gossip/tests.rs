@@ -1,15 +1,17 @@
 //! Multi-node gossip tests over in-memory links with paused time, including malicious members.
 
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_trait::async_trait;
 
-use super::statement::tests::{FixedEntropy, key, state};
+use super::statement::tests::{key, state};
 use super::*;
 use crate::ids::MachineId;
 use crate::membership::{Member, State};
 use crate::model::Pressure;
 use crate::rpc::CallError;
+use crate::seams::Clock;
 use crate::seams::real::{Directory, HostUdp};
 
 #[derive(Debug)]
@@ -24,6 +26,14 @@ impl Clock for FixedClock {
 }
 const WALL_MS: u64 = 1_700_000_000_000;
 
+#[derive(Debug, Default)]
+struct SeededEntropy(AtomicU64);
+impl Entropy for SeededEntropy {
+    fn fill(&self, out: &mut [u8]) {
+        blake3::Hasher::new().update(&self.0.fetch_add(1, Ordering::Relaxed).to_le_bytes()).finalize_xof().fill(out);
+    }
+}
+
 type Inbox = mpsc::Sender<(NodeId, Bytes)>;
 
 /// Every node's inbox, and the size of the largest recent message.
@@ -31,6 +41,8 @@ type Inbox = mpsc::Sender<(NodeId, Bytes)>;
 struct Hub {
     inboxes: Mutex<BTreeMap<NodeId, Inbox>>,
     largest_message_bytes: Mutex<usize>,
+    /// Senders and receivers between which messages are lost.
+    cuts: Mutex<Vec<(NodeId, NodeId)>>,
 }
 
 #[derive(Debug)]
@@ -43,6 +55,7 @@ struct Link {
 impl MessageSender for Link {
     async fn send(&self, to: NodeId, bytes: Bytes) -> Result<(), CallError> {
         let inbox = self.hub.inboxes.lock().unwrap().get(&to).cloned();
+        let inbox = inbox.filter(|_| !self.hub.cuts.lock().unwrap().contains(&(self.from, to)));
         let mut largest = self.hub.largest_message_bytes.lock().unwrap();
         *largest = (*largest).max(bytes.len());
         let unreachable = || CallError::Unreachable { node: to, cause: "no such node".into() };
@@ -62,7 +75,7 @@ impl TestCluster {
         let directory = tempfile::tempdir().unwrap();
         let seams = Seams {
             clock: Arc::new(FixedClock),
-            entropy: Arc::new(FixedEntropy(1)),
+            entropy: Arc::new(SeededEntropy::default()),
             disk: Arc::new(Directory::open(directory.path()).unwrap()),
             udp: Arc::new(HostUdp),
         };
@@ -91,8 +104,8 @@ impl TestCluster {
         gossip
     }
 
-    /// Starts a member that publishes `text` instead of a valid state.
-    async fn start_malicious(&self, n: u8, text: &str) -> ChitchatHandle {
+    /// Starts a member that runs only chitchat, as release 0.4 does, and publishes `text` as its state.
+    async fn start_plain(&self, n: u8, text: &str) -> ChitchatHandle {
         let (link, incoming) = self.connect(n);
         let id = ChitchatId::new("", WALL_MS, Slot::of(key(n).id()).address());
         let shared =
@@ -104,7 +117,7 @@ impl TestCluster {
             gossip_interval: INTERVAL,
             seed_nodes: vec![Slot::of(key(1).id()).address().to_string()],
             failure_detector_config: FailureDetectorConfig::default(),
-            marked_for_deletion_grace_period: DEAD_GRACE,
+            marked_for_deletion_grace_period: NEVER,
             catchup_callback: None,
             extra_liveness_predicate: None,
         };
@@ -173,19 +186,100 @@ async fn host_pressure_reaches_other_nodes() {
     assert_eq!(nodes[1].supplements().pressure(key(2).id()), None, "no pressure was reported");
 }
 
-#[tokio::test(start_paused = true)]
-async fn ten_idle_nodes_send_little_traffic() {
-    let all: Vec<u8> = (1..=10).collect();
+/// Starts nodes 1 to `count`, and waits until they are idle.
+async fn idle_cluster(count: u8) -> (TestCluster, Vec<Gossip>) {
+    let all: Vec<u8> = (1..=count).collect();
     let fabric = TestCluster::new(&all);
     let nodes: Vec<Gossip> = all.iter().map(|n| fabric.start(*n, 0)).collect();
-    wait_until("all know all", || nodes.iter().all(|node| node.states().len() == 10)).await;
-    let before = nodes[0].counters();
-    tokio::time::sleep(Duration::from_secs(60)).await;
-    let after = nodes[0].counters();
-    let (sent, bytes) = (after.messages_out - before.messages_out, after.bytes_out - before.bytes_out);
-    assert!(sent <= 60 * 12, "{sent} messages in a minute");
-    assert!(bytes <= 60 * 8_000, "{bytes} bytes in a minute");
-    assert_eq!(after.messages_refused, 0);
+    wait_until("all know all", || nodes.iter().all(|node| node.states().len() == all.len())).await;
+    tokio::time::sleep(5 * INTERVAL + INTERVAL / 4).await;
+    (fabric, nodes)
+}
+
+/// The bytes that the average node sends during the next `intervals`.
+async fn bytes_per_node(nodes: &[Gossip], intervals: u32) -> u64 {
+    let sent = || nodes.iter().map(|node| node.counters().bytes_out).sum::<u64>();
+    let before = sent();
+    tokio::time::sleep(intervals * INTERVAL).await;
+    (sent() - before) / nodes.len() as u64
+}
+
+fn publish_load(nodes: &[Gossip], n: u8, load_millis: u32) {
+    nodes[usize::from(n) - 1].publish(NodeState { load_millis, ..state(key(n).id(), 0) });
+}
+
+fn all_have_load(nodes: &[Gossip], n: u8, load_millis: u32) -> bool {
+    let id = key(n).id();
+    nodes.iter().all(|node| node.states()[&id].load_millis == load_millis)
+}
+
+#[tokio::test(start_paused = true)]
+async fn cost_of_idling_and_of_a_change_is_independent_of_cluster_size() {
+    for count in [5, 50] {
+        let (_fabric, nodes) = idle_cluster(count).await;
+        assert_eq!(bytes_per_node(&nodes, 10).await, 45, "five checksums among {count} nodes");
+        publish_load(&nodes, 1, 777);
+        let bytes = bytes_per_node(&nodes, 1).await;
+        assert!(all_have_load(&nodes, 1, 777) && bytes < 700, "{bytes} bytes among {count} nodes");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn change_spreads_within_seconds_if_its_node_reaches_only_one_peer() {
+    let (fabric, nodes) = idle_cluster(20).await;
+    fabric.hub.cuts.lock().unwrap().extend((3..=20).map(|n| (key(1).id(), key(n).id())));
+    publish_load(&nodes, 1, 777);
+    tokio::time::sleep(8 * INTERVAL).await;
+    assert!(all_have_load(&nodes, 1, 777));
+}
+
+#[tokio::test(start_paused = true)]
+async fn burst_of_changes_falls_back_to_rounds() {
+    let (_fabric, nodes) = idle_cluster(20).await;
+    (2..=20).for_each(|n| publish_load(&nodes, n, 777));
+    tokio::time::sleep(INTERVAL / 20).await;
+    let before = nodes[0].counters().messages_out;
+    publish_load(&nodes, 1, 777);
+    tokio::time::sleep(INTERVAL / 20).await;
+    assert!(nodes[0].counters().messages_out - before < 19);
+    tokio::time::sleep(5 * INTERVAL).await;
+    assert!((1..=20).all(|n| all_have_load(&nodes, n, 777)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn old_release_receives_heartbeats_and_changes_through_other_nodes() {
+    let fabric = TestCluster::new(&[1, 2, 3]);
+    fabric.hub.cuts.lock().unwrap().push((key(2).id(), key(3).id()));
+    let old_state = NodeState { version: "0.4.0".into(), ..state(key(3).id(), 1) };
+    let old = fabric.start_plain(3, &statement::sign_and_encode(&key(3), &old_state).unwrap()).await;
+    let nodes = [1, 2].map(|n| fabric.start(n, 0));
+    tokio::time::sleep(100 * INTERVAL).await;
+    assert_eq!(old.with_chitchat(|chitchat| chitchat.live_nodes().count()).await, 3);
+    publish_load(&nodes, 2, 777);
+    tokio::time::sleep(2 * INTERVAL).await;
+    let id = ChitchatId::new("", WALL_MS, Slot::of(key(2).id()).address());
+    let text = old.with_chitchat(|chitchat| chitchat.node_state(&id).unwrap().get(KEY).unwrap().to_owned()).await;
+    assert_eq!(statement::decode_and_verify(key(2).id(), &text).unwrap().load_millis, 777);
+}
+
+#[tokio::test(start_paused = true)]
+async fn gossip_continues_after_a_dead_node_is_compacted_away() {
+    let (fabric, nodes) = idle_cluster(3).await;
+    let alive = fabric.members.borrow().clone();
+    fabric.members.send_modify(|members| Arc::make_mut(members).get_mut(&key(3).id()).unwrap().state = State::Down);
+    fabric.hub.inboxes.lock().unwrap().remove(&key(3).id());
+    tokio::time::sleep(70 * INTERVAL).await;
+    assert_eq!(bytes_per_node(&nodes[..2], 10).await, 45, "compaction leaves no disagreement");
+    // A lost update forces a round between the new instances.
+    fabric.hub.cuts.lock().unwrap().push((key(1).id(), key(2).id()));
+    publish_load(&nodes, 1, 777);
+    tokio::time::sleep(INTERVAL / 20).await;
+    fabric.hub.cuts.lock().unwrap().clear();
+    wait_until("a round repairs the loss", || all_have_load(&nodes[..2], 1, 777)).await;
+    assert!(has_state_of(&nodes[0], 3) && nodes[0].counters().restarts == 0);
+    fabric.members.send_replace(alive);
+    publish_load(&nodes, 3, 5);
+    wait_until("the node is back", || all_have_load(&nodes, 3, 5)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -194,7 +288,7 @@ async fn invalid_states_are_rejected_without_blocking_others() {
     let huge = "00".repeat(20_000);
     for text in [forged.as_str(), huge.as_str(), "nonsense", ""] {
         let fabric = TestCluster::new(&[1, 2, 3]);
-        let malicious = fabric.start_malicious(3, text).await;
+        let malicious = fabric.start_plain(3, text).await;
         let nodes = [1, 2].map(|n| fabric.start(n, 0));
         wait_until("the lie is refused", || nodes.iter().all(|node| node.counters().states_refused > 0)).await;
         wait_until("the honest know each other", || has_state_of(&nodes[0], 2) && has_state_of(&nodes[1], 1)).await;
@@ -271,10 +365,13 @@ async fn old_generations_do_not_grow_messages() {
         drop(gossip);
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
+    // An old release keeps the rounds running.
+    nodes[0].publish(NodeState { version: "0.4.0".into(), ..state(key(1).id(), 0) });
+    tokio::time::sleep(Duration::from_secs(2)).await;
     *fabric.hub.largest_message_bytes.lock().unwrap() = 0;
     tokio::time::sleep(Duration::from_secs(10)).await;
     let largest = *fabric.hub.largest_message_bytes.lock().unwrap();
-    assert!(largest < 400, "three nodes need no {largest} bytes");
+    assert!((100..400).contains(&largest), "three nodes need no {largest} bytes");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,5 +1,7 @@
 //! Gossips the state and the resources of this node.
 
+mod usage;
+
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -12,29 +14,34 @@ use smartnode_runtime::ObservedMachine;
 use smartnode_storage::space::usable_bytes;
 use smartnode_telemetry::{ALERTS_LEVEL, DowntimeTracker, Telemetry};
 
+use self::usage::{POLLS_PER_SAMPLE, Sample};
+
 /// Interval for checking the node's state. Changes are gossiped immediately.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// If only resource usage has changed, gossip it once per this many polls, since every receiving node must verify each
-/// update's signature.
-const POLLS_PER_USAGE_UPDATE: u32 = 10;
 
 /// Gossips this node's state.
 pub(crate) async fn run(agent: Arc<Agent>, telemetry: Arc<Telemetry>) {
     let cluster = agent.cluster();
-    let (mut last, mut polls, mut pressure) = (None, 0, None);
+    let (mut last, mut polls, mut gossiped) = (None, 0_usize, Sample::default());
     let mut downtime = DowntimeTracker::default();
     loop {
         let observed = agent.runtime().list().await.unwrap_or_default();
         telemetry.check_local(&observed, &mut downtime);
-        let current = node_state(cluster, &agent, &observed);
+        let mut current = node_state(cluster, &agent, &observed);
         polls += 1;
-        if polls >= POLLS_PER_USAGE_UPDATE || last.as_ref().is_none_or(|last| !eq_ignoring_usage(last, &current)) {
-            cluster.gossip().publish(current.clone());
-            (last, polls, pressure) = (Some(current), 0, agent.host().pressure());
+        let has_changed = last.as_ref().is_none_or(|last| !eq_ignoring_usage(last, &current));
+        if has_changed || polls.is_multiple_of(POLLS_PER_SAMPLE) {
+            let usage = agent.host().usage();
+            (current.memory_available_bytes, current.load_millis) = (usage.memory_available_bytes, usage.load_millis);
+            let sample = Sample::new(&current, agent.host().pressure());
+            if has_changed || sample.is_due(&gossiped, polls, cluster.gossip().states().len()) {
+                cluster.gossip().publish(current.clone());
+                (last, polls, gossiped) = (Some(current), 0, sample);
+            }
         }
         cluster.gossip().publish_supplement(Supplement {
             unready: unready_machines(&observed),
-            pressure,
+            pressure: gossiped.pressure,
             condition: telemetry.gossiped_condition(),
             host: host_facts(cluster, &agent),
         });
@@ -54,7 +61,8 @@ fn host_facts(cluster: &Cluster, agent: &Agent) -> HostFacts {
     HostFacts { kernel, is_reboot_due, nat: cluster.advertise().nat(), hypervisor }
 }
 
-/// Whether two states differ only in constantly changing values: host load and ledger index.
+/// Whether two states differ only in constantly changing values: host load and ledger index. The leader is also ignored:
+/// it announces its own role, and an election must not make every node publish at once.
 fn eq_ignoring_usage(last: &NodeState, current: &NodeState) -> bool {
     let mut free = current.free;
     if (last.free.disk_bytes == 0) == (free.disk_bytes == 0) {
@@ -65,14 +73,15 @@ fn eq_ignoring_usage(last: &NodeState, current: &NodeState) -> bool {
         memory_available_bytes: last.memory_available_bytes,
         load_millis: last.load_millis,
         applied: last.applied,
+        leader: last.leader,
         ..current.clone()
     };
     steady == *last
 }
 
+/// The node's state without its memory usage and load, which are read less often.
 fn node_state(cluster: &Cluster, agent: &Agent, observed: &[ObservedMachine]) -> NodeState {
     let ledger = cluster.ledger().status();
-    let usage = agent.host().usage();
     let mut machines = [0; 4];
     for machine in observed {
         let at = match machine.status.state {
@@ -102,8 +111,8 @@ fn node_state(cluster: &Cluster, agent: &Agent, observed: &[ObservedMachine]) ->
         version: cluster.version().to_owned(),
         capacity: agent.offered_capacity(),
         free,
-        memory_available_bytes: usage.memory_available_bytes,
-        load_millis: usage.load_millis,
+        memory_available_bytes: 0,
+        load_millis: 0,
         machine_counts: machines,
         images,
         raft_role: ledger.role,

@@ -1,0 +1,150 @@
+//! Sends and handles notices, starts chitchat's rounds, and selects the entries that chitchat keeps.
+
+use bytes::Bytes;
+use chitchat::{Chitchat, ChitchatHandle, ChitchatId};
+
+use super::Task;
+use super::envelope::Slot;
+use super::notice::{self, Notice, Values};
+use super::pace::FAN_OUT;
+use crate::ids::NodeId;
+use crate::limits::CELL_NODES_MAX;
+use crate::membership::Contact;
+use crate::seams::random_bytes;
+
+impl Task {
+    /// The active members that this node contacts directly.
+    fn peers(&self) -> Vec<NodeId> {
+        let (members, quiet) = (self.members.borrow().clone(), self.shared.quiet().nodes.clone());
+        let active = members.iter().filter(|(_, member)| member.is_active()).map(|(node, _)| *node);
+        active.filter(|node| *node != self.node && quiet.contact(*node) == Contact::Regular).collect()
+    }
+
+    fn random_peers(&self, count: usize) -> Vec<NodeId> {
+        let mut peers = self.peers();
+        for at in 0..count.min(peers.len()) {
+            let chosen = at + u32::from_le_bytes(random_bytes(&*self.entropy)) as usize % (peers.len() - at);
+            peers.swap(at, chosen);
+        }
+        peers.truncate(count);
+        peers
+    }
+
+    fn accepts_notices(&self, node: &NodeId) -> bool {
+        self.state_cache.states().get(node).is_none_or(|state| notice::is_supported_by(&state.version))
+    }
+
+    pub(super) fn find_old_peers(&mut self) {
+        self.has_old_peers = !self.peers().iter().all(|node| self.accepts_notices(node));
+    }
+
+    pub(super) fn knows_no_peer(&self) -> bool {
+        self.last_versions.len() <= 1
+    }
+
+    pub(super) fn start_random_rounds(&self, handle: &ChitchatHandle) {
+        self.random_peers(FAN_OUT).into_iter().for_each(|node| start_round(handle, node));
+    }
+
+    /// Runs once per interval.
+    pub(super) fn contact_peers(&self, handle: &ChitchatHandle, chitchat: &Chitchat) {
+        let count = self.shared.pace().tick();
+        // Old releases evict a node whose heartbeats stop, and only rounds carry heartbeats.
+        if self.has_old_peers || self.knows_no_peer() {
+            self.start_random_rounds(handle);
+        } else if count > 0 {
+            let message = Bytes::from(notice::encode_checksum(self.checksum(chitchat)));
+            self.random_peers(count).into_iter().for_each(|node| self.shared.send(node, message.clone(), None));
+        }
+        let due = self.shared.quiet().tick();
+        due.into_iter().for_each(|node| start_round(handle, node));
+    }
+
+    /// Sends this node's values to all peers. Checksums reveal those that miss them.
+    pub(super) fn broadcast(&self, chitchat: &mut Chitchat) {
+        if !self.shared.pace().may_broadcast() {
+            return self.shared.pace().speed_up();
+        }
+        let Some(message) = notice::encode_update(chitchat.self_node_state()).map(Bytes::from) else { return };
+        for node in self.peers().into_iter().filter(|node| self.accepts_notices(node)) {
+            self.shared.send(node, message.clone(), None);
+        }
+    }
+
+    pub(super) fn handle_notices(&self, handle: &ChitchatHandle, chitchat: &mut Chitchat) {
+        for (from, notice) in self.shared.take_notices() {
+            match notice {
+                Notice::Checksum(checksum) => {
+                    if checksum != self.checksum(chitchat) && self.shared.pace().admit_round() {
+                        start_round(handle, from);
+                    }
+                }
+                Notice::Update { generation, values } => {
+                    self.shared.pace().count_update();
+                    store_if_newer(chitchat, &ChitchatId::new("", generation, Slot::of(from).address()), values);
+                }
+            }
+        }
+    }
+
+    /// The node that a chitchat entry describes, unless the entry is superseded or the node is not a member.
+    fn current_node(&self, id: &ChitchatId) -> Option<NodeId> {
+        let slot = Slot::from_address(id.gossip_advertise_addr)?;
+        let is_newest = self.shared.newest_generation(slot).is_none_or(|newest| newest <= id.generation_id);
+        self.shared.node_for_slot(slot).filter(|_| is_newest)
+    }
+
+    /// Leaves out dead nodes, which members that joined later have never seen.
+    fn checksum(&self, chitchat: &Chitchat) -> u64 {
+        let mut versions = Vec::new();
+        for (id, state) in chitchat.node_states() {
+            if let Some(node) = self.current_node(id).filter(|node| *node == self.node || self.shared.is_active(node)) {
+                versions.extend_from_slice(&Slot::of(node).0);
+                versions.extend_from_slice(&id.generation_id.to_le_bytes());
+                versions.extend_from_slice(&state.max_version().to_le_bytes());
+            }
+        }
+        u64::from_le_bytes(*blake3::hash(&versions).as_bytes().first_chunk().expect("a hash has 32 bytes"))
+    }
+
+    /// The entries to keep, if it is time to drop the others. chitchat cannot remove an entry on request, so a new
+    /// instance takes over.
+    pub(super) fn compacted_entries(&self, chitchat: &Chitchat) -> Option<Vec<chitchat::NodeState>> {
+        let entries = chitchat.node_states();
+        let is_crowded = entries.len() > self.members.borrow().len() + CELL_NODES_MAX;
+        if !is_crowded && !self.shared.pace().is_compaction_due() {
+            return None;
+        }
+        let is_kept = |entry: &&chitchat::NodeState| {
+            self.current_node(entry.chitchat_id()).is_some_and(|node| !self.shared.is_long_dead(&node))
+        };
+        let kept: Vec<_> = entries.values().filter(is_kept).collect();
+        self.shared.prune();
+        (kept.len() < entries.len()).then(|| kept.into_iter().cloned().collect())
+    }
+}
+
+fn start_round(handle: &ChitchatHandle, node: NodeId) {
+    // Fails only after chitchat has exited, which the task handles.
+    let _ = handle.gossip(Slot::of(node).address());
+}
+
+fn store_if_newer(chitchat: &mut Chitchat, id: &ChitchatId, values: Values) {
+    let version = values.iter().map(|(_, value)| value.version).max().unwrap_or(0);
+    if chitchat.node_state(id).map_or((0, 0), chitchat::NodeState::monotonic_property) < (0, version) {
+        chitchat.reset_node_state_if_update(id, values.into_iter(), version, 0);
+    }
+}
+
+/// Fills a new chitchat instance with the result of [`Task::compacted_entries`].
+pub(super) fn restore(chitchat: &mut Chitchat, entries: Vec<chitchat::NodeState>) {
+    for entry in entries {
+        // chitchat panics on some other keys.
+        let values = entry.key_values_including_deleted().filter(|(key, _)| !key.is_empty() && key.is_ascii());
+        let values = values.map(|(key, value)| (key.to_owned(), value.clone())).collect();
+        store_if_newer(chitchat, entry.chitchat_id(), values);
+        if entry.chitchat_id() == chitchat.self_chitchat_id() {
+            chitchat.self_node_state().try_set_heartbeat(entry.heartbeat());
+        }
+    }
+}
