@@ -19,7 +19,7 @@ use fabric::transport::Transport;
 use fabric::wire::Record;
 use raft_store::command::{Actor, Command, Outcome};
 use raft_store::ledger::{Applied, Ledger};
-use raft_store::state::State;
+use raft_store::state::{Topic, State};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -28,6 +28,7 @@ use super::address::AdvertisedAddress;
 use super::clone_detection::CloneDetector;
 use super::rpc;
 use crate::host::Host;
+use crate::merge_store::{MergeStore, NodeEnv};
 
 /// Time after startup during which nodes that have not been seen yet do not count as dead.
 const STARTUP_GRACE: Duration = Duration::from_secs(10);
@@ -89,6 +90,7 @@ pub struct Cluster(Arc<Inner>);
 
 struct Inner {
     parts: ClusterParts,
+    merge_store: MergeStore,
     started: Instant,
     started_ms: u64,
     booting: watch::Sender<Option<BTreeSet<NodeId>>>,
@@ -98,17 +100,29 @@ struct Inner {
 fabric::declare_send_sync!(Cluster);
 
 /// Sleeps. Returns false if the node shuts down first.
+///
+/// A duration of whole seconds is rounded by up to half a second, so that all polling loops wake together.
 pub async fn sleep_or_shutdown(cluster: &Cluster, duration: Duration) -> bool {
     tokio::select! {
         biased;
         () = cluster.shutdown().cancelled() => false,
-        () = tokio::time::sleep(duration) => true,
+        () = poll_delay(cluster, duration) => true,
     }
 }
 
-/// Waits until the ledger meets a condition.
+/// The timer of [`sleep_or_shutdown`], for loops that also wait for other events.
+pub fn poll_delay(cluster: &Cluster, interval: Duration) -> tokio::time::Sleep {
+    tokio::time::sleep_until(cluster.transport().timer_grid().after(interval))
+}
+
+/// Waits until the ledger meets a condition, which is checked after every write. Only for the steps of an operation.
 pub async fn wait_for_ledger(cluster: &Cluster, condition: impl Fn(&State) -> bool) {
-    let mut changed = cluster.ledger().changed();
+    wait_for_topics(cluster, &[Topic::Any], condition).await;
+}
+
+/// Waits until the ledger meets a condition that depends only on `topics`.
+pub async fn wait_for_topics(cluster: &Cluster, topics: &[Topic], condition: impl Fn(&State) -> bool) {
+    let mut changed = cluster.ledger().watch(topics);
     while !cluster.ledger().read(&condition) {
         if changed.changed().await.is_err() {
             return;
@@ -118,7 +132,15 @@ pub async fn wait_for_ledger(cluster: &Cluster, condition: impl Fn(&State) -> bo
 
 impl Cluster {
     pub fn new(parts: ClusterParts) -> Self {
+        let env = NodeEnv {
+            ledger: parts.ledger.clone(),
+            transport: parts.transport.clone(),
+            membership: parts.membership.clone(),
+            started: Instant::now(),
+        };
+        let incarnation = u64::from_le_bytes(fabric::seams::random_bytes(&*parts.seams.entropy));
         Cluster(Arc::new(Inner {
+            merge_store: MergeStore::new(Box::new(env), parts.seams.disk.clone(), incarnation),
             started: Instant::now(),
             started_ms: parts.seams.clock.wall().as_millis() as u64,
             booting: watch::Sender::default(),
@@ -129,6 +151,10 @@ impl Cluster {
 
     pub fn me(&self) -> NodeId {
         self.0.parts.me
+    }
+
+    pub fn merge_store(&self) -> &MergeStore {
+        &self.0.merge_store
     }
 
     pub fn name(&self) -> &Name {

@@ -3,6 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "sets up real host resources: sockets, lock file, hostname")]
 
 mod admin;
+mod heap;
 mod power;
 mod restart;
 
@@ -110,6 +111,8 @@ async fn run_node(options: NodeOptions, start: StartMode) -> Result<(), CliError
         transfer_rate: options.transfer_rate,
         snapshot_every: None,
     };
+    // Otherwise the large and mostly unused buffers of Raft and QUIC would keep the pages that startup has freed.
+    heap::trim();
     let node = Node::start(seams, parts, config).await;
     let node = node.map_err(|error| start_error(&error, &options.data_dir))?;
     if let Err(error) = node.identity.export_cas() {
@@ -135,6 +138,7 @@ async fn serve(node: Node, proxy: Manager, port: PortConfig, options: &NodeOptio
     let agent = node.agent().clone();
     tracing::info!(node = %agent.cluster().name(), id = %agent.cluster().me().short(), address = %agent.cluster().advertise(), "ready");
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
+    fabric::task::spawn(heap::trim_periodically(agent.cluster().clone()));
     let (acme, trusted) = (options.acme.clone(), options.trusted_proxies.clone());
     let ingress = node.components.ingress.start(proxy.handle(), options.ingress, acme, trusted);
     let proxy = crate::proxy::start(proxy, &node.components, options);

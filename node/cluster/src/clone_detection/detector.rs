@@ -18,7 +18,7 @@ use crate::cluster::Cluster;
 use crate::rpc;
 use crate::starting::{Starting, require_started};
 
-/// Number of peers queried in a regular check.
+/// Number of peers queried in a check, unless the previous one has reached this node.
 const PEERS_PER_CHECK: usize = 3;
 /// Delay before the first check. A clone that started simultaneously is active by then.
 const INITIAL_DELAY: Duration = Duration::from_secs(1);
@@ -112,6 +112,7 @@ pub(crate) async fn watch(cluster: Cluster) {
     let detector = cluster.clone_detector().clone();
     let (mut rejoins, mut address_changes) = (cluster.membership().rejoins(), cluster.advertise().subscribe());
     let (mut delay, mut cursor, mut misses) = (INITIAL_DELAY, 0_usize, 0);
+    let mut is_confirmed = false;
     let is_quiet = || cluster.gossip().quiet_nodes().own_anchor().is_some();
     loop {
         let fanout = tokio::select! {
@@ -121,7 +122,11 @@ pub(crate) async fn watch(cluster: Cluster) {
             _ = detector.wait_until_replaced() => return cluster.transport().close().await,
             changed = rejoins.changed() => if changed.is_err() { return } else { PEERS_MAX },
             changed = address_changes.changed() => if changed.is_err() { return } else { PEERS_PER_CHECK },
-            () = sleep(delay) => if cursor == 0 { PEERS_MAX } else if is_quiet() { 1 } else { PEERS_PER_CHECK },
+            () = sleep(delay) => match cursor {
+                0 => PEERS_MAX,
+                _ if is_confirmed || is_quiet() => 1,
+                _ => PEERS_PER_CHECK,
+            },
         };
         let mut members: Vec<_> = cluster.membership().active().into_iter().collect();
         // Probes are not relayed, so they would not reach peers behind NAT.
@@ -132,11 +137,13 @@ pub(crate) async fn watch(cluster: Cluster) {
         }
         // After startup or a rejoin, start at the first peer, so that clones with the same address query the same
         // peers.
-        let first = if fanout == PEERS_MAX { 0 } else { cursor % members.len().max(1) };
+        let offset = usize::from(cluster.me().0[0]);
+        let first = if fanout == PEERS_MAX { 0 } else { cursor.wrapping_add(offset) % members.len().max(1) };
         let targets = members.iter().cycle().skip(first).take(fanout.min(members.len()));
         let results = join_all(targets.map(|member| detector.probe_via(cluster.transport(), *member))).await;
         cursor = cursor.wrapping_add(fanout);
         let view = summarize(&results);
+        is_confirmed = fanout != PEERS_MAX && view.reachable == Some(true) && view.other.is_none();
         if let Some(other) = view.other {
             detector.resolve_conflict(&other);
             // This request lets the other incarnation detect the conflict, too.
