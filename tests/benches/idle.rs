@@ -4,6 +4,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use nix::unistd::Pid;
+use smartnode_lab::processes::proxies_of;
 use smartnode_tests::report::{Goal, Row, Statistic};
 use smartnode_tests::{Cluster, poll};
 
@@ -23,65 +25,106 @@ const BUSY_DURATION: Duration = Duration::from_secs(600);
 /// Interval at which each node is asked for the nodes that it considers down.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A field of `/proc/PID/status` in MiB.
+fn memory_mib(pid: u32, field: &str) -> Result<f64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let value = status.lines().find_map(|line| line.strip_prefix(field)).context("incomplete /proc/PID/status")?;
+    Ok(value.trim().trim_end_matches(" kB").parse::<f64>()? / 1024.0)
+}
+
 /// Resident memory in MiB, and CPU time so far in seconds.
 pub(crate) fn process_usage(pid: u32) -> Result<(f64, f64)> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let resident =
-        status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("missing VmRSS in /proc/PID/status")?;
-    let kib: f64 = resident.trim().trim_end_matches(" kB").parse()?;
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    let after = stat.rsplit_once(')').context("missing process name in /proc/PID/stat")?.1;
-    let ticks = |at: usize| after.split_whitespace().nth(at).and_then(|word| word.parse::<f64>().ok());
-    let ticks =
-        ticks(11).zip(ticks(12)).map(|(user, system)| user + system).context("missing CPU times in /proc/PID/stat")?;
-    let per_second =
-        nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK)?.context("CLK_TCK is not available")? as f64;
-    Ok((kib / 1024.0, ticks / per_second))
+    let cpu_time = nix::time::clock_getcpuclockid(Pid::from_raw(pid as i32))?.now()?;
+    Ok((memory_mib(pid, "VmRSS:")?, Duration::from(cpu_time).as_secs_f64()))
+}
+
+/// Bytes that the host of a process has sent so far, including Ethernet headers.
+fn sent_bytes(pid: u32) -> Result<f64> {
+    let devices = std::fs::read_to_string(format!("/proc/{pid}/net/dev"))?;
+    let counters =
+        devices.lines().find_map(|line| line.trim().strip_prefix("eth0:")).context("the host has no eth0")?;
+    Ok(counters.split_whitespace().nth(8).context("incomplete /proc/PID/net/dev")?.parse()?)
 }
 
 pub(crate) fn pause(reason: &str, duration: Duration) {
     poll::holds_for(reason, duration, || true);
 }
 
-/// Measures each process over `SAMPLE_WINDOW`. Returns their memory in MiB, and their CPU usage in percent of a core.
-pub(crate) fn sample_usage(pids: &[u32]) -> Result<(Vec<f64>, Vec<f64>)> {
-    pause("the processes settle", SETTLE_TIME);
-    let before = pids.iter().map(|pid| process_usage(*pid)).collect::<Result<Vec<_>>>()?;
+/// The usage of one idle host.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct IdleUsage {
+    pub resident_mib: f64,
+    pub anonymous_mib: f64,
+    /// Share of one core.
+    pub cpu_percent: f64,
+    pub sent_bytes_per_s: f64,
+}
+
+/// Measures hosts over `SAMPLE_WINDOW`, each given by the ids of its processes.
+fn sample_hosts(hosts: &[Vec<u32>]) -> Result<Vec<IdleUsage>> {
+    let totals = |pids: &Vec<u32>| -> Result<(f64, f64)> {
+        let cpu_seconds = pids.iter().map(|pid| process_usage(*pid).map(|usage| usage.1)).sum::<Result<f64>>()?;
+        Ok((cpu_seconds, sent_bytes(pids[0])?))
+    };
+    let before = hosts.iter().map(totals).collect::<Result<Vec<_>>>()?;
     pause("usage is sampled", SAMPLE_WINDOW);
-    let after = pids.iter().map(|pid| process_usage(*pid)).collect::<Result<Vec<_>>>()?;
-    let percent = before.iter().zip(&after).map(|(old, new)| (new.1 - old.1) * 100.0 / SAMPLE_WINDOW.as_secs_f64());
-    Ok((after.iter().map(|usage| usage.0).collect(), percent.collect()))
+    let mut samples = Vec::new();
+    for (pids, (old_cpu, old_bytes)) in hosts.iter().zip(before) {
+        let (cpu, bytes) = totals(pids)?;
+        let memory = |field| pids.iter().map(|pid| memory_mib(*pid, field)).sum::<Result<f64>>();
+        samples.push(IdleUsage {
+            resident_mib: memory("VmRSS:")?,
+            anonymous_mib: memory("RssAnon:")?,
+            cpu_percent: (cpu - old_cpu) * 100.0 / SAMPLE_WINDOW.as_secs_f64(),
+            sent_bytes_per_s: (bytes - old_bytes) / SAMPLE_WINDOW.as_secs_f64(),
+        });
+    }
+    Ok(samples)
+}
+
+/// Measures every node's daemon together with its proxy processes.
+pub(crate) fn sample_nodes(cluster: &Cluster) -> Result<Vec<IdleUsage>> {
+    pause("the nodes settle", SETTLE_TIME);
+    let mut hosts = Vec::new();
+    for (at, host) in cluster.lab.hosts().iter().enumerate() {
+        let mut pids = vec![cluster.lab.daemon_pid(at).context("a daemon is not running")?];
+        pids.extend(proxies_of(&host.data_dir).into_iter().map(i32::unsigned_abs));
+        hosts.push(pids);
+    }
+    sample_hosts(&hosts)
+}
+
+fn sample_peer(pids: &[u32]) -> Result<Vec<IdleUsage>> {
+    pause("the processes settle", SETTLE_TIME);
+    sample_hosts(&pids.iter().map(|pid| vec![*pid]).collect::<Vec<_>>())
 }
 
 /// Measures ten nodes without machines.
 pub(crate) fn bench_idle_nodes(log: &ProgressLog) -> Result<Vec<Row>> {
-    let (max, median) = (Statistic::Max, Statistic::Median);
-    let mut memory = Row::new(
-        "idle-memory",
-        "Resident memory of an idle node (10-node cluster)",
-        "MiB",
-        &[Goal::at_most(max, 30.0)],
-    );
-    let mut cpu = Row::new(
-        "idle-cpu",
-        "CPU usage of an idle node (10-node cluster, share of one core)",
-        "%",
-        &[Goal::at_most(median, 1.0), Goal::at_most(max, 2.0)],
-    );
-    let cluster = Cluster::new(NODES, "bidle");
-    let pids: Vec<u32> = (0..NODES).filter_map(|at| cluster.lab.daemon_pid(at)).collect();
-    (memory.ours, cpu.ours) = sample_usage(&pids)?;
-    log.info(&format!("{:.1?} MiB, {:.2?} %", memory.ours, cpu.ours));
-    drop(cluster);
-    let etcd = || Etcd::new(ETCD_MEMBERS, "eidle").and_then(|etcd| sample_usage(&etcd.pids()));
-    let serf = || Serf::new(NODES, "sidle").and_then(|serf| sample_usage(&serf.pids()));
-    for (name, samples) in [(etcd::NAME, etcd()), (serf::NAME, serf())] {
-        let samples = samples.map_err(|error| format!("{error:#}"));
-        memory.add_peer(name, samples.clone().map(|both| both.0).map_err(anyhow::Error::msg));
-        cpu.add_peer(name, samples.map(|both| both.1).map_err(anyhow::Error::msg));
-    }
-    memory.add_note("etcd (3 members) provides only consensus; serf (10 agents) provides only membership");
-    Ok(vec![memory, cpu])
+    let ours = sample_nodes(&Cluster::new(NODES, "bidle"))?;
+    log.info(&format!("{ours:.2?}"));
+    let peers = [
+        (etcd::NAME, Etcd::new(ETCD_MEMBERS, "eidle").and_then(|etcd| sample_peer(&etcd.pids()))),
+        (serf::NAME, Serf::new(NODES, "sidle").and_then(|serf| sample_peer(&serf.pids()))),
+    ];
+    let row = |id: &str, what: &str, unit: &str, goals: &[Goal], value: fn(&IdleUsage) -> f64| {
+        let mut row = Row::new(id, &format!("{what} of an idle node (10-node cluster on a bridge)"), unit, goals);
+        row.ours = ours.iter().map(value).collect();
+        for (name, samples) in &peers {
+            let samples = samples.as_ref().map_err(|error| anyhow::anyhow!("{error:#}"));
+            row.add_peer(name, samples.map(|all| all.iter().map(value).collect()));
+        }
+        row.add_note("etcd (3 members) provides only consensus; serf (10 agents) provides only membership");
+        row
+    };
+    let (memory_goals, cpu_goals) =
+        ([Goal::at_most(Statistic::Max, 10.0)], [Statistic::Median, Statistic::Max].map(Goal::at_most_peer));
+    Ok(vec![
+        row("idle-memory", "Anonymous memory", "MiB", &memory_goals, |it| it.anonymous_mib),
+        row("idle-cpu", "CPU usage", "% of a core", &cpu_goals, |it| it.cpu_percent),
+        row("idle-resident", "Resident memory", "MiB", &[], |it| it.resident_mib),
+        row("idle-traffic", "Outgoing traffic", "B/s", &[], |it| it.sent_bytes_per_s),
+    ])
 }
 
 /// Processes that each use a whole core. Killed on drop.

@@ -20,7 +20,7 @@ pub mod customers;
 pub mod external_client;
 pub mod processes;
 
-pub const HOSTS_MAX: usize = 32;
+pub const HOSTS_MAX: usize = 200;
 /// The daemons' empty configuration file, in the lab's directory.
 const CONFIG: &str = "smartnode.toml";
 
