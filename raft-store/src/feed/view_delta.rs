@@ -33,6 +33,13 @@ pub(crate) struct ViewChange {
     pub(crate) services: Vec<(Vni, Name)>,
 }
 
+impl ViewChange {
+    fn add_members(&mut self, view: &NetworkView) {
+        self.neighbours.extend(view.neighbours.iter().map(|it| (view.network.vni, it.machine)));
+        self.services.extend(view.services.iter().map(|it| (view.network.vni, it.name.clone())));
+    }
+}
+
 fn machine_order(node: NodeId) -> impl Fn(&MachineRecord, &MachineRecord) -> Ordering {
     let key = move |it: &MachineRecord| (it.placement.is_none_or(|placement| placement.node != node), it.id);
     move |a, b| key(a).cmp(&key(b))
@@ -169,11 +176,15 @@ impl ViewDelta {
             change.topics.extend((!side.bounds.is_empty()).then_some(Topic::Tenants));
             for network in &side.networks {
                 change.topics.push(Topic::Network(network.network.vni));
-                for part in network.routed.iter().chain([network]) {
-                    change.neighbours.extend(part.neighbours.iter().map(|it| (part.network.vni, it.machine)));
-                    change.services.extend(part.services.iter().map(|it| (part.network.vni, it.name.clone())));
-                }
+                network.routed.iter().chain([network]).for_each(|part| change.add_members(part));
             }
+        }
+        // A reader may miss that a network left and returned, and must still drop the members deleted meanwhile.
+        for known in view.networks.iter().filter(|it| position_of(&self.removed.networks, it.network.vni).is_some()) {
+            let after = position_of(&self.added.networks, known.network.vni).map(|at| &self.added.networks[at]);
+            let stays = |vni| after.is_some_and(|it| it.network.vni == vni || position_of(&it.routed, vni).is_some());
+            let left = known.routed.iter().chain([known]).filter(|part| !stays(part.network.vni));
+            left.for_each(|part| change.add_members(part));
         }
         change
     }

@@ -1,5 +1,7 @@
 //! Checks that deltas produce the same state copy, views and ingress table as a full build.
 
+use std::collections::BTreeSet;
+
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
@@ -20,7 +22,7 @@ use crate::state::tests::{
     vpn_client,
 };
 use fabric::ids::{IdempotencyKey, MachineId};
-use fabric::model::{Attachment, Desired, MachineRecord, MachineSpec, Publish, ServiceSpecUpdate};
+use fabric::model::{Attachment, Desired, MachineRecord, MachineSpec, Publish, ServiceSpecUpdate, Vni};
 
 fn checkpoint(world: &World) -> Checkpoint {
     Checkpoint { at: (1, world.index), state: world.state.clone(), ..Checkpoint::default() }
@@ -33,6 +35,11 @@ fn without_keys(state: &State) -> State {
 fn sides(bytes: &[u8]) -> (&[u8], &[u8]) {
     let Ok(Update::Delta { removed, added }) = Update::parse(bytes) else { panic!("not a delta") };
     (removed, added)
+}
+
+fn neighbours(view: &FeedView) -> BTreeSet<(Vni, MachineId)> {
+    let networks = view.networks.iter().flat_map(|it| it.routed.iter().chain([it]));
+    networks.flat_map(|it| it.neighbours.iter().map(|neighbour| (it.network.vni, neighbour.machine))).collect()
 }
 
 /// A machine with a network, a published port and a domain.
@@ -132,7 +139,11 @@ impl Clients {
                 let (removed, added) = sides(&bytes);
                 let delta = ViewDelta::decode(position, removed, added).unwrap();
                 is_routing_only = delta.is_routing_only(view);
+                let (touched, known) = (delta.describe(view, node).neighbours, neighbours(view));
                 delta.apply(view, node);
+                let mut changed = known.symmetric_difference(&neighbours(view)).copied().collect::<Vec<_>>();
+                changed.retain(|key| !touched.contains(key));
+                assert!(changed.is_empty(), "not reported: {changed:?}");
             }
             assert_eq!(*view, head.view(node));
             *state = view.to_state(&before);
