@@ -1,6 +1,7 @@
 //! Checks that run before the router: Host and Origin, authentication (token, session or peer uid), and the size and
 //! time limits of the body.
 
+use std::borrow::Cow;
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -159,12 +160,12 @@ pub(crate) struct Gate {
 const VOTER_DNS_NAME: &str = "voter.role.smartnode";
 
 /// Strips the port and converts to lower case. `[::1]` keeps its brackets.
-fn without_port(authority: &str) -> String {
+fn without_port(authority: &str) -> Cow<'_, str> {
     let host = match authority.rsplit_once(':') {
         Some((host, port)) if port.bytes().all(|b| b.is_ascii_digit()) => host,
         _ => authority,
     };
-    host.to_ascii_lowercase()
+    if host.bytes().any(|b| b.is_ascii_uppercase()) { host.to_ascii_lowercase().into() } else { host.into() }
 }
 
 impl Gate {
@@ -181,7 +182,7 @@ impl Gate {
                 return true;
             }
         }
-        ["localhost", "127.0.0.1", "[::1]"].contains(&host.as_str())
+        ["localhost", "127.0.0.1", "[::1]"].contains(&&*host)
             || self.allowed_hosts.iter().any(|name| name.eq_ignore_ascii_case(&host))
     }
 
@@ -190,8 +191,9 @@ impl Gate {
     fn check_host_and_origin(&self, transport: Transport, headers: &HeaderMap) -> Result<(), Failure> {
         let text = |value: &HeaderValue| value.to_str().unwrap_or("").to_owned();
         if !matches!(transport, Transport::Unix { .. }) {
-            let host = headers.get(HOST).map(text).unwrap_or_default();
-            if headers.get_all(HOST).iter().count() != 1 || !self.is_allowed_host(transport, &host) {
+            let mut hosts = headers.get_all(HOST).iter();
+            let host = hosts.next().and_then(|value| value.to_str().ok()).unwrap_or_default();
+            if host.is_empty() || hosts.next().is_some() || !self.is_allowed_host(transport, host) {
                 return Err(fabric::rpc::Refusal::new(
                     "denied",
                     format!("host name {host:?} is not allowed on the admin port"),
@@ -342,18 +344,18 @@ impl Gate {
         if let Some(page) = page {
             return page;
         }
-        let caller = if is_public { None } else { Some(self.authenticate(transport, &mut request).await?) };
-        trace.caller.clone_from(&caller);
-        let token = caller.as_ref().and_then(|caller| caller.token);
+        trace.caller = if is_public { None } else { Some(self.authenticate(transport, &mut request).await?) };
+        let caller = trace.caller.as_ref();
+        let token = caller.and_then(|caller| caller.token);
         let _token_slot =
             token.map(|token| self.token_requests.try_acquire(&token).ok_or_else(too_many_requests)).transpose()?;
-        let _tenant_slot = self.acquire_tenant_slot(caller.as_ref()).await?;
+        let _tenant_slot = self.acquire_tenant_slot(caller).await?;
         let (mut parts, body) = request.into_parts();
-        if let Some(caller) = &caller {
+        if let Some(caller) = caller {
             parts.extensions.insert(caller.clone());
         }
         let kind = RequestKind::classify(&parts);
-        let _upload_slot = match (kind, &caller) {
+        let _upload_slot = match (kind, caller) {
             (RequestKind::Bulk, Some(caller)) => Some(self.acquire_upload_slot(caller).await?),
             _ => None,
         };
@@ -365,7 +367,7 @@ impl Gate {
             _ => Body::from(read_body(body, kind.body_bytes_max(), API_BODY_TIMEOUT).await?),
         };
         // Uploads have their own limits. Charging them would let one large image delay the rest of its deployment.
-        let account = match (caller.as_ref().map(|caller| &caller.rights), kind) {
+        let account = match (caller.map(|caller| &caller.rights), kind) {
             (Some(Rights::Tenant(tenant)), RequestKind::Standard | RequestKind::KvValue) => {
                 time_budget::admit(&self.backends, tenant).await?
             }
@@ -379,14 +381,14 @@ impl Gate {
 
     async fn route(
         &self,
-        caller: Option<Caller>,
+        caller: Option<&Caller>,
         request: Request<Body>,
         timeout: Duration,
     ) -> Result<Response<Body>, Failure> {
         let (method, uri) = (request.method().clone(), request.uri().clone());
         let caller = caller.filter(|_| uri.path() != OPENAPI_PATH);
         match tokio::time::timeout(timeout, self.router.clone().oneshot(request)).await {
-            Ok(Ok(response)) => Ok(match &caller {
+            Ok(Ok(response)) => Ok(match caller {
                 Some(caller) => redact_response(&*self.backends.auth, caller, response).await,
                 None => response,
             }),
