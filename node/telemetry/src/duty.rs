@@ -49,8 +49,3 @@ impl Duty {
         if cluster.merge_store().is_ready() { duty } else { Duty::Off }
     }
 }
-
-/// The current time on the scale of ledger stamps, which corrections of cluster time do not move.
-pub(crate) fn stamp_ms(cluster: &Cluster, state: &State) -> u64 {
-    cluster.ledger().now_ms().saturating_add(state.stamp_offset_ms()).max(state.settings.at_ms)
-}

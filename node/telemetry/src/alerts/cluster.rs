@@ -61,7 +61,7 @@ pub(crate) fn backup_alert(state: &State, now_ms: u64) -> Option<Alert> {
 }
 
 /// The resource that a node reports being low on, if any.
-fn resource_pressure(gossiped: &NodeState) -> Option<(&'static str, String)> {
+pub fn resource_pressure(gossiped: &NodeState) -> Option<(&'static str, String)> {
     if reports_disk_full(gossiped) {
         return Some(("disk", "disk nearly full; machines cannot start on this node".to_owned()));
     }

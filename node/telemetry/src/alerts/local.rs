@@ -103,7 +103,7 @@ pub(crate) async fn watch_host(telemetry: Arc<Telemetry>) {
         tokio::select! {
             biased;
             () = cluster.shutdown().cancelled() => return,
-            () = tokio::time::sleep(SKEW_INTERVAL) => {}
+            () = smartnode_cluster::poll_delay(cluster, SKEW_INTERVAL) => {}
         }
         let skew = Some(cluster.ledger().clock_skew_ms()).filter(|ms| ms.abs() > SKEW_MAX_MS);
         if skew.is_some() == was_skewed && cluster.clock().boottime() < checked_at + HOST_CHECK_INTERVAL {

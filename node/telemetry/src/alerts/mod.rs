@@ -13,7 +13,7 @@
 //! recorded, and fires when the mute expires. An alert muted by a tenant is recorded, but skips that tenant's sinks.
 
 mod certificates;
-mod cluster;
+pub(crate) mod cluster;
 pub(crate) mod collector;
 mod constraints;
 mod dedication;

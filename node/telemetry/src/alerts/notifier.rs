@@ -15,7 +15,7 @@ use smartnode_cluster::sleep_or_shutdown;
 use super::collector::collect_for;
 use super::local::ALERTS_LEVEL;
 use super::transitions::Transitions;
-use crate::duty::{Duty, leaderless_for, stamp_ms};
+use crate::duty::{Duty, leaderless_for};
 use crate::handle::Telemetry;
 use crate::outbox::alerts::AlertEvent;
 
@@ -68,7 +68,7 @@ async fn publish(telemetry: &Telemetry, transitions: &mut Transitions, duty: Dut
         }
     }
     if state.uses_sink_store() {
-        telemetry.outbox.append_alerts(&state, stamp_ms(cluster, &state), &|_| events.clone())?;
+        telemetry.outbox.append_alerts(&state, cluster.ledger().stamp_ms(), &|_| events.clone())?;
     }
     for event in &events {
         if !state.uses_sink_store() {

@@ -115,7 +115,7 @@ impl Queue {
         candidates.iter().filter(move |item| !cursor.covers(item.id))
     }
 
-    /// `None` if the item has been deleted meanwhile.
+    /// `None` if the item has been deleted meanwhile, or cannot be read.
     pub(super) fn read(&self, store: &MergeStore, item: &Item) -> Option<Vec<u8>> {
         Some(store.get(&item.key(self.prefix))?.value)
     }

@@ -95,6 +95,10 @@ impl Outbox {
         View { alerts, usage: Queue::load(&self.store, USAGE_PREFIX), reported, statuses }
     }
 
+    pub(crate) fn is_readable(&self, queue: &Queue, item: &Item) -> bool {
+        queue.read(&self.store, item).is_some()
+    }
+
     pub(crate) fn read_alert(&self, queue: &Queue, item: &Item) -> Option<AlertEvent> {
         wire::decode::<AlertEvent>(&queue.read(&self.store, item)?).ok()
     }

@@ -98,7 +98,7 @@ impl Reader<'_> {
         items: &mut dyn Iterator<Item = &Item>,
         topics: &[Topic],
         mark: fn(ItemId) -> Mark,
-        read: &dyn Fn(&Item) -> Vec<Message>,
+        read: &dyn Fn(&Item) -> Option<Vec<Message>>,
     ) {
         let (record, mut index, mut count) = (self.recipient.record, 0, 0);
         for item in items {
@@ -110,11 +110,9 @@ impl Reader<'_> {
             }
             let is_wanted = record.subscribes(topics) && item.index >= record.watermark;
             count += if is_wanted { item.message_count } else { 0 };
-            self.steps.push(Step {
-                index,
-                mark: mark(item.id),
-                messages: if is_wanted { read(item) } else { Vec::new() },
-            });
+            // After a read error, wait for the store to fetch the item from another replica.
+            let Some(messages) = (if is_wanted { read(item) } else { Some(Vec::new()) }) else { return };
+            self.steps.push(Step { index, mark: mark(item.id), messages });
         }
     }
 
@@ -143,7 +141,7 @@ pub(super) fn next_batch(recipient: &Recipient<'_>, outbox: &Outbox, view: &View
         let mut messages = Vec::new();
         messages.extend((gap == Some(item)).then(|| recipient.gap_message(item.id.alert_id())));
         messages.extend(outbox.read_alert(&view.alerts, item).and_then(|event| recipient.alert_message(&event)));
-        messages
+        outbox.is_readable(&view.alerts, item).then_some(messages)
     };
     reader.read_queue(
         &mut view.alerts.after(&position.alerts),
@@ -153,7 +151,10 @@ pub(super) fn next_batch(recipient: &Recipient<'_>, outbox: &Outbox, view: &View
     );
     // After an upgrade, new records wait until the ledger has handed over the older ones.
     if state.metering.undelivered.is_empty() {
-        let read_usage = |item: &Item| recipient.usage_messages(&outbox.read_usage(&view.usage, item));
+        let read_usage = |item: &Item| {
+            let messages = recipient.usage_messages(&outbox.read_usage(&view.usage, item));
+            outbox.is_readable(&view.usage, item).then_some(messages)
+        };
         reader.read_queue(&mut view.usage.after(&position.usage), &[Topic::Usage], Mark::Usage, &read_usage);
     }
     reader.finish()

@@ -27,7 +27,7 @@ use super::progress::{self, Progress, Source};
 use super::target::sink_label;
 use crate::alerts::Alert;
 use crate::alerts::policies::muted_until;
-use crate::duty::{Duty, PARTITION_TIMEOUT, leaderless_for, stamp_ms};
+use crate::duty::{Duty, PARTITION_TIMEOUT, leaderless_for};
 use crate::handle::Telemetry;
 use crate::outbox::backlog::CHUNK_ENTRIES;
 use crate::outbox::status::Position;
@@ -282,7 +282,7 @@ async fn maintain_outbox(telemetry: &Telemetry, duty: Duty, tasks: &SinkTasks) -
         let command = PolicyCommand::HandOverSinks { copied_to: state.settings.index };
         cluster.submit(Command::Policy(Box::new(command))).await?;
     }
-    for (key, count) in outbox.prune(&state, stamp_ms(cluster, &state))? {
+    for (key, count) in outbox.prune(&state, cluster.ledger().stamp_ms())? {
         if let Some((progress, _)) = tasks.0.get(&key) {
             progress.send_modify(|progress| progress.add_drops(count, "the usage backlog overflowed"));
         }
