@@ -267,7 +267,6 @@ async fn gossip_continues_after_a_dead_node_is_compacted_away() {
     let (fabric, nodes) = idle_cluster(3).await;
     let alive = fabric.members.borrow().clone();
     fabric.members.send_modify(|members| Arc::make_mut(members).get_mut(&key(3).id()).unwrap().state = State::Down);
-    fabric.hub.inboxes.lock().unwrap().remove(&key(3).id());
     tokio::time::sleep(70 * INTERVAL).await;
     assert_eq!(bytes_per_node(&nodes[..2], 10).await, 45, "compaction leaves no disagreement");
     // A lost update forces a round between the new instances.
