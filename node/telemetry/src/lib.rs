@@ -28,6 +28,7 @@ use smartnode_cluster::Starting;
 use smartnode_storage::logs::LogStore;
 use tokio::sync::watch;
 
+pub use self::alerts::cluster::resource_pressure;
 pub use self::alerts::local::{ALERTS_LEVEL, DowntimeTracker};
 pub use self::audit::{DIRECTORY as AUDIT_DIRECTORY, FILES as AUDIT_FILES};
 pub use self::denials::FILE as DENIALS_FILE;

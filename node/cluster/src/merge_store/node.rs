@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use fabric::ids::NodeId;
 use fabric::membership::Membership;
-use fabric::model::{RaftRole, Role};
+use fabric::model::Role;
 use fabric::rpc::Rpc;
 use fabric::transport::Transport;
 use raft_store::ledger::{Ledger, RaftGroup};
@@ -37,7 +37,7 @@ impl StoreEnv for NodeEnv {
     }
 
     fn is_replica(&self) -> bool {
-        self.ledger.raft_role() != RaftRole::Spare
+        self.ledger.is_in_raft_group()
     }
 
     fn group(&self) -> RaftGroup {
@@ -51,6 +51,10 @@ impl StoreEnv for NodeEnv {
     fn is_alive(&self, node: NodeId) -> bool {
         let is_active = self.membership.members().borrow().get(&node).map(|member| member.is_active());
         is_active.unwrap_or_else(|| self.started.elapsed() < DISCOVERY_TIME)
+    }
+
+    fn next_poll(&self, interval: Duration) -> Instant {
+        self.transport.timer_grid().after(interval)
     }
 
     fn confirmed_ms(&self) -> u64 {

@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use fabric::codes;
 use fabric::compact::CompactSort;
@@ -12,6 +13,7 @@ use fabric::seams::Disk;
 use raft_store::ledger::RaftGroup;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 use super::entry::{KEY_BYTES_MAX, STORE_VALUE_BYTES_MAX, StoreEntry, StoreKey, is_floor};
 use super::log::{Log, STORE_FILE};
@@ -29,6 +31,10 @@ pub(crate) trait StoreEnv: Send + Sync {
     fn is_alive(&self, node: NodeId) -> bool;
     /// A ledger timestamp that a wrong host clock cannot advance.
     fn confirmed_ms(&self) -> u64;
+    /// When to poll next. A node aligns its timers, so that they share one wake-up.
+    fn next_poll(&self, interval: Duration) -> Instant {
+        Instant::now() + interval
+    }
 }
 
 /// How far a peer's changes have been pulled.
@@ -117,6 +123,8 @@ impl MergeStore {
         if log.is_none() {
             let disk = &*self.0.disk;
             *log = Some(if disk.exists(STORE_FILE)? { run_blocking(|| Log::open(disk))? } else { Log::default() });
+            // If an earlier attempt failed, readers have seen an empty store.
+            self.0.changed.send_modify(|count| *count += 1);
         }
         Ok(log)
     }

@@ -12,7 +12,7 @@ use fabric::rpc::{BoxFuture, Kind, Refusal};
 use fabric::{codes, records, wire};
 use futures_util::future::join_all;
 use rkyv::{Archive, Deserialize, Serialize};
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, sleep_until, timeout};
 
 use self::StoreMessageV1 as Message;
 use super::entry::{RankV1, StoreEntry, StoreEntryV1, is_floor};
@@ -207,11 +207,12 @@ impl MergeStore {
         Box::pin(async move { join_all(transfers).await.into_iter().flatten().collect() })
     }
 
-    /// Whether this node and `peers` include a majority of voters. As in Raft, a witness counts without having data.
+    /// Whether this node and `peers` include a majority of voters. As in Raft, a live witness counts without data.
     fn is_majority(&self, peers: &[NodeId]) -> bool {
         let group = self.0.env.group();
         let count = group.voters.iter().filter(|node| **node == self.0.env.me() || peers.contains(node)).count();
-        count > 0 && 2 * (count + group.witnesses) > group.voters.len() + group.witnesses
+        let witnesses = group.witnesses.iter().filter(|node| self.0.env.is_alive(**node)).count();
+        count > 0 && 2 * (count + witnesses) > group.voters.len() + group.witnesses.len()
     }
 
     /// Makes all live replicas pull from this node. Returns whether a majority of voters now has all that it had.
@@ -347,7 +348,7 @@ impl MergeStore {
                     handed_over = sequence;
                 }
             }
-            sleep(if is_replica || tick >= STARTUP_TICKS { TICK } else { TICK / 10 }).await;
+            sleep_until(self.0.env.next_poll(if is_replica || tick >= STARTUP_TICKS { TICK } else { TICK / 10 })).await;
         }
     }
 }

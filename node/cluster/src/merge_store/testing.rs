@@ -173,7 +173,7 @@ impl StoreEnv for TestEnv {
     }
     fn group(&self) -> RaftGroup {
         let voters = lock(&self.network.0).voters.iter().map(|node| NodeId([*node; 32])).collect();
-        RaftGroup { voters, standbys: Vec::new(), witnesses: 0 }
+        RaftGroup { voters, standbys: Vec::new(), witnesses: Vec::new() }
     }
     fn candidates(&self) -> Vec<NodeId> {
         lock(&self.network.0).stores.keys().map(|node| NodeId([*node; 32])).collect()

@@ -7,6 +7,7 @@ use fabric::model::{BackupPlan, RaftRole};
 use fabric::rpc::{BoxFuture, Refusal};
 use futures_util::StreamExt;
 use raft_store::command::{Command, SettingCommand};
+use raft_store::state::Topic;
 use smartnode_backup::targets::{BackupOptions, StoredBackup, store_backup};
 use smartnode_storage::repository::{BackupEnv, LockHolder};
 use smartnode_volumes::{
@@ -24,7 +25,7 @@ impl ClusterBackups {
 /// Runs scheduled backups whenever this node is the leader. Returns when the node stops.
 async fn run(backups: Arc<ClusterBackups>) {
     let cluster = backups.requests.cluster();
-    let mut changes = cluster.ledger().changed();
+    let mut changes = cluster.ledger().watch(&[Topic::Settings]);
     loop {
         let now_ms = cluster.ledger().now_ms();
         let plan = cluster.ledger().read(|state| state.settings.extension.backup.clone());

@@ -54,6 +54,8 @@ type Enqueue<'a> = &'a (dyn Fn(u64, &UsageBatchV1) -> Result<(), Refusal> + Sync
 /// What a replica needs to serve one request.
 pub(super) struct Intake<'a> {
     pub state: &'a State,
+    /// The ledger index of `state`, including entries without a command.
+    pub applied: u64,
     pub store: &'a MergeStore,
     pub sender: NodeId,
     /// Cluster time, derived without this host's clock.
@@ -94,8 +96,8 @@ impl Intake<'_> {
     fn assign(&self, batch: &UsageBatchV1, previous: u64, index: u64) -> Result<UsageMessageV1, Refusal> {
         let (state, UsageBatchV1(number, records)) = (self.state, batch);
         check_usage_records(records)?;
-        // A new tenant would be mistaken for a deleted one.
-        if state.settings.index < index && records.iter().any(|record| !state.tenants.contains_key(&record.tenant)) {
+        // A new tenant would be mistaken for a deleted one. Meanwhile, reports fetch the batch from its node.
+        if self.applied < index {
             return Err(not_ready("this node's ledger replica is behind"));
         }
         let in_ledger = state.metering.last_batches.get(&self.sender).copied().unwrap_or(0);

@@ -163,10 +163,11 @@ impl Telemetry {
         request: UsageMessageV1,
     ) -> Result<UsageMessageV1, Refusal> {
         let ledger = self.cluster.ledger();
-        let state = ledger.read(State::clone);
+        let (applied, state) = ledger.read_at(|index, state| (index, state.clone()));
         let enqueue = |previous: u64, batch: &UsageBatchV1| crate::sinks::enqueue_usage(self, sender, previous, batch);
         let intake = Intake {
             state: &state,
+            applied,
             store: self.cluster.merge_store(),
             sender,
             confirmed_ms: ledger.confirmed_time().as_millis() as u64,

@@ -126,8 +126,15 @@ impl World {
             Ok(())
         };
         let (store, sender, confirmed_ms) = (self.network.store(to), NodeId([from; 32]), self.now_ms);
-        let intake =
-            Intake { state: &self.state, store: &store, sender, confirmed_ms, estimated_ms, enqueue: &enqueue };
+        let intake = Intake {
+            state: &self.state,
+            applied: 0,
+            store: &store,
+            sender,
+            confirmed_ms,
+            estimated_ms,
+            enqueue: &enqueue,
+        };
         intake.serve(request).await
     }
 
@@ -310,14 +317,14 @@ async fn wrong_clocks_neither_hide_usage_nor_delete_months() {
 #[tokio::test]
 async fn a_replica_rejects_invalid_totals_and_batches_that_it_cannot_assign() {
     let world = World::new(STORE_LEVEL);
-    let offer = |tenant: &str| UsageMessageV1::Offer { batch: batch(1, tenant, DECEMBER_MS), previous: 0, index: 9 };
+    let offer = |index: u64| UsageMessageV1::Offer { batch: batch(1, "acme", DECEMBER_MS), previous: 0, index };
     let totals = |month: u32, name: &str| {
         let lines = vec![BillLineV1(line_key("acme@0", name), [1; 9])];
         UsageMessageV1::Store(MonthTotalsV1 { month, lines, ..MonthTotalsV1::default() })
     };
     for (request, skew_ms, code) in [
-        (offer("new"), 0, "not-ready"),
-        (offer("acme"), 40 * DAY_MS, "not-ready"),
+        (offer(9), 0, "not-ready"),
+        (offer(0), 40 * DAY_MS, "not-ready"),
         (totals(202_611, "web"), 0, "invalid"),
         (totals(202_612, "a\nb"), 0, "invalid"),
     ] {
