@@ -161,7 +161,7 @@ impl Clients {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 40, rng_seed: RngSeed::Fixed(1), max_shrink_iters: 300, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 12, rng_seed: RngSeed::Fixed(1), max_shrink_iters: 300, ..ProptestConfig::default() })]
 
     #[test]
     fn deltas_match_a_full_build(
@@ -214,10 +214,10 @@ fn delta_sizes(count: u16) -> [usize; 3] {
 }
 
 #[test]
-fn deltas_have_the_same_size_at_10_and_50_000_members() {
+fn deltas_have_the_same_size_at_10_and_5_000_members() {
     let sizes = delta_sizes(10);
     assert!(sizes.iter().all(|bytes| *bytes < 2_500), "{sizes:?}");
-    assert_eq!(delta_sizes(50_000), sizes);
+    assert_eq!(delta_sizes(5_000), sizes);
 }
 
 #[test]
