@@ -552,6 +552,8 @@ async fn firewall_filters_untracked_midstream_packets() {
     let all = [a.endpoint(10), b.endpoint(11)];
     let (on_a, on_b) = (a.start_network(&all).await, b.start_network(&all).await);
     let (one, two) = (attach_machine(&on_a, &all[0]).await, attach_machine(&on_b, &all[1]).await);
+    // Without the firewall's table, the kernel tracks no connections.
+    ip(&format!("netns exec {}-{} nft delete table inet smartnode", b.namespace_prefix, vni()));
     let listener = two.namespace.within(|| TcpListener::bind("10.9.0.11:7")).unwrap();
     let mut writer = one.namespace.within(|| TcpStream::connect("10.9.0.11:7")).unwrap();
     let (mut reader, _) = listener.accept().unwrap();
