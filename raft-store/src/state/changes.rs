@@ -238,7 +238,10 @@ fn machine_topics(state: &State, machine: &MachineRecord, topics: &mut Vec<Topic
     owner_topics(machine, topics);
     // A replica without a node still keeps its service attached to a network.
     traffic_topics(machine, is_placed || is_replica, topics);
-    for (_, volume) in state.mounts_of(machine) {
+    // A machine uses a detached volume until it returns its lease waiver.
+    let detached = machine.spec.options.history.detached_volumes().iter();
+    let detached = detached.filter_map(|name| state.volume_by_name(&machine.tenant, name));
+    for volume in state.mounts_of(machine).map(|(_, volume)| volume).chain(detached) {
         topics.extend(holder_nodes(volume).map(Topic::Node));
     }
 }

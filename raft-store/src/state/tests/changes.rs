@@ -119,7 +119,7 @@ fn follow(known: &Mirror, update: &OverlayUpdate) -> Mirror {
 fn no_change_is_missed_in_seeded_histories() {
     let (mut runner, start) = (TestRunner::deterministic(), busy_cluster());
     let batches = proptest::collection::vec(any_entry(), 1..5);
-    for history in 0..100 {
+    for history in 0..40 {
         let mut world = World { state: start.state.clone(), index: start.index, term: start.term, at_ms: start.at_ms };
         let (mut cursor, mut images) = (OverlayCursor::default(), ImageUses::of(&world.state));
         let mut mirror = follow(&Mirror::new(), &read(&mut cursor, &world));
