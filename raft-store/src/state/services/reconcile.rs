@@ -36,6 +36,11 @@ fn back_off_ms(failures: u32) -> u64 {
     (BACK_OFF_FIRST_MS << failures.min(16)).min(BACK_OFF_MAX_MS)
 }
 
+fn new_member(step: &ServiceStep) -> Option<ServiceMember> {
+    let &ServiceStep::Add { number, template, node, run } = step else { return None };
+    Some(ServiceMember { number, template, node, run_number: run, drain_start_ms: None })
+}
+
 impl State {
     pub(super) fn reconcile_service(
         &mut self,
@@ -56,7 +61,8 @@ impl State {
         let key = (tenant.clone(), name.clone());
         let mut first_error = None;
         let counts = (self.index.tallies.clone(), self.index.totals);
-        for step in &plan.steps {
+        let added = self.add_together(&key, &plan.steps);
+        for step in &plan.steps[added..] {
             if let Err(refusal) = self.apply_service_step(&key, step) {
                 first_error.get_or_insert(self.encode_reason(&refusal.reason()));
             }
@@ -82,14 +88,10 @@ impl State {
     fn apply_service_step(&mut self, key: &ServiceKey, step: &ServiceStep) -> Result<(), Refusal> {
         let (now_ms, revision) = (self.now_ms(), self.revision());
         let (token_generation, level) = (self.next_token_generation(), self.settings.feature_level);
+        if let Some(member) = new_member(step) {
+            return self.admit_member(key, member);
+        }
         match step {
-            ServiceStep::Add { number, template, node, run } => {
-                let (number, template, node, run) = (*number, *template, *node, *run);
-                return self.admit_member(
-                    key,
-                    ServiceMember { number, template, node, run_number: run, drain_start_ms: None },
-                );
-            }
             ServiceStep::Place { number, candidates } => return self.place_member(key, *number, candidates),
             ServiceStep::Stop { machine } if self.index.machine_services.get(machine) == Some(key) => {
                 return self.set_desired(*machine, Desired::Stopped, None, None).map(drop);
@@ -139,6 +141,26 @@ impl State {
             }
         }
         Ok(())
+    }
+
+    /// Applies a plan's leading `Add` steps with a single check of the limits, which costs more than a step. Returns the
+    /// number of steps applied: none if any would fail.
+    fn add_together(&mut self, key: &ServiceKey, steps: &[ServiceStep]) -> usize {
+        let members: Vec<ServiceMember> = steps.iter().map_while(new_member).collect();
+        if members.len() < 2 || !self.enforces_shares() {
+            return 0;
+        }
+        let token = self.services.get(key).and_then(|service| service.options.requested_by.clone());
+        let before = self.clone();
+        if members.iter().all(|member| self.add_member(key, *member, QuotaCheck::Enforce).is_ok()) {
+            let mut changed = self.update_tallies(&before);
+            changed.dedup();
+            if self.check_changes(&before, &changed, token.as_ref()).is_ok() {
+                return members.len();
+            }
+        }
+        *self = before;
+        0
     }
 
     /// Adds a machine, and reverts the change if it exceeds a tenant limit. Limits apply as if the client that last
