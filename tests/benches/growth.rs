@@ -205,8 +205,7 @@ fn growth_row(log: &ProgressLog, id: &str, title: &str, unit: &str, goal: f64, s
 pub(crate) fn bench_growth(log: &ProgressLog) -> Result<Vec<Row>> {
     let machines = size_from_env("SMARTNODE_BENCH_MACHINES", 50_000)?;
     ensure!(machines >= SMALL_MACHINES, "SMARTNODE_BENCH_MACHINES must be at least {SMALL_MACHINES}");
-    let (large, small) =
-        (FilledCluster::new(log, "blarge", machines)?, FilledCluster::new(log, "bsmall", SMALL_MACHINES)?);
+    let (large, small) = (FilledCluster::new(log, "bbig", machines)?, FilledCluster::new(log, "bfew", SMALL_MACHINES)?);
     let growth = format!("Growth from {SMALL_MACHINES} to {machines} machines");
     let mut rows = Vec::new();
     for request in &REQUESTS {

@@ -25,7 +25,7 @@ use smartnode_scheduler::{ClusterView, Inventory, Scheduler, VolumeLocality};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout};
 
 use super::network::{Link, Network};
 
@@ -82,9 +82,16 @@ impl Node {
     }
 }
 
+fn ticks(first: Duration, period: Duration) -> Interval {
+    let mut ticks = interval_at(Instant::now() + first, period);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticks
+}
+
 async fn confirm_machines(view: LightView) {
     let me = view.ledger.node();
     let mut changes = view.ledger.watch(&[Topic::Node(me)]);
+    let mut retries = ticks(Duration::ZERO, LEDGER_RETRY_DELAY);
     loop {
         let confirm = |machine: &MachineRecord| {
             let placement = machine.placement.filter(|placement| !placement.confirmed)?;
@@ -100,10 +107,10 @@ async fn confirm_machines(view: LightView) {
         while let Some(index) = last
             && view.ledger.wait_applied(index).await.is_err()
         {
-            sleep(LEDGER_RETRY_DELAY).await;
+            retries.tick().await;
         }
         if results.iter().any(Result::is_err) {
-            sleep(LEDGER_RETRY_DELAY).await;
+            retries.tick().await;
         } else if changes.changed().await.is_err() {
             return;
         }
@@ -112,10 +119,10 @@ async fn confirm_machines(view: LightView) {
 
 async fn renew_leases(ledger: Ledger) {
     // Real nodes do not all start at once.
-    sleep(LEASE_RENEW_INTERVAL * u32::from(ledger.node().0[0]) / 256).await;
+    let mut renewals = ticks(LEASE_RENEW_INTERVAL * u32::from(ledger.node().0[0]) / 256, LEASE_RENEW_INTERVAL);
     loop {
+        renewals.tick().await;
         let _ = ledger.renew_lease().await;
-        sleep(LEASE_RENEW_INTERVAL).await;
     }
 }
 
