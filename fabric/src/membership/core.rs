@@ -380,7 +380,7 @@ impl Core {
                 self.start_suspicion(now, member_id, *incarnation);
             }
             if self.timers.len() < TIMERS_MAX || !matches!(timer, foca::Timer::RemoveDown(_)) {
-                self.schedule_foca_timer(now.elapsed + after, timer);
+                self.schedule_foca_timer(now, after, timer);
             }
         }
         let counter = {

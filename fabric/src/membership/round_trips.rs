@@ -13,14 +13,37 @@ use crate::ids::NodeId;
 const COVERED_RTT: Duration = Duration::from_millis(50);
 /// Bounds the time to detect a failure, whatever the transport has measured.
 const EXCESS_MAX: Duration = Duration::from_secs(1);
+/// With more members, a connection carries so few packets that the transport's average remembers an overload for minutes.
+const FREQUENT_CONTACT_MEMBERS_MAX: usize = 16;
 
-/// By how much each member's round trip exceeds [`COVERED_RTT`].
 #[derive(Debug, Default)]
-pub(super) struct RoundTrips(BTreeMap<NodeId, Duration>);
+pub(super) struct RoundTrips(BTreeMap<NodeId, RoundTrip>);
+
+#[derive(Debug, Default)]
+struct RoundTrip {
+    /// By how much the transport's average exceeds [`COVERED_RTT`].
+    excess: Duration,
+    /// Whether the last probe has shown that the average is outdated.
+    is_near: bool,
+}
+
+impl RoundTrip {
+    fn excess(&self) -> Duration {
+        if self.is_near { Duration::ZERO } else { self.excess }
+    }
+}
 
 impl RoundTrips {
     pub(super) fn record(&mut self, node: NodeId, rtt: Duration) {
-        self.0.insert(node, rtt.saturating_sub(COVERED_RTT).min(EXCESS_MAX));
+        self.0.entry(node).or_default().excess = rtt.saturating_sub(COVERED_RTT).min(EXCESS_MAX);
+    }
+
+    /// Records how long a member took to answer a probe. `None` if the probe had already ended.
+    pub(super) fn record_probe(&mut self, node: NodeId, took: Option<Duration>) {
+        let is_rare = self.0.len() > FREQUENT_CONTACT_MEMBERS_MAX;
+        if let Some(entry) = self.0.get_mut(&node) {
+            entry.is_near = is_rare && took.is_some_and(|took| took <= COVERED_RTT);
+        }
     }
 
     pub(super) fn forget(&mut self, node: NodeId) {
@@ -29,7 +52,8 @@ impl RoundTrips {
 
     /// A member without a measurement may be as distant as any other.
     fn excess(&self, member: &Identity) -> Duration {
-        self.0.get(&member.node).or_else(|| self.0.values().max()).copied().unwrap_or_default()
+        let measured = self.0.get(&member.node).map(RoundTrip::excess);
+        measured.or_else(|| self.0.values().map(RoundTrip::excess).max()).unwrap_or_default()
     }
 
     /// Extends the timers from one foca call. A direct probe takes two round trips if it needs a handshake, and an

@@ -44,6 +44,8 @@ struct World {
     loss_rate: f64,
     /// Additional delay of each datagram.
     latency: Duration,
+    /// By how much the transport overestimates round trips.
+    rtt_error: Duration,
     /// The time at which an observer first declared a member down, keyed by (observer, member).
     deaths: BTreeMap<(usize, NodeId), Duration>,
     by_id: BTreeMap<NodeId, usize>,
@@ -59,6 +61,7 @@ impl World {
             rng: StdRng::seed_from_u64(seed),
             loss_rate: 0.0,
             latency: Duration::ZERO,
+            rtt_error: Duration::ZERO,
             deaths: BTreeMap::new(),
             by_id: (0..nodes).map(|n| (id(n), n)).collect(),
         };
@@ -163,7 +166,7 @@ impl World {
                 held.push(((host.paused_until, key.1), (to, from, bytes)));
             } else if host.running {
                 host.core.handle(clock, Input::Datagram(from, bytes));
-                host.core.set_round_trip(from, 2 * self.latency);
+                host.core.set_round_trip(from, 2 * self.latency + self.rtt_error);
                 self.flush(to);
             }
         }
@@ -519,6 +522,16 @@ fn distant_members_are_suspected_only_when_they_fail() {
         world.run(ms(30_000));
         assert!(median(world.detection_times(4, killed_at)) < ms(3_000 + 20 * rtt_ms));
     }
+}
+
+#[test]
+fn outdated_round_trips_do_not_slow_down_probes_in_a_large_cluster() {
+    let mut world = World::preloaded(20, 4);
+    world.rtt_error = ms(150);
+    world.run(ms(45_000));
+    let before = world.hosts[0].core.counters().probes;
+    world.run(10 * PROBE_PERIOD);
+    assert_eq!(world.hosts[0].core.counters().probes - before, 10);
 }
 
 /// Twelve nodes, of which all but the first three are quiet and anchored at the first.

@@ -13,12 +13,19 @@ use crate::membership::timing::GOSSIP_PERIOD;
 pub(super) struct IdleTimers {
     /// The gossip timer, while there are no updates.
     suspended_gossip: Option<TimerToken>,
-    /// The member that is being probed, and the key of the timer that retries the probe.
-    probe_retry: Option<(NodeId, (Duration, u64))>,
+    probe: Option<Probe>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Probe {
+    node: NodeId,
+    started_at: Duration,
+    /// The key of the timer that retries the probe.
+    retry: (Duration, u64),
 }
 
 impl Core {
-    pub(super) fn schedule_foca_timer(&mut self, due: Duration, timer: FocaTimer<Identity>) {
+    pub(super) fn schedule_foca_timer(&mut self, now: Now, after: Duration, timer: FocaTimer<Identity>) {
         let probed = match &timer {
             FocaTimer::PeriodicGossip(token) if self.foca.updates_backlog() == 0 => {
                 self.idle_timers.suspended_gossip = Some(*token);
@@ -27,9 +34,9 @@ impl Core {
             FocaTimer::SendIndirectProbe { probed_id, .. } => Some(probed_id.node),
             _ => None,
         };
-        let key = self.schedule_timer(due, Timer::Foca(timer));
+        let retry = self.schedule_timer(now.elapsed + after, Timer::Foca(timer));
         if let Some(node) = probed {
-            self.idle_timers.probe_retry = Some((node, key));
+            self.idle_timers.probe = Some(Probe { node, started_at: now.elapsed, retry });
         }
     }
 
@@ -45,12 +52,15 @@ impl Core {
     /// Fires the retry timer as soon as the probed member has responded, since foca requires it to fire. If the response
     /// was to an older ping, the probe is merely retried early.
     pub(super) fn finish_answered_probe(&mut self, now: Now, from: NodeId, datagram: &[u8]) {
-        let Some((_, key)) = self.idle_timers.probe_retry.filter(|(node, _)| *node == from) else { return };
         let header: Option<Header<Identity>> = PostcardCodec.decode_header(datagram).ok();
+        if !header.is_some_and(|header| matches!(header.message, Message::Ack(_))) {
+            return;
+        }
+        let probe = self.idle_timers.probe.filter(|probe| probe.node == from);
+        self.round_trips.record_probe(from, probe.map(|probe| now.elapsed.saturating_sub(probe.started_at)));
         // An overdue timer stays, because its delay counts against this node's health.
-        if key.0 > now.elapsed
-            && header.is_some_and(|header| matches!(header.message, Message::Ack(_)))
-            && let Some(timer) = self.timers.remove(&key)
+        if let Some(probe) = probe.filter(|probe| probe.retry.0 > now.elapsed)
+            && let Some(timer) = self.timers.remove(&probe.retry)
         {
             self.fire_one(now, timer, false);
         }
