@@ -10,15 +10,18 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const GROWTH_DIVISOR: u64 = 16;
 /// Memory that was freed without new growth is returned after this many checks.
 const CHECKS_PER_TRIM: u64 = 60;
+/// Growth is often temporary, so another trim follows after this many checks.
+const CHECKS_AFTER_GROWTH: u64 = 3;
 
 pub(super) async fn trim_periodically(cluster: Cluster) {
-    let (mut trimmed_pages, mut checks) = (0, 0_u64);
+    let (mut trimmed_pages, mut checks_left) = (0, CHECKS_PER_TRIM);
     while sleep_or_shutdown(&cluster, CHECK_INTERVAL).await {
-        checks += 1;
-        if anonymous_pages() > trimmed_pages + trimmed_pages / GROWTH_DIVISOR || checks.is_multiple_of(CHECKS_PER_TRIM)
-        {
+        checks_left -= 1;
+        let has_grown = anonymous_pages() > trimmed_pages + trimmed_pages / GROWTH_DIVISOR;
+        if has_grown || checks_left == 0 {
             trim();
             trimmed_pages = anonymous_pages();
+            checks_left = if has_grown { CHECKS_AFTER_GROWTH } else { CHECKS_PER_TRIM };
         }
     }
 }
