@@ -101,7 +101,7 @@ pub(crate) const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const FULL_COPY_EVERY: Duration = Duration::from_millis(250);
 /// Maximum size of a state copy that a spare accepts.
 pub(crate) const REPLICA_BYTES_MAX: u64 = 1 << 30;
-/// Shortest time between two notifications of watchers.
+/// Shortest average time between two notifications of watchers.
 pub(crate) const NOTIFY_PAUSE: Duration = Duration::from_millis(5);
 /// Added pause between watcher notifications for each entry applied since the last one, up to [`NOTIFY_PAUSE_MAX`].
 pub(crate) const NOTIFY_PAUSE_PER_ENTRY: Duration = Duration::from_millis(1);

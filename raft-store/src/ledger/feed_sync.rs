@@ -34,6 +34,8 @@ pub use history::FeedStats;
 
 /// Requests to one member per refresh: a resumed download, a whole copy, and the delta after it.
 const REFRESH_ROUNDS_MAX: usize = 3;
+/// Five voters and two standbys. In such a group, spares leave the leader to its writes and leases.
+const FULL_GROUP: usize = 7;
 
 /// The state of the feed's server and client.
 #[derive(Default)]
@@ -43,6 +45,8 @@ pub(super) struct Feed {
     store: Mutex<Option<Store>>,
     /// Held while the whole state is encoded, so that concurrent clients share the result.
     encoding: tokio::sync::Mutex<()>,
+    /// Queues the deltas of a crowded member, so that Raft never waits behind all of them.
+    delta_queue: tokio::sync::Mutex<()>,
     /// The member that responded last.
     last_source: Mutex<Option<NodeId>>,
     view_log: Mutex<view::ViewLog>,
@@ -148,6 +152,7 @@ impl Inner {
         let first = usize::from(self.me.0[0]) % sources.len().max(1);
         sources.rotate_left(first);
         let hints = self.gossip.ledger_nodes();
+        let leader = hints.first().copied();
         let members = self.server_metrics().membership_config.nodes().map(|(member, _)| member.0).collect::<Vec<_>>();
         for node in hints.into_iter().chain(members) {
             if !sources.contains(&node) {
@@ -155,6 +160,9 @@ impl Inner {
             }
         }
         sources.retain(|node| *node != self.me && !self.is_witness(*node));
+        if sources.len() >= FULL_GROUP && sources.first() == leader.as_ref() {
+            sources.rotate_left(1 + usize::from(self.me.0[1]) % (FULL_GROUP - 1));
+        }
         sources
     }
 
@@ -299,11 +307,14 @@ pub(super) async fn follow_feed(inner: Weak<Inner>) {
 }
 
 /// Notifies watchers of newly applied entries. Each notification makes all watchers read the state, so bursts are
-/// coalesced with a pause that grows with the write rate. The first entry is announced immediately.
+/// coalesced with a pause that grows with the write rate. Idle time counts towards later pauses, so that the entries
+/// that create and place one machine are announced immediately.
 pub(super) async fn notify_watchers(inner: Weak<Inner>) {
     let Some(mut applied) = inner.upgrade().map(|ledger| ledger.shared.applied.subscribe()) else { return };
     let mut previous = *applied.borrow();
+    let (mut idle_credit, mut idle_since) = (Duration::ZERO, Instant::now());
     while applied.changed().await.is_ok() {
+        idle_credit = (idle_credit + idle_since.elapsed()).min(NOTIFY_PAUSE * 3);
         let index = *applied.borrow_and_update();
         let Some(ledger) = inner.upgrade() else { return };
         ledger.announce_index(index);
@@ -311,6 +322,11 @@ pub(super) async fn notify_watchers(inner: Weak<Inner>) {
         drop(ledger);
         let entries = u32::try_from(index.saturating_sub(previous)).unwrap_or(u32::MAX);
         previous = index;
-        sleep((NOTIFY_PAUSE_PER_ENTRY * entries).clamp(NOTIFY_PAUSE, NOTIFY_PAUSE_MAX)).await;
+        let pause = (NOTIFY_PAUSE_PER_ENTRY * entries).clamp(NOTIFY_PAUSE, NOTIFY_PAUSE_MAX);
+        match idle_credit.checked_sub(pause) {
+            Some(rest) => idle_credit = rest,
+            None => sleep(pause).await,
+        }
+        idle_since = Instant::now();
     }
 }
