@@ -33,10 +33,9 @@ use crate::state::{RoleRecord, Settings, SettingsExtension, State, StateDelta, T
 
 pub(crate) use changes::{Changes, Checkpoint};
 pub(crate) use delta::{Update, encode_state_delta, update_state};
+pub use ingress::{IngressRoute, IngressRouteV1, IngressView, LoginV1, RouteOptionsV1};
 pub(crate) use ingress_table::{IngressDelta, IngressTable};
 pub(crate) use networks::DELTA_LEVEL;
-pub(crate) use view_delta::{ViewChange, ViewDelta};
-pub use ingress::{IngressRoute, IngressRouteV1, IngressView, LoginV1, RouteOptionsV1};
 pub use networks::{Neighbour, NeighbourV1, NetworkExtras, NetworkExtrasV1, NetworkView};
 pub use overlay::{NetworkUpdate, OverlayCursor, OverlayUpdate};
 pub(crate) use ports::port_owners;
@@ -44,6 +43,7 @@ use ports::{IngressListenersV1, PORT_OWNERS_LEVEL};
 pub use ports::{PortOwner, PortOwnerV1};
 pub(crate) use saved::{DELTAS_FILE, FILE, SavedDeltas};
 pub use services::{NetworkService, NetworkServiceV1};
+pub(crate) use view_delta::{ViewChange, ViewDelta};
 
 /// A node with a Raft replica.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -109,8 +109,13 @@ fn machines_for_node(state: &State, node: NodeId) -> impl Iterator<Item = &Machi
 }
 
 pub(crate) fn networks_for_node(state: &State, node: NodeId) -> BTreeSet<Vni> {
-    let vnis = machines_for_node(state, node).flat_map(|machine| &machine.interfaces).map(|interface| interface.vni);
-    vnis.chain(networks::vpn_networks(state, node)).compact_collect()
+    attached_networks(state, node).compact_collect()
+}
+
+/// May repeat a network.
+fn attached_networks(state: &State, node: NodeId) -> impl Iterator<Item = Vni> {
+    let counts = state.index.claims.get(&node).into_iter().flat_map(|claims| claims.networks.iter());
+    counts.map(|(vni, _)| *vni).chain(networks::vpn_networks(state, node))
 }
 
 fn bounds_for_node(state: &State, node: NodeId) -> BTreeMap<Name, TenantBounds> {
@@ -238,7 +243,8 @@ impl FeedView {
     fn set_head(&mut self, head: FeedView) {
         let FeedView { machines, volumes, bounds, networks, published_ports, port_owners, ingress_listeners, .. } =
             std::mem::take(self);
-        *self = FeedView { machines, volumes, bounds, networks, published_ports, port_owners, ingress_listeners, ..head };
+        *self =
+            FeedView { machines, volumes, bounds, networks, published_ports, port_owners, ingress_listeners, ..head };
     }
 
     /// Number of neighbours and services in all networks.

@@ -12,7 +12,7 @@ use super::delta::encode_delta;
 use super::ports::{ingress_listeners, owners_of};
 use super::sorted::{patch, reduce};
 use super::{
-    FeedView, Neighbour, NetworkService, NetworkView, PortOwner, PublishedPort, bounds_for_node, machines_for_node,
+    FeedView, Neighbour, NetworkService, NetworkView, PortOwner, PublishedPort, attached_networks, bounds_for_node,
     networks_for_node, port_owners, published_port, volumes_for_node,
 };
 use crate::state::{State, Topic};
@@ -66,6 +66,12 @@ fn position_of(networks: &[NetworkView], vni: Vni) -> Option<usize> {
     networks.iter().position(|it| it.network.vni == vni)
 }
 
+/// Whether `node` has a machine in one of the networks of `machine`.
+fn shares_network(state: &State, node: NodeId, machine: &MachineRecord) -> bool {
+    let Some(claims) = state.index.claims.get(&node) else { return false };
+    claims.networks.iter().any(|(vni, _)| machine.interfaces.iter().any(|interface| interface.vni == *vni))
+}
+
 impl ViewDelta {
     /// Returns `None` if the node's view is unchanged.
     pub(crate) fn between(base: &Checkpoint, head: &Checkpoint, changes: &Changes, node: NodeId) -> Option<Self> {
@@ -75,12 +81,24 @@ impl ViewDelta {
         if is_own {
             delta.diff_machines(old, new, changes, node);
         }
-        if is_own || changes.affects_bounds {
+        // A tenant can enter or leave the view only with a machine. One that shares a network is not its only machine.
+        let is_alone = |machine: &MachineRecord, other: &State| {
+            !other.index.has_claim(node, machine.id) && !shares_network(other, node, machine)
+        };
+        let reuses_id = |it: &MachineRecord| old.machines.get(&it.id).is_some_and(|before| before.tenant != it.tenant);
+        if changes.affects_bounds
+            || delta.added.machines.iter().any(reuses_id)
+            || delta.removed.machines.iter().any(|machine| is_alone(machine, new))
+        {
             let (mut before, mut after) = (bounds_for_node(old, node), bounds_for_node(new, node));
             after.retain(|tenant, bounds| before.remove(tenant).as_ref() != Some(&*bounds));
             (delta.removed.bounds, delta.added.bounds) = (before, after);
+        } else {
+            let tenants = delta.added.machines.iter().filter(|it| is_alone(it, old)).map(|it| &it.tenant);
+            delta.added.bounds.extend(tenants.filter_map(|tenant| Some((tenant.clone(), new.bounds_of(tenant)?))));
         }
-        if is_own || changes.affects_networks() {
+        let has_changed = |vni: Vni| changes.contains(Topic::Network(vni));
+        if is_own || (changes.affects_networks() && attached_networks(new, node).any(has_changed)) {
             delta.diff_networks(old, new, changes, node);
         }
         if changes.contains(Topic::Ports) || changes.affects_bounds {
@@ -99,9 +117,14 @@ impl ViewDelta {
 
     fn diff_machines(&mut self, old: &State, new: &State, changes: &Changes, node: NodeId) {
         for (side, state) in [(&mut self.removed, old), (&mut self.added, new)] {
-            let changed = machines_for_node(state, node).filter(|it| changes.machines.binary_search(&it.id).is_ok());
-            side.machines = changed.cloned().collect();
-            side.volumes = volumes_for_node(state, node);
+            let Some(claims) = state.index.claims.get(&node) else { continue };
+            let ids = claims.owned.iter().chain(&claims.reserved);
+            let changed = ids.filter(|id| changes.machines.binary_search(id).is_ok());
+            side.machines = changed.filter_map(|id| state.machines.get(id)).cloned().collect();
+        }
+        let has_mounts = |side: &FeedView| side.machines.iter().any(|it| it.spec.options.mounts().next().is_some());
+        if changes.contains(Topic::Volumes) || has_mounts(&self.removed) || has_mounts(&self.added) {
+            (self.removed.volumes, self.added.volumes) = (volumes_for_node(old, node), volumes_for_node(new, node));
         }
         reduce(&mut self.removed.machines, &mut self.added.machines, &machine_order(node));
         reduce(&mut self.removed.volumes, &mut self.added.volumes, &volume_order);
@@ -221,7 +244,8 @@ fn diff_network(old: &State, new: &State, changes: &Changes, vni: Vni) -> Option
         let mut view = NetworkView::without_members(state, network);
         let machines = changes.machines_in(network.vni).filter_map(|id| state.machines.get(id));
         view.neighbours.extend(machines.filter_map(|machine| Neighbour::of(state, machine, network.vni)));
-        let keys = changes.services.iter().filter(|(tenant, _)| *tenant == network.tenant);
+        let first = changes.services.partition_point(|(tenant, _)| *tenant < network.tenant);
+        let keys = changes.services[first..].iter().take_while(|(tenant, _)| *tenant == network.tenant);
         view.services.extend(keys.filter_map(|key| NetworkService::of(state, state.services.get(key)?, network)));
         view
     };

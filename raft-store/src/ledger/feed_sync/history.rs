@@ -131,6 +131,10 @@ impl History {
         changes
     }
 
+    pub(super) fn client_count(&self) -> usize {
+        self.clients.len()
+    }
+
     /// Retains a blob for its remaining pages. Returns false if other downloads have to finish first.
     pub(super) fn start_download(&mut self, key: (NodeId, SubjectV1), blob: &Blob, now: Instant) -> bool {
         self.client(key, now).downloads.truncate(DOWNLOADS_PER_CLIENT - 1);

@@ -27,6 +27,9 @@ use crate::witness;
 
 /// Shortest interval between the checkpoints that long polls share.
 const POLL_TICK: Duration = Duration::from_millis(25);
+/// With many clients the interval grows, because each distinct pair of checkpoints costs a comparison.
+const POLL_TICK_PER_CLIENT: Duration = Duration::from_millis(2);
+const POLL_TICK_MAX: Duration = Duration::from_millis(150);
 /// A long poll returns after this many entries, which keeps the client's position within every member's history.
 const POLL_ENTRIES_MAX: u64 = 2_048;
 /// Maximum entries replayed for one request.
@@ -83,15 +86,25 @@ impl Inner {
         }
     }
 
+    fn poll_tick(&self) -> Duration {
+        (POLL_TICK_PER_CLIENT * self.history().client_count() as u32).clamp(POLL_TICK, POLL_TICK_MAX)
+    }
+
+    /// Whether this member has so many clients that all requests for views have to share checkpoints.
+    fn is_crowded(&self, request: &PageRequestV1) -> bool {
+        request.subject == SubjectV1::View && self.poll_tick() > POLL_TICK
+    }
+
     /// The live state. A long poll also accepts the current tick's checkpoint, so that all polls share one comparison.
     fn head(&self, request: &PageRequestV1, min_index: u64) -> Head {
         // Read the age first, so that it also holds for the checkpoint.
         let (current_at, position) = (self.current_at(), self.shared.read().position());
+        let (tick, may_share) = (self.poll_tick(), request.wait_ms > 0 || self.is_crowded(request));
         let mut history = self.history();
-        let is_in_tick = history.head.as_ref().is_some_and(|head| head.taken_at.elapsed() < POLL_TICK);
+        let is_in_tick = history.head.as_ref().is_some_and(|head| head.taken_at.elapsed() < tick);
         match &history.head {
             Some(head) if head.checkpoint.at == position => return Head { current_at, ..head.clone() },
-            Some(head) if is_in_tick && request.wait_ms > 0 && head.checkpoint.at.1 >= min_index => {
+            Some(head) if is_in_tick && may_share && head.checkpoint.at.1 >= min_index => {
                 return head.clone();
             }
             _ => {}
@@ -206,6 +219,10 @@ impl Inner {
         let deadline = Instant::now() + Duration::from_millis(page.wait_ms).min(FEED_WAIT);
         let min_index = page.known_at.1.max(page.min_index);
         let has_caught_up = self.wait_applied(min_index, Instant::now() + PAGE_TIMEOUT / 2).await.is_ok();
+        let outdated = self.history().head.as_ref().filter(|it| it.checkpoint.at.1 < min_index).map(|it| it.taken_at);
+        if let Some(taken_at) = outdated.filter(|_| self.is_crowded(page)) {
+            sleep_until(taken_at + self.poll_tick()).await;
+        }
         let head = self.head(page, min_index);
         if !has_caught_up || head.checkpoint.at < page.known_at {
             return Err(Refusal::new(
@@ -251,6 +268,10 @@ impl Inner {
             if !base.precedes(&head.checkpoint) {
                 return (head, None);
             }
+            if base.at != head.checkpoint.at && self.is_crowded(&request.page) {
+                let _first = self.feed.delta_queue.lock().await;
+                tokio::task::yield_now().await;
+            }
             if let Some(delta) = self.encode_delta(request, &base, &head.checkpoint) {
                 self.history().stats.deltas += 1;
                 return (head, Some(delta));
@@ -261,8 +282,8 @@ impl Inner {
             // The client's data is the same at both positions.
             base = head.checkpoint;
             is_over = self.wait_applied(base.at.1 + 1, deadline).await.is_err();
-            if head.taken_at.elapsed() < POLL_TICK {
-                sleep_until(head.taken_at + POLL_TICK).await;
+            if head.taken_at.elapsed() < self.poll_tick() {
+                sleep_until(head.taken_at + self.poll_tick()).await;
             }
         }
     }
