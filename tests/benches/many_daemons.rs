@@ -1,20 +1,20 @@
 //! Grows one cluster of real daemons from 10 to 150 nodes on this host, and measures their idle cost on the way.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use smartnode_tests::Cluster;
 use smartnode_tests::report::{Goal, Row, Statistic, Summary};
 
 use crate::ProgressLog;
-use crate::idle::{IdleUsage, sample_nodes};
+use crate::idle::{IdleUsage, pause, sample_nodes};
 use crate::nodes::{list_nodes, ms_since, until};
 
 const SMALL: usize = 10;
 const LARGE: usize = 100;
 const LARGEST: usize = 150;
-/// Nodes that join at the same time.
-const JOIN_BATCH: usize = 5;
+/// A join costs every member a handshake, and all members share this host's cores.
+const JOIN_PAUSE_PER_NODE: Duration = Duration::from_millis(8);
 /// Nodes are compared within these groups, because most of ten nodes are in Raft and most of a hundred are not.
 const GROUPS: [&str; 3] = ["spare", "follower", "leader"];
 
@@ -31,13 +31,11 @@ fn check_arp_table() -> Result<()> {
 
 fn grow(cluster: &mut Cluster, nodes: usize, log: &ProgressLog) -> Result<()> {
     let (token, started) = (cluster.create_token(nodes as u32), Instant::now());
-    for first in (cluster.lab.hosts().len()..nodes).step_by(JOIN_BATCH) {
-        let batch = first..nodes.min(first + JOIN_BATCH);
-        for at in batch.clone() {
-            cluster.lab.add_host()?;
-            cluster.join(at, &token);
-        }
-        batch.for_each(|at| cluster.wait_ready(at));
+    for at in cluster.lab.hosts().len()..nodes {
+        cluster.lab.add_host()?;
+        cluster.join(at, &token);
+        cluster.wait_ready(at);
+        pause("the members connect to the new node", JOIN_PAUSE_PER_NODE * at as u32);
     }
     cluster.wait_members(nodes);
     log.info(&format!("{nodes} nodes after {:.1?}", started.elapsed()));
@@ -120,6 +118,7 @@ pub(crate) fn bench(log: &ProgressLog) -> Result<Vec<Row>> {
     alive.add_note(format!(
         "Together they use {cpu:.0} % of a core and {memory:.0} MiB of anonymous memory, and logged {deaths} false deaths"
     ));
+    alive.add_note("The nodes joined one at a time, about one per second");
     Ok(vec![
         alive,
         growth_row("daemons-cpu", "CPU usage", "%", [&small, &large], |it| it.cpu_percent),

@@ -48,7 +48,7 @@ impl Task {
 
     /// Runs once per interval.
     pub(super) fn contact_peers(&self, handle: &ChitchatHandle, chitchat: &Chitchat) {
-        let count = self.shared.pace().tick();
+        let count = self.shared.pace().tick(self.last_versions.len());
         // Old releases evict a node whose heartbeats stop, and only rounds carry heartbeats.
         if self.has_old_peers || self.knows_no_peer() {
             self.start_random_rounds(handle);
@@ -75,7 +75,7 @@ impl Task {
         for (from, notice) in self.shared.take_notices() {
             match notice {
                 Notice::Checksum(checksum) => {
-                    if checksum != self.checksum(chitchat) && self.shared.pace().admit_round() {
+                    if checksum != self.checksum(chitchat) && self.shared.pace().admit_round(self.last_versions.len()) {
                         start_round(handle, from);
                     }
                 }

@@ -7,7 +7,11 @@ const ACTIVE_INTERVALS: u32 = 3;
 /// An idle node sends one checksum per this many intervals.
 const IDLE_INTERVALS: u64 = 2;
 /// Above this many received updates per interval, rounds are cheaper, because each carries many changes.
-const UPDATES_MAX: u32 = 16;
+const UPDATES_MAX: u32 = 64;
+/// A round costs one credit per node, within the next two limits, so larger clusters run fewer of their larger rounds.
+const CREDITS_PER_INTERVAL: usize = 30;
+const ROUND_COST_MIN: usize = CREDITS_PER_INTERVAL / FAN_OUT;
+const ROUND_COST_MAX: usize = 3 * CREDITS_PER_INTERVAL;
 /// Intervals between searches for obsolete chitchat entries.
 const COMPACTION_INTERVALS: u64 = 60;
 
@@ -15,7 +19,7 @@ const COMPACTION_INTERVALS: u64 = 60;
 pub(super) struct Pace {
     intervals: u64,
     active_intervals: u32,
-    rounds: usize,
+    spent_credits: usize,
     updates: u32,
     previous_updates: u32,
 }
@@ -31,18 +35,24 @@ impl Pace {
     }
 
     /// Starts an interval. Returns the number of peers that get a checksum.
-    pub(super) fn tick(&mut self) -> usize {
+    pub(super) fn tick(&mut self, nodes: usize) -> usize {
         self.intervals += 1;
-        let peers = if self.is_active() { FAN_OUT } else { self.intervals.is_multiple_of(IDLE_INTERVALS).into() };
+        let fan_out = if nodes > CREDITS_PER_INTERVAL { 1 } else { FAN_OUT };
+        let peers = if self.is_active() { fan_out } else { self.intervals.is_multiple_of(IDLE_INTERVALS).into() };
         self.active_intervals = self.active_intervals.saturating_sub(1);
-        (self.rounds, self.previous_updates) = (0, std::mem::take(&mut self.updates));
+        self.spent_credits = self.spent_credits.saturating_sub(CREDITS_PER_INTERVAL);
+        self.previous_updates = std::mem::take(&mut self.updates);
         peers
     }
 
-    /// Whether a differing checksum may start another round in this interval.
-    pub(super) fn admit_round(&mut self) -> bool {
-        self.rounds += 1;
-        self.rounds <= FAN_OUT
+    /// Whether a differing checksum may start another round now.
+    pub(super) fn admit_round(&mut self, nodes: usize) -> bool {
+        let cost = nodes.clamp(ROUND_COST_MIN, ROUND_COST_MAX);
+        let is_admitted = self.spent_credits + cost <= FAN_OUT * cost;
+        if is_admitted {
+            self.spent_credits += cost;
+        }
+        is_admitted
     }
 
     pub(super) fn count_update(&mut self) {
@@ -56,5 +66,23 @@ impl Pace {
 
     pub(super) fn is_compaction_due(&self) -> bool {
         self.intervals.is_multiple_of(COMPACTION_INTERVALS)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lasting_disagreement_starts_fewer_rounds_in_larger_clusters() {
+        let rounds_per_minute = |nodes: usize| {
+            let (mut pace, mut rounds) = (Pace::default(), 0);
+            for _ in 0..60 {
+                pace.tick(nodes);
+                rounds += (0..10).filter(|_| pace.admit_round(nodes)).count();
+            }
+            rounds
+        };
+        assert_eq!([3, 30, 500].map(rounds_per_minute), [180, 62, 22]);
     }
 }

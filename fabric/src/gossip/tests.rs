@@ -236,13 +236,15 @@ async fn change_spreads_within_seconds_if_its_node_reaches_only_one_peer() {
 #[tokio::test(start_paused = true)]
 async fn burst_of_changes_falls_back_to_rounds() {
     let (_fabric, nodes) = idle_cluster(20).await;
-    (2..=20).for_each(|n| publish_load(&nodes, n, 777));
-    tokio::time::sleep(INTERVAL / 20).await;
+    for load_millis in 770..=777 {
+        (2..=20).for_each(|n| publish_load(&nodes, n, load_millis));
+        tokio::time::sleep(INTERVAL / 20).await;
+    }
     let before = nodes[0].counters().messages_out;
     publish_load(&nodes, 1, 777);
     tokio::time::sleep(INTERVAL / 20).await;
     assert!(nodes[0].counters().messages_out - before < 19);
-    tokio::time::sleep(5 * INTERVAL).await;
+    tokio::time::sleep(8 * INTERVAL).await;
     assert!((1..=20).all(|n| all_have_load(&nodes, n, 777)));
 }
 

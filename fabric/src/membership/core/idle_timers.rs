@@ -9,6 +9,9 @@ use crate::ids::NodeId;
 use crate::membership::identity::Identity;
 use crate::membership::timing::GOSSIP_PERIOD;
 
+/// In a larger cluster, an unhealthy node repeats its updates less often. Deaths and joins are still gossiped at once.
+const SMALL_CLUSTER_MEMBERS_MAX: usize = 32;
+
 #[derive(Debug, Default)]
 pub(super) struct IdleTimers {
     /// The gossip timer, while there are no updates.
@@ -25,11 +28,16 @@ struct Probe {
 }
 
 impl Core {
-    pub(super) fn schedule_foca_timer(&mut self, now: Now, after: Duration, timer: FocaTimer<Identity>) {
+    pub(super) fn schedule_foca_timer(&mut self, now: Now, mut after: Duration, timer: FocaTimer<Identity>) {
         let probed = match &timer {
             FocaTimer::PeriodicGossip(token) if self.foca.updates_backlog() == 0 => {
                 self.idle_timers.suspended_gossip = Some(*token);
                 return;
+            }
+            // An overload raises suspicions, and gossip about them at the full rate would sustain the overload.
+            FocaTimer::PeriodicGossip(_) if self.members.len() > SMALL_CLUSTER_MEMBERS_MAX => {
+                after *= 1 + u32::from(self.health.multiplier());
+                None
             }
             FocaTimer::SendIndirectProbe { probed_id, .. } => Some(probed_id.node),
             _ => None,
