@@ -304,6 +304,10 @@ impl Lab {
 
     /// Kills all of the lab's processes and removes its namespaces. The caller removes the files in the root directory.
     pub fn tear_down(&mut self) {
+        // Kill all daemons first, or the survivors would keep the host busy with handling each death.
+        for daemon in self.hosts.iter_mut().filter_map(|host| host.daemon.as_mut()) {
+            let _ = daemon.kill();
+        }
         for index in 0..self.hosts.len() {
             self.kill_host(index);
             processes::remove_leftovers(&self.hosts[index].data_dir);
