@@ -303,6 +303,10 @@ impl Inner {
     /// known, because they have no leader contact and the leader rejects requests relayed by a worker.
     pub(super) fn pick_relay(&self, leader: NodeId) -> Option<NodeId> {
         let alive = self.gossip.alive();
+        if !alive.contains(&leader) {
+            // Otherwise every later request would wait for the dead leader first, and then succeed through a relay.
+            self.forget_leader(leader);
+        }
         let members = self.other_members();
         let mut relays = if members.is_empty() { self.feed_sources() } else { members };
         relays.retain(|node| *node != leader && alive.contains(node));

@@ -12,12 +12,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use fabric::ids::{Digest, MachineId, NodeId, OperationId, VolumeId};
 use fabric::model::check::addresses_overlap;
 use fabric::model::{
-    Capacity, Desired, MachineRecord, MachineSpec, Name, Placement, PortKind, Resources, SERVICE_LABEL, ServiceRecord,
-    Vni,
+    Capacity, Desired, MachineRecord, MachineSpec, Name, Placement, PortKind, SERVICE_LABEL, ServiceRecord, Vni,
 };
 use fabric::reason;
 use fabric::rpc::Refusal;
@@ -37,6 +37,8 @@ pub struct NodeClaims {
     pub owned: OrdSet<MachineId>,
     /// Machines that another node owns, but that are moving to or from this node.
     pub reserved: OrdSet<MachineId>,
+    /// The networks of all these machines, sorted, each with its number of machines.
+    pub(crate) networks: Arc<Vec<(Vni, u32)>>,
     /// Total guaranteed CPU, in millicores.
     pub cpu_millis: u64,
     /// Total guaranteed memory.
@@ -44,6 +46,19 @@ pub struct NodeClaims {
 }
 
 impl NodeClaims {
+    fn count_networks(&mut self, machine: &MachineRecord, add: bool) {
+        for interface in &machine.interfaces {
+            let networks = Arc::make_mut(&mut self.networks);
+            match (networks.binary_search_by_key(&interface.vni, |(vni, _)| *vni), add) {
+                (Ok(at), true) => networks[at].1 += 1,
+                (Err(at), true) => networks.insert(at, (interface.vni, 1)),
+                (Ok(at), false) if networks[at].1 > 1 => networks[at].1 -= 1,
+                (Ok(at), false) => _ = networks.remove(at),
+                (Err(_), false) => {}
+            }
+        }
+    }
+
     /// Subtracts the claims from `capacity`. Disk space is unchanged, because machines do not reserve it.
     pub fn remaining(&self, capacity: Capacity) -> Capacity {
         Capacity {
@@ -153,19 +168,23 @@ fn hosts_of(spec: &MachineSpec) -> impl Iterator<Item = String> + '_ {
 }
 
 impl Index {
-    fn claim(&mut self, node: NodeId, id: MachineId, resources: &Resources, owned: bool) {
+    fn claim(&mut self, node: NodeId, machine: &MachineRecord, owned: bool) {
+        let (id, resources) = (machine.id, &machine.spec.resources);
         let claims = self.claims.entry(node).or_default();
         let set = if owned { &mut claims.owned } else { &mut claims.reserved };
         if set.insert(id).is_none() {
+            claims.count_networks(machine, true);
             claims.cpu_millis = claims.cpu_millis.saturating_add(u64::from(resources.cpu_millis));
             claims.memory_bytes = claims.memory_bytes.saturating_add(resources.memory_bytes);
         }
     }
 
-    fn unclaim(&mut self, node: NodeId, id: MachineId, resources: &Resources, owned: bool) {
+    fn unclaim(&mut self, node: NodeId, machine: &MachineRecord, owned: bool) {
+        let (id, resources) = (machine.id, &machine.spec.resources);
         let Some(claims) = self.claims.get_mut(&node) else { return };
         let set = if owned { &mut claims.owned } else { &mut claims.reserved };
         if set.remove(&id).is_some() {
+            claims.count_networks(machine, false);
             claims.cpu_millis = claims.cpu_millis.saturating_sub(u64::from(resources.cpu_millis));
             claims.memory_bytes = claims.memory_bytes.saturating_sub(resources.memory_bytes);
         }
@@ -181,9 +200,9 @@ impl Index {
         }
         match &machine.placement {
             Some(placement) => {
-                self.claim(placement.node, machine.id, &machine.spec.resources, true);
+                self.claim(placement.node, machine, true);
                 for node in reserved_nodes(placement) {
-                    self.claim(node, machine.id, &machine.spec.resources, false);
+                    self.claim(node, machine, false);
                 }
             }
             None if machine.desired == Desired::Running => drop(self.unplaced.insert(machine.id)),
@@ -199,9 +218,9 @@ impl Index {
             _ => {}
         }
         if let Some(placement) = &machine.placement {
-            self.unclaim(placement.node, machine.id, &machine.spec.resources, true);
+            self.unclaim(placement.node, machine, true);
             for node in reserved_nodes(placement) {
-                self.unclaim(node, machine.id, &machine.spec.resources, false);
+                self.unclaim(node, machine, false);
             }
         }
     }

@@ -26,6 +26,8 @@ use crate::ProgressLog;
 pub(super) const WORKER_THREAD: &str = "workers";
 /// Each node with a replica has its own thread, like a daemon. The workers share these.
 const WORKER_THREADS: usize = 8;
+/// Workers that download their first view at the same time.
+const STARTING_WORKERS: usize = 8;
 const CLIENTS: usize = 64;
 const WAIT_LIMIT: Duration = Duration::from_secs(300);
 
@@ -63,8 +65,11 @@ impl LightCluster {
         log.info("all replicas are current");
         for at in REPLICA_NODES..nodes {
             cluster.start(at)?;
-            cluster.wait_current(at);
+            let earlier = &cluster.nodes[&(at - STARTING_WORKERS)].ledger;
+            let has_view = || earlier.read(|state| state.nodes.contains_key(&earlier.node()));
+            poll::within("a worker has its view", WAIT_LIMIT, || has_view().then_some(()));
         }
+        (REPLICA_NODES..nodes).for_each(|at| cluster.wait_current(at));
         cluster.nodes.values_mut().for_each(|node| node.start_tasks(&cluster.network));
         Ok(cluster)
     }

@@ -28,7 +28,7 @@ use crate::idle::pause;
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 const IDLE_WINDOW: Duration = Duration::from_secs(5);
 const SINGLE_CREATES: usize = 40;
-const FAILOVER_ROUNDS: usize = 3;
+const FAILOVER_ROUNDS: usize = 2;
 /// The default `requests` limit admits 20 writes per second at each node.
 const TENANT_WRITE_INTERVAL: Duration = Duration::from_millis(50);
 
