@@ -263,7 +263,7 @@ pub(crate) fn bench_reads(log: &ProgressLog) -> Result<Vec<Row>> {
     let endpoint = [admin_endpoint(&cluster, 1)?];
     let binary = cluster.path("smartnode-0.3");
     external_files::unpack_release("f84ac8b", &binary);
-    let released = cluster_of_binary(&binary, READERS, "breado")?;
+    let released = cluster_of_binary(&binary, READERS, "brdo")?;
     let (released_endpoint, mut released_rates) = ([admin_endpoint(&released, 1)?], Vec::new());
     let etcd = Etcd::new(3, "eread").map_err(|error| format!("{error:#}"));
     let (mut rates, mut tails, mut failed) = (Vec::new(), Vec::new(), None);
