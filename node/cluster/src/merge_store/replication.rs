@@ -188,6 +188,17 @@ impl MergeStore {
         }
     }
 
+    /// Returns whether `work` succeeded. Stops once the peer is down, because waiting for a fetch to time out would
+    /// delay readiness and the exchanges with all other peers.
+    async fn finish_while_alive(&self, peer: NodeId, mut work: BoxFuture<Result<Message, Refusal>>) -> bool {
+        while self.0.env.is_alive(peer) {
+            if let Ok(result) = timeout(TICK, &mut work).await {
+                return result.is_ok();
+            }
+        }
+        false
+    }
+
     /// Transfers changes from or to all `peers` concurrently, and returns those that finished within `limit`. An
     /// unfinished transfer keeps its progress.
     fn transfer(&self, direction: Direction, peers: Vec<NodeId>, limit: Duration) -> BoxFuture<Vec<NodeId>> {
@@ -198,7 +209,7 @@ impl MergeStore {
             };
             let store = self.clone();
             Box::pin(async move {
-                let is_done = matches!(timeout(limit, work).await, Ok(Ok(_)));
+                let is_done = matches!(timeout(limit, store.finish_while_alive(peer, work)).await, Ok(true));
                 store.in_sync().retain(|node| is_done || *node != peer);
                 is_done.then_some(peer)
             })
