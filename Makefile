@@ -1,6 +1,6 @@
 # Two commands do all their own set-up on a fresh Debian 12 with Rust: `make demo` and `make test`.
 
-.PHONY: help demo demo-release test test-e2e unit lint check-arm64 test-all proofs test-console test-api test-guests chaos chaos-vm bench bench-overlay peers build package test-package sim swarm mutants fuzz fmt setup tools browser clients virtual clean
+.PHONY: help demo demo-release test test-e2e unit lint check-arm64 test-all proofs test-console test-api test-guests chaos chaos-vm bench bench-check bench-overlay peers build package test-package sim swarm mutants fuzz fmt setup tools browser clients virtual clean
 
 # Checks the host, then installs the given groups of scripts/setup.
 prepare = @./scripts/preflight $@ $(1) && ./scripts/setup $(1)
@@ -73,9 +73,14 @@ test-api: ## check the API against its OpenAPI document with Schemathesis (root)
 
 bench: ## benchmark against etcd, serf, LXD and podman; ROW=name for one row, RECORD=1 writes docs/figures.md
 	@./scripts/setup packages peers browser virtual releases
-	cargo build --release --locked -p smartnode
+	./scripts/build
 	cargo build --profile swarm --locked -p smartnode-sim
 	cargo bench --locked -p smartnode-tests --bench fabric -- $(ROW) $(if $(RECORD),--record)
+
+bench-check: ## fail if a headline figure is over 15% worse than in the previous release (root); BASELINE=binary for another
+	@./scripts/setup packages $(if $(BASELINE),,baseline)
+	./scripts/build
+	cargo bench --locked -p smartnode-tests --bench fabric -- --check $(abspath $(BASELINE))
 
 bench-overlay: ## benchmark overlay networks against other tunnels; RECORD=1 writes docs/figures.md
 	@./scripts/setup packages tunnels

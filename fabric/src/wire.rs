@@ -119,7 +119,9 @@ pub fn encoded_len<T: Record>(value: &T) -> usize {
 }
 
 fn serialize_body<T: Record>(value: &T) -> rkyv::util::AlignedVec {
-    rkyv::to_bytes::<rancor::Error>(value).expect("serializing into memory cannot fail")
+    // Most records fit, and growing from zero took as long as serializing them.
+    let buffer = AlignedVec::<16>::with_capacity(1024);
+    rkyv::api::high::to_bytes_in::<_, rancor::Error>(value, buffer).expect("serializing into memory cannot fail")
 }
 
 fn build_frame(record_type: u16, version: u16, body: &[u8]) -> Vec<u8> {

@@ -67,42 +67,6 @@ impl<'a> ServiceEvent<'a> {
     }
 }
 
-/// `kind=KIND code=CODE since=MS [muted-for=TENANT] [only-for=TENANT]; REASON`, the details of an alert notice.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AlertDetails<'a> {
-    pub kind: &'a str,
-    pub code: &'a str,
-    pub since_ms: u64,
-    pub muted_for: Option<&'a str>,
-    pub only_for: Option<&'a str>,
-    pub reason: &'a str,
-}
-
-impl<'a> AlertDetails<'a> {
-    /// Returns `None` for entries written below feature level 5, whose details are free text.
-    pub fn parse(details: &'a str) -> Option<Self> {
-        let (fields, reason) = details.split_once("; ").filter(|_| details.starts_with("kind="))?;
-        let field = |prefix: &str| fields.split(' ').find_map(|field| field.strip_prefix(prefix));
-        Some(AlertDetails {
-            kind: field("kind=")?,
-            code: field("code=")?,
-            since_ms: field("since=")?.parse().ok()?,
-            muted_for: field("muted-for="),
-            only_for: field("only-for="),
-            reason,
-        })
-    }
-}
-
-impl Display for AlertDetails<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "kind={} code={} since={}", self.kind, self.code, self.since_ms)?;
-        self.muted_for.map_or(Ok(()), |tenant| write!(f, " muted-for={tenant}"))?;
-        self.only_for.map_or(Ok(()), |tenant| write!(f, " only-for={tenant}"))?;
-        write!(f, "; {}", self.reason)
-    }
-}
-
 /// The target of a `dedicate-node` entry: `NODE` or `NODE CHANGE`.
 pub struct DedicationTarget;
 

@@ -50,6 +50,7 @@ fn run_all_decoders(body: &[u8]) {
     }
     crate::ledger::fuzz_decoders(body);
     let _ = FeedView::decode(((0, 0), 0), body);
+    let _ = (crate::feed::Update::parse(body), crate::feed::IngressTable::decode(body));
     assert!(Frames(body).take(body.len() + 2).count() <= body.len() + 1);
 }
 

@@ -637,9 +637,9 @@ impl CommandV1 {
             CommandV1::Setting(ask) => ask.needs_level(),
             CommandV1::TenantPolicy(ask) if ask.sets_level_5_limit() => 5,
             CommandV1::TenantPolicy(ask) if matches!(**ask, TenantPolicyCommand::RequireDedicated { .. }) => 5,
-            CommandV1::Alert(ask) if matches!(**ask, AlertCommand::Notify(_)) => crate::limits::ALERT_NOTICE_LEVEL,
             CommandV1::Alert(_) | CommandV1::Access(_) | CommandV1::Deploy(_) | CommandV1::TenantPolicy(_) => 4,
-            CommandV1::Policy(ask) if matches!(**ask, PolicyCommand::Report(_)) => 5,
+            CommandV1::Policy(ask) if matches!(**ask, PolicyCommand::HandOverSinks { .. }) => 5,
+            CommandV1::Policy(ask) if matches!(**ask, PolicyCommand::ReleaseUsage { .. }) => 5,
             CommandV1::Policy(_) | CommandV1::CreateToken { role: Role::Witness, .. } => 4,
             CommandV1::CreateMachine { spec, .. } if spec.publish.len() > PUBLISHED_PORTS_MAX_LEVEL_2 => {
                 spec.options.needs_level().max(3)

@@ -14,7 +14,7 @@ use fabric::wire::{self, Record, WireError};
 use rkyv::{Archive, Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::command::{AcmeAccount, AlertKey, PolicyKey, SecretKey};
+use crate::command::{AcmeAccount, SecretKey};
 use crate::state::{
     AbsenceRecord, AlertRecord, ApiTokenRecord, AuditEntry, BillLineV1, CaRecord, CertificateRecord, ClosedUsageV1,
     DeploymentRecord, DomainRecord, FormerNodeRecord, IdempotencyRecord, LastBatchV1, MemberRecord, Metering, PayerV1,
@@ -173,13 +173,13 @@ fn body_frames(state: &State, keys: CaKeys) -> impl Iterator<Item = Vec<u8>> + '
         .chain(secret_frames(secrets.values().map(|record| &**record), secret_keys.values(), keys))
         .chain(frames_with_extensions(volumes.values()))
         .chain(ingress_frames(certificates.values().map(|record| &**record), accounts.values(), keys))
-        .chain(frames_with_extensions(alerts.values()))
+        .chain(frames(alerts.values()))
         .chain(frames(members.values()))
         .chain(frames(api_tokens.values()))
         .chain(frames(deployments.values().map(|record| &**record)))
         .chain(frames(volume_origins.values().map(|record| &**record)))
         .chain(frames(tenant_policies.values()))
-        .chain(frames_with_extensions(policies.values().map(|record| &**record)))
+        .chain(frames(policies.values().map(|record| &**record)))
         .chain(metering_frames(metering))
         .chain(frames(domains.values()))
         .chain(frames(responses.iter().map(|response| &**response)))
@@ -245,12 +245,18 @@ impl Reader {
     }
 
     /// Verifies the end marker and returns the state.
-    pub fn finish(mut self) -> Result<State, SnapshotError> {
+    pub fn finish(self) -> Result<State, SnapshotError> {
+        let mut state = self.into_records()?;
+        state.rebuild_index();
+        Ok(state)
+    }
+
+    /// Like [`Reader::finish`], but builds no index.
+    pub(crate) fn into_records(self) -> Result<State, SnapshotError> {
         let Some(end) = self.end else { return Err(SnapshotError::Incomplete("the end marker is missing")) };
         if end.record_count != self.record_count as u64 || end.digest.0 != *self.hash.finalize().as_bytes() {
             return Err(SnapshotError::Incomplete("record count or checksum mismatch"));
         }
-        self.state.rebuild_index();
         Ok(self.state)
     }
 }
@@ -264,8 +270,6 @@ enum RecordKey {
     Service((Name, Name)),
     Tenant(Name),
     Volume(VolumeId),
-    Policy(PolicyKey),
-    Alert(AlertKey),
     /// A record of a type without extensions.
     #[default]
     Other,
@@ -319,18 +323,6 @@ impl State {
             self.volumes.insert(id, volume);
             return Ok(RecordKey::Volume(id));
         }
-        if kind == (PolicyRecord::TYPE, PolicyRecord::VERSION) {
-            let policy: PolicyRecord = wire::decode(frame)?;
-            let key = policy.key.clone();
-            self.policies.insert(key.clone(), policy.into());
-            return Ok(RecordKey::Policy(key));
-        }
-        if kind == (AlertRecord::TYPE, AlertRecord::VERSION) {
-            let alert: AlertRecord = wire::decode(frame)?;
-            let key = alert.key.clone();
-            self.alerts.insert(key.clone(), alert);
-            return Ok(RecordKey::Alert(key));
-        }
         self.load_plain_record(kind, frame)
     }
 
@@ -359,6 +351,8 @@ impl State {
             DeploymentRecord => |r| self.deployments.insert(r.key.clone(), r.into()),
             VolumeOrigin => |r| self.volume_origins.insert(r.volume, r.into()),
             TenantPolicyRecord => |r| self.tenant_policies.insert(r.tenant.clone(), r),
+            PolicyRecord => |r| self.policies.insert(r.key.clone(), r.into()),
+            AlertRecord => |r| self.alerts.insert(r.key.clone(), r),
             DomainRecord => |r| self.domains.insert(r.host.clone(), r),
             IdempotencyRecord => |r| self.push_idempotency_record(r),
             AuditEntry => |r| self.audit.push_back(r.into()),
@@ -375,10 +369,6 @@ impl State {
             RecordKey::Service(key) => self.services.get_mut(&key).ok_or(WireError::Body)?.decode_extension(frame),
             RecordKey::Tenant(name) => self.tenants.get_mut(&name).ok_or(WireError::Body)?.decode_extension(frame),
             RecordKey::Volume(id) => self.volumes.get_mut(&id).ok_or(WireError::Body)?.decode_extension(frame),
-            RecordKey::Alert(key) => self.alerts.get_mut(&key).ok_or(WireError::Body)?.decode_extension(frame),
-            RecordKey::Policy(key) => {
-                std::sync::Arc::make_mut(self.policies.get_mut(&key).ok_or(WireError::Body)?).decode_extension(frame)
-            }
             RecordKey::Other | RecordKey::Unknown => Err(WireError::Body),
         }
     }

@@ -14,7 +14,8 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
 /// Situations that a long swarm must reach when it runs the real node software with all faults.
-pub const SITUATIONS: [&str; 126] = [
+pub const SITUATIONS: [&str; 127] = [
+    "alert-without-quorum",
     "balanced",
     "ca-retired",
     "ca-rotated",

@@ -165,6 +165,9 @@ impl Switch for FakeSwitch {
         self.set_ports(firewalls.iter().map(|firewalls| firewalls.port.clone()));
         Ok(())
     }
+    async fn change_services(&self, _: &[Service], new: &[Service]) -> Result<(), NetworkError> {
+        self.set_services(new).await
+    }
     async fn set_services(&self, services: &[Service]) -> Result<(), NetworkError> {
         let addresses = || services.iter().flat_map(|service| &service.addresses);
         let conflict =

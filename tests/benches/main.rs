@@ -20,6 +20,7 @@ mod ledger;
 mod live_migration;
 mod load;
 mod machines;
+mod many_daemons;
 mod moves;
 mod nat_and_vpn;
 mod node_failures;
@@ -100,6 +101,7 @@ const BENCHMARKS: &[(&str, Benchmark)] = &[
     ("neighbour-buffered", tenant_loads::bench_buffered_writes),
     ("full", full_cluster::bench_simulated_day),
     ("idle", idle::bench_idle_nodes),
+    ("daemons", many_daemons::bench),
     ("busy", idle::bench_false_deaths),
     ("slow", slow_hosts::bench_writes),
     ("simulator", simulator::bench_speed),

@@ -24,6 +24,7 @@ pub mod ports;
 pub mod postgres;
 pub mod project;
 pub mod registry;
+pub mod regression;
 pub mod report;
 pub mod routers;
 pub mod runtimes;

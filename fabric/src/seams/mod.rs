@@ -14,6 +14,8 @@ mod headroom;
 pub mod real;
 mod udp;
 
+pub use redb::StorageBackend;
+
 /// A monotonic clock and a wall clock. Never mix their values.
 pub trait Clock: Debug + Send + Sync {
     /// `CLOCK_BOOTTIME`: monotonic, includes suspend, has an arbitrary origin. Leases are computed from it.

@@ -35,7 +35,7 @@ use fabric::transport::data::{DataPath, DataService, DatagramHandler, PathState}
 
 use self::lane::{Lane, Outgoing};
 use self::token_bucket::TokenBucket;
-use crate::directory::{Endpoint, EndpointError, Network, ROUTER_MAC, RoutedEndpoint};
+use crate::directory::{Endpoint, EndpointError, Entries, Network, ROUTER_MAC, RoutedEndpoint};
 use crate::drops::{Drops, Reason};
 use crate::forward::{self, FrameOrigin, InboundAction, OutboundAction};
 use crate::limits::{
@@ -73,8 +73,9 @@ impl Paths for Transport {
     }
 }
 
-/// The data plane's attachment to one network that has local machines. Replaced whenever the network is updated from
-/// the ledger.
+/// The data plane's attachment to one network that has local machines. An update copies it only if queued frames
+/// still refer to it.
+#[derive(Clone)]
 struct Port {
     network: Network,
     bridge: Arc<dyn Bridge>,
@@ -100,9 +101,9 @@ impl Port {
     /// Announces changed addresses to local machines, which would otherwise keep sending to the previous owner's MAC
     /// for up to a minute.
     fn announce_changes(&self, changed: &[(IpAddr, Mac)], me: NodeId) {
-        for machine in self.network.endpoints().filter(|endpoint| endpoint.node == me) {
-            for (address, mac) in changed.iter().filter(|(_, mac)| *mac != machine.mac) {
-                self.inject(&replies::address_announcement(machine.mac, *address, *mac));
+        for machine in self.network.macs_on(me) {
+            for (address, mac) in changed.iter().filter(|(_, mac)| *mac != machine) {
+                self.inject(&replies::address_announcement(machine, *address, *mac));
             }
         }
     }
@@ -174,6 +175,22 @@ impl Plane {
         let port = Arc::new(Port { network: next, bridge, counts });
         ports.insert(network.vni, port.clone());
         drop(ports);
+        port.announce_changes(&changed, self.0.me);
+        Ok(true)
+    }
+
+    /// Like [`Plane::set_network`], but replaces only the entries `old` by `new`. Unless it returns `Ok(true)`, the
+    /// whole network must be set again.
+    pub fn update_network(&self, vni: Vni, revision: u64, old: &Entries, new: &Entries) -> Result<bool, EndpointError> {
+        let mut ports = self.0.ports.write().unwrap_or_else(PoisonError::into_inner);
+        let Some(port) = ports.get_mut(&vni) else { return Ok(false) };
+        if old == new {
+            return Ok(true);
+        }
+        let Some(mut changed) = Arc::make_mut(port).network.update(revision, old, new)? else { return Ok(false) };
+        let port = port.clone();
+        drop(ports);
+        changed.truncate(ADDRESS_ANNOUNCEMENTS_MAX);
         port.announce_changes(&changed, self.0.me);
         Ok(true)
     }

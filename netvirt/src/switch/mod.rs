@@ -203,7 +203,15 @@ impl Switch {
         links.bring_up(BRIDGE, network.mtu, addresses.chain(resolver)).await?;
         let tap = namespace.within(|| Tap::open(UPLINK)).map_err(kernel_error("create the TAP device"))?;
         links.add_to_bridge(UPLINK, BRIDGE, network.mtu, true).await?;
-        let switch = Switch { name: name.to_owned(), namespace, links, nftables, firewall, tap: Arc::new(tap), network: network.clone() };
+        let switch = Switch {
+            name: name.to_owned(),
+            namespace,
+            links,
+            nftables,
+            firewall,
+            tap: Arc::new(tap),
+            network: network.clone(),
+        };
         let wanted: Vec<String> = ports.iter().map(Port::name).collect();
         for name in switch.port_names().await? {
             let Some(index) = wanted.iter().position(|wanted| *wanted == name) else {
@@ -295,12 +303,7 @@ impl Switch {
     }
 
     /// Routes 127.0.0.11 to this network's gateway, if the machine has an IPv4 address in it.
-    async fn route_to_resolver(
-        &self,
-        port: &Port,
-        inside: &Links,
-        interface: &str,
-    ) -> Result<(), SwitchError> {
+    async fn route_to_resolver(&self, port: &Port, inside: &Links, interface: &str) -> Result<(), SwitchError> {
         let ends =
             port.addresses.iter().find_map(|source| match (source, self.network.subnet_of(*source)?.gateway()?) {
                 (IpAddr::V4(source), IpAddr::V4(gateway)) => Some((*source, gateway)),

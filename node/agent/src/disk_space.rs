@@ -46,7 +46,7 @@ pub(crate) async fn run(agent: Arc<Agent>) {
         tokio::select! {
             biased;
             () = monitor.agent.cluster.shutdown().cancelled() => return,
-            () = tokio::time::sleep(DISK_POLL_INTERVAL) => {}
+            () = smartnode_cluster::poll_delay(&monitor.agent.cluster, DISK_POLL_INTERVAL) => {}
         }
     }
 }

@@ -22,6 +22,7 @@ use fabric::rpc::Refusal;
 use futures_util::future::BoxFuture;
 use raft_store::command::Command;
 use raft_store::lease::LeaseHolder;
+use raft_store::state::Topic;
 use smartnode_cluster::Cluster;
 use smartnode_runtime::{ObservedMachine, Runtime};
 use tokio::sync::{Mutex, watch};
@@ -147,7 +148,7 @@ impl Lease {
 
     /// Renews the lease periodically while this node has machines. Returns on shutdown.
     pub async fn run(self) {
-        let mut ledger = self.cluster.ledger().changed();
+        let mut ledger = self.cluster.ledger().watch(&[Topic::Node(self.cluster.me())]);
         let mut next = Instant::now();
         loop {
             tokio::select! {

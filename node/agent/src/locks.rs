@@ -56,6 +56,11 @@ impl MachineLocks {
         entries.keys().copied().collect()
     }
 
+    /// Whether a machine stays busy until the ledger is past `applied_index`.
+    pub(crate) fn awaits_index(&self, applied_index: u64) -> bool {
+        self.entries().values().any(|entry| entry.min_index > applied_index)
+    }
+
     fn try_lock(&self, machine: MachineId, purpose: LockPurpose, applied_index: u64) -> Option<MachineGuard> {
         let mut entries = self.entries();
         let entry = entries.entry(machine).or_default();

@@ -115,7 +115,8 @@ pub(crate) async fn local_statuses(agent: &Agent, machines: &[MachineId], extras
 impl Agent {
     /// The statuses of listed machines, with node-level reasons added.
     pub fn statuses_with_reasons<'a>(&self, observed: impl Iterator<Item = &'a ObservedMachine>) -> Vec<MachineStatus> {
-        let explainer = StatusAnnotator::new(self);
+        // Lazy, because it examines the host and there may be no machines.
+        let explainer = std::cell::LazyCell::new(|| StatusAnnotator::new(self));
         let explain = |machine: &ObservedMachine| {
             let mut status = machine.status.clone();
             explainer.explain(&mut status);

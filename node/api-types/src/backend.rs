@@ -61,6 +61,8 @@ pub trait MachineBackend: Send + Sync {
     async fn machine(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<MachineView>>;
     /// Sets the desired state, which starts, stops or deletes the machine.
     async fn set_desired(&self, write: &Write, tenant: &Name, name: &Name, desired: Desired) -> Result<MachineView>;
+    /// Unlike [`MachineBackend::machine`], needs no response from the machine's node.
+    async fn machine_labels(&self, read: &Read, tenant: &Name, name: &Name) -> Result<Labels>;
     /// Replaces the labels.
     async fn update_labels(&self, write: &Write, tenant: &Name, name: &Name, labels: Labels) -> Result<MachineView>;
     /// Replaces the spec. The caller must derive the change from the spec at the write's `if_revision`.

@@ -15,11 +15,11 @@ use fabric::rpc::{Kind, Peer, Refusal, Router};
 use fabric::{human, records, wire};
 use futures_util::future::join_all;
 use raft_store::command::CaCommand;
-use raft_store::state::{CaRecord, State};
+use raft_store::state::{CaRecord, State, Topic};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::admission;
-use crate::cluster::{Cluster, sleep_or_shutdown, wait_for_ledger};
+use crate::cluster::{Cluster, sleep_or_shutdown, wait_for_topics};
 use crate::identity::Identity;
 use crate::rpc::{self, IssueResponseV1};
 use crate::starting::{Starting, require_started};
@@ -77,7 +77,10 @@ pub(crate) async fn run(cluster: Cluster) {
     let work = async {
         let mut logged = Vec::new();
         loop {
-            wait_for_ledger(&cluster, |state| state.nodes_pending_ca().next().is_some()).await;
+            wait_for_topics(&cluster, &[Topic::Settings, Topic::Nodes], |state| {
+                state.nodes_pending_ca().next().is_some()
+            })
+            .await;
             if cluster.ledger().status().leader == Some(cluster.me()) {
                 distribute(&cluster, &mut logged).await;
             }

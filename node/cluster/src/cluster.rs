@@ -19,7 +19,7 @@ use fabric::transport::Transport;
 use fabric::wire::Record;
 use raft_store::command::{Actor, Command, Outcome};
 use raft_store::ledger::{Applied, Ledger};
-use raft_store::state::{Topic, State};
+use raft_store::state::{State, Topic};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

@@ -15,9 +15,11 @@ mod clone_detection;
 mod cluster;
 mod cold_start;
 mod disk_space;
+mod health;
 mod host;
 mod identity;
 mod liveness;
+mod merge_store;
 mod nat_anchors;
 mod operations;
 mod owner_state;
@@ -46,19 +48,25 @@ pub use bootstrap::{
 pub use clock::clock_ahead_ms;
 pub use clone_detection::{CloneDetector, cloned_error};
 pub use cluster::{
-    Cluster, ClusterParts, GOSSIPED_IMAGES_MAX, LEDGER_RETRY_DELAY, NodeAddresses, sleep_or_shutdown, wait_for_ledger,
+    Cluster, ClusterParts, GOSSIPED_IMAGES_MAX, LEDGER_RETRY_DELAY, NodeAddresses, poll_delay, sleep_or_shutdown,
+    wait_for_ledger, wait_for_topics,
 };
 pub use cold_start::{COLD_START_GRACE, is_booting};
 pub use disk_space::{
     DiskAction, DiskSample, DiskSpaceState, IncomingBytes, SpaceClaim, TenantDiskUsage, decide_disk_action,
     disk_full_message, is_disk_full, machine_to_stop_for_space, reports_disk_full, worst_disk_offender,
 };
+pub use health::Health;
 pub use host::{AddressCache, Host, RESERVE_FILE, ThisHost, Usage, offered_capacity};
 pub use identity::Identity;
 pub use liveness::liveness;
+#[cfg(any(test, feature = "fixtures"))]
+pub use merge_store::{MemoryDisk, StoreNetwork};
+pub use merge_store::{MergeStore, STORE_FILE, STORE_VALUE_BYTES_MAX, StoreEntry, StoreKey, StoreReader, StoreRestore};
 pub use operations::remote::{OperationRequestV1, find_operation, find_operation_on};
 pub use operations::{BeginOutcome, IdempotentRequest, Operations, Progress, ProgressMeter};
 pub use owner_state::{OwnerState, has_planned_absence, owner_states};
+pub use raft_store::state::STORE_LEVEL;
 pub use requests::Requests;
 pub use requests::reads::{CACHE_AGE_MAX, REFRESH_TIMEOUT, ReadAge, staleness_ms};
 pub use requests::tenant_limits::rate_exceeded;
@@ -86,6 +94,7 @@ pub mod messages {
     pub use crate::clock::ClockResponseV1;
     pub use crate::clone_detection::{IncarnationV1, ProbeResponseV1, SignedIncarnationV1};
     pub use crate::cold_start::BootingNodesV1;
+    pub use crate::merge_store::StoreMessageV1;
     pub use crate::operations::remote::{OperationRequestV1, OperationResponseV1};
     pub use crate::rpc::{
         ConnectRequestV1, ConnectRequestV2, ExecRequestV1, FindNodeRequestV1, FindNodeResponseV1, ImageRefsRequestV1,

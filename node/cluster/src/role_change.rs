@@ -11,11 +11,11 @@ use fabric::human;
 use fabric::model::{NodeRecord, RaftRole, Role};
 use fabric::rpc::{BoxFuture, Refusal};
 use raft_store::command::{RoleCommand, RoleStep};
-use raft_store::state::State;
+use raft_store::state::{State, Topic};
 use tokio::time::{Instant, sleep};
 
 use crate::admission::{self, Issuer};
-use crate::cluster::{Cluster, wait_for_ledger};
+use crate::cluster::{Cluster, wait_for_topics};
 use crate::identity::Identity;
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -51,7 +51,8 @@ pub fn change_role(identity: Arc<Identity>, hand_over: HandOver) -> BoxFuture<()
     Box::pin(async move {
         let (cluster, mut blocked_since) = (&identity.cluster, None);
         loop {
-            wait_for_ledger(cluster, |state| due_action(cluster, state).is_some()).await;
+            wait_for_topics(cluster, &[Topic::Settings, Topic::Nodes], |state| due_action(cluster, state).is_some())
+                .await;
             let result = advance(&identity, &hand_over).await;
             if identity.credentials().role() != cluster.role() {
                 return;
@@ -83,6 +84,9 @@ async fn advance(identity: &Identity, hand_over: &HandOver) -> Result<(), Refusa
                 return Err(Refusal::new("not-ready", "no other voter has replaced this node yet"));
             }
             hand_over().await?;
+            if !cluster.merge_store().flush().await {
+                return Err(Refusal::new("not-ready", "failed to copy bills and sink queues to a majority of voters"));
+            }
             RoleStep::StepDown
         }
     };

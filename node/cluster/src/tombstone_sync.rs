@@ -7,6 +7,7 @@ use std::time::Duration;
 use fabric::ids::NodeId;
 use fabric::rpc::Rpc;
 use fabric::wire;
+use raft_store::state::Topic;
 
 use crate::identity::Identity;
 use crate::rpc::{TOMBSTONES_RPC, TombstonesV1};
@@ -20,12 +21,13 @@ const PEERS_PER_PASS_MAX: usize = 3;
 /// as either source reports it.
 pub(crate) async fn sync_tombstones(identity: Arc<Identity>) {
     let cluster = &identity.cluster;
-    let (mut ledger, mut gossip) = (cluster.ledger().changed(), cluster.gossip().changed());
+    let topics = [Topic::Tombstones, Topic::Cas, Topic::Settings];
+    let (mut ledger, mut gossip) = (cluster.ledger().watch(&topics), cluster.gossip().changed());
     let (mut applied, mut last_peer) = (u64::MAX, None);
     loop {
-        let index = *ledger.borrow_and_update();
-        if applied != index {
-            applied = index;
+        let revision = cluster.ledger().revision(&topics);
+        if applied != revision {
+            applied = revision;
             merge_from_ledger(&identity);
             crate::role_change::enforce_demotions(cluster);
         }

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use fabric::model::Role;
 use fabric::rpc::{BoxFuture, Router};
 use smartnode_settings::cluster_file::ClusterFile;
 
@@ -10,9 +11,10 @@ use crate::address::tracking;
 use crate::cluster::Cluster;
 use crate::host::Host;
 use crate::identity::Identity;
+use crate::merge_store::MERGE_STORE_RPC;
 use crate::requests::Requests;
-use crate::rpc::{ISSUE_RPC, REVOKE_RPC, TOMBSTONES_RPC};
-use crate::starting::Starting;
+use crate::rpc::{ISSUE_RPC, REVOKE_RPC, TOMBSTONES_RPC, require_voter};
+use crate::starting::{Starting, require_started};
 use crate::{
     admission, ca_rotation, cert_renewal, clock, clone_detection, cold_start, nat_anchors, operations, peers,
     tombstone_sync,
@@ -38,6 +40,11 @@ pub fn register(
     router.on(REVOKE_RPC, move |peer, body| admission::serve_revoke(handle.clone(), peer, body));
     let handle = cluster.clone();
     router.on(clock::CLOCK, move |_, _| clock::serve(handle.clone()));
+    let handle = cluster.clone();
+    router.on(MERGE_STORE_RPC, move |peer, body| {
+        let store = require_voter(peer).and_then(|()| require_started(&handle)).map(|it| it.merge_store().clone());
+        async move { store?.serve(peer.id, body).await }
+    });
 }
 
 /// Builds this package's background tasks. `dynamic_listen` is the listen address, and is set only if the advertised
@@ -58,6 +65,9 @@ pub fn tasks(
         Box::pin(peers::persist_peers(cluster.clone(), seams.disk.clone(), file)),
         Box::pin(nat_anchors::run(cluster.clone(), host)),
     ];
+    if cluster.role() == Role::Voter {
+        tasks.extend(cluster.merge_store().tasks());
+    }
     // Simulated hosts are never cloned and keep their addresses.
     if seams.disk.instance_id().is_some() {
         tasks.push(Box::pin(clone_detection::detector::watch(cluster.clone())));

@@ -86,9 +86,9 @@ fn decode_as_all_types(body: &[u8]) {
     feed!(CopyRequestV1, VolumesRequestV1, VolumesResponseV1, HoldersRequestV1, HoldersResponseV1);
     feed!(SizeRequestV1, SizeResponseV1);
     feed!(HistoryRequestV1, HistoryResponseV1);
-    feed!(DenialsRequestV1, DenialsResponseV1);
+    feed!(DenialsRequestV1, DenialsResponseV1, OutboxRequestV1, OutboxResponseV1);
     feed!(FolderRequestV1, FolderResponseV1);
-    feed!(UnsentUsageV1, RetainLogsRequestV1);
+    feed!(StoreMessageV1, UsageMessageV1, UnsentUsageV1, RetainLogsRequestV1);
     feed!(smartnode_storage::logs::LogQueryV1, smartnode_storage::logs::LogMatchesV1);
     feed!(AuthCheckRequestV1, AuthCheckResponseV1);
     feed!(PortConflictRequestV1, PortConflictResponseV1);

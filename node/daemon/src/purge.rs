@@ -40,6 +40,7 @@ const FILES: &[&str] = &[
     smartnode_agent::LEASE_WAIVERS_FILE,
     smartnode_telemetry::DENIALS_FILE,
     smartnode_kv::DB_FILE,
+    smartnode_cluster::STORE_FILE,
     smartnode_telemetry::USAGE_FILE,
 ];
 

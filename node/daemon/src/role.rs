@@ -13,6 +13,7 @@ pub(crate) fn adopt_role(disk: &dyn Disk, file: &mut ClusterFile, role: Role) ->
     if role == Role::Worker {
         raft_store::ledger::erase_replica(disk)?;
         disk.remove(smartnode_kv::DB_FILE)?;
+        disk.remove(smartnode_cluster::STORE_FILE)?;
         disk.path().map_or(Ok(()), crate::purge::erase_voter_directories)?;
         file.has_ledger = false;
         tracing::info!(name: "demoted", "demoted to worker; erased the CA key and the ledger replica");

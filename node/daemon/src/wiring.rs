@@ -14,6 +14,7 @@ use fabric::transport::{Handlers, StreamRouter, Transport};
 use netvirt::plane::{Paths, Plane};
 use raft_store::ledger::{GossipHints, Ledger, Registration};
 use raft_store::limits::feature_level_of;
+use raft_store::state::Topic;
 use smartnode_agent::Agent;
 use smartnode_cluster::{Cluster, Identity, Requests, Starting, admit, renew};
 use smartnode_deploy::Deployer;
@@ -134,7 +135,16 @@ pub(crate) fn share_transport(transport: &Transport, plane: &Plane) -> Arc<Trans
 
 /// Increments a counter on every change that a client could be waiting for.
 pub(crate) async fn notify_changes(agent: Arc<Agent>, changes: watch::Sender<u64>) {
-    let (mut ledger, mut members) = (agent.cluster().ledger().changed(), agent.cluster().membership().members());
+    let (mut ledger, mut members) = (
+        agent.cluster().ledger().watch(&[
+            Topic::Placements,
+            Topic::Services,
+            Topic::Volumes,
+            Topic::Deployments,
+            Topic::Nodes,
+        ]),
+        agent.cluster().membership().members(),
+    );
     let (mut operations, mut runtime) = (agent.requests().operations().watch(), agent.runtime().watch());
     loop {
         let changed = tokio::select! {

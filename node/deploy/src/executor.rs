@@ -344,7 +344,7 @@ impl Deployer {
 /// shutdown.
 pub(crate) async fn supervise(deployer: Arc<Deployer>) {
     let (cluster, mut missed) = (&deployer.cluster, BTreeMap::<(OperationId, u64), u32>::new());
-    while cluster.shutdown().run_until_cancelled(sleep(POLL_INTERVAL)).await.is_some() {
+    while smartnode_cluster::sleep_or_shutdown(cluster, POLL_INTERVAL).await {
         let running: Vec<(DeploymentKey, StoredRequest)> = cluster.ledger().read(|state| {
             state
                 .active_deployments()

@@ -20,7 +20,7 @@ use fabric::transport::StreamRouter;
 use smartnode_cluster::{IMAGE_REFS_RPC, IMAGE_STREAM, Starting};
 
 pub use self::api::parse_reference;
-pub use self::references::{active_images, filter_referenced, image_reference, referenced_images};
+pub use self::references::{active_images, filter_referenced, image_reference, referenced_images, used_images};
 pub use self::service::{DeployedImages, ImageService};
 
 #[doc(hidden)]

@@ -11,7 +11,7 @@ use fabric::model::{ImageRecord, Name, total_image_bytes};
 use fabric::rpc::Refusal;
 use raft_store::command::{Actor, Command, Envelope, IMAGE_RETENTION_LEVEL, ImageAction, ImageCommand};
 use raft_store::ledger::LedgerError;
-use raft_store::state::{EntryContext, State};
+use raft_store::state::{EntryContext, State, Topic};
 use smartnode_api_types::backend::Write;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{PruneImages, PrunedImages};
@@ -173,8 +173,18 @@ pub(crate) async fn run(service: Arc<ImageService>) {
     let (cluster, started) = (&service.cluster, Instant::now());
     // Milliseconds since `started`, by the image's revision, which is unique.
     let mut unused_since = BTreeMap::<u64, u64>::new();
+    // The revisions of all unused images. Finding them reads every service, so they are reused until a topic changes.
+    let (mut unused_revisions, mut checked) = (BTreeSet::<u64>::new(), None);
+    let topics = [Topic::Images, Topic::Machines, Topic::Services, Topic::Deployments, Topic::Settings];
     while sleep_or_shutdown(cluster, PASS_INTERVAL).await {
+        let previous = checked.replace(cluster.ledger().revision(&topics));
         let state = cluster.ledger().read(State::clone);
+        let has_changed = previous != Some(cluster.ledger().revision(&topics));
+        if has_changed {
+            unused_revisions.clear();
+        } else if unused_revisions.is_empty() {
+            continue;
+        }
         if state.settings.feature_level < IMAGE_RETENTION_LEVEL {
             continue;
         }
@@ -183,7 +193,11 @@ pub(crate) async fn run(service: Arc<ImageService>) {
             if !state.images_of(tenant).any(|image| image.source.pulled) {
                 continue;
             }
-            let (used, unused) = service.split_by_use(&state, tenant);
+            if has_changed {
+                unused_revisions.extend(service.split_by_use(&state, tenant).1.iter().map(|image| image.revision));
+            }
+            let (unused, used): (Vec<_>, Vec<_>) =
+                state.images_of(tenant).partition(|image| unused_revisions.contains(&image.revision));
             let expired = retention::expired(&retention::candidates(&used, &unused, cluster.now_ms()), &mut |image| {
                 let since_ms = before.get(&image.revision).copied().unwrap_or(now_ms);
                 unused_since.insert(image.revision, since_ms);

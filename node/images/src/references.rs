@@ -6,7 +6,7 @@ use fabric::ids::Digest;
 use fabric::model::{Name, Role};
 use fabric::rpc::Refusal;
 use fabric::wire;
-use raft_store::state::State;
+use raft_store::state::{ImageUse, ImageUser, ImageUses, State};
 use smartnode_cluster::{
     Cluster, IMAGE_REFS_MAX, IMAGE_REFS_RPC, ImageRefsRequestV1, ImageRefsResponseV1, Starting, decode_message,
     require_started,
@@ -20,25 +20,21 @@ pub fn image_reference(state: &State, tenant: &Name, image: &Name) -> Option<Str
     Some(image.source.reference.clone()).filter(|reference| !reference.is_empty())
 }
 
-/// Images that the ledger references, including untagged ones that a machine uses or a service may roll back to.
+/// Images that a state references. Scans all machines, unlike `Ledger::image_uses`.
 pub fn referenced_images(state: &State) -> BTreeSet<Digest> {
-    let mut images = active_images(state);
-    images.append(&mut stored_images(state));
-    images
+    used_images(&ImageUses::of(state).list())
 }
 
-/// Images that have a name, or belong to a version of a service.
-pub(crate) fn stored_images(state: &State) -> BTreeSet<Digest> {
-    let services = state.services.values().flat_map(|service| service.images());
-    state.images.values().map(|image| image.digest).chain(services).collect()
+/// Includes untagged images that a machine uses or a service may roll back to.
+pub fn used_images(uses: &[ImageUse]) -> BTreeSet<Digest> {
+    uses.iter().map(|it| it.digest).collect()
 }
 
 /// Images that nodes keep unpacked, so that machines start at once. An unpacked image shares no files with others, so
 /// an unused one is included only if it counts in full towards its tenant's limit.
-pub fn active_images(state: &State) -> BTreeSet<Digest> {
-    let images = state.images.values().filter(|image| image.source.layers.is_empty()).map(|image| image.digest);
-    let services = state.services.values().map(|service| service.image);
-    images.chain(state.machines.values().map(|machine| machine.image)).chain(services).collect()
+pub fn active_images(uses: &[ImageUse]) -> BTreeSet<Digest> {
+    let is_active = |it: &&ImageUse| !matches!(it.user, ImageUser::Tag { has_layers: true } | ImageUser::Rollback);
+    uses.iter().filter(is_active).map(|it| it.digest).collect()
 }
 
 /// Returns those `images` that the ledger still references, using a linearizable read. A worker sees only its own
@@ -46,7 +42,7 @@ pub fn active_images(state: &State) -> BTreeSet<Digest> {
 pub async fn filter_referenced(cluster: &Cluster, images: Vec<Digest>) -> Result<Vec<Digest>, Refusal> {
     if cluster.role() == Role::Voter {
         cluster.ledger().linearizable().await?;
-        let referenced = cluster.ledger().read(referenced_images);
+        let referenced = used_images(&cluster.ledger().image_uses());
         return Ok(images.into_iter().filter(|image| referenced.contains(image)).collect());
     }
     let (batch, rest) = images.split_at(images.len().min(IMAGE_REFS_MAX));

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use fabric::ids::{Digest, NodeId};
 use fabric::model::{NodeRecord, Role};
+use raft_store::state::Topic;
 
-use crate::references::{active_images, stored_images};
+use crate::references::{active_images, used_images};
 use crate::service::ImageService;
 
 /// Number of nodes that store each image, so that it survives the loss of two.
@@ -40,15 +41,14 @@ fn should_store(nodes: &BTreeSet<NodeId>, me: NodeId, image: Digest) -> bool {
 /// Fetches the images assigned to this node, one at a time.
 pub(crate) async fn run(service: Arc<ImageService>) {
     let cluster = &service.cluster;
-    let mut ledger = cluster.ledger().changed();
+    let mut ledger = cluster.ledger().watch(&[Topic::ImageUse, Topic::Nodes]);
     let (mut stored, mut was_active) = <(BTreeSet<Digest>, BTreeSet<Digest>)>::default();
     let (mut last_inputs, mut wanted) = <(_, BTreeSet<Digest>)>::default();
     loop {
-        ledger.borrow_and_update();
-        let (active, mut inputs) = cluster
-            .ledger()
-            .read(|state| (active_images(state), (stored_images(state), eligible_nodes(state.nodes.values()))));
-        inputs.0.extend(&active);
+        ledger.mark_unchanged();
+        let uses = cluster.ledger().image_uses();
+        let nodes = cluster.ledger().read(|state| eligible_nodes(state.nodes.values()));
+        let (active, inputs) = (active_images(&uses), (used_images(&uses), nodes));
         // Hashing every image with every node is slow, so skip it unless the images or nodes changed.
         if inputs != last_inputs {
             wanted = inputs.0.iter().copied().filter(|digest| should_store(&inputs.1, cluster.me(), *digest)).collect();

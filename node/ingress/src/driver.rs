@@ -1,6 +1,6 @@
 //! Keeps the ingress ports and the routes of the proxy process in sync with the ledger.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,8 @@ use fabric::model::{Name, PortKind, Role, Subnet};
 use raft_store::command::{Command, TenantPolicyCommand};
 use raft_store::feed::IngressView;
 use raft_store::ledger::Ledger;
-use smartnode_cluster::{Cluster, sleep_or_shutdown, unready_machines};
+use raft_store::state::Topic;
+use smartnode_cluster::{Cluster, Health, sleep_or_shutdown, unready_machines};
 use smartnode_proxy::{ListenerV1, ProtocolV1, ProxyHandle, Section, encode_table};
 use smartnode_settings::ingress::{Acme, IngressPorts};
 use tokio::sync::watch;
@@ -147,6 +148,19 @@ struct State {
     inputs: TableInputs,
     /// The exposed ports of the images that local machines run.
     image_ports: Vec<(Digest, u16)>,
+    /// `None` if the status of the routes must be computed again.
+    status_inputs: Option<StatusInputs>,
+    /// The ingress ports that machines publish, and the revision at which they were read.
+    published: (Vec<u16>, Option<u64>),
+}
+
+/// Everything besides the routes that their status depends on.
+#[derive(Debug, PartialEq, Eq)]
+struct StatusInputs {
+    health: Health,
+    tenants_revision: u64,
+    running: Vec<(MachineId, Option<Digest>)>,
+    unready: BTreeSet<MachineId>,
 }
 
 struct Controller {
@@ -171,9 +185,9 @@ impl Controller {
             let view = config.borrow_and_update().clone();
             let status = self.route_status(&view).await;
             // A port needs a table before it opens, and redirects in the table depend on the open ports.
-            self.send_table(&view, status.clone());
-            self.reconcile_ports();
             self.send_table(&view, status);
+            self.reconcile_ports();
+            self.send_table(&view, None);
             tokio::select! {
                 biased;
                 Ok(()) = config.changed() => {}
@@ -183,30 +197,42 @@ impl Controller {
         }
     }
 
-    async fn route_status(&mut self, view: &IngressView) -> RouteStatus {
+    /// Returns `None`, without visiting the routes, if nothing has changed.
+    async fn route_status(&mut self, view: &Arc<IngressView>) -> Option<RouteStatus> {
         // Gossip lacks this node's own machines just after a restart.
         let local = self.ingress.agent.runtime().list().await.unwrap_or_default();
         let me = self.ingress.cluster.me();
-        let mut exposed_ports = Vec::new();
+        let inputs = StatusInputs {
+            health: if view.routes.is_empty() { Health::default() } else { Health::of(&self.ingress.cluster) },
+            tenants_revision: self.ingress.cluster.ledger().revision(&[Topic::Tenants]),
+            running: local.iter().filter(|machine| machine.is_up()).map(|it| (it.id, it.image)).collect(),
+            unready: unready_machines(&local),
+        };
+        let has_same_routes = self.state.view.as_ref().is_some_and(|previous| Arc::ptr_eq(previous, view));
+        if has_same_routes && self.state.status_inputs.as_ref() == Some(&inputs) {
+            return None;
+        }
+        let (mut exposed_ports, mut is_complete) = (Vec::new(), true);
         self.state.image_ports.retain(|(image, _)| local.iter().any(|machine| machine.image == Some(*image)));
         for route in &view.routes {
             if (route.node, route.port) == (Some(me), None)
                 && let Some(machine) = local.iter().find(|machine| machine.id == route.machine && machine.is_up())
-                && let Some(port) = self.exposed_port(machine.id, machine.image).await
             {
-                exposed_ports.push((machine.id, port));
+                match self.exposed_port(machine.id, machine.image).await {
+                    Some(port) => exposed_ports.push((machine.id, port)),
+                    None => is_complete = false,
+                }
             }
         }
-        let (cluster, unready) = (&self.ingress.cluster, unready_machines(&local));
-        let (active, supplements) = (cluster.membership().active(), cluster.gossip().supplements());
         let ready = view.routes.iter().filter(|route| match route.node {
-            Some(node) if node == me => !unready.contains(&route.machine),
-            Some(node) => active.contains_key(&node) && !supplements.is_unready(node, route.machine),
+            Some(node) if node == me => !inputs.unready.contains(&route.machine),
+            Some(node) => !inputs.health.is_unready(node, route.machine),
             None => false,
         });
         let mut ready: Vec<MachineId> = ready.map(|route| route.machine).collect();
         ready.compact_sort();
-        RouteStatus { ready, exposed_ports, payers: self.payers(view), https_port: None }
+        self.state.status_inputs = is_complete.then_some(inputs);
+        Some(RouteStatus { ready, exposed_ports, payers: self.payers(view), https_port: None })
     }
 
     async fn exposed_port(&mut self, machine: MachineId, image: Option<Digest>) -> Option<u16> {
@@ -229,9 +255,11 @@ impl Controller {
         tenants.into_iter().filter_map(|tenant| Some((tenant.clone(), bounds(tenant)?.root))).collect()
     }
 
-    fn send_table(&mut self, view: &Arc<IngressView>, mut status: RouteStatus) {
-        status.https_port = self.proxy.is_open(self.https).then_some(self.https.address.port());
+    fn send_table(&mut self, view: &Arc<IngressView>, status: Option<RouteStatus>) {
+        let https_port = self.proxy.is_open(self.https).then_some(self.https.address.port());
         let inputs = &mut self.state.inputs;
+        let status = status.or_else(|| (inputs.status.https_port != https_port).then(|| inputs.status.clone()));
+        let Some(status) = status.map(|status| RouteStatus { https_port, ..status }) else { return };
         if self.state.view.replace(view.clone()).is_none_or(|previous| !Arc::ptr_eq(&previous, view)) {
             // The proxy orders no certificates, so it gets no account keys.
             inputs.view = IngressView { accounts: Vec::new(), ..IngressView::clone(view) }.encode();
@@ -244,11 +272,17 @@ impl Controller {
 
     /// Opens the ingress ports, and closes any that a machine publishes.
     fn reconcile_ports(&mut self) {
-        let published = self.ingress.cluster.ledger().published_ports();
+        let ledger = self.ingress.cluster.ledger();
+        let revision = Some(ledger.revision(&[Topic::Ports]));
+        if self.state.published.1 != revision {
+            let own = [self.https, self.http].map(|listener| listener.address.port());
+            let tcp = ledger.published_ports().into_iter().filter(|it| it.kind.host_protocol() == PortKind::Tcp);
+            self.state.published = (tcp.map(|it| it.port.host_port).filter(|it| own.contains(it)).collect(), revision);
+        }
         let mut closed = BTreeMap::new();
         for listener in [self.https, self.http] {
             let port = listener.address.port();
-            if published.iter().any(|one| (one.kind.host_protocol(), one.port.host_port) == (PortKind::Tcp, port)) {
+            if self.state.published.0.contains(&port) {
                 self.proxy.retain(Section::Ingress, &|open| *open != listener);
                 closed.insert(port, format!("port {port} is already published by a machine"));
             } else if !self.proxy.is_open(listener) {

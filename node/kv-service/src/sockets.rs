@@ -15,6 +15,7 @@ use std::sync::Arc;
 use fabric::compact::CompactCollect;
 use fabric::ids::MachineId;
 use fabric::model::{KV_SOCKET, Name};
+use raft_store::state::Topic;
 use smartnode_kv::http::{KvHandler, serve};
 use tokio::net::UnixListener;
 use tokio_util::task::AbortOnDropHandle;
@@ -76,7 +77,8 @@ impl Socket {
 
 /// Serves a socket in each local machine that is configured with a store, until the node stops.
 pub(crate) async fn run(service: Arc<KvService>) {
-    let (mut ledger, mut machines) = (service.cluster.ledger().changed(), service.runtime.watch());
+    let (mut ledger, mut machines) =
+        (service.cluster.ledger().watch(&[Topic::Node(service.cluster.me())]), service.runtime.watch());
     let mut sockets: BTreeMap<MachineId, Socket> = BTreeMap::new();
     loop {
         let wanted = stores_by_machine(&service);

@@ -15,7 +15,7 @@ use fabric::model::{MachineRecord, NodeRecord, RaftRole};
 use fabric::rpc::Refusal;
 use raft_store::codes;
 use raft_store::command::{Command, SettingCommand};
-use raft_store::state::State;
+use raft_store::state::{State, Topic};
 use smartnode_api_types::types::Balancing;
 use smartnode_cluster::{Cluster, Progress, has_planned_absence, wait_for_ledger};
 use smartnode_scheduler::{BalanceGoal, ImbalanceTimer, LOAD_PERCENT, node_loads, plan_balance};
@@ -149,7 +149,7 @@ pub(crate) async fn run(migrator: Arc<Migrator>) {
 
 async fn balance_loop(migrator: &Arc<Migrator>) {
     let cluster = &migrator.cluster;
-    let (mut changes, mut imbalance) = (cluster.ledger().changed(), ImbalanceTimer::default());
+    let (mut changes, mut imbalance) = (cluster.ledger().watch(&[Topic::Settings]), ImbalanceTimer::default());
     loop {
         let Some(after_ms) = cluster.ledger().read(balance_delay_ms) else {
             imbalance = ImbalanceTimer::default();

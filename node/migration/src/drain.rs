@@ -78,7 +78,8 @@ pub(crate) fn is_pinned(state: &State, machine: &MachineRecord) -> bool {
 /// Waits for moves to this node that started before it was cordoned.
 async fn wait_for_arrivals(cluster: &Cluster, node: NodeId, progress: &Progress) {
     let is_arriving = |it: &&MachineRecord| it.placement.and_then(|at| at.active_move).is_some_and(|it| it.to == node);
-    let arriving = |state: &State| state.machines.values().find(is_arriving).map(|machine| machine.name.clone());
+    let arriving =
+        |state: &State| state.machines_reserved_on(node).find(is_arriving).map(|machine| machine.name.clone());
     while let Some(name) = cluster.ledger().read(arriving).filter(|_| !progress.cancelled.is_cancelled()) {
         progress.set_phase(&format!("waiting: {name} is still moving to this node"), 900);
         tokio::time::sleep(ARRIVAL_POLL_INTERVAL).await;

@@ -9,6 +9,7 @@ use fabric::ids::{MachineId, MoveId, NodeId};
 use fabric::model::MachineRecord;
 use fabric::rpc::Refusal;
 use fabric::transport::StreamRequest;
+use raft_store::state::Topic;
 use smartnode_agent::{MarkerV1, quarantine_time};
 use smartnode_cluster::{Starting, require_started};
 use smartnode_runtime::Launch;
@@ -68,7 +69,7 @@ async fn prepare_move(migrator: &Migrator, source: NodeId, id: MoveId, machine: 
             ours.then_some((record.image, placement.epoch, record.interfaces.first().map(|_| record.revision)))
         })
     };
-    let mut changed = migrator.cluster.ledger().changed();
+    let mut changed = migrator.cluster.ledger().watch(&[Topic::Node(migrator.cluster.me())]);
     let wait = async {
         loop {
             if let Some(found) = announced() {

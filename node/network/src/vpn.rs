@@ -15,8 +15,8 @@ use netvirt::tap::Tap;
 use netvirt::vpn::nic::{self, NicAction};
 use netvirt::vpn::{Key, PACKET_BYTES_MAX, TunnelAction, Tunnels};
 use raft_store::command::{Command, PolicyCommand, PolicyKey, PolicyKind};
-use raft_store::state::State;
-use smartnode_cluster::{Cluster, sleep_or_shutdown, wait_for_ledger};
+use raft_store::state::{State, Topic};
+use smartnode_cluster::{Cluster, sleep_or_shutdown, wait_for_topics};
 use smartnode_secrets::derive_keys;
 use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, watch};
@@ -164,10 +164,9 @@ async fn take_over(cluster: Cluster, key: Key, client: VpnClient) -> Key {
 /// Serves clients until this node has none, or until the retirement of a CA changes `gateway_key`.
 async fn serve(cluster: &Cluster, mut output: TunnelOutput, mut tunnels: Tunnels, gateway_key: Option<Key>) {
     let ((queue, mut outgoing), mut buffer) = (mpsc::channel(QUEUE_MAX), vec![0; PACKET_BYTES_MAX + 1]);
-    let (mut changes, mut ticks, start) = (cluster.ledger().changed(), interval(TICK), Instant::now());
+    let (mut revision, mut ticks, start) = (None, interval(TICK), Instant::now());
     let (mut clients, mut takeovers, mut pending) = (BTreeMap::new(), JoinSet::new(), BTreeSet::new());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    changes.mark_changed();
     // Alternate between giving priority to sending and to receiving, so that neither direction starves.
     for send_first in [true, false].into_iter().cycle() {
         if send_first && let Ok((key, packet)) = outgoing.try_recv() {
@@ -186,8 +185,8 @@ async fn serve(cluster: &Cluster, mut output: TunnelOutput, mut tunnels: Tunnels
                 continue;
             }
         }
-        if changes.has_changed().unwrap_or(false) {
-            changes.mark_unchanged();
+        let latest = cluster.ledger().revision(&[Topic::Policies, Topic::Cas, Topic::Secrets, Topic::Settings]);
+        if revision.replace(latest) != Some(latest) {
             if cluster.ledger().read(|state| private_key(state, None)) != gateway_key {
                 return;
             }
@@ -244,7 +243,7 @@ pub(crate) async fn run(cluster: Cluster, overlay: Overlay) {
     };
     let serving = async {
         loop {
-            wait_for_ledger(&cluster, is_gateway).await;
+            wait_for_topics(&cluster, &[Topic::Policies], is_gateway).await;
             let key = cluster.ledger().read(|state| private_key(state, None));
             match open_gateway(&cluster) {
                 Ok((socket, tunnels)) => {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use fabric::ids::{MachineId, NodeId};
+use fabric::ids::MachineId;
 use fabric::model::MachineRecord;
 use fabric::rpc::{BoxFuture, Peer, Refusal, Router};
 use fabric::transport::StreamRouter;
@@ -50,16 +50,10 @@ impl Network {
 
     /// Reconciles this node's overlay networks with the ledger.
     fn overlay_task(&self) -> BoxFuture<()> {
-        let (cluster, host, gossip) = (self.cluster.clone(), self.host.clone(), self.cluster.gossip().clone());
+        let (cluster, host) = (self.cluster.clone(), self.host.clone());
         let mut cache = AddressCache::default();
         let nodes = move || cluster.node_addresses_with(cache.get(cluster.clock().boottime(), || host.addresses()));
-        let (me, members) = (self.cluster.me(), self.cluster.membership().members());
-        let is_unready = move |node: NodeId, machine| {
-            let is_up = node == me || members.borrow().get(&node).is_some_and(|member| member.is_active());
-            !is_up || gossip.supplements().is_unready(node, machine)
-        };
-        let (ledger, shutdown) = (self.cluster.ledger().clone(), self.cluster.shutdown().clone());
-        Box::pin(self.overlay.clone().run(ledger, self.runtime.clone(), nodes, is_unready, shutdown))
+        Box::pin(self.overlay.clone().run(self.cluster.clone(), self.runtime.clone(), nodes))
     }
 }
 

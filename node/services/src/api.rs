@@ -66,6 +66,7 @@ impl ServiceController {
                 let condition = condition_of(machine, status);
                 let reason = condition.problem().map(str::to_owned).or_else(|| machine.wait_message());
                 let node = machine.placement.map(|placement| placement.node);
+                let node_name = node.and_then(|node| state.nodes.get(&node)).map(|node| node.name.to_string());
                 let state = match (status, machine.exit_code) {
                     (_, Some(_)) => MachineState::Exited,
                     (Some(status), _) => status.state.into(),
@@ -74,7 +75,7 @@ impl ServiceController {
                 };
                 Some(ServiceMachine {
                     name: machine.name.to_string(),
-                    node: node.and_then(|node| state.nodes.get(&node)).map(|node| node.name.to_string()),
+                    node: node_name,
                     state,
                     ready: condition == Condition::Ready,
                     template: member.template,

@@ -23,7 +23,7 @@ use fabric::seams::{Clock, random_bytes};
 use fabric::transport::StreamRouter;
 use futures_util::future::join_all;
 use raft_store::command::{Command, VolumeCommand};
-use raft_store::state::State;
+use raft_store::state::{State, Topic};
 use smartnode_api_types::types::{BackUpVolume, BackupTarget};
 use smartnode_backup::targets::{StoredBackup, merge_warnings};
 use smartnode_cluster::{Cluster, Progress, Starting};
@@ -336,7 +336,7 @@ pub fn next_backup_due_ms(plan: &BackupPlan, now_ms: u64) -> u64 {
 /// Runs the scheduled backups of this node's volumes, one at a time, until shutdown.
 pub(crate) async fn run(manager: &VolumeManager) {
     let cluster = &manager.cluster;
-    let mut ledger = cluster.ledger().changed();
+    let mut ledger = cluster.ledger().watch(&[Topic::Node(cluster.me()), Topic::Settings]);
     loop {
         let now_ms = cluster.ledger().now_ms();
         let next = cluster.ledger().read(|state| {

@@ -10,7 +10,7 @@ use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{EpochOrigin, VolumePrimary, VolumeRecord};
 use fabric::rpc::Refusal;
 use raft_store::command::{Command, VolumeCommand};
-use raft_store::state::State;
+use raft_store::state::{State, Topic};
 use smartnode_agent::QUARANTINE;
 use smartnode_storage::images::Pipe;
 use smartnode_storage::space::usable_bytes;
@@ -98,7 +98,7 @@ fn must_activate(origin: EpochOrigin, machines: impl Iterator<Item = bool>) -> b
 /// Runs until shutdown.
 pub(crate) async fn run(manager: Arc<VolumeManager>) {
     let cluster = &manager.cluster;
-    let (mut ledger, mut sizes) = (cluster.ledger().changed(), BTreeMap::new());
+    let (mut ledger, mut sizes) = (cluster.ledger().watch(&[Topic::Node(cluster.me())]), BTreeMap::new());
     let (mut unneeded, mut due) = (BTreeMap::new(), Instant::now() + SWEEP_INTERVAL);
     let mut restarts = FsckRestarts::default();
     // Filling a volume may take hours, so it runs in the background.

@@ -16,7 +16,7 @@ use fabric::transport::Class;
 use fabric::{human, records, wire};
 use futures_util::future::join_all;
 use raft_store::command::{Command, VolumeCommand};
-use raft_store::state::{Topic, State};
+use raft_store::state::{State, Topic};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::wait_for_topics;
 use smartnode_storage::volumes::{SyncResult, VolumeError};
@@ -93,7 +93,8 @@ fn is_current(state: &State, set: &[MemberConfig], me: NodeId) -> bool {
 /// Syncs copies until shutdown.
 pub(crate) async fn run(manager: Arc<VolumeManager>) {
     let cluster = &manager.cluster;
-    let (mut ledger, mut tasks) = (cluster.ledger().watch(&[Topic::Node(cluster.me()), Topic::Settings]), JoinSet::new());
+    let (mut ledger, mut tasks) =
+        (cluster.ledger().watch(&[Topic::Node(cluster.me()), Topic::Settings]), JoinSet::new());
     let (mut busy, mut tracked) = (BTreeSet::new(), BTreeSet::new());
     loop {
         let copied: BTreeSet<VolumeId> = cluster.ledger().read(|state| {
@@ -365,7 +366,8 @@ async fn catch_up(
     is_current: &(dyn Fn() -> bool + Sync),
 ) -> Result<UpdateOutcome, Refusal> {
     while is_current() {
-        let (at_ms, results) = match sets::sync(manager, &plan.members, Some(PASS_TIME_LIMIT), false, is_current).await {
+        let (at_ms, results) = match sets::sync(manager, &plan.members, Some(PASS_TIME_LIMIT), false, is_current).await
+        {
             Err(VolumeError::Preempted) => break,
             result => result?,
         };

@@ -15,7 +15,7 @@ use fabric::rpc::{Kind, Peer, Refusal};
 use fabric::{membership, records, wire};
 use futures_util::future::BoxFuture;
 use raft_store::codes;
-use raft_store::state::State;
+use raft_store::state::{State, Topic};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::types::VolumeMove;
 use smartnode_cluster::{Cluster, Progress, Starting, decode_message, require_started};
@@ -262,23 +262,32 @@ async fn evacuate_all(
     }
 }
 
+fn has_lost_primary(state: &State, volume: &VolumeRecord) -> bool {
+    !volume.deleted && volume.primary.is_some_and(|primary| !state.nodes.contains_key(&primary.node))
+}
+
 /// Volumes whose primary was removed from the cluster and that no running machine needs. No machine failover will give
 /// them a new primary, so their copies would never be replenished.
 fn orphaned_volumes(state: &State) -> impl Iterator<Item = &VolumeRecord> + '_ {
     state.volumes.values().filter(|volume| {
-        let is_gone = volume.primary.is_some_and(|primary| !state.nodes.contains_key(&primary.node));
         let is_wanted = || state.users_of(volume).iter().any(|user| user.desired == Desired::Running);
         let can_move = state.settings.feature_level >= VOLUME_MOVE_LEVEL;
-        can_move && !volume.deleted && is_gone && !is_wanted() && !state.nodes_with_good_copy(volume).is_empty()
+        can_move && has_lost_primary(state, volume) && !is_wanted() && !state.nodes_with_good_copy(volume).is_empty()
     })
 }
 
 /// Promotes the newest copy of each volume whose primary was removed. Runs until shutdown.
 pub(crate) async fn run(manager: &Arc<VolumeManager>) {
     let cluster = &manager.cluster;
+    let mut checked = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        if cluster.ledger().status().role != RaftRole::Leader {
+        let revision = Some(cluster.ledger().revision(&[Topic::Nodes, Topic::Volumes]));
+        if checked == revision || cluster.ledger().status().role != RaftRole::Leader {
+            continue;
+        }
+        if !cluster.ledger().read(|state| state.volumes.values().any(|volume| has_lost_primary(state, volume))) {
+            checked = revision;
             continue;
         }
         let orphans: Vec<(VolumeRecord, BTreeSet<NodeId>)> = cluster.ledger().read(|state| {

@@ -111,7 +111,8 @@ pub(crate) async fn sync(
     };
     let is_current = || is_current() && !members.iter().any(is_newly_listed);
     let atomic = manager.cluster.ledger().read(|state| state.settings.feature_level >= ATOMIC_LEVEL);
-    let set = SetSync { members: members.clone(), atomic, pass_time_limit: pass_time, is_idle, is_current: &is_current };
+    let set =
+        SetSync { members: members.clone(), atomic, pass_time_limit: pass_time, is_idle, is_current: &is_current };
     Ok((at_ms, manager.store.sync_set(&set).await?))
 }
 

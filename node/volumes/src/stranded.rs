@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::rpc::Refusal;
+use raft_store::state::Topic;
 
 use crate::manager::VolumeManager;
 
@@ -15,7 +16,15 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// Runs until shutdown.
 pub(crate) async fn run(manager: &Arc<VolumeManager>) {
-    let (mut ledger, mut pause) = (manager.cluster.ledger().changed(), RETRY_DELAY_INITIAL);
+    let (mut ledger, mut pause) = (
+        manager.cluster.ledger().watch(&[
+            Topic::Node(manager.cluster.me()),
+            Topic::Nodes,
+            Topic::Tenants,
+            Topic::Settings,
+        ]),
+        RETRY_DELAY_INITIAL,
+    );
     loop {
         if let Err(refusal) = move_to_volumes(manager).await {
             tracing::warn!(reason = %refusal, "failed to move machines to the nodes that store their volumes");

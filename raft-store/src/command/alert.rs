@@ -1,5 +1,4 @@
-//! Alert commands. The leader records when each alert is raised and resolved, so that it is reported once even across
-//! leader changes.
+//! Alert commands. Below feature level 5, the leader records in the ledger when each alert is raised and resolved.
 
 use fabric::model::Name;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -29,28 +28,10 @@ pub struct AlertUpdateV1 {
 }
 pub type AlertUpdate = AlertUpdateV1;
 
-/// Fires or resolves one alert. The resulting audit entry records the full alert key and which tenants' sinks should
-/// receive it.
-#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct AlertNoticeV1 {
-    pub update: AlertUpdate,
-    /// The expected revision of the alert's record, or 0 if there is none.
-    pub revision: u64,
-    pub is_firing: bool,
-    pub is_flapping: bool,
-    /// Skips the sinks of this tenant and its descendants.
-    pub muted_for: Option<Name>,
-    /// Sends the notice only to the sinks of this tenant and its descendants. Used to repeat a firing alert after their
-    /// mute has ended.
-    pub only_for: Option<Name>,
-}
-pub type AlertNotice = AlertNoticeV1;
-
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum AlertCommandV1 {
     Raise(Vec<AlertUpdate>),
     Resolve(Vec<AlertUpdate>),
-    Notify(Box<AlertNotice>),
 }
 pub type AlertCommand = AlertCommandV1;
 
@@ -59,15 +40,13 @@ impl AlertCommandV1 {
     pub fn verb(&self) -> &'static str {
         match self {
             AlertCommandV1::Raise(_) => "begin-trouble",
-            AlertCommandV1::Notify(notice) if notice.is_firing => "begin-trouble",
-            AlertCommandV1::Resolve(_) | AlertCommandV1::Notify(_) => "end-trouble",
+            AlertCommandV1::Resolve(_) => "end-trouble",
         }
     }
 
     pub fn updates(&self) -> &[AlertUpdate] {
         match self {
             AlertCommandV1::Raise(updates) | AlertCommandV1::Resolve(updates) => updates,
-            AlertCommandV1::Notify(notice) => std::slice::from_ref(&notice.update),
         }
     }
 

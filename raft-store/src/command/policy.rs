@@ -69,6 +69,11 @@ pub enum TopicV1 {
 }
 pub type Topic = TopicV1;
 
+impl TopicV1 {
+    /// The topics with messages that derive from audit entries. Alerts do below feature level 5.
+    pub const FROM_AUDIT: [Topic; 3] = [Topic::Alarms, Topic::Events, Topic::Audit];
+}
+
 /// An external destination for alerts, events and other topics.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct SinkV1 {
@@ -228,28 +233,6 @@ pub struct PolicyStatusV1 {
 }
 pub type PolicyStatus = PolicyStatusV1;
 
-/// A change in the health of a sink.
-#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub enum SinkEventV1 {
-    /// The sink rejected messages, which are not retried.
-    Dropped { count: u64, reason: String },
-    /// The sink rejected its latest test for this reason.
-    TestDropped(String),
-    /// The reporting node's error when sending logs, or `None` once it has recovered.
-    LogError(Option<String>),
-}
-pub type SinkEvent = SinkEventV1;
-
-/// A node's report about a sink.
-#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct SinkReportV1 {
-    pub key: PolicyKeyV1,
-    /// The sink's revision. A report about an older one is ignored.
-    pub revision: u64,
-    pub event: SinkEventV1,
-}
-pub type SinkReport = SinkReportV1;
-
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum PolicyCommandV1 {
     /// Creates or replaces a policy.
@@ -279,8 +262,15 @@ pub enum PolicyCommandV1 {
         subnets: Vec<Subnet>,
         mtu: u16,
     },
-    /// Updates the health of sinks.
-    Report(Vec<SinkReportV1>),
+    /// Removes open alerts and the backlog of sinks, which the leader has copied to the telemetry store.
+    HandOverSinks {
+        /// The ledger index of the copy.
+        copied_to: u64,
+    },
+    /// Deletes the bill lines, which a majority of voters has stored outside the ledger under this id.
+    ReleaseUsage {
+        export: u64,
+    },
 }
 pub type PolicyCommand = PolicyCommandV1;
 
@@ -288,7 +278,7 @@ impl PolicyCommandV1 {
     /// The command's name in the audit log.
     pub fn verb(&self) -> &'static str {
         match (self, self.key().map(|key| key.kind)) {
-            (PolicyCommand::UpdateStatus(_) | PolicyCommand::Report(_), _) => "note-policies",
+            (PolicyCommand::UpdateStatus(_) | PolicyCommand::HandOverSinks { .. }, _) => "note-policies",
             (PolicyCommand::Test(_), _) => "test-sink",
             (PolicyCommand::SetGateway { .. }, _) => "carry-vpn-client",
             (PolicyCommand::Delete(_), Some(PolicyKind::Client)) => "delete-vpn-client",
@@ -323,8 +313,9 @@ impl PolicyCommandV1 {
             PolicyCommand::Attach { key, .. } => Some(key),
             PolicyCommand::UpdateStatus(_)
             | PolicyCommand::Usage { .. }
+            | PolicyCommand::ReleaseUsage { .. }
             | PolicyCommand::SetGateway { .. }
-            | PolicyCommand::Report(_) => None,
+            | PolicyCommand::HandOverSinks { .. } => None,
         }
     }
 

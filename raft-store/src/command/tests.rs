@@ -72,21 +72,15 @@ fn samples() -> Vec<Command> {
     let tenant_commands = service_samples().into_iter().chain(ingress_samples()).chain(secret_samples());
     let alerts = [alert_command("db", true), alert_command("db", false)];
     let others = setting_samples().into_iter().chain(alerts).chain(level_4_samples());
-    commands.into_iter().chain(tenant_commands).chain(others).chain(level_5_samples()).chain([sink_report()]).collect()
+    commands.into_iter().chain(tenant_commands).chain(others).chain(level_5_samples()).chain(handovers()).collect()
 }
 
 fn level_4_samples() -> impl Iterator<Item = Command> {
     access_samples().into_iter().chain(deployment_samples()).chain(tenant_policy_samples()).chain(policy_samples())
 }
 
-fn sink_report() -> Command {
-    let events = [
-        SinkEvent::Dropped { count: 2, reason: "too old".into() },
-        SinkEvent::TestDropped("unroutable".into()),
-        SinkEvent::LogError(None),
-    ];
-    let report = |event| SinkReport { key: PolicyKey::new(PolicyKind::Sink, None, "chat"), revision: 7, event };
-    Command::Policy(Box::new(PolicyCommand::Report(events.map(report).to_vec())))
+fn handovers() -> [Command; 2] {
+    [PolicyCommand::HandOverSinks { copied_to: 7 }, PolicyCommand::ReleaseUsage { export: 7 }].map(policy)
 }
 
 fn retained_content() -> RestoreRetained {
@@ -525,7 +519,8 @@ promote-node b0d6ec8b68
 demote-node cb590b9bfc
 step-down 093f113b78
 finish-role-change 3729984bd2
-note-policies 645b2d141f
+note-policies 0cc826ab7f
+report-usage a670c8ab26
 ";
 
 #[test]

@@ -46,10 +46,17 @@ pub use error::{LedgerError, StartError};
 
 /// The ledger's files in the data directory: the database, the journal, a marker that identifies the database, a
 /// spare's view and its deltas, and a demoted node's vote floor.
-pub const FILES: [&str; 6] =
-    [crate::store::FILE, crate::store::JOURNAL, crate::store::MARKER_FILE, crate::feed::FILE, crate::feed::DELTAS_FILE, crate::store::FLOOR_FILE];
+pub const FILES: [&str; 6] = [
+    crate::store::FILE,
+    crate::store::JOURNAL,
+    crate::store::MARKER_FILE,
+    crate::feed::FILE,
+    crate::feed::DELTAS_FILE,
+    crate::store::FLOOR_FILE,
+];
 /// The subset of [`FILES`] that holds secrets.
-pub const SECRET_FILES: [&str; 4] = [crate::store::FILE, crate::store::JOURNAL, crate::feed::FILE, crate::feed::DELTAS_FILE];
+pub const SECRET_FILES: [&str; 4] =
+    [crate::store::FILE, crate::store::JOURNAL, crate::feed::FILE, crate::feed::DELTAS_FILE];
 
 pub use crate::store::{HaltKind, HaltReason, Versioned, Watcher};
 pub use feed_sync::FeedStats;
@@ -144,6 +151,8 @@ struct Inner {
     freshness: Mutex<freshness::Freshness>,
     heartbeat_gap: Arc<Notify>,
     contact: Mutex<LeaderContact>,
+    /// Notified when the leader makes contact after a pause.
+    heartbeat: Arc<tokio::sync::Notify>,
     proposals: proposals::Proposals,
     forward_queue: mpsc::Sender<writes::PendingWrite>,
     forward_permits: Arc<Semaphore>,
@@ -245,6 +254,7 @@ impl Registration {
                 freshness: Mutex::default(),
                 heartbeat_gap: Arc::default(),
                 contact: Mutex::default(),
+                heartbeat: Arc::default(),
                 proposals: Default::default(),
                 forward_queue: forward,
                 forward_permits: Arc::new(Semaphore::new(FORWARDS_IN_FLIGHT)),

@@ -42,6 +42,10 @@ fn snapshot_round_trips() {
 #[test]
 fn every_record_type_round_trips() {
     let mut world = World::new();
+    world.ok(Command::SetFeatureLevel { level: 4 });
+    world.ok(alert_command("n3", true));
+    world.ok(put_sink(Some("default"), crate::command::Topic::Usage));
+    world.ok(report_usage(1, "default", 0));
     world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
     world.ok(Command::PlanAbsence { node: node_id(2), for_ms: 60_000 });
     world.ok(remove_node(3, true));
@@ -63,15 +67,12 @@ fn every_record_type_round_trips() {
     world.ok(set_secret("default", "db", 1));
     world.ok(setting(SettingCommand::Balance { after_ms: Some(60_000) }));
     world.ok(setting(SettingCommand::Rebalance { machines: vec![machine_id(1)], reason: String::new() }));
-    world.ok(alert_command("n3", true));
     let origin = crate::command::OriginChange::Claim { project: "shop".into(), sources: vec!["./data".into()] };
     world.ok(set_origin("data", origin));
     world.ok(grant_ports("default", "8000-8099"));
     world.ok(claim_domain("default", "example.org", crate::command::OwnershipProof::Dns));
     world.ok(deploy("shop", crate::command::DeployAction::Begin(new_request(1, 0))));
     world.ok(put_member("default", "anna", AccessRole::Admin));
-    world.ok(put_sink(Some("default"), crate::command::Topic::Usage));
-    world.ok(report_usage(1, "default", 0));
     world.ok(Command::CreateTenant { name: name("gone"), parent: Some(name("default")), quota: Default::default() });
     world.ok(Command::DeleteTenant { name: name("gone"), expected_revision: None });
     world.ok(access(AccessCommand::CreateToken(api_token(1, Some("default"), AccessRole::Viewer))));

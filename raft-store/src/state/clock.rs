@@ -183,6 +183,6 @@ mod tests {
         assert_eq!(from_records(to_records(state, CaKeys::With)).unwrap().now_ms(), time_ms);
         let view = FeedView::from_state(state, node_id(4), (1, world.index), Vec::new());
         let received = FeedView::decode((view.at, view.at_ms), &view.encode()).unwrap();
-        assert_eq!(received.to_state().unwrap().now_ms(), time_ms);
+        assert_eq!(received.to_state(&Default::default()).now_ms(), time_ms);
     }
 }

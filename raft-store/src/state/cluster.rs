@@ -64,6 +64,7 @@ impl State {
         if level < current {
             return Err(Refusal::new(codes::INVALID, reason!(FeatureLevelLowered, current)).field("level", level));
         }
+        self.begin_sink_handover(level);
         self.settings.feature_level = level;
         Ok(Outcome::Done { revision: self.revision() })
     }

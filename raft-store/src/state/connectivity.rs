@@ -55,7 +55,7 @@ impl PolicyRecord {
     }
 
     /// The network name and addresses of a VPN client or floating address. `None` for other policies.
-    fn attachment(&self) -> Option<(&Name, &[IpAddr])> {
+    pub(super) fn attachment(&self) -> Option<(&Name, &[IpAddr])> {
         match &self.policy {
             Policy::Client(VpnClient { network, addresses, .. }) => Some((network, addresses)),
             Policy::Floating(FloatingAddress { network, addresses, .. }) => Some((network, addresses)),
@@ -247,8 +247,7 @@ impl State {
             return;
         }
         let (policy, set_by, revision) = (Policy::Routes(routes), key.tenant.clone(), self.revision());
-        let record =
-            PolicyRecord { key, policy, set_by, watermark: 0, problem: None, revision, health: Default::default() };
+        let record = PolicyRecord { key, policy, set_by, watermark: 0, problem: None, revision };
         self.policies.insert(record.key.clone(), Arc::new(record));
     }
 

@@ -170,7 +170,9 @@ impl State {
         let machine = self.live_machine(id, expected)?;
         let labels = patch_labels(&machine.spec.labels, patch)?;
         // A label change can take the machine out of its service, and it may then no longer share the service's ports.
-        self.check_ports(id, &machine.tenant, &MachineSpec { labels: labels.clone(), ..machine.spec.clone() })?;
+        if machine.spec.ports().next().is_some() || !machine.spec.options.domains.is_empty() {
+            self.check_ports(id, &machine.tenant, &MachineSpec { labels: labels.clone(), ..machine.spec.clone() })?;
+        }
         let revision = self.revision();
         match self.machines.get_mut(&id) {
             Some(machine) if machine.spec.labels != labels => {

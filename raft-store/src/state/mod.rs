@@ -18,11 +18,13 @@ mod alerts;
 mod audit;
 mod authorize;
 mod certificates;
+mod changes;
 mod clock;
 mod cluster;
 mod connectivity;
 mod constraints;
 mod dedication;
+mod delta;
 mod deployments;
 mod disks;
 mod domain_logins;
@@ -30,10 +32,12 @@ mod domains;
 mod eligibility;
 pub mod encryption;
 mod groups;
+mod image_uses;
 mod images;
 mod index;
 mod invariants;
 mod lease_waivers;
+mod lists;
 mod machine_updates;
 mod machines;
 mod metering;
@@ -56,6 +60,7 @@ mod settings;
 mod shares;
 mod sinks;
 mod table;
+mod tags;
 mod tally;
 mod tenant_policy;
 mod tenants;
@@ -83,15 +88,19 @@ pub use access::*;
 pub use acme_dns::{AcmeDns, AcmeDnsV1, DnsChallengeV1};
 pub use alerts::*;
 pub use certificates::*;
+pub use changes::{ChangedMembers, Topic};
 pub use connectivity::{FLOATING_MACHINES_MAX, GATEWAYS_MAX, ROUTES_MAX, VPN_CLIENTS_MAX};
 pub use constraints::Mismatch;
+pub(crate) use delta::StateDelta;
 pub use deployments::*;
 pub use disks::DISK_AWAY;
 pub use domain_logins::INHERITED_LOGIN_LEVEL;
 pub use domains::{DomainRecord, DomainRecordV1};
 pub use eligibility::{Ineligible, Purpose};
 pub use groups::PlacementGroup;
+pub use image_uses::{ImageUse, ImageUser, ImageUses};
 pub use index::{NodeClaims, Usage};
+pub use lists::entries_after;
 pub use metering::*;
 pub use migration::KeyedMoveStatus;
 pub use node_locks::NODE_LOCKS_LEVEL;
@@ -99,8 +108,8 @@ pub use placement::{move_id_for, unsettled_move};
 pub use policies::*;
 pub use records::*;
 pub use secrets::*;
-pub use sinks::{LogError, SINK_HEALTH_LEVEL, SinkHealth};
-pub use table::Table;
+pub use sinks::SINK_STORE_LEVEL;
+pub use table::{Table, changed_records};
 pub use tenant_policy::{TenantPolicyRecord, TenantPolicyRecordV1};
 pub use violation::{Invariant, Violation};
 pub use volume_origins::{VolumeOrigin, VolumeOriginV1};
@@ -163,7 +172,7 @@ pub struct State {
     pub secrets: OrdMap<(Name, Name), Arc<SecretRecord>>,
     /// Key material for encrypting secrets, by key number. It is combined with the CA key.
     pub secret_keys: OrdMap<u64, SecretKey>,
-    /// Active alerts.
+    /// Open alerts, below [`SINK_STORE_LEVEL`].
     pub alerts: OrdMap<AlertKey, AlertRecord>,
     /// Tenant members by (tenant, name).
     pub members: OrdMap<(Name, Name), MemberRecord>,
@@ -304,9 +313,14 @@ impl State {
         }
     }
 
-    /// Clones only the records, for a snapshot. Omits derived data, so no entry may be applied to the clone. Every
-    /// field is listed, so that a new one does not compile until it is handled here.
+    /// Clones only the records, for a snapshot. Omits derived data, so no entry may be applied to the clone.
     pub(crate) fn clone_records(&self) -> State {
+        State { audit: self.audit.clone(), idempotency_order: self.idempotency_order.clone(), ..self.clone_tables() }
+    }
+
+    /// Like [`State::clone_records`], but also omits the histories that every entry appends to. Every field is listed,
+    /// so that a new one does not compile until it is handled here.
+    pub(crate) fn clone_tables(&self) -> State {
         State {
             settings: self.settings.clone(),
             cas: self.cas.clone(),
@@ -335,8 +349,8 @@ impl State {
             domains: self.domains.clone(),
             policies: self.policies.clone(),
             metering: self.metering.clone(),
-            audit: self.audit.clone(),
-            idempotency_order: self.idempotency_order.clone(),
+            audit: Default::default(),
+            idempotency_order: Default::default(),
             idempotency: OrdMap::new(),
             index: index::Index::default(),
         }
@@ -383,6 +397,25 @@ impl State {
     /// Machines that should be running but are not scheduled.
     pub fn unplaced(&self) -> impl Iterator<Item = &MachineRecord> + '_ {
         self.index.unplaced.iter().filter_map(|id| self.machines.get(id))
+    }
+
+    /// Machines that are marked for deletion, sorted by id.
+    pub fn deleting(&self) -> impl Iterator<Item = &MachineRecord> + '_ {
+        self.index.deleting.iter().filter_map(|id| self.machines.get(id))
+    }
+
+    /// The nodes that own machines or reserve resources for them. May include removed nodes.
+    pub fn nodes_with_machines(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.index.claims.keys().copied()
+    }
+
+    pub fn machine_count_on(&self, node: NodeId) -> usize {
+        self.index.claims.get(&node).map_or(0, |claims| claims.owned.len())
+    }
+
+    /// The distinct (tenant, image) pairs of all machines, in order.
+    pub fn machine_images(&self) -> impl Iterator<Item = &(Name, Digest)> + '_ {
+        self.index.image_digests.keys()
     }
 
     /// A node's capacity minus the resources guaranteed to its machines. Zero for an unknown node.

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use fabric::extension::Extensible;
 use fabric::limits::{AUDIT_ENTRIES_MAX, NETWORKS_PER_TENANT_MAX};
 use fabric::model::Name;
 use fabric::reason;
@@ -13,7 +12,7 @@ use fabric::rpc::Refusal;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::violation::{Invariant, Violation};
-use super::{SinkHealth, State, retain, truncate};
+use super::{State, retain, truncate};
 use crate::codes;
 use crate::command::{
     Actor, Outcome, Policy, PolicyCommand, PolicyKey, PolicyKeyV1, PolicyKind, PolicyStatus, PolicyV1, Provider, Sink,
@@ -37,35 +36,25 @@ pub struct PolicyRecordV1 {
     /// The tenant whose token set the policy; `None` for an operator.
     pub set_by: Option<Name>,
     /// For a sink, the last delivered ledger index. For a budget, the percentage reached. See
-    /// [`PolicyStatus::watermark`].
+    /// [`PolicyStatus::watermark`]. From [`super::SINK_STORE_LEVEL`] on, a sink's value never changes.
     pub watermark: u64,
     /// The current error, and when it began in Unix milliseconds.
     pub problem: Option<(String, u64)>,
     /// Ledger index of the last change.
     pub revision: u64,
-    /// Extension fields, which only sinks use.
-    #[rkyv(with = rkyv::with::Skip)]
-    pub health: SinkHealth,
 }
 pub type PolicyRecord = PolicyRecordV1;
 
 records!(PolicyRecordV1 = (576, 1));
 
-impl Extensible for PolicyRecordV1 {
-    type Extension = SinkHealth;
-
-    fn extension(&self) -> Option<&SinkHealth> {
-        Some(&self.health)
-    }
-
-    fn extension_mut(&mut self) -> Option<&mut SinkHealth> {
-        Some(&mut self.health)
-    }
-}
-
 impl PolicyRecordV1 {
     pub fn sink(&self) -> Option<&Sink> {
         if let Policy::Sink(sink) = &self.policy { Some(sink) } else { None }
+    }
+
+    /// Whether this is a sink for any of these topics.
+    pub fn subscribes(&self, topics: &[Topic]) -> bool {
+        self.sink().is_some_and(|sink| sink.topics.iter().any(|topic| topics.contains(topic)))
     }
 }
 
@@ -135,16 +124,18 @@ impl State {
 
     /// The lowest delivered index among the sinks that subscribe to any of these topics.
     pub(super) fn min_sink_cursor(&self, topics: &[Topic]) -> Option<u64> {
-        let subscribes = |sink: &Sink| sink.topics.iter().any(|topic| topics.contains(topic));
-        self.policies_of(PolicyKind::Sink).filter(|it| it.sink().is_some_and(subscribes)).map(|it| it.watermark).min()
+        self.policies_of(PolicyKind::Sink).filter(|it| it.subscribes(topics)).map(|it| it.watermark).min()
     }
 
-    /// Drops the oldest audit entries beyond the limit, unless they are still undelivered to a sink.
+    /// Drops the oldest audit entries beyond the limit, unless a sink needs them and no other store has them.
     pub(super) fn trim_audit(&mut self) {
         if self.audit.len() <= AUDIT_ENTRIES_MAX {
             return;
         }
-        let sent = self.min_sink_cursor(&[Topic::Alarms, Topic::Events, Topic::Audit]).unwrap_or(u64::MAX);
+        let sent = match self.retains_audit_for_sinks() {
+            true => self.min_sink_cursor(&Topic::FROM_AUDIT).unwrap_or(u64::MAX),
+            false => u64::MAX,
+        };
         while self.audit.len() > AUDIT_ENTRIES_MAX
             && (self.audit[0].index <= sent || self.audit.len() > AUDIT_FOR_SINKS_MAX)
         {
@@ -187,10 +178,10 @@ impl State {
                 // A new revision restarts the sink's delivery task, so the test does not wait for the next retry.
                 let record = Arc::make_mut(record);
                 (record.problem, record.revision) = (None, self.settings.index);
-                (record.health.test_error, record.health.log_error) = (None, None);
             }
             PolicyCommand::UpdateStatus(all) => all.iter().for_each(|status| self.update_policy_status(status)),
-            PolicyCommand::Report(all) => all.iter().for_each(|report| self.apply_sink_report(actor.node, report)),
+            PolicyCommand::HandOverSinks { copied_to } => self.finish_sink_handover(*copied_to),
+            PolicyCommand::ReleaseUsage { export } => self.release_usage(*export),
             PolicyCommand::Usage { batch, records } => self.record_usage(actor.node, *batch, records)?,
         }
         Ok(Outcome::Done { revision: self.revision() })
@@ -228,8 +219,7 @@ impl State {
         let watermark =
             if key.kind == PolicyKind::Sink { existing.map_or(revision, |existing| existing.watermark) } else { 0 };
         let (policy, set_by) = (policy.clone(), actor.tenant.clone());
-        let health = SinkHealth::default();
-        let record = PolicyRecord { key: key.clone(), policy, set_by, watermark, problem: None, revision, health };
+        let record = PolicyRecord { key: key.clone(), policy, set_by, watermark, problem: None, revision };
         let bytes_max = if key.tenant.is_some() { TENANT_POLICY_BYTES_MAX } else { POLICY_BYTES_MAX };
         if fabric::wire::encode(&record).len() > bytes_max {
             return Err(Refusal::new(codes::INVALID, reason!(PolicyTooLarge, what, bytes_max >> 10)));
@@ -240,6 +230,9 @@ impl State {
     }
 
     fn update_policy_status(&mut self, status: &PolicyStatus) {
+        if status.key.kind == PolicyKind::Sink && self.uses_sink_store() {
+            return;
+        }
         let now_ms = self.now_ms();
         let Some(record) = self.policies.get_mut(&status.key).filter(|it| it.revision == status.revision) else {
             return;

@@ -32,6 +32,9 @@ pub struct SettingsExtension {
     /// Hours of usage data lost by restoring a backup, by month. Only a restore sets this, never a log entry.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub usage_gaps: BTreeMap<u32, u32>,
+    /// The id under which the merge store holds the ledger's former bill lines.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub usage_export: Option<u64>,
     /// Workers that were admitted as witnesses.
     #[serde(skip_serializing_if = "std::collections::BTreeSet::is_empty")]
     pub witnesses: std::collections::BTreeSet<NodeId>,
@@ -59,6 +62,9 @@ pub struct SettingsExtension {
     /// One record for each node that has ever been promoted or demoted.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub roles: Vec<RoleRecord>,
+    /// Set from the upgrade to feature level 5 until the audit entries that sinks need are in the telemetry store.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_sink_backlog: bool,
     /// `None` disables DNS-01 challenges.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub acme_dns: Option<Box<super::AcmeDns>>,

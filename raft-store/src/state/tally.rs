@@ -202,7 +202,7 @@ impl State {
                 || !self.domains.is_empty());
         // The index is only needed for a rollback. Avoid cloning it otherwise, because every change to a shared index
         // copies part of it.
-        let before = if may_fail { self.clone() } else { self.clone_records() };
+        let before = if may_fail { self.clone() } else { self.clone_tables() };
         let result = self.execute(entry, command, actor);
         let grown = self.update_tallies(&before);
         if may_fail && result.is_ok() {

@@ -76,7 +76,7 @@ impl Store {
     }
 
     /// The existing entries of `first..end`: as many as fit into `limit_bytes`, but at least one.
-    pub(super) fn read_entries(&self, first: u64, end: u64, limit_bytes: usize) -> Result<Vec<Entry>, StoreError> {
+    pub(crate) fn read_entries(&self, first: u64, end: u64, limit_bytes: usize) -> Result<Vec<Entry>, StoreError> {
         let (oldest, last) = {
             let memory = self.memory();
             let Some(last) = memory.last else { return Ok(Vec::new()) };

@@ -17,12 +17,12 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::{broadcast, watch};
 
-use super::{Origin, Revisions, Store};
 use super::applied::AppliedState;
 use super::error::{StoreError, damaged};
 use super::halt::Halt;
 use super::panic_guard::catch_db_panic;
 use super::snapshots::{decode_state, encode_state};
+use super::{Origin, Revisions, Store};
 use crate::append_pacing::Forwarders;
 use crate::command::{Command, Envelope};
 use crate::lease::LeaseTable;

@@ -3,6 +3,7 @@
 
 mod cluster;
 mod common;
+mod deltas;
 mod demotion;
 mod leases;
 mod recovery;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::common::{Cluster, create_tenant, eventually, id_of, machine_commands, machine_id, name, place, run};
 use raft_store::command::{Command, NodePatch};
 use raft_store::ledger::{LedgerError, LedgerRole};
+use raft_store::state::Topic;
 
 /// A command that changes the worker's own record, and so appears in its feed.
 fn cordon(cordoned: bool) -> Command {
@@ -45,6 +46,28 @@ fn worker_receives_its_machines_and_keeps_them_across_restarts() {
         cluster.start(3).await.unwrap();
         assert_eq!(cluster.ledger(3).local_view().machines.len(), 1);
         assert_eq!(cluster.ledger(3).local_view().node.unwrap().name, name("n4"));
+    });
+}
+
+#[test]
+fn watchers_wake_on_voters_and_workers() {
+    run(async {
+        let cluster = Cluster::with_worker().await;
+        for command in machine_commands(1, false) {
+            cluster.write(0, command).await.unwrap();
+        }
+        let mut watchers = Vec::new();
+        for node in [1, 3] {
+            cluster.ledger(node).linearizable().await.unwrap();
+            watchers.push((node, cluster.ledger(node).watch(&[Topic::Node(id_of(4))])));
+        }
+        let mut unrelated = cluster.ledger(1).watch(&[Topic::Node(id_of(2)), Topic::Services]);
+        cluster.write(0, place(machine_id(1), 0, id_of(4))).await.unwrap();
+        for (node, mut watcher) in watchers {
+            let is_placed = || cluster.read(node, |state| state.machines_on(id_of(4)).count()) == 1;
+            eventually("the watcher wakes", || (watcher.take_changed() && is_placed()).then_some(())).await;
+        }
+        assert!(!unrelated.take_changed());
     });
 }
 

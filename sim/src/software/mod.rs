@@ -2,6 +2,7 @@
 //! includes self-tests for the simulator.
 
 pub mod admins;
+pub mod bills;
 pub mod budget;
 pub mod calls;
 pub mod clocks;

@@ -51,6 +51,7 @@ use crate::net::address;
 use crate::ports::FakePorts;
 use crate::scenario::{Expectation, MoveKill, StepError};
 use crate::software::admins::Admins;
+use crate::software::bills::BillObserver;
 use crate::software::budget::Budget;
 use crate::software::clocks::ClockObserver;
 use crate::software::cluster::PORT;
@@ -160,6 +161,7 @@ pub struct Nodes {
     stationary: Option<Stationary>,
     rotations: Option<Rotations>,
     clocks: ClockObserver,
+    bills: BillObserver,
     calm_us: u64,
     /// Selects the restart at which each host is upgraded. See [`Roster::version`].
     upgrade_seed: Option<u64>,
@@ -196,6 +198,7 @@ impl Nodes {
             stationary: None,
             rotations: None,
             clocks: ClockObserver::default(),
+            bills: BillObserver::default(),
             calm_us,
             upgrade_seed,
         }
@@ -482,6 +485,7 @@ impl Nodes {
                 self.admins.run(boot, node),
                 self.fuzzer.run(boot, node),
                 self.confirm_disk(boot),
+                self.bills.watch(boot, node.cluster()),
                 self.clocks.watch(boot, ledger, &self.roster),
                 super::kernel_ports::run(boot, ledger, &self.roster),
                 database,
@@ -608,6 +612,7 @@ impl Software for Nodes {
             violations.extend(self.machine_violations(up, &ledger));
             violations.extend(self.operators.check_final(&ledger));
             for cluster in self.running().values() {
+                violations.extend(self.bills.final_violation(cluster));
                 let trust = cluster.trust().read().unwrap_or_else(PoisonError::into_inner);
                 violations.extend(ledger.read(|state| roles::check_converged(state, cluster.me(), cluster.role())));
                 violations.extend(ledger.read(|state| trusted_cas::check_converged(state, cluster.me(), &trust)));
@@ -615,7 +620,8 @@ impl Software for Nodes {
             violations.extend(ledger.read(deployments::check));
             violations.extend(ledger.read(crate::invariants::needed_images::check));
             violations.extend(ledger.read(greedy_tenant::check));
-            violations.extend(ledger.read(|state| self.sink.final_violations(state)));
+            let replica = self.running().values().find(|cluster| cluster.me() == ledger.node()).cloned();
+            violations.extend(replica.iter().flat_map(|cluster| self.sink.final_violations(cluster)));
             let alive: BTreeSet<NodeId> = up.iter().filter_map(|host| self.roster.node(*host)).collect();
             violations.extend(ledger.read(|state| self.volume_store.check_copies(state, |node| alive.contains(&node))));
             violations.extend(ledger.read(|state| volumes::check_colocation(state, |node| alive.contains(&node))));

@@ -46,6 +46,7 @@ mod isolation;
 mod joining;
 mod leaders;
 mod lease_waivers;
+mod ledger_contents;
 mod limits;
 mod logins;
 mod lost_files;

@@ -22,6 +22,8 @@ fn a_full_partition_heals() {
     let socket = cluster.lab.host(leader).admin_socket();
     let read = http::request(&socket, "GET", "/v1/tenants?consistency=linearizable", &[], "");
     assert!(matches!(read.status, 503 | 504), "{read:?}");
+    // Bills need no quorum.
+    assert_eq!(cluster.cli(leader, &["usage", "-o", "json"]).ok().json()["partial"], true);
     cluster.heal();
     cluster.wait_members(3);
     for at in 0..3 {

@@ -56,6 +56,8 @@ fn leader_death_and_quorum_loss_are_each_alerted() {
     cluster.kill_host(cluster.other_than(&[leader, other]));
     let alone = format!("node n{} has had no contact with a leader", other + 1);
     wait_alert(&web, "unwell", &alone);
+    // Other alerts need no quorum either.
+    wait_alert(&web, "unwell", &format!("node/n{}:node-down", cluster.other_than(&[leader, other]) + 1));
     cluster.start(leader);
     wait_alert(&web, "well-again", &format!("cluster/n{}:no-leader", other + 1));
     wait_alert(&web, "well-again", &format!("node/n{}:node-down", leader + 1));
@@ -65,7 +67,7 @@ fn leader_death_and_quorum_loss_are_each_alerted() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn all_events_arrive_despite_leader_death() {
-    // The larger count exceeds the number of entries that the audit log retains without a sink.
+    // The larger count exceeds the number of entries that the ledger retains.
     let count = if std::env::var_os("SMARTNODE_TEST_ALL").is_some() { 10_400 } else { 800 };
     let (mut cluster, capacity) = (Cluster::new(3, "sent"), Arc::new(AtomicUsize::new(0)));
     let remaining = capacity.clone();

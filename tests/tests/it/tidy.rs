@@ -317,7 +317,11 @@ const UPDATE_VAR: &str = "SMARTNODE_WRITE_FIGURES";
 fn figures_page_matches_committed_results() {
     let page = fs::read_to_string(root().join("docs/figures.md")).unwrap();
     let results = fs::read_to_string(root().join("tests/benches/results.json")).unwrap();
-    let results = serde_json::from_str(&results).unwrap();
+    let results: smartnode_tests::report::Results = serde_json::from_str(&results).unwrap();
+    for row in &results.rows {
+        let is_hash = row.commit.len() >= 7 && row.commit.bytes().all(|byte| byte.is_ascii_hexdigit());
+        assert!(is_hash, "row {} has the invalid commit {:?}", row.id, row.commit);
+    }
     let generated =
         smartnode_tests::report::replace_section(&page, &results).expect("the page has the marks of its section");
     if std::env::var_os(UPDATE_VAR).is_some() {

@@ -152,6 +152,12 @@ impl MachineBackend for Agent {
         Ok(self.view_after_write(&outcome, MachineRecord { desired, placement, ..record }).await)
     }
 
+    async fn machine_labels(&self, read: &Read, tenant: &Name, name: &Name) -> Result<Labels> {
+        self.requests.prepare_read(read).await?;
+        let labels = self.cluster.ledger().read(|state| Some(state.machine_by_name(tenant, name)?.spec.labels.clone()));
+        labels.ok_or_else(|| smartnode_api_types::failure::Failure::not_found("machine", name))
+    }
+
     async fn update_labels(&self, write: &Write, tenant: &Name, name: &Name, labels: Labels) -> Result<MachineView> {
         let record = self.requests.write_target(write, tenant, name)?;
         let removed = record.spec.labels.keys().filter(|key| !labels.contains_key(*key)).cloned().collect();

@@ -19,12 +19,11 @@ fn node_name(state: &State, node: NodeId) -> Name {
 
 /// Builds a machine's API view, resolving node ids to names.
 pub fn machine_view(cluster: &Cluster, mut record: MachineRecord, status: Option<MachineStatus>) -> MachineView {
-    let now_ms = cluster.ledger().now_ms();
-    let left_ms = record.not_before_ms.saturating_sub(now_ms);
+    let left_ms = if record.failures > 0 { record.not_before_ms.saturating_sub(cluster.ledger().now_ms()) } else { 0 };
     record.wait_reason = record.wait_message();
     // Show the retry time only during the backoff. After that, the machine is either being retried or waiting for
     // something else.
-    if let Some(reason) = record.wait_reason.as_mut().filter(|_| record.failures > 0 && left_ms > 0) {
+    if let Some(reason) = record.wait_reason.as_mut().filter(|_| left_ms > 0) {
         let left = human::duration(Duration::from_millis(left_ms));
         *reason = restart_reason::with_attempt(reason, record.failures + 1, &format!("in {left}"));
     }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::ids::{Digest, MoveId};
-use raft_store::state::State;
+use raft_store::state::ImageUse;
 use smartnode_cluster::Cluster;
-use smartnode_images::{active_images, filter_referenced, referenced_images};
+use smartnode_images::{active_images, filter_referenced, used_images};
 use smartnode_runtime::DualTimestamp;
 
 use super::is_layer_needed;
@@ -103,14 +103,14 @@ fn load_markers(cluster: &Cluster, markers: &MoveMarkers) -> Option<(Vec<MarkerV
 /// Removes images that neither the ledger nor a local machine references.
 async fn collect_images(agent: &Agent) {
     let cluster = &agent.cluster;
-    let Some(mut needed) = needed_images(agent, referenced_images).await else { return };
+    let Some(mut needed) = needed_images(agent, used_images).await else { return };
     let stored = agent.images.store().local_images();
     let unneeded: Vec<Digest> = stored.iter().filter(|digest| !needed.contains(digest)).copied().collect();
     if !unneeded.is_empty() {
         // The local ledger replica may be stale, so check against the current ledger that these images are
         // unreferenced.
         let Ok(referenced) = filter_referenced(cluster, unneeded).await else { return };
-        let Some(now_needed) = needed_images(agent, referenced_images).await else { return };
+        let Some(now_needed) = needed_images(agent, used_images).await else { return };
         needed = now_needed;
         needed.extend(referenced);
     }
@@ -131,11 +131,11 @@ async fn collect_images(agent: &Agent) {
 }
 
 /// The images that must stay. None when this node's machines cannot be listed: they may use any image.
-async fn needed_images(agent: &Agent, in_ledger: fn(&State) -> BTreeSet<Digest>) -> Option<BTreeSet<Digest>> {
+async fn needed_images(agent: &Agent, in_ledger: fn(&[ImageUse]) -> BTreeSet<Digest>) -> Option<BTreeSet<Digest>> {
     let observed = agent.runtime.list().await.ok()?;
     let mut needed: BTreeSet<Digest> =
         observed.into_iter().flat_map(|machine| [machine.image, machine.engine]).flatten().collect();
     needed.extend(agent.engine.digests());
-    needed.extend(agent.cluster.ledger().read(in_ledger));
+    needed.extend(in_ledger(&agent.cluster.ledger().image_uses()));
     Some(needed)
 }

@@ -18,8 +18,9 @@ use std::time::Duration;
 
 use fabric::compact::CompactCollect;
 use fabric::events::NewEvent;
-use fabric::ids::MachineId;
+use fabric::ids::{MachineId, NodeId};
 use fabric::model::MachineRecord;
+use raft_store::state::Topic;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -62,6 +63,8 @@ struct Reconciler {
     damaged: BTreeSet<MachineId>,
     /// Delay before the next pass.
     next_delay: Duration,
+    /// The topics that the last pass read. `None` if it waits for a log index, which any entry may reach.
+    topics: Option<Vec<Topic>>,
     result_sender: mpsc::UnboundedSender<ActionResult>,
 }
 
@@ -69,7 +72,7 @@ struct Reconciler {
 pub(crate) async fn run(agent: Arc<Agent>) {
     // The channel holds at most one message per local machine.
     let (done, mut finished) = mpsc::unbounded_channel();
-    let (mut ledger, mut runtime) = (agent.cluster.ledger().changed(), agent.runtime.watch());
+    let (mut ledger, mut runtime) = (agent.cluster.ledger().watch(&[Topic::Any]), agent.runtime.watch());
     let (mut renewed, mut space) = (agent.lease.subscribe(), agent.disk_space.subscribe());
     let mut released = agent.locks.watch_releases();
     let mut reconciler = Reconciler {
@@ -80,6 +83,7 @@ pub(crate) async fn run(agent: Arc<Agent>) {
         freshness: Freshness::Unknown,
         damaged: BTreeSet::new(),
         next_delay: RECONCILE_INTERVAL,
+        topics: None,
         result_sender: done,
     };
     // Runs as a separate task, so that `select!` does not cancel the read.
@@ -87,7 +91,9 @@ pub(crate) async fn run(agent: Arc<Agent>) {
     let mut isolated = pin!(tokio::time::sleep(ISOLATION_TIMEOUT));
     let mut idle_credit = Duration::ZERO;
     loop {
+        ledger.mark_unchanged();
         reconciler.reconcile().await;
+        ledger.set_topics(reconciler.topics.take().as_deref().unwrap_or(&[Topic::Any]));
         let idle_since = Instant::now();
         tokio::select! {
             biased;
@@ -102,7 +108,7 @@ pub(crate) async fn run(agent: Arc<Agent>) {
             _ = wait_for_change(&mut renewed) => {}
             _ = wait_for_change(&mut space) => {}
             _ = wait_for_change(&mut released) => {}
-            _ = wait_for_change(&mut ledger) => {}
+            Ok(()) = ledger.changed() => {}
             () = tokio::time::sleep(reconciler.next_delay) => {}
         }
         while let Ok(outcome) = finished.try_recv() {
@@ -125,6 +131,12 @@ async fn wait_for_change<T>(watched: &mut watch::Receiver<T>) {
 
 fn select(records: &BTreeMap<MachineId, MachineRecord>, keep: &dyn Fn(&MachineRecord) -> bool) -> BTreeSet<MachineId> {
     records.values().filter(|record| keep(record)).map(|record| record.id).collect()
+}
+
+/// The node's own topic does not cover machines that only have a disk here.
+fn topics(me: NodeId, records: &BTreeMap<MachineId, MachineRecord>) -> Vec<Topic> {
+    let others = records.values().filter(|record| record.placement.is_none_or(|placement| placement.node != me));
+    others.map(|record| Topic::Machine(record.id)).chain([Topic::Node(me), Topic::Settings]).collect()
 }
 
 impl Reconciler {
@@ -157,6 +169,7 @@ impl Reconciler {
         let revision = |machine: &MachineId| records.get(machine).map(|record| record.revision);
         self.cooldowns.retain(|machine, (until, failed_at)| *until > now && revision(machine) == *failed_at);
         let mut busy = self.agent.locks.busy_machines(index);
+        self.topics = (!agent.locks.awaits_index(index)).then(|| topics(cluster.me(), &records));
         busy.extend(self.busy.iter().chain(self.cooldowns.keys()));
         self.absent.retain(|machine| locals.contains_key(machine) && !records.contains_key(machine));
         let (boottime, now_ms) = (cluster.clock().boottime(), cluster.ledger().now_ms());

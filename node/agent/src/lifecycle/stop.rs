@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use fabric::ids::MachineId;
+use raft_store::state::Topic;
 use smartnode_runtime::RuntimeError;
 
 use super::launch::STOP_GRACE_PERIOD;
@@ -19,7 +20,7 @@ pub(super) async fn stop_machine(agent: &Agent, machine: MachineId) -> Result<()
 
 async fn wait_for_kill(agent: &Agent, machine: MachineId, run: u64) {
     let ledger = agent.cluster.ledger();
-    let mut changes = ledger.changed();
+    let mut changes = ledger.watch(&[Topic::Machine(machine)]);
     while ledger.read(|state| state.machines.get(&machine)?.spec.options.history.killed_run) < Some(run) {
         if changes.changed().await.is_err() {
             std::future::pending::<()>().await;

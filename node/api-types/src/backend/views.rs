@@ -123,6 +123,11 @@ pub struct Query {
 }
 
 impl Query {
+    /// The last key of the previous page; empty for the first page.
+    pub fn cursor(&self) -> &str {
+        self.after.as_deref().unwrap_or_default()
+    }
+
     /// Whether an item with this key comes after the previous page.
     pub fn is_after_cursor(&self, key: &str) -> bool {
         self.after.as_deref().is_none_or(|after| key > after)

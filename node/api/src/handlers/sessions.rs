@@ -1,10 +1,10 @@
 //! Starts and ends browser sessions.
 
+use axum::Extension;
 use axum::extract::State;
 use axum::http::header::{CACHE_CONTROL, ORIGIN, SET_COOKIE};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use axum::Extension;
 
 use super::ApiState;
 use crate::backend::{Caller, Read, Result, Rights};

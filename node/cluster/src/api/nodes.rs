@@ -54,6 +54,11 @@ impl Requests {
     /// Removes a node, retrying until it is no longer a voter or the write timeout expires.
     pub async fn remove_when_demoted(&self, write: &Write, node: NodeId, force: bool) -> Result<()> {
         let tombstone = admission::sign_tombstone(self.cluster(), node).await?;
+        let has_store = self.cluster().role() == fabric::model::Role::Voter;
+        if has_store && !write.dry_run && !self.cluster().merge_store().hand_over(node).await && !force {
+            let refusal = Refusal::new("unreachable", "failed to copy bills and sink queues to another voter");
+            return Err(refusal.hint("check the voters with `smartnode status`, then try again").into());
+        }
         let command = Command::RemoveNode { node, tombstone, force, expected_revision: write.if_revision };
         let deadline = Instant::now() + WRITE_TIMEOUT;
         loop {
@@ -121,6 +126,7 @@ impl ClusterBackend for Requests {
     async fn list_nodes(&self, read: &Read, query: &Query) -> Result<Page<NodeView>> {
         self.prepare_read(read).await?;
         let mut records: Vec<_> = self.cluster().ledger().read(|state| state.nodes.values().cloned().collect());
+        records.retain(|record: &NodeRecord| query.is_after_cursor(record.name.as_str()));
         records.compact_sort_by(|a, b| a.name.cmp(&b.name));
         let labelled = records.into_iter().filter(|record| query.matches_labels(&record.labels));
         let ledger = self.cluster().ledger().status();

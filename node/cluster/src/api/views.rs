@@ -61,7 +61,7 @@ pub fn node_view(cluster: &Cluster, ledger: &LedgerStatus, record: NodeRecord) -
     let (free, machines, last_copies) = cluster.ledger().read(|ledger| {
         let last_copies = ledger.last_copies_on(record.id).map(|volume| format!("{}/{}", volume.tenant, volume.name));
         let last_copies: Vec<String> = last_copies.take(LAST_COPIES_MAX).collect();
-        (ledger.free_capacity(record.id), ledger.machines_on(record.id).count() as u32, last_copies)
+        (ledger.free_capacity(record.id), ledger.machine_count_on(record.id) as u32, last_copies)
     });
     let pressure = cluster.gossip().supplements().pressure(record.id);
     let host = cluster.gossip().supplements().host(record.id).cloned().unwrap_or_default();

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use fabric::ids::IdempotencyKey;
-use fabric::model::{Desired, MachineRecord, Name};
+use fabric::model::{MachineRecord, Name};
 use fabric::rpc::Refusal;
 use raft_store::command::{Actor, Command, Envelope};
 use raft_store::state::{EntryContext, State};
@@ -45,8 +45,9 @@ pub(super) fn would_succeed(mut state: State, envelope: &Envelope) -> bool {
 
 /// Whether a command would be refused now, but accepted once all machines that are being deleted are gone.
 fn is_blocked(state: &State, envelope: &Envelope) -> bool {
-    let Some(after) = state.after_deletions() else { return false };
-    !would_succeed(state.clone(), envelope) && would_succeed(after, envelope)
+    state.deleting().next().is_some()
+        && !would_succeed(state.clone(), envelope)
+        && state.after_deletions().is_some_and(|after| would_succeed(after, envelope))
 }
 
 /// Finds a machine whose pending deletion blocks the command. Considers only machines that the command's actor is
@@ -56,11 +57,9 @@ fn blocking_machine(state: &State, envelope: &Envelope) -> Option<Name> {
         return None;
     }
     let root = envelope.actor.tenant.as_ref();
-    let is_deleting = |machine: &&MachineRecord| {
-        machine.desired == Desired::Deleted && root.is_none_or(|root| state.is_within(&machine.tenant, root))
-    };
+    let is_visible = |machine: &&MachineRecord| root.is_none_or(|root| state.is_within(&machine.tenant, root));
     let mut after = state.clone();
-    let last = state.machines.values().filter(is_deleting).take(BLOCKER_CANDIDATES_MAX).find(|machine| {
+    let last = state.deleting().filter(is_visible).take(BLOCKER_CANDIDATES_MAX).find(|machine| {
         after = after.without_machine(machine.id);
         would_succeed(after.clone(), envelope)
     });
@@ -76,7 +75,7 @@ impl Requests {
         idempotency: Option<IdempotencyKey>,
         command: &Command,
     ) -> Option<Name> {
-        if !may_collide(command) {
+        if !may_collide(command) || self.cluster.ledger().read(|state| state.deleting().next().is_none()) {
             return None;
         }
         let ledger = self.cluster.ledger();

@@ -21,7 +21,7 @@ impl Requests {
     pub async fn prepare_read(&self, read: &Read) -> Result<()> {
         if read.linearizable {
             self.cluster.ledger().linearizable().await?;
-        } else {
+        } else if self.cluster.ledger().raft_role() == raft_store::ledger::LedgerRole::Spare {
             let _ = tokio::time::timeout(REFRESH_TIMEOUT, self.cluster.ledger().refresh(CACHE_AGE_MAX)).await;
         }
         Ok(())

@@ -1,7 +1,7 @@
 //! Reconciles the host's networks with [`super::plan`] and attaches machines as they start.
 //!
-//! One task runs a pass whenever the ledger changes. A failed step is retried in the next pass, at most
-//! [`POLL_INTERVAL`] later.
+//! One task runs a pass whenever this node's part of the ledger changes. A failed step is retried in the next pass, at
+//! most [`POLL_INTERVAL`] later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,22 +15,23 @@ use fabric::ids::{MachineId, NodeId};
 use fabric::limits::NODES_MAX;
 use fabric::model::{DEFAULT_NETWORK, GATEWAY_PORT, GuestNic, Subnet, Vni};
 use fabric::transport::data::PathState;
+use netvirt::directory::Entries;
+use netvirt::dns::DnsZone;
 use netvirt::plane::{Bridge, Plane};
-use netvirt::switch::{EgressPolicy, Port, Service};
+use netvirt::switch::{EgressPolicy, Port};
 use netvirt::tap::Tap;
-use raft_store::feed::FeedView;
-use raft_store::ledger::Ledger;
-use smartnode_cluster::{NetworkPathV1, NetworkResponseV1, NodeAddresses};
+use raft_store::feed::{FeedView, OverlayCursor};
+use raft_store::state::Topic;
+use smartnode_cluster::{Cluster, Health, NetworkPathV1, NetworkResponseV1, NodeAddresses, poll_delay};
 use smartnode_runtime::{AttachError, MachineNetworks, Runtime};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
-use tokio_util::sync::CancellationToken;
+use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::guests::GuestListener;
-use super::plan::{NetworkPlan, plan_networks};
-use super::readiness::WarmupTracker;
+use super::names::{Names, SharedPlanner};
+use super::plan::{Delta, NetworkPlan, PlannedNetwork};
 use super::{Switch, Switches};
 use crate::error::NetworkError;
 
@@ -55,7 +56,8 @@ struct Inner {
     switches: Box<dyn Switches>,
     /// The open networks. Every change holds this lock.
     networks: Mutex<BTreeMap<Vni, OpenNetwork>>,
-    /// The newest view that has been applied to the host.
+    planner: SharedPlanner,
+    /// The newest view that has been applied to the host. Its networks list no members.
     view: watch::Sender<Arc<FeedView>>,
     /// Errors of the last pass, by network.
     failures: std::sync::Mutex<BTreeMap<Vni, Arc<NetworkError>>>,
@@ -69,8 +71,8 @@ struct OpenNetwork {
     /// Whether the last egress setup succeeded.
     has_egress: bool,
     egress_error: Option<String>,
-    /// The services being load-balanced. `None` unless the last update succeeded.
-    services: Option<Vec<Service>>,
+    /// Whether the previous pass applied all members, so that the next may apply only their changes.
+    has_members: bool,
     services_error: Option<String>,
     /// The peered subnets routed from this network. `None` until they are first applied.
     routes: Option<Vec<Subnet>>,
@@ -91,7 +93,16 @@ impl Overlay {
     pub fn new(me: NodeId, plane: Plane, switches: Box<dyn Switches>) -> Self {
         let (open, view, guests) = (Mutex::default(), watch::Sender::default(), GuestListener::default());
         let failures = std::sync::Mutex::default();
-        Overlay(Arc::new(Inner { me, plane, switches, networks: open, view, failures, guests }))
+        Overlay(Arc::new(Inner {
+            me,
+            plane,
+            switches,
+            networks: open,
+            planner: SharedPlanner::default(),
+            view,
+            failures,
+            guests,
+        }))
     }
 
     fn failures(&self) -> MutexGuard<'_, BTreeMap<Vni, Arc<NetworkError>>> {
@@ -173,19 +184,17 @@ impl Overlay {
         NetworkResponseV1 { drops: drops.into_iter().collect(), paths, egress_problem: problem }
     }
 
-    /// Reconciles the networks until the node stops. `nodes` returns the node addresses that machines must not reach. A
-    /// service routes to machines for which `is_unready` is true only if it has no ready ones.
+    /// Reconciles the networks until the node stops. `nodes` returns the node addresses that machines must not reach.
     pub(crate) async fn run(
         self,
-        ledger: Ledger,
+        cluster: Cluster,
         runtime: Arc<dyn Runtime>,
         mut nodes: impl FnMut() -> NodeAddresses,
-        is_unready: impl Fn(NodeId, MachineId) -> bool,
-        shutdown: CancellationToken,
     ) {
-        let mut changes = ledger.changed();
+        let own_topics = [Topic::Node(self.0.me), Topic::Nodes, Topic::Tenants, Topic::Ports];
+        let mut changes = cluster.ledger().watch(&own_topics);
         let (mut swept, mut reported, mut blocked) = (false, BTreeMap::new(), None::<(Instant, BTreeSet<IpAddr>)>);
-        let (mut warned, mut warmup) = (Vec::new(), WarmupTracker::default());
+        let (mut warned, mut cursor) = (Vec::new(), Box::<OverlayCursor>::default());
         loop {
             let mut failures = Vec::new();
             // Block node addresses before machines get egress, and reapply the rules periodically in case other
@@ -204,12 +213,15 @@ impl Overlay {
                     Err(failure) => failures.push(failure.to_string()),
                 }
             }
-            let mut view = ledger.local_view();
-            warmup.exclude_unready(&mut view.networks, Instant::now(), &is_unready);
+            changes.mark_unchanged();
+            let (view, planned) = self.plan(&cluster, &mut cursor);
+            let topics: Vec<Topic> =
+                view.networks.iter().map(|it| Topic::Network(it.network.vni)).chain(own_topics).collect();
+            changes.set_topics(&topics);
             // Do not remove networks left by an earlier daemon until the view includes this node's record. Before that,
             // it is unknown which of them are still needed.
             let has_record = view.node.is_some();
-            let failed = self.reconcile(Arc::new(view), &*runtime, has_record && !swept).await;
+            let failed = self.reconcile(view, planned, &*runtime, has_record && !swept).await;
             swept |= has_record && failed.is_empty();
             failures.extend(failed);
             // Log each failure only once, although the failed step is retried in every pass.
@@ -219,24 +231,42 @@ impl Overlay {
             warned = failures;
             tokio::select! {
                 biased;
-                () = shutdown.cancelled() => return,
+                () = cluster.shutdown().cancelled() => return,
                 _ = changes.changed() => {}
-                () = sleep(POLL_INTERVAL) => {}
+                () = poll_delay(&cluster, POLL_INTERVAL) => {}
             }
         }
     }
 
-    /// Applies a view to all networks. Returns the error messages.
-    async fn reconcile(&self, view: Arc<FeedView>, runtime: &dyn Runtime, remove_stale: bool) -> Vec<String> {
-        let wanted = plan_networks(&view, self.0.me);
+    /// Reads the ledger's changes and plans the next pass.
+    fn plan(&self, cluster: &Cluster, cursor: &mut OverlayCursor) -> (Arc<FeedView>, Vec<PlannedNetwork>) {
+        let (update, now) = (cluster.ledger().overlay_update(cursor), Instant::now());
+        let view = update.as_ref().map_or_else(|| self.0.view.borrow().clone(), |update| update.view.clone());
+        let health = if view.networks.is_empty() { Health::default() } else { Health::of(cluster) };
+        let mut planner = self.0.planner.lock();
+        if let Some(update) = update {
+            planner.update(self.0.me, update.networks, &update.changed, now);
+        }
+        let planned = planner.plan(self.0.me, &view, health, now);
+        (view, planned)
+    }
+
+    /// Applies the plans of all networks. Returns the error messages.
+    async fn reconcile(
+        &self,
+        view: Arc<FeedView>,
+        planned: Vec<PlannedNetwork>,
+        runtime: &dyn Runtime,
+        remove_stale: bool,
+    ) -> Vec<String> {
+        let networks: BTreeSet<Vni> = planned.iter().map(|it| it.plan.network.vni).compact_collect();
         let mut open = self.0.networks.lock().await;
         let mut failures = Vec::new();
         if remove_stale {
-            let networks: BTreeSet<Vni> = wanted.keys().copied().compact_collect();
             failures.extend(self.0.switches.retain(&networks).await.err().map(|error| error.to_string()));
         }
         let mut errors = BTreeMap::new();
-        let obsolete: Vec<Vni> = open.keys().filter(|vni| !wanted.contains_key(vni)).copied().collect();
+        let obsolete: Vec<Vni> = open.keys().filter(|vni| !networks.contains(vni)).copied().collect();
         for vni in obsolete {
             self.0.plane.remove_network(vni);
             match open[&vni].switch.close().await {
@@ -247,7 +277,8 @@ impl Overlay {
                 }
             }
         }
-        for (vni, wanted) in wanted {
+        for wanted in planned {
+            let vni = wanted.plan.network.vni;
             let result = self.reconcile_one(&mut open, vni, wanted, view.at.1).await;
             let checked = match open.get_mut(&vni).filter(|_| result.is_ok()) {
                 Some(opened) => opened.repair_attachments(vni, &view, runtime).await,
@@ -260,7 +291,7 @@ impl Overlay {
         }
         *self.failures() = errors;
         drop(open);
-        self.0.view.send_replace(view);
+        self.0.view.send_if_modified(|current| !Arc::ptr_eq(&std::mem::replace(current, view.clone()), &view));
         failures
     }
 
@@ -268,7 +299,7 @@ impl Overlay {
         &self,
         open: &mut BTreeMap<Vni, OpenNetwork>,
         vni: Vni,
-        wanted: NetworkPlan,
+        PlannedNetwork { plan: wanted, delta }: PlannedNetwork,
         revision: u64,
     ) -> Result<(), NetworkError> {
         if open.get(&vni).is_none_or(|opened| opened.plan.network != wanted.network) {
@@ -278,7 +309,7 @@ impl Overlay {
             let switch = self.0.switches.open(&wanted.network, &wanted.ports()).await?;
             let (task_switch, plane) = (switch.clone(), self.0.plane.clone());
             let task = fabric::task::spawn(async move { task_switch.forward(plane, vni).await });
-            let wanted = NetworkPlan::empty(wanted.network.clone());
+            let wanted = NetworkPlan::empty(wanted.network.clone(), wanted.tenant.clone());
             let _forwarder = AbortOnDropHandle::new(task);
             open.insert(
                 vni,
@@ -287,7 +318,7 @@ impl Overlay {
                     plan: wanted,
                     has_egress: false,
                     egress_error: None,
-                    services: None,
+                    has_members: false,
                     services_error: None,
                     routes: None,
                     checked_at: None,
@@ -297,6 +328,7 @@ impl Overlay {
             );
         }
         let Some(opened) = open.get_mut(&vni) else { return Ok(()) };
+        let had_members = std::mem::take(&mut opened.has_members);
         if !opened.has_egress || opened.plan.egress != wanted.egress {
             opened.set_egress(vni, &wanted.egress).await;
         }
@@ -315,22 +347,54 @@ impl Overlay {
         };
         // A failure may mean that other software removed the network's rules, so reopen the network.
         changed.await.inspect_err(|_: &NetworkError| opened.invalidate())?;
-        let bridge: Arc<dyn Bridge> = opened.switch.clone();
-        let result = self.0.plane.set_network(&wanted.full_network(), bridge, revision, wanted.endpoints.clone());
-        result.map_err(NetworkError::Endpoints)?;
-        if opened.routes.as_ref() != Some(&wanted.routes.subnets) {
-            opened.switch.set_routes(&wanted.routes.subnets).await?;
-            opened.routes = Some(wanted.routes.subnets.clone());
-        }
-        let is_balanced = opened.set_services(vni, &wanted.services).await;
-        opened.switch.set_dns_zone(if is_balanced { wanted.dns_zone.clone() } else { wanted.fallback_dns_zone() });
+        self.apply_members(opened, &wanted, delta.filter(|_| had_members), revision).await?;
         opened.plan = wanted;
         if !opened.plan.serves_api {
             opened.accept_tasks = None;
         } else if opened.accept_tasks.is_none() {
             opened.accept_tasks =
-                Some(self.0.guests.accept(&opened.plan.dns_zone.tenant, opened.switch.listen(GATEWAY_PORT)?));
+                Some(self.0.guests.accept(opened.plan.tenant.as_str(), opened.switch.listen(GATEWAY_PORT)?));
         }
+        Ok(())
+    }
+
+    /// Updates the data plane, routes, service addresses and DNS. Replaces all members if `delta` is missing or fails.
+    async fn apply_members(
+        &self,
+        opened: &mut OpenNetwork,
+        wanted: &NetworkPlan,
+        delta: Option<Delta>,
+        revision: u64,
+    ) -> Result<(), NetworkError> {
+        let (vni, plane) = (wanted.network.vni, &self.0.plane);
+        if let Some(Delta { old, new }) = &delta
+            && opened.routes.as_ref() == Some(&wanted.routed_subnets)
+            && plane.update_network(vni, revision, &old.entries, &new.entries) == Ok(true)
+            && (old.services == new.services
+                || opened.switch.change_services(&old.services, &new.services).await.is_ok())
+        {
+            opened.has_members = true;
+            return Ok(());
+        }
+        tracing::debug!(network = %vni, after_failure = delta.is_some(), "applying all members of a network");
+        let (content, mut network) = (self.0.planner.lock().content(vni), wanted.network.clone());
+        let Entries { endpoints, routed, service_ips } = content.entries;
+        network.service_ips.extend(service_ips);
+        network.routes.endpoints.extend(routed);
+        network.routes.subnets.clone_from(&wanted.routed_subnets);
+        let bridge: Arc<dyn Bridge> = opened.switch.clone();
+        let is_current = plane.set_network(&network, bridge, revision, endpoints).map_err(NetworkError::Endpoints)?;
+        if opened.routes.as_ref() != Some(&wanted.routed_subnets) {
+            opened.switch.set_routes(&wanted.routed_subnets).await?;
+            opened.routes = Some(wanted.routed_subnets.clone());
+        }
+        let error = opened.switch.set_services(&content.services).await.err().map(|error| error.to_string());
+        if let Some(reason) = error.as_ref().filter(|_| opened.services_error != error) {
+            tracing::warn!(network = %vni, %reason, "failed to configure service addresses; retrying");
+        }
+        let hosts = Arc::new(Names { planner: self.0.planner.clone(), vni, is_balanced: error.is_none() });
+        opened.switch.set_dns_zone(DnsZone { tenant: wanted.tenant.to_string(), subnets: network.subnets, hosts });
+        (opened.has_members, opened.services_error) = (is_current && error.is_none(), error);
         Ok(())
     }
 }
@@ -347,22 +411,6 @@ impl OpenNetwork {
         let service_error = self.services_error.as_ref();
         let egress = egress_error.map(|reason| format!("egress unavailable: {reason}"));
         egress.or_else(|| service_error.map(|reason| format!("service addresses unavailable: {reason}")))
-    }
-
-    /// Routes service addresses to their machines. Returns false if this host cannot, in which case service names must
-    /// resolve to machine addresses.
-    async fn set_services(&mut self, vni: Vni, services: &[Service]) -> bool {
-        if self.services.as_deref() != Some(services) {
-            let error = self.switch.set_services(services).await.err().map(|error| error.to_string());
-            if let Some(reason) = &error
-                && self.services_error != error
-            {
-                tracing::warn!(network = %vni, %reason, "failed to configure service addresses; retrying");
-            }
-            self.services = error.is_none().then(|| services.to_vec());
-            self.services_error = error;
-        }
-        self.services.is_some()
     }
 
     async fn set_egress(&mut self, vni: Vni, egress: &EgressPolicy) {

@@ -42,6 +42,9 @@ impl Switch for Lan {
     async fn set_firewall(&self, _: &[MachineFirewall], _: &LabelsByAddress) -> Result<(), NetworkError> {
         Ok(())
     }
+    async fn change_services(&self, _: &[Service], _: &[Service]) -> Result<(), NetworkError> {
+        Ok(())
+    }
     async fn set_services(&self, _: &[Service]) -> Result<(), NetworkError> {
         Ok(())
     }

@@ -5,6 +5,8 @@ pub(crate) mod driver;
 pub(crate) mod guests;
 mod host;
 mod lan;
+mod members;
+mod names;
 pub(crate) mod plan;
 mod readiness;
 pub(crate) mod trace;
@@ -100,6 +102,9 @@ pub trait Switch: Bridge {
     /// Replaces the set of service addresses that are routed to machines. Existing connections survive unless their
     /// machine is gone. Safe to retry.
     async fn set_services(&self, services: &[Service]) -> Result<(), NetworkError>;
+
+    /// Replaces only the services `old`, which must be in effect. After an error, all services must be set again.
+    async fn change_services(&self, old: &[Service], new: &[Service]) -> Result<(), NetworkError>;
 
     /// Replaces the set of other networks' subnets that are routed to the data plane. Safe to retry.
     async fn set_routes(&self, _subnets: &[Subnet]) -> Result<(), NetworkError> {

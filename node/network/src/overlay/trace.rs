@@ -8,7 +8,7 @@ use fabric::model::{Desired, Labels, MachineRecord, Name, NetworkRecord, Service
 use raft_store::state::State;
 use smartnode_api_types::backend::{HopView, PathView, TraceProbe, TraceView};
 
-use super::plan::service_aliases;
+use super::members::service_aliases;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum TraceTarget {

@@ -60,7 +60,16 @@ async fn check_local(network: &Network, request: PortConflictRequestV1) -> Optio
     let is_settled = |progress: &PortProgress| {
         progress.index >= request.revision && !progress.retrying_machines.contains(&request.machine)
     };
-    let _timed_out = timeout(SETTLE_TIMEOUT, progress.wait_for(is_settled)).await;
+    let settling = async {
+        let ledger = network.cluster.ledger();
+        let _ = ledger.changed().wait_for(|index| *index >= request.revision).await;
+        // The entry may have changed no port.
+        if progress.borrow().index < request.revision {
+            ledger.wake(raft_store::state::Topic::Ports);
+        }
+        let _ = progress.wait_for(is_settled).await;
+    };
+    let _timed_out = timeout(SETTLE_TIMEOUT, settling).await;
     network.port_errors.borrow().get(&request.machine).cloned()
 }
 

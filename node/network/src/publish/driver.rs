@@ -10,8 +10,8 @@ use fabric::ids::MachineId;
 use fabric::model::{Name, PortKind};
 use netvirt::limits::EXACT_CONNECTION_LIMIT_MAX;
 use raft_store::feed::PortOwner;
-use smartnode_cluster::{sleep_or_shutdown, unready_machines};
-use smartnode_proxy::PortTable;
+use raft_store::state::Topic;
+use smartnode_cluster::{Health, sleep_or_shutdown, unready_machines};
 use tokio::time::{Instant, sleep_until};
 
 use super::ports::Ports;
@@ -37,22 +37,30 @@ pub(crate) async fn run(network: Arc<Network>, ports: Arc<dyn Ports>, reserved: 
             return;
         }
     }
-    let (mut changes, mut dnat_changes) = (cluster.ledger().changed(), network.kernel_targets.subscribe());
+    let (mut changes, mut dnat_changes) = (cluster.ledger().watch(&[Topic::Ports]), network.kernel_targets.subscribe());
     // Ports that were recently published or unpublished, with the time of the change. The proxy may briefly still
     // hold such a port, on another address or for the ingress, so a failure to open it is retried instead of reported.
     let (mut recently_changed, mut current) = (BTreeMap::new(), PortRoutes::new());
+    let (mut revision, mut owners, mut is_shared, mut inputs) = (None, Vec::new(), false, None);
     loop {
-        let index = *changes.borrow_and_update();
-        let wanted = port_routes(&cluster.ledger().published_ports());
-        let owners = if wanted.is_empty() { Vec::new() } else { cluster.ledger().port_owners() };
+        changes.mark_unchanged();
+        let index = *cluster.ledger().changed().borrow();
         recently_changed.retain(|_, at: &mut Instant| at.elapsed() < CLOSE_GRACE);
-        for port in new_ports(&wanted, &current).chain(new_ports(&current, &wanted)) {
-            recently_changed.insert(port, Instant::now());
+        let latest = cluster.ledger().revision(&[Topic::Ports]);
+        if revision.replace(latest) != Some(latest) {
+            let wanted = port_routes(&cluster.ledger().published_ports());
+            owners = if wanted.is_empty() { Vec::new() } else { cluster.ledger().port_owners() };
+            for port in new_ports(&wanted, &current).chain(new_ports(&current, &wanted)) {
+                recently_changed.insert(port, Instant::now());
+            }
+            (is_shared, current, inputs) = (has_replicas(&wanted), wanted, None);
         }
-        current = wanted;
-        ports.set_table(build_table(&network, &current, &owners).await);
+        update_table(&network, &*ports, &current, &owners, &mut inputs).await;
         let retrying_machines = open_ports(&network, &*ports, &current, &owners, &reserved, &recently_changed);
-        let next_pass = Instant::now() + if retrying_machines.is_empty() { POLL_INTERVAL } else { RETRY_DELAY };
+        let next_pass = match retrying_machines.is_empty() {
+            true => cluster.transport().timer_grid().after(POLL_INTERVAL),
+            false => Instant::now() + RETRY_DELAY,
+        };
         network.port_progress.send_replace(PortProgress { index, retrying_machines });
         loop {
             tokio::select! {
@@ -60,10 +68,10 @@ pub(crate) async fn run(network: Arc<Network>, ports: Arc<dyn Ports>, reserved: 
                 () = cluster.shutdown().cancelled() => return,
                 _ = changes.changed() => break,
                 () = sleep_until(next_pass) => break,
-                Ok(()) = dnat_changes.changed() => {}
-                () = sleep_until(Instant::now() + READINESS_INTERVAL), if has_replicas(&current) => {}
+                Ok(()) = dnat_changes.changed() => inputs = None,
+                () = sleep_until(Instant::now() + READINESS_INTERVAL), if is_shared => {}
             }
-            ports.set_table(build_table(&network, &current, &owners).await);
+            update_table(&network, &*ports, &current, &owners, &mut inputs).await;
         }
     }
 }
@@ -72,17 +80,31 @@ fn has_replicas(routes: &PortRoutes) -> bool {
     routes.values().any(|targets| targets.len() > 1)
 }
 
-async fn build_table(network: &Network, routes: &PortRoutes, owners: &[PortOwner]) -> PortTable {
+/// Rebuilds the proxy's table, unless `inputs` holds the current health of the cluster and of the local machines.
+async fn update_table(
+    network: &Network,
+    ports: &dyn Ports,
+    routes: &PortRoutes,
+    owners: &[PortOwner],
+    inputs: &mut Option<(Health, BTreeSet<MachineId>)>,
+) {
     // Gossip lacks this node's own machines just after a restart.
     let local = if has_replicas(routes) { network.runtime.list().await.unwrap_or_default() } else { Vec::new() };
-    let (cluster, unready, dnat) = (&network.cluster, unready_machines(&local), network.kernel_targets.borrow());
-    let (me, active, supplements) = (cluster.me(), cluster.membership().active(), cluster.gossip().supplements());
+    let health = if routes.is_empty() { Health::default() } else { Health::of(&network.cluster) };
+    let latest = (health, unready_machines(&local));
+    if inputs.as_ref() == Some(&latest) {
+        return;
+    }
+    let (health, unready) = &*inputs.insert(latest);
+    let (me, dnat) = (network.cluster.me(), network.kernel_targets.borrow());
     let balancing = Balancing {
-        is_up: &|node| node == me || active.contains_key(&node),
-        is_ready: &|node, id| if node == me { !unready.contains(&id) } else { !supplements.is_unready(node, id) },
+        is_up: &|node| health.active.contains(&node),
+        is_ready: &|node, id| {
+            if node == me { !unready.contains(&id) } else { health.unready.binary_search(&(node, id)).is_err() }
+        },
         has_dnat: &|listen, id, v6| dnat.iter().any(|it| (it.machine, it.listen, it.is_ipv6) == (id, listen, v6)),
     };
-    table::build(routes, owners, &balancing)
+    ports.set_table(table::build(routes, owners, &balancing));
 }
 
 /// Opens the ports and reports failures. Returns the machines with a port that is to be retried soon.

@@ -1,11 +1,13 @@
-//! The event stream: merges ledger events, which are the same on every node, with this node's local events.
+//! The event stream: merges ledger and alert events, which are the same on every node, with this node's local events.
 //!
 //! A [`Cursor`] has a part for each source. The ledger part (cluster epoch, log index) is valid on every node and
 //! across restarts, since those events come from the replicated audit log. The local part is a position in this
 //! daemon's ring buffer of membership events; resuming from another daemon's cursor yields only new local events.
+//! The alert part is an event number in the outbox, and is also valid on every node.
 //!
 //! This file performs no I/O; [`stream`] reads and sends the events.
 
+mod alerts;
 mod commands;
 mod stream;
 
@@ -17,13 +19,10 @@ use std::str::FromStr;
 use fabric::events::{Event, EventId};
 use fabric::ids::NodeId;
 use fabric::reason::render;
-use raft_store::audit_text::{AlertDetails, AuditResult, DedicationTarget, ServiceEvent};
+use raft_store::audit_text::{AuditResult, DedicationTarget, ServiceEvent};
 use raft_store::codes;
-use raft_store::command::AlertKey;
 use raft_store::state::{AuditEntry, DISK_AWAY};
 use smartnode_api_types::backend::EventView;
-
-use crate::alerts::identity::{headline, identity};
 
 /// The position up to which a client has received all events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,6 +31,8 @@ pub(crate) struct Cursor {
     pub epoch: u64,
     /// Index in the log.
     pub index: u64,
+    /// The highest number of an alert event. The text omits 0, so that nodes of version 0.4 accept it.
+    pub alerts: u64,
     /// Position in one daemon's ring buffer.
     pub local: Option<EventId>,
 }
@@ -39,6 +40,9 @@ pub(crate) struct Cursor {
 impl fmt::Display for Cursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:x}-{:x}", self.epoch, self.index)?;
+        if self.alerts > 0 {
+            write!(f, "-{:x}", self.alerts)?;
+        }
         match self.local {
             Some(local) => write!(f, ".{local}"),
             None => Ok(()),
@@ -51,8 +55,12 @@ impl FromStr for Cursor {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (ledger, local) = text.split_once('.').map_or((text, None), |(ledger, local)| (ledger, Some(local)));
         // The ledger part has the same text format as an `EventId`, so reuse its parser.
+        let (ledger, alerts) = match (ledger.rsplit_once('-'), ledger.split_once('-')) {
+            (Some((head, _)), Some((_, tail))) if head.contains('-') => (head, tail.parse::<EventId>()?.sequence),
+            _ => (ledger, 0),
+        };
         let EventId { boot: epoch, sequence: index } = ledger.parse()?;
-        Ok(Cursor { epoch, index, local: local.map(str::parse).transpose()? })
+        Ok(Cursor { epoch, index, alerts, local: local.map(str::parse).transpose()? })
     }
 }
 
@@ -62,6 +70,8 @@ pub(crate) struct EventMerger {
     cursor: Cursor,
     ledger: VecDeque<EventView>,
     local: VecDeque<Event>,
+    /// Alert events with their numbers.
+    pub alerts: VecDeque<(u64, EventView)>,
     /// The log index of each event in `ledger`.
     indexes: VecDeque<u64>,
     /// Added to a local event's time to get its `stamp_ms`, which uses the ledger's time before any clock corrections.
@@ -75,6 +85,7 @@ impl EventMerger {
             cursor,
             ledger: VecDeque::new(),
             local: VecDeque::new(),
+            alerts: VecDeque::new(),
             indexes: VecDeque::new(),
             stamp_offset_ms: 0,
         }
@@ -113,7 +124,13 @@ impl EventMerger {
             (Some(ledger), Some(local)) => ledger.at_ms.cmp(&local.at_ms) != Ordering::Greater,
             (ledger, _) => ledger.is_some(),
         };
-        let mut view = if from_ledger {
+        let other_ms =
+            if from_ledger { self.ledger.front().map(|it| it.at_ms) } else { self.local.front().map(|it| it.at_ms) };
+        let mut view = if self.alerts.front().is_some_and(|(_, alert)| other_ms.is_none_or(|ms| alert.at_ms < ms)) {
+            let (number, view) = self.alerts.pop_front()?;
+            self.cursor.alerts = self.cursor.alerts.max(number);
+            view
+        } else if from_ledger {
             self.cursor.index = self.indexes.pop_front()?;
             self.ledger.pop_front()?
         } else {
@@ -134,12 +151,6 @@ impl EventMerger {
         view.cursor = self.cursor.to_string();
         Some(view)
     }
-}
-
-/// The alert that an entry fires or resolves. `None` for entries from before feature level 5.
-pub(crate) fn alert_details(entry: &AuditEntry) -> Option<AlertDetails<'_>> {
-    let is_alert = ["begin-trouble", "end-trouble"].contains(&entry.verb.as_str());
-    AlertDetails::parse(AuditResult::parse(&entry.result).details.filter(|_| is_alert)?)
 }
 
 /// The kind and message of an audit entry's event. `None` for bookkeeping entries.
@@ -216,15 +227,9 @@ pub(crate) fn from_audit(entry: &AuditEntry, name_of: impl Fn(NodeId) -> String)
         return None;
     }
     let (subject, node) = (entry.target.as_str(), name_of(entry.node));
-    let (kind, mut message) = describe_entry(entry, &node, result.details.unwrap_or_default(), is_waiting)?;
-    let alert = alert_details(entry).map(|details| {
-        let (tenant, name) = (entry.tenant.clone(), entry.target.clone());
-        let key = AlertKey { tenant, name, kind: details.kind.to_owned(), code: details.code.to_owned() };
-        message = headline(&key, kind == "unwell", details.reason);
-        identity(&key, details.since_ms)
-    });
+    let (kind, message) = describe_entry(entry, &node, result.details.unwrap_or_default(), is_waiting)?;
     Some(EventView {
-        alert,
+        alert: None,
         cursor: String::new(),
         at_ms: entry.at_ms,
         stamp_ms: entry.at_ms,
@@ -267,7 +272,7 @@ mod tests {
 
     #[test]
     fn merges_ledger_and_local_events_by_time() {
-        let start = Cursor { epoch: 1, index: 0, local: Some(EventId { boot: 7, sequence: 0 }) };
+        let start = Cursor { epoch: 1, index: 0, alerts: 0, local: Some(EventId { boot: 7, sequence: 0 }) };
         let mut merge = EventMerger::new(start);
         merge.add_ledger(vec![ledger_event(4, 10), ledger_event(9, 30)], 12);
         merge.add_local(vec![local_event(1, 20), local_event(2, 30)]);
@@ -367,9 +372,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn cursor_round_trips_through_text(epoch: u64, index: u64, local: Option<(u64, u64)>) {
+        fn cursor_round_trips_through_text(epoch: u64, index: u64, alerts: u32, local: Option<(u64, u64)>) {
             let local = local.map(|(boot, sequence)| EventId { boot, sequence });
-            let cursor = Cursor { epoch, index, local };
+            let cursor = Cursor { epoch, index, alerts: alerts.into(), local };
             let text = cursor.to_string();
             prop_assert!(text.len() <= 80);
             prop_assert_eq!(text.parse(), Ok(cursor));

@@ -6,14 +6,15 @@ use async_trait::async_trait;
 use fabric::events::{EventId, Events, ExpiredCursor};
 use fabric::rpc::Refusal;
 use futures_util::stream::{self, BoxStream, StreamExt};
-use raft_store::ledger::LedgerRole;
-use raft_store::state::State;
+use raft_store::ledger::{LedgerRole, Watcher};
+use raft_store::state::{State, Topic};
 use smartnode_api_types::backend::{EventBackend, EventView, Result};
 use smartnode_api_types::failure::Failure;
 use smartnode_cluster::Cluster;
 use tokio::sync::watch;
 
-use super::{Cursor, EventMerger, alert_details, from_audit};
+use super::alerts::{AlertReader, Discarded};
+use super::{Cursor, EventMerger, from_audit};
 use crate::handle::Telemetry;
 
 /// How often a spare (a node outside Raft) fetches the ledger to check for events.
@@ -39,6 +40,8 @@ impl EventBackend for Telemetry {
         if let Some(cursor) = requested {
             check_epoch(&cluster, cursor).await?;
         }
+        let alerts =
+            AlertReader::open(cluster.clone(), self.outbox.clone(), requested.map(|it| it.alerts), recent).await;
         let cursor = requested.map_or_else(
             || {
                 let (epoch, index) = cluster.ledger().read(|state| {
@@ -48,7 +51,7 @@ impl EventBackend for Telemetry {
                 });
                 let (oldest, latest) = (ring.oldest(), ring.latest());
                 let sequence = latest.sequence.saturating_sub(recent as u64).max(oldest.sequence);
-                Cursor { epoch, index, local: Some(EventId { sequence, ..oldest }) }
+                Cursor { epoch, index, alerts: alerts.start, local: Some(EventId { sequence, ..oldest }) }
             },
             // Another daemon's local events are unavailable here, so start with this daemon's next one.
             |requested| Cursor {
@@ -56,17 +59,18 @@ impl EventBackend for Telemetry {
                 ..requested
             },
         );
-        let (ledger, local) = (cluster.ledger().changed(), ring.changed());
+        let (ledger, local) = (cluster.ledger().watch(&[Topic::Audit, Topic::Settings]), ring.changed());
         let mut reader = EventReader {
             cluster,
             events: ring,
             merger: EventMerger::new(cursor),
             ledger,
             local,
+            alerts,
             follow,
             ended: false,
         };
-        reader.refill()?;
+        reader.refill().await?;
         // On a worker, remove the tenant from events. Its root user has no rights in any tenant, but may see the events
         // of local machines.
         let is_worker = self.cluster.role() == fabric::model::Role::Worker;
@@ -80,8 +84,9 @@ struct EventReader {
     cluster: Cluster,
     events: Events,
     merger: EventMerger,
-    ledger: watch::Receiver<u64>,
+    ledger: Watcher,
     local: watch::Receiver<EventId>,
+    alerts: AlertReader,
     follow: bool,
     /// A failure was sent, which ends the stream.
     ended: bool,
@@ -89,8 +94,15 @@ struct EventReader {
 
 impl EventReader {
     /// Reads more events from each source whose events have all been sent.
-    fn refill(&mut self) -> Result<()> {
-        self.ledger.borrow_and_update();
+    async fn refill(&mut self) -> Result<()> {
+        if self.merger.alerts.is_empty() {
+            let cursor = self.merger.cursor();
+            let expired = |Discarded(alerts)| {
+                expired_cursor(cursor, Cursor { alerts, ..cursor }, "the alerts after this cursor were discarded")
+            };
+            self.merger.alerts = self.alerts.read().await.map_err(expired)?.into();
+        }
+        self.ledger.mark_unchanged();
         self.local.borrow_and_update();
         let cursor = self.merger.cursor();
         let (ledger, local) = self.merger.needs_refill();
@@ -118,6 +130,7 @@ impl EventReader {
             () = self.cluster.shutdown().cancelled() => None,
             changed = self.ledger.changed() => changed.ok(),
             changed = self.local.changed() => changed.ok(),
+            () = self.alerts.changed() => Some(()),
             () = tokio::time::sleep(SPARE_POLL_INTERVAL), if self.cluster.ledger().status().role == LedgerRole::Spare => {
                 let _ = self.cluster.ledger().refresh(SPARE_POLL_INTERVAL).await;
                 Some(())
@@ -133,7 +146,7 @@ async fn next_event(mut reader: EventReader) -> Option<(Result<EventView>, Event
     loop {
         let before = reader.merger.cursor();
         // Both sources are read before an event is sent, so that events come in the order of time.
-        if let Err(failure) = reader.refill() {
+        if let Err(failure) = reader.refill().await {
             // The client was too slow, and its position has expired: the stream ends with that error.
             reader.ended = true;
             return Some((Err(failure), reader));
@@ -189,10 +202,7 @@ fn read_audit(state: &State, cursor: Cursor) -> Result<(Vec<(u64, EventView)>, u
     let (mut events, mut read_to) = (Vec::new(), cursor.index);
     for entry in entries.take(EVENT_BATCH_MAX) {
         read_to = entry.index;
-        // An alert that is resent after a tenant's mute ends is meant only for that tenant's sinks, so omit it here.
-        if alert_details(entry).is_none_or(|alert| alert.only_for.is_none()) {
-            events.extend(from_audit(entry, name_of).map(|view| (entry.index, view)));
-        }
+        events.extend(from_audit(entry, name_of).map(|view| (entry.index, view)));
     }
     Ok((events, read_to))
 }

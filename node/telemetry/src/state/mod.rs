@@ -4,3 +4,4 @@ pub(crate) mod denials;
 pub(crate) mod history;
 pub(crate) mod logs;
 pub(crate) mod usage;
+pub(crate) mod watchlist;

@@ -1,16 +1,15 @@
 use super::*;
-use crate::limits::FEATURE_LEVEL;
 use crate::state::{ALERTS_MAX, ALERTS_PER_ENTRY_MAX};
 
-fn world_at_latest_level() -> World {
+fn world_at_level_4() -> World {
     let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
+    world.ok(Command::SetFeatureLevel { level: 4 });
     world
 }
 
 #[test]
 fn alert_is_raised_and_resolved_only_once() {
-    let mut world = world_at_latest_level();
+    let mut world = world_at_level_4();
     world.ok(alert_command("db", true));
     assert_eq!(world.err(alert_command("db", true)), codes::REVISION, "by a leader that did not know it");
     let record = world.state.alerts.values().next().unwrap();
@@ -27,7 +26,7 @@ fn alert_is_raised_and_resolved_only_once() {
 
 #[test]
 fn alert_count_and_size_are_limited() {
-    let mut world = world_at_latest_level();
+    let mut world = world_at_level_4();
     let raise_alerts = |count: usize, from: usize| {
         let updates = (0..count).map(|index| match alert_command(&format!("m{}", from + index), true) {
             Command::Alert(command) => command.updates()[0].clone(),
@@ -49,30 +48,8 @@ fn a_removed_node_keeps_its_name_from_level_4_on() {
     let mut world = World::new();
     world.ok(remove_node(3, true));
     assert_eq!(world.state.name_of(node_id(3)), node_id(3).short());
-    let mut world = world_at_latest_level();
+    let mut world = world_at_level_4();
     let before = world.state.name_of(node_id(3));
     world.ok(remove_node(3, true));
     assert_eq!((world.state.name_of(node_id(3)), world.state.nodes.contains_key(&node_id(3))), (before, false));
-}
-
-#[test]
-fn notice_records_its_audience_and_applies_once() {
-    let Command::Alert(raise) = alert_command("db", true) else { unreachable!() };
-    let notice = |revision, is_firing, muted_for, only_for| {
-        let update = raise.updates()[0].clone();
-        let notice =
-            crate::command::AlertNotice { update, revision, is_firing, is_flapping: false, muted_for, only_for };
-        Command::Alert(Box::new(AlertCommand::Notify(Box::new(notice))))
-    };
-    let (mut world, tenant) = (world_at_latest_level(), || Some(name("default")));
-    let record = |world: &World| world.state.alerts.values().next().unwrap().clone();
-    assert_eq!(notice(0, true, None, None).needs_level(), 5);
-    world.ok(notice(0, true, tenant(), None));
-    assert!(world.state.audit.back().unwrap().result.contains(" since=7 muted-for=default; "));
-    assert_eq!(record(&world).delivery.muted_for, tenant());
-    let unmute = notice(record(&world).revision, true, None, tenant());
-    world.ok(unmute.clone());
-    assert_eq!(world.err(unmute), codes::REVISION);
-    world.ok(notice(record(&world).revision, false, None, None));
-    assert!(world.state.alerts.is_empty());
 }

@@ -6,6 +6,7 @@ mod alerts;
 mod audit;
 mod authorize;
 mod certificates;
+mod changes;
 mod cluster;
 mod connectivity;
 pub(crate) mod constraints;
@@ -36,6 +37,7 @@ mod restores;
 mod roles;
 mod rotation;
 mod routes;
+mod scale;
 mod secrets;
 mod service_lifecycle;
 mod services;
@@ -54,7 +56,7 @@ use fabric::model::*;
 use fabric::rpc::Refusal;
 
 use super::*;
-use crate::command::*;
+use crate::command::{Topic, *};
 
 pub(crate) const GIB: u64 = 1 << 30;
 
@@ -150,6 +152,10 @@ impl World {
         let before = self.state.clone();
         let result = self.state.apply(entry, &envelope);
         self.state.check_invariants().unwrap();
+        // Tests of limits build large states, whose views would take too long to build.
+        if result.is_ok() && self.index < 200 {
+            changes::assert_topics_cover(&before, &self.state);
+        }
         let settled = surge::without_replaced(&before, &self.state);
         limits::assert_within_limits(&before, &settled);
         if let Some(CommandResponse::Refused(stored)) =

@@ -1,12 +1,11 @@
-use fabric::limits::AUDIT_ENTRIES_MAX;
 use fabric::model::{HOUR_MS, month_of};
 
 use super::*;
 use crate::limits::FEATURE_LEVEL;
 
-fn world() -> World {
+fn world(level: u32) -> World {
     let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
+    world.ok(Command::SetFeatureLevel { level });
     for (tenant, parent) in [("acme", None), ("sub", Some("acme")), ("other", None)] {
         world.ok(Command::CreateTenant { name: name(tenant), parent: parent.map(name), quota: Quota::default() });
     }
@@ -31,7 +30,7 @@ fn set_watermark(world: &mut World, kind: PolicyKind, mark: u64) {
 
 #[test]
 fn tenant_manages_own_policies_but_not_imposed_budgets() {
-    let mut world = world();
+    let mut world = world(FEATURE_LEVEL);
     let is_allowed = |world: &mut World, tenant: &str, command: Command| {
         world.apply_as(Actor { tenant: Some(name(tenant)), ..Actor::system(node_id(1)) }, None, command).is_ok()
     };
@@ -58,32 +57,8 @@ fn tenant_manages_own_policies_but_not_imposed_budgets() {
 }
 
 #[test]
-fn audit_log_is_retained_for_sinks_and_omits_cursor_updates() {
-    let mut world = world();
-    world.ok(put_sink(None, Topic::Events));
-    let (cursor, entry) = (world.state.settings.index, world.state.audit.back().unwrap().clone());
-    for index in 1..=AUDIT_ENTRIES_MAX as u64 + 50 {
-        world.state.audit.push_back(Arc::new(AuditEntry { index: cursor + index, ..AuditEntry::clone(&entry) }));
-    }
-    world.state.settings.audit_count += AUDIT_ENTRIES_MAX as u64 + 50;
-    world.state.trim_audit();
-    assert_eq!(world.state.audit_oldest(), cursor);
-    world.state.policies.clear();
-    world.state.trim_audit();
-    assert_eq!(world.state.audit.len(), AUDIT_ENTRIES_MAX);
-
-    let mut world = self::world();
-    world.ok(put_sink(None, Topic::Events));
-    let count = world.state.settings.audit_count;
-    set_watermark(&mut world, PolicyKind::Sink, 99);
-    world.ok(put_sink(None, Topic::Audit));
-    let sink = world.state.policies_of(PolicyKind::Sink).next().unwrap();
-    assert_eq!((world.state.settings.audit_count, sink.watermark), (count + 1, 99), "a replaced sink resumes");
-}
-
-#[test]
 fn usage_is_deduplicated_and_not_inherited_by_recreated_tenants() {
-    let mut world = world();
+    let mut world = world(crate::state::STORE_LEVEL - 1);
     let hour = world.at_ms / HOUR_MS;
     for (batch, hour) in [(5, hour), (5, hour), (4, hour), (6, u64::MAX)] {
         world.ok(report_usage(batch, "other", hour));
@@ -111,10 +86,16 @@ fn usage_is_deduplicated_and_not_inherited_by_recreated_tenants() {
 
 #[test]
 fn newest_months_survive_a_clock_jump() {
-    let mut world = world();
+    let mut world = world(crate::state::STORE_LEVEL - 1);
     for batch in 1..=20 {
         world.at_ms += if batch == 20 { 90_000 } else { 32 } * 24 * HOUR_MS;
         world.ok(report_usage(batch, "acme", world.at_ms / HOUR_MS));
     }
     assert_eq!(world.state.metering.lines.len(), USAGE_MONTHS_MAX);
+}
+
+#[test]
+fn usage_is_rejected_with_a_retryable_code_once_it_has_left_the_ledger() {
+    let refusal = world(FEATURE_LEVEL).apply_as(Actor::system(node_id(1)), None, report_usage(1, "acme", 0));
+    assert_eq!(refusal.unwrap_err().code, crate::codes::FEATURE_LEVEL);
 }

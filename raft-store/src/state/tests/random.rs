@@ -1,6 +1,8 @@
 //! Property test with random commands. Checks that no command breaks an invariant or panics, that `apply` is
 //! deterministic, that a rejected command changes nothing, and that snapshots round-trip.
 
+mod deltas;
+
 use proptest::prelude::*;
 
 use super::*;
@@ -329,12 +331,8 @@ fn policy_command() -> impl Strategy<Value = Command> {
     prop_oneof![
         proptest::option::of(tenant()).prop_map(|tenant| put_sink(tenant.as_ref().map(Name::as_str), Topic::Usage)),
         proptest::option::of(tenant()).prop_map(move |tenant| policy(PolicyCommand::Delete(key(tenant)))),
-        (proptest::option::of(tenant()), any::<u64>()).prop_map(move |(tenant, count)| {
-            // The sink's revision is unknown here, so report for every possible one.
-            let event = SinkEvent::Dropped { count, reason: "rejected".into() };
-            let report = |revision| SinkReport { key: key(tenant.clone()), revision, event: event.clone() };
-            policy(PolicyCommand::Report((0..200).map(report).collect()))
-        }),
+        any::<u64>().prop_map(|export| policy(PolicyCommand::ReleaseUsage { export })),
+        any::<u64>().prop_map(|copied_to| policy(PolicyCommand::HandOverSinks { copied_to })),
         (small_id(), tenant(), any::<u64>()).prop_map(|(batch, tenant, hour)| report_usage(
             batch.into(),
             tenant.as_str(),
@@ -497,7 +495,7 @@ fn any_service_command() -> impl Strategy<Value = Command> {
 }
 
 /// Replaces random epochs and owners with those in the state, so that fewer commands are rejected as stale.
-fn make_plausible(state: &State, mut command: Command, actor: &mut Actor) -> Command {
+pub(super) fn make_plausible(state: &State, mut command: Command, actor: &mut Actor) -> Command {
     use crate::command::CommandV1::*;
     match &mut command {
         Confirm { machine, epoch }
@@ -555,8 +553,8 @@ fn make_plausible(state: &State, mut command: Command, actor: &mut Actor) -> Com
 }
 
 #[derive(Debug, Clone)]
-struct RandomEntry {
-    command: Command,
+pub(super) struct RandomEntry {
+    pub(super) command: Command,
     node: u8,
     tenant: Option<Name>,
     key: Option<u8>,
@@ -564,7 +562,7 @@ struct RandomEntry {
     pause_ms: u64,
 }
 
-fn any_entry() -> impl Strategy<Value = RandomEntry> {
+pub(super) fn any_entry() -> impl Strategy<Value = RandomEntry> {
     (
         prop_oneof![
             2 => cluster_command().boxed(),

@@ -42,7 +42,7 @@ fn demotion_revokes_earlier_voter_certificates_for_good() {
     assert!((last_voter_revision + 1..first_valid_revision).contains(&record.revoked_before));
     assert_eq!(from_records(to_records(&world.state, CaKeys::With)).as_ref(), Ok(&world.state));
     let view = FeedView::from_state(&world.state, node_id(4), (1, 99), vec![]);
-    let on_worker = FeedView::decode((view.at, view.at_ms), &view.encode()).unwrap().to_state().unwrap();
+    let on_worker = FeedView::decode((view.at, view.at_ms), &view.encode()).unwrap().to_state(&Default::default());
     assert_eq!(on_worker.role_record(node_id(2)), Some(record));
     world.ok(remove_node(2, true));
     assert_eq!(world.state.role_record(node_id(2)), None);

@@ -1,10 +1,12 @@
 //! End-to-end tests with real third-party software, which take minutes: `make proofs`.
 
+mod bills;
 mod cold_start;
 mod console;
 mod databases;
 mod guests;
 mod layouts;
+mod outbox;
 mod pipeline;
 mod planned_moves;
 mod programs;

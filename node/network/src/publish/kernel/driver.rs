@@ -91,6 +91,7 @@ async fn wait_until_current(network: &Network) {
     };
     let _timed_out = timeout(STARTUP_TIMEOUT, current).await;
     let index = (*ledger.changed().borrow()).max(1);
+    ledger.wake(raft_store::state::Topic::Ports);
     let _ = network.overlay.views().wait_for(|view| view.at.1 >= index).await;
     let _ = network.port_progress.subscribe().wait_for(|progress| progress.index >= index).await;
 }

@@ -16,7 +16,7 @@ const NO_GROWTH: &[(&str, &str)] = &[
     ("DeployAction", "Claim End Cancel"),
     ("IngressCommand", "Account Zone"),
     ("GroupAction", "Restore"),
-    ("PolicyCommand", "Delete Test UpdateStatus SetGateway Report"),
+    ("PolicyCommand", "Delete Test UpdateStatus ReleaseUsage SetGateway HandOverSinks"),
     ("SecretCommand", "Delete Rotate Reseal"),
     ("ServiceCommand", "Delete"),
     ("ServiceStep", "Retire Remove FinishUpdate Retry EndRun Place Stop Evict EndEviction"),
@@ -106,8 +106,10 @@ fn every_limit_has_a_case() {
     let on_nodes = ["MachineDiskBytes", "NodeDiskBytes", "Requests", "TrafficBytes", "Connections"];
     assert_eq!(bounds[Bound::LEDGER_BOUND_COUNT..], on_nodes, "a limit that nodes enforce needs a cluster test");
     for limit in resources.into_iter().chain(member_names(&model, "enum LimitV1")) {
+        // Both grow in the same cases. One has the tenant's limit, and the other its share.
+        let limit = if limit == "StoredBytes" { "LedgerBytes" } else { limit };
         assert!(all_caps().iter().any(|cap| cap.resource() == limit), "{limit} is not limited");
-        let is_reported = ["Alerts", "UsageLines"].contains(&limit);
+        let is_reported = limit == "Alerts";
         assert!(is_reported || cases.iter().any(|case| case.increases(limit)), "no case increases {limit}");
     }
 }

@@ -67,7 +67,7 @@ impl Cap {
         match self {
             Cap::Quota(limit) => format!("{limit:?}").replace("(None)", ""),
             Cap::Limit(bound) => format!("{bound:?}"),
-            Cap::Share(table) => format!("{:?}", table.resource),
+            Cap::Share(table) => format!("{:?}", table.resource).replace("StoredBytes", "LedgerBytes"),
         }
     }
 

@@ -53,7 +53,7 @@ fn full_token_table_allows_operator_tokens_and_replacements() {
 #[test]
 fn operators_can_exceed_a_tenants_share() {
     let state = &mut world().state;
-    state.index.totals[Resource::Services] = 9_000;
+    state.index.totals[Resource::Services] = 18_000;
     let message = apply(state, create_service("web", 0)).unwrap_err();
     assert_eq!(message, "tenant top would exceed its share of the cluster's services: 1 of 0");
     apply_as_operator(state, create_service("web", 0)).unwrap();
@@ -73,23 +73,9 @@ fn project_removal_ignores_limits_but_respects_the_share() {
 
 #[test]
 fn one_tenants_alerts_leave_space_for_others() {
-    let state = &mut world().state;
-    apply(state, alert_command("db", true)).unwrap();
-    let mut fits = state.alert_filter();
+    let mut fits = world().state.alert_filter(&[&name("default")]);
     let admitted = ["default", "top", "other"].map(|it| (0..1_000).filter(|_| fits(Some(&name(it)))).count());
     assert_eq!((admitted, fits(None)), ([449, 0, 225], true));
-}
-
-#[test]
-fn usage_beyond_the_share_is_billed_on_one_line() {
-    let state = &mut world().state;
-    apply(state, report_usage(1, "top", 0)).unwrap();
-    for (batch, tenant) in [(2, "default"), (3, "other")] {
-        state.index.totals[Resource::UsageLines] = 269_998;
-        apply(state, report_usage(batch, tenant, 0)).unwrap();
-    }
-    let lines: Vec<_> = state.metering.lines.keys().map(|key| format!("{} {}", key.tenant, key.name)).collect();
-    assert_eq!(lines, ["default (others)", "other web", "top web"]);
 }
 
 #[test]
