@@ -118,7 +118,7 @@ fn measure_downloads(cluster: &Cluster, server: &str) -> Result<Vec<f64>> {
     // With `--json`, iperf3 can exit with 0 although the server was not ready.
     let responded = |reply: &CommandOutput| reply.code == 0 && !reply.stdout.contains("\"error\"");
     let measure =
-        |seconds| parse_gbps(poll::until("the server responds", || Some(download(seconds)).filter(responded)));
+        |seconds| parse_gbps(poll::until("the server responds", || Some(download(seconds)).filter(responded)).0);
     measure("1")?;
     (0..ROUNDS).map(|_| measure("3")).collect()
 }
