@@ -118,10 +118,8 @@ pub(crate) async fn verify_group(manager: &VolumeManager, volume: &VolumeRecord)
     let cluster = &manager.cluster;
     let group =
         cluster.ledger().read(|state| state.sibling_volumes(volume).into_iter().chain([volume]).cloned().collect());
-    let is_failover = |primary: VolumePrimary| {
-        primary.previous_node.is_none_or(|from| !cluster.membership().active().contains_key(&from))
-    };
-    verify_all(manager, group, &is_failover).await
+    // The ledger does not distinguish a move from a failover here, and a failed primary may already be back.
+    verify_all(manager, group, &|_| true).await
 }
 
 async fn verify(

@@ -32,6 +32,8 @@ pub(crate) const MOVE_VOLUME: Kind = 368;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the new primary may take to confirm the volume.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The new primary first verifies its content, which extends the timeout at this rate.
+const VERIFY_BYTES_PER_SECOND: u64 = 50 << 20;
 
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VolumeMoveRequestV1 {
@@ -60,7 +62,8 @@ pub(crate) async fn wait_settled(cluster: &Cluster, volume: &VolumeRecord) -> Re
         let primary = state.volumes.get(&volume.id).and_then(|volume| volume.primary);
         primary.is_none_or(|primary| primary.settled)
     };
-    timeout(SETTLE_TIMEOUT, wait_for_ledger(cluster, is_settled)).await.map_err(|_| {
+    let limit = SETTLE_TIMEOUT + Duration::from_secs(volume.size_bytes / VERIFY_BYTES_PER_SECOND);
+    timeout(limit, wait_for_ledger(cluster, is_settled)).await.map_err(|_| {
         Refusal::new("timeout", format!("timed out waiting for the data of volume {} to reach its node", volume.name))
             .hint(format!("smartnode volume inspect {}", volume.name))
     })
