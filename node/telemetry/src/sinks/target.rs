@@ -49,6 +49,9 @@ impl Telemetry {
 
     /// Decrypts a sink's delivery target. A sink created by a tenant is limited to the hosts that the tenant may reach.
     pub(super) fn sink_target(&self, record: &PolicyRecord) -> std::result::Result<Target, TargetError> {
+        // A CA rotation encrypts the address again without a new revision, so a running task's record can be outdated.
+        let current = self.cluster.ledger().read(|state| state.policies.get(&record.key).cloned());
+        let record = current.as_deref().filter(|it| it.revision == record.revision).unwrap_or(record);
         let sink = record.sink().ok_or(TargetError::NotASink)?;
         let plain = self.cluster.ledger().read(|state| decrypt_policy(state, &sink_label(&record.key), &sink.sealed));
         let plain = plain.ok().flatten().ok_or(TargetError::Undecryptable)?;
