@@ -43,7 +43,7 @@ fn ca_rotates_twice_with_witness_worker_and_crashes() {
     cluster.wait_tolerance(0);
     cluster.pack_image(0);
     let web = WebServer::start(&cluster, None, |_| (200, String::new()));
-    cluster.run_ok(&format!("sink create pager {}", web.url("/")));
+    cluster.run_ok(&format!("sink create pager {} --topic events --kind create-machine", web.url("/")));
     cluster.create_machine(0, "before", &["--node", "n2", "--secret", SECRET], IDLE);
     let mut command = cluster.client(0, &words("machine exec -i before -- /bin/cat"));
     let mut session = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
@@ -94,7 +94,8 @@ fn ca_rotates_twice_with_witness_worker_and_crashes() {
 
     cluster.create_machine(0, "after", &["--node", "n4", "--secret", "key"], IDLE);
     assert_eq!(cluster.exec(0, "after", &["/bin/cat", "/run/secrets/key"]).ok().stdout, "Linux\n");
-    cluster.run_ok("sink test pager");
+    // `sink test` would restart the sink's task, and hide one that still uses the retired key.
+    poll::until("the sink receives events", || web.accepted().into_iter().find(|it| it.json()["subject"] == "after"));
     cluster.run_ok("node remove n4 --force --yes");
     cluster.wait_exit(WORKER);
 }
