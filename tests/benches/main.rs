@@ -153,7 +153,7 @@ fn prepare_host() -> Result<()> {
     Ok(())
 }
 
-/// The commit of the sources. Fails if they differ from it, since nobody could reproduce such figures.
+/// The commit of the sources. Fails if they differ from it, since such figures are not reproducible.
 fn measured_commit() -> Result<String> {
     if let Ok(commit) = std::env::var(COMMIT_VAR) {
         return Ok(commit);

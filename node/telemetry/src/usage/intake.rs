@@ -51,7 +51,7 @@ records!(UsageMessageV1 = (795, 1));
 /// Queues a batch for sinks, given the number of its predecessor.
 type Enqueue<'a> = &'a (dyn Fn(u64, &UsageBatchV1) -> Result<(), Refusal> + Sync);
 
-/// What a replica needs to serve one request.
+/// The inputs for serving one request on a replica.
 pub(super) struct Intake<'a> {
     pub state: &'a State,
     /// The ledger index of `state`, including entries without a command.
