@@ -7,7 +7,7 @@ use bytes::Bytes;
 use fabric::compact::CompactSort;
 use fabric::gossip::Gossip;
 use fabric::ids::NodeId;
-use fabric::membership::Membership;
+use fabric::membership::{Members, Membership};
 use fabric::model::RaftRole;
 use fabric::rpc::Router;
 use fabric::transport::{Handlers, StreamRouter, Transport};
@@ -84,6 +84,10 @@ impl LiveNodes {
 }
 
 impl GossipHints for LiveNodes {
+    fn members(&self) -> Option<watch::Receiver<Arc<Members>>> {
+        Some(self.membership.members())
+    }
+
     fn feature_level(&self, node: NodeId) -> Option<u32> {
         feature_level_of(&self.gossip.states().get(&node)?.version)
     }

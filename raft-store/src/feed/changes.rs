@@ -58,10 +58,11 @@ impl Changes {
             affects_all: before.roles != after.roles || before.time_corrections != after.time_corrections,
             ..Changes::default()
         };
-        for machine in new.machines.changes_since(&old.machines).filter_map(|(old, new)| new.or(old)) {
-            changes.machines.push(machine.id);
-            let service = new.service_of(machine.id).or_else(|| old.service_of(machine.id));
-            changes.services.extend(service.map(|it| (it.tenant.clone(), it.name.clone())));
+        for topic in &changes.topics {
+            let Topic::Machine(id) = topic else { continue };
+            changes.machines.push(*id);
+            let service = new.index.machine_services.get(id).or_else(|| old.index.machine_services.get(id));
+            changes.services.extend(service.cloned());
         }
         for (before, after) in changed_records(&old.services, &new.services) {
             let Some(service) = after.or(before) else { continue };

@@ -47,6 +47,8 @@ pub(super) struct Feed {
     encoding: tokio::sync::Mutex<()>,
     /// Queues the deltas of a crowded member, so that Raft never waits behind all of them.
     delta_queue: tokio::sync::Mutex<()>,
+    /// Held while log entries are replayed to a client's position.
+    replay: tokio::sync::Mutex<()>,
     /// The member that responded last.
     last_source: Mutex<Option<NodeId>>,
     view_log: Mutex<view::ViewLog>,
@@ -283,23 +285,28 @@ impl Inner {
 
 /// Follows the feed of any reachable member while this node is a spare.
 pub(super) async fn follow_feed(inner: Weak<Inner>) {
-    let mut attempt = 0;
+    let (mut attempt, mut failures) = (0, 0);
     let mut pause = RETRY_MAX;
     loop {
         let Some(ledger) = inner.upgrade() else { return };
         ledger.maintain_history();
         let sources = if ledger.raft_role() == LedgerRole::Spare { ledger.feed_sources() } else { Vec::new() };
         let succeeded = match sources.get(attempt % sources.len().max(1)) {
+            // Gossip may be wrong, so try every member once the live ones have failed.
+            Some(target) if (1..sources.len()).contains(&failures) && ledger.is_down(*target) => {
+                (attempt, failures) = (attempt + 1, failures + 1);
+                continue;
+            }
             Some(target) => ledger.poll_feed(*target, 0, FEED_WAIT).await,
             None => false,
         };
         drop(ledger);
         if succeeded {
-            pause = RETRY_MAX;
+            (pause, failures) = (RETRY_MAX, 0);
             // Coalesce bursts of changes.
             sleep(RETRY_MAX / 4).await;
         } else {
-            attempt += 1;
+            (attempt, failures) = (attempt + 1, failures + 1);
             sleep(pause).await;
             pause = (pause * 2).min(RETRY_MAX * 8);
         }

@@ -31,6 +31,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use fabric::ids::{Digest, NodeId};
+use fabric::membership::Members;
 use fabric::model::Role;
 use fabric::rpc::{Router, Rpc};
 use fabric::seams::{Clock, Disk, Entropy, Seams, random_bytes};
@@ -101,6 +102,10 @@ pub trait GossipHints: Send + Sync {
     fn possible_replicas(&self) -> BTreeSet<NodeId>;
     /// The highest feature level that a node advertises, if known.
     fn feature_level(&self, node: NodeId) -> Option<u32>;
+    /// The other nodes' membership. Without it, requests to a failed node end only with their timeout.
+    fn members(&self) -> Option<watch::Receiver<Arc<Members>>> {
+        None
+    }
 }
 
 /// The ledger's registered RPC handlers, which serve requests once the ledger has started.

@@ -138,8 +138,10 @@ impl LightCluster {
     /// Waits for a leader, and announces the Raft members as gossip would.
     pub(super) fn leader(&self) -> usize {
         let leads = |(_, node): &(&usize, &Node)| node.ledger.raft_role() == LedgerRole::Leader;
-        let ((at, node), _) =
-            poll::within("a node leads", WAIT_LIMIT, || self.nodes.range(..REPLICA_NODES).find(leads));
+        let ((at, node), _) = poll::within("a node leads", WAIT_LIMIT, || {
+            // A deposed leader may not have noticed yet.
+            self.nodes.range(..REPLICA_NODES).filter(leads).max_by_key(|(_, node)| node.ledger.status().term)
+        });
         let (status, alive) = (node.ledger.status(), self.network.members.borrow().clone());
         let mut members = [status.voters, status.standbys].concat();
         members.retain(|member| alive.contains_key(member));
@@ -150,6 +152,17 @@ impl LightCluster {
 
     pub(super) fn state(&self) -> State {
         self.nodes[&self.leader()].ledger.read(State::clone)
+    }
+
+    /// Unlike [`LightCluster::state`], includes every acknowledged write even if the leader has just changed.
+    pub(super) fn current_state(&self) -> State {
+        let at = self.leader();
+        self.wait_current(at);
+        self.nodes[&at].ledger.read(State::clone)
+    }
+
+    pub(super) fn term(&self) -> u64 {
+        self.nodes[&self.leader()].ledger.status().term
     }
 
     /// Sends the sequences concurrently, and the commands of each in order.

@@ -74,7 +74,8 @@ impl Run<'_> {
             ((self.cluster.state().settings.index - index) as f64, worker_cpu_ms()? - worker_before);
         let kinds = traffic.iter().map(|(kind, it)| format!("{kind}: {} calls, {} kB", it.calls, it.bytes / 1000));
         self.log.info(&format!(
-            "{phase}: {seconds:.2} s, {writes} writes, CPU {cpu_ms:.0} ms (workers {worker_cpu_ms:.0}); RPC {}",
+            "{phase}: {seconds:.2} s, {writes} writes, CPU {cpu_ms:.0} ms (workers {worker_cpu_ms:.0}), term {}; RPC {}",
+            self.cluster.term(),
             kinds.collect::<Vec<_>>().join("; ")
         ));
         Ok(Cost { seconds, writes, kilobytes, cpu_ms, worker_cpu_ms })
@@ -92,7 +93,7 @@ impl Run<'_> {
         let (count, total) = (services.len() * REPLICAS, services.end * REPLICAS);
         let cost = self.measure("place", |cluster| {
             cluster.write_all(services.map(|service| vec![workload::add_replicas(service, &[])]).collect())?;
-            let machines: Vec<MachineId> = cluster.state().machines.keys().copied().collect();
+            let machines: Vec<MachineId> = cluster.current_state().machines.keys().copied().collect();
             ensure!(machines.len() == total, "only {} machines were created", machines.len());
             cluster.wait_confirmed(machines);
             Ok(())
@@ -231,7 +232,9 @@ pub(crate) fn bench_large_cluster(log: &ProgressLog) -> Result<Vec<Row>> {
     run.measure_writes()?;
     run.measure_failovers()?;
     run.lose_zone()?;
-    run.cluster.state().check_invariants()?;
+    let (state, created) = (run.cluster.current_state(), services * REPLICAS + SINGLE_CREATES + 1);
+    ensure!(state.machines.len() == created, "{} of {created} machines remain", state.machines.len());
+    state.check_invariants()?;
     let survivors: Vec<usize> = run.cluster.nodes.keys().copied().collect();
     run.cluster.kill(&survivors);
     run.cluster.release_killed();

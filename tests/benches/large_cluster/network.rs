@@ -59,6 +59,10 @@ impl Network {
 }
 
 impl GossipHints for Network {
+    fn members(&self) -> Option<watch::Receiver<Arc<Members>>> {
+        Some(self.members.subscribe())
+    }
+
     fn alive(&self) -> BTreeSet<NodeId> {
         self.members.borrow().keys().copied().collect()
     }

@@ -4,10 +4,12 @@ use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
 use fabric::ids::{Digest, NodeId};
+use fabric::membership::Members;
 use fabric::wire;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
+use super::FULL_GROUP;
 use crate::feed::{DELTA_LEVEL, Frames};
 use crate::ledger::Inner;
 use crate::ledger::messages::{DELTA_PAGE, DeltaRequestV1, PAGE, PageAgeV1, PageRequestV1, PageV1, SubjectV1};
@@ -41,7 +43,25 @@ pub(super) struct Download {
     pub(super) bytes: Vec<u8>,
 }
 
+fn is_active(members: &Members, node: NodeId) -> bool {
+    members.get(&node).is_some_and(|member| member.is_active())
+}
+
 impl Inner {
+    pub(super) fn is_down(&self, node: NodeId) -> bool {
+        self.gossip.members().is_some_and(|members| !is_active(&members.borrow(), node))
+    }
+
+    /// Returns when a node that is alive now is reported down.
+    async fn wait_for_failure(&self, node: NodeId) {
+        if let Some(mut members) = self.gossip.members().filter(|members| is_active(&members.borrow(), node))
+            && members.wait_for(|members| !is_active(members, node)).await.is_ok()
+        {
+            return;
+        }
+        std::future::pending().await
+    }
+
     pub(super) fn uses_deltas(&self) -> bool {
         self.feature_level() >= DELTA_LEVEL
     }
@@ -53,8 +73,10 @@ impl Inner {
     /// The members to query for a read. The last one that responded comes early, since it has this node's position.
     pub(super) fn read_sources(&self, first: Option<NodeId>) -> Vec<NodeId> {
         let (last, mut sources) = (*self.last_source(), Vec::new());
-        let leader = self.contact().hint;
-        for node in [first, last, leader].into_iter().flatten().chain(self.feed_sources()) {
+        let members = self.feed_sources();
+        let leader = self.contact().hint.filter(|_| members.len() < FULL_GROUP);
+        let all = || [first, last, leader].into_iter().flatten().chain(members.iter().copied());
+        for node in all().filter(|node| !self.is_down(*node)).chain(all()) {
             if node != self.me && !sources.contains(&node) {
                 sources.push(node);
             }
@@ -122,7 +144,11 @@ impl Inner {
             }
         };
         let sent = Instant::now();
-        let response = self.rpc.call(source, kind, body, timeout).await.ok()?;
+        let response = tokio::select! { biased;
+            response = self.rpc.call(source, kind, body, timeout) => response.ok()?,
+            // This node may get the failed member's machines, and must not wait for the long poll to time out.
+            () = self.wait_for_failure(source) => return None,
+        };
         let mut frames = Frames(&response);
         let page: PageV1 = wire::decode(frames.next()?.ok()?).ok()?;
         let age = match frames.next() {

@@ -26,6 +26,14 @@ const DOWNLOAD_BYTES_MAX: usize = 256 << 20;
 /// A long poll and a read can download at the same time.
 const DOWNLOADS_PER_CLIENT: usize = 2;
 const CACHED_CHANGES_MAX: usize = 8;
+/// Shortest interval between the checkpoints that long polls share.
+const TICK: Duration = Duration::from_millis(25);
+/// With many clients the interval grows, because each distinct pair of checkpoints costs a comparison.
+const TICK_PER_CLIENT: Duration = Duration::from_millis(2);
+const TICK_MAX: Duration = Duration::from_millis(150);
+/// A member pauses for this multiple of the time that it spent on deltas, which leaves most of its time to Raft.
+const PAUSE_PER_WORK: u32 = 3;
+const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// Work that a member has done for nodes outside the Raft group since it started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -71,6 +79,8 @@ pub(super) struct Client {
     /// The client's position in its last request, where it stays if the response is lost.
     pub(super) base: Option<Arc<Checkpoint>>,
     pub(super) sent: Option<Arc<Checkpoint>>,
+    /// When the last delta for the client was built.
+    pub(super) delta_at: Option<Instant>,
     pub(super) downloads: Vec<(Instant, Blob)>,
 }
 
@@ -83,6 +93,8 @@ pub(super) struct History {
     changes: Vec<((u64, u64), Arc<Changes>)>,
     /// The checkpoint that all long polls compare with.
     pub(super) head: Option<Head>,
+    /// Time spent on deltas since `head` was taken.
+    pub(super) tick_work: Duration,
     /// The last encoded state.
     pub(super) whole_state: Option<Blob>,
     pub(super) stats: FeedStats,
@@ -91,7 +103,14 @@ pub(super) struct History {
 impl History {
     pub(super) fn client(&mut self, key: (NodeId, SubjectV1), now: Instant) -> &mut Client {
         let at = self.clients.iter().position(|client| client.key == key).unwrap_or_else(|| {
-            self.clients.push(Client { key, seen_at: now, base: None, sent: None, downloads: Vec::new() });
+            self.clients.push(Client {
+                key,
+                seen_at: now,
+                base: None,
+                sent: None,
+                delta_at: None,
+                downloads: Vec::new(),
+            });
             self.clients.len() - 1
         });
         self.clients[at].seen_at = now;
@@ -131,8 +150,19 @@ impl History {
         changes
     }
 
-    pub(super) fn client_count(&self) -> usize {
-        self.clients.len()
+    fn tick(&self) -> Duration {
+        (TICK_PER_CLIENT * self.clients.len() as u32).clamp(TICK, TICK_MAX)
+    }
+
+    pub(super) fn is_crowded(&self) -> bool {
+        self.tick() > TICK
+    }
+
+    /// When the shared checkpoint may be replaced; `None` if it already includes `index`. A tick outlasts the work that
+    /// it causes. Otherwise, a slow member would give each client its own checkpoint, and become slower still.
+    pub(super) fn tick_end(&self, index: u64) -> Option<Instant> {
+        let head = self.head.as_ref().filter(|head| head.checkpoint.at.1 < index)?;
+        Some(head.taken_at + self.tick().max(self.tick_work + (self.tick_work * PAUSE_PER_WORK).min(PAUSE_MAX)))
     }
 
     /// Retains a blob for its remaining pages. Returns false if other downloads have to finish first.
@@ -196,6 +226,18 @@ mod tests {
         }
         assert_eq!((history.clients.len(), history.periodic.len()), (0, PERIODIC_MAX));
         assert!(history.nearest((1, 9)).is_none());
+    }
+
+    #[test]
+    fn a_tick_outlasts_its_work() {
+        let now = Instant::now();
+        let head = Some(Head { checkpoint: checkpoint(1), taken_at: now, current_at: None });
+        let mut history = History { head, ..History::default() };
+        for (work_ms, tick_ms) in [(0, 25), (100, 400), (5_000, 7_000)] {
+            history.tick_work = Duration::from_millis(work_ms);
+            assert_eq!(history.tick_end(2), Some(now + Duration::from_millis(tick_ms)));
+            assert_eq!(history.tick_end(1), None);
+        }
     }
 
     #[test]

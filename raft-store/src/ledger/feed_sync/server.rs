@@ -10,7 +10,7 @@ use fabric::rpc::{Peer, Refusal};
 use fabric::wire;
 use futures_util::future::BoxFuture;
 use openraft::EntryPayload;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::history::{Blob, CLIENT_TTL, Head, History};
 use crate::codes;
@@ -25,11 +25,8 @@ use crate::tuning::{FEED_WAIT, FULL_COPY_EVERY, LOG_READ_BYTES, PAGE_TIMEOUT, PA
 use crate::types::term_of;
 use crate::witness;
 
-/// Shortest interval between the checkpoints that long polls share.
-const POLL_TICK: Duration = Duration::from_millis(25);
-/// With many clients the interval grows, because each distinct pair of checkpoints costs a comparison.
-const POLL_TICK_PER_CLIENT: Duration = Duration::from_millis(2);
-const POLL_TICK_MAX: Duration = Duration::from_millis(150);
+/// How long a crowded member may delay a response. A client that timed out would overload the next member.
+const DELAY_MAX: Duration = Duration::from_millis(1_200);
 /// A long poll returns after this many entries, which keeps the client's position within every member's history.
 const POLL_ENTRIES_MAX: u64 = 2_048;
 /// Maximum entries replayed for one request.
@@ -43,6 +40,7 @@ struct Request {
     /// False for [`crate::ledger::messages::PAGE`].
     accepts_deltas: bool,
     has_base: bool,
+    received: Instant,
 }
 
 /// Voter-eligible nodes are trusted with the CA key, so they may receive the ingress keys too.
@@ -86,22 +84,30 @@ impl Inner {
         }
     }
 
-    fn poll_tick(&self) -> Duration {
-        (POLL_TICK_PER_CLIENT * self.history().client_count() as u32).clamp(POLL_TICK, POLL_TICK_MAX)
-    }
-
     /// Whether this member has so many clients that all requests for views have to share checkpoints.
     fn is_crowded(&self, request: &PageRequestV1) -> bool {
-        request.subject == SubjectV1::View && self.poll_tick() > POLL_TICK
+        request.subject == SubjectV1::View && self.history().is_crowded()
+    }
+
+    /// Waits until the shared checkpoint includes `index` or may be replaced, but not past `deadline`.
+    async fn wait_for_tick(&self, index: u64, deadline: Instant) {
+        loop {
+            let end = self.history().tick_end(index);
+            let Some(end) = end.map(|end| end.min(deadline)).filter(|end| *end > Instant::now()) else { return };
+            sleep_until(end).await;
+        }
     }
 
     /// The live state. A long poll also accepts the current tick's checkpoint, so that all polls share one comparison.
-    fn head(&self, request: &PageRequestV1, min_index: u64) -> Head {
+    fn head(&self, request: &Request, known_index: u64) -> Head {
         // Read the age first, so that it also holds for the checkpoint.
         let (current_at, position) = (self.current_at(), self.shared.read().position());
-        let (tick, may_share) = (self.poll_tick(), request.wait_ms > 0 || self.is_crowded(request));
+        let is_crowded = self.is_crowded(&request.page);
+        let may_share = request.page.wait_ms > 0 || is_crowded;
+        // A client that does not reach its index repeats the request.
+        let min_index = known_index.max(if is_crowded && request.has_base { 0 } else { request.page.min_index });
         let mut history = self.history();
-        let is_in_tick = history.head.as_ref().is_some_and(|head| head.taken_at.elapsed() < tick);
+        let is_in_tick = history.tick_end(u64::MAX).is_some_and(|end| Instant::now() < end);
         match &history.head {
             Some(head) if head.checkpoint.at == position => return Head { current_at, ..head.clone() },
             Some(head) if is_in_tick && may_share && head.checkpoint.at.1 >= min_index => {
@@ -111,13 +117,18 @@ impl Inner {
         }
         let head = Head { checkpoint: Arc::new(self.checkpoint()), taken_at: Instant::now(), current_at };
         if !is_in_tick {
-            history.head = Some(head.clone());
+            (history.head, history.tick_work) = (Some(head.clone()), Duration::ZERO);
         }
         head
     }
 
     /// The state at a client's position; `None` if that is no longer available.
     async fn base_at(&self, at: (u64, u64)) -> Option<Arc<Checkpoint>> {
+        if let Some(retained) = self.history().nearest(at).filter(|it| it.at == at) {
+            return Some(retained);
+        }
+        // The clients of a failed member have the same few positions, so most find the result of an earlier replay.
+        let _replaying = self.feed.replay.lock().await;
         let nearest = self.history().nearest(at).filter(|it| at.1 - it.at.1 <= REPLAY_ENTRIES_MAX)?;
         if nearest.at == at {
             return Some(nearest);
@@ -148,7 +159,8 @@ impl Inner {
     pub(in crate::ledger) async fn serve_page(&self, peer: Peer, body: &[u8]) -> Result<PageV1, Refusal> {
         let page: PageRequestV1 =
             wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
-        Ok(self.serve_feed(Request { peer, page, accepts_deltas: false, has_base: false }).await?.0)
+        let request = Request { peer, page, accepts_deltas: false, has_base: false, received: Instant::now() };
+        Ok(self.serve_feed(request).await?.0)
     }
 
     /// Serves [`crate::ledger::messages::DELTA_PAGE`].
@@ -158,7 +170,8 @@ impl Inner {
             wire::decode(body).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
         let gets_keys = page.subject == SubjectV1::Ingress && ingress_keys(peer) == CaKeys::With;
         let has_base = has_base && has_keys == gets_keys;
-        let (page, current_at) = self.serve_feed(Request { peer, page, accepts_deltas: true, has_base }).await?;
+        let (page, current_at) =
+            self.serve_feed(Request { peer, page, accepts_deltas: true, has_base, received }).await?;
         let age_ms = current_at.map(|at| at.elapsed().as_millis() as u64);
         let mut response = wire::encode(&page);
         response.extend(wire::encode(&PageAgeV1 { held_ms: received.elapsed().as_millis() as u64, age_ms }));
@@ -184,7 +197,11 @@ impl Inner {
             } else if has_more && !history.start_download(key, &blob, now) {
                 return Err(Refusal::new(codes::BEHIND, "this node is serving too many ledger downloads"));
             }
-            history.client(key, now).sent = Some(blob.head.checkpoint.clone());
+            let sent = &mut history.client(key, now).sent;
+            // An empty response never moves the client back.
+            if !blob.bytes.is_empty() || sent.as_ref().is_none_or(|it| it.at < blob.head.checkpoint.at) {
+                *sent = Some(blob.head.checkpoint.clone());
+            }
             history.stats.bytes_sent += page.data.len() as u64;
             Ok((page, blob.head.current_at))
         })
@@ -219,11 +236,10 @@ impl Inner {
         let deadline = Instant::now() + Duration::from_millis(page.wait_ms).min(FEED_WAIT);
         let min_index = page.known_at.1.max(page.min_index);
         let has_caught_up = self.wait_applied(min_index, Instant::now() + PAGE_TIMEOUT / 2).await.is_ok();
-        let outdated = self.history().head.as_ref().filter(|it| it.checkpoint.at.1 < min_index).map(|it| it.taken_at);
-        if let Some(taken_at) = outdated.filter(|_| self.is_crowded(page)) {
-            sleep_until(taken_at + self.poll_tick()).await;
+        if self.is_crowded(page) {
+            self.wait_for_tick(min_index, deadline + DELAY_MAX).await;
         }
-        let head = self.head(page, min_index);
+        let head = self.head(request, page.known_at.1);
         if !has_caught_up || head.checkpoint.at < page.known_at {
             return Err(Refusal::new(
                 codes::BEHIND,
@@ -264,16 +280,23 @@ impl Inner {
         let last_index = if request.accepts_deltas { base.at.1 + POLL_ENTRIES_MAX } else { u64::MAX };
         let mut is_over = false;
         loop {
-            let head = self.head(&request.page, base.at.1.max(request.page.min_index));
+            let head = self.head(request, base.at.1);
             if !base.precedes(&head.checkpoint) {
                 return (head, None);
             }
-            if base.at != head.checkpoint.at && self.is_crowded(&request.page) {
-                let _first = self.feed.delta_queue.lock().await;
-                tokio::task::yield_now().await;
+            let is_queued = base.at != head.checkpoint.at && self.is_crowded(&request.page);
+            if is_queued && !self.wait_in_queue(request, deadline + DELAY_MAX).await && request.has_base {
+                return (Head { checkpoint: base, current_at: None, ..head }, Some(Vec::new()));
             }
-            if let Some(delta) = self.encode_delta(request, &base, &head.checkpoint) {
-                self.history().stats.deltas += 1;
+            let started = Instant::now();
+            let delta = self.encode_delta(request, &base, &head.checkpoint);
+            if is_queued {
+                self.history().tick_work += started.elapsed();
+            }
+            if let Some(delta) = delta {
+                let mut history = self.history();
+                history.stats.deltas += 1;
+                history.client((request.peer.id, request.page.subject), started).delta_at = Some(started);
                 return (head, Some(delta));
             }
             if is_over || Instant::now() >= deadline || head.checkpoint.at.1 >= last_index {
@@ -282,10 +305,17 @@ impl Inner {
             // The client's data is the same at both positions.
             base = head.checkpoint;
             is_over = self.wait_applied(base.at.1 + 1, deadline).await.is_err();
-            if head.taken_at.elapsed() < self.poll_tick() {
-                sleep_until(head.taken_at + self.poll_tick()).await;
-            }
+            self.wait_for_tick(base.at.1 + 1, deadline + DELAY_MAX).await;
         }
+    }
+
+    /// Returns false if the client should repeat its request: the queue is too long, or the client's concurrent request
+    /// has got a delta, so that it would discard this one.
+    async fn wait_in_queue(&self, request: &Request, deadline: Instant) -> bool {
+        let Ok(_first) = timeout_at(deadline, self.feed.delta_queue.lock()).await else { return false };
+        tokio::task::yield_now().await;
+        let delta_at = self.history().client((request.peer.id, request.page.subject), Instant::now()).delta_at;
+        delta_at.is_none_or(|at| at <= request.received)
     }
 
     fn encode_delta(&self, request: &Request, base: &Checkpoint, head: &Checkpoint) -> Option<Vec<u8>> {
