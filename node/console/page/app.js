@@ -11,6 +11,8 @@ import { rehearse, send } from './send.js';
 
 const $ = (selector) => document.querySelector(selector), root = document.documentElement, dialog = $('#palette');
 let isDue = false, afterDraw = null, dropped = null, said = ['', 0];
+/** @type {string | undefined} The hash that `S.path` was parsed from. */
+let routedHash;
 
 function draw() {
   isDue = false;
@@ -54,10 +56,19 @@ function route() {
     menu: false, hover: null, said: '', find: '', whole: '', logCursor: '', trace: {}, row: 0 });
   dropped = null;
   if (before !== [S.tenant, S.path[0], S.path[1]].join()) afterDraw = () => { $('main')?.scrollTo({ top: S.top = 0 }); io.focusTitle(); };
+  routedHash = location.hash;
   if (!code) return null;
   query.delete('code'); // it stays in no history
   history.replaceState(null, '', `#/${path}${query.size ? `?${query}` : ''}`);
+  routedHash = location.hash;
   return io.logIn(code);
+}
+
+/** Draws a new address at once. Until then, the controls of the previous page would still handle input. */
+function onNavigation() {
+  if (location.hash === routedHash) return;
+  route();
+  draw();
 }
 
 let last = null; // who was logged in
@@ -83,7 +94,11 @@ function refused(problem) {
 Object.assign(io, {
   send,
   draw() { if (!isDue) requestAnimationFrame(draw); isDue = true; },
-  go(address) { location.hash === address ? route() : location.hash = address; },
+  go(address) {
+    routedHash = undefined; // The current page is reset too.
+    location.hash = address;
+    onNavigation();
+  },
   logIn: (secret) => api.logIn(secret).then(enter).catch(refused),
   beginSso: () => api.beginSso().catch(refused),
   print() {
@@ -140,7 +155,11 @@ addEventListener('drop', (e) => { if (hasFiles(e)) { e.preventDefault(); root.cl
 dialog.addEventListener('close', () => { if (!dialog.open) S.palette = null; });
 const measure = () => change({ narrow: innerWidth < 760, height: innerHeight });
 addEventListener('resize', measure);
-addEventListener('hashchange', route);
+// `popstate` fires as the address changes, and `hashchange` only in a later task.
+addEventListener('popstate', onNavigation);
+addEventListener('hashchange', onNavigation);
+// A form submits the request that it last drew, so an edit cannot wait for the next frame.
+addEventListener('input', (event) => { if (event.target.id.startsWith('field-')) draw(); });
 if (api.kept('theme')) root.dataset.theme = api.kept('theme');
 
 S.host = location.host;

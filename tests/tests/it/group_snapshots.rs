@@ -66,7 +66,7 @@ fn check_console_snapshot(cluster: &Cluster) {
         |name: &str| cluster.get(0, &format!("/v1/tenants/default/volumes/{name}")).filter(|it| it["ready"] == true);
     browser.navigate("do/snapshot-create/data");
     browser.fill("Name", "web");
-    browser.eval("document.querySelector('#field-group').click()");
+    browser.wait_until("!document.querySelector('#field-group').click()");
     browser.wait_text("--group");
     browser.click("Create snapshot");
     let (before, _) = poll::until("the snapshots are ready", || volume("web").and(volume("wal")));

@@ -141,7 +141,7 @@ fn changed_files_are_reported_and_copied_only_by_sync() {
     browser.navigate("projects");
     browser.drop_file(&cluster.path("site"));
     browser.wait_text("2 files (index, old) changed but not copied");
-    browser.eval("document.getElementById('field-sync').click()");
+    browser.wait_until("!document.getElementById('field-sync').click()");
     browser.wait_text("Update volume site-html");
     browser.click("Apply ");
     browser.wait_text("Done.");

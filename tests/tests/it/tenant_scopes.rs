@@ -29,8 +29,8 @@ fn cli(cluster: &Cluster, line: &str) -> CommandOutput {
 
 fn select_tenant(browser: &Browser, tenant: &str) {
     let select = "document.querySelector('select[aria-label=Tenant]')";
-    browser.wait_until(&format!("({select}.value = '{tenant}', {select}.value == '{tenant}')"));
-    browser.eval(&format!("({select}.value = '{tenant}', {select}.dispatchEvent(new Event('change')))"));
+    let choose = format!("it.value = '{tenant}', it.value == '{tenant}' && it.dispatchEvent(new Event('change'))");
+    browser.wait_until(&format!("((it) => ({choose}))({select})"));
 }
 
 fn check_contexts(cluster: &Cluster, login: &str) {
@@ -106,7 +106,10 @@ fn check_operator_console(cluster: &Cluster) {
         browser.navigate(page);
         browser.wait_text(text);
     }
-    browser.click("db-b");
+    // One script, so that no frame is drawn between the click and the check.
+    let click = "[...document.links].findLast((it) => it.innerText.startsWith('db-b')).click()";
+    let current_page = browser.eval(&format!("({click}, document.querySelector('.side [aria-current]').hash)"));
+    assert_eq!(current_page, "#/machines?tenant=b");
     browser.wait_until("location.hash == '#/machines/db-b?tenant=b'");
     select_tenant(&browser, "*");
     browser.wait_text("db-a");
