@@ -36,12 +36,11 @@ impl Listeners {
     fn reconcile(&mut self, ingress: &Ingress, dns: Option<&AcmeDns>) {
         let Some(dns) = dns else { return *self = Listeners::default() };
         self.zone.send_replace(build_zone(dns));
-        let published = ingress.cluster.ledger().published_ports();
+        let published = ingress.cluster.ledger().published_at(dns.port);
         let (mut running, reported) = (std::mem::take(&mut self.servers), std::mem::take(&mut self.failed));
         for ip in ingress.agent.host().addresses() {
             let address = SocketAddr::new(ip, dns.port);
-            let is_published =
-                published.iter().any(|it| it.port.host_port == dns.port && it.port.ip.is_none_or(|other| other == ip));
+            let is_published = published.iter().any(|it| it.port.ip.is_none_or(|other| other == ip));
             let server = match running.iter().position(|server| server.address == address) {
                 _ if is_published => Err(std::io::Error::other("the port is published by a machine")),
                 Some(at) => Ok(running.swap_remove(at)),

@@ -205,9 +205,7 @@ impl IngressBackend for Ingress {
         let (domain, now_ms) = (normalize_host(domain), self.cluster.ledger().now_ms());
         let found = self.cluster.ledger().read(|state| match state.certificate_for(tenant, &domain) {
             Some(record) => Some(certificate_view(state, tenant, &record.domain, now_ms)),
-            None => {
-                routed_hosts(state, tenant).contains(&domain).then(|| certificate_view(state, tenant, &domain, now_ms))
-            }
+            None => state.has_route_at(tenant, &domain).then(|| certificate_view(state, tenant, &domain, now_ms)),
         });
         found.ok_or_else(|| Failure::not_found("certificate", domain).hint("smartnode certificate list"))
     }

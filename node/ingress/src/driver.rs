@@ -276,8 +276,9 @@ impl Controller {
         let revision = Some(ledger.revision(&[Topic::Ports]));
         if self.state.published.1 != revision {
             let own = [self.https, self.http].map(|listener| listener.address.port());
-            let tcp = ledger.published_ports().into_iter().filter(|it| it.kind.host_protocol() == PortKind::Tcp);
-            self.state.published = (tcp.map(|it| it.port.host_port).filter(|it| own.contains(it)).collect(), revision);
+            let tcp = own.into_iter().flat_map(|port| ledger.published_at(port));
+            let tcp = tcp.filter(|it| it.kind.host_protocol() == PortKind::Tcp);
+            self.state.published = (tcp.map(|it| it.port.host_port).collect(), revision);
         }
         let mut closed = BTreeMap::new();
         for listener in [self.https, self.http] {

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use fabric::compact::CompactSort;
 use fabric::ids::{Digest, MachineId, NodeId, OperationId, VolumeId};
 use fabric::model::check::addresses_overlap;
 use fabric::model::{
@@ -407,12 +408,6 @@ impl State {
         })
     }
 
-    /// The scale-to-zero services that have domains, sorted by tenant and name.
-    pub fn scale_to_zero_services(&self) -> impl Iterator<Item = &ServiceRecord> + '_ {
-        let keys: BTreeSet<&ServiceKey> = self.index.scale_to_zero.values().flatten().collect();
-        keys.into_iter().filter_map(|key| self.services.get(key))
-    }
-
     /// The scale-to-zero services that `host` routes to.
     pub fn scale_to_zero_services_at(&self, host: &str) -> impl Iterator<Item = &ServiceRecord> + '_ {
         self.index.scale_to_zero.get(host).into_iter().flatten().filter_map(|key| self.services.get(key))
@@ -445,6 +440,17 @@ impl State {
         Err(Refusal::new(codes::EXISTS, reason!(PortInUse, port, by))
             .field("publish", port)
             .hint(reason!(ChoosePort, SERVICE_LABEL)))
+    }
+
+    /// The machines that publish a host port, with any protocol and address.
+    pub(crate) fn machines_publishing(&self, host_port: u16) -> Vec<&MachineRecord> {
+        let mut ids = Vec::new();
+        for kind in [PortKind::Tcp, PortKind::Udp] {
+            ids.extend(self.index.ports.get(&(kind, host_port)).into_iter().flatten().map(|(id, _)| *id));
+        }
+        ids.compact_sort();
+        ids.dedup();
+        ids.iter().filter_map(|id| self.machines.get(id)).collect()
     }
 
     /// Published ports with their machines and addresses, in order of ports.

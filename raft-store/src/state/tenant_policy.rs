@@ -182,8 +182,13 @@ impl State {
         if policy.revoked_ports.is_empty() {
             return BTreeSet::new();
         }
-        self.ports_published_by(&policy.tenant)
-            .map(|port| PortGrant::for_port(&port))
+        // Each revoked grant is a single port.
+        let machines = policy.revoked_ports.iter().flat_map(|grant| self.machines_publishing(grant.first));
+        let services = self.tagged_services(Tag::Exposed).map(|service| (&service.tenant, &service.spec.machine));
+        services
+            .chain(machines.map(|machine| (&machine.tenant, &machine.spec)))
+            .filter(|(owner, spec)| spec.ports().next().is_some() && self.is_within(owner, &policy.tenant))
+            .flat_map(|(_, spec)| spec.ports().map(|(_, port)| PortGrant::for_port(&port)))
             .filter(|port| policy.revoked_ports.contains(port))
             .compact_collect()
     }

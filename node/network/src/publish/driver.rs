@@ -9,7 +9,7 @@ use fabric::human::with_causes;
 use fabric::ids::MachineId;
 use fabric::model::{Name, PortKind};
 use netvirt::limits::EXACT_CONNECTION_LIMIT_MAX;
-use raft_store::feed::PortOwner;
+use raft_store::feed::{PortCursor, PortOwner};
 use raft_store::state::Topic;
 use smartnode_cluster::{Health, sleep_or_shutdown, unready_machines};
 use tokio::time::{Instant, sleep_until};
@@ -41,22 +41,24 @@ pub(crate) async fn run(network: Arc<Network>, ports: Arc<dyn Ports>, reserved: 
     // Ports that were recently published or unpublished, with the time of the change. The proxy may briefly still
     // hold such a port, on another address or for the ingress, so a failure to open it is retried instead of reported.
     let (mut recently_changed, mut current) = (BTreeMap::new(), PortRoutes::new());
-    let (mut revision, mut owners, mut is_shared, mut inputs) = (None, Vec::new(), false, None);
+    let (mut cursor, mut is_shared, mut is_settled, mut inputs) = (Box::<PortCursor>::default(), false, false, None);
     loop {
         changes.mark_unchanged();
         let index = *cluster.ledger().changed().borrow();
         recently_changed.retain(|_, at: &mut Instant| at.elapsed() < CLOSE_GRACE);
-        let latest = cluster.ledger().revision(&[Topic::Ports]);
-        if revision.replace(latest) != Some(latest) {
-            let wanted = port_routes(&cluster.ledger().published_ports());
-            owners = if wanted.is_empty() { Vec::new() } else { cluster.ledger().port_owners() };
+        if cluster.ledger().update_ports(&mut cursor) {
+            let wanted = port_routes(cursor.published());
             for port in new_ports(&wanted, &current).chain(new_ports(&current, &wanted)) {
                 recently_changed.insert(port, Instant::now());
             }
-            (is_shared, current, inputs) = (has_replicas(&wanted), wanted, None);
+            (is_shared, is_settled, current, inputs) = (has_replicas(&wanted), false, wanted, None);
         }
-        update_table(&network, &*ports, &current, &owners, &mut inputs).await;
-        let retrying_machines = open_ports(&network, &*ports, &current, &owners, &reserved, &recently_changed);
+        update_table(&network, &*ports, &current, cursor.owners(), &mut inputs).await;
+        let retrying_machines = match is_settled {
+            true => BTreeSet::new(),
+            false => open_ports(&network, &*ports, &current, cursor.owners(), &reserved, &recently_changed),
+        };
+        is_settled = retrying_machines.is_empty() && network.port_errors.borrow().is_empty();
         let next_pass = match retrying_machines.is_empty() {
             true => cluster.transport().timer_grid().after(POLL_INTERVAL),
             false => Instant::now() + RETRY_DELAY,
@@ -71,7 +73,7 @@ pub(crate) async fn run(network: Arc<Network>, ports: Arc<dyn Ports>, reserved: 
                 Ok(()) = dnat_changes.changed() => inputs = None,
                 () = sleep_until(Instant::now() + READINESS_INTERVAL), if is_shared => {}
             }
-            update_table(&network, &*ports, &current, &owners, &mut inputs).await;
+            update_table(&network, &*ports, &current, cursor.owners(), &mut inputs).await;
         }
     }
 }
@@ -102,7 +104,10 @@ async fn update_table(
         is_ready: &|node, id| {
             if node == me { !unready.contains(&id) } else { health.unready.binary_search(&(node, id)).is_err() }
         },
-        has_dnat: &|listen, id, v6| dnat.iter().any(|it| (it.machine, it.listen, it.is_ipv6) == (id, listen, v6)),
+        has_dnat: &|listen, id, v6| {
+            let from_port = dnat[dnat.partition_point(|it| it.listen < listen)..].iter();
+            from_port.take_while(|it| it.listen == listen).any(|it| (it.machine, it.is_ipv6) == (id, v6))
+        },
     };
     ports.set_table(table::build(routes, owners, &balancing));
 }
@@ -148,7 +153,7 @@ fn awaits_counter(network: &Network, listen: &ListenAddr, targets: &[Target], ow
             && targets.iter().any(|it| owner.machines.binary_search(&it.machine).is_ok())
     };
     listen.0 == PortKind::Tcp
-        && network.counted_ports.borrow().as_ref().is_some_and(|counted| !counted.contains(listen))
+        && network.counted_ports.borrow().as_ref().is_some_and(|counted| counted.binary_search(listen).is_err())
         && owners.iter().any(has_exact_limit)
         // The rules must not capture the port of another process.
         && netvirt::proxy::is_free(listen.1)

@@ -4,18 +4,18 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::MachineState;
 use netvirt::switch::{Flow, MachinePorts, PortLink, PortTable, end_flows};
 use raft_store::feed::FeedView;
-use smartnode_cluster::{AddressCache, is_unready};
+use smartnode_cluster::{AddressCache, Health, is_unready};
 use smartnode_runtime::ObservedMachine;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::cache::{Inputs, PlanCache};
 use super::machines::{Grant, Guest, LocalMachine, forwardable_ports, guest_address};
-use super::plan::{Backend, Facts, KernelTarget, NodeAddress, plan};
+use super::plan::{KernelTarget, NodeAddress};
 use crate::handle::Network;
-use crate::publish::{ListenAddr, port_routes};
+use crate::publish::ListenAddr;
 
 /// Interval for polling sockets and the readiness of remote machines. It is shorter while a machine starts.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -41,6 +41,7 @@ struct Reconciler {
     /// The grants of the previous pass. `None` before the first.
     grants: Option<Vec<Grant>>,
     host_addresses: AddressCache,
+    cache: PlanCache,
     /// The errors of the current pass.
     failures: Vec<String>,
 }
@@ -54,17 +55,18 @@ async fn reconcile(network: Arc<Network>) {
     wait_until_current(&network).await;
     let (mut views, mut open, mut runs) =
         (network.overlay.views(), network.open_ports.subscribe(), network.runtime.watch());
-    let (machines, lingering, grants, host_addresses, failures) = Default::default();
+    let (machines, lingering, grants, host_addresses, cache, failures) = Default::default();
     let started_at = Instant::now();
-    let mut reconciler = Reconciler { network, started_at, machines, lingering, grants, host_addresses, failures };
+    let mut reconciler =
+        Reconciler { network, started_at, machines, lingering, grants, host_addresses, cache, failures };
     loop {
         runs.mark_unchanged();
         let view = views.borrow_and_update().clone();
         let mut listeners = open.borrow_and_update().clone();
         let warned = std::mem::take(&mut reconciler.failures);
+        reconciler.cache.set_view(&view);
         reconciler.pass(&view, &listeners).await;
-        let routes = port_routes(&view.published_ports);
-        listeners.retain(|listen| routes.contains_key(listen));
+        listeners.retain(|listen| reconciler.cache.is_published(listen));
         reconciler.network.counted_ports.send_replace(Some(listeners));
         for reason in reconciler.failures.iter().filter(|reason| !warned.contains(reason)) {
             tracing::warn!(%reason, "failed to configure published ports in the kernel; using the proxy");
@@ -188,17 +190,9 @@ impl Reconciler {
         has_input_firewall: bool,
     ) -> (PortTable, Vec<KernelTarget>) {
         let Network { cluster, host, .. } = &*self.network;
-        let (me, active, supplements) = (cluster.me(), cluster.membership().active(), cluster.gossip().supplements());
-        let is_ready = |node: NodeId, machine: MachineId| {
-            if node != me {
-                return active.contains_key(&node) && !supplements.is_unready(node, machine);
-            }
-            observed
-                .iter()
-                .any(|it| it.id == machine && it.status.state == MachineState::Running && !is_unready(&it.status))
-        };
-        let mut addresses = Vec::new();
+        let (me, mut addresses) = (cluster.me(), Vec::new());
         if !view.published_ports.is_empty() || !view.ingress_listeners.is_empty() {
+            let active = cluster.membership().active();
             let own = self.host_addresses.get(cluster.clock().boottime(), || host.addresses()).iter().copied();
             let own = own.chain([cluster.advertise().current().ip()]).map(|ip| (me, ip));
             // The voters' recorded addresses are known before a restarted daemon has found its peers.
@@ -210,10 +204,13 @@ impl Reconciler {
                 addresses.extend(state.host_addresses.iter().map(|&ip| NodeAddress { node, ip, is_gossiped: true }));
             }
         }
-        let backends: Vec<Backend> = self.machines.iter().flat_map(|machine| &machine.backends).copied().collect();
-        let (backends, addresses) = (&backends[..], &addresses[..]);
-        let (mut table, targets) =
-            plan(&Facts { me, view, open, backends, addresses, is_ready: &is_ready, has_input_firewall });
+        let ready = observed.iter().filter(|it| it.status.state == MachineState::Running && !is_unready(&it.status));
+        let backends: Vec<_> = self.machines.iter().flat_map(|machine| &machine.backends).copied().collect();
+        // Readiness only decides the turns of local machines.
+        let health = if backends.is_empty() { Health::default() } else { Health::of(cluster) };
+        let (open, ready_here) = (open.to_vec(), ready.map(|it| it.id).collect());
+        self.cache.update(me, Inputs { open, backends, addresses, health, ready_here, has_input_firewall });
+        let (mut table, targets) = self.cache.planned.clone();
         let links = self.machines.iter().filter_map(|machine| machine.namespace.link());
         table.links = links.chain(self.lingering.iter().map(|it| &it.link)).cloned().collect();
         (table, targets)

@@ -3,6 +3,7 @@
 //! [`machines`] finds the ports on which local machines listen, [`plan`] derives the rules, and [`driver`] applies
 //! them. No machine waits for any of this: until its rules exist, the proxy serves its clients.
 
+mod cache;
 pub(crate) mod driver;
 mod machines;
 pub(crate) mod plan;

@@ -26,7 +26,7 @@ pub struct Backend {
     pub address: SocketAddr,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NodeAddress {
     pub node: NodeId,
     pub ip: IpAddr,
@@ -45,14 +45,16 @@ pub struct Facts<'a> {
     pub has_input_firewall: bool,
 }
 
-/// The returned table has no links.
+/// The returned table has no links. The targets are sorted by port.
 pub fn plan(facts: &Facts<'_>) -> (PortTable, Vec<KernelTarget>) {
     let (mut ports, mut kernel_targets, mut reach) = (Vec::new(), Vec::new(), reachable_nodes(facts));
+    let mut open = facts.open.to_vec();
+    open.compact_sort();
     for (listen, mut targets) in port_routes(&facts.view.published_ports) {
         let owns =
             |owner: &&PortOwner| targets.first().is_some_and(|it| owner.machines.binary_search(&it.machine).is_ok());
         let (owner, ip) = (facts.view.port_owners.iter().find(owns), listen.1.ip());
-        let (is_open, is_on_node) = (facts.open.contains(&listen), reach.nodes.contains(&ip));
+        let (is_open, is_on_node) = (open.binary_search(&listen).is_ok(), reach.nodes.binary_search(&ip).is_ok());
         let is_reachable = if is_on_node { is_open || !is_local(facts, ip) } else { is_open && ip.is_unspecified() };
         if is_reachable {
             reach.ports.push((listen, owner.map(|owner| owner.tenant.clone())));

@@ -11,11 +11,13 @@ use crate::command::{
     TenantPolicyCommand,
 };
 use crate::feed::{
-    Changes, Checkpoint, FeedView, IngressDelta, IngressTable, Update, ViewDelta, encode_state_delta, update_state,
+    Changes, Checkpoint, FeedView, IngressDelta, IngressTable, OverlayCursor, PortCursor, Update, ViewDelta,
+    encode_state_delta, port_owners, published_at, published_ports, update_state,
 };
 use crate::limits::FEATURE_LEVEL;
 use crate::snapshot::{CaKeys, from_records, to_records};
 use crate::state::State;
+use crate::state::table::count_visits;
 use crate::state::tests::{
     GIB, World, certificate, certificate_command, change_tenant, machine_id, name, node_id, place_item,
     put_acme_account, put_policy, reconcile, routes, service_command, service_spec, set_desired, set_secret, spec,
@@ -114,11 +116,15 @@ struct Clients {
     /// For nodes 1 to 4: the view, and the partial state that readers see.
     views: Vec<(FeedView, State)>,
     ingress: IngressTable,
+    ports: PortCursor,
 }
 
 impl Clients {
     fn new(base: Checkpoint) -> Self {
+        let mut ports = PortCursor::default();
+        ports.read_state(base.state.clone());
         Clients {
+            ports,
             copy: without_keys(&base.state),
             views: (1..=4).map(|n| (base.view(node_id(n)), State::default())).collect(),
             ingress: IngressTable::from_state(&base.state, CaKeys::Without),
@@ -156,6 +162,9 @@ impl Clients {
             IngressDelta::decode(removed, added).unwrap().apply(&mut self.ingress);
         }
         assert_eq!(self.ingress, IngressTable::from_state(new, CaKeys::Without));
+        let [before, after] = [old, new].map(|state| (published_ports(state), port_owners(state)));
+        assert_eq!(self.ports.read_state(new.clone()), before != after);
+        assert_eq!((self.ports.published(), self.ports.owners()), (&after.0[..], &after.1[..]));
         self.base = head;
     }
 }
@@ -187,9 +196,9 @@ proptest! {
     }
 }
 
-/// The sizes of the state delta, node 4's view delta and the ingress delta after a machine stops in a network with
-/// `count` further members, each with a port and a route.
-fn delta_sizes(count: u16) -> [usize; 3] {
+/// The states before and after a machine stops in a network with `count` further running members, each with a port and
+/// a route.
+fn around_a_stop(count: u16) -> (Checkpoint, Checkpoint) {
     let mut world = busy_world();
     let (mut base, template) = (checkpoint(&world), world.machine(1).clone());
     for number in 0..count {
@@ -205,6 +214,36 @@ fn delta_sizes(count: u16) -> [usize; 3] {
     let mut head = base.clone();
     head.state.replace_machine(world.machine(1).clone());
     assert_eq!(head.view(node_id(4)).networks[0].neighbours.len(), usize::from(count) + 3);
+    (base, head)
+}
+
+#[test]
+fn port_and_route_readers_visit_no_more_machines_in_a_larger_ledger() {
+    let [small, large] = [10, 500].map(|count| {
+        let ((base, head), tenant) = (around_a_stop(count), name("default"));
+        let (mut ports, mut overlay, state) = (PortCursor::default(), OverlayCursor::default(), &head.state);
+        assert!(count_visits(|| assert!(ports.read_state(base.state.clone()))) > u64::from(count));
+        overlay.read_state(node_id(4), Checkpoint { at: (1, 0), ..base }, None).unwrap();
+        let (expected, mut policy) = (published_ports(state), state.tenant_policy_of(&tenant));
+        policy.revoked_ports = vec!["8002".parse().unwrap(), "9999".parse().unwrap()];
+        let mut overlay_view = || overlay.read_state(node_id(4), head.clone(), None).unwrap().view;
+        [
+            count_visits(|| assert!(ports.read_state(state.clone()))),
+            count_visits(|| assert!(!ports.read_state(state.clone()))),
+            count_visits(|| assert_eq!(overlay_view().published_ports, expected)),
+            count_visits(|| assert_eq!([8001, 8002].map(|port| published_at(state, port).len()), [0, 1])),
+            count_visits(|| assert_eq!(state.published_without_grant(&policy).len(), 1)),
+            count_visits(|| assert!(state.has_route_matching(&tenant, "p8002.example"))),
+            count_visits(|| assert!(state.has_route_matching(&tenant, "*.example"))),
+            count_visits(|| assert!(!state.has_route_matching(&tenant, "*.unused.example"))),
+        ]
+    });
+    assert_eq!(small, large);
+}
+
+/// The sizes of the state delta, node 4's view delta and the ingress delta.
+fn delta_sizes(count: u16) -> [usize; 3] {
+    let (base, head) = around_a_stop(count);
     let (old, new, changes) = (&base.state, &head.state, Changes::between(&base, &head));
     [
         encode_state_delta(old, new).len(),
