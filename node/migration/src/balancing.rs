@@ -63,10 +63,9 @@ impl Plan {
 /// Plans moves from the machines' guaranteed resources and reported usage. Each pool is balanced separately, since no
 /// machine can move between pools.
 pub(crate) async fn plan(migrator: &Migrator, is_excluded: Exclusion<'_>) -> Plan {
-    let placed = |state: &State| -> Vec<MachineRecord> {
-        state.machines.values().filter(|record| record.placement.is_some()).cloned().collect()
-    };
-    let records = migrator.cluster.ledger().read(placed);
+    // A clone is cheap, and keeps the scan from blocking writes.
+    let all = migrator.cluster.ledger().read(|state| state.machines.clone());
+    let records: Vec<MachineRecord> = all.values().filter(|record| record.placement.is_some()).cloned().collect();
     let machines = inputs::machine_loads(migrator, &records, is_excluded).await;
     let (pending, mut plan) = (inputs::pending_machines(migrator, is_excluded), Plan::default());
     for inventory in inputs::pools(migrator, &records) {

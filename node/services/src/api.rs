@@ -7,7 +7,8 @@ use async_trait::async_trait;
 use fabric::compact::{CompactCollect, CompactSort};
 use fabric::ids::MachineId;
 use fabric::model::{
-    Desired, MachineRecord, MachineStatus, Name, ServiceChange, ServiceRecord, ServiceSpec, ServiceSpecUpdate,
+    Desired, MachineRecord, MachineStatus, Name, RolloutState, ServiceChange, ServiceRecord, ServiceSpec,
+    ServiceSpecUpdate,
 };
 use raft_store::command::{Command, ServiceCommand};
 use raft_store::state::State;
@@ -114,6 +115,14 @@ impl ServiceController {
     }
 }
 
+/// Whether the ledger alone shows that nothing is in progress. A stopped service's machines may still be exiting.
+fn is_steady(service: &ServiceRecord) -> bool {
+    if service.spec.job.is_some() {
+        return service.runs.iter().all(|run| run.ended_ms.is_some());
+    }
+    !service.options.stopped && !matches!(service.rollout.state, RolloutState::Running | RolloutState::RollingBack)
+}
+
 #[async_trait]
 impl ServiceBackend for ServiceController {
     async fn create_service(
@@ -147,7 +156,9 @@ impl ServiceBackend for ServiceController {
         self.requests.check_tenant(tenant)?;
         let age = self.requests.read_age();
         let records: Vec<ServiceRecord> = self.cluster.ledger().read(|state| {
-            let wanted = |service: &&ServiceRecord| query.matches_labels(&service.spec.machine.labels);
+            let wanted = |service: &&ServiceRecord| {
+                query.matches_labels(&service.spec.machine.labels) && !(query.omits_steady && is_steady(service))
+            };
             state
                 .services_after(tenant, query.cursor(), &query.labels)
                 .filter(wanted)

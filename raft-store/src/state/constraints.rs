@@ -47,6 +47,16 @@ impl State {
         zone.into_iter().chain(labels.map(|key| format!("labels.{key}"))).collect()
     }
 
+    /// Whether a node has the same zone, labels and approvals in `other`, or is missing from both states.
+    pub fn meets_same_constraints(&self, other: &State, node: NodeId) -> bool {
+        let [own, others] = [self, other].map(|state| {
+            let settings = &state.settings.extension;
+            let locks = (settings.locked_zones.contains(&node), settings.locked_labels.contains(&node));
+            (state.nodes.get(&node).map(|it| (&it.zone, &it.labels)), locks, settings.unapproved_labels.get(&node))
+        });
+        own == others
+    }
+
     fn declares_match(&self, node: NodeId, constraint: &str) -> bool {
         let pair = Constraint::parse(constraint).zip(self.nodes.get(&node));
         pair.is_some_and(|(constraint, node)| constraint.matches(&node.zone, &node.labels))

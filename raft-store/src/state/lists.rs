@@ -9,13 +9,13 @@ use fabric::model::{MachineRecord, Name, ServiceRecord, VolumeRecord};
 use imbl::OrdMap;
 
 use super::State;
-use super::tags::Tag;
+use super::tags::{Holders, Tag};
 
 /// A filter's index is used if it yields at most this many records, since each page has to sort them all. With more
 /// matches, a walk in name order usually fills the page sooner.
 const SORTED_MATCHES_MAX: usize = 2_000;
 
-/// Required labels as (key, value). Only those with a value are indexed.
+/// Required labels as (key, value). `None` matches any value.
 type LabelFilter = [(String, Option<String>)];
 
 /// The name from which to search for the names after a cursor, which may be any text.
@@ -42,6 +42,12 @@ fn label_tags<'a>(tenant: &'a Name, labels: &'a LabelFilter) -> impl Iterator<It
 }
 
 impl State {
+    /// The records with the first rare key among the labels that match any value.
+    fn holders_of_rare_key(&self, tenant: &Name, labels: &LabelFilter) -> Option<Holders<'_>> {
+        let mut keys = labels.iter().filter(|(_, value)| value.is_none());
+        keys.find_map(|(key, _)| self.index.tags.with_label_key(tenant, key, SORTED_MATCHES_MAX))
+    }
+
     /// `labels` and `node` only narrow the search: the caller must still apply them.
     pub fn machines_after<'a>(
         &'a self,
@@ -53,14 +59,16 @@ impl State {
         let node = node.filter(|node| self.machine_count_on(*node) <= SORTED_MATCHES_MAX);
         let tag =
             label_tags(tenant, labels).find(|tag| self.index.tags.machines(*tag).nth(SORTED_MATCHES_MAX).is_none());
-        let mut matches: Vec<&MachineRecord> = match (tag, node) {
-            (Some(tag), _) => self.tagged_machines(tag).collect(),
-            (None, Some(node)) => self.machines_on(node).collect(),
-            (None, None) => {
-                let names = self.index.machine_names.get(tenant).map(|names| names.range(seek_name(after)..));
-                let names = names.into_iter().flatten().filter(move |(name, _)| name.as_str() > after);
-                return Box::new(names.filter_map(move |(_, id)| self.machines.get(id)));
-            }
+        let mut matches: Vec<&MachineRecord> = if let Some(tag) = tag {
+            self.tagged_machines(tag).collect()
+        } else if let Some(node) = node {
+            self.machines_on(node).collect()
+        } else if let Some(holders) = self.holders_of_rare_key(tenant, labels) {
+            holders.machines.iter().filter_map(|id| self.machines.get(id)).collect()
+        } else {
+            let names = self.index.machine_names.get(tenant).map(|names| names.range(seek_name(after)..));
+            let names = names.into_iter().flatten().filter(move |(name, _)| name.as_str() > after);
+            return Box::new(names.filter_map(move |(_, id)| self.machines.get(id)));
         };
         matches.retain(|machine| machine.tenant == *tenant && machine.name.as_str() > after);
         matches.compact_sort_by(|a, b| a.name.cmp(&b.name));
@@ -76,8 +84,11 @@ impl State {
     ) -> Box<dyn Iterator<Item = &'a ServiceRecord> + 'a> {
         let tag =
             label_tags(tenant, labels).find(|tag| self.index.tags.services(*tag).nth(SORTED_MATCHES_MAX).is_none());
-        let Some(tag) = tag else { return Box::new(entries_after(&self.services, tenant, after)) };
-        let keys = self.index.tags.services(tag).filter(move |(owner, name)| owner == tenant && name.as_str() > after);
+        let keys = tag.map(|tag| self.index.tags.services(tag).collect::<Vec<_>>());
+        let Some(keys) = keys.or_else(|| Some(self.holders_of_rare_key(tenant, labels)?.services)) else {
+            return Box::new(entries_after(&self.services, tenant, after));
+        };
+        let keys = keys.into_iter().filter(move |(owner, name)| owner == tenant && name.as_str() > after);
         Box::new(keys.filter_map(move |key| self.services.get(key)))
     }
 

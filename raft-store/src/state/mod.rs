@@ -399,6 +399,10 @@ impl State {
         self.index.unplaced.iter().filter_map(|id| self.machines.get(id))
     }
 
+    pub fn unplaced_count(&self) -> usize {
+        self.index.unplaced.len()
+    }
+
     /// Machines that are marked for deletion, sorted by id.
     pub fn deleting(&self) -> impl Iterator<Item = &MachineRecord> + '_ {
         self.index.deleting.iter().filter_map(|id| self.machines.get(id))

@@ -6,6 +6,7 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
+use fabric::compact::CompactSort;
 use fabric::ids::MachineId;
 use fabric::model::{MachineRecord, MachineSpec, Name, SERVICE_LABEL, SecretRef, ServiceRecord, wildcard_of};
 use imbl::OrdSet;
@@ -38,9 +39,18 @@ pub(super) enum Tag<'a> {
     FixedAddresses(&'a Name),
 }
 
+/// The bits of a label's hash that depend on its value. All labels with one key are therefore adjacent in the index.
+const VALUE_BITS: u64 = 0xffff_ffff;
+
 impl Tag<'_> {
     fn key(self) -> u64 {
         let mut hasher = DefaultHasher::new();
+        if let Tag::Label { tenant, key, value } = self {
+            (tenant, key).hash(&mut hasher);
+            let prefix = hasher.finish() & !VALUE_BITS;
+            value.hash(&mut hasher);
+            return prefix | (hasher.finish() & VALUE_BITS);
+        }
         self.hash(&mut hasher);
         hasher.finish()
     }
@@ -56,6 +66,13 @@ enum Holder {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Tags(OrdSet<(u64, Holder)>);
+
+/// Both lists are sorted.
+#[derive(Default)]
+pub(super) struct Holders<'a> {
+    pub machines: Vec<MachineId>,
+    pub services: Vec<&'a ServiceKey>,
+}
 
 fn secret_tags(tenant: &Name, spec: &MachineSpec, visit: &mut dyn FnMut(Tag<'_>)) {
     for secret in spec.options.secrets.values().filter_map(|text| SecretRef::parse(text)) {
@@ -104,6 +121,26 @@ impl Tags {
         if spec.networks.iter().any(|attachment| !attachment.addresses.is_empty()) {
             visit(Tag::FixedAddresses(tenant));
         }
+    }
+
+    /// The records that have a label with this key and any value. `None` if there are more than `limit`.
+    pub(super) fn with_label_key(&self, tenant: &Name, key: &str, limit: usize) -> Option<Holders<'_>> {
+        let prefix = Tag::Label { tenant, key, value: "" }.key() & !VALUE_BITS;
+        let entries = self.0.range((prefix, Holder::Machine(MachineId::default()))..);
+        let mut holders = Holders::default();
+        for (count, (_, holder)) in entries.take_while(|(hash, _)| (hash & !VALUE_BITS) == prefix).enumerate() {
+            match holder {
+                _ if count == limit => return None,
+                Holder::Machine(id) => holders.machines.push(*id),
+                Holder::Service(service) => holders.services.push(service),
+                Holder::Divider => {}
+            }
+        }
+        holders.machines.compact_sort();
+        holders.machines.dedup();
+        holders.services.compact_sort();
+        holders.services.dedup();
+        Some(holders)
     }
 
     /// Sorted by id.

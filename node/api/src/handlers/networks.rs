@@ -17,7 +17,9 @@ use crate::types::{CreateNetwork, Firewall, ItemResponse, List, Machine, Network
 
 /// List a tenant's networks, sorted by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/networks", tag = "networks",
-    params(ListParams, ReadParams, ("tenant" = String, Path)),
+    params(ListParams, ReadParams, ("tenant" = String, Path),
+        ("members" = Option<bool>, Query,
+            description = "`false` leaves the member lists empty.")),
     responses((status = 200, body = schema::List<schema::Network>))))]
 pub(crate) async fn list(
     State(shared): State<ApiState>,

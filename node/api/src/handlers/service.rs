@@ -21,7 +21,9 @@ use crate::waiting::{Waiter, check_service_ports};
 
 /// List a tenant's services, sorted by name.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/services", tag = "services",
-    params(ListParams, ReadParams, ("tenant" = String, Path)),
+    params(ListParams, ReadParams, ("tenant" = String, Path),
+        ("steady" = Option<bool>, Query,
+            description = "`false` skips idle jobs, and started services without a rollout.")),
     responses((status = 200, body = schema::List<schema::Service>))))]
 pub(crate) async fn list(
     State(shared): State<ApiState>,

@@ -27,7 +27,8 @@ pub(super) async fn machine_loads(
 ) -> Vec<MachineLoad> {
     let statuses = migrator.agent.observe(records).await.statuses;
     let now_ms = migrator.cluster.now_ms();
-    let groups: Vec<_> = migrator.cluster.ledger().read(|state| {
+    let groups: Vec<_> = {
+        let state = &migrator.cluster.ledger().read(State::clone);
         let weigh = |record: &MachineRecord| {
             let mut load = MachineLoad::from_record(record, statuses.get(&record.id), now_ms)?;
             if state.is_machine_draining(record.id) {
@@ -41,7 +42,7 @@ pub(super) async fn machine_loads(
         };
         let weigh_group = |group: Vec<MachineRecord>| Some((combine_loads(group.iter().filter_map(&weigh))?, group));
         eviction::migration_groups(state, records.iter()).into_iter().filter_map(weigh_group).collect()
-    });
+    };
     let constrain = |(load, group): (MachineLoad, Vec<MachineRecord>)| {
         let nodes = smartnode_scheduler::compare_nodes(&migrator.cluster, &group, load.node);
         MachineLoad { barred: nodes.barred, preferred: nodes.preferred, ..load }

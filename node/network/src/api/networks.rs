@@ -26,7 +26,11 @@ use crate::overlay::trace::{self, NodeLink, TraceTarget};
 /// Timeout for querying a node's network status.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A network with its members.
+fn view_without_members(state: &State, record: NetworkRecord) -> NetworkView {
+    let connectivity = connectivity::network_connectivity(state, &record);
+    NetworkView { connectivity, record, members: Vec::new(), nodes: Vec::new() }
+}
+
 fn view_with_members(state: &State, record: NetworkRecord) -> NetworkView {
     let members = state.members_of(record.vni).map(|(machine, interface)| MemberView {
         machine: machine.name.clone(),
@@ -36,7 +40,7 @@ fn view_with_members(state: &State, record: NetworkRecord) -> NetworkView {
     });
     let mut members: Vec<MemberView> = members.collect();
     members.compact_sort_by(|a, b| a.machine.cmp(&b.machine));
-    NetworkView { connectivity: connectivity::network_connectivity(state, &record), record, members, nodes: Vec::new() }
+    NetworkView { members, ..view_without_members(state, record) }
 }
 
 impl Network {
@@ -143,7 +147,8 @@ impl NetworkBackend for Network {
         let all = self.cluster.ledger().read(|state| {
             let remaining = state.networks_of(tenant).filter(|record| query.is_after_cursor(record.name.as_str()));
             let records = remaining.take(query.limit + 1).cloned();
-            records.map(|record| view_with_members(state, record)).collect::<Vec<_>>()
+            let view = if query.omits_members { view_without_members } else { view_with_members };
+            records.map(|record| view(state, record)).collect::<Vec<_>>()
         });
         Ok(self.requests.paginate(query, all.into_iter().map(|view| (view.record.name.to_string(), view))))
     }

@@ -40,7 +40,7 @@ fn apply_unchecked(state: &mut State, tenant: Option<&str>, command: Command) ->
 }
 
 fn page(state: &State, after: &str, group: Option<&str>) -> Vec<String> {
-    let labels = [("group".to_owned(), group.map(str::to_owned))];
+    let labels = Vec::from_iter(group.map(|group| ("group".to_owned(), Some(group.to_owned()))));
     state.machines_after(&name("default"), after, &labels, None).take(3).map(|it| it.name.to_string()).collect()
 }
 
@@ -84,6 +84,24 @@ fn a_page_visits_only_its_own_machines() {
     let state = filled_world(100).state;
     assert_eq!(count_visits(|| assert_eq!(page(&state, "x0090", None), ["x0091", "x0092", "x0093"])), 3);
     assert_eq!(count_visits(|| assert_eq!(page(&state, "x0030", Some("10")), ["x0031", "x0032"])), 3);
+}
+
+#[test]
+fn a_rare_label_key_visits_only_its_own_records() {
+    let (mut world, tenant) = (filled_world(100), name("default"));
+    world.ok(create_service("plain", 0));
+    for number in 1..=4 {
+        let mut spec = networked_spec();
+        spec.labels.insert("rare".into(), number.to_string());
+        world.ok(create(number, spec.clone()));
+        let service = Box::new(ServiceSpecUpdate { spec: ServiceSpec::new(spec), pull: false });
+        world.ok(service_command(&format!("s{number}"), ServiceCommand::Create(service)));
+    }
+    let (state, labels) = (&world.state, [("rare".to_owned(), None)]);
+    assert_eq!(count_visits(|| assert_eq!(state.machines_after(&tenant, "", &labels, None).count(), 4)), 4);
+    let services = |after| Vec::from_iter(state.services_after(&tenant, after, &labels).map(|it| it.name.as_str()));
+    assert_eq!([services("").concat(), services("s2").concat()], ["s1s2s3s4", "s3s4"]);
+    assert!(state.index.tags.with_label_key(&tenant, "group", 99).is_none());
 }
 
 #[test]
