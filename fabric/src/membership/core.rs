@@ -4,6 +4,7 @@
 //! carries [`Now`]. It is deterministic for a given seed, so tests can run a thousand nodes in virtual time.
 
 mod idle_timers;
+mod member_list;
 mod quiet_probes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -338,6 +339,7 @@ impl Core {
             (guard.sender, guard.wall_ms) = (from, now.wall_ms);
         }
         self.quiet.record_datagram(now, from, bytes);
+        let old_incarnation = self.members.get(&from).map(|member| member.incarnation);
         let result = self.foca.handle_data(bytes, &mut self.actions);
         let suspect = self.members.get(&from).is_some_and(|member| member.state == State::Suspect);
         if suspect {
@@ -346,6 +348,9 @@ impl Core {
         self.apply_actions(now, result, false);
         if suspect {
             self.remind_suspect(now, from);
+        }
+        if self.members.get(&from).map(|member| member.incarnation) > old_incarnation {
+            self.send_member_list(bytes);
         }
         self.finish_answered_probe(now, from, bytes);
     }
@@ -393,6 +398,7 @@ impl Core {
         };
         if counter > self.suspicion_counter {
             self.health.mark_degraded();
+            self.idle_timers.record_urgent_update(now);
         }
         self.suspicion_counter = counter;
         let (has_updates, idle, rejoined) = (self.actions.has_updates, self.actions.idle, self.actions.rejoined);
@@ -454,6 +460,9 @@ impl Core {
         let old = self.members.get(&id.node);
         let since_ms = old.filter(|old| old.state == state).map_or(now.wall_ms, |old| old.since_ms);
         let from = old.map(|old| old.state);
+        if state == State::Down || old.is_some_and(|old| old.incarnation != id.incarnation) {
+            self.idle_timers.record_urgent_update(now);
+        }
         self.changes.push(Change { node: id.node, from, to: Some(state), incarnation: id.incarnation });
         let member = Member { address: id.address, incarnation: id.incarnation, state, since_ms };
         self.members.insert(id.node, member);
@@ -517,6 +526,7 @@ impl Core {
     fn start_suspicion(&mut self, now: Now, suspect: &Identity, counter: foca::Incarnation) {
         let previous = self.suspects.insert(suspect.node, (suspect.clone(), counter));
         if previous.is_none_or(|previous| previous != (suspect.clone(), counter)) {
+            self.idle_timers.record_urgent_update(now);
             self.notify_suspect(now, suspect, counter, SUSPECT_PINGS);
         }
     }

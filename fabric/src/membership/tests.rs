@@ -237,6 +237,37 @@ fn idle_node_needs_one_timer_and_two_datagrams_per_probe_at_any_size() {
     }
 }
 
+/// Runs for `time`, and returns the datagrams that the average node has sent beyond probes and their responses.
+fn extra_datagrams(world: &mut World, time: Duration) -> i64 {
+    let extra = |host: &Host| host.core.counters().datagrams_out as i64 - 2 * host.core.counters().probes as i64;
+    let before: i64 = world.hosts.iter().map(extra).sum();
+    world.run(time);
+    (world.hosts.iter().map(extra).sum::<i64>() - before) / world.hosts.len() as i64
+}
+
+#[test]
+fn node_that_joins_a_large_cluster_lists_all_members_at_once_and_costs_them_few_datagrams() {
+    let mut world = World::preloaded(100, 5);
+    world.run(ms(1_000));
+    let core = world.boot(100, 1);
+    world.by_id.insert(id(100), 100);
+    world.hosts.push(Host { core, running: true, paused_until: Duration::ZERO, partition: 0, boot_count: 1 });
+    let mut datagrams = extra_datagrams(&mut world, ms(50));
+    assert_eq!(world.hosts[100].core.members().len(), 100);
+    datagrams += extra_datagrams(&mut world, ms(1_000));
+    assert!(world.all_alive() && datagrams <= 5, "{datagrams} datagrams");
+}
+
+#[test]
+fn false_suspicion_in_a_large_cluster_is_refuted_with_few_datagrams() {
+    let mut world = World::preloaded(100, 6);
+    world.run(ms(1_000));
+    world.pause(7, ms(1_900));
+    let datagrams = extra_datagrams(&mut world, ms(6_000));
+    assert!(world.hosts.iter().any(|host| host.core.counters().probes_failed > 0));
+    assert!(world.all_alive() && world.deaths.is_empty() && datagrams <= 8, "{datagrams} datagrams");
+}
+
 fn is_full_run() -> bool {
     std::env::var_os(crate::limits::TEST_ALL_ENV).is_some()
 }

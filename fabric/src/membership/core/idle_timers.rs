@@ -1,4 +1,8 @@
 //! Avoids wake-ups for foca timers that would do nothing: gossip without updates, and the retry of an answered probe.
+//!
+//! In a large cluster, the gossip timer runs only for deaths, restarts, and suspicions by or of this node. Joins and
+//! other nodes' suspicions are repeated in probes, which costs no datagrams. Only the prober acts on a suspicion, so
+//! this delays no failure detection.
 
 use std::time::Duration;
 
@@ -11,12 +15,21 @@ use crate::membership::timing::GOSSIP_PERIOD;
 
 /// In a larger cluster, an unhealthy node repeats its updates less often. Deaths and joins are still gossiped at once.
 const SMALL_CLUSTER_MEMBERS_MAX: usize = 32;
+/// How long the gossip timer may run after an urgent update. Covers all retransmissions of that update.
+const URGENT_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(super) struct IdleTimers {
-    /// The gossip timer, while there are no updates.
+    /// The gossip timer, while it is not needed.
     suspended_gossip: Option<TimerToken>,
+    urgent_until: Duration,
     probe: Option<Probe>,
+}
+
+impl IdleTimers {
+    pub(super) fn record_urgent_update(&mut self, now: Now) {
+        self.urgent_until = now.elapsed + URGENT_TIME;
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -28,9 +41,14 @@ struct Probe {
 }
 
 impl Core {
+    fn needs_gossip_timer(&self, now: Now) -> bool {
+        let is_small = self.members.len() <= SMALL_CLUSTER_MEMBERS_MAX;
+        self.foca.updates_backlog() > 0 && (is_small || now.elapsed < self.idle_timers.urgent_until)
+    }
+
     pub(super) fn schedule_foca_timer(&mut self, now: Now, mut after: Duration, timer: FocaTimer<Identity>) {
         let probed = match &timer {
-            FocaTimer::PeriodicGossip(token) if self.foca.updates_backlog() == 0 => {
+            FocaTimer::PeriodicGossip(token) if !self.needs_gossip_timer(now) => {
                 self.idle_timers.suspended_gossip = Some(*token);
                 return;
             }
@@ -48,9 +66,9 @@ impl Core {
         }
     }
 
-    /// Restarts the gossip timer if there are updates, with the average delay of a timer that had kept running.
+    /// Restarts the gossip timer if it is needed, with the average delay of a timer that had kept running.
     pub(super) fn resume_gossip(&mut self, now: Now) {
-        if self.foca.updates_backlog() > 0
+        if self.needs_gossip_timer(now)
             && let Some(token) = self.idle_timers.suspended_gossip.take()
         {
             self.schedule_timer(now.elapsed + GOSSIP_PERIOD / 2, Timer::Foca(FocaTimer::PeriodicGossip(token)));
