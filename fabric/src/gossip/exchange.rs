@@ -1,16 +1,22 @@
 //! Sends and handles notices, starts chitchat's rounds, and selects the entries that chitchat keeps.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use chitchat::{Chitchat, ChitchatHandle, ChitchatId};
+use tokio::time::Instant;
 
-use super::Task;
 use super::envelope::Slot;
 use super::notice::{self, Notice, Values};
 use super::pace::FAN_OUT;
+use super::{Task, patch};
 use crate::ids::NodeId;
 use crate::limits::CELL_NODES_MAX;
 use crate::membership::Contact;
 use crate::seams::random_bytes;
+
+/// Time after which rounds have delivered an update to the peers that missed it, so that the next can be a patch.
+const PATCH_BASE_AGE_MIN: Duration = Duration::from_secs(8);
 
 impl Task {
     /// The active members that this node contacts directly.
@@ -35,7 +41,8 @@ impl Task {
     }
 
     pub(super) fn find_old_peers(&mut self) {
-        self.has_old_peers = !self.peers().iter().all(|node| self.accepts_notices(node));
+        let are_all_new = self.state_cache.states().values().all(|state| notice::is_supported_by(&state.version));
+        self.has_old_peers = !are_all_new && !self.peers().iter().all(|node| self.accepts_notices(node));
     }
 
     pub(super) fn knows_no_peer(&self) -> bool {
@@ -54,35 +61,47 @@ impl Task {
             self.start_random_rounds(handle);
         } else if count > 0 {
             let message = Bytes::from(notice::encode_checksum(self.checksum(chitchat)));
-            self.random_peers(count).into_iter().for_each(|node| self.shared.send(node, message.clone(), None));
+            for node in self.random_peers(count) {
+                self.shared.send(node, message.clone(), Duration::ZERO, None);
+            }
         }
         let due = self.shared.quiet().tick();
         due.into_iter().for_each(|node| start_round(handle, node));
     }
 
     /// Sends this node's values to all peers. Checksums reveal those that miss them.
-    pub(super) fn broadcast(&self, chitchat: &mut Chitchat) {
+    pub(super) fn broadcast(&mut self, chitchat: &mut Chitchat) {
+        let base = self.last_broadcast.take().filter(|(_, sent_at)| sent_at.elapsed() >= PATCH_BASE_AGE_MIN);
         if !self.shared.pace().may_broadcast() {
             return self.shared.pace().speed_up();
         }
-        let Some(message) = notice::encode_update(chitchat.self_node_state()).map(Bytes::from) else { return };
-        for node in self.peers().into_iter().filter(|node| self.accepts_notices(node)) {
-            self.shared.send(node, message.clone(), None);
+        let Some(update) = notice::encode_update(chitchat.self_node_state()) else { return };
+        let shortened = base.and_then(|(base, _)| notice::encode_patch(&base, &update));
+        let message = Bytes::from(shortened.unwrap_or_else(|| update.clone()));
+        self.last_broadcast = Some((update, Instant::now()));
+        for (position, node) in self.peers().into_iter().filter(|node| self.accepts_notices(node)).enumerate() {
+            let delay = self.shared.pace().broadcast_delay(position);
+            self.shared.send(node, message.clone(), delay, None);
         }
     }
 
     pub(super) fn handle_notices(&self, handle: &ChitchatHandle, chitchat: &mut Chitchat) {
         for (from, notice) in self.shared.take_notices() {
-            match notice {
-                Notice::Checksum(checksum) => {
-                    if checksum != self.checksum(chitchat) && self.shared.pace().admit_round(self.last_versions.len()) {
-                        start_round(handle, from);
-                    }
-                }
-                Notice::Update { generation, values } => {
-                    self.shared.pace().count_update();
-                    store_if_newer(chitchat, &ChitchatId::new("", generation, Slot::of(from).address()), values);
-                }
+            let id_of = |generation: u64| ChitchatId::new("", generation, Slot::of(from).address());
+            let update = match notice {
+                Notice::Checksum(checksum) if checksum == self.checksum(chitchat) => continue,
+                Notice::Checksum(_) => None,
+                Notice::Update { generation, values } => Some((id_of(generation), values)),
+                Notice::Patch(changes) => self.shared.newest_generation(Slot::of(from)).map(id_of).and_then(|id| {
+                    let values = notice::patched_values(chitchat.node_state(&id)?, &changes)?;
+                    Some((id, values))
+                }),
+            };
+            if let Some((id, values)) = update {
+                self.shared.pace().count_update();
+                store_if_newer(chitchat, &id, values);
+            } else if self.shared.pace().admit_round(self.last_versions.len()) {
+                start_round(handle, from);
             }
         }
     }
@@ -104,7 +123,7 @@ impl Task {
                 versions.extend_from_slice(&state.max_version().to_le_bytes());
             }
         }
-        u64::from_le_bytes(*blake3::hash(&versions).as_bytes().first_chunk().expect("a hash has 32 bytes"))
+        patch::checksum(&versions)
     }
 
     /// The entries to keep, if it is time to drop the others. chitchat cannot remove an entry on request, so a new

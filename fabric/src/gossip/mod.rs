@@ -17,6 +17,7 @@ mod envelope;
 mod exchange;
 mod notice;
 mod pace;
+mod patch;
 mod quiet_rounds;
 mod socket;
 mod statement;
@@ -152,6 +153,7 @@ impl Gossip {
             last_versions: BTreeMap::new(),
             has_old_peers: false,
             has_unsent_change: false,
+            last_broadcast: None,
             entropy: seams.entropy.clone(),
         };
         crate::task::spawn(task.run());
@@ -228,6 +230,8 @@ struct Task {
     /// Whether an active member runs a release without notices.
     has_old_peers: bool,
     has_unsent_change: bool,
+    /// The update that the next one may be a patch of, and when it was sent.
+    last_broadcast: Option<(Vec<u8>, Instant)>,
     entropy: Arc<dyn Entropy>,
 }
 

@@ -1,21 +1,25 @@
-//! Two messages that avoid chitchat rounds, whose digests list every node. No IO.
+//! Messages that avoid chitchat rounds, whose digests list every node. No IO.
 //!
 //! ```text
 //! checksum: 1, checksum u64
 //! update:   2, generation u64, then the state and an optional supplement, each as version u64, length u16, bytes
+//! patch:    3, then an update as encoded by `patch`
 //! ```
 //!
-//! No chitchat message starts with either byte. Releases before 0.5 reject both.
+//! No chitchat message starts with these bytes. Releases before 0.5 reject them.
 
 use chitchat::{DeletionStatus, VersionedValue};
 
 use super::envelope::{EnvelopeError, Input};
 use super::statement::{hex, unhex};
-use super::{KEY, supplement};
+use super::{KEY, patch, supplement};
 use crate::limits::GOSSIP_STATE_BYTES_MAX;
 
 const CHECKSUM: u8 = 1;
 const UPDATE: u8 = 2;
+const PATCH: u8 = 3;
+/// Exceeds the largest update, since a patch is always smaller than its update.
+const PATCH_BYTES_MAX: usize = 3 * GOSSIP_STATE_BYTES_MAX;
 const KEYS: [&str; 2] = [KEY, supplement::KEY];
 
 pub(super) type Values = Vec<(String, VersionedValue)>;
@@ -26,6 +30,8 @@ pub(super) enum Notice {
     Checksum(u64),
     /// The sender's own values.
     Update { generation: u64, values: Values },
+    /// Changes to the sender's previous update. A receiver that lacks that update starts a round.
+    Patch(Vec<u8>),
 }
 
 /// Whether a node of this release accepts notices.
@@ -51,12 +57,26 @@ pub(super) fn encode_update(own: &chitchat::NodeState) -> Option<Vec<u8>> {
     Some(out)
 }
 
+pub(super) fn encode_patch(previous: &[u8], update: &[u8]) -> Option<Vec<u8>> {
+    Some([&[PATCH][..], &patch::encode(previous, update)?[..]].concat())
+}
+
+/// The values that result from patching the sender's `entry`. A patch cannot change the generation.
+pub(super) fn patched_values(entry: &chitchat::NodeState, changes: &[u8]) -> Option<Values> {
+    match decode(&patch::apply(encode_update(entry)?, changes)?).ok()?? {
+        Notice::Update { generation, values } if generation == entry.chitchat_id().generation_id => Some(values),
+        _ => None,
+    }
+}
+
 /// Returns `None` for a message of another kind.
 pub(super) fn decode(message: &[u8]) -> Result<Option<Notice>, EnvelopeError> {
     let mut input = Input(message);
     let notice = match input.u8()? {
         CHECKSUM => Notice::Checksum(input.u64()?),
         UPDATE => Notice::Update { generation: input.u64()?, values: decode_values(&mut input)? },
+        PATCH if input.0.len() > PATCH_BYTES_MAX => return Err(EnvelopeError::InvalidValue),
+        PATCH => Notice::Patch(std::mem::take(&mut input.0).to_vec()),
         _ => return Ok(None),
     };
     if input.0.is_empty() { Ok(Some(notice)) } else { Err(EnvelopeError::Trailing) }

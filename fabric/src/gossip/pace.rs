@@ -1,5 +1,7 @@
 //! Decides how much a node gossips in each interval. No IO.
 
+use std::time::Duration;
+
 /// Peers that are contacted per interval while nodes disagree.
 pub(super) const FAN_OUT: usize = 3;
 /// Intervals at the full rate after a sign of disagreement.
@@ -14,6 +16,11 @@ const ROUND_COST_MIN: usize = CREDITS_PER_INTERVAL / FAN_OUT;
 const ROUND_COST_MAX: usize = 3 * CREDITS_PER_INTERVAL;
 /// Intervals between searches for obsolete chitchat entries.
 const COMPACTION_INTERVALS: u64 = 60;
+/// For this many intervals after startup, each message of a broadcast may need a handshake.
+const STARTUP_INTERVALS: u64 = 5;
+/// A starting node contacts this many peers at once, and then one per [`HANDSHAKE_PAUSE`].
+const HANDSHAKE_BURST: usize = 32;
+const HANDSHAKE_PAUSE: Duration = Duration::from_millis(5);
 
 #[derive(Debug, Default)]
 pub(super) struct Pace {
@@ -64,6 +71,13 @@ impl Pace {
         self.updates.max(self.previous_updates) <= UPDATES_MAX
     }
 
+    /// The delay of a broadcast to the peer at `position`. Hundreds of handshakes at once would make this node miss
+    /// probes.
+    pub(super) fn broadcast_delay(&self, position: usize) -> Duration {
+        let pauses = if self.intervals <= STARTUP_INTERVALS { position.saturating_sub(HANDSHAKE_BURST) } else { 0 };
+        HANDSHAKE_PAUSE * pauses as u32
+    }
+
     pub(super) fn is_compaction_due(&self) -> bool {
         self.intervals.is_multiple_of(COMPACTION_INTERVALS)
     }
@@ -72,6 +86,16 @@ impl Pace {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_starting_node_in_a_large_cluster_delays_its_broadcasts() {
+        let mut pace = Pace::default();
+        assert_eq!([10, 132].map(|position| pace.broadcast_delay(position).as_millis()), [0, 500]);
+        for _ in 0..=STARTUP_INTERVALS {
+            pace.tick(500);
+        }
+        assert_eq!(pace.broadcast_delay(499), Duration::ZERO);
+    }
 
     #[test]
     fn lasting_disagreement_starts_fewer_rounds_in_larger_clusters() {

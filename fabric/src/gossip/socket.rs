@@ -93,14 +93,17 @@ impl Shared {
         std::mem::take(&mut self.state().notices)
     }
 
-    /// Sends a message in the background, and then releases `permit`.
-    pub(super) fn send(&self, to: NodeId, bytes: Bytes, permit: Option<OwnedSemaphorePermit>) {
+    /// Sends a message in the background after `delay`, and then releases `permit`.
+    pub(super) fn send(&self, to: NodeId, bytes: Bytes, delay: Duration, permit: Option<OwnedSemaphorePermit>) {
         self.update_counters(|counters| {
             counters.messages_out += 1;
             counters.bytes_out += bytes.len() as u64;
         });
         let link = self.link.clone();
         crate::task::spawn(async move {
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+            }
             // Failures are ignored: unreachable peers are handled by membership.
             let _ = tokio::time::timeout(GOSSIP_SEND_TIMEOUT, link.send(to, bytes)).await;
             drop(permit);
@@ -271,7 +274,7 @@ impl chitchat::transport::Socket for Socket {
             shared.update_counters(|counters| counters.messages_dropped += 1);
             return Ok(());
         };
-        shared.send(node, bytes.into(), Some(permit));
+        shared.send(node, bytes.into(), Duration::ZERO, Some(permit));
         Ok(())
     }
 

@@ -7,6 +7,7 @@
 //! without conditions or host facts uses the V1 format, which every version reads.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -162,7 +163,7 @@ fn decode_and_verify(node: NodeId, text: &str) -> Result<(u64, Supplement), Stat
 
 /// The latest supplement of every node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Supplements(BTreeMap<NodeId, LatestSupplement>);
+pub struct Supplements(BTreeMap<NodeId, Arc<LatestSupplement>>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct LatestSupplement {
@@ -220,8 +221,8 @@ impl Supplements {
         if let Some(cached) = cached.filter(|cached| sequence <= cached.sequence) {
             return Err(StatementError::Stale { sequence, held: cached.sequence });
         }
-        let before = self.0.insert(node, LatestSupplement { sequence, text: text.to_owned(), supplement });
-        Ok(before.map(|before| before.supplement).unwrap_or_default() != self.0[&node].supplement)
+        let before = self.0.insert(node, Arc::new(LatestSupplement { sequence, text: text.to_owned(), supplement }));
+        Ok(before.map(|before| before.supplement.clone()).unwrap_or_default() != self.0[&node].supplement)
     }
 
     /// Removes nodes for which `keep` is false. Returns true if any were removed.

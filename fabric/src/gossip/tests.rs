@@ -225,6 +225,25 @@ async fn cost_of_idling_and_of_a_change_is_independent_of_cluster_size() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn change_after_a_pause_is_sent_as_a_patch_and_a_missing_base_starts_a_round() {
+    let (fabric, nodes) = idle_cluster(2).await;
+    tokio::time::sleep(10 * INTERVAL).await;
+    let before = nodes[0].counters().bytes_out;
+    publish_load(&nodes, 1, 777);
+    tokio::time::sleep(INTERVAL / 20).await;
+    let bytes = nodes[0].counters().bytes_out - before;
+    assert!(all_have_load(&nodes, 1, 777) && bytes < 250, "{bytes} bytes");
+
+    fabric.hub.cuts.lock().unwrap().extend([(key(1).id(), key(2).id()), (key(2).id(), key(1).id())]);
+    publish_load(&nodes, 1, 778);
+    tokio::time::sleep(10 * INTERVAL).await;
+    fabric.hub.cuts.lock().unwrap().clear();
+    publish_load(&nodes, 1, 779);
+    tokio::time::sleep(INTERVAL / 20).await;
+    assert!(all_have_load(&nodes, 1, 779));
+}
+
+#[tokio::test(start_paused = true)]
 async fn change_spreads_within_seconds_if_its_node_reaches_only_one_peer() {
     let (fabric, nodes) = idle_cluster(20).await;
     fabric.hub.cuts.lock().unwrap().extend((3..=20).map(|n| (key(1).id(), key(n).id())));
