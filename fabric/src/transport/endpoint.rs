@@ -26,6 +26,9 @@ pub(super) const PUBLISHED_INITIAL_ID_BYTES: usize = 18;
 const DATA_ACK_THRESHOLD: u32 = 9;
 /// Pause before a data connection searches for a larger MTU again. Bursts of loss can look like a smaller one.
 const DATA_MTU_COOLDOWN: Duration = Duration::from_secs(5);
+/// Smallest step of the MTU search on other connections. It is just over half of the search range, so the first probe
+/// has the full size, and a handshake on Ethernet is followed by one probe instead of four.
+const STREAM_MTU_STEP: u16 = 127;
 
 /// Connection ids of eight random bytes.
 struct RandomIds(Arc<dyn Entropy>);
@@ -84,12 +87,16 @@ fn transport_config(seams: &Seams, streams: u32, idle_timeout: Duration) -> Arc<
         .send_window(u64::from(CONNECTION_WINDOW_BYTES))
         .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER_BYTES))
         .datagram_send_buffer_size(256 * 1024);
+    let mut mtu = quinn::MtuDiscoveryConfig::default();
     if streams == 0 {
-        let (mut acks, mut mtu) = (quinn::AckFrequencyConfig::default(), quinn::MtuDiscoveryConfig::default());
+        let mut acks = quinn::AckFrequencyConfig::default();
         acks.ack_eliciting_threshold(DATA_ACK_THRESHOLD.into());
         mtu.black_hole_cooldown(DATA_MTU_COOLDOWN);
-        config.ack_frequency_config(Some(acks)).mtu_discovery_config(Some(mtu));
+        config.ack_frequency_config(Some(acks));
+    } else {
+        mtu.minimum_change(STREAM_MTU_STEP);
     }
+    config.mtu_discovery_config(Some(mtu));
     Arc::new(config)
 }
 

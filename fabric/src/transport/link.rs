@@ -46,6 +46,8 @@ pub(super) struct Link {
     /// Whether anything was sent since the last keep-alive check. `activity` is notified when this is set.
     has_sent: AtomicBool,
     activity: Notify,
+    /// [`Link::received_packets`] at the last send. Only for [`Class::Control`].
+    packets_at_send: AtomicU64,
     /// Number of datagrams that were received.
     received_count: AtomicU64,
     /// Slots for streams that the peer holds open on the connection.
@@ -110,6 +112,7 @@ impl Link {
             use_count: uses,
             has_sent,
             activity,
+            packets_at_send: AtomicU64::new(0),
             received_count,
             stream_permits: Arc::new(Semaphore::new(streams_max)),
             shares: Shares::new(streams_max, streams_max),
@@ -119,6 +122,9 @@ impl Link {
 
     /// Marks the link as active, so that the keep-alive checks the peer.
     pub(super) fn touch(&self) {
+        if self.class == Class::Control {
+            self.packets_at_send.store(self.received_packets(), Ordering::Relaxed);
+        }
         if !self.has_sent.swap(true, Ordering::Relaxed) {
             self.activity.notify_one();
         }
@@ -215,6 +221,10 @@ impl Link {
             }
             self.has_sent.store(false, Ordering::Relaxed);
             let (before, deadline) = (self.received_packets(), Instant::now() + interval);
+            let has_responded = self.class == Class::Control && before > self.packets_at_send.load(Ordering::Relaxed);
+            if has_responded && !self.is_used() && !is_in_doubt {
+                continue;
+            }
             sleep_until(grid.floor(deadline)).await;
             if self.received_packets() == before {
                 sleep_until(deadline).await;

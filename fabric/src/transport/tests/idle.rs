@@ -128,6 +128,19 @@ async fn idle_connection_closes_and_reopens_on_demand() {
     assert_eq!(a.echo(&b, b"x").await.unwrap(), b"x");
 }
 
+#[tokio::test(start_paused = true)]
+async fn answered_requests_are_not_followed_by_a_keepalive() {
+    let net = Arc::new(Net::default());
+    let (a, b) = pair_on(&net);
+    for _ in 0..2 {
+        a.echo(&b, b"x").await.unwrap();
+        tokio::time::sleep(SECOND / 4).await;
+    }
+    let answered = net.packet_count.load(Ordering::Relaxed);
+    tokio::time::sleep(IDLE_TIMEOUT).await;
+    assert_eq!(net.packet_count.load(Ordering::Relaxed), answered);
+}
+
 /// Joins through a peer that responds after `delay` and is optionally partitioned meanwhile. Returns the result and the
 /// elapsed time.
 async fn join_slow_peer(delay: Duration, partitioned: bool) -> (Result<JoinResponse, JoinError>, Duration) {
