@@ -20,6 +20,7 @@ pub mod audit_text;
 mod codec;
 pub mod command;
 pub mod feed;
+mod heartbeat_pacing;
 pub mod lease;
 pub mod ledger;
 pub mod limits;

@@ -63,6 +63,12 @@ pub(crate) const WITNESS_ELECTION_DELAY: Duration = Duration::from_millis(1_500)
 pub(crate) const QUORUM_LOSS_PAUSE: Duration = Duration::from_millis(1_000);
 /// Time-out of an append with entries, which the follower first syncs to its disk.
 pub(crate) const APPEND_TIMEOUT: Duration = Duration::from_millis(500);
+/// Heartbeat interval of an idle leader (`crate::heartbeat_pacing`).
+pub(crate) const IDLE_HEARTBEAT: Duration = Duration::from_millis(150);
+/// A leader is idle after this long without new entries or late heartbeats.
+pub(crate) const IDLE_AFTER: Duration = Duration::from_secs(3);
+/// Shortest interval between equal heartbeats to a standby. Skips every other one.
+pub(crate) const STANDBY_HEARTBEAT_MIN: Duration = Duration::from_millis(180);
 /// Heartbeat responses slower than this are not used for the adaptive timeouts.
 pub(crate) const MEASURED_LATENCY_MAX: Duration = Duration::from_secs(1);
 /// Time-out for sending and installing one part of a snapshot.
@@ -111,6 +117,8 @@ pub(crate) const NOTIFY_PAUSE_MAX: Duration = Duration::from_millis(40);
 pub(crate) const PARTITIONED_AFTER: Duration = Duration::from_secs(3);
 /// The leader checks the list of members at this interval.
 pub(crate) const VOTER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Replaces `VOTER_CHECK_INTERVAL` while nothing is written and all voters are up.
+pub(crate) const IDLE_VOTER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a node is excluded from voter selection after its removal was requested.
 pub(crate) const LEAVING_TTL: Duration = Duration::from_secs(10);
 /// A follower that lacks at most this many entries has caught up.

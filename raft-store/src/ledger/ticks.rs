@@ -3,7 +3,7 @@
 //!
 //! Ticks make a leader send heartbeats and a follower start an election. A non-voter needs neither. Nor does a follower
 //! in contact with its leader: every accepted append renews the leader's lease (`ELECTION_MAX`), and no election is due
-//! before that expires.
+//! before that expires. On an idle leader, this module triggers the heartbeats itself (`crate::heartbeat_pacing`).
 //!
 //! One exception is a voter whose removal is not yet committed, which openraft already treats as a learner. If only
 //! that node has the removal entry, no other node can be elected, so it needs ticks to campaign (Ongaro's dissertation,
@@ -22,7 +22,8 @@ use tokio::time::{Instant, sleep_until};
 
 use super::Inner;
 use crate::adaptive_timeouts::STRETCH_NONE;
-use crate::tuning::{ELECTION_DELAY, HEARTBEAT, WITNESS_ELECTION_DELAY};
+use crate::heartbeat_pacing::IdleDetector;
+use crate::tuning::{ELECTION_DELAY, HEARTBEAT, IDLE_HEARTBEAT, WITNESS_ELECTION_DELAY};
 
 /// A warning is logged once timeouts reach this percentage of their normal length.
 const SLOW_WARNING_PERCENT: u32 = 300;
@@ -91,7 +92,7 @@ impl LastLogged {
 /// Switches ticks on and off for as long as the ledger runs.
 pub(super) async fn control_ticks(inner: Weak<Inner>) {
     let Some(mut metrics) = inner.upgrade().map(|ledger| ledger.raft.server_metrics()) else { return };
-    let mut logged = LastLogged::default();
+    let (mut logged, mut idle, mut is_idle) = (LastLogged::default(), IdleDetector::default(), false);
     loop {
         let Some(ledger) = inner.upgrade() else { return };
         let (state, term, leader) = {
@@ -102,20 +103,28 @@ pub(super) async fn control_ticks(inner: Weak<Inner>) {
         ledger.pace.record_term(term);
         let stretch = ledger.pace.stretch_percent();
         logged.log_changes(leader.map(|leader| (leader, term)), stretch);
-        if state == ServerState::Leader && stretch > STRETCH_NONE {
+        let (committed, last_index) = {
+            let metrics = ledger.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            (metrics.committed_membership_config.clone(), metrics.last_log_index.unwrap_or(0))
+        };
+        let (is_leader, is_slow) = (state == ServerState::Leader, stretch > STRETCH_NONE);
+        let quorum_age = if is_leader && !is_slow { ledger.staleness() } else { None };
+        let was_idle = std::mem::replace(&mut is_idle, idle.is_idle(Instant::now(), last_index, quorum_age));
+        if is_leader && (is_idle || was_idle || is_slow) {
             // Fails only if openraft has stopped, which `metrics.changed()` detects below.
             let _ = ledger.raft.trigger().heartbeat().await;
         }
-        let committed = ledger.raft.metrics().borrow_watched().committed_membership_config.clone();
         let state = effective_state(state, committed.voter_ids().any(|member| member.0 == ledger.me));
         let max_silence = if ledger.shared.is_worker() { WITNESS_ELECTION_DELAY } else { ELECTION_DELAY };
         let silence = ledger.contact().at.map_or(max_silence, |at| at.elapsed());
         let silent = silence >= max_silence;
-        ledger.raft.runtime_config().tick(needs_ticks(state, silent));
+        ledger.raft.runtime_config().tick(needs_ticks(state, silent) && !is_idle);
         let (pace, heartbeat) = (ledger.pace.clone(), ledger.heartbeat.clone());
         drop(ledger);
         // On an idle follower, each heartbeat restarts this timer before it costs a wake-up.
-        let due = Instant::now() + ELECTION_DELAY.saturating_sub(silence).max(HEARTBEAT);
+        let interval = if is_idle { IDLE_HEARTBEAT } else { ELECTION_DELAY.saturating_sub(silence).max(HEARTBEAT) };
+        let due = Instant::now() + interval;
         tokio::select! {
             biased;
             changed = metrics.changed() => if changed.is_err() { return },

@@ -15,7 +15,9 @@ use tokio::time::{Instant, sleep, timeout};
 use super::Inner;
 use crate::codes;
 use crate::command::{Actor, Command, Envelope};
-use crate::tuning::{CATCH_UP_ENTRIES, LEAVING_TTL, MEMBER_CHANGE_TIMEOUT, VOTER_CHECK_INTERVAL};
+use crate::tuning::{
+    CATCH_UP_ENTRIES, IDLE_AFTER, IDLE_VOTER_CHECK_INTERVAL, LEAVING_TTL, MEMBER_CHANGE_TIMEOUT, VOTER_CHECK_INTERVAL,
+};
 use crate::types::{Member, TC};
 use crate::voters::{self, Candidate, Change};
 use crate::witness;
@@ -30,6 +32,7 @@ const DISCOVERY_TIME: Duration = Duration::from_secs(20);
 pub(super) async fn membership_loop(inner: Weak<Inner>) {
     let Some(mut metrics) = inner.upgrade().map(|ledger| ledger.raft.server_metrics()) else { return };
     let started_at = Instant::now();
+    let (mut last_index, mut written_at) = (0, started_at);
     loop {
         let Some(ledger) = inner.upgrade() else { return };
         // Read leadership from the same watch channel that is awaited below. openraft's `is_leader` lags slightly, so a
@@ -42,8 +45,20 @@ pub(super) async fn membership_loop(inner: Weak<Inner>) {
                 ledger.reconcile_members().await;
                 ledger.raise_feature_level(started_at.elapsed() < DISCOVERY_TIME).await;
             }
+            let mut applied = ledger.shared.applied.subscribe();
+            let index = *applied.borrow();
+            if index != last_index {
+                (last_index, written_at) = (index, Instant::now());
+            }
+            let is_idle = written_at.elapsed() >= IDLE_AFTER
+                && !ledger.shared.is_worker()
+                && ledger.unreachable_voters().is_empty();
             drop(ledger);
-            sleep(VOTER_CHECK_INTERVAL).await;
+            if is_idle {
+                let _ = timeout(IDLE_VOTER_CHECK_INTERVAL, applied.changed()).await;
+            } else {
+                sleep(VOTER_CHECK_INTERVAL).await;
+            }
         } else {
             drop(ledger);
             if metrics.changed().await.is_err() {
@@ -142,14 +157,14 @@ impl Inner {
             return;
         }
         tracing::info!(name: "level-raised", level, "raising the feature level because all nodes now support the new level");
-        let envelope = Envelope {
+        let mut envelope = Envelope {
             actor: Actor::system(self.me),
             idempotency: None,
             at_ms: 0,
             command: Command::SetFeatureLevel { level },
         };
         // On failure, the next reconcile pass retries.
-        let _ = self.propose(envelope, Instant::now() + MEMBER_CHANGE_TIMEOUT).await;
+        let _ = self.propose(&mut envelope, Instant::now() + MEMBER_CHANGE_TIMEOUT).await;
     }
 
     /// Called on the leader before a node's removal is proposed. A voter must be replaced first, since removing it
