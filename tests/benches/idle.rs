@@ -17,9 +17,9 @@ use crate::peers::serf::{self, Serf};
 const NODES: usize = 10;
 const ETCD_MEMBERS: usize = 3;
 /// Time after which a newly created cluster is idle.
-const SETTLE_TIME: Duration = Duration::from_secs(20);
+pub(crate) const SETTLE_TIME: Duration = Duration::from_secs(20);
 /// Time for which usage is measured.
-const SAMPLE_WINDOW: Duration = Duration::from_secs(30);
+pub(crate) const SAMPLE_WINDOW: Duration = Duration::from_secs(30);
 /// How long all cores are saturated.
 const BUSY_DURATION: Duration = Duration::from_secs(600);
 /// Interval at which each node is asked for the nodes that it considers down.
@@ -60,14 +60,14 @@ pub(crate) struct IdleUsage {
     pub sent_bytes_per_s: f64,
 }
 
-/// Measures hosts over `SAMPLE_WINDOW`, each given by the ids of its processes.
-fn sample_hosts(hosts: &[Vec<u32>]) -> Result<Vec<IdleUsage>> {
+/// Measures hosts over `window`, each given by the ids of its processes.
+fn sample_hosts(hosts: &[Vec<u32>], window: Duration) -> Result<Vec<IdleUsage>> {
     let totals = |pids: &Vec<u32>| -> Result<(f64, f64)> {
         let cpu_seconds = pids.iter().map(|pid| process_usage(*pid).map(|usage| usage.1)).sum::<Result<f64>>()?;
         Ok((cpu_seconds, sent_bytes(pids[0])?))
     };
     let before = hosts.iter().map(totals).collect::<Result<Vec<_>>>()?;
-    pause("usage is sampled", SAMPLE_WINDOW);
+    pause("usage is sampled", window);
     let mut samples = Vec::new();
     for (pids, (old_cpu, old_bytes)) in hosts.iter().zip(before) {
         let (cpu, bytes) = totals(pids)?;
@@ -75,33 +75,35 @@ fn sample_hosts(hosts: &[Vec<u32>]) -> Result<Vec<IdleUsage>> {
         samples.push(IdleUsage {
             resident_mib: memory("VmRSS:")?,
             anonymous_mib: memory("RssAnon:")?,
-            cpu_percent: (cpu - old_cpu) * 100.0 / SAMPLE_WINDOW.as_secs_f64(),
-            sent_bytes_per_s: (bytes - old_bytes) / SAMPLE_WINDOW.as_secs_f64(),
+            cpu_percent: (cpu - old_cpu) * 100.0 / window.as_secs_f64(),
+            sent_bytes_per_s: (bytes - old_bytes) / window.as_secs_f64(),
         });
     }
     Ok(samples)
 }
 
 /// Measures every node's daemon together with its proxy processes.
-pub(crate) fn sample_nodes(cluster: &Cluster) -> Result<Vec<IdleUsage>> {
-    pause("the nodes settle", SETTLE_TIME);
+pub(crate) fn sample_nodes(cluster: &Cluster, window: Duration) -> Result<Vec<IdleUsage>> {
     let mut hosts = Vec::new();
     for (at, host) in cluster.lab.hosts().iter().enumerate() {
         let mut pids = vec![cluster.lab.daemon_pid(at).context("a daemon is not running")?];
         pids.extend(proxies_of(&host.data_dir).into_iter().map(i32::unsigned_abs));
         hosts.push(pids);
     }
-    sample_hosts(&hosts)
+    sample_hosts(&hosts, window)
 }
 
 fn sample_peer(pids: &[u32]) -> Result<Vec<IdleUsage>> {
     pause("the processes settle", SETTLE_TIME);
-    sample_hosts(&pids.iter().map(|pid| vec![*pid]).collect::<Vec<_>>())
+    sample_hosts(&pids.iter().map(|pid| vec![*pid]).collect::<Vec<_>>(), SAMPLE_WINDOW)
 }
 
 /// Measures ten nodes without machines.
 pub(crate) fn bench_idle_nodes(log: &ProgressLog) -> Result<Vec<Row>> {
-    let ours = sample_nodes(&Cluster::new(NODES, "bidle"))?;
+    let cluster = Cluster::new(NODES, "bidle");
+    pause("the nodes settle", SETTLE_TIME);
+    let ours = sample_nodes(&cluster, SAMPLE_WINDOW)?;
+    drop(cluster);
     log.info(&format!("{ours:.2?}"));
     let peers = [
         (etcd::NAME, Etcd::new(ETCD_MEMBERS, "eidle").and_then(|etcd| sample_peer(&etcd.pids()))),

@@ -7,14 +7,18 @@ use smartnode_tests::Cluster;
 use smartnode_tests::report::{Goal, Row, Statistic, Summary};
 
 use crate::ProgressLog;
-use crate::idle::{IdleUsage, pause, sample_nodes};
+use crate::idle::{IdleUsage, SAMPLE_WINDOW, SETTLE_TIME, pause, sample_nodes};
 use crate::nodes::{list_nodes, ms_since, until};
 
 const SMALL: usize = 10;
 const LARGE: usize = 100;
 const LARGEST: usize = 150;
-/// A join costs every member a handshake, and all members share this host's cores.
-const JOIN_PAUSE_PER_NODE: Duration = Duration::from_millis(8);
+/// A join costs every member a handshake, and all members share this host's cores. The next node joins once the
+/// cores have been idle for this many clock ticks of 10 ms in total, or after [`JOIN_PAUSE_MAX`].
+const JOIN_IDLE_TICKS: u64 = 15;
+const JOIN_PAUSE_MAX: Duration = Duration::from_secs(3);
+/// The largest cluster's usage is only a note, so it settles and is sampled for this long each.
+const SHORT_WINDOW: Duration = Duration::from_secs(8);
 /// Nodes are compared within these groups, because most of ten nodes are in Raft and most of a hundred are not.
 const GROUPS: [&str; 3] = ["spare", "follower", "leader"];
 
@@ -29,21 +33,31 @@ fn check_arp_table() -> Result<()> {
     Ok(())
 }
 
+/// The time that this host's cores have spent idle or waiting for IO.
+fn idle_ticks() -> Result<u64> {
+    let stat = std::fs::read_to_string("/proc/stat")?;
+    Ok(stat.split_whitespace().skip(4).take(2).map(str::parse::<u64>).sum::<Result<u64, _>>()?)
+}
+
 fn grow(cluster: &mut Cluster, nodes: usize, log: &ProgressLog) -> Result<()> {
     let (token, started) = (cluster.create_token(nodes as u32), Instant::now());
     for at in cluster.lab.hosts().len()..nodes {
         cluster.lab.add_host()?;
         cluster.join(at, &token);
         cluster.wait_ready(at);
-        pause("the members connect to the new node", JOIN_PAUSE_PER_NODE * at as u32);
+        let (ready_at, ticks) = (Instant::now(), idle_ticks()?);
+        while idle_ticks()? < ticks + JOIN_IDLE_TICKS && ready_at.elapsed() < JOIN_PAUSE_MAX {
+            pause("the members connect to the new node", Duration::from_millis(20));
+        }
     }
     cluster.wait_members(nodes);
     log.info(&format!("{nodes} nodes after {:.1?}", started.elapsed()));
     Ok(())
 }
 
-fn sample(cluster: &Cluster, log: &ProgressLog) -> Result<Samples> {
-    let usage = sample_nodes(cluster)?;
+fn sample(cluster: &Cluster, settle_time: Duration, window: Duration, log: &ProgressLog) -> Result<Samples> {
+    pause("the nodes settle", settle_time);
+    let usage = sample_nodes(cluster, window)?;
     let nodes = list_nodes(cluster, 0).context("n1 does not respond")?;
     let mut samples = Samples::new();
     for (host, usage) in cluster.lab.hosts().iter().zip(usage) {
@@ -52,9 +66,16 @@ fn sample(cluster: &Cluster, log: &ProgressLog) -> Result<Samples> {
         samples.push((GROUPS.into_iter().find(|group| *group == role).unwrap_or("follower"), usage));
     }
     for group in GROUPS {
-        log.info(&format!("{group}: {:.2?}", samples.iter().find(|it| it.0 == group).context("a role is missing")?.1));
+        ensure!(samples.iter().any(|it| it.0 == group), "no node is a {group}");
+        let cpu = median(&samples, group, |it| it.cpu_percent);
+        log.info(&format!("{group}: {cpu:.2} % CPU, {:.0} B/s", median(&samples, group, |it| it.sent_bytes_per_s)));
     }
     Ok(samples)
+}
+
+fn median(samples: &Samples, group: &str, value: fn(&IdleUsage) -> f64) -> f64 {
+    let values: Vec<f64> = samples.iter().filter(|it| it.0 == group).map(|it| value(&it.1)).collect();
+    Summary::of(&values).get(Statistic::Median)
 }
 
 fn growth_row(id: &str, what: &str, unit: &str, sizes: [&Samples; 2], value: fn(&IdleUsage) -> f64) -> Row {
@@ -62,14 +83,13 @@ fn growth_row(id: &str, what: &str, unit: &str, sizes: [&Samples; 2], value: fn(
     let mut row = Row::new(id, &title, "x", &[Goal::at_most(Statistic::Max, 2.0)]);
     let mut details = Vec::new();
     for group in GROUPS {
-        let [small, large] = sizes.map(|samples| {
-            let values: Vec<f64> = samples.iter().filter(|it| it.0 == group).map(|it| value(&it.1)).collect();
-            Summary::of(&values).get(Statistic::Median)
-        });
+        let [small, large] = sizes.map(|samples| median(samples, group, value));
         row.ours.push(large / small);
         details.push(format!("{group} from {small:.2} to {large:.2} {unit}"));
     }
     row.add_note(format!("Medians: {}", details.join(", ")));
+    let [small, large] = sizes.map(|samples| samples.iter().map(|it| value(&it.1)).sum::<f64>() / samples.len() as f64);
+    row.add_note(format!("Mean of all nodes: from {small:.2} to {large:.2} {unit}"));
     row
 }
 
@@ -103,11 +123,11 @@ fn death_row(cluster: &mut Cluster) -> Row {
 pub(crate) fn bench(log: &ProgressLog) -> Result<Vec<Row>> {
     check_arp_table()?;
     let mut cluster = Cluster::new(SMALL, "bmany");
-    let small = sample(&cluster, log)?;
+    let small = sample(&cluster, SETTLE_TIME, SAMPLE_WINDOW, log)?;
     grow(&mut cluster, LARGE, log)?;
-    let large = sample(&cluster, log)?;
+    let large = sample(&cluster, SETTLE_TIME, SAMPLE_WINDOW, log)?;
     grow(&mut cluster, LARGEST, log)?;
-    let largest = sample(&cluster, log)?;
+    let largest = sample(&cluster, SHORT_WINDOW, SHORT_WINDOW, log)?;
 
     let title = format!("Live nodes that each of {LARGEST} daemons on one host reports (on a bridge)");
     let mut alive = Row::new("daemons", &title, "", &[Goal::at_least(Statistic::Median, LARGEST as f64)]);
@@ -118,7 +138,7 @@ pub(crate) fn bench(log: &ProgressLog) -> Result<Vec<Row>> {
     alive.add_note(format!(
         "Together they use {cpu:.0} % of a core and {memory:.0} MiB of anonymous memory, and logged {deaths} false deaths"
     ));
-    alive.add_note("The nodes joined one at a time, about one per second");
+    alive.add_note("The nodes joined one at a time, whenever the host had idle CPU time");
     Ok(vec![
         alive,
         growth_row("daemons-cpu", "CPU usage", "%", [&small, &large], |it| it.cpu_percent),
