@@ -17,6 +17,14 @@ impl Cluster {
         self.cli(0, &words(line)).ok()
     }
 
+    /// Repeats a CLI command until it succeeds and prints `text`. For data outside the ledger, such as gossip, alerts
+    /// and usage, which a linearizable read does not bring up to date.
+    pub fn wait_output(&self, at: usize, line: &str, text: &str) {
+        let run = || self.cli(at, &words(line));
+        let check = || Some(run()).filter(|output| output.code == 0 && output.stdout.contains(text));
+        poll::until_or(check, || format!("{line}: no {text:?} in {:?}", run()));
+    }
+
     /// Forms a cluster of the first host, with all others as workers.
     pub fn form_with_workers(&mut self) {
         self.init();

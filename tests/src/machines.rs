@@ -172,7 +172,12 @@ impl Cluster {
 
     /// The numbers that [`COUNTER`] has written to its disk, read in the machine.
     pub fn counter_values(&self, at: usize, name: &str) -> Vec<u64> {
-        let text = self.exec(at, name, &["/bin/cat", "/count"]).ok().stdout;
+        let read = || {
+            let output = self.exec(at, name, &["/bin/cat", "/count"]);
+            let is_missing = output.stderr.contains("/count: No such file");
+            (!is_missing).then(|| output.ok().stdout).filter(|text| !text.is_empty())
+        };
+        let (text, _) = poll::until(&format!("{name} writes its first number"), read);
         text.lines().map(|line| line.parse().expect("one number per line")).collect()
     }
 

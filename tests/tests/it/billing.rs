@@ -53,7 +53,7 @@ fn moved_machine_is_billed_once_and_stopped_by_budget() {
     };
     let first = poll::until("the move has closed a record", record).0["data"]["machine"].as_f64().unwrap();
     let (total, _) = poll::until("the new node records usage", || {
-        Some(report()).filter(|it| quantity(it, "web", "machine") > first)
+        Some(report()).filter(|it| it["partial"] != true && quantity(it, "web", "machine") > first)
     });
     let (hours, elapsed) =
         (quantity(&total, "web", "machine"), std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap() - start);
@@ -62,10 +62,9 @@ fn moved_machine_is_billed_once_and_stopped_by_budget() {
             && (quantity(&total, "web", "cpu-reserved") - hours / 2.0).abs() < 1e-9,
         "{total}"
     );
-    assert!(
-        quantity(&total, "web", "cpu-used") > 0.0 && quantity(&total, "shop.example.org", "requests") >= 1e-6,
-        "{total}"
-    );
+    let is_metered =
+        |it: &Value| quantity(it, "web", "cpu-used") > 0.0 && quantity(it, "shop.example.org", "requests") >= 1e-6;
+    poll::until_or(|| Some(report()).filter(is_metered), || format!("CPU time and requests in {}", report()));
     assert!(acme.cli("usage --month -o csv").ok().stdout.contains(",acme,machine,web,machine,"));
     assert!(acme.cli("usage -o focus").ok().stdout.contains(",acme,acme,EUR,"));
     assert!(

@@ -7,6 +7,7 @@ use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use smartnode_lab::processes;
+use smartnode_tests::connectivity::wait_eq;
 use smartnode_tests::machines::{HEARTBEAT, IDLE, owner, pid};
 use smartnode_tests::{Cluster, poll};
 
@@ -118,7 +119,7 @@ fn machine_of_dead_host_fails_over_and_runs_once() {
     cluster.kill_host(origin);
     let (next, took) = cluster.wait_elsewhere(other, "m", origin);
     eprintln!("runs elsewhere after {took:?}");
-    assert_eq!(cluster.exec(other, "m", &["/bin/cat", "/mark"]).ok().stdout, "once\n");
+    wait_eq("once\n", || cluster.exec(other, "m", &["/bin/cat", "/mark"]).stdout);
     let machine = cluster.inspect(other, "m").unwrap();
     assert_eq!(machine["placement"]["fresh"], true, "{machine}");
     cluster.start(origin);

@@ -20,10 +20,11 @@ fn check_result(findings: &Value, check: &str) -> Option<(String, String)> {
 #[ignore = "needs root and namespaces"]
 fn doctor_finds_lost_quorum_and_bundle_omits_secrets() {
     let mut cluster = Cluster::new(3, "doctor");
-    let healthy = run_doctor(&cluster).ok().json();
-    for check in ["daemon", "quorum", "nodes", "versions", "ports"] {
-        assert!(check_result(&healthy, check).is_some_and(|(result, _)| result == "ok"), "{check}: {healthy}");
-    }
+    let is_healthy = |output: &CommandOutput| {
+        let passes = |check: &str| check_result(&output.json(), check).is_some_and(|(result, _)| result == "ok");
+        output.code == 0 && ["daemon", "quorum", "nodes", "versions", "ports"].into_iter().all(passes)
+    };
+    poll::until_or(|| Some(run_doctor(&cluster)).filter(is_healthy), || format!("{:?}", run_doctor(&cluster)));
 
     cluster.pack_image(0);
     cluster.create_machine(0, "web", &["--env", "API_KEY=correct-horse-battery"], IDLE);

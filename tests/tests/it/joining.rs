@@ -11,6 +11,7 @@ use smartnode_tests::{Cluster, CommandOutput, poll};
 fn three_nodes_join_and_tolerate_one() {
     let cluster = Cluster::new(3, "join");
     for at in 0..3 {
+        cluster.wait_tolerance(at);
         let status = cluster.cli(at, &["status", "-o", "json"]).ok().json();
         assert_eq!(status["tolerance"], 1, "{status}");
         assert_eq!(status["voters"].as_array().map(Vec::len), Some(3), "{status}");

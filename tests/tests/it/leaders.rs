@@ -23,8 +23,9 @@ fn writes_continue_after_leader_death() {
     let leader = cluster.leader(0);
     let other = cluster.other_than(&[leader]);
     cluster.kill_daemon(leader);
-    let written =
-        || (cluster.cli_stale(other, &["tenant", "create", "later", "--timeout", "10s"]).code == 0).then_some(());
+    // An attempt that times out may still be applied.
+    let create = ["tenant", "create", "later", "--timeout", "10s", "--idempotency-key", "later"];
+    let written = || (cluster.cli_stale(other, &create).code == 0).then_some(());
     let ((), took) = poll::until("a write is acknowledged", written);
     eprintln!("the next write after {took:?}");
     cluster.start(leader);
@@ -61,7 +62,8 @@ fn cluster_survives_majority_loss_and_full_restart() {
     cluster.cli(0, &["status", "--wait-tolerance", "1"]).ok();
     // Use a linearizable read, which must include the acknowledged write. A plain read may be stale.
     let socket = cluster.lab.host(1).admin_socket();
-    let found = http::request(&socket, "GET", "/v1/tenants/found?consistency=linearizable", &[], "");
+    let read = || http::request(&socket, "GET", "/v1/tenants/found?consistency=linearizable", &[], "");
+    let (found, _) = poll::until("n2 has a leader", || Some(read()).filter(|it| !matches!(it.status, 503 | 504)));
     assert_eq!(found.status, 200, "{found:?}");
     assert_eq!(cluster.expect_single_instance(2, "m"), node);
     let after = cluster.inspect(0, "m").unwrap();

@@ -44,8 +44,12 @@ fn check_process_limit(cluster: &Cluster) {
     let tenant = Tenant::create(cluster, "replicas", "--limit processes=2048");
     let created = tenant.cli_with_script("service create web --image base --network none --replicas 4", IDLE).ok();
     assert!(created.stderr.contains("4096 of 2048 processes"), "{}", created.stderr);
-    let service = || cluster.get(0, "/v1/tenants/replicas/services/web").filter(|it| it["machines"][0].is_object());
-    let (service, _) = poll::until("the service has machines", service);
+    let service = || {
+        cluster
+            .get(0, "/v1/tenants/replicas/services/web")
+            .filter(|it| it["machines"][1].is_object() && it["waiting"].is_string())
+    };
+    let (service, _) = poll::until("the service reaches the quota", service);
     assert_eq!(service["waiting"], "quota exceeded for tenant replicas: 3072 of 2048 processes");
     assert_eq!(service["machines"].as_array().map(Vec::len), Some(2));
 }

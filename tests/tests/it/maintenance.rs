@@ -100,8 +100,8 @@ fn deleted_image_is_collected_and_used_image_stays() {
 
     cluster.cli(0, &["machine", "delete", "m", "--yes", "--wait"]).ok();
     cluster.cli(0, &["image", "delete", IMAGE, "--yes"]).ok();
-    poll::until("nothing is left", || (0..3).all(|at| chunks(at) == 0).then_some(()));
-    assert_eq!((count("manifests"), count("rootfs")), (vec![0; 3], vec![0; 3]));
+    poll::until("no chunk is left", || (0..3).all(|at| chunks(at) == 0).then_some(()));
+    poll::until("no image is left", || (count("manifests") == [0; 3] && count("rootfs") == [0; 3]).then_some(()));
 }
 
 #[test]

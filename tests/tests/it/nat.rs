@@ -129,5 +129,5 @@ fn hosts_behind_port_preserving_nat_connect_directly() {
         let paths = network["nodes"][0]["paths"].as_array().cloned().unwrap_or_default();
         paths.iter().filter_map(|path| path["way"].as_str()).collect::<Vec<_>>().join(" ")
     });
-    assert_eq!(cluster.fetch("one", "two"), "two 10.9.0.2");
+    wait_eq("two 10.9.0.2", || cluster.fetch("one", "two"));
 }

@@ -153,6 +153,7 @@ fn firewall_rules_filter_traffic_between_machines() {
     wait_ping(&cluster, "one", &address(&two, 0, 0), "everything passes without rules");
     cluster.cli(0, &["network", "firewall", "lan", "deny in icmp"]).ok();
     wait_no_ping(&cluster, "one", &address(&two, 0, 0), "the network's rule holds");
+    wait_no_ping(&cluster, "two", &address(&one, 0, 0), "the other node applies the rule too");
     cluster.cli(0, &["machine", "firewall", "two", "allow in icmp from 10.9.0.2/32"]).ok();
     wait_ping(&cluster, "one", &address(&two, 0, 0), "the machine's own rule comes first");
     assert!(!can_ping(&cluster, "two", &address(&one, 0, 0)), "the reverse direction is still denied");
@@ -221,6 +222,7 @@ fn egress_is_masqueraded_and_cannot_reach_nodes() {
     cluster.cli(0, &["network", "create", "lan", "--subnet", "10.9.0.0/24"]).ok();
     cluster.cli(0, &["--tenant", "acme", "network", "create", "lan", "--subnet", "10.9.0.0/24"]).ok();
     create_on(&cluster, "one", 1, &["lan"]);
+    wait_ping(&cluster, "one", "10.77.0.254", "the external host responds to ping");
     let listener = cluster.in_network(None, || TcpListener::bind("10.77.0.254:8000")).unwrap();
     let reply = || {
         let (mut stream, from) = listener.accept().unwrap();
@@ -233,7 +235,6 @@ fn egress_is_masqueraded_and_cannot_reach_nodes() {
         fetch(&cluster, "one", "http://10.77.0.254:8000/").expect("the external server responds")
     });
     assert_eq!(observed, cluster.lab.host(1).address.to_string());
-    wait_ping(&cluster, "one", "10.77.0.254", "the external host responds to ping");
     for host in 0..2 {
         let address = cluster.lab.host(host).address.to_string();
         wait_no_ping(&cluster, "one", &address, "nodes are unreachable");

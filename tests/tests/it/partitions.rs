@@ -13,7 +13,9 @@ fn a_full_partition_heals() {
     let other = cluster.other_than(&[leader]);
     cluster.use_stale_reads();
     cluster.isolate(leader);
-    let written = || (cluster.cli(other, &["tenant", "create", "majority", "--timeout", "5s"]).code == 0).then_some(());
+    // An attempt that times out may still be applied.
+    let create = ["tenant", "create", "majority", "--timeout", "5s", "--idempotency-key", "majority"];
+    let written = || (cluster.cli(other, &create).code == 0).then_some(());
     poll::until("the majority writes", written);
     cluster.wait_alive(other, 2);
     // The old leader neither acknowledges writes nor serves linearizable reads from its stale replica.

@@ -211,7 +211,8 @@ fn tenants_reach_only_open_cluster_ports_and_floods_stop_at_their_limit() {
     cluster.run_ok("tenant update a --reach 10.77.0.0/24");
     wait_eq("web", || fetch(remote, 8081));
     for host in [local, remote] {
-        assert_eq!([8080, 8082, 9999].map(|port| fetch(host, port)), ["web", "exit 7", "exit 7"], "{host}");
+        wait_eq("web", || fetch(host, 8080));
+        assert_eq!([8082, 9999].map(|port| fetch(host, port)), ["exit 7"; 2], "{host}");
     }
     check_limit(&cluster);
 }

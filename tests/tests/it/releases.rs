@@ -149,10 +149,10 @@ fn expect_responses(cluster: &Cluster, release: &str) {
 fn expect_written(cluster: &Cluster, machine: &str, file: &str, line: &str) {
     let content = || {
         let reply = cluster.exec(1, machine, &["/bin/cat", file]);
-        (reply.code == 0).then_some(reply.stdout)
+        (reply.code == 0 && reply.stdout.lines().count() >= 2).then_some(reply.stdout)
     };
     let (content, _) = poll::until("the machine runs on its disk", content);
-    assert!(content.lines().count() >= 2 && content.lines().all(|content| content == line), "{content}");
+    assert!(content.lines().all(|content| content == line), "{content}");
 }
 
 /// Waits until the cluster reaches the newest feature level.

@@ -69,6 +69,7 @@ fn service_address_stays_valid_while_machines_are_replaced() {
         response if response.code == 0 => Ok(()),
         response => Err(io::Error::other(format!("{response:?}"))),
     };
+    poll::until("the service responds", || probe().ok());
     cluster.cli_without_downtime(&["service", "update", "web", "-e", "VERSION=2", "--wait"], probe).ok();
     let updated = get_service(&cluster);
     assert_eq!((&updated["template"], &updated["addresses"]), (&2.into(), &created["addresses"]));

@@ -52,8 +52,7 @@ fn machine_filling_the_disk_is_stopped_and_voter_survives() {
     }
     assert!(stopped(&cluster.inspect(0, "hog").unwrap()));
     assert_eq!(pid(&cluster.inspect(0, "quiet").unwrap()), pid(&quiet), "the other machine keeps running");
-    let events = cluster.cli(1, &["events"]).ok().stdout;
-    assert!(events.contains("machine-disk-full") && events.contains("disk-full"), "{events}");
+    cluster.wait_output(1, "events", "machine-disk-full");
 
     // No new machine is placed on the full node until space is freed.
     create_no_wait(&cluster, "late", &["--node", "n2"], IDLE);

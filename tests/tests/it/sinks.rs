@@ -51,7 +51,9 @@ fn leader_death_and_quorum_loss_are_each_alerted() {
         format!("v1,{}", STANDARD.encode(hmac::sign(&key, signed.as_bytes())))
     );
     cluster.cli(other, &["alarm", "list"]).expect(0, &[]);
-    assert!(cluster.cli(other, &["alarm", "list", "-o", "name"]).stdout.contains(&format!("node/n{}", leader + 1)));
+    cluster.wait_output(other, "alarm list -o name", &format!("node/n{}", leader + 1));
+    // The sender may be the next node to die, so the survivor needs the alert's event first.
+    cluster.wait_output(other, "events -o json", &format!("node/n{}:node-down", leader + 1));
 
     cluster.kill_host(cluster.other_than(&[leader, other]));
     let alone = format!("node n{} has had no contact with a leader", other + 1);

@@ -32,7 +32,7 @@ fn ports_routes_and_api_requests_are_charged_to_their_tenant() {
     let tenant = Tenant::create(&cluster, "a", "--ports 9000");
     assert!(metric(&cluster, 0, "api_cpu_seconds_total", "a") == 0.0, "an operator's requests were charged");
     tenant.cli("machine list").ok();
-    assert!(metric(&cluster, 0, "api_cpu_seconds_total", "a") > 0.0);
+    poll::until("the request is charged", || (metric(&cluster, 0, "api_cpu_seconds_total", "a") > 0.0).then_some(()));
 
     let create = "--tenant a machine create web --image base --node n1 -p 9000:80 --domain a.example.org=80 --wait";
     cluster.cli(0, &[&words(create)[..], &["--", "/bin/sh", "-c", SERVER]].concat()).ok();
@@ -64,7 +64,8 @@ fn heavy_disk_user_is_limited_until_its_neighbour_or_the_daemon_stops() {
     };
     let limit = |tenant| metric(&cluster, 0, "tenant_disk_limit_bytes_per_second", tenant);
     poll::until("the heavy tenant is limited", || (limit("heavy") > 0.0 && is_limited()).then_some(()));
-    assert!(limit("light") == 0.0 && metric(&cluster, 0, "tenant_disk_io_bytes", "light") > 0.0);
+    poll::until("light IO is counted", || (metric(&cluster, 0, "tenant_disk_io_bytes", "light") > 0.0).then_some(()));
+    assert!(limit("light") == 0.0);
 
     cluster.kill_daemon(0);
     poll::until("the limit ends with the daemon", || (!is_limited()).then_some(()));

@@ -175,6 +175,7 @@ fn restricted_tenant_on_dedicated_worker_reaches_only_allowed_hosts() {
     let created = cluster.cli(0, &words("token create --role worker -o json")).ok().json();
     cluster.join(1, created["token"].as_str().expect("a token"));
     cluster.wait_ready(1);
+    cluster.wait_alive(0, 2);
     let (cluster, page) = (&cluster, start_web_server(&cluster));
     *page.lock().expect("a text") = "x".repeat(1 << 20);
     let a = Tenant::create(cluster, "a", "");

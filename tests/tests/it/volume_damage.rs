@@ -117,7 +117,7 @@ fn damaged_primaries_raise_alerts_and_resume_from_their_copies() {
         assert!(spread.is_empty(), "damage has spread to {spread:?}");
         (alerts_at_rest()? == 3).then_some(())
     });
-    assert!(cluster.cli(0, &["status"]).stdout.contains("n2 has a copy. Next: smartnode volume repair stopped"));
+    cluster.wait_output(0, "status", "n2 has a copy. Next: smartnode volume repair stopped");
     assert!(cluster.cli(0, &["volume", "list"]).stdout.contains("n3 (damaged)"));
 
     cluster.cli(0, &["machine", "start", "truncated"]).ok();
@@ -164,6 +164,39 @@ fn volumes_with_a_damaged_copy_return_to_their_former_primary() {
     });
     cluster.cli(0, &["volume", "kept", "restore", retained["id"].as_str().unwrap(), "--yes", "--wait"]).ok();
     assert!(find_block(&image_path(&cluster, 2, "deleted"), GOOD_MARKER).is_some());
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn corrupt_copy_of_an_unused_volume_is_rejected_after_its_former_primary_returns() {
+    let mut cluster = cluster_with_copies("unused-damage", &["db"], &[]);
+    cluster.run_ok("machine delete db --yes --wait");
+    let copy = image_path(&cluster, 1, "db");
+    cluster.kill_host(2);
+    poll::until("n3 is down", || {
+        (0..2).try_for_each(|at| (cluster.get(at, "/v1/nodes/n3")?["liveness"] == "down").then_some(()))
+    });
+    corrupt_block(&copy);
+    // An unreadable journal delays the copy's activation until n3 is back.
+    let journal = copy.with_file_name("round");
+    let _ = fs::remove_file(&journal);
+    fs::create_dir(&journal).unwrap();
+    cluster.run_ok("node uncordon n1");
+    cluster.run_ok("node drain n2 --yes");
+    poll::until("the copy is promoted", || (get_volume(&cluster, 0, "db")["node"] == "n2").then_some(()));
+    cluster.start(2);
+    cluster.wait_ready(2);
+    cluster.wait_members(3);
+    fs::remove_dir(&journal).unwrap();
+
+    poll::until("the copy is rejected", || {
+        let view = get_volume(&cluster, 0, "db");
+        assert_eq!(view["ready"], false, "the corrupt copy was activated: {view}");
+        view["damage"].is_object().then_some(())
+    });
+    cluster.run_ok("node cordon n1");
+    cluster.create_machine(0, "db", &["--volume=db:/data"], IDLE);
+    expect_good_data(&cluster, "db", 2);
 }
 
 #[test]

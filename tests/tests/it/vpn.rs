@@ -90,7 +90,9 @@ fn vpn_client_is_confined_and_survives_gateway_loss() {
     let files = || cluster.fetch_on(LAPTOP_HOST, "10.9.0.7");
     let rest: Vec<String> = lines.collect();
     assert!(download.wait().expect("the process exits").success(), "{rest:#?}");
-    assert_eq!(cluster.run_ok("vpn list -o json").json()["items"][0]["gateways"][0]["node"], "n2");
+    poll::until("n2 is listed as the active gateway", || {
+        (cluster.run_ok("vpn list -o json").json()["items"][0]["gateways"][0]["node"] == "n2").then_some(())
+    });
 
     // Reconnecting must also work, although the configuration lists the dead gateway first.
     drop(tunnel);
