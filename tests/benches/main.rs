@@ -2,8 +2,8 @@
 //!
 //! `cargo bench --bench fabric [-- ROW...] [--record]`. Progress goes to stderr, the table to stdout, raw samples to
 //! `target/bench/<row>.json`. `--record` updates the measured rows in `tests/benches/results.json` and regenerates
-//! docs/figures.md from it. A missed goal is reported, but the exit code stays 0. A row that cannot be measured is an
-//! error. `--check [BINARY]` runs `make bench-check` instead.
+//! docs/figures.md from it, after each benchmark. A missed goal is reported, but the exit code stays 0. A row that
+//! cannot be measured is an error. `--check [BINARY]` runs `make bench-check` instead.
 #![expect(clippy::disallowed_methods, clippy::print_stdout, reason = "measures real processes and prints a table")]
 
 mod apps;
@@ -186,11 +186,16 @@ fn run(selected: &[String], record: bool) -> Result<()> {
         log.info(&format!("== {name}"));
         match run_measurement(*measure, &log) {
             Ok(found) => {
+                let first = rows.len();
                 for (place, mut row) in found.into_iter().enumerate() {
                     (row.group, row.place, row.commit) = ((*name).to_owned(), place, commit.clone());
                     let json = serde_json::to_string(&row)?;
                     std::fs::write(directory.join(format!("{}.json", row.id)), json)?;
                     rows.push(row.summary());
+                }
+                // An interrupted benchmark can return rows that lack their peers.
+                if record && !poll::is_interrupted() {
+                    record_results(rows[first..].to_vec())?;
                 }
             }
             Err(error) => {
@@ -206,7 +211,7 @@ fn run(selected: &[String], record: bool) -> Result<()> {
     if !failed.is_empty() {
         bail!("failed to measure {}", failed.join(", "));
     }
-    if record { record_results(rows) } else { Ok(()) }
+    Ok(())
 }
 
 /// Runs one benchmark and turns a panic into an error, so that the remaining benchmarks still run. The cluster helpers
