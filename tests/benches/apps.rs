@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use smartnode_lab::processes::proxies_of;
 use smartnode_tests::report::{Goal, Row, Statistic};
 use smartnode_tests::runtimes::{self, App, Runtime};
 use smartnode_tests::{Cluster, poll};
@@ -136,12 +137,26 @@ pub(crate) fn bench_runtimes(log: &ProgressLog) -> Result<Vec<Row>> {
     Ok(rows.into_iter().chain([reload]).collect())
 }
 
+/// Resident MiB and CPU seconds of the first node's daemon and its proxy, which holds the apps' routes.
+fn node_usage(cluster: &Cluster) -> Result<(f64, f64)> {
+    let mut total = process_usage(cluster.lab.daemon_pid(0).context("the daemon is not running")?)?;
+    for proxy in proxies_of(&cluster.lab.host(0).data_dir) {
+        let (mib, seconds) = process_usage(proxy.unsigned_abs())?;
+        total = (total.0 + mib, total.1 + seconds);
+    }
+    Ok(total)
+}
+
 /// Measures a thousand apps on one node, and the first request to some of them.
 pub(crate) fn bench_idle_apps(log: &ProgressLog) -> Result<Vec<Row>> {
-    let title = format!("Daemon memory per app scaled to zero ({DEPLOYED_APPS} deployed)");
+    let title = format!("Daemon and proxy memory per app scaled to zero ({DEPLOYED_APPS} deployed)");
     let mut memory = Row::new("app-many-memory", &title, "KiB", &[Goal::at_most(Statistic::Median, 5.0 * 1024.0)]);
-    let mut cpu =
-        Row::new("app-many-cpu", "Daemon CPU usage with 1000 apps scaled to zero (share of one core)", "%", &[]);
+    let mut cpu = Row::new(
+        "app-many-cpu",
+        "Daemon and proxy CPU usage with 1000 apps scaled to zero (share of one core)",
+        "%",
+        &[],
+    );
     let title = "First-request latency of an app scaled to zero, through the ingress";
     let mut first = Row::new("app-many-first", title, "ms", &[]);
     memory.add_note("Apps scaled to zero have no running process");
@@ -149,13 +164,12 @@ pub(crate) fn bench_idle_apps(log: &ProgressLog) -> Result<Vec<Row>> {
     let app = App::new(&cluster)?;
     let path = app.sources.to_str().context("the path is not valid UTF-8")?;
     cluster.cli(0, &["app", "deploy", path, "--name", "app0", "--domain", "app0.example.org"]).ok();
-    let daemon = cluster.lab.daemon_pid(0).context("the daemon is not running")?;
-    let before = process_usage(daemon)?.0;
+    let before = node_usage(&cluster)?.0;
     runtimes::deploy_clones(&cluster, "app0", (1..DEPLOYED_APPS).map(|number| format!("app{number}")));
     pause("the apps settle", Duration::from_secs(10));
-    let start = process_usage(daemon)?;
+    let start = node_usage(&cluster)?;
     pause("idle usage is sampled", CPU_SAMPLE_WINDOW);
-    let end = process_usage(daemon)?;
+    let end = node_usage(&cluster)?;
     memory.ours = vec![(end.0 - before) * 1024.0 / (DEPLOYED_APPS - 1) as f64];
     cpu.ours = vec![(end.1 - start.1) * 100.0 / CPU_SAMPLE_WINDOW.as_secs_f64()];
     for number in 1..=WOKEN_APPS {

@@ -140,6 +140,7 @@ fn pull_with_skopeo(cluster: &Cluster) -> f64 {
 pub(crate) fn bench_registry_pull(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = format!("Time to pull and unpack an image from a registry ({} MiB, two layers)", 2 * LAYER_MEBIBYTES);
     let mut row = Row::new("pull", &title, "ms", &[Goal::at_most_peer(Statistic::Median)]);
+    row.add_note("smartnode: `image pull` and `image prefetch`, which unpacks the image");
     row.add_note("skopeo and umoci leave their writes in the page cache; smartnode syncs them to disk");
     let directory = tempfile::tempdir()?;
     let (image, storage_dir) = (write_oci_layout(directory.path())?, directory.path().join("pushed"));
@@ -155,6 +156,8 @@ pub(crate) fn bench_registry_pull(log: &ProgressLog) -> Result<Vec<Row>> {
         }
         let start = Instant::now();
         cluster.cli(0, &["image", "pull", &format!("http://{IMAGE_REF}"), "--name", "app", "-q"]).ok();
+        // A node unpacks a registry image only on demand.
+        cluster.run_ok("image prefetch app --node n1 -q");
         let unpacked = cluster.lab.host(0).data_dir.join("images/rootfs");
         until("the image is unpacked", || std::fs::read_dir(&unpacked).ok()?.next().map(drop));
         row.ours.push(ms_since(start));

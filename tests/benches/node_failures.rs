@@ -7,12 +7,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use smartnode_lab::external_client::ExternalClient;
 use smartnode_tests::Cluster;
-use smartnode_tests::machines::owner;
 use smartnode_tests::report::{Goal, Row, Statistic};
 
 use crate::ProgressLog;
 use crate::moves::{create_counter, serving_node};
-use crate::nodes::{ms_since, until, until_all_report, until_image_everywhere};
+use crate::nodes::{current_owner, ms_since, until, until_all_report, until_image_everywhere};
 use crate::peers::serf::{self, Serf};
 use crate::volumes::until_copied;
 
@@ -40,7 +39,8 @@ pub(crate) fn bench_detection(log: &ProgressLog) -> Result<Vec<Row>> {
         row.ours.push(ms_since(start));
         log.info(&format!("n{} reported down by all nodes after {:.0} ms", victim + 1, ms_since(start)));
         cluster.start(victim);
-        until_all_report(&cluster, &others, victim, "alive");
+        // The restarted node must know the next victim too.
+        cluster.wait_members(NODES);
     }
     drop(cluster);
     row.add_peer(serf::NAME, measure_serf_detection(log));
@@ -83,7 +83,8 @@ pub(crate) fn bench_failover(log: &ProgressLog) -> Result<Vec<Row>> {
     let client = ExternalClient::start(&cluster.lab.switch_namespace(), nodes.collect())
         .context("failed to start the external client")?;
     for _ in 0..FAILOVERS {
-        let owner = serving_node(&cluster, &client, 0)?;
+        serving_node(&cluster, &client, 0)?;
+        let owner = current_owner(&cluster, 0, "counter");
         let others: Vec<_> = (0..3).filter(|at| *at != owner).collect();
         let killed = Instant::now();
         cluster.kill_host(owner);
@@ -116,8 +117,7 @@ pub(crate) fn bench_database_failover(log: &ProgressLog) -> Result<Vec<Row>> {
     cluster.fill_postgres(0, PORT, 1);
     let mut last = 0;
     for _ in 0..DATABASE_KILLS {
-        let primary =
-            owner(&cluster.inspect(0, "db").context("machine db not found")?).context("the machine has no node")?;
+        let primary = current_owner(&cluster, 0, "db");
         let observer = cluster.other_than(&[primary]);
         // Wait for two more syncs: the first may have started before the rows were written.
         for _ in 0..2 {

@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use smartnode_tests::machines::owner;
 use smartnode_tests::{Cluster, http, poll};
 
 /// Interval at which a measured condition is checked.
@@ -52,6 +53,12 @@ pub(crate) fn is_schedulable(cluster: &Cluster, observer: usize, target: usize) 
     };
     http::get(&cluster.lab.host(target).admin_socket(), "/readyz").is_some()
         && list_nodes(cluster, observer).is_some_and(|nodes| nodes.iter().any(matches))
+}
+
+/// The index of a machine's node. The read is linearizable, because `observer` may have just restarted.
+pub(crate) fn current_owner(cluster: &Cluster, observer: usize, machine: &str) -> usize {
+    let path = format!("/v1/tenants/default/machines/{machine}?consistency=linearizable");
+    until(&format!("{machine} has a node"), || owner(&cluster.get(observer, &path)?))
 }
 
 /// Waits until every node has a copy of the image.

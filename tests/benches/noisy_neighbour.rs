@@ -164,8 +164,9 @@ pub(crate) fn bench_noisy_neighbour(log: &ProgressLog) -> Result<Vec<Row>> {
     let contended = std::thread::scope(|scope| {
         let hog = scope.spawn(|| hog_resources(cluster, &greedy, &stop));
         let round = |number| {
-            let drain = (number == ROUNDS[1] / 2)
-                .then(|| cluster.lab.client(0, &words("node drain n3 --wait --timeout 4m")).output());
+            // Several of the noisy services never have a ready replica, which would block the drain.
+            let line = "node drain n3 --force --max-unavailable 3 --wait --timeout 4m";
+            let drain = (number == ROUNDS[1] / 2).then(|| cluster.lab.client(0, &words(line)).output());
             if let Some(drain) = drain.transpose()? {
                 let stderr = String::from_utf8_lossy(&drain.stderr);
                 ensure!(drain.status.success(), "failed to drain the node: {stderr}");

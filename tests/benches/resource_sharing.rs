@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use smartnode_tests::machines::IMAGE;
+use smartnode_tests::machines::{IMAGE, pid};
 use smartnode_tests::report::{Goal, Row, Statistic};
 use smartnode_tests::{Cluster, poll, smartnode};
 
@@ -35,11 +35,17 @@ fn burn_script() -> Result<String> {
 }
 
 /// The cgroup that accounts for a machine's CPU time. cgroup v1 has a separate `cpuacct` hierarchy.
-fn cpu_cgroup(id: &str) -> Result<PathBuf> {
-    let roots = ["/sys/fs/cgroup/cpuacct", "/sys/fs/cgroup"].map(Path::new);
-    let groups = roots.into_iter().filter_map(|root| std::fs::read_dir(root).ok()).flatten().flatten();
-    let mut found = groups.map(|prefix| prefix.path().join(id)).filter(|group| group.is_dir());
-    found.next().with_context(|| format!("cgroup of machine {id} not found"))
+fn cpu_cgroup(id: &str, pid: u64) -> Result<PathBuf> {
+    let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup"))?;
+    let find = |controller: &str| {
+        groups.lines().find_map(|line| {
+            let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+            let (parent, _) = path.split_once(id)?;
+            let is_wanted = controllers.split(',').any(|name| name == controller);
+            is_wanted.then(|| PathBuf::from(format!("/sys/fs/cgroup/{controller}{parent}{id}")))
+        })
+    };
+    find("cpuacct").or_else(|| find("")).with_context(|| format!("cgroup of machine {id} not found"))
 }
 
 /// CPU time that a group has used, in seconds.
@@ -56,7 +62,7 @@ fn cpu_seconds(group: &Path) -> Result<f64> {
 /// Creates a machine that uses every core. Returns its control group.
 fn create_cpu_burner(cluster: &Cluster, name: &str, cpu_millis: u32) -> Result<PathBuf> {
     let created = cluster.create_machine(0, name, &["--cpu", &format!("{cpu_millis}m")], &burn_script()?);
-    cpu_cgroup(created["id"].as_str().context("missing machine ID")?)
+    cpu_cgroup(created["id"].as_str().context("missing machine ID")?, pid(&created).context("missing process ID")?)
 }
 
 /// Measures how closely the CPU shares of three busy machines match their guarantees.

@@ -90,7 +90,7 @@ pub(crate) fn bench_deployments(log: &ProgressLog) -> Result<Vec<Row>> {
     up.add_note("Three nodes; the other projects' services have no machines");
     let title = "`app deploy` time, until the new version responds and the old one is removed";
     let mut deploy = Row::new("app-deploy", title, "ms", &[Goal::at_most(Statistic::Median, 1_000.0)]);
-    deploy.add_note("Includes the 1 s that the new version must stay ready before the old one is stopped");
+    deploy.add_note("Includes the 1 s that the new version must stay ready, and 0.5 s for nodes to reroute traffic");
     let cluster = Cluster::new(3, "bup");
     cluster.pack_image(0);
     let (path, app) = (cluster.path("compose.yaml").display().to_string(), cluster.path("app").display().to_string());
