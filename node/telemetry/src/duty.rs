@@ -10,6 +10,8 @@ use smartnode_cluster::{Cluster, liveness};
 
 /// A node counts as partitioned after this long without a leader.
 pub(crate) const PARTITION_TIMEOUT: Duration = Duration::from_secs(15);
+/// A leader that has had no majority for this long may have been replaced.
+pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Duty {

@@ -11,7 +11,6 @@ use fabric::model::{Amounts, BilledKind, MachineRecord, MachineState, Meter, Raf
 use fabric::rpc::Refusal;
 use fabric::wire;
 use raft_store::command::{Command, PolicyCommand};
-use raft_store::state::State;
 use smartnode_cluster::{STORE_LEVEL, decode_message};
 use smartnode_runtime::{INCOMING_EPOCH, Meters, ObservedMachine};
 use tokio::sync::watch;
@@ -19,8 +18,10 @@ use tokio::time::Instant;
 
 use super::intake::{Intake, REPORT_USAGE, UsageMessageV1};
 use super::reporting::{Reporter, ReportingEnv};
+use super::volumes::{Period, VolumeMeter};
+use crate::duty::{LEADER_TIMEOUT, leaderless_for};
 use crate::handle::Telemetry;
-use crate::state::usage::{Billable, FILE, RunningMachine, Sample, UsageBatchV1, UsageMeter, mib_ms};
+use crate::state::usage::{Billable, FILE, RunningMachine, Sample, UsageBatchV1, UsageMeter};
 
 /// How often open records are saved. A power failure loses the usage since the last save.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
@@ -29,9 +30,6 @@ const OFFER_TIMEOUT: Duration = Duration::from_secs(5);
 const STORE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Minimum feature level at which the ledger accepts usage.
 const USAGE_LEVEL: u32 = 4;
-/// Only the leader meters volumes. It does not bill a sample gap longer than this, since another node may have been the
-/// leader during the gap.
-const SAMPLE_GAP_MS_MAX: u64 = 15_000;
 
 /// The latest meter readings of the running machines.
 pub(crate) type Readings = watch::Receiver<BTreeMap<MachineId, Meters>>;
@@ -64,25 +62,16 @@ fn amounts_of(counted: &[(Meter, u64)]) -> Amounts {
     Meter::ALL.map(|meter| counted.iter().find(|(key, _)| *key == meter).map_or(0, |(_, amount)| *amount))
 }
 
-/// The usage of all volumes over `ms` milliseconds. `node_tag` keeps the records of different leaders distinct.
-fn volume_usage(state: &State, node_tag: &str, ms: u64) -> Vec<(Billable, Amounts)> {
-    let stored = state.volumes.values().filter(|volume| !volume.deleted && volume.primary.is_some());
-    let counted = stored.map(|volume| {
-        let (source, tenant, name) =
-            (format!("{}-{node_tag}", volume.id), volume.tenant.clone(), volume.name.to_string());
-        let per_copy = mib_ms(volume.size_bytes, ms);
-        let amounts = amounts_of(&[
-            (Meter::Disk, per_copy),
-            (Meter::Copies, per_copy.saturating_mul(volume.copies.len() as u64)),
-        ]);
-        (Billable { source, tenant, kind: BilledKind::Volume, name }, amounts)
-    });
-    counted.collect()
-}
-
 impl Telemetry {
     pub(super) fn meter(&self) -> MutexGuard<'_, UsageMeter> {
         self.usage.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn sample_volumes(&self, meter: &mut VolumeMeter) -> Vec<Period> {
+        let (cluster, ledger) = (&self.cluster, self.cluster.ledger());
+        let is_leader = ledger.raft_role() == RaftRole::Leader && leaderless_for(cluster) <= LEADER_TIMEOUT;
+        let sample = meter.sample(cluster.merge_store(), ledger.read(VolumeMeter::input), is_leader, ledger.stamp_ms());
+        cluster.shutdown().run_until_cancelled(sample).await.unwrap_or_default()
     }
 
     /// Counts one sample. Returns whether records were closed.
@@ -90,13 +79,12 @@ impl Telemetry {
         &self,
         listed: &[ObservedMachine],
         meters: &BTreeMap<MachineId, Meters>,
+        volumes: &[Period],
         elapsed_ms: Option<u64>,
     ) -> bool {
         let cluster = &self.cluster;
         // Hashed because tenants receive these records and must not learn node ids.
         let node_tag = blake3::hash(&cluster.me().0).to_hex()[..10].to_owned();
-        let leader_ms =
-            elapsed_ms.filter(|ms| *ms < SAMPLE_GAP_MS_MAX && cluster.ledger().status().role == RaftRole::Leader);
         let mut sample = Sample {
             now_ms: cluster.ledger().now_ms(),
             stamp_ms: cluster.ledger().stamp_ms(),
@@ -110,9 +98,9 @@ impl Telemetry {
                 .iter()
                 .filter_map(|it| to_running_machine(state.machines.get(&it.id)?, it, *meters.get(&it.id)?));
             sample.running = up.collect();
-            sample.other_usage = leader_ms.map(|ms| volume_usage(state, &node_tag, ms)).unwrap_or_default();
             local.extend(state.machines_on(cluster.me()).filter_map(|it| Some(source_id(it.id, it.placement?.epoch))));
         });
+        volumes.iter().for_each(|period| sample.other_usage.extend(period.usage(&node_tag)));
         for ((tenant, host), count) in self.ingress.metrics().take_requests() {
             let source = format!("{}-{node_tag}", &blake3::hash(format!("{tenant}/{host}").as_bytes()).to_hex()[..32]);
             let billable = Billable { source, tenant, kind: BilledKind::Domain, name: host };
@@ -233,6 +221,7 @@ pub(crate) async fn run(telemetry: Arc<Telemetry>, readings: Readings) {
 /// Counts each reading, and then announces the last closed batch that is on disk.
 async fn sample(telemetry: &Telemetry, mut readings: Readings, saved: watch::Sender<u64>) {
     let (mut last, mut saved_at, mut is_unsaved) = (None::<Instant>, Instant::now(), false);
+    let mut volume_meter = VolumeMeter::default();
     loop {
         let is_running = tokio::select! {
             biased;
@@ -241,7 +230,8 @@ async fn sample(telemetry: &Telemetry, mut readings: Readings, saved: watch::Sen
         };
         if is_running && let Ok(listed) = telemetry.runtime.list().await {
             let elapsed_ms = last.replace(Instant::now()).map(|last| last.elapsed().as_millis() as u64);
-            is_unsaved |= telemetry.count_usage(&listed, &readings.borrow_and_update(), elapsed_ms);
+            let volumes = telemetry.sample_volumes(&mut volume_meter).await;
+            is_unsaved |= telemetry.count_usage(&listed, &readings.borrow_and_update(), &volumes, elapsed_ms);
         }
         let is_due = (!is_running || saved_at.elapsed() >= SAVE_INTERVAL) && !telemetry.meter().is_idle();
         if (is_unsaved || is_due) && telemetry.save_meter() {

@@ -15,6 +15,7 @@ mod reporting;
 pub(crate) mod stored;
 #[cfg(test)]
 mod tests;
+mod volumes;
 
 use std::sync::Arc;
 use std::time::Duration;

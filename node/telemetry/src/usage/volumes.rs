@@ -1,0 +1,139 @@
+//! Meters volumes. The leader does this from the ledger, since a volume takes up space while its node is down too.
+//!
+//! Before it bills a period, the leader changes a marker on a majority of voters. A leader that is cut off therefore
+//! bills nothing. Every replica measures the time since it saw the marker change, so the next leader can bill a period
+//! without a quorum, and needs no wall clock for that.
+
+use std::time::Duration;
+
+use fabric::model::{Amounts, BilledKind, Meter, VolumeRecord};
+use raft_store::state::{STORE_LEVEL, State};
+use smartnode_cluster::{MergeStore, StoreEntry};
+use tokio::time::Instant;
+
+use crate::state::usage::{Billable, mib_ms};
+
+/// Only its version matters.
+const MARKER: &str = "metering/volumes";
+/// Without the marker, a longer gap between samples is not billed, since another node may have been the leader.
+const SAMPLE_GAP_MAX: Duration = Duration::from_secs(15);
+
+fn stored_volumes(state: &State) -> impl Iterator<Item = &VolumeRecord> {
+    state.volumes.values().filter(|volume| !volume.deleted && volume.primary.is_some())
+}
+
+/// A ledger state, and the time for which its volumes are billed.
+pub(super) struct Period {
+    state: Box<State>,
+    length: Duration,
+}
+
+impl Period {
+    /// `node_tag` keeps the records of different leaders distinct.
+    pub(super) fn usage(&self, node_tag: &str) -> Vec<(Billable, Amounts)> {
+        let counted = stored_volumes(&self.state).map(|volume| {
+            let (source, tenant, name) =
+                (format!("{}-{node_tag}", volume.id), volume.tenant.clone(), volume.name.to_string());
+            let (per_copy, mut amounts) =
+                (mib_ms(volume.size_bytes, self.length.as_millis() as u64), Amounts::default());
+            amounts[Meter::Disk as usize] = per_copy;
+            amounts[Meter::Copies as usize] = per_copy.saturating_mul(volume.copies.len() as u64);
+            (Billable { source, tenant, kind: BilledKind::Volume, name }, amounts)
+        });
+        counted.collect()
+    }
+}
+
+#[derive(Default)]
+pub(super) struct VolumeMeter {
+    marker: Option<u64>,
+    sampled_at: Option<Instant>,
+    /// The samples since the marker changed. The first one's state applies to all: without a leader, no volume changes.
+    unbilled: Option<Period>,
+}
+
+impl VolumeMeter {
+    /// The input of [`VolumeMeter::sample`], if there are volumes to bill.
+    pub(super) fn input(state: &State) -> Option<Box<State>> {
+        stored_volumes(state).next().map(|_| Box::new(state.clone()))
+    }
+
+    /// Returns the periods that this node must bill now. `stamp_ms` only makes the markers of two leaders differ.
+    pub(super) async fn sample(
+        &mut self,
+        store: &MergeStore,
+        state: Option<Box<State>>,
+        is_leader: bool,
+        stamp_ms: u64,
+    ) -> Vec<Period> {
+        let length = self.sampled_at.replace(Instant::now()).map_or(Duration::ZERO, |at| at.elapsed());
+        let Some(state) = state.filter(|_| store.is_replica()) else {
+            self.unbilled = None;
+            return Vec::new();
+        };
+        let latest = Period { state, length };
+        if latest.state.settings.feature_level < STORE_LEVEL {
+            return if is_leader && length < SAMPLE_GAP_MAX { vec![latest] } else { Vec::new() };
+        }
+        let may_bill = is_leader && store.sync().await;
+        let marker = store.version(MARKER);
+        if marker != self.marker {
+            (self.marker, self.unbilled) = (marker, None);
+            return Vec::new();
+        }
+        let version = marker.unwrap_or(0).saturating_add(1).max(stamp_ms);
+        if may_bill && store.put(&[StoreEntry::new(MARKER.to_owned(), version, Vec::new())]).is_ok() {
+            self.marker = Some(version);
+            if store.flush().await {
+                return self.unbilled.take().into_iter().chain([latest]).collect();
+            }
+        }
+        self.unbilled.get_or_insert(Period { length: Duration::ZERO, ..latest }).length += length;
+        Vec::new()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use smartnode_cluster::StoreNetwork;
+
+    use super::*;
+
+    struct Voters {
+        network: StoreNetwork,
+        meters: [VolumeMeter; 3],
+        started: Instant,
+        billed: Duration,
+    }
+
+    impl Voters {
+        /// Runs for an hour in which `leaders` claim to lead. Returns how many seconds have not been billed so far.
+        async fn run_hour(&mut self, leaders: &[u8]) -> u64 {
+            let (mut state, end) = (Box::<State>::default(), Instant::now() + Duration::from_secs(3_600));
+            state.settings.feature_level = STORE_LEVEL;
+            while Instant::now() < end {
+                for (meter, node) in self.meters.iter_mut().zip(1_u8..) {
+                    let store = self.network.store(node);
+                    let periods = meter.sample(&store, Some(state.clone()), leaders.contains(&node), 0).await;
+                    self.billed += periods.iter().map(|period| period.length).sum::<Duration>();
+                }
+                tokio::time::advance(Duration::from_secs(10)).await;
+            }
+            self.started.elapsed().checked_sub(self.billed).expect("no time is billed twice").as_secs()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn time_is_billed_once_with_two_leaders_or_none() {
+        let network = StoreNetwork::with_voters(&[1, 2, 3]);
+        let mut voters =
+            Voters { network, meters: Default::default(), started: Instant::now(), billed: Duration::ZERO };
+        assert!(voters.run_hour(&[1]).await <= 10);
+        voters.network.partition(&[1]);
+        assert!(voters.run_hour(&[1, 2]).await <= 30, "only the majority bills");
+        voters.network.partition(&[]);
+        assert!(voters.run_hour(&[1]).await <= 50, "the returned leader skips its time alone");
+        assert!(voters.run_hour(&[]).await >= 3_600);
+        assert!(voters.run_hour(&[3]).await <= 70, "the next leader bills the outage");
+    }
+}
