@@ -12,6 +12,7 @@
 //! A mute suppresses notifications but does not hide the alert from lists. An alert muted by an operator is not
 //! recorded, and fires when the mute expires. An alert muted by a tenant is recorded, but skips that tenant's sinks.
 
+mod audit_trail;
 mod certificates;
 pub(crate) mod cluster;
 pub(crate) mod collector;

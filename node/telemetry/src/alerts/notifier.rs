@@ -7,27 +7,27 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use fabric::rpc::Refusal;
-use raft_store::command::{AlertCommand, Command};
 use raft_store::limits::REASON_BYTES_MAX;
 use raft_store::state::State;
 use smartnode_cluster::sleep_or_shutdown;
 
+use super::audit_trail;
 use super::collector::collect_for;
 use super::local::ALERTS_LEVEL;
 use super::transitions::Transitions;
-use crate::duty::{Duty, leaderless_for};
+use crate::duty::{Duty, LEADER_TIMEOUT, leaderless_for};
 use crate::handle::Telemetry;
 use crate::outbox::alerts::AlertEvent;
+use crate::outbox::queue::QueueCursor;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum events per pass. The rest follow in the next pass.
 const EVENTS_MAX: usize = 128;
-/// A leader that has had no majority for this long may have been replaced, and publishes nothing.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Returns when the node stops.
 pub(crate) async fn run(telemetry: Arc<Telemetry>) {
     let (cluster, mut transitions, mut duty) = (&telemetry.cluster, Transitions::default(), Duty::Off);
+    let mut audited = QueueCursor::default();
     while sleep_or_shutdown(cluster, POLL_INTERVAL).await {
         let previous = duty;
         duty = duty.next(cluster).await;
@@ -40,6 +40,9 @@ pub(crate) async fn run(telemetry: Arc<Telemetry>) {
             follow_ledger(&telemetry);
         } else if let Err(refusal) = publish(&telemetry, &mut transitions, duty).await {
             tracing::debug!(reason = %refusal, "failed to record an alert; retrying");
+        } else if duty == Duty::Leader && leaderless_for(cluster) <= LEADER_TIMEOUT {
+            // The next pass retries after a failure.
+            let _ = cluster.shutdown().run_until_cancelled(audit_trail::record(&telemetry, &mut audited)).await;
         }
     }
 }
@@ -72,9 +75,7 @@ async fn publish(telemetry: &Telemetry, transitions: &mut Transitions, duty: Dut
     }
     for event in &events {
         if !state.uses_sink_store() {
-            let updates = vec![event.update.clone()];
-            let command = if event.is_firing { AlertCommand::Raise(updates) } else { AlertCommand::Resolve(updates) };
-            cluster.submit(Command::Alert(Box::new(command))).await?;
+            cluster.submit(event.to_command()).await?;
         }
         transitions.committed(event, now.0);
     }

@@ -191,6 +191,8 @@ fn read_audit(state: &State, cursor: Cursor) -> Result<(Vec<(u64, EventView)>, u
         return Ok((Vec::new(), cursor.index));
     }
     if cursor.epoch < epoch && state.is_initialized() {
+        // The numbers of alert events that were lost are used again.
+        let oldest = Cursor { alerts: 0, ..oldest };
         return Err(expired_cursor(cursor, oldest, "the cluster has been recovered or restored since then"));
     }
     let Ok(entries) = state.audit_since(cursor.index) else {
@@ -202,7 +204,8 @@ fn read_audit(state: &State, cursor: Cursor) -> Result<(Vec<(u64, EventView)>, u
     let (mut events, mut read_to) = (Vec::new(), cursor.index);
     for entry in entries.take(EVENT_BATCH_MAX) {
         read_to = entry.index;
-        events.extend(from_audit(entry, name_of).map(|view| (entry.index, view)));
+        let event = from_audit(entry, name_of).filter(|_| !state.is_copy_of_alert(entry));
+        events.extend(event.map(|view| (entry.index, view)));
     }
     Ok((events, read_to))
 }

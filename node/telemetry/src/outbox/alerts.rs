@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use fabric::model::Name;
 use fabric::records;
-use raft_store::command::{AlertKey, AlertUpdate};
+use raft_store::command::{AlertCommand, AlertKey, AlertUpdate, Command};
 use raft_store::state::{AlertRecord, State};
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -49,6 +49,15 @@ impl AlertEventV1 {
             stamp_ms: 0,
             replaces: Vec::new(),
         }
+    }
+
+    pub(crate) fn to_command(&self) -> Command {
+        let updates = vec![self.update.clone()];
+        Command::Alert(Box::new(if self.is_firing {
+            AlertCommand::Raise(updates)
+        } else {
+            AlertCommand::Resolve(updates)
+        }))
     }
 
     pub(super) fn from_ledger(record: &AlertRecord) -> Self {

@@ -5,6 +5,7 @@
 //! items in order, so one number per writer describes how far a reader has come.
 
 use fabric::compact::CompactSort;
+use fabric::records;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{MergeStore, StoreEntry};
 
@@ -29,6 +30,8 @@ impl ItemIdV1 {
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct QueueCursorV1(Vec<ItemIdV1>);
 pub(crate) type QueueCursor = QueueCursorV1;
+
+records!(QueueCursorV1 = (825, 1));
 
 impl QueueCursorV1 {
     fn find(&self, writer: u64) -> Result<usize, usize> {

@@ -144,7 +144,7 @@ impl Recipient<'_> {
         }
         let is_own_test =
             entry.verb == "test-sink" && entry.tenant == record.key.tenant && entry.target == record.key.name;
-        let event = from_audit(entry, |node| state.name_of(node));
+        let event = from_audit(entry, |node| state.name_of(node)).filter(|_| !state.is_copy_of_alert(entry));
         messages.extend(event.and_then(|view| self.event_message(id, view.into(), is_own_test)));
         messages
     }
