@@ -55,6 +55,9 @@ impl Outbox {
             ..StoreEntry::floor(row.prefix.clone(), u64::MAX)
         }));
         self.put(&floors)?;
+        for sink in state.policies_of(PolicyKind::Sink) {
+            self.put(&view.statuses.refreshed(sink))?;
+        }
         Ok(missed)
     }
 

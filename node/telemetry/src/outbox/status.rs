@@ -2,9 +2,10 @@
 //! side of a partition undoes the progress of the other.
 
 use fabric::ids::{Digest, NodeId};
-use fabric::records;
+use fabric::{records, wire};
 use raft_store::state::{PolicyRecord, State};
 use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_cluster::StoreEntry;
 
 use super::queue::QueueCursorV1;
 
@@ -68,7 +69,8 @@ pub(crate) struct StatusRowV1 {
     pub version: u64,
     /// The sink's revision, to which the errors apply.
     pub revision: u64,
-    /// Identifies the address to which the drops apply. Unlike the revision, a test does not change it.
+    /// Identifies the encrypted address to which the drops apply. A test changes only the revision, a CA rotation only
+    /// this digest, and a replacement both.
     pub address: Digest,
     pub status: SinkStatusV1,
 }
@@ -91,14 +93,18 @@ impl StatusRowV1 {
         format!("{}{}", self.prefix, self.node)
     }
 
+    pub(crate) fn to_entry(&self) -> StoreEntry {
+        StoreEntry::new(self.key(), self.version, wire::encode(self))
+    }
+
     /// The row without the parts that a replacement or test of the sink has reset.
     fn valid_for(&self, record: &PolicyRecord) -> Self {
         let mut row = StatusRow { revision: record.revision, address: address_digest(record), ..self.clone() };
         if self.revision != row.revision {
             (row.status.error, row.status.log_error, row.status.test_error) = (None, None, None);
-        }
-        if self.address != row.address {
-            row.status.dropped = 0;
+            if self.address != row.address {
+                row.status.dropped = 0;
+            }
         }
         row
     }
@@ -112,6 +118,19 @@ impl StatusTable {
     pub(super) fn rows(&self, prefix: &str) -> &[StatusRow] {
         let rest = &self.0[self.0.partition_point(|row| row.prefix.as_str() < prefix)..];
         &rest[..rest.partition_point(|row| row.prefix == prefix)]
+    }
+
+    /// Updates the rows with drops after a sink has changed, so that a test and a CA rotation do not add up to a
+    /// replacement. A concurrent write by a row's node has a higher version.
+    pub(super) fn refreshed(&self, record: &PolicyRecord) -> Vec<StoreEntry> {
+        let mut entries = Vec::new();
+        for row in self.rows(&sink_prefix(record)).iter().filter(|row| row.status.dropped > 0) {
+            let current = row.valid_for(record);
+            if row.revision <= record.revision && current != *row {
+                entries.push(StatusRow { version: row.version.saturating_add(1), ..current }.to_entry());
+            }
+        }
+        entries
     }
 
     /// A node's row, or an empty one.

@@ -2,7 +2,6 @@
 //! below feature level 5.
 
 use fabric::ids::NodeId;
-use fabric::wire;
 use raft_store::command::{Command, PolicyCommand, PolicyKey, PolicyStatus};
 use raft_store::limits::REASON_BYTES_MAX;
 use raft_store::state::{PolicyRecord, State};
@@ -104,8 +103,8 @@ impl RowWriter<'_> {
         if own == saved.status {
             return None;
         }
-        let row = StatusRow { version: saved.version.saturating_add(1).max(self.now_ms), status: own, ..saved };
-        Some(StoreEntry::new(row.key(), row.version, wire::encode(&row)))
+        // The next version is reserved for `StatusTable::refreshed`.
+        Some(StatusRow { version: saved.version.saturating_add(2).max(self.now_ms), status: own, ..saved }.to_entry())
     }
 }
 

@@ -236,9 +236,14 @@ async fn drops_of_all_nodes_add_up_until_the_sink_is_replaced() {
     assert_eq!((leader.status().dropped, leader.status().error), (4, failing.error));
     leader.sink_mut().revision += 1;
     assert_eq!((leader.status().dropped, leader.status().error), (4, None), "a test clears only the error");
-    let Policy::Sink(sink) = &mut leader.sink_mut().policy else { unreachable!() };
-    sink.sealed.push(1);
-    assert_eq!(leader.status().dropped, 0);
+    // A CA rotation, another test, and a replacement.
+    for (sealed, revision, dropped) in [(1, 2, 4), (1, 3, 4), (2, 4, 0)] {
+        leader.maintain();
+        let Policy::Sink(sink) = &mut leader.sink_mut().policy else { unreachable!() };
+        sink.sealed = vec![sealed];
+        (leader.sink_mut().revision, leader.state.settings.index) = (revision, revision);
+        assert_eq!(leader.status().dropped, dropped);
+    }
     leader.state.policies = Default::default();
     leader.maintain();
     assert_eq!(leader.stored_bytes("sinks/"), 0);
