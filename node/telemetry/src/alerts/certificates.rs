@@ -1,11 +1,9 @@
 //! Alerts for missing, expiring and expired domain certificates.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use fabric::compact::CompactCollect;
 use fabric::human;
-use fabric::model::{Domain, Name, host_matches};
+use fabric::model::Name;
 use raft_store::state::{CertificateRecord, State};
 use smartnode_api_types::types::AlertKind;
 
@@ -36,24 +34,8 @@ fn certificate_problem(record: &CertificateRecord, now_ms: u64) -> Option<(&'sta
 
 /// The certificates that a machine or service uses, and that have a problem by `until_ms`.
 pub(super) fn at_risk(state: &State, until_ms: u64) -> Vec<(Name, String)> {
-    let mut failing =
-        state.certificates.iter().filter(|(_, it)| certificate_problem(it, until_ms).is_some()).peekable();
-    if failing.peek().is_none() {
-        return Vec::new();
-    }
-    let machine_specs = state.machines_with_domains().map(|machine| (&machine.tenant, &machine.spec));
-    let service_specs = state.services.values().map(|service| (&service.tenant, &service.spec.machine));
-    let hosts: BTreeSet<(&Name, String)> = machine_specs
-        .chain(service_specs)
-        .flat_map(|(tenant, spec)| {
-            let domains = spec.options.domains.iter().filter_map(|text| Domain::parse(text));
-            domains.map(move |domain| (tenant, domain.host))
-        })
-        .compact_collect();
-    let is_used = |record: &CertificateRecord| {
-        hosts.iter().any(|(host_tenant, host)| **host_tenant == record.tenant && host_matches(&record.domain, host))
-    };
-    failing.filter(|(_, record)| is_used(record)).map(|(key, _)| key.clone()).collect()
+    let failing = state.certificates.iter().filter(|(_, it)| certificate_problem(it, until_ms).is_some());
+    failing.filter(|(_, it)| state.has_route_matching(&it.tenant, &it.domain)).map(|(key, _)| key.clone()).collect()
 }
 
 pub(crate) fn alerts(state: &State, keys: &[(Name, String)], now_ms: u64) -> Vec<Alert> {

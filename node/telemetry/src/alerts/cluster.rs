@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use fabric::human;
+use fabric::ids::NodeId;
 use fabric::model::{NodeRecord, NodeState, backup_warning};
 use raft_store::state::State;
 use smartnode_api_types::backend::Liveness;
@@ -44,6 +45,16 @@ pub(crate) fn quorum_alerts(observed: &Observed) -> Vec<Alert> {
         alerts.push(alert("ledger", "cut-off", message, "smartnode doctor"));
     }
     alerts
+}
+
+/// A node without a quorum that cannot reach most nodes is probably cut off itself. It reports only `replicas` as down,
+/// so that one unplugged voter does not send an alert for every node.
+pub(super) fn limit_minority_alerts(alerts: &mut Vec<Alert>, state: &State, observed: &Observed, replicas: &[NodeId]) {
+    if 2 * observed.nodes.keys().filter(|node| observed.is_down(**node)).count() > observed.nodes.len() {
+        let names: Vec<String> = replicas.iter().map(|node| state.name_of(*node)).collect();
+        alerts
+            .retain(|alert| alert.kind != AlertKind::Node || alert.code != "node-down" || names.contains(&alert.name));
+    }
 }
 
 /// Returns an alert if the cluster's own backups are late or have failed.

@@ -13,6 +13,7 @@ use smartnode_api_types::backend::{Liveness, Rights};
 use smartnode_api_types::types::AlertSummary;
 use smartnode_cluster::{Cluster, liveness};
 
+use super::cluster::limit_minority_alerts;
 use super::local::ALERTS_LEVEL;
 use super::machines::should_run;
 use super::{AlertReport, NodeView, Observed, Quorum, evaluate};
@@ -122,6 +123,9 @@ pub(super) async fn collect_for(telemetry: &Telemetry, duty: Duty) -> AlertSnaps
     }
     watchlist.update(&state, now_ms);
     let mut report = evaluate(&state, &watchlist, &observed, now_ms);
+    if is_partitioned {
+        limit_minority_alerts(&mut report.alerts, &state, &observed, &cluster.merge_store().replicas());
+    }
     for alert in report.alerts.iter_mut().filter(|alert| alert.since_ms.is_none()) {
         alert.since_ms = observed.reported.get(&alert.key()).map(|event| event.update.since_ms.min(now_ms));
     }

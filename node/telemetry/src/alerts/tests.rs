@@ -94,6 +94,17 @@ fn healthy_cluster_has_no_alerts() {
 }
 
 #[test]
+fn node_that_reaches_few_others_reports_only_raft_members_as_down() {
+    let (ledger, mut observed) = cluster();
+    for (lost, expected) in [(3, "n3"), (2, "n2")] {
+        observed.nodes.get_mut(&node(lost)).unwrap().liveness = Liveness::Down;
+        let mut alerts = evaluate(&ledger, &observed, NOW).alerts;
+        super::cluster::limit_minority_alerts(&mut alerts, &ledger, &observed, &[node(1), node(2)]);
+        assert_eq!(alerts.iter().map(|alert| alert.name.as_str()).collect::<Vec<_>>(), [expected]);
+    }
+}
+
+#[test]
 fn machine_on_down_or_removed_node_raises_alert() {
     let (mut ledger, mut observed) = cluster();
     let id = place_machine(&mut ledger, 1, 2);

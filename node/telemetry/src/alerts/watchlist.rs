@@ -23,15 +23,16 @@ struct Pending {
     services: BTreeSet<(Name, Name)>,
     nodes: BTreeSet<NodeId>,
     has_volumes: bool,
+    /// Whether the nodes that a tenant may use can differ.
+    has_pools: bool,
 }
 
 impl Watchlist {
     /// Brings the lists up to date. Returns the number of machines and services that it checked.
     pub(crate) fn update(&mut self, state: &State, now_ms: u64) -> usize {
-        // The properties of nodes rarely change, and can affect any record.
         let is_comparable = |old: &State| {
-            changed_records(&old.nodes, &state.nodes).next().is_none()
-                && old.settings.extension == state.settings.extension
+            // No service counts as crowded on a single node.
+            (old.nodes.len() > 1) == (state.nodes.len() > 1)
                 && old.settings.feature_level == state.settings.feature_level
         };
         let old = self.basis.take().filter(is_comparable).unwrap_or_else(|| {
@@ -49,6 +50,15 @@ impl Watchlist {
             self.check_machine(state, before, after, &mut pending);
             checked += 1;
         }
+        pending.has_pools = old.nodes != state.nodes || old.settings.extension != state.settings.extension;
+        if pending.has_pools && !old.machines.is_empty() {
+            for node in state.nodes_with_machines() {
+                if !state.meets_same_constraints(&old, node) {
+                    state.machines_on(node).for_each(|it| self.check_machine(state, None, Some(it), &mut pending));
+                    checked += state.machine_count_on(node);
+                }
+            }
+        }
         for service in changed_records(&old.services, &state.services).filter_map(|(before, after)| before.or(after)) {
             pending.services.insert((service.tenant.clone(), service.name.clone()));
         }
@@ -59,11 +69,11 @@ impl Watchlist {
             });
             let _ = if is_listed { self.services.insert(key) } else { self.services.remove(&key) };
         }
-        if has_expired || checked > 0 || old.settings.index != state.settings.index {
+        if has_expired || pending.has_pools || checked > 0 || old.settings.index != state.settings.index {
             pending.has_volumes |= has_expired;
             self.check_others(state, &old, pending);
         }
-        self.basis = Some(state.clone());
+        self.basis = Some(state.baseline());
         checked
     }
 
@@ -86,9 +96,9 @@ impl Watchlist {
     }
 
     fn check_others(&mut self, state: &State, old: &State, mut pending: Pending) {
-        if old.nodes.is_empty() || changed_records(&old.tenant_policies, &state.tenant_policies).next().is_some() {
+        if pending.has_pools || old.nodes.is_empty() || old.tenant_policies != state.tenant_policies {
             self.tenants = dedication::tenants_without_nodes(state);
-            pending.nodes.extend(state.nodes.keys().copied());
+            pending.nodes.extend(state.nodes.keys().chain(&self.nodes).copied());
             pending.has_volumes = true;
         }
         for (before, after) in changed_records(&old.volumes, &state.volumes) {

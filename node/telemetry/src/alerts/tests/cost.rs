@@ -24,6 +24,26 @@ fn evaluation_visits_only_changed_machines_at_any_size() {
 }
 
 #[test]
+fn a_node_change_visits_only_the_machines_of_that_node() {
+    let ((mut ledger, _), mut watchlist) = (cluster(), Watchlist::default());
+    ledger.nodes.get_mut(&node(1)).unwrap().zone = "east".into();
+    for number in 1..=100 {
+        let mut machine = fixtures::machine(number, Some(fixtures::placement_on(node(number.min(2)), 1)));
+        machine.spec.options.constraints.extend((number == 1).then(|| "zone==east".to_owned()));
+        ledger.machines.insert(machine.id, machine);
+    }
+    ledger.rebuild_index();
+    let mut update = |ledger: &State| (watchlist.update(ledger, NOW), watchlist.machines.len());
+    assert_eq!(update(&ledger), (100, 1));
+    ledger.settings.extension.locked_zones.insert(node(1));
+    assert_eq!(update(&ledger), (1, 0));
+    ledger.nodes.get_mut(&node(2)).unwrap().cordoned = true;
+    assert_eq!(update(&ledger), (0, 0));
+    ledger.nodes.get_mut(&node(1)).unwrap().zone = "west".into();
+    assert_eq!(update(&ledger), (1, 1));
+}
+
+#[test]
 fn job_becomes_late_without_a_ledger_change() {
     let ((mut ledger, observed), mut watchlist) = (cluster(), Watchlist::default());
     let job = Job { schedule: Some("30 3 * * *".into()), ..Job::default() };
