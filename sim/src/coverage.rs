@@ -14,7 +14,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
 /// Situations that a long swarm must reach when it runs the real node software with all faults.
-pub const SITUATIONS: [&str; 127] = [
+pub const SITUATIONS: [&str; 128] = [
     "alert-without-quorum",
     "balanced",
     "ca-retired",
@@ -117,6 +117,7 @@ pub const SITUATIONS: [&str; 127] = [
     "usage-told",
     "used-token-refused",
     "verdict-asked",
+    "views-compared",
     "volume-copy-killed-in-preflight",
     "volume-copy-killed-in-start",
     "volume-copy-killed-in-stop",

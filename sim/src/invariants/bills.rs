@@ -1,5 +1,5 @@
-//! Invariant: billed usage is never lost, and reaches every voter after faults stop. `sink_delivery` checks that none is
-//! billed twice.
+//! Invariant I24: billed usage is never lost, and reaches every voter after faults stop. `sink_delivery` checks that
+//! none is billed twice.
 //!
 //! Source: docs/usage.md.
 
@@ -34,7 +34,7 @@ impl BillChecker {
     pub fn check(&self, voter: NodeId, billed: Billed) -> Option<String> {
         let (required, found) = (self.required_ms, billed.total_ms);
         (found < required)
-            .then(|| format!("{required} machine-ms were billed, but voter {} has {found}", voter.short()))
+            .then(|| format!("I24: {required} machine-ms were billed, but voter {} has {found}", voter.short()))
     }
 }
 

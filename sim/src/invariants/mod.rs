@@ -14,6 +14,7 @@ pub mod converged;
 pub mod deployments;
 pub mod disruption_budget;
 pub mod domains;
+pub mod feed_views;
 #[cfg(test)]
 pub(crate) mod fixtures;
 pub mod garbage;

@@ -22,6 +22,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::sleep;
 
 use crate::actor::{Boot, HostId};
+use crate::invariants::feed_views::FeedViews;
 use crate::invariants::linearizable::{self, Call, Operation, Verdict};
 use crate::invariants::migrated_disks::DiskEvent;
 use crate::invariants::same_state::{DIGEST_EVERY, SameState};
@@ -55,6 +56,7 @@ struct HistoryState {
     /// Time of the last acknowledged write through each host, in microseconds.
     last_ack_us: BTreeMap<HostId, u64>,
     same_state: SameState,
+    feed_views: FeedViews,
     /// The calls on each register.
     calls: BTreeMap<u64, Vec<Call>>,
     /// The last value written to any register. No value is used twice.
@@ -172,6 +174,9 @@ impl History {
             let invalid = (is_new && is_full_replica(ledger)).then(|| ledger.read(check_state));
             violation.into_iter().chain(invalid.flatten()).for_each(|violation| boot.recorder.violation(&violation));
             self.compare_digest(boot, ledger);
+            if is_full_replica(ledger) {
+                ledger.read_at(|index, state| self.inner().feed_views.record(index, state));
+            }
         }
     }
 
@@ -247,6 +252,10 @@ impl History {
                     self.check_acknowledged_writes(boot, ledger).await;
                     self.retry_pending(boot, ledger, &mut rng).await;
                 }
+            }
+            if !is_full_replica(ledger) {
+                let mismatch = self.inner().feed_views.check(ledger.node(), &ledger.local_view());
+                mismatch.into_iter().for_each(|violation| boot.recorder.violation(&violation));
             }
             sleep(PAUSE).await;
         }
@@ -462,6 +471,7 @@ impl History {
             ("takeovers", inner.takeover_count),
             ("repeated", inner.retry_count),
             ("unknown", inner.unknown_writes),
+            ("views-compared", inner.feed_views.comparison_count),
         ])
     }
 }
