@@ -130,7 +130,7 @@ impl Recipient<'_> {
     }
 
     pub(super) fn entry_id(&self, index: u64) -> String {
-        format!("{:x}-{index:x}", self.state.settings.epoch)
+        format!("{:x}-{index:x}", self.state.epoch_at(index))
     }
 
     pub(super) fn entry_messages(&self, entry: &AuditEntry) -> Vec<Message> {
