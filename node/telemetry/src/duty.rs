@@ -36,7 +36,9 @@ fn assigned_duty(cluster: &Cluster, uses_store: bool) -> Duty {
 
 /// Time since the last contact with a leader or, on the leader, with a majority.
 pub(crate) fn leaderless_for(cluster: &Cluster) -> Duration {
-    cluster.ledger().staleness().unwrap_or_else(|| cluster.started_at().elapsed())
+    // Staleness alone forgets the last contact when a node gains or loses leadership.
+    let ages = [cluster.ledger().staleness(), cluster.ledger().state_age()];
+    ages.into_iter().flatten().min().unwrap_or_else(|| cluster.started_at().elapsed())
 }
 
 impl Duty {
