@@ -22,6 +22,7 @@ use super::dir::{COMMIT, IMAGE, VolumeDir};
 use super::image::{CHUNK_BLOCKS, Image};
 use super::journal::{self, Journal, write_blocks};
 use super::messages::{BlockRunV1, CommitV1, CompareRequestV1, Stamp, VolumeMeta};
+use super::writeback::Writeback;
 
 /// The journal may hold twice its number of distinct blocks, plus this many (1 GiB). Duplicates arise because a busy
 /// volume sends the same blocks repeatedly before the next checkpoint.
@@ -32,6 +33,7 @@ pub(crate) struct IncomingCopy {
     dir: VolumeDir,
     meta: VolumeMeta,
     image: File,
+    writeback: Writeback,
     /// The image, opened for reading.
     reader: Image,
     checksums: Checksums,
@@ -113,6 +115,7 @@ impl IncomingCopy {
             dir,
             meta,
             image,
+            writeback: Writeback::default(),
             reader,
             checksums,
             journal,
@@ -177,7 +180,8 @@ impl IncomingCopy {
         let Some(since) = self.meta.stamp else {
             self.mark_incomplete()?;
             self.checksums.record(run.first, run.count, bytes)?;
-            return write_blocks(&self.image, run.first, run.count, bytes);
+            write_blocks(&self.image, run.first, run.count, bytes)?;
+            return self.writeback.record(&self.image, bytes);
         };
         self.ensure_journal(since)?.add(run, bytes)?;
         let (first, end) = (run.first, run.first + u64::from(run.count));

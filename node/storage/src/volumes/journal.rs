@@ -21,6 +21,7 @@ use super::decision;
 use super::dir::VolumeDir;
 use super::image::CHUNK_BLOCKS;
 use super::messages::{BlockRunV1, CommitAckV1, CommitV1, PrepareV1, Stamp};
+use super::writeback::Writeback;
 use crate::tree::write::{punch_hole, write_sparsely};
 
 const JOURNAL_FILE: &str = "round";
@@ -61,6 +62,10 @@ impl Checksum {
 pub(crate) struct Journal {
     file: BufWriter<File>,
     sum: Checksum,
+    /// The starting checkpoint, until the first entry is written. Written alone, it would make the previous sync's runs
+    /// and seal valid again.
+    unwritten_since: Option<Stamp>,
+    writeback: Writeback,
 }
 
 impl Journal {
@@ -68,9 +73,13 @@ impl Journal {
     pub(crate) fn begin(dir: &VolumeDir, since: Stamp) -> io::Result<Self> {
         let path = dir.file(JOURNAL_FILE);
         let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
-        let mut journal = Journal { file: BufWriter::with_capacity(BUFFER_BYTES, file), sum: Checksum::default() };
-        journal.write_marker(SINCE, &wire::encode(&CommitAckV1 { stamp: since }))?;
-        Ok(journal)
+        let file = BufWriter::with_capacity(BUFFER_BYTES, file);
+        Ok(Journal { file, sum: Checksum::default(), unwritten_since: Some(since), writeback: Writeback::default() })
+    }
+
+    fn write_since(&mut self) -> io::Result<()> {
+        let Some(stamp) = self.unwritten_since.take() else { return Ok(()) };
+        self.write_marker(SINCE, &wire::encode(&CommitAckV1 { stamp }))
     }
 
     fn write_marker(&mut self, tag: u64, payload: &[u8]) -> io::Result<()> {
@@ -81,11 +90,13 @@ impl Journal {
 
     /// Adds some blocks whose digest was verified; without `bytes` they are zeros.
     pub(crate) fn add(&mut self, run: &BlockRunV1, bytes: Option<&[u8]>) -> io::Result<()> {
+        self.write_since()?;
         self.sum.add(run.first, run.count, &run.digest);
         let count_and_zero_flag = u64::from(run.count) | (u64::from(bytes.is_none()) << 32);
         self.file.write_all(&run.first.to_le_bytes())?;
         self.file.write_all(&count_and_zero_flag.to_le_bytes())?;
-        self.file.write_all(bytes.unwrap_or_default())
+        self.file.write_all(bytes.unwrap_or_default())?;
+        self.writeback.record(self.file.get_ref(), bytes)
     }
 
     /// Durably seals the journal, which commits the checkpoint of `commit`.
@@ -99,6 +110,7 @@ impl Journal {
     }
 
     fn seal_with(&mut self, record: &[u8]) -> io::Result<()> {
+        self.write_since()?;
         self.write_marker(SEAL, &[&self.sum.get()[..], record].concat())?;
         self.file.flush()?;
         self.file.get_ref().sync_data()
@@ -110,8 +122,8 @@ impl Journal {
         if self.file.get_ref().metadata()?.len() > REUSE_BYTES_MAX {
             self.file.get_ref().set_len(0)?;
         }
-        self.file.rewind()?;
-        self.write_marker(SINCE, &wire::encode(&CommitAckV1 { stamp: since }))
+        self.unwritten_since = Some(since);
+        self.file.rewind()
     }
 }
 
@@ -208,10 +220,12 @@ pub(crate) fn apply(
     }
     // A missing journal means that the sync had no changes.
     let Some(mut entries) = Entries::open(dir)? else { return Ok(()) };
+    let mut writeback = Writeback::default();
     loop {
         match entries.next()? {
             Some(Entry::Run { first, count, bytes }) => {
                 write_blocks(image, first, count, bytes.as_deref())?;
+                writeback.record(image, bytes.as_deref())?;
                 on_write(first, count, bytes.as_deref())?;
             }
             Some(Entry::Since(_)) => {}
@@ -232,6 +246,18 @@ mod tests {
     fn add(journal: &mut Journal, first: u64, byte: u8) {
         let bytes = vec![byte; BLOCK as usize];
         journal.add(&BlockRunV1 { first, count: 1, digest: Digest::of(&bytes) }, Some(&bytes)).unwrap();
+    }
+
+    #[test]
+    fn applied_journal_is_not_replayed() {
+        let directory = tempfile::tempdir().unwrap();
+        let dir = VolumeDir(directory.path().to_owned());
+        let mut journal = Journal::begin(&dir, stamp(1)).unwrap();
+        add(&mut journal, 0, 7);
+        journal.seal(&CommitV1 { stamp: stamp(2), size_bytes: 1 << 20 }).unwrap();
+        journal.restart(stamp(2)).unwrap();
+        drop(journal);
+        assert_eq!(sealed_commit(&dir, Some(stamp(2))).unwrap(), None);
     }
 
     #[test]

@@ -51,6 +51,7 @@ pub(crate) mod superblock;
 mod tests;
 mod throttle;
 mod trace;
+mod writeback;
 
 pub(crate) use blocks::{BLOCK, BlockSet};
 pub use damage::Damage;
