@@ -18,8 +18,9 @@
 //! <data>/quarantine/<id>-<epoch>-<host clock>-<ledger clock>/
 //! ```
 //!
-//! The record has the epoch of the writable layer. So it is written before there is a layer, and before every start:
-//! without a valid record, the age of a layer is unknown, and its machine is neither started nor taken for a new one.
+//! The record has the epoch of the writable layer. So it is rewritten before every start, and is durable before the
+//! layer has content: without a valid record, the age of a layer is unknown, and its machine is neither started nor
+//! taken for a new one.
 #![expect(clippy::disallowed_methods, reason = "machine directories hold mounts and sockets, which are not simulated")]
 
 use std::fs;
@@ -98,8 +99,17 @@ pub(crate) fn is_unused(dir: &Path) -> bool {
     fs::read(dir.join(UNUSED_MARKER)).is_ok_and(|writer| writer == fs::read(dir.join(PID_FILE)).unwrap_or_default())
 }
 
-/// Durably removes [`UNUSED_MARKER`]. Must be called before the first write to the disk.
+/// Flushes the launch record of a new disk, which is written without waiting for the disk. The caller flushes `dir`.
+pub(crate) fn flush_if_new(dir: &Path) -> io::Result<()> {
+    match fs::metadata(dir.join(UNUSED_MARKER)).and_then(|_| fs::File::open(dir.join(LAUNCH_FILE))) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        opened => opened?.sync_all(),
+    }
+}
+
+/// Flushes the launch record and durably removes [`UNUSED_MARKER`]. Must be called before the first write to the disk.
 pub(crate) fn mark_used(dir: &Path) -> io::Result<()> {
+    flush_if_new(dir)?;
     match fs::remove_file(dir.join(UNUSED_MARKER)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),

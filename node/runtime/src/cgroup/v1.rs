@@ -199,9 +199,12 @@ impl Group for V1Group {
     }
 
     fn remove(&self) -> io::Result<()> {
+        let existed = self.dirs.iter().any(|dir| dir.exists());
         self.dirs.iter().try_for_each(|dir| remove_group(dir))?;
-        // Best effort: the parent may be gone, and the next machine start corrects its CPU weight.
-        let _ = WEIGHTS.update_parent(&self.cpu);
+        if existed {
+            // Best effort: the parent may be gone, and the next machine start corrects its CPU weight.
+            let _ = WEIGHTS.update_parent(&self.cpu);
+        }
         Ok(())
     }
 }

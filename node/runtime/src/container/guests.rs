@@ -128,7 +128,7 @@ impl ContainerRuntime {
         // Connect the network first: a daemon that finds the new launch record assumes that the guest is running.
         let attached = self.networks.attach(id, launch.epoch, namespace).await;
         attached.map_err(|error| RuntimeError::Start { id, reason: error.to_string() })?;
-        let record = self.write_launch(&dir, launch)?;
+        let record = self.write_launch(&dir, launch, false)?;
         let written = std::fs::write(dir.join(START_FILE), fabric::extension::encode(&record));
         written.map_err(io_error(format!("prepare {}", dir.display())))?;
         // The supervisor thaws the guest before it responds. With the old deadline, it could be fenced meanwhile.

@@ -115,8 +115,9 @@ impl ContainerRuntime {
         Ok(ContainerRuntime { shared, exe, governor, fork_server: Arc::default(), networks: config.networks, dialer })
     }
 
-    /// Prepares `dir` as the machine's directory for this launch.
-    fn write_launch(&self, dir: &Path, launch: &Launch) -> Result<LaunchRecord, RuntimeError> {
+    /// Prepares `dir` as the machine's directory for this launch. If the disk `is_new`, it is marked as unused, and
+    /// [`record::mark_used`] flushes the record later.
+    fn write_launch(&self, dir: &Path, launch: &Launch, is_new: bool) -> Result<LaunchRecord, RuntimeError> {
         let start_error = |reason: &str| RuntimeError::Start { id: launch.id, reason: reason.into() };
         if launch.command().is_empty() {
             return Err(start_error(match launch.config.labels.contains_key(fabric::model::DISK_FORMAT_LABEL) {
@@ -144,7 +145,12 @@ impl ContainerRuntime {
             directory(dir, 0o700)?;
             // The previous run's exit status must not be mistaken for the next one's.
             let _ = fs::remove_file(dir.join(FINAL_STATUS));
-            if !self.shared.has_saved(dir, &record) {
+            if is_new {
+                fs::write(dir.join(UNUSED_MARKER), "")?;
+            }
+            if is_new && !dir.join(LAUNCH_FILE).exists() {
+                fs::write(dir.join(LAUNCH_FILE), fabric::extension::encode(&record))?;
+            } else if !self.shared.has_saved(dir, &record) {
                 record::replace_file(dir, LAUNCH_FILE, &fabric::extension::encode(&record))?;
             }
             if !record.spec.options.kv.is_empty() {
@@ -161,7 +167,7 @@ impl ContainerRuntime {
     fn write_stopped(&self, dir: &Path, launch: &Launch) -> Result<(LaunchRecord, StatusLine), RuntimeError> {
         // Mark the disk as used, since it may have been moved here with data from another node.
         record::mark_used(dir).map_err(io_error(format!("prepare {}", dir.display())))?;
-        let record = self.write_launch(dir, launch)?;
+        let record = self.write_launch(dir, launch, false)?;
         let stopped = StatusLine::down(MachineState::Stopped, None);
         // Write a final status. Without one, the next daemon would conclude that the supervisor was killed.
         let status_path = dir.join(FINAL_STATUS);
@@ -223,7 +229,8 @@ impl ContainerRuntime {
             true => self.networks.prepare_incoming(id, namespace).await.map_err(failed)?,
             false => self.networks.attach(id, launch.epoch, namespace).await.map_err(failed)?,
         }
-        self.call(id, Request::NetworkReady, "go", CONTROL_TIMEOUT).await.map(drop)
+        // The supervisor may still be waiting for the disk.
+        self.call(id, Request::NetworkReady, "go", START_TIMEOUT).await.map(drop)
     }
 
     async fn spawn_supervisor(&self, id: MachineId, secrets: &SecretFiles) -> io::Result<client::StatusFeed> {
@@ -354,9 +361,12 @@ impl Runtime for ContainerRuntime {
     }
 
     async fn persist(&self, id: MachineId) -> Result<(), RuntimeError> {
-        let synced = [self.shared.dir(id), self.shared.machines_dir()]
-            .iter()
-            .try_for_each(|dir| fs::File::open(dir)?.sync_all());
+        let (dir, parent) = (self.shared.dir(id), self.shared.machines_dir());
+        let sync = move || -> io::Result<()> {
+            record::flush_if_new(&dir)?;
+            [dir, parent].iter().try_for_each(|dir| fs::File::open(dir)?.sync_all())
+        };
+        let synced = tokio::task::spawn_blocking(sync).await.unwrap_or_else(|error| Err(io::Error::other(error)));
         synced.map_err(io_error(format!("sync the directory of machine {id:?}")))
     }
 
@@ -375,15 +385,19 @@ impl Runtime for ContainerRuntime {
                 self.shared.release_root(id);
                 // A crash may have left frozen processes in the machine's control group, and a process that joins a
                 // frozen group is frozen, too.
-                self.shared.reap(id).await?;
                 let dir = self.shared.dir(id);
                 let is_new = !dir.join(UPPER).exists();
-                let record = self.write_launch(&dir, launch)?;
+                // `reap` would search all groups for a machine that has no directory.
+                let was_here = dir.exists();
+                if was_here {
+                    self.shared.reap(id).await?;
+                }
+                let record = self.write_launch(&dir, launch, is_new)?;
+                if !was_here {
+                    self.shared.reap_group(&record.group_name()).await?;
+                }
                 let started = fs::write(dir.join(START_FILE), fabric::extension::encode(&record));
                 started.map_err(io_error(format!("prepare {}", dir.display())))?;
-                if is_new {
-                    fs::write(dir.join(UNUSED_MARKER), "").map_err(io_error(format!("prepare {}", dir.display())))?;
-                }
                 let status = self.spawn(record, &launch.secrets).await?;
                 if !launch.spec.networks.is_empty()
                     && let Err(error) = self.attach_networks(launch, status.clone()).await

@@ -26,8 +26,7 @@ use crate::cgroup::Group;
 use crate::record::LaunchRecord;
 use crate::{SecretFiles, kernel_tables, process, rootfs, sys, terminal};
 
-/// From the supervisor, twice: when the id maps are written and the overlay is mounted, and when the networks are
-/// attached.
+/// From the supervisor, twice: when the overlay is mounted and may be written to, and when the networks are attached.
 pub(crate) const PROCEED: u8 = b'G';
 /// From the supervisor: forward the signal in the next byte to the main process.
 pub(crate) const SIGNAL: u8 = b'S';

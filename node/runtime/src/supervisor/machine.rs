@@ -82,8 +82,8 @@ pub(crate) struct InitProcess {
 }
 
 impl InitProcess {
-    /// Clones PID 1 into its namespaces and cgroup, and mounts the overlay on the first run. PID 1 enters its root
-    /// and waits for [`Self::proceed`]. On error, nothing is left running.
+    /// Clones PID 1 into its namespaces and cgroup, and mounts the overlay on the first run. PID 1 then waits
+    /// for [`Self::proceed`]. On error, nothing is left running.
     pub(crate) fn launch(
         (launch, secrets): (&LaunchRecord, &SecretFiles),
         group: &dyn Group,
@@ -108,11 +108,7 @@ impl InitProcess {
         let is_main_process = launch.spec.options.init.is_main_process();
         let machine = InitProcess { pid, oom_kills_before: group.oom_kills(), socket: ours, is_main_process };
         match machine.set_up(launch, persistent) {
-            Ok(()) => {
-                // If PID 1 has already exited, its reason is read when it is reaped.
-                let _ = machine.proceed();
-                Ok(machine)
-            }
+            Ok(()) => Ok(machine),
             Err(error) => {
                 machine.kill();
                 let _ = waitpid(pid, None);

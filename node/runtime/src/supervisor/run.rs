@@ -79,6 +79,8 @@ struct Supervisor {
     namespaces: Option<PersistentNamespaces>,
     /// The first run waits until the machine is connected to its networks.
     awaiting_network: bool,
+    /// PID 1 waits for [`Self::release_disk`].
+    awaiting_disk: bool,
     /// No process has run on the machine's disk yet.
     disk_unused: bool,
     host_network: File,
@@ -147,6 +149,7 @@ impl Supervisor {
             writer,
             namespaces: None,
             awaiting_network: false,
+            awaiting_disk: false,
             disk_unused: unused,
             host_network: File::open("/proc/self/ns/net")?,
             signals: SignalFd::with_flags(&mask, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?,
@@ -321,11 +324,6 @@ impl Supervisor {
             self.fail(LEASE_EXPIRED.into());
             return;
         }
-        if self.disk_unused
-            && let Err(error) = record::mark_used(Path::new("."))
-        {
-            return self.fail(error.to_string());
-        }
         self.awaiting_network = self.namespaces.is_none() && !self.launch.spec.networks.is_empty();
         let delegated = match self.launch.spec.options.init {
             Init::Systemd => cgroup::delegate_to(&*self.group, self.launch.uid_base()),
@@ -337,17 +335,36 @@ impl Supervisor {
         match launched {
             Ok(machine) => {
                 self.status.pid = u32::try_from(machine.pid.as_raw()).ok();
-                self.machine = Some(machine);
+                (self.machine, self.awaiting_disk) = (Some(machine), true);
                 if !self.awaiting_network {
                     self.proceed();
+                } else if !self.disk_unused {
+                    self.release_disk();
                 }
             }
             Err(error) => self.fail(error.to_string()),
         }
     }
 
+    /// Lets PID 1 enter its root and write to it. A new disk needs a flush first, which runs while the daemon attaches
+    /// the networks.
+    fn release_disk(&mut self) {
+        if !std::mem::take(&mut self.awaiting_disk) {
+            return;
+        }
+        if let Err(error) = record::mark_used(Path::new(".")) {
+            super::log_error(&error);
+            self.outcome = Some(Message::Failed(error.to_string()));
+            self.kill();
+        } else if let Some(machine) = &self.machine {
+            // If PID 1 has already exited, its reason is read when it is reaped.
+            let _ = machine.proceed();
+        }
+    }
+
     /// Lets PID 1 start the main process. If PID 1 has exited, it is reaped later.
     fn proceed(&mut self) {
+        self.release_disk();
         self.awaiting_network = false;
         // By now the network has all its interfaces.
         if let Some(namespaces) = &self.namespaces {
@@ -670,6 +687,7 @@ impl Supervisor {
     fn send_network(&mut self, index: usize) {
         let network = self.namespaces.as_ref().map(|namespaces| namespaces.network.try_clone());
         self.send_fd(index, network.unwrap_or_else(|| Err(io::Error::other("the machine has not been started"))));
+        self.release_disk();
     }
 
     fn send_console(&mut self, index: usize) {
