@@ -4,10 +4,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use smartnode_lab::{Isolation, Lab};
+use smartnode_tests::poll;
 use tempfile::TempDir;
 
 use super::{Process, run, run_with_stdin};
@@ -43,6 +44,7 @@ fn pivot_cgroups() -> Vec<PathBuf> {
 impl Lxd {
     /// Starts daemons. The first one creates the cluster.
     pub(crate) fn start(count: usize, tag: &str) -> Result<Self> {
+        ensure!(!poll::is_interrupted(), "interrupted");
         run(Command::new("lxd").arg("--version")).context("LXD is not installed")?;
         let directory = tempfile::Builder::new().prefix("snlxd").tempdir()?;
         let mut lab = Lab::new(tag, directory.path(), Path::new("lxd"), Isolation::Namespaces)?;
@@ -77,7 +79,9 @@ impl Lxd {
         command
     }
 
+    /// Fails after Ctrl-C. A running command finishes first, since LXD cannot delete a busy container.
     fn lxc(&self, args: &[&str]) -> Result<String> {
+        ensure!(!poll::is_interrupted(), "interrupted");
         run(self.command_on(0, "lxc").args(args))
     }
 
@@ -151,7 +155,7 @@ fn poll_pause() {
 impl Drop for Lxd {
     fn drop(&mut self) {
         if self.has_container {
-            let _ = self.lxc(&["delete", "--force", &self.name]);
+            let _ = run(self.command_on(0, "lxc").args(["delete", "--force", &self.name]));
         }
         for daemon in &self.daemons {
             let _ = kill(Pid::from_raw(daemon.id() as i32), Signal::SIGTERM);
