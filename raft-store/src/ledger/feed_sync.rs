@@ -9,6 +9,7 @@ mod fetch;
 mod history;
 mod ingress;
 mod server;
+mod source;
 mod view;
 
 use futures_util::future::BoxFuture;
@@ -16,6 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use fabric::ids::NodeId;
+use fabric::limits::CHUNK_BYTES;
 use fabric::model::Role;
 use fabric::rpc::Refusal;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -24,7 +26,7 @@ use super::messages::SubjectV1;
 use super::{Inner, Ledger, LedgerError, LedgerRole, Replica};
 use crate::codes;
 use crate::feed::{self, FeedView, PublishedPort, Update};
-use crate::store::Store;
+use crate::store::{Store, run_blocking};
 use crate::tuning::{
     FEED_WAIT, NOTIFY_PAUSE, NOTIFY_PAUSE_MAX, NOTIFY_PAUSE_PER_ENTRY, READ_TIMEOUT, RETRY_MAX, RETRY_MIN,
 };
@@ -94,8 +96,19 @@ impl Ledger {
         self.inner.history().stats
     }
 
+    /// The machines that serve a host port.
+    pub fn published_at(&self, host_port: u16) -> Vec<PublishedPort> {
+        let feed_view = self.inner.view.borrow().clone();
+        let machine = self.inner.shared.read();
+        if machine.position() >= feed_view.at {
+            feed::published_at(&machine.state, host_port)
+        } else {
+            feed_view.published_ports.iter().filter(|it| it.port.host_port == host_port).copied().collect()
+        }
+    }
+
     /// The ports that every node listens on, and their target machines.
-    pub fn published_ports(&self) -> Vec<PublishedPort> {
+    pub(super) fn published_ports(&self) -> Vec<PublishedPort> {
         let feed_view = self.inner.view.borrow().clone();
         let machine = self.inner.shared.read();
         if machine.position() >= feed_view.at {
@@ -106,7 +119,7 @@ impl Ledger {
     }
 
     /// The tenants that publish ports. Empty on a node without a replica below feature level 5.
-    pub fn port_owners(&self) -> Vec<feed::PortOwner> {
+    pub(super) fn port_owners(&self) -> Vec<feed::PortOwner> {
         let (feed_view, is_worker) = (self.inner.view.borrow().clone(), self.inner.shared.is_worker());
         let machine = self.inner.shared.read();
         if machine.position() >= feed_view.at && !is_worker {
@@ -217,7 +230,8 @@ impl Inner {
             let Download { at, digest, requested_at, bytes, .. } =
                 self.fetch(target, query, &mut progress.partial).await?;
             let update = Update::parse(&bytes).ok()?;
-            let state = feed::update_state(base.as_ref().map(|copy| &*copy.state), update).map(Arc::new);
+            let decode = || feed::update_state(base.as_ref().map(|copy| &*copy.state), update).map(Arc::new);
+            let state = if bytes.len() > CHUNK_BYTES { run_blocking(decode) } else { decode() };
             accepts_delta = state.is_some();
             let Some(state) = state else { continue };
             // A member reuses a whole copy for a while, so only the next delta makes it current.
@@ -285,28 +299,24 @@ impl Inner {
 
 /// Follows the feed of any reachable member while this node is a spare.
 pub(super) async fn follow_feed(inner: Weak<Inner>) {
-    let (mut attempt, mut failures) = (0, 0);
+    let mut choice = source::SourceChoice::default();
     let mut pause = RETRY_MAX;
     loop {
         let Some(ledger) = inner.upgrade() else { return };
         ledger.maintain_history();
         let sources = if ledger.raft_role() == LedgerRole::Spare { ledger.feed_sources() } else { Vec::new() };
-        let succeeded = match sources.get(attempt % sources.len().max(1)) {
-            // Gossip may be wrong, so try every member once the live ones have failed.
-            Some(target) if (1..sources.len()).contains(&failures) && ledger.is_down(*target) => {
-                (attempt, failures) = (attempt + 1, failures + 1);
-                continue;
-            }
-            Some(target) => ledger.poll_feed(*target, 0, FEED_WAIT).await,
+        let target = choice.next(sources, &|node| ledger.is_down(node), Instant::now());
+        let succeeded = match target {
+            Some(target) => ledger.poll_feed(target, 0, FEED_WAIT).await,
             None => false,
         };
         drop(ledger);
+        choice.record(succeeded);
         if succeeded {
-            (pause, failures) = (RETRY_MAX, 0);
+            pause = RETRY_MAX;
             // Coalesce bursts of changes.
             sleep(RETRY_MAX / 4).await;
         } else {
-            (attempt, failures) = (attempt + 1, failures + 1);
             sleep(pause).await;
             pause = (pause * 2).min(RETRY_MAX * 8);
         }

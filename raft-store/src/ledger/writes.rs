@@ -56,7 +56,7 @@ impl Ledger {
                 self.linearizable().await?;
             }
             self.read(|state| state.check_level(&command))?;
-            self.inner.write(Envelope { actor, idempotency: Some(key), at_ms: 0, command }).await
+            self.inner.write(&mut Envelope { actor, idempotency: Some(key), at_ms: 0, command }).await
         })
     }
 
@@ -80,15 +80,15 @@ impl Ledger {
 }
 
 impl Inner {
-    async fn write(self: &Arc<Self>, envelope: Envelope) -> Result<Applied, LedgerError> {
+    async fn write(self: &Arc<Self>, envelope: &mut Envelope) -> Result<Applied, LedgerError> {
         let deadline = Instant::now() + WRITE_TIMEOUT;
         let (mut maybe_applied, mut pause) = (false, RETRY_MIN);
         loop {
             let attempt = if self.is_leader() {
                 self.wait_for_clock().await;
-                self.propose(envelope.clone(), deadline).await
+                self.propose(envelope, deadline).await
             } else {
-                self.forward(encode_within_limit(&envelope)?, deadline).await
+                self.forward(encode_within_limit(envelope)?, deadline).await
             };
             match attempt {
                 Ok(applied) => return Ok(applied),
@@ -168,18 +168,19 @@ impl Inner {
         }
     }
 
-    /// Validates, timestamps and encodes a command that this leader is about to propose.
-    fn prepare_write(&self, mut envelope: Envelope) -> Result<PreparedWrite, Refusal> {
-        self.admit_proposal(&mut envelope)?;
+    /// Validates, timestamps and encodes a command that this leader is about to propose. Every leader overwrites the
+    /// fields that this changes, so a retry can send the same envelope.
+    fn prepare_write(&self, envelope: &mut Envelope) -> Result<PreparedWrite, Refusal> {
+        self.admit_proposal(envelope)?;
         envelope.at_ms = self.next_stamp();
-        let takeover = leases::takeover_of(&envelope);
-        let frame = encode_within_limit(&envelope).inspect_err(|_| {
+        let takeover = leases::takeover_of(envelope);
+        let frame = encode_within_limit(envelope).inspect_err(|_| {
             takeover.into_iter().for_each(|(term, owner)| self.shared.leases().end_takeover(term, owner));
         })?;
         Ok(PreparedWrite { proposal: Proposal(Bytes::from(frame)), takeover })
     }
 
-    pub(super) async fn propose(&self, envelope: Envelope, deadline: Instant) -> Attempt {
+    pub(super) async fn propose(&self, envelope: &mut Envelope, deadline: Instant) -> Attempt {
         let prepared = self.prepare_write(envelope).map_err(AttemptError::Refused)?;
         match timeout_at(deadline, self.proposals.submit(&self.raft, &self.shared, prepared)).await {
             Ok(Ok(attempt)) => attempt,
@@ -242,7 +243,8 @@ impl Inner {
         let request = ForwardV1 { envelopes };
         let direct = self.call_batch(target, FORWARD, wire::encode(&request));
         tokio::pin!(direct);
-        let failed = match timeout(RELAY_AFTER, direct.as_mut()).await {
+        let relay_after = if self.is_down(target) { RETRY_MAX } else { RELAY_AFTER };
+        let failed = match timeout(relay_after, direct.as_mut()).await {
             Ok(Err(error @ CallError::Unreachable { .. })) => Some(error),
             Ok(done) => return done,
             Err(_) => None,
@@ -378,7 +380,7 @@ impl Inner {
                 Err(refusal) => responses[index] = WriteResponseV1::Refused(refusal),
             }
         }
-        self.shared.forwarders.record(origin);
+        self.shared.pacing.record_forward(origin);
         let collecting = async {
             for (index, attempt) in proposals {
                 responses[index] = attempt.await.map_or(WriteResponseV1::Unknown, to_response);
@@ -394,7 +396,7 @@ impl Inner {
         if frame.len() > COMMAND_FRAME_BYTES_MAX {
             return Err(Refusal::new(codes::LIMIT, "the request is too large"));
         }
-        let envelope: Envelope =
+        let mut envelope: Envelope =
             extension::decode(frame).map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?;
         if envelope.actor.node != origin {
             let message = format!(
@@ -407,7 +409,7 @@ impl Inner {
         if let Some(cause) = envelope.command.halt_reason(self.shared.max_feature_level) {
             return Err(Refusal::new(codes::INVALID, cause));
         }
-        self.prepare_write(envelope)
+        self.prepare_write(&mut envelope)
     }
 }
 
@@ -451,7 +453,8 @@ pub(super) async fn forward_loop(inner: Weak<Inner>, mut queue: mpsc::Receiver<P
         let Some(ledger) = inner.upgrade() else { return };
         let permits = ledger.forward_permits.clone();
         while !waiting.is_empty() {
-            let Ok(permit) = permits.clone().acquire_owned().await else { return };
+            let Ok(permit) = permits.clone().acquire_many_owned(1 << (crate::append_pacing::knob() >> 4 & 3)).await else { return };
+            if crate::append_pacing::knob() & 8 != 0 { tokio::task::yield_now().await; }
             run_ready_tasks().await;
             // Writes that arrived while waiting for a permit join this batch.
             while waiting.len() < FORWARD_BATCH_MAX

@@ -455,9 +455,9 @@ impl Writer {
     }
 }
 
-/// Runs blocking disk work without stalling other tasks on a multi-threaded runtime. The single-threaded simulator runs
+/// Runs blocking work without stalling other tasks on a multi-threaded runtime. The single-threaded simulator runs
 /// it inline, which takes no simulated time.
-pub(super) fn run_blocking<T>(blocking: impl FnOnce() -> T) -> T {
+pub(crate) fn run_blocking<T>(blocking: impl FnOnce() -> T) -> T {
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::MultiThread => fabric::task::block_in_place(blocking),
         _ => blocking(),

@@ -56,7 +56,7 @@ use layout::{
     CHUNKS, FORMAT, KEY_COMMITTED, KEY_DB_COMMIT, KEY_FORMAT, KEY_IDENTITY, KEY_JOURNAL, KEY_PURGED, KEY_VOTE, LOG,
     META,
 };
-pub(crate) use log::LogStore;
+pub(crate) use log::{LogStore, run_blocking};
 use log_cache::{Destination, LogCache, SyncBatch};
 use records::read_record;
 pub use result_cache::Versioned;

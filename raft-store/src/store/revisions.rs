@@ -13,6 +13,9 @@ use crate::state::{ImageUse, ImageUses, State, Topic};
 /// Bounds the revisions of deleted nodes and networks. At this number, all revisions advance and are forgotten.
 const TOPICS_MAX: usize = 4 * fabric::limits::NETWORKS_MAX;
 
+/// Beyond this difference, as after a snapshot, waking every watcher is cheaper than finding the changed topics.
+const COMPARED_MACHINES_MAX: usize = 5_000;
+
 /// Where a readable state comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
@@ -79,6 +82,12 @@ impl Revisions {
     pub(crate) fn record(&self, origin: Origin, state: &State) {
         let mut registry = lock(&self.0);
         let (before, images) = &mut registry.latest[origin as usize];
+        if before.machines.len().abs_diff(state.machines.len()) > COMPARED_MACHINES_MAX {
+            images.update(before, state);
+            *before = state.baseline();
+            drop(registry);
+            return self.advance_all();
+        }
         let (topics, has_new_images) = (state.topics_since(before), images.update(before, state));
         *before = state.baseline();
         registry.advance(&topics);

@@ -23,7 +23,7 @@ use super::halt::Halt;
 use super::panic_guard::catch_db_panic;
 use super::snapshots::{decode_state, encode_state};
 use super::{Origin, Revisions, Store};
-use crate::append_pacing::Forwarders;
+use crate::append_pacing::Pacing;
 use crate::command::{Command, Envelope};
 use crate::lease::LeaseTable;
 use crate::snapshot::CaKeys;
@@ -64,7 +64,7 @@ pub(crate) struct Shared {
     /// Recorded under the lock of the state, so that no reader sees a change before its revision.
     pub(crate) revisions: Revisions,
     pub(crate) halt: Halt,
-    pub(crate) forwarders: Forwarders,
+    pub(crate) pacing: Arc<Pacing>,
     /// Set on workers and witnesses. A witness has a log, but does not apply its commands.
     is_worker: AtomicBool,
 }
@@ -86,7 +86,7 @@ impl Shared {
             applied: watch::Sender::new(index),
             events: broadcast::Sender::new(APPLIED_BACKLOG),
             halt: Halt::default(),
-            forwarders: Forwarders::default(),
+            pacing: Arc::default(),
             is_worker: AtomicBool::new(false),
         }
     }
@@ -319,7 +319,8 @@ impl RaftStateMachine<TC> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
-        let applied_state = self.or_halt(decode_state(meta, &snapshot))?;
+        // A large ledger takes seconds to decode, during which this node must still respond to probes.
+        let applied_state = self.or_halt(super::run_blocking(|| decode_state(meta, &snapshot)))?;
         self.or_halt(check_feature_level(&applied_state, self.shared.max_feature_level))?;
         let installed = self.store.write_snapshot(meta, snapshot).await;
         self.or_halt(installed)?;
@@ -329,7 +330,7 @@ impl RaftStateMachine<TC> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        self.or_halt(self.store.current_snapshot())
+        self.or_halt(super::run_blocking(|| self.store.current_snapshot()))
     }
 }
 

@@ -186,7 +186,9 @@ impl Run<'_> {
         self.add_row("failover", "time to recover from losing the leader and a worker", "s", quiet, note);
         let note = format!("The tenant sends 20 writes per second through each of {} nodes", REPLICA_NODES - 1);
         self.add_row("failover-busy", "the same beside a tenant that writes at its limit", "s", busy, note);
-        let note = "From opening its files to its first linearizable read".to_owned();
+        let note = "From opening its files to its first linearizable read. A voter that was replaced meanwhile also \
+                    downloads the ledger"
+            .to_owned();
         self.add_row("restart", "time to restart a voter", "s", restarts, note);
         Ok(())
     }

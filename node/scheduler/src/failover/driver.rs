@@ -155,8 +155,9 @@ async fn clean_up(scheduler: &Scheduler, plan: &SweepPlan) -> bool {
     retry
 }
 
-/// The nodes that share the rescheduling work: the voters and standbys that this node sees as alive. Empty if this node
-/// is neither a voter nor a standby.
+/// The nodes that share the rescheduling work: the voters that this node sees as alive. Empty outside the Raft group.
+///
+/// Standbys help only below three voters. A failure often adds a standby, whose share would wait for its snapshot.
 pub fn reschedulers(cluster: &dyn ClusterView) -> BTreeSet<NodeId> {
     let status = cluster.ledger().status();
     if status.role == RaftRole::Spare {
@@ -166,5 +167,6 @@ pub fn reschedulers(cluster: &dyn ClusterView) -> BTreeSet<NodeId> {
     let members = members.borrow();
     let alive =
         |node: &NodeId| *node == cluster.ledger().node() || members.get(node).is_some_and(|member| member.is_active());
-    status.voters.iter().chain(&status.standbys).copied().filter(alive).collect()
+    let has_enough_voters = status.voters.iter().copied().filter(alive).count() >= 3;
+    status.voters.iter().chain(status.standbys.iter().filter(|_| !has_enough_voters)).copied().filter(alive).collect()
 }

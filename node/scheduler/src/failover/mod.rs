@@ -1,7 +1,7 @@
 //! Reschedules machines that have no live owner node. The pure function [`sweep`] decides which machines to place and
 //! which to take over from a dead node.
 //!
-//! Every live voter and standby is a rescheduler, and a rendezvous hash assigns each machine to one of them. Two
+//! Every live voter is a rescheduler, and a rendezvous hash assigns each machine to one of them. Two
 //! reschedulers for one machine are harmless, since the ledger accepts one proposal per epoch. An exclusive machine
 //! waits until its dead owner's lease expires; other machines may start elsewhere as soon as membership confirms the
 //! death. The ledger validates each proposal again when applying it.

@@ -48,7 +48,7 @@ fn is_active(members: &Members, node: NodeId) -> bool {
 }
 
 impl Inner {
-    pub(super) fn is_down(&self, node: NodeId) -> bool {
+    pub(in crate::ledger) fn is_down(&self, node: NodeId) -> bool {
         self.gossip.members().is_some_and(|members| !is_active(&members.borrow(), node))
     }
 
