@@ -139,8 +139,13 @@ impl Inner {
         let (view, me) = (self.view.borrow().clone(), self.me);
         let is_routing_only = delta.is_routing_only(&view);
         let is_large = view.member_count() + view.published_ports.len() > SMALL_VIEW_MAX;
-        let deltas = log.deltas.take().filter(|_| is_large);
-        let deltas = deltas.and_then(|deltas| deltas.with(me, (download.at, download.at_ms), &download.bytes));
+        let append = |deltas: SavedDeltas| deltas.with(me, (download.at, download.at_ms), &download.bytes);
+        let mut deltas = log.deltas.take().filter(|_| is_large).and_then(append);
+        if deltas.is_none() && is_large && !is_routing_only {
+            // Starting a new file of deltas is cheaper than patching a copy of the view.
+            log.record_save(view.save(&*self.disk, me))?;
+            deltas = log.deltas.take().and_then(append);
+        }
         // Persist this node's own records before any task acts on them, so that a restart cannot revert them.
         if is_routing_only && is_large {
             log.deltas = deltas;
