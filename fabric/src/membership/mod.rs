@@ -18,6 +18,7 @@ mod core;
 mod health;
 mod identity;
 pub mod link;
+mod probe_backoff;
 mod quiet;
 mod round_trips;
 mod timing;

@@ -44,6 +44,8 @@ struct World {
     loss_rate: f64,
     /// Additional delay of each datagram.
     latency: Duration,
+    /// Further delay, which the transport has not measured.
+    queue_delay: Duration,
     /// By how much the transport overestimates round trips.
     rtt_error: Duration,
     /// The time at which an observer first declared a member down, keyed by (observer, member).
@@ -61,6 +63,7 @@ impl World {
             rng: StdRng::seed_from_u64(seed),
             loss_rate: 0.0,
             latency: Duration::ZERO,
+            queue_delay: Duration::ZERO,
             rtt_error: Duration::ZERO,
             deaths: BTreeMap::new(),
             by_id: (0..nodes).map(|n| (id(n), n)).collect(),
@@ -131,7 +134,7 @@ impl World {
             if !lost && self.hosts[to].partition == self.hosts[n].partition {
                 self.sequence += 1;
                 let arrival = self.now + self.latency + Duration::from_micros(self.rng.random_range(200..2_000));
-                self.queue.insert((arrival, self.sequence), (to, id(n), out.bytes));
+                self.queue.insert((arrival + self.queue_delay, self.sequence), (to, id(n), out.bytes));
             }
         }
         for change in self.hosts[n].core.take_changes() {
@@ -266,6 +269,21 @@ fn false_suspicion_in_a_large_cluster_is_refuted_with_few_datagrams() {
     let datagrams = extra_datagrams(&mut world, ms(6_000));
     assert!(world.hosts.iter().any(|host| host.core.counters().probes_failed > 0));
     assert!(world.all_alive() && world.deaths.is_empty() && datagrams <= 8, "{datagrams} datagrams");
+}
+
+#[test]
+fn late_responses_slow_down_probes_in_a_large_cluster_but_deaths_do_not() {
+    let mut world = World::preloaded(50, 7);
+    world.queue_delay = ms(200);
+    world.run(ms(5_000));
+    let datagrams = extra_datagrams(&mut world, ms(10_000));
+    assert!(world.deaths.is_empty() && datagrams <= 10, "{datagrams} datagrams");
+    world.queue_delay = Duration::ZERO;
+    world.run(ms(15_000));
+    (25..50).for_each(|n| world.kill(n));
+    let before = world.hosts[0].core.counters().probes;
+    world.run(10 * PROBE_PERIOD);
+    assert_eq!(world.hosts[0].core.counters().probes - before, 10);
 }
 
 fn is_full_run() -> bool {

@@ -11,12 +11,14 @@ use foca::{Codec, Header, Message, PostcardCodec, Timer as FocaTimer, TimerToken
 use super::{Core, Now, Timer};
 use crate::ids::NodeId;
 use crate::membership::identity::Identity;
+use crate::membership::probe_backoff::ProbeBackoff;
 use crate::membership::timing::GOSSIP_PERIOD;
 
 /// In a larger cluster, an unhealthy node repeats its updates less often. Deaths and joins are still gossiped at once.
 const SMALL_CLUSTER_MEMBERS_MAX: usize = 32;
-/// How long the gossip timer may run after an urgent update. Covers all retransmissions of that update.
-const URGENT_TIME: Duration = Duration::from_secs(2);
+/// How long the gossip timer runs after an urgent update. Each node sends a death about nine times, which misses one
+/// node in 8,000. Probes carry the remaining retransmissions.
+const URGENT_TIME: Duration = Duration::from_millis(150);
 
 #[derive(Debug, Default)]
 pub(super) struct IdleTimers {
@@ -24,6 +26,7 @@ pub(super) struct IdleTimers {
     suspended_gossip: Option<TimerToken>,
     urgent_until: Duration,
     probe: Option<Probe>,
+    backoff: ProbeBackoff,
 }
 
 impl IdleTimers {
@@ -36,6 +39,8 @@ impl IdleTimers {
 struct Probe {
     node: NodeId,
     started_at: Duration,
+    /// When the probe would be retried without backoff.
+    late_at: Duration,
     /// The key of the timer that retries the probe.
     retry: (Duration, u64),
 }
@@ -47,6 +52,12 @@ impl Core {
     }
 
     pub(super) fn schedule_foca_timer(&mut self, now: Now, mut after: Duration, timer: FocaTimer<Identity>) {
+        let late_at = now.elapsed + after;
+        if matches!(timer, FocaTimer::ProbeRandomMember(_) | FocaTimer::SendIndirectProbe { .. })
+            && self.members.len() > SMALL_CLUSTER_MEMBERS_MAX
+        {
+            after *= self.idle_timers.backoff.factor();
+        }
         let probed = match &timer {
             FocaTimer::PeriodicGossip(token) if !self.needs_gossip_timer(now) => {
                 self.idle_timers.suspended_gossip = Some(*token);
@@ -62,7 +73,7 @@ impl Core {
         };
         let retry = self.schedule_timer(now.elapsed + after, Timer::Foca(timer));
         if let Some(node) = probed {
-            self.idle_timers.probe = Some(Probe { node, started_at: now.elapsed, retry });
+            self.idle_timers.probe = Some(Probe { node, started_at: now.elapsed, late_at, retry });
         }
     }
 
@@ -79,10 +90,12 @@ impl Core {
     /// was to an older ping, the probe is merely retried early.
     pub(super) fn finish_answered_probe(&mut self, now: Now, from: NodeId, datagram: &[u8]) {
         let header: Option<Header<Identity>> = PostcardCodec.decode_header(datagram).ok();
-        if !header.is_some_and(|header| matches!(header.message, Message::Ack(_))) {
-            return;
-        }
+        let Some(Header { message: Message::Ack(number), .. }) = header else { return };
         let probe = self.idle_timers.probe.filter(|probe| probe.node == from);
+        // Pings to suspects and anchors have the number zero.
+        if number != 0 {
+            self.idle_timers.backoff.record_response(probe.is_none_or(|probe| now.elapsed > probe.late_at));
+        }
         self.round_trips.record_probe(from, probe.map(|probe| now.elapsed.saturating_sub(probe.started_at)));
         // An overdue timer stays, because its delay counts against this node's health.
         if let Some(probe) = probe.filter(|probe| probe.retry.0 > now.elapsed)
