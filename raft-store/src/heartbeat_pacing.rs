@@ -20,7 +20,7 @@ pub(crate) struct IdleDetector {
 }
 
 impl IdleDetector {
-    /// `quorum_age` is the age of the last heartbeat that a majority acknowledged, if this node is a healthy leader.
+    /// `quorum_age` is the age of the last heartbeat that a majority acknowledged, if this node is the leader.
     pub(crate) fn is_idle(&mut self, now: Instant, last_index: u64, quorum_age: Option<Duration>) -> bool {
         let since = self.steady.filter(|(index, _)| *index == last_index).map_or(now, |(_, since)| since);
         let is_prompt = quorum_age.is_some_and(|age| age <= IDLE_HEARTBEAT + LATENESS_MAX);

@@ -109,7 +109,7 @@ pub(super) async fn control_ticks(inner: Weak<Inner>) {
             (metrics.committed_membership_config.clone(), metrics.last_log_index.unwrap_or(0))
         };
         let (is_leader, is_slow) = (state == ServerState::Leader, stretch > STRETCH_NONE);
-        let quorum_age = if is_leader && !is_slow { ledger.staleness() } else { None };
+        let quorum_age = if is_leader { ledger.staleness() } else { None };
         let was_idle = std::mem::replace(&mut is_idle, idle.is_idle(Instant::now(), last_index, quorum_age));
         if is_leader && (is_idle || was_idle || is_slow) {
             // Fails only if openraft has stopped, which `metrics.changed()` detects below.
