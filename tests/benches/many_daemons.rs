@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use smartnode_tests::Cluster;
 use smartnode_tests::report::{Goal, Row, Statistic, Summary};
+use smartnode_tests::{Cluster, poll};
 
 use crate::ProgressLog;
 use crate::idle::{IdleUsage, SAMPLE_WINDOW, SETTLE_TIME, pause, sample_nodes};
-use crate::nodes::{list_nodes, ms_since, until};
+use crate::nodes::{list_nodes, ms_since};
 
 const SMALL: usize = 10;
 const LARGE: usize = 100;
@@ -24,6 +24,11 @@ const GROUPS: [&str; 3] = ["spare", "follower", "leader"];
 
 /// The usage of each node, with its entry in [`GROUPS`].
 type Samples = Vec<(&'static str, IdleUsage)>;
+
+/// Polls slowly, because the daemons need nearly all of this host's CPU time.
+fn until<T>(what: &str, condition: impl FnMut() -> Option<T>) {
+    poll::until_every(Duration::from_millis(100), Duration::from_secs(30), condition, || what.to_owned());
+}
 
 /// All namespaces share the kernel's ARP table.
 fn check_arp_table() -> Result<()> {
