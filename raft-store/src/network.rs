@@ -33,6 +33,7 @@ use crate::codec::{
     AppendResponseV1, AppendV1, SnapshotMetaV1, SnapshotPartResponseV1, SnapshotPartV1, TransferLeaderRequestV1,
     TransferLeaderResponseV1, VoteRequestV1, VoteResponseV1, VoteV1,
 };
+use crate::heartbeat_pacing::StandbyHeartbeats;
 use crate::snapshot::CaKeys;
 use crate::state::State;
 use crate::store::{Raft, Shared, VoteFloorV1, encode_state};
@@ -68,12 +69,17 @@ impl Network {
 impl RaftNetworkFactory<TC> for Network {
     type Network = Client;
 
+    async fn new_heartbeat_client(&mut self, target: Member, address: &String) -> Client {
+        Client { heartbeats: Some(StandbyHeartbeats::default()), ..self.new_client(target, address).await }
+    }
+
     async fn new_client(&mut self, target: Member, address: &String) -> Client {
         let (rpc, pace, shared) = (self.rpc.clone(), self.pace.clone(), self.shared.clone());
         Client {
             me: self.me,
             target: target.0,
             is_marked_witness: address == witness::ADDRESS_MARKER,
+            heartbeats: None,
             rpc,
             pace,
             shared,
@@ -85,12 +91,21 @@ pub(crate) struct Client {
     me: NodeId,
     target: NodeId,
     is_marked_witness: bool,
+    /// Set if this client sends only heartbeats.
+    heartbeats: Option<StandbyHeartbeats>,
     rpc: Arc<dyn Rpc>,
     pace: Arc<PacedClock>,
     shared: Arc<Shared>,
 }
 
 impl Client {
+    fn skips_heartbeat(&mut self) -> bool {
+        let Some(heartbeats) = &mut self.heartbeats else { return false };
+        let machine = self.shared.read();
+        let is_standby = machine.membership.membership().learner_ids().any(|member| member.0 == self.target);
+        is_standby && !heartbeats.is_due(Instant::now(), machine.applied_index())
+    }
+
     /// Whether the peer is a witness, which must not receive plaintext entries. The Raft membership marks witnesses,
     /// but a witness elected leader could remove its own mark, so this also checks the node's role in the state.
     fn target_is_witness(&self) -> bool {
@@ -245,8 +260,13 @@ impl RaftNetworkV2<TC> for Client {
     where
         S: Stream<Item = AppendEntriesRequest<TC>> + OptionalSend + Unpin + 'static,
     {
-        let (forwarders, applied) = (self.shared.forwarders.clone(), self.shared.applied.subscribe());
-        let paced = append_pacing::pace(Box::pin(input), self.target, forwarders, applied);
+        if self.skips_heartbeat() {
+            // To openraft, the heartbeat was lost.
+            let responses: BoxStream<'s, _> = Box::pin(futures_util::stream::empty());
+            return Box::pin(std::future::ready(Ok(responses)));
+        }
+        let (pacing, applied) = (self.shared.pacing.clone(), self.shared.applied.subscribe());
+        let paced = append_pacing::pace(Box::pin(input), self.target, pacing, applied);
         stream_append_sequential::<TC, _, _>(self, paced, option)
     }
 

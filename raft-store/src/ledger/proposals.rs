@@ -65,6 +65,7 @@ impl Proposals {
 
     async fn propose(self, raft: Raft, shared: Arc<Shared>) {
         run_ready_tasks().await;
+        let mut turn = shared.pacing.wait_for_turn().await;
         let batch = std::mem::take(&mut *self.batch());
         let proposals: Vec<Proposal> = batch.iter().map(|(write, _)| write.proposal.clone()).collect();
         let results = raft.client_write_many(proposals).await.unwrap_or_else(|error| {
@@ -91,6 +92,7 @@ impl Proposals {
                 // Only a redirect proves that the entry was not appended.
                 _ => Err(AttemptError::OutcomeUnknown),
             };
+            drop(turn.take());
             // The caller may have stopped waiting.
             let _ = reply.send(attempt);
         }

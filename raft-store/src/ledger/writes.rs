@@ -453,8 +453,7 @@ pub(super) async fn forward_loop(inner: Weak<Inner>, mut queue: mpsc::Receiver<P
         let Some(ledger) = inner.upgrade() else { return };
         let permits = ledger.forward_permits.clone();
         while !waiting.is_empty() {
-            let Ok(permit) = permits.clone().acquire_many_owned(1 << (crate::append_pacing::knob() >> 4 & 3)).await else { return };
-            if crate::append_pacing::knob() & 8 != 0 { tokio::task::yield_now().await; }
+            let Ok(permit) = permits.clone().acquire_owned().await else { return };
             run_ready_tasks().await;
             // Writes that arrived while waiting for a permit join this batch.
             while waiting.len() < FORWARD_BATCH_MAX

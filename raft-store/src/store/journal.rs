@@ -310,7 +310,7 @@ fn seal_frame(tag: &[u8; TAG_BYTES], frame: &[u8]) -> Vec<u8> {
         sector[TAG_BYTES..][..sum.len()].copy_from_slice(&sum);
         sector
     };
-    frame.chunks(PAYLOAD_BYTES).enumerate().flat_map(sector).collect()
+    frame.chunks(PAYLOAD_BYTES).enumerate().map(sector).collect::<Vec<_>>().into_flattened()
 }
 
 /// The checksum of a sector, excluding its checksum field.
