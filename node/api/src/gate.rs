@@ -277,7 +277,10 @@ impl Gate {
                 })?
             }
         };
-        request.extensions_mut().insert(credential);
+        // No other handler needs the secret itself.
+        if request.uri().path().starts_with(SESSION_PATH) {
+            request.extensions_mut().insert(credential);
+        }
         Ok(Caller { session, ..caller })
     }
 
