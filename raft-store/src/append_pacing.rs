@@ -142,7 +142,8 @@ mod tests {
             entries: (1..=size).map(|index| Entry { log_id: log_id(1, index), payload: EntryPayload::Blank }).collect(),
         };
         let appends = stream::iter(sizes.to_vec()).map(append).chain(stream::pending()).boxed();
-        let mut paced = pace(appends, FOLLOWER, pacing, watch::channel(applied).1);
+        let (_sender, applied) = watch::channel(applied);
+        let mut paced = pace(appends, FOLLOWER, pacing, applied);
         let (started, mut sent) = (Instant::now(), Vec::new());
         while let Ok(Some(append)) = timeout(LOAD_MAX, paced.next()).await {
             sent.push((append.entries.len(), started.elapsed().as_millis()));
