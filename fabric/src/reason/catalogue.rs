@@ -138,7 +138,6 @@ catalogue! {
     AlertBatchSize "invalid alert batch: expected 1-{0} alerts"
     AlertKeyTooLong "the alert key is too long"
     AlertAlreadyRecorded "another leader has already recorded this alert change"
-    AlertsNotInLedger "the ledger does not record alerts at this feature level"
     AlertLimit "the cluster has reached its limit of {0} active alerts"
     IdempotencyKeyReused "this Idempotency-Key was used for another request"
     UseNewIdempotencyKey "send a new key with each new request"

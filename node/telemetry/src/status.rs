@@ -71,7 +71,7 @@ fn status_view(telemetry: &Telemetry) -> StatusView {
     let alive = |node| matches!(liveness(cluster, node).0, Liveness::Alive | Liveness::Suspect);
     let (ids, machines, unplaced, feature_level, epoch) = cluster.ledger().read(|state| {
         let ids: Vec<_> = state.nodes.keys().copied().collect();
-        let unplaced = state.unplaced().count() as u32;
+        let unplaced = state.unplaced_count() as u32;
         (ids, state.machines.len() as u32, unplaced, state.settings.feature_level, state.settings.epoch)
     });
     let mut nodes = [0; 3];

@@ -1,5 +1,5 @@
 //! Open alerts below feature level 5, where the ledger records them so that a new leader does not raise one twice.
-//! From that level on they are in the telemetry store (see [`super::sinks`]).
+//! From that level on they are in the telemetry store (see [`super::sinks`]), and a command only adds an audit entry.
 
 use fabric::model::Name;
 use fabric::reason;
@@ -54,9 +54,6 @@ pub(super) fn sole_tenant(request: &AlertCommand) -> Option<&Name> {
 
 impl State {
     pub(super) fn apply_alerts(&mut self, request: &AlertCommand) -> Result<Outcome, Refusal> {
-        if self.uses_sink_store() {
-            return Err(Refusal::new(codes::FEATURE_LEVEL, reason!(AlertsNotInLedger)));
-        }
         let updates = request.updates();
         if !(1..=ALERTS_PER_ENTRY_MAX).contains(&updates.len()) {
             let message = reason!(AlertBatchSize, ALERTS_PER_ENTRY_MAX);
@@ -68,6 +65,9 @@ impl State {
         {
             let name = truncate(&long.key.name, KEY_PART_BYTES_MAX);
             return Err(Refusal::new(codes::INVALID, reason!(AlertKeyTooLong)).field("name", name));
+        }
+        if self.uses_sink_store() {
+            return Ok(Outcome::Done { revision: self.revision() });
         }
         let is_raise = matches!(request, AlertCommand::Raise(_));
         let is_change = |update: &&AlertUpdate| {

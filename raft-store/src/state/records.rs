@@ -65,6 +65,9 @@ pub struct SettingsExtension {
     /// Set from the upgrade to feature level 5 until the audit entries that sinks need are in the telemetry store.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_sink_backlog: bool,
+    /// The index of the last audit entry about an alert before feature level 5.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_ledger_alert: Option<u64>,
     /// `None` disables DNS-01 challenges.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub acme_dns: Option<Box<super::AcmeDns>>,

@@ -8,11 +8,16 @@ use std::sync::Arc;
 
 use fabric::model::{Name, UsageRecord};
 
-use super::{PolicyRecord, State};
+use super::{AuditEntry, PolicyRecord, State};
 use crate::command::PolicyKind;
+use crate::epochs::epoch_of;
 
 /// The feature level from which alerts and the progress of sinks are stored outside the ledger.
 pub const SINK_STORE_LEVEL: u32 = 5;
+
+fn is_alert(entry: &AuditEntry) -> bool {
+    matches!(entry.verb.as_str(), "begin-trouble" | "end-trouble")
+}
 
 impl State {
     pub fn uses_sink_store(&self) -> bool {
@@ -31,6 +36,16 @@ impl State {
         sink.key.tenant.as_ref().is_none_or(is_payer)
     }
 
+    /// Whether an audit entry repeats an alert event of the store, and so must not produce a second event.
+    pub fn is_copy_of_alert(&self, entry: &AuditEntry) -> bool {
+        is_alert(entry) && self.uses_sink_store() && Some(entry.index) > self.settings.extension.last_ledger_alert
+    }
+
+    /// The cluster epoch in which the entry at `index` was written.
+    pub fn epoch_at(&self, index: u64) -> u64 {
+        self.settings.epoch.saturating_sub(epoch_of(self.settings.index).saturating_sub(epoch_of(index)))
+    }
+
     pub(super) fn retains_audit_for_sinks(&self) -> bool {
         !self.uses_sink_store() || self.settings.extension.has_sink_backlog
     }
@@ -40,6 +55,8 @@ impl State {
         if !self.uses_sink_store() && level >= SINK_STORE_LEVEL {
             let has_sinks = self.policies_of(PolicyKind::Sink).next().is_some();
             self.settings.extension.has_sink_backlog = has_sinks;
+            let last_alert = self.audit.iter().rev().find(|entry| is_alert(entry)).map(|entry| entry.index);
+            self.settings.extension.last_ledger_alert = last_alert;
         }
     }
 

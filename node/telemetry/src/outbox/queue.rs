@@ -31,7 +31,7 @@ impl ItemIdV1 {
 pub(crate) struct QueueCursorV1(Vec<ItemIdV1>);
 pub(crate) type QueueCursor = QueueCursorV1;
 
-records!(QueueCursorV1 = (825, 1));
+records!(QueueCursorV1 = (846, 1));
 
 impl QueueCursorV1 {
     fn find(&self, writer: u64) -> Result<usize, usize> {

@@ -63,8 +63,19 @@ fn ledger_holds_no_delivery_state_at_level_5() {
     let mut world = world(SINK_STORE_LEVEL);
     let before = sink(&world).clone();
     report_failure(&mut world, 99);
-    assert_eq!(world.err(alert_command("db", true)), codes::FEATURE_LEVEL);
+    world.ok(alert_command("db", true));
     overfill_audit(&mut world);
     assert_eq!((sink(&world), world.state.audit.len()), (&before, AUDIT_ENTRIES_MAX));
     assert!(!world.state.needs_sink_handover());
+}
+
+#[test]
+fn alerts_stay_in_the_audit_log_but_produce_events_only_below_level_5() {
+    let mut world = world(SINK_STORE_LEVEL - 1);
+    world.ok(alert_command("db", true));
+    world.ok(Command::SetFeatureLevel { level: SINK_STORE_LEVEL });
+    world.ok(alert_command("db", true));
+    let entries: Vec<_> = world.state.audit.iter().filter(|entry| entry.verb == "begin-trouble").collect();
+    assert_eq!(entries[0].result, entries[1].result);
+    assert!(!world.state.is_copy_of_alert(entries[0]) && world.state.is_copy_of_alert(entries[1]));
 }
