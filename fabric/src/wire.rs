@@ -198,9 +198,18 @@ where
             want_version: T::VERSION,
         });
     }
-    let mut aligned = AlignedVec::<16>::with_capacity(body.len());
-    aligned.extend_from_slice(body);
-    rkyv::from_bytes::<T, rancor::Error>(&aligned).map_err(|_| WireError::Body)
+    let mut buffer = AlignedVec::<16>::new();
+    rkyv::from_bytes::<T, rancor::Error>(aligned(body, &mut buffer)).map_err(|_| WireError::Body)
+}
+
+/// Copies `body` only if rkyv cannot read it in place. A frame that starts its allocation is usually aligned.
+fn aligned<'a>(body: &'a [u8], buffer: &'a mut AlignedVec<16>) -> &'a [u8] {
+    if body.as_ptr().addr().is_multiple_of(16) {
+        return body;
+    }
+    buffer.reserve_exact(body.len());
+    buffer.extend_from_slice(body);
+    buffer.as_slice()
 }
 
 #[cfg(test)]
@@ -222,6 +231,14 @@ mod tests {
     #[test]
     fn frame_round_trips() {
         assert_eq!(decode::<SampleV1>(&encode(&sample())), Ok(sample()));
+    }
+
+    #[test]
+    fn frame_decodes_at_any_alignment() {
+        for offset in 0..16 {
+            let padded = [vec![0; offset], encode(&sample())].concat();
+            assert_eq!(decode::<SampleV1>(&padded[offset..]), Ok(sample()));
+        }
     }
 
     #[test]

@@ -11,6 +11,7 @@ mod ingress;
 mod ingress_table;
 mod networks;
 mod overlay;
+mod port_cursor;
 mod ports;
 mod saved;
 mod services;
@@ -38,6 +39,7 @@ pub(crate) use ingress_table::{IngressDelta, IngressTable};
 pub(crate) use networks::DELTA_LEVEL;
 pub use networks::{Neighbour, NeighbourV1, NetworkExtras, NetworkExtrasV1, NetworkView};
 pub use overlay::{NetworkUpdate, OverlayCursor, OverlayUpdate};
+pub use port_cursor::PortCursor;
 pub(crate) use ports::port_owners;
 use ports::{IngressListenersV1, PORT_OWNERS_LEVEL};
 pub use ports::{PortOwner, PortOwnerV1};
@@ -96,6 +98,17 @@ pub(crate) fn published_ports(state: &State) -> Vec<PublishedPort> {
         published_port(state, machine, machine.spec.ports().find(is_match)?)
     });
     ports.collect()
+}
+
+/// The entries of [`published_ports`] with this host port.
+pub(crate) fn published_at(state: &State, host_port: u16) -> Vec<PublishedPort> {
+    let mut published = Vec::new();
+    for machine in state.machines_publishing(host_port) {
+        for port in machine.spec.ports().filter(|(_, port)| port.host_port == host_port) {
+            published.extend(published_port(state, machine, port));
+        }
+    }
+    published
 }
 
 fn published_port(state: &State, machine: &MachineRecord, (kind, port): (PortKind, Publish)) -> Option<PublishedPort> {
@@ -208,7 +221,7 @@ records!(
 
 impl FeedView {
     /// Builds a node's view from a state that has applied the log up to `at`.
-    pub(crate) fn from_state(state: &State, node: NodeId, at: (u64, u64), members: Vec<LedgerMember>) -> Self {
+    pub fn from_state(state: &State, node: NodeId, at: (u64, u64), members: Vec<LedgerMember>) -> Self {
         let vnis = networks_for_node(state, node);
         FeedView {
             machines: machines_for_node(state, node).cloned().collect(),

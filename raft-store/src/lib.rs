@@ -19,6 +19,7 @@ mod append_pacing;
 pub mod audit_text;
 mod codec;
 pub mod command;
+mod epochs;
 pub mod feed;
 mod heartbeat_pacing;
 pub mod lease;

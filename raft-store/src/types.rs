@@ -15,6 +15,8 @@ use openraft::impls::leader_id_std;
 use crate::adaptive_timeouts::clock::PacedRuntime;
 use crate::command::Outcome;
 
+pub(crate) use crate::epochs::{epoch_of, next_epoch_start};
+
 /// A node, as openraft identifies it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub(crate) struct Member(pub(crate) NodeId);
@@ -90,20 +92,6 @@ impl SnapshotData {
         }
         fabric::ids::Digest(*hasher.finalize().as_bytes())
     }
-}
-
-/// Each quorum recovery starts a new cluster epoch, whose terms and indexes begin at a multiple of this. The previous
-/// epoch cannot have reached that value, so Raft treats all of its entries as older and replaces them.
-const EPOCH_STEP: u64 = 1_000_000_000;
-
-/// The epoch to which a term belongs.
-pub(crate) fn epoch_of(term: u64) -> u64 {
-    term / EPOCH_STEP + 1
-}
-
-/// Given a term or index, returns the first one of the next epoch.
-pub(crate) fn next_epoch_start(number: u64) -> u64 {
-    (number / EPOCH_STEP + 1) * EPOCH_STEP
 }
 
 /// Whether `last_term`, the term of a candidate's last log entry, is in the same epoch as `term`. Without this check,

@@ -246,6 +246,8 @@ impl FromRequestParts<ApiState> for Query {
             labels,
             state: params.raw_value("state").map(parse_state).transpose()?,
             node: params.raw_value("node").map(str::to_owned),
+            omits_members: !params.flag("members", true)?,
+            omits_steady: !params.flag("steady", true)?,
         })
     }
 }

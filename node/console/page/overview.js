@@ -39,9 +39,10 @@ function risks({ tolerance, voters }, all) {
 
 function underWay() {
   const isRunning = (op) => op.state === 'running', task = (name, value) => h('div.line', h('strong', name), h('span.end', value));
-  const operations = (items('v1/operations') || []).filter(isRunning), updates = (items(T('services')) || []).filter((s) => serviceState(s)[0] === 'busy');
+  const changing = T('services?steady=false');
+  const operations = (items('v1/operations') || []).filter(isRunning), updates = (items(changing) || []).filter((s) => serviceState(s)[0] === 'busy');
   if (operations.length) items('v1/operations', 1e3);
-  if (updates.length) items(T('services'), 2e3);
+  if (updates.length) items(changing, 2e3);
   const replaced = (s) => s.machines.filter((m) => m.ready && m.template === s.template).length;
   return operations.length + updates.length > 0 && section('In progress', null,
     updates.slice(0, 10).map((s) => link(['services', s.name], task(`${s.name}: ${serviceState(s)[1]}`, `${replaced(s)}/${s.wanted}`), progress(replaced(s) / (s.wanted || 1), s.name))),

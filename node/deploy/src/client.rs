@@ -143,7 +143,9 @@ impl DeployJob<'_> {
     /// Lists all resources of a kind, optionally filtered by label.
     pub(crate) async fn list<T: Resource>(&self, label: Option<&str>) -> Result<Vec<T>> {
         let label = label.map(|label| format!("&label={}", encode_segment(label))).unwrap_or_default();
-        let first = format!("{}?limit={API_LIST_MAX}{label}", self.list_path(T::KIND));
+        // No deployment reads a network's members, which may be all of the tenant's machines.
+        let members = if matches!(T::KIND, Kind::Network) { "&members=false" } else { "" };
+        let first = format!("{}?limit={API_LIST_MAX}{label}{members}", self.list_path(T::KIND));
         let (mut items, mut path) = (Vec::new(), first.clone());
         loop {
             let page: List<T> = self.get(&path).await?;

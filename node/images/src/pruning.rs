@@ -190,7 +190,7 @@ pub(crate) async fn run(service: Arc<ImageService>) {
         }
         let (before, now_ms) = (std::mem::take(&mut unused_since), started.elapsed().as_millis() as u64);
         for tenant in state.tenants.keys() {
-            if !state.images_of(tenant).any(|image| image.source.pulled) {
+            if !state.images_of(tenant).any(|image| image.source.pulled && !state.is_image_of_machine(image)) {
                 continue;
             }
             if has_changed {

@@ -58,7 +58,7 @@ pub(crate) struct Agenda {
 impl Agenda {
     /// The services to visit, including deleted ones. The caller must [`Agenda::schedule`] each of them.
     pub(crate) fn due(&mut self, state: &State, pass: &Pass) -> BTreeSet<ServiceKey> {
-        let (before, last) = std::mem::replace(&mut *self.previous, (state.clone(), pass.clone()));
+        let (before, last) = std::mem::replace(&mut *self.previous, (state.baseline(), pass.clone()));
         let mut due = BTreeSet::new();
         due.extend(state.members_changed_since(&before).services);
         if last.controllers != pass.controllers {

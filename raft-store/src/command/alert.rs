@@ -1,4 +1,4 @@
-//! Alert commands. Below feature level 5, the leader records in the ledger when each alert is raised and resolved.
+//! Alert commands. The leader records in the audit log when each alert is raised and resolved.
 
 use fabric::model::Name;
 use rkyv::{Archive, Deserialize, Serialize};

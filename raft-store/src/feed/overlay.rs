@@ -6,7 +6,7 @@ use fabric::compact::CompactSort;
 use fabric::ids::NodeId;
 use fabric::model::{NetworkRecord, Vni};
 
-use super::{Checkpoint, FeedView, Neighbour, NetworkService, NetworkView, ViewChange, networks, ports};
+use super::{Checkpoint, FeedView, Neighbour, NetworkService, NetworkView, ViewChange, ViewDelta, networks, ports};
 use crate::state::{ChangedMembers, State};
 
 /// The position of one reader. See [`crate::ledger::Ledger::overlay_update`].
@@ -48,16 +48,15 @@ impl OverlayCursor {
             return None;
         }
         let changed = self.state.as_ref().map(|before| state.members_changed_since(before));
-        let mut view = if ports_revision.is_some() && ports_revision == self.ports_revision {
-            copy_ports(&self.view)
+        let mut view = copy_ports(&self.view);
+        if let Some((before, changed)) = self.state.as_ref().zip(changed.as_ref()) {
+            ViewDelta::update_ports(&mut view, before, &state, &changed.machines);
         } else {
-            FeedView {
-                published_ports: super::published_ports(&state),
-                port_owners: ports::port_owners(&state),
-                ingress_listeners: ports::ingress_listeners(&state),
-                ..FeedView::default()
-            }
-        };
+            (view.published_ports, view.port_owners) = (super::published_ports(&state), ports::port_owners(&state));
+        }
+        if ports_revision.is_none() || ports_revision != self.ports_revision {
+            view.ingress_listeners = ports::ingress_listeners(&state);
+        }
         (view.at, view.members, view.node) = (at, members, state.nodes.get(&node).cloned());
         let mut vnis: Vec<Vni> = networks::vpn_networks(&state, node).collect();
         for machine in state.machines_on(node).chain(state.machines_reserved_on(node)) {

@@ -49,9 +49,11 @@ pub(super) fn owners_of(state: &State, machines: &mut dyn Iterator<Item = &Machi
             owners.insert(at, PortOwner { tenant: tenant.clone(), root, is_restricted, connections, machines: vec![] });
             at
         });
-        if let Err(position) = owners[at].machines.binary_search(&machine.id) {
-            owners[at].machines.insert(position, machine.id);
-        }
+        owners[at].machines.push(machine.id);
+    }
+    for owner in &mut owners {
+        owner.machines.compact_sort();
+        owner.machines.dedup();
     }
     owners
 }

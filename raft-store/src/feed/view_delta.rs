@@ -102,7 +102,10 @@ impl ViewDelta {
             delta.diff_networks(old, new, changes, node);
         }
         if changes.contains(Topic::Ports) || changes.affects_bounds {
-            delta.diff_ports(old, new, changes);
+            delta.diff_ports(old, new, &changes.machines, changes.affects_bounds);
+            (delta.removed.ingress_listeners, delta.added.ingress_listeners) =
+                (ingress_listeners(old), ingress_listeners(new));
+            reduce(&mut delta.removed.ingress_listeners, &mut delta.added.ingress_listeners, &Ord::cmp);
         }
         let empty = FeedView::default();
         let is_same_group = base.members == head.members && base.witnesses == head.witnesses;
@@ -147,16 +150,27 @@ impl ViewDelta {
         self.removed.networks.extend(left.map(|network| NetworkView::empty(network.clone())));
     }
 
-    fn diff_ports(&mut self, old: &State, new: &State, changes: &Changes) {
+    /// Advances a view's published ports and their owners from `old` to `new`, in which the `changed` machines differ.
+    /// Returns whether the view changed.
+    pub(super) fn update_ports(view: &mut FeedView, old: &State, new: &State, changed: &[MachineId]) -> bool {
+        let mut delta = ViewDelta::default();
+        delta.diff_ports(old, new, changed, old.tenant_policies != new.tenant_policies);
+        let ViewDelta { removed, added } = delta;
+        let has_changed = [&removed, &added].iter().any(|it| it.published_ports.len() + it.port_owners.len() > 0);
+        patch(&mut view.published_ports, 0, &removed.published_ports, added.published_ports, &port_order);
+        patch_owners(&mut view.port_owners, &removed.port_owners, added.port_owners);
+        has_changed
+    }
+
+    fn diff_ports(&mut self, old: &State, new: &State, changed: &[MachineId], affects_bounds: bool) {
         let ViewDelta { removed, added } = self;
         for (side, state) in [(&mut *removed, old), (&mut *added, new)] {
-            let publishers = || changes.machines_of(state).filter(|it| it.spec.ports().next().is_some());
+            let machines = changed.iter().filter_map(|id| state.machines.get(id));
+            let publishers = || machines.clone().filter(|it| it.spec.ports().next().is_some());
             let ports =
                 publishers().flat_map(|it| it.spec.ports().filter_map(move |port| published_port(state, it, port)));
             patch(&mut side.published_ports, 0, &[], ports.collect(), &port_order);
-            side.port_owners =
-                if changes.affects_bounds { port_owners(state) } else { owners_of(state, &mut publishers()) };
-            side.ingress_listeners = ingress_listeners(state);
+            side.port_owners = if affects_bounds { port_owners(state) } else { owners_of(state, &mut publishers()) };
         }
         reduce(&mut removed.published_ports, &mut added.published_ports, &port_order);
         added.port_owners.retain_mut(|owner| {
@@ -165,7 +179,6 @@ impl ViewDelta {
             reduce(&mut before.machines, &mut owner.machines, &MachineId::cmp) || before != owner
         });
         removed.port_owners.retain(|owner| !owner.machines.is_empty());
-        reduce(&mut removed.ingress_listeners, &mut added.ingress_listeners, &Ord::cmp);
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {

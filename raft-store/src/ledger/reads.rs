@@ -118,12 +118,12 @@ impl Inner {
     }
 
     async fn wait_visible(&self, index: u64, deadline: Instant) -> Result<(), LedgerError> {
-        if self.shared.is_worker()
-            || (self.raft_role() == LedgerRole::Spare && self.shared.read().applied_index() < index)
-        {
+        let is_behind = self.shared.read().applied_index() < index;
+        if self.shared.is_worker() || (is_behind && self.raft_role() == LedgerRole::Spare) {
+            // Boxed, because every write would otherwise allocate and copy these large futures.
             match self.role {
-                Role::Worker | Role::Witness => self.wait_for_view(index, deadline).await?,
-                Role::Voter => self.refresh(Duration::MAX, index).await?,
+                Role::Worker | Role::Witness => Box::pin(self.wait_for_view(index, deadline)).await?,
+                Role::Voter => Box::pin(self.refresh(Duration::MAX, index)).await?,
             }
         } else {
             self.wait_applied(index, deadline).await?;

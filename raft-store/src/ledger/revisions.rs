@@ -4,7 +4,7 @@
 use std::sync::{Arc, PoisonError};
 
 use super::{Inner, Ledger};
-use crate::feed::{OverlayCursor, OverlayUpdate};
+use crate::feed::{OverlayCursor, OverlayUpdate, PortCursor};
 use crate::state::{ImageUse, State, Topic};
 use crate::store::{Origin, Watcher};
 
@@ -40,6 +40,17 @@ impl Ledger {
     /// The references to images in [`Ledger::read`], sorted by digest.
     pub fn image_uses(&self) -> Vec<ImageUse> {
         self.inner.shared.revisions.image_uses(self.inner.record_feed())
+    }
+
+    /// Brings `cursor` up to date. Returns whether the published ports or their owners changed.
+    pub fn update_ports(&self, cursor: &mut PortCursor) -> bool {
+        let revision = self.revision(&[Topic::Ports]);
+        if self.inner.reads_view() {
+            return cursor.feed_revision.replace(revision) != Some(revision)
+                && cursor.replace(self.published_ports(), self.port_owners());
+        }
+        let state = self.inner.shared.read().state.baseline();
+        cursor.read_state(state)
     }
 
     /// Returns the changes to this node's networks since the previous call with `cursor`. `None` if no entry is new.

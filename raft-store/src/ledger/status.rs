@@ -224,10 +224,10 @@ impl Inner {
     /// This node's role in the Raft membership. A node without recent leader contact counts as a non-member (`Spare`),
     /// since it may have missed its own removal.
     pub(super) fn raft_role(&self) -> LedgerRole {
-        let metrics = self.server_metrics();
         if self.is_leader() {
             return LedgerRole::Leader;
         }
+        let metrics = self.server_metrics();
         let has_leader = self.contact().at.is_some_and(|at| at.elapsed() < PARTITIONED_AFTER);
         let membership = metrics.membership_config.membership();
         if self.halt_reason().is_some()

@@ -191,8 +191,8 @@ impl Inner {
         let needs_correction = self.cluster_clock().adjust(time_ms, offset_ms, now);
         if needs_correction {
             let command = Command::Setting(Box::new(SettingCommand::CorrectTime { time_ms }));
-            let envelope = Envelope { actor: Actor::system(self.me), idempotency: None, at_ms: 0, command };
-            self.propose(envelope, Instant::now() + LEADER_INTERVAL).await.ok()?;
+            let mut envelope = Envelope { actor: Actor::system(self.me), idempotency: None, at_ms: 0, command };
+            self.propose(&mut envelope, Instant::now() + LEADER_INTERVAL).await.ok()?;
             tracing::warn!(from_ms = current_ms, to_ms = time_ms, "corrected cluster time to match the voters' clocks");
         }
         Some(())

@@ -202,7 +202,11 @@ impl Inner {
 
     /// The node to which writes are sent.
     pub(super) fn leader_target(&self) -> Option<NodeId> {
+        // A node that has left the Raft group keeps its last leader, which may have left too and have no hint.
+        let is_member =
+            |node: &NodeId| self.raft_role() != super::LedgerRole::Spare || self.other_members().contains(node);
         let current = self.server_metrics().current_leader.map(|leader| leader.0);
+        let current = current.filter(is_member);
         let hint = self.contact().hint;
         let is_usable = |node: &NodeId| *node != self.me && !self.is_witness(*node);
         hint.or(current.filter(is_usable)).or_else(|| {

@@ -149,13 +149,12 @@ impl State {
     }
 
     pub(crate) fn push_idempotency_record(&mut self, record: IdempotencyRecord) {
-        if self.idempotency.contains_key(&record.key) {
+        let record = Arc::new(record);
+        if self.idempotency.insert(record.key, record.clone()).is_some() {
             // Replace an expired record that has not been evicted yet. This is rare, so a linear search is fine.
             self.idempotency_order.retain(|other| other.key != record.key);
         }
-        let record = Arc::new(record);
-        self.idempotency_order.push_back(record.clone());
-        self.idempotency.insert(record.key, record);
+        self.idempotency_order.push_back(record);
     }
 
     fn evict_idempotency_records(&mut self) {

@@ -81,7 +81,7 @@ impl ChangedMembers {
 
 impl State {
     /// A clone for later comparisons. Omits the audit and idempotency records, which each write would have to copy.
-    pub(crate) fn baseline(&self) -> State {
+    pub fn baseline(&self) -> State {
         State { index: self.index.clone(), ..self.clone_tables() }
     }
 

@@ -55,7 +55,10 @@ impl ImageUses {
                 (_, false) => has_changed |= self.0.remove(&key).is_some(),
             }
         };
-        for (machine, is_new) in after.machines.changes_since(&before.machines).flat_map(new_then_old) {
+        let machines = after.machines.changes_since(&before.machines).filter(|(old, new)| {
+            old.zip(*new).is_none_or(|(old, new)| old.image != new.image || old.tenant != new.tenant)
+        });
+        for (machine, is_new) in machines.flat_map(new_then_old) {
             count(machine.image, &machine.tenant, ImageUser::Machine, is_new);
         }
         for (service, is_new) in changed_records(&before.services, &after.services).flat_map(new_then_old) {

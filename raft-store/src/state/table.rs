@@ -56,7 +56,7 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
     }
 
     /// Returns the record's `Arc` without copying the record.
-    pub(crate) fn get_shared(&self, key: &K) -> Option<Arc<V>> {
+    pub fn get_shared(&self, key: &K) -> Option<Arc<V>> {
         self.0.get(key).cloned()
     }
 

@@ -200,6 +200,15 @@ impl State {
                 || binds_operators
                 || !self.tenant_policies.is_empty()
                 || !self.domains.is_empty());
+        // These commands change one known record, so the tables need not be cloned and compared.
+        if !may_fail
+            && let Command::UpdateLabels { machine, .. } | Command::SetMachineFirewall { machine, .. } = command
+        {
+            let old = self.machines.get(machine).map(machine_tally);
+            let result = self.execute(entry, command, actor);
+            self.recount_machine(machine, old.unwrap_or_default());
+            return result;
+        }
         // The index is only needed for a rollback. Avoid cloning it otherwise, because every change to a shared index
         // copies part of it.
         let before = if may_fail { self.clone() } else { self.clone_tables() };
@@ -215,6 +224,16 @@ impl State {
             self.record_requester(command, token_tenant);
         }
         result
+    }
+
+    fn recount_machine(&mut self, id: &fabric::ids::MachineId, old: Tally) {
+        let Some(machine) = self.machines.get(id) else { return };
+        let new = machine_tally(machine);
+        if new != old {
+            let lineage = self.self_and_ancestors(&machine.tenant);
+            self.adjust_tallies(lineage.clone(), old, Tally::minus);
+            self.adjust_tallies(lineage, new, Tally::plus);
+        }
     }
 
     /// Whether limits apply to a command. A node's certificate request is limited only if it adds a record, so that a

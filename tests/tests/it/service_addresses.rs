@@ -54,6 +54,10 @@ fn service_address_stays_valid_while_machines_are_replaced() {
         created["machines"].as_array().into_iter().flatten().filter_map(|machine| machine["node"].as_str()).collect();
     assert_eq!(nodes, BTreeSet::from(["n1", "n2"]), "{created}");
     let vip = created["addresses"][0]["addresses"][0].as_str().unwrap_or_else(|| panic!("{created}"));
+    for (query, has_members) in [("", true), ("?members=false", false)] {
+        let networks = cluster.get(0, &format!("/v1/tenants/default/networks{query}")).unwrap();
+        assert_eq!(networks.to_string().contains("web-1"), has_members, "{networks}");
+    }
     let only_vip = BTreeSet::from([vip.to_owned()]);
     for name in ["web", "web.default.internal", "shop"] {
         poll::until("the names resolve to the service address", || {

@@ -55,6 +55,10 @@ fn projects_stop_and_start_in_order_and_keep_their_disks() {
     assert_eq!(steps(outside("projects start shop")), "db started, web started");
     outside("exec my_shop ls /kept").ok();
     inside("stop web --wait").ok();
+    let list = |path: &str| cluster.get(0, &format!("/v1/tenants/default/{path}")).unwrap()["items"].clone();
+    poll::until("the steady service is skipped", || {
+        (list("services?steady=false")[0]["name"] == "shop-web").then_some(())
+    });
     inside("up").expect(0, &["service shop-web started"]);
     outside("exec shop-web ls /kept").ok();
 

@@ -35,7 +35,7 @@ impl Agent {
 
     /// Like `Requests::written_record`, with the machine's current status.
     pub async fn view_after_write(&self, outcome: &Outcome, fallback: MachineRecord) -> MachineView {
-        self.observed_view(self.requests.written_record(outcome, fallback)).await
+        self.observed_view(self.requests.written_record(outcome, &fallback)).await
     }
 
     /// Schedules the machine right away, without waiting for the rescheduler. The rescheduler takes over if this node
@@ -159,13 +159,13 @@ impl MachineBackend for Agent {
     }
 
     async fn update_labels(&self, write: &Write, tenant: &Name, name: &Name, labels: Labels) -> Result<MachineView> {
-        let record = self.requests.write_target(write, tenant, name)?;
+        let record = self.requests.shared_write_target(write, tenant, name)?;
         let removed = record.spec.labels.keys().filter(|key| !labels.contains_key(*key)).cloned().collect();
         let patch = LabelPatch { set: labels, remove: removed };
         let command = Command::UpdateLabels { machine: record.id, patch, expected_revision: write.if_revision };
         let outcome = self.requests.write(write, command).await?;
         // Labels are stored only in the ledger, so the machine's node is not queried.
-        Ok(machine_view(&self.cluster, self.requests.written_record(&outcome, record), None))
+        Ok(machine_view(&self.cluster, self.requests.written_record(&outcome, &record), None))
     }
 
     async fn update_machine(

@@ -120,6 +120,10 @@ pub struct Query {
     pub state: Option<MachineState>,
     /// Only items owned by the node with this name or id.
     pub node: Option<String>,
+    /// Leaves the member lists of networks empty.
+    pub omits_members: bool,
+    /// Skips started services without a rollout, and jobs without an active run.
+    pub omits_steady: bool,
 }
 
 impl Query {

@@ -1,5 +1,7 @@
 //! Looks up the machine that a request addresses.
 
+use std::sync::Arc;
+
 use fabric::ids::{Digest, NodeId};
 use fabric::model::{Desired, MachineRecord, Name};
 use raft_store::command::Outcome;
@@ -27,10 +29,10 @@ impl Requests {
 
     /// The machine's record after a write. Uses `fallback` if the local replica is behind or the machine is already
     /// gone, since a successful write must not return an error.
-    pub fn written_record(&self, outcome: &Outcome, fallback: MachineRecord) -> MachineRecord {
+    pub fn written_record(&self, outcome: &Outcome, fallback: &MachineRecord) -> MachineRecord {
         let found = self.cluster.ledger().read(|state| state.machines.get(&fallback.id).cloned());
         let is_gone = found.is_none() && fallback.desired == Desired::Deleted;
-        let record = self.cluster.ledger().as_written(outcome, found.unwrap_or(fallback));
+        let record = self.cluster.ledger().as_written(outcome, found.unwrap_or_else(|| fallback.clone()));
         MachineRecord { placement: record.placement.filter(|_| !is_gone), ..record }
     }
 
@@ -42,6 +44,13 @@ impl Requests {
             let matches = |record: &MachineRecord| record.tenant == *tenant && record.name == *name;
             write.idempotency.and_then(|key| self.cluster.ledger().find_written(&actor, key, matches)).ok_or(not_found)
         })
+    }
+
+    /// Like [`Self::write_target`], without copying the record.
+    pub fn shared_write_target(&self, write: &Write, tenant: &Name, name: &Name) -> Result<Arc<MachineRecord>> {
+        let ledger = self.cluster.ledger();
+        let found = ledger.read(|state| state.machines.get_shared(&state.machine_by_name(tenant, name)?.id));
+        found.map_or_else(|| self.write_target(write, tenant, name).map(Arc::new), Ok)
     }
 
     /// Digest of the image that has this name now.

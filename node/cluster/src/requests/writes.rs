@@ -9,6 +9,7 @@ use raft_store::command::{
     Actor, Command, DeployAction, DeployCommand, DeploymentKey, DeploymentKind, Envelope, FencingToken, Outcome,
 };
 use raft_store::ledger::{Applied, LedgerError};
+use raft_store::limits::FEATURE_LEVEL;
 use raft_store::state::{EntryContext, State};
 use smartnode_api_types::backend::{Caller, Result, Rights, Write};
 use smartnode_api_types::failure::Failure;
@@ -49,14 +50,17 @@ impl Requests {
         }
         self.throttle_write(&write.caller).await?;
         let blocker = self.wait_for_deletions(&actor, write.idempotency, &command).await;
-        let (at_ms, original) = (self.cluster.now_ms(), command.clone());
-        let envelope = Envelope { actor: actor.clone(), idempotency: None, at_ms, command: original };
+        let envelope =
+            |command| Envelope { actor: actor.clone(), idempotency: None, at_ms: self.cluster.now_ms(), command };
+        // Only the upgrade hint needs the command after the write.
+        let is_upgrading = self.cluster.ledger().read(|state| state.settings.feature_level < FEATURE_LEVEL);
+        let original = is_upgrading.then(|| Box::new(envelope(command.clone())));
         let command = match write.caller.fence.clone() {
             Some(fence) => {
                 let kind = if fence.is_app { DeploymentKind::App } else { DeploymentKind::Project };
                 let key = DeploymentKey { tenant: fence.tenant, kind, name: fence.name };
                 let token = FencingToken { request: fence.operation_id, number: fence.fencing_token };
-                let step = DeployAction::Step { token, frame: fabric::extension::encode(&envelope) };
+                let step = DeployAction::Step { token, frame: fabric::extension::encode(&envelope(command)) };
                 Command::Deploy(Box::new(DeployCommand { key, action: step }))
             }
             None => command,
@@ -65,8 +69,8 @@ impl Requests {
             Err(LedgerError::Refused(refusal)) => {
                 let refusal = deletion_wait::with_blocker_hint(refusal, blocker);
                 let copy = |state: &State| upgrade_hint::can_help(state, &refusal).then(|| state.clone());
-                return Err(match self.cluster.ledger().read(copy) {
-                    Some(state) => upgrade_hint::with_upgrade_hint(refusal, state, envelope).into(),
+                return Err(match self.cluster.ledger().read(copy).zip(original) {
+                    Some((state, original)) => upgrade_hint::with_upgrade_hint(refusal, state, *original).into(),
                     None => refusal.into(),
                 });
             }

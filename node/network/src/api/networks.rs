@@ -231,6 +231,6 @@ impl NetworkBackend for Network {
         let outcome = self.requests.write(write, command).await?;
         // Firewall rules are stored only in the ledger, so there is no need to query the machine's node for the
         // response.
-        Ok(smartnode_agent::machine_view(&self.cluster, self.requests.written_record(&outcome, record), None))
+        Ok(smartnode_agent::machine_view(&self.cluster, self.requests.written_record(&outcome, &record), None))
     }
 }

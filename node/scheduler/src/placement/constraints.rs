@@ -53,7 +53,14 @@ pub struct NodeComparison {
 
 /// Compares all nodes with `current`, where `group` runs.
 pub fn compare_nodes(cluster: &Cluster, group: &[MachineRecord], current: NodeId) -> NodeComparison {
-    let (gossiped, machines) = (cluster.gossip_states(), group.iter().collect::<Vec<_>>());
+    let machines: Vec<&MachineRecord> = group.iter().collect();
+    // Balancing calls this for every machine, and most have no requirements.
+    if group.iter().all(|it| it.spec.options.constraints.is_empty() && it.spec.options.preferences.is_empty())
+        && cluster.ledger().read(|state| Requirements::new(state, &machines).lans.is_empty())
+    {
+        return NodeComparison::default();
+    }
+    let gossiped = cluster.gossip_states();
     cluster.ledger().read(|state| {
         let (requirements, mut comparison) = (Requirements::new(state, &machines), NodeComparison::default());
         let misses = |node: NodeId| {

@@ -155,8 +155,11 @@ pub(super) fn inventory(state: &State, root: &Name) -> Vec<String> {
     list("subtenant", &mut state.tenants.values().filter_map(|it| Some((it.parent.as_ref()?, it.name.as_str()))));
     let projects = state.deployments.values().filter(|it| !it.versions.is_empty());
     list("project", &mut projects.map(|it| (&it.key.tenant, it.key.name.as_str())));
-    list("service", &mut state.services.values().map(|it| (&it.tenant, it.name.as_str())));
-    list("machine", &mut state.machines.values().map(|it| (&it.tenant, it.name.as_str())));
+    let tenants = subtree(state, root);
+    let services = tenants.iter().flat_map(|tenant| state.services_of(&tenant.name));
+    list("service", &mut services.map(|it| (&it.tenant, it.name.as_str())));
+    let machines = tenants.iter().flat_map(|tenant| state.machines_of(&tenant.name));
+    list("machine", &mut machines.map(|it| (&it.tenant, it.name.as_str())));
     list("volume", &mut state.volumes.values().filter(|it| !it.deleted).map(|it| (&it.tenant, it.name.as_str())));
     list("network", &mut state.networks.values().map(|it| (&it.tenant, it.name.as_str())));
     list("image", &mut state.images.keys().map(|(tenant, name)| (tenant, name.as_str())));

@@ -96,6 +96,18 @@ fn deleted_machine_is_removed_after_its_owner_destroys_it() {
 }
 
 #[test]
+fn large_labels_count_towards_the_tenant_until_removed() {
+    let mut world = World::new();
+    world.create(1, spec(GIB));
+    let update = |patch| Command::UpdateLabels { machine: machine_id(1), patch, expected_revision: None };
+    let (keys, before) = ((0..32).map(|n| format!("key-{n}")), world.state.tally(&name("default")));
+    world.ok(update(LabelPatch { set: keys.clone().map(|key| (key, "x".repeat(255))).collect(), remove: vec![] }));
+    assert_ne!(world.state.tally(&name("default")), before);
+    world.ok(update(LabelPatch { set: Labels::new(), remove: keys.collect() }));
+    assert_eq!(world.state.tally(&name("default")), before);
+}
+
+#[test]
 fn label_patches_are_validated_and_applied() {
     let mut world = World::new();
     world.create(1, spec(GIB));

@@ -57,6 +57,7 @@ fn write_entries(cluster: &Cluster, count: usize) {
 fn both_sides_of_a_partition_send_alerts_and_all_resolve() {
     let cluster = Cluster::new(3, "sides");
     let (web, _) = create_sink(&cluster, "pager", "--topic alerts");
+    let (audit, _) = create_sink(&cluster, "audit", "--topic audit");
     let alone = cluster.leader(0);
     cluster.isolate(alone);
     let keys: Vec<String> = (1..=3).map(|number| format!("node/n{number}:node-down")).collect();
@@ -69,6 +70,11 @@ fn both_sides_of_a_partition_send_alerts_and_all_resolve() {
         wait_received(&web, "alarm.well-again", key);
         assert_eq!(received(&web, "alarm.unwell", key).len(), 1);
     }
+    for name in ["n1", "n2", "n3"] {
+        wait_received(&audit, "audit.end-trouble", &format!("ok: node {name}: "));
+        assert_eq!(received(&audit, "audit.begin-trouble", &format!("ok: node {name}: down")).len(), 1);
+    }
+    assert!(received(&web, "alarm.unwell", "ALERT ").is_empty(), "an audit entry repeated an alert");
     let events = |at: usize, flags: &str| cluster.cli(at, &words(&format!("events {flags}"))).ok().stdout;
     for at in 0..3 {
         poll::until("all alert events are listed", || {
@@ -143,4 +149,48 @@ fn nodes_outside_raft_serve_alert_events_and_sink_positions() {
         poll::until("the node has the alert's start time", || shows("alert list -o json", &since_ms));
         cluster.cli(at, &words("sink test pager")).ok();
     }
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn backlog_of_a_dead_sink_survives_a_failover_and_a_restore() {
+    let mut cluster = Cluster::with_hosts(4, "resume");
+    cluster.init();
+    let token = cluster.create_token(2);
+    (1..3).for_each(|at| cluster.join(at, &token));
+    cluster.wait_tolerance(0);
+    let (slow, is_up) = create_sink(&cluster, "slow", "--topic alerts,events --kind create-tenant");
+    cluster.run_ok("tenant create delivered");
+    cluster.run_ok("sink test slow");
+    is_up.store(false, Ordering::Relaxed);
+    let delivered = slow.accepted().len();
+    cluster.run_ok("tenant create queued");
+    write_entries(&cluster, BACKLOG);
+
+    let leader = cluster.leader(0);
+    let (survivor, key) = ((leader + 1) % 3, format!("node/n{}:node-down", leader + 1));
+    cluster.kill_host(leader);
+    let run = |line: &str| cluster.cli(survivor, &words(line));
+    poll::until("the next leader reports the failure", || run("events -o json").stdout.contains(&key).then_some(()));
+    run("tenant create late").ok();
+    let [secret, file] = ["secret", "backup"].map(|name| cluster.path(name).display().to_string());
+    run(&format!("volume backups key {secret}")).ok();
+    cluster.run_on(survivor, "mkdir", &[&file]).ok();
+    run(&format!("backup --to {file} --key {secret}")).ok();
+    for at in (0..3).filter(|at| *at != leader) {
+        cluster.kill_host(at);
+    }
+
+    let host = cluster.lab.host(3);
+    let flags = format!("--data-dir {} --name n4 --listen {}:7420", host.data_dir.display(), host.address);
+    cluster.cli(3, &words(&format!("restore --from {file} --key {secret} {flags} --force"))).ok();
+    is_up.store(true, Ordering::Relaxed);
+    cluster.start(3);
+    wait_received(&slow, "alarm.well-again", &key);
+    let mut resumed: Vec<Value> = slow.accepted()[delivered..].iter().map(WebRequest::json).collect();
+    resumed.retain(|event| event["data"]["alert"].is_null() || event["data"]["alert"]["key"] == key);
+    let subjects: Vec<&str> = resumed.iter().map(|event| event["subject"].as_str().unwrap()).collect();
+    assert!(resumed[0]["id"].as_str().unwrap().starts_with("1-"), "the restore changed an id: {}", resumed[0]);
+    let node = format!("n{}", leader + 1);
+    assert_eq!(subjects, ["queued", node.as_str(), "late", node.as_str()]);
 }
