@@ -241,11 +241,11 @@ impl Inner {
         if let Some(node) = envelope.command.node_of_role_step(crate::command::RoleStep::StepDown) {
             return self.ensure_not_member(node);
         }
-        if let Command::RemoveNode { node, .. } = envelope.command {
+        if let Command::RemoveNode { node, force, .. } = envelope.command {
             // Skip the voter check for an unauthorized removal, so that it cannot trigger a voter replacement. The
             // state machine rejects it later.
             let allowed = self.shared.read().state.authorize(&envelope.actor, &envelope.command).is_ok();
-            return if allowed { self.ensure_not_voter(node) } else { Ok(()) };
+            return if allowed { self.ensure_not_voter(node, force) } else { Ok(()) };
         }
         let (Command::Takeover { machine, from, leader_term, .. }
         | Command::ForgetLost { machine, from, leader_term, .. }) = &mut envelope.command

@@ -170,13 +170,22 @@ impl Inner {
     /// Called on the leader before a node's removal is proposed. A voter must be replaced first, since removing it
     /// would weaken or break the quorum. Marks the node as ineligible and fails until it has been replaced; the caller
     /// retries.
-    pub(super) fn ensure_not_voter(&self, node: NodeId) -> Result<(), Refusal> {
+    pub(super) fn ensure_not_voter(&self, node: NodeId, force: bool) -> Result<(), Refusal> {
+        let emptiness = {
+            let state = &self.shared.read().state;
+            state.nodes.get(&node).filter(|_| !force).map_or(Ok(()), |record| state.check_node_empty(record))
+        };
+        // A removal that will be rejected must not cost the cluster a voter.
+        if emptiness.is_err() {
+            self.leaving.lock().unwrap_or_else(PoisonError::into_inner).remove(&node);
+        }
         let metrics = self.raft.metrics().borrow_watched().clone();
         let effective = &metrics.membership_config;
         let is_committed = effective.log_id() == metrics.committed_membership_config.log_id();
         if is_committed && !effective.membership().voter_ids().any(|member| member.0 == node) {
             return Ok(());
         }
+        emptiness?;
         self.leaving.lock().unwrap_or_else(PoisonError::into_inner).insert(node, Instant::now() + LEAVING_TTL);
         let name =
             self.shared.read().state.nodes.get(&node).map_or_else(|| node.short(), |record| record.name.to_string());
