@@ -57,6 +57,8 @@ fn leftovers_of_a_crashed_machine_are_removed() {
     // Frozen processes survive SIGKILL. Removing this directory leaves the daemon with no record of them.
     fs::remove_dir_all(&directory).unwrap();
     let namespace = mount_namespace(&Path::new("/proc").join(&old_pid)).expect("a frozen process has its mounts");
+    // The kernel would otherwise reuse the namespace's number, possibly for the restarted machine.
+    let pinned = fs::File::open(format!("/proc/{old_pid}/ns/mnt")).unwrap();
     assert!(is_in_use(&namespace) && group.exists());
     cluster.start(0);
     cluster.wait_ready(0);
@@ -66,6 +68,7 @@ fn leftovers_of_a_crashed_machine_are_removed() {
     });
     assert_eq!(again["status"]["restarts"], 0, "no start attempt failed: {again}");
     poll::until("its mounts are gone with its processes", || (!is_in_use(&namespace)).then_some(()));
+    drop(pinned);
     cluster.cli(0, &["machine", "delete", "m", "--yes", "--wait"]).ok();
     poll::until("its control group is gone", || freezer_cgroup(&id).is_none().then_some(()));
 }
