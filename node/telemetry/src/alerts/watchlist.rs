@@ -3,9 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use fabric::compact::CompactCollect;
-use fabric::ids::NodeId;
-use fabric::model::{MachineRecord, Name};
+use fabric::ids::{NodeId, VolumeId};
+use fabric::model::{MachineRecord, Name, VolumeRecord};
 use raft_store::state::{State, changed_records};
 
 use super::{Observed, certificates, constraints, dedication, machines, placement, services, tenants, volumes};
@@ -22,13 +21,14 @@ const CLOCK_SLACK_MS: u64 = 10_000;
 struct Pending {
     services: BTreeSet<(Name, Name)>,
     nodes: BTreeSet<NodeId>,
-    has_volumes: bool,
+    volumes: BTreeSet<VolumeId>,
+    has_all_volumes: bool,
     /// Whether the nodes that a tenant may use can differ.
     has_pools: bool,
 }
 
 impl Watchlist {
-    /// Brings the lists up to date. Returns the number of machines and services that it checked.
+    /// Brings the lists up to date. Returns the number of machines, services and volumes that it checked.
     pub(crate) fn update(&mut self, state: &State, now_ms: u64) -> usize {
         let is_comparable = |old: &State| {
             // No service counts as crowded on a single node.
@@ -70,8 +70,9 @@ impl Watchlist {
             let _ = if is_listed { self.services.insert(key) } else { self.services.remove(&key) };
         }
         if has_expired || pending.has_pools || checked > 0 || old.settings.index != state.settings.index {
-            pending.has_volumes |= has_expired;
-            self.check_others(state, &old, pending);
+            pending.has_all_volumes = has_expired;
+            self.check_others(state, &old, &mut pending);
+            checked += self.check_volumes(state, pending);
         }
         self.basis = Some(state.baseline());
         checked
@@ -88,37 +89,29 @@ impl Watchlist {
             self.machines.remove(&machine.id);
             pending.services.extend(state.service_of(machine.id).map(|it| (it.tenant.clone(), it.name.clone())));
             pending.nodes.extend(machine.placement.map(|placement| placement.node));
-            pending.has_volumes |= !machine.spec.options.volumes.is_empty();
+            pending.volumes.extend(mounted_ids(state, machine));
         }
         let listed =
             after.filter(|it| machines::may_alert(state, it) || constraints::machine_alert(state, it).is_some());
         self.machines.extend(listed.map(|machine| machine.id));
     }
 
-    fn check_others(&mut self, state: &State, old: &State, mut pending: Pending) {
+    fn check_others(&mut self, state: &State, old: &State, pending: &mut Pending) {
         if pending.has_pools || old.nodes.is_empty() || old.tenant_policies != state.tenant_policies {
             self.tenants = dedication::tenants_without_nodes(state);
             pending.nodes.extend(state.nodes.keys().chain(&self.nodes).copied());
-            pending.has_volumes = true;
+            pending.has_all_volumes = true;
         }
         for (before, after) in changed_records(&old.volumes, &state.volumes) {
             for volume in before.into_iter().chain(after) {
                 pending.nodes.extend(volume.copies.iter().map(|copy| copy.node));
                 pending.nodes.extend(volume.primary.map(|primary| primary.node));
+                pending.volumes.insert(volume.id);
+                // A deleted volume no longer links the other volumes of its machines.
+                pending.volumes.extend(state.users_of(volume).into_iter().flat_map(|user| mounted_ids(state, user)));
             }
-            pending.has_volumes = true;
         }
-        // The volumes of a placement group affect each other, so all are checked.
-        if pending.has_volumes {
-            let (healthy, until_ms) = (Observed::default(), self.valid_ms.end);
-            let listed = state.volumes.values().filter(|volume| {
-                !volumes::alerts(state, &[*volume], &healthy, until_ms).is_empty()
-                    || !placement::volume_alerts(state, &[*volume]).is_empty()
-                    || constraints::volume_alert(state, volume).is_some()
-            });
-            self.volumes = listed.map(|volume| volume.id).compact_collect();
-        }
-        for node in pending.nodes {
+        for node in std::mem::take(&mut pending.nodes) {
             let is_listed = state.has_pools() && state.describe_misplaced(node).is_some();
             let _ = if is_listed { self.nodes.insert(node) } else { self.nodes.remove(&node) };
         }
@@ -126,4 +119,37 @@ impl Watchlist {
         self.ports = tenants::revoked_ports(state);
         self.domains = state.domains.values().filter(|it| it.lapsed_ms.is_some()).map(|it| it.host.clone()).collect();
     }
+
+    /// Returns the number of volumes that it checked.
+    fn check_volumes(&mut self, state: &State, mut pending: Pending) -> usize {
+        if pending.has_all_volumes {
+            pending.volumes.extend(state.volumes.keys());
+        } else {
+            add_group_volumes(state, &mut pending.volumes);
+        }
+        for id in &pending.volumes {
+            let is_listed = state.volumes.get(id).is_some_and(|it| volume_may_alert(state, it, self.valid_ms.end));
+            let _ = if is_listed { self.volumes.insert(*id) } else { self.volumes.remove(id) };
+        }
+        pending.volumes.len()
+    }
+}
+
+fn mounted_ids<'a>(state: &'a State, machine: &'a MachineRecord) -> impl Iterator<Item = VolumeId> + 'a {
+    state.mounts_of(machine).map(|(_, volume)| volume.id)
+}
+
+/// Adds all volumes that machines link to these, since the volumes of a placement group affect each other's alerts.
+fn add_group_volumes(state: &State, ids: &mut BTreeSet<VolumeId>) {
+    let mut unvisited: Vec<VolumeId> = ids.iter().copied().collect();
+    while let Some(id) = unvisited.pop() {
+        let users = state.volumes.get(&id).into_iter().flat_map(|volume| state.users_of(volume));
+        unvisited.extend(users.flat_map(|user| mounted_ids(state, user)).filter(|other| ids.insert(*other)));
+    }
+}
+
+fn volume_may_alert(state: &State, volume: &VolumeRecord, until_ms: u64) -> bool {
+    !volumes::alerts(state, &[volume], &Observed::default(), until_ms).is_empty()
+        || !placement::volume_alerts(state, &[volume]).is_empty()
+        || constraints::volume_alert(state, volume).is_some()
 }

@@ -55,3 +55,35 @@ fn job_becomes_late_without_a_ledger_change() {
     });
     assert_eq!(late, Some(216));
 }
+
+#[test]
+fn a_volume_change_visits_only_its_placement_group() {
+    let ((mut ledger, observed), mut watchlist) = (cluster(), Watchlist::default());
+    let id = |number: u128| VolumeId(number.to_be_bytes());
+    for number in 0..1_000 {
+        let record = VolumeRecord { id: id(number), name: format!("v{number}").parse().unwrap(), ..volume(&[2]) };
+        ledger.volumes.insert(record.id, record);
+    }
+    // v0 and v2 are linked only through v1.
+    ledger.settings.feature_level = raft_store::state::STORE_LEVEL;
+    let users = [1, 2].map(|number| place_machine(&mut ledger, number, 1));
+    for (user, mounts) in users.into_iter().zip([["v0:/a", "v1:/b"], ["v1:/a", "v2:/b"]]) {
+        machine_mut(&mut ledger, user).spec.options.volumes = mounts.map(str::to_owned).into();
+    }
+    let mut update = |ledger: &mut State| {
+        ledger.settings.index += 1;
+        ledger.rebuild_index();
+        let checked = watchlist.update(ledger, NOW);
+        let mut complete = Watchlist::default();
+        complete.update(ledger, NOW);
+        assert_eq!(watchlist.volumes, complete.volumes);
+        (checked, codes(ledger, &watchlist, &observed, NOW))
+    };
+    assert_eq!(update(&mut ledger), (1_002, vec![]));
+    ledger.volumes.get_mut(&id(0)).unwrap().desired_copies = 0;
+    assert_eq!(update(&mut ledger), (3, vec!["unprotected"]));
+    ledger.machines.remove(&users[0]);
+    assert_eq!(update(&mut ledger), (4, vec![]));
+    ledger.volumes.get_mut(&id(7)).unwrap().revision += 1;
+    assert_eq!(update(&mut ledger), (1, vec![]));
+}
