@@ -13,12 +13,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use fabric::limits::AUDIT_ENTRIES_MAX;
 use fabric::model::Role;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use smartnode_api_types::backend::{self, AuditBackend, Result};
 use smartnode_api_types::failure::Failure;
 use smartnode_backup::audit::{index_of, to_line};
-use smartnode_cluster::{Cluster, sleep_or_shutdown};
+use smartnode_cluster::{Cluster, poll_delay, wait_for_ledger};
 use smartnode_storage::stream::blocking;
 
 use crate::handle::Telemetry;
@@ -31,6 +32,8 @@ const FILE_BYTES_MAX: u64 = 128 << 20;
 /// A file's last complete line lies within this many bytes of its end.
 const TAIL_BYTES: u64 = 64 << 10;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// This many new entries are archived at once. A busy ledger can drop entries in less than [`POLL_INTERVAL`].
+const BURST_ENTRIES: u64 = AUDIT_ENTRIES_MAX as u64 / 4;
 
 /// Held while the files are changed or opened.
 static FILE_LOCK: Mutex<()> = Mutex::new(());
@@ -124,8 +127,15 @@ impl AuditBackend for Telemetry {
 /// Adds new entries to the files until the node stops.
 pub(crate) async fn run_archiver(telemetry: Arc<Telemetry>) {
     let (Some(directory), mut archived) = (audit_directory(&telemetry.cluster), 0) else { return };
-    while sleep_or_shutdown(&telemetry.cluster, POLL_INTERVAL).await {
-        let count = telemetry.cluster.ledger().read(|state| state.settings.audit_count);
+    let (cluster, mut count) = (&telemetry.cluster, 0);
+    loop {
+        tokio::select! {
+            biased;
+            () = cluster.shutdown().cancelled() => return,
+            () = poll_delay(cluster, POLL_INTERVAL) => {}
+            () = wait_for_ledger(cluster, |state| state.settings.audit_count >= count + BURST_ENTRIES) => {}
+        }
+        count = cluster.ledger().read(|state| state.settings.audit_count);
         if count != archived && !telemetry.agent.disk_space().full {
             let (telemetry, directory) = (telemetry.clone(), directory.clone());
             match blocking(move || append_audit(&telemetry.cluster, &directory)).await {
