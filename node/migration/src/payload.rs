@@ -18,7 +18,7 @@ use fabric::ids::{MachineId, NodeId};
 use fabric::model::{MachineRecord, MachineState, PastMove};
 use fabric::rpc::{CallError, Refusal};
 use fabric::transport::Class;
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use raft_store::state::State;
 use smartnode_agent::MarkerV1;
 use smartnode_cluster::{Cluster, LAYER_STREAM, Progress, wait_for_ledger};
@@ -205,6 +205,9 @@ pub(crate) async fn send_all(
         saved.map_err(|error| Refusal::internal(format!("failed to write a record of the move to disk: {error}")))?;
         // Only a single VM can migrate live. Machines that share volumes must stop together.
         let guest = if can_stay_live { OutgoingGuest::open(migrator, record, first, params.to).await? } else { None };
+        if guest.is_none() {
+            join_all(payload.parts.iter_mut().map(|part| part.prepare_stop())).await;
+        }
         payload.sync_until_quiet().await.map(|()| guest)
     };
     // A large disk may take hours, so the move can be cancelled meanwhile.

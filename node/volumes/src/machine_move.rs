@@ -201,6 +201,11 @@ impl LayerSender for SetTransfer {
         self.catch_up().await
     }
 
+    async fn prepare_stop(&mut self) {
+        join_all(self.members[..self.moving_count].iter().map(|member| self.manager.store.drop_cache(member.volume)))
+            .await;
+    }
+
     async fn unsent_bytes(&mut self) -> Result<u64, SendError> {
         // The machine may be stopped next, and its last sync must not queue behind the previous one.
         join_all(self.members.iter().map(|member| self.manager.store.wait_applied(member.volume, self.to))).await;

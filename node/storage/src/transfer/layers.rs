@@ -79,6 +79,9 @@ pub trait LayerSender: Send {
         Ok(0)
     }
 
+    /// Does work that would otherwise delay the machine's stop.
+    async fn prepare_stop(&mut self) {}
+
     /// Sends the final pass. The machine must be stopped. On success, the layer is prepared at the destination.
     async fn finish(self: Box<Self>) -> Result<PreparedLayer, SendError>;
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
@@ -31,7 +31,7 @@ use super::throttle::ScrubThrottle;
 use super::trace::Tracer;
 use super::{
     AttachedVolume, LocalVolume, RetainedContent, RetentionInfo, SyncResult, VolumeError, VolumeIdentity, Volumes,
-    boottime, folder, fsck, retained,
+    boottime, folder, fsck, page_cache, retained,
 };
 use crate::images::Pipe;
 use crate::stream::{self, blocking, read_frame, write_record};
@@ -495,6 +495,19 @@ impl Volumes for HostVolumes {
 
     async fn unsent_bytes(&self, volume: VolumeId) -> Result<u64, VolumeError> {
         self.state(volume).live.clone().lock_owned().await.unsent_bytes().await
+    }
+
+    async fn drop_cache(&self, volume: VolumeId) {
+        let live = self.state(volume).live.clone().lock_owned().await;
+        let dropped = self.run_locked(volume, live, |_, live| {
+            if let Some(device) = live.device.as_ref().filter(|device| device.is_mounted()) {
+                page_cache::drop_large_files(device.mount_root()?.as_fd());
+            }
+            Ok(())
+        });
+        if let Err(error) = dropped.await {
+            tracing::debug!(volume = %volume.short(), %error, "failed to drop a volume's page cache");
+        }
     }
 
     async fn wait_unmounted(&self, volume: VolumeId) {

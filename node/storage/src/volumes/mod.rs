@@ -42,6 +42,7 @@ mod image;
 mod incoming;
 mod journal;
 mod messages;
+mod page_cache;
 mod primary;
 mod retained;
 mod scrub;
@@ -308,6 +309,11 @@ pub trait Volumes: Send + Sync {
     async fn unsent_bytes(&self, volume: VolumeId) -> Result<u64, VolumeError> {
         let _ = volume;
         Ok(0)
+    }
+
+    /// Drops a mounted volume's large files from the page cache, so that its unmount is quick.
+    async fn drop_cache(&self, volume: VolumeId) {
+        let _ = volume;
     }
 
     /// Waits until a stopped machine's volume is unmounted. Until then, the kernel may still write to the volume.

@@ -177,6 +177,34 @@ fn image(root: &Path, name: &str) -> File {
     fs::OpenOptions::new().read(true).write(true).open(path).unwrap()
 }
 
+fn is_cached(path: &Path) -> bool {
+    let output =
+        std::process::Command::new("fincore").args(["--raw", "--noheadings", "-o", "PAGES"]).arg(path).output();
+    String::from_utf8(output.unwrap().stdout).unwrap().trim().parse::<u64>().unwrap() > 0
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and loop devices"]
+async fn dropping_the_cache_follows_no_links_and_keeps_unwritten_data() {
+    unshare_mounts();
+    let directory = tempfile::tempdir().unwrap();
+    let volumes = node_with_volume(directory.path(), "cache").await;
+    let mounted = Mounted::new(&volumes, VOLUME, directory.path().join("mount")).await;
+    let (content, outside) = (vec![7; 2 << 20], directory.path().join("outside"));
+    let [flushed, dirty] = ["a/b/flushed", "dirty"].map(|name| mounted.0.join(name));
+    fs::create_dir_all(flushed.parent().unwrap()).unwrap();
+    for path in [&flushed, &outside] {
+        fs::write(path, &content).unwrap();
+        File::open(path).unwrap().sync_all().unwrap();
+    }
+    fs::write(&dirty, &content).unwrap();
+    std::os::unix::fs::symlink(&outside, mounted.0.join("link")).unwrap();
+    nix::unistd::mkfifo(&mounted.0.join("fifo"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+    volumes.drop_cache(VOLUME).await;
+    assert_eq!((is_cached(&flushed), is_cached(&outside)), (false, true));
+    assert!(fs::read(&flushed).unwrap() == content && fs::read(&dirty).unwrap() == content);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and loop devices"]
 async fn volume_grows_only_after_its_last_unmount() {
