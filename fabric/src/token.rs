@@ -6,6 +6,7 @@
 //! API tokens are in [`api`] and have a different prefix, so the two cannot be confused.
 
 pub mod api;
+pub mod site;
 
 use std::fmt;
 use std::str::FromStr;
@@ -97,9 +98,9 @@ fn digit_value(c: char) -> Option<usize> {
     ALPHABET.iter().position(|digit| *digit as char == c)
 }
 
-/// Whether `text` contains a complete join token or API token. Such text must not be logged or echoed to a client.
+/// Whether `text` contains a complete join, API or site token. Such text must not be logged or echoed to a client.
 pub fn contains_token(text: &str) -> bool {
-    [(PREFIX, CHARS), (api::PREFIX, api::CHARS)].into_iter().any(|(prefix, digits)| {
+    [(PREFIX, CHARS), (api::PREFIX, api::CHARS), (site::PREFIX, site::CHARS_MIN)].into_iter().any(|(prefix, digits)| {
         if text.len() < prefix.len() + digits {
             return false;
         }

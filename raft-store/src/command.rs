@@ -25,6 +25,7 @@ mod role;
 mod secret;
 mod service;
 mod setting;
+mod site;
 mod tenant_policy;
 mod volume;
 mod volume_group;
@@ -55,6 +56,7 @@ pub use role::{RoleCommand, RoleCommandV1, RoleStep, RoleStepV1};
 pub use secret::*;
 pub use service::*;
 pub use setting::*;
+pub use site::*;
 pub use tenant_policy::*;
 pub use volume::{
     ConfigureVolume, ConfigureVolumeV1, MountVolume, MountVolumeV1, RestoreRetained, RestoreRetainedV1, UNDELETE_LEVEL,
@@ -623,6 +625,8 @@ impl CommandV1 {
                 crate::limits::SERVICE_LIFECYCLE_LEVEL
             }
             CommandV1::Image(_) => IMAGE_RETENTION_LEVEL,
+            CommandV1::Policy(request) if request.key().is_some_and(|key| key.kind.is_site()) => SITES_LEVEL,
+            CommandV1::Policy(request) if matches!(**request, PolicyCommand::Site { .. }) => SITES_LEVEL,
             CommandV1::Policy(request) if request.is_registry_login() => IMAGE_RETENTION_LEVEL,
             CommandV1::CreateMachine { spec, .. } if spec.env.len() > ENV_MAX_LEVEL_4 => 5,
             CommandV1::UpdateMachine { update, .. } if update.spec.env.len() > ENV_MAX_LEVEL_4 => 5,

@@ -26,6 +26,7 @@ pub mod lease;
 pub mod ledger;
 pub mod limits;
 mod network;
+pub mod ownership;
 pub mod snapshot;
 pub mod state;
 mod store;

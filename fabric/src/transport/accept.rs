@@ -78,6 +78,10 @@ async fn dispatch(shared: Arc<Shared>, connection: Connection, alpn: Alpn, permi
             join::serve(&shared, connection, alpn == Alpn::Renew).await;
             return drop(permit);
         }
+        Alpn::Site => {
+            super::site::serve(&shared, connection).await;
+            return drop(permit);
+        }
         Alpn::Control => Class::Control,
         Alpn::Bulk => Class::Bulk,
         Alpn::Session => Class::Session,

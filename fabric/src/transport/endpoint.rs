@@ -109,6 +109,13 @@ pub(super) fn client_config(seams: &Seams, tls: QuicClientConfig) -> quinn::Clie
     config
 }
 
+/// Settings of a dialled connection that stays open while it is idle.
+pub(super) fn long_lived_client_config(seams: &Seams, tls: QuicClientConfig) -> quinn::ClientConfig {
+    let mut config = client_config(seams, tls);
+    config.transport_config(transport_config(seams, PEER_STREAMS_MAX, CONTROL_IDLE_TIMEOUT));
+    config
+}
+
 /// Settings of a dialled connection that carries only datagrams.
 pub(super) fn datagram_client_config(seams: &Seams, tls: QuicClientConfig) -> quinn::ClientConfig {
     let mut config = client_config(seams, tls);
@@ -145,10 +152,8 @@ impl ClientConfigs {
         published.initial_dst_cid_provider(Arc::new(move || {
             ConnectionId::new(&random_bytes::<PUBLISHED_INITIAL_ID_BYTES>(&*entropy))
         }));
-        let mut control = client(Alpn::Control);
-        control.transport_config(transport_config(seams, PEER_STREAMS_MAX, CONTROL_IDLE_TIMEOUT));
         ClientConfigs {
-            control,
+            control: long_lived_client_config(seams, tls(Alpn::Control)),
             bulk: client(Alpn::Bulk),
             session: client(Alpn::Session),
             published,
@@ -164,7 +169,7 @@ impl ClientConfigs {
             Alpn::Session => &self.session,
             Alpn::Published => &self.published,
             Alpn::Data => &self.data,
-            Alpn::Join | Alpn::Renew => &self.renew,
+            Alpn::Join | Alpn::Renew | Alpn::Site => &self.renew,
         }
         .clone()
     }

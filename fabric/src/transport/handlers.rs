@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::admission::{JoinHandler, RenewHandler};
+use super::site::SiteHandler;
 use super::stream::StreamRouter;
 use crate::ids::NodeId;
 use crate::rpc::Router;
@@ -20,6 +21,8 @@ pub struct Handlers {
     pub join: Option<JoinHandler>,
     /// Handler of certificate renewals; without one, renewals are refused.
     pub renew: Option<RenewHandler>,
+    /// Handler of connections from other clusters; without one, they are refused.
+    pub site: Option<SiteHandler>,
     /// Handler of datagrams of overlay networks; without one, they are dropped.
     pub data: Option<Arc<dyn DataService>>,
 }

@@ -1,6 +1,6 @@
 //! Connections between nodes: QUIC with mutual TLS 1.3 on one UDP port.
 //!
-//! Seven ALPN protocols share the port:
+//! Eight ALPN protocols share the port:
 //!
 //! - `control`: membership, gossip, Raft and RPCs.
 //! - `bulk`: image transfers and migrations.
@@ -9,6 +9,7 @@
 //! - `data`: overlay network traffic.
 //! - `join`: joining the cluster. Only the server is authenticated.
 //! - `renew`: certificate renewal and [`unpooled`] requests. Expired certificates are accepted.
+//! - `site`: links to other clusters, which authenticate with a shared key ([`site`]).
 //!
 //! The first five require valid node certificates on both ends. Each uses its own connection, so that none can starve
 //! another.
@@ -45,6 +46,7 @@ mod relay;
 mod request;
 mod serving;
 mod shared;
+mod site;
 mod socket;
 mod stream;
 mod timer;
@@ -83,6 +85,7 @@ pub use browser_cert::BROWSER_CERT_FILE;
 pub use custom_cert::{CustomCertError, CustomCertificate};
 pub use handlers::Handlers;
 pub use protocols::Class;
+pub use site::{SiteConnection, SiteHandler};
 pub use stream::{Stream, StreamReader, StreamRequest, StreamRouter, StreamWriter};
 
 /// TLS configuration for a remote admin API client. The server must present a voter certificate issued by one of `cas`.
@@ -168,7 +171,7 @@ impl Transport {
         let endpoint = endpoint::from_socket(seams, socket, &credentials.key, Some(server())).map_err(bind_error)?;
         let (datagrams, received) = mpsc::channel(DATAGRAMS_RECEIVED_MAX);
         let me = Peer { id: credentials.id(), role: credentials.role() };
-        let Handlers { router, streams, join, renew, data } = handlers;
+        let Handlers { router, streams, join, renew, site, data } = handlers;
         let shared = Arc::new(Shared {
             me,
             seams: seams.clone(),
@@ -182,6 +185,7 @@ impl Transport {
             streams,
             join,
             renew,
+            site,
             unpooled_router: OnceLock::new(),
             pool: Mutex::new(Pool::new(me.id)),
             datagrams,
@@ -356,6 +360,11 @@ impl Transport {
     /// Requests a new certificate from a member. The current one may have expired.
     pub async fn renew(&self, to: NodeId, timeout: Duration) -> Result<join::RenewResponse, CallError> {
         join::renew(&self.shared, to, timeout).await
+    }
+
+    /// Connects to a node of another cluster. The caller must authenticate it.
+    pub async fn dial_site(&self, address: SocketAddr) -> std::io::Result<SiteConnection> {
+        site::dial(&self.shared, address).await
     }
 
     /// Sets the router for [`Transport::call_at`] requests. Only the first call has an effect.

@@ -30,11 +30,12 @@ pub(super) enum Alpn {
     Published,
     Data,
     Renew,
+    Site,
 }
 
 impl Alpn {
-    pub(super) const ALL: [Alpn; 7] =
-        [Alpn::Join, Alpn::Control, Alpn::Bulk, Alpn::Session, Alpn::Published, Alpn::Data, Alpn::Renew];
+    pub(super) const ALL: [Alpn; 8] =
+        [Alpn::Join, Alpn::Control, Alpn::Bulk, Alpn::Session, Alpn::Published, Alpn::Data, Alpn::Renew, Alpn::Site];
 
     pub(super) fn name(self) -> &'static [u8] {
         match self {
@@ -45,6 +46,7 @@ impl Alpn {
             Alpn::Published => b"smartnode-published/1",
             Alpn::Data => b"smartnode-data/1",
             Alpn::Renew => b"smartnode-renew/1",
+            Alpn::Site => b"smartnode-site/1",
         }
     }
 

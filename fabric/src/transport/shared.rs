@@ -12,6 +12,7 @@ use super::handlers::DataService;
 use super::handshake_limit::HandshakeLimiter;
 use super::nat::NatState;
 use super::pool::Pool;
+use super::site::SiteHandler;
 use super::socket::Relay;
 use super::stream::StreamRouter;
 use super::tls::NodeCertificate;
@@ -36,6 +37,7 @@ pub(super) struct Shared {
     pub(super) streams: StreamRouter,
     pub(super) join: Option<JoinHandler>,
     pub(super) renew: Option<RenewHandler>,
+    pub(super) site: Option<SiteHandler>,
     /// Handlers of requests that do not use the pool's connections.
     pub(super) unpooled_router: OnceLock<Router>,
     pub(super) pool: Mutex<Pool>,

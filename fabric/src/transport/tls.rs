@@ -238,6 +238,32 @@ impl ServerCertVerifier for JoinVerifier {
     signatures!();
 }
 
+/// Accepts any certificate, because sites authenticate each other after the handshake.
+#[derive(Debug)]
+struct SiteVerifier {
+    provider: Arc<CryptoProvider>,
+}
+
+impl ServerCertVerifier for SiteVerifier {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    signatures!();
+}
+
+pub(super) fn site_client_config(clock: Arc<dyn Clock>) -> QuicClientConfig {
+    let verifier = Arc::new(SiteVerifier { provider: provider() });
+    into_quic_config(builder(clock).with_custom_certificate_verifier(verifier).with_no_client_auth(), Alpn::Site)
+}
+
 /// The ALPN protocol of the admin API port.
 const ADMIN_ALPN: &[u8] = b"http/1.1";
 

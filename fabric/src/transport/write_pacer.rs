@@ -69,7 +69,11 @@ pub(super) struct WritePacer {
 impl WritePacer {
     pub(super) fn new(link: &Link, transfer_limit: &Arc<RateLimit>) -> Self {
         let limit = (link.class == Class::Bulk).then(|| transfer_limit.clone());
-        WritePacer { connection: link.connection.clone(), limit, pause: None, was_blocked: false, backoff_count: 0 }
+        WritePacer { limit, ..WritePacer::unlimited(link.connection.clone()) }
+    }
+
+    pub(super) fn unlimited(connection: Connection) -> Self {
+        WritePacer { connection, limit: None, pause: None, was_blocked: false, backoff_count: 0 }
     }
 
     pub(super) fn poll_write(

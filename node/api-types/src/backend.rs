@@ -19,6 +19,7 @@ mod reports;
 mod retained;
 mod secrets;
 mod settings;
+mod sites;
 mod tenant_policy;
 pub mod views;
 
@@ -49,6 +50,7 @@ pub use reports::*;
 pub use retained::*;
 pub use secrets::*;
 pub use settings::*;
+pub use sites::*;
 pub use tenant_policy::*;
 pub use views::*;
 

@@ -65,6 +65,8 @@ pub struct Client {
     pub idempotency_key: Option<String>,
     /// Sent as [`TENANT_HEADER`].
     pub tenant: Option<String>,
+    /// The linked site to which the node forwards API requests.
+    pub site: Option<String>,
 }
 
 /// A request that can be sent again.
@@ -87,7 +89,16 @@ impl Client {
     /// Creates a client without connecting.
     pub fn new(address: Address, token: Option<String>) -> Self {
         let (addresses, timeout) = (vec![address], CLIENT_TIMEOUT);
-        Client { addresses, token, tls: None, connection: None, timeout, idempotency_key: None, tenant: None }
+        Client {
+            addresses,
+            token,
+            tls: None,
+            connection: None,
+            timeout,
+            idempotency_key: None,
+            tenant: None,
+            site: None,
+        }
     }
 
     /// Adds other addresses of the same cluster to fail over to.
@@ -134,7 +145,13 @@ impl Client {
 
     fn without_fallbacks(&self) -> Self {
         let client = Client::new(self.address().clone(), self.token.clone());
-        Client { timeout: self.timeout, tls: self.tls.clone(), tenant: self.tenant.clone(), ..client }
+        Client {
+            timeout: self.timeout,
+            tls: self.tls.clone(),
+            tenant: self.tenant.clone(),
+            site: self.site.clone(),
+            ..client
+        }
     }
 
     pub fn address(&self) -> &Address {
@@ -344,7 +361,8 @@ impl Client {
         // Boxed, so that the TLS handshake does not enlarge the future of every command.
         let connection = Box::pin(self.take_connection()).await?;
         let (base_path, host) = (self.address().base_path(), dial::host_header(self.address(), self.tls.as_ref()));
-        let uri = format!("{base_path}{}", parts.path);
+        let site = self.site.as_deref().map(|site| format!("/v1/sites/{}", encode_segment(site)));
+        let uri = format!("{base_path}{}{}", site.unwrap_or_default(), parts.path);
         let mut request = Request::builder().method(parts.method).uri(uri).header(HOST, host);
         if let Some(token) = &self.token {
             request = request.header(AUTHORIZATION, format!("Bearer {token}"));

@@ -11,8 +11,8 @@ const FALLBACK: &str = "ask an operator or your tenant's admin for help";
 
 /// Commands that act within a tenant.
 const TENANT_COMMANDS: &str = "alert app budget certificate disk domain down events exec export image ingress \
-    log-retention logs machine member network projects ps run secret service sink snapshot up usage volume vpn";
-const CLUSTER_COMMANDS: &str = "audit backup ca can-i doctor node price sso status tenant token top ui whoami";
+    log-retention logs machine member network projects ps run secret service sink snapshot standby up usage volume vpn";
+const CLUSTER_COMMANDS: &str = "audit backup ca can-i doctor node price site sso status tenant token top ui whoami";
 /// Commands that act on this host's daemon.
 const HOST_COMMANDS: &str = "init leave recover start stop unit";
 
@@ -130,7 +130,9 @@ impl Options {
     fn for_command(&self, words: &[&str], clause: &str) -> Vec<&str> {
         let Some(&noun) = words.first().filter(|_| !words.contains(&"--help")) else { return Vec::new() };
         // Join tokens reject `--tenant`.
-        let in_tenant = is_listed(TENANT_COMMANDS, noun) || (noun == "token" && words.contains(&"--api"));
+        let in_tenant = is_listed(TENANT_COMMANDS, noun)
+            || (noun == "token" && words.contains(&"--api"))
+            || words.starts_with(&["site", "deployments"]);
         let is_local = !is_listed(clause, "on");
         let mut options = Vec::new();
         let connects = in_tenant || (is_local && is_listed(CLUSTER_COMMANDS, noun));
@@ -140,7 +142,10 @@ impl Options {
         // `leave`, `recover` and `stop` act on the node that they connect to. Without the connection options they would
         // affect the wrong node.
         if connects || (is_local && matches!(noun, "leave" | "recover" | "stop")) {
-            options.extend(self.connection.iter().filter(|_| !clause.contains("operator")).map(String::as_str));
+            // In commands that manage sites, `--site` would change the meaning.
+            let is_about_sites = matches!(noun, "site" | "standby") || words.contains(&"move");
+            let applies = |it: &&String| !(clause.contains("operator") || is_about_sites && it.starts_with("--site "));
+            options.extend(self.connection.iter().filter(applies).map(String::as_str));
         }
         options.extend(self.tenant.as_deref().filter(|_| in_tenant));
         options

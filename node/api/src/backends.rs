@@ -37,6 +37,7 @@ pub struct Backends {
     pub service: Arc<dyn ServiceBackend>,
     pub setting: Arc<dyn SettingBackend>,
     pub sink: Arc<dyn SinkBackend>,
+    pub site: Arc<dyn crate::backend::SiteBackend>,
     pub status: Arc<dyn StatusBackend>,
     pub stream: Arc<dyn StreamBackend>,
     pub tenant: Arc<dyn TenantBackend>,

@@ -15,6 +15,7 @@ mod retained;
 mod secrets;
 mod services;
 mod settings;
+mod sites;
 mod tenant_policy;
 
 use std::collections::BTreeMap;
@@ -131,6 +132,7 @@ impl Fake {
             recovery: self.clone(),
             retained: self.clone(),
             secret: self.clone(),
+            site: self.clone(),
             service: self.clone(),
             setting: self.clone(),
             sink: self.clone(),

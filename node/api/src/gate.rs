@@ -40,6 +40,11 @@ use crate::limits::*;
 use crate::respond::{ApiError, PROBLEM_JSON};
 use crate::time_budget;
 
+use crate::shared::{ApiState, HandlerState};
+use crate::site_proxy;
+use crate::types::ALL_SITES;
+use fabric::rpc::BoxFuture;
+
 /// Paths that need no token.
 pub(crate) const PUBLIC_PATHS: [&str; 5] = ["/healthz", "/readyz", "/v1/login", "/v1/login/begin", "/v1/login/finish"];
 /// Path of the OpenAPI document, which is the same for all callers.
@@ -117,13 +122,15 @@ pub(crate) enum Transport {
         /// The local address that the client connected to.
         local_ip: IpAddr,
     },
+    /// A link from another site, which has authenticated the caller.
+    Site,
 }
 
 impl Transport {
     /// The client's address, or `None` on the Unix socket.
     fn client_ip(self) -> Option<IpAddr> {
         match self {
-            Transport::Unix { .. } => None,
+            Transport::Unix { .. } | Transport::Site => None,
             Transport::Tcp(from) | Transport::Tls { client_ip: from, .. } => Some(from),
         }
     }
@@ -132,6 +139,7 @@ impl Transport {
 /// The request checks and rate limits shared by all connections of an admin port.
 pub(crate) struct Gate {
     pub router: Router,
+    pub state: ApiState,
     pub backends: Arc<Backends>,
     /// Host names, besides loopback, by which browsers may reach the TCP port.
     pub allowed_hosts: Vec<String>,
@@ -169,6 +177,57 @@ fn without_port(authority: &str) -> Cow<'_, str> {
 }
 
 impl Gate {
+    /// A gate that serves no console and accepts only loopback host names.
+    pub(crate) fn new(state: HandlerState) -> Self {
+        let state = ApiState(state.into());
+        Gate {
+            page_handler: None,
+            sessions: state.sessions.clone(),
+            backends: state.backends.clone(),
+            metrics: state.metrics.clone(),
+            router: crate::router::router(state.clone()),
+            state,
+            allowed_hosts: Vec::new(),
+            custom_cert: None,
+            token_requests: Shares::new(API_ALL_TOKENS_REQUESTS_MAX, API_REQUESTS_PER_TOKEN_MAX),
+            tenant_requests: Shares::new(API_ALL_TENANTS_REQUESTS_MAX, API_ALL_TENANTS_REQUESTS_MAX),
+            tenant_rate: RateLimiter::new(API_BURST_WINDOW, API_BURST_WINDOW),
+            upload_slots: Shares::new(API_BULK_REQUESTS_MAX, API_BULK_REQUESTS_MAX),
+            anonymous_rate: Default::default(),
+            auth_failures: FailedAttempts::default().into(),
+        }
+    }
+
+    /// Serves a request for another site, or for all sites. Ends it if the caller loses access.
+    async fn forward(
+        &self,
+        site: &str,
+        caller: &Caller,
+        request: Request<Incoming>,
+    ) -> Result<Response<Body>, Failure> {
+        let (sites, (parts, body)) = (&*self.backends.site, request.into_parts());
+        let tenant = crate::request_tenant::request_tenant(&parts.uri, &parts.headers);
+        if site == ALL_SITES {
+            let (router, auth, own) = (self.router.clone(), self.backends.auth.clone(), caller.clone());
+            let local = move |mut request: Request<Body>| -> BoxFuture<_> {
+                let (router, auth, caller) = (router.clone(), auth.clone(), own.clone());
+                request.extensions_mut().insert(caller.clone());
+                Box::pin(async move {
+                    let Ok(response) = router.oneshot(request).await;
+                    Ok(redact_response(&*auth, &caller, response).await)
+                })
+            };
+            let list = site_proxy::list_all(sites, (caller, tenant.as_ref()), (&parts.method, &parts.uri), &local);
+            return Ok(crate::respond::Json(list.await?).into_response());
+        }
+        let timeout = RequestKind::classify(&parts).timeout();
+        let remote = sites.connect_site(caller, site, tenant.as_ref()).await?;
+        let stream = site_proxy::until(self.state.wait_for_revocation(caller), remote);
+        let response = site_proxy::forward(site, stream, Request::from_parts(parts, Body::new(body)));
+        let response = tokio::time::timeout(timeout, response).await;
+        response.unwrap_or_else(|_| Err(Failure::timeout(&format!("a response from site {site}"), timeout)))
+    }
+
     fn is_allowed_host(&self, transport: Transport, authority: &str) -> bool {
         let host = without_port(authority);
         // Accept this node's own IP address, but not host names that resolve to it, since an attacker can register such
@@ -259,13 +318,16 @@ impl Gate {
                 Err(Failure::new("unauthenticated", format!("a token is required for non-root users (uid {uid})"))
                     .hint(AUTH_HINT))
             }
-            Transport::Tcp(_) | Transport::Tls { .. } => {
+            Transport::Tcp(_) | Transport::Tls { .. } | Transport::Site => {
                 Err(Failure::new("unauthenticated", "a token is required for TCP connections").hint(AUTH_HINT))
             }
         }
     }
 
     async fn authenticate(&self, transport: Transport, request: &mut Request<Incoming>) -> Result<Caller, Failure> {
+        if let (Transport::Site, Some(caller)) = (transport, request.extensions().get::<Caller>()) {
+            return Ok(caller.clone());
+        }
         let (credential, session) = self.extract_credential(transport, request)?;
         let caller = match &credential {
             Credential::Root => self.backends.auth.root_caller(),
@@ -340,7 +402,13 @@ impl Gate {
     ) -> Result<Response<Body>, Failure> {
         self.check_host_and_origin(transport, request.headers())?;
         reject_token_in_url(request.uri())?;
+        let site = site_proxy::strip_site(request.uri_mut()).filter(|site| !self.backends.site.is_local_site(site));
         let (page, is_public) = (self.serve_page(&request), PUBLIC_PATHS.contains(&request.uri().path()));
+        if (site.is_some() || transport == Transport::Site)
+            && (is_public || request.uri().path().starts_with(SESSION_PATH))
+        {
+            return Err(Failure::denied("logins and sessions are not available through a site link"));
+        }
         if (is_public || page.is_some()) && !matches!(transport, Transport::Unix { uid: 0 }) {
             self.anonymous_rate.admit(transport.client_ip(), request.uri().path()).await?;
         }
@@ -353,6 +421,9 @@ impl Gate {
         let _token_slot =
             token.map(|token| self.token_requests.try_acquire(&token).ok_or_else(too_many_requests)).transpose()?;
         let _tenant_slot = self.acquire_tenant_slot(caller).await?;
+        if let (Some(site), Some(caller)) = (site, caller) {
+            return Box::pin(self.forward(&site, caller, request)).await;
+        }
         let (mut parts, body) = request.into_parts();
         if let Some(caller) = caller {
             parts.extensions.insert(caller.clone());
@@ -408,6 +479,7 @@ impl Gate {
             .unwrap_or_else(|failure| ApiError(failure).into_response());
         trace.record_if_denied(&self.backends, &response, &|| match transport {
             Transport::Unix { uid } => format!("uid {uid}"),
+            Transport::Site => "site link".to_owned(),
             Transport::Tcp(from) | Transport::Tls { client_ip: from, .. } => from.to_canonical().to_string(),
         });
         if response.body().size_hint().exact().is_none() {

@@ -30,6 +30,7 @@ mod routes;
 mod service_api;
 mod sessions;
 mod shared;
+mod site_proxy;
 #[cfg(test)]
 mod tests;
 mod time_budget;

@@ -23,11 +23,13 @@ pub struct LocalServer {
     backends: Arc<Backends>,
     /// Built on first use, since many nodes never send a local request.
     router: OnceLock<Router>,
+    /// Separate from the admin port's, so that other sites cannot use up the slots of local clients.
+    site_gate: OnceLock<Arc<crate::gate::Gate>>,
 }
 
 impl LocalServer {
     pub fn new(backends: Arc<Backends>) -> Arc<Self> {
-        Arc::new(LocalServer { backends, router: OnceLock::new() })
+        Arc::new(LocalServer { backends, router: OnceLock::new(), site_gate: OnceLock::new() })
     }
 
     pub fn backends(&self) -> Arc<Backends> {
@@ -44,6 +46,12 @@ impl LocalServer {
 impl LocalApi for LocalServer {
     fn check_permission(&self, caller: &Caller, verb: &str, kind: &str) -> Result<()> {
         crate::rights::roles::check_permission(caller, verb, kind)
+    }
+
+    async fn serve_site(&self, caller: Caller, stream: Duplex) {
+        let new = || Arc::new(crate::gate::Gate::new(HandlerState::new(self.backends(), Arc::default())));
+        let (gate, transport) = (self.site_gate.get_or_init(new).clone(), crate::gate::Transport::Site);
+        crate::port::serve_connection(gate, Default::default(), stream, transport, Some(caller)).await;
     }
 
     async fn serve_machine(&self, resolve_token: TokenResolver, stream: Duplex) {

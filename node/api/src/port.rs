@@ -27,12 +27,11 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::auth_failures::{FailedAttempts, client_key};
+use super::auth_failures::client_key;
 use super::failure::Failure;
 use super::gate::{Gate, PageHandler, Transport};
-use super::handlers::{ApiState, HandlerState, RemoteAddress};
+use super::handlers::{HandlerState, RemoteAddress};
 use super::metrics::HttpMetrics;
-use super::router::router;
 use super::types::Problem;
 use crate::backends::Backends;
 use crate::limits::*;
@@ -88,29 +87,17 @@ impl AdminPort {
             Some(path) => Some(bind_unix(path).await?),
             None => None,
         };
-        let metrics = Arc::new(HttpMetrics::default());
+
         let bound = tcp.as_ref().and_then(|listener| listener.local_addr().ok());
         let remote = bound.filter(|_| tls.is_some());
         let remote =
             remote.map(|bound| RemoteAddress { host_name: config.allowed_hosts.first().cloned(), port: bound.port() });
-        let mut shared = HandlerState::new(backends.clone(), metrics.clone());
+        let mut shared = HandlerState::new(backends, Arc::new(HttpMetrics::default()));
         shared.remote_address = remote;
         shared.tcp_url = bound.map(|bound| format!("{}://{bound}", if tls.is_some() { "https" } else { "http" }));
-        let gate = Arc::new(Gate {
-            page_handler: config.page_handler,
-            sessions: shared.sessions.clone(),
-            router: router(ApiState(shared.into())),
-            backends,
-            allowed_hosts: config.allowed_hosts,
-            custom_cert: config.custom_cert,
-            metrics,
-            token_requests: Shares::new(API_ALL_TOKENS_REQUESTS_MAX, API_REQUESTS_PER_TOKEN_MAX),
-            tenant_requests: Shares::new(API_ALL_TENANTS_REQUESTS_MAX, API_ALL_TENANTS_REQUESTS_MAX),
-            tenant_rate: fabric::shares::RateLimiter::new(API_BURST_WINDOW, API_BURST_WINDOW),
-            upload_slots: Shares::new(API_BULK_REQUESTS_MAX, API_BULK_REQUESTS_MAX),
-            anonymous_rate: Default::default(),
-            auth_failures: FailedAttempts::default().into(),
-        });
+        let (page_handler, allowed_hosts, custom_cert) =
+            (config.page_handler, config.allowed_hosts, config.custom_cert);
+        let gate = Arc::new(Gate { page_handler, allowed_hosts, custom_cert, ..Gate::new(shared) });
         let port =
             AdminPort { tcp: bound, socket: config.socket, stop: CancellationToken::new(), tasks: TaskTracker::new() };
         let server = Server { gate, stop: port.stop.clone(), tasks: port.tasks.clone() };
@@ -288,7 +275,7 @@ impl Server {
         self.tasks.spawn(fabric::task::boxed(async move {
             let _slot = slot;
             gate.metrics.connections.inc();
-            serve_connection(gate.clone(), stop, stream, transport).await;
+            serve_connection(gate.clone(), stop, Box::new(stream), transport, None).await;
             gate.metrics.connections.dec();
         }));
     }
@@ -332,11 +319,16 @@ async fn tls_handshake(acceptor: TlsAcceptor, mut stream: TcpStream) -> io::Resu
     acceptor.accept(stream).await.map(Some)
 }
 
-async fn serve_connection<S>(gate: Arc<Gate>, stop: CancellationToken, stream: S, transport: Transport)
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    let service = service_fn(|request| {
+/// `caller` is the identity of all requests from another site.
+pub(crate) async fn serve_connection(
+    gate: Arc<Gate>,
+    stop: CancellationToken,
+    stream: crate::backend::Duplex,
+    transport: Transport,
+    caller: Option<crate::backend::Caller>,
+) {
+    let service = service_fn(|mut request: hyper::Request<_>| {
+        caller.iter().for_each(|caller| _ = request.extensions_mut().insert(caller.clone()));
         let gate = gate.clone();
         async move { Ok::<_, Infallible>(gate.serve(transport, request).await) }
     });

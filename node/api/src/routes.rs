@@ -5,7 +5,7 @@ use axum::routing::MethodRouter;
 
 use super::handlers::{
     ApiState, access, apps, backup, ca, chunks, cluster, connectivity, disks, history, images, ingress, kv, lifecycle,
-    logins, logs, machines, networks, nodes, projects, retained, secrets, service, sessions, sinks, streams,
+    logins, logs, machines, networks, nodes, projects, retained, secrets, service, sessions, sinks, sites, streams,
     tenant_policy, tenants, terminals, usage, volume_backups, volumes,
 };
 
@@ -84,6 +84,10 @@ routes! {
     "/v1/sinks" => get(sinks::list);
     "/v1/sinks/{name}" => put(sinks::put), delete(sinks::delete);
     "/v1/sinks/{name}/test" => post(sinks::test);
+    "/v1/sites" => get(sites::list);
+    "/v1/sites/{site}" => get(sites::inspect), patch(sites::update), delete(sites::unlink);
+    "/v1/sites/{site}/invite" => post(sites::invite);
+    "/v1/sites/{site}/link" => post(sites::link);
     "/v1/sso" => get(logins::get_sso), put(logins::set_sso), delete(logins::delete_sso);
     "/v1/status" => get(cluster::status);
     "/v1/tenants" => get(tenants::list), post(tenants::create);
@@ -105,6 +109,7 @@ routes! {
     "/v1/tenants/{tenant}/chunks/{digest}" => put(chunks::put);
     "/v1/tenants/{tenant}/domains" => get(ingress::list);
     "/v1/tenants/{tenant}/domains/{domain}/login" => put(logins::set_ingress_login);
+    "/v1/tenants/{tenant}/domains/{domain}/sites" => get(sites::domain_sites), put(sites::set_domain_sites);
     "/v1/tenants/{tenant}/floating/{name}" => put(connectivity::put_floating), delete(connectivity::delete_floating);
     "/v1/tenants/{tenant}/history" => get(history::for_tenant);
     "/v1/tenants/{tenant}/images" => get(images::list), post(images::create);
@@ -167,6 +172,11 @@ routes! {
     "/v1/tenants/{tenant}/services/{name}/restart" => post(lifecycle::restart_service);
     "/v1/tenants/{tenant}/services/{name}/start" => post(lifecycle::start_service);
     "/v1/tenants/{tenant}/services/{name}/stop" => post(lifecycle::stop_service);
+    "/v1/tenants/{tenant}/site-deployments" => get(sites::list_deployments);
+    "/v1/tenants/{tenant}/site-deployments/{kind}/{name}" => get(sites::inspect_deployment), put(sites::put_deployment);
+    "/v1/tenants/{tenant}/standbys" => get(sites::list_standbys);
+    "/v1/tenants/{tenant}/standbys/{name}" => get(sites::inspect_standby), put(sites::put_standby), delete(sites::delete_standby);
+    "/v1/tenants/{tenant}/standbys/{name}/promote" => post(sites::promote_standby);
     "/v1/tenants/{tenant}/volumes" => get(volumes::list), post(volumes::create);
     "/v1/tenants/{tenant}/volumes/{name}" => get(volumes::inspect), patch(volumes::update), delete(volumes::delete);
     "/v1/tenants/{tenant}/volumes/{name}/backup" => post(volumes::back_up);

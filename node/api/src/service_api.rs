@@ -64,7 +64,8 @@ where
         .header_read_timeout(API_HEAD_TIMEOUT)
         .max_buf_size(API_HEAD_BYTES_MAX)
         .max_headers(64)
-        .serve_connection(TokioIo::new(stream), handler);
+        .serve_connection(TokioIo::new(stream), handler)
+        .with_upgrades();
     if let Err(error) = connection.await {
         tracing::debug!(%error, "service API connection closed unexpectedly");
     }
@@ -82,6 +83,11 @@ impl ServiceApi {
         let (tenant, service) = (self.resolve_token)(token.trim())?;
         let caller = Caller::new(format!("{SERVICE_SUBJECT_PREFIX}{tenant}/{service}"), Rights::Tenant(tenant.clone()));
         trace.caller = Some(caller.clone());
+        let import_port =
+            request.uri().path().strip_prefix(&format!("/v1/tenants/{tenant}/services/{service}/import/"));
+        if let Some(port) = import_port.and_then(|port| port.parse().ok()) {
+            return Ok(relay(request, self.backends.site.connect_import(&tenant, &service, port).await?));
+        }
         self.backends.tenant_policy.throttle_service_request(&tenant).await?;
         let account = time_budget::admit(&self.backends, &tenant).await?;
         let (mut parts, body) = request.into_parts();
@@ -108,6 +114,19 @@ impl ServiceApi {
             Err(_) => Err(Failure::timeout(&format!("a response to {request_line}"), API_REQUEST_TIMEOUT)),
         }
     }
+}
+
+/// Turns the request's connection into a byte stream to an exported service at another site.
+fn relay(request: Request<Incoming>, remote: crate::backend::Duplex) -> Response<Body> {
+    fabric::task::spawn(async move {
+        let Ok(client) = hyper::upgrade::on(request).await else { return };
+        let client: crate::backend::Duplex = Box::new(TokioIo::new(client));
+        // Either end may close the connection at any time.
+        let _ = netvirt::proxy::copy_bidirectional(client, remote, netvirt::proxy::ProxyTimeouts::DEFAULT).await;
+    });
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = hyper::StatusCode::SWITCHING_PROTOCOLS;
+    response
 }
 
 fn forbidden(action: &str) -> Failure {

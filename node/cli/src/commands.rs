@@ -94,6 +94,18 @@ pub enum Command {
     /// Manage nodes (the cluster's hosts)
     #[command(subcommand)]
     Node(NodeCommand),
+    /// Link this cluster to others
+    #[command(subcommand)]
+    Site(super::site::SiteCommand),
+    /// Keep copies of machines at another site, and promote them
+    #[command(subcommand)]
+    Standby(super::site::standbys::StandbyCommand),
+    /// Forward connections to another site (internal)
+    #[command(hide = true)]
+    SiteProxy {
+        /// Ports to listen on
+        ports: Vec<u16>,
+    },
     /// Manage join tokens and API tokens
     #[command(subcommand)]
     Token(TokenCommand),
@@ -251,6 +263,9 @@ pub enum Command {
         /// Deploy, scale and update a sample shop under load, then kill a node
         #[arg(long)]
         app: bool,
+        /// Link two sites, move a machine between them, then kill one site
+        #[arg(long, conflicts_with = "app")]
+        sites: bool,
     },
     /// Serve the demo's counter (internal)
     #[command(hide = true)]

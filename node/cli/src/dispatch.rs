@@ -1,6 +1,7 @@
 //! Runs each command, and refuses `--dry-run` and `--idempotency-key` for commands that do not support them.
 
 use clap::CommandFactory;
+use smartnode_api_types::types;
 use smartnode_settings::error::{CliError, Exit};
 
 use super::commands::{Cli, Command};
@@ -11,6 +12,7 @@ use super::member::MemberCommand;
 use super::network::NetworkCommand;
 use super::node::{BalanceArgs, NodeCommand};
 use super::session::Session;
+use super::site;
 use super::tenant::TenantCommand;
 use super::token::TokenCommand;
 use super::{
@@ -36,12 +38,23 @@ pub(crate) fn dispatch(cli: Cli, daemon: Daemon) -> Result<u8, CliError> {
         return Err(CliError::new(Exit::Usage, message)
             .hint("omit --tenant for a join token, or add --api --role ROLE for a tenant's API token"));
     }
+    if cli.global.site.is_some() && is_host_command(&cli.command) {
+        return Err(CliError::new(Exit::Usage, "this command does not accept --site; nothing was done")
+            .hint("run it on a host of that site"));
+    }
     let (output, is_done, is_stream) = (cli.global.output, !cli.global.dry_run, is_stream(&cli.command));
     let code = run_command(cli, daemon)?;
     if code == 0 && !is_stream {
         output::ensure_document(output, is_done)?;
     }
     Ok(code)
+}
+
+/// Whether the command acts on this host or cluster without going through a link.
+fn is_host_command(command: &Command) -> bool {
+    use Command::*;
+    matches!(command, Init(_) | Join(_) | Start(_) | Stop(_) | Leave(_) | Recover(_) | Backup(_) | Restore(_))
+        || matches!(command, Unit(_) | Context(_) | Audit(_) | Doctor | Debug(_) | Ui(_) | Demo { .. })
 }
 
 /// Whether stdout carries a process's output or a sequence of records, either of which may be empty.
@@ -76,7 +89,8 @@ fn run_command(cli: Cli, daemon: Daemon) -> Result<u8, CliError> {
         Command::Doctor => block_on(doctor::command::run(&cli.global)),
         Command::Debug(debug) => block_on(debug::run(&cli.global, debug)).map(|()| 0),
         Command::Restore(restore) => block_on(backup::restore(&cli.global, restore, daemon.restore)).map(|()| 0),
-        Command::Demo { app } => block_on(demo::command::run(&cli.global, app)).map(|()| 0),
+        Command::Demo { app, sites } => block_on(demo::command::run(&cli.global, app, sites)).map(|()| 0),
+        Command::SiteProxy { ports } => block_on(site::proxy::serve(ports)).map(|()| 0),
         Command::AppServer(args) => block_on(app::serve(*args)).map(|()| 0),
         Command::App(command) if app::local_command_name(&command).is_some() => {
             block_on(app::run_local(&cli.global, command)).map(|()| 0)
@@ -107,6 +121,7 @@ pub(crate) fn check_dry_run(command: &Command) -> Result<(), CliError> {
         Command::Demo { .. } => "demo",
         Command::CounterServer { .. } => "counter-server",
         Command::AppServer(_) => "app-server",
+        Command::SiteProxy { .. } => "site-proxy",
         Command::App(command) => match app::local_command_name(command) {
             Some(name) => name,
             None => return Ok(()),
@@ -169,6 +184,34 @@ pub(crate) fn block_on<T>(work: impl Future<Output = Result<T, CliError>>) -> Re
     result
 }
 
+async fn list_at_all_sites(session: &mut Session, command: Command) -> Result<(), CliError> {
+    use site::all::print;
+    let query = super::lists::list_query;
+    let plain = &query(&Default::default());
+    match command {
+        Command::Machine(MachineCommand::List(args)) => {
+            print::<types::Machine>(session, "machines", &args.query()).await
+        }
+        Command::Ps(args) if args.services.is_empty() => print::<types::Machine>(session, "machines", plain).await,
+        Command::Service(service::ServiceCommand::List(args)) => {
+            print::<types::Service>(session, "services", &query(&args)).await
+        }
+        Command::App(app::AppCommand::List(args)) => print::<types::App>(session, "apps", &query(&args)).await,
+        Command::Projects(args) if args.is_list() => print::<types::Project>(session, "projects", plain).await,
+        Command::Image(image::ImageCommand::List { check: false, .. }) => {
+            print::<types::Image>(session, "images", plain).await
+        }
+        Command::Volume(volume::VolumeCommand::List) => print::<types::Volume>(session, "volumes", plain).await,
+        Command::Network(NetworkCommand::List(_)) => print::<types::Network>(session, "networks", plain).await,
+        Command::Secret(secret::SecretCommand::List) => print::<types::Secret>(session, "secrets", plain).await,
+        Command::Ingress(ingress::IngressCommand::List) => print::<types::Domain>(session, "domains", plain).await,
+        Command::Standby(site::standbys::StandbyCommand::List) => {
+            print::<types::Standby>(session, "standbys", plain).await
+        }
+        _ => Err(site::all::not_a_list()),
+    }
+}
+
 /// Runs a command that talks to a node.
 pub(crate) async fn run_client(mut session: Session, command: Command) -> Result<u8, CliError> {
     let session = &mut session;
@@ -177,7 +220,13 @@ pub(crate) async fn run_client(mut session: Session, command: Command) -> Result
     } else if !matches!(command, Command::Status(_) | Command::Node(_) | Command::Whoami | Command::Events(_)) {
         super::tenant_scope::use_token_tenant(session).await?;
     }
+    if session.global.site.as_deref() == Some(types::ALL_SITES) {
+        return list_at_all_sites(session, command).await.map(|()| 0);
+    }
     match command {
+        Command::Site(command) => site::run(session, command).await,
+        Command::Standby(command) => site::standbys::run(session, command).await,
+        Command::SiteProxy { .. } => Ok(()),
         Command::Status(status) => cluster::status(session, status).await,
         Command::Ui(args) => super::ui::run(session, args).await,
         Command::Top(args) => super::overview::run(session, args).await,

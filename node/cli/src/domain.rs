@@ -29,6 +29,16 @@ pub enum DomainCommand {
     /// To see their routes, use smartnode ingress list.
     #[command(visible_alias = "ls")]
     List(PlainListArgs),
+    /// Show or set the sites that serve a domain's requests
+    ///
+    /// Requests go to the first site that has a ready machine.
+    Route {
+        /// Host name, such as shop.example.org
+        name: String,
+        /// Sites in order of preference, as in local,ams
+        #[arg(long, value_name = "SITE,...", value_delimiter = ',')]
+        sites: Vec<String>,
+    },
     /// Release a domain, so that another tenant can add it
     #[command(visible_aliases = ["rm", "delete"])]
     Remove {
@@ -66,6 +76,7 @@ pub(crate) async fn run(session: &mut Session, command: DomainCommand) -> Result
             output,
             &list_all::<OwnedDomain>(session, &path, &list_query(&ListArgs::default())).await?,
         ),
+        DomainCommand::Route { name, sites } => super::site::deployments::route(session, &name, sites).await,
         DomainCommand::Remove { name } => {
             session.confirm(&format!("Release domain {name}"))?;
             session.write_no_response(Method::DELETE, &format!("{path}/{}", encode_segment(&name)), &json!({})).await?;

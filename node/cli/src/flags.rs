@@ -61,6 +61,9 @@ pub struct Global {
     /// The token's own tenant, looked up if none is selected.
     #[arg(skip)]
     pub default_tenant: Option<String>,
+    /// Linked site to act on; "all" combines a list from all sites. For machine move and standby, the destination
+    #[arg(long, global = true, value_name = "NAME")]
+    pub site: Option<String>,
     /// Output format
     #[arg(short, long, global = true, value_enum, default_value = "table", value_name = "FORMAT")]
     pub output: Output,

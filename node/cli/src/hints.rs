@@ -28,7 +28,7 @@ pub(crate) fn init(matches: &ArgMatches) {
     let options = |ids: &[&str]| ids.iter().copied().filter_map(option).collect();
     OPTIONS.get_or_init(|| Options {
         tenant: option("tenant"),
-        connection: options(&["context", "admin", "ca", "token_file"]),
+        connection: options(&["context", "admin", "ca", "token_file", "site"]),
         paths: options(&["data_dir", "config"]),
     });
 }

@@ -64,6 +64,7 @@ mod secret;
 mod service;
 mod session;
 mod sink;
+mod site;
 mod sso;
 mod stdin;
 mod streams;

@@ -283,15 +283,17 @@ fn print_machine(session: &Session, machine: &Machine) -> Result<()> {
     output::print_object(session.global.output, machine, &machine.name, || format!("{}\n", machine.name))
 }
 
+impl MachineListArgs {
+    pub(crate) fn query(&self) -> String {
+        let mut query = list_query(&self.list);
+        query.extend(self.state.map(|state| format!("&state={}", format!("{state:?}").to_lowercase())));
+        query.extend(self.node.as_ref().map(|node| format!("&node={}", encode_segment(node))));
+        query
+    }
+}
+
 pub(crate) async fn list(session: &mut Session, args: MachineListArgs) -> Result<()> {
-    let mut query = list_query(&args.list);
-    if let Some(state) = args.state {
-        query.push_str(&format!("&state={}", format!("{state:?}").to_lowercase()));
-    }
-    if let Some(node) = args.node {
-        query.push_str(&format!("&node={}", encode_segment(&node)));
-    }
-    let path = session.tenant_path("machines");
+    let (path, query) = (session.tenant_path("machines"), args.query());
     output::print_list(session.global.output, &list_all::<Machine>(session, &path, &query).await?)
 }
 

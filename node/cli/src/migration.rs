@@ -8,7 +8,7 @@ use serde_json::json;
 use smartnode_api_types::backend::Method;
 use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::types::{DrainNode, Machine, MachineMove, MoveMachine, Operation, OperationState, VolumeMove};
-use smartnode_settings::error::CliError;
+use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::units;
 
 use super::flags::Output;
@@ -73,13 +73,21 @@ pub struct MoveArgs {
 
 pub(crate) async fn run(session: &mut Session, args: MoveArgs) -> Result<(), CliError> {
     let path = session.tenant_path(&format!("machines/{}/move", encode_segment(&args.name)));
+    let site = session.client.site.take();
+    if args.cancel && site.is_some() {
+        return Err(CliError::new(Exit::Usage, "--cancel applies only to moves within a site")
+            .hint("to cancel a move between sites, delete its standby: smartnode standby delete NAME"));
+    }
     if args.cancel {
         let machine: Machine = session.write(Method::DELETE, &path, &json!({})).await?;
         return output::print_object(session.global.output, &machine, &machine.name, || format!("{}\n", machine.name));
     }
     let max_outage_ms = args.max_outage.map(|limit| limit.as_millis() as u64);
-    let body = MoveMachine { to: args.to, max_outage_ms, graceful: args.graceful };
+    let body = MoveMachine { to: args.to, max_outage_ms, graceful: args.graceful, site };
     let operation: Operation = session.write(Method::POST, &path, &body).await?;
+    if body.site.is_some() {
+        return super::site::standbys::follow(session, operation).await;
+    }
     follow_and_print(session, operation).await
 }
 

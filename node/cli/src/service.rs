@@ -8,6 +8,7 @@ use fabric::human;
 use serde_json::{Value, json};
 use smartnode_api_types::backend::Method;
 use smartnode_api_types::client::encode_segment;
+use smartnode_api_types::types::SiteDeploymentKind;
 use smartnode_api_types::types::{
     CreateService, ItemResponse, LifecycleAction, MachineSpec, RollBackService, RolloutState, Service, ServiceChanges,
     ServiceSpec, UpdateService, UpdatedService,
@@ -24,6 +25,7 @@ use super::machine::create::CreateArgs;
 use super::output::{self, Row};
 use super::secret::SecretFlags;
 use super::session::Session;
+use super::site::deployments::{self, Rollout};
 use super::systemd_unit::UnitCommand;
 use super::update_helpers::{stale_image_warning, summarize};
 use super::waiting::{allow_for_shutdown, wait_for_service};
@@ -44,6 +46,7 @@ impl ServiceCommand {
     /// key.
     pub fn supports_idempotency_key(&self) -> bool {
         !matches!(self, ServiceCommand::List(_) | ServiceCommand::Inspect { .. } | ServiceCommand::Logs(_))
+            && !matches!(self, ServiceCommand::Export(_) | ServiceCommand::Unexport { .. })
     }
 }
 
@@ -127,6 +130,8 @@ pub(crate) async fn run(session: &mut Session, command: ServiceCommand) -> Resul
         ServiceCommand::Run { name } => post_action(session, &name, "/run", &json!({})).await,
         ServiceCommand::Delete { names, force } => delete(session, &names, force).await,
         ServiceCommand::Logs(args) => logs::run(session, args).await,
+        ServiceCommand::Export(args) => deployments::export(session, args).await,
+        ServiceCommand::Unexport { name } => deployments::unexport(session, &name).await,
         // Already converted by `into_unit_command`.
         ServiceCommand::Install(_) | ServiceCommand::Uninstall(_) => Ok(()),
     }
@@ -154,6 +159,7 @@ async fn wait_if_requested(session: &mut Session, service: Service) -> Result<Se
 async fn create(session: &mut Session, args: CreateServiceArgs) -> Result<()> {
     let scaling = args.scaling.scaling();
     let CreateArgs { name, image, mut flags, command } = args.machine;
+    let rollout = Rollout::check(session, (SiteDeploymentKind::Service, &name), args.sites.request()).await?;
     if flags.guest.is_vm() && !flags.disk.wants_volume() && !flags.inside.volumes.iter().any(|it| it.ends_with(":/")) {
         flags.inside.volumes.push(format!("{name}-disk-#:/"));
     }
@@ -176,7 +182,10 @@ async fn create(session: &mut Session, args: CreateServiceArgs) -> Result<()> {
     }
     let created: Service = session.write(Method::POST, &collection, &body).await?;
     check_blocked(session, &created)?;
-    let created = wait_if_requested(session, created).await?;
+    // With --overflow, the local machines may never all be placed.
+    rollout.finish(session, false).await?;
+    let created =
+        if args.sites.request().overflow.is_some() { created } else { wait_if_requested(session, created).await? };
     print_service(session, &created)
 }
 
@@ -233,8 +242,14 @@ async fn patch_service(session: &mut Session, name: &str, body: &UpdateService) 
 
 async fn update(session: &mut Session, mut args: UpdateServiceArgs) -> Result<()> {
     let (secrets, volumes) = (std::mem::take(&mut args.secrets), std::mem::take(&mut args.volumes));
+    let rollout = Rollout::check(session, (SiteDeploymentKind::Service, &args.name), args.sites.request()).await?;
     let (name, mut body) = (args.name.clone(), args.into_request());
     if body == UpdateService::default() && secrets == SecretFlags::default() && volumes.is_empty() {
+        if rollout.has_changes() {
+            rollout.finish(session, false).await?;
+            session.report_dry_run();
+            return session.report_done(&format!("updated the sites of {name}"));
+        }
         return Err(CliError::new(Exit::Usage, "nothing to update").hint("smartnode service update --help"));
     }
     fetch_image(session, &name, &mut body).await?;
@@ -249,7 +264,8 @@ async fn update(session: &mut Session, mut args: UpdateServiceArgs) -> Result<()
             body.spec.entry("machine".to_owned()).or_insert_with(|| json!({}))["secrets"] = secrets;
         }
     }
-    patch_service(session, &name, &body).await
+    patch_service(session, &name, &body).await?;
+    rollout.finish(session, false).await
 }
 
 async fn scale(session: &mut Session, args: &ScaleArgs) -> Result<()> {

@@ -134,6 +134,7 @@ impl Session {
             _ => Client::new(address, token),
         };
         client.tenant.clone_from(&global.tenant);
+        client.site.clone_from(&global.site);
         client.idempotency_key.clone_from(&global.idempotency_key);
         Ok(Session { client: client.with_fallbacks(global.fallbacks.clone()), global, has_api_token, local_data_dir })
     }
@@ -329,6 +330,7 @@ impl Session {
         let status_command = match operation.kind.as_str() {
             "move" | "restore" => format!("smartnode machine inspect {}", operation.subject),
             "delete-tenant" => format!("smartnode tenant inspect {}", operation.subject),
+            "site-move" | "standby" | "promote" if operation.tenant.is_some() => "smartnode standby list".to_owned(),
             "balance" | "relocate" => "smartnode node list".to_owned(),
             "backup" | "move-volume" | "restore-volume" => format!("smartnode volume inspect {}", operation.subject),
             _ => format!("smartnode node inspect {}", operation.subject),

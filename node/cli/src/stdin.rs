@@ -35,6 +35,13 @@ pub(crate) fn read_stdin_line() -> Result<String, CliError> {
     Ok(read_line(io::stdin().lock())?.trim().to_owned())
 }
 
+/// Reads one line from a terminal, or all lines from a pipe, and undoes the damage of pasting.
+pub(crate) fn read_pasted() -> Result<String, CliError> {
+    const LINES_MAX: usize = 64;
+    let lines = (0..if io::stdin().is_terminal() { 1 } else { LINES_MAX }).map(|_| read_stdin_line());
+    Ok(text::clean_pasted(&lines.collect::<Result<String, _>>()?))
+}
+
 /// Reads a join token from standard input. A piped token may be wrapped over several lines. From a terminal, only one
 /// line is read.
 pub(crate) fn read_join_token() -> Result<String, CliError> {

@@ -19,6 +19,7 @@ use smartnode_runtime::Runtime;
 use smartnode_scheduler::Scheduler;
 use smartnode_secrets::Secrets;
 use smartnode_services::{ServiceController, ServiceControllerParts};
+use smartnode_sites::{Sites, SitesParts};
 use smartnode_storage::images::service::Images;
 use smartnode_storage::transfer::Layers;
 use smartnode_storage::volumes::Volumes;
@@ -66,6 +67,7 @@ pub(crate) struct Components {
     pub services: Arc<ServiceController>,
     pub backups: Arc<ClusterBackups>,
     pub deployer: Arc<Deployer>,
+    pub sites: Arc<Sites>,
     pub telemetry: Arc<Telemetry>,
     ports: Arc<dyn Ports>,
 }
@@ -121,6 +123,16 @@ impl Components {
                 migrator: migrator.clone(),
                 sink_transport,
             }),
+            sites: Sites::new(SitesParts {
+                requests: requests.clone(),
+                scheduler: scheduler.clone(),
+                images: images.clone(),
+                auth: tenancy.clone(),
+                agent: agent.clone(),
+                volumes: volumes.clone(),
+                kv: kv.clone(),
+                ingress: ingress.clone(),
+            }),
             secrets: Secrets::new(requests.clone()),
             backups: ClusterBackups::new(requests.clone(), images.clone(), kv.replica().clone()),
             deployer: Deployer::new(cluster.clone(), requests.clone(), tenancy.clone(), images.clone(), agent.clone()),
@@ -169,6 +181,7 @@ impl Components {
             recovery: self.backups.clone(),
             deployment: self.deployer.clone(),
             operation: self.deployer.clone(),
+            site: self.sites.clone(),
             status: self.telemetry.clone(),
             event: self.telemetry.clone(),
             audit: self.telemetry.clone(),
@@ -195,6 +208,7 @@ impl Components {
         self.services.bind_api(Arc::downgrade(api) as _);
         self.images.bind_deployments(Arc::downgrade(&self.deployer) as _);
         self.deployer.bind_api(Arc::downgrade(api) as _);
+        self.sites.bind_api(Arc::downgrade(api) as _);
         self.telemetry.bind_api(Arc::downgrade(api) as _);
     }
 
@@ -210,6 +224,7 @@ impl Components {
             self.backups.tasks(),
             self.kv.tasks(),
             self.deployer.tasks(),
+            self.sites.tasks(),
             self.telemetry.tasks(),
             self.tenancy.tasks(),
         ];

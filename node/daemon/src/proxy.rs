@@ -48,7 +48,12 @@ pub fn dispatch(args: &[OsString], init_logging: fn(LogFormat)) -> Option<i32> {
 
 pub(crate) fn start(manager: Manager, components: &Components, options: &NodeOptions) -> RunningManager {
     let (agent, cluster) = (components.agent.clone(), components.agent.cluster());
-    let backend = DaemonBackend { agent, ingress: ProxyCalls::new(components.ingress.clone(), manager.handle()) };
+    let backend = DaemonBackend {
+        agent,
+        ingress: ProxyCalls::new(components.ingress.clone(), manager.handle()),
+        routes: components.ingress.clone(),
+        sites: components.sites.clone(),
+    };
     let log_format = if options.log_format == LogFormat::Json { "json" } else { "text" };
     // A change of role replaces the proxy, so that a demoted node keeps no private keys in memory.
     let settings = format!("{:?} {} {:?}", cluster.role(), options.ingress, options.trusted_proxies);
@@ -58,12 +63,18 @@ pub(crate) fn start(manager: Manager, components: &Components, options: &NodeOpt
 struct DaemonBackend {
     agent: Arc<Agent>,
     ingress: Arc<ProxyCalls>,
+    routes: Arc<smartnode_ingress::Ingress>,
+    sites: Arc<smartnode_sites::Sites>,
 }
 
 #[async_trait]
 impl Backend for DaemonBackend {
     async fn connect(&self, request: &ConnectV1) -> io::Result<Box<dyn Duplex>> {
         let ConnectV1 { kind, node, machine, port, client, .. } = *request;
+        if node == smartnode_ingress::REMOTE_NODE {
+            let route = self.routes.site_route(machine).ok_or(io::ErrorKind::NotFound)?;
+            return Ok(Box::new(self.sites.connect_ingress(route).await.map_err(io::Error::other)?));
+        }
         let cluster = self.agent.cluster();
         let (rpc, timeout) = match kind {
             StreamKindV1::Client | StreamKindV1::Upstream => (CONNECT_STREAM, CONNECT_TIMEOUT),

@@ -47,6 +47,7 @@ pub(crate) struct ServerParts {
     ingress: Starting<Ingress>,
     services: Starting<ServiceController>,
     deployer: Starting<Deployer>,
+    sites: Starting<smartnode_sites::Sites>,
     telemetry: Starting<Telemetry>,
 }
 
@@ -64,6 +65,7 @@ impl ServerParts {
         let _ = self.ingress.set(components.ingress.clone());
         let _ = self.services.set(components.services.clone());
         let _ = self.deployer.set(components.deployer.clone());
+        let _ = self.sites.set(components.sites.clone());
         let _ = self.telemetry.set(components.telemetry.clone());
         let _ = self.requests.set(components.requests.clone());
         let _ = self.cluster.set(Arc::new(components.requests.cluster().clone()));
@@ -185,14 +187,16 @@ pub(crate) fn build_handlers(
     smartnode_ingress::register(&mut router, &mut streams, &servers.ingress);
     smartnode_services::register(&mut router, &mut streams, &servers.services);
     smartnode_deploy::register(&mut router, &mut streams, &servers.deployer);
+    smartnode_sites::register(&mut router, &mut streams, &servers.sites);
     smartnode_telemetry::register(&mut router, &mut streams, &servers.telemetry);
     let gossip_rx = fabric::gossip::register_handler(&mut streams);
-    let (admitting, renewing) = (servers.cluster.clone(), servers.cluster.clone());
+    let (admitting, renewing, sites) = (servers.cluster.clone(), servers.cluster.clone(), servers.sites.clone());
     let handlers = Handlers {
         router,
         streams,
         join: Some(Arc::new(move |request, from| Box::pin(admit(admitting.clone(), request, from)))),
         renew: Some(Arc::new(move |peer, request| Box::pin(renew(renewing.clone(), peer, request)))),
+        site: Some(Arc::new(move |connection| Box::pin(smartnode_sites::accept_connection(sites.clone(), connection)))),
         data: Some(Arc::new(plane.clone())),
     };
     (handlers, registration, gossip_rx)

@@ -21,7 +21,7 @@ pub fn choose<'a>(targets: &'a [Target], failed: &[MachinePort], request_number:
         (target.is_ready || target.load.is_reported_ready()) && from < to && !failed.contains(&target.endpoint)
     });
     eligible.min_by_key(|target| {
-        (target.load.is_penalized(), !in_share(target.share, request_number), target.load.in_flight())
+        (target.load.is_penalized(), target.rank, !in_share(target.share, request_number), target.load.in_flight())
     })
 }
 
@@ -37,6 +37,7 @@ mod tests {
         let target = |(index, is_ready): (usize, &bool)| {
             let port = MachinePort { machine: MachineId([index as u8; 16]), node: NodeId::default(), port: None };
             Target {
+                rank: 0,
                 endpoint: port,
                 is_ready: *is_ready,
                 share: [0, 100],

@@ -29,7 +29,7 @@ use self::replay::Replay;
 use crate::balancer::choose;
 use crate::body::ResponseBody;
 use crate::clients::ClientConnection;
-use crate::gateway::{CHALLENGE_PREFIX, FailedAttempt, Gateway};
+use crate::gateway::{CHALLENGE_PREFIX, FailedAttempt, Gateway, HEALTH_PATH};
 use crate::limits::HEAD_TIMEOUT;
 use crate::load::InFlightGuard;
 use crate::table::{MachinePort, Table, Target, VirtualHost};
@@ -154,7 +154,8 @@ impl Session<'_> {
         let path = str::from_utf8(&self.request[request.path.clone()]).ok()?;
         let vhost = table.find(&self.forwarding.host)?;
         let redirects = vhost.key.is_some() && table.https_port.is_some() && self.forwarding.scheme == "http";
-        if redirects || path.starts_with(CHALLENGE_PREFIX) || self.gateway.trusted.contains(self.conn.address) {
+        let is_reserved = path.starts_with(CHALLENGE_PREFIX) || path == HEALTH_PATH;
+        if redirects || is_reserved || self.gateway.trusted.contains(self.conn.address) {
             return None;
         }
         let (_, targets) = vhost.plain_route(path)?;

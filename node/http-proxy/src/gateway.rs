@@ -28,6 +28,8 @@ use crate::{Upstreams, pages, rules};
 
 /// Path prefix of ACME challenges (RFC 8555, section 8.3).
 pub(crate) const CHALLENGE_PREFIX: &str = "/.well-known/acme-challenge/";
+/// Reports whether this site can serve a domain, for DNS failover.
+pub(crate) const HEALTH_PATH: &str = "/.well-known/smartnode-health";
 /// The default HTTPS port, which URLs omit.
 const HTTPS_PORT: u16 = 443;
 const HTTP_PORT: u16 = 80;
@@ -251,7 +253,7 @@ pub(crate) fn respond_early(request: Request<Incoming>, response: Response<Respo
     response
 }
 
-/// Responses that need no machine: ACME challenges, refusals and redirects to HTTPS.
+/// Responses that need no machine: ACME challenges, health checks, refusals and redirects to HTTPS.
 fn local_response(
     origin: Origin<'_>,
     url: &RequestedUrl,
@@ -262,6 +264,12 @@ fn local_response(
     let token = url.path.strip_prefix(CHALLENGE_PREFIX).filter(|token| is_acme_token(token));
     if let (Some(thumbprint), Some(token)) = (&vhost.thumbprint, token) {
         return Some(pages::challenge(format!("{token}.{thumbprint}")));
+    }
+    if url.path == HEALTH_PATH {
+        return Some(match vhost.is_healthy() {
+            true => pages::text(StatusCode::OK, "ok\n"),
+            false => pages::error_page(StatusCode::SERVICE_UNAVAILABLE),
+        });
     }
     let method = request.method();
     if *method == Method::CONNECT {

@@ -26,6 +26,8 @@ pub struct MachinePort {
 pub struct Target {
     pub endpoint: MachinePort,
     pub is_ready: bool,
+    /// 0 for the preferred targets. Other sites have higher ranks, and get a request only if no lower rank can take it.
+    pub rank: u8,
     /// The machine's share of requests, as a range in percent. An empty range gets none.
     pub share: [u8; 2],
     pub load: Arc<Load>,
@@ -64,6 +66,14 @@ impl VirtualHost {
     pub fn route(&self, path: &str) -> Option<(&str, &[Target])> {
         let found = self.paths.iter().filter(|(prefix, _)| has_path_prefix(path, prefix));
         found.max_by_key(|(prefix, _)| prefix.len()).map(|(prefix, targets)| (&prefix[..], &targets[..]))
+    }
+
+    /// Whether this site can serve every route by itself.
+    pub fn is_healthy(&self) -> bool {
+        self.paths.iter().all(|(prefix, targets)| {
+            targets.iter().any(|target| target.rank == 0 && target.is_ready && target.share[0] < target.share[1])
+                || self.scaled_to_zero.contains_key(prefix)
+        })
     }
 
     /// The options of the route with exactly this prefix, if it has any.
@@ -120,7 +130,7 @@ mod tests {
 
     fn target(machine: u8) -> Target {
         let endpoint = MachinePort { machine: MachineId([machine; 16]), node: NodeId::default(), port: None };
-        Target { endpoint, is_ready: true, share: [0, 100], load: Arc::default(), options: Arc::default() }
+        Target { endpoint, is_ready: true, rank: 0, share: [0, 100], load: Arc::default(), options: Arc::default() }
     }
 
     #[test]

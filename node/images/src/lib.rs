@@ -12,6 +12,7 @@ mod replication;
 mod retention;
 mod service;
 mod serving;
+mod sites;
 
 use std::sync::Arc;
 

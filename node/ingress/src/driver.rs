@@ -183,6 +183,7 @@ impl Controller {
         let mut machines = self.ingress.agent.runtime().watch();
         loop {
             let view = config.borrow_and_update().clone();
+            self.ingress.set_site_routes(&view);
             let status = self.route_status(&view).await;
             // A port needs a table before it opens, and redirects in the table depend on the open ports.
             self.send_table(&view, status);

@@ -1,6 +1,9 @@
 //! [`Ingress`], the entry point of this package.
 
-use std::sync::{Arc, OnceLock};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+
+use fabric::ids::MachineId;
 
 use smartnode_agent::Agent;
 use smartnode_cluster::{Cluster, Requests};
@@ -11,6 +14,8 @@ use smartnode_tenancy::Oidc;
 use smartnode_tenancy::Tenancy;
 
 use crate::rates::RateReports;
+
+use crate::site_routes::{SiteRoute, site_routes};
 
 /// Serves the admin API for domains and the RPCs sent by ingress nodes. Every node has an `Ingress`, even if it does
 /// not run the HTTP proxy (see [`Ingress::start`]).
@@ -26,6 +31,8 @@ pub struct Ingress {
     pub(crate) proxy: OnceLock<Arc<ProxyHandle>>,
     /// Identity provider client for domain logins.
     pub(crate) oidc: Oidc,
+    /// The routes to other sites in the proxy's table.
+    pub(crate) site_routes: Mutex<BTreeMap<MachineId, SiteRoute>>,
 }
 
 fabric::declare_send_sync!(Ingress);
@@ -42,7 +49,23 @@ impl Ingress {
             metrics: IngressMetrics::default(),
             proxy: OnceLock::new(),
             oidc: Oidc::default(),
+            site_routes: Mutex::default(),
         })
+    }
+
+    /// The route that a machine on [`crate::REMOTE_NODE`] stands for.
+    pub fn site_route(&self, id: MachineId) -> Option<SiteRoute> {
+        self.site_routes.lock().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
+    }
+
+    pub(crate) fn set_site_routes(&self, view: &raft_store::feed::IngressView) {
+        let routes = site_routes(view).into_iter().map(|(route, ..)| (route.id(), route)).collect();
+        *self.site_routes.lock().unwrap_or_else(PoisonError::into_inner) = routes;
+    }
+
+    /// Starts a machine for each service on this route that has scaled to zero.
+    pub async fn wake(&self, host: &str, path: &str) {
+        crate::scale_from_zero::wake(self, host, path).await;
     }
 
     /// Request rates of all ingress nodes.

@@ -23,6 +23,7 @@ mod routes;
 mod scale_from_zero;
 mod server;
 mod sessions;
+mod site_routes;
 mod wiring;
 
 pub use driver::RunningIngress;
@@ -30,6 +31,7 @@ pub use handle::Ingress;
 pub use proxy_calls::ProxyCalls;
 pub use rates::{RateReports, Rates};
 pub use server::IngressServer;
+pub use site_routes::{REMOTE_NODE, SiteRoute};
 pub use smartnode_http_proxy::metrics::IngressMetrics;
 pub use wiring::register;
 

@@ -14,6 +14,8 @@ use smartnode_http_proxy::metrics::IngressMetrics;
 use smartnode_http_proxy::rules;
 use smartnode_http_proxy::table::{MachinePort, Table, Target, VirtualHost};
 
+use crate::site_routes::{REMOTE_NODE, options_text, site_routes};
+
 /// Builds routing tables, and keeps load counters and parsed certificates across rebuilds.
 #[derive(Default)]
 pub(crate) struct TableBuilder {
@@ -45,12 +47,21 @@ impl TableBuilder {
             let endpoint = MachinePort { machine: route.machine, node, port: route.port };
             let load = self.loads.entry(route.machine).or_default().clone();
             let is_ready = is_ready(node, route.machine);
-            targets.push(Target { endpoint, is_ready, share: route.share, load, options: options.clone() });
+            targets.push(Target { endpoint, is_ready, rank: 0, share: route.share, load, options: options.clone() });
         }
         if !config.options.is_empty() {
             add_rules(&mut hosts, &config.routes, &options);
         }
-        let routed: BTreeSet<MachineId> = config.routes.iter().map(|route| route.machine).collect();
+        let mut routed: BTreeSet<MachineId> = config.routes.iter().map(|route| route.machine).collect();
+        for (route, at, rank) in site_routes(config) {
+            let endpoint = MachinePort { machine: route.id(), node: REMOTE_NODE, port: None };
+            let targets = hosts.get_mut(&route.host).and_then(|vhost| vhost.paths.get_mut(&route.path));
+            if let Some(targets) = targets.filter(|_| routed.insert(endpoint.machine)) {
+                let (load, options) = (self.loads.entry(endpoint.machine).or_default().clone(), options[at].clone());
+                let is_ready = is_ready(REMOTE_NODE, endpoint.machine);
+                targets.push(Target { endpoint, is_ready, rank, share: [0, 100], load, options });
+            }
+        }
         self.loads.retain(|machine, _| routed.contains(machine));
         metrics.retain(|host| hosts.contains_key(host));
         self.add_names_below_wildcards(&mut hosts, config, now_ms);
@@ -128,7 +139,7 @@ fn parse_options(config: &IngressView) -> Vec<Arc<RouteOptions>> {
     let mut all: Vec<Arc<RouteOptions>> = std::iter::repeat_n(Arc::default(), config.routes.len()).collect();
     for group in &config.options {
         // The ledger has validated the text.
-        let options = Arc::new(RouteOptions::parse(&group.text).unwrap_or_default());
+        let options = Arc::new(RouteOptions::parse(options_text(&group.text)).unwrap_or_default());
         for at in &group.routes {
             if let Some(slot) = all.get_mut(*at as usize) {
                 *slot = options.clone();

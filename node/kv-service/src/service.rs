@@ -48,6 +48,29 @@ impl KvService {
         Arc::new(KvService { cluster, runtime: agent.runtime().clone(), replica })
     }
 
+    fn store_of(&self, tenant: &Name, name: &Name) -> Result<String, Refusal> {
+        if !has_replica(&self.cluster) {
+            return Err(Refusal::new(NOT_READY, "this node is not a voter and holds no key-value stores"));
+        }
+        let store = self.cluster.ledger().read(|state| store_id(state, tenant, name.as_str()));
+        store.ok_or_else(|| Refusal::new("not-found", format!("tenant {tenant} not found")))
+    }
+
+    /// Merges a store with the one of the same name at another site. Only on a voter.
+    pub async fn merge_with_site(
+        &self,
+        tenant: &Name,
+        name: &Name,
+        site: smartnode_kv::SiteCall<'_>,
+    ) -> Result<(), Refusal> {
+        self.replica.merge_with_site(&self.store_of(tenant, name)?, site).await
+    }
+
+    /// Serves one message of another site's [`KvService::merge_with_site`].
+    pub async fn serve_site(&self, tenant: &Name, name: &Name, kind: Kind, body: &[u8]) -> Result<Vec<u8>, Refusal> {
+        self.replica.serve_site(&self.store_of(tenant, name)?, kind, body).await
+    }
+
     pub fn replica(&self) -> &Replica {
         &self.replica
     }

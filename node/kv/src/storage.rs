@@ -66,6 +66,8 @@ pub(crate) struct Change {
 pub(crate) enum Write {
     Local(Change),
     Replicated(PushV1),
+    /// Entries from another site, which count against the limits.
+    Foreign(PushV1),
 }
 
 /// The result of a write. A successful local write yields the entry to push to peers; a replicated write yields `None`.
@@ -176,6 +178,18 @@ impl<'t> Tables<'t> {
             self.set_value(store, key, entry.value.as_deref().filter(|_| merged.length.is_some()))?;
         }
         Ok(())
+    }
+
+    fn merge_foreign(&mut self, push: &PushV1, origin: WriteOrigin, clock: &mut HybridClock) -> Result<WriteResult> {
+        for entry in &push.entries {
+            let old = self.header(&push.store, &entry.key)?;
+            if let Some(refusal) = self.check_limits(&push.store, &entry.key, old.as_ref(), &entry.head)? {
+                return Ok(Err(refusal));
+            }
+            clock.observe(entry.head.stamp.time);
+            self.merge(&push.store, entry, origin.confirmed_ms)?;
+        }
+        Ok(Ok(None))
     }
 
     fn write_local(&mut self, change: Change, origin: WriteOrigin, clock: &mut HybridClock) -> Result<WriteResult> {
@@ -478,6 +492,7 @@ impl Storage {
         for write in writes {
             written.push(match write {
                 Write::Local(change) => tables.write_local(change, origin, clock)?,
+                Write::Foreign(push) => tables.merge_foreign(&push, origin, clock)?,
                 Write::Replicated(push) => {
                     for entry in &push.entries {
                         clock.observe(entry.head.stamp.time);

@@ -2,11 +2,12 @@
 //! This recovers writes missed during a partition or a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use fabric::ids::NodeId;
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::Role;
-use fabric::rpc::{Kind, Peer, Refusal, Router};
+use fabric::rpc::{BoxFuture, Kind, Peer, Refusal, Router};
 use fabric::wire::{self, Readable, Record};
 use tokio::time::sleep;
 
@@ -17,6 +18,16 @@ use crate::messages::{
 };
 use crate::replica::{NOT_READY, Replica, SyncState};
 use crate::storage::{Storage, Write};
+
+/// Sends a message to another site, and returns its response.
+pub type SiteCall<'a> = &'a (dyn Fn(Kind, Vec<u8>) -> BoxFuture<Result<Vec<u8>, Refusal>> + Sync);
+
+/// The other end of a sync.
+#[derive(Clone, Copy)]
+pub(crate) enum Counterpart<'a> {
+    Node(NodeId),
+    Site(SiteCall<'a>),
+}
 
 /// Only voters have replicas, so a worker's requests are refused.
 fn require_voter(peer: Peer) -> Result<(), Refusal> {
@@ -46,7 +57,7 @@ fn differing_stores(ours: Vec<StoreSumV1>, theirs: Vec<StoreSumV1>) -> Vec<Strin
     names.into_iter().filter(|name| ours.get(*name) != theirs.get(*name)).cloned().collect()
 }
 
-fn unexpected_response() -> Refusal {
+pub(crate) fn unexpected_response() -> Refusal {
     Refusal::new("garbled", "unexpected response type")
         .hint("check that all nodes run the same version: smartnode node list")
 }
@@ -165,7 +176,7 @@ impl Replica {
                 continue;
             }
             for store in differing {
-                self.sync_store(other, &store).await?;
+                self.sync_store(Counterpart::Node(other), &store).await?;
             }
             return Ok(is_complete);
         }
@@ -182,10 +193,35 @@ impl Replica {
         Ok(())
     }
 
-    async fn sync_store(&self, other: NodeId, store: &str) -> Result<(), Refusal> {
+    async fn send(
+        &self,
+        other: Counterpart<'_>,
+        kind: Kind,
+        body: Vec<u8>,
+        timeout: Duration,
+    ) -> Result<Vec<u8>, Refusal> {
+        match other {
+            Counterpart::Node(node) => Ok(self.rpc().call(node, kind, body, timeout).await?),
+            Counterpart::Site(call) => call(kind, body).await,
+        }
+    }
+
+    pub(crate) async fn call_counterpart<A: Record>(
+        &self,
+        other: Counterpart<'_>,
+        kind: Kind,
+        request: &impl Record,
+    ) -> Result<A, Refusal>
+    where
+        A::Archived: Readable<A>,
+    {
+        decode_message(&self.send(other, kind, wire::encode(request), CALL_TIMEOUT).await?)
+    }
+
+    pub(crate) async fn sync_store(&self, other: Counterpart<'_>, store: &str) -> Result<(), Refusal> {
         let ranges = self.with_storage(|storage| storage.range_checksums(store))?;
         let request = CompareRequestV1::Ranges { store: store.to_owned(), ranges: ranges.clone() };
-        let CompareResponseV1::Ranges(differing) = self.call(other, COMPARE, &request).await? else {
+        let CompareResponseV1::Ranges(differing) = self.call_counterpart(other, COMPARE, &request).await? else {
             return Err(unexpected_response());
         };
         for index in differing.into_iter().map(|index| index as usize) {
@@ -199,7 +235,7 @@ impl Replica {
     /// Compares the keys in `(after, until]` one by one.
     async fn sync_range(
         &self,
-        other: NodeId,
+        other: Counterpart<'_>,
         store: &str,
         mut after: Option<String>,
         until: Option<String>,
@@ -218,9 +254,15 @@ impl Replica {
                 until: batch_end.clone(),
                 versions: key_versions,
             };
-            let ExchangeResponseV1 { entries, wanted, cursor: reached } = self.call(other, EXCHANGE, &request).await?;
+            let ExchangeResponseV1 { entries, wanted, cursor: reached } =
+                self.call_counterpart(other, EXCHANGE, &request).await?;
             if !entries.is_empty() {
-                self.commit(Write::Replicated(PushV1 { store: store.to_owned(), entries })).await?;
+                match other {
+                    Counterpart::Node(_) => {
+                        drop(self.commit(Write::Replicated(PushV1 { store: store.to_owned(), entries })).await?)
+                    }
+                    Counterpart::Site(_) => self.merge_foreign(store, entries).await?,
+                }
             }
             self.push_missing(other, store, &wanted).await?;
             let reached = reached.or(batch_end);
@@ -233,13 +275,13 @@ impl Replica {
         }
     }
 
-    async fn push_missing(&self, other: NodeId, store: &str, mut wanted: &[String]) -> Result<(), Refusal> {
+    async fn push_missing(&self, other: Counterpart<'_>, store: &str, mut wanted: &[String]) -> Result<(), Refusal> {
         while !wanted.is_empty() {
             let entries = self.with_storage(|storage| storage.read_entries(store, wanted))?;
             // No entries means that all remaining keys were removed in the meantime.
             let Some(last) = entries.last().map(|entry| entry.key.clone()) else { return Ok(()) };
             let push = PushV1 { store: store.to_owned(), entries };
-            self.rpc().call(other, PUSH, wire::encode(&push), PUSH_TIMEOUT).await?;
+            self.send(other, PUSH, wire::encode(&push), PUSH_TIMEOUT).await?;
             let sent = wanted.iter().position(|key| *key == last).map_or(wanted.len(), |at| at + 1);
             wanted = &wanted[sent..];
         }

@@ -154,6 +154,12 @@ fn decrypt_all(found: MachineSecrets) -> Result<SecretFiles, Refusal> {
     Ok(SecretFiles { files: token.into_iter().chain(files).collect::<Result<_, Refusal>>()? })
 }
 
+/// Decrypts one version of a secret, to send it to another site. Needs the CA key.
+pub fn decrypt_secret(state: &State, tenant: &Name, secret_ref: &SecretRef) -> Result<Vec<u8>, Refusal> {
+    let missing = || Refusal::new(fabric::codes::NOT_FOUND, format!("secret {secret_ref} not found"));
+    EncryptedSecret::lookup(state, tenant, secret_ref).ok_or_else(missing)?.decrypt()
+}
+
 /// Returns a local machine's secret files. Fails if no node with the key responds.
 pub async fn decrypt_for_machine(cluster: &Cluster, machine: &MachineRecord) -> Result<SecretFiles, Refusal> {
     if machine.spec.options.secrets.is_empty() && !machine.spec.options.api {

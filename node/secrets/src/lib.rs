@@ -9,7 +9,7 @@ mod keys;
 mod policies;
 mod service_tokens;
 
-pub use encryption::{Secrets, decrypt_for_machine, register, require_ca_key};
+pub use encryption::{Secrets, decrypt_for_machine, decrypt_secret, register, require_ca_key};
 pub use keys::derive_keys;
 pub use policies::{decrypt_policy, encrypt_policy};
 pub use service_tokens::verify_service_token;

@@ -64,7 +64,7 @@ fn next_step(state: &State, me: NodeId, volume: &VolumeRecord, size: Option<u64>
     if volume.deleted {
         return Some(Step::Remove(volume.clone()));
     }
-    let primary = volume.primary.filter(|primary| primary.node == me)?;
+    let primary = volume.primary.filter(|primary| primary.node == me && !volume.options.is_standby())?;
     if primary.settled {
         // Growing preempts transfers, and is retried periodically, so it would abort every long move.
         let is_moving =

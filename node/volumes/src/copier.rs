@@ -53,7 +53,7 @@ records!(CopyRequestV1 = (487, 1));
 /// Whether a volume has settled and has or needs copies.
 fn is_replicated(volume: &VolumeRecord) -> bool {
     let is_settled = !volume.deleted && volume.primary.is_some_and(|primary| primary.settled);
-    is_settled && (volume.desired_copies > 0 || !volume.copies.is_empty())
+    is_settled && !volume.options.is_standby() && (volume.desired_copies > 0 || !volume.copies.is_empty())
 }
 
 /// The configuration of a set member. A change restarts the set's task, which syncs immediately.

@@ -13,6 +13,7 @@
 //! | a node is drained | move the volumes that no machine takes along | `evacuation`, `volume_move` |
 //! | a volume is deleted or fails over | retain its old content for seven days | `retained` |
 //! | a volume is backed up | send a point-in-time capture to an external target | `backup` |
+//! | a volume has a standby at another site | send it checkpoints; promote it | `sites` |
 //! | a client lists problems | report volumes with missing or stale copies | `degraded` |
 //! | always | create snapshots and clones, grow volumes, remove unused content | `controller` |
 //!
@@ -46,6 +47,7 @@ mod replication;
 mod retained;
 mod serve;
 mod sets;
+mod sites;
 mod sizes;
 mod status;
 mod stranded;
@@ -58,6 +60,7 @@ pub use evacuation::Selection;
 pub use lookup::group_volumes;
 pub use manager::{MachineMover, VolumeManager};
 pub use serve::register;
+pub use sites::{SiteSender, SiteSync};
 
 /// Peer messages, for the test that decodes malformed input.
 #[doc(hidden)]

@@ -8,7 +8,7 @@ pub fn group_volumes(cluster: &Cluster, record: &MachineRecord) -> Vec<VolumeRec
     cluster.ledger().read(|state| state.scheduling_group(record).volumes().cloned().collect())
 }
 
-/// The volume's primary, if it is this node.
+/// The volume's primary, if it is this node. A standby has none, since its content belongs to another site.
 pub(crate) fn local_primary(cluster: &Cluster, volume: &VolumeRecord) -> Option<VolumePrimary> {
-    volume.primary.filter(|primary| primary.node == cluster.me() && !volume.deleted)
+    volume.primary.filter(|primary| primary.node == cluster.me() && !volume.deleted && !volume.options.is_standby())
 }

@@ -36,7 +36,7 @@ fn required_volumes(cluster: &Cluster, record: &MachineRecord) -> Result<Vec<(Vo
 /// system.
 pub(crate) async fn activate(manager: &VolumeManager, record: &MachineRecord) -> Result<(), Refusal> {
     let mut volumes = required_volumes(&manager.cluster, record)?;
-    volumes.retain(|(_, volume)| volume.options.outside.is_none());
+    volumes.retain(|(_, volume)| volume.options.outside.is_none() && !volume.options.is_standby());
     volumes.compact_sort_by_key(|(_, volume)| volume.id);
     volumes.dedup_by_key(|(_, volume)| volume.id);
     let group: Vec<VolumeRecord> = manager.cluster.ledger().read(|state| {
@@ -125,7 +125,11 @@ async fn report_copy_age(manager: &VolumeManager, volume: &VolumeRecord, primary
 
 /// Attaches a volume for a machine, and reports a repair of its file system.
 async fn attach_one(manager: &VolumeManager, volume: &VolumeRecord) -> Result<AttachedVolume, Refusal> {
-    let attached = match manager.store.attach(volume.id, volume.desired_copies > 0).await {
+    let attached = match manager
+        .store
+        .attach(volume.id, volume.desired_copies > 0 || volume.options.site.is_some())
+        .await
+    {
         Err(VolumeError::Damaged(reason)) => {
             let primary = local_primary(&manager.cluster, volume);
             let primary = primary

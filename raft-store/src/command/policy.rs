@@ -8,6 +8,8 @@ use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::model::{AccessRole, Labels, Name, Subnet, UsageRecordV1};
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::site::{SiteActionV1, SiteDeploymentV1, SiteGroupV1, SiteLinkV1};
+
 /// The kinds of [`PolicyV1`]. The kind determines the meaning of [`PolicyKeyV1::name`].
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PolicyKindV1 {
@@ -35,8 +37,22 @@ pub enum PolicyKindV1 {
     Lan,
     /// A registry login. The name is the registry's host and port.
     RegistryLogin,
+    /// A link to another cluster. The name is that site's.
+    SiteLink,
+    /// Machines that exist at two sites. The name is one machine's.
+    SiteGroup,
+    /// The other sites of a deployment. The name is `KIND/NAME`.
+    SiteDeployment,
+    /// The sites to which a domain falls back. The name is the host name.
+    SiteRoute,
 }
 pub type PolicyKind = PolicyKindV1;
+
+impl PolicyKindV1 {
+    pub fn is_site(self) -> bool {
+        matches!(self, Self::SiteLink | Self::SiteGroup | Self::SiteDeployment | Self::SiteRoute)
+    }
+}
 
 /// Identifies a policy.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -198,6 +214,10 @@ pub enum PolicyV1 {
         /// Whether the credentials may be sent without TLS.
         plain_http: bool,
     },
+    SiteLink(Box<SiteLinkV1>),
+    SiteGroup(Box<SiteGroupV1>),
+    SiteDeployment(Box<SiteDeploymentV1>),
+    SiteRoute(Vec<Name>),
 }
 pub type Policy = PolicyV1;
 
@@ -216,6 +236,10 @@ impl PolicyV1 {
             Policy::Routes(_) => PolicyKind::Routes,
             Policy::Lan { .. } => PolicyKind::Lan,
             Policy::RegistryLogin { .. } => PolicyKind::RegistryLogin,
+            Policy::SiteLink(_) => PolicyKind::SiteLink,
+            Policy::SiteGroup(_) => PolicyKind::SiteGroup,
+            Policy::SiteDeployment(_) => PolicyKind::SiteDeployment,
+            Policy::SiteRoute(_) => PolicyKind::SiteRoute,
         }
     }
 }
@@ -271,6 +295,11 @@ pub enum PolicyCommandV1 {
     ReleaseUsage {
         export: u64,
     },
+    /// The only command that changes a site record.
+    Site {
+        key: PolicyKeyV1,
+        action: Box<SiteActionV1>,
+    },
 }
 pub type PolicyCommand = PolicyCommandV1;
 
@@ -280,6 +309,12 @@ impl PolicyCommandV1 {
         match (self, self.key().map(|key| key.kind)) {
             (PolicyCommand::UpdateStatus(_) | PolicyCommand::HandOverSinks { .. }, _) => "note-policies",
             (PolicyCommand::Test(_), _) => "test-sink",
+            (PolicyCommand::Site { action, .. }, Some(PolicyKind::SiteLink)) if action.is_deletion() => "unlink-site",
+            (PolicyCommand::Site { action, .. }, _) => action.verb(),
+            (
+                _,
+                Some(PolicyKind::SiteLink | PolicyKind::SiteGroup | PolicyKind::SiteDeployment | PolicyKind::SiteRoute),
+            ) => "set-sites",
             (PolicyCommand::SetGateway { .. }, _) => "carry-vpn-client",
             (PolicyCommand::Delete(_), Some(PolicyKind::Client)) => "delete-vpn-client",
             (PolicyCommand::Delete(_), Some(PolicyKind::Floating)) => "delete-floating-address",
@@ -310,7 +345,7 @@ impl PolicyCommandV1 {
     pub fn key(&self) -> Option<&PolicyKey> {
         match self {
             PolicyCommand::Put { key, .. } | PolicyCommand::Delete(key) | PolicyCommand::Test(key) => Some(key),
-            PolicyCommand::Attach { key, .. } => Some(key),
+            PolicyCommand::Attach { key, .. } | PolicyCommand::Site { key, .. } => Some(key),
             PolicyCommand::UpdateStatus(_)
             | PolicyCommand::Usage { .. }
             | PolicyCommand::ReleaseUsage { .. }

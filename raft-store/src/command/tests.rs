@@ -79,8 +79,10 @@ fn level_4_samples() -> impl Iterator<Item = Command> {
     access_samples().into_iter().chain(deployment_samples()).chain(tenant_policy_samples()).chain(policy_samples())
 }
 
-fn handovers() -> [Command; 2] {
-    [PolicyCommand::HandOverSinks { copied_to: 7 }, PolicyCommand::ReleaseUsage { export: 7 }].map(policy)
+fn handovers() -> [Command; 3] {
+    let key = PolicyKey::new(PolicyKind::SiteGroup, Some(&name("default")), "db");
+    let release = PolicyCommand::Site { key, action: Box::new(SiteAction::Release { attempt: 7 }) };
+    [PolicyCommand::HandOverSinks { copied_to: 7 }, PolicyCommand::ReleaseUsage { export: 7 }, release].map(policy)
 }
 
 fn retained_content() -> RestoreRetained {

@@ -107,11 +107,13 @@ pub(super) fn placeholder_routes(state: &State, service: &ServiceRecord) -> Vec<
     };
     let spec = &service.spec;
     // Requests do not wait for a stopped service.
-    let holds_requests = !service.options.stopped && (spec.scales_to_zero() || expects_machines(service));
+    let has_machines_soon = !service.options.stopped && (spec.scales_to_zero() || expects_machines(service));
+    let holds_requests = has_machines_soon || state.has_fallback_sites(service);
     if spec.machine.options.domains.is_empty() || !holds_requests || service.members.iter().any(is_active) {
         return Vec::new();
     }
-    let machine = if spec.scales_to_zero() { MachineId::default() } else { placeholder_id(service) };
+    let machine =
+        if spec.scales_to_zero() && has_machines_soon { MachineId::default() } else { placeholder_id(service) };
     parse_routes(&spec.machine.options.domains, &service.tenant, machine, None, spec.options.share)
 }
 

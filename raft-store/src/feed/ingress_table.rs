@@ -85,6 +85,7 @@ fn route_groups<'a>(
         let mut logins = Vec::new();
         for (route, options) in &mut routes {
             *options = allowed(&route.tenant, &route.host, std::mem::take(options));
+            state.add_route_sites(&route.tenant, &route.host, state.machines.get(&route.machine), options);
             for login in by_host.get(route.host.as_str()).into_iter().flatten() {
                 if state.login_applies(login, &route.tenant) {
                     logins.push(LoginV1(route.tenant.clone(), login.key.name.clone()));
@@ -167,8 +168,10 @@ impl IngressDelta {
         }
         // A login can apply to the routes of any tenant.
         let affects_logins = policies_differ(old, new, PolicyKind::IngressLogin) || changes.contains(Topic::Domains);
+        let mut policies = changed_records(&old.policies, &new.policies);
+        let affects_sites = policies.any(|(old, new)| new.or(old).is_some_and(|it| it.key.kind.is_site()));
         let changed_groups = |state: &State| {
-            if affects_logins {
+            if affects_logins || affects_sites {
                 return all_route_groups(state);
             }
             let mut services = changes.services.iter().filter_map(|key| state.services.get(key));

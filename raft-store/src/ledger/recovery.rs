@@ -409,6 +409,7 @@ fn begin_epoch(
 ) -> Result<LogId, Refusal> {
     let ca = newest_ca(state)?;
     state.settings.epoch = epoch_of(term).max(state.settings.epoch + 1);
+    state.suspend_site_groups();
     let at_ms = now_ms.saturating_add(state.stamp_offset_ms());
     let mut last = log_id(term, index);
     for node in lost_nodes {

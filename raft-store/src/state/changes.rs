@@ -269,7 +269,7 @@ fn volume_topics(state: &State, volume: &VolumeRecord, topics: &mut Vec<Topic>) 
 
 fn policy_topics(state: &State, record: &PolicyRecord, topics: &mut Vec<Topic>) {
     topics.extend((record.key.kind == PolicyKind::Budget).then_some(Topic::Tenants));
-    topics.extend((record.key.kind == PolicyKind::IngressLogin).then_some(Topic::Ingress));
+    topics.extend((record.key.kind == PolicyKind::IngressLogin || record.key.kind.is_site()).then_some(Topic::Ingress));
     topics.extend(record.client().and_then(|client| client.gateways.first()).copied().map(Topic::Node));
     let network: Option<Name> = match record.key.kind {
         PolicyKind::Routes | PolicyKind::Lan => record.key.name.parse().ok(),

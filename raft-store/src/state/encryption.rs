@@ -38,6 +38,11 @@ pub fn registry_label(key: &PolicyKey) -> String {
     format!("registry {}/{}", key.tenant.as_ref().map_or("", |tenant| tenant.as_str()), key.name)
 }
 
+/// The associated data of a site link's secrets.
+pub fn site_label(site: &str) -> String {
+    format!("site {site}")
+}
+
 /// Derives the key for a context; `None` if this replica lacks the CA key.
 pub fn derive_key(ca: &CaRecord, context: &str, key_material: &[u8]) -> Option<[u8; 32]> {
     Some(blake3::derive_key(context, &[ca.key_pkcs8.as_deref()?, key_material].concat()))
@@ -81,6 +86,7 @@ impl KeyScope {
 fn encrypted_policy_field<'a>(key: &PolicyKey, policy: &'a mut Policy) -> Option<(KeyScope, &'a mut Vec<u8>)> {
     let (label, sealed) = match policy {
         Policy::RegistryLogin { sealed, .. } => (registry_label(key), sealed),
+        Policy::SiteLink(link) => (site_label(&key.name), &mut link.sealed),
         Policy::Sink(sink) => (sink_label(key), &mut sink.sealed),
         Policy::Provider(provider) if !provider.sealed.is_empty() => (PROVIDER_LABEL.to_owned(), &mut provider.sealed),
         _ => return None,
@@ -147,7 +153,14 @@ impl State {
                 _ => true,
             },
             Command::Policy(request) => {
-                let PolicyCommand::Put { key, policy } = &**request else { return true };
+                let (key, policy) = match &**request {
+                    PolicyCommand::Put { key, policy } => (key, policy),
+                    PolicyCommand::Site { key, action } => match &**action {
+                        crate::command::SiteAction::Set { policy: Some(policy), .. } => (key, policy),
+                        _ => return true,
+                    },
+                    _ => return true,
+                };
                 encrypted_policy_field(key, &mut policy.clone()).is_none_or(|(scope, sealed)| decrypts(scope, sealed))
             }
             Command::Setting(request) => {

@@ -43,6 +43,7 @@ impl State {
         self.check_ingress_routes(RouteChange { tenant: &machine.tenant, name: &machine.name, spec: &spec })?;
         self.check_new_constraints(&machine, &spec)?;
         self.check_growth(&machine, &spec.resources)?;
+        self.check_site_machine((&machine.tenant, &machine.name), &spec, machine.desired)?;
         self.check_volume_changes(&machine, &spec)?;
         let image = match spec.image == machine.spec.image && !update.pull {
             true => machine.image,

@@ -103,6 +103,7 @@ impl State {
         }
         self.check_legacy_machine_limits(tenant, spec)?;
         self.check_ports(id, tenant, spec)?;
+        let standby_status = self.check_site_machine((tenant, name), spec, desired)?;
         self.check_volumes((id, tenant), spec, None)?;
         let record = MachineRecord::new(
             (id, tenant.clone(), name.clone()),
@@ -116,6 +117,7 @@ impl State {
         let interfaces = self.commit_addresses(assigned);
         self.create_missing_volumes(id, tenant, spec);
         self.insert_machine(MachineRecord { interfaces, desired, revision, ..record });
+        standby_status.iter().for_each(|status| self.set_wait_reason(id, status));
         Ok(Outcome::Created { id, revision })
     }
 

@@ -59,6 +59,8 @@ mod services;
 mod settings;
 mod shares;
 mod sinks;
+mod site_groups;
+mod sites;
 mod table;
 mod tags;
 mod tally;
@@ -109,6 +111,8 @@ pub use policies::*;
 pub use records::*;
 pub use secrets::*;
 pub use sinks::SINK_STORE_LEVEL;
+pub use site_groups::SITE_GROUP_VOLUMES_MAX;
+pub use sites::{ROUTE_SITE_ACTIVE, ROUTE_SITES_SEPARATOR};
 pub use table::{Table, changed_records};
 pub use tenant_policy::{TenantPolicyRecord, TenantPolicyRecordV1};
 pub use violation::{Invariant, Violation};
@@ -230,6 +234,14 @@ impl State {
     }
 
     fn execute(&mut self, entry: &EntryContext, command: &Command, actor: &Actor) -> Result<Outcome, Refusal> {
+        self.check_site_ownership(command)?;
+        let tenant = self.tenant_to_prune(command);
+        let outcome = self.dispatch(entry, command, actor)?;
+        tenant.iter().for_each(|tenant| self.prune_site_groups(tenant));
+        Ok(outcome)
+    }
+
+    fn dispatch(&mut self, entry: &EntryContext, command: &Command, actor: &Actor) -> Result<Outcome, Refusal> {
         use CommandV1::*;
         match command {
             InitCluster { cluster_id, feature_level, ca, node, tenant } => {

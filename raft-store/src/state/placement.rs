@@ -193,7 +193,7 @@ impl State {
     }
 
     /// The first candidate that may run the machines and has the resources for all of them.
-    fn first_fit(
+    pub(super) fn first_fit(
         &self,
         group: &PlacementGroup<'_>,
         candidates: &[NodeId],

@@ -22,6 +22,8 @@ use crate::limits::REASON_BYTES_MAX;
 
 /// Maximum number of sinks, counting cluster-wide sinks and those of all tenants.
 pub const SINKS_MAX: usize = 1_000;
+/// Maximum links to other sites, including invitations.
+pub const SITE_LINKS_MAX: usize = 256;
 /// Maximum audit entries retained while a sink is behind.
 pub const AUDIT_FOR_SINKS_MAX: usize = 50_000;
 /// Maximum size of a cluster-wide policy record.
@@ -70,6 +72,10 @@ fn name_and_limit(kind: PolicyKind) -> (Reason, usize) {
         PolicyKind::IngressLogin => (reason!(DomainLoginNoun), 1_000),
         PolicyKind::Client => ("VPN client".into(), 250),
         PolicyKind::RegistryLogin => ("registry login".into(), 32),
+        PolicyKind::SiteLink => (reason!(SiteLinkNoun), SITE_LINKS_MAX),
+        PolicyKind::SiteGroup => ("standby".into(), 500),
+        PolicyKind::SiteDeployment => (reason!(SiteDeploymentNoun), 1_000),
+        PolicyKind::SiteRoute => (reason!(SiteRouteNoun), 1_000),
         PolicyKind::Floating => ("floating address".into(), 64),
         PolicyKind::Routes => (reason!(RouteListNoun), NETWORKS_PER_TENANT_MAX),
         PolicyKind::Lan => (reason!(LanNoun), NETWORKS_PER_TENANT_MAX),
@@ -156,6 +162,10 @@ impl State {
 
     pub(super) fn apply_policy(&mut self, actor: &Actor, command: &PolicyCommand) -> Result<Outcome, Refusal> {
         match command {
+            PolicyCommand::Site { key, action } => self.apply_site(actor, key, action)?,
+            _ if command.key().is_some_and(|key| key.kind.is_site()) => {
+                return Err(Refusal::new(codes::INVALID, reason!(InvalidPolicy, reason!(SiteLinkNoun))));
+            }
             PolicyCommand::Put { key, policy } => {
                 let policy = self.resolve_network_policy(actor, key, policy)?;
                 self.put_policy(actor, key, &policy)?;
@@ -187,12 +197,12 @@ impl State {
         Ok(Outcome::Done { revision: self.revision() })
     }
 
-    fn put_policy(&mut self, actor: &Actor, key: &PolicyKey, policy: &Policy) -> Result<(), Refusal> {
+    pub(super) fn put_policy(&mut self, actor: &Actor, key: &PolicyKey, policy: &Policy) -> Result<(), Refusal> {
         key.tenant.as_ref().map(|tenant| self.tenant_of(tenant)).transpose()?;
         let (what, limit) = name_and_limit(key.kind);
         let is_valid_scope = match key.kind {
             PolicyKind::Sink | PolicyKind::Mute => true,
-            PolicyKind::Prices | PolicyKind::Provider => key.tenant.is_none(),
+            PolicyKind::Prices | PolicyKind::Provider | PolicyKind::SiteLink => key.tenant.is_none(),
             _ => key.tenant.is_some(),
         };
         if !is_valid_scope || policy.kind() != key.kind {
@@ -247,6 +257,7 @@ impl State {
     /// them.
     pub(super) fn remove_tenant_policies(&mut self, tenant: &Name) {
         retain(&mut self.policies, |key, _| key.tenant.as_ref() != Some(tenant));
+        self.remove_site_grants(tenant);
         if let Some(record) = self.policies.get_mut(&PolicyKey::new(PolicyKind::Provider, None, ""))
             && let Policy::Provider(provider) = &mut Arc::make_mut(record).policy
         {
@@ -256,6 +267,7 @@ impl State {
 
     /// Part of [`State::check_invariants`].
     pub(super) fn check_policies(&self) -> Result<(), Violation> {
+        self.check_site_groups()?;
         let is_wrong = |(key, record): &(&PolicyKey, &Arc<PolicyRecord>)| {
             let has_owner = key.tenant.as_ref().is_none_or(|tenant| self.tenants.contains_key(tenant));
             record.key != **key || record.policy.kind() != key.kind || !has_owner

@@ -145,7 +145,13 @@ fn may_grow_usage(command: &Command) -> bool {
             DeployAction::Begin(new) => !new.is_removal,
             request => matches!(request, DeployAction::Stage { .. }),
         },
-        Policy(request) => matches!(**request, PolicyCommand::Put { .. } | PolicyCommand::Attach { .. }),
+        Policy(request) => match &**request {
+            PolicyCommand::Site { action, .. } => {
+                use crate::command::SiteActionV1::{Begin, Offer, Set};
+                matches!(**action, Set { policy: Some(_), .. } | Begin { .. } | Offer(_))
+            }
+            request => matches!(request, PolicyCommand::Put { .. } | PolicyCommand::Attach { .. }),
+        },
         TenantPolicy(request) => {
             matches!(**request, TenantPolicyCommand::Create { .. } | TenantPolicyCommand::Claim { .. })
         }

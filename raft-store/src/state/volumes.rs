@@ -462,7 +462,7 @@ impl State {
         self.check_volume_count(1)
     }
 
-    fn create_volume(&mut self, command: &VolumeCommand) -> Result<Outcome, Refusal> {
+    pub(super) fn create_volume(&mut self, command: &VolumeCommand) -> Result<Outcome, Refusal> {
         let VolumeCommand::Create {
             id,
             tenant,
@@ -520,7 +520,7 @@ impl State {
         }))
     }
 
-    fn change_volume(&mut self, changed: VolumeRecord) -> Result<Outcome, Refusal> {
+    pub(super) fn change_volume(&mut self, changed: VolumeRecord) -> Result<Outcome, Refusal> {
         let Some(volume) = self.volumes.get(&changed.id).filter(|volume| **volume != changed) else {
             return Ok(Outcome::Done { revision: changed.revision });
         };

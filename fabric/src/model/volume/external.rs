@@ -56,9 +56,37 @@ pub struct VolumeOptions {
     /// The last damage report, which may belong to an earlier epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub damage: Option<super::damage::VolumeDamage>,
+    /// Set if the volume has a counterpart at another site.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub site: Option<VolumeSite>,
     /// Fields written by newer versions.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
+}
+
+/// A volume's relation to its counterpart at another site.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct VolumeSite {
+    pub name: crate::model::Name,
+    pub role: VolumeSiteRole,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum VolumeSiteRole {
+    /// An ordinary volume, whose content is also sent to the other site.
+    Source,
+    /// The content is a checkpoint from the other site, which may update it.
+    Receiving,
+    /// Neither site may change the content, because its owner is changing.
+    Held,
+}
+
+impl VolumeOptions {
+    /// Whether the content belongs to another site. Its epochs are then unrelated to those in the volume's record.
+    pub fn is_standby(&self) -> bool {
+        self.site.as_ref().is_some_and(|site| site.role != VolumeSiteRole::Source)
+    }
 }
 
 /// Splits `SERVER:/PATH` into the server and the path.

@@ -24,6 +24,9 @@ pub trait LocalApi: Send + Sync {
     ) -> Result<Bytes>;
     /// Checks that the caller's role allows a verb on a kind of resource.
     fn check_permission(&self, caller: &Caller, verb: &str, kind: &str) -> Result<()>;
+    /// Serves the admin API on one connection from a linked site, as `caller`, until it closes.
+    async fn serve_site(&self, caller: Caller, stream: Duplex);
+
     /// Serves the service API on one connection from a machine, until it closes.
     async fn serve_machine(&self, resolve_token: TokenResolver, stream: Duplex);
 }

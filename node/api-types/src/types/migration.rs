@@ -58,6 +58,9 @@ pub struct MoveMachine {
     /// operators.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub graceful: bool,
+    /// A linked site to move the machine to, with its placement group and their volumes. Excludes the other fields.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<String>,
 }
 
 impl MoveMachine {

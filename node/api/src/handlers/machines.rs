@@ -200,7 +200,7 @@ pub(crate) async fn restart(
     Ok(machine_response(shared.backends.machine.restart(&write, &tenant, &name).await?))
 }
 
-/// Move a machine to another node.
+/// Move a machine to another node or site.
 ///
 /// The machine keeps running while its disk is synced, and stops only for the final sync. In a dry run, `moves`
 /// contains the preflight checks, the transfer size and the expected downtime. If the move cannot start, the error
@@ -219,6 +219,12 @@ pub(crate) async fn move_machine(
     JsonBody(request): JsonBody<MoveMachine>,
 ) -> ApiResult<Accepted> {
     let (tenant, name) = shared.authorize_resource(&write.caller, "machine", &path)?;
+    if let Some(site) = &request.site {
+        if request.to.is_some() || request.max_outage_ms.is_some() || request.graceful {
+            return Err(Failure::invalid("site", site, "no site, since a node or a downtime option is set").into());
+        }
+        return Ok(Accepted(shared.backends.site.move_to_site(&write, &tenant, &name, site).await?.into()));
+    }
     rights::check_node_choice(&write.caller, request.to.is_some())?;
     let view = shared.backends.migration.move_machine(&write, &tenant, &name, &request).await?;
     Ok(Accepted(view.into()))

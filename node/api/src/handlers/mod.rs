@@ -24,6 +24,7 @@ pub(crate) mod secrets;
 pub(crate) mod service;
 pub(crate) mod sessions;
 pub(crate) mod sinks;
+pub(crate) mod sites;
 pub(crate) mod streams;
 pub(crate) mod tenant_policy;
 pub(crate) mod tenants;

@@ -154,13 +154,18 @@ pub struct DeployArgs {
     /// unchanged]
     #[arg(long)]
     pub db: bool,
+    #[command(flatten)]
+    pub sites: crate::site::deployments::SitesArgs,
+    /// Merge the app's key-value store between its sites; the last write wins [default: unchanged]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub shared_kv: Option<bool>,
     /// Use another JavaScript engine installed on this host; request limits and env.DB are then unavailable
     #[arg(long, value_name = "ENGINE", conflicts_with_all = ["db", "preview"])]
     pub engine: Option<Engine>,
     /// Deploy the new code beside the current version, at its own URL and with the same settings
     #[arg(
         long,
-        conflicts_with_all = ["environment", "port", "domains", "instances", "schedules", "db", "networks", "cpu_time", "memory", "run_time", "body", "subrequests"]
+        conflicts_with_all = ["environment", "port", "domains", "instances", "schedules", "db", "networks", "cpu_time", "memory", "run_time", "body", "subrequests", "sites", "shared_kv"]
     )]
     pub preview: bool,
     /// Connect the app to a network, so that fetch() can reach other machines and the internet (repeatable) [default:

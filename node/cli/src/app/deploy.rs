@@ -7,6 +7,7 @@ use std::sync::Arc;
 use fabric::model::Name;
 use smartnode_api_types::backend::Method;
 use smartnode_api_types::types::{AppCode, AppEngine, AppInstances, AppLimits, AppSettings, PutApp};
+use smartnode_api_types::types::{PutSiteDeployment, SiteDeploymentKind};
 use smartnode_platform::engine::Engine;
 use smartnode_platform::export;
 use smartnode_platform::program::Program;
@@ -18,6 +19,7 @@ use super::process::{app_error, dev_settings};
 use super::view::get_app_with_urls;
 use crate::output;
 use crate::session::Session;
+use crate::site::deployments::Rollout;
 use crate::upload::upload;
 
 /// Derives an app's name from its folder.
@@ -60,6 +62,8 @@ pub(crate) async fn run(session: &mut Session, args: DeployArgs) -> Result<()> {
     if let Err(error) = name.parse::<Name>() {
         return Err(CliError::new(Exit::Usage, format!("failed to name the app: {error}")).hint("pass --name NAME"));
     }
+    let sites = PutSiteDeployment { shared_kv: args.shared_kv, ..args.sites.request() };
+    let rollout = Rollout::check(session, (SiteDeploymentKind::App, &name), sites).await?;
     let (code, engine, limits) = (load_and_check(&args).await?, upload_engine(session, &args).await?, &args.limits);
     let settings = AppSettings {
         env: args.source.environment.iter().cloned().collect(),
@@ -82,6 +86,7 @@ pub(crate) async fn run(session: &mut Session, args: DeployArgs) -> Result<()> {
     let Some(operation) = submit_change(session, &name, (Method::PUT, ""), &request).await? else { return Ok(()) };
     let app = get_app_with_urls(session, &name).await?;
     if !request.preview {
+        rollout.finish(session, true).await?;
         return output::print_object(session.global.output, &app, &name, || format!("{}\n", app.url));
     }
     let preview = app.previews.iter().find(|preview| Some(preview.version.into()) == operation.version);

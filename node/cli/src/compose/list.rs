@@ -20,6 +20,12 @@ pub struct ProjectsArgs {
     command: Option<LifecycleCommand>,
 }
 
+impl ProjectsArgs {
+    pub(crate) fn is_list(&self) -> bool {
+        self.name.is_none() && self.command.is_none()
+    }
+}
+
 impl Row for Project {
     const COLUMNS: &'static [&'static str] = &["name", "version", "services", "ready", "last change"];
     fn name(&self) -> String {

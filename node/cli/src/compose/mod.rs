@@ -96,7 +96,7 @@ pub struct PsArgs {
     all: bool,
     /// Services to list [default: all in the project]
     #[arg(value_name = "SERVICE")]
-    services: Vec<String>,
+    pub(crate) services: Vec<String>,
 }
 
 /// `ps`: lists the machines of a project or, outside of a project, all machines, like `docker ps`.

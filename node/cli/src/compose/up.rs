@@ -7,6 +7,7 @@ use fabric::human::count;
 use serde::Serialize;
 use smartnode_api_types::backend::Method;
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::SiteDeploymentKind;
 use smartnode_api_types::types::{
     DeploymentPlan, ImagePullPolicy, PlannedAction, PutProject, RollBackProject, UpOptions,
 };
@@ -23,6 +24,7 @@ use crate::deployment::{self, OperationError};
 use crate::image::PullPolicy;
 use crate::output;
 use crate::session::Session;
+use crate::site::deployments::{Rollout, SitesArgs};
 
 #[derive(Debug, Args)]
 pub struct UpArgs {
@@ -42,8 +44,10 @@ pub struct UpArgs {
     #[arg(long, value_name = "MODE", num_args = 0..=1, require_equals = true, default_missing_value = "changes")]
     sync: Option<SyncMode>,
     /// Roll back to the last successful version, or to VERSION, and ignore the local files
-    #[arg(long, value_name = "VERSION", num_args = 0..=1, require_equals = true, conflicts_with_all = ["build", "sync"])]
+    #[arg(long, value_name = "VERSION", num_args = 0..=1, require_equals = true, conflicts_with_all = ["build", "sync", "sites"])]
     rollback: Option<Option<u64>>,
+    #[command(flatten)]
+    sites: SitesArgs,
     /// No effect: services always run in the background
     #[arg(short, long)]
     detach: bool,
@@ -88,6 +92,7 @@ pub(crate) async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
     let mut request = PutProject { source: bundle_source(&project)?, options, ..PutProject::default() };
     args.project.attach_original(&project, &mut request.source);
     let path = project_path(session, &project.name);
+    let rollout = Rollout::check(session, (SiteDeploymentKind::Project, &project.name), args.sites.request()).await?;
     if session.global.dry_run {
         return dry_run(session, (&project, &plan), &path, request, &args).await;
     }
@@ -107,6 +112,7 @@ pub(crate) async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
     let accept = |request: &mut PutProject| request.options.accept_loss = true;
     execute_with_confirmation(session, (Method::PUT, &path), (request, accept), &project.name, Some(&project)).await?;
     uploads.save_states(session).await;
+    rollout.finish(session, true).await?;
     let names: Vec<String> = plan.services.iter().map(|service| service.name.clone()).collect();
     output::print_object(session.global.output, &names, &names.join("\n"), || output::join_lines(&names))
 }

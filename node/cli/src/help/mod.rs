@@ -11,12 +11,13 @@ use clap::{Arg, ArgAction, Command, CommandFactory};
 use crate::commands::Cli;
 
 /// Headings of the top-level page, each with its commands.
-const GROUPS: [(&str, &str); 11] = [
+const GROUPS: [(&str, &str); 12] = [
     ("Cluster", "init join status node start stop leave unit"),
     ("Workloads", "run ps logs exec machine service app image secret"),
     ("Compose projects", "up down projects config export"),
     ("Storage", "volume snapshot disk"),
     ("Networking", "network ingress domain certificate vpn"),
+    ("Several sites", "site standby"),
     ("Monitoring", "ui top alert events sink log-retention"),
     ("Tenants and access", "context whoami can-i tenant member token sso ca audit"),
     ("Billing", "usage price budget"),

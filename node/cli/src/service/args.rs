@@ -14,6 +14,7 @@ use crate::environment::parse_variable;
 use crate::flags::ListArgs;
 use crate::machine::create::CreateArgs;
 use crate::secret::SecretFlags;
+use crate::site::deployments::{ExportArgs, ServiceSitesArgs};
 use crate::systemd_unit::UnitArgs;
 use crate::update_helpers::{
     OrNone, domain_or_none, list_patch, map_patch, parse_json_or_string, ports_or_none, ports_patch,
@@ -86,6 +87,13 @@ pub enum ServiceCommand {
     /// Revokes the old token and replaces the service's machines.
     RotateToken {
         /// Name of the service.
+        name: String,
+    },
+    /// Let machines at other sites connect to a service or machine by name
+    Export(ExportArgs),
+    /// Remove an export from all sites
+    Unexport {
+        /// Name of the service or machine
         name: String,
     },
     /// Run a job now
@@ -308,6 +316,8 @@ pub struct CreateServiceArgs {
     /// Run one machine on every node
     #[arg(long, conflicts_with = "scale")]
     pub every_node: bool,
+    #[command(flatten)]
+    pub sites: ServiceSitesArgs,
     #[command(flatten, next_help_heading = "Autoscaling options")]
     pub scaling: ScalingArgs,
     /// Allow the machines to inspect and scale their own service; the API URL is in $SMARTNODE_SERVICE and the token in
@@ -335,6 +345,8 @@ pub struct UpdateServiceArgs {
     /// Number of replicas
     #[arg(long, value_name = "N", conflicts_with = "scale")]
     replicas: Option<u32>,
+    #[command(flatten)]
+    pub sites: ServiceSitesArgs,
     #[command(flatten)]
     scaling: ScalingArgs,
     /// Guaranteed CPU cores per machine

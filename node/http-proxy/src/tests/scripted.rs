@@ -66,8 +66,14 @@ pub(super) struct Scripted {
 impl Scripted {
     pub(super) fn new() -> Self {
         let endpoint = MachinePort { machine: MachineId([0; 16]), node: NodeId::default(), port: None };
-        let target =
-            Target { endpoint, is_ready: true, share: [0, 100], load: Arc::default(), options: Arc::default() };
+        let target = Target {
+            endpoint,
+            is_ready: true,
+            rank: 0,
+            share: [0, 100],
+            load: Arc::default(),
+            options: Arc::default(),
+        };
         let vhost = VirtualHost { paths: [(String::new(), vec![target.clone()])].into(), ..VirtualHost::default() };
         let table = Table { hosts: [("a".to_owned(), vhost.clone())].into(), ..Table::default() };
         let (dialer, dialed) = mpsc::unbounded_channel();

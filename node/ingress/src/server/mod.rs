@@ -73,7 +73,10 @@ impl IngressServer {
     fn rebuild(&self, state: &mut State) {
         let State { builder, view, status, is_daemon_down, endpoints } = state;
         let is_reachable = |node| node == self.context.node || !*is_daemon_down;
-        let is_ready = |node, machine| is_reachable(node) && status.ready.binary_search(&machine).is_ok();
+        let is_ready = |node, machine| {
+            is_reachable(node)
+                && (node == crate::site_routes::REMOTE_NODE || status.ready.binary_search(&machine).is_ok())
+        };
         let now_ms = KernelClock.wall().as_millis() as u64;
         let mut table = builder.build(view, &self.metrics, (now_ms, status.https_port), is_ready);
         for vhost in table.hosts.values_mut() {

@@ -8,6 +8,7 @@
 pub mod config;
 mod content;
 pub mod dependencies;
+mod exchange;
 pub mod fetch;
 mod holders;
 mod idle;

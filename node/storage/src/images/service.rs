@@ -21,6 +21,7 @@ use fabric::transport::{Class, Stream, Transport};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use super::config::ImageConfig;
+use super::exchange::{self, ExchangeError};
 use super::fetch::{Dial, FetchError, Fetcher, Pipe};
 use super::image::{Image, OriginV1};
 use super::keyed_locks::KeyedLocks;
@@ -80,6 +81,7 @@ impl ImageDetails {
     }
 }
 
+pub type SizeCheck<'a> = &'a (dyn Fn(u64) -> Result<(), Refusal> + Sync);
 pub type ArchiveReader = Box<dyn AsyncRead + Send + Unpin>;
 pub type ArchiveWriter = Box<dyn AsyncWrite + Send + Unpin>;
 
@@ -169,6 +171,17 @@ pub trait Images: Send + Sync + Debug {
     async fn read_chunk(&self, _: Digest) -> Result<Vec<u8>, Refusal> {
         Err(self.unsupported_error())
     }
+    /// Sends a local image to another site's [`Images::receive_from_site`].
+    async fn send_to_site(&self, _: Digest, _: &mut Pipe) -> Result<(), Refusal> {
+        Err(self.unsupported_error())
+    }
+
+    /// Stores an image from another site. The list has the receiving tenant's images, whose content is not transferred
+    /// again. The function checks the image's size.
+    async fn receive_from_site(&self, _: (Digest, Vec<Digest>), _: SizeCheck<'_>, _: &mut Pipe) -> Result<(), Refusal> {
+        Err(self.unsupported_error())
+    }
+
     /// Serves a peer's image request. Images in `withheld` are denied.
     async fn serve(&self, stream: Stream, withheld: BTreeSet<Digest>);
 }
@@ -640,11 +653,35 @@ impl Images for ImageStore {
         self.with_store_blocking(move |store| store.read_chunk(&digest)).await
     }
 
+    async fn send_to_site(&self, digest: Digest, pipe: &mut Pipe) -> Result<(), Refusal> {
+        exchange::send(&self.store, digest, pipe).await.map_err(exchange_error)
+    }
+
+    async fn receive_from_site(
+        &self,
+        image: (Digest, Vec<Digest>),
+        admit: SizeCheck<'_>,
+        pipe: &mut Pipe,
+    ) -> Result<(), Refusal> {
+        self.cache().unneeded.mark_needed(&image.0);
+        let received = exchange::receive(&self.store, image, admit, pipe).await;
+        received.inspect_err(|_| self.request_gc()).map_err(exchange_error)
+    }
+
     async fn serve(&self, mut stream: Stream, withheld: BTreeSet<Digest>) {
         if let Err(error) = self.server.serve(&mut stream.reader, &mut stream.writer, &withheld).await {
             tracing::debug!(%error, "failed to send an image to a peer");
         }
         let _ = stream.writer.finish().await;
+    }
+}
+
+fn exchange_error(error: ExchangeError) -> Refusal {
+    match error {
+        ExchangeError::Stream(crate::stream::StreamError::Refused(refusal)) => refusal,
+        ExchangeError::Stream(error) => Refusal::new("unreachable", with_causes(&error)),
+        ExchangeError::Store(error) => image_error(&error),
+        error => image_error(&error),
     }
 }
 

@@ -424,6 +424,10 @@ impl Volumes for HostVolumes {
         self.send_set(set).await
     }
 
+    async fn sync_remote(&self, set: &super::SetSync<'_>, ids: &[VolumeId]) -> Result<Vec<SyncResult>, VolumeError> {
+        self.send_to_site(set, ids).await
+    }
+
     async fn scrub(&self, volume: VolumeId) -> Result<ScrubResult, VolumeError> {
         let state = self.state(volume);
         let mut progress = state.scrub_progress.lock().await;
@@ -567,6 +571,14 @@ impl Volumes for HostVolumes {
         drop(receiving);
         self.schedule_cleanup(volume, generation);
         Ok(())
+    }
+
+    async fn complete_copy(&self, volume: VolumeId) -> Result<(), VolumeError> {
+        let completed = self.with_volume(volume, move |dir, live| {
+            live.close();
+            Ok(replay(dir)?)
+        });
+        completed.await.map(drop)
     }
 
     async fn promote_clone(&self, volume: VolumeId, epoch: u64) -> Result<(), VolumeError> {

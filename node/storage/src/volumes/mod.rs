@@ -149,6 +149,17 @@ pub fn pseudo_node_id(id: [u8; 16]) -> NodeId {
     copy
 }
 
+/// Creates a placeholder node id for a copy at another site.
+pub fn remote_node_id(id: [u8; 16]) -> NodeId {
+    let mut copy = NodeId([0xff; 32]);
+    copy.0[..16].copy_from_slice(&id);
+    copy
+}
+
+fn is_remote(copy: &NodeId) -> bool {
+    copy.0[16..] == [0xff; 16]
+}
+
 /// Time since boot.
 fn boottime() -> Duration {
     nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default()
@@ -255,6 +266,13 @@ pub trait Volumes: Send + Sync {
     /// When a volume cannot be read; [`VolumeError::Preempted`] when urgent work needs one, or the request is outdated.
     async fn sync_set(&self, set: &SetSync<'_>) -> Result<Vec<SyncResult>, VolumeError>;
 
+    /// Like [`Volumes::sync_set`], for one copy at another site. No other work on the volumes waits for the network.
+    /// `remote_ids` has each member's id at that site.
+    async fn sync_remote(&self, set: &SetSync<'_>, remote_ids: &[VolumeId]) -> Result<Vec<SyncResult>, VolumeError> {
+        let _ = remote_ids;
+        self.sync_set(set).await
+    }
+
     /// Requests that the connected copy on `node` verify a batch of chunks against its checksums, starting at
     /// `first_chunk`.
     ///
@@ -332,6 +350,11 @@ pub trait Volumes: Send + Sync {
 
     /// Receives a copy until the primary closes the stream. A complete copy stays complete after an error.
     async fn receive(&self, volume: VolumeId, primary: Pipe, space: SpaceCheck<'_>) -> Result<(), VolumeError>;
+
+    /// Stops receiving a copy, and applies its last committed checkpoint.
+    async fn complete_copy(&self, _volume: VolumeId) -> Result<(), VolumeError> {
+        Ok(())
+    }
 
     /// Turns content that was received as a copy of another volume into this volume's own content, in `epoch`.
     async fn promote_clone(&self, volume: VolumeId, epoch: u64) -> Result<(), VolumeError>;

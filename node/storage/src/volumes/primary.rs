@@ -28,6 +28,7 @@ use crate::zeros::is_zero;
 
 pub(crate) mod checkpoint;
 mod pause;
+pub(crate) mod remote;
 
 /// Comparison requests in one pass.
 const COMPARISONS_PER_PASS: usize = 16;
@@ -175,7 +176,7 @@ impl Replica {
     async fn run_pass(
         &mut self,
         image: Arc<Image>,
-        watch: &Mutex<WriteWatch>,
+        record_read: &(dyn Fn(u64, &Digest) + Sync),
         chunks: u64,
         limit: Option<Duration>,
     ) -> Result<(), VolumeError> {
@@ -186,10 +187,7 @@ impl Replica {
             let (first, reader) = (self.compared_chunks, image.clone());
             let digests = blocking(move || reader.digests(first, reader.batch_length(first, chunks))).await??;
             let count = digests.len() as u64;
-            digests
-                .iter()
-                .zip(first..)
-                .for_each(|(digest, chunk)| lock_watch(watch).changes.record_read(chunk, digest));
+            digests.iter().zip(first..).for_each(|(digest, chunk)| record_read(chunk, digest));
             let response = self.compare(CompareRequestV1 { first, digests }).await?;
             for chunk in response.chunks.into_iter().filter(|chunk| (first..first + count).contains(chunk)) {
                 self.missing.insert(chunk * CHUNK_BLOCKS, CHUNK_BLOCKS);
@@ -205,7 +203,7 @@ impl Replica {
             }
             let reader = image.clone();
             let part = blocking(move || BlockRun::read(&reader, run)).await??;
-            lock_watch(watch).changes.record_read(part.first / CHUNK_BLOCKS, &part.digest);
+            record_read(part.first / CHUNK_BLOCKS, &part.digest);
             self.send(&part).await?;
         }
         Ok(stream::flush(&mut self.pipe.writer).await?)
@@ -256,6 +254,8 @@ pub(crate) struct LiveVolume {
     pub(super) watch: Option<Arc<Mutex<WriteWatch>>>,
     pub(super) history: History,
     pub(super) replicas: BTreeMap<NodeId, Replica>,
+    /// Copies at other sites that are being updated without the volume's lock.
+    detached: BTreeMap<NodeId, remote::DetachedWrites>,
     /// Copies that have failed since the last sync, with the reasons.
     failed: BTreeMap<NodeId, Refusal>,
     /// Bytes that each copy lacked when the last sync started.
@@ -337,9 +337,10 @@ impl LiveVolume {
 
     /// Removes a copy, which keeps its content; returns its pipe, which the caller has to close.
     pub(crate) fn disconnect_copy(&mut self, node: NodeId) -> Option<Pipe> {
+        self.detached.remove(&node);
         let removed = self.replicas.remove(&node);
         let is_used = self.device.as_ref().is_some_and(|device| device.is_mounted());
-        if self.replicas.is_empty() && !is_used {
+        if self.replicas.is_empty() && self.detached.is_empty() && !is_used {
             self.close();
         }
         removed.map(|replica| replica.pipe)
@@ -354,6 +355,10 @@ impl LiveVolume {
         };
         self.written_blocks += pending.count();
         self.history.record_writes((!overflowed).then_some(&pending));
+        for writes in self.detached.values_mut() {
+            writes.blocks.union_with(&pending);
+            writes.overflowed |= overflowed;
+        }
         for replica in self.replicas.values_mut() {
             replica.missing.union_with(&pending);
             if overflowed {
@@ -418,7 +423,8 @@ impl LiveVolume {
             self.initial_lag.entry(*node).or_insert(replica.lag_bytes(chunks));
         }
         let passes = replicas.into_iter().map(|(node, mut replica)| async move {
-            let outcome = replica.run_pass(image.clone(), watch, chunks, limit).await;
+            let record_read = |chunk, digest: &Digest| lock_watch(watch).changes.record_read(chunk, digest);
+            let outcome = replica.run_pass(image.clone(), &record_read, chunks, limit).await;
             (node, replica.or_error(outcome).await)
         });
         self.restore_replicas(preemptible(preempt, join_all(passes)).await?);

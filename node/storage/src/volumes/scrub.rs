@@ -275,7 +275,13 @@ impl LiveVolume {
         let is_traced = self.watch.as_ref().is_some_and(|watch| lock_watch(watch).changes.is_traced());
         let Some(image) = self.image.clone().filter(|_| is_traced) else { return Ok(ScrubResult::default()) };
         let complete = |(node, replica): &(&NodeId, &Replica)| is_real_node(node) && replica.checkpoint.is_some();
-        let nodes: Vec<NodeId> = self.replicas.iter().filter(complete).map(|(node, _)| *node).collect();
+        let nodes: Vec<NodeId> = self
+            .replicas
+            .iter()
+            .filter(|(node, _)| !super::is_remote(node))
+            .filter(complete)
+            .map(|(node, _)| *node)
+            .collect();
         let chunks = blocking(move || image.block_count()).await??.div_ceil(CHUNK_BLOCKS);
         progress.retain(|node, _| nodes.contains(node));
         let now = boottime();

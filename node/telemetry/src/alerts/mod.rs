@@ -25,6 +25,7 @@ pub(crate) mod notifier;
 mod placement;
 pub(crate) mod policies;
 mod services;
+mod sites;
 mod tenants;
 mod transitions;
 mod volumes;
@@ -194,6 +195,7 @@ pub(crate) fn evaluate(state: &State, watchlist: &Watchlist, observed: &Observed
     }
     alerts.extend(certificates::alerts(state, &watchlist.certificates, now_ms));
     alerts.extend(tenants::alerts(state, watchlist));
+    alerts.extend(sites::alerts(state, now_ms));
     alerts.extend(policies::alerts(state, &observed.outbox.statuses, now_ms));
     alerts.retain(|alert| !(alert.can_acknowledge(state) && policies::is_acknowledged(state, alert, now_ms)));
     let rank = |it: &Alert| (identity::severity(it.code), AlertKind::ALL.iter().position(|kind| *kind == it.kind));

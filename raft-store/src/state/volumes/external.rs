@@ -64,7 +64,7 @@ impl State {
     /// Rejects an external volume, with an error that names its location.
     pub fn check_not_external(&self, volume: &VolumeRecord) -> Result<(), Refusal> {
         let location = match &volume.options.outside {
-            None => return Ok(()),
+            None => return self.check_not_standby(volume),
             Some(ExternalSource::HostPath { node, path }) => reason!(HostDirectory, path, self.name_of(*node)),
             Some(ExternalSource::Nfs(export)) => export.into(),
         };

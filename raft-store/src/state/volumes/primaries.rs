@@ -187,7 +187,7 @@ impl State {
     }
 
     /// A hint for removing a machine that uses a volume.
-    pub(super) fn delete_hint(&self, machine: &MachineRecord) -> Reason {
+    pub(in crate::state) fn delete_hint(&self, machine: &MachineRecord) -> Reason {
         let service =
             self.index.machine_services.get(&machine.id).filter(|_| self.settings.feature_level >= SERVICE_HINTS_LEVEL);
         match service {

@@ -18,6 +18,7 @@ use crate::transfer::SpaceCheck;
 use crate::volumes::incoming::IncomingCopy;
 use crate::volumes::messages::{CommitAckV1, DecideV1, PrepareV1, Stamp};
 use crate::volumes::primary::checkpoint::{self, Source};
+use crate::volumes::primary::remote::{self, RemoteSource};
 use crate::volumes::primary::{Preemption, preemptible};
 use crate::volumes::{SET_VOLUMES_MAX, SetSync, SyncResult, VolumeError, decision};
 
@@ -70,6 +71,25 @@ impl HostVolumes {
             () = sum_waiters(waiters, total) => Err(VolumeError::Preempted),
             results = syncing => results,
         }
+    }
+
+    pub(super) async fn send_to_site(
+        &self,
+        set: &SetSync<'_>,
+        remote_ids: &[VolumeId],
+    ) -> Result<Vec<SyncResult>, VolumeError> {
+        let Some(node) = set.nodes().pop() else { return Ok(Vec::new()) };
+        let mut sources = Vec::new();
+        for (member, remote_id) in set.members.iter().zip(remote_ids.iter().copied()) {
+            self.check_undamaged(member.volume).await?;
+            sources.push(RemoteSource {
+                member,
+                remote_id,
+                dir: self.dir(member.volume),
+                live: self.state(member.volume).live.clone(),
+            });
+        }
+        remote::sync(set, &sources, node).await
     }
 
     /// Syncs one volume to all connected copies.

@@ -236,6 +236,8 @@ fn other_cases() -> Vec<GrowthCase> {
     let firewall = Command::SetNetworkFirewall { tenant, name: name("lan"), rules, expected_revision: None };
     let token = AccessCommand::CreateToken(api_token(1, Some("default"), AccessRole::Viewer));
     let upload = CertificateCommand::Upload(Box::new(certificate(1)));
+    let route = PolicyKey::new(PolicyKind::SiteRoute, parent().as_ref(), "a.example");
+    let set_route = SiteAction::Set { policy: Some(Policy::SiteRoute(vec![])), revision: 0 };
     vec![
         case("tenant create", "Tenants LedgerBytes", Command::CreateTenant { name: sub(), parent: parent(), quota }),
         case("tenant with a volume quota", "Tenants LedgerBytes", volume_command(limited)),
@@ -252,6 +254,7 @@ fn other_cases() -> Vec<GrowthCase> {
         case("ACME order", "Certificates LedgerBytes", order_certificate("default", "a.example")),
         case("member", "Members LedgerBytes", put_member("default", "anna", AccessRole::Viewer)),
         case("token", "ApiTokens LedgerBytes", access(token)),
+        case("site route", "LedgerBytes", policy(PolicyCommand::Site { key: route, action: Box::new(set_route) })),
         case("sink", "Sinks LedgerBytes", put_sink(Some("default"), Topic::Alarms)),
         case("VPN client", "VpnClients LedgerBytes", put_policy("default", "laptop", vpn_client("lan", 1, vec![]))),
     ]

@@ -1,0 +1,191 @@
+//! `--sites`, `--overflow`, exports and domain routes.
+
+use std::time::Duration;
+
+use clap::Args;
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::encode_segment;
+use smartnode_api_types::types::{
+    DomainSites, ItemResponse, PutSiteDeployment, SiteDeployment, SiteDeploymentKind, SiteTarget, SiteTargetState,
+};
+use smartnode_settings::error::{CliError, Exit, Result};
+use tokio::time::{Instant, sleep};
+
+use crate::output::Row;
+use crate::progress::Progress;
+use crate::session::Session;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Added to the default timeout, since each site may have to receive images.
+const ROLLOUT_TIMEOUT_MS: u64 = 30 * 60_000;
+
+#[derive(Debug, Default, Args)]
+pub struct SitesArgs {
+    /// Deploy at these linked sites too, as in local,ams; sites that are no longer listed lose their copy [default:
+    /// unchanged]
+    #[arg(long, value_name = "SITE,...", value_delimiter = ',')]
+    sites: Vec<String>,
+}
+
+impl SitesArgs {
+    pub(crate) fn request(&self) -> PutSiteDeployment {
+        let sites = self.sites.iter().map(|site| site.trim().to_owned()).collect();
+        PutSiteDeployment { sites: (!self.sites.is_empty()).then_some(sites), ..PutSiteDeployment::default() }
+    }
+}
+
+#[derive(Debug, Args)]
+pub struct ServiceSitesArgs {
+    #[command(flatten)]
+    sites: SitesArgs,
+    /// Run the replicas that do not fit here at this linked site; none turns that off
+    #[arg(long, value_name = "SITE")]
+    overflow: Option<String>,
+}
+
+impl ServiceSitesArgs {
+    pub(crate) fn request(&self) -> PutSiteDeployment {
+        let overflow = self.overflow.clone().map(|site| if site == "none" { String::new() } else { site });
+        PutSiteDeployment { overflow, ..self.sites.request() }
+    }
+}
+
+#[derive(Debug, Args)]
+pub struct ExportArgs {
+    /// Name of the service or machine
+    name: String,
+    /// Sites that can connect; replaces the current list
+    #[arg(long, value_name = "SITE,...", value_delimiter = ',', required = true)]
+    to: Vec<String>,
+    /// TCP port (repeatable) [default: the ports that it publishes or its image exposes]
+    #[arg(short, long = "port", value_name = "PORT")]
+    ports: Vec<u16>,
+    /// Name at the other sites [default: the same]
+    #[arg(long = "as", value_name = "NAME")]
+    alias: Option<String>,
+}
+
+fn describe(target: &SiteTarget) -> String {
+    let state = match (target.mode.as_str(), target.state) {
+        ("removed", SiteTargetState::Deploying) => "removing".to_owned(),
+        ("overflow", SiteTargetState::Deployed) => fabric::human::count(target.replicas as usize, "overflow replica"),
+        (_, state) => format!("{state:?}").to_lowercase(),
+    };
+    let reason = target.reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
+    format!("{}: {state}{reason}", target.site)
+}
+
+impl Row for SiteDeployment {
+    const COLUMNS: &'static [&'static str] = &["name", "kind", "other sites"];
+    fn name(&self) -> String {
+        self.name.clone()
+    }
+    fn cells(&self, _now_ms: u64) -> Vec<String> {
+        let states: Vec<String> = self.sites.iter().map(describe).chain(self.problem.clone()).collect();
+        vec![self.name.clone(), self.kind.as_str().to_owned(), states.join("; ")]
+    }
+}
+
+/// The other sites' part of a command that deploys something.
+pub(crate) struct Rollout {
+    path: String,
+    request: PutSiteDeployment,
+}
+
+impl Rollout {
+    /// Validates the request, so that a wrong site is reported before anything changes.
+    pub(crate) async fn check(
+        session: &mut Session,
+        (kind, name): (SiteDeploymentKind, &str),
+        request: PutSiteDeployment,
+    ) -> Result<Self> {
+        let path = session.tenant_path(&format!("site-deployments/{}/{}", kind.as_str(), encode_segment(name)));
+        let rollout = Rollout { path, request };
+        if rollout.has_changes() {
+            rollout.put(session, true).await?;
+        }
+        Ok(rollout)
+    }
+
+    pub(crate) fn has_changes(&self) -> bool {
+        self.request != PutSiteDeployment::default()
+    }
+
+    async fn put(&self, session: &Session, dry_run: bool) -> Result<SiteDeployment> {
+        // A separate client has no idempotency key, which belongs to the command's main request.
+        let path = format!("{}?dry_run={dry_run}", self.path);
+        Ok(session.client.duplicate().send(Method::PUT, &path, &self.request).await?)
+    }
+
+    /// Applies the request after the local change. If `follows`, waits for every site that is reachable; with
+    /// `--wait`, for all of them.
+    pub(crate) async fn finish(self, session: &mut Session, follows: bool) -> Result<()> {
+        let follows = follows || session.global.wait;
+        let mut sites = match self.has_changes() {
+            _ if session.global.dry_run => return Ok(()),
+            true => self.put(session, false).await?.sites,
+            // Most workloads have no other sites, and older nodes lack the route.
+            false if follows => self.fetch(session).await.unwrap_or_default(),
+            false => return Ok(()),
+        };
+        session.global.allow_for_shutdown(Some(ROLLOUT_TIMEOUT_MS).filter(|_| !session.global.wait));
+        let (deadline, progress) = (Instant::now() + session.global.timeout, Progress::new(session.global.quiet));
+        let waits = session.global.wait;
+        let is_awaited = |target: &&SiteTarget| {
+            follows && (target.state == SiteTargetState::Deploying || waits && target.state == SiteTargetState::Pending)
+        };
+        while let Some(target) = sites.iter().find(is_awaited) {
+            if Instant::now() >= deadline {
+                return Err(CliError::new(Exit::Timeout, format!("timed out waiting for site {}", describe(target)))
+                    .hint("the rollout continues in the background; check with: smartnode site deployments"));
+            }
+            progress.update(&format!("site {}", describe(target)));
+            sleep(POLL_INTERVAL).await;
+            sites = self.fetch(session).await?;
+        }
+        drop(progress);
+        let (failed, others): (Vec<_>, Vec<_>) = sites.iter().partition(|it| it.state == SiteTargetState::Failed);
+        others.iter().for_each(|target| session.info(&format!("site {}", describe(target))));
+        failed.first().map_or(Ok(()), |target| {
+            let reason = target.reason.as_deref().unwrap_or_default();
+            Err(CliError::new(Exit::Failed, format!("the rollout failed at site {}: {reason}", target.site))
+                .hint("this site has the change, and the rollout is retried; check with: smartnode site deployments"))
+        })
+    }
+
+    async fn fetch(&self, session: &mut Session) -> Result<Vec<SiteTarget>> {
+        match session.client.get::<ItemResponse<SiteDeployment>>(&self.path).await.map_err(CliError::from) {
+            Err(error) if error.exit == Exit::NotFound => Ok(Vec::new()),
+            response => Ok(response?.item.sites),
+        }
+    }
+}
+
+/// `service export`.
+pub(crate) async fn export(session: &mut Session, args: ExportArgs) -> Result<()> {
+    let ExportArgs { name, to, ports, alias } = args;
+    let message = format!("{name} is exported to {} as {}", to.join(", "), alias.as_ref().unwrap_or(&name));
+    let ports = Some(ports).filter(|ports| !ports.is_empty());
+    let request = PutSiteDeployment { sites: Some(to), ports, alias, ..PutSiteDeployment::default() };
+    Rollout::check(session, (SiteDeploymentKind::Export, &name), request).await?.finish(session, true).await?;
+    session.report_dry_run();
+    session.report_done(&message)
+}
+
+/// `service unexport`.
+pub(crate) async fn unexport(session: &mut Session, name: &str) -> Result<()> {
+    let request = PutSiteDeployment { sites: Some(Vec::new()), ..PutSiteDeployment::default() };
+    Rollout::check(session, (SiteDeploymentKind::Export, name), request).await?.finish(session, true).await?;
+    session.report_dry_run();
+    session.report_done(&format!("{name} is no longer exported"))
+}
+
+/// `domain route`.
+pub(crate) async fn route(session: &mut Session, host: &str, sites: Vec<String>) -> Result<()> {
+    let path = session.tenant_path(&format!("domains/{}/sites", encode_segment(host)));
+    let route: DomainSites = match sites.is_empty() {
+        true => session.client.get(&path).await?,
+        false => session.write(Method::PUT, &path, &DomainSites { sites }).await?,
+    };
+    crate::output::print_object(session.global.output, &route, host, || format!("{}\n", route.sites.join(",")))
+}

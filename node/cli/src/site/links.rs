@@ -1,0 +1,226 @@
+//! `site`: links to other clusters, and their grants.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use fabric::human;
+use fabric::model::AccessRole;
+use serde_json::json;
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::encode_segment;
+use smartnode_api_types::types::{
+    InviteSite, ItemResponse, LinkSite, List, Site, SiteDeployment, SiteGrant, SiteInvitation, SiteState, UpdateSite,
+};
+use smartnode_settings::config::text;
+use smartnode_settings::error::{CliError, Exit, Result};
+use smartnode_settings::units;
+
+use crate::flags::ListArgs;
+use crate::lists::{list_all, list_query};
+use crate::output::{self, Row};
+use crate::session::Session;
+use crate::stdin::read_pasted;
+
+#[derive(Debug, Subcommand)]
+#[command(defer = true)]
+pub enum SiteCommand {
+    /// Print a one-time token with which another cluster links to this one
+    ///
+    /// --tenant lists the tenants in which that site may act, separated by commas. If the site is linked already, the
+    /// token replaces the link's key.
+    Invite {
+        /// Name for the other site
+        name: String,
+        #[command(flatten)]
+        grant: GrantArgs,
+        /// Address at which the other site reaches a voter here (repeatable) [default: the advertised addresses]
+        #[arg(long = "address", value_name = "IP:PORT")]
+        addresses: Vec<String>,
+        /// How long the token is valid [default: 24h]
+        #[arg(long, value_name = "DURATION", value_parser = units::parse_duration)]
+        ttl: Option<Duration>,
+    },
+    /// Link this cluster to the one that issued a token
+    ///
+    /// The other site may do nothing here, unless you pass --mutual or --tenant.
+    Link {
+        /// Name for the other site
+        name: String,
+        /// Token from smartnode site invite; - reads standard input
+        #[arg(long, value_name = "TOKEN", env = "SMARTNODE_SITE_TOKEN", hide_env_values = true)]
+        token: String,
+        /// Grant the other site what it grants this one, as moves and standbys require
+        #[arg(long, conflicts_with_all = ["role", "allow", "bandwidth"])]
+        mutual: bool,
+        #[command(flatten)]
+        grant: GrantArgs,
+        /// Address of a voter at the other site (repeatable) [default: those in the token]
+        #[arg(long = "address", value_name = "IP:PORT")]
+        addresses: Vec<String>,
+    },
+    /// List linked sites
+    #[command(visible_alias = "ls")]
+    List,
+    /// Show a site's state, grants and traffic
+    Inspect {
+        /// Name of the site
+        name: String,
+    },
+    /// Change a site's grant or addresses
+    ///
+    /// --tenant replaces the tenants in which the site may act; none removes them all.
+    Update {
+        /// Name of the site
+        name: String,
+        #[command(flatten)]
+        grant: GrantArgs,
+        /// Address of a voter at the other site; replaces the current list (repeatable)
+        #[arg(long = "address", value_name = "IP:PORT")]
+        addresses: Vec<String>,
+    },
+    /// Remove a link or an invitation; workloads and data stay
+    #[command(visible_aliases = ["rm", "delete"])]
+    Unlink {
+        /// Name of the site
+        name: String,
+        /// Unlink even if standbys use the link
+        #[arg(short, long)]
+        force: bool,
+    },
+    /// List the tenant's workloads that this site keeps up to date at others
+    Deployments,
+}
+
+#[derive(Debug, Args)]
+pub struct GrantArgs {
+    /// Highest role of the site's requests: viewer, deployer or member [default for a new grant: member]
+    #[arg(long, value_name = "ROLE")]
+    role: Option<AccessRole>,
+    /// "volumes" accepts the site's volumes, whose file systems your hosts then mount; "none" refuses them
+    #[arg(long, value_name = "WHAT", value_parser = ["volumes", "none"], hide_possible_values = true)]
+    allow: Option<String>,
+    /// Bandwidth limit in each direction, such as 100Mbit, or off
+    #[arg(long, value_name = "RATE", value_parser = units::parse_bit_rate)]
+    bandwidth: Option<u64>,
+}
+
+impl GrantArgs {
+    /// Applies the flags to a grant. Returns `None` if there are none. A tenant from a context or the environment is
+    /// ignored, so that nothing is granted by accident.
+    fn apply(&self, session: &Session, grant: SiteGrant) -> Option<SiteGrant> {
+        let typed = session.global.tenant.as_deref().filter(|_| session.global.tenant_is_typed);
+        let tenants = typed.map(|list| list.split(',').map(str::trim).filter(|it| *it != "none").map(str::to_owned));
+        let has_flags = typed.is_some() || self.role.is_some() || self.allow.is_some() || self.bandwidth.is_some();
+        has_flags.then(|| SiteGrant {
+            tenants: tenants.map_or(grant.tenants, Iterator::collect),
+            role: self.role.map_or(grant.role, Into::into),
+            volumes: self.allow.as_ref().map_or(grant.volumes, |allow| allow == "volumes"),
+            bytes_per_s: self.bandwidth.unwrap_or(grant.bytes_per_s),
+        })
+    }
+
+    fn new_grant(&self, session: &Session) -> Result<Option<SiteGrant>> {
+        let grant = self.apply(session, SiteGrant::default());
+        if grant.is_some() && !session.global.tenant_is_typed {
+            return Err(CliError::new(Exit::Usage, "a grant needs at least one tenant").hint("add --tenant NAME"));
+        }
+        Ok(grant)
+    }
+}
+
+fn describe_grant(grant: &SiteGrant) -> String {
+    if grant.tenants.is_empty() {
+        return "none".to_owned();
+    }
+    let mut text = format!("{} of {}", AccessRole::from(grant.role), grant.tenants.join(","));
+    text.extend(grant.volumes.then_some(", volumes"));
+    text.extend((grant.bytes_per_s > 0).then(|| format!(", {} Mbit/s", grant.bytes_per_s / 125_000)));
+    text
+}
+
+impl Row for Site {
+    const COLUMNS: &'static [&'static str] = &["name", "state", "round trip", "its access here", "our access there"];
+    fn name(&self) -> String {
+        self.name.clone()
+    }
+    fn cells(&self, _now_ms: u64) -> Vec<String> {
+        let (state, round_trip) = (format!("{:?}", self.state), self.round_trip_ms.map(|ms| format!("{ms}ms")));
+        let (here, there) = (describe_grant(&self.grant), describe_grant(&self.remote_grant));
+        vec![self.name.clone(), state.to_lowercase(), round_trip.unwrap_or_else(|| "-".into()), here, there]
+    }
+}
+
+fn site_path(name: &str) -> String {
+    format!("/v1/sites/{}", encode_segment(name))
+}
+
+pub(crate) async fn run(session: &mut Session, command: SiteCommand) -> Result<()> {
+    let (output, query) = (session.global.output, list_query(&ListArgs::default()));
+    // Here `--tenant` is part of a grant, and does not select the caller's tenant.
+    if matches!(command, SiteCommand::Invite { .. } | SiteCommand::Link { .. } | SiteCommand::Update { .. }) {
+        session.client.tenant = None;
+    }
+    match command {
+        SiteCommand::Invite { name, grant, addresses, ttl } => {
+            let ttl_ms = ttl.map(|ttl| ttl.as_millis() as u64);
+            invite(session, &name, &InviteSite { grant: grant.new_grant(session)?, ttl_ms, addresses }).await
+        }
+        SiteCommand::Link { name, token, mutual, grant, addresses } => {
+            let token = if token.trim() == "-" { read_pasted()? } else { text::clean_pasted(&token) };
+            let request = LinkSite { token, mutual, grant: grant.new_grant(session)?, addresses };
+            let site = session.write(Method::POST, &format!("{}/link", site_path(&name)), &request).await?;
+            print_site(session, &site)
+        }
+        SiteCommand::List => output::print_list(output, &session.client.get::<List<Site>>("/v1/sites").await?),
+        SiteCommand::Inspect { name } => {
+            let site: ItemResponse<Site> = session.client.get(&site_path(&name)).await?;
+            output::print_details(output, &site, &name)
+        }
+        SiteCommand::Update { name, grant, addresses } => {
+            let site: ItemResponse<Site> = session.client.get(&site_path(&name)).await?;
+            let addresses = Some(addresses).filter(|addresses| !addresses.is_empty());
+            let request = UpdateSite { grant: grant.apply(session, site.item.grant), addresses };
+            if request == UpdateSite::default() {
+                return Err(CliError::new(Exit::Usage, "nothing to update").hint("smartnode site update --help"));
+            }
+            let site = session.write(Method::PATCH, &site_path(&name), &request).await?;
+            print_site(session, &site)
+        }
+        SiteCommand::Unlink { name, force } => {
+            session.confirm(&format!("Unlink site {name}"))?;
+            let path = format!("{}?force={force}", site_path(&name));
+            session.write_no_response(Method::DELETE, &path, &json!({})).await?;
+            session.report_done(&format!("site {name} unlinked; no workloads or data were deleted"))
+        }
+        SiteCommand::Deployments => {
+            let path = session.tenant_path("site-deployments");
+            output::print_list(output, &list_all::<SiteDeployment>(session, &path, &query).await?)
+        }
+    }
+}
+
+async fn invite(session: &mut Session, name: &str, request: &InviteSite) -> Result<()> {
+    let path = format!("{}/invite", site_path(name));
+    let invitation: SiteInvitation = session.write(Method::POST, &path, request).await?;
+    if session.global.dry_run {
+        return Ok(());
+    }
+    output::print_object(session.global.output, &invitation, &invitation.token, || format!("{}\n", invitation.token))?;
+    let ttl = request.ttl_ms.map_or("24h".to_owned(), |ms| human::duration(Duration::from_millis(ms)));
+    session.info(&format!(
+        "the token works once, within {ttl}; on {name}, choose a name for this site and run: \
+         smartnode site link NAME --token - --mutual"
+    ));
+    Ok(())
+}
+
+fn print_site(session: &Session, site: &Site) -> Result<()> {
+    let (name, here, there) = (&site.name, describe_grant(&site.grant), describe_grant(&site.remote_grant));
+    if !session.global.dry_run {
+        session.info(&format!("access of {name} here: {here}"));
+        if site.state != SiteState::Invited {
+            session.info(&format!("access of this site ({}) at {name}: {there}", site.local_name));
+        }
+    }
+    output::print_object(session.global.output, site, name, || format!("{name}\n"))
+}

@@ -1,0 +1,164 @@
+//! `standby`, and moves between sites. In these commands `--site` names the destination.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use fabric::human;
+use serde_json::json;
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::client::encode_segment;
+use smartnode_api_types::types::{ItemResponse, Operation, PromoteStandby, PutStandby, Standby};
+use smartnode_settings::error::{CliError, Exit, Result};
+use smartnode_settings::units;
+
+use crate::flags::ListArgs;
+use crate::lists::{list_all, list_query};
+
+use crate::output::{self, Row};
+use crate::session::Session;
+
+/// Added to the default timeout.
+const COPY_TIMEOUT_MS: u64 = 24 * 3_600_000;
+
+#[derive(Debug, Subcommand)]
+#[command(defer = true)]
+pub enum StandbyCommand {
+    /// Keep a copy of a machine and its volumes at the site given by --site
+    ///
+    /// Machines that share volumes are copied together. Repeat the command to change the interval.
+    Create {
+        /// Name of the machine
+        name: String,
+        /// Interval between syncs [default: 10s]
+        #[arg(long, value_name = "DURATION", value_parser = units::parse_duration)]
+        every: Option<Duration>,
+    },
+    /// List standbys, with the age of their data
+    #[command(visible_alias = "ls")]
+    List,
+    /// Show a standby's machines, volumes and state
+    Inspect {
+        /// Name of one of the machines
+        name: String,
+    },
+    /// Make a standby the primary
+    ///
+    /// Stops the machines, sends their last changes and starts them at the other site. Works from either site.
+    Promote {
+        /// Name of one of the machines
+        name: String,
+        /// Start from the last sync because the primary's site is lost; later writes are lost
+        #[arg(short, long)]
+        force: bool,
+    },
+    /// Delete a standby's machines and volumes; the primary is unaffected
+    #[command(visible_alias = "rm")]
+    Delete {
+        /// Name of one of the machines
+        name: String,
+        /// Change only this site if the other does not respond
+        #[arg(short, long)]
+        force: bool,
+    },
+}
+
+fn seconds(ms: u64) -> String {
+    human::duration(Duration::from_secs(ms.div_ceil(1_000)))
+}
+
+impl Row for Standby {
+    const COLUMNS: &'static [&'static str] = &["name", "role", "other site", "every", "age", "volumes", "problem"];
+    fn name(&self) -> String {
+        self.name.clone()
+    }
+    fn cells(&self, _now_ms: u64) -> Vec<String> {
+        vec![
+            self.name.clone(),
+            self.role.clone(),
+            self.site.clone(),
+            if self.every_ms == 0 { "on move".into() } else { seconds(self.every_ms) },
+            self.age_ms.map_or_else(|| "-".into(), seconds),
+            self.volumes.join(","),
+            self.problem.clone().unwrap_or_default(),
+        ]
+    }
+}
+
+fn standby_path(session: &Session, name: &str) -> String {
+    session.tenant_path(&format!("standbys/{}", encode_segment(name)))
+}
+
+async fn fetch(session: &mut Session, name: &str) -> Result<ItemResponse<Standby>> {
+    Ok(session.client.get(&standby_path(session, name)).await?)
+}
+
+pub(crate) async fn run(session: &mut Session, command: StandbyCommand) -> Result<()> {
+    match command {
+        StandbyCommand::Create { name, every } => {
+            let missing = || CliError::new(Exit::Usage, "the standby's site is required").hint("add --site NAME");
+            let site = session.client.site.take().ok_or_else(missing)?;
+            let request = PutStandby { site, every_ms: every.map(|every| every.as_millis() as u64) };
+            let operation = session.write(Method::PUT, &standby_path(session, &name), &request).await?;
+            follow(session, operation).await
+        }
+        StandbyCommand::List => {
+            let (path, query) = (session.tenant_path("standbys"), list_query(&ListArgs::default()));
+            output::print_list(session.global.output, &list_all::<Standby>(session, &path, &query).await?)
+        }
+        StandbyCommand::Inspect { name } => {
+            output::print_details(session.global.output, &fetch(session, &name).await?, &name)
+        }
+        StandbyCommand::Promote { name, force } => {
+            // A forced promotion runs at the standby's site.
+            let site = if force { None } else { session.client.site.take() };
+            if force {
+                confirm_forced_promotion(session, &name).await?;
+            }
+            let path = format!("{}/promote", standby_path(session, &name));
+            let operation = session.write(Method::POST, &path, &PromoteStandby { site, force }).await?;
+            follow(session, operation).await
+        }
+        StandbyCommand::Delete { name, force } => {
+            let standby = fetch(session, &name).await?.item;
+            let place = if standby.role == "primary" { format!("site {}", standby.site) } else { "this site".into() };
+            session.confirm(&format!("Delete the standby of {name} at {place}, including its volumes"))?;
+            let path = format!("{}?force={force}", standby_path(session, &name));
+            session.write_no_response(Method::DELETE, &path, &json!({})).await?;
+            session.report_done(&format!("standby of {name} deleted"))
+        }
+    }
+}
+
+async fn confirm_forced_promotion(session: &mut Session, name: &str) -> Result<()> {
+    let Standby { site, role, age_ms, volumes, .. } = fetch(session, name).await?.item;
+    if role == "primary" {
+        return Err(CliError::new(Exit::Conflict, format!("this site is already the primary of {name}"))
+            .hint(format!("run the command at site {site}, or omit --force for a planned promotion")));
+    }
+    let loss = match age_ms {
+        _ if volumes.is_empty() => format!("{name} has no volumes."),
+        Some(ms) => format!("The copy of {name} is {} old. Later writes at {site} will be missing.", seconds(ms)),
+        None => format!("The age of the copy of {name} is unknown. Recent writes at {site} may be missing."),
+    };
+    let consequences = format!(
+        "{loss}\nIf {site} is only cut off, {name} runs at both sites until they reconnect. {site} then stops it and \
+         retains its volumes for seven days."
+    );
+    session.explain_and_confirm(&consequences, &format!("Promote the standby of {name}"))
+}
+
+/// Prints the ID of an operation between sites. With `--wait`, follows it first.
+pub(crate) async fn follow(session: &mut Session, mut operation: Operation) -> Result<()> {
+    if session.global.dry_run {
+        return Ok(());
+    }
+    if session.should_wait() {
+        // The first copy takes as long as the volumes and the link require.
+        session.global.allow_for_shutdown(Some(COPY_TIMEOUT_MS));
+        operation = session.follow_operation(operation).await?;
+        operation.notes.iter().for_each(|note| session.info(note));
+    } else {
+        session.info("started; to see the progress, run: smartnode standby list");
+    }
+    output::print_object(session.global.output, &operation, &operation.id, || format!("{}\n", operation.id))
+}

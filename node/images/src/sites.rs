@@ -1,0 +1,41 @@
+//! Registers the images that arrive from another site.
+
+use fabric::ids::Digest;
+use fabric::model::{ImageRecord, Name};
+
+use raft_store::command::{Command, ImageAction, ImageCommand, ImageContent};
+use smartnode_api_types::backend::{Result, Write};
+use smartnode_storage::images::Pipe;
+
+use crate::service::ImageService;
+
+impl ImageService {
+    /// Receives an image and gives it this name, within the limits of the caller's tenant.
+    pub async fn receive_from_site(
+        &self,
+        write: &Write,
+        (tenant, name): (&Name, &Name),
+        digest: Digest,
+        pipe: &mut Pipe,
+    ) -> Result<()> {
+        let register =
+            |action| Command::Image(Box::new(ImageCommand { tenant: tenant.clone(), name: name.clone(), action }));
+        let actor = self.requests.actor(&write.caller)?;
+        let admit = |size_bytes| {
+            let content = ImageContent { digest, ..ImageContent::default() };
+            let action =
+                ImageAction::Register { content, size_bytes, reference: String::new(), resolved_digest: String::new() };
+            self.requests.dry_run_command(actor.clone(), register(action)).map(drop).map_err(|failure| *failure.refusal)
+        };
+        let owned =
+            self.cluster.ledger().read(|state| state.images_of(tenant).map(|it: &ImageRecord| it.digest).collect());
+        self.store.receive_from_site((digest, owned), &admit, pipe).await?;
+        let details = self.store.inspect(digest).await?;
+        let (content, origin) = (self.content_of(&details).await?, details.origin.unwrap_or_default());
+        let (size_bytes, reference, resolved_digest) = (details.size_bytes, origin.reference, origin.resolved_digest);
+        self.requests
+            .write(write, register(ImageAction::Register { content, size_bytes, reference, resolved_digest }))
+            .await
+            .map(drop)
+    }
+}

@@ -1,0 +1,50 @@
+//! Routes to other sites. The routing table lists each site as a machine on the node [`REMOTE_NODE`].
+
+use fabric::ids::{Digest, MachineId, NodeId};
+use fabric::model::Name;
+use raft_store::feed::{IngressRoute, IngressView};
+use raft_store::state::{ROUTE_SITE_ACTIVE, ROUTE_SITES_SEPARATOR};
+
+/// No key hashes to this id.
+pub const REMOTE_NODE: NodeId = NodeId([0; 32]);
+
+/// A route as another site serves it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SiteRoute {
+    pub site: String,
+    pub tenant: Name,
+    pub host: String,
+    pub path: String,
+}
+
+impl SiteRoute {
+    pub(crate) fn id(&self) -> MachineId {
+        let SiteRoute { site, tenant, host, path } = self;
+        let mut id = MachineId::default();
+        id.0.copy_from_slice(&Digest::of(format!("{site} {tenant} {host} {path}").as_bytes()).0[..16]);
+        id
+    }
+}
+
+/// The options of a route, without its sites.
+pub(crate) fn options_text(text: &str) -> &str {
+    text.split_once(ROUTE_SITES_SEPARATOR).map_or(text, |(options, _)| options)
+}
+
+/// Each remote route with the index of its local route, and its [rank](smartnode_http_proxy::table::Target::rank).
+pub(crate) fn site_routes(view: &IngressView) -> Vec<(SiteRoute, usize, u8)> {
+    let mut found = Vec::new();
+    for group in &view.options {
+        let Some((_, sites)) = group.text.split_once(ROUTE_SITES_SEPARATOR) else { continue };
+        for at in group.routes.iter().map(|at| *at as usize) {
+            let Some(IngressRoute { tenant, host, path, .. }) = view.routes.get(at) else { continue };
+            for (site, rank) in sites.split(' ').zip(1..=u8::MAX) {
+                let (site, rank) = site.strip_prefix(ROUTE_SITE_ACTIVE).map_or((site, rank), |site| (site, 0));
+                let route =
+                    SiteRoute { site: site.to_owned(), tenant: tenant.clone(), host: host.clone(), path: path.clone() };
+                found.push((route, at, rank));
+            }
+        }
+    }
+    found
+}

@@ -1,0 +1,360 @@
+//! Standbys, promotions and moves between sites.
+
+use std::time::Duration;
+
+use fabric::ids::MoveId;
+use fabric::model::Name;
+use fabric::seams::random_bytes;
+use fabric::{codes, human};
+use raft_store::command::{Ownership, Phase, SiteAction};
+use raft_store::state::{State, Topic};
+use serde_json::Value;
+use smartnode_api_types::backend::{Method, OperationView, Result, Write};
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{PromoteStandby, PutStandby, SiteState, Standby};
+use smartnode_cluster::{IdempotentRequest, Progress, wait_for_topics};
+
+use super::deployments::check_target;
+use crate::access::is_local_name;
+use crate::groups::record::{Group, group_key};
+use crate::handle::Sites;
+use crate::pipe::{self, Pipe, within};
+use crate::protocol::{Event, GroupRequest};
+use crate::remote::{found, is_transient};
+
+const INTERVAL_DEFAULT_MS: u64 = 10_000;
+const INTERVAL_RANGE_MS: std::ops::RangeInclusive<u64> = 1_000..=86_400_000;
+/// How long a forced promotion waits for the other site, which is usually gone.
+const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Includes reading all volumes once, to verify them.
+const FORCED_START_TIMEOUT: Duration = Duration::from_secs(3_600);
+
+/// The work of an operation.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Task {
+    Sync,
+    /// Hand the group to the other site.
+    Give,
+    /// Ask the other site for the group.
+    Take,
+    Force,
+}
+
+fn conflict(message: String) -> Failure {
+    Failure::new("conflict", message).hint("smartnode standby list")
+}
+
+/// Shows a job's events as the progress of an operation.
+async fn follow(mut events: Pipe, progress: &Progress) -> Result<()> {
+    let mut may_cancel = true;
+    loop {
+        let event = tokio::select! {
+            biased;
+            () = progress.cancelled.cancelled(), if may_cancel => return Err(Failure::new(codes::CANCELLED, "the operation was cancelled")),
+            event = pipe::receive_result(&mut events) => event,
+        };
+        match event {
+            Ok(Event::Phase { name, permille }) => progress.set_phase(&pipe::truncate(&name), permille.min(1_000)),
+            Ok(Event::Note(note)) => progress.add_note(pipe::truncate(&note)),
+            Ok(Event::Stopped) => may_cancel = false,
+            Ok(Event::Done { outage_ms }) => {
+                outage_ms.into_iter().for_each(|ms| progress.set_outage(ms));
+                return Ok(());
+            }
+            Err(failure) if !may_cancel && is_transient(&failure) => {
+                return Err(
+                    failure.hint("the move completes or is undone by itself; check with: smartnode standby list")
+                );
+            }
+            Err(failure) => return Err(failure),
+        }
+    }
+}
+
+impl Sites {
+    /// The group with this name, or with a machine of this name.
+    pub(super) fn find_group(&self, tenant: &Name, name: &Name) -> Result<Group> {
+        self.read(|state| {
+            Group::read(state, &state.site_group_of(tenant, name).map_or(group_key(tenant, name), |it| it.key.clone()))
+        })
+    }
+
+    pub(super) async fn standby_view(&self, group: &Group) -> Standby {
+        let names = |names: &[Name]| names.iter().map(Name::to_string).collect();
+        Standby {
+            name: group.key.name.clone(),
+            site: group.site().to_owned(),
+            role: crate::remote::to_json(&group.phase()).as_str().unwrap_or_default().to_owned(),
+            generation: group.record.ownership.generation,
+            machines: names(&group.record.machines),
+            volumes: names(&group.record.volumes),
+            every_ms: group.record.interval_ms,
+            age_ms: self.standby_age(group).await.map(|age| age.as_millis() as u64),
+            problem: self.read(|state| Some(state.policies.get(&group.key)?.problem.clone()?.0)),
+        }
+    }
+
+    async fn require_connected(&self, site: &str) -> Result<()> {
+        match self.link_statuses().await.get(site).is_some_and(|link| link.state == SiteState::Connected) {
+            true => Ok(()),
+            false => Err(Failure::unreachable(format!("site {site} is unreachable")).hint("smartnode site list")),
+        }
+    }
+
+    /// Starts an operation, unless the request repeats one that has. `prepare` returns the group and whether it is new.
+    async fn start_task(
+        &self,
+        write: &Write,
+        (kind, tenant, name, detail): (&str, &Name, &Name, &str),
+        prepare: impl Future<Output = Result<(Task, Option<Group>, bool)>>,
+    ) -> Result<OperationView> {
+        let params = [kind, tenant.as_str(), name.as_str(), detail];
+        let request = write.idempotency.map(|key| IdempotentRequest::new(&write.caller.subject, key, &params));
+        if let Some(repeated) = self.parts.requests.operations().find_by_request(request)? {
+            return Ok(repeated);
+        }
+        self.cluster.ledger().linearizable().await?;
+        let ((task, group, is_new), sites, own_write) = (prepare.await?, self.to_arc(), write.clone());
+        self.parts.requests.spawn_operation(
+            (write, request),
+            (kind, Some(tenant), name.as_str()),
+            move |progress| async move {
+                let Some(group) = group else { return progress.succeed() };
+                let result = sites.run_task(task, &group, &own_write, &progress).await;
+                // Leave nothing behind if the other site has rejected a new group.
+                if let Some(now) = sites.group(&group.key).ok().filter(|now| is_new && now.phase() == Phase::Primary)
+                    && result.as_ref().is_err_and(|failure| !is_transient(failure))
+                {
+                    let _ = sites.remove_standby(&Write { idempotency: None, ..own_write }, &now, false).await;
+                }
+                progress.finish(result.map_err(|failure| *failure.refusal));
+            },
+        )
+    }
+
+    async fn run_task(&self, task: Task, group: &Group, write: &Write, progress: &Progress) -> Result<()> {
+        let (name, site) = (&group.key.name, group.site());
+        match task {
+            Task::Sync => follow(self.start_job(group, false).await?, progress).await?,
+            Task::Give => follow(self.start_job(group, true).await?, progress).await?,
+            Task::Take => {
+                follow(self.open::<()>(site, &group.request(GroupRequest::Handover)).await?.1, progress).await?
+            }
+            Task::Force => self.wait_until_running(group, write, progress).await?,
+        }
+        let machines = group.record.machines.iter().map(Name::as_str).collect::<Vec<_>>().join(", ");
+        let has_layers = self.read(|state| {
+            state.site_machines(group.tenant(), &group.record).iter().any(|it| it.spec.options.root_disk().is_none())
+        });
+        match task {
+            Task::Sync => progress.add_note(format!("site {site} has a standby of {machines}")),
+            Task::Give => progress.add_note(format!("moved {machines} to site {site}")),
+            Task::Take | Task::Force => progress.add_note(format!("this site is now the primary of {machines}")),
+        }
+        if task == Task::Give && group.record.interval_ms == 0 {
+            progress.add_note(format!(
+                "this site keeps a stopped copy for a quick move back; to delete it: smartnode standby delete {name}"
+            ));
+        }
+        if has_layers && group.record.ownership.generation == 1 && task != Task::Force {
+            progress.add_note("files outside volumes stay at this site".to_owned());
+        }
+        Ok(())
+    }
+
+    async fn wait_until_running(&self, group: &Group, write: &Write, progress: &Progress) -> Result<()> {
+        progress.set_phase("verifying volumes", 100);
+        let problem = |state: &State| Some(state.policies.get(&group.key)?.problem.clone()?.0);
+        let has_ended = |state: &State| {
+            problem(state).is_some() || Group::read(state, &group.key).map_or(true, |it| it.phase() != Phase::Starting)
+        };
+        let activated = async {
+            wait_for_topics(&self.cluster, &[Topic::Policies], has_ended).await;
+            self.group(&group.key)
+        };
+        let now = within(FORCED_START_TIMEOUT, "the volumes", activated).await?;
+        if now.phase() != Phase::Primary {
+            return Err(conflict(
+                self.read(problem).unwrap_or_else(|| format!("site {} has taken over again", group.site())),
+            ));
+        }
+        progress.set_phase("starting", 900);
+        for machine in &now.record.running {
+            self.call_api(
+                &write.caller,
+                group.tenant(),
+                Method::GET,
+                &format!("machines/{machine}?wait=running&timeout_ms=25000"),
+                &Value::Null,
+            )
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Creates the group around a machine, or changes its interval. Returns no group in a dry run.
+    async fn begin(
+        &self,
+        write: &Write,
+        (tenant, name): (&Name, &Name),
+        site: &str,
+        interval_ms: Option<u64>,
+    ) -> Result<(Option<Group>, bool)> {
+        let existing = self.find_group(tenant, name).ok();
+        let site = self.read(|state| {
+            let (site, link) = (check_target(state, &write.caller, tenant, site)?, state.require_site(site)?);
+            let machine = state.machine_by_name(tenant, name).ok_or_else(|| Failure::not_found("machine", name))?;
+            if !machine.spec.options.volumes.is_empty() && !link.peer_grant.allows_volumes {
+                return Err(Failure::denied(format!("site {site} does not accept volumes from this site")).hint(
+                    format!("an operator of {site} can run: smartnode site update {} --allow volumes", link.own_name),
+                ));
+            }
+            Ok(site)
+        })?;
+        let key = existing.as_ref().map_or(group_key(tenant, name), |group| group.key.clone());
+        let interval_ms = interval_ms.or(existing.as_ref().map(|group| group.record.interval_ms)).unwrap_or(0);
+        self.require_connected(site.as_str()).await?;
+        let action = SiteAction::Begin {
+            id: MoveId(random_bytes(&*self.cluster.seams().entropy)),
+            site,
+            machine: name.clone(),
+            interval_ms,
+        };
+        self.write(&Write { idempotency: None, ..write.clone() }, &key, action).await?;
+        Ok(((!write.dry_run).then(|| self.group(&key)).transpose()?, existing.is_none()))
+    }
+
+    pub(super) async fn create_standby(
+        &self,
+        write: &Write,
+        (tenant, name): (&Name, &Name),
+        request: PutStandby,
+    ) -> Result<OperationView> {
+        let interval_ms = request.every_ms.unwrap_or(INTERVAL_DEFAULT_MS);
+        if !INTERVAL_RANGE_MS.contains(&interval_ms) {
+            return Err(Failure::invalid("every_ms", interval_ms, "one second to one day"));
+        }
+        if self.read(|state| is_local_name(state, &request.site)) {
+            return Err(Failure::invalid("site", &request.site, "another site")
+                .hint("for a copy within this site, use: smartnode volume update NAME --copies 1"));
+        }
+        let prepare = async {
+            self.begin(write, (tenant, name), &request.site, Some(interval_ms))
+                .await
+                .map(|(group, is_new)| (Task::Sync, group, is_new))
+        };
+        self.start_task(write, ("standby", tenant, name, &request.site), prepare).await
+    }
+
+    /// A planned transfer to `site`, or to whichever site is the standby.
+    async fn plan_transfer(
+        &self,
+        write: &Write,
+        (tenant, name): (&Name, &Name),
+        site: Option<&str>,
+    ) -> Result<(Task, Option<Group>, bool)> {
+        let existing = self.find_group(tenant, name);
+        let is_local = site.map(|site| self.read(|state| is_local_name(state, site)));
+        match (existing, is_local, site) {
+            (Err(_), Some(false), Some(site)) => {
+                self.begin(write, (tenant, name), site, None).await.map(|(group, is_new)| (Task::Give, group, is_new))
+            }
+            (Err(_), Some(true), _) => Err(self
+                .parts
+                .requests
+                .machine_record(tenant, name)
+                .map_or_else(|missing| missing, |_| conflict(format!("{name} is already at this site")))),
+            (Err(failure), ..) => Err(failure),
+            (Ok(group), ..) if group.phase().is_transferring() => {
+                Err(Failure::new(codes::MOVING, format!("{name} is already moving between sites"))
+                    .hint("smartnode standby list"))
+            }
+            (Ok(group), None | Some(true), _) if group.phase() == Phase::Standby => {
+                self.read(|state| check_target(state, &write.caller, tenant, group.site()))?;
+                let hint = format!(
+                    "if {} is lost, promote the last copy: smartnode standby promote {name} --force",
+                    group.site()
+                );
+                self.require_connected(group.site()).await.map_err(|failure| failure.hint(hint))?;
+                Ok((Task::Take, Some(group), false))
+            }
+            (Ok(group), None | Some(false), _) if group.phase() == Phase::Primary => self
+                .begin(write, (tenant, name), site.unwrap_or(group.site()), None)
+                .await
+                .map(|(group, _)| (Task::Give, group, false)),
+            (Ok(group), ..) if group.phase() == Phase::Primary => {
+                Err(conflict(format!("{name} is already at this site")))
+            }
+            (Ok(group), ..) if group.phase() == Phase::Standby => {
+                Err(conflict(format!("{name} is at site {}, and this site has its standby", group.site())))
+            }
+            (Ok(_), ..) => Err(conflict(format!("{name} has no confirmed primary"))),
+        }
+    }
+
+    pub(super) async fn move_group(
+        &self,
+        write: &Write,
+        (tenant, name): (&Name, &Name),
+        site: &str,
+    ) -> Result<OperationView> {
+        self.start_task(write, ("site-move", tenant, name, site), self.plan_transfer(write, (tenant, name), Some(site)))
+            .await
+    }
+
+    pub(super) async fn promote(
+        &self,
+        write: &Write,
+        (tenant, name): (&Name, &Name),
+        request: PromoteStandby,
+    ) -> Result<OperationView> {
+        let prepare = async {
+            let group = self.find_group(tenant, name)?;
+            match (request.force, request.site.as_deref()) {
+                (false, site) => self.plan_transfer(write, (tenant, name), site).await,
+                (true, Some(site)) if !self.read(|state| is_local_name(state, site)) => {
+                    Err(Failure::invalid("site", site, "this site, since a forced promotion runs at the standby"))
+                }
+                (true, _) => self.force(write, &group).await.map(|()| (Task::Force, Some(group), false)),
+            }
+        };
+        self.start_task(write, ("promote", tenant, name, if request.force { "force" } else { "" }), prepare).await
+    }
+
+    async fn force(&self, write: &Write, group: &Group) -> Result<()> {
+        let name = &group.key.name;
+        if matches!(group.phase(), Phase::Primary | Phase::Stopping | Phase::Starting) {
+            return Err(conflict(format!("this site is already the primary of {name}")));
+        }
+        if group.phase() != Phase::Unconfirmed && self.checkpoints(group).await?.contains(&None) {
+            let since = self.standby_age(group).await.map(|age| format!(" (last sync {} ago)", human::duration(age)));
+            return Err(conflict(format!(
+                "this site has no complete copy of the volumes of {name}{}",
+                since.unwrap_or_default()
+            )));
+        }
+        let query = group.request(GroupRequest::Exchange { ownership: group.record.ownership, age_ms: None });
+        let peer = within(PEER_QUERY_TIMEOUT, "the other site", self.call::<Ownership>(group.site(), &query)).await;
+        self.write(
+            &Write { idempotency: None, ..write.clone() },
+            &group.key,
+            SiteAction::Force { above: peer.map_or(0, |peer| peer.generation) },
+        )
+        .await
+    }
+
+    pub(super) async fn remove_standby(&self, write: &Write, group: &Group, force: bool) -> Result<()> {
+        let remove = SiteAction::Remove { id: group.reference.id };
+        self.write(&Write { dry_run: true, idempotency: None, ..write.clone() }, &group.key, remove.clone()).await?;
+        if write.dry_run {
+            return Ok(());
+        }
+        let request = group.request(GroupRequest::Remove { is_from_primary: group.phase() == Phase::Primary });
+        match found(self.call::<()>(group.site(), &request).await) {
+            Err(failure) if !force && group.phase() != Phase::Deleting => {
+                Err(failure.hint("to change only this site, add --force"))
+            }
+            _ => self.write(write, &group.key, remove).await,
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! Services, projects, apps and exports that this site keeps up to date at others.
+//!
+//! The other site gets ordinary services, labelled with their origin. Only the current version is ever sent, so a site
+//! that was unreachable catches up in one step.
+
+pub(crate) mod plan;
+mod reconcile;
+mod rollout;

@@ -1,0 +1,138 @@
+//! Brings one site to a deployment's current version.
+
+use std::time::Duration;
+
+use fabric::codes;
+use fabric::model::Name;
+use raft_store::command::{SiteTarget, TargetMode};
+use serde_json::{Value, json};
+use smartnode_api_types::backend::{Method, Result};
+use smartnode_api_types::client::encode_segment;
+use smartnode_api_types::failure::{Class, Failure, wait_reason};
+use smartnode_api_types::types::{Service, SiteDeploymentKind, parse_name};
+use tokio::time::Instant;
+
+use super::plan::{Deployment, Version};
+use crate::handle::Sites;
+use crate::protocol::Request;
+use crate::remote::{Remote, found};
+
+/// Marks the services that another site maintains. The value is that site's name.
+const ORIGIN_LABEL: &str = "origin-site";
+const READY_TIMEOUT: Duration = Duration::from_secs(600);
+
+impl Remote<'_> {
+    /// Each site has its own data, so a new volume is empty.
+    async fn ensure_volume(&self, name: &Name) -> Result<()> {
+        let local = self.sites.read(|state| state.volume_by_name(self.tenant, name).cloned());
+        let Some(local) = local else { return Ok(()) };
+        if self.find(&format!("volumes/{name}")).await?.is_some() {
+            return Ok(());
+        }
+        let create = |copies| json!({ "name": name, "size_bytes": local.size_bytes, "copies": copies, "every_ms": local.interval_ms });
+        let mut copies = local.desired_copies;
+        loop {
+            match self.call(Method::POST, "volumes", create(copies)).await {
+                // The site may have fewer nodes.
+                Err(failure) if failure.refusal.code == codes::CAPACITY && copies > 0 => copies -= 1,
+                created => return created.map(drop),
+            }
+        }
+    }
+
+    async fn put_service(&self, name: &Name, origin: &str, replicas: Option<u32>) -> Result<()> {
+        let path = format!("services/{name}");
+        let Service { mut spec, image_digest, stopped, .. } = self.read_local(&path).await?;
+        let existing = self.find(&path).await?;
+        if existing.as_ref().is_some_and(|it| it["spec"]["machine"]["labels"][ORIGIN_LABEL] != origin) {
+            let message = format!("site {} has its own service named {name}", self.site);
+            return Err(Failure::new(codes::EXISTS, message)
+                .hint(format!("smartnode service delete {name} --site {}", self.site)));
+        }
+        let image = image_digest.parse().map_err(|_| Failure::internal("invalid image digest"))?;
+        self.prepare_spec(&mut spec.machine, image).await?;
+        for mount in spec.machine.volumes.iter().filter_map(|text| fabric::model::VolumeMount::parse(text)?.volume()) {
+            self.ensure_volume(&mount).await?;
+        }
+        spec.machine.labels.insert(ORIGIN_LABEL.to_owned(), origin.to_owned());
+        if let Some(replicas) = replicas {
+            (spec.replicas, spec.scaling) = (replicas, None);
+        }
+        let is_job = spec.job.is_some();
+        self.put(("services", name), existing.as_ref(), json!({ "name": name, "spec": spec }), image).await?;
+        if existing.is_some_and(|it| it["stopped"] == true) != stopped {
+            self.call(Method::POST, &format!("{path}/{}", if stopped { "stop" } else { "start" }), Value::Null).await?;
+        }
+        // An overflow site must follow the local count even if it is full itself.
+        if stopped || replicas.is_some() { Ok(()) } else { self.wait_ready(name, is_job).await }
+    }
+
+    async fn wait_ready(&self, name: &Name, is_job: bool) -> Result<()> {
+        let (path, deadline) = (
+            format!("services/{name}?wait=ready&timeout_ms=20000&consistency=linearizable"),
+            Instant::now() + READY_TIMEOUT,
+        );
+        loop {
+            match self.call(Method::GET, &path, Value::Null).await {
+                Err(failure) if failure.class == Class::Timeout && Instant::now() < deadline => {}
+                Err(failure) if failure.class == Class::Timeout => {
+                    let (what, reason) =
+                        (if is_job { "complete" } else { "become ready" }, wait_reason(&failure.refusal.message));
+                    return Err(Failure::new(
+                        codes::FAILED,
+                        format!("service {name} did not {what} within 10 min: {reason}"),
+                    ));
+                }
+                result => return result.map(drop),
+            }
+        }
+    }
+
+    /// Deletes the services that came from this deployment and are no longer part of it. Their volumes stay.
+    async fn remove_others(&self, deployment: &Deployment, origin: &str, kept: &[Name]) -> Result<()> {
+        let mut path = format!("services?limit=1000&consistency=linearizable&label={ORIGIN_LABEL}%3D{origin}");
+        if let Some(label) = deployment.label() {
+            path.push_str(&format!("&label={label}%3D{}", encode_segment(&deployment.name)));
+        }
+        let listed = match deployment.label() {
+            Some(_) => {
+                self.call(Method::GET, &path, Value::Null).await?["items"].as_array().cloned().unwrap_or_default()
+            }
+            None if kept.is_empty() => Vec::from_iter(self.find(&format!("services/{}", deployment.name)).await?),
+            None => Vec::new(),
+        };
+        for service in listed.iter().filter(|it| it["spec"]["machine"]["labels"][ORIGIN_LABEL] == origin) {
+            let name = parse_name("name", service["name"].as_str().unwrap_or_default())?;
+            if !kept.contains(&name) {
+                found(self.call(Method::DELETE, &format!("services/{name}"), Value::Null).await)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Sites {
+    pub(super) async fn roll_out(&self, deployment: &Deployment, target: &SiteTarget, version: &Version) -> Result<()> {
+        let (site, tenant) = (target.site.as_str(), &deployment.tenant);
+        if deployment.kind == SiteDeploymentKind::Export {
+            let export = parse_name("name", &deployment.name)?;
+            let (alias, ports) = (deployment.record.alias.clone().unwrap_or(export.clone()), version.ports.clone());
+            self.call::<()>(site, &Request::Import { tenant: tenant.clone(), export, alias: alias.clone(), ports })
+                .await?;
+            return if version.is_empty() {
+                Ok(())
+            } else {
+                Remote { sites: self, site, tenant }.wait_ready(&alias, false).await
+            };
+        }
+        if !version.is_empty() {
+            self.read(|state| deployment.check_portable(state, target.mode == TargetMode::Overflow))?;
+        }
+        let origin = self.read(|state| state.require_site(site).map(|link| link.own_name.to_string()))?;
+        let remote = Remote { sites: self, site, tenant };
+        for name in &version.services {
+            remote.put_service(name, &origin, version.replicas).await?;
+        }
+        remote.remove_others(deployment, &origin, &version.services).await
+    }
+}

@@ -1,0 +1,236 @@
+//! The leader's task for one group: syncs it on schedule, runs clients' jobs, and completes whatever a crash or a
+//! partition has interrupted.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fabric::ids::Digest;
+use fabric::model::Desired;
+use fabric::{codes, human};
+use raft_store::command::{Command, Phase, PolicyKey, SiteAction, VolumeCommand};
+use raft_store::state::{State, Topic};
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
+use smartnode_cluster::wait_for_topics;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::jobs::Job;
+use super::record::{Group, group_key};
+use crate::handle::Sites;
+use crate::pipe::{self, Pipe, within};
+use crate::protocol::{Event, GroupRef, NodeRequest};
+
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How often the sites compare their states if no sync does.
+const EXCHANGE_INTERVAL: Duration = Duration::from_secs(10);
+/// A standby lags once its data is this much older than its interval explains.
+const LAG_MARGIN: Duration = Duration::from_secs(30);
+/// A transfer or recovery that takes longer is an alert.
+const STUCK_AFTER_MS: u64 = 30_000;
+/// How long a job waits for a new leader or group to start its task.
+const TASK_START_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// What the task remembers between passes. A new leader starts without it.
+#[derive(Default)]
+struct Memory {
+    /// The version of the specs that the standby has.
+    sent: Option<Digest>,
+    last_sync: Option<Instant>,
+    last_error: Option<String>,
+}
+
+/// Why a group needs attention. Pure.
+fn problem(group: &Group, age: Option<Duration>, error: Option<&str>, now_ms: u64) -> Option<String> {
+    let (site, unchanged_ms) = (group.site(), now_ms.saturating_sub(group.record.changed_ms));
+    let limit = Duration::from_millis(group.record.interval_ms).saturating_mul(2) + LAG_MARGIN;
+    let is_lagging = group.record.interval_ms > 0 && age.unwrap_or(Duration::from_millis(unchanged_ms)) > limit;
+    let summary = match group.phase() {
+        Phase::Primary | Phase::Standby if is_lagging => {
+            format!("the standby is more than {} behind", human::duration(limit))
+        }
+        Phase::Primary | Phase::Standby | Phase::Stopping => return None,
+        _ if unchanged_ms < STUCK_AFTER_MS => return None,
+        Phase::Released | Phase::Prepared => format!("stopped at both sites until the move is confirmed with {site}"),
+        Phase::Unconfirmed => format!("stopped until {site} confirms that this site is still the primary"),
+        Phase::Starting => "the volumes could not be activated".to_owned(),
+        Phase::Deleting => "the standby could not be deleted".to_owned(),
+    };
+    Some(error.map_or(summary.clone(), |error| format!("{summary}: {error}")))
+}
+
+impl Sites {
+    pub(crate) async fn run_group(self: Arc<Self>, key: PolicyKey) {
+        let (mut jobs, mut memory) = (self.mailboxes.open(&key), Memory::default());
+        while let Ok(group) = self.group(&key) {
+            let error = memory.last_error.clone();
+            let pass = async {
+                let result = self.reconcile(&group, &mut memory).await;
+                memory.last_error = result.as_ref().err().map(|failure| failure.refusal.message.clone());
+                self.report_problem(&key, memory.last_error.as_deref()).await;
+                sleep_until(result.unwrap_or_else(|_| Instant::now() + RETRY_DELAY)).await;
+            };
+            // A slow sync must raise the alert too.
+            let monitor = async {
+                loop {
+                    sleep(EXCHANGE_INTERVAL).await;
+                    self.report_problem(&key, error.as_deref()).await;
+                }
+            };
+            let has_changed = |state: &State| Group::read(state, &key).map_or(true, |now| now.record != group.record);
+            let job = tokio::select! {
+                biased;
+                () = wait_for_topics(&self.cluster, &[Topic::Policies], has_changed) => None,
+                job = jobs.recv(), if group.phase() != Phase::Stopping => job,
+                () = pass => None,
+                () = monitor => None,
+            };
+            if let Some(job) = job {
+                let result = self.run_job(&group, &job, &mut memory).await;
+                let _ = job.events.send(result);
+            }
+        }
+    }
+
+    async fn report_problem(&self, key: &PolicyKey, error: Option<&str>) {
+        let Ok(group) = self.group(key) else { return };
+        let (age, now_ms) = (self.standby_age(&group).await, self.cluster.ledger().now_ms());
+        self.set_problem(key, problem(&group, age, error, now_ms)).await;
+    }
+
+    /// Takes the next step, and returns when the following one is due.
+    async fn reconcile(&self, group: &Group, memory: &mut Memory) -> Result<Instant> {
+        let (own, start) = (group.record.ownership, Instant::now());
+        let interval = Duration::from_millis(group.record.interval_ms);
+        match own.phase {
+            Phase::Primary if !interval.is_zero() && memory.last_sync.is_none_or(|last| last + interval <= start) => {
+                if memory.last_sync.is_none() || memory.last_error.is_some() {
+                    self.exchange(group, None).await?;
+                }
+                self.sync_group(group, &mut memory.sent, None).await.inspect_err(|_| memory.sent = None)?;
+                memory.last_sync = Some(start);
+            }
+            // No transfer is running in this task, so it was interrupted.
+            Phase::Stopping => drop(self.submit(&group.key, SiteAction::Abort { attempt: own.attempt }).await?),
+            Phase::Starting => self.activate(group).await?,
+            Phase::Deleting => self.delete_standby_resources(group).await?,
+            Phase::Standby if group.record.has_diverged => self.retain_diverged(group).await?,
+            _ => drop(self.exchange(group, None).await?),
+        }
+        Ok(match (own.phase, memory.last_sync) {
+            (Phase::Primary, Some(last)) if !interval.is_zero() => (last + interval).min(start + EXCHANGE_INTERVAL),
+            (Phase::Primary | Phase::Standby, _) => start + EXCHANGE_INTERVAL,
+            _ => start + RETRY_DELAY / 4,
+        })
+    }
+
+    async fn activate(&self, group: &Group) -> Result<()> {
+        let (node, local) = self.read(|state| (group.storage_node(state), group.local(state)));
+        // A planned transfer has verified the volumes before it stopped the machines.
+        let request = NodeRequest::Activate { local, should_verify: group.record.is_forced };
+        let epochs = match node {
+            Some(node) => self.call_node(node, &request).await?,
+            None => Vec::new(),
+        };
+        self.submit(&group.key, SiteAction::Activate { generation: group.record.ownership.generation, node, epochs })
+            .await
+            .map(drop)
+    }
+
+    async fn retain_diverged(&self, group: &Group) -> Result<()> {
+        let (node, local) = self
+            .read(|state| (group.storage_node(state).filter(|it| state.nodes.contains_key(it)), group.local(state)));
+        if let Some(node) = node {
+            self.call_node::<()>(node, &NodeRequest::Retain(local)).await?;
+        }
+        self.submit(&group.key, SiteAction::Retained { generation: group.record.ownership.generation }).await.map(drop)
+    }
+
+    /// Deletes the machines, then the volumes once the machines are gone, then the group.
+    async fn delete_standby_resources(&self, group: &Group) -> Result<()> {
+        let local = self.read(|state| group.local(state));
+        for machine in local.machines {
+            self.cluster
+                .submit(Command::SetDesired {
+                    machine,
+                    desired: Desired::Deleted,
+                    exited_run: None,
+                    expected_revision: None,
+                })
+                .await?;
+        }
+        for (_, name) in local.volumes {
+            let delete = VolumeCommand::Delete { tenant: group.tenant().clone(), name, expected_revision: None };
+            self.cluster.submit(Command::Volume(Box::new(delete))).await?;
+        }
+        crate::remote::found(self.submit(&group.key, SiteAction::Remove { id: group.reference.id }).await).map(drop)
+    }
+
+    async fn run_job(&self, group: &Group, job: &Job, memory: &mut Memory) -> Result<Event> {
+        if group.phase() != Phase::Primary {
+            let message = format!("this site is not the primary of {}", group.key.name);
+            return Err(Failure::new(codes::STALE_EPOCH, message).hint("smartnode standby list"));
+        }
+        if !job.is_transfer {
+            tokio::select! {
+                biased;
+                () = job.events.closed() => return Err(Failure::new(codes::CANCELLED, "the sync was cancelled")),
+                synced = self.sync_group(group, &mut memory.sent, Some(job)) => synced?,
+            }
+            memory.last_sync = Some(Instant::now());
+            return Ok(Event::Done { outage_ms: None });
+        }
+        let result = self.transfer(group, job).await;
+        *memory = Memory::default();
+        // Restart the machines before the client learns of the failure.
+        if let Some(now) = self.group(&group.key).ok().filter(|now| now.phase() == Phase::Stopping) {
+            let _ = self.submit(&now.key, SiteAction::Abort { attempt: now.record.ownership.attempt }).await;
+        }
+        Ok(Event::Done { outage_ms: result? })
+    }
+
+    /// Starts a job on the leader, and returns the stream of its events.
+    pub(crate) async fn start_job(&self, group: &Group, is_transfer: bool) -> Result<Pipe> {
+        let leader = self
+            .cluster
+            .ledger()
+            .status()
+            .leader
+            .ok_or_else(|| Failure::new("no-leader", "the cluster has no leader"))?;
+        self.open_node(leader, &NodeRequest::Job { group: group.reference.clone(), is_transfer })
+            .await
+            .map(|((), pipe)| pipe)
+    }
+
+    /// Serves [`NodeRequest::Job`].
+    pub(crate) async fn serve_job(&self, group: &GroupRef, is_transfer: bool, mut pipe: Pipe) {
+        let (key, (events, mut received)) = (group_key(&group.tenant, &group.name), mpsc::unbounded_channel());
+        let queue = async {
+            let mailbox = loop {
+                match self.mailboxes.find(&key) {
+                    Some(mailbox) => break mailbox,
+                    None => sleep(Duration::from_millis(10)).await,
+                }
+            };
+            let busy = |_| Failure::new(codes::MOVING, format!("{} is already being moved or synced", group.name));
+            mailbox.try_send(Job { is_transfer, events }).map_err(busy)
+        };
+        let queued = within(TASK_START_TIMEOUT, "the leader", queue).await;
+        if queued.is_err() {
+            return pipe::finish(pipe, queued).await;
+        }
+        let _ = pipe::reply(&mut pipe, Ok(())).await;
+        loop {
+            let event = tokio::select! {
+                biased;
+                event = received.recv() => event.unwrap_or_else(|| Err(Failure::unreachable("the leader has changed"))),
+                // The client sends nothing, so this is the end of the stream.
+                _ = pipe::receive::<()>(&mut pipe) => return,
+            };
+            if matches!(event, Err(_) | Ok(Event::Done { .. })) {
+                return pipe::finish(pipe, event).await;
+            }
+            let _ = pipe::reply(&mut pipe, event).await;
+        }
+    }
+}

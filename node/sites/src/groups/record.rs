@@ -1,0 +1,136 @@
+//! A group as the ledger has it at one moment.
+
+use std::time::Duration;
+
+use fabric::ids::{Digest, NodeId};
+use fabric::model::{Desired, Name};
+use raft_store::command::{Phase, PolicyKey, PolicyKind, SiteGroup};
+use raft_store::state::State;
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
+use smartnode_cluster::StoreEntry;
+
+use crate::handle::Sites;
+use crate::protocol::{GroupRef, GroupRequest, LocalGroup, Offer, Request, VolumeOffer};
+
+/// How long the time of the last sync is remembered.
+const SYNC_RECORD_TTL: Duration = Duration::from_secs(90 * 24 * 3_600);
+
+#[derive(Debug, Clone)]
+pub(crate) struct Group {
+    pub key: PolicyKey,
+    pub reference: GroupRef,
+    pub record: SiteGroup,
+}
+
+pub(crate) fn group_key(tenant: &Name, name: &Name) -> PolicyKey {
+    PolicyKey::new(PolicyKind::SiteGroup, Some(tenant), name.as_str())
+}
+
+impl Group {
+    pub(crate) fn read(state: &State, key: &PolicyKey) -> Result<Self> {
+        let read = || {
+            let record = state.policies.get(key)?.site_group()?.clone();
+            let reference = GroupRef { tenant: key.tenant.clone()?, name: key.name.parse().ok()?, id: record.id };
+            Some(Group { key: key.clone(), reference, record })
+        };
+        read().ok_or_else(|| Failure::not_found("standby", &key.name).hint("smartnode standby list"))
+    }
+
+    pub(crate) fn site(&self) -> &str {
+        self.record.site.as_str()
+    }
+
+    pub(crate) fn tenant(&self) -> &Name {
+        &self.reference.tenant
+    }
+
+    pub(crate) fn phase(&self) -> Phase {
+        self.record.ownership.phase
+    }
+
+    pub(crate) fn request(&self, request: GroupRequest) -> Request {
+        Request::Group(self.reference.clone(), request)
+    }
+
+    pub(crate) fn local(&self, state: &State) -> LocalGroup {
+        LocalGroup {
+            index: state.settings.index,
+            machines: state.site_machines(self.tenant(), &self.record).iter().map(|it| it.id).collect(),
+            volumes: state
+                .site_volumes(self.tenant(), &self.record)
+                .iter()
+                .map(|it| (it.id, it.name.clone()))
+                .collect(),
+        }
+    }
+
+    /// The node that stores the volumes, whatever their state; `None` if there are none.
+    pub(crate) fn storage_node(&self, state: &State) -> Option<NodeId> {
+        state.site_volumes(self.tenant(), &self.record).iter().find_map(|volume| Some(volume.primary?.node))
+    }
+
+    pub(crate) fn offer(&self, state: &State) -> Offer {
+        let machines = state.site_machines(self.tenant(), &self.record);
+        let running = machines.iter().filter(|it| it.desired == Desired::Running).map(|it| it.name.clone());
+        let volumes = state.site_volumes(self.tenant(), &self.record).into_iter().map(|volume| VolumeOffer {
+            name: volume.name.clone(),
+            size_bytes: volume.size_bytes,
+            copies: volume.desired_copies,
+            interval_ms: volume.interval_ms,
+        });
+        Offer {
+            generation: self.record.ownership.generation,
+            machines: machines.iter().map(|it| it.name.clone()).collect(),
+            running: if self.phase() == Phase::Primary { running.collect() } else { self.record.running.clone() },
+            volumes: volumes.collect(),
+            interval_ms: self.record.interval_ms,
+            cpu_millis: machines.iter().fold(0, |sum, it| sum.saturating_add(it.spec.resources.cpu_millis)),
+            memory_bytes: machines.iter().fold(0, |sum, it| sum.saturating_add(it.spec.resources.memory_bytes)),
+            constraints: machines.iter().flat_map(|it| it.spec.options.constraints.clone()).collect(),
+        }
+    }
+
+    /// Changes with everything that the standby must know, except the content of volumes.
+    pub(crate) fn version(&self, state: &State) -> Digest {
+        let mut text = format!("{:?}", self.offer(state));
+        for machine in state.site_machines(self.tenant(), &self.record) {
+            let mut spec = machine.spec.clone();
+            spec.options.history = Default::default();
+            text.push_str(&format!("{spec:?}{}", machine.image));
+        }
+        Digest::of(text.as_bytes())
+    }
+
+    fn sync_key(&self) -> String {
+        format!("sites/{}/{}", self.tenant(), self.reference.id)
+    }
+}
+
+impl Sites {
+    pub(crate) fn group(&self, key: &PolicyKey) -> Result<Group> {
+        self.read(|state| Group::read(state, key))
+    }
+
+    /// Records that the standby had all writes `age` ago. Each site uses its own clock, so theirs may differ.
+    pub(crate) fn record_sync(&self, group: &Group, age: Duration) {
+        let now_ms = self.cluster.ledger().stamp_ms();
+        let (version, expires_ms) =
+            (now_ms.saturating_sub(age.as_millis() as u64), now_ms + SYNC_RECORD_TTL.as_millis() as u64);
+        if let Err(refusal) = self.cluster.merge_store().put(&[StoreEntry {
+            key: group.sync_key(),
+            version,
+            expires_ms,
+            value: Vec::new(),
+        }]) {
+            tracing::debug!(%refusal, "failed to record the time of a standby's sync");
+        }
+    }
+
+    /// An upper bound for the age of the standby's data; `None` before the first sync.
+    pub(crate) async fn standby_age(&self, group: &Group) -> Option<Duration> {
+        let (store, key) = (self.cluster.merge_store(), group.sync_key());
+        let entry = if store.is_replica() { store.get(&key) } else { store.read(&key).await.ok()?.pop() };
+        Some(Duration::from_millis(self.cluster.ledger().stamp_ms().saturating_sub(entry?.version)))
+    }
+}

@@ -1,0 +1,199 @@
+//! Serves the other site's requests about a group.
+
+use std::time::Duration;
+
+use fabric::codes;
+use fabric::ids::{Digest, MachineId, NodeId, VolumeId};
+use fabric::model::{MachineRecord, MachineSpec, Name};
+use fabric::seams::random_bytes;
+use raft_store::command::{Ownership, Phase, SiteAction, StandbyOffer, StandbyVolume};
+use raft_store::state::Topic;
+use smartnode_api_types::backend::{Result, Write};
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::parse_name;
+use smartnode_cluster::wait_for_topics;
+use smartnode_scheduler::rank_nodes;
+
+use super::record::{Group, group_key};
+use crate::access::{check_volumes, member_caller, site_caller};
+use crate::handle::Sites;
+use crate::pipe::within;
+use crate::protocol::{Checkpoint, GroupRef, GroupRequest, NodeRequest, Offer};
+use crate::serve::{Continuation, reply, write_as};
+
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A response waits this long for a promotion, which saves the old primary from polling.
+const ACTIVATION_WAIT: Duration = Duration::from_secs(2);
+const CONSTRAINTS_MAX: usize = 1_024;
+
+fn not_receiving(group: &Group) -> Failure {
+    let state = if group.record.has_diverged {
+        "is still retaining its diverged data"
+    } else {
+        "is not waiting for this primary"
+    };
+    Failure::new(codes::STALE_EPOCH, format!("standby {} {state}", group.key.name)).hint("smartnode standby list")
+}
+
+impl Sites {
+    pub(crate) async fn serve_group(
+        &self,
+        site: &str,
+        reference: &GroupRef,
+        request: GroupRequest,
+    ) -> Result<Continuation> {
+        // The other site acts on the response, so it must not come from a stale replica.
+        self.cluster.ledger().linearizable().await?;
+        let GroupRef { tenant, name, id } = reference;
+        let (key, missing) = (group_key(tenant, name), || Failure::not_found("standby", name));
+        let group =
+            self.group(&key).ok().filter(|group| group.reference.id == *id && group.site() == site).ok_or_else(missing);
+        // Without a grant, a site can still report its state and remove the group that this site shares with it.
+        let write = write_as(site_caller(site, tenant));
+        let check_grant = || self.read(|state| member_caller(state, site, tenant).map(drop));
+        Ok(match request {
+            GroupRequest::Offer { offer, may_create } => {
+                check_grant()?;
+                let before = if may_create { group.ok() } else { Some(group?) };
+                reply(self.accept_offer(&write, (site, reference), before, offer).await?)
+            }
+            GroupRequest::Exchange { ownership, age_ms } => {
+                reply(self.observe(&write, group?, ownership, age_ms).await?)
+            }
+            GroupRequest::CheckCapacity => {
+                let group = group?;
+                reply(self.read(|state| state.check_site_capacity(tenant, &group.record))?)
+            }
+            GroupRequest::Prepare { ownership, running, checkpoints } => {
+                check_grant()?;
+                self.check_checkpoints(&group?, &checkpoints).await?;
+                reply(self.write(&write, &key, SiteAction::Prepare { id: *id, peer: ownership, running }).await?)
+            }
+            GroupRequest::Volume { generation, name } => {
+                check_grant()?;
+                self.read(|state| check_volumes(state, site))?;
+                Continuation::Splice(self.open_receiver(&group?, generation, &name).await?)
+            }
+            GroupRequest::Handover => {
+                check_grant()?;
+                Continuation::Splice(self.start_job(&group?, true).await?)
+            }
+            GroupRequest::Remove { is_from_primary } => {
+                let group = group?;
+                // If both sites are standbys, this one may have the only current data.
+                if is_from_primary == (group.phase() == Phase::Primary)
+                    || (is_from_primary && group.record.has_diverged)
+                {
+                    return Err(not_receiving(&group));
+                }
+                reply(self.write(&write, &key, SiteAction::Remove { id: *id }).await?)
+            }
+        })
+    }
+
+    /// The node on which the standby's machines would be scheduled now.
+    fn choose_node(&self, reference: &GroupRef, offer: &Offer) -> Result<NodeId> {
+        let mut spec = MachineSpec::new(reference.name.clone());
+        (spec.resources.cpu_millis, spec.resources.memory_bytes) = (offer.cpu_millis, offer.memory_bytes);
+        spec.options.constraints = offer.constraints.iter().take(CONSTRAINTS_MAX).cloned().collect();
+        let key = (MachineId(reference.id.0), reference.tenant.clone(), reference.name.clone());
+        let machine = MachineRecord::new(key, spec, Digest::default(), 0);
+        let ranked = rank_nodes(machine.id, &machine.spec, &self.parts.scheduler.inventory(&machine));
+        let ranked = ranked.map_err(|error| Failure::new(codes::CAPACITY, error.reason().to_string()))?;
+        ranked.first().copied().ok_or_else(|| Failure::new(codes::CAPACITY, "no node can run the machines"))
+    }
+
+    /// Returns the machines that have left the group.
+    async fn accept_offer(
+        &self,
+        write: &Write,
+        (site, reference): (&str, &GroupRef),
+        before: Option<Group>,
+        offer: Offer,
+    ) -> Result<Vec<Name>> {
+        if !offer.volumes.is_empty() {
+            self.read(|state| check_volumes(state, site))?;
+        }
+        let known =
+            self.read(|state| before.as_ref()?.storage_node(state).filter(|node| state.nodes.contains_key(node)));
+        let node = match known {
+            Some(node) => node,
+            None if offer.volumes.is_empty() => self.cluster.me(),
+            None => self.choose_node(reference, &offer)?,
+        };
+        let Offer { generation, machines, running, volumes, interval_ms, .. } = offer;
+        let removed = before
+            .into_iter()
+            .flat_map(|group| group.record.machines)
+            .filter(|name| !machines.contains(name))
+            .collect();
+        let volumes = volumes.into_iter().map(|volume| StandbyVolume {
+            id: VolumeId(random_bytes(&*self.cluster.seams().entropy)),
+            name: volume.name,
+            size_bytes: volume.size_bytes,
+            copies: volume.copies,
+            interval_ms: volume.interval_ms,
+        });
+        let (id, site) = (reference.id, parse_name("site", site)?);
+        let offer =
+            StandbyOffer { id, site, generation, machines, running, volumes: volumes.collect(), interval_ms, node };
+        self.write(write, &group_key(&reference.tenant, &reference.name), SiteAction::Offer(offer)).await?;
+        Ok(removed)
+    }
+
+    async fn observe(&self, write: &Write, group: Group, peer: Ownership, age_ms: Option<u64>) -> Result<Ownership> {
+        let (own, key) = (group.record.ownership, &group.key);
+        if let (Some(age_ms), Phase::Standby, true) = (age_ms, own.phase, own.generation == peer.generation) {
+            self.record_sync(&group, Duration::from_millis(age_ms));
+        }
+        if self.read(|state| state.observed_ownership(&group.record, peer, false)) != own {
+            self.write(write, key, SiteAction::Observe { id: group.reference.id, peer, is_fresh: false }).await?;
+        }
+        if own.phase == Phase::Prepared && self.group(key)?.phase() == Phase::Starting {
+            self.record_sync(&group, Duration::ZERO);
+        }
+        let is_settled =
+            |state: &raft_store::state::State| Group::read(state, key).map_or(true, |it| it.phase() != Phase::Starting);
+        let _ =
+            tokio::time::timeout(ACTIVATION_WAIT, wait_for_topics(&self.cluster, &[Topic::Policies], is_settled)).await;
+        Ok(self.group(key)?.record.ownership)
+    }
+
+    /// The checkpoint of each of the group's volumes at this site; `None` for one that is incomplete.
+    pub(crate) async fn checkpoints(&self, group: &Group) -> Result<Vec<Option<Checkpoint>>> {
+        let (node, local) = self.read(|state| (group.storage_node(state), group.local(state)));
+        let Some(node) = node else { return Ok(Vec::new()) };
+        within(INSPECT_TIMEOUT, "the standby's node", self.call_node(node, &NodeRequest::Inspect(local))).await
+    }
+
+    /// Checks that the volumes are at the checkpoints that the primary sent last.
+    async fn check_checkpoints(&self, group: &Group, expected: &[(Name, u64)]) -> Result<()> {
+        let deadline = tokio::time::Instant::now() + INSPECT_TIMEOUT * 4;
+        loop {
+            let stored = group.record.volumes.iter().zip(self.checkpoints(group).await?);
+            let matching =
+                stored.filter(|(name, it)| it.is_some_and(|it| expected.contains(&((*name).clone(), it.nonce))));
+            if matching.count() == group.record.volumes.len() {
+                return Ok(());
+            }
+            if tokio::time::Instant::now() >= deadline {
+                return Err(
+                    Failure::new("conflict", "the standby does not have the final checkpoint").hint("retry the move")
+                );
+            }
+            // A checkpoint is acknowledged before it is applied.
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    async fn open_receiver(&self, group: &Group, generation: u64, name: &Name) -> Result<crate::pipe::Pipe> {
+        let own = group.record.ownership;
+        if (own.phase, own.generation) != (Phase::Standby, generation) || group.record.has_diverged {
+            return Err(not_receiving(group));
+        }
+        let (node, local) = self.read(|state| (group.storage_node(state), group.local(state)));
+        let volume = local.volumes.iter().find(|(_, other)| other == name).map(|(id, _)| *id);
+        let (node, volume) = node.zip(volume).ok_or_else(|| Failure::not_found("volume", name))?;
+        self.open_node(node, &NodeRequest::Receive { index: local.index, volume }).await.map(|((), pipe)| pipe)
+    }
+}

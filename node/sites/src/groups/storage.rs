@@ -1,0 +1,159 @@
+//! The part of a group's syncs and transfers that runs on the node with its machines and volumes, which may be a worker.
+
+use std::time::Duration;
+
+use fabric::ids::VolumeId;
+use futures_util::future::try_join_all;
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
+use smartnode_volumes::{SiteSender, SiteSync};
+
+use crate::handle::Sites;
+use crate::links::streams::at_site;
+use crate::pipe::{self, Pipe, within};
+use crate::protocol::{Checkpoint, GroupRef, GroupRequest, LocalGroup, Request, SendCommand, SendResult};
+
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+
+fn volume_ids(local: &LocalGroup) -> Vec<VolumeId> {
+    local.volumes.iter().map(|(id, _)| *id).collect()
+}
+
+impl Sites {
+    async fn catch_up(&self, index: u64) -> Result<()> {
+        let applied = async {
+            self.cluster
+                .wait_for_index(index)
+                .await
+                .then_some(())
+                .ok_or_else(|| Failure::new("not-ready", "the node is stopping"))
+        };
+        within(CATCH_UP_TIMEOUT, "the node's copy of the ledger", applied).await
+    }
+
+    /// Returns once the machines, which the ledger has stopped at `index`, no longer run here and cannot start again.
+    async fn wait_stopped(&self, local: &LocalGroup, index: u64) -> Result<()> {
+        self.catch_up(index).await?;
+        let agent = &self.parts.agent;
+        let (mut changes, mut releases) = (agent.runtime().watch(), agent.locks().watch_releases());
+        loop {
+            // A start that was decided earlier holds the machine's lock, and later decisions see the stop.
+            let guards: Vec<_> =
+                local.machines.iter().filter_map(|machine| agent.locks().lock_for_move(*machine)).collect();
+            guards.iter().for_each(|guard| guard.require_index(index));
+            let is_locked = guards.len() == local.machines.len();
+            drop(guards);
+            releases.mark_unchanged();
+            if is_locked {
+                let observed = agent.runtime().list().await.map_err(fabric::rpc::Refusal::from)?;
+                if !observed.iter().any(|machine| local.machines.contains(&machine.id) && machine.is_up()) {
+                    return Ok(());
+                }
+            }
+            tokio::select! {
+                biased;
+                Ok(()) = changes.changed() => {}
+                Ok(()) = releases.changed() => {}
+                () = tokio::time::sleep(Duration::from_secs(1)) => {}
+            }
+        }
+    }
+
+    async fn connect_volumes(
+        &self,
+        (site, group, generation): (&str, &GroupRef, u64),
+        local: &LocalGroup,
+    ) -> Result<SiteSender> {
+        self.catch_up(local.index).await?;
+        let mut requests = Vec::new();
+        for (_, name) in &local.volumes {
+            requests.push(Request::Group(group.clone(), GroupRequest::Volume { generation, name: name.clone() }));
+        }
+        let mut opening = Vec::new();
+        requests.iter().for_each(|request| opening.push(self.open::<()>(site, request)));
+        let mut sender = self.parts.volumes.site_sender();
+        for (((), mut pipe), (volume, _)) in try_join_all(opening).await?.into_iter().zip(&local.volumes) {
+            let remote_id = within(CATCH_UP_TIMEOUT, "the standby's node", pipe::receive(&mut pipe)).await?;
+            sender.connect(*volume, remote_id, pipe).await?;
+        }
+        Ok(sender)
+    }
+
+    async fn run_command(
+        &self,
+        site: &str,
+        sender: &SiteSender,
+        local: &LocalGroup,
+        command: SendCommand,
+    ) -> Result<SendResult> {
+        let synced = match command {
+            SendCommand::Sync => sender.sync(false).await,
+            SendCommand::Verify => sender.verify().await.map(|()| SiteSync::Current(Vec::new())),
+            SendCommand::PrepareStop => {
+                sender.prepare_stop().await;
+                Ok(SiteSync::Current(Vec::new()))
+            }
+            SendCommand::Finish { index } => {
+                self.wait_stopped(local, index).await?;
+                sender.sync(true).await
+            }
+        };
+        match synced {
+            Ok(SiteSync::Current(stamps)) => Ok(SendResult::Current(stamps.iter().map(|stamp| stamp.nonce).collect())),
+            Ok(SiteSync::Behind(bytes)) => Ok(SendResult::Behind(bytes)),
+            Err(refusal) if refusal.code == "disk-full" => Err(at_site(site, refusal.into())),
+            Err(refusal) => Err(refusal.into()),
+        }
+    }
+
+    /// Serves [`crate::protocol::NodeRequest::Send`] until the leader closes the stream.
+    pub(crate) async fn serve_send(&self, target: (&str, &GroupRef, u64), local: &LocalGroup, mut pipe: Pipe) {
+        let served = async {
+            let sender = self.connect_volumes(target, local).await?;
+            pipe::reply(&mut pipe, Ok(())).await?;
+            while let Ok(command) = pipe::receive(&mut pipe).await {
+                let result = tokio::select! {
+                    biased;
+                    result = self.run_command(target.0, &sender, local, command) => result?,
+                    // The leader sends nothing while it waits, so this is the end of the stream.
+                    _ = pipe::receive::<()>(&mut pipe) => break,
+                };
+                pipe::reply(&mut pipe, Ok(result)).await?;
+            }
+            Ok(())
+        };
+        let result = served.await;
+        pipe::finish(pipe, result).await;
+    }
+
+    pub(crate) async fn serve_receive(&self, index: u64, volume: VolumeId, mut pipe: Pipe) {
+        if let Err(failure) = self.catch_up(index).await {
+            return pipe::finish::<()>(pipe, Err(failure)).await;
+        }
+        if pipe::reply(&mut pipe, Ok(())).await.is_ok()
+            && pipe::send(&mut pipe, &volume).await.is_ok()
+            && let Err(refusal) = self.parts.volumes.receive_from_site(volume, pipe).await
+        {
+            tracing::info!(volume = %volume.short(), reason = %refusal, "failed to receive a volume from another site");
+        }
+    }
+
+    pub(crate) async fn local_checkpoints(&self, local: &LocalGroup) -> Result<Vec<Option<Checkpoint>>> {
+        let contents = self.parts.volumes.standby_contents(&volume_ids(local)).await?;
+        let checkpoint = |(_, stamp): (u64, Option<smartnode_storage::volumes::Stamp>)| Checkpoint {
+            nonce: stamp.map_or(0, |stamp| stamp.nonce),
+            at_ms: stamp.map(|stamp| stamp.at_ms),
+        };
+        Ok(contents.into_iter().map(|content| content.map(checkpoint)).collect())
+    }
+
+    pub(crate) async fn activate_locally(&self, local: &LocalGroup, should_verify: bool) -> Result<Vec<u64>> {
+        self.wait_stopped(local, local.index).await?;
+        Ok(self.parts.volumes.activate_standby(&volume_ids(local), should_verify).await?)
+    }
+
+    pub(crate) async fn retain_locally(&self, local: &LocalGroup) -> Result<()> {
+        self.wait_stopped(local, local.index).await?;
+        Ok(self.parts.volumes.retain_diverged(&volume_ids(local)).await?)
+    }
+}

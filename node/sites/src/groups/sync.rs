@@ -1,0 +1,124 @@
+//! The primary's side of a sync: brings the standby's machines and volumes up to date.
+
+use std::time::Duration;
+
+use fabric::ids::{Digest, NodeId};
+use fabric::model::Name;
+use raft_store::command::{Ownership, SiteAction};
+use serde_json::{Value, json};
+use smartnode_api_types::backend::{Method, Result};
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::Machine;
+use tokio::time::Instant;
+
+use super::jobs::Job;
+use super::record::Group;
+use crate::handle::Sites;
+use crate::pipe::{self, Pipe};
+use crate::protocol::{GroupRequest, NodeRequest, SendCommand, SendResult};
+use crate::remote::{Remote, found};
+
+/// A sync gives up after this many passes in a row that leave no less to send.
+const STALLED_PASSES_MAX: u32 = 5;
+
+/// The leader's stream to the node that sends a group's volumes. Empty if the group is on no node.
+pub(super) struct Sender(Option<(NodeId, Pipe)>);
+
+impl Sender {
+    pub(super) fn node(&self) -> Option<NodeId> {
+        self.0.as_ref().map(|(node, _)| *node)
+    }
+
+    pub(super) async fn run(&mut self, command: SendCommand) -> Result<SendResult> {
+        let Some((_, pipe)) = &mut self.0 else { return Ok(SendResult::Current(Vec::new())) };
+        pipe::send(pipe, &command).await?;
+        pipe::receive_result(pipe).await
+    }
+
+    /// Syncs until the standby has a new checkpoint, and returns the start of that last pass. Returns `None` if the
+    /// machines write faster than the link carries.
+    pub(super) async fn catch_up(&mut self, job: Option<&Job>) -> Result<Option<Instant>> {
+        let (mut most, mut least, mut stalled) = (0, u64::MAX, 0);
+        while stalled < STALLED_PASSES_MAX {
+            let start = Instant::now();
+            let SendResult::Behind(bytes) = self.run(SendCommand::Sync).await? else { return Ok(Some(start)) };
+            stalled = if bytes < least { 0 } else { stalled + 1 };
+            (most, least) = (most.max(bytes), least.min(bytes));
+            job.iter().for_each(|job| {
+                job.phase("copying volumes", (900 - u128::from(bytes) * 800 / u128::from(most.max(1))) as u32)
+            });
+        }
+        Ok(None)
+    }
+}
+
+pub(super) fn too_slow(group: &Group) -> Failure {
+    Failure::new("conflict", format!("{} writes faster than the link to {} can carry", group.key.name, group.site()))
+        .hint("raise the link's bandwidth limit: smartnode site list")
+}
+
+impl Sites {
+    /// Sends this site's state of a group, and reacts to the other's, which it returns.
+    pub(super) async fn exchange(&self, group: &Group, age: Option<Duration>) -> Result<Ownership> {
+        let (ownership, age_ms) = (group.record.ownership, age.map(|age| age.as_millis() as u64));
+        let peer: Ownership =
+            self.call(group.site(), &group.request(GroupRequest::Exchange { ownership, age_ms })).await?;
+        let current = self.group(&group.key)?;
+        // The response is fresh only for the state that asked for it.
+        let is_fresh = current.record.ownership == ownership;
+        if self.read(|state| state.observed_ownership(&current.record, peer, is_fresh)) != current.record.ownership {
+            self.submit(&group.key, SiteAction::Observe { id: group.reference.id, peer, is_fresh }).await?;
+        }
+        Ok(peer)
+    }
+
+    /// Creates or updates the standby's volumes and stopped machines. Returns the version that it sent.
+    pub(super) async fn send_specs(&self, group: &Group, may_create: bool) -> Result<Digest> {
+        let (offer, version) = self.read(|state| (group.offer(state), group.version(state)));
+        let remote = Remote { sites: self, site: group.site(), tenant: group.tenant() };
+        let machines = offer.machines.clone();
+        let removed: Vec<Name> =
+            self.call(group.site(), &group.request(GroupRequest::Offer { offer, may_create })).await?;
+        for name in removed {
+            found(remote.call(Method::DELETE, &format!("machines/{name}"), Value::Null).await)?;
+        }
+        for name in &machines {
+            let path = format!("machines/{name}");
+            let Machine { mut spec, image_digest, .. } = remote.read_local(&path).await?;
+            let image = image_digest.parse().map_err(|_| Failure::internal("invalid image digest"))?;
+            remote.prepare_spec(&mut spec, image).await?;
+            let (existing, new) =
+                (remote.find(&path).await?, json!({ "name": name, "spec": spec, "desired": "stopped" }));
+            remote.put(("machines", name), existing.as_ref(), new, image).await?;
+        }
+        Ok(version)
+    }
+
+    pub(super) async fn open_sender(&self, group: &Group) -> Result<Sender> {
+        let (node, local) =
+            self.read(|state| (state.site_group_node(group.tenant(), &group.record), group.local(state)));
+        let Some(node) = node? else { return Ok(Sender(None)) };
+        let (site, generation) = (group.site().to_owned(), group.record.ownership.generation);
+        let ((), pipe) = self
+            .open_node(node, &NodeRequest::Send { site, group: group.reference.clone(), generation, local })
+            .await?;
+        Ok(Sender(Some((node, pipe))))
+    }
+
+    /// Tells both sites that the standby had all writes at `start`.
+    pub(super) async fn confirm_sync(&self, group: &Group, start: Instant) -> Result<()> {
+        self.record_sync(group, start.elapsed());
+        self.exchange(group, Some(start.elapsed())).await.map(drop)
+    }
+
+    /// One complete sync. `sent` is the version of the specs that the standby is known to have.
+    pub(super) async fn sync_group(&self, group: &Group, sent: &mut Option<Digest>, job: Option<&Job>) -> Result<()> {
+        if job.is_some() || *sent != Some(self.read(|state| group.version(state))) {
+            job.iter().for_each(|job| job.phase("sending images and specs", 0));
+            *sent = Some(self.send_specs(group, job.is_some()).await?);
+        }
+        job.iter().for_each(|job| job.phase("copying volumes", 100));
+        let start = self.open_sender(group).await?.catch_up(job).await?;
+        self.confirm_sync(group, start.ok_or_else(|| too_slow(group))?).await
+    }
+}

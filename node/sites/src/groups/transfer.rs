@@ -1,0 +1,140 @@
+//! The primary's side of a transfer: copies while the machines run, stops them, and hands over ownership.
+//!
+//! If this code fails or its node dies before the release is committed, the group's task aborts the transfer. After
+//! that, the task completes it.
+
+use std::time::Duration;
+
+use fabric::codes;
+use fabric::ids::Digest;
+use raft_store::command::{Phase, SiteAction};
+use raft_store::state::{State, Topic};
+use serde_json::Value;
+use smartnode_api_types::backend::{Method, Result};
+use smartnode_api_types::failure::{Class, Failure};
+use smartnode_cluster::wait_for_topics;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::jobs::Job;
+use super::record::Group;
+use super::sync::Sender;
+use crate::handle::Sites;
+use crate::pipe::within;
+use crate::protocol::{Event, GroupRequest, SendCommand, SendResult};
+use crate::remote::{Remote, is_transient};
+
+/// Copying continues while a pass takes longer than this and still gets shorter.
+const FINAL_PASS_GOAL: Duration = Duration::from_millis(300);
+/// How long a client waits for the machines to start at the other site.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long the stopped machines wait for their node to return its lease waivers.
+const WAIVER_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+fn cancelled() -> Failure {
+    Failure::new(codes::CANCELLED, "the move was cancelled")
+}
+
+impl Sites {
+    /// Returns once little is left to send, with the version of the specs that the standby has.
+    async fn pre_copy(&self, group: &Group, job: &Job) -> Result<(Sender, Digest)> {
+        job.phase("sending images and specs", 0);
+        // The other site may not have learned yet that the last transfer has ended.
+        crate::remote::found(self.exchange(group, None).await)?;
+        let version = self.send_specs(group, true).await?;
+        self.call::<()>(group.site(), &group.request(GroupRequest::CheckCapacity)).await?;
+        job.phase("copying volumes", 100);
+        let mut sender = self.open_sender(group).await?;
+        if let Some(start) = sender.catch_up(Some(job)).await? {
+            self.confirm_sync(group, start).await?;
+            sender.run(SendCommand::Verify).await?;
+        }
+        self.call::<()>(group.site(), &group.request(GroupRequest::CheckCapacity)).await?;
+        sender.run(SendCommand::PrepareStop).await?;
+        let mut last = Duration::MAX;
+        loop {
+            let start = Instant::now();
+            sender.run(SendCommand::Sync).await?;
+            if start.elapsed() < FINAL_PASS_GOAL || start.elapsed() > last - last / 10 {
+                return Ok((sender, version));
+            }
+            last = start.elapsed();
+        }
+    }
+
+    /// Returns the downtime, if any machine was running.
+    pub(super) async fn transfer(&self, group: &Group, job: &Job) -> Result<Option<u64>> {
+        let (mut sender, version) = tokio::select! {
+            biased;
+            () = job.events.closed() => return Err(cancelled()),
+            copied = self.pre_copy(group, job) => copied?,
+        };
+        let node_of = |group: &Group| self.read(|state| state.site_group_node(group.tenant(), &group.record));
+        let (node, start) = (sender.node(), Instant::now());
+        job.report(Event::Stopped);
+        job.phase("stopping", 900);
+        let index = self.submit(&group.key, SiteAction::Stop).await?;
+        let group = self.group(&group.key)?;
+        let ownership = group.record.ownership;
+        // The ledger allows no change from here on.
+        if ownership.phase != Phase::Stopping
+            || self.read(|state| group.version(state)) != version
+            || node_of(&group)? != node
+        {
+            return Err(Failure::new("conflict", format!("{} was changed during the move", group.key.name))
+                .hint("retry the move"));
+        }
+        let nonces = loop {
+            if let SendResult::Current(nonces) = sender.run(SendCommand::Finish { index }).await? {
+                break nonces;
+            }
+        };
+        let (running, checkpoints) =
+            (group.record.running.clone(), group.record.volumes.iter().cloned().zip(nonces).collect());
+        self.call::<()>(group.site(), &group.request(GroupRequest::Prepare { ownership, running, checkpoints }))
+            .await?;
+        let has_no_waiver = |state: &State| state.check_site_waivers(group.tenant(), &group.record).is_ok();
+        let topics = Vec::from_iter(node.map(Topic::Node).into_iter().chain([Topic::Policies]));
+        // The release is refused if this times out.
+        let _ = timeout(WAIVER_TIMEOUT, wait_for_topics(&self.cluster, &topics, has_no_waiver)).await;
+        self.submit(&group.key, SiteAction::Release { attempt: ownership.attempt }).await?;
+        job.phase("starting", 950);
+        let outage = self.await_start(&group).await.map(|started| started - start);
+        self.record_sync(&group, start.elapsed());
+        Ok(Some(outage?.as_millis() as u64).filter(|_| !group.record.running.is_empty()))
+    }
+
+    /// Tells the other site of the release, and returns when its machines were seen running.
+    async fn await_start(&self, released: &Group) -> Result<Instant> {
+        let (site, name) = (released.site(), &released.key.name);
+        let started = async {
+            while self.group(&released.key)?.phase() == Phase::Released {
+                if self.exchange(&self.group(&released.key)?, None).await.is_err() {
+                    sleep(RETRY_DELAY).await;
+                }
+            }
+            let remote = Remote { sites: self, site, tenant: released.tenant() };
+            for machine in &released.record.running {
+                let path = format!("machines/{machine}?wait=running&timeout_ms=20000&consistency=linearizable");
+                while let Err(failure) = remote.call(Method::GET, &path, Value::Null).await {
+                    if !is_transient(&failure) {
+                        return Err(failure);
+                    }
+                    sleep(RETRY_DELAY).await;
+                }
+            }
+            Ok(Instant::now())
+        };
+        within(START_TIMEOUT, "the machines", started).await.map_err(|failure| match failure.class {
+            Class::Timeout => {
+                let message = format!("{name} now belongs to site {site}, but is not known to run there yet");
+                Failure::new("timeout", message).hint("smartnode standby list")
+            }
+            _ => {
+                let message =
+                    format!("{name} now belongs to site {site}, but failed to start: {}", failure.refusal.message);
+                Failure::new(codes::FAILED, message).hint(format!("to move it back: smartnode standby promote {name}"))
+            }
+        })
+    }
+}

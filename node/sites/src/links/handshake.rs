@@ -1,0 +1,238 @@
+//! Authenticates connections between sites, and redeems tokens.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use fabric::codes;
+use fabric::ids::{Digest, TokenId};
+use fabric::limits::{HANDSHAKE_TIMEOUT, WRITE_TIMEOUT};
+use fabric::transport::SiteConnection;
+use raft_store::command::{Policy, PolicyKey, PolicyKind, SiteAction, SiteGrant, SiteLink};
+use raft_store::state::State;
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
+use smartnode_cluster::{Starting, require_started};
+use tokio::time::timeout;
+
+use super::secrets::{End, LinkSecrets, is_valid_proof, proof, terms};
+use super::table::OpenConnection;
+use crate::access::{grant_view, parse_grant};
+use crate::handle::Sites;
+use crate::pipe::{self, Pipe, within};
+use crate::protocol::{Description, Hello, Lane, Redeem, VERSIONS, Welcome};
+
+pub(crate) const LINK_REVOKED: &str = "link-revoked";
+pub(crate) const LINK_VERSION: &str = "link-version";
+pub(crate) const ADDRESSES_MAX: usize = 8;
+const HELLO_BYTES_MAX: usize = 1_024;
+/// How long a refused connection stays open, so that the peer receives the reason.
+const REFUSAL_LINGER: Duration = Duration::from_secs(1);
+/// The other lanes close with the control lane, so only that one has to notice a dead peer quickly.
+const CONTROL_KEEPALIVE: Duration = Duration::from_secs(2);
+const OTHER_KEEPALIVE: Duration = Duration::from_secs(60);
+
+pub(crate) fn link_key(site: &str) -> PolicyKey {
+    PolicyKey::new(PolicyKind::SiteLink, None, site)
+}
+
+/// The newest version that both ends support.
+fn common_version((min, max): (u32, u32)) -> Result<u32> {
+    let version = max.min(*VERSIONS.end());
+    if version >= min && VERSIONS.contains(&version) {
+        return Ok(version);
+    }
+    let message = format!(
+        "the sites have no link protocol in common: versions {min}-{max} and {}-{}",
+        VERSIONS.start(),
+        VERSIONS.end()
+    );
+    Err(Failure::new(LINK_VERSION, message).hint("upgrade the site with the older version"))
+}
+
+/// The peer's addresses, unless they do not include one at which it was reached. They are then behind NAT.
+pub(crate) fn usable_addresses(link: &SiteLink, reported: &[SocketAddr], observed: SocketAddr) -> Vec<SocketAddr> {
+    let observed = SocketAddr::new(observed.ip().to_canonical(), observed.port());
+    let is_known =
+        |it: &SocketAddr| *it == observed || link.addresses.contains(it) || link.reported_addresses.contains(it);
+    reported.iter().copied().filter(|_| reported.iter().any(is_known)).take(ADDRESSES_MAX).collect()
+}
+
+/// Serves a connection from another cluster until it is authenticated or refused.
+pub async fn accept_connection(starting: Starting<Sites>, connection: SiteConnection) {
+    let (Ok(sites), Ok(Ok(stream))) =
+        (require_started(&starting), timeout(HANDSHAKE_TIMEOUT, connection.accept_stream()).await)
+    else {
+        return connection.close("this node is not ready");
+    };
+    let mut pipe = Pipe::from(stream);
+    let greeted = within(HANDSHAKE_TIMEOUT + WRITE_TIMEOUT, "the handshake", sites.greet(&connection, &mut pipe)).await;
+    let is_link = matches!(greeted, Ok(None));
+    pipe::finish(pipe, greeted).await;
+    if !is_link {
+        let _ = timeout(REFUSAL_LINGER, connection.accept_stream()).await;
+        connection.close("done");
+    }
+}
+
+impl Sites {
+    pub(crate) fn describe(&self, grant: &SiteGrant) -> Description {
+        let voters = self.cluster.ledger().status().voters;
+        let address = |state: &State, id| state.nodes.get(id)?.address.parse().ok();
+        let addresses =
+            self.read(|state| voters.iter().filter_map(|id| address(state, id)).take(ADDRESSES_MAX).collect());
+        Description { cluster: self.cluster.id(), addresses, grant: grant_view(grant) }
+    }
+
+    /// Dials a site, and proves to it and checks that both have the secret.
+    pub(crate) async fn dial_and_greet(
+        &self,
+        address: SocketAddr,
+        (link, secret): (TokenId, &[u8; 32]),
+        lane: Option<Lane>,
+        session: u64,
+    ) -> Result<(SiteConnection, Pipe)> {
+        let unreachable = |error| Failure::unreachable(format!("failed to connect to {address}: {error}"));
+        let connection = self.cluster.transport().dial_site(address).await.map_err(unreachable)?;
+        let binding = connection.binding().map_err(unreachable)?;
+        let own_proof = Digest(*proof(secret, End::Dialer, &binding).as_bytes());
+        let hello = Hello { versions: (*VERSIONS.start(), *VERSIONS.end()), link, lane, session, proof: own_proof };
+        let mut pipe = Pipe::from(connection.open_stream().await.map_err(unreachable)?);
+        pipe::send(&mut pipe, &hello).await?;
+        let welcome: Welcome = within(HANDSHAKE_TIMEOUT, "the handshake", pipe::receive_result(&mut pipe)).await?;
+        if !is_valid_proof(secret, End::Acceptor, &binding, welcome.proof) {
+            return Err(Failure::denied(format!("the node at {address} does not have the link's key")));
+        }
+        common_version((welcome.version, welcome.version))?;
+        Ok((connection, pipe))
+    }
+
+    /// Returns this site's description if the connection redeemed a token.
+    async fn greet(self: &Arc<Self>, connection: &SiteConnection, pipe: &mut Pipe) -> Result<Option<Description>> {
+        let hello: Hello =
+            pipe::decode(&within(HANDSHAKE_TIMEOUT, "a greeting", pipe::receive_bytes(pipe, HELLO_BYTES_MAX)).await?)?;
+        let (version, binding) = (common_version(hello.versions)?, connection.binding().map_err(pipe::lost)?);
+        smartnode_secrets::require_ca_key(&self.cluster)
+            .map_err(|_| Failure::new("not-ready", "the node at this address is not a voter"))?;
+        let authenticate = |state: &State| {
+            let (site, link) = state.site_links().find(|(_, link)| link.id == hello.link)?;
+            let secrets = LinkSecrets::open(state, site, link).ok()?;
+            let secret = if hello.lane.is_some() { secrets.key? } else { secrets.token };
+            is_valid_proof(&secret, End::Dialer, &binding, hello.proof)
+                .then(|| (site.to_owned(), secret, terms(state, site)))
+        };
+        let mut found = self.read(authenticate);
+        if found.is_none() {
+            // This replica may lack a link that was just created.
+            self.cluster.ledger().linearizable().await?;
+            found = self.read(authenticate);
+        }
+        let (site, secret, terms) =
+            found.ok_or_else(|| Failure::new(LINK_REVOKED, "the other site has removed the link"))?;
+        pipe::reply(pipe, Ok(Welcome { version, proof: Digest(*proof(&secret, End::Acceptor, &binding).as_bytes()) }))
+            .await?;
+        let (Some(lane), Some(terms)) = (hello.lane, terms) else {
+            return self
+                .redeem(&site, &secret, pipe::receive(pipe).await?, connection.remote_address())
+                .await
+                .map(Some);
+        };
+        let (sites, open) =
+            (self.clone(), OpenConnection { connection: connection.clone(), lane, session: hello.session, terms });
+        self.spawn(async move { sites.serve_connection(&site, open).await });
+        Ok(None)
+    }
+
+    /// Repeating a redemption with the same key succeeds, since its response may have been lost.
+    async fn redeem(&self, site: &str, token: &[u8; 32], request: Redeem, observed: SocketAddr) -> Result<Description> {
+        self.cluster.ledger().linearizable().await?;
+        let (entropy, now_ms) = (&*self.cluster.seams().entropy, self.cluster.ledger().now_ms());
+        let (mut link, revision, secrets, sealed) = self.read(|state| {
+            let record = state
+                .policies
+                .get(&link_key(site))
+                .ok_or_else(|| Failure::new(LINK_REVOKED, "the invitation was removed"))?;
+            let link = record.site_link().ok_or_else(|| Failure::internal("not a link"))?;
+            let sealed = LinkSecrets { token: *token, key: Some(request.key.0) }.seal(state, site, entropy)?;
+            Ok::<_, Failure>((link.clone(), record.revision, LinkSecrets::open(state, site, link)?, sealed))
+        })?;
+        let (Redeem { name, description, .. }, is_repeat) = (&request, secrets.key == Some(request.key.0));
+        let hint = format!("ask for a new one: smartnode site invite {site}");
+        match link.invite_expires_ms.filter(|_| secrets.token == *token) {
+            None if is_repeat => {}
+            None => return Err(Failure::new(codes::TOKEN_USED_UP, "the site token has already been used").hint(hint)),
+            Some(at_ms) if at_ms <= now_ms => {
+                return Err(Failure::new(codes::TOKEN_EXPIRED, "the site token has expired").hint(hint));
+            }
+            Some(_) if link.cluster.is_some_and(|cluster| cluster != description.cluster) => {
+                return Err(Failure::new(codes::EXISTS, format!("the name {site} belongs to another cluster there"))
+                    .hint(format!("an operator there can remove that link: smartnode site unlink {site}")));
+            }
+            Some(_) => {}
+        }
+        link.reported_addresses = usable_addresses(&link, &description.addresses, observed);
+        (link.own_name, link.cluster, link.peer_grant) =
+            (name.clone(), Some(description.cluster), parse_grant(&description.grant)?);
+        (link.sealed, link.invite_expires_ms) = (sealed, None);
+        let own = self.describe(&link.grant);
+        self.submit(&link_key(site), SiteAction::Set { policy: Some(Policy::SiteLink(Box::new(link))), revision })
+            .await?;
+        Ok(own)
+    }
+
+    /// Stores the peer's grant and addresses, if they have changed.
+    pub(crate) async fn learn(&self, site: &str, description: &Description, observed: SocketAddr) -> Result<()> {
+        let Some(record) = self.read(|state| state.policies.get(&link_key(site)).cloned()) else { return Ok(()) };
+        let Some(link) = record.site_link() else { return Ok(()) };
+        let reported_addresses = usable_addresses(link, &description.addresses, observed);
+        let changed = SiteLink { reported_addresses, peer_grant: parse_grant(&description.grant)?, ..link.clone() };
+        if changed != *link {
+            let policy = Some(Policy::SiteLink(Box::new(changed)));
+            self.submit(&record.key, SiteAction::Set { policy, revision: record.revision }).await?;
+        }
+        Ok(())
+    }
+
+    /// Serves the peer's requests until the connection ends, then closes the other lanes of its session.
+    pub(crate) async fn serve_connection(self: &Arc<Self>, site: &str, open: OpenConnection) {
+        let OpenConnection { connection, lane, session, .. } = open.clone();
+        connection.admit();
+        self.links.insert(site, open);
+        // The link may have changed during the handshake.
+        self.enforce_links();
+        let limits = self.links.limits(site);
+        let requests = async {
+            while let Ok(stream) = connection.accept_stream().await {
+                let (sites, site, limits, from) =
+                    (self.clone(), site.to_owned(), limits.clone(), connection.remote_address());
+                let pipe = self.throttle(&site, lane, stream.into());
+                self.spawn(async move { sites.serve_stream(&site, (lane, from), &limits, pipe).await });
+            }
+            std::future::pending().await
+        };
+        let interval = if lane == Lane::Control { CONTROL_KEEPALIVE } else { OTHER_KEEPALIVE };
+        let reason: String = tokio::select! {
+            biased;
+            reason = connection.keep_alive(interval) => reason,
+            never = requests => never,
+        };
+        self.links.end_session(site, session, &reason);
+    }
+
+    pub(crate) fn enforce_links(&self) {
+        self.read(|state| self.links.enforce(|site| terms(state, site)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sites_agree_on_the_newest_common_version_or_name_the_difference() {
+        assert_eq!(common_version((1, 9)).unwrap(), *VERSIONS.end());
+        for versions in [(8, 9), (0, 0), (1, 0)] {
+            assert_eq!(common_version(versions).unwrap_err().refusal.code, LINK_VERSION);
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! Opens streams to another site: on this node's own connection, or through a voter that has one.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use fabric::ids::NodeId;
+use fabric::model::Role;
+use fabric::rpc::Peer;
+use futures_util::future::join_all;
+use serde::de::DeserializeOwned;
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::SiteState;
+
+use crate::handle::Sites;
+use crate::pipe::{self, Pipe, Throttled, within};
+use crate::protocol::{GroupRequest, Lane, LinkStatus, NodeRequest, Request};
+
+/// Above the longest wait that a request to the admin API can ask for.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(40);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Names the site in an error that came from it.
+pub(crate) fn at_site(site: &str, mut failure: Failure) -> Failure {
+    failure.refusal.message = format!("site {site}: {}", failure.refusal.message);
+    if let Some(hint) =
+        failure.refusal.hint.as_mut().filter(|hint| hint.starts_with("smartnode ") && !hint.contains(','))
+    {
+        hint.push_str(&format!(" --site {site}"));
+    }
+    failure
+}
+
+impl Sites {
+    /// The voters that are alive, sorted.
+    pub(crate) fn live_voters(&self) -> Vec<NodeId> {
+        let (alive, mut voters) = (self.cluster.membership().active(), self.cluster.ledger().status().voters);
+        voters.retain(|voter| *voter == self.cluster.me() || alive.contains_key(voter));
+        voters
+    }
+
+    /// Applies the bandwidth limits. Writes also keep to the peer's limit, so that its buffers stay empty.
+    pub(crate) fn throttle(&self, site: &str, lane: Lane, mut pipe: Pipe) -> Pipe {
+        let rates =
+            self.read(|state| state.site_link(site).map(|link| [link.grant.bytes_per_s, link.peer_grant.bytes_per_s]));
+        let ([own, peer], limits) =
+            (rates.filter(|_| lane != Lane::Control).unwrap_or_default(), self.links.limits(site));
+        if own > 0 {
+            pipe.reader = Box::new(Throttled::new(pipe.reader, limits.incoming.clone(), own));
+        }
+        if let Some(rate) = [own, peer].into_iter().filter(|rate| *rate > 0).min() {
+            pipe.writer = Box::new(Throttled::new(pipe.writer, limits.outgoing.clone(), rate));
+        }
+        pipe
+    }
+
+    async fn open_direct(&self, site: &str, lane: Lane) -> Result<Pipe> {
+        let connection = self.links.connection(site, lane).ok_or_else(|| Failure::unreachable("not connected"))?;
+        let opened = within(OPEN_TIMEOUT, "a stream", async { connection.open_stream().await.map_err(pipe::lost) });
+        Ok(self.throttle(site, lane, opened.await?.into()))
+    }
+
+    async fn open_lane(&self, site: &str, lane: Lane) -> Result<Pipe> {
+        if let Ok(pipe) = self.open_direct(site, lane).await {
+            return Ok(pipe);
+        }
+        let (mut voters, last) = (self.live_voters(), self.links.last_relay(site));
+        voters.retain(|voter| *voter != self.cluster.me());
+        voters.sort_by_key(|voter| Some(*voter) != last);
+        for voter in voters {
+            let request = NodeRequest::Relay { site: site.to_owned(), lane };
+            if let Ok(((), pipe)) = within(OPEN_TIMEOUT, "a relay", self.open_node(voter, &request)).await {
+                self.links.record_relay(site, voter);
+                return Ok(pipe);
+            }
+        }
+        Err(Failure::unreachable(format!("site {site} is unreachable")).hint("smartnode site list"))
+    }
+
+    /// Sends a request, and returns its result and the rest of the stream.
+    pub(crate) async fn open<T: DeserializeOwned>(&self, site: &str, request: &Request) -> Result<(T, Pipe)> {
+        let mut pipe = self.open_lane(site, request.lane()).await?;
+        let exchange = async {
+            pipe::send(&mut pipe, request).await?;
+            pipe::receive_result(&mut pipe).await
+        };
+        let result = within(RESPONSE_TIMEOUT, "a response", exchange).await;
+        Ok((result.map_err(|failure| at_site(site, failure))?, pipe))
+    }
+
+    pub(crate) async fn call<T: DeserializeOwned>(&self, site: &str, request: &Request) -> Result<T> {
+        self.open(site, request).await.map(|(result, _)| result)
+    }
+
+    /// A worker may only serve its ingress and send the volumes that it stores.
+    fn may_relay(&self, peer: Peer, request: &Request) -> bool {
+        self.read(|state| match request {
+            _ if peer.role == Role::Voter => true,
+            Request::Ingress { tenant, host, .. } => {
+                let is_tenants = |machine: &fabric::model::MachineRecord| machine.tenant == *tenant;
+                !state.fallback_sites(tenant, host).is_empty() || state.machines_at(host).any(is_tenants)
+            }
+            Request::Group(group, GroupRequest::Volume { name, .. }) => {
+                state.volume_by_name(&group.tenant, name).and_then(|it| it.primary).is_some_and(|it| it.node == peer.id)
+            }
+            _ => false,
+        })
+    }
+
+    /// Serves [`NodeRequest::Relay`].
+    pub(crate) async fn relay(&self, peer: Peer, site: &str, lane: Lane, mut local: Pipe) {
+        let mut remote = match self.open_direct(site, lane).await {
+            Ok(remote) => remote,
+            Err(failure) => return pipe::finish::<()>(local, Err(failure)).await,
+        };
+        let forward = async {
+            pipe::reply(&mut local, Ok(())).await?;
+            let request: Request = pipe::receive(&mut local).await?;
+            if !self.may_relay(peer, &request) {
+                return Err(Failure::denied("a worker may not send this request to another site"));
+            }
+            pipe::send(&mut remote, &request).await
+        };
+        match within(RESPONSE_TIMEOUT, "a request", forward).await {
+            Ok(()) => pipe::splice(local, remote).await,
+            Err(failure) => pipe::finish::<()>(local, Err(failure)).await,
+        }
+    }
+
+    /// The state of each link, merged from all voters.
+    pub(crate) async fn link_statuses(&self) -> BTreeMap<String, LinkStatus> {
+        let ask = |voter| {
+            within(
+                STATUS_TIMEOUT,
+                "a voter",
+                self.call_node::<BTreeMap<String, LinkStatus>>(voter, &NodeRequest::Status),
+            )
+        };
+        let rank = |it: &LinkStatus| (it.state == SiteState::Connected, it.state != SiteState::Unreachable);
+        let mut merged = BTreeMap::<String, LinkStatus>::new();
+        for (site, status) in join_all(self.live_voters().into_iter().map(ask)).await.into_iter().flatten().flatten() {
+            let known = merged.remove(&site).unwrap_or_else(|| LinkStatus::down(SiteState::Unreachable, None));
+            let (sent_bytes, received_bytes) =
+                (known.sent_bytes + status.sent_bytes, known.received_bytes + status.received_bytes);
+            let best = if rank(&status) >= rank(&known) { status } else { known };
+            merged.insert(site, LinkStatus { sent_bytes, received_bytes, ..best });
+        }
+        merged
+    }
+}

@@ -1,0 +1,91 @@
+//! Requests between the nodes of one site. A node also sends them to itself.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use fabric::ids::NodeId;
+use fabric::rpc::{Kind, Peer, Router};
+use fabric::transport::{Class, StreamRequest, StreamRouter};
+use serde::de::DeserializeOwned;
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
+use smartnode_cluster::{Starting, accept_or_refuse, require_started, require_voter};
+
+use crate::handle::Sites;
+use crate::pipe::{self, Pipe};
+use crate::protocol::{Lane, NodeRequest};
+
+/// The header is a [`NodeRequest`].
+const SITE_STREAM: Kind = 751;
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub fn register(_: &mut Router, streams: &mut StreamRouter, starting: &Starting<Sites>) {
+    let starting = starting.clone();
+    streams.on(SITE_STREAM, move |request| serve(starting.clone(), request));
+}
+
+async fn serve(starting: Starting<Sites>, stream: StreamRequest) {
+    let peer = stream.peer;
+    let prepare = || {
+        let request = pipe::decode(&stream.header).map_err(|failure| *failure.refusal)?;
+        if !matches!(request, NodeRequest::Relay { .. }) {
+            require_voter(peer)?;
+        }
+        Ok((require_started(&starting)?, request))
+    };
+    let prepared = prepare();
+    if let Some((stream, (sites, request))) = accept_or_refuse(stream, prepared).await {
+        sites.spawn_node_request(peer, request, stream.into());
+    }
+}
+
+impl Sites {
+    fn spawn_node_request(&self, peer: Peer, request: NodeRequest, pipe: Pipe) {
+        self.spawn(self.to_arc().serve_node_request(peer, request, pipe));
+    }
+
+    fn serve_node_request(self: Arc<Self>, peer: Peer, request: NodeRequest, pipe: Pipe) -> fabric::rpc::BoxFuture<()> {
+        Box::pin(async move {
+            match request {
+                NodeRequest::Relay { site, lane } => self.relay(peer, &site, lane, pipe).await,
+                NodeRequest::Status => pipe::finish(pipe, Ok(self.links.statuses())).await,
+                NodeRequest::Job { group, is_transfer } => self.serve_job(&group, is_transfer, pipe).await,
+                NodeRequest::Send { site, group, generation, local } => {
+                    self.serve_send((&site, &group, generation), &local, pipe).await
+                }
+                NodeRequest::Receive { index, volume } => self.serve_receive(index, volume, pipe).await,
+                NodeRequest::Inspect(local) => pipe::finish(pipe, self.local_checkpoints(&local).await).await,
+                NodeRequest::Activate { local, should_verify } => {
+                    pipe::finish(pipe, self.activate_locally(&local, should_verify).await).await
+                }
+                NodeRequest::Retain(local) => pipe::finish(pipe, self.retain_locally(&local).await).await,
+            }
+        })
+    }
+
+    /// Sends a request to a node of this site, and returns its result and the rest of the stream.
+    pub(crate) async fn open_node<T: DeserializeOwned>(
+        &self,
+        node: NodeId,
+        request: &NodeRequest,
+    ) -> Result<(T, Pipe)> {
+        let class = match request {
+            NodeRequest::Relay { lane: Lane::Traffic, .. } => Class::Published,
+            NodeRequest::Relay { lane: Lane::Bulk, .. } | NodeRequest::Receive { .. } => Class::Bulk,
+            _ => Class::Session,
+        };
+        let mut pipe = if node == self.cluster.me() {
+            let (near, far) = pipe::pair();
+            self.spawn_node_request(Peer { id: node, role: self.cluster.role() }, request.clone(), far);
+            near
+        } else {
+            let opened = self.cluster.open_stream(node, class, SITE_STREAM, pipe::encode(request), OPEN_TIMEOUT).await;
+            opened.map_err(Failure::from)?.into()
+        };
+        Ok((pipe::receive_result(&mut pipe).await?, pipe))
+    }
+
+    pub(crate) async fn call_node<T: DeserializeOwned>(&self, node: NodeId, request: &NodeRequest) -> Result<T> {
+        self.open_node(node, request).await.map(|(result, _)| result)
+    }
+}

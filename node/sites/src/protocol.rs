@@ -1,0 +1,290 @@
+//! The messages between sites, and between the nodes of one site.
+//!
+//! A stream starts with one request, which gets one result. Some streams then carry more. Messages are JSON, each after
+//! its length, so that sites of different versions can ignore each other's new fields.
+
+use std::net::SocketAddr;
+
+use fabric::ids::{ClusterId, Digest, MachineId, MoveId, TokenId, VolumeId};
+use fabric::model::Name;
+use raft_store::command::Ownership;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use smartnode_api_types::types::{AccessRole, SiteGrant, SiteState};
+
+/// The versions of the link protocol that this binary supports. Independent of the feature level, so that sites upgrade
+/// on their own.
+pub(crate) const VERSIONS: std::ops::RangeInclusive<u32> = 1..=1;
+
+/// Each lane has its own connection, so that none can starve another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Lane {
+    /// Short requests. Exempt from the bandwidth limit.
+    Control,
+    /// Users' connections.
+    Traffic,
+    /// Volumes, images and key-value entries.
+    Bulk,
+}
+
+/// The first message on a connection.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Hello {
+    pub versions: (u32, u32),
+    pub link: TokenId,
+    /// `None` if the connection redeems a token.
+    pub lane: Option<Lane>,
+    /// The same for the lanes that were dialled together.
+    pub session: u64,
+    pub proof: Digest,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Welcome {
+    pub version: u32,
+    pub proof: Digest,
+}
+
+/// What a site tells its peer about itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Description {
+    pub cluster: ClusterId,
+    /// Of its voters.
+    pub addresses: Vec<SocketAddr>,
+    /// What the peer may do there.
+    pub grant: SiteGrant,
+}
+
+/// Follows the [`Welcome`] on a connection that redeems a token.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Redeem {
+    pub key: Digest,
+    /// The sender's name for the inviting site.
+    pub name: Name,
+    pub description: Description,
+}
+
+/// The user behind a forwarded request, as the user's own site reports it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Identity {
+    pub subject: String,
+    /// The tenant in which the request acts. `None` selects the first one in the grant.
+    pub tenant: Option<Name>,
+    pub role: AccessRole,
+    pub services: Vec<Name>,
+}
+
+/// Identifies a group at both of its sites.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct GroupRef {
+    pub tenant: Name,
+    pub name: Name,
+    pub id: MoveId,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct VolumeOffer {
+    pub name: Name,
+    pub size_bytes: u64,
+    pub copies: u32,
+    pub interval_ms: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Offer {
+    pub generation: u64,
+    pub machines: Vec<Name>,
+    pub running: Vec<Name>,
+    pub volumes: Vec<VolumeOffer>,
+    pub interval_ms: u64,
+    /// The needs of all machines, for choosing a node.
+    pub cpu_millis: u32,
+    pub memory_bytes: u64,
+    pub constraints: Vec<String>,
+}
+
+/// A request about a group.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum GroupRequest {
+    /// Updates a standby, or creates it if `may_create`. Returns the machines that have left the group.
+    Offer { offer: Offer, may_create: bool },
+    /// Returns the receiver's state after it has seen the sender's. `age_ms` reports a completed sync.
+    Exchange { ownership: Ownership, age_ms: Option<u64> },
+    /// Checks that the standby's machines could start now.
+    CheckCapacity,
+    /// The first phase of a transfer. `checkpoints` has the nonce of each volume's final checkpoint.
+    Prepare { ownership: Ownership, running: Vec<Name>, checkpoints: Vec<(Name, u64)> },
+    /// The volume sync protocol follows.
+    Volume { generation: u64, name: Name },
+    /// Asks the primary for a transfer. [`Event`]s follow.
+    Handover,
+    /// Deletes the standby, or tells the primary that it is being deleted.
+    Remove { is_from_primary: bool },
+}
+
+/// A request from another site.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Request {
+    /// Returns the receiver's description.
+    Describe(Description),
+    /// HTTP requests to the admin API follow.
+    Api(Identity),
+    /// One request to the admin API on the site's own behalf. Returns the response body.
+    Call {
+        tenant: Name,
+        method: String,
+        path: String,
+        body: Value,
+    },
+    /// The image transfer follows. The stream then ends, with a refusal if the image was not registered.
+    Image {
+        tenant: Name,
+        name: Name,
+        digest: Digest,
+    },
+    Group(GroupRef, GroupRequest),
+    /// A connection to a machine that serves this route follows.
+    Ingress {
+        tenant: Name,
+        host: String,
+        path: String,
+    },
+    /// Creates, updates or, without ports, deletes the proxy for an export.
+    Import {
+        tenant: Name,
+        export: Name,
+        alias: Name,
+        ports: Vec<u16>,
+    },
+    /// A connection to an exported service follows.
+    Export {
+        tenant: Name,
+        export: Name,
+        port: u16,
+    },
+    /// A key-value message follows, then a second result and the response.
+    Kv {
+        tenant: Name,
+        store: Name,
+        kind: u16,
+    },
+}
+
+impl Request {
+    pub(crate) fn tenant(&self) -> Option<&Name> {
+        match self {
+            Request::Describe(_) | Request::Api(_) => None,
+            Request::Group(GroupRef { tenant, .. }, _)
+            | Request::Call { tenant, .. }
+            | Request::Image { tenant, .. }
+            | Request::Ingress { tenant, .. }
+            | Request::Import { tenant, .. }
+            | Request::Export { tenant, .. }
+            | Request::Kv { tenant, .. } => Some(tenant),
+        }
+    }
+
+    pub(crate) fn lane(&self) -> Lane {
+        match self {
+            Request::Api(_) | Request::Ingress { .. } | Request::Export { .. } => Lane::Traffic,
+            Request::Image { .. } | Request::Kv { .. } | Request::Group(_, GroupRequest::Volume { .. }) => Lane::Bulk,
+            _ => Lane::Control,
+        }
+    }
+}
+
+/// The progress of a sync or transfer that a client waits for. Each is sent as a result, and an error ends them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Event {
+    Phase {
+        name: String,
+        permille: u32,
+    },
+    Note(String),
+    /// The machines have been stopped, so it is too late to cancel.
+    Stopped,
+    Done {
+        outage_ms: Option<u64>,
+    },
+}
+
+/// One link, as one voter sees it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LinkStatus {
+    pub state: SiteState,
+    pub error: Option<String>,
+    pub address: Option<SocketAddr>,
+    pub round_trip_ms: Option<u64>,
+    pub sent_bytes: u64,
+    pub received_bytes: u64,
+}
+
+impl LinkStatus {
+    pub(crate) fn down(state: SiteState, error: Option<String>) -> Self {
+        LinkStatus { state, error, address: None, round_trip_ms: None, sent_bytes: 0, received_bytes: 0 }
+    }
+}
+
+/// A group's content on the node that has it. The node acts once it has applied the ledger up to `index`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct LocalGroup {
+    pub index: u64,
+    pub machines: Vec<MachineId>,
+    pub volumes: Vec<(VolumeId, Name)>,
+}
+
+/// A request between the nodes of one site.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum NodeRequest {
+    /// A [`Request`] for the site follows. Fails if the voter has no connection to it.
+    Relay { site: String, lane: Lane },
+    /// Returns the [`LinkStatus`] by site.
+    Status,
+    /// Asks the leader to sync or transfer a group. [`Event`]s follow.
+    Job { group: GroupRef, is_transfer: bool },
+    /// Connects the volumes to the standby. [`SendCommand`]s follow.
+    Send { site: String, group: GroupRef, generation: u64, local: LocalGroup },
+    /// The volume sync protocol follows.
+    Receive { index: u64, volume: VolumeId },
+    /// Returns the [`Checkpoint`] of each volume that is complete.
+    Inspect(LocalGroup),
+    /// Returns the volumes' new epochs.
+    Activate { local: LocalGroup, should_verify: bool },
+    /// Retains diverged volumes once their machines have stopped.
+    Retain(LocalGroup),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Checkpoint {
+    /// 0 if the volume was written since.
+    pub nonce: u64,
+    /// By the sending site's clock.
+    pub at_ms: Option<u64>,
+}
+
+/// Each command gets a [`SendResult`].
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum SendCommand {
+    Sync,
+    Verify,
+    PrepareStop,
+    /// Waits until the machines have stopped for the transfer at this ledger index, then syncs for the last time.
+    Finish {
+        index: u64,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum SendResult {
+    /// With the nonce of each volume's checkpoint.
+    Current(Vec<u64>),
+    /// The standby may still lack this many bytes.
+    Behind(u64),
+}

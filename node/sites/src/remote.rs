@@ -1,0 +1,178 @@
+//! Creates a tenant's resources at another site, through that site's admin API and within its grant.
+
+use std::collections::BTreeMap;
+
+use fabric::codes;
+use fabric::ids::Digest;
+use fabric::model::{Name, SecretRef};
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value, json};
+use smartnode_api_types::backend::{Caller, Method, Result, Rights};
+use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::types::{MachineSpec, SetSecret, parse_name};
+use smartnode_storage::stream::{IDLE_TIMEOUT, StreamError, check_not_refused, read_frame};
+
+use crate::handle::Sites;
+use crate::links::streams::at_site;
+use crate::protocol::Request;
+
+/// One tenant at another site.
+pub(crate) struct Remote<'a> {
+    pub sites: &'a Sites,
+    pub site: &'a str,
+    pub tenant: &'a Name,
+}
+
+/// Whether an error may end by itself, and says nothing about the request.
+pub(crate) fn is_transient(failure: &Failure) -> bool {
+    matches!(failure.class, Class::Unreachable | Class::Timeout | Class::Busy)
+}
+
+pub(crate) fn to_json<T: serde::Serialize>(value: &T) -> Value {
+    serde_json::to_value(value).unwrap_or_default()
+}
+
+pub(crate) fn from_json<T: DeserializeOwned>(value: Value) -> Result<T> {
+    serde_json::from_value(value).map_err(|error| Failure::internal(format!("failed to parse a response: {error}")))
+}
+
+/// The JSON merge patch (RFC 7386) that turns `old` into `new`.
+pub(crate) fn merge_patch(old: &Value, new: &Value) -> Value {
+    let (Value::Object(old), Value::Object(new)) = (old, new) else { return new.clone() };
+    let mut patch: Map<String, Value> =
+        old.keys().filter(|key| !new.contains_key(*key)).map(|key| (key.clone(), Value::Null)).collect();
+    for (key, value) in new.iter().filter(|(key, value)| old.get(*key) != Some(value)) {
+        patch.insert(key.clone(), merge_patch(old.get(key).unwrap_or(&Value::Null), value));
+    }
+    Value::Object(patch)
+}
+
+pub(crate) fn found<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(failure) if failure.refusal.code == codes::NOT_FOUND => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+impl Remote<'_> {
+    /// `path` follows `/v1/tenants/TENANT/`.
+    pub(crate) async fn call(&self, method: Method, path: &str, body: Value) -> Result<Value> {
+        let request =
+            Request::Call { tenant: self.tenant.clone(), method: method.to_string(), path: path.to_owned(), body };
+        self.sites.call(self.site, &request).await
+    }
+
+    pub(crate) async fn find(&self, path: &str) -> Result<Option<Value>> {
+        found(self.call(Method::GET, &format!("{path}?consistency=linearizable"), Value::Null).await)
+    }
+
+    /// Reads a resource of the same tenant at this site.
+    pub(crate) async fn read_local<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        let caller = Caller::new("sites", Rights::Operator);
+        from_json(self.sites.call_api(&caller, self.tenant, Method::GET, path, &Value::Null).await?)
+    }
+
+    /// Sends the image, secrets and networks that a spec refers to, and adapts the spec to the site.
+    pub(crate) async fn prepare_spec(&self, spec: &mut MachineSpec, image: Digest) -> Result<()> {
+        self.send_image(&parse_name("image", &spec.image)?, image).await?;
+        let mut versions = BTreeMap::new();
+        for reference in spec.secrets.values_mut() {
+            if !versions.contains_key(reference) {
+                versions.insert(reference.clone(), self.send_secret(reference).await?);
+            }
+            *reference = versions[reference].clone();
+        }
+        for attachment in &mut spec.networks {
+            self.ensure_network(&parse_name("network", &attachment.network)?).await?;
+            attachment.addresses.clear();
+        }
+        spec.node = None;
+        Ok(())
+    }
+
+    /// Creates a machine or service, or changes it to `spec`. `existing` is its current state at the site.
+    pub(crate) async fn put(
+        &self,
+        (kind, name): (&str, &Name),
+        existing: Option<&Value>,
+        new: Value,
+        image: Digest,
+    ) -> Result<()> {
+        let Some(existing) = existing else { return self.call(Method::POST, kind, new).await.map(drop) };
+        let (patch, pull) = (merge_patch(&existing["spec"], &new["spec"]), existing["image_digest"] != json!(image));
+        if pull || patch != json!({}) {
+            self.call(Method::PATCH, &format!("{kind}/{name}"), json!({ "spec": patch, "pull": pull })).await?;
+        }
+        Ok(())
+    }
+
+    async fn send_image(&self, name: &Name, digest: Digest) -> Result<()> {
+        if self.find(&format!("images/{name}")).await?.is_some_and(|image| image["digest"] == json!(digest)) {
+            return Ok(());
+        }
+        let images = &self.sites.parts.images;
+        // Before the site starts to wait for it.
+        images.store().download(digest, self.sites.cluster.image_sources(digest)).await?;
+        let ((), mut pipe) = self
+            .sites
+            .open(self.site, &Request::Image { tenant: self.tenant.clone(), name: name.clone(), digest })
+            .await?;
+        let sent = async {
+            images.store().send_to_site(digest, &mut pipe).await?;
+            match read_frame(&mut pipe.reader, IDLE_TIMEOUT * 3)
+                .await
+                .and_then(|frame| frame.map_or(Ok(()), |it| check_not_refused(&it)))
+            {
+                Err(StreamError::Refused(refusal)) => Err(refusal.into()),
+                result => result.map_err(|error| Failure::unreachable(format!("failed to send image {name}: {error}"))),
+            }
+        };
+        sent.await.map_err(|failure| at_site(self.site, failure))
+    }
+
+    /// Returns the reference to the same value at the site.
+    async fn send_secret(&self, reference: &str) -> Result<String> {
+        let secret =
+            SecretRef::parse(reference).ok_or_else(|| Failure::invalid("secrets", reference, "NAME@VERSION"))?;
+        let value = self.sites.read(|state| smartnode_secrets::decrypt_secret(state, self.tenant, &secret))?;
+        let stored =
+            self.call(Method::PUT, &format!("secrets/{}", secret.name), to_json(&SetSecret::from_bytes(value))).await?;
+        Ok(SecretRef { version: stored["version"].as_u64(), ..secret }.to_string())
+    }
+
+    /// Creates a network with the same firewall. An existing one is not changed, since other machines may use it.
+    async fn ensure_network(&self, name: &Name) -> Result<()> {
+        let local: Value = self.read_local(&format!("networks/{name}")).await?;
+        let has_rules = local["firewall"].as_array().is_some_and(|rules| !rules.is_empty());
+        if let Some(existing) = self.find(&format!("networks/{name}")).await? {
+            if has_rules && existing["firewall"] != local["firewall"] {
+                let message = format!("network {name} has different firewall rules at site {}", self.site);
+                return Err(Failure::new("conflict", message)
+                    .hint(format!("smartnode network inspect {name} --site {}", self.site)));
+            }
+            return Ok(());
+        }
+        let same = json!({ "name": name, "subnets": local["subnets"], "firewall": local["firewall"] });
+        match self.call(Method::POST, "networks", same).await {
+            // The subnets may be taken there.
+            Err(failure) if failure.class == Class::Conflict || failure.class == Class::Invalid => self
+                .call(Method::POST, "networks", json!({ "name": name, "firewall": local["firewall"] }))
+                .await
+                .map(drop),
+            created => created.map(drop),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_patch_has_only_the_differences_and_removes_missing_fields() {
+        let old = json!({ "image": "a", "env": { "A": "1", "B": "2" }, "user": "x", "command": ["a", "b"] });
+        let new = json!({ "image": "a", "env": { "A": "1", "C": "3" }, "command": ["a"] });
+        assert_eq!(merge_patch(&old, &new), json!({ "env": { "B": null, "C": "3" }, "user": null, "command": ["a"] }));
+        assert_eq!(merge_patch(&old, &old), json!({}));
+    }
+}

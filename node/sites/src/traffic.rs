@@ -1,0 +1,203 @@
+//! Connections to machines at other sites: from the ingress, and from the proxies of exported services.
+//!
+//! The receiving site connects only to its own machines, so a connection crosses one link at most.
+
+use std::time::Duration;
+
+use fabric::ids::{MachineId, NodeId};
+use fabric::model::{Desired, Domain, MachineRecord, Name};
+use fabric::seams::random_bytes;
+use fabric::transport::Class;
+use fabric::{codes, wire};
+use raft_store::command::{Command, PolicyKey, PolicyKind, TargetMode};
+use raft_store::state::State;
+use serde_json::{Value, json};
+use smartnode_agent::EXPOSED_PORT;
+use smartnode_api_types::backend::{Caller, Duplex, Method, Result};
+use smartnode_api_types::failure::Failure;
+use smartnode_cluster::{CONNECT_STREAM, ConnectRequestV1, Health};
+use smartnode_ingress::SiteRoute;
+use tokio::time::{Instant, sleep};
+
+use crate::handle::Sites;
+use crate::pipe::{self, Pipe};
+use crate::protocol::Request;
+use crate::remote::{found, merge_patch};
+use crate::serve::write_as;
+
+/// Labels of a proxy service: the exporting site, and the export's name there.
+const SITE_LABEL: &str = "imported-from";
+const EXPORT_LABEL: &str = "imported-service";
+/// Has no files, since the proxy is the node's own binary.
+const PROXY_IMAGE: &str = "site-proxy";
+pub(crate) const EXPORT_PORTS_MAX: usize = 32;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const ATTEMPTS_MAX: usize = 3;
+/// How long a connection waits for a service that has scaled to zero.
+const WAKE_TIMEOUT: Duration = Duration::from_secs(20);
+const WAKE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+type Backend = (NodeId, MachineId, u16);
+
+/// The machine's node, if it may get new connections.
+fn serving_node(state: &State, health: &Health, machine: &MachineRecord) -> Option<NodeId> {
+    let node = machine.placement?.node;
+    let share = state.service_of(machine.id).and_then(|service| service.spec.options.share);
+    let is_active = machine.desired == Desired::Running && !state.is_machine_draining(machine.id);
+    let is_ready = health.active.contains(&node) && !health.is_unready(node, machine.id);
+    (is_active && is_ready && share.is_none_or(|[from, to]| from < to)).then_some(node)
+}
+
+impl Sites {
+    fn health(&self) -> Health {
+        let mut health = Health::of(&self.cluster);
+        health.active.insert(self.cluster.me());
+        health
+    }
+
+    /// Tries a few backends, starting at a random one.
+    async fn connect_any(&self, backends: Vec<Backend>) -> Result<Pipe> {
+        let first = usize::from(u16::from_le_bytes(random_bytes(&*self.cluster.seams().entropy)));
+        for attempt in 0..backends.len().min(ATTEMPTS_MAX) {
+            let (node, machine, port) = backends[(first + attempt) % backends.len()];
+            let connected = match node == self.cluster.me() {
+                true => self.parts.agent.connect_port(machine, port).await.map(|it| pipe::from_duplex(Box::new(it))),
+                false => {
+                    let header = wire::encode(&ConnectRequestV1 { machine, port });
+                    self.cluster
+                        .open_stream(node, Class::Published, CONNECT_STREAM, header, CONNECT_TIMEOUT)
+                        .await
+                        .map(Pipe::from)
+                }
+            };
+            if let Ok(pipe) = connected {
+                return Ok(pipe);
+            }
+        }
+        Err(Failure::unreachable("no machine is ready"))
+    }
+
+    /// Connects to a local machine that serves a route.
+    pub(crate) async fn connect_route(&self, tenant: &Name, host: &str, path: &str) -> Result<Pipe> {
+        let deadline = Instant::now() + WAKE_TIMEOUT;
+        loop {
+            let health = self.health();
+            let (backends, scales_to_zero) = self.read(|state| {
+                let route = |domains: &[String]| {
+                    domains.iter().filter_map(|it| Domain::parse(it)).find(|it| it.host == host && it.path == path)
+                };
+                let backend = |machine: &MachineRecord| {
+                    let port = route(&machine.spec.options.domains)?.port.unwrap_or(EXPOSED_PORT);
+                    Some((serving_node(state, &health, machine)?, machine.id, port))
+                };
+                let backends = state.machines_at(host).filter(|it| it.tenant == *tenant).filter_map(backend).collect();
+                let mut idle =
+                    state.scale_to_zero_services_at(host).filter(|it| it.tenant == *tenant && !it.options.stopped);
+                (backends, idle.any(|service| route(&service.spec.machine.options.domains).is_some()))
+            });
+            match self.connect_any(backends).await {
+                Err(_) if scales_to_zero && Instant::now() < deadline => self.parts.ingress.wake(host, path).await,
+                result => return result,
+            }
+            sleep(WAKE_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Connects this node's ingress to another site.
+    pub async fn connect_ingress(&self, SiteRoute { site, tenant, host, path }: SiteRoute) -> Result<Duplex> {
+        let ((), pipe) = self.open(&site, &Request::Ingress { tenant, host, path }).await?;
+        Ok(pipe::into_duplex(pipe))
+    }
+
+    /// Connects to a local service or machine that is exported to `site`. The export is the permission.
+    pub(crate) async fn connect_export(&self, site: &str, tenant: &Name, name: &Name, port: u16) -> Result<Pipe> {
+        let (health, key) =
+            (self.health(), PolicyKey::new(PolicyKind::SiteDeployment, Some(tenant), &format!("export/{name}")));
+        let backends = self.read(|state| {
+            let export = state.policies.get(&key)?.site_deployment().filter(|export| export.ports.contains(&port))?;
+            export.targets.iter().find(|target| target.site.as_str() == site && target.mode == TargetMode::Export)?;
+            let machines: Vec<&MachineRecord> = match state.service(tenant, name) {
+                Some(service) => service.members.keys().filter_map(|id| state.machines.get(id)).collect(),
+                None => state.machine_by_name(tenant, name).into_iter().collect(),
+            };
+            Some(machines.into_iter().filter_map(|it| Some((serving_node(state, &health, it)?, it.id, port))).collect())
+        });
+        self.connect_any(backends.ok_or_else(|| Failure::denied(format!("port {port} of {name} is not exported")))?)
+            .await
+    }
+
+    /// Connects a proxy service to the export that it represents.
+    pub(crate) async fn open_import(&self, tenant: &Name, service: &Name, port: u16) -> Result<Duplex> {
+        let labels = self
+            .read(|state| state.service(tenant, service).map(|it| it.spec.machine.labels.clone()))
+            .unwrap_or_default();
+        let (Some(site), Some(Ok(export))) = (labels.get(SITE_LABEL), labels.get(EXPORT_LABEL).map(|it| it.parse()))
+        else {
+            return Err(Failure::denied(format!("service {service} is not the proxy of an export")));
+        };
+        // Tenants match by name, so the exporting site must be trusted in this one.
+        self.read(|state| crate::access::member_caller(state, site, tenant))?;
+        let ((), pipe) = self.open(site, &Request::Export { tenant: tenant.clone(), export, port }).await?;
+        Ok(pipe::into_duplex(pipe))
+    }
+
+    /// Creates, updates or deletes the service that gives another site's export a local name and address.
+    pub(crate) async fn put_import(
+        &self,
+        caller: &Caller,
+        (site, tenant): (&str, &Name),
+        (export, alias): (&Name, &Name),
+        ports: &[u16],
+    ) -> Result<()> {
+        if ports.len() > EXPORT_PORTS_MAX {
+            return Err(Failure::invalid("ports", ports.len(), format!("at most {EXPORT_PORTS_MAX} ports")));
+        }
+        let (path, labels) = (format!("services/{alias}"), json!({ SITE_LABEL: site, EXPORT_LABEL: export }));
+        let existing = found(
+            self.call_api(caller, tenant, Method::GET, &format!("{path}?consistency=linearizable"), &Value::Null).await,
+        )?;
+        let machine = existing.as_ref().map(|service| &service["spec"]["machine"]);
+        let is_ours =
+            |machine: &Value| [SITE_LABEL, EXPORT_LABEL].iter().all(|key| machine["labels"][key] == labels[key]);
+        let command: Vec<String> =
+            ["site-proxy".to_owned()].into_iter().chain(ports.iter().map(u16::to_string)).collect();
+        let (method, path, body) = match machine {
+            Some(machine) if is_ours(machine) && ports.is_empty() => (Method::DELETE, path, Value::Null),
+            _ if ports.is_empty() => return Ok(()),
+            Some(machine) if is_ours(machine) => {
+                let patch = merge_patch(&json!({ "command": machine["command"] }), &json!({ "command": command }));
+                (Method::PATCH, path, json!({ "spec": { "machine": patch } }))
+            }
+            Some(_) => {
+                return Err(Failure::new(codes::EXISTS, format!("service {alias} already exists"))
+                    .hint("export it under another name with --as NAME"));
+            }
+            None => {
+                self.put_proxy_image(caller, tenant).await?;
+                let machine = json!({
+                    "image": PROXY_IMAGE, "engine": true, "api": true, "command": command, "labels": labels,
+                    "networks": [{ "network": "default" }], "cpu_millis": 10, "memory_bytes": 16 << 20,
+                });
+                (
+                    Method::POST,
+                    "services".to_owned(),
+                    json!({ "name": alias, "spec": { "machine": machine, "replicas": 2 } }),
+                )
+            }
+        };
+        self.call_api(caller, tenant, method, &path, &body).await.map(drop)
+    }
+
+    async fn put_proxy_image(&self, caller: &Caller, tenant: &Name) -> Result<()> {
+        let packed = self.parts.images.store().pack_uploads(Vec::new(), false).await?;
+        let (tenant, name) = (tenant.clone(), smartnode_api_types::types::parse_name("image", PROXY_IMAGE)?);
+        let command = Command::PutImage {
+            tenant,
+            name,
+            digest: packed.digest,
+            size_bytes: packed.size_bytes,
+            expected_revision: None,
+        };
+        self.parts.requests.write(&write_as(caller.clone()), command).await.map(drop)
+    }
+}

@@ -1,0 +1,38 @@
+//! Alerts for unreachable sites, lagging standbys and failed rollouts.
+
+use raft_store::command::{Policy, PolicyKind};
+use raft_store::state::{PolicyRecord, State};
+use smartnode_api_types::types::AlertKind;
+
+use super::{Alert, tenant_command};
+
+/// Links reconnect within seconds after a change of leader, so shorter outages raise no alert.
+const LINK_FAILURE_GRACE_MS: u64 = 60_000;
+
+pub(super) fn alerts(state: &State, now_ms: u64) -> Vec<Alert> {
+    let kinds = [PolicyKind::SiteLink, PolicyKind::SiteGroup, PolicyKind::SiteDeployment];
+    kinds.into_iter().flat_map(|kind| state.policies_of(kind)).filter_map(|record| alert(record, now_ms)).collect()
+}
+
+fn alert(record: &PolicyRecord, now_ms: u64) -> Option<Alert> {
+    let (name, problem) = (&record.key.name, record.problem.clone());
+    let (mut reason, since_ms) = problem.unzip();
+    let (name, code, command) = match &record.policy {
+        Policy::SiteLink(_) if now_ms < since_ms? + LINK_FAILURE_GRACE_MS => return None,
+        Policy::SiteLink(_) => (format!("site {name}"), "site-unreachable", format!("site inspect {name}")),
+        Policy::SiteGroup(_) => (format!("standby {name}"), "standby-behind", format!("standby inspect {name}")),
+        Policy::SiteDeployment(deployment) => {
+            let mut targets = deployment.targets.iter();
+            let failure = targets.find_map(|target| Some(format!("at {}: {}", target.site, target.error.as_ref()?)));
+            reason = failure.or(reason);
+            (format!("sites of {name}"), "site-deployment-failed", "site deployments".to_owned())
+        }
+        _ => return None,
+    };
+    let tenant = record.key.tenant.clone();
+    let (kind, hint) = match &tenant {
+        Some(tenant) => (AlertKind::Tenant, tenant_command(tenant, &command)),
+        None => (AlertKind::Cluster, format!("smartnode {command}")),
+    };
+    Some(Alert { kind, tenant, name, code, reason: reason?, since_ms, hint })
+}

@@ -1,0 +1,204 @@
+//! Records and commands of linked sites. The records are stored as policies.
+
+use std::net::SocketAddr;
+
+use fabric::ids::{ClusterId, Digest, MoveId, NodeId, TokenId, VolumeId};
+use fabric::model::{AccessRole, Name};
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::policy::PolicyV1;
+pub use crate::ownership::{Ownership, OwnershipV1, Phase, PhaseV1};
+
+/// The feature level that introduced linked sites.
+pub const SITES_LEVEL: u32 = 5;
+
+/// What one site may do at another. A grant without tenants allows nothing.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct SiteGrantV1 {
+    /// Each includes its descendants.
+    pub tenants: Vec<Name>,
+    /// The highest role of any request.
+    pub role: AccessRole,
+    /// Whether the site may send file systems, which this site's kernels then mount.
+    pub allows_volumes: bool,
+    /// Limit in each direction; 0 for none.
+    pub bytes_per_s: u64,
+}
+pub type SiteGrant = SiteGrantV1;
+
+impl Default for SiteGrantV1 {
+    fn default() -> Self {
+        SiteGrant { tenants: Vec::new(), role: AccessRole::Viewer, allows_volumes: false, bytes_per_s: 0 }
+    }
+}
+
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct SiteLinkV1 {
+    /// The same at both sites.
+    pub id: TokenId,
+    /// The peer's name for this site.
+    pub own_name: Name,
+    /// `None` until the invitation is used.
+    pub cluster: Option<ClusterId>,
+    /// The secret of the last token, then the link's key if there is one. Encrypted with a key derived from the CA key.
+    pub sealed: Vec<u8>,
+    /// When the unused token expires, in Unix milliseconds.
+    pub invite_expires_ms: Option<u64>,
+    /// The peer's addresses from its token or from an operator.
+    pub addresses: Vec<SocketAddr>,
+    /// The addresses of the peer's voters, unless they are behind NAT.
+    pub reported_addresses: Vec<SocketAddr>,
+    /// What the peer may do here.
+    pub grant: SiteGrantV1,
+    /// What this site may do at the peer, as last reported. Only the peer enforces it.
+    pub peer_grant: SiteGrantV1,
+    pub created_ms: u64,
+}
+pub type SiteLink = SiteLinkV1;
+
+/// Machines that share volumes, and exist at two sites. They run at one of them at most.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct SiteGroupV1 {
+    /// The same at both sites.
+    pub id: MoveId,
+    /// The other site.
+    pub site: Name,
+    pub ownership: OwnershipV1,
+    pub machines: Vec<Name>,
+    /// The machines to start when this site becomes the primary.
+    pub running: Vec<Name>,
+    pub volumes: Vec<Name>,
+    /// The volumes' epochs when the transfer stopped the machines. A failover changes them.
+    pub stopped_epochs: Vec<u64>,
+    /// Interval between syncs; 0 syncs only for a move.
+    pub interval_ms: u64,
+    /// The volumes may have writes that the new primary lacks. They must be retained before the next sync.
+    pub has_diverged: bool,
+    /// Whether this site took over without the other's consent.
+    pub is_forced: bool,
+    /// When the generation or the phase last changed, in Unix milliseconds.
+    pub changed_ms: u64,
+}
+pub type SiteGroup = SiteGroupV1;
+
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TargetModeV1 {
+    /// The site runs the same services.
+    Copy,
+    /// The site runs the replicas that do not fit here.
+    Overflow,
+    /// The site runs a proxy for the service.
+    Export,
+    /// The site's services have yet to be deleted.
+    Removed,
+}
+pub type TargetMode = TargetModeV1;
+
+/// One site of a deployment, with the result of the last attempt to update it.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct SiteTargetV1 {
+    pub site: Name,
+    pub mode: TargetModeV1,
+    /// Identifies the version of the last attempt that got a response.
+    pub version: Option<Digest>,
+    /// Why the site rejected that version.
+    pub error: Option<String>,
+    /// The overflow replicas in that version.
+    pub replicas: u32,
+}
+pub type SiteTarget = SiteTargetV1;
+
+/// The other sites of a service, project, app or export.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct SiteDeploymentV1 {
+    /// In rollout order.
+    pub targets: Vec<SiteTargetV1>,
+    /// Whether an app's key-value store spans the sites.
+    pub shares_kv: bool,
+    /// The exported TCP ports.
+    pub ports: Vec<u16>,
+    /// The name of an export at the other sites.
+    pub alias: Option<Name>,
+}
+pub type SiteDeployment = SiteDeploymentV1;
+
+/// A volume of a standby.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct StandbyVolumeV1 {
+    /// Used only if the volume is created.
+    pub id: VolumeId,
+    pub name: Name,
+    pub size_bytes: u64,
+    /// Local copies after a promotion.
+    pub copies: u32,
+    pub interval_ms: u64,
+}
+pub type StandbyVolume = StandbyVolumeV1;
+
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct StandbyOfferV1 {
+    pub id: MoveId,
+    pub site: Name,
+    pub generation: u64,
+    pub machines: Vec<Name>,
+    pub running: Vec<Name>,
+    pub volumes: Vec<StandbyVolumeV1>,
+    pub interval_ms: u64,
+    /// Stores the volumes, unless they are on a node of the cluster already.
+    pub node: NodeId,
+}
+pub type StandbyOffer = StandbyOfferV1;
+
+/// A change to a site record. All actions but the first apply to groups.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum SiteActionV1 {
+    /// Replaces or deletes a link, deployment or route, if its record has this revision. 0 means that it has none.
+    Set { policy: Option<PolicyV1>, revision: u64 },
+    /// Creates the group around a machine, with this site as its primary, or changes its interval.
+    Begin { id: MoveId, site: Name, machine: Name, interval_ms: u64 },
+    /// Creates or updates a standby.
+    Offer(StandbyOfferV1),
+    /// The primary stops the machines for a transfer.
+    Stop,
+    /// The primary cancels a transfer and restarts the machines.
+    Abort { attempt: u64 },
+    /// The standby has the final checkpoint on disk, and capacity for the machines.
+    Prepare { id: MoveId, peer: OwnershipV1, running: Vec<Name> },
+    /// The commit point: the primary gives up the group.
+    Release { attempt: u64 },
+    /// Reacts to the other site's committed state. `is_fresh` if it was read after this site asked for it.
+    Observe { id: MoveId, peer: OwnershipV1, is_fresh: bool },
+    /// Takes over without the other site's consent, in a generation above `above`.
+    Force { above: u64 },
+    /// The volumes have begun these epochs on `node`, so the machines can start.
+    Activate { generation: u64, node: Option<NodeId>, epochs: Vec<u64> },
+    /// The diverged data is retained, so syncs may overwrite the volumes.
+    Retained { generation: u64 },
+    /// Dissolves a primary's group, or starts to delete a standby. Removes the record once that is done.
+    Remove { id: MoveId },
+}
+pub type SiteAction = SiteActionV1;
+
+impl SiteActionV1 {
+    pub(super) fn is_deletion(&self) -> bool {
+        matches!(self, SiteAction::Set { policy: None, .. })
+    }
+
+    pub(super) fn verb(&self) -> &'static str {
+        match self {
+            SiteAction::Set { policy: Some(PolicyV1::SiteLink(_)), .. } => "set-site-link",
+            SiteAction::Set { policy: Some(PolicyV1::SiteRoute(_)), .. } => "set-site-route",
+            SiteAction::Set { policy: Some(_), .. } => "set-sites",
+            SiteAction::Set { policy: None, .. } => "clear-sites",
+            SiteAction::Begin { .. } | SiteAction::Offer(_) => "set-standby",
+            SiteAction::Stop => "begin-transfer",
+            SiteAction::Abort { .. } => "abort-transfer",
+            SiteAction::Prepare { .. } => "prepare-transfer",
+            SiteAction::Release { .. } => "commit-transfer",
+            SiteAction::Observe { .. } | SiteAction::Retained { .. } => "update-standby",
+            SiteAction::Force { .. } => "force-promotion",
+            SiteAction::Activate { .. } => "promote-standby",
+            SiteAction::Remove { .. } => "delete-standby",
+        }
+    }
+}

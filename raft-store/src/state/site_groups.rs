@@ -1,0 +1,498 @@
+//! Groups of machines that exist at two sites. [`crate::ownership`] has the protocol.
+//!
+//! Outside the phase `Primary`, the machines' desired state is `Stopped` and no command can change that. So they are not
+//! placed, started or failed over.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use fabric::ids::{MoveId, NodeId};
+use fabric::model::{
+    Desired, EpochOrigin, GROUP_MACHINES_MAX, MachineRecord, Name, VolumePrimary, VolumeRecord, VolumeSite,
+    VolumeSiteRole,
+};
+use fabric::reason;
+use fabric::reason::Reason;
+use fabric::rpc::Refusal;
+
+use super::{PolicyRecord, State, check_name};
+use crate::codes;
+use crate::command::{
+    Actor, Ownership, Phase, Policy, PolicyKey, PolicyKind, SiteAction, SiteGroup, StandbyOffer, StandbyVolume,
+    VolumeCommand,
+};
+use crate::ownership::GENERATION_MAX;
+
+mod guards;
+
+/// Maximum volumes of a group, so that one sync can commit them together.
+pub const SITE_GROUP_VOLUMES_MAX: usize = 64;
+
+fn conflict(message: Reason) -> Refusal {
+    Refusal::new(codes::IN_USE, message)
+}
+
+fn wrong_phase(key: &PolicyKey) -> Refusal {
+    Refusal::new(codes::STALE_EPOCH, reason!(SiteGroupChanged, key.name)).hint(reason!(ListStandbys))
+}
+
+fn new_group(id: MoveId, site: &Name, ownership: Ownership, machines: Vec<Name>, volumes: Vec<Name>) -> SiteGroup {
+    SiteGroup {
+        id,
+        site: site.clone(),
+        ownership,
+        machines,
+        running: Vec::new(),
+        volumes,
+        stopped_epochs: Vec::new(),
+        interval_ms: 0,
+        has_diverged: false,
+        is_forced: false,
+        changed_ms: 0,
+    }
+}
+
+fn volume_role(group: &SiteGroup) -> VolumeSiteRole {
+    match group.ownership.phase {
+        Phase::Primary | Phase::Stopping | Phase::Unconfirmed => VolumeSiteRole::Source,
+        Phase::Standby if !group.has_diverged => VolumeSiteRole::Receiving,
+        _ => VolumeSiteRole::Held,
+    }
+}
+
+impl State {
+    /// The record of the group that includes a machine.
+    pub fn site_group_of(&self, tenant: &Name, machine: &Name) -> Option<&Arc<PolicyRecord>> {
+        let mut groups = self.policies_in(PolicyKind::SiteGroup, Some(tenant)).into_iter();
+        groups.find(|record| record.site_group().is_some_and(|group| group.machines.contains(machine)))
+    }
+
+    /// The group's machines that exist and are not being deleted.
+    pub fn site_machines(&self, tenant: &Name, group: &SiteGroup) -> Vec<&MachineRecord> {
+        let machines = group.machines.iter().filter_map(|name| self.machine_by_name(tenant, name));
+        machines.filter(|machine| machine.desired != Desired::Deleted).collect()
+    }
+
+    pub fn site_volumes(&self, tenant: &Name, group: &SiteGroup) -> Vec<&VolumeRecord> {
+        group.volumes.iter().filter_map(|name| self.volume_by_name(tenant, name)).collect()
+    }
+
+    /// The one node that has the group's volumes and machines; `None` if it has no volumes and has never run here.
+    ///
+    /// # Errors
+    /// While a volume has no content, or a move or failover within this site is in progress.
+    pub fn site_group_node(&self, tenant: &Name, group: &SiteGroup) -> Result<Option<NodeId>, Refusal> {
+        let mut nodes = BTreeSet::new();
+        for volume in self.site_volumes(tenant, group) {
+            let is_usable = |it: &VolumePrimary| it.settled && !it.lost && self.nodes.contains_key(&it.node);
+            let primary = volume.primary.filter(is_usable);
+            nodes.insert(primary.ok_or_else(|| conflict(reason!(VolumeNotReady, volume.name)))?.node);
+        }
+        for machine in self.site_machines(tenant, group) {
+            let Some(placement) = machine.placement.filter(|it| self.nodes.contains_key(&it.node)) else { continue };
+            nodes.insert(placement.node);
+            if nodes.len() > 1 || placement.active_move.is_some() || super::unsettled_move(&placement).is_some() {
+                return Err(super::placement::unsettled_move_error(machine));
+            }
+        }
+        match nodes.len() {
+            0 | 1 => Ok(nodes.pop_first()),
+            _ => Err(conflict(reason!(SiteVolumesApart))),
+        }
+    }
+
+    pub(super) fn apply_site_group(
+        &mut self,
+        actor: &Actor,
+        (tenant, key): (&Name, &PolicyKey),
+        action: &SiteAction,
+    ) -> Result<(), Refusal> {
+        let existing = self.policies.get(key).and_then(|record| record.site_group()).cloned();
+        let mut group = match (action, existing) {
+            (SiteAction::Begin { id, site, machine, interval_ms }, existing) => {
+                let group = self.group_to_begin((tenant, key), existing, (*id, site, machine))?;
+                return self.add_site_group(actor, tenant, key, SiteGroup { interval_ms: *interval_ms, ..group });
+            }
+            (SiteAction::Offer(offer), existing) => return self.accept_offer(actor, (tenant, key), existing, offer),
+            (_, existing) => existing.ok_or_else(|| super::policies::policy_not_found(key))?,
+        };
+        let own = group.ownership;
+        match (action, own.phase) {
+            (SiteAction::Stop, Phase::Primary) => self.begin_transfer(tenant, &mut group)?,
+            (SiteAction::Abort { attempt }, Phase::Stopping) if *attempt == own.attempt => {
+                group.ownership.phase = Phase::Primary;
+            }
+            (SiteAction::Prepare { id, peer, running }, Phase::Standby | Phase::Prepared) => {
+                let is_current = own.phase == Phase::Standby || peer.attempt >= own.attempt;
+                let is_offered = *id == group.id && peer.phase == Phase::Stopping && peer.generation == own.generation;
+                if !is_offered || !is_current || group.has_diverged {
+                    return Err(wrong_phase(key));
+                }
+                group.running = group.machines.iter().filter(|name| running.contains(name)).cloned().collect();
+                group.ownership = peer.with_phase(Phase::Prepared);
+                self.check_site_capacity(tenant, &group)?;
+            }
+            (SiteAction::Release { attempt }, Phase::Stopping) if *attempt == own.attempt => {
+                self.check_site_waivers(tenant, &group)?;
+                // After a failover, the volumes are no longer the ones that were sent.
+                if self.site_group_node(tenant, &group).is_err()
+                    || self.volume_epochs(tenant, &group) != group.stopped_epochs
+                {
+                    return Err(wrong_phase(key));
+                }
+                group.ownership = Ownership { generation: own.generation + 1, ..own.with_phase(Phase::Released) };
+            }
+            (SiteAction::Observe { id, peer, is_fresh }, _) if *id == group.id => {
+                group.ownership = self.observed_ownership(&group, *peer, *is_fresh);
+                group.has_diverged |= own.phase.is_owner() && !group.ownership.phase.is_owner();
+            }
+            (SiteAction::Force { above }, Phase::Standby | Phase::Prepared | Phase::Released | Phase::Unconfirmed) => {
+                self.check_site_machines(tenant, &group)?;
+                let phase = if own.phase == Phase::Unconfirmed { Phase::Primary } else { Phase::Starting };
+                let generation = own.generation.max(*above).min(GENERATION_MAX) + 1;
+                (group.ownership, group.is_forced) = (Ownership { generation, phase, ..own }, true);
+            }
+            (SiteAction::Activate { generation, node, epochs }, Phase::Starting) if *generation == own.generation => {
+                self.activate_volumes((tenant, key), &group, *node, epochs)?;
+                (group.ownership.phase, group.has_diverged) = (Phase::Primary, false);
+            }
+            (SiteAction::Retained { generation }, Phase::Standby) if *generation == own.generation => {
+                group.has_diverged = false;
+            }
+            (SiteAction::Remove { id }, Phase::Primary | Phase::Standby | Phase::Deleting) if *id == group.id => {
+                let is_empty = group.volumes.is_empty() && self.site_machines(tenant, &group).is_empty();
+                if own.phase == Phase::Primary || is_empty {
+                    self.dissolve_site_group(tenant, key, &group);
+                    return Ok(());
+                }
+                group.ownership.phase = Phase::Deleting;
+            }
+            _ => return Err(wrong_phase(key)),
+        }
+        self.put_site_group(tenant, key, group);
+        Ok(())
+    }
+
+    /// The group's state once it has seen the other site's.
+    pub fn observed_ownership(&self, group: &SiteGroup, peer: Ownership, is_fresh: bool) -> Ownership {
+        let cluster = self.site_link(group.site.as_str()).and_then(|link| link.cluster);
+        group.ownership.after_observing(peer, Some(self.settings.cluster_id) > cluster, is_fresh)
+    }
+
+    fn volume_epochs(&self, tenant: &Name, group: &SiteGroup) -> Vec<u64> {
+        self.site_volumes(tenant, group).iter().map(|volume| volume.primary.map_or(0, |it| it.epoch)).collect()
+    }
+
+    fn running_names(&self, tenant: &Name, group: &SiteGroup) -> Vec<Name> {
+        let machines = self.site_machines(tenant, group).into_iter();
+        machines.filter(|machine| machine.desired == Desired::Running).map(|machine| machine.name.clone()).collect()
+    }
+
+    fn group_to_begin(
+        &self,
+        (tenant, key): (&Name, &PolicyKey),
+        existing: Option<SiteGroup>,
+        (id, site, name): (MoveId, &Name, &Name),
+    ) -> Result<SiteGroup, Refusal> {
+        self.check_linked(site)?;
+        if let Some(group) = existing {
+            return match group.ownership.phase {
+                _ if group.site != *site || !group.machines.contains(name) => Err(guards::linked_error(name, &group)),
+                Phase::Primary => Ok(group),
+                _ => Err(wrong_phase(key)),
+            };
+        }
+        let machine = self.machine_by_name(tenant, name).filter(|machine| machine.desired != Desired::Deleted);
+        let machine = machine.ok_or_else(|| Refusal::new(codes::NOT_FOUND, reason!(MachineNotFound, name)))?;
+        let (mut machines, mut volumes) = (Vec::new(), BTreeSet::new());
+        for member in self.group_members(machine) {
+            self.check_transferable(member)?;
+            if let Some(other) = self.site_group_of(tenant, &member.name).and_then(|record| record.site_group()) {
+                return Err(guards::linked_error(&member.name, other));
+            }
+            for (_, volume) in self.mounts_of(member) {
+                self.check_not_external(volume)?;
+                if volume.snapshot_of.is_some() || volume.options.site.is_some() {
+                    return Err(conflict(reason!(SiteVolumeShared, volume.name)));
+                }
+                volumes.insert(volume.name.clone());
+            }
+            machines.push(member.name.clone());
+        }
+        if volumes.len() > SITE_GROUP_VOLUMES_MAX {
+            return Err(Refusal::new(
+                codes::LIMIT,
+                reason!(SiteGroupLimit, GROUP_MACHINES_MAX, SITE_GROUP_VOLUMES_MAX),
+            ));
+        }
+        let ownership = Ownership { generation: 1, phase: Phase::Primary, attempt: 0 };
+        let group = new_group(id, site, ownership, machines, volumes.into_iter().collect());
+        self.site_group_node(tenant, &group)?;
+        Ok(group)
+    }
+
+    fn check_transferable(&self, machine: &MachineRecord) -> Result<(), Refusal> {
+        if let Some(service) = self.service_of(machine.id) {
+            let message = reason!(SiteServiceMachine, machine.name, service.name);
+            return Err(conflict(message).hint(reason!(DeployToSites, service.name)));
+        }
+        match machine.spec.pinned {
+            Some(node) => Err(Refusal::new(codes::PINNED, reason!(MachinePinned, machine.name, self.name_of(node)))),
+            None => Ok(()),
+        }
+    }
+
+    /// Fails until the group's node has returned its lease waivers, which it does after stopping the machines. With a
+    /// waiver, a restarted node could start a machine from an outdated copy of the ledger.
+    pub fn check_site_waivers(&self, tenant: &Name, group: &SiteGroup) -> Result<(), Refusal> {
+        let waived = self.site_machines(tenant, group).into_iter().find(|machine| self.is_lease_waived(machine));
+        waived.map_or(Ok(()), |machine| Err(conflict(reason!(SiteLeaseWaived, machine.name))))
+    }
+
+    fn begin_transfer(&self, tenant: &Name, group: &mut SiteGroup) -> Result<(), Refusal> {
+        self.site_group_node(tenant, group)?;
+        self.site_machines(tenant, group).into_iter().try_for_each(|machine| self.check_transferable(machine))?;
+        for volume in self.site_volumes(tenant, group) {
+            if let Some(user) = self.users_of(volume).iter().find(|user| !group.machines.contains(&user.name)) {
+                return Err(conflict(reason!(VolumeAlsoUsed, user.name, volume.name)).hint(self.delete_hint(user)));
+            }
+        }
+        (group.running, group.stopped_epochs) = (self.running_names(tenant, group), self.volume_epochs(tenant, group));
+        let attempt = group.ownership.attempt.saturating_add(1);
+        group.ownership = Ownership { attempt, ..group.ownership.with_phase(Phase::Stopping) };
+        Ok(())
+    }
+
+    fn check_site_machines(&self, tenant: &Name, group: &SiteGroup) -> Result<(), Refusal> {
+        let machines = self.site_machines(tenant, group);
+        match group.machines.iter().find(|name| machines.iter().all(|machine| machine.name != **name)) {
+            Some(name) => Err(conflict(reason!(StandbyIncomplete, name)).hint(reason!(ListStandbys))),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that a standby's machines exist, and could start now.
+    pub fn check_site_capacity(&self, tenant: &Name, group: &SiteGroup) -> Result<(), Refusal> {
+        self.check_site_machines(tenant, group)?;
+        let machines = self.site_machines(tenant, group);
+        let Some(machine) = machines.iter().find(|machine| group.running.contains(&machine.name)) else {
+            return Ok(());
+        };
+        let candidates: Vec<NodeId> = match self.site_group_node(tenant, group)? {
+            // A stopped machine keeps its reservation.
+            Some(_) if machines.iter().all(|machine| machine.placement.is_some()) => return Ok(()),
+            Some(node) => vec![node],
+            None => self.nodes.keys().copied().collect(),
+        };
+        let mut started = self.clone();
+        for name in &group.running {
+            let id = self.machine_by_name(tenant, name).map(|machine| machine.id);
+            id.into_iter().for_each(|id| started.change_machine(id, |machine| machine.desired = Desired::Running));
+        }
+        let machine = started.machine_of(machine.id)?;
+        started.first_fit(&started.scheduling_group(machine), &candidates, None).map(drop)
+    }
+
+    fn accept_offer(
+        &mut self,
+        actor: &Actor,
+        (tenant, key): (&Name, &PolicyKey),
+        existing: Option<SiteGroup>,
+        offer: &StandbyOffer,
+    ) -> Result<(), Refusal> {
+        self.check_offer((tenant, key), existing.as_ref(), offer)?;
+        let ownership = Ownership { generation: offer.generation, phase: Phase::Standby, attempt: 0 };
+        let group = existing.unwrap_or_else(|| new_group(offer.id, &offer.site, ownership, Vec::new(), Vec::new()));
+        let group = SiteGroup {
+            machines: offer.machines.clone(),
+            running: offer.machines.iter().filter(|name| offer.running.contains(name)).cloned().collect(),
+            volumes: offer.volumes.iter().map(|volume| volume.name.clone()).collect(),
+            interval_ms: offer.interval_ms,
+            ..group
+        };
+        let mut volumes = self.site_volumes(tenant, &group).into_iter();
+        let node = volumes.find_map(|it| Some(it.primary?.node).filter(|node| self.nodes.contains_key(node)));
+        // Any volume can be rejected, and a rejected command must change nothing.
+        let mut next = self.clone();
+        for volume in &offer.volumes {
+            next.put_standby_volume(tenant, volume, node.unwrap_or(offer.node))?;
+        }
+        next.add_site_group(actor, tenant, key, group)?;
+        *self = next;
+        Ok(())
+    }
+
+    fn check_offer(
+        &self,
+        (tenant, key): (&Name, &PolicyKey),
+        existing: Option<&SiteGroup>,
+        offer: &StandbyOffer,
+    ) -> Result<(), Refusal> {
+        self.check_linked(&offer.site)?;
+        if !(1..=GROUP_MACHINES_MAX).contains(&offer.machines.len()) || offer.volumes.len() > SITE_GROUP_VOLUMES_MAX {
+            return Err(Refusal::new(
+                codes::LIMIT,
+                reason!(SiteGroupLimit, GROUP_MACHINES_MAX, SITE_GROUP_VOLUMES_MAX),
+            ));
+        }
+        match existing {
+            Some(group) if (group.id, &group.site) != (offer.id, &offer.site) => {
+                return Err(Refusal::new(codes::EXISTS, reason!(StandbyExists, key.name)).hint(reason!(ListStandbys)));
+            }
+            Some(group)
+                if (group.ownership.phase, group.ownership.generation) != (Phase::Standby, offer.generation) =>
+            {
+                return Err(wrong_phase(key));
+            }
+            // Dropping a volume from the group would leave its foreign content unguarded.
+            Some(group) if group.volumes.iter().any(|name| offer.volumes.iter().all(|it| it.name != *name)) => {
+                return Err(conflict(reason!(StandbyDiffers, key.name)).hint(reason!(DeleteStandby, key.name)));
+            }
+            None if offer.generation > GENERATION_MAX => return Err(wrong_phase(key)),
+            _ => {}
+        }
+        for name in offer.machines.iter().filter(|name| existing.is_none_or(|group| !group.machines.contains(name))) {
+            check_name("name", name)?;
+            if self.machine_by_name(tenant, name).is_some() || self.site_group_of(tenant, name).is_some() {
+                return Err(Refusal::new(codes::EXISTS, reason!(MachineExists, tenant, name)));
+            }
+        }
+        let is_new = |name: &Name| existing.is_none_or(|group| !group.volumes.contains(name));
+        match offer.volumes.iter().find(|it| is_new(&it.name) && self.volume_by_name(tenant, &it.name).is_some()) {
+            Some(volume) => Err(Refusal::new(codes::EXISTS, reason!(VolumeExists, tenant, volume.name))),
+            None => Ok(()),
+        }
+    }
+
+    fn put_standby_volume(&mut self, tenant: &Name, volume: &StandbyVolume, node: NodeId) -> Result<(), Refusal> {
+        let (name, copies) = (volume.name.clone(), volume.copies.min(self.nodes.len().saturating_sub(1) as u32));
+        match self.volume_by_name(tenant, &name).cloned() {
+            Some(known) => {
+                let size_bytes = known.size_bytes.max(volume.size_bytes);
+                self.change_volume(VolumeRecord { size_bytes, desired_copies: copies, ..known })?
+            }
+            None => self.create_volume(&VolumeCommand::Create {
+                id: volume.id,
+                tenant: tenant.clone(),
+                name: name.clone(),
+                size_bytes: volume.size_bytes,
+                copies,
+                sync_interval_ms: volume.interval_ms,
+                source: None,
+                snapshot: false,
+            })?,
+        };
+        let record = self.volume_by_name(tenant, &name).filter(|it| it.primary.is_none_or(|it| it.node != node));
+        if let Some(record) = record.cloned() {
+            self.node_of(node)?;
+            self.check_volume_node(tenant, node)?;
+            let epoch = record.primary.map_or(1, |primary| primary.epoch + 1);
+            self.put_volume(VolumeRecord { primary: Some(self.settled_primary(node, epoch)), ..record });
+        }
+        Ok(())
+    }
+
+    fn settled_primary(&self, node: NodeId, epoch: u64) -> VolumePrimary {
+        let (origin, since_ms) = (EpochOrigin::Epoch(epoch - 1), self.now_ms());
+        VolumePrimary { node, epoch, origin, previous_node: None, settled: true, lost: false, since_ms }
+    }
+
+    fn activate_volumes(
+        &mut self,
+        (tenant, key): (&Name, &PolicyKey),
+        group: &SiteGroup,
+        node: Option<NodeId>,
+        epochs: &[u64],
+    ) -> Result<(), Refusal> {
+        let volumes: Vec<VolumeRecord> = self.site_volumes(tenant, group).into_iter().cloned().collect();
+        let is_next = |(volume, epoch): (&VolumeRecord, &u64)| {
+            volume.primary.is_some_and(|primary| Some(primary.node) == node && primary.epoch < *epoch)
+        };
+        if volumes.len() != epochs.len() || !volumes.iter().zip(epochs).all(is_next) {
+            return Err(wrong_phase(key));
+        }
+        for (volume, epoch) in volumes.into_iter().zip(epochs) {
+            let primary = node.map(|node| self.settled_primary(node, *epoch));
+            self.put_volume(VolumeRecord { primary, copies: Vec::new(), ..volume });
+        }
+        Ok(())
+    }
+
+    /// Like [`State::put_site_group`], for a group that may be new.
+    fn add_site_group(
+        &mut self,
+        actor: &Actor,
+        tenant: &Name,
+        key: &PolicyKey,
+        group: SiteGroup,
+    ) -> Result<(), Refusal> {
+        let known = self.policies.get(key).and_then(|record| record.site_group());
+        let group = SiteGroup { changed_ms: known.map_or(self.now_ms(), |known| known.changed_ms), ..group };
+        if known != Some(&group) {
+            self.put_policy(actor, key, &Policy::SiteGroup(Box::new(group.clone())))?;
+        }
+        self.mark_site_volumes(tenant, &group);
+        Ok(())
+    }
+
+    /// Stores a changed group, and starts or stops its machines if its phase has changed.
+    fn put_site_group(&mut self, tenant: &Name, key: &PolicyKey, mut group: SiteGroup) {
+        let Some(record) = self.policies.get(key).cloned().filter(|it| it.site_group() != Some(&group)) else { return };
+        let (before, phase) = (record.site_group().map(|it| it.ownership.phase), group.ownership.phase);
+        if before == Some(Phase::Primary) && phase != Phase::Primary {
+            group.running = self.running_names(tenant, &group);
+        }
+        group.is_forced &= phase.is_owner();
+        if before != Some(phase) {
+            group.changed_ms = self.now_ms();
+            let machines = self.site_machines(tenant, &group).into_iter();
+            for (id, name) in machines.map(|it| (it.id, it.name.clone())).collect::<Vec<_>>() {
+                let runs = phase == Phase::Primary && group.running.contains(&name);
+                // Fails only for a machine that is being deleted.
+                let _ = self.set_desired(id, if runs { Desired::Running } else { Desired::Stopped }, None, None);
+                match guards::status(&group) {
+                    Some(status) => self.set_wait_reason(id, &status),
+                    None => self.change_machine(id, |machine| machine.wait_reason = None),
+                }
+            }
+        }
+        self.mark_site_volumes(tenant, &group);
+        let (policy, revision) = (Policy::SiteGroup(Box::new(group)), self.revision());
+        let changed = PolicyRecord { policy, revision, problem: None, ..PolicyRecord::clone(&record) };
+        self.policies.insert(key.clone(), changed.into());
+    }
+
+    fn mark_site_volumes(&mut self, tenant: &Name, group: &SiteGroup) {
+        let site = VolumeSite { name: group.site.clone(), role: volume_role(group) };
+        let changed = self.site_volumes(tenant, group).into_iter().filter(|it| it.options.site.as_ref() != Some(&site));
+        for mut volume in changed.cloned().collect::<Vec<_>>() {
+            if site.role == VolumeSiteRole::Receiving {
+                // Syncs from the other site do not update local copies.
+                volume.copies.clear();
+                volume.options.damage = None;
+                volume.primary = volume.primary.map(|primary| self.settled_primary(primary.node, primary.epoch));
+            }
+            volume.options.site = Some(site.clone());
+            self.put_volume(volume);
+        }
+    }
+
+    fn dissolve_site_group(&mut self, tenant: &Name, key: &PolicyKey, group: &SiteGroup) {
+        for mut volume in self.site_volumes(tenant, group).into_iter().cloned().collect::<Vec<_>>() {
+            volume.options.site = None;
+            self.put_volume(volume);
+        }
+        self.policies.remove(key);
+    }
+
+    /// Stops the groups that this site owned, because a recovery or restore may have lost their release.
+    pub(crate) fn suspend_site_groups(&mut self) {
+        for record in self.policies_of(PolicyKind::SiteGroup).cloned().collect::<Vec<_>>() {
+            let (Some(tenant), Some(group)) = (&record.key.tenant, record.site_group()) else { continue };
+            let ownership = group.ownership.after_recovery(self.settings.epoch);
+            let before = self.clone_tables();
+            self.put_site_group(tenant, &record.key, SiteGroup { ownership, ..group.clone() });
+            self.update_tallies(&before);
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! Rejects machine and volume commands that would bypass a group's ownership.
+
+use fabric::ids::MachineId;
+use fabric::model::{Desired, MachineSpec, Name, VolumeRecord};
+use fabric::reason;
+use fabric::reason::Reason;
+use fabric::rpc::Refusal;
+
+use crate::codes;
+use crate::command::{Command, Phase, PolicyKind, SiteGroup, VolumeCommand};
+use crate::state::{Invariant, State, Violation};
+
+/// Why a group's machines are stopped.
+pub(super) fn status(group: &SiteGroup) -> Option<Reason> {
+    match group.ownership.phase {
+        Phase::Primary => None,
+        Phase::Stopping | Phase::Released => Some(reason!(MovingToSite, group.site)),
+        Phase::Prepared | Phase::Starting => Some(reason!(MovingFromSite, group.site)),
+        Phase::Standby | Phase::Deleting => Some(reason!(StandbyOfSite, group.site)),
+        Phase::Unconfirmed => Some(reason!(AwaitingSite, group.site)),
+    }
+}
+
+pub(super) fn linked_error(name: &Name, group: &SiteGroup) -> Refusal {
+    let anchor = group.machines.first().unwrap_or(name);
+    let (message, hint) = match status(group) {
+        None => (reason!(HasStandby, name, group.site), reason!(DeleteStandby, anchor)),
+        Some(status) if group.ownership.phase.is_transferring() => {
+            (reason!(NotPrimaryHere, name, status), reason!(ListStandbys))
+        }
+        Some(status) => (reason!(NotPrimaryHere, name, status), reason!(PromoteStandby, anchor)),
+    };
+    Refusal::new(codes::IN_USE, message).hint(hint)
+}
+
+impl State {
+    /// Fails if the volume's content belongs to another site.
+    pub fn check_not_standby(&self, volume: &VolumeRecord) -> Result<(), Refusal> {
+        let Some(site) = volume.options.site.as_ref().filter(|_| volume.options.is_standby()) else { return Ok(()) };
+        let message = reason!(NotPrimaryHere, volume.name, reason!(StandbyOfSite, site.name));
+        Err(Refusal::new(codes::IN_USE, message).field("volume", &volume.name).hint(reason!(ListStandbys)))
+    }
+
+    /// Checks a new or changed machine. Returns its status if it belongs to a standby.
+    pub(in crate::state) fn check_site_machine(
+        &self,
+        (tenant, name): (&Name, &Name),
+        spec: &MachineSpec,
+        desired: Desired,
+    ) -> Result<Option<Reason>, Refusal> {
+        let mut own_status = None;
+        for group in self.policies_in(PolicyKind::SiteGroup, Some(tenant)).iter().filter_map(|it| it.site_group()) {
+            let (phase, is_member) = (group.ownership.phase, group.machines.contains(name));
+            for mount in spec.options.mounts() {
+                let Some(volume) = mount.volume() else { continue };
+                match (is_member, group.volumes.contains(&volume)) {
+                    (true, false) => return Err(linked_error(name, group)),
+                    (false, true) if phase != Phase::Primary || !mount.read_only => {
+                        return Err(linked_error(&volume, group));
+                    }
+                    _ => {}
+                }
+            }
+            if !is_member {
+                continue;
+            }
+            let is_allowed = phase == Phase::Primary || (phase == Phase::Standby && desired == Desired::Stopped);
+            let is_replica = spec
+                .service()
+                .and_then(|it| it.parse().ok())
+                .is_some_and(|it| self.services.contains_key(&(tenant.clone(), it)));
+            if !is_allowed || is_replica || spec.pinned.is_some() {
+                return Err(linked_error(name, group));
+            }
+            own_status = status(group);
+        }
+        Ok(own_status)
+    }
+
+    fn site_group_of_machine(&self, id: MachineId) -> Option<(&Name, &SiteGroup)> {
+        let machine = self.machines.get(&id)?;
+        Some((&machine.name, self.site_group_of(&machine.tenant, &machine.name)?.site_group()?))
+    }
+
+    pub(in crate::state) fn check_site_ownership(&self, command: &Command) -> Result<(), Refusal> {
+        if self.policies_of(PolicyKind::SiteGroup).next().is_none() {
+            return Ok(());
+        }
+        let (machine, needs_primary) = match command {
+            Command::SetDesired { machine, desired: Desired::Deleted, .. } => (machine, false),
+            Command::SetDesired { machine, desired: Desired::Running, .. } => {
+                let Some(it) = self.machines.get(machine) else { return Ok(()) };
+                return self.check_site_machine((&it.tenant, &it.name), &it.spec, Desired::Running).map(drop);
+            }
+            Command::MoveBegin { machine, .. }
+            | Command::UseDisk { machine, .. }
+            | Command::SetLeaseWaiver { machine, returned: None, .. } => (machine, true),
+            Command::Volume(command) => return self.check_site_volume(command),
+            _ => return Ok(()),
+        };
+        let Some((name, group)) = self.site_group_of_machine(*machine) else { return Ok(()) };
+        let phase = group.ownership.phase;
+        match phase.is_transferring() || (needs_primary && phase != Phase::Primary) {
+            true => Err(linked_error(name, group)),
+            false => Ok(()),
+        }
+    }
+
+    fn check_site_volume(&self, command: &VolumeCommand) -> Result<(), Refusal> {
+        let volume = match (command, command.qualified_name()) {
+            // A volume without machines is not part of a transfer.
+            (VolumeCommand::Delete { .. } | VolumeCommand::Create { .. }, _) => None,
+            (_, Some((tenant, name))) => self.volume_by_name(tenant, name),
+            (_, None) => command.volume().and_then(|id| self.volumes.get(&id)).filter(|volume| !volume.deleted),
+        };
+        volume.map_or(Ok(()), |volume| self.check_not_standby(volume))
+    }
+
+    /// Removes what a successful command has deleted from its group. A standby keeps the names of deleted machines,
+    /// which its primary creates again.
+    pub(in crate::state) fn prune_site_groups(&mut self, tenant: &Name) {
+        for record in self.policies_in(PolicyKind::SiteGroup, Some(tenant)).into_iter().cloned().collect::<Vec<_>>() {
+            let Some(mut group) = record.site_group().cloned() else { continue };
+            let had_volumes = !group.volumes.is_empty();
+            group.volumes.retain(|name| self.volume_by_name(tenant, name).is_some());
+            let machines: Vec<Name> = self.site_machines(tenant, &group).iter().map(|it| it.name.clone()).collect();
+            let is_owner = group.ownership.phase.is_owner();
+            if machines.is_empty() && (is_owner || (had_volumes && group.volumes.is_empty())) {
+                self.dissolve_site_group(tenant, &record.key, &group);
+                continue;
+            }
+            if is_owner {
+                group.machines = machines;
+            }
+            self.put_site_group(tenant, &record.key, group);
+        }
+    }
+
+    /// The tenant in which a command deletes a machine or volume that may belong to a group.
+    pub(in crate::state) fn tenant_to_prune(&self, command: &Command) -> Option<Name> {
+        match command {
+            Command::SetDesired { machine, desired: Desired::Deleted, .. } => {
+                self.policies_of(PolicyKind::SiteGroup).next()?;
+                Some(self.machines.get(machine)?.tenant.clone())
+            }
+            Command::Volume(command) => match &**command {
+                VolumeCommand::Delete { tenant, .. } => Some(tenant.clone()),
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+
+    /// Part of [`State::check_invariants`].
+    pub(in crate::state) fn check_site_groups(&self) -> Result<(), Violation> {
+        for record in self.policies_of(PolicyKind::SiteGroup) {
+            let (Some(tenant), Some(group)) = (&record.key.tenant, record.site_group()) else { continue };
+            if group.ownership.phase != Phase::Primary && !self.running_names(tenant, group).is_empty() {
+                let message = format!("group {} should run in phase {:?}", record.key.name, group.ownership.phase);
+                return Err(Invariant::Policies.violated(message));
+            }
+        }
+        Ok(())
+    }
+}
