@@ -97,6 +97,23 @@ fn app_demo_loses_no_requests_during_updates() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
+fn sites_demo_moves_without_losing_writes_and_cleans_up() {
+    let mut demo = Command::new(smartnode());
+    demo.args(["demo", "--sites", "--timeout", &timeout_arg(), "-o", "json"]).stdin(Stdio::null());
+    let demo = demo.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let (pid, output) = (demo.id(), demo.wait_with_output().unwrap());
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stderr}");
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(report["move_lost_writes"], 0, "{report}\n{stderr}");
+    for key in ["move_outage_ms", "standby_age_ms", "promote_ms"] {
+        assert!(report[key].as_u64() > Some(0), "{key} in {report}\n{stderr}");
+    }
+    assert_eq!(demo_resources(pid), BTreeSet::new());
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
 fn interrupted_demo_cleans_up() {
     let mut demo = Command::new(smartnode());
     let mut demo = demo.arg("demo").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();

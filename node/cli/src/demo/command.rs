@@ -11,10 +11,15 @@ use crate::output;
 const DEBUG_BUILD_NOTE: &str =
     "These timings come from an unoptimized build. For the optimized one, run: make demo-release";
 
-pub async fn run(global: &Global, app: bool) -> Result<(), CliError> {
+pub async fn run(global: &Global, app: bool, sites: bool) -> Result<(), CliError> {
     let options = Options { timeout: global.timeout, quiet: global.quiet };
     if app {
         let report = demo::run_shop(options).await?;
+        output::print_object(global.output, &report, "demo", || {
+            output::format_table(&["step", "measured"], &report.rows())
+        })?;
+    } else if sites {
+        let report = demo::run_sites(options).await?;
         output::print_object(global.output, &report, "demo", || {
             output::format_table(&["step", "measured"], &report.rows())
         })?;

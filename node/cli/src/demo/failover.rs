@@ -17,13 +17,13 @@ use super::cluster::{DemoCluster, NODES, is_schedulable, lab_error};
 use super::report::Report;
 
 pub(crate) const TENANT: &str = "demo";
-const MACHINE: &str = "counter";
+pub(crate) const MACHINE: &str = "counter";
 /// The machine's listening port, which is also its published port on the nodes.
-const PORT: u16 = 8080;
+pub(crate) const PORT: u16 = 8080;
 /// The file in which the machine stores its request count.
 const COUNT_FILE: &str = "/data/count";
 /// Path of the machine in the API.
-const MACHINE_PATH: &str = "/v1/tenants/demo/machines/counter";
+pub(crate) const MACHINE_PATH: &str = "/v1/tenants/demo/machines/counter";
 const RESPONSE_BYTES_MAX: u64 = 4096;
 /// Timeout for a request that a node forwards to the machine.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -90,8 +90,8 @@ pub(crate) async fn bootstrap(cluster: &mut DemoCluster, report: &mut Report) ->
     Ok(())
 }
 
-/// Creates the image and the machine.
-async fn start_machine(cluster: &mut DemoCluster, binary: &Path, report: &mut Report) -> Result<()> {
+/// Creates the counter's image on the first node. Returns the spec of a machine that runs it.
+pub(crate) async fn pack_counter(cluster: &DemoCluster, binary: &Path) -> Result<MachineSpec> {
     let (binary, port) = (binary.display().to_string(), PORT.to_string());
     let command = match Path::new(counter::INTERPRETER).exists() {
         true => counter::command(&port, COUNT_FILE).to_vec(),
@@ -103,13 +103,20 @@ async fn start_machine(cluster: &mut DemoCluster, binary: &Path, report: &mut Re
     let mut client = cluster.client(0);
     client.timeout = cluster.timeout;
     let image: Image = client.send(Method::POST, &path, &image).await?;
-    report.image_ms = Some(elapsed_ms(started));
     let size = ::fabric::human::bytes(image.size_bytes);
     cluster.progress.print(&format!("packed image counter from this host: {size} ({} ms)", elapsed_ms(started)));
 
     let mut spec = MachineSpec::with_image(MACHINE);
     spec.command = command.into_iter().map(str::to_owned).collect();
     spec.publish = vec![Publish::new(PORT, PORT)];
+    Ok(spec)
+}
+
+/// Creates the image and the machine.
+async fn start_machine(cluster: &mut DemoCluster, binary: &Path, report: &mut Report) -> Result<()> {
+    let started = Instant::now();
+    let spec = pack_counter(cluster, binary).await?;
+    report.image_ms = Some(elapsed_ms(started));
     let body = CreateMachine { name: MACHINE.into(), spec, desired: Desired::Running };
     let started = Instant::now();
     let path = format!("/v1/tenants/{TENANT}/machines");

@@ -10,6 +10,7 @@ pub mod counter;
 mod failover;
 mod report;
 mod shop;
+mod sites;
 
 use std::fs::DirBuilder;
 use std::io::{self, Write};
@@ -25,6 +26,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use self::cluster::{DemoCluster, NODES, ProgressPrinter, lab_error};
 pub use self::report::Report;
 pub use self::shop::ShopReport;
+pub use self::sites::SitesReport;
 
 /// Maximum attempts to remove the temporary directory. The kernel may keep a killed machine's files busy for a short
 /// time.
@@ -65,16 +67,22 @@ impl Drop for TempDir {
 
 /// Runs the demo. Cleans up before returning, also after an error or an interruption.
 pub async fn run(options: Options) -> Result<Report, CliError> {
-    run_scenario(options, failover::run).await
+    run_scenario(options, NODES, failover::run).await
 }
 
 /// Runs the web shop demo, which measures the failures and downtime that simulated customers see.
 pub async fn run_shop(options: Options) -> Result<ShopReport, CliError> {
-    run_scenario(options, shop::run).await
+    run_scenario(options, NODES, shop::run).await
+}
+
+/// Runs the demo of two linked sites, each with one node.
+pub async fn run_sites(options: Options) -> Result<SitesReport, CliError> {
+    run_scenario(options, sites::SITES.len(), sites::run).await
 }
 
 async fn run_scenario<T>(
     options: Options,
+    nodes: usize,
     scenario: impl AsyncFnOnce(&mut DemoCluster, &Path, Vec<String>) -> Result<T, CliError>,
 ) -> Result<T, CliError> {
     // Install the signal handlers before creating anything, so that cleanup always runs.
@@ -84,8 +92,8 @@ async fn run_scenario<T>(
     let directory = TempDir::create()?;
     let (isolation, skipped) = detect_host_support();
     progress.print(&match isolation {
-        Isolation::Namespaces => format!("starting {NODES} nodes on this host, each in its own network namespace"),
-        Isolation::Loopback => format!("starting {NODES} nodes on this host, each on its own loopback address"),
+        Isolation::Namespaces => format!("starting {nodes} nodes on this host, each in its own network namespace"),
+        Isolation::Loopback => format!("starting {nodes} nodes on this host, each on its own loopback address"),
     });
     for reason in &skipped {
         progress.print(reason);
