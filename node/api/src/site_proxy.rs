@@ -23,14 +23,14 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum pages that a list reads from each site.
 const PAGES_MAX: usize = 20;
 const BUFFER_BYTES: usize = 64 << 10;
-const REQUEST_HEADERS: [HeaderName; 13] = [
+/// Excludes `Sec-WebSocket-Protocol`, in which a browser sends its session key.
+const REQUEST_HEADERS: [HeaderName; 12] = [
     header::ACCEPT,
     header::CONNECTION,
     header::CONTENT_LENGTH,
     header::CONTENT_TYPE,
     header::IF_MATCH,
     header::SEC_WEBSOCKET_KEY,
-    header::SEC_WEBSOCKET_PROTOCOL,
     header::SEC_WEBSOCKET_VERSION,
     header::TRANSFER_ENCODING,
     header::UPGRADE,
@@ -195,4 +195,41 @@ pub(crate) async fn list_all(
         }
     }
     Ok(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    /// Forwards a request with credentials to a site that sends `response`. Also returns what the site received.
+    async fn exchange(response: &'static str) -> (Result<Response<Body>, Failure>, String) {
+        let (ours, mut theirs) = tokio::io::duplex(4_096);
+        let request = Request::get("/v1/whoami").header("authorization", "Bearer secret").header("cookie", "a=secret");
+        let site = async {
+            let mut received = [0; 4_096];
+            let length = theirs.read(&mut received).await.unwrap();
+            theirs.write_all(response.as_bytes()).await.unwrap();
+            String::from_utf8_lossy(&received[..length]).into_owned()
+        };
+        tokio::join!(forward("ams", Box::new(ours), request.body(Body::empty()).unwrap()), site)
+    }
+
+    #[tokio::test]
+    async fn a_site_gets_no_credentials_and_cannot_serve_pages_or_cookies() {
+        let page = "HTTP/1.1 200 OK\r\ncontent-type: text/html\r\nset-cookie: a=b\r\ncontent-length: 0\r\n\r\n";
+        let (response, received) = exchange(page).await;
+        assert!(received.starts_with("GET /v1/whoami") && !received.contains("secret"), "{received}");
+        let headers = response.unwrap().headers().clone();
+        assert_eq!(headers[header::CONTENT_TYPE], "application/octet-stream");
+        assert!(!headers.contains_key(header::SET_COOKIE));
+    }
+
+    #[tokio::test]
+    async fn redirects_and_garbage_from_a_site_are_errors() {
+        for response in ["HTTP/1.1 302 Found\r\nlocation: /x\r\ncontent-length: 0\r\n\r\n", "\0\0 not HTTP\r\n\r\n"] {
+            assert!(exchange(response).await.0.is_err(), "{response:?}");
+        }
+    }
 }

@@ -25,10 +25,14 @@ pub(crate) fn init(matches: &ArgMatches) {
         (is_typed && !fabric::token::contains_token(value))
             .then(|| format!("--{} {}", id.replace('_', "-"), quote(value)))
     };
-    let options = |ids: &[&str]| ids.iter().copied().filter_map(option).collect();
+    let options = |ids: &[&str]| -> Vec<String> { ids.iter().copied().filter_map(option).collect() };
+    // In these commands `--site` names a destination, and not where the command runs.
+    let verb = matches.subcommand().and_then(|(noun, rest)| Some((noun, rest.subcommand_name()?)));
+    let is_destination = matches!(verb, Some(("machine", "move") | ("standby", "create" | "promote")));
+    let site = option("site").filter(|_| !is_destination);
     OPTIONS.get_or_init(|| Options {
         tenant: option("tenant"),
-        connection: options(&["context", "admin", "ca", "token_file", "site"]),
+        connection: [options(&["context", "admin", "ca", "token_file"]), Vec::from_iter(site)].concat(),
         paths: options(&["data_dir", "config"]),
     });
 }

@@ -64,7 +64,7 @@ impl Progress {
         let outage =
             operation.predicted_outage_ms.map(|ms| format!(", estimated downtime {}", span(ms))).unwrap_or_default();
         let measured = operation.outage_ms.map(|ms| format!(", downtime {}", span(ms))).unwrap_or_default();
-        let (kind, subject) = (&operation.kind, &operation.subject);
+        let (kind, subject) = (operation.kind.trim_start_matches("site-"), &operation.subject);
         let phase = phase_label(&operation.phase);
         self.update(&match operation.state {
             OperationState::Running => format!("{kind} {subject}: {phase}, {percent}%{outage}"),

@@ -11,7 +11,10 @@ use crate::session::Session;
 /// Makes the token's own tenant the default.
 pub(crate) async fn use_token_tenant(session: &mut Session) -> Result<()> {
     if session.global.tenant.is_none() && session.has_api_token {
+        // The token belongs to this site, whichever site the command is for.
+        let site = session.client.site.take();
         session.global.default_tenant = session.client.get::<WhoAmI>("/v1/whoami").await?.tenant;
+        session.client.site = site;
     }
     Ok(())
 }

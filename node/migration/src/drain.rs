@@ -65,9 +65,21 @@ pub(crate) async fn drain(
         }
         let mut failed_volumes = migrator.volumes.evacuate(node, Selection::All, progress).await?;
         failed_volumes.retain(|(_, refusal)| !keep_pinned || refusal.code != codes::PINNED);
+        migrator
+            .cluster
+            .ledger()
+            .read(|state| standby_notes(state, node))
+            .into_iter()
+            .for_each(|it| progress.add_note(it));
         drain_result(moved, failed_volumes)
     };
     cancel_on(progress, undrained, work).await
+}
+
+fn standby_notes(state: &State, node: NodeId) -> Vec<String> {
+    let standbys = state.volumes_on(node).filter(|volume| volume.options.is_standby() && !volume.deleted);
+    let outcome = "if you remove the node with --force, the next sync rebuilds it on another";
+    standbys.map(|it| format!("standby volume {}/{} stays on the node; {outcome}", it.tenant, it.name)).collect()
 }
 
 /// Whether the machine, or one that shares its volumes, is pinned.

@@ -51,7 +51,8 @@ pub(crate) fn migration_groups<'a>(
 ) -> Vec<Vec<MachineRecord>> {
     let (mut visited, mut move_groups) = (BTreeSet::new(), Vec::new());
     for machine in machines {
-        if visited.contains(&machine.id) {
+        // A standby cannot move, and does not run.
+        if visited.contains(&machine.id) || state.is_standby(machine) {
             continue;
         }
         let group = state.migration_group(machine);

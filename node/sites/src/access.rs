@@ -3,14 +3,12 @@
 use fabric::model::{AccessRole, Name};
 use raft_store::command::{SiteGrant, SiteLink};
 use raft_store::state::State;
-use smartnode_api_types::backend::{Caller, Result, Rights};
+use smartnode_api_types::backend::{Caller, Result, Rights, SITE_SUBJECT_PREFIX as SUBJECT_PREFIX};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{self, LOCAL_SITE, parse_name};
 
 use crate::protocol::Identity;
 
-/// Starts the audit subject of every request from another site.
-const SUBJECT_PREFIX: &str = "site ";
 const SUBJECT_CHARS_MAX: usize = 128;
 const TENANTS_MAX: usize = 64;
 const SERVICES_MAX: usize = fabric::limits::API_TOKEN_SCOPE_ITEMS_MAX;
@@ -80,21 +78,20 @@ pub(crate) fn check_outgoing(state: &State, caller: &Caller, site: &str, tenant:
         _ if caller.role == AccessRole::Auditor => return Err(Failure::denied("auditors cannot access other sites")),
         (_, link) => link?,
     };
-    let is_allowed = match (&caller.rights, tenant) {
+    match (&caller.rights, tenant) {
         (Rights::Tenant(own), Some(tenant)) if !state.is_within(tenant, own) => {
-            return Err(Failure::not_found("tenant", tenant));
+            Err(Failure::not_found("tenant", tenant))
         }
-        (Rights::Tenant(own), tenant) => may_use(state, link, tenant.unwrap_or(own)),
-        _ => true,
-    };
-    if is_allowed { Ok(()) } else { Err(not_granted(site, tenant)) }
+        (Rights::Tenant(own), tenant) => may_use(state, link, tenant.unwrap_or(own))
+            .then_some(())
+            .ok_or_else(|| not_granted(site, tenant.unwrap_or(own))),
+        _ => Ok(()),
+    }
 }
 
-pub(crate) fn not_granted(site: &str, tenant: Option<&Name>) -> Failure {
-    let name = tenant.map_or("NAME", Name::as_str);
-    let what = tenant.map_or("any tenant".to_owned(), |tenant| format!("tenant {tenant}"));
-    Failure::denied(format!("site {site} does not grant this site access to {what}"))
-        .hint(format!("an operator of {site} can grant it with smartnode site update and --tenant {name}"))
+pub(crate) fn not_granted(site: &str, tenant: &Name) -> Failure {
+    Failure::denied(format!("site {site} does not grant this site access to tenant {tenant}"))
+        .hint(format!("an operator of {site} can change the list of tenants: smartnode site update SITE --tenant LIST"))
 }
 
 /// The caller of a request that a site makes on its own behalf.
@@ -109,9 +106,9 @@ pub(crate) fn incoming_caller(state: &State, site: &str, identity: &Identity) ->
     let Some(tenant) = tenant.filter(|tenant| grant.tenants.iter().any(|granted| state.is_within(tenant, granted)))
     else {
         let what = tenant.map_or("any tenant".to_owned(), |tenant| format!("tenant {tenant}"));
-        let name = tenant.map_or("NAME", Name::as_str);
-        return Err(Failure::denied(format!("the link does not grant access to {what}"))
-            .hint(format!("an operator there can run: smartnode site update {site} --tenant {name}")));
+        return Err(Failure::denied(format!("the link does not grant access to {what}")).hint(format!(
+            "an operator there can change the list of tenants: smartnode site update {site} --tenant LIST"
+        )));
     };
     let role = AccessRole::from(identity.role);
     if role == AccessRole::Auditor || identity.services.len() > SERVICES_MAX {

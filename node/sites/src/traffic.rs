@@ -17,6 +17,7 @@ use smartnode_api_types::backend::{Caller, Duplex, Method, Result};
 use smartnode_api_types::failure::Failure;
 use smartnode_cluster::{CONNECT_STREAM, ConnectRequestV1, Health};
 use smartnode_ingress::SiteRoute;
+use smartnode_storage::images::pack::UploadedFile;
 use tokio::time::{Instant, sleep};
 
 use crate::handle::Sites;
@@ -28,7 +29,7 @@ use crate::serve::write_as;
 /// Labels of a proxy service: the exporting site, and the export's name there.
 const SITE_LABEL: &str = "imported-from";
 const EXPORT_LABEL: &str = "imported-service";
-/// Has no files, since the proxy is the node's own binary.
+/// Has no content, since the proxy is the node's own binary.
 const PROXY_IMAGE: &str = "site-proxy";
 pub(crate) const EXPORT_PORTS_MAX: usize = 32;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -189,7 +190,9 @@ impl Sites {
     }
 
     async fn put_proxy_image(&self, caller: &Caller, tenant: &Name) -> Result<()> {
-        let packed = self.parts.images.store().pack_uploads(Vec::new(), false).await?;
+        // An image needs at least one file.
+        let marker = UploadedFile { path: format!("/{PROXY_IMAGE}"), mode: 0o444, parts: Vec::new() };
+        let packed = self.parts.images.store().pack_uploads(vec![marker], false).await?;
         let (tenant, name) = (tenant.clone(), smartnode_api_types::types::parse_name("image", PROXY_IMAGE)?);
         let command = Command::PutImage {
             tenant,

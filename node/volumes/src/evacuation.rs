@@ -68,7 +68,8 @@ fn volumes_to_evacuate<'a>(
             user_of.is_some_and(|user| user.placement.is_some_and(|placement| placement.node == node));
         let is_elsewhere = good.iter().any(|other| *other != node && is_available(*other));
         let can_move = state.settings.feature_level >= VOLUME_MOVE_LEVEL;
-        let is_selected = selection == Selection::All || state.is_misplaced_volume(volume, node);
+        let is_selected =
+            !volume.options.is_standby() && (selection == Selection::All || state.is_misplaced_volume(volume, node));
         can_move && is_selected && good.contains(&node) && !moves_with_user && (is_primary || !is_elsewhere)
     })
 }

@@ -67,6 +67,12 @@ impl State {
         groups.find(|record| record.site_group().is_some_and(|group| group.machines.contains(machine)))
     }
 
+    /// Whether the machine belongs to a group of which this site is not the primary.
+    pub fn is_standby(&self, machine: &MachineRecord) -> bool {
+        let group = self.site_group_of(&machine.tenant, &machine.name).and_then(|record| record.site_group());
+        group.is_some_and(|group| group.ownership.phase != Phase::Primary)
+    }
+
     /// The group's machines that exist and are not being deleted.
     pub fn site_machines(&self, tenant: &Name, group: &SiteGroup) -> Vec<&MachineRecord> {
         let machines = group.machines.iter().filter_map(|name| self.machine_by_name(tenant, name));
@@ -369,7 +375,9 @@ impl State {
         match self.volume_by_name(tenant, &name).cloned() {
             Some(known) => {
                 let size_bytes = known.size_bytes.max(volume.size_bytes);
-                self.change_volume(VolumeRecord { size_bytes, desired_copies: copies, ..known })?
+                // A site with fewer nodes reports fewer copies, which must not reduce this site's.
+                let desired_copies = copies.max(known.desired_copies);
+                self.change_volume(VolumeRecord { size_bytes, desired_copies, ..known })?
             }
             None => self.create_volume(&VolumeCommand::Create {
                 id: volume.id,

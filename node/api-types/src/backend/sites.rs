@@ -71,3 +71,6 @@ pub trait SiteBackend: Send + Sync {
     async fn delete_standby(&self, write: &Write, tenant: &Name, name: &Name, force: bool) -> Result<()>;
     async fn move_to_site(&self, write: &Write, tenant: &Name, name: &Name, site: &str) -> Result<OperationView>;
 }
+
+/// Starts the audit subject of every request from another site.
+pub const SITE_SUBJECT_PREFIX: &str = "site ";

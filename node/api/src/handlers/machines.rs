@@ -221,7 +221,10 @@ pub(crate) async fn move_machine(
     let (tenant, name) = shared.authorize_resource(&write.caller, "machine", &path)?;
     if let Some(site) = &request.site {
         if request.to.is_some() || request.max_outage_ms.is_some() || request.graceful {
-            return Err(Failure::invalid("site", site, "no site, since a node or a downtime option is set").into());
+            let message = "a move between sites accepts no node and no downtime option";
+            return Err(Failure::malformed("site", site, message)
+                .hint("omit --to, --max-outage and --graceful")
+                .into());
         }
         return Ok(Accepted(shared.backends.site.move_to_site(&write, &tenant, &name, site).await?.into()));
     }

@@ -7,7 +7,7 @@ use axum::http::Method;
 use fabric::model::AccessRole;
 
 use super::table::{RULES, Rule, SERVICE_SCOPED_OPERATIONS};
-use crate::backend::{Caller, Rights};
+use crate::backend::{Caller, Rights, SITE_SUBJECT_PREFIX};
 use crate::failure::Failure;
 
 /// The rule for an operation, and whether service-scoped tokens may use it.
@@ -31,6 +31,13 @@ fn role_denied(caller: &Caller, rule: Option<&Rule>) -> Failure {
     );
     let roles = rule.into_iter().flat_map(|rule| rule.roles).filter(|role| !role.is_cluster_wide());
     let sufficient: Vec<&str> = roles.map(|role| role.as_str()).chain(["operator"]).collect();
+    if caller.subject.starts_with(SITE_SUBJECT_PREFIX) && caller.services.is_empty() {
+        let hint = match rule.is_some_and(|rule| rule.roles.contains(&AccessRole::Member)) {
+            true => "both your role and the link's grant must allow it; to see the grant, run: smartnode site list",
+            false => "links allow at most the role member; log in to that site to do this",
+        };
+        return Failure::denied(format!("the role {} through a site link lacks {action}", caller.role)).hint(hint);
+    }
     let message = match caller.services.is_empty() {
         true => format!("{} with role {} lacks {action}", caller.subject, caller.role),
         false => format!("{} is limited to specific services and lacks {action}", caller.subject),

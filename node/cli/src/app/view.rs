@@ -13,6 +13,9 @@ use crate::merged_logs::{LogSelection, print_logs};
 use crate::output::{self, Row};
 use crate::session::Session;
 
+/// Stands for any node of another site, whose addresses a link does not reveal.
+const UNKNOWN_HOST: &str = "NODE";
+
 impl Row for App {
     const COLUMNS: &'static [&'static str] = &["name", "url", "version", "ready", "created"];
     fn name(&self) -> String {
@@ -24,7 +27,13 @@ impl Row for App {
             wanted => format!("{}/{wanted}", self.ready),
         };
         let ready = self.waiting.as_ref().map_or(ready.clone(), |why| format!("{ready} ({why})"));
-        vec![self.name.clone(), self.url.clone(), self.version.to_string(), ready, human::age(now_ms, self.created_ms)]
+        vec![
+            self.name.clone(),
+            with_urls(self.clone(), UNKNOWN_HOST).url,
+            self.version.to_string(),
+            ready,
+            human::age(now_ms, self.created_ms),
+        ]
     }
 }
 
@@ -36,6 +45,9 @@ fn host_part(address: &str) -> &str {
 /// Returns the connected node's host, for use in app URLs. A remote client uses the host name that it connected to,
 /// since that name is known to be reachable.
 async fn node_host(session: &mut Session) -> Result<String> {
+    if session.client.site.is_some() {
+        return Ok(UNKNOWN_HOST.to_owned());
+    }
     if let address @ Address::Tls(_) = session.client.address() {
         return Ok(address.host().to_owned());
     }

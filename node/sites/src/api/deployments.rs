@@ -26,7 +26,7 @@ pub(super) fn check_target(state: &State, caller: &Caller, tenant: &Name, site: 
     check_outgoing(state, caller, site, Some(tenant))?;
     let link = state.require_site(site)?;
     if !may_use(state, link, tenant) {
-        return Err(not_granted(site, Some(tenant)));
+        return Err(not_granted(site, tenant));
     }
     if link.peer_grant.role != AccessRole::Member {
         return Err(Failure::denied(format!(
@@ -141,10 +141,7 @@ fn view(state: &State, deployment: &Deployment, links: &BTreeMap<String, LinkSta
             (Some(error), _) if target.version == Some(version.id) => (SiteTargetState::Failed, Some(error.clone())),
             (_, Some(site)) => (SiteTargetState::Blocked, Some(format!("the rollout failed at site {site}"))),
             _ if !is_connected => (SiteTargetState::Pending, Some("the site is unreachable".to_owned())),
-            _ => (
-                SiteTargetState::Deploying,
-                (!version.is_proven).then(|| "waiting for the rollout at this site".to_owned()),
-            ),
+            _ => (SiteTargetState::Deploying, (!version.is_proven).then(|| "waiting for the local rollout".to_owned())),
         };
         failed_at = failed_at.or((progress == SiteTargetState::Failed && is_copy).then_some(&target.site));
         let mode = match target.mode {

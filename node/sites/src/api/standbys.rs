@@ -236,7 +236,7 @@ impl Sites {
         }
         if self.read(|state| is_local_name(state, &request.site)) {
             return Err(Failure::invalid("site", &request.site, "another site")
-                .hint("for a copy within this site, use: smartnode volume update NAME --copies 1"));
+                .hint("for a copy within this site, use: smartnode volume copies NAME 1"));
         }
         let prepare = async {
             self.begin(write, (tenant, name), &request.site, Some(interval_ms))

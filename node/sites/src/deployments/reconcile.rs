@@ -11,6 +11,7 @@ use fabric::rpc::{BoxFuture, Kind, Refusal};
 use raft_store::command::{Policy, PolicyKey, SiteAction, SiteTarget, TargetMode};
 use raft_store::state::{State, Topic};
 use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::parse_name;
 use smartnode_cluster::poll_delay;
 use tokio::time::{Instant, sleep};
@@ -30,6 +31,14 @@ const FAILURE_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 const KV_INTERVAL: Duration = Duration::from_secs(1);
 const KV_TIMEOUT: Duration = Duration::from_secs(120);
 const ERROR_CHARS_MAX: usize = 400;
+
+/// The text of a failure for a target's record, which names the site already.
+fn stored_error(site: &str, failure: &Failure) -> String {
+    let Refusal { message, hint, .. } = &*failure.refusal;
+    let mut text = message.strip_prefix(&format!("site {site}: ")).unwrap_or(message).to_owned();
+    text.extend(hint.as_ref().map(|hint| format!("; {hint}")));
+    text.chars().take(ERROR_CHARS_MAX).collect()
+}
 
 impl Sites {
     fn deployment(&self, key: &PolicyKey) -> Option<Deployment> {
@@ -98,7 +107,7 @@ impl Sites {
             () = superseded => return true,
             result = rollout => match result {
                 Err(failure) if is_transient(&failure) => return false,
-                result => result.err().map(|failure| failure.refusal.message.chars().take(ERROR_CHARS_MAX).collect::<String>()),
+                result => result.err().map(|failure| stored_error(target.site.as_str(), &failure)),
             },
         };
         let Some((Deployment { key, mut record, revision, .. }, at)) = self.read(current) else { return true };

@@ -7,10 +7,10 @@ use std::time::Duration;
 use fabric::ids::Digest;
 use fabric::model::Desired;
 use fabric::{codes, human};
-use raft_store::command::{Command, Phase, PolicyKey, SiteAction, VolumeCommand};
+use raft_store::command::{Command, Phase, PolicyKey, SiteAction, SiteGroup, VolumeCommand};
 use raft_store::state::{State, Topic};
 use smartnode_api_types::backend::Result;
-use smartnode_api_types::failure::Failure;
+use smartnode_api_types::failure::{Class, Failure};
 use smartnode_cluster::wait_for_topics;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -37,15 +37,20 @@ struct Memory {
     /// The version of the specs that the standby has.
     sent: Option<Digest>,
     last_sync: Option<Instant>,
-    last_error: Option<String>,
+    last_error: Option<Failure>,
 }
 
 /// Why a group needs attention. Pure.
-fn problem(group: &Group, age: Option<Duration>, error: Option<&str>, now_ms: u64) -> Option<String> {
-    let (site, unchanged_ms) = (group.site(), now_ms.saturating_sub(group.record.changed_ms));
-    let limit = Duration::from_millis(group.record.interval_ms).saturating_mul(2) + LAG_MARGIN;
-    let is_lagging = group.record.interval_ms > 0 && age.unwrap_or(Duration::from_millis(unchanged_ms)) > limit;
-    let summary = match group.phase() {
+fn problem(group: &SiteGroup, age: Option<Duration>, error: Option<&Failure>, now_ms: u64) -> Option<String> {
+    let (site, unchanged_ms) = (&group.site, now_ms.saturating_sub(group.changed_ms));
+    let limit = Duration::from_millis(group.interval_ms).saturating_mul(2) + LAG_MARGIN;
+    let is_lagging = group.interval_ms > 0 && age.unwrap_or(Duration::from_millis(unchanged_ms)) > limit;
+    let summary = match group.ownership.phase {
+        Phase::Standby if error.is_some_and(|error| error.class == Class::NotFound) => {
+            return Some(format!(
+                "the primary at {site} is deleted or unlinked; delete the standby, or force its promotion"
+            ));
+        }
         Phase::Primary | Phase::Standby if is_lagging => {
             format!("the standby is more than {} behind", human::duration(limit))
         }
@@ -56,7 +61,7 @@ fn problem(group: &Group, age: Option<Duration>, error: Option<&str>, now_ms: u6
         Phase::Starting => "the volumes could not be activated".to_owned(),
         Phase::Deleting => "the standby could not be deleted".to_owned(),
     };
-    Some(error.map_or(summary.clone(), |error| format!("{summary}: {error}")))
+    Some(error.map_or(summary.clone(), |error| format!("{summary}: {}", error.refusal.message)))
 }
 
 impl Sites {
@@ -66,15 +71,15 @@ impl Sites {
             let error = memory.last_error.clone();
             let pass = async {
                 let result = self.reconcile(&group, &mut memory).await;
-                memory.last_error = result.as_ref().err().map(|failure| failure.refusal.message.clone());
-                self.report_problem(&key, memory.last_error.as_deref()).await;
+                memory.last_error = result.as_ref().err().cloned();
+                self.report_problem(&key, memory.last_error.as_ref()).await;
                 sleep_until(result.unwrap_or_else(|_| Instant::now() + RETRY_DELAY)).await;
             };
             // A slow sync must raise the alert too.
             let monitor = async {
                 loop {
                     sleep(EXCHANGE_INTERVAL).await;
-                    self.report_problem(&key, error.as_deref()).await;
+                    self.report_problem(&key, error.as_ref()).await;
                 }
             };
             let has_changed = |state: &State| Group::read(state, &key).map_or(true, |now| now.record != group.record);
@@ -92,10 +97,10 @@ impl Sites {
         }
     }
 
-    async fn report_problem(&self, key: &PolicyKey, error: Option<&str>) {
+    async fn report_problem(&self, key: &PolicyKey, error: Option<&Failure>) {
         let Ok(group) = self.group(key) else { return };
         let (age, now_ms) = (self.standby_age(&group).await, self.cluster.ledger().now_ms());
-        self.set_problem(key, problem(&group, age, error, now_ms)).await;
+        self.set_problem(key, problem(&group.record, age, error, now_ms)).await;
     }
 
     /// Takes the next step, and returns when the following one is due.
@@ -232,5 +237,51 @@ impl Sites {
             }
             let _ = pipe::reply(&mut pipe, event).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_store::command::Ownership;
+
+    use super::*;
+
+    fn group(phase: Phase, interval_ms: u64) -> SiteGroup {
+        SiteGroup {
+            id: fabric::ids::MoveId([1; 16]),
+            site: "ams".parse().unwrap(),
+            ownership: Ownership { generation: 1, phase, attempt: 0 },
+            machines: Vec::new(),
+            running: Vec::new(),
+            volumes: Vec::new(),
+            stopped_epochs: Vec::new(),
+            interval_ms,
+            has_diverged: false,
+            is_forced: false,
+            changed_ms: 0,
+        }
+    }
+
+    #[test]
+    fn lag_is_a_problem_after_two_intervals_and_a_margin() {
+        let at_age =
+            |interval_ms, secs| problem(&group(Phase::Primary, interval_ms), Some(Duration::from_secs(secs)), None, 0);
+        assert_eq!(at_age(10_000, 50), None);
+        assert_eq!(at_age(10_000, 51).as_deref(), Some("the standby is more than 50s behind"));
+        assert_eq!(at_age(0, 1_000_000), None);
+    }
+
+    #[test]
+    fn a_standby_without_a_primary_is_a_problem() {
+        let with = |error| problem(&group(Phase::Standby, 0), None, Some(&error), 0);
+        assert!(with(Failure::not_found("standby", "db")).unwrap().contains("deleted or unlinked"));
+        assert_eq!(with(Failure::unreachable("site ams is unreachable")), None);
+    }
+
+    #[test]
+    fn a_stalled_transfer_is_a_problem() {
+        let after = |now_ms| problem(&group(Phase::Released, 0), None, None, now_ms);
+        assert_eq!(after(STUCK_AFTER_MS - 1), None);
+        assert!(after(STUCK_AFTER_MS).unwrap().starts_with("stopped at both sites"));
     }
 }

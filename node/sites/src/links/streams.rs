@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::hints::Options;
 use smartnode_api_types::types::SiteState;
 
 use crate::handle::Sites;
@@ -24,11 +25,8 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Names the site in an error that came from it.
 pub(crate) fn at_site(site: &str, mut failure: Failure) -> Failure {
     failure.refusal.message = format!("site {site}: {}", failure.refusal.message);
-    if let Some(hint) =
-        failure.refusal.hint.as_mut().filter(|hint| hint.starts_with("smartnode ") && !hint.contains(','))
-    {
-        hint.push_str(&format!(" --site {site}"));
-    }
+    let options = Options { connection: vec![format!("--site {site}")], ..Options::default() };
+    failure.refusal.hint = failure.refusal.hint.as_deref().map(|hint| options.apply(hint));
     failure
 }
 

@@ -25,7 +25,7 @@ fn alert(record: &PolicyRecord, now_ms: u64) -> Option<Alert> {
             let mut targets = deployment.targets.iter();
             let failure = targets.find_map(|target| Some(format!("at {}: {}", target.site, target.error.as_ref()?)));
             reason = failure.or(reason);
-            (format!("sites of {name}"), "site-deployment-failed", "site deployments".to_owned())
+            (format!("sites {name}"), "site-deployment-failed", "site deployments".to_owned())
         }
         _ => return None,
     };
