@@ -1,39 +1,59 @@
 // Requests to the node that has served the page, and the session in which they are made.
 // The key in the browser's storage is half of a session. It opens nothing without the cookie, which no script can read.
+import { parseUntrusted } from './dom.js';
+import { sitePath } from './site-paths.js';
 
 const KEY = `session ${location.pathname.replace(/[^/]*$/, '').replace(/console\/$/, '')}`;
 let own = null; // where a browser has no storage
 export const kept = (name) => { try { return localStorage.getItem(name); } catch { return null; } };
 export const keep = (name, value) => { try { value ? localStorage.setItem(name, value) : localStorage.removeItem(name); } catch { /* see `own` */ } };
 export const key = () => kept(KEY) || own;
-export const node = { ahead: 0, tenant: null, onAnswer: () => {}, onSilence: () => {}, onLoggedOut: () => {} };
+export const node = { ahead: 0, tenant: null, site: null, onAnswer: () => {}, onSilence: () => {}, onLoggedOut: () => {} };
 
 const SILENT = { code: 'silent', detail: 'The node is not responding' };
 const PATIENCE = 10e3;
 
+/** Ends the reads of the selected site. Those of an unresponsive site would use up the browser's connections. */
+let siteReads = new AbortController();
+/** @param {string | null} site the site that receives later requests */
+export function selectSite(site) {
+  siteReads.abort();
+  siteReads = new AbortController();
+  node.site = site;
+}
+
+/** @type {(site: string, what: string) => object} */
+const siteProblem = (site, what) => ({ code: 'site-failed', status: 504, detail: `Site ${site} ${what}` });
+
 // Resolves to the response, or rejects with a problem.
-export async function open(method, path, { body, headers, signal } = {}) {
+export async function open(method, path, { body, headers, signal: given, site = node.site, tenant = node.tenant } = {}) {
+  const target = sitePath(site, path), isRemote = target !== path;
+  // Paths contain ids from the site's responses, and dot segments in those could address this cluster.
+  if (isRemote && !new URL(target, location.href).href.startsWith(new URL(sitePath(site, 'v1/'), location.href).href)) throw siteProblem(site, 'returned an invalid id');
+  const signal = AbortSignal.any([given, isRemote && method === 'GET' && siteReads.signal].filter(Boolean));
   const late = new AbortController(), timer = setTimeout(() => late.abort(), method === 'GET' ? PATIENCE : 130e3), shown = key();
-  const all = { 'Smartnode-Session': shown || '', ...node.tenant && { 'Smartnode-Tenant': encodeURIComponent(node.tenant) },
+  const all = { 'Smartnode-Session': shown || '', ...tenant && { 'Smartnode-Tenant': encodeURIComponent(tenant) },
     ...body && { 'Content-Type': 'application/json' }, ...headers };
-  const asked = { method, headers: all, body: body && JSON.stringify(body), cache: 'no-store', signal: AbortSignal.any([late.signal, signal].filter(Boolean)) };
-  const response = await fetch(path, asked).catch(() => null).finally(() => clearTimeout(timer));
-  const problem = response?.ok ? null : await response?.json().catch(() => null);
+  const asked = { method, headers: all, body: body && JSON.stringify(body), cache: 'no-store', signal: AbortSignal.any([late.signal, signal]) };
+  const response = await fetch(target, asked).catch(() => null).finally(() => clearTimeout(timer));
+  const problem = response?.ok ? null : await response?.text().then(parseUntrusted).catch(() => null);
   if (!response?.ok && !problem?.code) { // no answer, or that of a proxy
-    if (!signal?.aborted) node.onSilence();
+    if (isRemote && (response || late.signal.aborted)) throw siteProblem(site, response ? 'returned an invalid response' : 'is not responding');
+    if (!signal.aborted) node.onSilence();
     throw SILENT;
   }
   const ahead = Date.parse(response.headers.get('Date')) + 500 - Date.now();
   node.ahead = Math.abs(ahead) > 2e3 ? ahead : 0;
   node.onAnswer();
-  if (response.status === 401 && !headers?.Authorization && shown === key()) node.onLoggedOut(problem);
+  if (response.status === 401 && !isRemote && !headers?.Authorization && shown === key()) node.onLoggedOut(problem);
   if (problem) throw problem;
   return response;
 }
 
 export async function ask(method, path, options) {
+  const parse = sitePath(options?.site ?? node.site, path).startsWith('v1/sites/') ? parseUntrusted : JSON.parse;
   const text = await (await open(method, path, options)).text().catch(() => { throw SILENT; });
-  return text ? JSON.parse(text) : {};
+  return text ? parse(text) : {};
 }
 
 // Gives `take` the lines of a stream as they come.

@@ -1,6 +1,6 @@
 // Joins the views with the browser: drawing, addresses, keys, dropped files and the session.
 import { fill } from './dom.js';
-import { ALL_TENANTS, S, change, href, io } from './state.js';
+import { ALL_TENANTS, S, SITES, change, href, io, paged } from './state.js';
 import * as api from './api.js';
 import * as files from './files.js';
 import { frame, title } from './frame.js';
@@ -46,16 +46,27 @@ function selectTenant(selected) {
   enter().catch(refused);
 }
 
+/**
+ * Nothing that was read from one site applies to another, except for the list of links.
+ * @param {string | null} site
+ */
+function selectSite(site) {
+  if (site === S.site) return;
+  api.selectSite(S.site = site);
+  forget(paged(SITES));
+}
+
 function route() {
-  const [path, text] = location.hash.slice(2).split('?'), query = new URLSearchParams(text), code = query.get('code'), before = [S.tenant, S.path[0], S.path[1]].join();
+  const [path, text] = location.hash.slice(2).split('?'), query = new URLSearchParams(text), code = query.get('code'), before = [S.site, S.tenant, S.path[0], S.path[1]].join();
   const parts = path.split('/').filter((part) => /[^.]/.test(part)).map((part) => { try { return decodeURIComponent(part); } catch { return part; } });
   if (parts[0] === 'alarms') parts[0] = 'alerts'; // the address in 0.4
+  selectSite((parts[0] !== 'sites' && query.get('site') !== 'local' && query.get('site')) || null);
   selectTenant(query.get('tenant'));
   leaveView();
   change({ path: parts.length ? parts : ['overview'], tenant: S.asksFor || S.me?.tenant || 'default', form: dropped && { values: dropped },
     menu: false, hover: null, said: '', find: '', whole: '', logCursor: '', trace: {}, row: 0 });
   dropped = null;
-  if (before !== [S.tenant, S.path[0], S.path[1]].join()) afterDraw = () => { $('main')?.scrollTo({ top: S.top = 0 }); io.focusTitle(); };
+  if (before !== [S.site, S.tenant, S.path[0], S.path[1]].join()) afterDraw = () => { $('main')?.scrollTo({ top: S.top = 0 }); io.focusTitle(); };
   routedHash = location.hash;
   if (!code) return null;
   query.delete('code'); // it stays in no history

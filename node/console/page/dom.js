@@ -5,11 +5,19 @@
 // Control characters, and those that turn the direction of the text around them, are shown as a mark.
 export const plain = (text) => String(text).replace(/[\0-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]/g, '\ufffd');
 
+/** Objects from another site. One that stands in for a string must not become an element or its attributes. */
+const untrusted = new WeakSet();
+/** @type {(text: string) => unknown} */
+export const parseUntrusted = (text) => JSON.parse(text, (_, value) => {
+  if (value && typeof value === 'object' && !Array.isArray(value)) untrusted.add(value);
+  return value;
+});
+
 export function h(tag, ...kids) {
-  const [first] = kids, has = first && typeof first === 'object' && !Array.isArray(first) && !first.tag;
+  const [first] = kids, has = first && typeof first === 'object' && !Array.isArray(first) && !first.tag && !untrusted.has(first);
   const props = has ? kids.shift() : {}, [name, ...classes] = tag.split('.');
   if (classes.length) props.class = [...classes, props.class || ''].join(' ').trim();
-  return { tag: name, props, kids: kids.flat(Infinity).filter((k) => k != null && k !== false && k !== '') };
+  return { tag: name, props, kids: kids.flat(Infinity).filter((k) => k != null && k !== false && k !== '').map((k) => (untrusted.has(k) ? JSON.stringify(k) : k)) };
 }
 
 const live = new Set(['value', 'checked', 'selected']); // what the user changes, too

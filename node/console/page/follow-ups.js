@@ -5,12 +5,12 @@ import { ask } from './api.js';
 
 /**
  * Sends the requests in order, and continues after a failure.
- * @type {(followUps: FollowUp[]) => Promise<{label: string, problem?: object}[]>}
+ * @type {(followUps: FollowUp[], target: {site: string | null, tenant: string | null}) => Promise<{label: string, problem?: object}[]>}
  */
-export async function sendFollowUps(followUps) {
+export async function sendFollowUps(followUps, target) {
   const results = [];
   for (const { label, request: [method, path, body] } of followUps) {
-    results.push(await ask(method, path, { body }).then(() => ({ label }), (problem) => ({ label, problem })));
+    results.push(await ask(method, path, { body, ...target }).then(() => ({ label }), (problem) => ({ label, problem })));
   }
   return results;
 }

@@ -1,5 +1,5 @@
 // The whole page as a tree: the login, or the menu with the view of the address.
-import { S, T, activeAlerts, bare, change, hitch, href, io, seesCluster, staleness, status } from './state.js';
+import { S, SITES, T, activeAlerts, bare, change, hitch, href, io, isSiteReady, items, roleLabel, seesCluster, staleness, status } from './state.js';
 import { h, alertTone, answer, command, empty, icon, mark, missing, page, told } from './parts.js';
 import { form } from './form.js';
 import { banner, overview } from './overview.js';
@@ -29,20 +29,24 @@ import * as secretForms from './secret-forms.js';
 import * as tenantPolicy from './tenant-policy.js';
 import { allTenantsPage } from './all-tenants.js';
 import { tenantSwitcher } from './tenant-switcher.js';
+import { invalidDataPage, siteBadge, siteHref, siteProblemPage, siteSwitcher } from './site-switcher.js';
+import { sitesPage } from './sites.js';
 import { groupedMenu } from './menu.js';
 
 const PAGES = new Map(Object.entries({ // label, view, the kind of its troubles
-  overview: ['Overview', overview], machines: ['Machines', (name, tab) => (name ? machine.machine(name, tab) : machineList()), 'machine'],
+  overview: ['Overview', overview], sites: ['Sites', sitesPage], machines: ['Machines', (name, tab) => (name ? machine.machine(name, tab) : machineList()), 'machine'],
   services: ['Services', services.services, 'service'], projects: ['Projects', projects.projects], apps: ['Apps', apps.apps], volumes: ['Volumes', volumes.volumes, 'volume'],
   networks: ['Networks', networks.networks], domains: ['Domains', domains.domains, 'certificate'], images: ['Images', images.images], secrets: ['Secrets', secrets.secrets],
   nodes: ['Nodes', nodes.nodesPage, 'node'], alerts: ['Alerts', alarms.alarms], events: ['Events', events], logs: ['Logs', search], usage: ['Usage', usage.usage],
   tenants: ['Tenants', people.tenants, 'tenant'], people: ['Members', people.people] }));
 export const FORMS = new Map([alarms, apps, certificates, domains, images, machine, networks, nodes, people, projects, secrets, services, usage, volumes,
   backups, lifecycle, maintenance, registries, routes, secretForms, tenantPolicy].flatMap((part) => Object.entries(part.forms)));
-export const pages = () => [...PAGES].filter(([kind]) => kind !== 'nodes' || seesCluster());
+export const pages = () => [...PAGES].filter(([kind]) => (kind !== 'nodes' || seesCluster()) && (kind !== 'sites' || items(SITES)?.length > 0));
 
 function view() {
   const [kind, ...rest] = S.path;
+  const blocked = siteProblemPage();
+  if (blocked) return blocked;
   const combined = !rest.length && allTenantsPage(kind, PAGES.get(kind)?.[0]);
   if (combined) return combined;
   if (kind !== 'do' || !FORMS.has(rest[0])) return PAGES.get(kind)?.[1](...rest) || page('Not found', {}, empty('This page does not exist', 'Choose a page from the menu.'));
@@ -67,31 +71,42 @@ function login() {
 function side() {
   // Critical alerts come first, so the first alert of a kind sets its tone.
   const kinds = new Map((activeAlerts()?.items || []).map((t) => [t.kind, alertTone(t)]).reverse());
-  const isOld = S.lost || staleness() != null || hitch();
+  const isOld = S.lost || staleness() != null || hitch() || !isSiteReady();
   return h('header.side', { key: 'side', class: S.menu ? 'open' : '' },
-    h('div.line.brand', h('img', { src: 'console/icon.svg', alt: '', width: 22 }), h('strong', 'smartnode'),
+    h('div.line.brand', h('img', { src: 'console/icon.svg', alt: '', width: 22 }), h('strong', 'smartnode'), siteBadge(),
       h('button.quiet.menu.end', { 'aria-expanded': String(S.menu), 'aria-label': 'Menu', onclick: () => change({ menu: !S.menu }) }, icon('menu'))),
+    siteSwitcher(PAGES.has(S.path[0]) ? S.path[0] : 'overview'),
     tenantSwitcher(PAGES.has(S.path[0]) ? S.path[0] : 'overview'),
     h('button.search', { key: 'search', onclick: () => io.palette() }, icon('search'), 'Search', h('kbd.end', 'Ctrl K')),
-    h('nav', { key: 'pages', 'aria-label': 'Pages' }, groupedMenu(pages(), ([k, [label, , kind]]) => h('a', { href: href([k]), 'aria-current': k === S.path[0] ? 'page' : null }, icon(k), label,
+    h('nav', { key: 'pages', 'aria-label': 'Pages' }, groupedMenu(pages(), ([k, [label, , kind]]) => h('a', { href: k === 'sites' ? siteHref([k]) : href([k]), 'aria-current': k === S.path[0] ? 'page' : null }, icon(k), label,
       kinds.has(kind) && h('span.end', mark(kinds.get(kind)), h('span.sr', 'has alerts'))))),
     h('footer', { key: 'footer' }, h('div.line', mark(isOld ? 'unknown' : 'ok'), isOld ? 'Out of date' : status() ? `Connected to ${status().node}` : 'Up to date',
       h('button.quiet.end', { 'aria-label': 'Toggle dark mode', onclick: () => io.theme() }, icon('theme'))),
-    h('p', S.me.subject), h('div.line', S.me.role, h('button.quiet.end', { onclick: () => io.logOut() }, 'Log out'))));
+    h('p', S.me.subject), h('div.line', roleLabel(), h('button.quiet.end', { onclick: () => io.logOut() }, 'Log out'))));
 }
 
 export function frame() {
+  try {
+    return layout();
+  } catch (error) {
+    // Malformed data from another site must not leave the user without a way back.
+    if (!S.site) throw error;
+    return [h('main.login', { key: 'invalid' }, h('div.page', invalidDataPage()))];
+  }
+}
+
+function layout() {
   S.wanted = new Map();
   S.wantedLog = null;
   if (!S.me) return [S.me === null ? login() : h('p.page.soft.loading', 'Connecting…')];
-  const body = view(), menu = side(), above = banner() || (hitch() && h('div', { key: 'hitch', role: 'status' }, answer('unknown', 'This page is out of date: ', told(hitch()))));
+  const body = view(), menu = side(), above = banner() || (isSiteReady() && hitch() && h('div', { key: 'hitch', role: 'status' }, answer('unknown', 'This page is out of date: ', told(hitch()))));
   return [h('button.skip', { key: 'skip', onclick: () => io.focusTitle() }, 'Skip to content'), menu,
     h('main', { key: 'main', onscroll: (e) => Math.abs(e.target.scrollTop - S.top) > 140 && change({ top: e.target.scrollTop }) },
-      h('div.page', { key: JSON.stringify([T(), S.path.slice(0, S.path[0] === 'do' ? 4 : 2)]) }, above, body), h('div.said', { key: 'said', role: 'status' }, S.said && h('p', S.said)))];
+      h('div.page', { key: JSON.stringify([S.site, T(), S.path.slice(0, S.path[0] === 'do' ? 4 : 2)]) }, above, body), h('div.said', { key: 'said', role: 'status' }, S.said && h('p', S.said)))];
 }
 
 export function title() {
   if (!S.me) return 'smartnode';
   const count = activeAlerts()?.count, name = S.path[0] === 'do' ? S.form?.described?.title : S.path[1] || PAGES.get(S.path[0])?.[0];
-  return `${S.lost || staleness() != null ? 'Out of date: ' : count ? `(${count}) ` : ''}${name ? `${name} · ` : ''}smartnode`;
+  return `${S.lost || staleness() != null ? 'Out of date: ' : count ? `(${count}) ` : ''}${name ? `${name} · ` : ''}${S.site ? `${S.site} · ` : ''}smartnode`;
 }

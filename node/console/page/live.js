@@ -1,6 +1,8 @@
 // Keeps what the view wants up to date: reads it once, then follows the cluster's events.
-import { S, T, change, one, paged } from './state.js';
+import { S, SITES, T, change, isSiteReady, one, paged } from './state.js';
 import { ask, follow, node } from './api.js';
+import { parseUntrusted } from './dom.js';
+import { isLocalPath } from './site-paths.js';
 import { stateOf } from './parts.js';
 import { withoutColours } from './words.js';
 
@@ -28,6 +30,8 @@ async function read(path, entry) {
     Object.assign(entry, { value, problem: null, at: clock() });
   } catch (problem) { // the last answer stays, unless the thing is gone
     Object.assign(entry, { problem }, [403, 404].includes(problem.status) ? { value: undefined } : { stale: true });
+    // The selected site may have become unreachable.
+    if (S.site && problem.status >= 500 && S.known.has(paged(SITES))) S.known.get(paged(SITES)).stale = true;
   }
   // What takes long is asked for less often.
   change(() => Object.assign(entry, { busy: false, rest: clock() + (entry.stale && entry.problem ? 2e3 : Math.max(300, 4 * (clock() - entry.asked))) }));
@@ -53,10 +57,11 @@ async function mend(entry, slow) {
 }
 
 /**
- * Backup lists and project versions are expensive to read, and few events change them.
+ * Backup lists, project versions and lists of sites are expensive to read, and few events change them.
  * @type {(path: string, event: {kind: string}) => boolean}
  */
-const isUnaffected = (path, { kind }) => (/\/backups\?/.test(path) && !/back/.test(kind)) || (/\/versions\/\d+$/.test(path) && !/deployment/.test(kind));
+const isUnaffected = (path, { kind }) => (/\/backups\?/.test(path) && !/back/.test(kind)) || (/\/versions\/\d+$/.test(path) && !/deployment/.test(kind))
+  || (path.startsWith(SITES) && !/site/.test(kind));
 
 // Marks as out of date what an event may have changed. What was read after it has it already.
 function outdate(event) {
@@ -70,8 +75,10 @@ function outdate(event) {
 }
 export const outdateAll = (but) => S.known.forEach((entry, path) => { entry.stale ||= path !== but; });
 export const leaveView = () => { outdateAll(machineList()); S.known.forEach((_, path) => S.known.size > 100 && path !== machineList() && S.known.delete(path)); };
-export function forget() {
-  S.known.clear();
+export function forget(but) {
+  S.known.forEach((_, path) => path !== but && S.known.delete(path));
+  S.log?.stop.abort();
+  S.log = S.deaf = null;
   S.events = [];
   cursor = null;
   events?.abort();
@@ -83,7 +90,7 @@ async function listen() {
   const take = (lines) => {
     heard = Date.now();
     S.deaf = null;
-    const found = lines.filter((line) => line.startsWith('data:')).map((line) => JSON.parse(line.slice(5)));
+    const found = lines.filter((line) => line.startsWith('data:')).map((line) => parseUntrusted(line.slice(5)));
     for (const event of found) {
       if (!event.kind) throw event; // a problem
       cursor = event.cursor;
@@ -91,7 +98,7 @@ async function listen() {
     }
     if (found.length) change({ events: [...found.reverse(), ...S.events].slice(0, EVENTS_MAX) });
   };
-  await follow(cursor ? `v1/events?since=${cursor}` : 'v1/events?recent=200', { signal: own.signal }, take).catch((problem) => {
+  await follow(cursor ? `v1/events?since=${encodeURIComponent(cursor)}` : 'v1/events?recent=200', { signal: own.signal }, take).catch((problem) => {
     if (problem.code === 'expired-cursor') { cursor = null; S.events = []; outdateAll(); } else if (problem.status >= 429) change({ deaf: problem });
   });
   // If the node has gone, the next request finds that out.
@@ -102,7 +109,7 @@ async function listen() {
 async function readLog({ path, key, whole }) {
   const log = S.log = { key, lines: [], count: 0, stop: new AbortController() };
   const take = (texts) => {
-    const lines = texts.filter(Boolean).map((text) => JSON.parse(text));
+    const lines = texts.filter(Boolean).map((text) => parseUntrusted(text));
     log.problem = lines.find((line) => line.code);
     const found = lines.filter((line) => line.text?.toLowerCase().includes(whole)).slice(-LOG_LINES_MAX);
     // Colours are left out.
@@ -121,15 +128,17 @@ export function keepUp() {
     S.log = null;
   }
   // Nodes send a sign of life every 15 s. A browser opens six connections to a node, so a page holds one stream, and none in the background.
-  if (!isWatched || S.wantedLog || Date.now() - heard > 20e3) events?.abort();
+  const isReady = isWatched && isSiteReady();
+  if (!isReady || S.wantedLog || Date.now() - heard > 20e3) events?.abort();
   if (!isWatched) return;
   for (const [path, every] of S.wanted) {
+    if (!isReady && !isLocalPath(path)) continue;
     if (!S.known.has(path)) S.known.set(path, { stale: true });
     const entry = S.known.get(path);
     if (entry.busy || entry.rest > now) continue;
     if (entry.stale || now - entry.asked > every * slow) read(path, entry);
     else if (path === machineList() && entry.value) mend(entry, slow);
   }
-  if (!events && !S.wantedLog) listen();
+  if (isReady && !events && !S.wantedLog) listen();
   if (S.wantedLog && !S.log) readLog(S.wantedLog);
 }

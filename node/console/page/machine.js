@@ -8,6 +8,7 @@ import * as spec from './spec.js';
 import { bytes, capital, cores, envText, imageOf, many, portText, quote, withoutColours } from './words.js';
 import { domainLink } from './links.js';
 import { placementFacts } from './placement.js';
+import { sitePath } from './site-paths.js';
 
 const volumesOf = (m) => (m.spec.volumes || []).map((mount) => mount.split(':')[0]);
 
@@ -33,7 +34,7 @@ function figures(m) {
 function terminal(m, verb) {
   if (!may('member')) return empty('Permission denied', 'The terminal requires the member role or higher.');
   if (unreached().has(m.placement?.node)) return empty(`${m.placement.node} is unreachable`, 'To use the terminal, open the console on a voter that can reach that node.');
-  const program = S.program || '/bin/sh', query = { path: one('machines', m.name, `/${verb}`), program: verb === 'exec' ? program : '', reader: S.reader ? 'yes' : '' };
+  const program = S.program || '/bin/sh', query = { path: sitePath(S.site, one('machines', m.name, `/${verb}`)), program: verb === 'exec' ? program : '', reader: S.reader ? 'yes' : '' };
   const src = `console/terminal.html?${Object.entries(query).map(([k, v]) => `${k}=${encodeURIComponent(v)}`).join('&')}`;
   return [h('div.line.tools', verb === 'exec' && h('input', { 'aria-label': 'Command', value: S.typing ?? program, oninput: (e) => { S.typing = e.target.value; }, onchange: (e) => change({ program: e.target.value.trim(), typing: null }) }),
     action('Reconnect', '', () => change({ again: S.now })), h('label.line', h('input', { type: 'checkbox', checked: S.reader, onchange: (e) => change({ reader: e.target.checked }) }), 'Screen reader mode'),
@@ -42,7 +43,7 @@ function terminal(m, verb) {
 }
 
 const screen = (m) => (may('member') ? [h('div.line.tools', action('Reconnect', '', () => change({ again: S.now })), note('Press Shift-F6 to move focus out of the screen.')),
-  h('iframe.term', { key: `screen ${S.again}`, src: `console/screen.html?path=${encodeURIComponent(one('machines', m.name, '/exec'))}`, title: `Screen of ${m.name}` })]
+  h('iframe.term', { key: `screen ${S.again}`, src: `console/screen.html?path=${encodeURIComponent(sitePath(S.site, one('machines', m.name, '/exec')))}`, title: `Screen of ${m.name}` })]
   : empty('Permission denied', 'The screen requires the member role or higher.'));
 
 const moves = (m) => (m.moves?.length ? table('Past moves', ['When', seesCluster() && 'From', seesCluster() && 'To', '#Downtime'], [...m.moves].reverse(), (x) => [age(x.at_ms, ' ago'), x.from, x.to, x.outage_ms == null ? '' : `${x.outage_ms} ms`])

@@ -2,7 +2,7 @@
 import { h } from './dom.js';
 
 const GROUPS = [
-  ['', ['overview']],
+  ['', ['overview', 'sites']],
   ['Workloads', ['projects', 'apps', 'services', 'machines']],
   ['Resources', ['volumes', 'networks', 'domains', 'images', 'secrets']],
   ['Monitoring', ['alerts', 'events', 'logs', 'usage']],

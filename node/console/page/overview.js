@@ -14,8 +14,9 @@ const PAGES = { machine: 'machines', node: 'nodes', service: 'services', volume:
 const HELPS = new Map([['update', ['Roll back', 'deployer', (name) => ['service-rollback', name]]],
   ['stopped', ['Move', 'member', (name) => ['machine-move', name]]], ['misplaced', ['Relocate', 'operator', () => ['node-relocate']]]]);
 
-export function placeOf({ kind, name }) {
+export function placeOf({ kind, name, code }) {
   const [tenant, own] = name.includes('/') ? name.split('/') : [S.tenant, name];
+  if (/^(site|standby)-/.test(code)) return { tenant, own, at: href(['sites'], kind === 'tenant' ? tenant : undefined, null) };
   return { tenant, own, at: href(kind === 'certificate' ? ['domains'] : PAGES[kind] ? [PAGES[kind], kind === 'tenant' ? tenant : own] : ['nodes'], tenant) };
 }
 
@@ -24,8 +25,8 @@ function trouble(t) {
   const { tenant, own, at } = placeOf(t), [label, role, form] = (tenant === S.tenant && !t.can_acknowledge && HELPS.get(t.code)) || [];
   return h('li', { key: t.key || `${t.kind} ${t.name} ${t.code}` }, mark(alertTone(t)),
     h('div', h('h2', h('a', { href: at }, `${capital(t.kind)} ${tenant === S.tenant && t.kind !== 'tenant' ? own : t.name}`), h('span.state.note', { class: alertTone(t) }, t.severity)),
-      // A shell would run all alternatives of a hint in sequence, so those get no copy button.
-      h('p.soft', t.reason), t.next && h('div.command', h('code.hint', t.next), !t.next.includes(';') && copy(t.next, 'Copy hint'))),
+      // A shell would run all alternatives of a hint in sequence, so those get no copy button. Nor do another site's, which lack --site.
+      h('p.soft', t.reason), t.next && h('div.command', h('code.hint', t.next), !t.next.includes(';') && !S.site && copy(t.next, 'Copy hint'))),
     h('div.do', acknowledgeButton(t) || (form && may(role) ? opens(label, role, form(own)) : h('a.button', { href: at }, 'View')), t.since_ms && note('for ', age(t.since_ms))));
 }
 
@@ -64,7 +65,7 @@ export function overview() {
 
 // At the head of every page, when this node is gone or cut off.
 export function banner() {
-  const { node = 'This node' } = status() || {}, all = nodes() || [], out = unreached(), names = (list) => list.map((n) => n.name).join(', ') || 'none';
+  const { node = S.site && !S.lost ? `The node at ${S.site}` : 'This node' } = status() || {}, all = nodes() || [], out = unreached(), names = (list) => list.map((n) => n.name).join(', ') || 'none';
   if (!S.lost && staleness() == null) return null;
   // The last report of a lost node may be outdated, so voters that it could not reach are listed too.
   const others = all.filter((n) => n.role === 'voter' && n.name !== node && (S.lost || out.has(n.name)))

@@ -127,5 +127,5 @@ function connect(path) {
 }
 
 const path = new URLSearchParams(location.search).get('path');
-if (/^v1\/tenants\/[\w-]+\/machines\/[\w-]+\/exec$/.test(path) && key() && parent !== window) connect(path);
+if (/^(v1\/sites\/[\w-]+\/)?v1\/tenants\/[\w-]+\/machines\/[\w-]+\/exec$/.test(path) && key() && parent !== window) connect(path);
 else end('Open the screen from the machine page.');

@@ -1,34 +1,38 @@
 // The requests of forms: a dry run shortly after the last key, the real one at the button, and the operation that follows.
 import { S, T, change, paged } from './state.js';
-import { ask } from './api.js';
+import { ask, node } from './api.js';
 import { outdateAll } from './live.js';
 import { sendFollowUps } from './follow-ups.js';
 
 const PAUSE = 300;
 let timer;
 
+/** A form's requests go to the site for which it was filled in, even if another one is selected meanwhile. */
+const currentTarget = () => ({ site: node.site, tenant: node.tenant });
+
 export function rehearse() {
   const form = S.form, request = form?.request, last = form?.rehearsal;
   if (!request || form.sent || S.lost || !S.me || (last?.key === request.key && !(last.again < Date.now()))) return;
   // The cluster changes while a form is open. The last answer stays in view until the next one is there.
   const rehearsal = form.rehearsal = { ...last?.key === request.key && last, key: request.key, again: Infinity };
+  const target = currentTarget();
   clearTimeout(timer);
   timer = setTimeout(async () => {
     const path = `${request.path}${request.path.includes('?') ? '&' : '?'}dry_run=true`;
-    const [answer, problem] = await ask(request.method, path, request).then((got) => [got], (refusal) => [null, refusal]);
+    const [answer, problem] = await ask(request.method, path, { ...request, ...target }).then((got) => [got], (refusal) => [null, refusal]);
     change(() => Object.assign(rehearsal, { answer, problem, again: Date.now() + (problem && problem.status !== 422 ? 3e3 : 15e3) }));
   }, PAUSE);
 }
 
 // `revision` is that of the thing as the form has shown it.
 export async function send(revision, followUps = []) {
-  const form = S.form, { method, path, body, key } = form.request;
+  const form = S.form, { method, path, body, key } = form.request, target = currentTarget();
   // A request whose answer was lost is repeated with its key, and so takes effect once.
   if (form.once?.key !== key) form.once = { key, id: crypto.getRandomValues(new Uint32Array(4)).join('-') };
   const headers = { 'Idempotency-Key': form.once.id, ...revision != null && { 'If-Match': `"${revision}"` } };
   change(() => Object.assign(form, { sent: {}, problem: null }));
   try {
-    form.sent = { answer: await ask(method, path, { body, headers }), followUps: await sendFollowUps(followUps) };
+    form.sent = { answer: await ask(method, path, { body, headers, ...target }), followUps: await sendFollowUps(followUps, target) };
   } catch (problem) {
     Object.assign(form, { sent: null, problem, rehearsal: null }, problem.code !== 'silent' && problem.status !== 504 && { once: null });
   }

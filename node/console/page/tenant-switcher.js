@@ -1,5 +1,5 @@
 // The menu that selects one tenant or all of them.
-import { ALL_TENANTS, S, href, io, items, seesCluster, showsAllTenants } from './state.js';
+import { ALL_TENANTS, S, href, io, items, seesCluster, selectedSite, showsAllTenants } from './state.js';
 import { h } from './parts.js';
 
 /** Pages whose detail views belong to no tenant. */
@@ -10,11 +10,11 @@ export function tenantSwitcher(kind) {
   const grants = S.me.grants || [];
   const visible = (items('v1/tenants') || []).map((tenant) => tenant.name);
   const granted = grants.map((grant) => grant.tenant).filter(Boolean);
-  const names = [...new Set([...visible, ...granted, S.tenant])];
+  const names = [...new Set([...visible, ...granted, ...selectedSite()?.remote_grant.tenants ?? [], S.tenant])];
   names.sort();
   if (names.length < 2 && grants.length < 2) return false;
 
-  const offersAll = seesCluster() || granted.length < grants.length;
+  const offersAll = !S.site && (seesCluster() || granted.length < grants.length);
   const isAll = showsAllTenants() && (S.path.length === 1 || CLUSTER_PAGES.has(S.path[0]));
   const current = isAll ? ALL_TENANTS : S.tenant;
   const option = (value, label) => h('option', { key: value, value, selected: value === current }, label);

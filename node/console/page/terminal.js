@@ -55,5 +55,5 @@ function connect(path) {
 }
 
 const path = query.get('path');
-if (/^v1\/tenants\/[\w-]+\/machines\/[\w-]+\/(exec|console)$/.test(path) && key() && parent !== window) connect(path);
+if (/^(v1\/sites\/[\w-]+\/)?v1\/tenants\/[\w-]+\/machines\/[\w-]+\/(exec|console)$/.test(path) && key() && parent !== window) connect(path);
 else end('Open the terminal from the machine page.');

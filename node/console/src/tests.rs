@@ -61,6 +61,11 @@ fn diffs_links_secrets_and_bills_show_the_right_values() {
 }
 
 #[test]
+fn selected_site_limits_views_and_its_data_stays_text() {
+    run(include_str!("../tests/sites.js"));
+}
+
+#[test]
 fn input_is_parsed_and_copied_text_is_quoted() {
     run(include_str!("../tests/words.js"));
     run(include_str!("../tests/routes.js"));

@@ -30,9 +30,11 @@ function sample(given, turn) {
   return new Proxy(Object.fromEntries(keys.map((key) => [key, sample(schema.properties[key], turn)])), { get });
 }
 
+const ALL_SITES = /^v1\/sites\/all\//;
+
 // The description of a request. It has to be there, with all its parameters.
 export function described(method, address) {
-  const [path, query = ''] = address.replace(/^v1\/alerts(?!\/ack)/, 'v1/alarms').replace('v1/retained-', 'v1/kept-').split('?'), route = Object.keys(api.paths).find((it) => new RegExp(`^${it.replace(/\{\w+\}/g, '[^/]+')}$`).test(`/${path}`));
+  const [path, query = ''] = address.replace(ALL_SITES, '').replace(/^v1\/alerts(?!\/ack)/, 'v1/alarms').replace('v1/retained-', 'v1/kept-').split('?'), route = Object.keys(api.paths).find((it) => new RegExp(`^${it.replace(/\{\w+\}/g, '[^/]+')}$`).test(`/${path}`));
   const operation = api.paths[route]?.[method.toLowerCase()];
   check(operation, `the API has no ${method} ${path}`);
   for (const key of query.split('&').filter(Boolean).map((pair) => pair.split('=')[0])) check(operation.parameters.some((p) => p.name === key), `${path} takes no ${key}`);
@@ -40,6 +42,7 @@ export function described(method, address) {
 }
 export function answerOf(method, path, turn) {
   const { responses } = described(method, path), schema = (responses[200] || responses[202])?.content?.['application/json']?.schema;
+  if (ALL_SITES.test(path)) return { items: sample(schema, turn).items.map((item) => ({ ...item, at_site: HOSTILE })), missing_sites: turn % 2 ? { [HOSTILE]: HOSTILE } : {} };
   return schema ? sample(schema, turn) : {};
 }
 export function checkBody(value, given, where) {

@@ -15,6 +15,7 @@ mod clocks;
 mod command_output;
 mod compose;
 mod console;
+mod console_sites;
 mod console_tasks;
 mod constraints;
 mod copies;
