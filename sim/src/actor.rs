@@ -8,6 +8,7 @@ use fabric::rpc::BoxFuture;
 use fabric::seams::Seams;
 
 use crate::disk::HostDisk;
+use crate::faults::Action;
 use crate::invariants::migrated_disks::DestroyedCopy;
 use crate::invariants::takeovers::Takeover;
 use crate::kernel::{FakeRuntime, RunningMachine};
@@ -147,6 +148,14 @@ pub trait Software: fmt::Debug + Send + Sync {
     fn can_lose_disk(&self, _host: HostId, _up: &[HostId]) -> bool {
         false
     }
+
+    /// Faults that the software plans itself, since they depend on its topology or progress. Called before every step.
+    fn due_actions(&self, _now_us: u64) -> Vec<Action> {
+        Vec::new()
+    }
+
+    /// Receives each action before the world applies it.
+    fn on_action(&self, _: &Action) {}
 
     /// Records that a host's wall clock was set.
     fn clock_jumped(&self, _host: HostId) {}

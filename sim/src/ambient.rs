@@ -88,9 +88,9 @@ pub fn monotonic() -> Option<Duration> {
     STEPPING.get().then(|| MONOTONIC_ORIGIN + Duration::from_micros(NOW_US.get()))
 }
 
-/// Allows direct reads of the wall clock, which some log formats need (openraft's do). Such reads return the simulated
-/// time.
-pub fn allow_wall_clock_in_logs() {
+/// Allows direct reads of the wall clock, for openraft's log format and hyper's `Date` header. Such reads return the
+/// simulated time.
+pub fn allow_wall_clock() {
     LOGGING.set(true);
 }
 

@@ -13,8 +13,8 @@ use thiserror::Error;
 use crate::disk::WriteLoss;
 use crate::ids::HostId;
 use crate::limits::{ACTIONS_MAX, QUANTUM_US};
-use crate::net::LinkConditions;
-use crate::scenario::MoveKill;
+use crate::net::{LinkConditions, WanState};
+use crate::scenario::{MoveKill, SiteStep};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
@@ -242,6 +242,10 @@ pub enum Action {
     Slow(HostId, HostId, u64),
     /// Drops packets from the first host of each pair to the second, until the next [`Action::Heal`].
     Cut(Vec<(HostId, HostId)>),
+    /// Changes the path from the hosts of one site to those of another.
+    Wan(Vec<HostId>, Vec<HostId>, WanState),
+    /// Passes a script's request to the operators of linked sites.
+    Site(SiteStep),
     /// Puts a host behind NAT permanently. Used only by scripts.
     Hide(HostId),
     /// Restores cut and slow links.

@@ -127,6 +127,8 @@ fn simulated_time(clock: clockid_t) -> Option<timespec> {
     let now = match clock {
         libc::CLOCK_MONOTONIC | libc::CLOCK_MONOTONIC_RAW | libc::CLOCK_MONOTONIC_COARSE => ambient::monotonic(),
         libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => ambient::wall(),
+        // The API charges tenants for CPU time. A step uses none.
+        libc::CLOCK_THREAD_CPUTIME_ID => ambient::monotonic().map(|_| std::time::Duration::ZERO),
         _ => None,
     };
     if now.is_none() {

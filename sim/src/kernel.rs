@@ -493,6 +493,12 @@ impl FakeRuntime {
         self.kernel.machines().values().any(|machine| machine.up && machine.launch.tenant == *tenant)
     }
 
+    /// Whether a running or frozen machine has mounted a device.
+    pub fn has_mounted(&self, device: &str) -> bool {
+        let uses = |machine: &Machine| machine.launch.spec.options.volumes.iter().any(|it| it.starts_with(device));
+        self.kernel.machines().values().any(|machine| machine.up && uses(machine))
+    }
+
     /// The spec that a machine was started with, including later changes.
     pub fn spec(&self, id: MachineId) -> Option<MachineSpec> {
         self.with_machine(id, |machine| Ok(machine.launch.spec.clone())).ok()

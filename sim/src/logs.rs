@@ -18,6 +18,6 @@ impl FormatTime for WorldTime {
 
 /// Starts logging at this level.
 pub(crate) fn start(level: Level) {
-    ambient::allow_wall_clock_in_logs();
+    ambient::allow_wall_clock();
     tracing_subscriber::fmt().with_max_level(level).with_timer(WorldTime).with_writer(std::io::stderr).init();
 }

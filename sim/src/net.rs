@@ -74,6 +74,14 @@ impl Default for LinkConditions {
     }
 }
 
+/// The path from one site to another. Faults of single links apply in addition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WanState {
+    /// Packets take this many microseconds longer.
+    Delayed(u64),
+    Cut,
+}
+
 #[derive(Debug)]
 struct Packet {
     from: SocketAddr,
@@ -100,6 +108,8 @@ struct Links {
     link_delay_us: BTreeMap<(HostId, HostId), u64>,
     /// Extra latency of all packets to a host, in microseconds.
     inbound_delay_us: BTreeMap<HostId, u64>,
+    /// Pairs (from, to) at different sites.
+    wan: BTreeMap<(HostId, HostId), WanState>,
     /// Time at which a host's uplink has sent all its packets.
     uplink_free_us: BTreeMap<HostId, u64>,
     ports: BTreeMap<SocketAddr, Port>,
@@ -134,6 +144,7 @@ impl Net {
             isolated: BTreeSet::new(),
             link_delay_us: BTreeMap::new(),
             inbound_delay_us: BTreeMap::new(),
+            wan: BTreeMap::new(),
             uplink_free_us: BTreeMap::new(),
             ports: BTreeMap::new(),
             routers: Routers::default(),
@@ -208,6 +219,11 @@ impl Net {
         self.links().link_delay_us.insert((from, to), extra_us);
     }
 
+    /// Sets the path from the hosts of one site to those of another. [`Net::heal`] does not change it.
+    pub fn set_wan(&self, from: &[HostId], to: &[HostId], state: WanState) {
+        self.links().wan.extend(from.iter().flat_map(|from| to.iter().map(move |to| ((*from, *to), state))));
+    }
+
     /// Creates the NIC for one boot of a host.
     pub fn attach(&self, host: HostId, clock: HostClock, supply: PowerSupply) -> Arc<Nic> {
         Arc::new(Nic { host, net: self.clone(), clock, supply })
@@ -253,6 +269,11 @@ impl Links {
         if self.cut_links.contains(&(from, to)) || self.isolated.contains(&from) || self.isolated.contains(&to) {
             return PacketOutcome::Cut;
         }
+        let wan_us = match self.wan.get(&(from, to)) {
+            Some(WanState::Cut) => return PacketOutcome::Cut,
+            Some(WanState::Delayed(delay_us)) => *delay_us,
+            None => 0,
+        };
         let full = |port: &Port| port.in_flight.len() >= PACKETS_TO_SOCKET_MAX;
         if transmit.contents.len() > PACKET_BYTES_MAX || self.ports.get(&transmit.destination).is_some_and(full) {
             return PacketOutcome::Dropped;
@@ -271,7 +292,7 @@ impl Links {
         self.counts.reordered += u64::from(reordered);
         let reorder_us = if reordered { reorder_us } else { 0 };
         let delays = [self.link_delay_us.get(&(from, to)), self.inbound_delay_us.get(&to)];
-        let base_us = departure_us + reorder_us + delays.into_iter().flatten().sum::<u64>();
+        let base_us = departure_us + reorder_us + wan_us + delays.into_iter().flatten().sum::<u64>();
         match duplicated {
             true => PacketOutcome::ArrivesTwice(base_us + latency, base_us + second_latency),
             false => PacketOutcome::Arrives(base_us + latency),

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -28,6 +28,9 @@ use crate::trace::Recorder;
 mod database;
 mod integrity;
 mod sets;
+mod sites;
+
+pub use sites::LastWrite;
 
 const SYNC_DURATION: Duration = Duration::from_millis(20);
 /// How long a copy waits for the next sync.
@@ -82,6 +85,10 @@ struct AllVolumes {
     newest_content: BTreeMap<VolumeId, u64>,
     /// The last content id assigned to a new, empty volume.
     last_content_id: u64,
+    /// Whether the volumes behave as described in `sites`.
+    is_multi_site: bool,
+    /// The guard of each volume's last attachment, in a run with sites.
+    attachments: BTreeMap<(NodeId, VolumeId), Weak<()>>,
     /// Nodes whose disks were lost.
     lost_nodes: BTreeSet<NodeId>,
     /// How often each situation in [`crate::coverage`] occurred.
@@ -259,6 +266,9 @@ impl Volumes for FakeVolumes {
         let stored = self.stored(volume);
         let violation = self.store.lock().content_checker.check_attach(volume, stored.content_id());
         violation.into_iter().for_each(|violation| self.recorder.violation(&violation));
+        if self.store.lock().is_multi_site {
+            return Ok(self.attach_device(volume));
+        }
         if self.store.lock().observer.is_tracked(volume) {
             self.save(volume, StoredVolume { stamp: None, ..stored });
             let guard = Box::new(self.attach_guard.clone());
@@ -282,7 +292,11 @@ impl Volumes for FakeVolumes {
     }
 
     async fn sync_set(&self, set: &SetSync<'_>) -> Result<Vec<SyncResult>, VolumeError> {
-        self.send_set(set).await
+        self.send_set(set, &set.members.iter().map(|member| member.volume).collect::<Vec<_>>()).await
+    }
+
+    async fn sync_remote(&self, set: &SetSync<'_>, remote_ids: &[VolumeId]) -> Result<Vec<SyncResult>, VolumeError> {
+        self.send_set(set, remote_ids).await
     }
 
     async fn scrub(&self, volume: VolumeId) -> Result<ScrubResult, VolumeError> {
@@ -305,6 +319,12 @@ impl Volumes for FakeVolumes {
 
     async fn damage(&self, volume: VolumeId) -> Option<smartnode_storage::volumes::Damage> {
         self.known_damage(volume)
+    }
+
+    async fn wait_unmounted(&self, volume: VolumeId) {
+        while self.is_device_in_use(volume) {
+            tokio::time::sleep(SYNC_DURATION).await;
+        }
     }
 
     async fn disconnect_copy(&self, volume: VolumeId, node: NodeId) {

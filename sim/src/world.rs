@@ -170,6 +170,9 @@ impl World {
     }
 
     fn step(&mut self) {
+        for action in self.env.software.due_actions(self.now_us) {
+            self.apply(&action);
+        }
         let (from_us, to_us) = (self.now_us, self.now_us + QUANTUM_US);
         for index in 0..self.hosts.len() {
             let host = &mut self.hosts[index];
@@ -329,7 +332,10 @@ impl World {
     fn apply(&mut self, action: &Action) {
         let (now_us, calm_us) = (self.now_us, self.env.calm_start_us);
         self.env.trace.event(now_us, HostId(0), &format_args!("{action:?}"));
+        self.env.software.on_action(action);
         match action {
+            Action::Wan(from, to, state) => self.env.net.set_wan(from, to, *state),
+            Action::Site(_) => {}
             Action::Weather(conditions) => self.env.net.set_conditions(conditions.clone()),
             Action::Slow(from, to, extra_us) => self.env.net.delay_link(*from, *to, *extra_us),
             Action::Hide(host) => self.env.net.enable_nat(*host),

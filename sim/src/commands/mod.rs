@@ -11,7 +11,7 @@ use clap::{Args, ValueEnum};
 use smartnode_sim::actor::Software;
 use smartnode_sim::coverage::LoggedSituations;
 use smartnode_sim::faults::{Fault, Faults, SkippedActions};
-use smartnode_sim::limits::OPERATIONS_MAX;
+use smartnode_sim::limits::{ACTIONS_MAX, OPERATIONS_MAX};
 use smartnode_sim::report::Report;
 use smartnode_sim::software::budget::Budget;
 use smartnode_sim::software::calls::EchoCalls;
@@ -20,6 +20,7 @@ use smartnode_sim::software::fragile::Fragile;
 use smartnode_sim::software::ledger::Ledgers;
 use smartnode_sim::software::node::Nodes;
 use smartnode_sim::software::ping::{Ping, SharedPing};
+use smartnode_sim::software::sites::{Driver, Sites};
 use smartnode_sim::trace::{LineSink, Trace, TraceSink};
 use smartnode_sim::world::{Config, RunError, World};
 use tracing::level_filters::LevelFilter;
@@ -36,6 +37,10 @@ pub(crate) mod swarm;
 
 /// Length of the fault-free (calm) phase at the end of a run.
 const CALM_PHASE: Duration = Duration::from_secs(15);
+/// Linked sites recover in stages: each cluster, then the link, then the groups and deployments that use it.
+const SITES_CALM_PHASE: Duration = Duration::from_secs(40);
+/// Time to form the clusters, link them and create a standby.
+const SITES_WARMUP: Duration = Duration::from_secs(8);
 /// A large multi-seed run (`swarm`) must reach full coverage if each run has at least this many nodes and seconds.
 const COVERAGE_NODES_MIN: u64 = 5;
 const COVERAGE_SECONDS_MIN: u64 = 60;
@@ -116,6 +121,8 @@ pub(crate) enum SoftwareKind {
     Ledger,
     /// Complete nodes
     Node,
+    /// Linked clusters of complete nodes: two of equal size, and a third with one node if the node count is odd
+    Sites,
     #[value(hide = true)]
     Fragile,
     #[value(hide = true)]
@@ -147,6 +154,12 @@ pub(crate) enum SoftwareKind {
 /// For one seed in this many, all hosts start on an earlier version and are upgraded one by one.
 const UPGRADE_SEED_PERIOD: u64 = 3;
 
+/// A run with sites keeps one in this many of the fault plan's actions, since few transfers start at the full rate.
+/// `None` leaves only the faults between sites.
+fn site_fault_period(seed: u64) -> Option<u64> {
+    [None, Some(1), Some(2), Some(4), Some(8)][(seed % 5) as usize]
+}
+
 impl Settings {
     fn build_software(&self, seed: u64) -> anyhow::Result<Arc<dyn Software>> {
         let (calm_us, budget) = (self.calm_us(), Budget::new(self.operations));
@@ -160,6 +173,11 @@ impl Settings {
                 let nodes = if self.faults.has(Fault::Island) { nodes.with_stationary(seed) } else { nodes };
                 // The database workload damages volumes, so it runs only if the disk corruption fault is enabled.
                 Arc::new(if self.faults.has(Fault::Rot) { nodes.with_database(seed) } else { nodes })
+            }
+            SoftwareKind::Sites => {
+                let interrupts_hosts = self.faults.has(Fault::Crash) && site_fault_period(seed).is_some();
+                let driver = Driver::Random { seed, interrupts_hosts };
+                Arc::new(Sites::new(self.nodes, calm_us, budget, driver)?)
             }
             SoftwareKind::Fragile => Arc::new(Fragile),
             SoftwareKind::LeakWallClock => Arc::new(leaks::WALL_CLOCK),
@@ -177,8 +195,21 @@ impl Settings {
         })
     }
 
+    fn skipped(&self, seed: u64) -> SkippedActions {
+        let skip = self.skip.clone().unwrap_or_default();
+        let is_kept = |action: &u64| site_fault_period(seed).is_some_and(|period| action.is_multiple_of(period));
+        match self.software {
+            SoftwareKind::Sites => skip.with((0..ACTIONS_MAX).filter(|action| !is_kept(action))),
+            _ => skip,
+        }
+    }
+
+    fn calm(&self) -> Duration {
+        if self.software == SoftwareKind::Sites { SITES_CALM_PHASE } else { CALM_PHASE }
+    }
+
     fn calm_us(&self) -> u64 {
-        Duration::from_secs(self.seconds).saturating_sub(CALM_PHASE).as_micros() as u64
+        Duration::from_secs(self.seconds).saturating_sub(self.calm()).as_micros() as u64
     }
 
     fn config(&self, seed: u64) -> Config {
@@ -186,10 +217,10 @@ impl Settings {
             seed,
             host_count: self.nodes,
             length: Duration::from_secs(self.seconds),
-            warm_up: WARMUP,
-            calm: CALM_PHASE,
+            warm_up: if self.software == SoftwareKind::Sites { SITES_WARMUP } else { WARMUP },
+            calm: self.calm(),
             faults: self.faults.clone(),
-            skip: self.skip.clone().unwrap_or_default(),
+            skip: self.skipped(seed),
         }
     }
 

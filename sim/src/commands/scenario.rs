@@ -9,12 +9,14 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use smartnode_sim::actor::Software;
 use smartnode_sim::faults::SkippedActions;
 use smartnode_sim::limits::SCENARIO_BYTES_MAX;
 use smartnode_sim::report::Report;
 use smartnode_sim::scenario::{Scenario, decode, parse};
 use smartnode_sim::software::budget::Budget;
 use smartnode_sim::software::node::Nodes;
+use smartnode_sim::software::sites::{Driver, Sites};
 use smartnode_sim::trace::{Record, Trace, TraceSink};
 use smartnode_sim::world::{Config, World};
 
@@ -172,7 +174,10 @@ impl RunScenario {
             skip: SkippedActions::default(),
         };
         let calm_us = length.saturating_sub(CALM_PHASE).as_micros() as u64;
-        let software = Arc::new(Nodes::new(calm_us, Budget::default(), None));
+        let software: Arc<dyn Software> = match scenario.has_sites {
+            true => Arc::new(Sites::new(scenario.nodes, calm_us, Budget::default(), Driver::Script)?),
+            false => Arc::new(Nodes::new(calm_us, Budget::default(), None)),
+        };
         let transcript = Transcript::default();
         let sinks = Tee(Box::new(transcript.clone()), trace_file(self.trace.as_deref())?);
         let world = World::new(config, software, Trace::new(Some(Box::new(sinks))))?;

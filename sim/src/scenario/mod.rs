@@ -14,12 +14,15 @@
 use crate::disk::WriteLoss;
 use crate::faults::{Action, Faults};
 use crate::ids::HostId;
+use crate::software::sites::Site;
 
 mod move_kill;
 mod parse;
+mod sites;
 
 pub use move_kill::{MoveKill, PHASES, Victim};
 pub use parse::{ScenarioError, decode, parse};
+pub use sites::{Interrupt, InterruptTarget, SiteStep, TransferStep};
 
 /// A group of hosts, named by number or by role.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,13 +86,15 @@ pub enum ScriptAction {
     Busy(HostGroup, u64),
     /// Kills a daemon during the next move of a machine with a volume.
     MoveKill(MoveKill),
+    /// Moves or promotes a group between sites.
+    Site(SiteStep),
 }
 
 impl ScriptAction {
     pub fn targets_leader(&self) -> bool {
         let (first, second) = match self {
             ScriptAction::Cut { from, to, .. } | ScriptAction::Slow(from, to, _) => (Some(from), Some(to)),
-            ScriptAction::Heal | ScriptAction::MoveKill(_) => (None, None),
+            ScriptAction::Heal | ScriptAction::MoveKill(_) | ScriptAction::Site(_) => (None, None),
             ScriptAction::Crash(group, _)
             | ScriptAction::Kill(group, _)
             | ScriptAction::Pause(group, _)
@@ -131,6 +136,8 @@ pub enum Expectation {
     Term(u64),
     /// These hosts behind NAT were recently sent packets over a relay channel.
     Relayed(HostGroup),
+    /// The group with a standby has one running primary, at this site if one is given, and no transfer in progress.
+    Primary(Option<Site>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -155,6 +162,8 @@ pub struct Scenario {
     pub seed: u64,
     /// Number of hosts.
     pub nodes: u64,
+    /// Whether the hosts form linked sites instead of one cluster.
+    pub has_sites: bool,
     /// Simulated seconds.
     pub seconds: u64,
     /// Kinds of random faults to inject in addition.
@@ -264,6 +273,7 @@ impl HostRoles<'_> {
             ScriptAction::Leave(group) => self.per_host(group, Action::Leave),
             ScriptAction::Busy(group, late_us) => self.per_host(group, |host| Action::Busy(host, *late_us)),
             ScriptAction::MoveKill(kill) => Ok(vec![Action::Strike(*kill)]),
+            ScriptAction::Site(step) => Ok(vec![Action::Site(*step)]),
         }
     }
 }

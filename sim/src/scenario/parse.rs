@@ -5,10 +5,14 @@ use std::time::Duration;
 
 use thiserror::Error;
 
-use super::{Expectation, HostGroup, MoveKill, PHASES, Scenario, ScriptAction, Step, StepKind, Victim};
+use super::{
+    Expectation, HostGroup, Interrupt, InterruptTarget, MoveKill, PHASES, Scenario, ScriptAction, SiteStep, Step,
+    StepKind, TransferStep, Victim,
+};
 use crate::faults::Faults;
 use crate::ids::HostId;
 use crate::limits::{RUN_MAX, SCENARIO_LINES_MAX, SCENARIO_NODES_MAX, WALL_SKEW_MAX};
+use crate::software::sites::Site;
 
 #[derive(Debug, Error, PartialEq, Eq)]
 #[error("line {line}, column {column}: {problem}")]
@@ -31,6 +35,8 @@ struct Tokens<'a> {
     next: usize,
     /// The column after the last word.
     end_column: usize,
+    /// Whether the script has the setting `sites`.
+    has_sites: bool,
 }
 
 impl<'a> Tokens<'a> {
@@ -39,7 +45,7 @@ impl<'a> Tokens<'a> {
         let column_of = |word: &str| code[..word.as_ptr() as usize - code.as_ptr() as usize].chars().count() + 1;
         let tokens = code.split_whitespace().map(|word| (column_of(word), word)).collect();
         let end = code.trim_end().chars().count() + 1;
-        Tokens { line, text: code.trim(), tokens, next: 0, end_column: end }
+        Tokens { line, text: code.trim(), tokens, next: 0, end_column: end, has_sites: false }
     }
 
     /// An error at the column of the last word read.
@@ -97,7 +103,24 @@ impl<'a> Tokens<'a> {
         number.ok_or_else(|| self.error(format!("invalid duration {word:?}: expected a value such as 20s or 300ms")))
     }
 
+    fn parse_choice<T: Copy>(&mut self, what: &str, choices: &[(T, &str)]) -> Result<T, ScenarioError> {
+        let names = choices.iter().map(|(_, name)| *name).collect::<Vec<_>>().join(", ");
+        let word = self.take(&format!("a {what} ({names})"))?;
+        let matched = choices.iter().find(|(_, name)| *name == word).map(|(choice, _)| *choice);
+        matched.ok_or_else(|| self.error(format!("invalid {what} {word:?}: expected one of {names}")))
+    }
+
+    fn eat_site(&mut self, nodes: u64) -> Option<Site> {
+        Site::ALL.into_iter().find(|site| self.has_sites && !site.hosts(nodes).is_empty() && self.eat(site.name()))
+    }
+
     fn parse_group(&mut self, nodes: u64) -> Result<HostGroup, ScenarioError> {
+        let needs_site = self.has_sites && self.eat("site");
+        match self.eat_site(nodes) {
+            Some(site) => return Ok(HostGroup::Hosts(site.hosts(nodes))),
+            None if needs_site => return Err(self.error("expected the name of a site, such as ams")),
+            None => {}
+        }
         let word = self.take("leader, follower, others, or hosts such as h1,h3")?;
         match word {
             "leader" => return Ok(HostGroup::Leader),
@@ -180,10 +203,24 @@ fn parse_move_kill(tokens: &mut Tokens<'_>) -> Result<ScriptAction, ScenarioErro
     Ok(ScriptAction::MoveKill(MoveKill { victim, phase, down_us: parse_duration(tokens)?, scripted: true }))
 }
 
+/// Parses the rest of a line such as `transfer interrupting source in prepared for 2s`.
+fn parse_transfer(tokens: &mut Tokens<'_>) -> Result<SiteStep, ScenarioError> {
+    if !tokens.eat("interrupting") {
+        return Ok(SiteStep::Transfer(None));
+    }
+    let target = tokens.parse_choice("target", &InterruptTarget::ALL)?;
+    tokens.expect("in")?;
+    let step = tokens.parse_choice("transfer step", &TransferStep::ALL)?;
+    Ok(SiteStep::Transfer(Some(Interrupt { target, step, length_us: parse_duration(tokens)? })))
+}
+
 fn parse_action(tokens: &mut Tokens<'_>, nodes: u64) -> Result<ScriptAction, ScenarioError> {
     let verb = tokens.take("an action")?;
-    if verb == "heal" {
-        return Ok(ScriptAction::Heal);
+    match verb {
+        "heal" => return Ok(ScriptAction::Heal),
+        "transfer" if tokens.has_sites => return parse_transfer(tokens).map(ScriptAction::Site),
+        "force" if tokens.has_sites => return Ok(ScriptAction::Site(SiteStep::Force)),
+        _ => {}
     }
     if !VERBS.contains(&verb) {
         return Err(
@@ -235,6 +272,7 @@ fn parse_action(tokens: &mut Tokens<'_>, nodes: u64) -> Result<ScriptAction, Sce
 fn parse_expectation(tokens: &mut Tokens<'_>, nodes: u64) -> Result<Expectation, ScenarioError> {
     match tokens.take("a condition")? {
         "leader" => Ok(Expectation::Leader(tokens.eat("other"))),
+        "primary" if tokens.has_sites => Ok(Expectation::Primary(tokens.eat_site(nodes))),
         "machines" => Ok(Expectation::Machines),
         "volumes" => Ok(Expectation::Volumes),
         "relayed" => Ok(Expectation::Relayed(tokens.parse_group(nodes)?)),
@@ -275,10 +313,10 @@ pub fn decode(bytes: &[u8]) -> Result<&str, ScenarioError> {
 /// Parses a script. `calm` is the length of the fault-free phase at the end of the run.
 pub fn parse(text: &str, calm: Duration) -> Result<Scenario, ScenarioError> {
     let faults = Faults::of([]);
-    let mut scenario = Scenario { seed: 1, nodes: 3, seconds: 60, faults, steps: Vec::new() };
+    let mut scenario = Scenario { seed: 1, nodes: 3, has_sites: false, seconds: 60, faults, steps: Vec::new() };
     let mut directives = BTreeSet::new();
     for (index, line) in text.lines().enumerate() {
-        let mut tokens = Tokens::new(index + 1, line);
+        let mut tokens = Tokens { has_sites: scenario.has_sites, ..Tokens::new(index + 1, line) };
         if tokens.tokens.is_empty() {
             continue;
         }
@@ -306,6 +344,7 @@ pub fn parse(text: &str, calm: Duration) -> Result<Scenario, ScenarioError> {
 fn parse_line(tokens: &mut Tokens<'_>, scenario: &mut Scenario, calm: Duration) -> Result<bool, ScenarioError> {
     match tokens.take("a keyword")? {
         "seed" => scenario.seed = tokens.parse_number("a seed")?,
+        "sites" => scenario.has_sites = true,
         "nodes" => {
             scenario.nodes = tokens.parse_number("a number of nodes")?;
             if !(1..=SCENARIO_NODES_MAX).contains(&scenario.nodes) {
@@ -332,9 +371,8 @@ fn parse_line(tokens: &mut Tokens<'_>, scenario: &mut Scenario, calm: Duration) 
             return Ok(true);
         }
         other => {
-            return Err(
-                tokens.error(format!("invalid keyword {other:?}: expected one of seed, nodes, seconds, faults, at"))
-            );
+            return Err(tokens
+                .error(format!("invalid keyword {other:?}: expected one of seed, nodes, seconds, faults, sites, at")));
         }
     }
     Ok(false)

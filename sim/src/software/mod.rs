@@ -31,4 +31,5 @@ pub mod routes;
 pub mod service;
 pub mod sharing;
 pub mod sinks;
+pub mod sites;
 pub mod stationary;

@@ -33,9 +33,9 @@ use smartnode_cluster::{
 use smartnode_daemon::{HostServices, Node};
 use smartnode_network::Overlay;
 use smartnode_settings::cluster_file::{ClusterFile, DataDirError};
-use smartnode_storage::images::PackedImage;
 use smartnode_storage::images::config::ImageConfig;
-use smartnode_storage::images::service::{ImageDetails, Images, ReadyImage};
+use smartnode_storage::images::service::{ImageDetails, Images, ReadyImage, SizeCheck};
+use smartnode_storage::images::{PackedImage, Pipe};
 use smartnode_storage::space::DiskSpace;
 use tokio::time::sleep;
 
@@ -65,6 +65,7 @@ use crate::software::role_changes;
 use crate::software::roster::Roster;
 use crate::software::rotations::Rotations;
 use crate::software::sinks::FakeSink;
+use crate::software::sites::SiteWorkload;
 use crate::software::stationary::{self, Stationary};
 use crate::switches::{FakeSwitches, OverlayNet};
 use crate::trace_events::NodeStarted;
@@ -79,7 +80,6 @@ const SNAPSHOT_EVERY: std::ops::Range<u64> = 100..400;
 const DISK_FAILURE_WINDOW: Duration = Duration::from_secs(2);
 /// How far `expect relayed` looks back.
 const RELAYED_WITHIN_US: u64 = 10_000_000;
-const BOOTSTRAP_HOST: HostId = HostId(1);
 
 /// A host of fixed size that is never busy, but whose disk can become full.
 #[derive(Debug)]
@@ -138,6 +138,17 @@ impl Images for FakeImages {
     async fn collect_garbage(&self, _: BTreeSet<Digest>, _: Duration) -> Result<Option<Digest>, Refusal> {
         Ok(None)
     }
+    async fn send_to_site(&self, _: Digest, _: &mut Pipe) -> Result<(), Refusal> {
+        Ok(())
+    }
+    async fn receive_from_site(
+        &self,
+        _: (Digest, Vec<Digest>),
+        admit: SizeCheck<'_>,
+        _: &mut Pipe,
+    ) -> Result<(), Refusal> {
+        admit(1)
+    }
     async fn serve(&self, stream: Stream, _: BTreeSet<Digest>) {
         drop(stream);
     }
@@ -160,6 +171,8 @@ pub struct Nodes {
     database: Option<Database>,
     stationary: Option<Stationary>,
     rotations: Option<Rotations>,
+    /// Replaces all other workloads if the cluster is one of several sites.
+    site: Option<SiteWorkload>,
     clocks: ClockObserver,
     bills: BillObserver,
     calm_us: u64,
@@ -197,6 +210,7 @@ impl Nodes {
             database: None,
             stationary: None,
             rotations: None,
+            site: None,
             clocks: ClockObserver::default(),
             bills: BillObserver::default(),
             calm_us,
@@ -217,6 +231,17 @@ impl Nodes {
     /// Adds the CA rotation and role change workloads if `seed` is even.
     pub fn with_rotations(self, seed: u64) -> Self {
         Nodes { rotations: seed.is_multiple_of(2).then(Rotations::default), ..self }
+    }
+
+    /// Makes the cluster one of several sites, which share `volume_store`.
+    pub(super) fn into_site(self, workload: SiteWorkload, volume_store: VolumeStore) -> Self {
+        Nodes { site: Some(workload), volume_store, ..self }
+    }
+
+    /// The hosts of this cluster. The first one creates it.
+    fn hosts(&self, boot: &Boot) -> Vec<HostId> {
+        let all = || (1..=boot.host_count).map(HostId).collect();
+        self.site.as_ref().map_or_else(all, |site| site.cluster_hosts(boot.host))
     }
 
     fn running(&self) -> MutexGuard<'_, BTreeMap<HostId, Cluster>> {
@@ -295,6 +320,7 @@ impl Nodes {
                 let missing = roles.resolve(group, None)?.into_iter().find(|host| !net.has_relayed_to(*host, since_us));
                 missing.map(|host| format!("{host} has no active relay channel"))
             }
+            Expectation::Primary(_) => Some("the run has no sites".to_owned()),
             Expectation::Machines => {
                 let ledger = self.history.first_full_replica(up).ok_or(StepError::NoLedger)?;
                 self.machine_violations(up, &ledger).into_iter().next()
@@ -338,12 +364,13 @@ impl Nodes {
             labels: Labels::new(),
             feature_level: feature_level_of(self.version(boot)).unwrap_or(FEATURE_LEVEL),
         };
-        if boot.host == BOOTSTRAP_HOST && installs == 0 {
+        if boot.host == self.hosts(boot)[0] && installs == 0 {
             init_cluster(&boot.seams, &IdleHost(boot.disk.clone()), &identity)?;
             return Ok(());
         }
-        let peers: Vec<SocketAddr> = (1..=boot.host_count)
-            .map(HostId)
+        let peers: Vec<SocketAddr> = self
+            .hosts(boot)
+            .into_iter()
             .filter(|host| *host != boot.host)
             .map(|host| SocketAddr::new(address(host), PORT))
             .collect();
@@ -374,7 +401,7 @@ impl Nodes {
         let cluster = node.cluster();
         let ca = { cluster.trust().read().unwrap_or_else(PoisonError::into_inner).cas().next().map(Digest::of) };
         let Some(ca) = ca else { return boot.recorder.violation("the bootstrap node has no trusted CA") };
-        let uses = boot.host_count.saturating_sub(1).max(1);
+        let uses = (self.hosts(boot).len() - 1).max(1);
         while !self.roster.has_initial_token() {
             let token = JoinToken {
                 id: TokenId(random_bytes(&*boot.seams.entropy)),
@@ -389,7 +416,7 @@ impl Nodes {
                 ttl_ms: CERTIFICATE_TTL.as_millis() as u64,
             };
             match cluster.ledger().write(Actor::system(cluster.me()), None, create).await {
-                Ok(_) => self.roster.set_initial_token(token, uses as usize),
+                Ok(_) => self.roster.set_initial_token(token, uses),
                 Err(error) => boot.recorder.event(format_args!("failed to create a token: {error}")),
             }
         }
@@ -430,7 +457,7 @@ impl Nodes {
         let node = Node::start(boot.seams.clone(), parts, config).await?;
         boot.recorder.event(format_args!("{}", NodeStarted::format(node.cluster().me())));
         self.roster.set_node(boot.host, node.cluster().me());
-        if boot.host == BOOTSTRAP_HOST && self.roster.reinstall_count(boot.host) == 0 {
+        if boot.host == self.hosts(boot)[0] && self.roster.reinstall_count(boot.host) == 0 {
             self.create_token(boot, &node).await;
         }
         self.running().insert(boot.host, node.cluster().clone());
@@ -476,6 +503,10 @@ impl Nodes {
             }
         };
         let work = async {
+            if let Some(site) = &self.site {
+                site.run(boot, node).await;
+                return std::future::pending().await;
+            }
             tokio::join!(
                 self.history.run(boot, ledger),
                 self.operators.run(boot, node),

@@ -33,6 +33,9 @@ impl FakeVolumes {
     /// Fails if the volume is mounted. Only the database's mounts are tracked, since other machines do not write after
     /// they start.
     pub(super) fn check_unmounted(&self, volume: VolumeId) -> Result<(), VolumeError> {
+        if self.is_device_in_use(volume) {
+            return Err(VolumeError::InUse);
+        }
         let Some(tenant) = self.store.lock().observer.tenant_of(volume).cloned() else { return Ok(()) };
         let is_mounted = Arc::strong_count(&self.attach_guard) > 1 || self.machines.has_machine_up(&tenant);
         if is_mounted { Err(VolumeError::InUse) } else { Ok(()) }

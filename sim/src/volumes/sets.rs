@@ -40,7 +40,8 @@ impl FakeVolumes {
         if (set.is_current)() { Ok(commits) } else { Err(VolumeError::Preempted) }
     }
 
-    pub(super) async fn send_set(&self, set: &SetSync<'_>) -> Result<Vec<SyncResult>, VolumeError> {
+    /// `ids` has each member's id at the receiver.
+    pub(super) async fn send_set(&self, set: &SetSync<'_>, ids: &[VolumeId]) -> Result<Vec<SyncResult>, VolumeError> {
         sleep(SYNC_DURATION).await;
         let commits = self.checkpoint(set)?;
         let mut results = vec![SyncResult::default(); commits.len()];
@@ -57,7 +58,7 @@ impl FakeVolumes {
             let committable = set.committable_members(node, &|index| pipes.iter().any(|(joined, _)| *joined == index));
             let mut pending = Vec::new();
             for (index, pipe) in &mut pipes {
-                pending.push(PendingCommit { volume: set.members[*index].volume, commit: commits[*index], pipe });
+                pending.push(PendingCommit { volume: ids[*index], commit: commits[*index], pipe });
             }
             let result = match committable.is_empty() {
                 true => Err(member_failed_error()),
@@ -132,6 +133,7 @@ impl FakeVolumes {
     /// then start on either node.
     fn stamp_if_idle(&self, volume: VolumeId, commit: CommitV1) {
         let (stored, is_tracked) = (self.stored(volume), self.store.lock().observer.is_tracked(volume));
+        let is_tracked = is_tracked || self.store.lock().is_multi_site;
         let is_unchanged = (stored.epoch, stored.content) == (commit.stamp.epoch, commit.size_bytes);
         if is_tracked && is_unchanged && !self.is_local_checkpoint(commit) && self.check_unmounted(volume).is_ok() {
             self.save(volume, StoredVolume { stamp: Some(commit.stamp), ..stored });

@@ -6,4 +6,5 @@ mod guards;
 mod mutants;
 mod runs;
 mod scenarios;
+mod sites;
 mod swarm;

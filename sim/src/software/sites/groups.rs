@@ -1,0 +1,184 @@
+//! The history of one group at both of its sites: its writes, its owners, and what each transfer must deliver.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use fabric::ids::{MachineId, NodeId, VolumeId};
+use raft_store::command::{Phase, SiteGroup};
+use raft_store::state::State;
+
+use super::Site;
+use super::setup::{self, SHARED_TENANT, name};
+use crate::invariants::site_generations::{Change, Generations};
+use crate::invariants::site_owner::{self, Instance};
+use crate::invariants::{site_convergence, site_writes};
+use crate::volumes::{LastWrite, VolumeStore};
+
+/// A group in one site's ledger.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct GroupView {
+    pub machine: Option<MachineId>,
+    pub volumes: Vec<VolumeId>,
+    /// The primary of the first volume.
+    pub node: Option<NodeId>,
+    pub record: Option<SiteGroup>,
+}
+
+impl GroupView {
+    pub(super) fn read(state: &State, group: &str) -> Self {
+        let machine = setup::machine(state, SHARED_TENANT, group);
+        let volumes: Vec<_> = machine.iter().flat_map(|it| state.mounts_of(it)).map(|(_, volume)| volume).collect();
+        GroupView {
+            machine: machine.map(|machine| machine.id),
+            volumes: volumes.iter().map(|volume| volume.id).collect(),
+            node: volumes.first().and_then(|volume| Some(volume.primary?.node)),
+            record: state.site_group_of(&name(SHARED_TENANT), &name(group)).and_then(|it| it.site_group()).cloned(),
+        }
+    }
+
+    pub(super) fn phase(&self) -> Option<Phase> {
+        self.record.as_ref().map(|record| record.ownership.phase)
+    }
+}
+
+#[derive(Debug, Default)]
+struct SideHistory {
+    view: GroupView,
+    /// The last generation in which the site owned the group.
+    generation: u64,
+    /// The last write since the site became the owner.
+    last_write: Option<LastWrite>,
+    /// Forced promotions that operators requested, and that the ledger has not applied.
+    force_requests: u32,
+}
+
+#[derive(Debug)]
+pub(super) struct GroupHistory {
+    pub name: &'static str,
+    store: VolumeStore,
+    sides: [SideHistory; 2],
+    generations: Generations,
+    /// The number of the last write at either site.
+    sequence: u64,
+    /// `sequence` when the faults stopped.
+    calm_sequence: Option<u64>,
+    /// The last write before each release, by the new generation and its owner.
+    released: BTreeMap<(u64, Site), Option<u64>>,
+    /// The last writes of owners that lost to a forced promotion.
+    diverged: BTreeSet<(Site, u64)>,
+}
+
+impl GroupHistory {
+    pub(super) fn new(name: &'static str, store: VolumeStore) -> Self {
+        let (sides, generations, released, diverged) = Default::default();
+        GroupHistory { name, store, sides, generations, sequence: 0, calm_sequence: None, released, diverged }
+    }
+
+    pub(super) fn view(&self, site: Site) -> &GroupView {
+        &self.sides[site as usize].view
+    }
+
+    /// Whether the site has a standby whose creation the primary has given up.
+    pub(super) fn is_orphaned(&self, site: Site) -> bool {
+        let id = |site| self.view(site).record.as_ref().map(|record| record.id);
+        site != Site::Lon && self.view(site).phase() == Some(Phase::Standby) && id(site) != id(site.peer())
+    }
+
+    pub(super) fn request_force(&mut self, site: Site) {
+        self.sides[site as usize].force_requests += 1;
+    }
+
+    pub(super) fn begin_calm(&mut self) {
+        self.calm_sequence.get_or_insert(self.sequence);
+    }
+
+    /// The last write in each of the site's volumes on a node.
+    fn writes(&self, site: Site, node: Option<NodeId>) -> Vec<Option<u64>> {
+        self.view(site).volumes.iter().map(|volume| Some(self.store.last_write(node?, *volume)?.sequence)).collect()
+    }
+
+    /// The write that all of the site's volumes have.
+    pub(super) fn checkpoint(&self, site: Site) -> Option<u64> {
+        self.writes(site, self.view(site).node).into_iter().min()?
+    }
+
+    /// Records a site's newest view, and checks the change.
+    pub(super) fn update(&mut self, site: Site, view: GroupView) -> Option<String> {
+        let side = &mut self.sides[site as usize];
+        let before = std::mem::replace(&mut side.view, view).record;
+        let after = side.view.record.clone()?;
+        let own = after.ownership;
+        if own.phase.is_owner() {
+            side.generation = own.generation;
+        }
+        let before = before.filter(|before| before.id == after.id)?;
+        if before.has_diverged && !after.has_diverged && own.phase == Phase::Standby {
+            self.diverged.extend(side.last_write.take().map(|write| (site, write.sequence)));
+        }
+        if before.ownership == own {
+            return None;
+        }
+        let is_requested = after.is_forced && own.generation > before.ownership.generation && side.force_requests > 0;
+        side.force_requests -= u32::from(is_requested);
+        let (peer, before) = (site.peer().name(), before.ownership);
+        let change = Change { site: site.name(), peer, before, after: own, is_requested };
+        let violation = self.generations.check(self.name, change);
+        let (name, writes) = (self.name, self.writes(site, self.view(site).node));
+        violation.or(match (before.phase, own.phase) {
+            (_, Phase::Released) => {
+                let last_write = self.take_acknowledged(site);
+                self.released.insert((own.generation, site.peer()), last_write);
+                None
+            }
+            (Phase::Starting, Phase::Primary) if after.is_forced => {
+                site_writes::check_checkpoint(name, site.name(), &writes)
+            }
+            (Phase::Starting, Phase::Primary) => {
+                let last_write = self.released.get(&(own.generation, site)).copied().flatten();
+                site_writes::check_transfer(name, site.name(), &writes, last_write)
+            }
+            _ => None,
+        })
+    }
+
+    /// The last write that a transfer must deliver. A failover within the site may have discarded later ones.
+    fn take_acknowledged(&mut self, site: Site) -> Option<u64> {
+        let side = &mut self.sides[site as usize];
+        let written = side.last_write.take();
+        let stored = self.store.last_write(side.view.node?, *side.view.volumes.first()?)?;
+        Some(written.filter(|written| written.epoch == stored.epoch).unwrap_or(stored).sequence)
+    }
+
+    /// Lets each running instance write once.
+    pub(super) fn write(&mut self, running: &[(Site, NodeId)]) -> Option<String> {
+        let instance = |site: Site| Instance { site: site.name(), generation: self.sides[site as usize].generation };
+        let mut violation = running.windows(2).find_map(|pair| {
+            site_owner::check(self.name, instance(pair[0].0), instance(pair[1].0), &self.generations.forced)
+        });
+        for (site, node) in running.iter().copied() {
+            let writes = self.writes(site, Some(node));
+            violation = violation.or(site_writes::check_checkpoint(self.name, site.name(), &writes));
+            self.sequence += 1;
+            let side = &mut self.sides[site as usize];
+            side.view.volumes.iter().for_each(|volume| self.store.write(node, *volume, self.sequence));
+            side.last_write = side.view.volumes.first().and_then(|volume| self.store.last_write(node, *volume));
+        }
+        violation
+    }
+
+    pub(super) fn check_settled(&self, is_running: impl Fn(MachineId) -> bool) -> Option<String> {
+        let sides = Site::PAIR.map(|site| site_convergence::Side {
+            site: site.name(),
+            record: self.view(site).record.clone(),
+            is_running: self.view(site).machine.is_some_and(&is_running),
+            write: self.checkpoint(site),
+        });
+        site_convergence::check_group(self.name, &sides, self.calm_sequence.unwrap_or(0))
+    }
+
+    pub(super) fn check_retained(&self) -> Option<String> {
+        self.diverged.iter().find_map(|(site, write)| {
+            let is_stored = self.view(*site).volumes.iter().all(|volume| self.store.has_write(*volume, *write));
+            site_convergence::check_retained(self.name, site.name(), *write, is_stored)
+        })
+    }
+}

@@ -1,0 +1,247 @@
+//! Runs several clusters (sites) of full nodes, and links them.
+//!
+//! `ams` and `fra` grant each other a tenant, in which they exchange two groups of machines and share a service. With
+//! an odd number of hosts, the last one is `lon`, whose link to `ams` has a narrow grant and is revoked repeatedly.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use fabric::rpc::BoxFuture;
+use smartnode_daemon::Node;
+
+use self::faults::SiteFaults;
+use self::observer::Observer;
+use self::operators::Desk;
+use crate::actor::{Boot, CheckContext, HostId, Software};
+use crate::faults::Action;
+use crate::invariants::migrated_disks::DestroyedCopy;
+use crate::invariants::takeovers::Takeover;
+use crate::kernel::RunningMachine;
+use crate::scenario::{Expectation, SiteStep};
+use crate::software::budget::Budget;
+use crate::software::node::Nodes;
+use crate::volumes::VolumeStore;
+
+mod faults;
+mod groups;
+mod guest;
+mod observer;
+mod operators;
+mod setup;
+
+/// One cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Site {
+    Ams,
+    Fra,
+    Lon,
+}
+
+impl Site {
+    pub const ALL: [Site; 3] = [Site::Ams, Site::Fra, Site::Lon];
+    /// The sites that exchange groups.
+    const PAIR: [Site; 2] = [Site::Ams, Site::Fra];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Site::Ams => "ams",
+            Site::Fra => "fra",
+            Site::Lon => "lon",
+        }
+    }
+
+    fn peer(self) -> Site {
+        if self == Site::Ams { Site::Fra } else { Site::Ams }
+    }
+
+    fn host_numbers(self, host_count: u64) -> RangeInclusive<u64> {
+        let size = host_count / 2;
+        match self {
+            Site::Ams => 1..=size,
+            Site::Fra => size + 1..=2 * size,
+            Site::Lon => 2 * size + 1..=host_count,
+        }
+    }
+
+    /// Empty if a run of this size does not have the site.
+    pub fn hosts(self, host_count: u64) -> Vec<HostId> {
+        self.host_numbers(host_count).map(HostId).collect()
+    }
+
+    fn of(host: HostId, host_count: u64) -> Site {
+        Site::PAIR.into_iter().find(|site| site.host_numbers(host_count).contains(&host.0)).unwrap_or(Site::Lon)
+    }
+}
+
+/// The source of a run's requests and of the faults between its sites.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Driver {
+    Script,
+    /// The seed selects both. `interrupts_hosts` allows power cuts that are aimed at the steps of a transfer.
+    Random {
+        seed: u64,
+        interrupts_hosts: bool,
+    },
+}
+
+#[derive(Debug)]
+struct Records {
+    observer: Observer,
+    faults: SiteFaults,
+    desk: Desk,
+}
+
+/// The workload of all sites. Clones share their records.
+#[derive(Debug, Clone)]
+pub struct SiteWorkload {
+    host_count: u64,
+    driver: Driver,
+    budget: Budget,
+    records: Arc<Mutex<Records>>,
+}
+
+impl SiteWorkload {
+    fn records(&self) -> MutexGuard<'_, Records> {
+        self.records.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn site_of(&self, host: HostId) -> Site {
+        Site::of(host, self.host_count)
+    }
+
+    /// The hosts of the cluster that `host` belongs to.
+    pub(super) fn cluster_hosts(&self, host: HostId) -> Vec<HostId> {
+        self.site_of(host).hosts(self.host_count)
+    }
+
+    /// Runs on one node until its daemon exits.
+    pub(super) async fn run(&self, boot: &Boot, node: &Node) {
+        let client = operators::Client::new(self, boot, node);
+        self.records().observer.nodes.insert(boot.host, node.cluster().me());
+        tokio::join!(
+            self.observe(boot, node),
+            client.set_up(),
+            client.operate(),
+            client.write_locally(),
+            client.probe_grant()
+        );
+    }
+
+    async fn observe(&self, boot: &Boot, node: &Node) {
+        let (ledger, site) = (node.cluster().ledger(), self.site_of(boot.host));
+        let mut changed = ledger.changed();
+        loop {
+            if super::history::is_full_replica(ledger) {
+                let Records { observer, faults, .. } = &mut *self.records();
+                let steps = ledger.read_at(|index, state| observer.observe(&boot.recorder, site, index, state));
+                steps.into_iter().for_each(|step| faults.reach(step, observer));
+            }
+            if changed.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+/// Software that runs the nodes of all sites.
+#[derive(Debug)]
+pub struct Sites {
+    clusters: BTreeMap<Site, Nodes>,
+    workload: SiteWorkload,
+}
+
+impl Sites {
+    /// `calm_us` is the start of the fault-free phase.
+    ///
+    /// # Errors
+    /// Fails if there are too few hosts for two sites.
+    pub fn new(host_count: u64, calm_us: u64, budget: Budget, driver: Driver) -> anyhow::Result<Self> {
+        anyhow::ensure!(host_count >= 2, "invalid node count {host_count}: linked sites need at least 2");
+        // Requests from another site pass through the HTTP server, which dates its responses.
+        crate::ambient::allow_wall_clock();
+        let store = VolumeStore::for_sites();
+        let observer = Observer::new(host_count, store.clone());
+        let records = Records { observer, faults: SiteFaults::new(host_count, calm_us, driver), desk: Desk::default() };
+        let workload = SiteWorkload { host_count, driver, budget, records: Arc::new(Mutex::new(records)) };
+        let cluster = || Nodes::new(calm_us, Budget::default(), None).into_site(workload.clone(), store.clone());
+        Ok(Sites { clusters: Site::ALL.map(|site| (site, cluster())).into(), workload })
+    }
+
+    fn cluster(&self, host: HostId) -> &Nodes {
+        &self.clusters[&self.workload.site_of(host)]
+    }
+}
+
+impl Software for Sites {
+    fn boot(&self, boot: Boot) -> BoxFuture<()> {
+        self.cluster(boot.host).boot(boot)
+    }
+
+    fn on_boot_ended(&self, host: HostId) {
+        self.cluster(host).on_boot_ended(host);
+    }
+
+    fn due_actions(&self, now_us: u64) -> Vec<Action> {
+        let Records { observer, faults, .. } = &mut *self.workload.records();
+        if faults.is_calm(now_us) {
+            observer.begin_calm();
+        }
+        faults.due_actions(now_us)
+    }
+
+    fn on_action(&self, action: &Action) {
+        let is_wan = |from: HostId, to: HostId| self.workload.site_of(from) != self.workload.site_of(to);
+        let Records { observer, faults, desk } = &mut *self.workload.records();
+        observer.isolation.has_local_faults |= match action {
+            Action::Site(step) => {
+                if let SiteStep::Transfer(Some(interrupt)) = step {
+                    faults.arm(*interrupt);
+                }
+                desk.scripted.push_back(*step);
+                false
+            }
+            Action::Wan(..) | Action::Heal => false,
+            Action::Cut(pairs) => !pairs.iter().all(|(from, to)| is_wan(*from, *to)),
+            Action::Slow(from, to, _) => !is_wan(*from, *to),
+            _ => true,
+        };
+    }
+
+    fn takeovers(&self) -> Vec<Takeover> {
+        self.clusters.values().flat_map(Nodes::takeovers).collect()
+    }
+
+    fn check_machines(
+        &self,
+        running: &[(HostId, RunningMachine)],
+        _: &[DestroyedCopy],
+        _: &[Takeover],
+    ) -> Option<String> {
+        self.workload.records().observer.step(running)
+    }
+
+    fn final_violations(&self, _: &[HostId]) -> Vec<String> {
+        self.workload.records().observer.final_violations()
+    }
+
+    fn check_expectation(&self, expectation: &Expectation, _: &CheckContext<'_>) -> Option<String> {
+        let Expectation::Primary(site) = expectation else {
+            return Some("a run with sites supports only `expect primary`".to_owned());
+        };
+        let records = self.workload.records();
+        if records.faults.is_armed() || !records.desk.scripted.is_empty() {
+            return Some("an earlier request or interrupt has not taken effect".to_owned());
+        }
+        records.observer.check_primary(*site)
+    }
+
+    fn state_summary(&self, _: &[HostId]) -> String {
+        format!("interrupted transfers: {}", self.workload.records().faults.interrupt_count())
+    }
+
+    fn counts(&self) -> BTreeMap<String, u64> {
+        let records = self.workload.records();
+        records.observer.counts.clone().into_iter().chain(records.faults.counts.clone()).collect()
+    }
+}

@@ -1,0 +1,184 @@
+//! Follows the newest committed state of every site and the running machines, and checks the invariants I26 to I31.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use fabric::ids::{MachineId, NodeId};
+use raft_store::command::Phase;
+use raft_store::state::State;
+
+use super::Site;
+use super::groups::{GroupHistory, GroupView};
+use super::setup::{
+    self, DATABASE, GROUPS, GUEST_TENANT, PRIVATE_TENANT, SERVICE, SHARED_TENANT, UNLINKED_MACHINE, name,
+};
+use crate::actor::{HostId, Recorder};
+use crate::invariants::site_isolation::Isolation;
+use crate::invariants::{site_convergence, site_grants};
+use crate::kernel::RunningMachine;
+use crate::scenario::TransferStep;
+use crate::volumes::VolumeStore;
+
+/// A step that a transfer has just reached.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ReachedStep {
+    pub group: &'static str,
+    pub source: Site,
+    pub step: TransferStep,
+}
+
+#[derive(Debug)]
+struct Newest {
+    index: u64,
+    state: State,
+    unlinked_machine: Option<MachineId>,
+}
+
+#[derive(Debug)]
+pub(super) struct Observer {
+    host_count: u64,
+    newest: BTreeMap<Site, Newest>,
+    groups: [GroupHistory; 2],
+    running: BTreeSet<MachineId>,
+    /// Only the first violation among running machines is reported, since it repeats at every step.
+    has_failed: bool,
+    pub nodes: BTreeMap<HostId, NodeId>,
+    pub isolation: Isolation,
+    /// The names in requests that were sent over a revoked link.
+    pub revoked_probes: BTreeSet<String>,
+    pub counts: BTreeMap<String, u64>,
+}
+
+/// The step that a change of phase at `site` begins, and the source of that transfer.
+fn transfer_step(site: Site, before: Phase, after: Phase) -> Option<(Site, TransferStep)> {
+    Some(match (before, after) {
+        (_, Phase::Stopping) => (site, TransferStep::Stopping),
+        (_, Phase::Prepared) => (site.peer(), TransferStep::Prepared),
+        (_, Phase::Released) => (site, TransferStep::Released),
+        (_, Phase::Starting) => (site.peer(), TransferStep::Starting),
+        (Phase::Starting, Phase::Primary) => (site.peer(), TransferStep::Primary),
+        (Phase::Released, Phase::Standby) => (site, TransferStep::Standby),
+        _ => return None,
+    })
+}
+
+fn counter_name(before: Phase, after: Phase) -> Option<&'static str> {
+    Some(match (before, after) {
+        (Phase::Stopping, Phase::Released) => "transfers-released",
+        (Phase::Stopping, Phase::Primary) => "transfers-aborted",
+        (Phase::Standby | Phase::Released, Phase::Starting) => "promotions-forced",
+        (before, Phase::Standby) if before.is_owner() => "primaries-superseded",
+        _ => return None,
+    })
+}
+
+impl Observer {
+    pub(super) fn new(host_count: u64, store: VolumeStore) -> Self {
+        let groups = GROUPS.map(|(group, _)| GroupHistory::new(group, store.clone()));
+        let (newest, running, nodes, isolation, revoked_probes, counts) = Default::default();
+        Observer { host_count, newest, groups, running, has_failed: false, nodes, isolation, revoked_probes, counts }
+    }
+
+    pub(super) fn count(&mut self, situation: &str) {
+        *self.counts.entry(situation.to_owned()).or_default() += 1;
+    }
+
+    pub(super) fn state(&self, site: Site) -> Option<&State> {
+        self.newest.get(&site).map(|newest| &newest.state)
+    }
+
+    pub(super) fn group(&self, name: &str) -> &GroupHistory {
+        self.groups.iter().find(|group| group.name == name).expect("one of GROUPS")
+    }
+
+    pub(super) fn request_force(&mut self, name: &str, site: Site) {
+        self.groups.iter_mut().filter(|group| group.name == name).for_each(|group| group.request_force(site));
+    }
+
+    pub(super) fn is_running(&self, site: Site, group: &str) -> bool {
+        self.group(group).view(site).machine.is_some_and(|machine| self.running.contains(&machine))
+    }
+
+    pub(super) fn storage_host(&self, site: Site, group: &str) -> Option<HostId> {
+        let node = self.group(group).view(site).node?;
+        self.nodes.iter().find(|(_, other)| **other == node).map(|(host, _)| *host)
+    }
+
+    pub(super) fn begin_calm(&mut self) {
+        self.groups.iter_mut().for_each(GroupHistory::begin_calm);
+    }
+
+    /// Checks a state, unless another node of the site has already applied it.
+    pub(super) fn observe(&mut self, recorder: &Recorder, site: Site, index: u64, state: &State) -> Vec<ReachedStep> {
+        let mut steps = Vec::new();
+        if self.newest.get(&site).is_some_and(|newest| newest.index >= index) {
+            return steps;
+        }
+        let unlinked_machine = setup::machine(state, PRIVATE_TENANT, UNLINKED_MACHINE).map(|machine| machine.id);
+        self.newest.insert(site, Newest { index, state: state.clone(), unlinked_machine });
+        let mut violations = Vec::from_iter(site_grants::check(state, GUEST_TENANT, &self.revoked_probes));
+        for group in self.groups.iter_mut().filter(|_| site != Site::Lon) {
+            let view = GroupView::read(state, group.name);
+            if let Some(record) = view.record.as_ref().filter(|_| view.record != group.view(site).record) {
+                let (name, ownership, has_diverged) = (group.name, record.ownership, record.has_diverged);
+                recorder
+                    .event(format_args!("group {name} at {}: {ownership:?}, diverged: {has_diverged}", site.name()));
+            }
+            if let Some((before, after)) =
+                group.view(site).phase().zip(view.phase()).filter(|(one, other)| one != other)
+            {
+                let step = transfer_step(site, before, after);
+                steps.extend(step.map(|(source, step)| ReachedStep { group: group.name, source, step }));
+                if let Some(counter) = counter_name(before, after) {
+                    *self.counts.entry(counter.to_owned()).or_default() += 1;
+                }
+            }
+            violations.extend(group.update(site, view));
+        }
+        violations.iter().for_each(|violation| recorder.violation(violation));
+        steps
+    }
+
+    /// Checks the running machines, and lets those of groups write.
+    pub(super) fn step(&mut self, running: &[(HostId, RunningMachine)]) -> Option<String> {
+        self.running = running.iter().map(|(_, machine)| machine.id).collect();
+        let mut violation = None;
+        for group in &mut self.groups {
+            let instance = |(host, machine): &(HostId, RunningMachine)| {
+                let site = Site::PAIR.into_iter().find(|site| group.view(*site).machine == Some(machine.id))?;
+                Some((site, *self.nodes.get(host)?))
+            };
+            let instances: Vec<_> = running.iter().filter_map(instance).collect();
+            violation = violation.or(group.write(&instances));
+        }
+        for (site, newest) in &self.newest {
+            let is_running = newest.unlinked_machine.is_some_and(|machine| self.running.contains(&machine));
+            violation = violation.or(self.isolation.check_machine(site.name(), is_running));
+        }
+        violation.filter(|_| !std::mem::replace(&mut self.has_failed, true))
+    }
+
+    /// Checks that the database has one primary and a standby, and that the primary is at `site` if that is given.
+    pub(super) fn check_primary(&self, site: Option<Site>) -> Option<String> {
+        let misplaced = || site.filter(|site| !self.is_running(*site, DATABASE));
+        let unsettled = self.group(DATABASE).check_settled(|machine| self.running.contains(&machine));
+        unsettled.or_else(|| misplaced().map(|site| format!("the group does not run at {}", site.name())))
+    }
+
+    fn check_service(&self, site: Site) -> Option<String> {
+        let service = self.state(Site::Ams).and_then(|state| state.service(&name(SHARED_TENANT), &name(SERVICE)));
+        let machines = self.state(site).into_iter().flat_map(|state| state.machines.values());
+        let running = machines.filter(|machine| machine.spec.service().is_some() && self.running.contains(&machine.id));
+        let versions: Vec<_> = running.map(|machine| setup::version(&machine.spec)).collect();
+        site_convergence::check_service(site.name(), &versions, service.and_then(|it| setup::version(&it.spec.machine)))
+    }
+
+    pub(super) fn final_violations(&self) -> Vec<String> {
+        let is_running = |machine| self.running.contains(&machine);
+        let groups = self.groups.iter().flat_map(|group| [group.check_settled(is_running), group.check_retained()]);
+        let unlinked = Site::ALL.into_iter().filter(|site| !site.hosts(self.host_count).is_empty()).map(|site| {
+            let machine = self.newest.get(&site).and_then(|newest| newest.unlinked_machine);
+            (!machine.is_some_and(is_running)).then(|| format!("I9: the unlinked machine at {} is down", site.name()))
+        });
+        groups.chain(Site::PAIR.map(|site| self.check_service(site))).chain(unlinked).flatten().collect()
+    }
+}
