@@ -153,11 +153,17 @@ impl Redaction {
     /// Redacts an event, hiding an actor who is an operator or belongs to another tenant.
     pub fn redact_event(&self, mut event: Event, is_own: impl Fn(&Name) -> bool) -> Event {
         if let Some(actor) = event.actor.take() {
-            if actor == SYSTEM_ACTOR || tenant_of(&actor).is_some_and(|tenant| is_own(&tenant)) {
+            // A request through a link has the actor `site NAME`, or `site NAME: USER`.
+            let is_remote = actor.starts_with(crate::backend::SITE_SUBJECT_PREFIX);
+            let (stand_in, user) = match actor.split_once(": ") {
+                Some((site, user)) if is_remote => (site, user),
+                _ => (if is_remote { actor.as_str() } else { OPERATOR }, actor.as_str()),
+            };
+            if actor == SYSTEM_ACTOR || tenant_of(user).is_some_and(|tenant| is_own(&tenant)) {
                 event.actor = Some(actor);
             } else {
-                event.message = event.message.replacen(&actor, OPERATOR, 1);
-                event.actor = Some(OPERATOR.to_owned());
+                event.message = event.message.replacen(&actor, stand_in, 1);
+                event.actor = Some(stand_in.to_owned());
             }
         }
         event.message = self.redact_text(&event.message);

@@ -206,7 +206,10 @@ mod tests {
     /// Forwards a request with credentials to a site that sends `response`. Also returns what the site received.
     async fn exchange(response: &'static str) -> (Result<Response<Body>, Failure>, String) {
         let (ours, mut theirs) = tokio::io::duplex(4_096);
-        let request = Request::get("/v1/whoami").header("authorization", "Bearer secret").header("cookie", "a=secret");
+        let request = Request::get("/v1/whoami")
+            .header("authorization", "Bearer secret")
+            .header("cookie", "a=secret")
+            .header("sec-websocket-protocol", "secret");
         let site = async {
             let mut received = [0; 4_096];
             let length = theirs.read(&mut received).await.unwrap();

@@ -11,6 +11,7 @@ use super::compose::{exists, find_service};
 use super::machine::{self, MachineCommand};
 use super::service::{self, ServiceCommand};
 use super::session::Session;
+use super::site::standbys::{self, StandbyCommand};
 use super::terminal::ExecArgs;
 
 pub(crate) async fn run_service(session: &mut Session, mut command: ServiceCommand) -> Result<()> {
@@ -33,6 +34,10 @@ pub(crate) async fn run_service(session: &mut Session, mut command: ServiceComma
 pub(crate) async fn run_machine(session: &mut Session, mut command: MachineCommand) -> Result<u8> {
     let machines = match &mut command {
         MachineCommand::Exec(args) => return exec(session, args).await,
+        MachineCommand::Move(args) if session.global.site.is_some() => {
+            resolve_locally(session, &mut args.name).await?;
+            return machine::run(session, command).await;
+        }
         MachineCommand::Start(machines) | MachineCommand::Restart(machines) | MachineCommand::Stop { machines, .. } => {
             &mut machines.names
         }
@@ -55,6 +60,25 @@ pub(crate) async fn run_machine(session: &mut Session, mut command: MachineComma
         service::run(session, for_services).await?;
     }
     if has_machines { machine::run(session, command).await } else { Ok(0) }
+}
+
+pub(crate) async fn run_standby(session: &mut Session, mut command: StandbyCommand) -> Result<()> {
+    use StandbyCommand::{Create, Delete, Inspect, List, Promote};
+    match &mut command {
+        Create { name, .. } | Delete { name, .. } | Inspect { name } | Promote { name, .. } => {
+            resolve_locally(session, name).await?
+        }
+        List => {}
+    }
+    standbys::run(session, command).await
+}
+
+/// Replaces a name from a compose file by that of its service at this site, whatever `--site` says.
+async fn resolve_locally(session: &mut Session, name: &mut String) -> Result<()> {
+    let site = session.client.site.take();
+    let service = resolve(session, "machines", name).await;
+    session.client.site = site;
+    service.map(|service| service.into_iter().for_each(|service| *name = service))
 }
 
 /// The service that `name` refers to, unless `collection` has an item with exactly that name.

@@ -72,6 +72,16 @@ pub(crate) struct Components {
     ports: Arc<dyn Ports>,
 }
 
+fn new_network(
+    requests: &Requests,
+    tenancy: &Arc<Tenancy>,
+    (host, runtime): (&Arc<dyn Host>, &Arc<dyn Runtime>),
+    overlay: Overlay,
+) -> Arc<Network> {
+    let (requests, tenancy, host, runtime) = (requests.clone(), tenancy.clone(), host.clone(), runtime.clone());
+    Network::new(NetworkParts { requests, tenancy, host, runtime, overlay })
+}
+
 impl Components {
     pub(crate) fn new(cluster: &Cluster, host_services: HostServices) -> Self {
         let HostServices { host, runtime, layers, volumes: store, ports, overlay, images, sink_transport } =
@@ -91,13 +101,7 @@ impl Components {
             volume_store: store.clone(),
         });
         let volumes = VolumeManager::new(requests.clone(), agent.clone(), store);
-        let network = Network::new(NetworkParts {
-            requests: requests.clone(),
-            tenancy: tenancy.clone(),
-            host: host.clone(),
-            runtime: runtime.clone(),
-            overlay,
-        });
+        let network = new_network(&requests, &tenancy, (&host, &runtime), overlay);
         let kv = KvService::new(cluster.clone(), &agent);
         let ingress = Ingress::new(requests.clone(), tenancy.clone(), agent.clone(), scheduler.clone());
         let migrator = Migrator::new(requests.clone(), agent.clone(), volumes.clone(), images.clone());

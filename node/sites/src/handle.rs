@@ -15,8 +15,8 @@ use smartnode_kv_service::KvService;
 use smartnode_scheduler::Scheduler;
 use smartnode_volumes::VolumeManager;
 
-use crate::groups::jobs::Mailboxes;
-use crate::links::table::LinkTable;
+use crate::jobs::Mailboxes;
+use crate::link_table::LinkTable;
 
 /// A problem's text is rewritten at most this often, since each change is a ledger write.
 const PROBLEM_UPDATE_INTERVAL_MS: u64 = 300_000;

@@ -18,6 +18,8 @@ mod controller;
 mod deployments;
 mod groups;
 mod handle;
+mod jobs;
+mod link_table;
 mod links;
 mod node_streams;
 mod pipe;

@@ -14,7 +14,7 @@ use tokio::io::AsyncWriteExt;
 
 use crate::access::{granted_caller, incoming_caller, member_caller};
 use crate::handle::Sites;
-use crate::links::table::SiteLimits;
+use crate::link_table::SiteLimits;
 use crate::pipe::{self, Pipe, within};
 use crate::protocol::{Description, Lane, Request};
 

@@ -158,8 +158,9 @@ impl State {
         name: &Name,
         command: &ServiceCommand,
     ) -> Result<Outcome, Refusal> {
+        let is_standby = self.check_site_service(tenant, name, command)?;
         match command {
-            ServiceCommand::Create(request) => self.create_service(tenant, name, request),
+            ServiceCommand::Create(request) => self.create_service(tenant, name, request, is_standby),
             ServiceCommand::Change { change, expected_revision } => {
                 let outcome = self.change_service(tenant, name, change, *expected_revision)?;
                 self.switch_members(tenant, name, change);
@@ -170,7 +171,13 @@ impl State {
         }
     }
 
-    fn create_service(&mut self, tenant: &Name, name: &Name, request: &ServiceSpecUpdate) -> Result<Outcome, Refusal> {
+    fn create_service(
+        &mut self,
+        tenant: &Name,
+        name: &Name,
+        request: &ServiceSpecUpdate,
+        is_stopped: bool,
+    ) -> Result<Outcome, Refusal> {
         check_name("name", name)?;
         self.tenant_of(tenant)?;
         if name.as_str().len() + SUFFIX_BYTES_MAX > NAME_BYTES_MAX {
@@ -194,6 +201,7 @@ impl State {
         let (created_ms, revision) = (self.now_ms(), self.revision());
         let key = (tenant.clone(), name.clone());
         let mut service = ServiceRecord { revision, ..ServiceRecord::new(key, spec, image, created_ms) };
+        service.options.stopped = is_stopped;
         issue_token_if_enabled(&mut service, false, self.next_token_generation(), created_ms);
         self.put_service(self.with_addresses(service));
         Ok(Outcome::Done { revision })

@@ -24,6 +24,7 @@ use crate::command::{
 use crate::ownership::GENERATION_MAX;
 
 mod guards;
+mod workloads;
 
 /// Maximum volumes of a group, so that one sync can commit them together.
 pub const SITE_GROUP_VOLUMES_MAX: usize = 64;
@@ -61,8 +62,9 @@ fn volume_role(group: &SiteGroup) -> VolumeSiteRole {
 }
 
 impl State {
-    /// The record of the group that includes a machine.
-    pub fn site_group_of(&self, tenant: &Name, machine: &Name) -> Option<&Arc<PolicyRecord>> {
+    /// The record of the group that includes a machine, a service or a replica.
+    pub fn site_group_of(&self, tenant: &Name, name: &Name) -> Option<&Arc<PolicyRecord>> {
+        let machine = self.workload_name(tenant, name);
         let mut groups = self.policies_in(PolicyKind::SiteGroup, Some(tenant)).into_iter();
         groups.find(|record| record.site_group().is_some_and(|group| group.machines.contains(machine)))
     }
@@ -71,12 +73,6 @@ impl State {
     pub fn is_standby(&self, machine: &MachineRecord) -> bool {
         let group = self.site_group_of(&machine.tenant, &machine.name).and_then(|record| record.site_group());
         group.is_some_and(|group| group.ownership.phase != Phase::Primary)
-    }
-
-    /// The group's machines that exist and are not being deleted.
-    pub fn site_machines(&self, tenant: &Name, group: &SiteGroup) -> Vec<&MachineRecord> {
-        let machines = group.machines.iter().filter_map(|name| self.machine_by_name(tenant, name));
-        machines.filter(|machine| machine.desired != Desired::Deleted).collect()
     }
 
     pub fn site_volumes(&self, tenant: &Name, group: &SiteGroup) -> Vec<&VolumeRecord> {
@@ -139,13 +135,7 @@ impl State {
                 self.check_site_capacity(tenant, &group)?;
             }
             (SiteAction::Release { attempt }, Phase::Stopping) if *attempt == own.attempt => {
-                self.check_site_waivers(tenant, &group)?;
-                // After a failover, the volumes are no longer the ones that were sent.
-                if self.site_group_node(tenant, &group).is_err()
-                    || self.volume_epochs(tenant, &group) != group.stopped_epochs
-                {
-                    return Err(wrong_phase(key));
-                }
+                self.check_release((tenant, key), &group)?;
                 group.ownership = Ownership { generation: own.generation + 1, ..own.with_phase(Phase::Released) };
             }
             (SiteAction::Observe { id, peer, is_fresh }, _) if *id == group.id => {
@@ -166,7 +156,7 @@ impl State {
                 group.has_diverged = false;
             }
             (SiteAction::Remove { id }, Phase::Primary | Phase::Standby | Phase::Deleting) if *id == group.id => {
-                let is_empty = group.volumes.is_empty() && self.site_machines(tenant, &group).is_empty();
+                let is_empty = group.volumes.is_empty() && self.site_workloads(tenant, &group).is_empty();
                 if own.phase == Phase::Primary || is_empty {
                     self.dissolve_site_group(tenant, key, &group);
                     return Ok(());
@@ -185,13 +175,16 @@ impl State {
         group.ownership.after_observing(peer, Some(self.settings.cluster_id) > cluster, is_fresh)
     }
 
-    fn volume_epochs(&self, tenant: &Name, group: &SiteGroup) -> Vec<u64> {
-        self.site_volumes(tenant, group).iter().map(|volume| volume.primary.map_or(0, |it| it.epoch)).collect()
+    fn check_release(&self, (tenant, key): (&Name, &PolicyKey), group: &SiteGroup) -> Result<(), Refusal> {
+        self.check_site_waivers(tenant, group)?;
+        // After a failover, the volumes are no longer the ones that were sent.
+        let is_unchanged =
+            self.site_group_node(tenant, group).is_ok() && self.volume_epochs(tenant, group) == group.stopped_epochs;
+        if is_unchanged { Ok(()) } else { Err(wrong_phase(key)) }
     }
 
-    fn running_names(&self, tenant: &Name, group: &SiteGroup) -> Vec<Name> {
-        let machines = self.site_machines(tenant, group).into_iter();
-        machines.filter(|machine| machine.desired == Desired::Running).map(|machine| machine.name.clone()).collect()
+    fn volume_epochs(&self, tenant: &Name, group: &SiteGroup) -> Vec<u64> {
+        self.site_volumes(tenant, group).iter().map(|volume| volume.primary.map_or(0, |it| it.epoch)).collect()
     }
 
     fn group_to_begin(
@@ -208,23 +201,7 @@ impl State {
                 _ => Err(wrong_phase(key)),
             };
         }
-        let machine = self.machine_by_name(tenant, name).filter(|machine| machine.desired != Desired::Deleted);
-        let machine = machine.ok_or_else(|| Refusal::new(codes::NOT_FOUND, reason!(MachineNotFound, name)))?;
-        let (mut machines, mut volumes) = (Vec::new(), BTreeSet::new());
-        for member in self.group_members(machine) {
-            self.check_transferable(member)?;
-            if let Some(other) = self.site_group_of(tenant, &member.name).and_then(|record| record.site_group()) {
-                return Err(guards::linked_error(&member.name, other));
-            }
-            for (_, volume) in self.mounts_of(member) {
-                self.check_not_external(volume)?;
-                if volume.snapshot_of.is_some() || volume.options.site.is_some() {
-                    return Err(conflict(reason!(SiteVolumeShared, volume.name)));
-                }
-                volumes.insert(volume.name.clone());
-            }
-            machines.push(member.name.clone());
-        }
+        let (machines, volumes) = self.connected_workloads(tenant, name)?;
         if volumes.len() > SITE_GROUP_VOLUMES_MAX {
             return Err(Refusal::new(
                 codes::LIMIT,
@@ -232,20 +209,9 @@ impl State {
             ));
         }
         let ownership = Ownership { generation: 1, phase: Phase::Primary, attempt: 0 };
-        let group = new_group(id, site, ownership, machines, volumes.into_iter().collect());
+        let group = new_group(id, site, ownership, machines, volumes);
         self.site_group_node(tenant, &group)?;
         Ok(group)
-    }
-
-    fn check_transferable(&self, machine: &MachineRecord) -> Result<(), Refusal> {
-        if let Some(service) = self.service_of(machine.id) {
-            let message = reason!(SiteServiceMachine, machine.name, service.name);
-            return Err(conflict(message).hint(reason!(DeployToSites, service.name)));
-        }
-        match machine.spec.pinned {
-            Some(node) => Err(Refusal::new(codes::PINNED, reason!(MachinePinned, machine.name, self.name_of(node)))),
-            None => Ok(()),
-        }
     }
 
     /// Fails until the group's node has returned its lease waivers, which it does after stopping the machines. With a
@@ -257,21 +223,23 @@ impl State {
 
     fn begin_transfer(&self, tenant: &Name, group: &mut SiteGroup) -> Result<(), Refusal> {
         self.site_group_node(tenant, group)?;
-        self.site_machines(tenant, group).into_iter().try_for_each(|machine| self.check_transferable(machine))?;
+        group.machines.iter().try_for_each(|name| self.check_transferable(tenant, name))?;
+        let members = self.site_machines(tenant, group);
         for volume in self.site_volumes(tenant, group) {
-            if let Some(user) = self.users_of(volume).iter().find(|user| !group.machines.contains(&user.name)) {
+            if let Some(user) = self.users_of(volume).iter().find(|user| members.iter().all(|it| it.id != user.id)) {
                 return Err(conflict(reason!(VolumeAlsoUsed, user.name, volume.name)).hint(self.delete_hint(user)));
             }
         }
-        (group.running, group.stopped_epochs) = (self.running_names(tenant, group), self.volume_epochs(tenant, group));
+        (group.running, group.stopped_epochs) =
+            (self.running_workloads(tenant, group), self.volume_epochs(tenant, group));
         let attempt = group.ownership.attempt.saturating_add(1);
         group.ownership = Ownership { attempt, ..group.ownership.with_phase(Phase::Stopping) };
         Ok(())
     }
 
     fn check_site_machines(&self, tenant: &Name, group: &SiteGroup) -> Result<(), Refusal> {
-        let machines = self.site_machines(tenant, group);
-        match group.machines.iter().find(|name| machines.iter().all(|machine| machine.name != **name)) {
+        let present = self.site_workloads(tenant, group);
+        match group.machines.iter().find(|name| !present.contains(name)) {
             Some(name) => Err(conflict(reason!(StandbyIncomplete, name)).hint(reason!(ListStandbys))),
             None => Ok(()),
         }
@@ -280,22 +248,23 @@ impl State {
     /// Checks that a standby's machines exist, and could start now.
     pub fn check_site_capacity(&self, tenant: &Name, group: &SiteGroup) -> Result<(), Refusal> {
         self.check_site_machines(tenant, group)?;
-        let machines = self.site_machines(tenant, group);
-        let Some(machine) = machines.iter().find(|machine| group.running.contains(&machine.name)) else {
-            return Ok(());
-        };
+        let Some(first) = group.running.first() else { return Ok(()) };
+        let mut started = self.clone();
+        self.site_group_of(tenant, first).into_iter().for_each(|record| drop(started.policies.remove(&record.key)));
+        started.switch_workloads(
+            tenant,
+            &SiteGroup { ownership: group.ownership.with_phase(Phase::Primary), ..group.clone() },
+        );
+        group.running.iter().try_for_each(|name| started.add_missing_replicas(tenant, name))?;
+        let machines = started.site_machines(tenant, group);
+        let Some(machine) = machines.iter().find(|machine| machine.desired == Desired::Running) else { return Ok(()) };
         let candidates: Vec<NodeId> = match self.site_group_node(tenant, group)? {
             // A stopped machine keeps its reservation.
             Some(_) if machines.iter().all(|machine| machine.placement.is_some()) => return Ok(()),
             Some(node) => vec![node],
             None => self.nodes.keys().copied().collect(),
         };
-        let mut started = self.clone();
-        for name in &group.running {
-            let id = self.machine_by_name(tenant, name).map(|machine| machine.id);
-            id.into_iter().for_each(|id| started.change_machine(id, |machine| machine.desired = Desired::Running));
-        }
-        let machine = started.machine_of(machine.id)?;
+
         started.first_fit(&started.scheduling_group(machine), &candidates, None).map(drop)
     }
 
@@ -359,6 +328,7 @@ impl State {
         }
         for name in offer.machines.iter().filter(|name| existing.is_none_or(|group| !group.machines.contains(name))) {
             check_name("name", name)?;
+            self.check_no_service(tenant, name)?;
             if self.machine_by_name(tenant, name).is_some() || self.site_group_of(tenant, name).is_some() {
                 return Err(Refusal::new(codes::EXISTS, reason!(MachineExists, tenant, name)));
             }
@@ -448,21 +418,12 @@ impl State {
         let Some(record) = self.policies.get(key).cloned().filter(|it| it.site_group() != Some(&group)) else { return };
         let (before, phase) = (record.site_group().map(|it| it.ownership.phase), group.ownership.phase);
         if before == Some(Phase::Primary) && phase != Phase::Primary {
-            group.running = self.running_names(tenant, &group);
+            group.running = self.running_workloads(tenant, &group);
         }
         group.is_forced &= phase.is_owner();
         if before != Some(phase) {
             group.changed_ms = self.now_ms();
-            let machines = self.site_machines(tenant, &group).into_iter();
-            for (id, name) in machines.map(|it| (it.id, it.name.clone())).collect::<Vec<_>>() {
-                let runs = phase == Phase::Primary && group.running.contains(&name);
-                // Fails only for a machine that is being deleted.
-                let _ = self.set_desired(id, if runs { Desired::Running } else { Desired::Stopped }, None, None);
-                match guards::status(&group) {
-                    Some(status) => self.set_wait_reason(id, &status),
-                    None => self.change_machine(id, |machine| machine.wait_reason = None),
-                }
-            }
+            self.switch_workloads(tenant, &group);
         }
         self.mark_site_volumes(tenant, &group);
         let (policy, revision) = (Policy::SiteGroup(Box::new(group)), self.revision());

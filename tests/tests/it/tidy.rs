@@ -71,9 +71,9 @@ fn functions_stay_within_the_line_limit() {
     let mut errors = Vec::new();
     for (path, text) in sources() {
         for (line, name, length) in function_lengths(&text) {
-            // `execute` is exempt: it is a single `match` over all commands, so that the compiler reports an unhandled
+            // `dispatch` is exempt: it is a single `match` over all commands, so that the compiler reports an unhandled
             // one.
-            let is_exempt = path.ends_with("raft-store/src/state/mod.rs") && name.starts_with("fn execute(");
+            let is_exempt = path.ends_with("raft-store/src/state/mod.rs") && name.starts_with("fn dispatch(");
             if length > FUNCTION_LINES_MAX && !is_exempt {
                 errors.push(format!("{}:{line}: {length} lines, at most {FUNCTION_LINES_MAX}: {name}", path.display()));
             }

@@ -23,11 +23,11 @@ const COPY_TIMEOUT_MS: u64 = 24 * 3_600_000;
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub enum StandbyCommand {
-    /// Keep a copy of a machine and its volumes at the site given by --site
+    /// Keep a copy of a machine or service and its volumes at the site given by --site
     ///
-    /// Machines that share volumes are copied together. Repeat the command to change the interval.
+    /// Workloads that share volumes are copied together. Repeat the command to change the interval.
     Create {
-        /// Name of the machine
+        /// Name of the machine or service
         name: String,
         /// Interval between syncs [default: 10s]
         #[arg(long, value_name = "DURATION", value_parser = units::parse_duration)]
@@ -38,14 +38,14 @@ pub enum StandbyCommand {
     List,
     /// Show a standby's machines, volumes and state
     Inspect {
-        /// Name of one of the machines
+        /// Name of the machine or service
         name: String,
     },
     /// Make a standby the primary
     ///
     /// Stops the machines, sends their last changes and starts them at the other site. Works from either site.
     Promote {
-        /// Name of one of the machines
+        /// Name of the machine or service
         name: String,
         /// Start from the last sync because the primary's site is lost; later writes are lost
         #[arg(short, long)]
@@ -54,7 +54,7 @@ pub enum StandbyCommand {
     /// Delete a standby's machines and volumes; the primary is unaffected
     #[command(visible_alias = "rm")]
     Delete {
-        /// Name of one of the machines
+        /// Name of the machine or service
         name: String,
         /// Change only this site if the other does not respond
         #[arg(short, long)]

@@ -16,7 +16,7 @@ use smartnode_cluster::{IdempotentRequest, Progress, wait_for_topics};
 
 use super::deployments::check_target;
 use crate::access::is_local_name;
-use crate::groups::record::{Group, group_key};
+use crate::groups::record::{Group, START_POLL_INTERVAL, START_TIMEOUT, group_key, is_running};
 use crate::handle::Sites;
 use crate::pipe::{self, Pipe, within};
 use crate::protocol::{Event, GroupRequest};
@@ -157,7 +157,7 @@ impl Sites {
             ));
         }
         if has_layers && group.record.ownership.generation == 1 && task != Task::Force {
-            progress.add_note("files outside volumes stay at this site".to_owned());
+            progress.add_note("files outside volumes were not copied".to_owned());
         }
         Ok(())
     }
@@ -180,14 +180,16 @@ impl Sites {
         }
         progress.set_phase("starting", 900);
         for machine in &now.record.running {
-            self.call_api(
-                &write.caller,
-                group.tenant(),
-                Method::GET,
-                &format!("machines/{machine}?wait=running&timeout_ms=25000"),
-                &Value::Null,
-            )
-            .await?;
+            let path = self.read(|state| now.running_path(state, machine));
+            let started = async {
+                while !is_running(
+                    &self.call_api(&write.caller, group.tenant(), Method::GET, &path, &Value::Null).await?,
+                ) {
+                    tokio::time::sleep(START_POLL_INTERVAL).await;
+                }
+                Ok(())
+            };
+            within(START_TIMEOUT, "the machines", started).await?;
         }
         Ok(())
     }
@@ -200,11 +202,15 @@ impl Sites {
         site: &str,
         interval_ms: Option<u64>,
     ) -> Result<(Option<Group>, bool)> {
+        let name = &self.read(|state| state.workload_name(tenant, name).clone());
         let existing = self.find_group(tenant, name).ok();
         let site = self.read(|state| {
             let (site, link) = (check_target(state, &write.caller, tenant, site)?, state.require_site(site)?);
-            let machine = state.machine_by_name(tenant, name).ok_or_else(|| Failure::not_found("machine", name))?;
-            if !machine.spec.options.volumes.is_empty() && !link.peer_grant.allows_volumes {
+            let template = state.service(tenant, name).map(|service| &service.spec.machine);
+            let spec = template.or(state.machine_by_name(tenant, name).map(|machine| &machine.spec));
+            if !spec.ok_or_else(|| Failure::not_found("machine", name))?.options.volumes.is_empty()
+                && !link.peer_grant.allows_volumes
+            {
                 return Err(Failure::denied(format!("site {site} does not accept volumes from this site")).hint(
                     format!("an operator of {site} can run: smartnode site update {} --allow volumes", link.own_name),
                 ));

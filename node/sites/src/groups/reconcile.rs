@@ -7,7 +7,7 @@ use std::time::Duration;
 use fabric::ids::Digest;
 use fabric::model::Desired;
 use fabric::{codes, human};
-use raft_store::command::{Command, Phase, PolicyKey, SiteAction, SiteGroup, VolumeCommand};
+use raft_store::command::{Command, Phase, PolicyKey, ServiceCommand, SiteAction, SiteGroup, VolumeCommand};
 use raft_store::state::{State, Topic};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
@@ -15,9 +15,9 @@ use smartnode_cluster::wait_for_topics;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::jobs::Job;
 use super::record::{Group, group_key};
 use crate::handle::Sites;
+use crate::jobs::Job;
 use crate::pipe::{self, Pipe, within};
 use crate::protocol::{Event, GroupRef, NodeRequest};
 
@@ -154,7 +154,15 @@ impl Sites {
     /// Deletes the machines, then the volumes once the machines are gone, then the group.
     async fn delete_standby_resources(&self, group: &Group) -> Result<()> {
         let local = self.read(|state| group.local(state));
-        for machine in local.machines {
+        for name in
+            group.record.machines.iter().filter(|name| self.read(|state| state.service(group.tenant(), name).is_some()))
+        {
+            let command = Box::new(ServiceCommand::Delete { expected_revision: None });
+            self.cluster
+                .submit(Command::Service { tenant: group.tenant().clone(), name: name.clone(), command })
+                .await?;
+        }
+        for machine in self.read(|state| group.local(state)).machines {
             self.cluster
                 .submit(Command::SetDesired {
                     machine,

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use fabric::ids::{Digest, NodeId};
-use fabric::model::{Desired, Name};
+use fabric::model::Name;
 use raft_store::command::{Phase, PolicyKey, PolicyKind, SiteGroup};
 use raft_store::state::State;
+use serde_json::Value;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_cluster::StoreEntry;
@@ -13,6 +14,9 @@ use smartnode_cluster::StoreEntry;
 use crate::handle::Sites;
 use crate::protocol::{GroupRef, GroupRequest, LocalGroup, Offer, Request, VolumeOffer};
 
+/// How long a client waits for the machines to start at the new primary.
+pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long the time of the last sync is remembered.
 const SYNC_RECORD_TTL: Duration = Duration::from_secs(90 * 24 * 3_600);
 
@@ -72,7 +76,7 @@ impl Group {
 
     pub(crate) fn offer(&self, state: &State) -> Offer {
         let machines = state.site_machines(self.tenant(), &self.record);
-        let running = machines.iter().filter(|it| it.desired == Desired::Running).map(|it| it.name.clone());
+        let running = state.running_workloads(self.tenant(), &self.record);
         let volumes = state.site_volumes(self.tenant(), &self.record).into_iter().map(|volume| VolumeOffer {
             name: volume.name.clone(),
             size_bytes: volume.size_bytes,
@@ -81,8 +85,8 @@ impl Group {
         });
         Offer {
             generation: self.record.ownership.generation,
-            machines: machines.iter().map(|it| it.name.clone()).collect(),
-            running: if self.phase() == Phase::Primary { running.collect() } else { self.record.running.clone() },
+            machines: state.site_workloads(self.tenant(), &self.record),
+            running: if self.phase() == Phase::Primary { running } else { self.record.running.clone() },
             volumes: volumes.collect(),
             interval_ms: self.record.interval_ms,
             cpu_millis: machines.iter().fold(0, |sum, it| sum.saturating_add(it.spec.resources.cpu_millis)),
@@ -99,12 +103,29 @@ impl Group {
             spec.options.history = Default::default();
             text.push_str(&format!("{spec:?}{}", machine.image));
         }
+        for service in self.record.machines.iter().filter_map(|name| state.service(self.tenant(), name)) {
+            text.push_str(&format!("{:?}{}", service.spec, service.image));
+        }
         Digest::of(text.as_bytes())
+    }
+
+    /// The API path that shows whether one of the group's machines or services runs. For a machine, it waits.
+    pub(crate) fn running_path(&self, state: &State, name: &Name) -> String {
+        match state.service(self.tenant(), name) {
+            Some(_) => format!("services/{name}?consistency=linearizable"),
+            None => format!("machines/{name}?wait=running&timeout_ms=20000&consistency=linearizable"),
+        }
     }
 
     fn sync_key(&self) -> String {
         format!("sites/{}/{}", self.tenant(), self.reference.id)
     }
+}
+
+/// Reads the response to [`Group::running_path`].
+pub(crate) fn is_running(response: &Value) -> bool {
+    let Some(replicas) = response["machines"].as_array() else { return true };
+    response["wanted"] == 0 || replicas.iter().any(|replica| replica["state"] == "running")
 }
 
 impl Sites {

@@ -8,12 +8,12 @@ use raft_store::command::{Ownership, SiteAction};
 use serde_json::{Value, json};
 use smartnode_api_types::backend::{Method, Result};
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::Machine;
+use smartnode_api_types::types::{Machine, Service};
 use tokio::time::Instant;
 
-use super::jobs::Job;
 use super::record::Group;
 use crate::handle::Sites;
+use crate::jobs::Job;
 use crate::pipe::{self, Pipe};
 use crate::protocol::{GroupRequest, NodeRequest, SendCommand, SendResult};
 use crate::remote::{Remote, found};
@@ -57,6 +57,18 @@ pub(super) fn too_slow(group: &Group) -> Failure {
         .hint("raise the link's bandwidth limit: smartnode site list")
 }
 
+impl Remote<'_> {
+    /// The other site keeps the service stopped, since its name is in the standby's group.
+    async fn send_standby_service(&self, name: &Name) -> Result<()> {
+        let path = format!("services/{name}");
+        let Service { mut spec, image_digest, .. } = self.read_local(&path).await?;
+        let image = image_digest.parse().map_err(|_| Failure::internal("invalid image digest"))?;
+        self.prepare_spec(&mut spec.machine, image).await?;
+        self.put(("services", name), self.find(&path).await?.as_ref(), json!({ "name": name, "spec": spec }), image)
+            .await
+    }
+}
+
 impl Sites {
     /// Sends this site's state of a group, and reacts to the other's, which it returns.
     pub(super) async fn exchange(&self, group: &Group, age: Option<Duration>) -> Result<Ownership> {
@@ -80,9 +92,14 @@ impl Sites {
         let removed: Vec<Name> =
             self.call(group.site(), &group.request(GroupRequest::Offer { offer, may_create })).await?;
         for name in removed {
+            found(remote.call(Method::DELETE, &format!("services/{name}"), Value::Null).await)?;
             found(remote.call(Method::DELETE, &format!("machines/{name}"), Value::Null).await)?;
         }
         for name in &machines {
+            if self.read(|state| state.service(group.tenant(), name).is_some()) {
+                remote.send_standby_service(name).await?;
+                continue;
+            }
             let path = format!("machines/{name}");
             let Machine { mut spec, image_digest, .. } = remote.read_local(&path).await?;
             let image = image_digest.parse().map_err(|_| Failure::internal("invalid image digest"))?;

@@ -15,18 +15,17 @@ use smartnode_api_types::failure::{Class, Failure};
 use smartnode_cluster::wait_for_topics;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::jobs::Job;
-use super::record::Group;
+use super::record::{Group, START_POLL_INTERVAL, START_TIMEOUT, is_running};
 use super::sync::Sender;
 use crate::handle::Sites;
+use crate::jobs::Job;
 use crate::pipe::within;
 use crate::protocol::{Event, GroupRequest, SendCommand, SendResult};
 use crate::remote::{Remote, is_transient};
 
 /// Copying continues while a pass takes longer than this and still gets shorter.
 const FINAL_PASS_GOAL: Duration = Duration::from_millis(300);
-/// How long a client waits for the machines to start at the other site.
-const START_TIMEOUT: Duration = Duration::from_secs(120);
+
 /// How long the stopped machines wait for their node to return its lease waivers.
 const WAIVER_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -115,12 +114,14 @@ impl Sites {
             }
             let remote = Remote { sites: self, site, tenant: released.tenant() };
             for machine in &released.record.running {
-                let path = format!("machines/{machine}?wait=running&timeout_ms=20000&consistency=linearizable");
-                while let Err(failure) = remote.call(Method::GET, &path, Value::Null).await {
-                    if !is_transient(&failure) {
-                        return Err(failure);
+                let path = self.read(|state| released.running_path(state, machine));
+                loop {
+                    match remote.call(Method::GET, &path, Value::Null).await {
+                        Ok(response) if is_running(&response) => break,
+                        Ok(_) => sleep(START_POLL_INTERVAL).await,
+                        Err(failure) if is_transient(&failure) => sleep(RETRY_DELAY).await,
+                        Err(failure) => return Err(failure),
                     }
-                    sleep(RETRY_DELAY).await;
                 }
             }
             Ok(Instant::now())

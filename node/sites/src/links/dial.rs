@@ -15,8 +15,8 @@ use tokio::time::{Instant, sleep};
 
 use super::handshake::{LINK_REVOKED, LINK_VERSION};
 use super::secrets::{LinkSecrets, terms};
-use super::table::OpenConnection;
 use crate::handle::Sites;
+use crate::link_table::OpenConnection;
 use crate::protocol::{Description, Lane, Request};
 
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);

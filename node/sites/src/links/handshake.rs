@@ -16,9 +16,9 @@ use smartnode_cluster::{Starting, require_started};
 use tokio::time::timeout;
 
 use super::secrets::{End, LinkSecrets, is_valid_proof, proof, terms};
-use super::table::OpenConnection;
 use crate::access::{grant_view, parse_grant};
 use crate::handle::Sites;
+use crate::link_table::OpenConnection;
 use crate::pipe::{self, Pipe, within};
 use crate::protocol::{Description, Hello, Lane, Redeem, VERSIONS, Welcome};
 

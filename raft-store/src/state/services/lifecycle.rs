@@ -4,12 +4,13 @@
 //! change, but takes effect only when the service starts again.
 
 use fabric::ids::MachineId;
-use fabric::model::{Desired, Name, Rollout, RolloutState, SecretRef, ServiceChange, ServiceRecord};
+use fabric::model::{Desired, Name, Rollout, RolloutState, SecretRef, ServiceChange, ServiceMember, ServiceRecord};
 use fabric::reason;
 use fabric::rpc::Refusal;
 
 use crate::codes;
 use crate::state::State;
+use crate::state::machines::QuotaCheck;
 
 pub(super) fn check_not_stopped(service: &ServiceRecord) -> Result<(), Refusal> {
     if !service.options.stopped {
@@ -99,6 +100,28 @@ impl State {
                 let _ = self.set_desired(*id, Desired::Deleted, None, None);
             }
         }
+    }
+
+    /// Starts or stops a service, if there is one with this name, for a change of its group's site.
+    pub(in crate::state) fn switch_service(&mut self, tenant: &Name, name: &Name, runs: bool) {
+        if self.service(tenant, name).is_some() {
+            let change = if runs { ServiceChange::Start } else { ServiceChange::Stop { force: false } };
+            // Fails only for a job, which no group has.
+            let _ = self.change_service(tenant, name, &change, None);
+            self.switch_members(tenant, name, &change);
+        }
+    }
+
+    /// Creates the replicas that a service lacks. Only for trying out, on a copy of the state, whether they would fit.
+    pub(in crate::state) fn add_missing_replicas(&mut self, tenant: &Name, name: &Name) -> Result<(), Refusal> {
+        let Some(service) = self.service(tenant, name) else { return Ok(()) };
+        let (taken, template) = (self.taken_replica_numbers(service), service.template);
+        let missing = (service.replicas() as usize).saturating_sub(service.members.len());
+        for number in (1..).filter(|number| !taken.contains(number)).take(missing) {
+            let member = ServiceMember { number, template, node: None, run_number: 0, drain_start_ms: None };
+            self.add_member(&(tenant.clone(), name.clone()), member, QuotaCheck::Enforce)?;
+        }
+        Ok(())
     }
 
     /// Rejects the start of a single machine of a stopped service.

@@ -1,13 +1,13 @@
 //! Rejects machine and volume commands that would bypass a group's ownership.
 
 use fabric::ids::MachineId;
-use fabric::model::{Desired, MachineSpec, Name, VolumeRecord};
+use fabric::model::{Desired, MachineSpec, Name, ServiceChange, VolumeRecord};
 use fabric::reason;
 use fabric::reason::Reason;
 use fabric::rpc::Refusal;
 
 use crate::codes;
-use crate::command::{Command, Phase, PolicyKind, SiteGroup, VolumeCommand};
+use crate::command::{Command, Phase, PolicyKind, ServiceCommand, SiteGroup, VolumeCommand};
 use crate::state::{Invariant, State, Violation};
 
 /// Why a group's machines are stopped.
@@ -50,7 +50,11 @@ impl State {
     ) -> Result<Option<Reason>, Refusal> {
         let mut own_status = None;
         for group in self.policies_in(PolicyKind::SiteGroup, Some(tenant)).iter().filter_map(|it| it.site_group()) {
-            let (phase, is_member) = (group.ownership.phase, group.machines.contains(name));
+            let service = spec.service().and_then(|it| it.parse().ok()).filter(|it| self.service(tenant, it).is_some());
+            let (phase, is_member) = (group.ownership.phase, group.machines.contains(service.as_ref().unwrap_or(name)));
+            if !is_member && group.machines.contains(name) {
+                return Err(linked_error(name, group));
+            }
             for mount in spec.options.mounts() {
                 let Some(volume) = mount.volume() else { continue };
                 match (is_member, group.volumes.contains(&volume)) {
@@ -65,16 +69,35 @@ impl State {
                 continue;
             }
             let is_allowed = phase == Phase::Primary || (phase == Phase::Standby && desired == Desired::Stopped);
-            let is_replica = spec
-                .service()
-                .and_then(|it| it.parse().ok())
-                .is_some_and(|it| self.services.contains_key(&(tenant.clone(), it)));
-            if !is_allowed || is_replica || spec.pinned.is_some() {
+            if !is_allowed || spec.pinned.is_some() {
                 return Err(linked_error(name, group));
             }
             own_status = status(group);
         }
         Ok(own_status)
+    }
+
+    /// Checks a command for a service. Returns whether the service is a standby, and so must be stopped.
+    pub(in crate::state) fn check_site_service(
+        &self,
+        tenant: &Name,
+        name: &Name,
+        command: &ServiceCommand,
+    ) -> Result<bool, Refusal> {
+        let group = self.site_group_of(tenant, name).and_then(|record| record.site_group());
+        let Some(group) = group.filter(|group| group.machines.contains(name)) else { return Ok(false) };
+        let phase = group.ownership.phase;
+        let is_allowed = match command {
+            ServiceCommand::Create(request) | ServiceCommand::Change { change: ServiceChange::Spec(request), .. } => {
+                self.check_site_machine((tenant, name), &request.spec.machine, Desired::Stopped)?;
+                // A job cannot be stopped.
+                request.spec.job.is_none()
+            }
+            ServiceCommand::Change { change: ServiceChange::Stop { .. }, .. } | ServiceCommand::Reconcile(_) => true,
+            ServiceCommand::Change { .. } => phase == Phase::Primary,
+            ServiceCommand::Delete { .. } => !phase.is_transferring(),
+        };
+        if is_allowed { Ok(phase != Phase::Primary) } else { Err(linked_error(name, group)) }
     }
 
     fn site_group_of_machine(&self, id: MachineId) -> Option<(&Name, &SiteGroup)> {
@@ -123,7 +146,7 @@ impl State {
             let Some(mut group) = record.site_group().cloned() else { continue };
             let had_volumes = !group.volumes.is_empty();
             group.volumes.retain(|name| self.volume_by_name(tenant, name).is_some());
-            let machines: Vec<Name> = self.site_machines(tenant, &group).iter().map(|it| it.name.clone()).collect();
+            let machines = self.site_workloads(tenant, &group);
             let is_owner = group.ownership.phase.is_owner();
             if machines.is_empty() && (is_owner || (had_volumes && group.volumes.is_empty())) {
                 self.dissolve_site_group(tenant, &record.key, &group);
@@ -143,6 +166,9 @@ impl State {
                 self.policies_of(PolicyKind::SiteGroup).next()?;
                 Some(self.machines.get(machine)?.tenant.clone())
             }
+            Command::Service { tenant, command, .. } if matches!(**command, ServiceCommand::Delete { .. }) => {
+                Some(tenant.clone())
+            }
             Command::Volume(command) => match &**command {
                 VolumeCommand::Delete { tenant, .. } => Some(tenant.clone()),
                 _ => None,
@@ -155,7 +181,7 @@ impl State {
     pub(in crate::state) fn check_site_groups(&self) -> Result<(), Violation> {
         for record in self.policies_of(PolicyKind::SiteGroup) {
             let (Some(tenant), Some(group)) = (&record.key.tenant, record.site_group()) else { continue };
-            if group.ownership.phase != Phase::Primary && !self.running_names(tenant, group).is_empty() {
+            if group.ownership.phase != Phase::Primary && !self.running_workloads(tenant, group).is_empty() {
                 let message = format!("group {} should run in phase {:?}", record.key.name, group.ownership.phase);
                 return Err(Invariant::Policies.violated(message));
             }

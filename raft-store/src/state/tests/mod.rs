@@ -43,6 +43,7 @@ mod service_lifecycle;
 mod services;
 mod settings;
 mod sinks;
+mod sites;
 mod surge;
 mod tenant_policy;
 mod tenants;

@@ -24,7 +24,7 @@ pub(crate) struct OpenConnection {
     pub connection: SiteConnection,
     pub lane: Lane,
     pub session: u64,
-    /// The link's [terms](super::secrets::terms) when the peer was authenticated.
+    /// The link's [terms](crate::links::secrets::terms) when the peer was authenticated.
     pub terms: Digest,
 }
 
