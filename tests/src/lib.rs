@@ -29,6 +29,7 @@ pub mod report;
 pub mod routers;
 pub mod runtimes;
 pub mod shared;
+pub mod sites;
 pub mod slow_link;
 pub mod tenants;
 pub mod tokenizer;

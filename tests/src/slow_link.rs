@@ -5,6 +5,7 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::io::IoSlice;
+use std::ops::Range;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,6 +20,8 @@ use crate::{Cluster, CommandOutput};
 
 /// Frames are forwarded in batches, which costs far less CPU than a wake-up for each.
 const TICK: Duration = Duration::from_micros(500);
+const ETHERNET_HEADER_BYTES: usize = 14;
+const ETHERTYPE_IPV4: [u8; 2] = [8, 0];
 
 /// The properties of a link. Rate, queue and loss apply to each direction.
 #[derive(Debug, Clone, Copy)]
@@ -83,7 +86,9 @@ impl Direction {
 #[derive(Default)]
 struct Shared {
     is_stopped: AtomicBool,
+    is_cut: AtomicBool,
     queue_max_us: AtomicU64,
+    ipv4_bytes: AtomicU64,
 }
 
 /// A running link. Dropping it disconnects the host.
@@ -95,8 +100,13 @@ pub struct SlowLink {
 impl SlowLink {
     /// Inserts a link between host `at` and the switch.
     pub fn insert(cluster: &Cluster, at: usize, conditions: Conditions) -> Self {
+        SlowLink::insert_before(cluster, at..at + 1, conditions)
+    }
+
+    /// Inserts one link between several hosts and the switch. Traffic among these hosts does not cross it.
+    pub fn insert_before(cluster: &Cluster, hosts: Range<usize>, conditions: Conditions) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-        let [veth, bridge, near, far] = ["v", "slow", "near", "far"].map(|prefix| format!("{prefix}{}", at + 1));
+        let [bridge, near, far] = ["slow", "near", "far"].map(|prefix| format!("{prefix}{}", hosts.start + 1));
         let taps = cluster.in_network(None, || {
             let _runtime = runtime.enter();
             [&near, &far].map(|name| Tap::open_plain(name).expect("a TAP device"))
@@ -109,17 +119,27 @@ impl SlowLink {
             runtime.block_on(tokio::task::unconstrained(forwarding));
         });
         let link = SlowLink { shared, thread: Some(thread) };
-        for change in [
+        let changes = [
             format!("add {bridge} up type bridge"),
             format!("set {near} master {bridge} txqueuelen 10000 up"),
             format!("set {far} master br0 txqueuelen 10000 up"),
-            format!("set {veth} master {bridge}"),
-        ] {
+        ];
+        for change in changes.into_iter().chain(hosts.map(|at| format!("set v{} master {bridge}", at + 1))) {
             let mut ip = Command::new("ip");
             ip.args(["-n", &cluster.lab.switch_namespace(), "link"]).args(change.split(' '));
             CommandOutput::from_output(&ip.output().expect("ip runs")).ok();
         }
         link
+    }
+
+    /// Drops all frames while `is_cut` is set.
+    pub fn set_cut(&self, is_cut: bool) {
+        self.shared.is_cut.store(is_cut, Ordering::Relaxed);
+    }
+
+    /// The size of all IPv4 packets that have entered the link in either direction, including lost ones.
+    pub fn ipv4_bytes(&self) -> u64 {
+        self.shared.ipv4_bytes.load(Ordering::Relaxed)
     }
 
     /// The longest time that a frame has waited in either queue since the last call.
@@ -141,6 +161,13 @@ async fn poll_devices(taps: [Tap; 2], conditions: Conditions, shared: Arc<Shared
     while !shared.is_stopped.load(Ordering::Relaxed) {
         for (from, direction) in directions.iter_mut().enumerate() {
             while let Some(Ok(length)) = taps[from].read(&mut buffer).now_or_never() {
+                if shared.is_cut.load(Ordering::Relaxed) {
+                    continue;
+                }
+                let (header, packet) = buffer[VNET_BYTES..length].split_at(ETHERNET_HEADER_BYTES);
+                if header.ends_with(&ETHERTYPE_IPV4) {
+                    shared.ipv4_bytes.fetch_add(packet.len() as u64, Ordering::Relaxed);
+                }
                 let delay = direction.push(Instant::now(), &buffer[..length]);
                 shared.queue_max_us.fetch_max(delay.as_micros() as u64, Ordering::Relaxed);
             }

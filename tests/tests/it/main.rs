@@ -83,6 +83,7 @@ mod services;
 mod sharing;
 mod sink_losses;
 mod sinks;
+mod sites;
 mod slow_links;
 mod ssh;
 mod sso;

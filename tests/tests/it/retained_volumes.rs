@@ -26,7 +26,7 @@ fn primary_node(cluster: &Cluster, volume: &str) -> Option<String> {
 }
 
 /// Waits until a node lists the volume as retained for this reason, and returns the entry's id.
-fn wait_retained(cluster: &Cluster, volume: &str, reason: &str) -> String {
+pub(crate) fn wait_retained(cluster: &Cluster, volume: &str, reason: &str) -> String {
     let find = || {
         let kept = cluster.get(0, "/v1/kept-volumes")?;
         let matches = |kept: &&Value| kept["volume"] == volume && kept["reason"] == reason;

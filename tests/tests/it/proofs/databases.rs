@@ -6,6 +6,7 @@ mod postgres;
 mod redis;
 mod repeated_failover;
 mod separate_wal;
+mod sites;
 
 use std::collections::BTreeMap;
 use std::thread::JoinHandle;
