@@ -33,6 +33,7 @@ mod release_check;
 mod remote_ports;
 mod resource_sharing;
 mod simulator;
+mod sites;
 mod slow_hosts;
 mod slow_links;
 mod tenant_loads;
@@ -112,6 +113,7 @@ const BENCHMARKS: &[(&str, Benchmark)] = &[
     ("wan-lossy", |log| slow_links::overlay::bench(log, "wan-lossy", Conditions::wan(160, 1.0))),
     ("wan-transfers", slow_links::transfers::bench),
     ("wan-queue", slow_links::deep_queue::bench),
+    ("sites", sites::bench),
     ("overlay-echo", overlay::bench_echo),
     ("overlay-stream", nat_and_vpn::bench_lan_stream),
     ("reach", nat_and_vpn::bench_vpn),

@@ -85,7 +85,14 @@ impl ExternalClient {
 
     /// The two responses around the longest gap that ended after `since`.
     pub fn longest_gap(&self, since: Instant) -> Option<(CounterResponse, CounterResponse)> {
-        let responses = self.responses.lock().expect("the lock is not poisoned");
+        ExternalClient::longest_gap_of(std::slice::from_ref(self), since)
+    }
+
+    /// Like [`ExternalClient::longest_gap`], for the responses of several clients together.
+    pub fn longest_gap_of(clients: &[Self], since: Instant) -> Option<(CounterResponse, CounterResponse)> {
+        let recorded = |client: &Self| client.responses.lock().expect("the lock is not poisoned").clone();
+        let mut responses: Vec<_> = clients.iter().flat_map(recorded).collect();
+        responses.sort_by_key(|response| response.received_at);
         let gaps = responses.iter().zip(responses.iter().skip(1)).filter(|(_, after)| after.received_at > since);
         gaps.max_by_key(|(before, after)| after.received_at - before.received_at)
             .map(|(before, after)| (*before, *after))
