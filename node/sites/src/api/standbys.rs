@@ -332,6 +332,11 @@ impl Sites {
         if matches!(group.phase(), Phase::Primary | Phase::Stopping | Phase::Starting) {
             return Err(conflict(format!("this site is already the primary of {name}")));
         }
+        // Retention empties the volumes, so a promotion that overlaps it would be left without data.
+        let retaining = || conflict(format!("this site is still retaining the diverged data of {name}"));
+        if group.record.has_diverged {
+            return Err(retaining());
+        }
         if group.phase() != Phase::Unconfirmed && self.checkpoints(group).await?.contains(&None) {
             let since = self.standby_age(group).await.map(|age| format!(" (last sync {} ago)", human::duration(age)));
             return Err(conflict(format!(
@@ -341,6 +346,10 @@ impl Sites {
         }
         let query = group.request(GroupRequest::Exchange { ownership: group.record.ownership, age_ms: None });
         let peer = within(PEER_QUERY_TIMEOUT, "the other site", self.call::<Ownership>(group.site(), &query)).await;
+        let now = self.group(&group.key)?;
+        if now.record.has_diverged || (group.phase().is_owner() && !now.phase().is_owner()) {
+            return Err(retaining());
+        }
         self.write(
             &Write { idempotency: None, ..write.clone() },
             &group.key,
