@@ -76,6 +76,8 @@ struct RetainedEntry {
 struct AllVolumes {
     disks: BTreeMap<NodeId, BTreeMap<VolumeId, StoredVolume>>,
     retained: BTreeMap<NodeId, BTreeMap<VolumeId, RetainedEntry>>,
+    /// Retained volumes that were removed.
+    evicted: Vec<RetainedEntry>,
     content_checker: VolumeContents,
     observer: database::VolumeTracker,
     /// Nonces of the checkpoints taken for snapshots and restores. Such a checkpoint carries the source volume's epoch,
@@ -399,8 +401,10 @@ impl Volumes for FakeVolumes {
     }
 
     async fn remove_retained(&self, retained: VolumeId) -> Result<(), VolumeError> {
-        let removed = self.store.lock().retained.entry(self.me).or_default().remove(&retained);
-        removed.map(drop).ok_or(VolumeError::NotRetained)
+        let mut all = self.store.lock();
+        let removed = all.retained.entry(self.me).or_default().remove(&retained).ok_or(VolumeError::NotRetained)?;
+        all.evicted.push(removed);
+        Ok(())
     }
 
     async fn remove(&self, volume: VolumeId) -> Result<(), VolumeError> {

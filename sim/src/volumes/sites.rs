@@ -43,6 +43,11 @@ impl VolumeStore {
         }
     }
 
+    /// Whether a node retained the volume at this write, and then removed it.
+    pub fn was_evicted(&self, volume: VolumeId, sequence: u64) -> bool {
+        self.lock().evicted.iter().any(|it| it.volume == volume && last_write_of(&it.stored).sequence == sequence)
+    }
+
     /// Whether any node has the volume at this write, in use or retained.
     pub fn has_write(&self, volume: VolumeId, sequence: u64) -> bool {
         let contents = self.lock().other_contents(volume, NodeId([0; 32]));

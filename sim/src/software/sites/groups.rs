@@ -110,7 +110,13 @@ impl GroupHistory {
         if own.phase.is_owner() {
             side.generation = own.generation;
         }
-        let before = before.filter(|before| before.id == after.id)?;
+        let Some(before) = before.filter(|before| before.id == after.id) else {
+            // A group that was dissolved and created again has a new id, and starts at the first generation.
+            if own.phase.is_owner() {
+                self.generations = Generations::default();
+            }
+            return None;
+        };
         if before.has_diverged && !after.has_diverged && own.phase == Phase::Standby {
             self.diverged.extend(side.last_write.take().map(|write| (site, write.sequence)));
         }
@@ -175,9 +181,11 @@ impl GroupHistory {
         site_convergence::check_group(self.name, &sides, self.calm_sequence.unwrap_or(0))
     }
 
-    pub(super) fn check_retained(&self) -> Option<String> {
+    pub(super) fn check_retained(&self, full_disks: &BTreeSet<Site>) -> Option<String> {
         self.diverged.iter().find_map(|(site, write)| {
-            let is_stored = self.view(*site).volumes.iter().all(|volume| self.store.has_write(*volume, *write));
+            let is_evicted = |volume| full_disks.contains(site) && self.store.was_evicted(volume, *write);
+            let is_stored =
+                self.view(*site).volumes.iter().all(|it| self.store.has_write(*it, *write) || is_evicted(*it));
             site_convergence::check_retained(self.name, site.name(), *write, is_stored)
         })
     }

@@ -193,6 +193,9 @@ impl Software for Sites {
     fn on_action(&self, action: &Action) {
         let is_wan = |from: HostId, to: HostId| self.workload.site_of(from) != self.workload.site_of(to);
         let Records { observer, faults, desk } = &mut *self.workload.records();
+        if let Action::FillDisk(host, ..) = action {
+            observer.full_disks.insert(self.workload.site_of(*host));
+        }
         observer.isolation.has_local_faults |= match action {
             Action::Site(step) => {
                 if let SiteStep::Transfer(Some(interrupt)) = step {

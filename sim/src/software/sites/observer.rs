@@ -43,6 +43,8 @@ pub(super) struct Observer {
     has_failed: bool,
     pub nodes: BTreeMap<HostId, NodeId>,
     pub isolation: Isolation,
+    /// The sites at which a disk was full.
+    pub full_disks: BTreeSet<Site>,
     /// The names in requests that were sent over a revoked link.
     pub revoked_probes: BTreeSet<String>,
     pub counts: BTreeMap<String, u64>,
@@ -74,8 +76,19 @@ fn counter_name(before: Phase, after: Phase) -> Option<&'static str> {
 impl Observer {
     pub(super) fn new(host_count: u64, store: VolumeStore) -> Self {
         let groups = GROUPS.map(|(group, _)| GroupHistory::new(group, store.clone()));
-        let (newest, running, nodes, isolation, revoked_probes, counts) = Default::default();
-        Observer { host_count, newest, groups, running, has_failed: false, nodes, isolation, revoked_probes, counts }
+        let (newest, running, nodes, isolation, full_disks, revoked_probes, counts) = Default::default();
+        Observer {
+            host_count,
+            newest,
+            groups,
+            running,
+            has_failed: false,
+            nodes,
+            isolation,
+            full_disks,
+            revoked_probes,
+            counts,
+        }
     }
 
     pub(super) fn count(&mut self, situation: &str) {
@@ -174,7 +187,10 @@ impl Observer {
 
     pub(super) fn final_violations(&self) -> Vec<String> {
         let is_running = |machine| self.running.contains(&machine);
-        let groups = self.groups.iter().flat_map(|group| [group.check_settled(is_running), group.check_retained()]);
+        let groups = self
+            .groups
+            .iter()
+            .flat_map(|group| [group.check_settled(is_running), group.check_retained(&self.full_disks)]);
         let unlinked = Site::ALL.into_iter().filter(|site| !site.hosts(self.host_count).is_empty()).map(|site| {
             let machine = self.newest.get(&site).and_then(|newest| newest.unlinked_machine);
             (!machine.is_some_and(is_running)).then(|| format!("I9: the unlinked machine at {} is down", site.name()))

@@ -130,9 +130,12 @@ impl<'a> Client<'a> {
 
     /// Sends a script's requests, or random ones until the faults stop.
     pub(super) async fn operate(&self) {
+        if self.site == Site::Lon {
+            return;
+        }
         let mut rng = StdRng::seed_from_u64(self.boot.seed.rotate_left(23));
         let site_size = self.site.hosts(self.workload.host_count).len() as u64;
-        while self.site != Site::Lon {
+        loop {
             let request = if let Driver::Random { seed, .. } = self.workload.driver {
                 sleep(Duration::from_millis(rng.random_range(PAUSE_MS) * site_size)).await;
                 if self.is_calm() || !self.workload.budget.try_spend() {
