@@ -63,7 +63,7 @@ pub struct SiteGroupV1 {
     pub id: MoveId,
     /// The other site.
     pub site: Name,
-        pub ownership: OwnershipV1,
+    pub ownership: OwnershipV1,
     /// Standalone machines and services.
     pub machines: Vec<Name>,
     /// The machines to start when this site becomes the primary.

@@ -523,6 +523,7 @@ step-down 093f113b78
 finish-role-change 3729984bd2
 note-policies 0cc826ab7f
 report-usage a670c8ab26
+commit-transfer 446155a0bf
 ";
 
 #[test]

@@ -148,6 +148,8 @@ fn reference_lists_every_error_code() {
         ("node/api-types/src/types", "const SNAPSHOT_IN_TRANSIT: &str = \"", "\""),
         ("node/agent", "const VOLUME_POPULATING: &str = \"", "\""),
         ("node/agent", "const STOPPING: &str = \"", "\""),
+        ("node/sites", "const LINK_REVOKED: &str = \"", "\""),
+        ("node/sites", "const LINK_VERSION: &str = \"", "\""),
         ("", "Refusal::new(\"", "\""),
         ("", "Failure::new(\"", "\""),
     ];

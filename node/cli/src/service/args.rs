@@ -89,7 +89,7 @@ pub enum ServiceCommand {
         /// Name of the service.
         name: String,
     },
-    /// Let machines at other sites connect to a service or machine by name
+    /// Make a service or machine reachable from other sites
     Export(ExportArgs),
     /// Remove an export from all sites
     Unexport {

@@ -24,7 +24,7 @@ use crate::stdin::read_pasted;
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub enum SiteCommand {
-    /// Print a one-time token with which another cluster links to this one
+    /// Print a one-time token for linking another cluster
     ///
     /// --tenant lists the tenants in which that site may act, separated by commas. If the site is linked already, the
     /// token replaces the link's key.
@@ -87,7 +87,7 @@ pub enum SiteCommand {
         #[arg(short, long)]
         force: bool,
     },
-    /// List the tenant's workloads that this site keeps up to date at others
+    /// List workloads that this site deploys to others
     Deployments,
 }
 

@@ -1,5 +1,4 @@
 //! The process of a service that represents another site's export. It hands each connection to its node.
-#![expect(clippy::disallowed_methods, reason = "listens inside a container, which no seam covers")]
 
 use std::net::Ipv6Addr;
 use std::path::Path;

@@ -23,7 +23,7 @@ const COPY_TIMEOUT_MS: u64 = 24 * 3_600_000;
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub enum StandbyCommand {
-    /// Keep a copy of a machine or service and its volumes at the site given by --site
+    /// Keep a copy of a machine or service at the site in --site
     ///
     /// Workloads that share volumes are copied together. Repeat the command to change the interval.
     Create {
@@ -51,7 +51,7 @@ pub enum StandbyCommand {
         #[arg(short, long)]
         force: bool,
     },
-    /// Delete a standby's machines and volumes; the primary is unaffected
+    /// Delete a standby and its volumes; the primary stays
     #[command(visible_alias = "rm")]
     Delete {
         /// Name of the machine or service

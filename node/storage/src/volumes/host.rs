@@ -452,6 +452,9 @@ impl Volumes for HostVolumes {
             return Ok(CopyCheck::Finished);
         }
         let state = self.state(volume);
+        if super::is_remote(&node) {
+            return super::scrub::check_remote_copy(&state.live, node, first_chunk).await;
+        }
         let mut live = state.live.lock().await;
         live.check_copy(node, first_chunk, &mut state.preempt.subscribe()).await
     }

@@ -6,14 +6,16 @@
 //! a write reaches the disk before the kernel reports it.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::ids::{Digest, NodeId};
 use futures_util::future::join_all;
+use tokio::sync::Mutex;
 
 use super::blocks::BLOCK;
 use super::checksums::{CheckChunksV1, CheckedChunksV1};
-use super::image::CHUNK_BLOCKS;
+use super::image::{CHUNK_BLOCKS, Image};
 use super::messages::{DigestRequestV1, DigestResponseV1};
 use super::primary::{LiveVolume, Preemption, Replica, lock_watch, preemptible};
 use super::{VolumeError, boottime, is_real_node};
@@ -114,7 +116,44 @@ fn partition_chunks(found: &[ChunkDigests], node: NodeId) -> CheckChunksV1 {
     request
 }
 
+/// A request to check the next chunks that contain data; `None` after the last.
+async fn next_check(image: Arc<Image>, first: u64) -> Result<Option<CheckChunksV1>, VolumeError> {
+    let batch = blocking(move || {
+        let has_data = |chunk: &u64| !image.is_hole(chunk * CHUNK_BLOCKS * BLOCK, (chunk + 1) * CHUNK_BLOCKS * BLOCK);
+        let chunks = |blocks: u64| first..blocks.div_ceil(CHUNK_BLOCKS);
+        image.block_count().map(|blocks| chunks(blocks).filter(has_data).take(BATCH_CHUNKS as usize).collect())
+    });
+    let differing: Vec<u64> = batch.await??;
+    Ok((!differing.is_empty()).then_some(CheckChunksV1 { matching: Vec::new(), differing }))
+}
+
+/// Like [`LiveVolume::check_copy`], for a copy at another site. The volume is unlocked while the link is in use.
+pub(crate) async fn check_remote_copy(
+    live: &Mutex<LiveVolume>,
+    node: NodeId,
+    first: u64,
+) -> Result<CopyCheck, VolumeError> {
+    let image = live.lock().await.image.clone().ok_or(VolumeError::Preempted)?;
+    let Some(request) = next_check(image, first).await? else { return Ok(CopyCheck::Finished) };
+    let mut replica = live.lock().await.detach(node)?;
+    let checked = replica.request_check(&request).await?;
+    let outcome = replica.record_check(&request, &checked);
+    live.lock().await.reattach(node, replica).map(|()| outcome)
+}
+
 impl Replica {
+    /// Schedules the repair of corrupt chunks.
+    fn record_check(&mut self, request: &CheckChunksV1, checked: &CheckedChunksV1) -> CopyCheck {
+        if checked.corrupt.is_empty() {
+            return CopyCheck::Intact { next_chunk: request.differing.last().map_or(0, |last| last + 1) };
+        }
+        for chunk in request.differing.iter().filter(|chunk| checked.corrupt.contains(chunk)) {
+            self.missing.insert(chunk * CHUNK_BLOCKS, CHUNK_BLOCKS);
+        }
+        self.is_damaged = true;
+        CopyCheck::Corrupt
+    }
+
     async fn request_check(&mut self, request: &CheckChunksV1) -> Result<CheckedChunksV1, VolumeError> {
         write_record(&mut self.pipe.writer, request).await?;
         stream::flush(&mut self.pipe.writer).await?;
@@ -201,25 +240,9 @@ impl LiveVolume {
         preempt: &mut Preemption,
     ) -> Result<CopyCheck, VolumeError> {
         let image = self.image.clone().ok_or(VolumeError::Preempted)?;
-        let batch = blocking(move || {
-            let has_data =
-                |chunk: &u64| !image.is_hole(chunk * CHUNK_BLOCKS * BLOCK, (chunk + 1) * CHUNK_BLOCKS * BLOCK);
-            image.block_count().map(|blocks| {
-                (first..blocks.div_ceil(CHUNK_BLOCKS)).filter(has_data).take(BATCH_CHUNKS as usize).collect()
-            })
-        });
-        let request = CheckChunksV1 { matching: Vec::new(), differing: batch.await?? };
-        let Some(last) = request.differing.last() else { return Ok(CopyCheck::Finished) };
-        let corrupt = self.request_check(node, &request, preempt).await?.corrupt;
-        if corrupt.is_empty() {
-            return Ok(CopyCheck::Intact { next_chunk: last + 1 });
-        }
-        let replica = self.replicas.get_mut(&node).ok_or(VolumeError::Preempted)?;
-        for chunk in request.differing.iter().filter(|chunk| corrupt.contains(chunk)) {
-            replica.missing.insert(chunk * CHUNK_BLOCKS, CHUNK_BLOCKS);
-        }
-        replica.is_damaged = true;
-        Ok(CopyCheck::Corrupt)
+        let Some(request) = next_check(image, first).await? else { return Ok(CopyCheck::Finished) };
+        let checked = self.request_check(node, &request, preempt).await?;
+        Ok(self.replicas.get_mut(&node).ok_or(VolumeError::Preempted)?.record_check(&request, &checked))
     }
 
     /// Compares the primary's image with a newly connected copy, starting at chunk `next`. Used when the image may have

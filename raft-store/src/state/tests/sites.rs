@@ -37,7 +37,7 @@ fn standby(copies: u32) -> World {
     let link = SiteLink {
         id: TokenId::default(),
         own_name: name("fra"),
-        cluster: Some(ClusterId([9; 16])),
+        cluster: Some(ClusterId([200; 16])),
         sealed: Vec::new(),
         invite_expires_ms: None,
         addresses: Vec::new(),

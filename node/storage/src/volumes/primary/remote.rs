@@ -36,14 +36,14 @@ pub(crate) struct RemoteSource<'a> {
 }
 
 impl LiveVolume {
-    fn detach(&mut self, node: NodeId) -> Result<Replica, VolumeError> {
+    pub(crate) fn detach(&mut self, node: NodeId) -> Result<Replica, VolumeError> {
         let replica = self.replicas.remove(&node).ok_or(VolumeError::Preempted)?;
         self.detached.insert(node, DetachedWrites::default());
         Ok(replica)
     }
 
     /// Fails if the volume was closed meanwhile, since writes are not tracked then.
-    fn reattach(&mut self, node: NodeId, mut replica: Replica) -> Result<(), VolumeError> {
+    pub(crate) fn reattach(&mut self, node: NodeId, mut replica: Replica) -> Result<(), VolumeError> {
         let writes = self.detached.remove(&node).ok_or(VolumeError::Preempted)?;
         replica.missing.union_with(&writes.blocks);
         if writes.overflowed {
