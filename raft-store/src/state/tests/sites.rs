@@ -116,6 +116,7 @@ fn the_loser_of_a_forced_promotion_stops_its_service() {
     world.ok(group_command(SiteAction::Observe { id: GROUP, peer: peer(3, Phase::Primary), is_fresh: false }));
     assert_eq!((db(&world).options.stopped, replica(&world).desired), (true, Desired::Stopped));
     assert!(world.state.is_standby(replica(&world)));
+    assert_eq!(world.err(group_command(SiteAction::Force { above: 3 })), codes::STALE_EPOCH);
 }
 
 #[test]
