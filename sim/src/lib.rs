@@ -28,6 +28,7 @@ pub mod random;
 pub mod report;
 mod routers;
 pub mod scenario;
+pub mod site;
 pub mod software;
 pub mod switches;
 pub mod timeline;

@@ -370,11 +370,8 @@ impl World {
             Action::SetWall(id, offset_us) => self.skew_clock(*id, *offset_us),
             Action::SetLeaderWall(offset_us, with_others) => self.skew_leader_clock(*offset_us, *with_others),
             Action::Busy(id, late_us) => self.host(*id).set_busy(*late_us),
-            Action::SlowDisk(..)
-            | Action::FillDisk(..)
-            | Action::FailSyncs(..)
-            | Action::FailWrites(..)
-            | Action::RepairDisk(_) => self.apply_disk_fault(action),
+            Action::SlowDisk(..) | Action::FillDisk(..) | Action::RepairDisk(_) => self.apply_disk_fault(action),
+            Action::FailSyncs(..) | Action::FailWrites(..) => self.apply_disk_fault(action),
             Action::EndMachine(id, number) => {
                 let ended = self.host(*id).kill_machine(*number);
                 self.increment_by("machine-deaths", u64::from(ended));

@@ -142,9 +142,9 @@ impl State {
                 group.ownership = self.observed_ownership(&group, *peer, *is_fresh);
                 group.has_diverged |= own.phase.is_owner() && !group.ownership.phase.is_owner();
             }
-                        // Retention empties the volumes.
+            // Retention empties the volumes.
             (SiteAction::Force { .. }, _) if group.has_diverged => return Err(wrong_phase(key)),
-(SiteAction::Force { above }, Phase::Standby | Phase::Prepared | Phase::Released | Phase::Unconfirmed) => {
+            (SiteAction::Force { above }, Phase::Standby | Phase::Prepared | Phase::Released | Phase::Unconfirmed) => {
                 self.check_site_machines(tenant, &group)?;
                 let phase = if own.phase == Phase::Unconfirmed { Phase::Primary } else { Phase::Starting };
                 let generation = own.generation.max(*above).min(GENERATION_MAX) + 1;

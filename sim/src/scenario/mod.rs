@@ -14,7 +14,7 @@
 use crate::disk::WriteLoss;
 use crate::faults::{Action, Faults};
 use crate::ids::HostId;
-use crate::software::sites::Site;
+use crate::site::Site;
 
 mod move_kill;
 mod parse;

@@ -12,7 +12,7 @@ use super::{
 use crate::faults::Faults;
 use crate::ids::HostId;
 use crate::limits::{RUN_MAX, SCENARIO_LINES_MAX, SCENARIO_NODES_MAX, WALL_SKEW_MAX};
-use crate::software::sites::Site;
+use crate::site::Site;
 
 #[derive(Debug, Error, PartialEq, Eq)]
 #[error("line {line}, column {column}: {problem}")]

@@ -346,7 +346,7 @@ impl Sites {
         }
         let query = group.request(GroupRequest::Exchange { ownership: group.record.ownership, age_ms: None });
         let peer = within(PEER_QUERY_TIMEOUT, "the other site", self.call::<Ownership>(group.site(), &query)).await;
-                if group.phase().is_owner() && !self.group(&group.key)?.phase().is_owner() {
+        if group.phase().is_owner() && !self.group(&group.key)?.phase().is_owner() {
             return Err(retaining());
         }
         self.write(

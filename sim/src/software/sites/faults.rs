@@ -7,12 +7,23 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::observer::{Observer, ReachedStep};
-use super::{Driver, Site};
 use crate::disk::WriteLoss;
 use crate::faults::Action;
 use crate::net::WanState;
 use crate::random;
 use crate::scenario::{Interrupt, InterruptTarget, TransferStep};
+use crate::site::Site;
+
+/// The source of a run's requests and of the faults between its sites.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Driver {
+    Script,
+    /// The seed selects both. `interrupts_hosts` allows power cuts that are aimed at the steps of a transfer.
+    Random {
+        seed: u64,
+        interrupts_hosts: bool,
+    },
+}
 
 /// One-way delay between sites.
 const DELAY_US: Range<u64> = 5_000..80_000;

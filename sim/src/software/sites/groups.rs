@@ -6,11 +6,11 @@ use fabric::ids::{MachineId, NodeId, VolumeId};
 use raft_store::command::{Phase, SiteGroup};
 use raft_store::state::State;
 
-use super::Site;
 use super::setup::{self, SHARED_TENANT, name};
 use crate::invariants::site_generations::{Change, Generations};
 use crate::invariants::site_owner::{self, Instance};
 use crate::invariants::{site_convergence, site_writes};
+use crate::site::Site;
 use crate::volumes::{LastWrite, VolumeStore};
 
 /// A group in one site's ledger.

@@ -4,12 +4,12 @@
 //! an odd number of hosts, the last one is `lon`, whose link to `ams` has a narrow grant and is revoked repeatedly.
 
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use fabric::rpc::BoxFuture;
 use smartnode_daemon::Node;
 
+pub use self::faults::Driver;
 use self::faults::SiteFaults;
 use self::observer::Observer;
 use self::operators::Desk;
@@ -19,6 +19,7 @@ use crate::invariants::migrated_disks::DestroyedCopy;
 use crate::invariants::takeovers::Takeover;
 use crate::kernel::RunningMachine;
 use crate::scenario::{Expectation, SiteStep};
+use crate::site::Site;
 use crate::software::budget::Budget;
 use crate::software::node::Nodes;
 use crate::volumes::VolumeStore;
@@ -29,61 +30,6 @@ mod guest;
 mod observer;
 mod operators;
 mod setup;
-
-/// One cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Site {
-    Ams,
-    Fra,
-    Lon,
-}
-
-impl Site {
-    pub const ALL: [Site; 3] = [Site::Ams, Site::Fra, Site::Lon];
-    /// The sites that exchange groups.
-    const PAIR: [Site; 2] = [Site::Ams, Site::Fra];
-
-    pub fn name(self) -> &'static str {
-        match self {
-            Site::Ams => "ams",
-            Site::Fra => "fra",
-            Site::Lon => "lon",
-        }
-    }
-
-    fn peer(self) -> Site {
-        if self == Site::Ams { Site::Fra } else { Site::Ams }
-    }
-
-    fn host_numbers(self, host_count: u64) -> RangeInclusive<u64> {
-        let size = host_count / 2;
-        match self {
-            Site::Ams => 1..=size,
-            Site::Fra => size + 1..=2 * size,
-            Site::Lon => 2 * size + 1..=host_count,
-        }
-    }
-
-    /// Empty if a run of this size does not have the site.
-    pub fn hosts(self, host_count: u64) -> Vec<HostId> {
-        self.host_numbers(host_count).map(HostId).collect()
-    }
-
-    fn of(host: HostId, host_count: u64) -> Site {
-        Site::PAIR.into_iter().find(|site| site.host_numbers(host_count).contains(&host.0)).unwrap_or(Site::Lon)
-    }
-}
-
-/// The source of a run's requests and of the faults between its sites.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Driver {
-    Script,
-    /// The seed selects both. `interrupts_hosts` allows power cuts that are aimed at the steps of a transfer.
-    Random {
-        seed: u64,
-        interrupts_hosts: bool,
-    },
-}
 
 #[derive(Debug)]
 struct Records {

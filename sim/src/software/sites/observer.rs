@@ -6,7 +6,6 @@ use fabric::ids::{MachineId, NodeId};
 use raft_store::command::Phase;
 use raft_store::state::State;
 
-use super::Site;
 use super::groups::{GroupHistory, GroupView};
 use super::setup::{
     self, DATABASE, GROUPS, GUEST_TENANT, PRIVATE_TENANT, SERVICE, SHARED_TENANT, UNLINKED_MACHINE, name,
@@ -16,6 +15,7 @@ use crate::invariants::site_isolation::Isolation;
 use crate::invariants::{site_convergence, site_grants};
 use crate::kernel::RunningMachine;
 use crate::scenario::TransferStep;
+use crate::site::Site;
 use crate::volumes::VolumeStore;
 
 /// A step that a transfer has just reached.

@@ -7,7 +7,7 @@ use fabric::model::{
 use raft_store::command::{Command, ServiceCommand, VolumeCommand};
 use raft_store::state::State;
 
-use super::Site;
+use crate::site::Site;
 
 /// The tenant that `ams` and `fra` grant each other.
 pub(super) const SHARED_TENANT: &str = "shop";
