@@ -246,6 +246,8 @@ async fn update(session: &mut Session, mut args: UpdateServiceArgs) -> Result<()
     let (name, mut body) = (args.name.clone(), args.into_request());
     if body == UpdateService::default() && secrets == SecretFlags::default() && volumes.is_empty() {
         if rollout.has_changes() {
+            // The API accepts a dry run for a service that does not exist yet.
+            session.client.get::<Value>(&service_path(session, &name, "")).await?;
             rollout.finish(session, false).await?;
             session.report_dry_run();
             return session.report_done(&format!("updated the sites of {name}"));

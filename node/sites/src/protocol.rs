@@ -46,13 +46,13 @@ pub(crate) struct Welcome {
     pub proof: Digest,
 }
 
-/// What a site tells its peer about itself.
+/// A site's description of itself, sent to its peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Description {
     pub cluster: ClusterId,
     /// Of its voters.
     pub addresses: Vec<SocketAddr>,
-    /// What the peer may do there.
+    /// The peer's grant at that site.
     pub grant: SiteGrant,
 }
 

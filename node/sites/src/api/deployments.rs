@@ -203,7 +203,9 @@ impl Sites {
         let mut deployment = self.read(|state| {
             let mut deployment = Deployment::read(state, &deployment_key(tenant, kind, name))
                 .ok_or_else(|| Failure::not_found(kind.as_str(), name))?;
-            if !deployment.exists(state) && deployment.revision == 0 && !write.dry_run {
+            // A dry run precedes the creation of a service, project or app.
+            let may_be_missing = write.dry_run && kind != SiteDeploymentKind::Export;
+            if !deployment.exists(state) && deployment.revision == 0 && !may_be_missing {
                 return Err(Failure::not_found(
                     if kind == SiteDeploymentKind::Export { "service" } else { kind.as_str() },
                     name,

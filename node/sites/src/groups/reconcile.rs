@@ -31,7 +31,7 @@ const STUCK_AFTER_MS: u64 = 30_000;
 /// How long a job waits for a new leader or group to start its task.
 const TASK_START_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What the task remembers between passes. A new leader starts without it.
+/// The task's state between passes. A new leader starts without it.
 #[derive(Default)]
 struct Memory {
     /// The version of the specs that the standby has.
