@@ -1,6 +1,6 @@
 //! Connections to other clusters.
 //!
-//! TLS encrypts them but authenticates nobody, so no CA of another cluster is ever trusted. Instead, both ends prove
+//! TLS encrypts them but authenticates no peer, so no CA of another cluster is ever trusted. Instead, both ends prove
 //! that they have their link's key, over [`SiteConnection::binding`], before they use a connection.
 
 use std::io;

@@ -48,9 +48,9 @@ pub struct SiteLinkV1 {
     pub addresses: Vec<SocketAddr>,
     /// The addresses of the peer's voters, unless they are behind NAT.
     pub reported_addresses: Vec<SocketAddr>,
-    /// What the peer may do here.
+    /// The peer's grant here.
     pub grant: SiteGrantV1,
-    /// What this site may do at the peer, as last reported. Only the peer enforces it.
+    /// This site's grant at the peer, as last reported. Only the peer enforces it.
     pub peer_grant: SiteGrantV1,
     pub created_ms: u64,
 }
@@ -171,7 +171,7 @@ pub enum SiteActionV1 {
     Observe { id: MoveId, peer: OwnershipV1, is_fresh: bool },
     /// Takes over without the other site's consent, in a generation above `above`.
     Force { above: u64 },
-    /// The volumes have begun these epochs on `node`, so the machines can start.
+    /// The volumes have started these epochs on `node`, so the machines can start.
     Activate { generation: u64, node: Option<NodeId>, epochs: Vec<u64> },
     /// The diverged data is retained, so syncs may overwrite the volumes.
     Retained { generation: u64 },

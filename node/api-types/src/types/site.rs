@@ -74,9 +74,9 @@ pub struct Site {
     /// UDP payload received over the open connections. Only for operators.
     #[serde(default)]
     pub received_bytes: u64,
-    /// What that site may do here.
+    /// That site's grant here.
     pub grant: SiteGrant,
-    /// What this site may do there.
+    /// This site's grant there.
     pub remote_grant: SiteGrant,
     /// Creation time.
     pub created_ms: u64,
@@ -89,7 +89,7 @@ pub struct Site {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct InviteSite {
-    /// What the site may do here. If the site is linked already, it may be omitted, and the token replaces the key.
+    /// The site's grant here. If the site is linked already, it may be omitted, and the token replaces the key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub grant: Option<SiteGrant>,
     /// How long the token is valid, up to 30 days. Default: one day.
@@ -119,7 +119,7 @@ pub struct LinkSite {
     /// Grant the other site what it grants this one. Missing tenants are created.
     #[serde(default)]
     pub mutual: bool,
-    /// What the other site may do here, instead of `mutual`. Default: nothing.
+    /// The other site's grant here, instead of `mutual`. Default: nothing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grant: Option<SiteGrant>,
     /// Addresses of the other site's voters, as `IP:PORT`. Default: those in the token.
@@ -132,7 +132,7 @@ pub struct LinkSite {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct UpdateSite {
-    /// What the site may do here. A change closes the site's open connections.
+    /// The site's grant here. A change closes the site's open connections.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub grant: Option<SiteGrant>,
     /// Addresses of the site's voters, as `IP:PORT`.
@@ -140,7 +140,7 @@ pub struct UpdateSite {
     pub addresses: Option<Vec<String>>,
 }
 
-/// What a multi-site deployment sends to other sites.
+/// The kind of resource that a deployment sends to other sites.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
