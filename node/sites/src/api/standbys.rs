@@ -121,9 +121,11 @@ impl Sites {
             move |progress| async move {
                 let Some(group) = group else { return progress.succeed() };
                 let result = sites.run_task(task, &group, &own_write, &progress).await;
-                // Leave nothing behind if the other site has rejected a new group.
+                // Leave nothing behind if the other site has rejected a new group, unless another request is using it.
                 if let Some(now) = sites.group(&group.key).ok().filter(|now| is_new && now.phase() == Phase::Primary)
-                    && result.as_ref().is_err_and(|failure| !is_transient(failure))
+                    && result
+                        .as_ref()
+                        .is_err_and(|failure| !is_transient(failure) && failure.refusal.code != codes::MOVING)
                 {
                     let _ = sites.remove_standby(&Write { idempotency: None, ..own_write }, &now, false).await;
                 }
@@ -220,14 +222,13 @@ impl Sites {
         let key = existing.as_ref().map_or(group_key(tenant, name), |group| group.key.clone());
         let interval_ms = interval_ms.or(existing.as_ref().map(|group| group.record.interval_ms)).unwrap_or(0);
         self.require_connected(site.as_str()).await?;
-        let action = SiteAction::Begin {
-            id: MoveId(random_bytes(&*self.cluster.seams().entropy)),
-            site,
-            machine: name.clone(),
-            interval_ms,
-        };
+        let id = MoveId(random_bytes(&*self.cluster.seams().entropy));
+        let action = SiteAction::Begin { id, site, machine: name.clone(), interval_ms };
         self.write(&Write { idempotency: None, ..write.clone() }, &key, action).await?;
-        Ok(((!write.dry_run).then(|| self.group(&key)).transpose()?, existing.is_none()))
+        let group = (!write.dry_run).then(|| self.group(&key)).transpose()?;
+        // A concurrent request may have created the group first.
+        let is_new = group.as_ref().is_some_and(|group| group.reference.id == id);
+        Ok((group, is_new))
     }
 
     pub(super) async fn create_standby(

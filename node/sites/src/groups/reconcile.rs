@@ -91,10 +91,30 @@ impl Sites {
                 () = monitor => None,
             };
             if let Some(job) = job {
-                let result = self.run_job(&group, &job, &mut memory).await;
+                let result = tokio::select! {
+                    biased;
+                    result = self.run_job(&group, &job, &mut memory) => result,
+                    failure = self.wait_until_superseded(&group) => {
+                        memory = Memory::default();
+                        Err(failure)
+                    }
+                };
                 let _ = job.events.send(result);
             }
         }
+    }
+
+    /// Returns once another promotion needs the task. A job could otherwise keep it waiting for minutes, for machines
+    /// that will not start at the other site.
+    async fn wait_until_superseded(&self, group: &Group) -> Failure {
+        let needs_task =
+            |now: Group| now.record.has_diverged || matches!(now.phase(), Phase::Prepared | Phase::Starting);
+        wait_for_topics(&self.cluster, &[Topic::Policies], |state| {
+            Group::read(state, &group.key).is_ok_and(needs_task)
+        })
+        .await;
+        Failure::new("conflict", format!("another promotion of {} has taken over", group.key.name))
+            .hint("smartnode standby list")
     }
 
     async fn report_problem(&self, key: &PolicyKey, error: Option<&Failure>) {
@@ -117,7 +137,13 @@ impl Sites {
             }
             // No transfer is running in this task, so it was interrupted.
             Phase::Stopping => drop(self.submit(&group.key, SiteAction::Abort { attempt: own.attempt }).await?),
-            Phase::Starting => self.activate(group).await?,
+            Phase::Starting => {
+                if let Err(failure) = self.activate(group).await {
+                    // The way out is a forced promotion at the other site, which this site must learn of.
+                    let _ = self.exchange(group, None).await;
+                    return Err(failure);
+                }
+            }
             Phase::Deleting => self.delete_standby_resources(group).await?,
             Phase::Standby if group.record.has_diverged => self.retain_diverged(group).await?,
             _ => drop(self.exchange(group, None).await?),
