@@ -17,3 +17,4 @@ pub mod server;
 pub mod socket;
 pub mod template;
 pub mod testing;
+pub mod worker;

@@ -1,0 +1,201 @@
+//! What a Workers project has besides its scripts: settings, bindings and files.
+//!
+//! An app's image holds the manifest and the files beside its packed modules. They are part of the version, so a rollback
+//! restores them. This is a stored format: add fields with defaults, and never rename one.
+#![expect(clippy::disallowed_methods, reason = "runs in the app's process, which is not simulated")]
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+/// The [`Manifest`] as JSON.
+pub const MANIFEST_FILE: &str = "worker.json";
+/// The contents of all [`Blob`]s, concatenated.
+pub const BLOBS_FILE: &str = "worker.bin";
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Manifest {
+    /// `YYYY-MM-DD`.
+    pub compatibility_date: String,
+    pub compatibility_flags: Vec<String>,
+    /// Variables of the wrangler file. The app's own variables and secrets override them.
+    pub vars: BTreeMap<String, serde_json::Value>,
+    /// The project has assets and no script, so it needs no engine.
+    pub is_static: bool,
+    /// The main module calls `addEventListener` and exports nothing.
+    pub is_service_worker: bool,
+    /// Modules besides the app's scripts, by name.
+    pub modules: BTreeMap<String, Module>,
+    /// Source maps by module name.
+    pub source_maps: BTreeMap<String, Blob>,
+    /// Exported classes that other apps can bind to.
+    pub entrypoints: Vec<String>,
+    pub bindings: BTreeMap<String, Binding>,
+    /// Durable Object classes by exported name.
+    pub objects: BTreeMap<String, ObjectClass>,
+    /// Queues that the app consumes, by name.
+    pub consumers: BTreeMap<String, Consumer>,
+    pub assets: Option<Assets>,
+}
+
+/// A range of [`BLOBS_FILE`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Blob {
+    pub offset: u64,
+    pub bytes: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Module {
+    pub kind: ModuleKind,
+    pub content: Blob,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ModuleKind {
+    CommonJs,
+    Wasm,
+    Text,
+    Data,
+    Json,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "kebab-case")]
+pub enum Binding {
+    /// A key-value store, identified by the binding's name. `KV` is the app's default store.
+    Kv,
+    /// A database, identified by the binding's name. `DB` is the app's default database.
+    D1 { migrations: Vec<Migration>, migrations_table: String },
+    R2 { bucket: String },
+    /// Sends to a queue. `consumer_app` is set if another app stores and consumes it.
+    Queue { queue: String, delay_secs: u32, consumer_app: Option<String> },
+    DurableObject { class: String },
+    /// An app of the same tenant, or this app if `None`.
+    Service { app: Option<String>, entrypoint: Option<String> },
+    Assets,
+    /// `wasm_modules`, `text_blobs` or `data_blobs` of a service worker.
+    Module { module: String },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Migration {
+    /// The file name, such as `0001_users.sql`.
+    pub name: String,
+    pub sql: Blob,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ObjectClass {
+    /// The class's first name. Object ids and the storage directory depend on it, so it survives renames.
+    pub key: String,
+    pub has_sql: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Consumer {
+    pub max_batch_size: u32,
+    pub max_batch_timeout_ms: u64,
+    pub max_retries: u32,
+    pub retry_delay_secs: u32,
+    pub dead_letter_queue: Option<String>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Assets {
+    /// Files by URL path, decoded and with a leading slash.
+    pub files: BTreeMap<String, Asset>,
+    pub html_handling: HtmlHandling,
+    pub not_found_handling: NotFoundHandling,
+    pub run_worker_first: WorkerFirst,
+    /// The text of `_headers`.
+    pub headers: String,
+    /// The text of `_redirects`.
+    pub redirects: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Asset {
+    pub content: Blob,
+    /// A hash of the content, in hexadecimal.
+    pub etag: String,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum HtmlHandling {
+    #[default]
+    AutoTrailingSlash,
+    ForceTrailingSlash,
+    DropTrailingSlash,
+    None,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum NotFoundHandling {
+    #[default]
+    None,
+    SinglePageApplication,
+    #[serde(rename = "404-page")]
+    NotFoundPage,
+}
+
+/// The requests that go to the script even if a file matches.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum WorkerFirst {
+    All(bool),
+    Patterns(Vec<String>),
+}
+
+impl Default for WorkerFirst {
+    fn default() -> Self {
+        WorkerFirst::All(false)
+    }
+}
+
+impl Manifest {
+    /// Reads the manifest in a directory. `None` for an app without one.
+    pub fn read(directory: &Path) -> io::Result<Option<Self>> {
+        match std::fs::read(directory.join(MANIFEST_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            bytes => Ok(Some(serde_json::from_slice(&bytes?)?)),
+        }
+    }
+
+    /// Whether the app stores data on its volume, and so runs as one exclusive instance.
+    pub fn needs_volume(&self) -> bool {
+        let is_stored = |binding: &Binding| {
+            matches!(binding, Binding::D1 { .. } | Binding::R2 { .. } | Binding::Queue { consumer_app: None, .. })
+        };
+        !self.objects.is_empty() || !self.consumers.is_empty() || self.bindings.values().any(is_stored)
+    }
+}
+
+/// An open [`BLOBS_FILE`].
+#[derive(Debug)]
+pub struct Blobs(File);
+
+impl Blobs {
+    pub fn open(directory: &Path) -> io::Result<Self> {
+        File::open(directory.join(BLOBS_FILE)).map(Blobs)
+    }
+
+    pub fn read(&self, blob: Blob) -> io::Result<Vec<u8>> {
+        // Checked first, because the manifest's numbers decide the allocation.
+        if blob.offset.saturating_add(blob.bytes) > self.0.metadata()?.len() {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, format!("{BLOBS_FILE} is truncated")));
+        }
+        let mut content = vec![0; blob.bytes as usize];
+        self.0.read_exact_at(&mut content, blob.offset)?;
+        Ok(content)
+    }
+}

@@ -1,0 +1,1 @@
+//! Configures and supervises workerd for one app.
