@@ -25,7 +25,7 @@ fn whole_nodes_survive_a_swarm() {
 }
 
 /// Reruns seeds that found bugs in the past. After code changes a seed no longer gives the same run, but these
-/// parameters (five nodes, one minute) have found the most bugs.
+/// parameters (five nodes, one minute) have found the most bugs. Without `TEST_ALL_ENV`, only the last three run.
 #[test]
 fn regression_seeds_pass() {
     let mut commands = Vec::new();
@@ -35,7 +35,10 @@ fn regression_seeds_pass() {
         };
         commands.push(format!("swarm --from {seed} --seeds 1 --nodes {nodes} --seconds {seconds}"));
     }
-    expect_all_succeed(&commands);
+        if std::env::var_os(fabric::limits::TEST_ALL_ENV).is_none() {
+        commands.drain(..commands.len() - 3);
+    }
+expect_all_succeed(&commands);
 }
 
 #[test]
