@@ -1,0 +1,240 @@
+#![expect(clippy::disallowed_methods, reason = "tests inspect the real data directory")]
+
+use std::fs;
+
+use smartnode_platform::worker::Binding;
+use tempfile::TempDir;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpListener;
+
+use super::limits::{PART_BYTES_MIN, UPLOAD_LIFETIME_MS};
+use super::*;
+
+/// Large enough for a file, and for several chunks.
+const LARGE: usize = 600_000;
+
+struct App {
+    directory: TempDir,
+    buckets: Buckets,
+}
+
+struct Reply {
+    json: Value,
+    content: Vec<u8>,
+}
+
+fn open(directory: &Path, variables: &BTreeMap<String, String>) -> Buckets {
+    let binding = |name: &str| (name.to_uppercase(), Binding::R2 { bucket: name.to_owned() });
+    let manifest = Manifest { bindings: [binding("a"), binding("b")].into(), ..Manifest::default() };
+    Buckets::open(directory, &manifest, variables, EgressPolicy { allow_loopback: true }).unwrap()
+}
+
+fn request(call: &Value, content: &[u8]) -> Request<Body> {
+    let call = call.to_string();
+    Request::put("/").header(JSON_SIZE_HEADER, call.len()).body(full([call.as_bytes(), content].concat())).unwrap()
+}
+
+/// Fails with R2's error code.
+async fn reply(response: Response<Body>) -> Result<Reply, u64> {
+    if let Some(error) = response.headers().get("cf-r2-error") {
+        return Err(serde_json::from_slice::<Value>(error.as_bytes()).unwrap()["v4code"].as_u64().unwrap());
+    }
+    let size = number_header(response.headers(), JSON_SIZE_HEADER).unwrap() as usize;
+    let bytes = response.collect().await.unwrap().to_bytes();
+    Ok(Reply { json: serde_json::from_slice(&bytes[..size]).unwrap(), content: bytes[size..].to_vec() })
+}
+
+impl App {
+    fn new() -> Self {
+        App::with_variables(&BTreeMap::new())
+    }
+
+    fn with_variables(variables: &BTreeMap<String, String>) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        App { buckets: open(directory.path(), variables), directory }
+    }
+
+    async fn call(&self, call: Value, content: &[u8]) -> Result<Reply, u64> {
+        reply(self.buckets.handle("a", request(&call, content)).await).await
+    }
+
+    async fn put(&self, key: &str, content: &[u8]) {
+        self.call(json!({ "method": "put", "object": key }), content).await.unwrap();
+    }
+
+    async fn get(&self, key: &str) -> Result<Vec<u8>, u64> {
+        Ok(self.call(json!({ "method": "get", "object": key }), b"").await?.content)
+    }
+
+    async fn start_upload(&self) -> Value {
+        let created = self.call(json!({ "method": "createMultipartUpload", "object": "k" }), b"").await;
+        created.unwrap().json["uploadId"].take()
+    }
+
+    async fn put_part(&self, id: &Value, number: u32, content: &[u8]) -> Result<Value, u64> {
+        let call = json!({ "method": "uploadPart", "object": "k", "uploadId": id, "partNumber": number });
+        Ok(json!({ "part": number, "etag": self.call(call, content).await?.json["etag"] }))
+    }
+
+    fn files(&self, folder: &str) -> Vec<std::path::PathBuf> {
+        let entries = fs::read_dir(self.directory.path().join("r2").join(folder)).unwrap();
+        entries.map(|entry| entry.unwrap().path()).collect()
+    }
+}
+
+#[tokio::test]
+async fn keys_are_text_and_buckets_are_separate() {
+    let app = App::new();
+    for key in ["../../x", "/", "a\0b", "a", "a/", "ü"] {
+        app.put(key, &key.as_bytes().repeat(20_000)).await;
+        assert_eq!(app.get(key).await.unwrap(), key.as_bytes().repeat(20_000));
+    }
+    assert_eq!(app.files("content").len(), 6);
+    let head = json!({ "method": "head", "object": "a" });
+    assert_eq!(reply(app.buckets.handle("b", request(&head, b"")).await).await.err(), Some(10007));
+    assert_eq!(reply(app.buckets.handle("c", request(&head, b"")).await).await.err(), Some(10006));
+}
+
+#[tokio::test]
+async fn failed_put_keeps_the_old_object_and_leaves_no_file() {
+    let (app, new) = (App::new(), vec![2; LARGE]);
+    app.put("k", b"old").await;
+    let damaged = json!({ "method": "put", "object": "k", "sha256": "00" });
+    assert_eq!(app.call(damaged, &new).await.err(), Some(10037));
+    let if_absent =
+        json!({ "method": "put", "object": "k", "onlyIf": { "etagDoesNotMatch": [{ "type": "wildcard" }] } });
+    assert_eq!(app.call(if_absent, &new).await.err(), Some(10031));
+    for (declared, code) in [(2 * LARGE as u64, 10013), (6 << 30, 100100)] {
+        let mut request = request(&json!({ "method": "put", "object": "k" }), &new);
+        request.headers_mut().insert(CONTENT_LENGTH, declared.into());
+        assert_eq!(reply(app.buckets.handle("a", request).await).await.err(), Some(code));
+    }
+    assert_eq!(app.get("k").await.unwrap(), b"old");
+    assert!(app.files("incoming").is_empty() && app.files("content").is_empty());
+}
+
+#[tokio::test]
+async fn restart_finishes_recorded_files_and_removes_orphans() {
+    let mut app = App::new();
+    app.put("k", &vec![1; LARGE]).await;
+    let (file, incoming) = (app.files("content").remove(0), app.directory.path().join("r2/incoming"));
+    fs::rename(&file, incoming.join(file.file_name().unwrap())).unwrap();
+    fs::write(incoming.join("orphan"), "x").unwrap();
+    let in_progress = fs::File::create(incoming.join("in-progress")).unwrap();
+    in_progress.lock().unwrap();
+    assert_eq!(app.get("k").await.unwrap().len(), LARGE);
+
+    app.buckets = open(app.directory.path(), &BTreeMap::new());
+    assert_eq!(app.get("k").await.unwrap().len(), LARGE);
+    assert_eq!((app.files("incoming"), app.files("content")), (vec![incoming.join("in-progress")], vec![file]));
+}
+
+#[tokio::test]
+async fn download_of_several_parts_outlives_the_deletion_of_its_object() {
+    let (app, first) = (App::new(), vec![1; PART_BYTES_MIN as usize]);
+    let id = app.start_upload().await;
+    app.put_part(&id, 7, b"replaced").await.unwrap();
+    app.put_part(&id, 9, b"unlisted").await.unwrap();
+    let parts = [app.put_part(&id, 7, b"end").await.unwrap(), app.put_part(&id, 2, &first).await.unwrap()];
+    let complete = json!({ "method": "completeMultipartUpload", "object": "k", "uploadId": id, "parts": parts });
+    assert_eq!(app.call(complete, b"").await.unwrap().json["size"], PART_BYTES_MIN + 3);
+    assert_eq!(app.files("content").len(), 2);
+
+    let tail = json!({ "method": "get", "object": "k", "range": { "suffix": "5" } });
+    let download = app.buckets.handle("a", request(&tail, b"")).await;
+    app.call(json!({ "method": "delete", "object": "k" }), b"").await.unwrap();
+    assert_eq!(reply(download).await.unwrap().content, b"\x01\x01end");
+    app.put("other", b"").await;
+    assert!(app.files("content").is_empty());
+}
+
+#[tokio::test]
+async fn abandoned_upload_expires() {
+    let app = App::new();
+    let id = app.start_upload().await;
+    app.put_part(&id, 1, b"x").await.unwrap();
+    app.buckets.volume.maintain(now_ms() + UPLOAD_LIFETIME_MS / 2).await;
+    assert_eq!(app.files("content").len(), 1);
+    app.buckets.volume.maintain(now_ms() + UPLOAD_LIFETIME_MS).await;
+    assert!(app.files("content").is_empty());
+    assert_eq!(app.put_part(&id, 2, b"x").await.err(), Some(10024));
+}
+
+#[tokio::test]
+async fn pages_list_each_key_and_prefix_once() {
+    let app = App::new();
+    for key in ["o", "p/", "p/a", "p/b--1", "p/b--2", "p/c", "p/\u{10ffff}--x", "q"] {
+        app.put(key, b"").await;
+    }
+    let (mut call, mut entries) = (json!({ "method": "list", "prefix": "p/", "delimiter": "--", "limit": 1 }), vec![]);
+    loop {
+        let mut page = app.call(call.clone(), b"").await.unwrap().json;
+        entries.extend(page["objects"].as_array().unwrap().iter().map(|object| object["name"].clone()));
+        entries.append(page["delimitedPrefixes"].as_array_mut().unwrap());
+        if page["truncated"] == false {
+            break;
+        }
+        call["cursor"] = page["cursor"].take();
+    }
+    assert_eq!(entries, ["p/", "p/a", "p/b--", "p/c", "p/\u{10ffff}--"]);
+    assert_eq!(app.call(json!({ "method": "list", "cursor": "?" }), b"").await.err(), Some(10029));
+}
+
+async fn app_on_s3() -> (App, TcpListener) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/bucket", listener.local_addr().unwrap());
+    let variables = [("URL", url.as_str()), ("ACCESS_KEY_ID", "id"), ("SECRET_ACCESS_KEY", "secret")];
+    let variables = variables.map(|(name, value)| (format!("R2_A_S3_{name}"), value.to_owned()));
+    (App::with_variables(&variables.into()), listener)
+}
+
+/// Responds to one request without a body, and returns its head.
+async fn respond(listener: &TcpListener, status: u16, rest: &str) -> String {
+    let (mut stream, mut head) = (listener.accept().await.unwrap().0, Vec::new());
+    while !head.ends_with(b"\r\n\r\n") {
+        head.push(stream.read_u8().await.unwrap());
+    }
+    stream.write_all(format!("HTTP/1.1 {status} X\r\nconnection: close\r\n{rest}").as_bytes()).await.unwrap();
+    String::from_utf8(head).unwrap()
+}
+
+#[tokio::test]
+async fn s3_get_escapes_the_key_and_is_retried() {
+    let (app, listener) = app_on_s3().await;
+    let server = async {
+        respond(&listener, 503, "\r\n").await;
+        respond(&listener, 200, "etag: \"e\"\r\ncontent-length: 2\r\n\r\nhi").await
+    };
+    let (content, head) = tokio::join!(app.get("/a b?%2e\\"), server);
+    assert_eq!(content.unwrap(), b"hi");
+    assert!(head.starts_with("GET /bucket//a%20b%3F%252e%5C?X-Amz-"), "{head}");
+    assert_eq!(app.get("../other/k").await, Err(10020));
+    assert!(!app.directory.path().join("r2").exists());
+}
+
+#[tokio::test]
+async fn s3_conditional_put_is_conditional_on_the_server_too() {
+    let (app, listener) = app_on_s3().await;
+    let server = async {
+        respond(&listener, 200, "etag: \"e\"\r\ncontent-length: 2\r\n\r\n").await;
+        respond(&listener, 412, "\r\n").await
+    };
+    let call = json!({ "method": "put", "object": "k", "onlyIf": { "etagMatches": [{ "type": "wildcard" }] } });
+    let (result, head) = tokio::join!(app.call(call, b""), server);
+    assert_eq!(result.err(), Some(10031));
+    assert!(head.contains("if-match: \"e\"\r\n"), "{head}");
+}
+
+#[tokio::test]
+async fn s3_server_never_receives_all_of_a_damaged_upload() {
+    let ((app, listener), content) = (app_on_s3().await, vec![0; LARGE]);
+    let server = async {
+        let mut received = Vec::new();
+        let _ = listener.accept().await.unwrap().0.read_to_end(&mut received).await;
+        received
+    };
+    let (result, received) =
+        tokio::join!(app.call(json!({ "method": "put", "object": "k", "sha1": "00" }), &content), server);
+    assert_eq!(result.err(), Some(10037));
+    assert!(received.len() < LARGE);
+}
