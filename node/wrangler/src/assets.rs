@@ -1,0 +1,127 @@
+//! Collects a project's static assets.
+
+use std::path::{Path, PathBuf};
+
+use smartnode_platform::worker::Assets;
+
+use crate::blobs::BlobWriter;
+use crate::error::{Error, Result, read_error};
+use crate::files::{self, ENTRIES_MAX};
+use crate::glob::IgnoreList;
+
+const FILES_MAX: usize = 20_000;
+const FILE_BYTES_MAX: u64 = 25 << 20;
+/// The limit of `.assetsignore`, `_headers` and `_redirects`.
+const RULES_BYTES_MAX: u64 = 1 << 20;
+
+/// Secrets, local state and server code. A `!pattern` in `.assetsignore` cannot publish them.
+const PRIVATE: &str = ".dev.vars*\n.env*\n.npmrc\n.git\n.wrangler\n.smartnode\n/_worker.js\n/_routes.json\n\
+                       /.assetsignore\n/_headers\n/_redirects\nwrangler.toml\nwrangler.json\nwrangler.jsonc\n";
+/// Ignored by default if the assets directory contains the project.
+const PROJECT_DEFAULTS: &str = "node_modules\n";
+
+struct Filter {
+    root: PathBuf,
+    out_dir: PathBuf,
+    private: IgnoreList,
+    ignored: IgnoreList,
+}
+
+impl Filter {
+    fn excludes(&self, path: &Path) -> bool {
+        let (name, is_directory) = (files::relative(&self.root, path), path.is_dir());
+        path == self.out_dir || self.private.ignores(&name, is_directory) || self.ignored.ignores(&name, is_directory)
+    }
+
+    /// The real path of an entry, or the reason why it is not published.
+    fn resolve(&self, path: &Path) -> std::result::Result<PathBuf, &'static str> {
+        let target = path.canonicalize().map_err(|_| "broken symbolic link")?;
+        if path.file_name().and_then(|name| name.to_str()).is_none() {
+            Err("the name is not UTF-8")
+        } else if !target.starts_with(&self.root) {
+            Err("symbolic link to a path outside the assets directory")
+        } else if target != path && self.excludes(&target) {
+            Err("symbolic link to an ignored path")
+        } else if path
+            .ancestors()
+            .skip(1)
+            .any(|parent| target != path && parent.canonicalize().is_ok_and(|real| real == target))
+        {
+            Err("symbolic link to a parent directory")
+        } else {
+            Ok(target)
+        }
+    }
+}
+
+fn read_rules(path: &Path) -> Result<String> {
+    if path.is_file() { files::read_text(path, RULES_BYTES_MAX) } else { Ok(String::new()) }
+}
+
+/// Lists the files to publish. Checks the limits on count and size before any file is read.
+fn list(filter: &Filter, notes: &mut Vec<String>) -> Result<Vec<PathBuf>> {
+    let (mut pending, mut found, mut skipped, mut visited) = (vec![filter.root.clone()], Vec::new(), Vec::new(), 0);
+    while let Some(directory) = pending.pop() {
+        for path in files::entries(&directory)?.into_iter().filter(|path| !filter.excludes(path)) {
+            visited += 1;
+            if found.len() > FILES_MAX || visited > ENTRIES_MAX {
+                return Err(Error::TooMany { what: "static assets", max: FILES_MAX });
+            }
+            if let Err(reason) = filter.resolve(&path) {
+                skipped.push(format!("skipped the asset {}: {reason}", files::relative(&filter.root, &path)));
+                continue;
+            }
+            let metadata = path.metadata().map_err(read_error(&path))?;
+            if metadata.is_dir() {
+                pending.push(path);
+            } else if metadata.len() > FILE_BYTES_MAX {
+                return Err(Error::TooLarge {
+                    what: format!("the asset {}", path.display()),
+                    bytes_max: FILE_BYTES_MAX,
+                });
+            } else if metadata.is_file() {
+                found.push(path);
+            }
+        }
+    }
+    if found.len() > FILES_MAX {
+        return Err(Error::TooMany { what: "static assets", max: FILES_MAX });
+    }
+    if skipped.len() > 5 {
+        let more = skipped.split_off(4).len();
+        skipped.push(format!("skipped {more} more assets"));
+    }
+    notes.append(&mut skipped);
+    Ok(found)
+}
+
+/// The directories that decide which assets are published.
+pub(crate) struct Directories<'a> {
+    pub(crate) assets: &'a Path,
+    pub(crate) project: &'a Path,
+    pub(crate) out: &'a Path,
+}
+
+/// Adds the files and rules of a directory to `assets`.
+pub(crate) fn collect(
+    directories: &Directories<'_>,
+    assets: &mut Assets,
+    blobs: &mut BlobWriter,
+    notes: &mut Vec<String>,
+) -> Result<()> {
+    let root = directories.assets.canonicalize().map_err(read_error(directories.assets))?;
+    let defaults = if directories.project.starts_with(&root) { PROJECT_DEFAULTS } else { "" };
+    let filter = Filter {
+        out_dir: directories.out.canonicalize().map_err(read_error(directories.out))?,
+        private: IgnoreList::parse(PRIVATE),
+        ignored: IgnoreList::parse(&format!("{defaults}{}", read_rules(&root.join(".assetsignore"))?)),
+        root,
+    };
+    for path in list(&filter, notes)? {
+        let asset = blobs.add(&files::read(&path, FILE_BYTES_MAX)?)?;
+        assets.files.insert(format!("/{}", files::relative(&filter.root, &path)), asset);
+    }
+    assets.headers = read_rules(&filter.root.join("_headers"))?;
+    assets.redirects = read_rules(&filter.root.join("_redirects"))?;
+    Ok(())
+}

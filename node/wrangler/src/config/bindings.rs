@@ -1,0 +1,165 @@
+//! Reads variables, bindings and queue consumers.
+
+use std::path::Path;
+
+use smartnode_platform::worker::{Binding, Consumer, ModuleKind};
+
+use super::objects::Classes;
+use super::scope::Scope;
+use super::{Config, ModuleFile, Unsupported, app_name};
+use crate::document::Field;
+use crate::error::Result;
+use crate::files;
+use crate::migrations::Database;
+
+const BINDINGS_MAX: usize = 1000;
+const NAME_BYTES_MAX: usize = 255;
+const DELAY_SECS_MAX: u32 = 86_400;
+
+/// A bucket or queue name. It becomes a directory name, so only Cloudflare's characters are accepted.
+fn resource_name(field: &Field<'_>) -> Result<Option<String>> {
+    let Some(name) = field.text()? else { return Ok(None) };
+    let is_valid =
+        (1..=63).contains(&name.len()) && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+    if !is_valid {
+        return Err(field.error(&format!("is {name:?}: expected 1 to 63 letters, digits, hyphens or underscores")));
+    }
+    Ok(Some(name.to_owned()))
+}
+
+fn database(item: &Field<'_>, directory: &Path) -> Result<Database> {
+    let mut database = Database::new(directory);
+    if let Some(path) = item.get("migrations_dir")?.text()? {
+        database.directory = files::join(directory, path);
+    }
+    if let Some(table) = item.get("migrations_table")?.text()? {
+        database.table = table.to_owned();
+    }
+    let field = item.get("migrations_pattern")?;
+    if let Some(pattern) = field.text()? {
+        let pattern = files::join(directory, pattern);
+        let pattern = pattern.strip_prefix(&database.directory);
+        database.pattern = pattern.map_err(|_| field.error("must start with migrations_dir"))?.display().to_string();
+    }
+    Ok(database)
+}
+
+/// The defaults and ranges are Cloudflare's.
+fn consumer(item: &Field<'_>) -> Result<Consumer> {
+    Ok(Consumer {
+        max_batch_size: item.get("max_batch_size")?.number(1, 100)?.unwrap_or(10.0) as u32,
+        max_batch_timeout_ms: (item.get("max_batch_timeout")?.number(0, 60)?.unwrap_or(5.0) * 1000.0) as u64,
+        max_retries: item.get("max_retries")?.number(0, 100)?.unwrap_or(3.0) as u32,
+        retry_delay_secs: item.get("retry_delay")?.number(0, DELAY_SECS_MAX)?.unwrap_or(0.0) as u32,
+        dead_letter_queue: resource_name(&item.get("dead_letter_queue")?)?,
+    })
+}
+
+impl Config {
+    pub(crate) fn has_binding(&self, name: &str) -> bool {
+        self.manifest.vars.contains_key(name)
+            || self.manifest.bindings.contains_key(name)
+            || self.databases.contains_key(name)
+    }
+
+    /// Checks a new name in `env`.
+    fn check_name(&self, name: &str, field: &Field<'_>) -> Result<String> {
+        if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains(char::is_control) {
+            Err(field.error(&format!("must have a name of 1 to {NAME_BYTES_MAX} bytes without control characters")))
+        } else if self.has_binding(name) {
+            Err(field.error(&format!("repeats the name {name:?} of another binding or variable")))
+        } else if self.manifest.vars.len() + self.manifest.bindings.len() + self.databases.len() == BINDINGS_MAX {
+            Err(field.error(&format!("exceeds the limit of {BINDINGS_MAX} bindings and variables")))
+        } else {
+            Ok(name.to_owned())
+        }
+    }
+
+    pub(super) fn bind(&mut self, name: &Field<'_>, binding: Binding) -> Result<()> {
+        self.manifest.bindings.insert(self.check_name(name.required_text()?, name)?, binding);
+        Ok(())
+    }
+
+    /// `None` if the name is the project's own.
+    fn other_app(&self, name: &str) -> Option<String> {
+        Some(app_name(name)).filter(|name| Some(name) != self.name.as_ref())
+    }
+
+    pub(super) fn read_bindings(&mut self, scope: &Scope<'_>) -> Result<()> {
+        for (name, value) in scope.own("vars")?.entries()? {
+            self.manifest.vars.insert(self.check_name(name, &value)?, value.to_json());
+        }
+        for item in scope.own("kv_namespaces")?.items()? {
+            self.bind(&item.get("binding")?, Binding::Kv)?;
+        }
+        for item in scope.own("d1_databases")?.items()? {
+            let name = item.get("binding")?;
+            self.databases.insert(self.check_name(name.required_text()?, &name)?, database(&item, &self.directory)?);
+        }
+        for item in scope.own("r2_buckets")?.items()? {
+            let name = item.get("binding")?;
+            let bucket = resource_name(&item.get("bucket_name")?)?.unwrap_or(app_name(name.required_text()?));
+            self.bind(&name, Binding::R2 { bucket })?;
+        }
+        for item in scope.own("services")?.items()? {
+            let (name, app) = (item.get("binding")?, self.other_app(item.get("service")?.required_text()?));
+            if !item.get("props")?.is_empty() {
+                self.unsupported.push(Unsupported::new(name.required_text()?, "services with props"));
+            }
+            let entrypoint = item.get("entrypoint")?.text()?.filter(|name| *name != "default").map(str::to_owned);
+            self.bind(&name, Binding::Service { app, entrypoint })?;
+        }
+        self.read_queues(&scope.own("queues")?)?;
+        self.read_objects(scope)?;
+        self.read_module_files(scope)
+    }
+
+    fn read_queues(&mut self, queues: &Field<'_>) -> Result<()> {
+        for item in queues.get("producers")?.items()? {
+            let name = item.get("binding")?;
+            let queue = resource_name(&item.get("queue")?)?.unwrap_or(app_name(name.required_text()?));
+            let delay_secs = item.get("delivery_delay")?.number(0, DELAY_SECS_MAX)?.unwrap_or(0.0) as u32;
+            self.bind(&name, Binding::Queue { queue, delay_secs, consumer_app: None })?;
+        }
+        for item in queues.get("consumers")?.items()? {
+            let field = item.get("queue")?;
+            let queue = resource_name(&field)?.ok_or_else(|| field.error("is required"))?;
+            if let Some(kind) = item.get("type")?.text()?.filter(|kind| *kind != "worker") {
+                self.unsupported.push(Unsupported::new(&queue, &format!("{kind} queue consumer")));
+            } else if self.manifest.consumers.insert(queue, consumer(&item)?).is_some() {
+                return Err(field.error("already has a consumer"));
+            }
+        }
+        Ok(())
+    }
+
+    fn read_objects(&mut self, scope: &Scope<'_>) -> Result<()> {
+        let mut classes = Classes::read(scope, &mut self.unsupported)?;
+        for item in scope.own("durable_objects")?.get("bindings")?.items()? {
+            let name = item.get("name")?;
+            if item.get("script_name")?.text()?.and_then(|script| self.other_app(script)).is_some() {
+                self.unsupported.push(Unsupported::new(name.required_text()?, "durable_objects of another app"));
+            } else {
+                self.bind(&name, Binding::DurableObject { class: classes.bind(&item.get("class_name")?)? })?;
+            }
+        }
+        self.manifest.objects = classes.by_name;
+        Ok(())
+    }
+
+    /// A service worker cannot import files, so it receives them as bindings.
+    fn read_module_files(&mut self, scope: &Scope<'_>) -> Result<()> {
+        let kinds =
+            [("wasm_modules", ModuleKind::Wasm), ("text_blobs", ModuleKind::Text), ("data_blobs", ModuleKind::Data)];
+        for (key, kind) in kinds {
+            for (name, field) in scope.top.get(key)?.entries()? {
+                let (module, path) = (format!("{key}/{name}"), files::join(&self.directory, field.required_text()?));
+                self.manifest
+                    .bindings
+                    .insert(self.check_name(name, &field)?, Binding::Module { module: module.clone() });
+                self.module_files.push(ModuleFile { module, kind, path });
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,172 @@
+//! Interprets a wrangler file for one environment. Pure.
+
+mod bindings;
+mod keys;
+mod objects;
+mod scope;
+mod script;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use smartnode_platform::worker::{Assets, Binding, HtmlHandling, Manifest, ModuleKind, NotFoundHandling, WorkerFirst};
+
+use crate::document::{Document, Field};
+use crate::error::Result;
+use crate::files;
+use crate::migrations::Database;
+use scope::Scope;
+pub(crate) use script::Script;
+
+/// The date of apps that configure none.
+pub(crate) const DEFAULT_COMPATIBILITY_DATE: &str = "2025-01-01";
+const CPU_MS_MAX: u32 = 300_000;
+
+/// A binding or feature of the project that smartnode does not provide.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Unsupported {
+    /// The binding's name, such as `AI`.
+    pub name: String,
+    /// The key in the wrangler file, such as `ai`.
+    pub kind: String,
+}
+
+impl Unsupported {
+    pub(crate) fn new(name: &str, kind: &str) -> Self {
+        Unsupported { name: name.to_owned(), kind: kind.to_owned() }
+    }
+}
+
+impl fmt::Display for Unsupported {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} ({})", self.name, self.kind)
+    }
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct ModuleFile {
+    pub(crate) module: String,
+    pub(crate) kind: ModuleKind,
+    pub(crate) path: PathBuf,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Config {
+    /// The directory of the wrangler file, against which its paths are resolved.
+    pub(crate) directory: PathBuf,
+    pub(crate) name: Option<String>,
+    /// Lacks everything that needs a file's content.
+    pub(crate) manifest: Manifest,
+    pub(crate) databases: BTreeMap<String, Database>,
+    pub(crate) module_files: Vec<ModuleFile>,
+    pub(crate) assets_directory: Option<PathBuf>,
+    /// `assets_directory` is the output of a Cloudflare Pages project.
+    pub(crate) is_pages: bool,
+    pub(crate) script: Script,
+    pub(crate) crons: Vec<String>,
+    pub(crate) cpu_ms: Option<u64>,
+    pub(crate) required_secrets: Vec<String>,
+    pub(crate) notes: Vec<String>,
+    pub(crate) unsupported: Vec<Unsupported>,
+}
+
+/// Converts a Worker's name, which can contain capitals and underscores.
+fn app_name(name: &str) -> String {
+    let name = name.to_ascii_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+    name.trim_matches('-').to_owned()
+}
+
+fn is_date(text: &str) -> bool {
+    let is_in = |part: &str, digits, max| {
+        let is_numeric = part.len() == digits && part.bytes().all(|byte| byte.is_ascii_digit());
+        is_numeric && part.parse().is_ok_and(|number: u32| (1..=max).contains(&number))
+    };
+    let parts: Vec<&str> = text.split('-').collect();
+    matches!(parts[..], [year, month, day] if is_in(year, 4, 9999) && is_in(month, 2, 12) && is_in(day, 2, 31))
+}
+
+fn worker_first(field: &Field<'_>) -> Result<WorkerFirst> {
+    if let Ok(flag) = field.flag() {
+        return Ok(WorkerFirst::All(flag.unwrap_or(false)));
+    }
+    for item in field.items().map_err(|_| field.error("must be true, false or an array of patterns"))? {
+        if !["/", "!/"].iter().any(|start| item.required_text().is_ok_and(|pattern| pattern.starts_with(start))) {
+            return Err(item.error("must start with / or !/"));
+        }
+    }
+    field.texts().map(WorkerFirst::Patterns)
+}
+
+impl Config {
+    pub(crate) fn read(document: &Document, path: &Path, environment: Option<&str>) -> Result<Self> {
+        let scope = Scope::new(document.root(), environment)?;
+        let file = path.file_name().unwrap_or_default().to_string_lossy();
+        let name = match (scope.inherited("name")?.text()?, environment) {
+            (Some(name), Some(environment)) if scope.environment.is_none() || !scope.own("name")?.is_present() => {
+                Some(format!("{name}-{environment}"))
+            }
+            (name, _) => name.map(str::to_owned),
+        };
+        let mut config = Config {
+            directory: path.parent().unwrap_or(path).to_owned(),
+            name: name.map(|name| app_name(&name)).filter(|name| !name.is_empty()),
+            crons: scope.inherited("triggers")?.get("crons")?.texts()?,
+            cpu_ms: scope.inherited("limits")?.get("cpu_ms")?.number(1, CPU_MS_MAX)?.map(|ms| ms as u64),
+            required_secrets: scope.own("secrets")?.get("required")?.texts()?,
+            notes: keys::notes(&scope, &file)?,
+            unsupported: keys::unsupported(&scope)?,
+            ..Config::default()
+        };
+        if let (Some(environment), None) = (environment, &scope.environment) {
+            config.notes.push(format!("{file} has no environment {environment:?}; using the top-level settings"));
+        }
+        config.read_compatibility(&scope, &file)?;
+        config.script = Script::read(&scope, &config.directory, &config.manifest.compatibility_flags)?;
+        config.read_bindings(&scope)?;
+        config.read_assets(&scope)?;
+        Ok(config)
+    }
+
+    fn read_compatibility(&mut self, scope: &Scope<'_>, file: &str) -> Result<()> {
+        let field = scope.inherited("compatibility_date")?;
+        let date = field.text()?.unwrap_or(DEFAULT_COMPATIBILITY_DATE);
+        if !is_date(date) {
+            return Err(field.error(&format!("is {date:?}: expected a date such as {DEFAULT_COMPATIBILITY_DATE}")));
+        }
+        if !field.is_present() {
+            self.notes.push(format!("{file} has no compatibility_date; using {date}"));
+        }
+        self.manifest.compatibility_date = date.to_owned();
+        self.manifest.compatibility_flags = scope.inherited("compatibility_flags")?.texts()?;
+        Ok(())
+    }
+
+    fn read_assets(&mut self, scope: &Scope<'_>) -> Result<()> {
+        use HtmlHandling::{AutoTrailingSlash, DropTrailingSlash, ForceTrailingSlash};
+        use NotFoundHandling::{NotFoundPage, SinglePageApplication};
+
+        if let Some(directory) = scope.top.get("pages_build_output_dir")?.text()? {
+            (self.assets_directory, self.is_pages) = (Some(files::join(&self.directory, directory)), true);
+            return Ok(());
+        }
+        let assets = scope.inherited("assets")?;
+        if !assets.is_present() {
+            return Ok(());
+        }
+        self.assets_directory = assets.get("directory")?.text()?.map(|path| files::join(&self.directory, path));
+        if assets.get("binding")?.is_present() {
+            self.bind(&assets.get("binding")?, Binding::Assets)?;
+        }
+        let html = ["auto-trailing-slash", "force-trailing-slash", "drop-trailing-slash", "none"];
+        let html = assets.get("html_handling")?.choice(&html)?.unwrap_or(0);
+        let not_found = assets.get("not_found_handling")?.choice(&["none", "single-page-application", "404-page"])?;
+        self.manifest.assets = Some(Assets {
+            html_handling: [AutoTrailingSlash, ForceTrailingSlash, DropTrailingSlash, HtmlHandling::None][html],
+            not_found_handling: [NotFoundHandling::None, SinglePageApplication, NotFoundPage][not_found.unwrap_or(0)],
+            run_worker_first: worker_first(&assets.get("run_worker_first")?)?,
+            ..Assets::default()
+        });
+        Ok(())
+    }
+}

@@ -1,0 +1,58 @@
+//! Errors from reading and building a project.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use smartnode_platform::program::{ProgramError, SyntaxError};
+
+pub type Result<T> = std::result::Result<T, Error>;
+
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("failed to read {}", .path.display())]
+    Read { path: PathBuf, source: io::Error },
+    #[error("failed to write {}", .path.display())]
+    Write { path: PathBuf, source: io::Error },
+    /// A syntax error or an invalid value in a configuration file.
+    #[error("{file}:{line}: {message}")]
+    Config { file: String, line: usize, message: String },
+    /// A path that the configuration names does not exist.
+    #[error("{what} {} does not exist; check the wrangler file, or build the project first", .path.display())]
+    Missing { what: &'static str, path: PathBuf },
+    #[error("{what} exceeds the limit of {} MiB", .bytes_max >> 20)]
+    TooLarge { what: String, bytes_max: u64 },
+    #[error(
+        "the app's scripts exceed the limit of {} MiB; set minify in the wrangler file, or move data to static assets",
+        smartnode_platform::limits::PROGRAM_BYTES_MAX >> 20
+    )]
+    ScriptsTooLarge,
+    #[error("the app exceeds the limit of {max} {what}")]
+    TooMany { what: &'static str, max: usize },
+    #[error("{} is not UTF-8 text", .0.display())]
+    NotText(PathBuf),
+    #[error("{0} has no module type; add its extension to \"rules\" in the wrangler file")]
+    NoModuleRule(String),
+    #[error("the project's packages are not installed; run: npm install")]
+    NotInstalled,
+    #[error("esbuild or wrangler is required to bundle {0}; run: npm install --save-dev esbuild")]
+    NoBundler(String),
+    /// The errors that esbuild or wrangler reported.
+    #[error("{0}")]
+    Bundler(String),
+    #[error("failed to run the build command `{command}`")]
+    CommandNotStarted { command: String, source: io::Error },
+    #[error("the build command `{command}` failed with {status}")]
+    CommandFailed { command: String, status: std::process::ExitStatus },
+    #[error(transparent)]
+    Syntax(#[from] SyntaxError),
+    #[error(transparent)]
+    Program(#[from] ProgramError),
+}
+
+pub(crate) fn read_error(path: &Path) -> impl FnOnce(io::Error) -> Error + '_ {
+    move |source| Error::Read { path: path.to_owned(), source }
+}
+
+pub(crate) fn write_error(path: &Path) -> impl FnOnce(io::Error) -> Error + '_ {
+    move |source| Error::Write { path: path.to_owned(), source }
+}

@@ -1,0 +1,254 @@
+//! Finds a project's wrangler file, and runs the steps of its build.
+
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use smartnode_platform::program::{Program, is_installed, locate_main};
+
+use crate::bundle::Bundler;
+use crate::config::{Config, Unsupported};
+use crate::document::Document;
+use crate::error::{Error, Result, read_error, write_error};
+use crate::migrations::Database;
+use crate::modules::Modules;
+use crate::output::Build;
+use crate::package::Package;
+use crate::tools::Tools;
+use crate::{files, pages};
+
+/// In wrangler's order of precedence.
+const CONFIG_FILES: [&str; 3] = ["wrangler.json", "wrangler.jsonc", "wrangler.toml"];
+const CONFIG_BYTES_MAX: u64 = 1 << 20;
+/// A framework's build writes this file, which points to the configuration to deploy.
+const REDIRECT_FILE: &str = ".wrangler/deploy/config.json";
+/// Directories that build tools write to.
+const OUTPUT_DIRECTORIES: [&str; 5] = ["build", "coverage", "dist", "out", "target"];
+/// Stands in for the script of a static site, since every app has a main module.
+const STATIC_MAIN: &str = "export default { fetch: () => new Response(null, { status: 404 }) };\n";
+
+/// A directory with a wrangler file.
+#[derive(Debug, Clone)]
+pub struct Project {
+    folder: PathBuf,
+    file: PathBuf,
+    environment: Option<String>,
+    config: Config,
+    package: Package,
+    has_default_database: bool,
+}
+
+/// A wrangler file that a framework generated.
+struct Generated {
+    file: PathBuf,
+    config: Config,
+    environment: Option<String>,
+}
+
+fn read_document(folder: &Path, path: &Path) -> Result<Document> {
+    Document::parse(&files::relative(folder, path), files::read_text(path, CONFIG_BYTES_MAX)?)
+}
+
+fn modified(path: &Path) -> Option<SystemTime> {
+    path.metadata().ok()?.modified().ok()
+}
+
+impl Project {
+    /// Reads the wrangler file in a directory, or the one that `path` names. `None` if there is none.
+    pub fn find(path: &Path, environment: Option<&str>) -> Result<Option<Project>> {
+        let is_config = path.extension().is_some_and(|end| end == "toml" || end == "json" || end == "jsonc");
+        let named = is_config.then(|| path.to_owned());
+        let Some(file) = named.into_iter().chain(CONFIG_FILES.map(|name| path.join(name))).find(|file| file.is_file())
+        else {
+            return Ok(None);
+        };
+        let file = std::path::absolute(&file).map_err(read_error(&file))?;
+        let folder = file.parent().unwrap_or(&file).canonicalize().map_err(read_error(&file))?;
+        let file = folder.join(file.file_name().unwrap_or_default());
+        let environment = environment.filter(|name| !name.is_empty());
+        let config = Config::read(&read_document(&folder, &file)?, &file, environment)?;
+        let (package, environment) = (Package::read(&folder), environment.map(str::to_owned));
+        Ok(Some(Project { folder, file, environment, config, package, has_default_database: false }))
+    }
+
+    pub fn folder(&self) -> &Path {
+        &self.folder
+    }
+
+    /// The wrangler file.
+    pub fn file(&self) -> &Path {
+        &self.file
+    }
+
+    /// The same as [`Build::name`], without a build.
+    pub fn name(&self) -> Option<&str> {
+        self.config.name.as_deref()
+    }
+
+    /// The bindings that smartnode lacks, as far as they are known before the build.
+    pub fn unsupported(&self) -> &[Unsupported] {
+        &self.config.unsupported
+    }
+
+    /// `main` of the wrangler file, relative to the project's directory.
+    pub fn main(&self) -> Option<String> {
+        self.config.script.main.as_ref().map(|main| files::relative(&self.folder, main))
+    }
+
+    /// Adds `env.DB` with `migrations/*.sql`, unless the wrangler file uses that name.
+    pub fn add_default_database(&mut self) {
+        self.has_default_database = true;
+    }
+
+    /// The files and directories whose changes need a new build. Output directories are left out, since each build
+    /// would trigger the next.
+    pub fn watched_paths(&self) -> Vec<PathBuf> {
+        let mut paths = match &self.config.script.build {
+            Some(build) => [&build.watched[..], std::slice::from_ref(&self.file)].concat(),
+            None if self.package.framework().is_some() => self.source_paths(),
+            None => vec![self.folder.clone()],
+        };
+        paths.extend([".dev.vars", ".env"].map(|name| self.folder.join(name)));
+        paths
+    }
+
+    fn source_paths(&self) -> Vec<PathBuf> {
+        let is_output = |path: &Path| OUTPUT_DIRECTORIES.iter().any(|name| path.ends_with(name));
+        let mut paths = files::entries(&self.folder).unwrap_or_default();
+        paths.retain(|path| !files::is_hidden(path) && !is_output(path));
+        paths
+    }
+
+    fn tools(&self) -> Tools<'_> {
+        Tools { folder: &self.folder, environment: self.environment.as_deref() }
+    }
+
+    /// Reads the configuration that the last framework build wrote, if it still exists.
+    fn read_generated(&self) -> Result<Option<Generated>> {
+        let redirect = self.folder.join(REDIRECT_FILE);
+        if !redirect.is_file() {
+            return Ok(None);
+        }
+        let target = read_document(&self.folder, &redirect)?.root().get("configPath")?.required_text()?.to_owned();
+        let file = files::join(redirect.parent().unwrap_or(&redirect), &target);
+        if !file.is_file() {
+            return Ok(None);
+        }
+        let document = read_document(&self.folder, &file)?;
+        let environment = document.root().get("targetEnvironment")?.text()?.filter(|name| !name.is_empty());
+        let mut config = Config::read(&document, &file, None)?;
+        // The user can only act on notes about their own file. Generators also copy migration paths unchanged.
+        config.notes.clone_from(&self.config.notes);
+        for (name, database) in &mut config.databases {
+            *database = self.config.databases.get(name).unwrap_or(database).clone();
+        }
+        Ok(Some(Generated { file, config, environment: environment.map(str::to_owned) }))
+    }
+
+    fn has_sources_newer_than(&self, time: SystemTime, outputs: &[&PathBuf]) -> Result<bool> {
+        let is_skipped = |path: &Path| files::is_hidden(path) || outputs.iter().any(|output| *output == path);
+        for path in self.source_paths().into_iter().filter(|path| !is_skipped(path)) {
+            let files = if path.is_dir() { files::list(&path, &is_skipped)? } else { vec![path] };
+            // Deleting a file only changes its directory.
+            let directories = files.iter().filter_map(|file| file.parent()).filter(|parent| *parent != self.folder);
+            if files.iter().map(PathBuf::as_path).chain(directories).any(|path| modified(path) > Some(time)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether the output of the project's build script is missing, or a framework's output is out of date.
+    fn needs_build_script(&self, generated: Option<&Generated>) -> Result<bool> {
+        let outputs: Vec<&PathBuf> = match generated {
+            Some(generated) if generated.environment != self.environment => return Ok(true),
+            Some(generated) => vec![&generated.file],
+            None if self.package.generates_config() => return Ok(true),
+            None if self.config.script.build.is_some() => return Ok(false),
+            None => self.config.assets_directory.iter().chain(&self.config.script.main).collect(),
+        };
+        if outputs.iter().any(|path| !path.exists()) {
+            return Ok(true);
+        }
+        let sources = self.source_paths();
+        let is_built = |path: &&PathBuf| generated.is_some() || !sources.iter().any(|source| path.starts_with(source));
+        let is_assets = |path: &&PathBuf| Some(*path) == self.config.assets_directory.as_ref();
+        let outputs: Vec<&PathBuf> = outputs.into_iter().filter(|path| is_built(path) || is_assets(path)).collect();
+        match outputs.iter().filter_map(|path| modified(path)).max() {
+            Some(built) if self.package.framework().is_some() => self.has_sources_newer_than(built, &outputs),
+            _ => Ok(false),
+        }
+    }
+
+    /// Runs the project's build script if necessary, and returns the configuration to deploy with its file.
+    fn prepare(&self) -> Result<(Config, PathBuf)> {
+        let mut generated = self.read_generated()?;
+        if let Some(command) = self.package.build_command()
+            && self.needs_build_script(generated.as_ref())?
+        {
+            if self.package.framework().is_some_and(|framework| !is_installed(&self.folder, framework)) {
+                return Err(Error::NotInstalled);
+            }
+            self.tools().run(command, &self.folder)?;
+            generated = self.read_generated()?;
+        }
+        Ok(generated.map_or_else(|| (self.config.clone(), self.file.clone()), |found| (found.config, found.file)))
+    }
+
+    fn assemble(&self, mut config: Config, modules: Modules, out_dir: &Path) -> Result<Build> {
+        if self.has_default_database && !config.has_binding("DB") {
+            config.databases.insert("DB".to_owned(), Database::new(&self.folder));
+        }
+        Build::assemble(config, modules, &self.folder, out_dir)
+    }
+
+    /// Builds the project for workerd, and writes its blobs to `out_dir`. Can run the project's tools, and blocks until
+    /// they exit.
+    pub fn build(&self, out_dir: &Path) -> Result<Build> {
+        let (mut config, file) = self.prepare()?;
+        if config.is_pages || config.script.main.is_none() {
+            // The command's output decides whether there is a script.
+            if let Some(build) = config.script.build.take() {
+                self.tools().run(&build.command, &build.directory)?;
+            }
+        }
+        let config_file = (config.script.main.is_some() && !config.is_pages).then_some(file.as_path());
+        match config.assets_directory.clone() {
+            Some(output) if config.is_pages => pages::configure(&mut config, &output)?,
+            // Projects from before wrangler 2 name their main module in package.json.
+            None if config.script.main.is_none() => {
+                config.script.main = Some(locate_main(&self.folder).map(|(folder, main)| folder.join(main))?);
+            }
+            _ => {}
+        }
+        let (mut modules, mut notes) = (Modules::default(), Vec::new());
+        if let Some(main) = &config.script.main {
+            std::fs::create_dir_all(out_dir).map_err(write_error(out_dir))?;
+            let scratch = &out_dir.canonicalize().map_err(write_error(out_dir))?.join(".bundle");
+            let (tools, package) = (self.tools(), &self.package);
+            modules = Bundler { tools, package, config: &config, config_file, main, scratch }.run(&mut notes)?;
+        } else {
+            config.manifest.is_static = true;
+            let main = "main.js".to_owned();
+            modules.program = Program { modules: [(main.clone(), STATIC_MAIN.to_owned())].into(), main, map: None };
+        }
+        config.notes.append(&mut notes);
+        if let Some(path) = config.assets_directory.take_if(|directory| !directory.is_dir()) {
+            return Err(Error::Missing { what: "the assets directory", path });
+        }
+        self.assemble(config, modules, out_dir)
+    }
+
+    /// The same as [`Project::build`], but runs no tools and returns an empty program. The caller loads the code for
+    /// the embedded engine.
+    pub fn describe(&self, out_dir: &Path) -> Result<Build> {
+        let mut config = self.config.clone();
+        if let Some(path) = config.assets_directory.take_if(|directory| !directory.is_dir()) {
+            config.notes.push(format!("the assets directory {} does not exist", files::relative(&self.folder, &path)));
+        }
+        if let Some(output) = config.assets_directory.clone().filter(|_| config.is_pages) {
+            pages::configure(&mut config, &output)?;
+        }
+        config.manifest.is_static = config.script.main.is_none() && config.assets_directory.is_some();
+        self.assemble(config, Modules::default(), out_dir)
+    }
+}

@@ -1,0 +1,72 @@
+use std::os::unix::fs::symlink;
+
+use smartnode_platform::worker::{NotFoundHandling, WorkerFirst};
+
+use super::Fixture;
+use crate::{Build, Project};
+
+fn published(build: &Build) -> Vec<&str> {
+    build.manifest.assets.as_ref().unwrap().files.keys().map(String::as_str).collect()
+}
+
+#[test]
+fn secrets_are_not_published_from_the_project_root() {
+    let fixture = Fixture::new(&[
+        ("wrangler.toml", "assets.directory = '.'"),
+        (".assetsignore", "\u{feff}drafts/\r\n!.dev.vars\r\n"),
+        ("_headers", "/*\n  X: y"),
+        ("index.html", "page"),
+        ("a b/ü.html", "page"),
+        (".well-known/security.txt", "contact"),
+    ]);
+    let private =
+        ".dev.vars .dev.vars.staging a/.ENV.local .git/config .smartnode/app.sqlite drafts/a node_modules/a/b";
+    private.split(' ').for_each(|name| fixture.write(name, b"secret"));
+    let out = fixture.path("bundle");
+    let build = Project::find(&fixture.path(""), None).unwrap().unwrap().build(&out).unwrap();
+    assert_eq!(published(&build), ["/.well-known/security.txt", "/a b/ü.html", "/index.html"]);
+    assert_eq!(std::fs::read_to_string(out.join("worker.bin")).unwrap(), "pagecontact");
+    assert!(build.manifest.is_static);
+    assert_eq!(build.manifest.assets.unwrap().headers, "/*\n  X: y");
+}
+
+#[test]
+fn links_are_followed_only_to_published_files() {
+    let files = [("public/docs/a.txt", "a"), ("public/.env", "secret"), ("public/other/b.txt", "b")];
+    let fixture = Fixture::with_toml("assets.directory = 'public'", &files);
+    let links = [("latest", "docs"), ("outside", "../main.js"), ("hidden", ".env"), ("loop", "."), ("broken", "none")];
+    for (name, target) in links {
+        symlink(target, fixture.path("public").join(name)).unwrap();
+    }
+    let build = fixture.build();
+    assert_eq!(published(&build), ["/docs/a.txt", "/latest/a.txt", "/other/b.txt"]);
+    assert_eq!(build.notes.len(), 4, "{:?}", build.notes);
+    assert_eq!(build.notes[3], "skipped the asset outside: symbolic link to a path outside the assets directory");
+}
+
+#[test]
+fn missing_and_oversized_assets_are_errors() {
+    let fixture = Fixture::with_toml("assets.directory = 'public'", &[]);
+    assert!(fixture.error().starts_with("the assets directory "));
+    let described = Project::find(&fixture.path(""), None).unwrap().unwrap().describe(&fixture.out()).unwrap();
+    assert_eq!(described.notes, ["the assets directory public does not exist"]);
+    fixture.write_sparse("public/film.mp4", 26 << 20);
+    assert!(fixture.error().ends_with("public/film.mp4 exceeds the limit of 25 MiB"));
+}
+
+#[test]
+fn pages_output_becomes_a_worker_with_assets() {
+    let toml = ("wrangler.toml", "pages_build_output_dir = 'dist'");
+    let fixture = Fixture::new(&[toml, ("dist/index.html", ""), ("functions/api.js", "")]);
+    let build = fixture.build();
+    assert_eq!(build.unsupported[0].to_string(), "functions/ (Pages Functions)");
+    assert_eq!(build.manifest.assets.unwrap().not_found_handling, NotFoundHandling::SinglePageApplication);
+
+    fixture.write("dist/_worker.js/index.js", b"export default {};");
+    fixture.write("dist/_routes.json", br#"{"include": ["/*"], "exclude": ["/img/*"]}"#);
+    let build = fixture.build();
+    assert_eq!(published(&build), ["/index.html"]);
+    assert!(build.unsupported.is_empty() && build.manifest.bindings.contains_key("ASSETS"));
+    let patterns = WorkerFirst::Patterns(vec!["/*".into(), "!/img/*".into()]);
+    assert_eq!(build.manifest.assets.unwrap().run_worker_first, patterns);
+}

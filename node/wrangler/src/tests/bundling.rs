@@ -1,0 +1,134 @@
+use std::fs::File;
+use std::time::{Duration, SystemTime};
+
+use smartnode_platform::worker::ModuleKind;
+
+use super::Fixture;
+use crate::Build;
+
+const ESBUILD: &str = r#"out=${2#--outfile=}; echo "export default 'esbuild';// $*" > "$out""#;
+const WRANGLER: &str = r#"cd "$6"; echo "import w from './1f-a.wasm'; export default 'wrangler';" > main.js
+    echo > 1f-a.wasm; echo > README.md
+    echo '{"sources": ["../../project/main.js"], "sourcesContent": ["secret"], "sourceRoot": "/x"}' > main.js.map"#;
+const USES_PACKAGE: [(&str, &str); 3] = [
+    ("main.js", "import { Hono } from 'hono'; export default new Hono();"),
+    ("package.json", r#"{"dependencies": {"hono": "4"}}"#),
+    ("node_modules/hono/index.js", ""),
+];
+const NODE_COMPAT: &str = "compatibility_flags = ['nodejs_compat']";
+
+fn main_source(build: &Build) -> &str {
+    &build.program.modules[&build.program.main]
+}
+
+fn with_tools(toml: &str, files: &[(&str, &str)]) -> Fixture {
+    let fixture = Fixture::with_toml(toml, files);
+    fixture.install("esbuild", ESBUILD);
+    fixture.install("wrangler", WRANGLER);
+    fixture
+}
+
+#[test]
+fn plain_javascript_runs_no_tools() {
+    let main = "/** @type {import('@cloudflare/workers-types').ExportedHandler} */\n\
+                import { DurableObject } from 'cloudflare:workers';\nimport './lib';\nexport default {};";
+    let lib = "import page from '../page.html'; import query from './a.sql'; import add from './add.wasm?module';";
+    let files = [("main.js", main), ("lib/index.js", lib), ("page.html", ""), ("lib/a.sql", ""), ("lib/add.wasm", "")];
+    let fixture = with_tools(&format!("{NODE_COMPAT}\nrules = [{{ type = 'Data', globs = ['**/*.html'] }}]"), &files);
+    let build = fixture.build();
+    assert_eq!(fixture.take_runs(), "");
+    assert!(main_source(&build).contains("import './lib/index.js';") && !build.manifest.is_service_worker);
+    let kinds: Vec<_> = build.manifest.modules.iter().map(|(name, module)| (name.as_str(), module.kind)).collect();
+    let wasm = ("lib/add.wasm?module", ModuleKind::Wasm);
+    assert_eq!(kinds, [("lib/a.sql", ModuleKind::Text), wasm, ("page.html", ModuleKind::Data)]);
+}
+
+#[test]
+fn wrangler_runs_only_for_its_polyfills() {
+    let fixture = with_tools("define.DEBUG = 'false'\nminify = true", &USES_PACKAGE);
+    let build = fixture.build();
+    assert_eq!(fixture.take_runs(), "esbuild");
+    for flag in ["--define:DEBUG=false", "--minify", "--loader:.wasm=copy", "--external:cloudflare:*"] {
+        assert!(main_source(&build).contains(flag), "{flag}");
+    }
+
+    let fixture = with_tools(NODE_COMPAT, &USES_PACKAGE);
+    let build = fixture.build();
+    assert_eq!(fixture.take_runs(), "wrangler");
+    assert_eq!(build.manifest.modules.keys().collect::<Vec<_>>(), ["1f-a.wasm"]);
+    assert_eq!(fixture.text(build.manifest.source_maps["main.js"]), r#"{"sources":["main.js"]}"#);
+}
+
+#[test]
+fn esbuild_replaces_a_wrangler_that_cannot_run() {
+    let fixture = with_tools(NODE_COMPAT, &USES_PACKAGE);
+    fixture.install("wrangler", r"printf '\033[31mWrangler requires Node.js v22\033[0m\nUpgrade.' >&2; exit 1");
+    let build = fixture.build();
+    assert_eq!(fixture.take_runs(), "wrangler esbuild");
+    assert!(main_source(&build).contains("--external:fs"));
+    assert!(build.notes[0].ends_with("polyfills: Wrangler requires Node.js v22"), "{:?}", build.notes);
+}
+
+#[test]
+fn bundler_errors_have_a_position_and_a_hint() {
+    let fixture = Fixture::with_toml("", &USES_PACKAGE);
+    fixture.install("esbuild", r#"printf '[ERROR] Could not resolve "fs"\n\n  main.js:1:7:\n' >&2; exit 1"#);
+    let expected = "main.js:1:8: imports the Node.js module \"fs\"; add nodejs_compat to compatibility_flags";
+    assert_eq!(fixture.error(), expected);
+    assert!(Fixture::with_toml("", &USES_PACKAGE[..2]).error().ends_with("not installed; run: npm install"));
+}
+
+#[test]
+fn oversized_modules_fail_before_any_tool_runs() {
+    let fixture = with_tools("", &[("main.js", "import './a.wasm';")]);
+    fixture.write_sparse("a.wasm", 30 << 20);
+    assert!(fixture.error().ends_with("data modules exceeds the limit of 24 MiB"));
+    fixture.write_sparse("main.js", 30 << 20);
+    assert!(fixture.error().starts_with("the app's scripts exceed the limit of 8 MiB"));
+    assert_eq!(fixture.take_runs(), "");
+}
+
+#[test]
+fn service_workers_are_recognized() {
+    let listener = "// export default\naddEventListener('fetch', (event) => event.respondWith(new Response()));";
+    let legacy =
+        [("wrangler.toml", "type = 'javascript'"), ("package.json", r#"{"main": "w.js"}"#), ("w.js", listener)];
+    assert!(Fixture::new(&legacy).build().manifest.is_service_worker);
+    let module = format!("{listener}export{{a as default}}");
+    assert!(!Fixture::with_toml("", &[("main.js", &module)]).build().manifest.is_service_worker);
+}
+
+#[test]
+fn build_command_runs_once_and_its_failure_is_reported() {
+    let fixture = Fixture::with_toml("build.command = 'generate'", &[]);
+    fixture.install("generate", "echo 'export default 1;' > main.js");
+    assert_eq!((main_source(&fixture.build()), fixture.take_runs().as_str()), ("export default 1;\n", "generate"));
+    fixture.install("generate", "exit 3");
+    assert_eq!(fixture.error(), "the build command `generate` failed with exit status: 3");
+}
+
+#[test]
+fn framework_is_built_when_its_output_is_missing_or_stale() {
+    let package = r#"{"scripts": {"build": "vite build"}, "devDependencies": {"@cloudflare/vite-plugin": "1"}}"#;
+    let fixture = Fixture::with_toml("[env.live]\n[[d1_databases]]\nbinding = 'DB'", &[("package.json", package)]);
+    assert!(fixture.error().ends_with("run: npm install"));
+    fixture.write("node_modules/@cloudflare/vite-plugin/index.js", b"");
+    fixture.write("migrations/1.sql", b"");
+    let vite = r#"mkdir -p dist/server/chunks .wrangler/deploy
+        echo '{"configPath": "../../dist/server/wrangler.json"}' > .wrangler/deploy/config.json
+        cd dist/server; echo 'export default {};' | tee index.js > chunks/a.js
+        echo '{"main": "index.js", "no_bundle": true, "rules": [{"type": "ESModule", "globs": ["**/*.js"]}], "ai": {},
+            "d1_databases": [{"binding": "DB"}], "targetEnvironment": "'$CLOUDFLARE_ENV'"}' > wrangler.json"#;
+    fixture.install("npm", vite);
+    let build = fixture.build();
+    assert_eq!(fixture.take_runs(), "npm");
+    assert_eq!(build.program.modules.keys().collect::<Vec<_>>(), ["chunks/a.js", "index.js"]);
+    assert!(build.unsupported.is_empty() && format!("{:?}", build.manifest.bindings["DB"]).contains("1.sql"));
+    fixture.build();
+    assert_eq!(fixture.take_runs(), "");
+    fixture.build_for(Some("live")).unwrap();
+    assert_eq!(fixture.take_runs(), "npm");
+    File::open(fixture.path("main.js")).unwrap().set_modified(SystemTime::now() + Duration::from_secs(60)).unwrap();
+    fixture.build_for(Some("live")).unwrap();
+    assert_eq!(fixture.take_runs(), "npm");
+}

@@ -1,0 +1,158 @@
+use serde_json::{Value, json};
+use smartnode_platform::program::Program;
+use smartnode_platform::worker::{Binding, Manifest};
+
+use super::{Fixture, MAIN};
+use crate::{Build, Project, has_migrations};
+
+fn bindings(build: &Build) -> Value {
+    serde_json::to_value(&build.manifest.bindings).unwrap()
+}
+
+#[test]
+fn all_formats_give_the_same_manifest() {
+    let toml =
+        "main = 'main.js'\r\ncompatibility_date = 2025-06-01\r\n[vars]\r\nURL = 'http://a//b'\r\nN = [1_000, 0.5]\r\n";
+    let jsonc = "/** a */ {\r\n\t\"main\": \".\\\\main.js\", // b\r\n\"compatibility_date\": \"2025-06-01\",\r\n\
+                 \"vars\": { \"URL\": \"http://a//b\", \"N\": [1000, 0.5,], },\r\n}";
+    for (name, text) in [("wrangler.toml", toml), ("wrangler.jsonc", jsonc), ("wrangler.json", jsonc)] {
+        let marked = format!("\u{feff}{text}");
+        let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for content in [text.as_bytes(), marked.as_bytes(), &utf16] {
+            let fixture = Fixture::new(&[MAIN]);
+            fixture.write(name, content);
+            let build = fixture.build();
+            assert_eq!(json!(build.manifest.vars), json!({ "URL": "http://a//b", "N": [1000, 0.5] }), "{name}");
+            assert_eq!((build.manifest.compatibility_date.as_str(), build.notes.len()), ("2025-06-01", 0));
+        }
+    }
+    assert!(Project::find(&Fixture::new(&[MAIN]).path(""), None).unwrap().is_none());
+}
+
+#[test]
+fn errors_name_the_file_and_line() {
+    for (text, expected) in [
+        ("{\n\"a\": 1\n\"b\": 2}", "3: expected ',' or '}'"),
+        ("{\n a: 1}", "2: expected a key in double quotes, or '}'"),
+        ("{\n/* a", "2: unterminated comment"),
+        ("{\"a\": \"b\\\"", "1: invalid string"),
+        ("", "1: expected a value"),
+        ("[]", "1: expected an object"),
+        (&"[".repeat(100_000), "1: values are nested too deeply"),
+        ("{\"kv_namespaces\": [\n{\"binding\": \"A\"},\n{}]}", "3: kv_namespaces[1].binding is required"),
+        ("{\n\"main\": 1}", "2: main must be a string"),
+        ("{\"compatibility_date\": \"2025-13-01\"}", "1: compatibility_date is \"2025-13-01\": expected a date"),
+        ("{\"main\": \"a.py\"}", "1: main is a Python module"),
+    ] {
+        let error = Fixture::new(&[("wrangler.jsonc", text)]).error();
+        assert!(error.starts_with(&format!("wrangler.jsonc:{expected}")), "{error}");
+    }
+    for (rest, expected) in [
+        ("\nvars = ", "5: "),
+        ("[kv_namespaces]\nbinding = 'A'", "4: kv_namespaces must be an array"),
+        ("vars.A = 1\n[[kv_namespaces]]\nbinding = 'A'", "6: kv_namespaces[0].binding repeats the name \"A\""),
+        ("[[r2_buckets]]\nbinding = 'A'\nbucket_name = '../b'", "6: r2_buckets[0].bucket_name is \"../b\""),
+        ("[[queues.consumers]]\nqueue = 'a'\nmax_batch_size = 0", "6: queues.consumers[0].max_batch_size must be"),
+        ("assets.html_handling = 'auto'", "4: assets.html_handling is \"auto\": expected one of auto-trailing-slash"),
+        ("assets.run_worker_first = ['api']", "4: assets.run_worker_first[0] must start with /"),
+    ] {
+        let error = Fixture::with_toml(rest, &[]).error();
+        assert!(error.starts_with(&format!("wrangler.toml:{expected}")), "{error}");
+    }
+}
+
+#[test]
+fn environments_inherit_settings_but_not_bindings() {
+    let toml = "triggers.crons = ['0 3 * * *']\nvars.A = 'top'\nkv_namespaces = [{ binding = 'TOP' }]\n\
+                [env.staging]\nvars.B = 'staging'\nlimits.cpu_ms = 50\n[env.live]\nname = 'Live_Shop'\ntriggers.crons = []";
+    let fixture = Fixture::with_toml(toml, &[]);
+    let staging = fixture.build_for(Some("staging")).unwrap();
+    assert_eq!((staging.name.as_deref(), staging.crons.len(), staging.cpu_ms), (Some("shop-staging"), 1, Some(50)));
+    assert_eq!(json!(staging.manifest.vars), json!({ "B": "staging" }));
+    assert_eq!(bindings(&staging), json!({ "KV": { "type": "kv" } }));
+    assert_eq!(staging.notes, ["wrangler.toml: the environment does not inherit these top-level keys: kv_namespaces"]);
+    let live = fixture.build_for(Some("live")).unwrap();
+    assert_eq!((live.name.as_deref(), live.crons.len()), (Some("live-shop"), 0));
+    assert_eq!(fixture.build_for(Some("")).unwrap().name.as_deref(), Some("shop"));
+    let error = fixture.build_for(Some("test")).unwrap_err().to_string();
+    assert!(error.ends_with("no environment \"test\": expected one of live, staging"), "{error}");
+}
+
+#[test]
+fn bindings_keep_their_names() {
+    let toml = "r2_buckets = [{ binding = 'FILES', bucket_name = 'files' }, { binding = 'MY_LOGS' }]\n\
+                services = [{ binding = 'SELF', service = 'shop', entrypoint = 'Admin' }, { binding = 'AUTH', service = 'auth' }]\n\
+                queues.producers = [{ binding = 'JOBS', queue = 'jobs', delivery_delay = 3 }]\n\
+                queues.consumers = [{ queue = 'jobs', max_batch_timeout = 0.5, dead_letter_queue = 'failed' }]\n\
+                text_blobs.PAGE = 'page.html'\nvars.KV = 1";
+    let fixture = Fixture::with_toml(toml, &[("page.html", "<p>")]);
+    let build = fixture.build();
+    let expected = json!({
+        "FILES": { "type": "r2", "bucket": "files" },
+        "MY_LOGS": { "type": "r2", "bucket": "my-logs" },
+        "SELF": { "type": "service", "app": null, "entrypoint": "Admin" },
+        "AUTH": { "type": "service", "app": "auth", "entrypoint": null },
+        "JOBS": { "type": "queue", "queue": "jobs", "delay_secs": 3, "consumer_app": null },
+        "PAGE": { "type": "module", "module": "text_blobs/PAGE" },
+    });
+    assert_eq!(bindings(&build), expected);
+    assert_eq!(fixture.text(build.manifest.modules["text_blobs/PAGE"].content), "<p>");
+    let consumer = &build.manifest.consumers["jobs"];
+    assert_eq!((consumer.max_batch_size, consumer.max_batch_timeout_ms, consumer.max_retries), (10, 500, 3));
+    build.write(&fixture.out()).unwrap();
+    assert_eq!(Manifest::read(&fixture.out()).unwrap(), Some(build.manifest));
+    assert_eq!(Program::unpack(&fixture.out().join("app.json")).unwrap(), build.program);
+}
+
+#[test]
+fn missing_features_and_ignored_keys_are_reported() {
+    let toml = "account_id = 'a'\nobservability.enabled = true\nvarz.A = 1\ntriggers.cron = ['* * * * *']\nvectorize = []\n\
+                ai.binding = 'AI'\nworkflows = [{ name = 'flow', binding = 'FLOW' }]\nsite.bucket = 'public'\n\
+                durable_objects.bindings = [{ name = 'ROOMS', class_name = 'Room', script_name = 'chat' }]";
+    let build = Fixture::with_toml(toml, &[]).build();
+    let unsupported: Vec<String> = build.unsupported.iter().map(ToString::to_string).collect();
+    let expected = ["AI (ai)", "FLOW (workflows)", "__STATIC_CONTENT (site)", "ROOMS (durable_objects of another app)"];
+    assert_eq!(unsupported, expected);
+    let notes = [
+        "wrangler.toml: ignored Cloudflare settings: account_id, observability",
+        "wrangler.toml: ignored unknown keys: triggers.cron, varz",
+    ];
+    assert_eq!(build.notes, notes);
+}
+
+#[test]
+fn object_classes_keep_their_storage_across_renames() {
+    let classes = |toml| json!(Fixture::with_toml(toml, &[]).build().manifest.objects);
+    let migrations = "migrations = [{ new_classes = ['A', 'Gone'] }, { renamed_classes = [{ from = 'A', to = 'B' }] },\
+                      { deleted_classes = ['Gone'] }, { new_sqlite_classes = ['A'] }]";
+    let expected = json!({ "A": { "key": "A-2", "has_sql": true }, "B": { "key": "A", "has_sql": false } });
+    assert_eq!(classes(migrations), expected);
+    let exports = "exports.Old = { type = 'durable-object', state = 'renamed', renamed_to = 'New' }\n\
+                   exports.New = { type = 'durable-object', storage = 'sqlite' }\nexports.Api = { type = 'worker' }";
+    assert_eq!(classes(exports), json!({ "New": { "key": "Old", "has_sql": true } }));
+    let bound = format!("{migrations}\ndurable_objects.bindings = [{{ name = 'G', class_name = 'Gone' }}]");
+    assert!(Fixture::with_toml(&bound, &[]).error().ends_with("which was deleted or renamed"));
+}
+
+#[test]
+fn migrations_are_sorted_by_number() {
+    let toml = "[[d1_databases]]\nbinding = 'A'\n[[d1_databases]]\nbinding = 'B'\nmigrations_dir = 'orm'\n\
+                migrations_pattern = 'orm/*/up.sql'\nmigrations_table = 'applied'";
+    let files =
+        ["migrations/10_b.sql", "migrations/2_a.sql", "migrations/notes.md", "migrations/old/1.sql", "orm/1/up.sql"];
+    let fixture = Fixture::with_toml(toml, &files.map(|name| (name, "\u{feff}SELECT 1;")));
+    let describe = |build: &Build, name: &str| {
+        let Binding::D1 { migrations, migrations_table } = &build.manifest.bindings[name] else { panic!("not D1") };
+        assert!(migrations.iter().all(|migration| fixture.text(migration.sql) == "SELECT 1;"));
+        migrations.iter().fold(migrations_table.clone(), |all, migration| format!("{all} {}", migration.name))
+    };
+    let build = fixture.build();
+    assert_eq!(describe(&build, "A"), "d1_migrations 2_a.sql 10_b.sql");
+    assert_eq!(describe(&build, "B"), "applied 1/up.sql");
+
+    let main = fixture.path("main.js");
+    assert!(has_migrations(&main) && !has_migrations(&fixture.path("orm")));
+    let plain = |has_database| Build::without_config(&main, &build.program, has_database, &fixture.out()).unwrap();
+    assert_eq!(describe(&plain(true), "DB"), "d1_migrations 2_a.sql 10_b.sql");
+    assert_eq!(bindings(&plain(false)), json!({ "KV": { "type": "kv" } }));
+}
