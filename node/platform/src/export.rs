@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::program::{Program, SyntaxError, data_module, imports, is_script, to_javascript};
+use crate::program::{Program, SyntaxError};
 
 /// Options for when smartnode runs the exported app itself.
 #[derive(Debug, Clone, Copy)]
@@ -34,15 +34,10 @@ fn workerd_services(run: &LocalRun<'_>) -> String {
 }
 
 /// Builds the workerd configuration. workerd treats the first module as the main one.
-fn workerd_config(
-    program: &Program,
-    names: &[String],
-    variables: &BTreeMap<String, String>,
-    run: Option<&LocalRun<'_>>,
-) -> String {
-    let main = file_name(&program.main);
-    let others = names.iter().filter(|name| **name != main);
-    let modules = std::iter::once(&main)
+fn workerd_config(program: &Program, variables: &BTreeMap<String, String>, run: Option<&LocalRun<'_>>) -> String {
+    let main = &program.main;
+    let others = program.modules.keys().filter(|name| *name != main);
+    let modules = std::iter::once(main)
         .chain(others)
         .map(|name| format!("    (name = {}, esModule = embed {}),\n", quoted(name), quoted(&format!("app/{name}"))));
     let bindings =
@@ -67,29 +62,6 @@ fn workerd_config(
     )
 }
 
-/// The file name of a module. Data modules become scripts, since workerd, Deno and Bun import data differently.
-fn file_name(name: &str) -> String {
-    if is_script(name) { name.to_owned() } else { format!("{name}.js") }
-}
-
-/// The relative path from one module to another.
-fn relative_path(from: &str, to: &str) -> String {
-    format!("./{}{to}", "../".repeat(from.matches('/').count()))
-}
-
-/// Rewrites each relative import in a module to the exact file name.
-fn resolve_imports(program: &Program, name: &str, source: &str) -> String {
-    let (mut output, mut rest) = (String::with_capacity(source.len()), source);
-    for specifier in imports::find_specifiers(source).into_iter().filter(|specifier| imports::is_relative(specifier)) {
-        let found = imports::resolve(name, specifier, |name| program.modules.contains_key(name));
-        let begin = specifier.as_ptr() as usize - rest.as_ptr() as usize;
-        output.push_str(&rest[..begin]);
-        output.push_str(&found.map_or_else(|| specifier.to_owned(), |found| relative_path(name, &file_name(&found))));
-        rest = &rest[begin + specifier.len()..];
-    }
-    output + rest
-}
-
 /// The script that Deno and Bun run.
 fn server_script(program: &Program, variables: &BTreeMap<String, String>, run: Option<&LocalRun<'_>>) -> String {
     let variables = serde_json::to_string(variables).unwrap_or_default();
@@ -100,7 +72,7 @@ fn server_script(program: &Program, variables: &BTreeMap<String, String>, run: O
         }
         None => include_str!("../template/serve.js").to_owned(),
     };
-    serve.replace("MAIN", &file_name(&program.main)).replace("VARIABLES", &variables)
+    serve.replace("MAIN", &program.main).replace("VARIABLES", &variables)
 }
 
 /// Builds `env.KV` for Deno and Bun: the library's `web/kv.js`, with its imports replaced by `template/kv.js`.
@@ -116,18 +88,10 @@ pub fn files(
     variables: &BTreeMap<String, String>,
     run: Option<&LocalRun<'_>>,
 ) -> Result<Vec<(String, String)>, SyntaxError> {
-    let mut files = Vec::new();
-    for (name, source) in &program.modules {
-        let source = if is_script(name) {
-            resolve_imports(program, name, &to_javascript(name, source)?)
-        } else {
-            data_module(name, source)
-        };
-        files.push((file_name(name), source));
-    }
-    let names: Vec<String> = files.iter().map(|(name, _)| name.clone()).collect();
-    let configuration = workerd_config(program, &names, variables, run);
-    let mut files: Vec<_> = files.into_iter().map(|(name, source)| (format!("app/{name}"), source)).collect();
+    let program = &program.link()?;
+    let configuration = workerd_config(program, variables, run);
+    let mut files: Vec<_> =
+        program.modules.iter().map(|(name, source)| (format!("app/{name}"), source.clone())).collect();
     files.push(("worker.capnp".to_owned(), configuration));
     files.push(("serve.js".to_owned(), server_script(program, variables, run)));
     files.extend(run.map(|run| ("kv.js".to_owned(), kv_script(run))));

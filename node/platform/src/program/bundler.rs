@@ -16,7 +16,8 @@ const FLAGS: [&str; 13] = [
     "--bundle",
     "--format=esm",
     "--platform=browser",
-    "--target=es2023",
+    // The newest target of esbuild 0.17, which wrangler 3 installs.
+    "--target=es2022",
     "--sourcemap=inline",
     "--sources-content=false",
     "--log-level=error",
@@ -45,10 +46,18 @@ const UNRESOLVED_PREFIX: &str = "Could not resolve \"";
 /// Released text: esbuild's note for a path outside a package's `exports`.
 const NOT_EXPORTED: &str = "is not exported by package";
 
-/// Finds esbuild: the one that is installed in the project, or else the one in `PATH`.
-fn find_esbuild(folder: &Path) -> PathBuf {
-    let local = folder.ancestors().map(|folder| folder.join("node_modules/.bin/esbuild")).find(|path| path.is_file());
-    local.unwrap_or_else(|| "esbuild".into())
+/// Finds a path such as `node_modules/hono` in a folder or its parents.
+pub fn find_upwards(folder: &Path, path: &str) -> Option<PathBuf> {
+    folder.ancestors().map(|folder| folder.join(path)).find(|path| path.exists())
+}
+
+/// Finds esbuild: the project's own, then wrangler's, which pnpm hides from the project, then the one in `PATH`.
+pub fn find_esbuild(folder: &Path) -> PathBuf {
+    let of_wrangler = || {
+        let wrangler = find_upwards(folder, "node_modules/wrangler")?.canonicalize().ok()?;
+        find_upwards(&wrangler, "node_modules/esbuild/bin/esbuild")
+    };
+    find_upwards(folder, "node_modules/.bin/esbuild").or_else(of_wrangler).unwrap_or_else(|| "esbuild".into())
 }
 
 /// Converts `    src/a.ts:3:19:` to `src/a.ts:3:20:`, since esbuild counts columns from 0.
@@ -58,8 +67,9 @@ fn parse_location(line: &str) -> Option<String> {
     Some(format!("{file_and_line}:{}:", column.parse::<u32>().ok()? + 1))
 }
 
-/// Formats esbuild's errors, one per line. Replaces its advice on missing modules, which does not apply to apps.
-fn format_errors(stderr: &str) -> String {
+/// Formats esbuild's errors, one per line. Its advice on missing modules does not apply to apps, so
+/// `missing_message(position, specifier)` replaces it.
+pub fn format_errors(stderr: &str, missing_message: fn(&str, &str) -> String) -> String {
     let errors = stderr.split(ERROR_PREFIX).skip(1).map(|error| {
         let message = error.lines().next().unwrap_or_default();
         let position = error.lines().find_map(parse_location);
@@ -68,7 +78,7 @@ fn format_errors(stderr: &str) -> String {
             (Some(position), Some(name)) if error.contains(NOT_EXPORTED) => {
                 format!("{position} imports {name:?}, which the installed package does not export")
             }
-            (Some(position), Some(name)) => imports::missing_message(&position, name),
+            (Some(position), Some(name)) => missing_message(&position, name),
             (Some(position), None) => format!("{position} {message}"),
             (None, _) => message.to_owned(),
         }
@@ -90,6 +100,14 @@ fn external_flags(folder: &Path) -> impl Iterator<Item = String> {
     let names = imports::NODE_MODULES.iter().map(|(name, _)| *name);
     let plain = names.clone().filter(move |name| !is_installed(folder, name)).map(|name| format!("--external:{name}"));
     names.map(|name| format!("--external:node:{name}")).chain(plain)
+}
+
+/// Defines `require` in a bundle whose CommonJS packages load Node.js modules.
+pub fn define_require(code: &mut String) {
+    if code.contains(DYNAMIC_REQUIRE) {
+        // Insert without a newline, so that the source map's line numbers stay valid.
+        code.insert_str(0, REQUIRE_SHIM);
+    }
 }
 
 /// Bundles a main module with everything that it imports.
@@ -116,10 +134,7 @@ pub(crate) fn bundle(folder: &Path, main: &str) -> Result<Program, ProgramError>
     if code.len() > PROGRAM_BYTES_MAX {
         return Err(ProgramError::TooLarge { what: "bytes, including packages", max: PROGRAM_BYTES_MAX });
     }
-    if code.contains(DYNAMIC_REQUIRE) {
-        // Insert without a newline, so that the source map's line numbers stay valid.
-        code.insert_str(0, REQUIRE_SHIM);
-    }
+    define_require(&mut code);
     Ok(Program { main: BUNDLE.to_owned(), modules: [(BUNDLE.to_owned(), code)].into(), map })
 }
 
@@ -130,7 +145,8 @@ fn run_esbuild(folder: &Path, main: &str, flags: &[&str]) -> Result<String, Prog
     command.current_dir(folder).stdin(Stdio::null());
     let Ok(output) = command.output() else { return Err(ProgramError::NoBundler(main.to_owned())) };
     if !output.status.success() {
-        return Err(ProgramError::Bundler(format_errors(&String::from_utf8_lossy(&output.stderr))));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        return Err(ProgramError::Bundler(format_errors(&stderr, imports::missing_message)));
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
@@ -166,6 +182,7 @@ mod tests {
         assert!(required.starts_with(REQUIRE_SHIM) && required.contains(DYNAMIC_REQUIRE), "{required}");
         let flags = bundle_with("echo \"$*\"").unwrap();
         assert!(flags.contains("--external:node:crypto") && flags.contains("--external:events"), "{flags}");
+        assert!(flags.contains("--target=es2022"), "{flags}");
     }
 
     #[test]
@@ -175,6 +192,7 @@ mod tests {
                      The package \"fs\" wasn't found on the file system but is built into node.\n\n\
                      x [ERROR] Expected \")\" but found \";\"\n\n    main.ts:5:1:\n      5 | };\n\n\
                      node:child_process:930\n    throw err;\n    ^\n";
+        let format_errors = |stderr| format_errors(stderr, imports::missing_message);
         let errors = format_errors(stderr);
         let (first, second) = errors.split_once('\n').unwrap();
         assert!(

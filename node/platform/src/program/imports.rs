@@ -130,10 +130,25 @@ fn join_specifier(base: &str, specifier: &str) -> Option<String> {
 pub fn resolve(base: &str, specifier: &str, exists: impl Fn(&str) -> bool) -> Option<String> {
     let path = join_specifier(base, specifier)?;
     let typed = path.strip_suffix(".js").or_else(|| path.strip_suffix(".mjs")).map(|stem| format!("{stem}.ts"));
-    let suffixes = [".ts", ".js", ".mjs", "/index.ts", "/index.js"];
+    let suffixes = [".ts", ".js", ".mjs", ".tsx", ".jsx", "/index.ts", "/index.js", "/index.tsx", "/index.jsx"];
     let guesses = suffixes.iter().map(|suffix| format!("{path}{suffix}"));
     let mut candidates = std::iter::once(path.clone()).chain(typed).chain(guesses);
     candidates.find(|name| exists(name))
+}
+
+/// Rewrites the relative imports of the module `base` to the module names that `target` returns for them.
+pub fn rewrite(base: &str, source: &str, target: &dyn Fn(&str) -> Option<String>) -> String {
+    let (mut output, mut copied) = (String::with_capacity(source.len()), 0);
+    for specifier in find_specifiers(source).into_iter().filter(|specifier| is_relative(specifier)) {
+        let start = specifier.as_ptr() as usize - source.as_ptr() as usize;
+        let Some(name) = target(specifier).filter(|_| start >= copied) else { continue };
+        if specifier.starts_with('/') || join_specifier(base, specifier).as_ref() != Some(&name) {
+            output.push_str(&source[copied..start]);
+            output.push_str(&format!("./{}{name}", "../".repeat(base.matches('/').count())));
+            copied = start + specifier.len();
+        }
+    }
+    output + &source[copied..]
 }
 
 #[cfg(test)]

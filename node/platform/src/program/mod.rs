@@ -4,7 +4,7 @@
 //! packages is bundled into one module with the developer's esbuild.
 #![expect(clippy::disallowed_methods, reason = "reads app sources and bundles")]
 
-mod bundler;
+pub mod bundler;
 pub mod imports;
 mod locations;
 mod syntax_error;
@@ -32,8 +32,14 @@ pub use locations::LocationMap;
 pub use syntax_error::SyntaxError;
 
 /// Main module candidates if no package.json names one, in order of precedence.
-const DEFAULT_MAINS: [&str; 8] =
-    ["main.ts", "main.js", "index.ts", "index.js", "src/main.ts", "src/main.js", "src/index.ts", "src/index.js"];
+fn default_mains() -> impl Iterator<Item = String> {
+    let with = |extensions: &'static [&str]| {
+        let stems = ["main", "index", "src/main", "src/index"].into_iter();
+        stems.flat_map(move |stem| extensions.iter().map(move |extension| format!("{stem}.{extension}")))
+    };
+    // The less common extensions come last, so that a page's `main.tsx` does not hide `src/index.ts`.
+    with(&["ts", "js"]).chain(with(&["tsx", "jsx", "mts", "mjs"]))
+}
 
 /// An app's modules.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,7 +90,7 @@ fn read_limited(path: &Path, max: usize) -> Result<String, ProgramError> {
 }
 
 /// The app's folder, and the name of its main module in it.
-fn locate_main(path: &Path) -> Result<(PathBuf, String), ProgramError> {
+pub fn locate_main(path: &Path) -> Result<(PathBuf, String), ProgramError> {
     let path = fs::canonicalize(path).map_err(io_error(path))?;
     if path.is_file() {
         let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
@@ -92,13 +98,13 @@ fn locate_main(path: &Path) -> Result<(PathBuf, String), ProgramError> {
     }
     let package = read_limited(&path.join("package.json"), PROGRAM_BYTES_MAX).unwrap_or_default();
     let package: serde_json::Value = serde_json::from_str(&package).unwrap_or_default();
-    let named = package["main"].as_str().map(|main| main.trim_start_matches("./"));
-    let main = named.into_iter().chain(DEFAULT_MAINS).find(|name| path.join(name).is_file()).map(str::to_owned);
+    let named = package["main"].as_str().map(|main| main.trim_start_matches("./").to_owned());
+    let main = named.into_iter().chain(default_mains()).find(|name| path.join(name).is_file());
     main.map(|main| (path.clone(), main)).ok_or(ProgramError::NoMain(path))
 }
 
 /// Whether a package is installed for a folder.
-fn is_installed(folder: &Path, package: &str) -> bool {
+pub fn is_installed(folder: &Path, package: &str) -> bool {
     folder.ancestors().any(|folder| folder.join("node_modules").join(package).is_dir())
 }
 
@@ -158,6 +164,24 @@ impl Program {
         scripts.any(|(name, source)| source.contains("require(") || to_javascript(name, source).is_err())
     }
 
+    /// Converts the app to JavaScript modules that import each other by exact name, as other engines require. Data
+    /// modules become scripts, since each engine imports data differently.
+    pub fn link(&self) -> Result<Self, SyntaxError> {
+        let script_name = |name: &str| if is_script(name) { name.to_owned() } else { format!("{name}.js") };
+        let mut modules = BTreeMap::new();
+        for (name, source) in &self.modules {
+            let target = |specifier: &str| {
+                imports::resolve(name, specifier, |name| self.modules.contains_key(name)).map(|name| script_name(&name))
+            };
+            let source = match is_script(name) {
+                true => imports::rewrite(name, &to_javascript(name, source)?, &target),
+                false => data_module(name, source),
+            };
+            modules.insert(script_name(name), source);
+        }
+        Ok(Program { main: script_name(&self.main), modules, map: self.map.clone() })
+    }
+
     /// Reads a file created by [`Program::pack`].
     pub fn unpack(path: &Path) -> Result<Self, ProgramError> {
         // Allow more than the app size limit, since JSON escaping enlarges the sources.
@@ -177,7 +201,8 @@ impl Program {
     }
 }
 
-fn is_typescript(name: &str) -> bool {
+/// Whether a module is TypeScript without JSX.
+pub fn is_typescript(name: &str) -> bool {
     name.ends_with(".ts") || name.ends_with(".mts")
 }
 
@@ -251,6 +276,24 @@ mod tests {
     fn data_becomes_a_module() {
         assert_eq!(data_module("a.json", "{\"b\": 1}"), r#"export default JSON.parse("{\"b\": 1}");"#);
         assert_eq!(data_module("a.html", "<p>\n"), r#"export default "<p>\n";"#);
+    }
+
+    #[test]
+    fn main_module_can_have_any_script_extension() {
+        for name in ["src/index.tsx", "index.jsx", "main.mjs"] {
+            assert_eq!(locate_main(folder(&[(name, "")]).path()).unwrap().1, name);
+        }
+        assert_eq!(locate_main(folder(&[("main.tsx", ""), ("src/index.ts", "")]).path()).unwrap().1, "src/index.ts");
+    }
+
+    #[test]
+    fn linked_app_imports_scripts_by_exact_name() {
+        let main = "import './a.js'; import './b'; import page from '../page.html';";
+        let folder = folder(&[("src/main.js", main), ("src/a.js", ""), ("src/b/index.js", ""), ("page.html", "<p>")]);
+        let linked = Program::load(folder.path()).unwrap().link().unwrap();
+        let exact = "import './a.js'; import './../src/b/index.js'; import page from './../page.html.js';";
+        assert_eq!(linked.modules["src/main.js"], exact);
+        assert_eq!(linked.modules["page.html.js"], "export default \"<p>\";");
     }
 
     #[test]
