@@ -15,6 +15,8 @@ use smartnode_platform::template::EXAMPLES;
 use smartnode_settings::config::text;
 use smartnode_settings::units;
 
+use super::db::DbCommand;
+use super::installed::EngineCommand;
 use super::kv::KvCommand;
 use crate::arg_error::ArgError;
 use crate::flags::ListArgs;
@@ -79,6 +81,12 @@ pub enum AppCommand {
     /// Read and write an app's key-value store (env.KV)
     #[command(subcommand)]
     Kv(KvCommand),
+    /// Run SQL on an app's database (env.DB)
+    #[command(subcommand)]
+    Db(DbCommand),
+    /// Manage workerd, the engine of Workers projects
+    #[command(subcommand)]
+    Engine(EngineCommand),
     /// Delete an app and all its versions
     #[command(visible_alias = "rm")]
     Delete(AppName),
@@ -98,11 +106,23 @@ pub struct SourceArgs {
     /// Set a variable in the app's env argument (repeatable)
     #[arg(short, long = "env", value_name = "K=V", value_parser = units::parse_key_value)]
     pub environment: Vec<(String, String)>,
+    /// Environment of the wrangler file to use
+    #[arg(long, env = "CLOUDFLARE_ENV", value_name = "NAME")]
+    pub wrangler_env: Option<String>,
 }
 
-/// Another engine than the embedded one.
+#[cfg(test)]
+impl SourceArgs {
+    pub(crate) fn for_folder(folder: &std::path::Path) -> Self {
+        SourceArgs { folder: folder.to_owned(), environment: vec![], wrangler_env: None }
+    }
+}
+
+/// A JavaScript engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Engine {
+    /// The embedded engine
+    Quickjs,
     /// The Cloudflare Workers runtime
     Workerd,
     /// Deno.
@@ -118,7 +138,8 @@ pub struct DevArgs {
     /// Address to listen on: PORT, IP:PORT or unix:PATH
     #[arg(long, value_name = "ADDRESS", value_parser = parse_listen, default_value = "8787")]
     pub listen: ListenAddress,
-    /// Use another installed JavaScript engine; request limits, env.DB and scheduled() are then unavailable
+    /// JavaScript engine; deno and bun must be installed, and lack request limits, env.DB and scheduled() [default:
+    /// workerd if the app has a wrangler file, otherwise quickjs]
     #[arg(long, value_name = "ENGINE")]
     pub engine: Option<Engine>,
     #[command(flatten)]
@@ -129,7 +150,7 @@ pub struct DevArgs {
 pub struct DeployArgs {
     #[command(flatten)]
     pub source: SourceArgs,
-    /// Name of the app [default: the directory name]
+    /// Name of the app [default: the name in the wrangler file, or the directory name]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
     /// TCP port to publish on every node [default: unchanged; for a new app without --domain, the first free port from
@@ -159,8 +180,9 @@ pub struct DeployArgs {
     /// Merge the app's key-value store between its sites; the last write wins [default: unchanged]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub shared_kv: Option<bool>,
-    /// Use another JavaScript engine installed on this host; request limits and env.DB are then unavailable
-    #[arg(long, value_name = "ENGINE", conflicts_with_all = ["db", "preview"])]
+    /// JavaScript engine; deno and bun are uploaded from this host, and lack request limits and env.DB [default:
+    /// unchanged; for a new app, workerd if it has a wrangler file]
+    #[arg(long, value_name = "ENGINE")]
     pub engine: Option<Engine>,
     /// Deploy the new code beside the current version, at its own URL and with the same settings
     #[arg(
@@ -320,6 +342,9 @@ pub struct AppServerArgs {
     /// Packed app to serve
     #[arg(long, conflicts_with = "folder", value_name = "FILE")]
     pub packed: Option<PathBuf>,
+    /// Directory of the manifest for --folder
+    #[arg(long, requires = "folder", value_name = "DIR")]
+    pub manifest_dir: Option<PathBuf>,
     /// Address to listen on
     #[arg(long, value_name = "ADDRESS", value_parser = parse_listen, default_value = "8787")]
     pub listen: ListenAddress,

@@ -1,5 +1,6 @@
 //! `--engine`: runs an app under workerd, Deno or Bun, found in the project's npm packages or in `PATH`. The engine
-//! runs the output of `app export`, with the app's key-value store.
+//! runs the output of `app export`, with the app's key-value store. workerd runs this way only for versions without a
+//! manifest.
 #![expect(clippy::disallowed_methods, reason = "writes and reads files for an app's own process, which no seam covers")]
 
 use std::fs::{self, File};
@@ -15,7 +16,7 @@ use smartnode_platform::server::{Listen, SourceWatcher};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::args::{AppServerArgs, DevArgs, Engine};
-use super::process::{app_error, load_variables, spawn_app_server};
+use super::process::{app_error, entry_path, find_project, load_variables, spawn_app_server};
 use super::store::LocalStore;
 
 /// Directory for the exported app, under the temp directory.
@@ -30,6 +31,7 @@ fn is_elf(path: &Path) -> bool {
 impl Engine {
     pub fn name(self) -> &'static str {
         match self {
+            Engine::Quickjs => "quickjs",
             Engine::Workerd => "workerd",
             Engine::Deno => "deno",
             Engine::Bun => "bun",
@@ -38,15 +40,16 @@ impl Engine {
 
     /// Paths under `node_modules` where npm installs the binary. If install scripts are disabled, `.bin` may hold a
     /// wrapper script instead.
-    fn npm_paths(self) -> [&'static str; 3] {
+    fn npm_paths(self) -> &'static [&'static str] {
         match self {
-            Engine::Workerd => [
+            Engine::Quickjs => &[],
+            Engine::Workerd => &[
                 ".bin/workerd",
                 "@cloudflare/workerd-linux-64/bin/workerd",
                 "@cloudflare/workerd-linux-arm64/bin/workerd",
             ],
-            Engine::Deno => [".bin/deno", "@deno/linux-x64-glibc/deno", "@deno/linux-arm64-glibc/deno"],
-            Engine::Bun => [".bin/bun", "@oven/bun-linux-x64/bin/bun", "@oven/bun-linux-aarch64/bin/bun"],
+            Engine::Deno => &[".bin/deno", "@deno/linux-x64-glibc/deno", "@deno/linux-arm64-glibc/deno"],
+            Engine::Bun => &[".bin/bun", "@oven/bun-linux-x64/bin/bun", "@oven/bun-linux-aarch64/bin/bun"],
         }
     }
 
@@ -55,7 +58,8 @@ impl Engine {
         let (app, name) = (std::path::absolute(app)?, self.name());
         let path = std::env::var_os("PATH").unwrap_or_default();
         let packages = app.ancestors().map(|folder| folder.join("node_modules"));
-        let local = packages.flat_map(|packages| self.npm_paths().map(|candidate| packages.join(candidate)));
+        let local =
+            packages.flat_map(|packages| self.npm_paths().iter().map(move |candidate| packages.join(candidate)));
         let global = std::env::split_paths(&path).map(|folder| folder.join(name));
         let mut candidates = local.chain(global).filter_map(|candidate| candidate.canonicalize().ok());
         candidates.find(|path| is_elf(path)).ok_or_else(|| {
@@ -84,6 +88,7 @@ impl Engine {
         let strings = |strings: &[&str]| -> Vec<String> { strings.iter().map(|arg| (*arg).to_owned()).collect() };
         let store = store.display();
         match self {
+            Engine::Quickjs => vec![],
             Engine::Workerd => strings(&["serve", "worker.capnp"]),
             Engine::Bun => strings(&["serve.js"]),
             Engine::Deno => {
@@ -123,9 +128,10 @@ pub(crate) fn exec_engine(engine: Engine, args: AppServerArgs) -> Result<()> {
 pub(crate) async fn run_dev(engine: Engine, args: &DevArgs, store: &LocalStore) -> Result<()> {
     engine.tcp_address(&args.listen.listen)?;
     let flags = engine.flags(&engine.find_binary(&args.source.folder)?);
+    let app = entry_path(&args.source, find_project(&args.source)?.as_ref());
     let mut sources = SourceWatcher::new(&args.source.folder);
     loop {
-        let mut child = spawn_app_server(args, store, &flags)?;
+        let mut child = spawn_app_server(args, &app, store, &flags)?;
         sources.changed().await;
         let _ = child.kill().await;
     }

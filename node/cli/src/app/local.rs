@@ -1,36 +1,42 @@
-//! The `app` commands that need no cluster: init, dev, test, export, and the app process itself.
+//! The `app` commands that need no cluster: init, dev, test and export.
 #![expect(clippy::disallowed_methods, reason = "reads and writes files of the user, which no seam covers")]
 
+use std::fs;
 use std::os::unix::process::ExitStatusExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use fabric::human;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::json;
+use smartnode_bindings::embedded;
 use smartnode_platform::database::Database;
-use smartnode_platform::egress::policy::EgressPolicy;
 use smartnode_platform::engine::{Log, Settings};
 use smartnode_platform::limits::Limits;
-use smartnode_platform::program::Program;
-use smartnode_platform::server::{Options, Source, run_once, serve as serve_app};
+use smartnode_platform::program::{Program, imports};
 use smartnode_platform::testing::{self, TestCounts};
+use smartnode_platform::worker::{BLOBS_FILE, Manifest};
 use smartnode_platform::{export, template};
 use smartnode_settings::error::{CliError, Exit, Result};
+use smartnode_wrangler::{Build, has_migrations};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::args::{AppServerArgs, DevArgs, SourceArgs};
-use super::cron::{latest_event, spawn_schedules};
-use super::engine;
-use super::process::{app_error, console_logger, dev_settings, dev_variables, load_variables, spawn_app_server};
+use super::args::{DevArgs, Engine, SourceArgs};
+use super::process::{app_error, app_folder, console_logger, dev_settings, dev_variables};
+use super::process::{entry_path, find_project, spawn_app_server};
 use super::store::LocalStore;
+use super::watch::Watcher;
+use super::{dev, engine};
 use crate::flags::{Global, Output};
 use crate::output;
 
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// CPU time limit for tests; higher than for requests.
 const TEST_CPU_LIMIT: Duration = Duration::from_secs(30);
+
+/// Completes on SIGTERM or SIGINT.
+type Stop<'a> = futures_util::future::BoxFuture<'a, ()>;
 
 /// Creates an app from an example. Returns the message to print.
 pub(crate) fn init(folder: &Path, example: &str) -> Result<String> {
@@ -51,12 +57,40 @@ pub(crate) fn init(folder: &Path, example: &str) -> Result<String> {
     ))
 }
 
+/// Writes the manifest that the embedded engine uses to `directory`. An app has one if it has a wrangler file or
+/// migrations.
+fn write_manifest(source: &SourceArgs, directory: &Path) -> Result<Option<Manifest>> {
+    let project = find_project(source)?;
+    if project.is_none() && !has_migrations(&source.folder) {
+        return Ok(None);
+    }
+    // A running app keeps reading the blobs that it has opened.
+    let _ = fs::remove_file(directory.join(BLOBS_FILE));
+    let build = match project {
+        Some(project) => project.describe(directory),
+        None => Build::without_config(&source.folder, &Program::default(), true, directory),
+    };
+    build.and_then(|build| build.write(directory).map(|()| Some(build.manifest))).map_err(app_error)
+}
+
+/// Refuses tests for vitest, which most Workers projects have, instead of failing on their imports.
+fn check_test_runner(folder: &Path, modules: &[String]) -> Result<()> {
+    let uses_vitest = |module: &&String| {
+        let source = fs::read_to_string(folder.join(module)).unwrap_or_default();
+        imports::find_specifiers(&source).iter().any(|name| ["vitest", "cloudflare:test"].contains(name))
+    };
+    let Some(module) = modules.iter().find(uses_vitest) else { return Ok(()) };
+    Err(CliError::new(Exit::Failed, format!("{module} is written for vitest, which `app test` does not support"))
+        .hint("npx vitest run"))
+}
+
 pub(crate) async fn test(format: Output, source: SourceArgs) -> Result<()> {
     let modules = testing::find_test_modules(&source.folder);
     if modules.is_empty() {
         let message = format!("no tests found in {}: expected *.test.js or *.test.ts files", source.folder.display());
         return Err(CliError::new(Exit::NotFound, message));
     }
+    check_test_runner(&source.folder, &modules)?;
     let variables = dev_variables(&source)?;
     let limits = Limits { cpu: TEST_CPU_LIMIT, wall_time: 2 * TEST_CPU_LIMIT, ..Limits::default() };
     let mut total = TestCounts::default();
@@ -67,9 +101,15 @@ pub(crate) async fn test(format: Output, source: SourceArgs) -> Result<()> {
     for module in modules {
         log(false, &module);
         let store = LocalStore::empty()?;
-        let database = Some(Database::open(store.database().to_owned())?);
-        let settings =
-            Settings { store: Some(store.socket()), database, log: log.clone(), ..dev_settings(limits, &variables) };
+        let mut settings =
+            Settings { store: Some(store.socket()), log: log.clone(), ..dev_settings(limits, &variables) };
+        let directory = store.temp_dir();
+        match write_manifest(&source, directory)? {
+            Some(manifest) => {
+                embedded::configure(&mut settings, &manifest, directory, Some(directory)).await.map_err(app_error)?;
+            }
+            None => settings.database = Some(Database::open(store.database().to_owned())?),
+        }
         let counts = testing::run(&source.folder, &module, settings).await.map_err(app_error)?;
         total = TestCounts { passed: total.passed + counts.passed, failed: total.failed + counts.failed };
     }
@@ -87,7 +127,11 @@ pub(crate) async fn test(format: Output, source: SourceArgs) -> Result<()> {
 
 /// Exports an app for another JavaScript engine. Returns the message to print.
 pub(crate) fn export(source: &SourceArgs, to: &Path) -> Result<String> {
-    let program = Program::load(&source.folder).map_err(app_error)?;
+    let project = find_project(source)?;
+    if project.is_some() {
+        output::print_diagnostic("warning: the export omits the variables, bindings and assets of the wrangler file");
+    }
+    let program = Program::load(&entry_path(source, project.as_ref())).map_err(app_error)?;
     let variables = source.environment.iter().cloned().collect();
     let files =
         export::files(&program, &variables, None).map_err(|error| CliError::new(Exit::Failed, error.to_string()))?;
@@ -104,28 +148,77 @@ pub(crate) fn export(source: &SourceArgs, to: &Path) -> Result<String> {
     Ok(format!("Exported the app to {}; see its README.md for how to run it\n", to.display()))
 }
 
-/// Runs `app dev`. The app runs in a child process, so that it can be restarted after a crash.
+/// Runs `app dev`. A wrangler file selects workerd.
 pub(crate) async fn dev(global: &Global, args: DevArgs) -> Result<()> {
     if !args.source.folder.exists() {
         return Err(CliError::new(Exit::NotFound, format!("directory {} not found", args.source.folder.display())));
     }
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    let store = LocalStore::for_app(&args.source.folder)?;
-    if let Some(engine) = args.engine {
-        return tokio::select! {
-            biased;
-            _ = terminate.recv() => Ok(()),
-            _ = interrupt.recv() => Ok(()),
-            result = engine::run_dev(engine, &args, &store) => result,
-        };
+    let mut stop: Stop<'_> = Box::pin(async {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    });
+    let has_project = find_project(&args.source)?.is_some();
+    let store = LocalStore::for_app(app_folder(&args.source.folder))?;
+    match args.engine.unwrap_or(if has_project { Engine::Workerd } else { Engine::Quickjs }) {
+        Engine::Quickjs => {}
+        Engine::Workerd => {
+            let unavailable = tokio::select! {
+                biased;
+                () = &mut stop => return Ok(()),
+                result = dev::run(&args, &store, global.quiet) => result?,
+            };
+            if args.engine.is_some() {
+                return Err(unavailable);
+            }
+            output::print_diagnostic(&format!(
+                "warning: running on QuickJS, since workerd is unavailable: {unavailable}"
+            ));
+            unavailable.hint.iter().for_each(|hint| output::print_diagnostic(&format!("hint: {hint}")));
+        }
+        engine @ (Engine::Deno | Engine::Bun) => {
+            return tokio::select! {
+                biased;
+                () = stop => Ok(()),
+                result = engine::run_dev(engine, &args, &store) => result,
+            };
+        }
     }
+    dev_embedded(global, &args, &store, stop).await
+}
+
+/// Waits until the manifest differs from `current`, and returns the new one.
+async fn next_manifest(source: &SourceArgs, directory: &Path, current: Option<&Manifest>) -> Option<Manifest> {
+    let mut watcher = Watcher::new(source);
     loop {
-        let mut child = spawn_app_server(&args, &store, &[])?;
+        watcher.changed().await;
+        match write_manifest(source, directory) {
+            Ok(manifest) if manifest.as_ref() != current => return manifest,
+            Ok(_) => {}
+            Err(error) => dev::print_error(&error),
+        }
+    }
+}
+
+/// Runs the app in a child process, so that it can be restarted after a crash. The child reloads the code itself.
+async fn dev_embedded(global: &Global, args: &DevArgs, store: &LocalStore, mut stop: Stop<'_>) -> Result<()> {
+    let directory = store.temp_dir();
+    let mut manifest = write_manifest(&args.source, directory)?;
+    loop {
+        let flags: Vec<String> = manifest.iter().map(|_| format!("--manifest-dir={}", directory.display())).collect();
+        let app = entry_path(&args.source, find_project(&args.source)?.as_ref());
+        let mut child = spawn_app_server(args, &app, store, &flags)?;
         let status = tokio::select! {
             biased;
-            _ = terminate.recv() => None,
-            _ = interrupt.recv() => None,
+            () = &mut stop => None,
             status = child.wait() => Some(status?),
+            next = next_manifest(&args.source, directory, manifest.as_ref()) => {
+                manifest = next;
+                child.kill().await?;
+                continue;
+            }
         };
         let Some(status) = status else {
             if let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) {
@@ -147,32 +240,6 @@ pub(crate) async fn dev(global: &Global, args: DevArgs) -> Result<()> {
     }
 }
 
-/// `app-server`: the process of an app, in a machine or under `app dev`.
-pub(crate) async fn serve(args: AppServerArgs) -> Result<()> {
-    if let Some(engine) = args.engine.filter(|_| args.once.is_none()) {
-        return engine::exec_engine(engine, args);
-    }
-    let settings = Settings {
-        limits: args.limits.limits(),
-        egress_policy: EgressPolicy { allow_loopback: args.loopback },
-        variables: load_variables(args.secrets.as_deref())?,
-        store: args.kv,
-        database: args.db.map(Database::open).transpose()?,
-        log: console_logger(),
-    };
-    let source = match (args.packed, args.folder) {
-        (Some(file), _) => Source::Packed(file),
-        (None, folder) => Source::Folder(folder.unwrap_or_else(|| PathBuf::from("."))),
-    };
-    match args.once {
-        Some(cron) => run_once(&source, settings, latest_event(cron)).await.map_err(app_error)?,
-        None => serve_app(Options { source, listen: args.listen.listen, settings }, spawn_schedules(args.schedules))
-            .await
-            .map_err(app_error)?,
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -182,8 +249,7 @@ mod tests {
         for (example, _) in template::EXAMPLES {
             let folder = tempfile::tempdir().unwrap();
             init(folder.path(), example).unwrap();
-            let result =
-                test(Output::Table, SourceArgs { folder: folder.path().to_owned(), environment: vec![] }).await;
+            let result = test(Output::Table, SourceArgs::for_folder(folder.path())).await;
             assert!(result.is_ok(), "{example}: {result:?}");
         }
     }
@@ -195,7 +261,7 @@ mod tests {
         init(&folder, "hello").unwrap();
         assert!(folder.join("main.test.js").exists());
         assert_eq!(init(&folder, "hello").unwrap_err().exit, Exit::Conflict);
-        let source = SourceArgs { folder: folder.clone(), environment: vec![] };
+        let source = SourceArgs::for_folder(&folder);
         export(&source, &folder.join("out")).unwrap();
         assert!(folder.join("out/app/main.js").exists() && folder.join("out/worker.capnp").exists());
         assert_eq!(export(&source, &folder.join("out")).unwrap_err().exit, Exit::Conflict);

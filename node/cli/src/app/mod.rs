@@ -4,14 +4,22 @@
 
 mod args;
 mod change;
+mod choice;
 mod cron;
+mod db;
 mod deploy;
+mod dev;
 mod engine;
+mod installed;
 mod kv;
 mod local;
 mod process;
+mod server;
 mod store;
+mod version;
 mod view;
+mod watch;
+mod workerd;
 
 use serde_json::json;
 use smartnode_api_types::backend::Method;
@@ -22,7 +30,7 @@ use smartnode_settings::error::Result;
 use self::args::SecretsCommand;
 pub(crate) use self::args::{AppCommand, AppServerArgs, parse_server_args};
 use self::change::submit_change;
-pub(crate) use self::local::serve;
+pub(crate) use self::server::serve;
 use super::flags::Global;
 use super::output;
 use super::session::Session;
@@ -39,6 +47,7 @@ pub(crate) async fn run_local(global: &Global, command: AppCommand) -> Result<()
         AppCommand::Export { source, to } => {
             output::print_text(global.output, "message", &local::export(&source, &to)?)
         }
+        AppCommand::Db(command) => db::run_local(global, command).await,
         _ => Ok(()),
     }
 }
@@ -50,6 +59,7 @@ pub(crate) fn local_command_name(command: &AppCommand) -> Option<&'static str> {
         AppCommand::Dev(_) => Some("app dev"),
         AppCommand::Test(_) => Some("app test"),
         AppCommand::Export { .. } => Some("app export"),
+        AppCommand::Db(command) => command.local_name(),
         _ => None,
     }
 }
@@ -67,7 +77,9 @@ pub(crate) async fn run(session: &mut Session, command: AppCommand) -> Result<()
         AppCommand::Rollback { name, to } => roll_back(session, &name, to).await,
         AppCommand::Traffic { name, parts } => split_traffic(session, &name, &parts).await,
         AppCommand::Secrets(command) => run_secrets(session, command).await,
+        AppCommand::Db(command) => db::run(session, command).await,
         AppCommand::Kv(command) => kv::run(session, command).await,
+        AppCommand::Engine(command) => installed::run(session, command).await,
         AppCommand::Delete(args) => delete(session, &args.name).await,
         AppCommand::Init { .. } | AppCommand::Dev(_) | AppCommand::Test(_) | AppCommand::Export { .. } => Ok(()),
     }

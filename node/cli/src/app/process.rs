@@ -2,7 +2,7 @@
 #![expect(clippy::disallowed_methods, reason = "reads the secrets of an app, which no seam covers")]
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use fabric::compact::CompactCollect;
@@ -11,8 +11,10 @@ use smartnode_compose::dotenv;
 use smartnode_platform::egress::policy::EgressPolicy;
 use smartnode_platform::engine::{Log, Settings};
 use smartnode_platform::limits::Limits;
+use smartnode_platform::program::locate_main;
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
+use smartnode_wrangler::Project;
 use tokio::process::{Child, Command};
 
 use super::args::{DevArgs, SourceArgs};
@@ -23,11 +25,26 @@ use super::store::LocalStore;
 const ENV_FILES: [&str; 2] = [".dev.vars", ".env"];
 const ENV_FILE_BYTES_MAX: u64 = 1 << 20;
 
+/// The directory of an app that is given as a directory or as a file.
+pub(crate) fn app_folder(app: &Path) -> &Path {
+    let parent = app.parent().filter(|_| app.is_file());
+    parent.map_or(app, |parent| if parent == Path::new("") { Path::new(".") } else { parent })
+}
+
+pub(crate) fn find_project(source: &SourceArgs) -> Result<Option<Project>> {
+    Project::find(&source.folder, source.wrangler_env.as_deref()).map_err(app_error)
+}
+
+/// The files that may define variables, in order of precedence: `.dev.vars.staging` comes before `.dev.vars`.
+pub(crate) fn variable_files(source: &SourceArgs) -> Vec<PathBuf> {
+    let (folder, environment) = (app_folder(&source.folder), &source.wrangler_env);
+    let names = |name: &str| [environment.as_ref().map(|suffix| format!("{name}.{suffix}")), Some(name.to_owned())];
+    ENV_FILES.into_iter().flat_map(names).flatten().map(|name| folder.join(name)).collect()
+}
+
 /// Loads the variables of an app in development from its variable file. Command-line variables take precedence.
 pub(crate) fn dev_variables(source: &SourceArgs) -> Result<Vec<(String, String)>> {
-    let app = source.folder.as_path();
-    let folder = if app.is_file() { app.parent().unwrap_or(app) } else { app };
-    let file = ENV_FILES.iter().map(|name| folder.join(name)).find(|path| path.is_file());
+    let file = variable_files(source).into_iter().find(|path| path.is_file());
     let Some(file) = file else { return Ok(source.environment.clone()) };
     let name = file.display().to_string();
     let usage_error = |message: String| CliError::new(Exit::Usage, message);
@@ -41,6 +58,10 @@ pub(crate) fn dev_variables(source: &SourceArgs) -> Result<Vec<(String, String)>
 /// Wraps an error from the app's sources or its server.
 pub(crate) fn app_error(error: impl std::error::Error) -> CliError {
     CliError::from_error(Exit::Failed, &error)
+}
+
+pub(crate) fn workerd_error(error: smartnode_workerd::Error) -> CliError {
+    CliError { hint: error.hint().map(str::to_owned), ..app_error(error) }
 }
 
 /// Prints the app's output to stdout, and errors and diagnostics to stderr.
@@ -64,21 +85,31 @@ pub(crate) fn dev_settings(limits: Limits, variables: &[(String, String)]) -> Se
         variables,
         store: None,
         database: None,
+        bindings: Default::default(),
         log: console_logger(),
     }
 }
 
-/// Starts the process of an app on this host, with additional arguments.
-pub(crate) fn spawn_app_server(args: &DevArgs, store: &LocalStore, extra_args: &[String]) -> Result<Child> {
+/// Starts the process of an app on this host, with additional arguments. `app` is its directory or main module.
+pub(crate) fn spawn_app_server(args: &DevArgs, app: &Path, store: &LocalStore, extra_args: &[String]) -> Result<Child> {
     let binary = std::env::current_exe()?;
     let variables = dev_variables(&args.source)?;
     let variables = variables.into_iter().map(|(key, value)| (format!("{APP_VARIABLE_PREFIX}{key}"), value));
     let mut command = Command::new(binary);
-    command.args(["app-server", "--loopback", "--listen", &args.listen.text, "--folder"]).arg(&args.source.folder);
+    command.args(["app-server", "--loopback", "--listen", &args.listen.text, "--folder"]).arg(app);
     command.arg("--kv").arg(store.socket()).arg("--db").arg(store.database());
     // Machines always use UTC, and an app should show the same times locally.
     command.args(extra_args).env("TMPDIR", store.temp_dir()).env("TZ", "UTC");
     Ok(command.args(args.limits.to_flags()).envs(variables).kill_on_drop(true).spawn()?)
+}
+
+/// The directory or main module that engines other than workerd load. The directory is preferred, because it allows
+/// imports from above the main module.
+pub(crate) fn entry_path(source: &SourceArgs, project: Option<&Project>) -> PathBuf {
+    let Some((folder, main)) = project.and_then(|project| Some((project.folder(), project.main()?))) else {
+        return source.folder.clone();
+    };
+    if locate_main(folder).is_ok_and(|(_, found)| found == main) { folder.to_owned() } else { folder.join(main) }
 }
 
 /// Extracts the app's variables from a process environment, stripping their prefix.
@@ -122,7 +153,8 @@ mod tests {
     #[test]
     fn dev_variables_are_read_from_a_file() {
         let folder = tempfile::tempdir().unwrap();
-        let source = SourceArgs { folder: folder.path().to_owned(), environment: vec![("B".into(), "typed".into())] };
+        let source =
+            SourceArgs { environment: vec![("B".into(), "typed".into())], ..SourceArgs::for_folder(folder.path()) };
         let found =
             || dev_variables(&source).map(|found| found.iter().map(|(k, v)| format!("{k}={v}")).collect::<Vec<_>>());
         assert_eq!(found().unwrap(), ["B=typed"]);
@@ -130,6 +162,9 @@ mod tests {
         assert_eq!(found().unwrap(), ["A=1", "B=typed"]);
         std::fs::write(folder.path().join(".dev.vars"), "C=\"two words\"").unwrap();
         assert_eq!(found().unwrap(), ["B=typed", "C=two words"]);
+        std::fs::write(folder.path().join(".dev.vars.test"), "D=4").unwrap();
+        let staging = SourceArgs { wrangler_env: Some("test".into()), ..SourceArgs::for_folder(folder.path()) };
+        assert_eq!(dev_variables(&staging).unwrap(), [("D".to_owned(), "4".to_owned())]);
         std::fs::write(folder.path().join(".dev.vars"), "no name").unwrap();
         let error = found().unwrap_err().to_string();
         assert!(error.contains(".dev.vars") && error.contains("NAME=value"), "{error}");

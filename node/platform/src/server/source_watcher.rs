@@ -13,7 +13,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const FILES_MAX: usize = 5000;
 
 /// A hash of the names, times and sizes of all files in a folder, except packages and hidden files.
-fn fingerprint(folder: &Path) -> u64 {
+pub fn fingerprint(folder: &Path) -> u64 {
     let mut hasher = DefaultHasher::new();
     let (mut pending, mut files): (Vec<PathBuf>, usize) = (vec![folder.to_owned()], 0);
     while let Some(folder) = pending.pop() {

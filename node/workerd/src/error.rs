@@ -1,0 +1,87 @@
+//! Why an app fails to start or to run.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use smartnode_platform::program::{ProgramError, SyntaxError};
+use thiserror::Error;
+
+#[derive(Debug, Error)]
+pub enum Error {
+    #[error(transparent)]
+    Program(#[from] ProgramError),
+    #[error(transparent)]
+    Syntax(#[from] SyntaxError),
+    #[error("failed to access {}", .path.display())]
+    File { path: PathBuf, source: io::Error },
+    #[error("failed to listen on {address}")]
+    Listen { address: String, source: io::Error },
+    #[error("failed to run {}", .binary.display())]
+    Spawn { binary: PathBuf, source: io::Error },
+    #[error("the app needs workerd, which is not installed")]
+    NoEngine,
+    #[error("the app stores data in D1, R2, queues or Durable Objects, but has no data directory")]
+    NoDataDirectory,
+    #[error("the data in {} is in use by another instance of the app", .0.display())]
+    DataInUse(PathBuf),
+    #[error("binding {binding} refers to module {module:?}, which is missing or has an unsupported type")]
+    MissingModule { binding: String, module: String },
+    /// A database, bucket or queue failed to open or to migrate.
+    #[error(transparent)]
+    Storage(Box<dyn std::error::Error + Send + Sync>),
+    #[error(transparent)]
+    Start(#[from] StartError),
+    #[error("the scheduled handler failed: {0}")]
+    Scheduled(EventError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum StartError {
+    #[error("compatibility_date {requested} is newer than this workerd supports; its newest date is {supported}")]
+    DateTooNew { requested: String, supported: String },
+    #[error("the main module does not export the Durable Object class {0}")]
+    MissingClass(String),
+    /// Top-level code threw an exception.
+    #[error("the app failed to start: {0}")]
+    Exception(String),
+    #[error("the app failed to start: {0}")]
+    Other(String),
+}
+
+#[derive(Debug, Error)]
+pub enum EventError {
+    #[error("workerd is not running")]
+    NotRunning,
+    #[error("workerd stopped before the handler finished")]
+    Interrupted,
+    #[error("the handler did not finish within {minutes} min")]
+    Timeout { minutes: u64 },
+    #[error("it threw an exception or does not exist")]
+    Failed,
+}
+
+impl Error {
+    pub(crate) fn file(path: &Path) -> impl FnOnce(io::Error) -> Self + '_ {
+        move |source| Error::File { path: path.to_owned(), source }
+    }
+
+    pub(crate) fn storage(error: impl std::error::Error + Send + Sync + 'static) -> Self {
+        Error::Storage(Box::new(error))
+    }
+
+    /// What the user can do about the error.
+    pub fn hint(&self) -> Option<&'static str> {
+        match self {
+            Error::Start(StartError::DateTooNew { .. }) => {
+                Some("set an earlier compatibility_date, or install a newer engine with `smartnode app engine install`")
+            }
+            Error::Start(StartError::MissingClass(_)) => {
+                Some("export the class, or correct class_name under durable_objects in the wrangler file")
+            }
+            Error::NoDataDirectory => Some("deploy the app again, so that it gets a volume"),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Serves static assets, and forwards other requests to workerd. A deployed app without assets does not need it.
+
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use hyper::header::{HOST, HeaderValue};
+use hyper::{Method, Request, Response, StatusCode, Version};
+use smartnode_bindings::{Body, text_response};
+use smartnode_platform::engine::Log;
+use smartnode_platform::server::ScheduledEvent;
+use tokio::time::Instant;
+
+use crate::config::Route;
+use crate::error::Error;
+use crate::events::Events;
+use crate::server::Handler;
+use crate::services::Services;
+use crate::upstream::Upstream;
+
+/// In development, a request to either path triggers the `scheduled` handler. The second is wrangler's.
+const TRIGGER_PATHS: [&str; 2] = ["/__scheduled", "/cdn-cgi/handler/scheduled"];
+
+pub(crate) struct Front {
+    pub services: Arc<Services>,
+    /// `None` for a static site.
+    pub upstream: Option<Arc<Upstream>>,
+    pub development: Option<Development>,
+}
+
+pub(crate) struct Development {
+    pub events: Events,
+    pub log: Log,
+}
+
+impl Front {
+    pub(crate) fn into_handler(self) -> Handler {
+        let front = Arc::new(self);
+        Arc::new(move |request| {
+            let front = front.clone();
+            Box::pin(async move { front.handle(request).await })
+        })
+    }
+
+    async fn handle(&self, request: Request<Body>) -> Response<Body> {
+        let Some(Development { events, log }) = &self.development else { return self.route(request).await };
+        let (started, request_line) = (Instant::now(), format!("{} {}", request.method(), request.uri()));
+        let response = match self.upstream.is_some() && TRIGGER_PATHS.contains(&request.uri().path()) {
+            true => trigger_scheduled(events, requested_cron(request.uri().query().unwrap_or_default())).await,
+            false => self.route(request).await,
+        };
+        log(true, &format!("{request_line} {} {:.0?}", response.status().as_u16(), started.elapsed()));
+        response
+    }
+
+    async fn route(&self, request: Request<Body>) -> Response<Body> {
+        let (mut head, body) = request.into_parts();
+        // Other apps open RPC sessions with CONNECT.
+        let is_file = head.method != Method::CONNECT
+            && self.services.files.as_ref().is_some_and(|files| files.serves(&head, self.upstream.is_some()));
+        let Some(upstream) = self.upstream.as_ref().filter(|_| !is_file) else {
+            return self.services.handle(&Route::Assets, Request::from_parts(head, body)).await;
+        };
+        head.version = Version::HTTP_11;
+        head.headers.entry(HOST).or_insert(HeaderValue::from_static("localhost"));
+        upstream.forward(Request::from_parts(head, body)).await.unwrap_or_else(|_| {
+            text_response(StatusCode::SERVICE_UNAVAILABLE, "the app failed to respond; see the app logs for details\n")
+        })
+    }
+}
+
+fn requested_cron(query: &str) -> String {
+    let cron = url::form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == "cron");
+    cron.map_or_else(|| "* * * * *".to_owned(), |(_, cron)| cron.into_owned())
+}
+
+async fn trigger_scheduled(events: &Events, cron: String) -> Response<Body> {
+    let at_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+    match events.scheduled(&ScheduledEvent { cron, at_ms }).await {
+        Ok(()) => text_response(StatusCode::OK, "done\n"),
+        Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, format!("{}\n", Error::Scheduled(error))),
+    }
+}

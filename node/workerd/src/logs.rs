@@ -1,0 +1,200 @@
+//! Turns workerd's output into log lines and start errors. Pure.
+
+use std::collections::VecDeque;
+
+use serde::Deserialize;
+
+use crate::error::StartError;
+
+/// Exceptions remembered, so that workerd's second report of each can be dropped.
+const REPORTED_MAX: usize = 16;
+/// Parts of the lines that V8 and workerd print when they crash.
+const CRASH_NOISE: [&str; 3] = ["<--- ", " ms: ", "*** Received signal"];
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Line {
+    /// A socket accepts connections. workerd reports this after it has loaded the app.
+    Listening {
+        socket: String,
+        port: u16,
+    },
+    /// Output of the app, or an uncaught exception.
+    App {
+        is_error: bool,
+        text: String,
+    },
+    /// A warning or an error of workerd itself.
+    Engine {
+        is_error: bool,
+        text: String,
+    },
+    HeapExhausted,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Entry {
+    event: String,
+    socket: String,
+    port: u16,
+    level: String,
+    /// A position in workerd's own sources. Absent for the app's output.
+    source: Option<String>,
+    message: String,
+}
+
+#[derive(Default)]
+pub(crate) struct Parser {
+    reported: VecDeque<String>,
+}
+
+/// Removes native stack traces, and source positions such as `workerd/io/worker.c++:31: failed: `.
+fn strip_native(message: &str) -> &str {
+    let message = message.split("\nstack: ").next().unwrap_or(message);
+    let first_line = message.lines().next().unwrap_or_default();
+    let start = first_line.find(": failed: ").map_or(0, |at| at + ": failed: ".len());
+    message[start..].trim_start_matches("remote.").trim_start_matches("jsg.")
+}
+
+impl Parser {
+    /// Returns `None` for noise.
+    pub(crate) fn parse(&mut self, line: &str) -> Option<Line> {
+        let Ok(entry) = serde_json::from_str::<Entry>(line) else { return parse_plain(line.trim_end()) };
+        let Entry { level, message, .. } = entry;
+        if entry.event == "listen" {
+            return Some(Line::Listening { socket: entry.socket, port: entry.port });
+        }
+        if entry.source.is_none() {
+            let is_error = matches!(level.as_str(), "warn" | "error");
+            return entry.event.is_empty().then_some(Line::App { is_error, text: message });
+        }
+        if let Some(details) = message.strip_prefix("uncaught exception; ") {
+            return self.exception(details).map(|text| Line::App { is_error: true, text: format!("Uncaught {text}") });
+        }
+        if level == "fatal" && message.contains("out of memory") {
+            return Some(Line::HeapExhausted);
+        }
+        let is_repeated = message.starts_with("Uncaught exception: ") && message.contains("jsg.");
+        let is_noise = is_repeated || level == "info" || message.contains("does not need to be specified anymore");
+        (!is_noise).then(|| Line::Engine { is_error: level != "warn", text: strip_native(&message).to_owned() })
+    }
+
+    /// workerd reports most exceptions twice: first with the JavaScript stack, then as a native exception.
+    fn exception(&mut self, details: &str) -> Option<String> {
+        let fields = details.strip_prefix("source = ").and_then(|rest| rest.split_once("; "));
+        let (_, value) = fields.map_or(details, |(_, rest)| rest).split_once(" = ")?;
+        if fields.is_some() {
+            self.reported.truncate(REPORTED_MAX - 1);
+            self.reported.push_front(value.to_owned());
+            return Some(value.to_owned());
+        }
+        // A client that disconnects is not a fault of the app.
+        if value.lines().next()?.contains(": disconnected: ") {
+            return None;
+        }
+        let text = strip_native(value);
+        let message = text.split_once(": ").map_or(text, |(_, message)| message);
+        match self.reported.iter().position(|reported| reported.contains(message)) {
+            Some(index) => self.reported.remove(index).and(None),
+            None => Some(text.to_owned()),
+        }
+    }
+}
+
+fn parse_plain(line: &str) -> Option<Line> {
+    // A line that was cut off is no longer valid JSON.
+    if let Some((_, text)) = line.strip_prefix("{\"timestamp\"").and_then(|rest| rest.split_once("\"message\":\"")) {
+        return Some(Line::App { is_error: false, text: format!("{text} [truncated]") });
+    }
+    let is_noise = line.is_empty() || line.starts_with("stack: ") || CRASH_NOISE.iter().any(|part| line.contains(part));
+    (!is_noise).then(|| Line::Engine { is_error: false, text: line.to_owned() })
+}
+
+/// Recognizes a message that means that the app cannot run. A missing class is only a warning to workerd.
+pub(crate) fn start_error(is_error: bool, text: &str) -> Option<StartError> {
+    let text = text.strip_prefix("service app: ").unwrap_or(text);
+    let quoted = |index: usize| text.split('"').nth(2 * index + 1).unwrap_or_default().to_owned();
+    if let Some(exception) = text.strip_prefix("Uncaught ") {
+        let is_static = exception.starts_with("SyntaxError") || exception.starts_with("Error: No such module");
+        return Some(if is_static {
+            StartError::Other(exception.into())
+        } else {
+            StartError::Exception(exception.into())
+        });
+    }
+    if text.contains("the newest date supported") {
+        return Some(StartError::DateTooNew { requested: quoted(0), supported: quoted(1) });
+    }
+    if text.contains("no such Durable Object class is exported") {
+        return Some(StartError::MissingClass(quoted(0)));
+    }
+    if text.contains("has no such named entrypoint") {
+        let name = text.split("entrypoint \"").nth(1).and_then(|rest| rest.split('"').next()).unwrap_or_default();
+        return Some(StartError::Other(format!("the main module does not export the entrypoint {name}")));
+    }
+    is_error.then(|| StartError::Other(text.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn engine_line(level: &str, message: &str) -> String {
+        json!({ "timestamp": "1", "level": level, "source": "a.c++:1", "message": message }).to_string()
+    }
+
+    fn error(text: &str) -> Option<Line> {
+        Some(Line::App { is_error: true, text: text.to_owned() })
+    }
+
+    #[test]
+    fn exception_is_logged_once_with_its_javascript_stack() {
+        let mut parser = Parser::default();
+        let first =
+            "uncaught exception; source = Uncaught (in promise); stack = TypeError: a; b = c\n    at f (m.js:1:2)";
+        let second = "uncaught exception; exception = v.h:14: failed: jsg.TypeError: a; b = c\nstack: workerd@51f";
+        let third = "Uncaught exception: v.h:14: failed: remote.jsg.TypeError: a; b = c";
+        assert_eq!(
+            parser.parse(&engine_line("info", first)),
+            error("Uncaught TypeError: a; b = c\n    at f (m.js:1:2)")
+        );
+        assert_eq!(parser.parse(&engine_line("info", second)), None);
+        assert_eq!(parser.parse(&engine_line("error", third)), None);
+        // An exception that workerd raises itself has only the native report.
+        assert_eq!(parser.parse(&engine_line("info", second)), error("Uncaught TypeError: a; b = c"));
+    }
+
+    #[test]
+    fn console_output_is_never_taken_for_a_message_of_the_engine() {
+        let line = json!({ "timestamp": 1, "level": "warn", "message": "uncaught exception; a = b" }).to_string();
+        assert_eq!(Parser::default().parse(&line), error("uncaught exception; a = b"));
+        let cut = Parser::default().parse(r#"{"timestamp":1,"level":"log","message":"abc"#);
+        assert_eq!(cut, Some(Line::App { is_error: false, text: "abc [truncated]".into() }));
+    }
+
+    #[test]
+    fn heap_overflow_is_recognized_and_its_dump_is_dropped() {
+        let mut parser = Parser::default();
+        let fatal =
+            engine_line("fatal", "V8 fatal error; message = : allocation failed: JavaScript heap out of memory");
+        assert_eq!(parser.parse(&fatal), Some(Line::HeapExhausted));
+        for noise in ["", "<--- Last few GCs --->", "[3:0x1]  197 ms: Mark-Compact", "stack: libc.so.6@0x8a"] {
+            assert_eq!(parser.parse(noise), None);
+        }
+    }
+
+    #[test]
+    fn start_errors_are_classified() {
+        let date = "service app: This Worker requires compatibility date \"2027-10-08\", but the newest date supported \
+                    by this server binary is \"2026-12-25\".";
+        let expected = StartError::DateTooNew { requested: "2027-10-08".into(), supported: "2026-12-25".into() };
+        assert_eq!(start_error(true, date), Some(expected));
+        let class = "the config referenced the class \"Room\", but no such Durable Object class is exported";
+        assert_eq!(start_error(false, class), Some(StartError::MissingClass("Room".into())));
+        let thrown = start_error(true, "service app: Uncaught Error: no key");
+        assert_eq!(thrown, Some(StartError::Exception("Error: no key".into())));
+        assert_eq!(start_error(false, "a harmless warning"), None);
+    }
+}

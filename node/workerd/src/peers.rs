@@ -1,0 +1,237 @@
+//! Service bindings and queues between apps.
+//!
+//! The caller's supervisor connects to the target's, and sends a [`Target`] as one line of JSON. The answer is a line
+//! with `ok` or an error message. After `ok`, both relay bytes, so HTTP, WebSockets and RPC pass unchanged.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use nix::sys::socket::{setsockopt, sockopt};
+use smartnode_platform::engine::Log;
+use smartnode_platform::server::Listen;
+use thiserror::Error;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpStream, UnixStream, lookup_host};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::app::Peers;
+use crate::config::{Peer, Route, Target};
+use crate::front::Front;
+use crate::server::{Handler, Stream, never_closing, relay, serve_http};
+use crate::services::Services;
+use crate::upstream::Upstream;
+
+const PORT: u16 = 8081;
+const ACCEPTED: &str = "ok";
+const LINE_BYTES_MAX: u64 = 4096;
+const PREAMBLE_TIMEOUT: Duration = Duration::from_secs(15);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a call waits for a target that is restarting.
+const RETRY_PERIOD: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// A connection to a dead node fails after this long, so that the next call finds the app's new instance.
+const DEAD_PEER_SECS: u32 = 10;
+
+#[derive(Debug, Error)]
+enum DialError {
+    #[error("not found; deploy it on a network that both apps share")]
+    NotFound,
+    #[error("not running; start it with `smartnode app dev` in its directory")]
+    NotRunningLocally,
+    #[error("{0}")]
+    Rejected(String),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+fn local_socket(directory: &Path, app: &str) -> PathBuf {
+    directory.join(format!("{}.sock", app.replace('/', "-")))
+}
+
+/// The address on which other apps reach this one.
+pub(crate) fn listen_address(peers: &Peers) -> Option<Listen> {
+    match peers {
+        Peers::Network { accepts_calls } => accepts_calls.then(|| Listen::Tcp((Ipv4Addr::UNSPECIFIED, PORT).into())),
+        Peers::Local { directory, name } => Some(Listen::Unix(local_socket(directory, name))),
+    }
+}
+
+async fn read_line(stream: &mut BufReader<Stream>) -> io::Result<String> {
+    let mut line = String::new();
+    timeout(PREAMBLE_TIMEOUT, stream.take(LINE_BYTES_MAX).read_line(&mut line)).await??;
+    line.strip_suffix('\n').map(str::to_owned).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+}
+
+async fn connect(peers: &Peers, app: &str) -> Result<Stream, DialError> {
+    if let Peers::Local { directory, .. } = peers {
+        let stream = UnixStream::connect(local_socket(directory, app)).await;
+        return Ok(Box::new(stream.map_err(|_| DialError::NotRunningLocally)?));
+    }
+    let mut failure = DialError::NotFound;
+    for address in lookup_host((app, PORT)).await.into_iter().flatten().filter(|address| address.is_ipv4()) {
+        match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.unwrap_or_else(|late| Err(late.into())) {
+            Ok(stream) => {
+                stream.set_nodelay(true)?;
+                detect_dead_peer(&stream).map_err(io::Error::from)?;
+                return Ok(Box::new(stream));
+            }
+            Err(error) => failure = error.into(),
+        }
+    }
+    Err(failure)
+}
+
+fn detect_dead_peer(stream: &TcpStream) -> nix::Result<()> {
+    setsockopt(stream, sockopt::KeepAlive, &true)?;
+    setsockopt(stream, sockopt::TcpKeepIdle, &(DEAD_PEER_SECS / 2))?;
+    setsockopt(stream, sockopt::TcpKeepInterval, &1)?;
+    setsockopt(stream, sockopt::TcpUserTimeout, &(DEAD_PEER_SECS * 1000))
+}
+
+async fn dial(peers: &Peers, peer: &Peer) -> Result<Stream, DialError> {
+    let mut stream = BufReader::new(connect(peers, &peer.app).await?);
+    stream.write_all(format!("{}\n", serde_json::to_string(&peer.target).unwrap_or_default()).as_bytes()).await?;
+    match read_line(&mut stream).await? {
+        line if line == ACCEPTED => Ok(Box::new(stream)),
+        line => Err(DialError::Rejected(line)),
+    }
+}
+
+/// Connects one of workerd's connections to another app.
+pub(crate) async fn call(mut local: Stream, peers: Peers, peer: Peer, log: Log) {
+    let deadline = Instant::now() + RETRY_PERIOD;
+    let error = loop {
+        match dial(&peers, &peer).await {
+            Ok(remote) => return relay(local, remote).await,
+            Err(error) if matches!(error, DialError::Rejected(_)) || Instant::now() >= deadline => break error,
+            Err(_) => sleep(RETRY_DELAY).await,
+        }
+    };
+    let message = format!("failed to call app {}: {error}", peer.app);
+    log(true, &message);
+    let mut method = [0; 7];
+    if local.read_exact(&mut method).await.is_ok() {
+        let _ = local.write_all(&failure_response(&method == b"CONNECT", &message)).await;
+        // Closing with unread input would reset the connection before workerd has read the response.
+        let _ = timeout(CONNECT_TIMEOUT, tokio::io::copy(&mut local, &mut tokio::io::sink())).await;
+    }
+}
+
+/// A response that shows the message to the calling script. A failed `CONNECT` would appear there as "internal error",
+/// so an RPC session is accepted and then aborted.
+fn failure_response(is_rpc: bool, message: &str) -> Vec<u8> {
+    if is_rpc {
+        return [b"HTTP/1.1 200 OK\r\n\r\n".to_vec(), rpc_abort(&format!("jsg.Error: {message}"))].concat();
+    }
+    // A failed send to a queue shows only the status text.
+    let status: String = message.chars().filter(|character| matches!(character, ' '..='~')).collect();
+    let length = message.len();
+    format!("HTTP/1.1 503 {status}\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{message}").into_bytes()
+}
+
+/// Encodes `Message.abort` of Cap'n Proto's `rpc.capnp`.
+fn rpc_abort(reason: &str) -> Vec<u8> {
+    /// Points to a struct that follows directly, with one word of data and one pointer.
+    const STRUCT_POINTER: u64 = 1 << 32 | 1 << 48;
+    const ABORT_VARIANT: u64 = 1;
+    const FAILED_TYPE: u64 = 0;
+    let text_bytes = reason.len() as u64 + 1;
+    let text_pointer = 1 | 2 << 32 | text_bytes << 35;
+    let words = [STRUCT_POINTER, ABORT_VARIANT, STRUCT_POINTER, FAILED_TYPE, text_pointer];
+    let word_count = words.len() as u64 + text_bytes.div_ceil(8);
+    let segment_table = word_count << 32;
+    let mut bytes: Vec<u8> = std::iter::once(segment_table).chain(words).flat_map(u64::to_le_bytes).collect();
+    bytes.extend(reason.as_bytes());
+    bytes.resize(8 * (1 + word_count as usize), 0);
+    bytes
+}
+
+/// What other apps can call.
+pub(crate) struct Exports {
+    pub services: Arc<Services>,
+    /// `None` is the default entrypoint. Empty for a static site.
+    pub entrypoints: BTreeMap<Option<String>, Arc<Upstream>>,
+    pub queues: BTreeSet<String>,
+}
+
+enum Destination {
+    Relay(Stream),
+    Http(Handler),
+}
+
+#[derive(Debug, Error)]
+enum Rejection {
+    #[error("it does not understand the request; deploy both apps on the same version of smartnode")]
+    Protocol,
+    #[error("it does not export the entrypoint {0:?}")]
+    NoEntrypoint(String),
+    #[error("it does not consume the queue {0:?}")]
+    NoQueue(String),
+    #[error("it is not running; see its logs")]
+    NotRunning,
+}
+
+impl Exports {
+    /// Serves a connection from another app.
+    pub(crate) async fn accept(self: Arc<Self>, stream: Stream) {
+        let mut stream = BufReader::new(stream);
+        let Ok(line) = read_line(&mut stream).await else { return };
+        let destination = self.destination(&line).await;
+        let answer = destination.as_ref().map_or_else(Rejection::to_string, |_| ACCEPTED.to_owned());
+        match (stream.write_all(format!("{answer}\n").as_bytes()).await, destination) {
+            (Ok(()), Ok(Destination::Relay(local))) => relay(Box::new(stream), local).await,
+            (Ok(()), Ok(Destination::Http(handler))) => serve_http(Box::new(stream), never_closing(), handler).await,
+            _ => {}
+        }
+    }
+
+    async fn destination(&self, line: &str) -> Result<Destination, Rejection> {
+        let services = self.services.clone();
+        match serde_json::from_str(line).map_err(|_| Rejection::Protocol)? {
+            Target::Queue { name, .. } if !self.queues.contains(&name) => Err(Rejection::NoQueue(name)),
+            Target::Queue { name, delay_secs } => Ok(Destination::Http(Arc::new(move |request| {
+                let (services, route) = (services.clone(), Route::Queue { queue: name.clone(), delay_secs });
+                Box::pin(async move { services.handle(&route, request).await })
+            }))),
+            Target::Entrypoint { name } => {
+                let name = name.filter(|name| name != "default");
+                let upstream = self.entrypoints.get(&name).cloned();
+                if name.is_none() && services.files.is_some() {
+                    return Ok(Destination::Http(Front { services, upstream, development: None }.into_handler()));
+                }
+                let upstream = upstream.ok_or_else(|| Rejection::NoEntrypoint(name.unwrap_or_default()))?;
+                Ok(Destination::Relay(Box::new(upstream.connect().await.map_err(|_| Rejection::NotRunning)?)))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn preamble_keeps_its_wire_format() {
+        let encode = |target: Target| serde_json::to_string(&target).unwrap();
+        assert_eq!(encode(Target::Entrypoint { name: Some("A".into()) }), r#"{"type":"entrypoint","name":"A"}"#);
+        let queue = Target::Queue { name: "q".into(), delay_secs: 1 };
+        assert_eq!(encode(queue), r#"{"type":"queue","name":"q","delay_secs":1}"#);
+    }
+
+    #[test]
+    fn abort_message_is_padded_to_words_with_a_terminated_reason() {
+        let message = rpc_abort("12345678");
+        assert_eq!((message.len(), &message[..8]), (64, &[0, 0, 0, 0, 7, 0, 0, 0][..]));
+        assert_eq!(&message[48..57], b"12345678\0");
+    }
+
+    #[test]
+    fn message_of_a_peer_cannot_add_headers() {
+        let response = String::from_utf8(failure_response(false, "a\r\nb: c")).unwrap();
+        assert!(response.starts_with("HTTP/1.1 503 ab: c\r\nConnection: close\r\n"), "{response}");
+    }
+}
