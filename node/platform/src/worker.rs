@@ -41,6 +41,9 @@ pub struct Manifest {
     /// Queues that the app consumes, by name.
     pub consumers: BTreeMap<String, Consumer>,
     pub assets: Option<Assets>,
+    /// Cron triggers as the project wrote them, by the schedule that runs them, where the two differ. Handlers compare
+    /// `event.cron` with the original text.
+    pub cron_triggers: BTreeMap<String, String>,
 }
 
 /// A range of [`BLOBS_FILE`].

@@ -1,6 +1,7 @@
 //! Interprets a wrangler file for one environment. Pure.
 
 mod bindings;
+mod crons;
 mod keys;
 mod objects;
 mod scope;
@@ -111,7 +112,6 @@ impl Config {
         let mut config = Config {
             directory: path.parent().unwrap_or(path).to_owned(),
             name: name.map(|name| app_name(&name)).filter(|name| !name.is_empty()),
-            crons: scope.inherited("triggers")?.get("crons")?.texts()?,
             cpu_ms: scope.inherited("limits")?.get("cpu_ms")?.number(1, CPU_MS_MAX)?.map(|ms| ms as u64),
             required_secrets: scope.own("secrets")?.get("required")?.texts()?,
             notes: keys::notes(&scope, &file)?,
@@ -120,6 +120,11 @@ impl Config {
         };
         if let (Some(environment), None) = (environment, &scope.environment) {
             config.notes.push(format!("{file} has no environment {environment:?}; using the top-level settings"));
+        }
+        for trigger in scope.inherited("triggers")?.get("crons")?.texts()? {
+            let schedule = crons::schedule(&trigger);
+            config.manifest.cron_triggers.extend((schedule != trigger).then(|| (schedule.clone(), trigger)));
+            config.crons.push(schedule);
         }
         config.read_compatibility(&scope, &file)?;
         config.script = Script::read(&scope, &config.directory, &config.manifest.compatibility_flags)?;
