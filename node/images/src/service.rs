@@ -62,7 +62,10 @@ impl ImageService {
     /// Measures the layers of a local image.
     pub(crate) async fn content_of(&self, details: &ImageDetails) -> Result<ImageContent, Refusal> {
         let mut content = ImageContent { digest: details.digest, ..ImageContent::default() };
-        let Some(origin) = &details.origin else { return Ok(content) };
+        let Some(origin) = &details.origin else {
+            let manifest = self.store.manifest(details.digest, Vec::new()).await?;
+            return Ok(ImageContent { layers: manifest.map(|it| it.engine_layers()).unwrap_or_default(), ..content });
+        };
         // Only a pull stores the file listings of layers.
         content.is_pulled = origin.layers.iter().any(|layer| layer.cached.is_some());
         for (layer, bytes) in origin.layers.iter().zip(self.store.layer_sizes(details.digest).await?) {

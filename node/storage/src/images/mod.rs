@@ -8,6 +8,7 @@
 pub mod config;
 mod content;
 pub mod dependencies;
+mod engines;
 mod exchange;
 pub mod fetch;
 mod holders;

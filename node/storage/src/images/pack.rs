@@ -64,6 +64,8 @@ pub struct PackOptions {
     pub libraries: Vec<String>,
     /// Files sent by a client.
     pub uploads: Vec<UploadedFile>,
+    /// Files of other local images. Their content is not read again.
+    pub stored: Vec<ImageEntryV1>,
     /// Default command line; empty means the first path, if it is executable.
     pub command: Vec<String>,
     /// Default environment variables for machines that run this image.
@@ -119,6 +121,7 @@ pub fn from_root(store: &Store, root: &Path, pack: &PackOptions) -> Result<Packe
     }
     packer.add_libraries(&pack.libraries)?;
     pack.uploads.iter().try_for_each(|upload| packer.add_upload(upload))?;
+    pack.stored.iter().try_for_each(|entry| packer.add_with_parents(&entry.path, entry.kind.clone(), entry.mode))?;
     packer.add_standard_files()?;
     let manifest = ImageManifest {
         entries: packer.entries.into_values().collect(),
@@ -386,9 +389,6 @@ impl<'a> Packer<'a> {
 
     fn add_upload(&mut self, UploadedFile { path, mode, parts }: &UploadedFile) -> Result<(), PackError> {
         let path = path.trim_start_matches('/');
-        for (at, _) in path.match_indices('/') {
-            self.insert(&path[..at], ImageKindV1::Dir, 0o755)?;
-        }
         let (mut size, mut chunks, mut buffer) = (0, Vec::new(), Vec::new());
         for part in parts {
             File::open(part).and_then(|mut file| file.read_to_end(&mut buffer)).map_err(io_error(path))?;
@@ -402,7 +402,14 @@ impl<'a> Packer<'a> {
             size += buffer.len() as u64;
         }
         self.size_bytes += size;
-        self.insert(path, ImageKindV1::File { size, chunks }, *mode)
+        self.add_with_parents(path, ImageKindV1::File { size, chunks }, *mode)
+    }
+
+    fn add_with_parents(&mut self, path: &str, kind: ImageKindV1, mode: u32) -> Result<(), PackError> {
+        for (at, _) in path.match_indices('/') {
+            self.insert(&path[..at], ImageKindV1::Dir, 0o755)?;
+        }
+        self.insert(path, kind, mode)
     }
 
     /// Opens a regular file. Checks the file type again, since another process may have replaced the file with a

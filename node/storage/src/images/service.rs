@@ -26,8 +26,9 @@ use super::fetch::{Dial, FetchError, Fetcher, Pipe};
 use super::image::{Image, OriginV1};
 use super::keyed_locks::KeyedLocks;
 use super::limits::IMPORTS_MAX;
+use super::manifest::{ImageEntryV1, ImageKindV1};
 use super::unneeded::UnneededImages;
-use super::{PackError, PackOptions, PackedImage, Server, Store, StoreError, UploadedFile, from_host};
+use super::{ImageManifest, PackError, PackOptions, PackedImage, Server, Store, StoreError, UploadedFile, from_host};
 use crate::oci::archive::import;
 use crate::oci::export::export;
 use crate::oci::layer::LayerReadError;
@@ -117,6 +118,14 @@ pub trait Images: Send + Sync + Debug {
     /// Packs uploaded files. `with_binary` adds the smartnode binary and the host files that apps need.
     async fn pack_uploads(&self, _uploads: Vec<UploadedFile>, _with_binary: bool) -> Result<PackedImage, Refusal> {
         Err(self.unsupported_error())
+    }
+    /// Packs an image from uploaded files and files of other local images.
+    async fn pack_files(&self, _: PackOptions) -> Result<PackedImage, Refusal> {
+        Err(self.unsupported_error())
+    }
+    /// The manifest of an image that may exist only on `holders`. `None` for format 2. Stores nothing.
+    async fn manifest(&self, _: Digest, _holders: Vec<NodeId>) -> Result<Option<ImageManifest>, Refusal> {
+        Ok(None)
     }
     /// Packs the smartnode binary together with additional host files.
     async fn pack_own_binary(&self, _extra_paths: Vec<PathBuf>) -> Result<PackedImage, Refusal> {
@@ -294,7 +303,7 @@ impl ImageStore {
             FetchError::Store { .. } => self.request_gc(),
             FetchError::NoHolder(_) | FetchError::Failed { .. } => {}
         });
-        image.map_err(|error| image_error(&error).hint("check that a node with the image is up: smartnode node list"))
+        image.map_err(|error| unavailable(&error))
     }
 
     async fn load_details(&self, digest: Digest, image: Image) -> Result<ImageDetails, Refusal> {
@@ -345,6 +354,9 @@ impl ImageStore {
     }
 }
 
+/// A link to the node's binary in the machines of apps. The binary itself has the same path as on its node.
+pub const OWN_BINARY_LINK: &str = "/.smartnode/smartnode";
+
 /// Options to pack the smartnode binary with what apps need: CA certificates, and libraries for other JavaScript
 /// engines.
 fn own_binary_options() -> Result<PackOptions, Refusal> {
@@ -355,8 +367,10 @@ fn own_binary_options() -> Result<PackOptions, Refusal> {
     // The kernel appends this suffix after an upgrade has replaced the binary.
     let binary = PathBuf::from(binary.to_string_lossy().trim_end_matches(" (deleted)"));
     let ca_bundles = CA_BUNDLES.map(PathBuf::from).into_iter().filter(|path| path.exists());
+    let kind = ImageKindV1::Symlink { target: binary.to_string_lossy().into_owned() };
+    let stored = vec![ImageEntryV1 { path: OWN_BINARY_LINK.trim_start_matches('/').to_owned(), kind, mode: 0o777 }];
     let paths = std::iter::once(binary).chain(ca_bundles).collect();
-    Ok(PackOptions { paths, libraries: LIBRARIES.map(str::to_owned).into(), ..PackOptions::default() })
+    Ok(PackOptions { paths, stored, libraries: LIBRARIES.map(str::to_owned).into(), ..PackOptions::default() })
 }
 
 /// Requests garbage collection if an import fails or is cancelled.
@@ -456,6 +470,10 @@ fn image_error(error: &(dyn std::error::Error + 'static)) -> Refusal {
     }
     Refusal::new("image", with_causes(error))
         .hint("create an image from binaries on this host: smartnode image from-host NAME PATH...")
+}
+
+fn unavailable(error: &FetchError) -> Refusal {
+    image_error(error).hint("check that a node with the image is up: smartnode node list")
 }
 
 /// Name of the API request field that lists the paths to pack. Used in errors.
@@ -578,6 +596,18 @@ impl Images for ImageStore {
         self.run_pack(PackOptions { uploads, ..own }).await
     }
 
+    async fn pack_files(&self, options: PackOptions) -> Result<PackedImage, Refusal> {
+        self.run_pack(options).await
+    }
+
+    async fn manifest(&self, digest: Digest, holders: Vec<NodeId>) -> Result<Option<ImageManifest>, Refusal> {
+        let image = match self.store.has(&digest) {
+            true => self.with_store_blocking(move |store| store.read_image(&digest)).await?,
+            false => self.fetcher.fetch_metadata(digest, &holders).await.map_err(|error| unavailable(&error))?.0,
+        };
+        Ok(if let Image::V1(manifest) = image { Some(manifest) } else { None })
+    }
+
     async fn pack_own_binary(&self, extra_paths: Vec<PathBuf>) -> Result<PackedImage, Refusal> {
         let mut own = own_binary_options()?;
         own.paths.extend(extra_paths);
@@ -626,8 +656,7 @@ impl Images for ImageStore {
             return self.inspect(digest).await;
         }
         let result = self.fetcher.fetch_metadata(digest, &holders).await;
-        let (image, config) = result
-            .map_err(|error| image_error(&error).hint("check that a node with the image is up: smartnode node list"))?;
+        let (image, config) = result.map_err(|error| unavailable(&error))?;
         Ok(ImageDetails::new(digest, &image, config))
     }
 

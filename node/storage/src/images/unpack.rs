@@ -31,10 +31,13 @@ impl Store {
             return Ok(path);
         }
         let tree = self.read_tree(&image)?;
-        self.check_space(tree.content_bytes() + (tree.entries.len() * FILE_OVERHEAD_BYTES) as u64)?;
+        let links = self.unpacked_engines(&image);
+        let linked_bytes: u64 = links.iter().filter_map(|(_, file)| fs::metadata(file).ok()).map(|it| it.len()).sum();
+        let content_bytes = tree.content_bytes().saturating_sub(linked_bytes);
+        self.check_space(content_bytes + (tree.entries.len() * FILE_OVERHEAD_BYTES) as u64)?;
         let temporary = self.temp_path();
-        let built =
-            self.unpack_tree(&tree, &temporary).and_then(|()| fs::rename(&temporary, &path).map_err(io_error(&path)));
+        let built = self.unpack_tree(&tree, &links, &temporary);
+        let built = built.and_then(|()| fs::rename(&temporary, &path).map_err(io_error(&path)));
         if let Err(error) = built {
             // If this removal fails, the files are removed when the store is next opened.
             let _ = remove_tree(&temporary);
@@ -44,11 +47,17 @@ impl Store {
         Ok(path)
     }
 
-    fn unpack_tree(&self, tree: &Layer, at: &Path) -> Result<(), StoreError> {
+    fn unpack_tree(&self, tree: &Layer, links: &[(String, PathBuf)], at: &Path) -> Result<(), StoreError> {
         // Open before writing: syncing a descriptor does not report write errors from before it was opened.
         let root_dir =
             fs::DirBuilder::new().mode(0o700).create(at).and_then(|()| ConfinedDir::open(at)).map_err(io_error(at))?;
         for entry in tree.entries.iter().filter(|entry| !entry.path.is_empty()) {
+            // Links are used only for format 1, whose parents are all directories. If linking fails, for example at the
+            // file system's link limit, the file is written instead.
+            let link = links.iter().find(|(path, _)| path.as_bytes() == entry.path);
+            if link.is_some_and(|(path, file)| fs::hard_link(file, at.join(path)).is_ok()) {
+                continue;
+            }
             match &entry.kind {
                 LayerKindV1::File { size, blocks } => self.unpack_file(&root_dir, entry, *size, blocks)?,
                 _ => write::create(&root_dir, entry).map_err(entry_error(entry))?,
