@@ -8,7 +8,7 @@ use serde_json::json;
 use smartnode_tests::machines::{IDLE, IMAGE};
 use smartnode_tests::report::{Goal, Row, Statistic};
 use smartnode_tests::tenants::Tenant;
-use smartnode_tests::{Cluster, http};
+use smartnode_tests::{Cluster, http, wrangler};
 
 use crate::ProgressLog;
 
@@ -90,7 +90,10 @@ pub(crate) fn bench_deployments(log: &ProgressLog) -> Result<Vec<Row>> {
     up.add_note("Three nodes; the other projects' services have no machines");
     let title = "`app deploy` time, until the new version responds and the old one is removed";
     let mut deploy = Row::new("app-deploy", title, "ms", &[Goal::at_most(Statistic::Median, 1_000.0)]);
-    deploy.add_note("Includes the 1 s that the new version must stay ready, and 0.5 s for nodes to reroute traffic");
+    deploy.add_note("Includes 0.5 s for nodes to reroute traffic");
+    let title = "`app deploy` time on workerd, until the new version responds and the old one is removed";
+    let mut workerd = Row::new("app-deploy-workerd", title, "ms", &deploy.aims);
+    workerd.add_note("The engine is already installed, and the project needs no bundling");
     let cluster = Cluster::new(3, "bup");
     cluster.pack_image(0);
     let (path, app) = (cluster.path("compose.yaml").display().to_string(), cluster.path("app").display().to_string());
@@ -103,18 +106,23 @@ pub(crate) fn bench_deployments(log: &ProgressLog) -> Result<Vec<Row>> {
     }
     cluster.cli(0, &["app", "init", &app]).ok();
     cluster.cli(0, &["app", "deploy", &app]).ok();
+    let project = wrangler::copy_project("handlers", &cluster.path(""));
+    wrangler::install_engine(&cluster);
+    wrangler::deploy(&cluster, &project, &[]).ok();
     for round in 0..ROUNDS {
         let start = Instant::now();
         cluster.cli(round % 3, &["up", "--file", &path]).ok();
         up.ours.push(ms_since(start));
-        std::fs::write(
-            format!("{app}/main.js"),
-            format!("export default {{ fetch: () => new Response('{round}') }};"),
-        )?;
+        let source = format!("export default {{ fetch: () => new Response('{round}') }};");
+        std::fs::write(format!("{app}/main.js"), &source)?;
         let start = Instant::now();
         cluster.cli(0, &["app", "deploy", &app]).ok();
         deploy.ours.push(ms_since(start));
+        std::fs::write(project.join("main.js"), &source)?;
+        let start = Instant::now();
+        wrangler::deploy(&cluster, &project, &[]).ok();
+        workerd.ours.push(ms_since(start));
     }
-    log.info(&format!("{:.0?} ms, {:.0?} ms", up.ours, deploy.ours));
-    Ok(vec![up, deploy])
+    log.info(&format!("up {:.0?} ms, deploy {:.0?} ms, on workerd {:.0?} ms", up.ours, deploy.ours, workerd.ours));
+    Ok(vec![up, deploy, workerd])
 }

@@ -34,6 +34,12 @@ use crate::scaling::{Autoscaler, LoadSample};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum interval between passes, however often the ledger changes.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
+/// The same two intervals during a quick update. See [`is_quick_update`].
+const QUICK_INTERVAL: Duration = Duration::from_millis(40);
+/// How long after its start an update counts as quick.
+const QUICK_UPDATE_MS: u64 = 3_000;
+/// Passes that poll more machines than this keep the usual intervals.
+const QUICK_MACHINES_MAX: usize = 32;
 /// Number of output lines saved for a job run that times out.
 const LOG_TAIL_LINES: u32 = 20;
 /// Proposals in flight. Concurrent writes share their disk syncs.
@@ -62,13 +68,22 @@ pub(crate) async fn run(controller: Arc<ServiceController>) {
         if is_sweep {
             next_sweep = Instant::now() + SWEEP_INTERVAL;
         }
-        next = if is_busy { next_sweep.min(Instant::now() + POLL_INTERVAL) } else { next_sweep };
+        let (poll, pause) =
+            if history.is_quick { (QUICK_INTERVAL, QUICK_INTERVAL) } else { (POLL_INTERVAL, MIN_INTERVAL) };
+        next = if is_busy { next_sweep.min(Instant::now() + poll) } else { next_sweep };
         tokio::select! {
             biased;
             () = cluster.shutdown().cancelled() => return,
-            () = sleep(MIN_INTERVAL) => {}
+            () = sleep(pause) => {}
         }
     }
+}
+
+/// Whether an update has just started and has no monitoring period, so that polling would be most of its duration.
+fn is_quick_update(service: &ServiceRecord, now_ms: u64) -> bool {
+    service.rollout.state == RolloutState::Running
+        && service.spec.update.monitor_ms == 0
+        && now_ms.abs_diff(service.rollout.since_ms) < QUICK_UPDATE_MS
 }
 
 /// Observations from earlier reconcile passes. They are only in memory, so monitoring periods restart when another node
@@ -84,6 +99,8 @@ struct History {
     /// and the service's revision.
     due_cache: BTreeMap<ServiceKey, ((u64, u64), Option<u64>)>,
     scaling: BTreeMap<ServiceKey, ScalingState>,
+    /// Whether the last pass polled only a few machines, and had a quick update.
+    is_quick: bool,
 }
 
 /// A service's autoscaler, and the CPU time of its machines at the last measurement.
@@ -120,6 +137,8 @@ async fn reconcile(controller: &ServiceController, history: &mut History, is_swe
         .read(|state| (find_work(state, cluster.me(), history, &pass, now), state.settings.feature_level));
     let polled = work.iter().filter(|work| work.needs_status || work.needs_load);
     let polled: Vec<MachineRecord> = polled.flat_map(|work| work.records.values().cloned()).collect();
+    history.is_quick =
+        polled.len() <= QUICK_MACHINES_MAX && work.iter().any(|work| is_quick_update(&work.service, now_ms));
     let statuses = if polled.is_empty() { BTreeMap::new() } else { agent.observe(&polled).await.statuses };
     let (mut ready, mut up) = (BTreeMap::new(), BTreeMap::new());
     let (mut is_busy, mut proposals) = (false, JoinSet::new());

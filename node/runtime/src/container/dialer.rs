@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use fabric::ids::MachineId;
-use fabric::model::{Health, MachineState, PortKind};
+use fabric::model::{Health, MachineState, PortKind, Probe};
 use fabric::rpc::BoxFuture;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
@@ -57,9 +57,13 @@ impl MachineDialer {
         })
     }
 
-    /// Whether the machine passes its health check, or has none.
+    /// Whether the machine passes its health check, or has none. An app's check only connects to its port, so a client
+    /// that is about to do the same need not wait for the first result.
     pub async fn is_healthy(self: &Arc<Self>, id: MachineId) -> bool {
-        self.find(id).await.is_ok_and(|it| matches!(it.status.borrow().line.health, None | Some(Health::Healthy)))
+        self.find(id).await.is_ok_and(|it| match it.status.borrow().line.health {
+            None | Some(Health::Healthy) => true,
+            Some(health) => health == Health::Starting && it.is_app_with_tcp_check,
+        })
     }
 
     /// Whether the machine runs, or may run again without the daemon.
@@ -92,7 +96,10 @@ impl MachineDialer {
             Ok(Some(machine)) => Some(Namespaces { machine, host: File::open("/proc/thread-self/ns/net")?.into() }),
             _ => None,
         };
-        let vm = read_launch(&dir).map(|launch| launch.spec.options).filter(|options| options.is_vm());
+        let options = read_launch(&dir).map(|launch| launch.spec.options);
+        let is_app_with_tcp_check =
+            options.as_ref().is_some_and(|it| it.engine && matches!(it.health.probe(), Ok(Some(Probe::Tcp(_)))));
+        let vm = options.filter(|options| options.is_vm());
         let (is_vm, guest_address) = (vm.is_some(), vm.and_then(|options| options.guest_address()));
         let (pid, fallback_ports, udp_rules) = (line.pid, self.fallback_ports.clone(), self.udp_rules.clone());
         let (updates, status) = watch::channel(LastStatus { line, up: true, was_killed: false });
@@ -102,7 +109,17 @@ impl MachineDialer {
             }
             self.machines().remove(&id);
         });
-        Ok(Arc::new(Destination { id, dir, status, is_vm, guest_address, namespaces, fallback_ports, udp_rules }))
+        Ok(Arc::new(Destination {
+            id,
+            dir,
+            status,
+            is_vm,
+            is_app_with_tcp_check,
+            guest_address,
+            namespaces,
+            fallback_ports,
+            udp_rules,
+        }))
     }
 }
 

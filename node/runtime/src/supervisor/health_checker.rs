@@ -23,6 +23,8 @@ use crate::sys;
 
 /// Delay between process start and the first check.
 const INITIAL_DELAY: Duration = Duration::from_millis(200);
+/// The same for a TCP check, which costs the machine almost nothing.
+const INITIAL_TCP_DELAY: Duration = Duration::from_millis(40);
 
 /// Time of the next check.
 pub(crate) enum NextCheck {
@@ -78,7 +80,7 @@ impl HealthChecker {
     /// Resets the health state for a new run.
     pub(crate) fn start_run(&mut self, now: Duration) {
         self.tracker = Some(HealthTracker::new(&self.check, now));
-        self.next_at = now + INITIAL_DELAY;
+        self.next_at = now + self.initial_delay();
     }
 
     /// Suspends checks while the process is down or frozen. A running check is discarded.
@@ -86,7 +88,11 @@ impl HealthChecker {
         if let Some(running) = self.running.take() {
             let _ = sys::signal(running.pid, libc::SIGKILL);
         }
-        self.next_at = self.next_at.max(now + INITIAL_DELAY);
+        self.next_at = self.next_at.max(now + self.initial_delay());
+    }
+
+    fn initial_delay(&self) -> Duration {
+        if matches!(self.probe, Probe::Tcp(_)) { INITIAL_TCP_DELAY } else { INITIAL_DELAY }
     }
 
     /// Returns when the next check is due. Kills a check that has timed out.
