@@ -92,6 +92,8 @@ routes! {
     "/v1/status" => get(cluster::status);
     "/v1/tenants" => get(tenants::list), post(tenants::create);
     "/v1/tenants/{tenant}" => get(tenants::inspect), patch(tenants::update), delete(tenants::delete);
+    "/v1/tenants/{tenant}/app-engines" => get(apps::list_engines);
+    "/v1/tenants/{tenant}/app-engines/workerd" => put(apps::install_engine);
     "/v1/tenants/{tenant}/apps" => get(apps::list);
     "/v1/tenants/{tenant}/apps/{name}" => get(apps::inspect), put(apps::put), delete(apps::delete);
     "/v1/tenants/{tenant}/apps/{name}/logs" => get(apps::logs);

@@ -15,7 +15,8 @@ use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::limits::DEPLOY_TIMEOUT;
 use smartnode_api_types::types::{
-    App, AppChange, Project, ProjectChange, ProjectService, ProjectVersion, ProjectVersionFile,
+    App, AppChange, AppEngines, InstallAppEngine, InstalledAppEngine, Project, ProjectChange, ProjectService,
+    ProjectVersion, ProjectVersionFile,
 };
 
 use crate::app;
@@ -225,6 +226,19 @@ impl DeploymentBackend for Deployer {
     ) -> Result<DeployOutcome> {
         let key = DeploymentKey { tenant: tenant.clone(), kind: DeploymentKind::App, name: name.to_string() };
         self.change_deployment(write, key, Change::App(change), timeout).await
+    }
+
+    async fn app_engines(&self, read: &Read, tenant: &Name) -> Result<AppEngines> {
+        self.list_engines(read, tenant).await
+    }
+
+    async fn install_app_engine(
+        &self,
+        write: &Write,
+        tenant: &Name,
+        request: InstallAppEngine,
+    ) -> Result<InstalledAppEngine> {
+        self.install_engine(write, &NodeDeployContext::new(self, &write.caller, tenant, None)?, request).await
     }
 
     async fn missing_chunks(&self, tenant: &Name, chunks: Vec<Digest>) -> Result<Vec<Digest>> {

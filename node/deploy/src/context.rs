@@ -13,6 +13,8 @@ use smartnode_project::Claims;
 /// The feature level that introduced deployments stored in the ledger, per-machine volumes, custom hostnames, and the
 /// built-in app engine.
 pub(crate) const DEPLOY_LEVEL: u32 = 4;
+/// The feature level that introduced Workers manifests and installed engines.
+pub(crate) const WORKERS_LEVEL: u32 = 5;
 
 /// A file of an image, with its content as uploaded chunks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,6 +24,26 @@ pub(crate) struct ImageFile {
     pub mode: u32,
     /// Content chunks, in order.
     pub chunks: Vec<Digest>,
+}
+
+/// A file of an existing image.
+pub(crate) struct BorrowedFile {
+    pub image: Digest,
+    /// Absolute path.
+    pub path: String,
+}
+
+/// The content of an image for an app or an engine.
+pub(crate) struct AppImage {
+    pub files: Vec<ImageFile>,
+    pub borrowed: Vec<BorrowedFile>,
+    pub env: Vec<(String, String)>,
+}
+
+/// The engine that new app versions get.
+pub(crate) struct ActiveEngine {
+    pub image: Digest,
+    pub version: String,
 }
 
 /// The node functions available to a deployment, scoped to one caller and one tenant.
@@ -67,6 +89,13 @@ pub(crate) trait DeployContext: Send + Sync {
     async fn remove_files(&self, machine: &str, paths: &[String]) -> Result<()>;
     /// Creates an image from files. With `with_binary`, also adds the node's binary and returns its path.
     async fn pack_image(&self, image: &str, files: &[ImageFile], with_binary: bool) -> Result<Option<String>>;
+    /// Creates an image whose engine counts once towards the tenant's limit. Requires [`WORKERS_LEVEL`].
+    async fn pack_app_image(&self, image: &str, content: &AppImage) -> Result<()>;
+    /// The digest and variables of a packed image. `None` if there is no such image, or if it is unavailable and has no
+    /// engine.
+    async fn image_variables(&self, image: &str) -> Result<Option<(Digest, Vec<(String, String)>)>>;
+    async fn read_image_file(&self, file: &BorrowedFile) -> Result<Vec<u8>>;
+    fn active_engine(&self) -> Option<ActiveEngine>;
     /// Creates an image from the host's `/bin/sleep`.
     async fn pack_sleep_image(&self, image: &str) -> Result<()>;
     /// Deletes an image that a deployment created, regardless of the caller's role.

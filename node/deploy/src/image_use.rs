@@ -66,7 +66,8 @@ impl DeployedImages for Deployer {
             // A running deployment packs images of its own, such as one for the machine that fills a volume.
             let is_just_packed = reference.is_empty() && image.revision > running_since;
             let is_app_version = apps.iter().any(|app| parse_version(app, name).is_some());
-            if is_just_packed || is_app_version || named.contains(name) || named.contains(reference) {
+            let is_engine = crate::engines::version_of(name).is_some();
+            if is_just_packed || is_app_version || is_engine || named.contains(name) || named.contains(reference) {
                 needed.insert(image.name.clone());
             }
         }

@@ -17,6 +17,7 @@ mod client;
 mod context;
 mod deployer;
 mod encoding;
+mod engines;
 mod executor;
 mod image_use;
 mod node_context;

@@ -11,20 +11,21 @@ use fabric::compact::CompactCollect;
 use fabric::ids::Digest;
 use fabric::model::{Name, ServiceSpec};
 use fabric::seams::random_bytes;
-use raft_store::command::{Command, OriginChange, SetOrigin, VolumeCommand};
+use raft_store::command::{Command, ImageAction, ImageCommand, ImageContent, OriginChange, SetOrigin, VolumeCommand};
 use raft_store::state::step_name;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::frames::{ExecFrame, FRAME_PAYLOAD_BYTES_MAX};
-use smartnode_api_types::limits::UPLOAD_CHUNK_BYTES_MAX;
+use smartnode_api_types::limits::{API_BULK_BYTES_MAX, UPLOAD_CHUNK_BYTES_MAX};
 use smartnode_api_types::types::parse_name;
 use smartnode_cluster::Progress;
 use smartnode_project::Claims;
-use smartnode_storage::images::{PackedImage, UploadedFile};
+use smartnode_storage::images::manifest::{ImageEntryV1, ImageKindV1};
+use smartnode_storage::images::{PackOptions, PackedImage, UploadedFile};
 use tokio::io::AsyncRead;
 use tokio::time::{sleep, timeout};
 
-use crate::context::{DeployContext, ImageFile};
+use crate::context::{ActiveEngine, AppImage, BorrowedFile, DeployContext, ImageFile};
 use crate::deployer::Deployer;
 
 /// Delay before retrying a request while the ledger has no leader.
@@ -92,6 +93,30 @@ impl<'a> NodeDeployContext<'a> {
                 written => return written.map(drop),
             }
         }
+    }
+
+    async fn uploaded_files(&self, files: &[ImageFile]) -> Result<Vec<UploadedFile>> {
+        let mut inputs = Vec::new();
+        for ImageFile { path, mode, chunks } in files {
+            if path.len() > smartnode_storage::tree::limits::PATH_BYTES_MAX {
+                return Err(Failure::invalid("command", format!("{} bytes", path.len()), "a path of up to 4096 bytes"));
+            }
+            if !path.starts_with('/') || path[1..].split('/').any(|part| matches!(part, "" | "." | "..")) {
+                return Err(Failure::invalid("command", path, "an absolute path after --packed"));
+            }
+            let parts = self.deployer.fetch_chunk_files(&self.tenant, chunks.clone()).await?;
+            inputs.push(UploadedFile { path: path.clone(), mode: *mode, parts });
+        }
+        Ok(inputs)
+    }
+
+    /// The entry of a file, after fetching its image to this node.
+    async fn stored_file(&self, BorrowedFile { image, path }: &BorrowedFile) -> Result<ImageEntryV1> {
+        let store = self.deployer.images.store();
+        store.download(*image, self.deployer.cluster.image_sources(*image)).await?;
+        let entries = store.manifest(*image, Vec::new()).await?.map(|manifest| manifest.entries).unwrap_or_default();
+        let entry = entries.into_iter().find(|entry| entry.path == path.trim_start_matches('/'));
+        entry.ok_or_else(|| Failure::new("image", format!("file {path} not found in image {}", image.short())))
     }
 
     async fn register_image(&self, image: &str, PackedImage { digest, size_bytes, .. }: &PackedImage) -> Result<()> {
@@ -275,20 +300,51 @@ impl DeployContext for NodeDeployContext<'_> {
     }
 
     async fn pack_image(&self, image: &str, files: &[ImageFile], with_binary: bool) -> Result<Option<String>> {
-        let mut inputs = Vec::new();
-        for ImageFile { path, mode, chunks } in files {
-            if path.len() > smartnode_storage::tree::limits::PATH_BYTES_MAX {
-                return Err(Failure::invalid("command", format!("{} bytes", path.len()), "a path of up to 4096 bytes"));
-            }
-            if !path.starts_with('/') || path[1..].split('/').any(|part| matches!(part, "" | "." | "..")) {
-                return Err(Failure::invalid("command", path, "an absolute path after --packed"));
-            }
-            let parts = self.deployer.fetch_chunk_files(&self.tenant, chunks.clone()).await?;
-            inputs.push(UploadedFile { path: path.clone(), mode: *mode, parts });
-        }
+        let inputs = self.uploaded_files(files).await?;
         let packed = self.deployer.images.store().pack_uploads(inputs, with_binary).await?;
         self.register_image(image, &packed).await?;
         Ok(packed.manifest.command.into_iter().next())
+    }
+
+    async fn pack_app_image(&self, image: &str, content: &AppImage) -> Result<()> {
+        let (uploads, env) = (self.uploaded_files(&content.files).await?, content.env.clone());
+        let mut options = PackOptions { uploads, env, ..PackOptions::default() };
+        for file in &content.borrowed {
+            options.stored.push(self.stored_file(file).await?);
+        }
+        let PackedImage { digest, size_bytes, manifest, .. } = self.deployer.images.store().pack_files(options).await?;
+        let content = ImageContent { digest, is_pulled: false, layers: manifest.engine_layers() };
+        let action =
+            ImageAction::Register { content, size_bytes, reference: String::new(), resolved_digest: String::new() };
+        let command = ImageCommand { tenant: self.tenant.clone(), name: parse_name("image", image)?, action };
+        self.deployer.copy_image(&self.tenant, digest).await;
+        self.deployer.requests.write(&self.write_options(), Command::Image(Box::new(command))).await.map(drop)
+    }
+
+    async fn image_variables(&self, image: &str) -> Result<Option<(Digest, Vec<(String, String)>)>> {
+        let (cluster, key) = (&self.deployer.cluster, (self.tenant.clone(), parse_name("image", image)?));
+        let Some(record) = cluster.ledger().read(|state| state.images.get(&key).cloned()) else { return Ok(None) };
+        match self.deployer.images.store().manifest(record.digest, cluster.image_sources(record.digest)).await {
+            Err(_) if record.source.layers.is_empty() => Ok(None),
+            manifest => Ok(manifest?.map(|manifest| (record.digest, manifest.env))),
+        }
+    }
+
+    async fn read_image_file(&self, file: &BorrowedFile) -> Result<Vec<u8>> {
+        let mut content = Vec::new();
+        if let ImageKindV1::File { size, chunks } = self.stored_file(file).await?.kind {
+            if size > API_BULK_BYTES_MAX as u64 {
+                return Err(Failure::new("too-large", format!("file {} in the app's image is too large", file.path)));
+            }
+            for chunk in chunks {
+                content.extend(self.deployer.images.store().read_chunk(chunk).await?);
+            }
+        }
+        Ok(content)
+    }
+
+    fn active_engine(&self) -> Option<ActiveEngine> {
+        self.deployer.cluster.ledger().read(|state| crate::engines::active(state, &self.tenant))
     }
 
     async fn pack_sleep_image(&self, image: &str) -> Result<()> {

@@ -7,7 +7,10 @@ use fabric::ids::Digest;
 use fabric::model::Name;
 
 use super::{Archive, One, OperationView, Page, Query, Read, Result, Write};
-use crate::types::{App, AppChange, DeploymentPlan, Project, ProjectChange, ProjectVersionFile};
+use crate::types::{
+    App, AppChange, AppEngines, DeploymentPlan, InstallAppEngine, InstalledAppEngine, Project, ProjectChange,
+    ProjectVersionFile,
+};
 
 /// The result of a change to a project or app.
 #[derive(Debug, Clone)]
@@ -44,6 +47,15 @@ pub trait DeploymentBackend: Send + Sync {
         change: AppChange,
         timeout: Duration,
     ) -> Result<DeployOutcome>;
+    /// The engines that a tenant's apps can use.
+    async fn app_engines(&self, read: &Read, tenant: &Name) -> Result<AppEngines>;
+    /// Installs workerd for a tenant, replacing the tenant's earlier version.
+    async fn install_app_engine(
+        &self,
+        write: &Write,
+        tenant: &Name,
+        request: InstallAppEngine,
+    ) -> Result<InstalledAppEngine>;
     /// The chunks that the tenant has not uploaded to this node yet.
     async fn missing_chunks(&self, tenant: &Name, chunks: Vec<Digest>) -> Result<Vec<Digest>>;
     /// Stores a chunk on this node and one other.

@@ -13,6 +13,11 @@ pub const APP_PORT: u16 = 8080;
 /// Prefix of the machine environment variables that hold an app's variables.
 pub const APP_VARIABLE_PREFIX: &str = "APP_VAR_";
 
+/// The tenant whose engine is available to all tenants. It must have no parent, so only operators can create it.
+pub const SHARED_ENGINES_TENANT: &str = "smartnode-engines";
+/// Maximum size of [`AppWorker::manifest`].
+pub const APP_MANIFEST_BYTES_MAX: usize = 8 << 20;
+
 /// The code of an app.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -61,18 +66,99 @@ pub struct AppInstances {
     pub max: u32,
 }
 
-/// A JavaScript engine that replaces the built-in one.
+/// The JavaScript engine of an app.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct AppEngine {
-    /// `workerd`, `deno` or `bun`.
+    /// `quickjs` (built in), `workerd`, `deno` or `bun`.
     pub name: String,
-    /// Digests of the uploaded chunks of the engine binary, in order.
+    /// Digests of the uploaded chunks of the engine binary, in order. Omit them for `quickjs` and the installed `workerd`.
+    #[serde(default)]
     pub chunks: Vec<String>,
 }
 
-/// Runtime settings of an app. Omitted fields keep their current values, except `limits` and `engine`.
+/// The settings, bindings and files of a Workers project.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct AppWorker {
+    /// The name in the wrangler file, which can differ from the app's name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
+    /// JSON text of up to 8 MiB, such as `{"compatibility_date": "2025-01-01", "bindings": {"KV": {"type": "kv"}}}`.
+    pub manifest: String,
+    /// Digests of the uploaded chunks of the files that the manifest refers to, in order.
+    #[serde(default)]
+    pub files: Vec<String>,
+    /// The project's cron triggers. They replace the app's schedules, unless `settings.schedules` is set. An empty list
+    /// removes the schedules only if the current version has triggers.
+    #[serde(default)]
+    pub crons: Vec<String>,
+}
+
+/// A request to install workerd.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct InstallAppEngine {
+    /// The version, as numbers and dots.
+    pub version: String,
+    /// The digest of the npm package, as `sha512-BASE64`. Clients use it to verify their own download.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub integrity: Option<String>,
+    /// Digests of the uploaded chunks of the binary, in order.
+    pub chunks: Vec<String>,
+}
+
+/// An installed engine.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct InstalledAppEngine {
+    /// `workerd`.
+    pub name: String,
+    /// The version, as numbers and dots.
+    pub version: String,
+    /// The digest of the npm package, if the engine came from one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub integrity: Option<String>,
+    /// Whether an operator installed the engine for all tenants.
+    pub shared: bool,
+    /// Whether new versions of apps get this engine.
+    pub active: bool,
+    /// Size of the binary.
+    pub size_bytes: u64,
+    /// When it was installed.
+    pub created_ms: u64,
+}
+
+/// The engines that are available to a tenant.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct AppEngines {
+    /// The node's CPU architecture: `x86_64` or `aarch64`.
+    pub architecture: String,
+    /// The tenant's own engine and the shared one, most recently installed first.
+    pub items: Vec<InstalledAppEngine>,
+}
+
+/// A resource in an app's `env`, or a queue that the app consumes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct AppBinding {
+    /// The name in `env`, or the name of a consumed queue.
+    pub name: String,
+    /// `kv`, `d1`, `r2`, `queue`, `queue-consumer`, `durable-object`, `service`, `assets` or `module`.
+    pub kind: String,
+    /// The bucket, queue, class or module; for a database, its last migration.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
+    /// The other app that serves the binding.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub app: Option<String>,
+}
+
+/// Runtime settings of an app. Omitted fields keep their current values, except `limits` and an uploaded `engine`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
@@ -95,7 +181,7 @@ pub struct AppSettings {
     pub schedules: Vec<String>,
     /// Resource limits.
     pub limits: AppLimits,
-    /// An alternative JavaScript engine.
+    /// The JavaScript engine.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub engine: Option<AppEngine>,
 }
@@ -107,6 +193,10 @@ pub struct AppSettings {
 pub struct PutApp {
     /// Source code.
     pub code: AppCode,
+    /// The rest of a Workers project. Requires feature level 5. If omitted, the app keeps its current manifest, files and
+    /// engine, unless `settings.engine` names an engine other than the installed `workerd`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub worker: Option<AppWorker>,
     /// Runtime settings.
     #[serde(default)]
     pub settings: AppSettings,
@@ -241,6 +331,21 @@ pub struct App {
     /// Versions for a rollback; absent in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub versions: Vec<AppVersion>,
+    /// The current version's engine: `quickjs`, `workerd`, `deno`, `bun`, or `none` for a static site. Absent in lists.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub engine: Option<String>,
+    /// The version of an installed engine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub engine_version: Option<String>,
+    /// The name in the wrangler file of a Workers project; absent in lists.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
+    /// The bindings of a Workers project; absent in lists.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub bindings: Vec<AppBinding>,
+    /// The volume that stores the app's databases, objects and queues.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume: Option<String>,
     /// Variable names.
     pub variables: Vec<String>,
     /// Secret names.

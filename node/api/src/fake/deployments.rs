@@ -9,7 +9,10 @@ use fabric::model::Name;
 use super::Fake;
 use crate::backend::*;
 use crate::failure::Failure;
-use crate::types::{App, AppChange, DeploymentPlan, Project, ProjectChange, ProjectVersionFile};
+use crate::types::{
+    App, AppChange, AppEngines, DeploymentPlan, InstallAppEngine, InstalledAppEngine, Project, ProjectChange,
+    ProjectVersionFile,
+};
 
 fn empty_page<T>() -> Result<Page<T>> {
     Ok(Page { items: Vec::new(), has_more: false, staleness_ms: 0, unreachable: Vec::new(), partial: false })
@@ -58,6 +61,14 @@ impl DeploymentBackend for Fake {
 
     async fn change_app(&self, write: &Write, key: (&Name, &Name), _: AppChange, _: Duration) -> Result<DeployOutcome> {
         completed_outcome(write, key.1.as_str())
+    }
+
+    async fn app_engines(&self, _: &Read, _: &Name) -> Result<AppEngines> {
+        Ok(AppEngines { architecture: "x86_64".to_owned(), items: Vec::new() })
+    }
+
+    async fn install_app_engine(&self, _: &Write, _: &Name, request: InstallAppEngine) -> Result<InstalledAppEngine> {
+        Ok(InstalledAppEngine { name: "workerd".to_owned(), version: request.version, ..InstalledAppEngine::default() })
     }
 
     async fn missing_chunks(&self, _: &Name, chunks: Vec<Digest>) -> Result<Vec<Digest>> {

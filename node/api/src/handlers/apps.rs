@@ -183,3 +183,31 @@ pub(crate) async fn logs(
 ) -> ApiResult<Response> {
     Ok(super::streams::logs_by_label(&shared, &read, &params, &path, "app").await?)
 }
+
+/// List the engines that a tenant's apps can use, besides the built-in one.
+#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/app-engines", tag = "apps",
+    params(ReadParams, ("tenant" = String, Path)), responses((status = 200, body = schema::AppEngines))))]
+pub(crate) async fn list_engines(
+    State(shared): State<ApiState>,
+    read: Read,
+    PathParams(tenant): PathParams<String>,
+) -> ApiResult<Json<AppEngines>> {
+    let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
+    Ok(Json(shared.backends.deployment.app_engines(&read, &tenant).await?))
+}
+
+/// Install workerd from uploaded chunks. Apps get it with their next version.
+///
+/// An engine of the top-level tenant `smartnode-engines` is available to all tenants.
+#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/app-engines/workerd", tag = "apps",
+    request_body = schema::InstallAppEngine,
+    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = schema::InstalledAppEngine))))]
+pub(crate) async fn install_engine(
+    State(shared): State<ApiState>,
+    write: Write,
+    PathParams(tenant): PathParams<String>,
+    JsonBody(request): JsonBody<InstallAppEngine>,
+) -> ApiResult<Json<InstalledAppEngine>> {
+    let (tenant, _) = shared.authorize_resource(&write.caller, "engine", &(tenant, "workerd".to_owned()))?;
+    Ok(Json(shared.backends.deployment.install_app_engine(&write, &tenant, request).await?))
+}

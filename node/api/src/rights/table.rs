@@ -116,6 +116,8 @@ pub(crate) const RULES: &[Rule] = &[
         ],
     ),
     rule("delete", "app", USE, &["DELETE /v1/tenants/{tenant}/apps/{name}"]),
+    rule("see", "app-engine", VIEW, &["GET /v1/tenants/{tenant}/app-engines"]),
+    rule("install", "app-engine", DEPLOY, &["PUT /v1/tenants/{tenant}/app-engines/workerd"]),
     rule("send", "chunk", DEPLOY, &["POST /v1/tenants/{tenant}/chunks", "PUT /v1/tenants/{tenant}/chunks/{digest}"]),
     rule("see", "image", VIEW, &["GET /v1/tenants/{tenant}/images", "GET /v1/tenants/{tenant}/images/{name}"]),
     rule("create", "image", OPERATOR_ONLY, &["POST /v1/tenants/{tenant}/images"]),

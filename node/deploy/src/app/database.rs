@@ -4,7 +4,7 @@
 //! the app's `scheduled` handler instead of separate cron jobs.
 
 use smartnode_api_types::backend::Result;
-use smartnode_api_types::types::{CreateVolume, MachineSpec};
+use smartnode_api_types::types::{CreateVolume, MachineSpec, UpdateVolume};
 
 use super::service::Service;
 use crate::client::{DeployJob, Kind};
@@ -12,10 +12,12 @@ use crate::client::{DeployJob, Kind};
 const MOUNT_POINT: &str = "/data";
 /// Copies of the volume on other nodes.
 const COPIES: u32 = 1;
+/// Sync interval of the copy for a Workers project, whose code expects acknowledged writes to be durable.
+const WORKER_SYNC_MS: u64 = 1_000;
 /// The `app-server` flag that runs the app's `scheduled` handler in-process on the given cron schedule.
 const CRON_FLAG: &str = "--cron";
 
-fn volume_name(app: &str) -> String {
+pub(crate) fn volume_name(app: &str) -> String {
     format!("{app}-db")
 }
 
@@ -42,10 +44,14 @@ pub(crate) fn schedules(machine: &MachineSpec) -> Vec<String> {
     cron_args.map(|pair| pair[1].clone()).collect()
 }
 
-/// Creates the volume, unless it exists.
-pub(crate) async fn ensure_volume(job: &DeployJob<'_>, app: &str) -> Result<()> {
-    let volume = volume_name(app);
+/// Creates the volume, unless it exists. `is_for_worker` shortens its sync interval.
+pub(crate) async fn ensure_volume(job: &DeployJob<'_>, app: &str, is_for_worker: bool) -> Result<()> {
+    let (volume, every_ms) = (volume_name(app), is_for_worker.then_some(WORKER_SYNC_MS));
     if job.exists(Kind::Volume, &volume).await? {
+        let update = UpdateVolume { every_ms, ..UpdateVolume::default() };
+        if is_for_worker && let Err(failure) = job.update_volume(&volume, &update).await {
+            job.note(format!("failed to sync volume {volume} every second: {}", failure.refusal.message));
+        }
         return Ok(());
     }
     let copies = if job.context.node_count() > 1 { COPIES } else { 0 };
@@ -55,7 +61,10 @@ pub(crate) async fn ensure_volume(job: &DeployJob<'_>, app: &str) -> Result<()> 
              `smartnode volume copies {volume} {COPIES}`"
         ));
     }
-    job.create_volume(&CreateVolume { copies, ..CreateVolume::named(volume) }).await.map(drop)
+    let default = CreateVolume::named(volume);
+    job.create_volume(&CreateVolume { copies, every_ms: every_ms.unwrap_or(default.every_ms), ..default })
+        .await
+        .map(drop)
 }
 
 #[cfg(test)]

@@ -1,28 +1,29 @@
-//! Deploys an app version: packs its modules into an image, and runs that image as a service on the nodes' built-in
-//! JavaScript engine.
+//! Deploys an app version: packs its modules into an image, and runs that image as a service.
 
 use fabric::codes;
 use fabric::compact::CompactCollect;
 use fabric::human;
 use fabric::ids::Digest;
-use fabric::model::{Domain, KV_SOCKET, NODE_SOCKETS_DIR};
+use fabric::model::{DEFAULT_NETWORK, Domain, KV_SOCKET, NODE_SOCKETS_DIR};
 use fabric::rpc::Refusal;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::types::{
-    APP_LABEL, APP_PORT, APP_VARIABLE_PREFIX, AppCode, AppInstances, AppLimits, AppSettings, MachineSpec, Publish,
-    PutApp, ServiceSpec, Share, parse_chunks,
+    APP_LABEL, APP_PORT, APP_VARIABLE_PREFIX, AppCode, AppInstances, AppLimits, AppSettings, Attachment, MachineSpec,
+    Publish, PutApp, ServiceSpec, Share, parse_chunks,
 };
 
 use super::rollout::{
-    ScalingPatch, ServicePatch, create_service, find_free_port, is_rollout_started, patch_service, wait_ready,
+    ScalingPatch, ServicePatch, create_service, find_free_port, is_rollout_started, patch_service, start_check,
+    update_patch, wait_ready,
 };
 use super::service::{Service, find_app, image_name, require_app, versions};
-use super::{database, previews, schedules, secrets};
+use super::worker::{QUICKJS, Target, Worker};
+use super::{database, links, previews, schedules, secrets, version};
 use crate::client::{DeployJob, to_json};
-use crate::context::{DEPLOY_LEVEL, ImageFile};
+use crate::context::{DEPLOY_LEVEL, ImageFile, WORKERS_LEVEL};
 
 const DEFAULT_INSTANCES_MAX: u32 = 10;
 /// Autoscaling target as a percentage of an instance's guaranteed 0.1 cores. 500% is half a core, and an instance can
@@ -33,9 +34,6 @@ const NAME_BYTES_MAX: usize = 40;
 const RETAINED_VERSIONS: usize = 10;
 /// The engine's limit on the total size of all modules.
 const MODULES_BYTES_MAX: usize = 8 << 20;
-/// Memory added to the app's limit, for the engine and for the overlap while one app instance shuts down and the next
-/// starts.
-const MEMORY_OVERHEAD_BYTES: u64 = 64 << 20;
 /// Additional memory for an external engine.
 const EXTERNAL_ENGINE_BYTES: u64 = 512 << 20;
 const EXTERNAL_ENGINES: [&str; 3] = ["workerd", "deno", "bun"];
@@ -53,6 +51,8 @@ pub(crate) struct Deploy {
     /// A module calls `fetch`.
     #[serde(rename = "asks_others")]
     calls_fetch: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    worker: Option<Worker>,
 }
 
 fn invalid_field(field: &str, value: impl ToString, message: impl Into<String>, hint: &str) -> Failure {
@@ -60,7 +60,8 @@ fn invalid_field(field: &str, value: impl ToString, message: impl Into<String>, 
 }
 
 /// Rejects an app that could not run.
-fn validate_app(name: &str, PutApp { code, settings, .. }: &PutApp, before: Option<&Service>) -> Result<()> {
+fn validate_app(name: &str, request: &PutApp, before: Option<&Service>, is_static: bool) -> Result<()> {
+    let PutApp { code, settings, .. } = request;
     if name.len() > NAME_BYTES_MAX {
         let rule =
             format!("1-{NAME_BYTES_MAX} characters (a-z, 0-9 and -), starting and ending with a letter or digit");
@@ -72,7 +73,7 @@ fn validate_app(name: &str, PutApp { code, settings, .. }: &PutApp, before: Opti
         ));
     }
     let AppCode { main, modules, .. } = code;
-    if !modules.contains_key(main) {
+    if !is_static && !modules.contains_key(main) {
         return Err(Failure::invalid("main", main, "the name of one of the modules"));
     }
     let bytes: usize = modules.values().map(String::len).sum();
@@ -91,7 +92,7 @@ fn validate_app(name: &str, PutApp { code, settings, .. }: &PutApp, before: Opti
         ));
     }
     if let Some(engine) = settings.engine.as_ref().filter(|engine| !EXTERNAL_ENGINES.contains(&engine.name.as_str())) {
-        return Err(Failure::invalid("engine", &engine.name, EXTERNAL_ENGINES.join(", ")));
+        return Err(Failure::invalid("engine", &engine.name, format!("{QUICKJS}, {}", EXTERNAL_ENGINES.join(", "))));
     }
     if settings.db || before.is_some_and(database::is_enabled) {
         if let Some(instances) = settings.instances.filter(|instances| (instances.min, instances.max) != (1, 1)) {
@@ -99,7 +100,12 @@ fn validate_app(name: &str, PutApp { code, settings, .. }: &PutApp, before: Opti
             return Err(invalid_field("instances", instances.max, message, "omit --instances"));
         }
         if let Some(engine) = &settings.engine {
-            return Err(invalid_field("engine", &engine.name, "env.DB requires the embedded engine", "omit --engine"));
+            return Err(invalid_field(
+                "engine",
+                &engine.name,
+                "env.DB requires quickjs or the installed workerd",
+                "omit --engine",
+            ));
         }
     }
     Ok(())
@@ -137,14 +143,24 @@ impl Deploy {
     pub(crate) async fn prepare(
         job: &DeployJob<'_>,
         name: &str,
-        request: PutApp,
+        mut request: PutApp,
         reserved_version: u32,
         dry_run: bool,
     ) -> Result<(Self, bool)> {
         let before = if request.preview { Some(require_app(job, name).await?) } else { find_app(job, name).await? };
-        validate_app(name, &request, before.as_ref())?;
-        before.iter().filter(|_| request.preview).try_for_each(previews::check_supported)?;
-        let PutApp { code, settings, preview } = request;
+        let target = Target { name, before: before.as_ref(), modules: &modules_path(name, before.as_ref()), dry_run };
+        let worker = Worker::prepare(job, &target, &mut request).await?;
+        let info = worker.as_ref().map(|worker| &worker.info);
+        validate_app(name, &request, before.as_ref(), info.is_some_and(|info| info.is_static))?;
+        if let Some(app) = before.as_ref().filter(|_| request.preview) {
+            previews::check_supported(app, info.is_some_and(|info| info.needs_volume))?;
+        }
+        let is_called = worker.as_ref().is_some_and(|worker| worker.is_called);
+        if is_called && request.settings.instances.is_some_and(|instances| instances.min == 0) {
+            let message = format!("app {name} cannot scale to zero, because another app has a service binding to it");
+            return Err(invalid_field("instances", 0, message, "use a range that starts at 1, such as 1..10"));
+        }
+        let PutApp { code, settings, preview, .. } = request;
         settings.engine.iter().try_for_each(|engine| parse_chunks(&engine.chunks).map(drop))?;
         let number = versions(job, name)
             .await?
@@ -158,20 +174,31 @@ impl Deploy {
         } else {
             job.context.store_chunks(serde_json::to_vec(&code).unwrap_or_default()).await?
         };
-        Ok((Deploy { number, code, settings, preview, calls_fetch }, before.is_some()))
+        Ok((Deploy { number, code, settings, preview, calls_fetch, worker }, before.is_some()))
+    }
+
+    /// Warnings from planning the deployment.
+    pub(crate) fn notes(&self) -> &[String] {
+        self.worker.as_ref().map_or(&[], |worker| &worker.notes)
+    }
+
+    fn worker_is(&self, test: fn(&Worker) -> bool) -> bool {
+        self.worker.as_ref().is_some_and(test)
+    }
+
+    /// Whether the app keeps its current schedules.
+    fn keeps_schedules(&self) -> bool {
+        self.settings.schedules.is_empty() && !self.worker_is(|worker| worker.clears_schedules)
     }
 
     /// Runs the deployment, skipping steps that an interrupted attempt has completed.
     pub(crate) async fn run(&self, job: &DeployJob<'_>, name: &str) -> Result<()> {
         let (before, image) = (find_app(job, name).await?, image_name(name, self.number));
         let modules = modules_path(name, before.as_ref());
+        self.notes().iter().for_each(|note| job.note(note));
         let binary = match job.context.has_written("put-image", &image) {
             true => None,
-            false => {
-                job.context
-                    .pack_image(&image, &self.image_files(&modules)?, job.context.feature_level() < DEPLOY_LEVEL)
-                    .await?
-            }
+            false => self.pack(job, &image, &modules).await?,
         };
         let result = match before.as_ref().filter(|_| self.preview) {
             Some(app) => previews::deploy_preview(job, app, self.number, None, Share { from: 0, to: 0 }).await,
@@ -185,10 +212,10 @@ impl Deploy {
         result?;
         let app = require_app(job, name).await?;
         if !self.preview {
-            match (database::is_enabled(&app), &self.settings.schedules[..]) {
-                (true, _) => schedules::replace(job, name, &[]).await?,
-                (false, []) => schedules::sync_jobs(job, name).await?,
-                (false, schedules) => schedules::replace(job, name, schedules).await?,
+            match database::is_enabled(&app) {
+                true => schedules::replace(job, name, &[]).await?,
+                false if self.keeps_schedules() => schedules::sync_jobs(job, name).await?,
+                false => schedules::replace(job, name, &self.settings.schedules).await?,
             }
             previews::reset_traffic(job, name).await?;
             if self.calls_fetch && app.spec.machine.networks.is_empty() {
@@ -198,16 +225,24 @@ impl Deploy {
                 );
             }
         }
+        if let Some(worker) = &self.worker {
+            links::check_targets(job, &app, &worker.info).await?;
+        }
         prune_versions(job, &app).await
     }
 
-    fn image_files(&self, modules: &str) -> Result<Vec<ImageFile>> {
-        let mut files = vec![ImageFile { path: modules.to_owned(), mode: 0o644, chunks: self.code.clone() }];
+    /// Creates the version's image. Returns the path of the smartnode binary in it, if it needs one.
+    async fn pack(&self, job: &DeployJob<'_>, image: &str, modules: &str) -> Result<Option<String>> {
+        let modules = ImageFile { path: modules.to_owned(), mode: 0o644, chunks: self.code.clone() };
+        if let Some(worker) = &self.worker {
+            return job.context.pack_app_image(image, &worker.image(modules)?).await.map(|()| None);
+        }
+        let mut files = vec![modules];
         if let Some(engine) = &self.settings.engine {
             let path = format!("{ENGINE_DIR}/{}", engine.name);
             files.push(ImageFile { path, mode: 0o755, chunks: parse_chunks(&engine.chunks)? });
         }
-        Ok(files)
+        job.context.pack_image(image, &files, job.context.feature_level() < DEPLOY_LEVEL).await
     }
 
     /// Builds the app's command line. `binary` is the path of a smartnode binary inside the image, needed only while
@@ -229,12 +264,13 @@ impl Deploy {
     /// The instance range, or `None` if it is unchanged.
     fn instance_range(&self, before: Option<&Service>) -> Option<AppInstances> {
         let AppSettings { networks, db, port, domains, instances, .. } = &self.settings;
+        let must_run = port.is_some() || self.worker_is(|worker| worker.is_called);
         let default = match before {
             // A static IP address or a database cannot be shared, so either one limits the app to one instance.
             _ if *db || networks.iter().any(|network| !network.addresses.is_empty()) => Some((1, 1)),
             // An app may scale to zero only behind the ingress, which starts an instance on the next request.
-            Some(app) => app.spec.scaling.as_ref().filter(|old| old.min == 0 && port.is_some()).map(|old| (1, old.max)),
-            None => Some((u32::from(domains.is_empty() || port.is_some()), DEFAULT_INSTANCES_MAX)),
+            Some(app) => app.spec.scaling.as_ref().filter(|old| old.min == 0 && must_run).map(|old| (1, old.max)),
+            None => Some((u32::from(domains.is_empty() || must_run), DEFAULT_INSTANCES_MAX)),
         };
         instances.or(default.map(|(min, max)| AppInstances { min, max }))
     }
@@ -251,23 +287,38 @@ impl Deploy {
             return wait_ready(job, name).await;
         }
         if self.settings.db || before.is_some_and(database::is_enabled) {
-            database::ensure_volume(job, name).await?;
-            command = match (before, &self.settings.schedules[..]) {
-                (Some(app), []) => database::with_flags(command, &schedules::list(job, app).await?),
-                (_, schedules) => database::with_flags(command, schedules),
+            database::ensure_volume(job, name, self.worker_is(|worker| worker.adds_volume)).await?;
+            command = match before.filter(|_| self.keeps_schedules()) {
+                Some(app) => database::with_flags(command, &schedules::list(job, app).await?),
+                None => database::with_flags(command, &self.settings.schedules),
             };
         }
         let machine = self.machine_spec(job, name, command, before.is_some()).await?;
         let (replicas, scaling) = self.instance_range(before).map(scaling_fields).unzip();
-        if before.is_some() {
-            let machine = Some(self.requested_fields_patch(&machine));
-            patch_service(job, name, ServicePatch { machine, replicas, scaling, share: None }).await?;
+        if let Some(app) = before {
+            let (machine, update) = (Some(self.requested_fields_patch(&machine, app)), update_patch(app));
+            patch_service(job, name, ServicePatch { machine, replicas, scaling, share: None, update }).await?;
         } else {
             let scaling = scaling.flatten().map(ScalingPatch::with_defaults);
             let spec = ServiceSpec { replicas: replicas.unwrap_or(1), scaling, ..ServiceSpec::new(machine) };
-            create_service(job, name, spec, self.settings.port.is_some()).await?;
+            self.create(job, name, spec).await?;
         }
         wait_ready(job, name).await
+    }
+
+    /// Creates the service. A Workers project expects `fetch` and service bindings to work, so it joins the `default`
+    /// network if the tenant can have one.
+    async fn create(&self, job: &DeployJob<'_>, name: &str, spec: ServiceSpec) -> Result<()> {
+        let is_port_fixed = self.settings.port.is_some();
+        if !spec.machine.networks.is_empty() || !self.worker_is(|it| it.info.workerd.is_some() || it.is_called) {
+            return create_service(job, name, spec, is_port_fixed).await;
+        }
+        let mut connected = spec.clone();
+        connected.machine.networks = vec![Attachment { network: DEFAULT_NETWORK.to_owned(), addresses: vec![] }];
+        let Err(failure) = create_service(job, name, connected, is_port_fixed).await else { return Ok(()) };
+        create_service(job, name, spec, is_port_fixed).await?;
+        job.note(format!("the app has no network, so fetch() will fail: {}", failure.refusal.message));
+        Ok(())
     }
 
     /// The machine spec. A new app without a port or domain gets a free port.
@@ -283,7 +334,7 @@ impl Deploy {
             None if !exists && domains.is_empty() => Some(find_free_port(job).await?),
             port => *port,
         };
-        let overhead = MEMORY_OVERHEAD_BYTES + engine.as_ref().map_or(0, |_| EXTERNAL_ENGINE_BYTES);
+        let memory = version::machine_memory(limits, self.worker_is(|worker| worker.info.workerd.is_some()));
         Ok(MachineSpec {
             command,
             engine: job.context.feature_level() >= DEPLOY_LEVEL,
@@ -291,19 +342,21 @@ impl Deploy {
                 .iter()
                 .map(|(key, value)| (format!("{APP_VARIABLE_PREFIX}{key}"), value.clone()))
                 .compact_collect(),
-            burst_memory_bytes: Some(limits.memory_bytes.saturating_mul(2).saturating_add(overhead)),
+            burst_memory_bytes: Some(memory.saturating_add(engine.as_ref().map_or(0, |_| EXTERNAL_ENGINE_BYTES))),
             publish: host_port.map(|host_port| Publish::new(host_port, APP_PORT)).into_iter().collect(),
             domains: domains.iter().map(|domain| with_app_port(domain)).collect(),
             networks: networks.clone(),
             labels: [(APP_LABEL.to_owned(), name.to_owned())].into(),
             volumes: db.then(|| database::mount_entry(name)).into_iter().collect(),
             kv: name.to_owned(),
+            // The ingress of older nodes would wait for the check when it wakes the app.
+            health: if job.context.feature_level() >= WORKERS_LEVEL { start_check() } else { Default::default() },
             ..MachineSpec::with_image(image_name(name, self.number))
         })
     }
 
     /// The merge patch for an existing app's machines: only the fields that the request sets.
-    fn requested_fields_patch(&self, machine: &MachineSpec) -> Value {
+    fn requested_fields_patch(&self, machine: &MachineSpec, app: &Service) -> Value {
         let AppSettings { port, domains, networks, db, .. } = &self.settings;
         let mut machine = to_json(machine);
         if let Some(fields) = machine.as_object_mut() {
@@ -312,6 +365,7 @@ impl Deploy {
                 "domains" => !domains.is_empty(),
                 "networks" => !networks.is_empty(),
                 "volumes" => *db,
+                "health" => app.spec.machine.health.is_default(),
                 field => matches!(field, "image" | "command" | "engine" | "env" | "burst_memory_bytes" | "kv"),
             });
         }
@@ -354,7 +408,7 @@ mod tests {
     fn invalid_app_error_names_the_field() {
         let field = |name: &str, main: &str, settings: Value| {
             let request = json!({ "code": { "main": main, "modules": { "main.js": "" } }, "settings": settings });
-            validate_app(name, &serde_json::from_value(request).unwrap(), None)
+            validate_app(name, &serde_json::from_value(request).unwrap(), None, false)
                 .err()
                 .and_then(|failure| failure.refusal.field)
         };

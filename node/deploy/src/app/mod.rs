@@ -2,16 +2,21 @@
 //!
 //! An app is a service whose machines run `smartnode app-server` with their node's own binary. Each version is an image
 //! named `app-NAME-VERSION` that contains the modules, so a rollback only changes the service's image. The image
-//! contains no engine, so upgrading the nodes upgrades the engine of every app.
+//! does not contain the built-in engine, so upgrading the nodes upgrades it for every app. The image of a Workers project
+//! also has a manifest, the project's files and, unless it runs on the built-in engine, workerd.
 
 mod database;
 mod deploy;
+mod links;
+mod manifest;
 mod previews;
 mod rollout;
 mod schedules;
 mod secrets;
 mod service;
+mod version;
 mod view;
+mod worker;
 
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
@@ -54,15 +59,19 @@ pub(crate) async fn prepare(
     let version_numbers =
         async || -> Result<Vec<u32>> { Ok(versions(job, name).await?.iter().map(|it| it.number).collect()) };
     let mut changes = vec![PlannedChange::new(PlannedAction::Update, "service", name)];
+    let mut notes = Vec::new();
     let (kind, version, change) = match change {
         AppChange::Deploy(request) => {
             let (deploy, exists) = Deploy::prepare(job, name, *request, reserved_version, dry_run).await?;
             changes[0].action = if exists { PlannedAction::Update } else { PlannedAction::Create };
             changes.insert(0, PlannedChange::new(PlannedAction::Create, "image", image_name(name, deploy.number)));
+            notes = deploy.notes().to_vec();
             ("deploy", deploy.number, Change::Deploy(Box::new(deploy)))
         }
         AppChange::RollBack(request) => {
-            let number = rollback_target(&require_app(job, name).await?, request.to, &version_numbers().await?)?;
+            let app = require_app(job, name).await?;
+            let number = rollback_target(&app, request.to, &version_numbers().await?)?;
+            version::machine_for(job, &app, number).await?;
             ("rollback", number, Change::RollBack(number))
         }
         AppChange::Traffic(request) => {
@@ -86,7 +95,7 @@ pub(crate) async fn prepare(
             ("delete", 0, Change::Delete(secrets))
         }
     };
-    let plan = DeploymentPlan { changes, ..DeploymentPlan::default() };
+    let plan = DeploymentPlan { changes, notes, ..DeploymentPlan::default() };
     Ok(PreparedDeployment {
         version: version.into(),
         ..PreparedDeployment::new(kind, DeploymentRequest::App(change), plan)
@@ -113,7 +122,7 @@ impl Change {
             Change::Delete(secrets) => return delete(job, name, secrets).await,
             Change::RollBack(number) => {
                 let app = app().await?;
-                rollout::replace_instances(job, &app, &app.with_version(*number, job.context.feature_level())).await?;
+                rollout::replace_instances(job, &app, &version::machine_for(job, &app, *number).await?).await?;
                 previews::reset_traffic(job, name).await?;
             }
             Change::Traffic(parts) => previews::split_traffic(job, &app().await?, parts).await?,

@@ -12,12 +12,12 @@ use smartnode_api_types::types::{
     APP_PORT, AppPreview, AppTrafficShare, Domain, MachineSpec, Publish, ServiceSpec, Share,
 };
 
-use super::database;
 use super::rollout::{
     ServicePatch, create_service, find_free_port, is_rollout_started, machine_patch, patch_service, replace_instances,
     wait_ready,
 };
 use super::service::{Service, auxiliary_services, require_app};
+use super::{database, version};
 use crate::client::{DeployJob, Kind};
 
 fn service_name(app: &str, version: u32) -> String {
@@ -56,8 +56,9 @@ pub(crate) async fn deploy_preview(
     share: Share,
 ) -> Result<()> {
     let name = service_name(&app.name, version);
+    let template = version::machine_for(job, app, version).await?;
     let machine = |publish| {
-        let mut machine = MachineSpec { publish, ..app.with_version(version, job.context.feature_level()) };
+        let mut machine = MachineSpec { publish, ..template.clone() };
         // Drop the label copied from the main service. The ledger sets it to the new service's name.
         machine.labels.remove(SERVICE_LABEL);
         machine
@@ -99,8 +100,8 @@ async fn requires_login(job: &DeployJob<'_>, app: &Service) -> Result<bool> {
 }
 
 /// Rejects an app that cannot run two versions at once.
-pub(crate) fn check_supported(app: &Service) -> Result<()> {
-    if !database::is_enabled(app) {
+pub(crate) fn check_supported(app: &Service, adds_volume: bool) -> Result<()> {
+    if !adds_volume && !database::is_enabled(app) {
         return Ok(());
     }
     let message = format!("app {} has a database and can run only one version at a time", app.name);
@@ -142,7 +143,7 @@ pub(crate) fn check_split(app: &Service, parts: &[AppTrafficShare], versions: &[
         return Err(Failure::new(codes::NOT_FOUND, message).hint(format!("smartnode app inspect {name}")));
     }
     if parts.len() > 1 {
-        check_supported(app)?;
+        check_supported(app, false)?;
         if app.spec.machine.domains.is_empty() {
             let message = format!("traffic splitting requires a domain, but app {name} has none");
             return Err(Failure::new("conflict", message).hint("smartnode app deploy --domain HOST"));
@@ -159,7 +160,7 @@ fn share_patch(share: Option<Share>) -> ServicePatch {
 pub(crate) async fn split_traffic(job: &DeployJob<'_>, app: &Service, parts: &[AppTrafficShare]) -> Result<()> {
     let ((main, shares), name) = (try_plan_shares(app, parts)?, &app.name);
     if main != app.version() || is_rollout_started(job, name) {
-        replace_instances(job, app, &app.with_version(main, job.context.feature_level())).await?;
+        replace_instances(job, app, &version::machine_for(job, app, main).await?).await?;
     }
     let (app, before) = (require_app(job, name).await?, list_services(job, name).await?);
     for (version, share) in shares {

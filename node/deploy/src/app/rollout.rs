@@ -10,14 +10,14 @@ use serde_json::Value;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{
-    APP_PORT, CreateService, Machine, MachineSpec, Scaling, ServiceSpec, Share, create_merge_patch,
+    APP_PORT, CreateService, HealthCheck, Machine, MachineSpec, Scaling, ServiceSpec, Share, create_merge_patch,
 };
 
 use super::service::Service;
 use crate::client::{DeployJob, ServiceWrite, to_json};
 use crate::output::FailedMachineLog;
 
-/// Time for which a new instance must stay ready before an old one is stopped.
+/// Time for which a new instance without a health check must stay up before an old one is stopped.
 const MONITOR_MS: u64 = 1_000;
 /// Number of further ports to try if other tenants use the first free one.
 const PORT_RETRIES_MAX: u32 = 100;
@@ -36,6 +36,25 @@ pub(crate) struct ServicePatch {
     pub scaling: Option<Option<ScalingPatch>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub share: Option<Option<Share>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub update: Option<UpdatePatch>,
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct UpdatePatch {
+    monitor_ms: u64,
+}
+
+/// An app listens only after its code has started and its migrations have run, so this check proves a successful start.
+pub(crate) fn start_check() -> HealthCheck {
+    HealthCheck { test: vec!["TCP".to_owned(), APP_PORT.to_string()], report_only: true, ..HealthCheck::default() }
+}
+
+/// Removes the monitoring period that an app got before it had the [`start_check`]. The period stays until a version
+/// with the check runs, because a failed update restores the earlier template but not the period.
+pub(crate) fn update_patch(app: &Service) -> Option<UpdatePatch> {
+    let is_obsolete = app.spec.machine.health == start_check() && app.spec.update.monitor_ms == MONITOR_MS;
+    is_obsolete.then_some(UpdatePatch { monitor_ms: 0 })
 }
 
 /// The autoscaling fields that apps set. An update keeps the others.
@@ -62,8 +81,7 @@ pub(crate) async fn create_service(
     mut spec: ServiceSpec,
     is_port_fixed: bool,
 ) -> Result<()> {
-    // An app listens as soon as it starts, so a short monitoring period is enough.
-    spec.update.monitor_ms = MONITOR_MS;
+    spec.update.monitor_ms = if spec.machine.health == start_check() { 0 } else { MONITOR_MS };
     let mut request = CreateService { name: name.to_owned(), spec };
     let mut tries = 0;
     loop {

@@ -5,7 +5,7 @@ use fabric::compact::CompactCollect;
 use fabric::model::{SERVICE_LABEL, Schedule};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{CreateService, Job, MachineSpec, ServiceSpec};
+use smartnode_api_types::types::{CreateService, HealthCheck, Job, MachineSpec, ServiceSpec};
 
 use super::database;
 use super::rollout::{machine_patch, patch_service};
@@ -32,6 +32,7 @@ fn job_machine(app: &MachineSpec, schedule: &str) -> MachineSpec {
     machine.command.extend([ONCE_FLAG, schedule].map(str::to_owned));
     // A job receives no requests.
     (machine.publish, machine.domains) = (vec![], vec![]);
+    machine.health = HealthCheck::default();
     // Drop the label copied from the main service. The ledger sets it to the job's name.
     machine.labels.remove(SERVICE_LABEL);
     machine

@@ -34,6 +34,14 @@ pub(crate) struct ServiceSpec {
     pub share: Option<Share>,
     #[serde(default)]
     pub scaling: Option<Scaling>,
+    #[serde(default)]
+    pub update: UpdatePolicy,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct UpdatePolicy {
+    pub monitor_ms: u64,
 }
 
 impl Resource for Service {

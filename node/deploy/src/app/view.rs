@@ -5,8 +5,10 @@ use smartnode_api_types::backend::Result;
 use smartnode_api_types::types::{self, APP_LABEL, APP_VARIABLE_PREFIX, App, AppInstance, ServiceMachine};
 
 use super::service::{Service, require_app, versions};
-use super::{previews, schedules, secrets};
+use super::worker::QUICKJS;
+use super::{database, previews, schedules, secrets, version};
 use crate::client::DeployJob;
+use crate::engines::WORKERD;
 
 /// The domains that have a certificate. Skips the request if none of the services has a domain.
 async fn https_hosts(job: &DeployJob<'_>, services: &[Service]) -> Result<Vec<String>> {
@@ -30,6 +32,7 @@ fn to_app(service: Service, https_hosts: &[String]) -> App {
         version: service.version(),
         variables: variables.map(str::to_owned).collect(),
         secrets: secrets::names_by_key(machine).into_keys().collect(),
+        volume: database::is_enabled(&service).then(|| database::volume_name(&service.name)),
         name: service.name,
         ready: service.ready,
         wanted: service.wanted,
@@ -45,7 +48,24 @@ pub(crate) async fn inspect(job: &DeployJob<'_>, name: &str) -> Result<App> {
     let service = require_app(job, name).await?;
     let (versions, schedules) = (versions(job, name).await?, schedules::list(job, &service).await?);
     let https_hosts = https_hosts(job, std::slice::from_ref(&service)).await?;
-    Ok(App { versions, schedules, previews: previews::list(job, name).await?, ..to_app(service, &https_hosts) })
+    let read = version::read(job, name, service.version()).await.map(|read| read.map(|(_, info)| info));
+    let uploaded = service.spec.machine.command.windows(2).find(|pair| pair[0] == "--engine").map(|pair| &pair[1]);
+    let engine = read.as_ref().ok().map(|info| match info {
+        Some(info) if info.is_static => "none".to_owned(),
+        Some(info) if info.workerd.is_some() => WORKERD.to_owned(),
+        _ => uploaded.map_or(QUICKJS, String::as_str).to_owned(),
+    });
+    let info = read.ok().flatten().unwrap_or_default();
+    Ok(App {
+        versions,
+        schedules,
+        previews: previews::list(job, name).await?,
+        engine,
+        engine_version: info.workerd,
+        project: info.project,
+        bindings: info.bindings,
+        ..to_app(service, &https_hosts)
+    })
 }
 
 /// The tenant's apps whose labels pass `filter`, sorted by name.

@@ -1,0 +1,151 @@
+//! The parts of a Workers manifest that a deployment reads or changes. Does no I/O.
+//!
+//! The app's own process interprets the manifest (`smartnode_platform::worker`). Other fields pass through unparsed, so
+//! that a list of assets costs no more memory than its text.
+
+use std::collections::BTreeMap;
+
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use serde_json::value::{RawValue, to_raw_value};
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{APP_MANIFEST_BYTES_MAX, AppBinding};
+
+pub(crate) const QUEUE: &str = "queue";
+pub(crate) const QUEUE_CONSUMER: &str = "queue-consumer";
+pub(crate) const SERVICE: &str = "service";
+/// Maximum size of a field that is parsed.
+const FIELD_BYTES_MAX: usize = 1 << 20;
+
+type Objects = BTreeMap<String, serde_json::Map<String, Value>>;
+
+pub(crate) struct Manifest {
+    fields: BTreeMap<String, Box<RawValue>>,
+    bindings: Objects,
+    consumers: Objects,
+    has_objects: bool,
+    pub is_static: bool,
+}
+
+fn malformed(reason: impl std::fmt::Display) -> Failure {
+    let message = format!("invalid manifest: {reason}");
+    fabric::rpc::Refusal::new(fabric::codes::INVALID, message).field("manifest", "").into()
+}
+
+fn parse_field<T: DeserializeOwned + Default>(fields: &BTreeMap<String, Box<RawValue>>, name: &str) -> Result<T> {
+    match fields.get(name).map(|raw| raw.get()) {
+        None => Ok(T::default()),
+        Some(text) if text.len() > FIELD_BYTES_MAX => Err(malformed(format!("{name} exceeds the limit of 1 MiB"))),
+        Some(text) => serde_json::from_str(text).map_err(|error| malformed(format!("{name}: {error}"))),
+    }
+}
+
+impl Manifest {
+    pub(crate) fn parse(text: &[u8]) -> Result<Self> {
+        if text.len() > APP_MANIFEST_BYTES_MAX {
+            let size = fabric::human::bytes(text.len() as u64);
+            let failure = Failure::new("too-large", format!("manifest size of {size} exceeds the limit of 8 MiB"));
+            return Err(failure.hint("list unneeded assets in .assetsignore"));
+        }
+        let fields = serde_json::from_slice(text).map_err(malformed)?;
+        Ok(Manifest {
+            bindings: parse_field(&fields, "bindings")?,
+            consumers: parse_field(&fields, "consumers")?,
+            has_objects: !parse_field::<Objects>(&fields, "objects")?.is_empty(),
+            is_static: parse_field(&fields, "is_static")?,
+            fields,
+        })
+    }
+
+    /// The bindings, followed by the consumed queues.
+    pub(crate) fn bindings(&self) -> Vec<AppBinding> {
+        let binding = |(name, fields): (&String, &serde_json::Map<String, Value>)| {
+            let text = |keys: &[&str]| keys.iter().find_map(|key| fields.get(*key)?.as_str()).map(str::to_owned);
+            let migration = || Some(fields.get("migrations")?.as_array()?.last()?["name"].as_str()?.to_owned());
+            AppBinding {
+                name: name.clone(),
+                kind: text(&["type"]).unwrap_or_default(),
+                target: text(&["bucket", "queue", "class", "entrypoint", "module"]).or_else(migration),
+                app: text(&["app", "consumer_app"]),
+            }
+        };
+        let consumer =
+            |name: &String| AppBinding { name: name.clone(), kind: QUEUE_CONSUMER.to_owned(), ..AppBinding::default() };
+        self.bindings.iter().map(binding).chain(self.consumers.keys().map(consumer)).collect()
+    }
+
+    /// Follows `smartnode_platform::worker::Manifest::needs_volume`.
+    pub(crate) fn needs_volume(&self) -> bool {
+        let is_stored = |it: &AppBinding| match it.kind.as_str() {
+            QUEUE => it.app.is_none(),
+            kind => matches!(kind, "d1" | "r2" | QUEUE_CONSUMER),
+        };
+        self.has_objects || self.bindings().iter().any(is_stored)
+    }
+
+    /// Sets the app that stores and consumes the queue of a binding. `None` is this app.
+    pub(crate) fn set_consumer(&mut self, binding: &str, app: Option<&str>) {
+        if let Some(fields) = self.bindings.get_mut(binding) {
+            fields.insert("consumer_app".to_owned(), app.into());
+        }
+    }
+
+    /// Removes the source maps, which describe other code.
+    pub(crate) fn remove_source_maps(&mut self) {
+        self.fields.remove("source_maps");
+    }
+
+    pub(crate) fn into_bytes(mut self) -> Vec<u8> {
+        self.fields.extend(to_raw_value(&self.bindings).ok().map(|raw| ("bindings".to_owned(), raw)));
+        serde_json::to_vec(&self.fields).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn parse(manifest: &Value) -> Manifest {
+        Manifest::parse(manifest.to_string().as_bytes()).unwrap()
+    }
+
+    #[test]
+    fn only_stored_data_needs_a_volume() {
+        let binding = |binding: Value| json!({ "bindings": { "B": binding } });
+        for (manifest, expected) in [
+            (json!({}), false),
+            (binding(json!({ "type": "kv" })), false),
+            (binding(json!({ "type": "service", "app": "auth" })), false),
+            (binding(json!({ "type": "queue", "queue": "jobs", "consumer_app": "worker" })), false),
+            (binding(json!({ "type": "queue", "queue": "jobs", "consumer_app": null })), true),
+            (binding(json!({ "type": "d1" })), true),
+            (binding(json!({ "type": "r2", "bucket": "files" })), true),
+            (json!({ "objects": { "Room": {} } }), true),
+            (json!({ "consumers": { "jobs": {} } }), true),
+        ] {
+            assert_eq!(parse(&manifest).needs_volume(), expected, "{manifest}");
+        }
+    }
+
+    #[test]
+    fn changes_keep_unknown_fields() {
+        let queue = json!({ "type": "queue", "queue": "jobs", "later": 1 });
+        let mut manifest = parse(&json!({ "bindings": { "Q": queue }, "source_maps": {}, "later": [1] }));
+        manifest.set_consumer("Q", Some("worker"));
+        manifest.remove_source_maps();
+        let queue = json!({ "type": "queue", "queue": "jobs", "later": 1, "consumer_app": "worker" });
+        let written: Value = serde_json::from_slice(&manifest.into_bytes()).unwrap();
+        assert_eq!(written, json!({ "bindings": { "Q": queue }, "later": [1] }));
+    }
+
+    #[test]
+    fn malformed_and_oversized_manifests_are_rejected() {
+        for text in ["", "[]", r#"{"bindings":[]}"#, r#"{"is_static":1}"#] {
+            assert_eq!(Manifest::parse(text.as_bytes()).err().unwrap().refusal.code, "invalid", "{text}");
+        }
+        assert_eq!(Manifest::parse(&vec![b' '; APP_MANIFEST_BYTES_MAX + 1]).err().unwrap().refusal.code, "too-large");
+    }
+}

@@ -1,0 +1,114 @@
+//! The engine and bindings of an app's version. They are stored in a variable of the version's image, which any node
+//! can read without fetching the image's files.
+
+use fabric::ids::Digest;
+use serde::{Deserialize, Serialize};
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{AppBinding, AppLimits, MachineSpec};
+
+use super::database;
+use super::service::{Service, image_name};
+use crate::client::DeployJob;
+
+const VARIABLE: &str = "SMARTNODE_WORKER";
+/// Below the limit for an image's variables.
+const VARIABLE_BYTES_MAX: usize = 30 << 10;
+/// Memory added to the app's limit, for the engine and for the overlap while one app instance shuts down and the next
+/// starts.
+const MEMORY_OVERHEAD_BYTES: u64 = 64 << 20;
+/// Additional memory for workerd's own heap and program pages.
+const WORKERD_BYTES: u64 = 128 << 20;
+
+/// A version that was deployed with a manifest. This is a stored format: add fields with defaults.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct WorkerInfo {
+    /// The name in the wrangler file.
+    pub project: Option<String>,
+    /// The version of workerd. `None` for QuickJS and static sites.
+    pub workerd: Option<String>,
+    pub is_static: bool,
+    pub needs_volume: bool,
+    /// Whether the project has cron triggers.
+    pub has_crons: bool,
+    pub bindings: Vec<AppBinding>,
+}
+
+impl WorkerInfo {
+    /// The image variable that stores this.
+    pub(crate) fn to_variable(&self) -> Result<(String, String)> {
+        let text = serde_json::to_string(self).unwrap_or_default();
+        if text.len() > VARIABLE_BYTES_MAX {
+            return Err(Failure::new("too-large", "the names of the app's bindings exceed the limit of 30 KiB"));
+        }
+        Ok((VARIABLE.to_owned(), text))
+    }
+}
+
+/// The image and description of a version. `None` for a version without a manifest.
+pub(crate) async fn read(job: &DeployJob<'_>, app: &str, number: u32) -> Result<Option<(Digest, WorkerInfo)>> {
+    let Some((digest, variables)) = job.context.image_variables(&image_name(app, number)).await? else {
+        return Ok(None);
+    };
+    let text = variables.iter().find(|(name, _)| name == VARIABLE);
+    Ok(text.and_then(|(_, text)| serde_json::from_str(text).ok()).map(|info| (digest, info)))
+}
+
+/// The description of an app's current version, if it has a manifest and its image is available.
+pub(crate) async fn current(job: &DeployJob<'_>, app: &Service) -> Option<WorkerInfo> {
+    Some(read(job, &app.name, app.version()).await.ok()??.1)
+}
+
+/// The memory limit of an app's machines.
+pub(crate) fn machine_memory(limits: &AppLimits, has_workerd: bool) -> u64 {
+    let overhead = MEMORY_OVERHEAD_BYTES + if has_workerd { WORKERD_BYTES } else { 0 };
+    limits.memory_bytes.saturating_mul(2).saturating_add(overhead)
+}
+
+/// The limits in an app's command line.
+pub(crate) fn limits_of(command: &[String]) -> AppLimits {
+    let value =
+        |flag: &str| command.iter().find_map(|word| word.strip_prefix(flag)?.trim_end_matches("ms").parse().ok());
+    let default = AppLimits::default();
+    AppLimits {
+        cpu_ms: value("--cpu-time=").unwrap_or(default.cpu_ms),
+        memory_bytes: value("--memory=").unwrap_or(default.memory_bytes),
+        run_ms: value("--run-time=").unwrap_or(default.run_ms),
+        body_bytes: value("--body=").unwrap_or(default.body_bytes),
+        subrequests: value("--subrequests=").and_then(|it| it.try_into().ok()).unwrap_or(default.subrequests),
+    }
+}
+
+/// The app's machine spec for another version. Fails if the version would lack its volume.
+pub(crate) async fn machine_for(job: &DeployJob<'_>, app: &Service, number: u32) -> Result<MachineSpec> {
+    let mut machine = app.with_version(number, job.context.feature_level());
+    let Some((_, info)) = read(job, &app.name, number).await? else { return Ok(machine) };
+    if info.needs_volume && !database::is_enabled(app) {
+        let message = format!("version {number} of app {} stores data on a volume, which the app lacks", app.name);
+        return Err(Failure::new("conflict", message).hint("deploy that version's source again: smartnode app deploy"));
+    }
+    if info.workerd.is_some() {
+        let needed = machine_memory(&limits_of(&machine.command), true);
+        machine.burst_memory_bytes = machine.burst_memory_bytes.map(|bytes| bytes.max(needed));
+    }
+    Ok(machine)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_are_read_from_the_command() {
+        let command = ["app-server", "--cpu-time=50ms", "--memory=1024", "--subrequests=7"].map(str::to_owned);
+        let expected = AppLimits { cpu_ms: 50, memory_bytes: 1024, subrequests: 7, ..AppLimits::default() };
+        assert_eq!(limits_of(&command), expected);
+    }
+
+    #[test]
+    fn too_many_bindings_are_rejected() {
+        let info = |count| WorkerInfo { bindings: vec![AppBinding::default(); count], ..WorkerInfo::default() };
+        assert!(info(100).to_variable().is_ok() && info(10_000).to_variable().is_err());
+    }
+}
