@@ -1,22 +1,25 @@
 //! `app deploy`: bundles the sources, test-starts them, and uploads them to the cluster.
+#![expect(clippy::disallowed_methods, reason = "reads the user's files, which no seam covers")]
 
-use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
 
-use fabric::model::Name;
+use fabric::model::{Name, Schedule};
 use smartnode_api_types::backend::Method;
-use smartnode_api_types::types::{AppCode, AppEngine, AppInstances, AppLimits, AppSettings, PutApp};
-use smartnode_api_types::types::{PutSiteDeployment, SiteDeploymentKind};
-use smartnode_platform::engine::Engine;
-use smartnode_platform::export;
-use smartnode_platform::program::Program;
+use smartnode_api_types::types::{
+    APP_MANIFEST_BYTES_MAX, App, AppEngine, AppInstances, AppLimits, AppSettings, AppWorker, PutApp, PutSiteDeployment,
+    SiteDeploymentKind,
+};
+use smartnode_platform::worker::{BLOBS_FILE, Binding, Blobs};
 use smartnode_settings::error::{CliError, Exit, Result};
+use smartnode_wrangler::{Build, Project};
 
 use super::args::DeployArgs;
-use super::change::submit_change;
-use super::process::{app_error, dev_settings};
-use super::view::get_app_with_urls;
+use super::change::{check_change, submit_change};
+use super::process::app_error;
+use super::version::{Builder, Version};
+use super::view::{get_app, get_app_with_urls};
+use super::workerd::Scratch;
+use super::{choice, db};
 use crate::output;
 use crate::session::Session;
 use crate::site::deployments::Rollout;
@@ -31,68 +34,175 @@ fn default_app_name(folder: &Path) -> Option<String> {
     Some(name.trim_matches('-').to_owned()).filter(|name| !name.is_empty())
 }
 
-/// Loads the app's code and test-starts it, since an app that fails here would also fail in the cluster. The app's
-/// output is discarded.
-async fn load_and_check(args: &DeployArgs) -> Result<AppCode> {
-    let program = Program::load(&args.source.folder).map_err(app_error)?;
-    let code = serde_json::from_str(&program.pack()).map_err(app_error)?;
-    if args.engine.is_some() {
-        // Skip the test start, since the app may use features that the built-in engine lacks.
-        let files = export::files(&program, &BTreeMap::new(), None);
-        return files.map(|_| code).map_err(|error| CliError::new(Exit::Failed, error.to_string()));
-    }
-    let mut settings = dev_settings(args.limits.limits(), &args.source.environment);
-    settings.log = Arc::new(|_, _| {});
-    let started = Engine::start(Arc::new(program), settings).await;
-    started.map(|_| code).map_err(|fault| CliError::from_error(Exit::Failed, &fault))
+/// The app that a deployment creates or updates.
+struct Target {
+    name: String,
+    app: Option<App>,
 }
 
-/// Uploads the binary of an external engine, if the app uses one.
-#[expect(clippy::disallowed_methods, reason = "reads a file of the user, which no seam covers")]
-async fn upload_engine(session: &Session, args: &DeployArgs) -> Result<Option<AppEngine>> {
-    let Some(engine) = args.engine else { return Ok(None) };
-    let (name, program) = (engine.name().to_owned(), std::fs::File::open(engine.find_binary(&args.source.folder)?)?);
-    let chunks = if session.global.dry_run { vec![] } else { upload(session, &name, program).await? };
-    Ok(Some(AppEngine { name, chunks }))
+impl Target {
+    async fn named(session: &mut Session, name: Option<String>) -> Result<Self> {
+        let name =
+            name.ok_or_else(|| CliError::new(Exit::Usage, "an app name is required").hint("pass --name NAME"))?;
+        if let Err(error) = name.parse::<Name>() {
+            return Err(CliError::new(Exit::Usage, format!("failed to name the app: {error}")).hint("pass --name NAME"));
+        }
+        match get_app(session, &name).await {
+            Err(error) if error.exit == Exit::NotFound => Ok(Target { name, app: None }),
+            app => Ok(Target { name, app: Some(app?) }),
+        }
+    }
+
+    async fn find(session: &mut Session, args: &DeployArgs, project: Option<&Project>) -> Result<Self> {
+        let directory = default_app_name(&args.source.folder);
+        let Some(wanted) = project.and_then(Project::name).filter(|_| args.name.is_none()) else {
+            return Target::named(session, args.name.clone().or(directory)).await;
+        };
+        let target = Target::named(session, Some(wanted.to_owned())).await;
+        // Each environment is an app of its own.
+        if args.source.wrangler_env.is_none()
+            && directory.as_deref() != Some(wanted)
+            && let Ok(Target { name, app: Some(app) }) = Target::named(session, directory).await
+            && choice::keeps_directory_name(wanted, &app, target.as_ref().ok().and_then(|it| it.app.as_ref()))
+        {
+            session
+                .info(&format!("updating app {name}, which is named after the directory; for {wanted}, pass --name"));
+            return Ok(Target { name, app: Some(app) });
+        }
+        target
+    }
 }
 
-pub(crate) async fn run(session: &mut Session, args: DeployArgs) -> Result<()> {
-    let name = args.name.clone().or_else(|| default_app_name(&args.source.folder));
-    let name = name.ok_or_else(|| CliError::new(Exit::Usage, "an app name is required").hint("pass --name NAME"))?;
-    if let Err(error) = name.parse::<Name>() {
-        return Err(CliError::new(Exit::Usage, format!("failed to name the app: {error}")).hint("pass --name NAME"));
+/// Reads the wrangler file, and finds the app.
+async fn find_project(session: &mut Session, args: &DeployArgs) -> Result<(Option<Project>, Target)> {
+    let error = match Project::find(&args.source.folder, args.source.wrangler_env.as_deref()) {
+        Ok(project) => return Target::find(session, args, project.as_ref()).await.map(|target| (project, target)),
+        Err(error) => app_error(error),
+    };
+    // An app that was deployed while the file was ignored can still be updated.
+    match Target::find(session, args, None).await {
+        Ok(target) if args.source.wrangler_env.is_none() && target.app.as_ref().is_some_and(choice::is_plain) => {
+            session.info(&format!("warning: the wrangler file is ignored: {}", error.cause));
+            Ok((None, target))
+        }
+        _ => Err(error),
     }
-    let sites = PutSiteDeployment { shared_kv: args.shared_kv, ..args.sites.request() };
-    let rollout = Rollout::check(session, (SiteDeploymentKind::App, &name), sites).await?;
-    let (code, engine, limits) = (load_and_check(&args).await?, upload_engine(session, &args).await?, &args.limits);
-    let settings = AppSettings {
+}
+
+fn settings(args: &DeployArgs, build: Option<&Build>, engine: Option<AppEngine>) -> AppSettings {
+    let (limits, default) = (&args.limits, AppLimits::default());
+    let cpu_ms = Some(limits.cpu_time.as_millis() as u64).filter(|cpu_ms| *cpu_ms != default.cpu_ms);
+    AppSettings {
         env: args.source.environment.iter().cloned().collect(),
         port: args.port,
         instances: args.instances.map(|(min, max)| AppInstances { min, max }),
         db: args.db,
         limits: AppLimits {
-            cpu_ms: limits.cpu_time.as_millis() as u64,
+            cpu_ms: cpu_ms.or(build.and_then(|build| build.cpu_ms)).unwrap_or(default.cpu_ms),
             memory_bytes: limits.memory,
             run_ms: limits.run_time.as_millis() as u64,
             body_bytes: limits.body,
             subrequests: limits.subrequests,
         },
-        domains: args.domains,
-        networks: args.networks,
-        schedules: args.schedules,
+        domains: args.domains.clone(),
+        networks: args.networks.clone(),
+        schedules: args.schedules.clone(),
         engine,
+    }
+}
+
+/// The cron triggers that can run. Warns about the others.
+fn usable_crons(session: &Session, build: &Build, has_handler: bool) -> Vec<String> {
+    let is_usable = |cron: &&String| {
+        let problem = cron.parse::<Schedule>().err().map(|error| error.to_string());
+        let problem = problem.or_else(|| (!has_handler).then(|| "the app has no `scheduled` handler".to_owned()));
+        problem.map(|problem| session.info(&format!("warning: cron trigger {cron:?} is ignored: {problem}"))).is_none()
     };
-    let request = PutApp { code, settings, preview: args.preview };
-    let Some(operation) = submit_change(session, &name, (Method::PUT, ""), &request).await? else { return Ok(()) };
-    let app = get_app_with_urls(session, &name).await?;
+    build.crons.iter().filter(is_usable).cloned().collect()
+}
+
+/// The request for a version, without its files.
+fn request_for(session: &Session, args: &DeployArgs, version: &Version) -> Result<PutApp> {
+    let Version { program, build, engine } = version;
+    let to_worker = |build: &Build| {
+        let manifest = serde_json::to_string(&build.manifest).map_err(app_error)?;
+        if manifest.len() > APP_MANIFEST_BYTES_MAX {
+            return Err(CliError::new(Exit::Failed, "the app's variables and file names exceed the limit of 8 MiB")
+                .hint("list unneeded assets in .assetsignore"));
+        }
+        let crons = usable_crons(session, build, program.modules.values().any(|source| source.contains("scheduled")));
+        Ok(AppWorker { project: build.name.clone(), manifest, files: Vec::new(), crons })
+    };
+    Ok(PutApp {
+        code: serde_json::from_str(&program.pack()).map_err(app_error)?,
+        worker: build.as_ref().map(to_worker).transpose()?,
+        settings: settings(args, build.as_ref(), engine.clone()),
+        preview: args.preview,
+    })
+}
+
+fn report_notes(session: &Session, args: &DeployArgs, Target { name, app }: &Target, build: &Build) {
+    build.notes.iter().for_each(|note| session.info(note));
+    let is_set = |key: &String| {
+        let mut stored = app.iter().flat_map(|app| app.secrets.iter().chain(&app.variables));
+        stored.any(|it| it == key) || args.source.environment.iter().any(|(it, _)| it == key)
+    };
+    for key in build.required_secrets.iter().filter(|key| !is_set(key)) {
+        session.info(&format!("warning: secret {key} is not set; run `smartnode app secrets set {name} {key}`"));
+    }
+}
+
+/// Applies new migrations in the running instance, so that a failing one does not interrupt the app.
+async fn migrate(session: &mut Session, app: &App, request: &PutApp, build: &Build, out: &Path) -> Result<()> {
+    let has_migrations =
+        |binding: &Binding| matches!(binding, Binding::D1 { migrations, .. } if !migrations.is_empty());
+    if app.volume.is_none() || !build.manifest.bindings.values().any(has_migrations) {
+        return Ok(());
+    }
+    // A migration cannot be undone, so the cluster validates the version first.
+    check_change(session, &app.name, (Method::PUT, ""), request).await?;
+    let migrated = db::migrate_running(session, &app.name, &build.manifest, &Blobs::open(out)?).await;
+    migrated.map_err(|error| match choice::is_plain(app) {
+        true => error.hint("if the app created its tables itself, use CREATE TABLE IF NOT EXISTS in the migrations"),
+        false => error,
+    })
+}
+
+pub(crate) async fn run(session: &mut Session, args: DeployArgs) -> Result<()> {
+    let (project, target) = find_project(session, &args).await?;
+    let (name, app) = (&target.name, target.app.as_ref());
+    if args.preview && app.is_none() {
+        get_app(session, name).await?;
+    }
+    let sites = PutSiteDeployment { shared_kv: args.shared_kv, ..args.sites.request() };
+    let rollout = Rollout::check(session, (SiteDeploymentKind::App, name), sites).await?;
+    if project.is_none() && app.is_some_and(|app| app.project.is_some()) {
+        session
+            .info("warning: there is no wrangler file, so this version lacks the app's earlier variables and bindings");
+    }
+    let out = Scratch::within(&std::env::temp_dir())?;
+    let version = Builder { session, args: &args, app, project, out: &out.0 }.run().await?;
+    let mut request = request_for(session, &args, &version)?;
+    if let Some(build) = &version.build {
+        report_notes(session, &args, &target, build);
+        if let Some(worker) = request.worker.as_mut().filter(|_| !session.global.dry_run) {
+            worker.files = upload(session, "files", std::fs::File::open(out.0.join(BLOBS_FILE))?).await?;
+        }
+        if let Some(app) = app.filter(|_| !session.global.dry_run) {
+            migrate(session, app, &request, build, &out.0).await?;
+        }
+    }
+    drop(out);
+    let Some(operation) = submit_change(session, name, (Method::PUT, ""), &request).await? else { return Ok(()) };
+    let app = get_app_with_urls(session, name).await?;
     if !request.preview {
         rollout.finish(session, true).await?;
-        return output::print_object(session.global.output, &app, &name, || format!("{}\n", app.url));
+        return output::print_object(session.global.output, &app, name, || format!("{}\n", app.url));
     }
     let preview = app.previews.iter().find(|preview| Some(preview.version.into()) == operation.version);
     let preview =
         preview.ok_or_else(|| CliError::new(Exit::Conflict, format!("the preview of {name} no longer exists")))?;
-    output::print_object(session.global.output, preview, &name, || format!("{}\n", preview.url))
+    output::print_object(session.global.output, preview, name, || format!("{}\n", preview.url))
 }
 
 #[cfg(test)]

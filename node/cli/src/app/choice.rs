@@ -1,0 +1,85 @@
+//! Decides which app `app deploy` updates, on which engine, and with which bindings. Does no I/O.
+
+use smartnode_api_types::types::App;
+use smartnode_platform::worker::{Binding, Manifest};
+
+use super::args::Engine;
+
+/// Whether the app was deployed without a manifest, as all apps were in smartnode 0.4.
+pub(crate) fn is_plain(app: &App) -> bool {
+    app.bindings.is_empty() && app.project.is_none() && app.engine.as_deref() != Some("none")
+}
+
+/// Whether to update the app that has the directory's name, although the wrangler file has another. smartnode 0.4 named
+/// all apps after their directories.
+pub(crate) fn keeps_directory_name(project: &str, by_directory: &App, by_project: Option<&App>) -> bool {
+    let is_from_project = |app: &App| app.project.as_deref() == Some(project);
+    !by_project.is_some_and(is_from_project) && (is_plain(by_directory) || is_from_project(by_directory))
+}
+
+/// A wrangler file selects workerd for a new app. Deployed apps keep their engine, except Deno and Bun, whose binaries
+/// come with each deployment.
+pub(crate) fn engine(flag: Option<Engine>, app: Option<&App>, has_project: bool) -> Engine {
+    flag.unwrap_or(match app.map(|app| app.engine.as_deref()) {
+        Some(Some("workerd")) => Engine::Workerd,
+        None | Some(Some("none")) if has_project => Engine::Workerd,
+        _ => Engine::Quickjs,
+    })
+}
+
+/// Removes the parts of a manifest that need workerd, and returns their names.
+pub(crate) fn remove_workerd_bindings(manifest: &mut Manifest) -> Vec<String> {
+    let mut removed =
+        remove_bindings(manifest, &|it| !matches!(it, Binding::Kv | Binding::D1 { .. } | Binding::Assets));
+    removed.extend(std::mem::take(&mut manifest.consumers).into_keys().map(|queue| format!("the consumer of {queue}")));
+    manifest.objects.clear();
+    removed
+}
+
+/// Removes the matching bindings, and returns their names.
+pub(crate) fn remove_bindings(manifest: &mut Manifest, matches: &dyn Fn(&Binding) -> bool) -> Vec<String> {
+    manifest.bindings.extract_if(.., |_, binding| matches(binding)).map(|(name, _)| format!("env.{name}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn app(engine: &str, project: Option<&str>) -> App {
+        App { engine: Some(engine.to_owned()), project: project.map(str::to_owned), ..App::default() }
+    }
+
+    #[test]
+    fn deployed_apps_keep_their_engine() {
+        for (running, has_project, expected) in [
+            (None, false, Engine::Quickjs),
+            (None, true, Engine::Workerd),
+            (Some("quickjs"), true, Engine::Quickjs),
+            (Some("workerd"), false, Engine::Workerd),
+            (Some("none"), true, Engine::Workerd),
+            (Some("deno"), true, Engine::Quickjs),
+        ] {
+            assert_eq!(engine(None, running.map(|it| app(it, None)).as_ref(), has_project), expected, "{running:?}");
+        }
+        assert_eq!(engine(Some(Engine::Quickjs), Some(&app("workerd", None)), true), Engine::Quickjs);
+        assert_eq!(engine(None, Some(&App::default()), true), Engine::Quickjs, "nodes of 0.4 report no engine");
+    }
+
+    #[test]
+    fn directory_name_is_kept_only_for_the_same_project() {
+        let (plain, own, other) = (app("quickjs", None), app("quickjs", Some("shop")), app("workerd", Some("blog")));
+        assert!(keeps_directory_name("shop", &plain, None) && keeps_directory_name("shop", &own, Some(&plain)));
+        assert!(!keeps_directory_name("shop", &other, None) && !keeps_directory_name("shop", &plain, Some(&own)));
+    }
+
+    #[test]
+    fn quickjs_keeps_stores_and_databases() {
+        let bindings = json!({ "KV": { "type": "kv" }, "FILES": { "type": "r2", "bucket": "files" } });
+        let manifest = json!({ "bindings": bindings, "objects": { "Room": { "key": "Room", "has_sql": true } } });
+        let mut manifest: Manifest = serde_json::from_value(manifest).unwrap();
+        assert_eq!(remove_workerd_bindings(&mut manifest), ["env.FILES"]);
+        assert!(manifest.bindings.contains_key("KV") && !manifest.needs_volume());
+    }
+}

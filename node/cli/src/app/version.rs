@@ -1,0 +1,307 @@
+//! Builds and test-starts the version that `app deploy` uploads.
+//!
+//! A project that smartnode 0.4 could deploy is never refused for its bindings or for a missing engine. It gets a
+//! warning instead, and runs on QuickJS if necessary.
+#![expect(clippy::disallowed_methods, reason = "reads the user's files, which no seam covers")]
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use smartnode_api_types::types::{App, AppEngine, AppEngines};
+use smartnode_platform::program::Program;
+use smartnode_platform::worker::Binding;
+use smartnode_platform::{engine, export};
+use smartnode_settings::error::{CliError, Exit, Result};
+use smartnode_wrangler::{Build, Project, Unsupported};
+
+use super::args::{DeployArgs, Engine};
+use super::choice;
+use super::installed::{self, Package};
+use super::process::{app_error, dev_settings};
+use super::workerd::{self, Release};
+use crate::session::Session;
+use crate::upload::upload;
+
+pub(crate) struct Version {
+    pub program: Program,
+    /// `None` for a version without a manifest.
+    pub build: Option<Build>,
+    pub engine: Option<AppEngine>,
+}
+
+pub(crate) struct Builder<'a> {
+    pub session: &'a mut Session,
+    pub args: &'a DeployArgs,
+    /// The app that is updated.
+    pub app: Option<&'a App>,
+    pub project: Option<Project>,
+    /// The directory for the version's files.
+    pub out: &'a Path,
+}
+
+fn named(engine: Engine) -> Option<AppEngine> {
+    Some(AppEngine { name: engine.name().to_owned(), chunks: Vec::new() })
+}
+
+/// The installed or pinned release for an architecture. `None` if the cluster's engine cannot be downloaded.
+fn release_for(engines: &AppEngines, architecture: &str) -> Option<Release> {
+    let pinned = Release::pinned(architecture).ok()?;
+    let Some(active) = engines.items.first() else { return Some(pinned) };
+    match active.integrity.clone().filter(|_| architecture == engines.architecture) {
+        Some(integrity) => Some(Release { version: active.version.clone(), integrity, ..pinned }),
+        None => (active.version == pinned.version).then_some(pinned),
+    }
+}
+
+impl Builder<'_> {
+    pub(crate) async fn run(mut self) -> Result<Version> {
+        let engine = choice::engine(self.args.engine, self.app, self.project.is_some());
+        let running = self.app.and_then(|app| app.engine.as_deref()).filter(|it| ["deno", "bun"].contains(it));
+        if let Some(running) = running.filter(|_| self.args.engine.is_none()) {
+            self.warn(&format!("the app moves from {running} to QuickJS; to stay, pass --engine {running}"));
+        }
+        if matches!(engine, Engine::Deno | Engine::Bun) {
+            return self.with_uploaded_engine(engine, &format!("{} does not support it", engine.name())).await;
+        }
+        let has_migrations = self.has_database() && smartnode_wrangler::has_migrations(&self.args.source.folder);
+        if engine == Engine::Quickjs && self.project.is_none() && !has_migrations {
+            return self.without_manifest().await;
+        }
+        let engines = match installed::fetch(self.session).await {
+            Err(error) if error.exit == Exit::Conflict => return self.for_old_cluster(error).await,
+            engines => engines?,
+        };
+        let has_database = self.has_database();
+        self.project.iter_mut().filter(|_| has_database).for_each(Project::add_default_database);
+        match engine {
+            Engine::Workerd => self.on_workerd(&engines).await,
+            _ => self.on_quickjs().await,
+        }
+    }
+
+    fn warn(&self, message: &str) {
+        self.session.info(&format!("warning: {message}"));
+    }
+
+    /// Whether the app has `env.DB` without a binding in a wrangler file.
+    fn has_database(&self) -> bool {
+        let has_default =
+            |app: &App| choice::is_plain(app) || app.bindings.iter().any(|it| it.name == "DB" && it.kind == "d1");
+        self.args.db || self.app.is_some_and(|app| app.volume.is_some() && has_default(app))
+    }
+
+    /// Loads the code as QuickJS takes it, without the project's build.
+    fn load(&self) -> Result<Program> {
+        let from_project = self.project.as_ref().and_then(|project| Some((project.folder(), project.main()?)));
+        match from_project.filter(|(folder, main)| folder.join(main).is_file()) {
+            Some((folder, main)) => Program::load_main(folder, &main),
+            None => Program::load(self.project.as_ref().map_or(&self.args.source.folder, Project::folder)),
+        }
+        .map_err(app_error)
+    }
+
+    /// Loads the code and test-starts it, since an app that fails here would also fail in the cluster. The app's output
+    /// is discarded.
+    async fn start_on_quickjs(&self) -> Result<Program> {
+        let program = self.load()?;
+        let mut settings = dev_settings(self.args.limits.limits(), &self.args.source.environment);
+        settings.log = Arc::new(|_, _| {});
+        let started = engine::Engine::start(Arc::new(program.clone()), settings).await;
+        started.map(|_| program).map_err(|fault| CliError::from_error(Exit::Failed, &fault))
+    }
+
+    async fn without_manifest(&self) -> Result<Version> {
+        // A request that names no engine would keep the current manifest.
+        let engine = named(Engine::Quickjs).filter(|_| self.app.is_some_and(|app| !choice::is_plain(app)));
+        Ok(Version { program: self.start_on_quickjs().await?, build: None, engine })
+    }
+
+    /// Uploads an engine of this host with the version. `reason` explains why a wrangler file is ignored.
+    async fn with_uploaded_engine(&self, engine: Engine, reason: &str) -> Result<Version> {
+        if self.args.preview || self.args.db {
+            let message = format!("--preview and --db cannot be used with this host's {}", engine.name());
+            return Err(CliError::new(Exit::Usage, message).hint("omit --engine"));
+        }
+        let program = self.load()?;
+        // There is no test start, since the app may use features that the built-in engine lacks.
+        export::files(&program, &BTreeMap::new(), None).map_err(app_error)?;
+        let (name, binary) = (engine.name(), std::fs::File::open(engine.find_binary(&self.args.source.folder)?)?);
+        if self.project.is_some() {
+            self.warn(&format!("the wrangler file is ignored: {reason}"));
+        }
+        let chunks = if self.session.global.dry_run { vec![] } else { upload(self.session, name, binary).await? };
+        Ok(Version { program, build: None, engine: Some(AppEngine { name: name.to_owned(), chunks }) })
+    }
+
+    async fn for_old_cluster(&self, error: CliError) -> Result<Version> {
+        if self.args.engine == Some(Engine::Workerd) {
+            return self.with_uploaded_engine(Engine::Workerd, &error.cause).await;
+        }
+        let version = self.without_manifest().await;
+        let version = version.map_err(|failed| failed.hint("upgrade all nodes, so that the app can run on workerd"))?;
+        self.warn("wrangler files and migrations are ignored until all nodes run smartnode 0.5 or later");
+        Ok(version)
+    }
+
+    async fn on_quickjs(&self) -> Result<Version> {
+        let started = self.start_on_quickjs().await;
+        let mut build = match &self.project {
+            Some(project) => project.describe(self.out),
+            None => {
+                Build::without_config(&self.args.source.folder, started.as_ref().map_err(Clone::clone)?, true, self.out)
+            }
+        }
+        .map_err(app_error)?;
+        if let (Some(project), true, Err(_)) = (&self.project, build.manifest.is_static, &started) {
+            let build = project.build(self.out).map_err(app_error)?;
+            return Ok(Version { program: build.program.clone(), build: Some(build), engine: named(Engine::Quickjs) });
+        }
+        let suggest = |error: CliError| error.hint("run the project on the Workers runtime: --engine workerd");
+        let program = started.map_err(suggest)?;
+        build.manifest.is_static = false;
+        build.manifest.bindings.entry("KV".to_owned()).or_insert(Binding::Kv);
+        self.warn_unsupported(&build.unsupported);
+        let removed = choice::remove_workerd_bindings(&mut build.manifest);
+        if !removed.is_empty() {
+            self.warn(&format!("QuickJS lacks {}; deploy with --engine workerd", removed.join(", ")));
+        }
+        // A database would reduce a running app to one instance.
+        let has_many = self.args.instances.is_some_and(|(_, max)| max > 1);
+        if !self.args.db && (has_many || self.app.is_some_and(|app| app.volume.is_none() && choice::is_plain(app))) {
+            let removed = choice::remove_bindings(&mut build.manifest, &|it| matches!(it, Binding::D1 { .. }));
+            if !removed.is_empty() {
+                self.warn(&format!("the app lacks {}; --db adds databases, with one instance", removed.join(", ")));
+            }
+        }
+        Ok(Version { program, build: Some(build), engine: named(Engine::Quickjs) })
+    }
+
+    fn warn_unsupported(&self, unsupported: &[Unsupported]) {
+        for binding in unsupported {
+            self.warn(&format!("{binding} is not supported; code that uses it will fail"));
+        }
+    }
+
+    async fn refuse_unsupported(&self, unsupported: &[Unsupported]) -> Result<()> {
+        if unsupported.is_empty() || self.app.is_some_and(choice::is_plain) || self.start_on_quickjs().await.is_ok() {
+            return Ok(());
+        }
+        let names: Vec<String> = unsupported.iter().map(ToString::to_string).collect();
+        Err(CliError::new(Exit::Failed, format!("unsupported bindings: {}; nothing was deployed", names.join(", ")))
+            .hint("remove them from the wrangler file, or select an environment without them with --wrangler-env"))
+    }
+
+    async fn on_workerd(&self, engines: &AppEngines) -> Result<Version> {
+        let built = match &self.project {
+            Some(project) => {
+                self.refuse_unsupported(project.unsupported()).await?;
+                project.build(self.out)
+            }
+            None => Build::without_config(&self.args.source.folder, &self.load()?, self.has_database(), self.out),
+        };
+        let mut build = match built {
+            Ok(build) => build,
+            // The command's earlier output would be deployed in place of the current sources.
+            Err(error @ smartnode_wrangler::Error::CommandFailed { .. }) => return Err(app_error(error)),
+            Err(error) => return self.fall_back(app_error(error)).await,
+        };
+        self.refuse_unsupported(&build.unsupported).await?;
+        let (dry_run, mut engine) = (self.session.global.dry_run, named(Engine::Workerd));
+        if !build.manifest.is_static {
+            let is_missing = engines.items.is_empty() && self.app.is_none_or(|app| app.engine_version.is_none());
+            let download =
+                async { Package::download(Release::pinned(&engines.architecture)?, self.session.global.quiet).await };
+            let package = match is_missing && !dry_run {
+                true => match download.await {
+                    Ok(package) => Some(package),
+                    Err(error) => return self.fall_back(error).await,
+                },
+                false => None,
+            };
+            self.start_on_workerd(&mut build, engines).await?;
+            if let Some(package) = package {
+                match package.install(self.session).await {
+                    Ok(installed) => self.session.info(&format!("installed workerd {}", installed.version)),
+                    Err(error) => return self.fall_back(error).await,
+                }
+            } else if is_missing {
+                self.session.info(&format!("workerd {} would be installed", workerd::PINNED_VERSION));
+                engine = named(Engine::Quickjs);
+            }
+        }
+        self.warn_unsupported(&build.unsupported);
+        Ok(Version { program: build.program.clone(), build: Some(build), engine })
+    }
+
+    /// Deploys as smartnode 0.4 would have, or else fails with the `error` that rules out the installed workerd.
+    async fn fall_back(&self, error: CliError) -> Result<Version> {
+        if self.app.is_some_and(|app| !choice::is_plain(app)) {
+            return Err(error);
+        }
+        if self.args.engine.is_some() || self.app.is_some() {
+            let has_binary = !self.has_database() && Engine::Workerd.find_binary(&self.args.source.folder).is_ok();
+            if !has_binary {
+                return Err(error);
+            }
+            self.warn(&format!("using this host's workerd, without request limits: {}", error.cause));
+            return self.with_uploaded_engine(Engine::Workerd, "it needs an installed workerd").await;
+        }
+        if self.start_on_quickjs().await.is_err() {
+            return Err(error);
+        }
+        self.warn(&format!("{}; the app runs on QuickJS until you deploy with --engine workerd", error.cause));
+        self.on_quickjs().await
+    }
+
+    /// This host's copy of the cluster's workerd. A dry run downloads nothing.
+    async fn matching_binary(&self, engines: &AppEngines) -> Result<Option<PathBuf>> {
+        if let Some(path) = workerd::configured_binary()? {
+            return Ok(Some(path));
+        }
+        match release_for(engines, std::env::consts::ARCH) {
+            Some(release) if self.session.global.dry_run => Ok(release.cached()),
+            Some(release) => Ok(release.binary(self.session.global.quiet).await.ok()),
+            None => Ok(None),
+        }
+    }
+
+    /// Test-starts the build, and records its entrypoints.
+    async fn start_on_workerd(&self, build: &mut Build, engines: &AppEngines) -> Result<()> {
+        let Some(binary) = self.matching_binary(engines).await? else {
+            self.session.info("skipped the test start, because this host lacks the cluster's version of workerd");
+            return Ok(());
+        };
+        build.write(self.out).map_err(app_error)?;
+        let variables = self.args.source.environment.iter().cloned().collect();
+        let checked = smartnode_workerd::check(self.out, &binary, self.args.limits.limits(), &variables).await;
+        let checked = checked.map_err(app_error)?;
+        if let Some(error) = checked.inconclusive {
+            self.warn(&format!("the test start failed, possibly because it has no secrets: {error}"));
+        }
+        build.manifest.entrypoints = checked.entrypoints;
+        if !checked.has_scheduled && !std::mem::take(&mut build.crons).is_empty() {
+            self.warn("the cron triggers are ignored, because the app has no `scheduled` handler");
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use smartnode_api_types::types::InstalledAppEngine;
+
+    use super::*;
+
+    #[test]
+    fn test_start_uses_the_version_of_the_cluster() {
+        let select = |version: &str, integrity: Option<&str>, architecture| {
+            let (version, integrity) = (version.to_owned(), integrity.map(str::to_owned));
+            let items = vec![InstalledAppEngine { version, integrity, ..InstalledAppEngine::default() }];
+            release_for(&AppEngines { architecture: "x86_64".to_owned(), items }, architecture).map(|it| it.version)
+        };
+        assert_eq!(select("1.2.3", Some("sha512-x"), "x86_64").as_deref(), Some("1.2.3"));
+        assert_eq!((select("1.2.3", Some("sha512-x"), "aarch64"), select("1.2.3", None, "x86_64")), (None, None));
+        assert!(select(workerd::PINNED_VERSION, None, "aarch64").is_some());
+    }
+}
