@@ -13,6 +13,7 @@ use smartnode_agent::Agent;
 use smartnode_api_types::backend::KvBackend;
 use smartnode_api_types::failure::Failure;
 use smartnode_cluster::{Cluster, Starting, decode_message, require_started};
+use smartnode_kv::namespace::is_namespace_of;
 use smartnode_kv::request::{KvRequestV1, KvResponseV1};
 use smartnode_kv::{NOT_READY, Replica};
 use smartnode_runtime::Runtime;
@@ -100,7 +101,8 @@ async fn serve(starting: Starting<KvService>, peer: Peer, body: Vec<u8>) -> Resu
     let StoreRequestV1 { tenant, name, request } = decode_message(&body)?;
     let uses_store = |state: &State| {
         let mut machines = state.machines_on(peer.id);
-        machines.any(|machine| machine.tenant == tenant && machine.spec.options.kv == name.as_str())
+        let owns = |app: &str| app == name.as_str() || (!app.is_empty() && is_namespace_of(name.as_str(), app));
+        machines.any(|machine| machine.tenant == tenant && owns(&machine.spec.options.kv))
     };
     if peer.role == Role::Worker && !service.cluster.ledger().read(uses_store) {
         let message = format!("no machine on this worker uses key-value store {name} of tenant {tenant}");

@@ -1,7 +1,7 @@
 //! The sockets through which processes in machines reach their key-value stores.
 //!
 //! Each machine that uses a store has its own socket, in a directory that no other machine sees. The socket therefore
-//! identifies the store: a process needs no secret for its own store and cannot reach any other.
+//! identifies the app: a process needs no secret for its own stores and cannot reach another app's.
 #![expect(clippy::disallowed_methods, reason = "machine sockets are not simulated")]
 
 use std::collections::BTreeMap;
@@ -17,6 +17,7 @@ use fabric::ids::MachineId;
 use fabric::model::{KV_SOCKET, Name};
 use raft_store::state::Topic;
 use smartnode_kv::http::{KvHandler, serve};
+use smartnode_kv::namespace::store_name;
 use tokio::net::UnixListener;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -46,9 +47,9 @@ fn stores_by_machine(service: &KvService) -> BTreeMap<MachineId, Store> {
 }
 
 fn handler(service: Arc<KvService>, (tenant, name): Store) -> KvHandler {
-    Arc::new(move |message| {
+    Arc::new(move |binding, message| {
         let (service, tenant, name) = (service.clone(), tenant.clone(), name.clone());
-        Box::pin(async move { execute(&service, &tenant, &name, message).await })
+        Box::pin(async move { execute(&service, &tenant, &store_name(&name, &binding)?, message).await })
     })
 }
 

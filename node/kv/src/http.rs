@@ -1,4 +1,4 @@
-//! HTTP for processes in machines, on a Unix socket that serves a single store.
+//! HTTP for processes in machines, on a Unix socket that serves the stores of a single app.
 //!
 //! ```text
 //! GET    /KEY                               the value, and its metadata in CF-KV-Metadata; 404 where there is none
@@ -8,7 +8,8 @@
 //! DELETE /KEY
 //! ```
 //!
-//! These are the requests that workerd sends for a KV binding, so workerd could use this socket without changes.
+//! These are the requests that workerd sends for a KV binding, so workerd could use this socket without changes. The
+//! header `Smartnode-Namespace` selects another store of the same app by its percent-encoded binding name.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -30,14 +31,16 @@ use tokio::task::JoinSet;
 use url::form_urlencoded;
 
 use crate::limits::{ACCEPT_RETRY_DELAY, CONNECTIONS_MAX, HEADER_TIMEOUT, LIST_MAX, VALUE_BYTES_MAX};
+use crate::namespace::DEFAULT_BINDING;
 use crate::replica::NOT_READY;
 use crate::request::{ExpiryV1, KeyV1, KvRequestV1, KvResponseV1, PageV1};
 
-/// Handles requests for one store.
-pub type KvHandler = Arc<dyn Fn(KvRequestV1) -> BoxFuture<Result<KvResponseV1, Refusal>> + Send + Sync>;
+/// Handles requests for the stores of one app. The first argument is the binding name.
+pub type KvHandler = Arc<dyn Fn(String, KvRequestV1) -> BoxFuture<Result<KvResponseV1, Refusal>> + Send + Sync>;
 
 /// The header with a key's metadata, as JSON.
 const METADATA_HEADER: &str = "cf-kv-metadata";
+const NAMESPACE_HEADER: &str = "smartnode-namespace";
 
 /// Serves a store for as long as this is polled.
 pub async fn serve(listener: UnixListener, handler: KvHandler) {
@@ -86,7 +89,8 @@ async fn handle_connection(stream: UnixStream, handler: KvHandler, mut at_capaci
 async fn respond(request: Request<Incoming>, handler: &KvHandler) -> Response<Full<Bytes>> {
     let result = async {
         let (head, body) = request.into_parts();
-        handler(parse_request(&head.method, &head.uri, &head.headers, read_value(body).await?)?).await
+        let request = parse_request(&head.method, &head.uri, &head.headers, read_value(body).await?)?;
+        handler(parse_binding(&head.headers)?, request).await
     };
     result.await.map_or_else(|refusal| error_response(&refusal), to_http_response)
 }
@@ -122,6 +126,12 @@ fn percent_decode(text: &str) -> Option<String> {
         rest = &tail[2..];
     }
     String::from_utf8(bytes).ok()
+}
+
+fn parse_binding(headers: &HeaderMap) -> Result<String, Refusal> {
+    let Some(value) = headers.get(NAMESPACE_HEADER) else { return Ok(DEFAULT_BINDING.to_owned()) };
+    let binding = value.to_str().ok().and_then(percent_decode);
+    binding.ok_or_else(|| Refusal::new(codes::INVALID, "invalid KV namespace: expected percent-encoded UTF-8 text"))
 }
 
 /// Converts an HTTP request into a store request.
@@ -271,7 +281,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("kv.sock");
         let listener = UnixListener::bind(&path).unwrap();
-        let handler: KvHandler = Arc::new(|_| Box::pin(async { Ok(KvResponseV1::Value(None)) }));
+        let handler: KvHandler = Arc::new(|_, _| Box::pin(async { Ok(KvResponseV1::Value(None)) }));
         tokio::spawn(serve(listener, handler));
         let mut open = Vec::new();
         for _ in 0..2 * CONNECTIONS_MAX {

@@ -12,6 +12,7 @@ mod entry;
 pub mod http;
 pub mod limits;
 mod messages;
+pub mod namespace;
 mod replica;
 pub mod request;
 mod sites;

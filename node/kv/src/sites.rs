@@ -1,57 +1,87 @@
-//! Merges one store with its counterpart at another site, using the messages of [`crate::sync`].
+//! Merges an app's stores with their counterparts at another site, using the messages of [`crate::sync`].
 //!
-//! The other site is not trusted: its messages apply only to the agreed store, and its entries must keep to the limits.
+//! The other site is not trusted: its messages apply only to the agreed store and its [namespaces](crate::namespace),
+//! and its entries must keep to the limits.
+
+use std::collections::BTreeMap;
 
 use fabric::limits::CLOCK_SKEW_MAX;
 use fabric::rpc::{Kind, Refusal};
 use fabric::wire;
 
 use crate::entry::EntryV1;
-use crate::limits::{KEY_BYTES_MAX, METADATA_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::limits::{KEY_BYTES_MAX, METADATA_BYTES_MAX, TENANT_STORES_MAX, VALUE_BYTES_MAX};
 use crate::messages::{
     COMPARE, CompareRequestV1, CompareResponseV1, EXCHANGE, ExchangeRequestV1, PUSH, PushV1, StoreSumV1, decode_message,
 };
+use crate::namespace::is_namespace_of;
 use crate::replica::Replica;
 use crate::storage::{Storage, Write};
 use crate::sync::{Counterpart, SiteCall, unexpected_response};
 
+/// Converts the other site's name or id of a store into the local id. Anything but a namespace of `store` means `store`.
+fn local_id(store: &str, foreign: &str) -> String {
+    let name = foreign.rsplit('/').next().unwrap_or_default();
+    match store.split_once('/') {
+        Some((tenant, app)) if is_namespace_of(name, app) => format!("{tenant}/{name}"),
+        _ => store.to_owned(),
+    }
+}
+
 impl Replica {
-    fn checksum_of(&self, store: &str) -> Result<u64, Refusal> {
-        let sums = self.with_storage(Storage::store_checksums)?;
-        Ok(sums.iter().find(|one| one.store == store).map_or(0, |one| one.sum))
+    /// The checksums of a store and its namespaces, by name. The store itself is first, and has an empty name.
+    fn app_checksums(&self, store: &str) -> Result<Vec<StoreSumV1>, Refusal> {
+        let all = self.with_storage(Storage::store_checksums)?;
+        let sum = all.iter().find(|one| one.store == store).map_or(0, |one| one.sum);
+        let namespaces = all.iter().filter(|one| one.store != store && local_id(store, &one.store) == one.store);
+        let namespaces = namespaces
+            .filter_map(|one| Some(StoreSumV1 { store: one.store.split_once('/')?.1.to_owned(), sum: one.sum }));
+        Ok([StoreSumV1 { store: String::new(), sum }].into_iter().chain(namespaces).collect())
     }
 
-    /// Exchanges the differing entries of a store with another site, in both directions.
+    /// The names of the stores whose checksums differ, including those that only one site has.
+    fn differing_stores(&self, store: &str, foreign: Vec<StoreSumV1>) -> Result<Vec<String>, Refusal> {
+        let mut differences = BTreeMap::<String, u64>::new();
+        for one in self.app_checksums(store)?.into_iter().chain(foreign.into_iter().take(TENANT_STORES_MAX as usize)) {
+            *differences.entry(one.store).or_default() ^= one.sum;
+        }
+        Ok(differences.into_iter().filter(|(_, difference)| *difference != 0).map(|(name, _)| name).collect())
+    }
+
+    /// Exchanges the differing entries of a store and its namespaces with another site, in both directions.
     pub async fn merge_with_site(&self, store: &str, site: SiteCall<'_>) -> Result<(), Refusal> {
         self.wait_until_synced().await?;
-        let sums = vec![StoreSumV1 { store: String::new(), sum: self.checksum_of(store)? }];
+        let request = CompareRequestV1::Stores { sums: self.app_checksums(store)?, is_complete: true };
         let other = Counterpart::Site(site);
-        match self.call_counterpart(other, COMPARE, &CompareRequestV1::Stores { sums, is_complete: true }).await? {
-            CompareResponseV1::Stores { differing, .. } if differing.is_empty() => Ok(()),
-            CompareResponseV1::Stores { .. } => self.sync_store(other, store).await,
-            CompareResponseV1::Ranges(_) => Err(unexpected_response()),
+        let CompareResponseV1::Stores { differing, .. } = self.call_counterpart(other, COMPARE, &request).await? else {
+            return Err(unexpected_response());
+        };
+        for name in differing.iter().take(TENANT_STORES_MAX as usize) {
+            self.sync_store(other, &local_id(store, name)).await?;
         }
+        Ok(())
     }
 
     /// Serves one message of [`Replica::merge_with_site`].
     pub async fn serve_site(&self, store: &str, kind: Kind, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         self.wait_until_synced().await?;
         match kind {
-            PUSH => self.merge_foreign(store, decode_message::<PushV1>(body)?.entries).await.map(|()| Vec::new()),
+            PUSH => {
+                let push: PushV1 = decode_message(body)?;
+                self.merge_foreign(&local_id(store, &push.store), push.entries).await.map(|()| Vec::new())
+            }
             EXCHANGE => {
-                let request = ExchangeRequestV1 { store: store.to_owned(), ..decode_message(body)? };
+                let request: ExchangeRequestV1 = decode_message(body)?;
+                let request = ExchangeRequestV1 { store: local_id(store, &request.store), ..request };
                 Ok(wire::encode(&self.with_storage(|storage| storage.exchange(&request))?))
             }
             _ => Ok(wire::encode(&match decode_message(body)? {
                 CompareRequestV1::Stores { sums, .. } => {
-                    let differs = sums.first().map(|one| one.sum) != Some(self.checksum_of(store)?);
-                    CompareResponseV1::Stores {
-                        differing: Vec::from_iter(differs.then(String::new)),
-                        is_complete: true,
-                    }
+                    CompareResponseV1::Stores { differing: self.differing_stores(store, sums)?, is_complete: true }
                 }
-                CompareRequestV1::Ranges { ranges, .. } => {
-                    CompareResponseV1::Ranges(self.with_storage(|storage| storage.differing_ranges(store, &ranges))?)
+                CompareRequestV1::Ranges { store: foreign, ranges } => {
+                    let store = local_id(store, &foreign);
+                    CompareResponseV1::Ranges(self.with_storage(|storage| storage.differing_ranges(&store, &ranges))?)
                 }
             })),
         }

@@ -258,3 +258,28 @@ async fn replica_is_restored_from_its_backup() {
     assert_eq!(get(&restored, "02999").await.map(|value| value.len()), Some(1_000));
     assert_eq!((get(&restored, "00007").await, get(&restored, "session").await), (None, None), "its time is over");
 }
+
+#[tokio::test]
+async fn sites_merge_the_namespaces_of_one_app_in_both_directions() {
+    let data = tempfile::tempdir().unwrap();
+    let [here, there] = [1, 2].map(|node| Arc::new(Net::default()).add(node, data.path()));
+    let id = |tenant: &str, app: &str, binding: &str| {
+        format!("{tenant}/{}", crate::namespace::store_name(&app.parse().unwrap(), binding).unwrap())
+    };
+    let put = KvRequestV1::Put { key: "a".into(), value: vec![1], metadata: None, expiry: None };
+    here.handle(&id("acme.1", "shop", "HERE"), put.clone()).await.unwrap();
+    for (app, binding) in [("shop", "KV"), ("shop", "THERE"), ("blog", "THERE")] {
+        there.handle(&id("acme.2", app, binding), put.clone()).await.unwrap();
+    }
+    let call = |kind: Kind, body: Vec<u8>| -> fabric::rpc::BoxFuture<_> {
+        let there = there.clone();
+        Box::pin(async move { there.serve_site("acme.2/shop", kind, &body).await })
+    };
+    here.merge_with_site("acme.1/shop", &call).await.unwrap();
+    let stores = |replica: &Replica| -> BTreeSet<String> {
+        replica.with_storage(Storage::store_checksums).unwrap().into_iter().map(|one| one.store).collect()
+    };
+    let merged = |tenant: &str| BTreeSet::from(["KV", "HERE", "THERE"].map(|binding| id(tenant, "shop", binding)));
+    assert_eq!(stores(&here), merged("acme.1"));
+    assert_eq!(stores(&there), merged("acme.2").into_iter().chain([id("acme.2", "blog", "THERE")]).collect());
+}

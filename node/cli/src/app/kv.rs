@@ -1,7 +1,8 @@
-//! `app kv`: shows and changes the key-value store of an app.
+//! `app kv`: shows and changes the key-value stores of an app.
 
 mod restore;
 
+use std::fmt;
 use std::io::{self, IsTerminal, Read};
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use smartnode_api_types::backend::Method;
 use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::types::StoredKey;
 use smartnode_kv::limits::{LIST_MAX, VALUE_BYTES_MAX};
+use smartnode_kv::namespace::{DEFAULT_BINDING, store_name};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 
@@ -45,16 +47,16 @@ pub enum KvCommand {
     /// List an app's keys
     #[command(visible_alias = "ls")]
     List {
-        /// Name of the app.
-        app: String,
+        #[command(flatten)]
+        store: StoreArgs,
         /// List only keys with this prefix
         #[arg(default_value = "")]
         prefix: String,
     },
     /// Print the value of a key
     Get {
-        /// Name of the app.
-        app: String,
+        #[command(flatten)]
+        store: StoreArgs,
         /// Key to read
         key: String,
     },
@@ -65,8 +67,8 @@ pub enum KvCommand {
     /// Delete keys
     #[command(visible_alias = "rm")]
     Delete {
-        /// Name of the app.
-        app: String,
+        #[command(flatten)]
+        store: StoreArgs,
         /// Keys to delete
         #[arg(required_unless_present = "prefix")]
         keys: Vec<String>,
@@ -77,9 +79,36 @@ pub enum KvCommand {
 }
 
 #[derive(Debug, Args)]
-pub struct RestoreArgs {
+pub struct StoreArgs {
     /// Name of the app.
     app: String,
+    /// Binding name of the KV namespace
+    #[arg(long, value_name = "BINDING", default_value = DEFAULT_BINDING)]
+    namespace: String,
+}
+
+impl StoreArgs {
+    /// The store's name in the API and in backups.
+    fn name(&self) -> Result<String> {
+        // The node reports an invalid app name.
+        let Ok(app) = self.app.parse() else { return Ok(self.app.clone()) };
+        store_name(&app, &self.namespace).map(String::from).map_err(|error| CliError::new(Exit::Usage, error.message))
+    }
+}
+
+impl fmt::Display for StoreArgs {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.namespace.as_str() {
+            DEFAULT_BINDING => formatter.write_str(&self.app),
+            namespace => write!(formatter, "namespace {namespace} of {}", self.app),
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+pub struct RestoreArgs {
+    #[command(flatten)]
+    store: StoreArgs,
     #[command(flatten)]
     source: SourceArgs,
     /// Restore the keys of another app, such as acme/shop [default: the same app]
@@ -92,8 +121,8 @@ pub struct RestoreArgs {
 
 #[derive(Debug, Args)]
 pub struct PutArgs {
-    /// Name of the app.
-    app: String,
+    #[command(flatten)]
+    store: StoreArgs,
     /// Key to write
     key: String,
     /// Value to store [default: read from standard input]
@@ -123,35 +152,35 @@ impl Row for StoredKey {
     }
 }
 
-fn store_path(session: &Session, app: &str) -> String {
-    session.tenant_path(&format!("kv/{}", encode_segment(app)))
+fn store_path(session: &Session, store: &str) -> String {
+    session.tenant_path(&format!("kv/{}", encode_segment(store)))
 }
 
-fn key_path(session: &Session, app: &str, key: &str) -> String {
-    format!("{}/value?key={}", store_path(session, app), encode_segment(key))
+fn key_path(session: &Session, store: &str, key: &str) -> String {
+    format!("{}/value?key={}", store_path(session, store), encode_segment(key))
 }
 
 pub(crate) async fn run(session: &mut Session, command: KvCommand) -> Result<()> {
     match command {
-        KvCommand::List { app, prefix } => {
+        KvCommand::List { store, prefix } => {
             let query = format!("limit={LIST_MAX}&prefix={}", encode_segment(&prefix));
-            let path = store_path(session, &app);
+            let path = store_path(session, &store.name()?);
             output::print_list(session.global.output, &list_all::<StoredKey>(session, &path, &query).await?)
         }
-        KvCommand::Get { app, key } => {
-            let path = key_path(session, &app, &key);
+        KvCommand::Get { store, key } => {
+            let path = key_path(session, &store.name()?, &key);
             let value = session.client.get_bytes(&path).await?;
             print_value(session.global.output, &key, &value)
         }
         KvCommand::Put(args) => put(session, args).await,
         KvCommand::Restore(args) => restore::run(session, args).await,
-        KvCommand::Delete { app, keys, prefix } => delete(session, &app, keys, prefix).await,
+        KvCommand::Delete { store, keys, prefix } => delete(session, &store, keys, prefix).await,
     }
 }
 
 async fn put(session: &mut Session, args: PutArgs) -> Result<()> {
     // The app must exist: a value under a mistyped name would never be read.
-    get_app(session, &args.app).await?;
+    get_app(session, &args.store.app).await?;
     let value = match args.value {
         Some(value) => value.into_bytes(),
         None => {
@@ -166,21 +195,22 @@ async fn put(session: &mut Session, args: PutArgs) -> Result<()> {
     }
     let ttl = args.ttl.map(|ttl| format!("&ttl={}", ttl.as_secs())).unwrap_or_default();
     let metadata = args.metadata.map(|json| format!("&metadata={}", encode_segment(&json))).unwrap_or_default();
-    let path = session.with_dry_run(&format!("{}{ttl}{metadata}", key_path(session, &args.app, &args.key)));
+    let path = session.with_dry_run(&format!("{}{ttl}{metadata}", key_path(session, &args.store.name()?, &args.key)));
     session.client.send_bytes(Method::PUT, &path, value).await?;
-    session.report_done(&format!("{}: key {} set", args.app, args.key))
+    session.report_done(&format!("{}: key {} set", args.store, args.key))
 }
 
-async fn delete(session: &mut Session, app: &str, mut keys: Vec<String>, prefix: Option<String>) -> Result<()> {
+async fn delete(session: &mut Session, store: &StoreArgs, mut keys: Vec<String>, prefix: Option<String>) -> Result<()> {
+    let name = store.name()?;
     if let Some(prefix) = prefix {
         let query = format!("limit={LIST_MAX}&prefix={}", encode_segment(&prefix));
-        let found = list_all::<StoredKey>(session, &store_path(session, app), &query).await?;
+        let found = list_all::<StoredKey>(session, &store_path(session, &name), &query).await?;
         keys = found.items.into_iter().map(|key| key.key).collect();
-        session.confirm(&format!("Delete {} from {app}", human::count(keys.len(), "key")))?;
+        session.confirm(&format!("Delete {} from {store}", human::count(keys.len(), "key")))?;
     }
     for key in &keys {
-        let path = key_path(session, app, key);
+        let path = key_path(session, &name, key);
         session.write_no_response(Method::DELETE, &path, &json!({})).await?;
     }
-    session.report_done(&format!("deleted {} from {app}", human::count(keys.len(), "key")))
+    session.report_done(&format!("deleted {} from {store}", human::count(keys.len(), "key")))
 }

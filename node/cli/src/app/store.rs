@@ -7,10 +7,11 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use fabric::model::KV_SOCKET;
+use fabric::model::{KV_SOCKET, Name};
 use fabric::seams::random_bytes;
 use fabric::seams::real::{Directory, KernelClock, KernelEntropy};
 use smartnode_kv::http::{KvHandler, serve};
+use smartnode_kv::namespace::store_name;
 use tokio::net::UnixListener;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -18,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 const DATA_DIR: &str = ".smartnode";
 /// The database file name. SQLite creates the file on first use.
 const DATABASE_FILE: &str = "app.sqlite";
-/// Name of the store in the replica.
+/// Name of the default store in the replica.
 const STORE_NAME: &str = "app";
 
 /// A local key-value store, served on a Unix socket until this value is dropped.
@@ -57,10 +58,11 @@ impl LocalStore {
         let (disk, database) = (Directory::open(data_dir)?, data_dir.join(DATABASE_FILE));
         let listener = UnixListener::bind(temp_dir.join(KV_SOCKET))?;
         let replica = smartnode_kv::standalone(Arc::new(disk), Arc::new(KernelClock));
-        let shared = replica.clone();
-        let handler: KvHandler = Arc::new(move |request| {
+        let (shared, app) = (replica.clone(), STORE_NAME.parse::<Name>().map_err(io::Error::other)?);
+        let handler: KvHandler = Arc::new(move |binding, request| {
             let shared = shared.clone();
-            Box::pin(async move { shared.handle(STORE_NAME, request).await })
+            let store = store_name(&app, &binding);
+            Box::pin(async move { shared.handle(store?.as_str(), request).await })
         });
         let server = fabric::task::spawn(async move {
             tokio::join!(replica.run(), serve(listener, handler));

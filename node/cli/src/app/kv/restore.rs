@@ -14,7 +14,7 @@ use smartnode_kv::limits::{LIST_MAX, TTL_MIN};
 use smartnode_kv::{PushV1, parse_store_id};
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::{RestoreArgs, key_path, store_path};
+use super::{RestoreArgs, StoreArgs, key_path, store_path};
 use crate::app::view::get_app;
 use crate::lists::list_all;
 use crate::output;
@@ -31,9 +31,9 @@ struct KeyWrite {
     value: Vec<u8>,
 }
 
-/// Builds the requests that write the entries of `part` to `app`, and adds their names to `keys`. Skips keys that have
+/// Builds the requests that write the entries of `part` to `store`, and adds their names to `keys`. Skips keys that have
 /// expired since the backup.
-fn key_writes(session: &Session, app: &str, part: PushV1, now_ms: u64, keys: &mut BTreeSet<String>) -> Vec<KeyWrite> {
+fn key_writes(session: &Session, store: &str, part: PushV1, now_ms: u64, keys: &mut BTreeSet<String>) -> Vec<KeyWrite> {
     let mut writes = Vec::new();
     for entry in part.entries {
         let (Some(value), true) = (entry.value, entry.head.is_live(now_ms)) else { continue };
@@ -41,52 +41,55 @@ fn key_writes(session: &Session, app: &str, part: PushV1, now_ms: u64, keys: &mu
         let ttl = ttl_secs.map(|seconds| format!("&ttl={seconds}")).unwrap_or_default();
         let metadata =
             entry.head.metadata.map(|json| format!("&metadata={}", encode_segment(&json))).unwrap_or_default();
-        writes.push(KeyWrite { path: format!("{}{ttl}{metadata}", key_path(session, app, &entry.key)), value });
+        writes.push(KeyWrite { path: format!("{}{ttl}{metadata}", key_path(session, store, &entry.key)), value });
         keys.insert(entry.key);
     }
     writes
 }
 
 pub(crate) async fn run(session: &mut Session, args: RestoreArgs) -> Result<()> {
-    let RestoreArgs { app, source, of, replace } = args;
-    get_app(session, &app).await?;
-    let of = of.unwrap_or_else(|| app.clone());
-    let of = if of.contains('/') { of } else { format!("{}/{of}", session.global.tenant()) };
+    let RestoreArgs { store, source, of, replace } = args;
+    get_app(session, &store.app).await?;
+    let of = of.unwrap_or_else(|| store.app.clone());
+    let (tenant, app) = of.split_once('/').unwrap_or((session.global.tenant(), &of));
+    let original = StoreArgs { app: app.to_owned(), namespace: store.namespace.clone() };
+    let (name, of) = (store.name()?, format!("{tenant}/{}", original.name()?));
+    let missing = format!("the backup contains no key-value data for {original} in tenant {tenant}");
     let source = source.open(session.global.quiet).await?;
     // The whole backup must be verified before any of it is used.
     let stores = backup::read(&mut *source.open_reader()?, |_| Ok::<_, CliError>(()))?.summary().stores;
     if !stores.contains(&of) {
-        let message = format!("the backup contains no key-value data for {of}");
         let hint = if stores.is_empty() {
             "use another backup; this one contains no key-value stores".to_owned()
         } else {
-            format!("use --source-app to select one of the key-value stores in the backup: {}", stores.join(", "))
+            format!("use --source-app or --namespace to select one of the stores in the backup: {}", stores.join(", "))
         };
-        return Err(CliError::new(Exit::NotFound, message).hint(hint));
+        return Err(CliError::new(Exit::NotFound, missing).hint(hint));
     }
-    let current = list_all::<StoredKey>(session, &store_path(session, &app), &format!("limit={LIST_MAX}")).await?.items;
+    let current =
+        list_all::<StoredKey>(session, &store_path(session, &name), &format!("limit={LIST_MAX}")).await?.items;
     if !current.is_empty() && !replace {
-        let message = format!("{app} already has {}", human::count(current.len(), "key"));
+        let message = format!("{store} already has {}", human::count(current.len(), "key"));
         return Err(CliError::new(Exit::Conflict, message).hint("pass --replace to overwrite the existing keys"));
     }
     if !current.is_empty() {
-        session.confirm(&format!("Replace {} in {app}", human::count(current.len(), "key")))?;
+        session.confirm(&format!("Replace {} in {store}", human::count(current.len(), "key")))?;
     }
     if session.global.dry_run {
         session.info("dry run: found the keys in the backup; nothing was changed");
         return Ok(());
     }
-    let keys = restore_keys(session, (&app, &of), &mut *source.open_reader()?).await?;
+    let keys = restore_keys(session, (&name, &of), &mut *source.open_reader()?).await?;
     for key in current.iter().map(|key| &key.key).filter(|key| !keys.contains(*key)) {
-        session.write_no_response(Method::DELETE, &key_path(session, &app, key), &json!({})).await?;
+        session.write_no_response(Method::DELETE, &key_path(session, &name, key), &json!({})).await?;
     }
-    session.report_done(&format!("restored {} to {app}", human::count(keys.len(), "key")))
+    session.report_done(&format!("restored {} to {store}", human::count(keys.len(), "key")))
 }
 
 /// Writes the keys of a store, and returns their names.
 async fn restore_keys(
     session: &Session,
-    (app, store): (&str, &str),
+    (target, store): (&str, &str),
     from: &mut dyn std::io::Read,
 ) -> Result<BTreeSet<String>> {
     let (mut keys, mut writes) = (BTreeSet::new(), Vec::new());
@@ -95,7 +98,7 @@ async fn restore_keys(
         if let BackupPart::Store(part) = part
             && parse_store_id(&part.store).is_some_and(|(tenant, name)| format!("{tenant}/{name}") == store)
         {
-            writes.extend(key_writes(session, app, part, now_ms, &mut keys));
+            writes.extend(key_writes(session, target, part, now_ms, &mut keys));
         }
         Ok::<_, CliError>(())
     })?;
