@@ -17,6 +17,8 @@ pub const STORE_CONNECTIONS_MAX: usize = 32;
 pub const CACHE_MEMORY_DIVISOR: usize = 8;
 /// Timeout of one database query.
 pub const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout of one migration, or of one script of `app db exec`.
+pub const SCRIPT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum size of a database value or row.
 pub const ROW_BYTES_MAX: i32 = 2 << 20;
 /// Maximum memory for the result of one database query.

@@ -79,6 +79,7 @@ mod tests {
             variables: Default::default(),
             store: None,
             database: None,
+            bindings: Default::default(),
             log: Arc::new(|_, _| {}),
         };
         let counts = run(folder.path(), "main.test.js", settings.clone()).await.unwrap();

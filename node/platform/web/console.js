@@ -26,8 +26,22 @@ function frames(error) {
 // Released text: QuickJS's errors, which have no codes.
 const MISSING_DATABASE = /'prepare' of undefined$/;
 const UNDEFINED_NAME = /^'?(\w+)'? is not defined/;
+const USE_OF_UNDEFINED = /^not a (function|constructor)$| of undefined$/;
+
+/** The stack of an error, without the column of its innermost frame. */
+const callSite = (error) => frames(error).join("\n").replace(/:\d+\)?$/m, "");
+
+let lastMissing;
+
+/** Records that the app has read an API that is missing. QuickJS names nothing in the error that may follow. */
+export function noteMissing(name) {
+  lastMissing = { name, site: callSite(new Error("")) };
+}
 
 function hint(error) {
+  if (lastMissing !== undefined && USE_OF_UNDEFINED.test(error.message) && lastMissing.site === callSite(error)) {
+    return ` (the embedded engine does not support ${lastMissing.name}; use deno, bun or workerd: smartnode app dev --engine)`;
+  }
   if (MISSING_DATABASE.test(error.message)) return " (to use env.DB, deploy the app with --db)";
   const name = error instanceof ReferenceError && UNDEFINED_NAME.exec(error.message)?.[1];
   return name && Object.hasOwn(INSTEAD, name) ? ` (${INSTEAD[name]})` : "";

@@ -13,13 +13,10 @@ function bound(value) {
   throw new Error(`D1_TYPE_ERROR: Type '${typeof value}' not supported for value '${String(value)}'`);
 }
 
-/** The reverse of `bound`: D1 returns bytes as a list of numbers. */
-const unbound = (value) => (typeof value === "object" && value !== null ? [...Uint8Array.fromBase64(value.base64)] : value);
-
 /** Sends a question. The error is created before the answer, so that its stack names the line of the app that has asked. */
-async function ask(question) {
+async function ask(binding, question) {
   const error = new Error("");
-  const told = JSON.parse(await answered(native.askDatabase(JSON.stringify(question)), "env.DB"));
+  const told = JSON.parse(await answered(native.askDatabase(binding, JSON.stringify(question)), `env.${binding}`));
   if (told.error === undefined) return told;
   error.message = `D1_ERROR: ${told.error}`;
   error.cause = new Error(told.error);
@@ -29,29 +26,31 @@ async function ask(question) {
 const shaped = ({ columns, rows, meta }) => ({
   success: true,
   meta,
-  results: rows.map((row) => Object.fromEntries(row.map((value, at) => [columns[at], unbound(value)]))),
+  results: rows.map((row) => Object.fromEntries(row.map((value, at) => [columns[at], value]))),
 });
 
 let plain;
 
 class D1PreparedStatement {
+  #binding;
   #sql;
   #values;
 
   static {
-    plain = (statement) => ({ sql: statement.#sql, values: statement.#values });
+    plain = (statement) => ({ sql: statement.#sql, params: statement.#values });
   }
 
-  constructor(sql, values) {
+  constructor(binding, sql, values) {
+    this.#binding = binding;
     this.#sql = sql;
     this.#values = values;
   }
 
   bind(...values) {
-    return new D1PreparedStatement(this.#sql, values.map(bound));
+    return new D1PreparedStatement(this.#binding, this.#sql, values.map(bound));
   }
   async all() {
-    return shaped((await ask({ query: [plain(this)] }))[0]);
+    return shaped((await ask(this.#binding, { query: [plain(this)] }))[0]);
   }
   async run() {
     return this.all();
@@ -63,21 +62,26 @@ class D1PreparedStatement {
     return row[column];
   }
   async raw(options) {
-    const [{ columns, rows }] = await ask({ query: [plain(this)] });
-    const values = rows.map((row) => row.map(unbound));
-    return options?.columnNames ? [columns, ...values] : values;
+    const [{ columns, rows }] = await ask(this.#binding, { query: [plain(this)] });
+    return options?.columnNames ? [columns, ...rows] : rows;
   }
 }
 
 export class D1Database {
+  #binding;
+
+  constructor(binding) {
+    this.#binding = binding;
+  }
+
   prepare(sql) {
-    return new D1PreparedStatement(text(sql), []);
+    return new D1PreparedStatement(this.#binding, text(sql), []);
   }
   async batch(statements) {
-    return (await ask({ query: Array.from(statements, plain) })).map(shaped);
+    return (await ask(this.#binding, { query: Array.from(statements, plain) })).map(shaped);
   }
   async exec(sql) {
-    return ask({ exec: text(sql) });
+    return ask(this.#binding, { exec: text(sql) });
   }
   /** A session must see its own writes. Here every query sees all writes, so a session is the database itself. */
   withSession() {

@@ -1,9 +1,20 @@
 // Intl, and the methods of values that write text for a locale. What they need is loaded at its first use.
 import { native, part, publish } from "smartnode:native";
+import { noteMissing } from "smartnode:console";
 
 const CLASSES = { Collator: "order", DateTimeFormat: "dates", NumberFormat: "numbers", PluralRules: "numbers" };
 const { defineProperty } = Object;
-const Intl = {};
+const MISSING = ["DisplayNames", "DurationFormat", "ListFormat", "Locale", "RelativeTimeFormat", "Segmenter"];
+
+// Missing classes stay undefined, since libraries test for them and fall back. The prototype only observes the reads.
+const Intl = Object.create(
+  new Proxy({}, {
+    get(target, name, receiver) {
+      if (MISSING.includes(name)) noteMissing(`Intl.${String(name)}`);
+      return Reflect.get(target, name, receiver);
+    },
+  }),
+);
 
 const define = (target, name, value) => defineProperty(target, name, { value, writable: true, enumerable: false, configurable: true });
 

@@ -9,6 +9,7 @@ const KEY_BYTES_MAX = 512;
 const VALUE_BYTES_MAX = 1 << 20;
 const KEYS_MAX = 100;
 const METADATA = "cf-kv-metadata";
+const NAMESPACE = "smartnode-namespace";
 
 const READERS = {
   text: (response) => response.text(),
@@ -51,9 +52,10 @@ async function bytesToKeep(value) {
 }
 
 /** Sends a request to the store. A missing key (404) is no error. */
-async function ask(method, place, headers = [], body = undefined) {
+async function ask(binding, method, place, headers = [], body = undefined) {
   const url = `http://kv/${place}`;
-  const response = await answered(native.askStore(method, url, headers, body), `KV ${method}`, method, url);
+  const all = [NAMESPACE, encodeURIComponent(binding), ...headers];
+  const response = await answered(native.askStore(method, url, all, body), `KV ${method}`, method, url);
   if (!response.ok && response.status !== 404) throw refused(method, response.status, await response.text());
   if (method !== "GET" || !response.ok) response.body?.cancel();
   return response;
@@ -65,6 +67,12 @@ async function many(keys, read) {
 }
 
 export class KVNamespace {
+  #binding;
+
+  constructor(binding) {
+    this.#binding = binding;
+  }
+
   async get(key, options) {
     if (Array.isArray(key)) return many(key, (one) => this.get(one, options));
     return (await this.getWithMetadata(key, options)).value;
@@ -73,7 +81,7 @@ export class KVNamespace {
   async getWithMetadata(key, options) {
     if (Array.isArray(key)) return many(key, (one) => this.getWithMetadata(one, options));
     const read = readerOf(options);
-    const response = await ask("GET", placeOf("GET", key));
+    const response = await ask(this.#binding, "GET", placeOf("GET", key));
     if (!response.ok) return { value: null, metadata: null, cacheStatus: null };
     const metadata = response.headers.get(METADATA);
     return {
@@ -95,11 +103,11 @@ export class KVNamespace {
     if (expirationTtl !== undefined && expirationTtl !== null) query.set("expiration_ttl", expirationTtl);
     const hasNone = metadata === undefined || metadata === null;
     const headers = hasNone ? [] : [METADATA, toHeader(metadata)];
-    await ask("PUT", `${place}?${query}`, headers, packed(bytes));
+    await ask(this.#binding, "PUT", `${place}?${query}`, headers, packed(bytes));
   }
 
   async delete(key) {
-    await ask("DELETE", placeOf("DELETE", key));
+    await ask(this.#binding, "DELETE", placeOf("DELETE", key));
   }
 
   async list(options) {
@@ -108,7 +116,7 @@ export class KVNamespace {
     if (prefix) query.set("prefix", prefix);
     if (limit !== undefined && limit !== null) query.set("key_count_limit", limit);
     if (cursor) query.set("cursor", cursor);
-    const listed = await (await ask("GET", `?${query}`)).json();
+    const listed = await (await ask(this.#binding, "GET", `?${query}`)).json();
     for (const key of listed.keys) {
       if (key.metadata !== undefined) key.metadata = JSON.parse(key.metadata);
     }

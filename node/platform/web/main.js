@@ -46,12 +46,14 @@ let app;
 let env;
 
 /** Takes the exports of the app's main module, and creates its environment. */
-function start(exports, variables) {
+function start(exports, environment) {
   app = exports.default;
-  const stores = {};
-  if (native.hasStore) stores.KV = new (part("kv").KVNamespace)();
-  if (native.hasDatabase) stores.DB = new (part("database").D1Database)();
-  env = { ...stores, ...JSON.parse(variables) };
+  const { namespaces, databases, vars, variables } = JSON.parse(environment);
+  const stores = [
+    ...namespaces.map((name) => [name, new (part("kv").KVNamespace)(name)]),
+    ...databases.map((name) => [name, new (part("database").D1Database)(name)]),
+  ];
+  env = { ...Object.fromEntries(stores), ...vars, ...variables };
   stand(running, env.ORIGIN);
   const can = (name) => typeof app?.[name] === "function";
   if (!can("fetch") && !can("scheduled")) {

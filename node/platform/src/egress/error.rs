@@ -7,7 +7,7 @@ use super::policy::PolicyError;
 use crate::limits::REDIRECTS_MAX;
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum CallError {
+pub enum CallError {
     #[error(transparent)]
     Method(#[from] hyper::http::method::InvalidMethod),
     #[error(transparent)]

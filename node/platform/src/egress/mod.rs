@@ -19,14 +19,14 @@ use tokio::task::AbortHandle;
 use tokio_tungstenite::tungstenite::protocol::Role;
 use url::Url;
 
-use crate::database::Database;
+use crate::database::{DEFAULT_BINDING, Database, Databases};
 use crate::engine::{AppRequest, Event, Settings};
 use crate::limits::{CONNECT_TIMEOUT, REDIRECTS_MAX};
 use crate::socket::{Socket, accept_key};
-use error::CallError;
+pub use error::CallError;
 pub(crate) use error::with_causes;
 use policy::{EgressPolicy, PolicyError};
-use store::Store;
+pub use store::Store;
 
 /// Connection-level headers, which the app may not set.
 const CONNECTION_HEADERS: [&str; 8] = [
@@ -82,7 +82,9 @@ impl Resolve for FilteringResolver {
     }
 }
 
-fn build_client(policy: EgressPolicy) -> Result<Client, CallError> {
+/// A client that follows no redirects, and resolves names only to allowed addresses. Callers must check each URL with
+/// [`EgressPolicy::check`].
+pub fn build_client(policy: EgressPolicy) -> reqwest::Result<Client> {
     // The TLS provider is process-wide. An existing one is left in place.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let builder = || {
@@ -90,8 +92,7 @@ fn build_client(policy: EgressPolicy) -> Result<Client, CallError> {
         builder.dns_resolver(Arc::new(FilteringResolver(policy)))
     };
     // If the host has no certificate authorities, plain HTTP must still work.
-    let built = builder().build().or_else(|_| builder().tls_certs_only(std::iter::empty()).build());
-    built.map_err(CallError::Http)
+    builder().build().or_else(|_| builder().tls_certs_only(std::iter::empty()).build())
 }
 
 /// Converts headers to the JavaScript engine's format: a flat list of alternating names and values. Each byte of a
@@ -284,6 +285,7 @@ pub struct Egress {
     client: Arc<OnceCell<Client>>,
     store: Option<Arc<Store>>,
     database: Option<Database>,
+    declared_databases: Databases,
 }
 
 impl Egress {
@@ -291,7 +293,8 @@ impl Egress {
     pub(crate) fn new(tokio: Handle, settings: &Settings, inbox: Sender<Event>) -> Self {
         let store = settings.store.clone().map(|socket| Arc::new(Store::new(socket)));
         let (policy, database) = (settings.egress_policy, settings.database.clone());
-        Egress { tokio, policy, inbox, client: Arc::default(), store, database }
+        let declared_databases = settings.bindings.databases.clone();
+        Egress { tokio, policy, inbox, client: Arc::default(), store, database, declared_databases }
     }
 
     /// Starts a request. The engine receives the result as events tagged with `call`. `socket` is used if the
@@ -299,13 +302,10 @@ impl Egress {
     pub fn start_fetch(&self, call: u32, app_request: AppRequest, redirect: Redirect, socket: Option<Socket>) -> Call {
         let (client_cell, policy) = (self.client.clone(), self.policy);
         self.spawn_call(call, socket, async move {
-            let client = client_cell.get_or_try_init(|| async { build_client(policy) }).await?;
+            let client =
+                client_cell.get_or_try_init(|| async { build_client(policy).map_err(CallError::Http) }).await?;
             Ok((fetch(client, policy, app_request, redirect).await?, None))
         })
-    }
-
-    pub fn has_store(&self) -> bool {
-        self.store.is_some()
     }
 
     /// Sends a request to the app's key-value store. The engine receives the result as for [`Egress::start_fetch`].
@@ -319,21 +319,14 @@ impl Egress {
         })
     }
 
-    pub fn has_database(&self) -> bool {
-        self.database.is_some()
-    }
-
-    /// Sends a query to the app's database. The result is a single JSON document.
-    pub fn query_database(&self, call: u32, query: String) -> Call {
-        let pending = self.database.as_ref().map(|database| database.request(query));
+    /// Sends a query to one of the app's databases. The result is a single JSON document.
+    pub fn query_database(&self, call: u32, binding: &str, query: String) -> Call {
+        let default = self.database.as_ref().filter(|_| binding == DEFAULT_BINDING);
+        let pending = self.declared_databases.get(binding).or(default).map(|database| database.request(query));
         let inbox = self.inbox.clone();
         let task = self.tokio.spawn(async move {
-            let json = match pending {
-                Some(pending) => pending.await.ok(),
-                None => None,
-            };
-            let _ = inbox.send(match json {
-                Some(json) => Event::DatabaseResult { call, json },
+            let _ = inbox.send(match pending {
+                Some(pending) => Event::DatabaseResult { call, json: pending.await },
                 None => Event::CallFailed { call, message: "no database is available".to_owned() },
             });
         });

@@ -1,6 +1,7 @@
 //! `env.KV`: a client for the socket of an app's key-value store. Uses the protocol of workerd's KV bindings.
 
 use std::error::Error;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +22,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A key-value store client. Requests beyond [`STORE_CONNECTIONS_MAX`] are queued.
-pub(crate) struct Store {
+pub struct Store {
     socket: PathBuf,
     client: OnceCell<Client>,
     permits: Arc<Semaphore>,
@@ -32,7 +33,12 @@ pub(crate) struct Store {
 fn is_closed_early(error: &reqwest::Error) -> bool {
     let mut cause = error.source();
     while let Some(inner) = cause {
-        if inner.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_incomplete_message) {
+        let kind = inner.downcast_ref::<io::Error>().map(io::Error::kind);
+        if matches!(kind, Some(io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset))
+            || inner
+                .downcast_ref::<hyper::Error>()
+                .is_some_and(|error| error.is_incomplete_message() || error.is_canceled())
+        {
             return true;
         }
         cause = inner.source();
@@ -42,7 +48,7 @@ fn is_closed_early(error: &reqwest::Error) -> bool {
 
 impl Store {
     /// Connects lazily, on the first request.
-    pub(crate) fn new(socket: PathBuf) -> Self {
+    pub fn new(socket: PathBuf) -> Self {
         Store { socket, client: OnceCell::new(), permits: Arc::new(Semaphore::new(STORE_CONNECTIONS_MAX)) }
     }
 
@@ -55,7 +61,7 @@ impl Store {
     }
 
     /// Sends a request, retrying on connection failures. The caller holds the permit until it has read the response.
-    pub(crate) async fn send(&self, app_request: AppRequest) -> CallResult {
+    pub async fn send(&self, app_request: AppRequest) -> CallResult {
         // The semaphore is never closed.
         let permit = self.permits.clone().acquire_owned().await.ok();
         let client = self.client.get_or_try_init(|| async { self.build_client() }).await?;

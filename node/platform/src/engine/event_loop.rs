@@ -149,7 +149,7 @@ impl Script {
         let meter_state = state.clone();
         runtime.set_interrupt_handler(Some(Box::new(move || meter_state.meter.is_spent())));
         let context = Context::full(&runtime).map_err(failed)?;
-        let variables = serde_json::to_string(&settings.variables).unwrap_or_default();
+        let variables = settings.environment_json();
         state.begin_event(0);
         let handlers = context.with(|ctx| initialize(&ctx, program, state, variables, limits))?;
         let tracker_state = state.clone();

@@ -5,6 +5,7 @@
 //! out of memory, or cannot be interrupted, must be replaced by its owner.
 #![expect(clippy::disallowed_methods, reason = "runs in the app's process, which is not simulated")]
 
+mod bindings;
 mod compress;
 mod crypto;
 mod event_loop;
@@ -30,12 +31,14 @@ use std::task::{Context, Poll, ready};
 use std::thread;
 use std::time::Duration;
 
+use serde_json::json;
 use thiserror::Error;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio_tungstenite::tungstenite::Message;
 
-use crate::database::Database;
+pub use self::bindings::{Bindings, FileResponse, StaticFiles, unsupported_features};
+use crate::database::{DEFAULT_BINDING, Database};
 use crate::egress::policy::EgressPolicy;
 use crate::limits::{Limits, THREAD_STACK_BYTES};
 use crate::program::Program;
@@ -55,7 +58,22 @@ pub struct Settings {
     pub store: Option<PathBuf>,
     /// The database exposed as `env.DB`. With `None`, the app has no `env.DB`.
     pub database: Option<Database>,
+    pub bindings: Bindings,
     pub log: Log,
+}
+
+impl Settings {
+    /// Describes `env` for `web/main.js`.
+    fn environment_json(&self) -> String {
+        let Bindings { vars, namespaces, databases, .. } = &self.bindings;
+        let databases = databases.bindings().chain(self.database.as_ref().map(|_| DEFAULT_BINDING));
+        // A namespace named DB replaces the default database. In `env`, a database named KV replaces the default store.
+        let databases = databases.filter(|name| !namespaces.iter().any(|namespace| namespace == name));
+        let namespaces = namespaces.iter().map(String::as_str).chain(["KV"]).filter(|_| self.store.is_some());
+        let (namespaces, databases): (Vec<&str>, Vec<&str>) = (namespaces.collect(), databases.collect());
+        json!({ "namespaces": namespaces, "databases": databases, "vars": vars, "variables": self.variables })
+            .to_string()
+    }
 }
 
 /// The reason why an app did not respond.

@@ -263,7 +263,6 @@ fn register_timers_and_io<'js>(ctx: &Ctx<'js>, native: &Object<'js>, state: &Rc<
     native.set("owner", Function::new(ctx, move || state_ref.current_request())?)?;
     let (ctx, state_ref) = clone_handles();
     native.set("cacheBytes", state_ref.cache_bytes())?;
-    native.set("hasStore", state_ref.has_store())?;
     let call_store =
         move |ctx: Ctx<'js>, method: String, url: String, headers: Vec<String>, body: Option<Bytes>| -> Result<u32> {
             let request = AppRequest { method, url, headers, body: body.map(|body| body.0).unwrap_or_default() };
@@ -271,9 +270,8 @@ fn register_timers_and_io<'js>(ctx: &Ctx<'js>, native: &Object<'js>, state: &Rc<
         };
     native.set("askStore", Function::new(ctx, call_store)?)?;
     let (ctx, state_ref) = clone_handles();
-    native.set("hasDatabase", state_ref.has_database())?;
-    let call_database = move |ctx: Ctx<'js>, request: String| -> Result<u32> {
-        state_ref.query_database(request).map_err(|error| Exception::throw_range(&ctx, &error.to_string()))
+    let call_database = move |ctx: Ctx<'js>, binding: String, request: String| -> Result<u32> {
+        state_ref.query_database(&binding, request).map_err(|error| Exception::throw_range(&ctx, &error.to_string()))
     };
     native.set("askDatabase", Function::new(ctx, call_database)?)?;
     let (ctx, state_ref) = clone_handles();

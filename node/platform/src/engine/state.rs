@@ -422,24 +422,16 @@ impl State {
         (self.limits.memory_bytes / CACHE_MEMORY_DIVISOR) as f64
     }
 
-    pub(crate) fn has_store(&self) -> bool {
-        self.egress.has_store()
-    }
-
     /// Starts a key-value store query. Fails if the current request has reached its query limit.
     pub(crate) fn query_store(&self, request: AppRequest) -> Result<u32, LimitError> {
         self.charge_query()?;
         Ok(self.start_call(|call| self.egress.query_store(call, request)))
     }
 
-    pub(crate) fn has_database(&self) -> bool {
-        self.egress.has_database()
-    }
-
     /// Starts a database query. Shares its limit with [`State::query_store`].
-    pub(crate) fn query_database(&self, query: String) -> Result<u32, LimitError> {
+    pub(crate) fn query_database(&self, binding: &str, query: String) -> Result<u32, LimitError> {
         self.charge_query()?;
-        Ok(self.start_call(|call| self.egress.query_database(call, query)))
+        Ok(self.start_call(|call| self.egress.query_database(call, binding, query)))
     }
 
     fn charge_query(&self) -> Result<(), LimitError> {

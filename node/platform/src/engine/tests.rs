@@ -237,6 +237,7 @@ fn settings(limits: Limits) -> (Settings, Lines) {
         variables: [("NAME".to_owned(), "value".to_owned())].into(),
         store: None,
         database: None,
+        bindings: Default::default(),
         log: Arc::new(move |_, message| log.lock().unwrap().push(message.to_owned())),
     };
     (settings, lines)
@@ -478,6 +479,23 @@ async fn database_behaves_like_d1() {
     assert_eq!(fetch_text(&engine, "/").await.as_deref(), Ok(expected));
     let fault = fetch_text(&engine, "/wrong").await.unwrap_err().to_string();
     assert!(fault.starts_with("main.js:2:") && fault.contains("D1_ERROR: near \"SELEC\""), "{fault}");
+}
+
+#[tokio::test]
+async fn manifest_adds_variables_and_databases() {
+    let manifest = r#"{ "vars": { "NAME": "overridden", "LIST": [1, { "a": null }] },
+        "bindings": { "LOGS": { "type": "d1", "migrations": [], "migrations_table": "" } } }"#;
+    let (manifest, folder) = (serde_json::from_str(manifest).unwrap(), tempfile::tempdir().unwrap());
+    let databases = crate::database::Databases::open(folder.path(), &manifest).unwrap();
+    let bindings = Bindings { databases, ..Bindings::without_data(&manifest) };
+    let source = r#"export default { async fetch(request, env) {
+        await env.LOGS.exec("CREATE TABLE t (a)");
+        const tables = (db) => db.prepare("SELECT name FROM sqlite_schema").raw();
+        return Response.json([env.NAME, env.LIST, await tables(env.LOGS), await tables(env.DB)]);
+    } };"#;
+    let settings = Settings { bindings, ..settings(Limits::default()).0 };
+    let engine = Engine::start(program(&[("main.js", source)]), settings).await.unwrap();
+    assert_eq!(fetch_text(&engine, "/").await.as_deref(), Ok(r#"["value",[1,{"a":null}],[["t"]],[]]"#));
 }
 
 /// Serves one request on the test's listener and returns the request text.

@@ -4,6 +4,7 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use http_body_util::combinators::UnsyncBoxBody;
 use hyper::body::{Bytes, Frame, SizeHint};
 
 use crate::engine::{BodyStream, ResponseBody};
@@ -12,6 +13,8 @@ use crate::engine::{BodyStream, ResponseBody};
 pub(crate) enum Body {
     Full(Option<Bytes>),
     Stream(BodyStream),
+    /// A static asset.
+    File(UnsyncBoxBody<Bytes, io::Error>),
 }
 
 impl From<ResponseBody> for Body {
@@ -34,6 +37,7 @@ impl hyper::body::Body for Body {
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
         match &mut *self {
             Body::Full(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
+            Body::File(file) => Pin::new(file).poll_frame(context),
             Body::Stream(chunks) => chunks.poll_next(context).map(|next| {
                 let chunk = next?.map(|bytes| Frame::data(Bytes::from(bytes)));
                 Some(chunk.map_err(io::Error::other))
@@ -49,6 +53,7 @@ impl hyper::body::Body for Body {
         match self {
             Body::Full(bytes) => SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64)),
             Body::Stream(_) => SizeHint::default(),
+            Body::File(file) => file.size_hint(),
         }
     }
 }

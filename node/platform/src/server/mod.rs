@@ -3,6 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "runs in the app's process, which is not simulated")]
 
 mod body;
+mod escape;
 mod source_watcher;
 #[cfg(test)]
 mod tests;
@@ -36,8 +37,9 @@ use crate::limits::{CONNECTIONS_MAX, HEADER_TIMEOUT};
 use crate::program::{Program, ProgramError};
 use crate::socket::accept_key;
 use body::Body;
+use escape::EscapedStream;
 
-pub use source_watcher::SourceWatcher;
+pub use source_watcher::{SourceWatcher, fingerprint};
 
 /// Grace period for in-flight responses at shutdown.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
@@ -200,7 +202,8 @@ fn spawn_connection(
         });
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
-        let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service).with_upgrades());
+        let stream = TokioIo::new(EscapedStream::new(stream));
+        let mut connection = pin!(http.serve_connection(stream, service).with_upgrades());
         // Clients may disconnect at any time, so errors are ignored.
         tokio::select! {
             _ = connection.as_mut() => return,
@@ -285,6 +288,11 @@ impl App {
     }
 
     async fn handle(&self, request: Request<Incoming>) -> Response<Body> {
+        let (head, body) = request.into_parts();
+        if let Some(file) = self.options.settings.bindings.files.as_ref().and_then(|files| files(&head)) {
+            return file.await.map(Body::File);
+        }
+        let request = Request::from_parts(head, body);
         let is_development = matches!(self.options.source, Source::Folder(_));
         let started = tokio::time::Instant::now();
         let request_line = is_development.then(|| format!("{} {}", request.method(), request.uri()));

@@ -67,6 +67,7 @@ impl Fixture {
             variables: Default::default(),
             store: None,
             database: None,
+            bindings: Default::default(),
             log: Arc::new(move |_, message| log.lock().unwrap().push(message.to_owned())),
         };
         let options =

@@ -166,3 +166,17 @@ async fn async_local_storage_survives_awaits() {
     let message = start_error(&[("main.js", source)]).await;
     assert!(message.contains("npm install --save-dev esbuild"), "{message}");
 }
+
+#[tokio::test]
+async fn missing_intl_classes_are_undefined_and_named_in_errors() {
+    let body = r#"const name = new URL(request.url).pathname.slice(1);
+        if (name in Intl || Intl[name] !== undefined) return new Response("defined");
+        if (name === "Segmenter") request.none();
+        if (name === "Locale") Intl.Locale.supportedLocalesOf("en");
+        return new Intl[name]("en");"#;
+    let (engine, _) = start_app(body, Limits::default()).await;
+    for name in ["DisplayNames", "DurationFormat", "ListFormat", "Locale", "RelativeTimeFormat", "Segmenter"] {
+        let message = fetch_text(&engine, &format!("/{name}")).await.unwrap_err().to_string();
+        assert_eq!(message.contains(&format!("does not support Intl.{name}")), name != "Segmenter", "{message}");
+    }
+}

@@ -1,0 +1,56 @@
+//! Gives the embedded engine the variables, KV namespaces, databases and static assets of a manifest.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use hyper::Request;
+use smartnode_platform::database::{Databases, MigrationError};
+use smartnode_platform::engine::{Bindings, Settings, StaticFiles};
+use smartnode_platform::worker::{Blobs, Manifest};
+use thiserror::Error;
+
+use crate::assets::Files;
+use crate::http::full;
+
+#[derive(Debug, Error)]
+pub enum SetupError {
+    #[error("failed to open the app's files")]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Migration(#[from] MigrationError),
+}
+
+/// Adds the manifest in `bundle_dir` to `settings`, and applies its migrations. Without a `data_dir`, the app has no
+/// databases.
+pub async fn configure(
+    settings: &mut Settings,
+    manifest: &Manifest,
+    bundle_dir: &Path,
+    data_dir: Option<&Path>,
+) -> Result<(), SetupError> {
+    let blobs = Arc::new(Blobs::open(bundle_dir)?);
+    let mut bindings = Bindings::without_data(manifest);
+    if let Some(data_dir) = data_dir {
+        bindings.databases = Databases::open(data_dir, manifest)?;
+        let report = bindings.databases.migrate(manifest, &blobs).await?;
+        report.messages().iter().for_each(|message| (settings.log)(true, message));
+    }
+    if let Some(assets) = &manifest.assets {
+        let files = Files::new(assets.clone(), blobs);
+        let files = files.with_compatibility(&manifest.compatibility_date, &manifest.compatibility_flags);
+        bindings.files = Some(static_files(Arc::new(files)));
+    }
+    settings.bindings = bindings;
+    Ok(())
+}
+
+fn static_files(files: Arc<Files>) -> StaticFiles {
+    Arc::new(move |head| {
+        if !files.serves(head, true) {
+            return None;
+        }
+        let (files, request) = (files.clone(), Request::from_parts(head.clone(), full("")));
+        Some(Box::pin(async move { files.handle(request).await }))
+    })
+}

@@ -1,0 +1,84 @@
+//! Database errors, worded as D1 words them.
+
+use rusqlite::ErrorCode;
+use thiserror::Error;
+
+use crate::limits::RESULT_BYTES_MAX;
+
+/// SQLite's messages are passed on unchanged, since apps match on them.
+#[derive(Debug, Error)]
+pub enum DatabaseError {
+    #[error("{}", message(.0))]
+    Sqlite(rusqlite::Error),
+    #[error("query result exceeds the limit of {} MiB; select fewer rows, for example with LIMIT", RESULT_BYTES_MAX >> 20)]
+    TooLarge,
+    #[error("Wrong number of parameter bindings for SQL query: got {given}, expected {expected} parameters")]
+    Parameters { given: usize, expected: usize },
+    #[error("No SQL statements detected.")]
+    Empty,
+    /// A statement of a script failed. Lines start at 1.
+    #[error("line {line}: {error}")]
+    AtLine { line: usize, error: Box<DatabaseError> },
+    #[error("the database is closed")]
+    Closed,
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+}
+
+pub(super) type Result<T> = std::result::Result<T, DatabaseError>;
+
+impl From<rusqlite::Error> for DatabaseError {
+    fn from(error: rusqlite::Error) -> Self {
+        DatabaseError::Sqlite(error)
+    }
+}
+
+impl DatabaseError {
+    pub fn without_line(&self) -> &DatabaseError {
+        match self {
+            DatabaseError::AtLine { error, .. } => error,
+            error => error,
+        }
+    }
+}
+
+/// The name of an error's SQLite result code, which D1 appends to its messages.
+fn sqlite_code_name(error: &rusqlite::Error) -> Option<&'static str> {
+    let error = match error {
+        rusqlite::Error::SqliteFailure(error, _) | rusqlite::Error::SqlInputError { error, .. } => error,
+        _ => return None,
+    };
+    Some(match error.code {
+        ErrorCode::ConstraintViolation => "SQLITE_CONSTRAINT",
+        ErrorCode::DatabaseBusy => "SQLITE_BUSY",
+        ErrorCode::DatabaseLocked => "SQLITE_LOCKED",
+        ErrorCode::OutOfMemory => "SQLITE_NOMEM",
+        ErrorCode::ReadOnly => "SQLITE_READONLY",
+        ErrorCode::OperationInterrupted => "SQLITE_INTERRUPT",
+        ErrorCode::SystemIoFailure => "SQLITE_IOERR",
+        ErrorCode::DatabaseCorrupt => "SQLITE_CORRUPT",
+        ErrorCode::DiskFull => "SQLITE_FULL",
+        ErrorCode::TooBig => "SQLITE_TOOBIG",
+        ErrorCode::TypeMismatch => "SQLITE_MISMATCH",
+        ErrorCode::AuthorizationForStatementDenied => "SQLITE_AUTH",
+        ErrorCode::ParameterOutOfRange => "SQLITE_RANGE",
+        _ => "SQLITE_ERROR",
+    })
+}
+
+fn message(error: &rusqlite::Error) -> String {
+    let base = base_message(error);
+    sqlite_code_name(error).map_or_else(|| base.clone(), |code| format!("{base}: {code}"))
+}
+
+fn base_message(error: &rusqlite::Error) -> String {
+    match (error, error.sqlite_error_code()) {
+        (rusqlite::Error::SqlInputError { msg, offset, .. }, _) => format!("{msg} at offset {offset}"),
+        (_, Some(ErrorCode::OperationInterrupted)) => "query timed out".to_owned(),
+        (_, Some(ErrorCode::AuthorizationForStatementDenied)) => {
+            "not authorized (ATTACH, VACUUM and some PRAGMAs are disabled; use batch() instead of BEGIN or SAVEPOINT)"
+                .to_owned()
+        }
+        _ => error.to_string(),
+    }
+}

@@ -1,0 +1,61 @@
+//! The databases of an app, by binding name.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+
+use super::Database;
+use super::migrations::{MigrationError, MigrationReport, Migrations};
+use crate::worker::{Binding, Blobs, Manifest};
+
+/// The binding of the database that an app has without declaring it.
+pub const DEFAULT_BINDING: &str = "DB";
+
+/// The name of a database's file in the data directory. This is a stored format.
+pub fn file_name(binding: &str) -> String {
+    if binding == DEFAULT_BINDING {
+        return "app.sqlite".to_owned();
+    }
+    format!("d1-{}.sqlite", url::form_urlencoded::byte_serialize(binding.as_bytes()).collect::<String>())
+}
+
+/// The names of a manifest's D1 bindings.
+pub fn declared_databases(manifest: &Manifest) -> Vec<&str> {
+    let databases = manifest.bindings.iter().filter(|(_, binding)| matches!(binding, Binding::D1 { .. }));
+    databases.map(|(name, _)| name.as_str()).collect()
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct Databases(BTreeMap<String, Database>);
+
+impl Databases {
+    /// Opens `DB` and the manifest's databases. Each file is created on first use.
+    pub fn open(data_dir: &Path, manifest: &Manifest) -> io::Result<Self> {
+        let mut databases = BTreeMap::new();
+        for binding in declared_databases(manifest).into_iter().chain([DEFAULT_BINDING]) {
+            if !databases.contains_key(binding) {
+                databases.insert(binding.to_owned(), Database::open(data_dir.join(file_name(binding)))?);
+            }
+        }
+        Ok(Databases(databases))
+    }
+
+    pub fn get(&self, binding: &str) -> Option<&Database> {
+        self.0.get(binding)
+    }
+
+    pub fn bindings(&self) -> impl Iterator<Item = &str> {
+        self.0.keys().map(String::as_str)
+    }
+
+    /// Applies the manifest's pending migrations. Those before a failing one stay applied.
+    pub async fn migrate(&self, manifest: &Manifest, blobs: &Blobs) -> Result<MigrationReport, MigrationError> {
+        let mut report = MigrationReport::default();
+        for migrations in Migrations::read_all(manifest, blobs)? {
+            if let Some(database) = self.get(&migrations.binding) {
+                report.extend(database.migrate(migrations).await?);
+            }
+        }
+        Ok(report)
+    }
+}
