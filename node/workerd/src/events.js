@@ -5,7 +5,7 @@ function decode({ id, timestamp, attempts, contentType, body }) {
   const bytes = Uint8Array.from(atob(body), (character) => character.charCodeAt(0));
   const head = { id, timestamp: new Date(timestamp), attempts };
   if (contentType === "v8") return { ...head, serializedBody: bytes };
-  if (contentType === "bytes") return { ...head, body: bytes.buffer };
+  if (contentType === "bytes") return { ...head, body: bytes };
   const text = new TextDecoder("utf-8", { fatal: false, ignoreBOM: true }).decode(bytes);
   return { ...head, body: contentType === "json" ? JSON.parse(text) : text };
 }

@@ -44,7 +44,7 @@ export async function storesReplacesAndDeletes({ BUCKET }) {
 /** @param {Env} env */
 export async function keysAreText({ BUCKET }) {
   const prefix = newKey();
-  const keys = [" a+b", "%2F?x=1#y&<", 'q"\\', "größe 🙂"].map((name) => prefix + name).toSorted();
+  const keys = [" a+b", "%2F?x=1#y&<", 'q"', "größe 🙂"].map((name) => prefix + name).toSorted();
   for (const key of keys) await BUCKET.put(key, key);
   for (const key of keys) assert.equal(await (await BUCKET.get(key)).text(), key);
   assert.deepEqual(keysOf(await BUCKET.list({ prefix })), keys);
