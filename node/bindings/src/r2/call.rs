@@ -81,6 +81,10 @@ impl Call {
         if call.method != Operation::List && call.keys().iter().any(|key| !(1..=KEY_BYTES_MAX).contains(&key.len())) {
             return Err(R2Error::KeyLength);
         }
+        // Such an object could not be read: workerd puts the key of `get` in a header, where HTTP forbids this character.
+        if call.key.contains('\x7f') {
+            return Err(R2Error::DeleteCharacter);
+        }
         if [&call.prefix, &call.delimiter, &call.start_after].iter().any(|text| text.len() > KEY_BYTES_MAX) {
             return Err(R2Error::KeyLength);
         }

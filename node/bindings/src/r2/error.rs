@@ -22,6 +22,8 @@ pub(super) enum R2Error {
     KeyLength,
     #[error("invalid key: buckets on S3 do not support \".\" or \"..\" between slashes")]
     DotSegment,
+    #[error("invalid key: the character U+007F is not supported")]
+    DeleteCharacter,
     #[error("metadata is too large: the limit is {METADATA_BYTES_MAX} bytes, or that of the S3 server")]
     MetadataTooLarge,
     #[error("content is too large: the limit is 5 GiB per upload or part, and 5 TiB per object")]
@@ -71,7 +73,7 @@ impl R2Error {
             R2Error::NoObject => (StatusCode::NOT_FOUND, 10007),
             R2Error::NoUpload => (StatusCode::NOT_FOUND, 10024),
             R2Error::Precondition => (StatusCode::PRECONDITION_FAILED, 10031),
-            R2Error::KeyLength | R2Error::DotSegment => (StatusCode::BAD_REQUEST, 10020),
+            R2Error::KeyLength | R2Error::DotSegment | R2Error::DeleteCharacter => (StatusCode::BAD_REQUEST, 10020),
             R2Error::MetadataTooLarge => (StatusCode::BAD_REQUEST, 10012),
             R2Error::TooLarge => (StatusCode::BAD_REQUEST, 100100),
             R2Error::Incomplete => (StatusCode::BAD_REQUEST, 10013),

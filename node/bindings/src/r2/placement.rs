@@ -65,7 +65,12 @@ pub fn needs_volume(manifest: &Manifest, is_set: impl Fn(&str) -> bool) -> bool 
 fn parse_url(name: &str, text: &str, policy: EgressPolicy) -> Result<Url, SettingsError> {
     let is_bucket = |url: &Url| {
         let has_extras = url.query().is_some() || url.fragment().is_some() || url.authority().contains('@');
-        matches!(url.scheme(), "http" | "https") && !has_extras && !url.path().trim_matches('/').contains('/')
+        // Without a bucket in the URL, the first segment of each key would select one.
+        let names_bucket = match url.path().trim_matches('/') {
+            "" => url.domain().is_some_and(|host| host.contains('.') && !host.starts_with("s3.")),
+            path => !path.contains('/'),
+        };
+        matches!(url.scheme(), "http" | "https") && !has_extras && names_bucket
     };
     let url = Url::parse(text).ok().filter(is_bucket).ok_or(SettingsError::InvalidUrl { name: name.to_owned() })?;
     policy.check(&url).map_err(|cause| SettingsError::Blocked { name: name.to_owned(), cause })?;
@@ -151,6 +156,9 @@ mod tests {
                 matches!(error, SettingsError::InvalidUrl { .. }) && !error.to_string().contains("hidden"),
                 "{url}"
             );
+        }
+        for server in ["http://192.0.2.7:9000", "http://minio:9000/", "https://s3.example"] {
+            assert!(matches!(refusal(&variables("A", server)), SettingsError::InvalidUrl { .. }), "{server}");
         }
         assert!(matches!(refusal(&variables("A", "http://127.0.0.1:9/b")), SettingsError::Blocked { .. }));
         let mut settings = variables("A", "https://s3.example/a");

@@ -90,6 +90,7 @@ async fn keys_are_text_and_buckets_are_separate() {
         assert_eq!(app.get(key).await.unwrap(), key.as_bytes().repeat(20_000));
     }
     assert_eq!(app.files("content").len(), 6);
+    assert_eq!(app.call(json!({ "method": "put", "object": "a\x7f" }), b"").await.err(), Some(10020));
     let head = json!({ "method": "head", "object": "a" });
     assert_eq!(reply(app.buckets.handle("b", request(&head, b"")).await).await.err(), Some(10007));
     assert_eq!(reply(app.buckets.handle("c", request(&head, b"")).await).await.err(), Some(10006));
