@@ -163,7 +163,8 @@ async fn keep_running<'a>(
 
 impl<'a> Instance<'a> {
     async fn open(mut bundle: Bundle, settings: &'a Settings) -> Result<Self, Error> {
-        if settings.data_dir.is_none() && bundle.manifest.needs_volume() {
+        let is_set = |name: &str| settings.variables.contains_key(name);
+        if settings.data_dir.is_none() && smartnode_bindings::r2::needs_volume(&bundle.manifest, is_set) {
             return Err(Error::NoDataDirectory);
         }
         add_default_bindings(&mut bundle.manifest, settings);
