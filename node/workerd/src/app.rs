@@ -74,7 +74,8 @@ impl Bundle {
 /// Adds `env.KV` and `env.DB`, which apps have on the embedded engine too, unless the names are taken.
 pub(crate) fn add_default_bindings(manifest: &mut Manifest, settings: &Settings) {
     let database = Binding::D1 { migrations: vec![], migrations_table: "d1_migrations".to_owned() };
-    let defaults = [("KV", Binding::Kv, settings.kv_socket.is_some()), ("DB", database, settings.data_dir.is_some())];
+    let has_database = settings.data_dir.is_some() && !manifest.is_service_worker;
+    let defaults = [("KV", Binding::Kv, settings.kv_socket.is_some()), ("DB", database, has_database)];
     for (name, binding, is_available) in defaults {
         if is_available && !manifest.vars.contains_key(name) && !settings.variables.contains_key(name) {
             manifest.bindings.entry(name.to_owned()).or_insert(binding);

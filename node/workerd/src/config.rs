@@ -297,6 +297,9 @@ impl<'a> Builder<'a> {
     fn binding(&mut self, name: &str, binding: &Binding) -> Result<String, Error> {
         Ok(match binding.clone() {
             Binding::Kv => format!("kvNamespace = {}", self.route(Route::Kv { binding: name.to_owned() })),
+            Binding::D1 { .. } if self.input.manifest.is_service_worker => {
+                return Err(Error::DatabaseInServiceWorker(name.to_owned()));
+            }
             Binding::D1 { .. } => format!(
                 "wrapped = (moduleName = \"cloudflare-internal:d1-api\", innerBindings = [(name = \"fetcher\", service = {})])",
                 self.route(Route::D1 { binding: name.to_owned() })

@@ -26,6 +26,8 @@ pub enum Error {
     DataInUse(PathBuf),
     #[error("binding {binding} refers to module {module:?}, which is missing or has an unsupported type")]
     MissingModule { binding: String, module: String },
+    #[error("the D1 binding {0} requires a module with `export default`, but the app uses addEventListener")]
+    DatabaseInServiceWorker(String),
     /// A database, bucket or queue failed to open or to migrate.
     #[error(transparent)]
     Storage(Box<dyn std::error::Error + Send + Sync>),

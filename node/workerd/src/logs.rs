@@ -10,6 +10,10 @@ use crate::error::StartError;
 const REPORTED_MAX: usize = 16;
 /// Parts of the lines that V8 and workerd print when they crash.
 const CRASH_NOISE: [&str; 3] = ["<--- ", " ms: ", "*** Received signal"];
+/// Parts of warnings that the user cannot act on.
+const ENGINE_NOISE: [&str; 2] = ["does not need to be specified anymore", "the handler sent no response"];
+/// Precedes a JavaScript error inside a native exception.
+const SCRIPT_ERROR: &str = "jsg.";
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Line {
@@ -53,7 +57,7 @@ fn strip_native(message: &str) -> &str {
     let message = message.split("\nstack: ").next().unwrap_or(message);
     let first_line = message.lines().next().unwrap_or_default();
     let start = first_line.find(": failed: ").map_or(0, |at| at + ": failed: ".len());
-    message[start..].trim_start_matches("remote.").trim_start_matches("jsg.")
+    &message[first_line.find(SCRIPT_ERROR).map_or(start, |at| at + SCRIPT_ERROR.len())..]
 }
 
 impl Parser {
@@ -74,8 +78,9 @@ impl Parser {
         if level == "fatal" && message.contains("out of memory") {
             return Some(Line::HeapExhausted);
         }
-        let is_repeated = message.starts_with("Uncaught exception: ") && message.contains("jsg.");
-        let is_noise = is_repeated || level == "info" || message.contains("does not need to be specified anymore");
+        let is_repeated =
+            !message.starts_with("service ") && message.lines().next().is_some_and(|line| line.contains(SCRIPT_ERROR));
+        let is_noise = is_repeated || level == "info" || ENGINE_NOISE.iter().any(|part| message.contains(part));
         (!is_noise).then(|| Line::Engine { is_error: level != "warn", text: strip_native(&message).to_owned() })
     }
 
