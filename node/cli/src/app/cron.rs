@@ -1,5 +1,6 @@
 //! In-process cron schedules. An app with a database has a single instance, which calls `scheduled` itself.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fabric::model::Job;
@@ -15,23 +16,27 @@ const QUEUED_MAX: usize = 16;
 /// Longest sleep before the clock is read again, in case it was adjusted.
 const SLEEP_MAX: Duration = Duration::from_secs(10);
 
+/// See `Manifest::cron_triggers`.
+type Triggers = BTreeMap<String, String>;
+
 fn cron_job(schedule: &str) -> Job {
     Job { schedule: Some(schedule.to_owned()), ..Job::default() }
 }
 
 /// Builds the event for a process that a cluster cron job started. The event has the schedule's most recent due time
 /// (UTC) rather than the current time, which is later by the startup delay.
-pub(crate) fn latest_event(cron: String) -> ScheduledEvent {
+pub(crate) fn latest_event(schedule: String, triggers: &Triggers) -> ScheduledEvent {
     let now = now_ms();
-    ScheduledEvent { at_ms: last_run_ms(&cron_job(&cron), now).unwrap_or(now), cron }
+    let cron = triggers.get(&schedule).unwrap_or(&schedule).clone();
+    ScheduledEvent { at_ms: last_run_ms(&cron_job(&schedule), now).unwrap_or(now), cron }
 }
 
 /// Returns a channel that receives an event whenever a schedule is due (UTC). Runs missed while the process was
 /// suspended produce one event.
-pub(crate) fn spawn_schedules(schedules: Vec<String>) -> mpsc::Receiver<ScheduledEvent> {
+pub(crate) fn spawn_schedules(schedules: Vec<String>, triggers: &Triggers) -> mpsc::Receiver<ScheduledEvent> {
     let (due, receiver) = mpsc::channel(QUEUED_MAX);
     for schedule in schedules {
-        let due = due.clone();
+        let (due, cron) = (due.clone(), triggers.get(&schedule).unwrap_or(&schedule).clone());
         fabric::task::spawn(async move {
             let job = cron_job(&schedule);
             let mut after = now_ms();
@@ -40,7 +45,7 @@ pub(crate) fn spawn_schedules(schedules: Vec<String>) -> mpsc::Receiver<Schedule
                     sleep(SLEEP_MAX.min(Duration::from_millis(next.saturating_sub(now_ms())))).await;
                 }
                 after = now_ms();
-                if due.send(ScheduledEvent { cron: schedule.clone(), at_ms: next }).await.is_err() {
+                if due.send(ScheduledEvent { cron: cron.clone(), at_ms: next }).await.is_err() {
                     return;
                 }
             }
@@ -55,6 +60,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn without_schedules_nothing_is_due() {
-        assert_eq!(spawn_schedules(vec![]).recv().await, None);
+        assert_eq!(spawn_schedules(vec![], &Triggers::new()).recv().await, None);
+    }
+
+    #[test]
+    fn event_has_the_trigger_as_the_project_wrote_it() {
+        let triggers = [("0 3 * * sun".to_owned(), "0 3 * * 1".to_owned())].into();
+        assert_eq!(latest_event("0 3 * * sun".to_owned(), &triggers).cron, "0 3 * * 1");
     }
 }
