@@ -24,12 +24,12 @@ test: ## formatting, lints, licences, unit tests, the simulator and core end-to-
 	./scripts/test quick
 
 test-e2e: ## the other cluster tests, Chromium and QEMU (root)
-	$(call prepare,packages nextest clients $(call unless_rootless,browser virtual tutorial))
+	$(call prepare,packages nextest clients workerd $(call unless_rootless,browser virtual tutorial))
 	./scripts/test e2e
 
 test-all: export SMARTNODE_TEST_ALL = 1
 test-all: ## test, test-e2e and proofs, with the longest tests at full size (root)
-	$(call prepare,packages tools linters clients $(call unless_rootless,browser releases databases runtimes outside images cloud tutorial))
+	$(call prepare,packages tools linters clients workerd $(call unless_rootless,browser releases databases runtimes outside images cloud tutorial))
 	./scripts/test all
 
 unit: ## unit tests of one package: P=package, ONLY=filter

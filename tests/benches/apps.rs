@@ -38,7 +38,7 @@ const WOKEN_APPS: usize = 10;
 const CPU_SAMPLE_WINDOW: Duration = Duration::from_secs(30);
 
 /// Sends a GET request to a loopback port.
-fn get(port: u16, host: &str) -> io::Result<String> {
+pub(crate) fn get(port: u16, host: &str) -> io::Result<String> {
     let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
     stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
     stream.write_all(format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n").as_bytes())?;

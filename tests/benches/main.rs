@@ -39,6 +39,7 @@ mod slow_links;
 mod tenant_loads;
 mod tenants;
 mod volumes;
+mod workerd;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -90,6 +91,7 @@ const BENCHMARKS: &[(&str, Benchmark)] = &[
     ("ports", ports::bench_ports),
     ("remote-ports", remote_ports::bench_remote_ports),
     ("app", apps::bench_runtimes),
+    ("app-workerd", workerd::bench),
     ("app-many", apps::bench_idle_apps),
     ("deploy", tenants::bench_deployments),
     ("token", tenants::bench_tokens),
@@ -131,8 +133,7 @@ const FIGURES_PATH: &str = "docs/figures.md";
 fn main() -> ExitCode {
     smartnode_tests::enable_benchmark_mode();
     let (flags, rows): (Vec<_>, Vec<_>) = std::env::args().skip(1).partition(|word| word.starts_with("--"));
-    // Release 0.4 called this benchmark `door`.
-    let rows: Vec<String> = rows.into_iter().map(|row| if row == "door" { "ingress".into() } else { row }).collect();
+    let rows: Vec<String> = rows.into_iter().flat_map(expand_alias).collect();
     let has_flag = |name: &str| flags.iter().any(|flag| flag == name);
     let result = match has_flag("--check") {
         true => prepare_host().and_then(|()| release_check::run(rows.first().map(Path::new))),
@@ -144,6 +145,15 @@ fn main() -> ExitCode {
             eprintln!("error: {error:#}");
             ExitCode::FAILURE
         }
+    }
+}
+
+fn expand_alias(row: String) -> Vec<String> {
+    match row.as_str() {
+        // The name in release 0.4.
+        "door" => vec!["ingress".into()],
+        "app" => vec![row, "app-workerd".into()],
+        _ => vec![row],
     }
 }
 

@@ -35,5 +35,6 @@ pub mod tenants;
 pub mod tokenizer;
 pub mod vpn;
 pub mod web;
+pub mod wrangler;
 
 pub use cluster::{Cluster, CommandOutput, enable_benchmark_mode, smartnode};

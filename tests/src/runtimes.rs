@@ -76,13 +76,13 @@ impl Runtime {
     pub fn binary(self) -> Result<PathBuf> {
         let path = match self {
             Runtime::Smartnode => return Ok(smartnode()),
-            Runtime::Workerd => "@cloudflare/workerd-linux-64/bin/workerd",
-            Runtime::Deno => "@deno/linux-x64-glibc/deno",
-            Runtime::Bun => "@oven/bun-linux-x64/bin/bun",
+            Runtime::Workerd => "workerd/workerd",
+            Runtime::Deno => "runtimes/node_modules/@deno/linux-x64-glibc/deno",
+            Runtime::Bun => "runtimes/node_modules/@oven/bun-linux-x64/bin/bun",
         };
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("a package has a parent")?;
-        let binary = root.join("target/tools/runtimes/node_modules").join(path);
-        ensure!(binary.exists(), "it is not installed");
+        let binary = root.join("target/tools").join(path);
+        ensure!(binary.exists(), "{} is not installed", binary.display());
         Ok(binary)
     }
 

@@ -67,11 +67,20 @@ pub(crate) fn start_nginx(cluster: &Cluster, configuration: &Path) -> Result<Pro
 ///
 /// Both proxies get buffers as large as those of the ingress.
 pub(crate) fn start_nginx_proxy(cluster: &Cluster, Ports { http, https }: Ports, pem: &str) -> Result<Process> {
+    let tls = format!("ssl_protocols TLSv1.3; ssl_certificate {pem}; ssl_certificate_key {pem};");
+    start_proxy(cluster, &format!("listen {http}; listen {https} ssl; {tls}"))
+}
+
+/// Like [`start_nginx_proxy`], without TLS.
+pub(crate) fn start_nginx_http_proxy(cluster: &Cluster, port: u16) -> Result<Process> {
+    start_proxy(cluster, &format!("listen {port};"))
+}
+
+fn start_proxy(cluster: &Cluster, listeners: &str) -> Result<Process> {
     let http = format!(
         "upstream origin {{ server 127.0.0.1:{ORIGIN_PORT}; keepalive 64; keepalive_requests 1000000000; }}\n\
-         ssl_protocols TLSv1.3; ssl_certificate {pem}; ssl_certificate_key {pem};\n\
          proxy_buffer_size 128k; proxy_buffers 4 128k; proxy_max_temp_file_size 0;\n\
-         server {{ listen {http}; listen {https} ssl; location / {{ proxy_pass http://origin; proxy_http_version 1.1; \
+         server {{ {listeners} location / {{ proxy_pass http://origin; proxy_http_version 1.1; \
          proxy_set_header Connection \"\"; proxy_set_header X-Forwarded-For $remote_addr; }} }}"
     );
     start_nginx(cluster, &write_config(cluster, "nginx.conf", &nginx_config("nginx", &cluster.path(""), &http))?)

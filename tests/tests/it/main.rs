@@ -105,3 +105,4 @@ mod vpn;
 mod waits;
 mod witness;
 mod workers;
+mod workers_projects;

@@ -1,0 +1,1 @@
+export const render = (title, path) => `<h1>${title} ${path}</h1>`;
