@@ -121,7 +121,7 @@ fn guess_exports(bundle: &Bundle) -> Checked {
 }
 
 /// Finds exported classes that extend `WorkerEntrypoint`, as people and esbuild write them.
-fn guess_entrypoints(source: &str) -> Vec<String> {
+pub fn guess_entrypoints(source: &str) -> Vec<String> {
     let export_list = source.rsplit_once("export {").and_then(|(_, rest)| rest.split('}').next()).unwrap_or_default();
     let class_name = |(at, _): (usize, &str)| {
         let words: Vec<&str> = source[..at].split_whitespace().rev().take(3).collect();

@@ -23,7 +23,7 @@ mod upstream;
 mod watchdog;
 
 pub use crate::app::{Bundle, PACKED_FILE, Peers, Settings};
-pub use crate::check::{Checked, check};
+pub use crate::check::{Checked, check, guess_entrypoints};
 pub use crate::error::{Error, EventError, StartError};
 pub use crate::server::Listener;
 pub use crate::supervisor::{Endpoint, run_once, serve};

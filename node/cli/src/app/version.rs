@@ -18,7 +18,7 @@ use smartnode_wrangler::{Build, Project, Unsupported};
 use super::args::{DeployArgs, Engine};
 use super::choice;
 use super::installed::{self, Package};
-use super::process::{app_error, dev_settings};
+use super::process::{app_error, dev_settings, workerd_error};
 use super::workerd::{self, Release};
 use crate::session::Session;
 use crate::upload::upload;
@@ -168,7 +168,7 @@ impl Builder<'_> {
         }
         // A database would reduce a running app to one instance.
         let has_many = self.args.instances.is_some_and(|(_, max)| max > 1);
-        if !self.args.db && (has_many || self.app.is_some_and(|app| app.volume.is_none() && choice::is_plain(app))) {
+        if !self.args.db && (has_many || self.app.is_some_and(|app| app.volume.is_none())) {
             let removed = choice::remove_bindings(&mut build.manifest, &|it| matches!(it, Binding::D1 { .. }));
             if !removed.is_empty() {
                 self.warn(&format!("the app lacks {}; --db adds databases, with one instance", removed.join(", ")));
@@ -255,27 +255,35 @@ impl Builder<'_> {
     }
 
     /// This host's copy of the cluster's workerd. A dry run downloads nothing.
-    async fn matching_binary(&self, engines: &AppEngines) -> Result<Option<PathBuf>> {
+    async fn matching_binary(&self, engines: &AppEngines) -> Result<PathBuf> {
         if let Some(path) = workerd::configured_binary()? {
-            return Ok(Some(path));
+            return Ok(path);
         }
+        let missing = |reason: &str| CliError::new(Exit::NotFound, reason);
         match release_for(engines, std::env::consts::ARCH) {
-            Some(release) if self.session.global.dry_run => Ok(release.cached()),
-            Some(release) => Ok(release.binary(self.session.global.quiet).await.ok()),
-            None => Ok(None),
+            Some(release) if self.session.global.dry_run => {
+                release.cached().ok_or_else(|| missing("a dry run does not download workerd"))
+            }
+            Some(release) => release.binary(self.session.global.quiet).await,
+            None => Err(missing("set SMARTNODE_WORKERD to a local binary of the cluster's version of workerd")),
         }
     }
 
     /// Test-starts the build, and records its entrypoints.
     async fn start_on_workerd(&self, build: &mut Build, engines: &AppEngines) -> Result<()> {
-        let Some(binary) = self.matching_binary(engines).await? else {
-            self.session.info("skipped the test start, because this host lacks the cluster's version of workerd");
-            return Ok(());
+        let binary = match self.matching_binary(engines).await {
+            Ok(binary) => binary,
+            Err(error) => {
+                self.session.info(&format!("skipped the test start: {}", error.cause));
+                let main = build.program.modules.get(&build.program.main).map_or("", String::as_str);
+                build.manifest.entrypoints = smartnode_workerd::guess_entrypoints(main);
+                return Ok(());
+            }
         };
         build.write(self.out).map_err(app_error)?;
         let variables = self.args.source.environment.iter().cloned().collect();
         let checked = smartnode_workerd::check(self.out, &binary, self.args.limits.limits(), &variables).await;
-        let checked = checked.map_err(app_error)?;
+        let checked = checked.map_err(workerd_error)?;
         if let Some(error) = checked.inconclusive {
             self.warn(&format!("the test start failed, possibly because it has no secrets: {error}"));
         }
