@@ -131,7 +131,7 @@ fn select_release(args: &InstallArgs, pinned: Release) -> Result<Release> {
 
 /// Converts the output of `workerd --version`, which is a date, to the form of the npm package's versions.
 fn version_from_output(output: &str) -> Option<String> {
-    parse_version(&format!("1.{}.0", output.trim().strip_prefix("workerd ")?.replace('-', ""))).ok()
+    parse_version(&format!("1.{}.0", output.lines().next()?.strip_prefix("workerd ")?.replace('-', ""))).ok()
 }
 
 fn open_binary(path: &Path, args: &InstallArgs) -> Result<Package> {
