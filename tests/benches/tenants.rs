@@ -90,7 +90,7 @@ pub(crate) fn bench_deployments(log: &ProgressLog) -> Result<Vec<Row>> {
     up.add_note("Three nodes; the other projects' services have no machines");
     let title = "`app deploy` time, until the new version responds and the old one is removed";
     let mut deploy = Row::new("app-deploy", title, "ms", &[Goal::at_most(Statistic::Median, 1_000.0)]);
-    deploy.add_note("Includes 0.5 s for nodes to reroute traffic");
+    deploy.add_note("Includes 0.25 s for nodes to reroute traffic");
     let title = "`app deploy` time on workerd, until the new version responds and the old one is removed";
     let mut workerd = Row::new("app-deploy-workerd", title, "ms", &deploy.aims);
     workerd.add_note("The engine is already installed, and the project needs no bundling");

@@ -189,9 +189,10 @@ impl Facts<'_> {
     /// Whether nodes have had time to stop sending new connections to draining machines. Until then, clients can still
     /// reach the old version, so an update is not complete.
     fn is_rerouted(&self) -> bool {
-        const REROUTE_MS: u64 = 500;
+        // Nodes reroute within tens of milliseconds. A service without a monitoring period prefers a smaller margin.
+        let reroute_ms = if self.service.spec.update.monitor_ms == 0 { 250 } else { 500 };
         let mut drains = self.service.members.values().filter_map(|member| member.drain_start_ms);
-        drains.all(|since| self.now_ms.abs_diff(since) >= REROUTE_MS)
+        drains.all(|since| self.now_ms.abs_diff(since) >= reroute_ms)
     }
 
     fn drain_ms(&self, facts: &MachineFacts) -> u64 {
