@@ -1,0 +1,285 @@
+//! `app db`: runs SQL and migrations on an app's databases.
+//!
+//! Only the app's instance can open the files. The command therefore starts the node's binary inside the instance,
+//! and exchanges one JSON request and response with it (`remote`, `request`).
+
+mod remote;
+mod request;
+
+use std::io::{self, IsTerminal, Read};
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use fabric::human;
+use serde_json::json;
+use smartnode_platform::database::{MigrationReport, Migrations, SqlValue, StatementResult};
+use smartnode_platform::program::Program;
+use smartnode_platform::worker::{Blobs, Manifest};
+use smartnode_settings::config::text;
+use smartnode_settings::error::{CliError, Exit, Result};
+use smartnode_wrangler::{Build, Project};
+
+use self::remote::Instance;
+use self::request::{Location, Outcome, Request};
+use super::process::app_error;
+use super::store::LocalStore;
+use crate::flags::Global;
+use crate::output;
+use crate::session::Session;
+
+const SQL_BYTES_MAX: u64 = 16 << 20;
+/// Longer values are shortened in tables.
+const TEXT_CHARS_SHOWN: usize = 1000;
+const BLOB_BYTES_SHOWN: usize = 32;
+
+#[derive(Debug, Subcommand)]
+#[command(defer = true)]
+pub enum DbCommand {
+    /// Run SQL statements in one transaction
+    Exec(ExecArgs),
+    /// Apply pending migrations, or start a migration history
+    ///
+    /// Deployments apply migrations automatically, unless the database has tables but no migration history. This
+    /// command starts that history, using the migrations of the running version.
+    Migrate(MigrateArgs),
+    /// Serve one request inside an instance (internal)
+    #[command(hide = true)]
+    Serve {
+        /// Directory of the databases
+        data_dir: PathBuf,
+        /// Directory of the manifest
+        bundle_dir: PathBuf,
+    },
+}
+
+#[derive(Debug, Args)]
+struct TargetArgs {
+    /// Binding name of the database [default: DB, or the app's only database]
+    #[arg(long, value_name = "BINDING")]
+    database: Option<String>,
+    /// Use the data that app dev keeps in this directory, and omit APP
+    #[arg(long, value_name = "DIR", value_parser = text::path_parser())]
+    local: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+pub struct ExecArgs {
+    /// Name of the app.
+    #[arg(required_unless_present = "local")]
+    app: Option<String>,
+    /// Statements to run [default: read from standard input]
+    sql: Option<String>,
+    /// Read the statements from a file
+    #[arg(short, long, value_name = "FILE", conflicts_with = "sql", value_parser = text::path_parser())]
+    file: Option<PathBuf>,
+    #[command(flatten)]
+    target: TargetArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct MigrateArgs {
+    /// Name of the app.
+    #[arg(required_unless_present = "local")]
+    app: Option<String>,
+    /// Record the migrations up to and including this one as applied, without running them
+    #[arg(long, value_name = "FILE")]
+    baseline: Option<String>,
+    #[command(flatten)]
+    target: TargetArgs,
+}
+
+impl DbCommand {
+    /// The command's name, if it needs no cluster.
+    pub(crate) fn local_name(&self) -> Option<&'static str> {
+        match self {
+            DbCommand::Exec(args) => args.target.local.as_ref().map(|_| "app db exec --local"),
+            DbCommand::Migrate(args) => args.target.local.as_ref().map(|_| "app db migrate --local"),
+            DbCommand::Serve { .. } => Some("app db serve"),
+        }
+    }
+}
+
+impl ExecArgs {
+    fn read_sql(&self) -> Result<String> {
+        let usage = |message: &str| CliError::new(Exit::Usage, message);
+        // With --local there is no app name, so a single argument is the SQL.
+        let typed =
+            self.sql.as_ref().or(self.app.as_ref().filter(|_| self.target.local.is_some() && self.file.is_none()));
+        match (typed, &self.file) {
+            (Some(sql), _) => Ok(sql.clone()),
+            (None, Some(file)) => text::read(file, SQL_BYTES_MAX)
+                .map_err(|error| usage(&format!("failed to read {}: {error}", file.display()))),
+            (None, None) if io::stdin().is_terminal() => {
+                Err(usage("no SQL given").hint("pass the statements as an argument, with --file, or through a pipe"))
+            }
+            (None, None) => {
+                let mut bytes = Vec::new();
+                io::stdin().lock().take(SQL_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+                if bytes.len() as u64 > SQL_BYTES_MAX {
+                    return Err(usage(&format!("the SQL exceeds the limit of {}", human::bytes(SQL_BYTES_MAX))));
+                }
+                let sql = String::from_utf8(bytes).ok().filter(|sql| !sql.contains('\0'));
+                let sql = sql.ok_or_else(|| usage("invalid SQL on standard input: expected UTF-8 text"))?;
+                Ok(sql.trim_start_matches('\u{feff}').to_owned())
+            }
+        }
+    }
+
+    fn request(&self, is_dry_run: bool) -> Result<Request> {
+        Ok(Request::Exec { database: self.target.database.clone(), sql: self.read_sql()?, is_dry_run })
+    }
+}
+
+impl MigrateArgs {
+    fn request(&self) -> Request {
+        Request::Migrate { database: self.target.database.clone(), baseline: self.baseline.clone() }
+    }
+}
+
+pub(crate) async fn run(session: &mut Session, command: DbCommand) -> Result<()> {
+    let (app, request) = match &command {
+        DbCommand::Exec(args) => (&args.app, args.request(session.global.dry_run)?),
+        DbCommand::Migrate(_) if session.global.dry_run => {
+            return Err(CliError::new(Exit::Usage, "app db migrate does not support --dry-run"));
+        }
+        DbCommand::Migrate(args) => (&args.app, args.request()),
+        DbCommand::Serve { .. } => return Ok(()),
+    };
+    let instance = Instance::find(session, app.as_deref().unwrap_or_default()).await?;
+    let outcome = instance.send(session, &request).await?;
+    print_outcome(&session.global, outcome)?;
+    if session.global.dry_run {
+        session.info("dry run: the transaction was rolled back; nothing was changed");
+    }
+    Ok(())
+}
+
+/// Runs the commands for which [`DbCommand::local_name`] is set.
+pub(crate) async fn run_local(global: &Global, command: DbCommand) -> Result<()> {
+    let (target, request) = match &command {
+        DbCommand::Exec(args) => (&args.target, args.request(false)?),
+        DbCommand::Migrate(args) => (&args.target, args.request()),
+        DbCommand::Serve { data_dir, bundle_dir } => return request::serve(Location { data_dir, bundle_dir }).await,
+    };
+    let folder = target.local.as_deref().unwrap_or(Path::new("."));
+    if !folder.exists() {
+        return Err(CliError::new(Exit::NotFound, format!("directory {} not found", folder.display())));
+    }
+    // The store opens its file on first use, so this does not conflict with a running `app dev`.
+    let store = LocalStore::for_app(folder)?;
+    let bundle_dir = store.temp_dir();
+    let environment = std::env::var("CLOUDFLARE_ENV").ok();
+    let build = match Project::find(folder, environment.as_deref()).map_err(app_error)? {
+        Some(project) => project.describe(bundle_dir),
+        None => Build::without_config(folder, &Program::default(), true, bundle_dir),
+    };
+    build.and_then(|build| build.write(bundle_dir)).map_err(app_error)?;
+    let data_dir = store.database().parent().unwrap_or(folder);
+    print_outcome(global, request.execute(Location { data_dir, bundle_dir }).await)
+}
+
+/// Applies a new version's migrations inside the running instance. An update stops that instance first, so a migration
+/// that failed only then would interrupt the app.
+///
+/// # Errors
+/// Only if a migration fails. Without a usable instance, the new version applies its migrations when it starts.
+pub(crate) async fn migrate_running(
+    session: &mut Session,
+    app: &str,
+    manifest: &Manifest,
+    blobs: &Blobs,
+) -> Result<()> {
+    let migrations = Migrations::read_all(manifest, blobs).map_err(app_error)?;
+    if migrations.is_empty() || session.global.dry_run {
+        return Ok(());
+    }
+    let Ok(instance) = Instance::find(session, app).await else { return Ok(()) };
+    match instance.send(session, &Request::Apply(migrations)).await {
+        Ok(Outcome::Migrated(report)) => {
+            report
+                .messages()
+                .iter()
+                .for_each(|message| session.info(&message.replace("migrate APP", &format!("migrate {app}"))));
+        }
+        Ok(Outcome::Failed(message)) => {
+            let hint = "fix the migration and deploy again; the current version keeps running";
+            return Err(CliError::new(Exit::Failed, message).hint(hint));
+        }
+        Ok(_) => {}
+        Err(error) => session.info(&format!("migrations will run when the new version starts: {}", error.cause)),
+    }
+    Ok(())
+}
+
+fn print_outcome(global: &Global, outcome: Outcome) -> Result<()> {
+    let (value, table, summary) = match outcome {
+        Outcome::Failed(message) => return Err(CliError::new(Exit::Failed, message)),
+        Outcome::NotFound(message) => return Err(CliError::new(Exit::NotFound, message)),
+        Outcome::Ambiguous(message) => return Err(CliError::new(Exit::Usage, message).hint("pass --database BINDING")),
+        Outcome::Results(results) if output::is_structured(global.output) => {
+            (json!({ "results": results }), String::new(), None)
+        }
+        Outcome::Results(results) => (json!(null), format_results(&results), summarize(&results)),
+        Outcome::Migrated(report) => (json!(report), String::new(), Some(summarize_migrations(&report))),
+    };
+    if output::is_structured(global.output) {
+        return output::print_details(global.output, &value, "");
+    }
+    output::print(&table)?;
+    summary.filter(|_| !global.quiet).iter().for_each(|summary| output::print_diagnostic(summary));
+    Ok(())
+}
+
+fn summarize_migrations(report: &MigrationReport) -> String {
+    Some(report.messages().join("\n")).filter(|text| !text.is_empty()).unwrap_or_else(|| "no pending migrations".into())
+}
+
+/// Describes the statements that returned no table.
+fn summarize(results: &[StatementResult]) -> Option<String> {
+    let changes = results.iter().map(|result| result.meta.changes as usize).sum();
+    let is_read_only = !results.is_empty() && changes == 0 && results.iter().all(|result| !result.columns.is_empty());
+    let (statements, rows) = (human::count(results.len(), "statement"), human::count(changes, "row"));
+    (!is_read_only).then(|| format!("ran {statements}; {rows} changed"))
+}
+
+fn format_results(results: &[StatementResult]) -> String {
+    let table = |result: &StatementResult| {
+        let columns: Vec<String> = result.columns.iter().map(|name| name.replace(char::is_control, " ")).collect();
+        let rows: Vec<Vec<String>> = result.rows.iter().map(|row| row.iter().map(format_value).collect()).collect();
+        output::format_table(&columns.iter().map(String::as_str).collect::<Vec<_>>(), &rows)
+    };
+    results.iter().filter(|result| !result.columns.is_empty()).map(table).collect::<Vec<_>>().join("\n")
+}
+
+fn format_value(value: &SqlValue) -> String {
+    match value {
+        SqlValue::Null => "NULL".to_owned(),
+        SqlValue::Integer(number) => number.to_string(),
+        SqlValue::Real(number) => format!("{number:?}"),
+        SqlValue::Text(text) => match text.char_indices().nth(TEXT_CHARS_SHOWN) {
+            Some((end, _)) => format!("{}... ({})", &text[..end], human::bytes(text.len() as u64)),
+            None => text.clone(),
+        },
+        SqlValue::Blob(bytes) if bytes.len() > BLOB_BYTES_SHOWN => {
+            format!("blob ({})", human::bytes(bytes.len() as u64))
+        }
+        SqlValue::Blob(bytes) => format!("x'{}'", bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_statements_with_columns_are_shown_as_tables() {
+        let results = json!([
+            { "columns": [], "rows": [], "meta": { "changes": 2 } },
+            { "columns": ["a", "b"], "rows": [[1.0, null], ["x\ny", [0, 255]]], "meta": {} },
+        ]);
+        let results: Vec<StatementResult> = serde_json::from_str(&results.to_string()).unwrap();
+        assert_eq!(format_results(&results), "A     B\n1.0   NULL\nx\\ny  x'00ff'\n");
+        assert_eq!(summarize(&results).as_deref(), Some("ran 2 statements; 2 rows changed"));
+        assert_eq!(summarize(&results[1..]), None);
+    }
+}

@@ -1,0 +1,164 @@
+//! The requests of `app db`, and their execution next to the database files.
+//!
+//! The command line and the instance may run different versions: add fields with defaults, and never rename one.
+
+use std::io::{self, Read};
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+use smartnode_platform::database::{
+    DEFAULT_BINDING, Database, DatabaseError, MigrationError, MigrationReport, Migrations, StatementResult,
+    declared_databases, file_name,
+};
+use smartnode_platform::worker::{Blobs, Manifest};
+use smartnode_settings::error::{CliError, Exit, Result};
+use thiserror::Error;
+
+use crate::output;
+
+/// Maximum size of a request or response, as JSON.
+pub(super) const MESSAGE_BYTES_MAX: usize = 128 << 20;
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Request {
+    Exec {
+        database: Option<String>,
+        sql: String,
+        is_dry_run: bool,
+    },
+    /// Applies the migrations of the running version.
+    Migrate {
+        database: Option<String>,
+        baseline: Option<String>,
+    },
+    /// Applies the migrations of the next version.
+    Apply(Vec<Migrations>),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Outcome {
+    Results(Vec<StatementResult>),
+    Migrated(MigrationReport),
+    NotFound(String),
+    Ambiguous(String),
+    Failed(String),
+}
+
+#[derive(Debug, Error)]
+enum RequestError {
+    #[error("database {name} not found; the app has {known}")]
+    UnknownDatabase { name: String, known: String },
+    #[error("the app has several databases: {0}")]
+    Ambiguous(String),
+    #[error("database {0} has no migrations")]
+    NoMigrations(String),
+    #[error("the SQL failed and was rolled back: {0}")]
+    Sql(#[from] DatabaseError),
+    #[error(transparent)]
+    Migration(#[from] MigrationError),
+    #[error("failed to open the app's files: {0}")]
+    Io(#[from] io::Error),
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Location<'a> {
+    pub data_dir: &'a Path,
+    /// Holds the manifest, if the app has one.
+    pub bundle_dir: &'a Path,
+}
+
+impl Location<'_> {
+    fn open(&self, binding: &str) -> io::Result<Database> {
+        Database::open(self.data_dir.join(file_name(binding)))
+    }
+}
+
+/// Picks a database. Every app with a data directory has `DB`, but it is the default only if no other is declared.
+fn select(declared: &[&str], requested: Option<String>) -> std::result::Result<String, RequestError> {
+    let known = if declared.is_empty() { &[DEFAULT_BINDING] } else { declared };
+    match (requested, known) {
+        (Some(name), _) if name == DEFAULT_BINDING || known.contains(&name.as_str()) => Ok(name),
+        (Some(name), _) => Err(RequestError::UnknownDatabase { name, known: known.join(", ") }),
+        (None, [only]) => Ok((*only).to_owned()),
+        (None, _) if known.contains(&DEFAULT_BINDING) => Ok(DEFAULT_BINDING.to_owned()),
+        (None, _) => Err(RequestError::Ambiguous(known.join(", "))),
+    }
+}
+
+impl Request {
+    pub(super) async fn execute(self, location: Location<'_>) -> Outcome {
+        self.try_execute(location).await.unwrap_or_else(|error| match error {
+            RequestError::UnknownDatabase { .. }
+            | RequestError::NoMigrations(_)
+            | RequestError::Migration(MigrationError::UnknownBaseline { .. }) => Outcome::NotFound(error.to_string()),
+            RequestError::Ambiguous(_) => Outcome::Ambiguous(error.to_string()),
+            _ => Outcome::Failed(error.to_string()),
+        })
+    }
+
+    async fn try_execute(self, location: Location<'_>) -> std::result::Result<Outcome, RequestError> {
+        let manifest = Manifest::read(location.bundle_dir)?.unwrap_or_default();
+        let declared = declared_databases(&manifest);
+        let all = match self {
+            Request::Exec { database, sql, is_dry_run } => {
+                let database = location.open(&select(&declared, database)?)?;
+                return Ok(Outcome::Results(database.run_script(sql, is_dry_run).await?));
+            }
+            Request::Migrate { database, baseline } => {
+                let binding = select(&declared, database)?;
+                let all = match declared.is_empty() {
+                    true => Vec::new(),
+                    false => Migrations::read_all(&manifest, &Blobs::open(location.bundle_dir)?)?,
+                };
+                let found = all.into_iter().find(|migrations| migrations.binding == binding);
+                vec![Migrations { baseline, is_requested: true, ..found.ok_or(RequestError::NoMigrations(binding))? }]
+            }
+            Request::Apply(all) => all,
+        };
+        let mut report = MigrationReport::default();
+        for migrations in all {
+            report.extend(location.open(&migrations.binding)?.migrate(migrations).await?);
+        }
+        Ok(Outcome::Migrated(report))
+    }
+}
+
+/// Reads a request from standard input, and writes the outcome to standard output.
+pub(super) async fn serve(location: Location<'_>) -> Result<()> {
+    let mut json = Vec::new();
+    io::stdin().lock().take(MESSAGE_BYTES_MAX as u64).read_to_end(&mut json)?;
+    let invalid = |error| CliError::new(Exit::Usage, format!("invalid database request: {error}"));
+    let request: Request = serde_json::from_slice(&json).map_err(invalid)?;
+    drop(json);
+    let outcome = serde_json::to_vec(&request.execute(location).await).map_err(invalid)?;
+    output::try_write(io::stdout().lock(), outcome).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn default_is_db_or_the_only_database() {
+        let pick = |declared: &[&str], name: Option<&str>| {
+            select(declared, name.map(str::to_owned)).unwrap_or_else(|error| error.to_string())
+        };
+        assert_eq!([pick(&[], None), pick(&["MAIN"], None), pick(&["A", "DB"], None)], ["DB", "MAIN", "DB"]);
+        assert_eq!([pick(&["A", "B"], Some("B")), pick(&["A"], Some("DB"))], ["B", "DB"]);
+        assert_eq!(pick(&["A", "B"], None), "the app has several databases: A, B");
+        assert_eq!(pick(&["A"], Some("a")), "database a not found; the app has A");
+    }
+
+    #[tokio::test]
+    async fn app_without_a_manifest_has_the_default_database() {
+        let folder = tempfile::tempdir().unwrap();
+        let location = Location { data_dir: folder.path(), bundle_dir: folder.path() };
+        let exec = Request::Exec { database: None, sql: "CREATE TABLE t (a)".into(), is_dry_run: false };
+        assert!(matches!(exec.execute(location).await, Outcome::Results(_)));
+        assert!(folder.path().join("app.sqlite").exists());
+        let migrate = Request::Migrate { database: None, baseline: None };
+        assert!(matches!(migrate.execute(location).await, Outcome::NotFound(_)));
+    }
+}
