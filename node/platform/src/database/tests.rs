@@ -109,6 +109,12 @@ fn floats_are_stored_exactly() {
 }
 
 #[test]
+fn math_and_json_functions_are_available() {
+    let (database, _folder) = empty_database();
+    assert_eq!(rows(&database, "SELECT sqrt(2.25), '[7]' ->> 0"), json!([[1.5, 7]]));
+}
+
+#[test]
 fn temporary_pragmas_end_with_their_request() {
     let (database, _folder) = empty_database();
     assert_eq!(rows(&database, "PRAGMA case_sensitive_like = ON; SELECT 'a' LIKE 'A'"), json!([[0]]));
