@@ -129,7 +129,8 @@ impl OpenDatabase {
 
     /// As in D1, the text may hold several statements, and the result is that of the last one.
     fn query_one(&self, Statement { sql, params }: &Statement, bytes_left: &mut usize) -> Result<StatementResult> {
-        let mut statements = Batch::new(&self.connection, sql);
+        let rewritten = super::limit_clause::rewrite(sql);
+        let mut statements = Batch::new(&self.connection, rewritten.as_ref().unwrap_or(sql));
         let (mut last, mut is_bound) = (None, params.is_empty());
         while let Some(mut statement) = statements.next()? {
             let is_unbound = statement.parameter_count() == 0 && may_be_several(sql);
@@ -202,6 +203,8 @@ impl OpenDatabase {
 
     /// As in D1, a newline may end a statement in place of a semicolon. Errors include the line.
     fn for_each_statement(&self, text: &str, step: Step<'_>) -> Result<()> {
+        // Without a terminator, SQLite copies the remaining text for each statement.
+        let text = &format!("{text}\0");
         let at_line =
             |offset, error| DatabaseError::AtLine { line: line_of_token(text, offset), error: Box::new(error) };
         let mut position = 0;

@@ -6,6 +6,7 @@
 
 mod connection;
 mod error;
+mod limit_clause;
 mod migrations;
 mod rules;
 mod set;
