@@ -12,6 +12,8 @@ use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{APP_MANIFEST_BYTES_MAX, AppBinding};
 
+use super::object_keys::{self, ObjectKeys};
+
 pub(crate) const QUEUE: &str = "queue";
 pub(crate) const QUEUE_CONSUMER: &str = "queue-consumer";
 pub(crate) const SERVICE: &str = "service";
@@ -24,7 +26,7 @@ pub(crate) struct Manifest {
     fields: BTreeMap<String, Box<RawValue>>,
     bindings: Objects,
     consumers: Objects,
-    has_objects: bool,
+    objects: Objects,
     pub is_static: bool,
 }
 
@@ -52,7 +54,7 @@ impl Manifest {
         Ok(Manifest {
             bindings: parse_field(&fields, "bindings")?,
             consumers: parse_field(&fields, "consumers")?,
-            has_objects: !parse_field::<Objects>(&fields, "objects")?.is_empty(),
+            objects: parse_field(&fields, "objects")?,
             is_static: parse_field(&fields, "is_static")?,
             fields,
         })
@@ -81,7 +83,7 @@ impl Manifest {
             QUEUE => it.app.is_none(),
             kind => matches!(kind, "d1" | "r2" | QUEUE_CONSUMER),
         };
-        self.has_objects || self.bindings().iter().any(is_stored)
+        !self.objects.is_empty() || self.bindings().iter().any(is_stored)
     }
 
     /// Sets the app that stores and consumes the queue of a binding. `None` is this app.
@@ -89,6 +91,23 @@ impl Manifest {
         if let Some(fields) = self.bindings.get_mut(binding) {
             fields.insert("consumer_app".to_owned(), app.into());
         }
+    }
+
+    /// Keeps the storage of the running version's `renamed` classes, and returns the renamed classes of this version.
+    pub(crate) fn keep_object_keys(&mut self, renamed: &ObjectKeys) -> ObjectKeys {
+        let declared = self
+            .objects
+            .iter()
+            .filter_map(|(class, fields)| Some((class.clone(), fields.get("key")?.as_str()?.into())));
+        let mut keys = object_keys::resolve(declared.collect(), renamed);
+        for (class, fields) in &mut self.objects {
+            fields.extend(keys.get(class).map(|key| ("key".to_owned(), key.as_str().into())));
+        }
+        if !keys.is_empty() {
+            self.fields.extend(to_raw_value(&self.objects).ok().map(|raw| ("objects".to_owned(), raw)));
+        }
+        keys.retain(|class, key| class != key);
+        keys
     }
 
     /// Removes the source maps, which describe other code.

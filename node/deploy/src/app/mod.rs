@@ -9,6 +9,7 @@ mod database;
 mod deploy;
 mod links;
 mod manifest;
+mod object_keys;
 mod previews;
 mod rollout;
 mod schedules;

@@ -8,6 +8,7 @@ use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{AppBinding, AppLimits, MachineSpec};
 
 use super::database;
+use super::object_keys::ObjectKeys;
 use super::service::{Service, image_name};
 use crate::client::DeployJob;
 
@@ -33,6 +34,8 @@ pub(crate) struct WorkerInfo {
     /// Whether the project has cron triggers.
     pub has_crons: bool,
     pub bindings: Vec<AppBinding>,
+    /// The Durable Object classes whose storage key is not their name.
+    pub renamed_classes: ObjectKeys,
 }
 
 impl WorkerInfo {

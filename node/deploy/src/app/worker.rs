@@ -181,9 +181,10 @@ impl Worker {
         let notes = links::connect_queues(target.name, &mut manifest, &peers)?;
         let (engine, workerd) = engine.unzip();
         let (is_static, needs_volume) = (manifest.is_static, manifest.needs_volume());
-        let info = WorkerInfo { project, workerd, is_static, needs_volume, has_crons, bindings: manifest.bindings() };
-        info.to_variable()?;
         let before = current.map(|(_, info)| info).unwrap_or_default();
+        let (bindings, renamed_classes) = (manifest.bindings(), manifest.keep_object_keys(&before.renamed_classes));
+        let info = WorkerInfo { project, workerd, is_static, needs_volume, has_crons, bindings, renamed_classes };
+        info.to_variable()?;
         Ok(Worker {
             manifest: if target.dry_run { vec![] } else { job.context.store_chunks(manifest.into_bytes()).await? },
             clears_schedules: before.has_crons && !has_crons,

@@ -40,6 +40,7 @@ impl Classes {
 
     fn rename(&mut self, from: &str, to: &str) {
         let class = self.remove(from);
+        self.used_keys.insert(to.to_owned());
         self.by_name.extend(class.map(|class| (to.to_owned(), class)));
     }
 
