@@ -303,7 +303,14 @@ impl<'a> Process<'a> {
             return text.to_owned();
         }
         let maps = self.source_maps.get_or_init(|| source_maps(self.launch.bundle));
-        maps.iter().fold(text.to_owned(), |text, map| map.map_locations(&text))
+        let Bundle { program, manifest, .. } = self.launch.bundle;
+        let mut text = text.to_owned();
+        if manifest.is_service_worker {
+            // workerd names such a script after its service.
+            text = text.replace(" at app:", &format!(" at {}:", program.main));
+            text = text.replace(" (app:", &format!(" ({}:", program.main));
+        }
+        maps.iter().fold(text, |text, map| map.map_locations(&text))
     }
 }
 
@@ -313,9 +320,7 @@ fn source_maps(Bundle { program, manifest, blobs }: &Bundle) -> Vec<LocationMap>
         maps.extend(blobs.read(*blob).ok().and_then(|bytes| String::from_utf8(bytes).ok()).map(|map| (name, map)));
     }
     let parse = |(name, map): (&String, String)| {
-        // workerd names a service worker's script after its service.
-        let main = if manifest.is_service_worker { "app" } else { name }.to_owned();
-        LocationMap::new(&Program { main, modules: BTreeMap::new(), map: Some(map) })
+        LocationMap::new(&Program { main: name.clone(), modules: BTreeMap::new(), map: Some(map) })
     };
     maps.into_iter().map(parse).collect()
 }
