@@ -271,6 +271,7 @@ async fn sites_merge_the_namespaces_of_one_app_in_both_directions() {
     for (app, binding) in [("shop", "KV"), ("shop", "THERE"), ("blog", "THERE")] {
         there.handle(&id("acme.2", app, binding), put.clone()).await.unwrap();
     }
+    sync_all(&[here.clone(), there.clone()]).await;
     let call = |kind: Kind, body: Vec<u8>| -> fabric::rpc::BoxFuture<_> {
         let there = there.clone();
         Box::pin(async move { there.serve_site("acme.2/shop", kind, &body).await })
