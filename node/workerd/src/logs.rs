@@ -72,6 +72,9 @@ impl Parser {
             let is_error = matches!(level.as_str(), "warn" | "error");
             return entry.event.is_empty().then_some(Line::App { is_error, text: message });
         }
+        if let Some(arguments) = message.strip_prefix("console.log(); message() = ") {
+            return Some(Line::App { is_error: false, text: join_arguments(arguments) });
+        }
         if let Some(details) = message.strip_prefix("uncaught exception; ") {
             return self.exception(details).map(|text| Line::App { is_error: true, text: format!("Uncaught {text}") });
         }
@@ -104,6 +107,13 @@ impl Parser {
             None => Some(text.to_owned()),
         }
     }
+}
+
+/// A service worker's console calls arrive as a JSON array of their arguments, without a level.
+fn join_arguments(arguments: &str) -> String {
+    let Ok(values) = serde_json::from_str::<Vec<serde_json::Value>>(arguments) else { return arguments.to_owned() };
+    let texts = values.iter().map(|value| value.as_str().map_or_else(|| value.to_string(), str::to_owned));
+    texts.collect::<Vec<_>>().join(" ")
 }
 
 fn parse_plain(line: &str) -> Option<Line> {
@@ -177,6 +187,12 @@ mod tests {
         assert_eq!(Parser::default().parse(&line), error("uncaught exception; a = b"));
         let cut = Parser::default().parse(r#"{"timestamp":1,"level":"log","message":"abc"#);
         assert_eq!(cut, Some(Line::App { is_error: false, text: "abc [truncated]".into() }));
+    }
+
+    #[test]
+    fn console_output_of_a_service_worker_is_logged() {
+        let line = engine_line("info", r#"console.log(); message() = ["a", {"b":1}]"#);
+        assert_eq!(Parser::default().parse(&line), Some(Line::App { is_error: false, text: r#"a {"b":1}"#.into() }));
     }
 
     #[test]
