@@ -19,6 +19,9 @@ use crate::output::FailedMachineLog;
 
 /// Time for which a new instance without a health check must stay up before an old one is stopped.
 const MONITOR_MS: u64 = 1_000;
+/// Instances that an app with a [`start_check`] replaces at a time. With one, an update that closely follows another
+/// would wait until earlier instances have drained.
+const PARALLELISM: u32 = 2;
 /// Number of further ports to try if other tenants use the first free one.
 const PORT_RETRIES_MAX: u32 = 100;
 /// Interval at which the output of new instances is read.
@@ -43,6 +46,7 @@ pub(crate) struct ServicePatch {
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct UpdatePatch {
     monitor_ms: u64,
+    parallelism: u32,
 }
 
 /// An app listens only after its code has started and its migrations have run, so this check proves a successful start.
@@ -54,7 +58,7 @@ pub(crate) fn start_check() -> HealthCheck {
 /// with the check runs, because a failed update restores the earlier template but not the period.
 pub(crate) fn update_patch(app: &Service) -> Option<UpdatePatch> {
     let is_obsolete = app.spec.machine.health == start_check() && app.spec.update.monitor_ms == MONITOR_MS;
-    is_obsolete.then_some(UpdatePatch { monitor_ms: 0 })
+    is_obsolete.then_some(UpdatePatch { monitor_ms: 0, parallelism: PARALLELISM })
 }
 
 /// The autoscaling fields that apps set. An update keeps the others.
@@ -81,7 +85,10 @@ pub(crate) async fn create_service(
     mut spec: ServiceSpec,
     is_port_fixed: bool,
 ) -> Result<()> {
-    spec.update.monitor_ms = if spec.machine.health == start_check() { 0 } else { MONITOR_MS };
+    match spec.machine.health == start_check() {
+        true => (spec.update.monitor_ms, spec.update.parallelism) = (0, PARALLELISM),
+        false => spec.update.monitor_ms = MONITOR_MS,
+    }
     let mut request = CreateService { name: name.to_owned(), spec };
     let mut tries = 0;
     loop {
