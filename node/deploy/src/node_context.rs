@@ -318,9 +318,7 @@ impl DeployContext for NodeDeployContext<'_> {
             ImageAction::Register { content, size_bytes, reference: String::new(), resolved_digest: String::new() };
         let command = ImageCommand { tenant: self.tenant.clone(), name: parse_name("image", image)?, action };
         self.deployer.copy_image(&self.tenant, digest).await;
-        // The ledger does not accept this command as a fenced step. A superseded executor registers the same content.
-        let write = Write { caller: Caller { fence: None, ..self.caller.clone() }, ..self.write_options() };
-        self.deployer.requests.write(&write, Command::Image(Box::new(command))).await.map(drop)
+        self.deployer.requests.write(&self.write_options(), Command::Image(Box::new(command))).await.map(drop)
     }
 
     async fn image_variables(&self, image: &str) -> Result<Option<(Digest, Vec<(String, String)>)>> {

@@ -158,6 +158,9 @@ pub fn is_deployment_name(kind: DeploymentKind, name: &str) -> bool {
 /// not allowed.
 fn is_allowed_step(command: &Command) -> bool {
     use crate::command::CommandV1::*;
+    if let Image(image) = command {
+        return matches!(image.action, crate::command::ImageAction::Register { .. });
+    }
     matches!(
         command,
         Service { .. }

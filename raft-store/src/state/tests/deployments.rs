@@ -21,6 +21,20 @@ fn end_command(token: FencingToken, error: Option<Refusal>) -> Command {
 }
 
 #[test]
+fn only_the_current_executor_registers_an_image() {
+    let mut world = world();
+    begin_request(&mut world, 1);
+    let register = |image| deploy("my_shop", deploy_step(fencing_token(1, 1), super::images::register_image(image, 1)));
+    world.ok(register("first"));
+    assert_eq!(
+        shop_deployment(&world).running().unwrap().completed_steps,
+        [step_name("put-image", "default/first")].into()
+    );
+    world.ok_from(2, deploy("my_shop", DeployAction::Claim(fencing_token(1, 1))));
+    assert_eq!(world.err(register("second")), codes::ORDER_OVER);
+}
+
+#[test]
 fn only_the_current_executor_writes_and_steps_are_recorded() {
     let mut world = world();
     begin_request(&mut world, 1);
