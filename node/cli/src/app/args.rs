@@ -18,6 +18,7 @@ use smartnode_settings::units;
 use super::db::DbCommand;
 use super::installed::EngineCommand;
 use super::kv::KvCommand;
+use super::view::AppLogsArgs;
 use crate::arg_error::ArgError;
 use crate::flags::ListArgs;
 
@@ -233,18 +234,6 @@ fn parse_traffic_share(text: &str) -> Result<(u32, u8), ArgError> {
         .split_once('=')
         .and_then(|(version, percent)| Some((version.parse().ok()?, percent.trim_end_matches('%').parse().ok()?)));
     parts.ok_or(ArgError::Expected("VERSION=PERCENT, such as 4=10"))
-}
-
-#[derive(Debug, Args)]
-pub struct AppLogsArgs {
-    /// Name of the app.
-    pub name: String,
-    /// Stream new lines
-    #[arg(short, long)]
-    pub follow: bool,
-    /// Number of lines to show from the end of each instance's log
-    #[arg(short = 'n', long, value_name = "LINES")]
-    pub tail: Option<u64>,
 }
 
 #[derive(Debug, Subcommand)]

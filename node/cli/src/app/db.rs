@@ -21,7 +21,7 @@ use smartnode_wrangler::{Build, Project};
 
 use self::remote::Instance;
 use self::request::{Location, Outcome, Request};
-use super::process::app_error;
+use super::errors::app_error;
 use super::store::LocalStore;
 use crate::flags::Global;
 use crate::output;

@@ -15,7 +15,7 @@ use smartnode_wrangler::{Build, Project};
 
 use super::args::DeployArgs;
 use super::change::{check_change, submit_change};
-use super::process::app_error;
+use super::errors::app_error;
 use super::version::{Builder, Version};
 use super::view::{get_app, get_app_with_urls};
 use super::workerd::Scratch;

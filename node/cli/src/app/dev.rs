@@ -17,7 +17,8 @@ use smartnode_workerd::{Bundle, Endpoint, Listener, PACKED_FILE, Peers, Settings
 use smartnode_wrangler::Build;
 
 use super::args::{DevArgs, Engine};
-use super::process::{app_error, console_logger, dev_variables, find_project, workerd_error};
+use super::errors::{app_error, workerd_error};
+use super::process::{console_logger, dev_variables, find_project};
 use super::store::LocalStore;
 use super::watch::Watcher;
 use super::workerd::{configured_binary, local_binary};

@@ -16,7 +16,8 @@ use smartnode_platform::server::{Listen, SourceWatcher};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::args::{AppServerArgs, DevArgs, Engine};
-use super::process::{app_error, entry_path, find_project, load_variables, spawn_app_server};
+use super::errors::app_error;
+use super::process::{entry_path, find_project, load_variables, spawn_app_server};
 use super::store::LocalStore;
 
 /// Directory for the exported app, under the temp directory.

@@ -23,7 +23,8 @@ use smartnode_wrangler::{Build, has_migrations};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::args::{DevArgs, Engine, SourceArgs};
-use super::process::{app_error, app_folder, console_logger, dev_settings, dev_variables};
+use super::errors::app_error;
+use super::process::{app_folder, console_logger, dev_settings, dev_variables};
 use super::process::{entry_path, find_project, spawn_app_server};
 use super::store::LocalStore;
 use super::watch::Watcher;

@@ -10,6 +10,7 @@ mod db;
 mod deploy;
 mod dev;
 mod engine;
+mod errors;
 mod installed;
 mod kv;
 mod local;

@@ -18,6 +18,7 @@ use smartnode_wrangler::Project;
 use tokio::process::{Child, Command};
 
 use super::args::{DevArgs, SourceArgs};
+use super::errors::app_error;
 use super::store::LocalStore;
 
 /// Files in an app's folder that define variables for local development. As in Cloudflare's wrangler, only the first
@@ -53,15 +54,6 @@ pub(crate) fn dev_variables(source: &SourceArgs) -> Result<Vec<(String, String)>
     let mut variables = dotenv::parse(&name, &text, &|_| None).map_err(|problem| usage_error(problem.to_string()))?;
     variables.extend(source.environment.iter().cloned());
     Ok(variables.into_iter().collect())
-}
-
-/// Wraps an error from the app's sources or its server.
-pub(crate) fn app_error(error: impl std::error::Error) -> CliError {
-    CliError::from_error(Exit::Failed, &error)
-}
-
-pub(crate) fn workerd_error(error: smartnode_workerd::Error) -> CliError {
-    CliError { hint: error.hint().map(str::to_owned), ..app_error(error) }
 }
 
 /// Prints the app's output to stdout, and errors and diagnostics to stderr.

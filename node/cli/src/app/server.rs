@@ -16,7 +16,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::args::{AppServerArgs, Engine};
 use super::cron::{latest_event, spawn_schedules};
 use super::engine;
-use super::process::{app_error, console_logger, load_variables, workerd_error};
+use super::errors::{app_error, workerd_error};
+use super::process::{console_logger, load_variables};
 
 /// The image of a version that runs on workerd has this file.
 const WORKERD_IN_IMAGE: &str = "/opt/engine/workerd";

@@ -17,8 +17,9 @@ use smartnode_wrangler::{Build, Project, Unsupported};
 
 use super::args::{DeployArgs, Engine};
 use super::choice;
+use super::errors::{app_error, workerd_error};
 use super::installed::{self, Package};
-use super::process::{app_error, dev_settings, workerd_error};
+use super::process::dev_settings;
 use super::workerd::{self, Release};
 use crate::session::Session;
 use crate::upload::upload;

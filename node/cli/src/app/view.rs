@@ -1,17 +1,29 @@
 //! The output of `app list`, `app inspect` and `app logs`.
 
+use clap::Args;
 use fabric::human;
 use smartnode_api_types::client::{Address, encode_segment};
 use smartnode_api_types::types::{APP_LABEL, App, ItemResponse, Machine, Status};
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::args::AppLogsArgs;
 use crate::deployment::explain_old_node;
 use crate::flags::ListArgs;
 use crate::lists::{list_all, list_query};
 use crate::merged_logs::{LogSelection, print_logs};
 use crate::output::{self, Row};
 use crate::session::Session;
+
+#[derive(Debug, Args)]
+pub struct AppLogsArgs {
+    /// Name of the app.
+    pub name: String,
+    /// Stream new lines
+    #[arg(short, long)]
+    pub follow: bool,
+    /// Number of lines to show from the end of each instance's log
+    #[arg(short = 'n', long, value_name = "LINES")]
+    pub tail: Option<u64>,
+}
 
 /// Stands for any node of another site, whose addresses a link does not reveal.
 const UNKNOWN_HOST: &str = "NODE";

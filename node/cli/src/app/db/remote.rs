@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
 use super::request::{MESSAGE_BYTES_MAX, Outcome, Request};
-use crate::app::process::app_error;
+use crate::app::errors::app_error;
 use crate::app::view::get_app;
 use crate::session::Session;
 use crate::terminal::{HEARTBEAT_TIMEOUT, check_revocation, connection_lost, heartbeat_lost};
