@@ -75,16 +75,32 @@ pub enum Binding {
     /// A key-value store, identified by the binding's name. `KV` is the app's default store.
     Kv,
     /// A database, identified by the binding's name. `DB` is the app's default database.
-    D1 { migrations: Vec<Migration>, migrations_table: String },
-    R2 { bucket: String },
+    D1 {
+        migrations: Vec<Migration>,
+        migrations_table: String,
+    },
+    R2 {
+        bucket: String,
+    },
     /// Sends to a queue. `consumer_app` is set if another app stores and consumes it.
-    Queue { queue: String, delay_secs: u32, consumer_app: Option<String> },
-    DurableObject { class: String },
+    Queue {
+        queue: String,
+        delay_secs: u32,
+        consumer_app: Option<String>,
+    },
+    DurableObject {
+        class: String,
+    },
     /// An app of the same tenant, or this app if `None`.
-    Service { app: Option<String>, entrypoint: Option<String> },
+    Service {
+        app: Option<String>,
+        entrypoint: Option<String>,
+    },
     Assets,
     /// `wasm_modules`, `text_blobs` or `data_blobs` of a service worker.
-    Module { module: String },
+    Module {
+        module: String,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

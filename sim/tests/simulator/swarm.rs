@@ -35,10 +35,10 @@ fn regression_seeds_pass() {
         };
         commands.push(format!("swarm --from {seed} --seeds 1 --nodes {nodes} --seconds {seconds}"));
     }
-        if std::env::var_os(fabric::limits::TEST_ALL_ENV).is_none() {
+    if std::env::var_os(fabric::limits::TEST_ALL_ENV).is_none() {
         commands.drain(..commands.len() - 3);
     }
-expect_all_succeed(&commands);
+    expect_all_succeed(&commands);
 }
 
 #[test]
