@@ -20,7 +20,7 @@ demo-release: ## the demo with an optimized build
 	target/release/smartnode demo
 
 test: ## formatting, lints, licences, unit tests, the simulator and core end-to-end tests (root; ROOTLESS=1 for a subset)
-	$(call prepare,packages tools linters clients)
+	$(call prepare,packages tools linters clients workerd)
 	./scripts/test quick
 
 test-e2e: ## the other cluster tests, Chromium and QEMU (root)
