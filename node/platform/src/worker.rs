@@ -1,4 +1,4 @@
-//! What a Workers project has besides its scripts: settings, bindings and files.
+//! The settings, bindings and files of a Workers project.
 //!
 //! An app's image holds the manifest and the files beside its packed modules. They are part of the version, so a rollback
 //! restores them. This is a stored format: add fields with defaults, and never rename one.

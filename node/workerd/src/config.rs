@@ -177,7 +177,7 @@ impl<'a> Builder<'a> {
         format!("embed \"{}\"", embedded_file(self.config.files.len() - 1))
     }
 
-    /// Adds a service that leads to the supervisor. Returns its quoted name.
+    /// Adds a service that forwards to the supervisor. Returns its quoted name.
     fn route(&mut self, route: Route) -> String {
         let index = self.config.routes.len();
         self.config.routes.push(route);
@@ -188,7 +188,7 @@ impl<'a> Builder<'a> {
         format!("\"route-{index}\"")
     }
 
-    /// Adds a service that leads to another app. Returns its quoted name.
+    /// Adds a service that forwards to another app. Returns its quoted name.
     fn peer(&mut self, app: &str, target: Target) -> String {
         let index = self.config.peers.len();
         self.config.peers.push(Peer { app: app.to_owned(), target });

@@ -73,7 +73,7 @@ impl Error {
         Error::Storage(Box::new(error))
     }
 
-    /// What the user can do about the error.
+    /// Advice on how to fix the error.
     pub fn hint(&self) -> Option<&'static str> {
         match self {
             Error::Start(StartError::DateTooNew { .. }) => {

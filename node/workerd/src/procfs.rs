@@ -23,8 +23,8 @@ pub(crate) fn active_connections(ports: &[u16]) -> u32 {
     tables.iter().map(|table| count_active(table, ports)).sum()
 }
 
-/// A connection with unread data does not count, since its request has not started. Idle connections cannot be told
-/// from active ones, but a blocked process loses them to new requests.
+/// A connection with unread data does not count, since its request has not started. Idle connections look the same
+/// as active ones, but a blocked process loses them to new requests.
 fn count_active(table: &str, ports: &[u16]) -> u32 {
     let is_active = |line: &str| {
         let mut fields = line.split_whitespace();

@@ -17,6 +17,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use smartnode_bindings::Body;
 use smartnode_platform::limits::{CONNECTIONS_MAX, HEADER_TIMEOUT};
 use smartnode_platform::server::Listen;
+use smartnode_platform::server::escape::EscapedStream;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
@@ -117,7 +118,7 @@ pub(crate) async fn serve_http(stream: Stream, mut closing: Closing, handler: Ha
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
-    let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service).with_upgrades());
+    let mut connection = pin!(http.serve_connection(TokioIo::new(EscapedStream::new(stream)), service).with_upgrades());
     // Clients may disconnect at any time, so errors are ignored.
     tokio::select! {
         _ = connection.as_mut() => return,

@@ -89,7 +89,7 @@ fn encode(input: &[u8], offsets: &[usize]) -> Vec<u8> {
 }
 
 /// A client's connection, with encoded request targets.
-pub(super) struct EscapedStream<S> {
+pub struct EscapedStream<S> {
     stream: S,
     scanner: Scanner,
     /// Encoded input that has not been read yet.
@@ -97,7 +97,7 @@ pub(super) struct EscapedStream<S> {
 }
 
 impl<S> EscapedStream<S> {
-    pub(super) fn new(stream: S) -> Self {
+    pub fn new(stream: S) -> Self {
         EscapedStream { stream, scanner: Scanner::default(), pending: Vec::new() }
     }
 }

@@ -3,7 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "runs in the app's process, which is not simulated")]
 
 mod body;
-mod escape;
+pub mod escape;
 mod source_watcher;
 #[cfg(test)]
 mod tests;
