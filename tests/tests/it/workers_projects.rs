@@ -95,7 +95,7 @@ fn projects_of_each_shape_run_in_app_dev() {
     let folder = tempfile::tempdir().unwrap();
     let [service_worker, wasm, framework, site] =
         ["service-worker", "wasm", "framework", "static"].map(|name| copy_project(name, folder.path()));
-    DevServer::start(&service_worker).expect("/", 200, "Hello from a service worker");
+    DevServer::start(&service_worker).expect("/?a=\"b\"", 200, "Hello from a service worker");
 
     fs::write(wasm.join("add.wasm"), ADD_WASM).unwrap();
     DevServer::start(&wasm).expect("/", 200, "2 + 3 = 5");
@@ -176,6 +176,20 @@ impl Developer<'_> {
         self.wait_shop("/cron", "0 3 1 1 *");
     }
 
+    fn check_console_deployment(&self) {
+        let browser = self.cluster.open_console(0);
+        browser.navigate("apps/shop?tenant=acme");
+        browser.wait_text("STOCK");
+        browser.click("Deploy code");
+        browser.fill(
+            "Main module",
+            "export default { fetch: (_, env) => new Response(`${env.CURRENCY} on ${navigator.userAgent}`) };",
+        );
+        browser.wait_text("app-shop-");
+        browser.click("Deploy");
+        self.wait_shop("/", "EUR on Cloudflare-Workers");
+    }
+
     fn check_failed_deployments(&self, shop: &Path, running: &str) {
         let migration = shop.join("migrations/0002_broken.sql");
         fs::write(&migration, "DELETE FROM items;\nINSERT INTO missing VALUES (1);\n").unwrap();
@@ -216,6 +230,7 @@ fn tenant_deploys_updates_and_rolls_back_projects() {
     developer.check_failed_deployments(&shop, "second version sells tea");
     developer.tenant.cli("app rollback shop --to 1").ok();
     developer.wait_shop("/", "first version sells tea");
+    developer.check_console_deployment();
 }
 
 /// The response to one write of `tests/workers/counter`.
