@@ -26,8 +26,18 @@ const INTERVAL_DEFAULT_MS: u64 = 10_000;
 const INTERVAL_RANGE_MS: std::ops::RangeInclusive<u64> = 1_000..=86_400_000;
 /// How long a forced promotion waits for the other site, which is usually gone.
 const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a request waits for the volumes of a machine that has just started or moved.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Includes reading all volumes once, to verify them.
 const FORCED_START_TIMEOUT: Duration = Duration::from_secs(3_600);
+
+/// Whether a workload uses a volume that its node has not confirmed yet, which it does just after the machine's start.
+fn has_unsettled_volume(state: &State, tenant: &Name, workload: &Name) -> bool {
+    let mut unsettled =
+        state.volumes_of(tenant).filter(|volume| volume.primary.is_some_and(|it| !it.settled && !it.lost));
+    unsettled
+        .any(|volume| state.users_of(volume).iter().any(|user| state.workload_name(tenant, &user.name) == workload))
+}
 
 /// The work of an operation.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -222,6 +232,9 @@ impl Sites {
         let key = existing.as_ref().map_or(group_key(tenant, name), |group| group.key.clone());
         let interval_ms = interval_ms.or(existing.as_ref().map(|group| group.record.interval_ms)).unwrap_or(0);
         self.require_connected(site.as_str()).await?;
+        // The ledger rejects the group if this times out.
+        let is_ready = |state: &State| !has_unsettled_volume(state, tenant, name);
+        let _ = tokio::time::timeout(SETTLE_TIMEOUT, wait_for_topics(&self.cluster, &[Topic::Volumes], is_ready)).await;
         let id = MoveId(random_bytes(&*self.cluster.seams().entropy));
         let action = SiteAction::Begin { id, site, machine: name.clone(), interval_ms };
         self.write(&Write { idempotency: None, ..write.clone() }, &key, action).await?;
