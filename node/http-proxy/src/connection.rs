@@ -11,6 +11,7 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use smartnode_http_escape::EscapedStream;
 
 use crate::Duplex;
 use crate::backends::MeteredExecutor;
@@ -50,8 +51,8 @@ impl Connection {
             .header_read_timeout(HEAD_TIMEOUT)
             .max_header_size(HEAD_BYTES_MAX)
             .max_headers(HEADERS_MAX)
-            .preserve_header_case(true)
-            .serve_connection(TokioIo::new(stream), service)
+                        .preserve_header_case(true)
+            .serve_connection(TokioIo::new(EscapedStream::new(stream)), service)
             .with_upgrades();
         log_failure(served.await);
     }

@@ -49,6 +49,17 @@ async fn paths_share_one_connection_to_a_machine() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn unencoded_query_is_encoded_and_the_body_is_unchanged() {
+    for path in PATHS {
+        let mut ingress = Scripted::new();
+        let mut client = ingress.connect(path);
+        client.write_all(b"PUT /?a=\"b\" HTTP/1.1\r\nHost: a\r\nContent-Length: 6\r\n\r\n /?\"<>").await.unwrap();
+        let request = receive(&mut ingress.dialed.recv().await.unwrap()).await.bytes;
+        assert!(request.starts_with(b"PUT /?a=%22b%22 HTTP/1.1\r\n") && request.ends_with(b"\r\n\r\n /?\"<>"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn connection_with_an_unsent_upload_is_not_taken_from_hyper() {
     let mut ingress = Scripted::new();
     let [mut direct, mut uploader] = PATHS.map(|path| ingress.connect(path));

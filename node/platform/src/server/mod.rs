@@ -3,7 +3,6 @@
 #![expect(clippy::disallowed_methods, reason = "runs in the app's process, which is not simulated")]
 
 mod body;
-pub mod escape;
 mod source_watcher;
 #[cfg(test)]
 mod tests;
@@ -25,6 +24,7 @@ use hyper::{Method, Request, Response, upgrade};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
+use smartnode_http_escape::EscapedStream;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc, watch};
@@ -37,7 +37,6 @@ use crate::limits::{CONNECTIONS_MAX, HEADER_TIMEOUT};
 use crate::program::{Program, ProgramError};
 use crate::socket::accept_key;
 use body::Body;
-use escape::EscapedStream;
 
 pub use source_watcher::{SourceWatcher, fingerprint};
 
