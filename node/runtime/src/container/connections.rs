@@ -5,8 +5,8 @@
 #![expect(clippy::disallowed_methods, reason = "reads the kernel's list of sockets")]
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{self, BufRead, BufReader};
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, Read};
 
 /// Maximum sockets to examine. A machine with more counts as in use.
 const SOCKETS_MAX: usize = 4_096;
@@ -16,14 +16,33 @@ const LISTEN_STATE: &str = "0A";
 /// `CLOSE_WAIT` (the client may await a response).
 const OPEN_STATES: [&str; 4] = ["01", "03", "04", "08"];
 
+/// The kernel fills a page per read, so a shorter read than this has reached the end of a table.
+const SHORT_READ_BYTES: usize = 2_048;
+
+/// A socket table. Reading its end makes the kernel scan the connections of all namespaces, which takes several
+/// milliseconds, so the end is read only once.
+struct Table {
+    file: File,
+    is_complete: bool,
+}
+
+impl Read for Table {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = if self.is_complete { 0 } else { self.file.read(buffer)? };
+        self.is_complete = count < SHORT_READ_BYTES.min(buffer.len());
+        Ok(count)
+    }
+}
 /// Whether the machine with this pid has open client connections. Fails if the process has exited.
 pub(crate) fn has_open_clients(pid: u32) -> io::Result<bool> {
-    let list = |name: &str| File::open(format!("/proc/{pid}/net/{name}")).map(BufReader::new);
+    let path = |name: &str| format!("/proc/{pid}/net/{name}");
+    let list = |name: &str| File::open(path(name)).map(|file| BufReader::new(Table { file, is_complete: false }));
     if has_client(list("tcp")?)? {
         return Ok(true);
     }
-    match list("tcp6") {
-        Ok(sockets) => has_client(sockets),
+    match fs::read_to_string(path("sockstat6")) {
+        Ok(counts) if counts.lines().any(|line| line == "TCP6: inuse 0") => Ok(false),
+        Ok(_) => has_client(list("tcp6")?),
         // The kernel has no IPv6.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error),
@@ -71,6 +90,14 @@ mod tests {
         assert!(in_use(&[listening, "0100007F:0050 0100007F:9C41 08"]), "the client waits for its answer");
         assert!(!in_use(&[listening, "0100007F:0050 0100007F:9C41 06"]), "it is over");
         assert!(in_use(&[outbound; SOCKETS_MAX + 1]), "there are too many to look at");
+    }
+
+    #[test]
+    fn table_of_several_pages_is_read_completely() {
+        let listeners: Vec<_> = (0..100).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
+        let table = Table { file: File::open("/proc/self/net/tcp").unwrap(), is_complete: false };
+        // Other tests close sockets between two reads, which can make the kernel skip a few lines.
+        assert!(BufReader::new(table).lines().count() > listeners.len() / 2);
     }
 
     #[test]
