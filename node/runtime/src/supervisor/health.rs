@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::model::{Health, HealthCheck};
+use fabric::model::{Health, HealthCheck, Probe};
 
 use crate::limits::{HEALTH_START_GRACE, HEALTH_START_INTERVAL};
 
@@ -12,6 +12,8 @@ pub(crate) struct HealthTracker {
     pub health: Health,
     interval: Duration,
     start_period: Duration,
+    /// During the start, the delay between checks is at most the uptime divided by this.
+    start_divisor: u32,
     retries: u64,
     /// Number of consecutive failures that count towards `retries`. See [`HealthTracker::record`].
     failures: u64,
@@ -27,6 +29,8 @@ impl HealthTracker {
             health: Health::Starting,
             interval: Duration::from_millis(check.interval_ms),
             start_period: Duration::from_millis(check.start_period_ms),
+            // A TCP check costs the machine almost nothing.
+            start_divisor: if matches!(check.probe(), Ok(Some(Probe::Tcp(_)))) { 4 } else { 1 },
             retries: check.retries.max(1),
             failures: 0,
             has_passed: false,
@@ -52,7 +56,7 @@ impl HealthTracker {
             }
         }
         // The delay never exceeds the uptime, so readiness is detected within twice the startup time.
-        let start_delay = HEALTH_START_INTERVAL.min(now.saturating_sub(self.started_at));
+        let start_delay = HEALTH_START_INTERVAL.min(now.saturating_sub(self.started_at) / self.start_divisor);
         now + if self.health == Health::Starting { self.interval.min(start_delay) } else { self.interval }
     }
 
@@ -94,6 +98,14 @@ mod tests {
         let mut tracker = HealthTracker::new(&sample_check(), secs(10));
         let early = secs(10) + Duration::from_millis(200);
         assert_eq!(tracker.record(early, false), early + Duration::from_millis(200));
+    }
+
+    #[test]
+    fn tcp_check_is_repeated_sooner_during_the_start() {
+        let tcp = HealthCheck { test: vec!["TCP".to_owned(), "80".to_owned()], ..sample_check() };
+        let next = HealthTracker::new(&tcp, Duration::ZERO).record(Duration::from_millis(80), false);
+        assert_eq!(next, Duration::from_millis(100));
+        assert!((secs(90)..secs(93)).contains(&time_until(Health::Unhealthy, &tcp, |_| false)));
     }
 
     #[test]
