@@ -205,8 +205,7 @@ impl Deployer {
             outcome = self.execute_fenced(&run, &progress) => outcome,
         };
         if let Some(fence) = run.fence {
-            let is_resumable = |failure: &Failure| is_transient(failure) || failure.refusal.code == codes::ORDER_OVER;
-            if outcome.as_ref().is_err_and(is_resumable) {
+            if outcome.as_ref().is_err_and(is_transient) {
                 return;
             }
             let (mut notes, mut bytes) = (progress.view().notes, 0);
@@ -216,7 +215,12 @@ impl Deployer {
             });
             let result = DeploymentResult { notes, error: outcome.clone().err().map(|failure| *failure.refusal) };
             // If this write is lost, the supervisor reruns the deployment, which skips the completed steps.
-            let _ = self.write_as_system(deploy_command(&run.key, DeployAction::End { token: fence, result })).await;
+            let end = self.write_as_system(deploy_command(&run.key, DeployAction::End { token: fence, result })).await;
+            // After a takeover, the ledger refuses this write too, and the new executor reports the result. If it
+            // accepts the write, it refused the step itself, and would refuse it again in a rerun.
+            if end.is_err() && outcome.as_ref().is_err_and(|failure| failure.refusal.code == codes::ORDER_OVER) {
+                return;
+            }
         }
         progress.finish(outcome.map_err(|failure| *failure.refusal));
     }
