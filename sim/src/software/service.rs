@@ -139,6 +139,8 @@ fn initial_spec(image: Name) -> ServiceSpec {
 fn random_change(mut spec: ServiceSpec, rng: &mut StdRng) -> ServiceSpec {
     // The rollout must finish within the fault-free phase.
     spec.update.parallelism = rng.random_range(2..=REPLICAS_MAX);
+    // Apps update two machines at a time without a monitoring period, which the controller polls more often.
+    spec.update.monitor_ms = if spec.update.parallelism == 2 { 0 } else { 500 };
     if rng.random_bool(SCALE_CHANCE) {
         spec.replicas = rng.random_range(0..=REPLICAS_MAX);
     } else {
