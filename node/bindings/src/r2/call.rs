@@ -78,6 +78,14 @@ impl Call {
         if call.keys().len() > KEYS_MAX || !(1..=KEYS_MAX).contains(&call.limit()) {
             return Err(R2Error::KeyCount);
         }
+        // No object has the empty key, but apps that take keys from the URL's path request it for `/`.
+        match call.method {
+            Operation::Get | Operation::Head if call.key.is_empty() => return Err(R2Error::NoObject),
+            Operation::Delete => {
+                call.objects = Some(call.keys().iter().filter(|key| !key.is_empty()).cloned().collect())
+            }
+            _ => {}
+        }
         if call.method != Operation::List && call.keys().iter().any(|key| !(1..=KEY_BYTES_MAX).contains(&key.len())) {
             return Err(R2Error::KeyLength);
         }

@@ -97,6 +97,17 @@ async fn keys_are_text_and_buckets_are_separate() {
 }
 
 #[tokio::test]
+async fn empty_key_is_absent_and_cannot_be_stored() {
+    // On S3, the empty key would address the bucket itself.
+    for app in [App::new(), app_on_s3().await.0] {
+        for (method, expected) in [("get", Some(10007)), ("head", Some(10007)), ("delete", None), ("put", Some(10020))]
+        {
+            assert_eq!(app.call(json!({ "method": method, "object": "" }), b"").await.err(), expected, "{method}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn failed_put_keeps_the_old_object_and_leaves_no_file() {
     let (app, new) = (App::new(), vec![2; LARGE]);
     app.put("k", b"old").await;
@@ -211,6 +222,21 @@ async fn s3_get_escapes_the_key_and_is_retried() {
     assert!(head.starts_with("GET /bucket//a%20b%3F%252e%5C?X-Amz-"), "{head}");
     assert_eq!(app.get("../other/k").await, Err(10020));
     assert!(!app.directory.path().join("r2").exists());
+}
+
+#[tokio::test]
+async fn s3_upload_is_complete_only_if_the_server_confirms_it() {
+    let (app, listener) = app_on_s3().await;
+    let server = async {
+        respond(&listener, 200, "content-length: 2\r\n\r\n  ").await;
+        // The previous object, which must not be taken for the result.
+        respond(&listener, 200, "etag: \"old\"\r\ncontent-length: 2\r\n\r\n").await;
+        std::future::pending().await
+    };
+    let parts = json!([{ "part": 1, "etag": "e" }]);
+    let call = json!({ "method": "completeMultipartUpload", "object": "k", "uploadId": "u", "parts": parts });
+    let result = tokio::select! { result = app.call(call, b"") => result, never = server => never };
+    assert_eq!(result.err(), Some(10001));
 }
 
 #[tokio::test]

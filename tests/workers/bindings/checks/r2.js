@@ -204,7 +204,8 @@ export async function abortsMultipartUploads({ BUCKET }) {
 export async function refusesInputOverLimits({ BUCKET }) {
   // The error must arrive although the content is larger than a socket's buffer.
   await failsWith(BUCKET.put("k".repeat(1025), new Uint8Array(2 << 20)), 10020);
-  await failsWith(BUCKET.get(""), 10020);
+  await failsWith(BUCKET.put("", "x"), 10020);
+  assert.deepEqual([await BUCKET.get(""), await BUCKET.head("")], [null, null]);
   await failsWith(BUCKET.put(newKey(), "x", { customMetadata: { a: "x".repeat(8192) } }), 10012);
   await failsWith(BUCKET.list({ limit: 1001 }), 10022);
   await failsWith(BUCKET.delete(Array.from({ length: 1001 }, String)), 10022);

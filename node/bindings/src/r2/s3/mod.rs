@@ -232,6 +232,9 @@ impl S3Bucket {
         if element(&xml, "Code").is_some() {
             return Err(missing_bucket(status_error(500, &xml)));
         }
+        if !xml.contains("CompleteMultipartUploadResult") {
+            return Err(R2Error::S3Response("the completion of the upload was not confirmed"));
+        }
         self.find(&call.key).await?.ok_or(R2Error::S3Response("the completed object does not exist"))
     }
 

@@ -36,6 +36,8 @@ pub(super) struct Files {
     content: PathBuf,
     /// The versions that are being downloaded. Their files stay, even if the object is replaced or deleted.
     readers: Mutex<Vec<Weak<str>>>,
+    /// Held from the creation of a file until it is locked. Recovery would otherwise take it for an orphan.
+    creation: Mutex<()>,
 }
 
 /// A file that is not in the index yet. Dropping it deletes the file.
@@ -71,14 +73,17 @@ impl Drop for NewFile {
 
 impl Files {
     pub(super) fn new(directory: &Path) -> Self {
-        Files { incoming: directory.join("incoming"), content: directory.join("content"), readers: Mutex::default() }
+        let (incoming, content) = (directory.join("incoming"), directory.join("content"));
+        Files { incoming, content, readers: Mutex::default(), creation: Mutex::default() }
     }
 
-    fn create(self: Arc<Self>) -> Result<NewFile, DiskError> {
+    fn create(self: &Arc<Self>) -> Result<NewFile, DiskError> {
         create_directory(&self.incoming)?;
         create_directory(&self.content)?;
         let name = random_id()?;
-        let new = NewFile { file: File::create_new(self.incoming.join(&name))?, name, files: self, is_kept: false };
+        let _creation = self.creation.lock().unwrap_or_else(PoisonError::into_inner);
+        let file = File::create_new(self.incoming.join(&name))?;
+        let new = NewFile { file, name, files: self.clone(), is_kept: false };
         new.file.lock()?;
         Ok(new)
     }
@@ -109,6 +114,7 @@ impl Files {
         if !self.incoming.is_dir() {
             return Ok(());
         }
+        let _creation = self.creation.lock().unwrap_or_else(PoisonError::into_inner);
         for entry in fs::read_dir(&self.incoming)? {
             let (path, name) = entry.map(|entry| (entry.path(), entry.file_name()))?;
             if !File::open(&path).is_ok_and(|file| file.try_lock().is_ok()) {
@@ -198,5 +204,25 @@ impl Reading {
         self.range.offset += chunk.len() as u64;
         self.range.length -= chunk.len() as u64;
         Ok(chunk.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recovery_spares_a_file_that_is_being_created() {
+        let directory = tempfile::tempdir().unwrap();
+        let files = Arc::new(Files::new(directory.path()));
+        std::thread::scope(|scope| {
+            let is_intact = |_| files.incoming.join(&files.create().unwrap().name).exists();
+            let uploads = scope.spawn(move || (0..1000).all(is_intact));
+            while !uploads.is_finished() {
+                files.recover(|_| Ok(false)).unwrap();
+                std::thread::yield_now();
+            }
+            assert!(uploads.join().unwrap());
+        });
     }
 }
