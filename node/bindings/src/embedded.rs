@@ -39,6 +39,7 @@ pub async fn configure(
     if let Some(assets) = &manifest.assets {
         let files = Files::new(assets.clone(), blobs);
         let files = files.with_compatibility(&manifest.compatibility_date, &manifest.compatibility_flags);
+        files.warnings().iter().for_each(|warning| (settings.log)(true, &format!("warning: {warning}")));
         bindings.files = Some(static_files(Arc::new(files)));
     }
     settings.bindings = bindings;
