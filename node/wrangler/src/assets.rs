@@ -15,14 +15,19 @@ const FILE_BYTES_MAX: u64 = 25 << 20;
 const RULES_BYTES_MAX: u64 = 1 << 20;
 
 /// Secrets, local state and server code. A `!pattern` in `.assetsignore` cannot publish them.
-const PRIVATE: &str = ".dev.vars*\n.env*\n.npmrc\n.git\n.wrangler\n.smartnode\n/_worker.js\n/_routes.json\n\
-                       /.assetsignore\n/_headers\n/_redirects\nwrangler.toml\nwrangler.json\nwrangler.jsonc\n";
+const PRIVATE: &str = "*.dev.vars*\n.env*\n.npmrc\n.git\n.wrangler\n.smartnode\n/_worker.js\n/_routes.json\n\
+                       /.assetsignore\n/_headers\n/_redirects\nwrangler.toml\nwrangler.json\nwrangler.jsonc\n\
+                       wrangler.*.toml\nwrangler.*.json\nwrangler.*.jsonc\n";
 /// Ignored by default if the assets directory contains the project.
 const PROJECT_DEFAULTS: &str = "node_modules\n";
+/// Ignored by default in the output of a Pages project. `functions` is server code.
+const PAGES_DEFAULTS: &str = "node_modules\n/functions\n";
+const IGNORE_FILE: &str = ".assetsignore";
 
 struct Filter {
     root: PathBuf,
-    out_dir: PathBuf,
+    /// The output directory and the wrangler file, which can have any name.
+    private_paths: Vec<PathBuf>,
     private: IgnoreList,
     ignored: IgnoreList,
 }
@@ -30,7 +35,9 @@ struct Filter {
 impl Filter {
     fn excludes(&self, path: &Path) -> bool {
         let (name, is_directory) = (files::relative(&self.root, path), path.is_dir());
-        path == self.out_dir || self.private.ignores(&name, is_directory) || self.ignored.ignores(&name, is_directory)
+        self.private_paths.iter().any(|private| private == path)
+            || self.private.ignores(&name, is_directory)
+            || self.ignored.ignores(&name, is_directory)
     }
 
     /// The real path of an entry, or the reason why it is not published.
@@ -54,8 +61,8 @@ impl Filter {
     }
 }
 
-fn read_rules(path: &Path) -> Result<String> {
-    if path.is_file() { files::read_text(path, RULES_BYTES_MAX) } else { Ok(String::new()) }
+fn read_rules(directory: &Path, name: &str) -> Result<String> {
+    files::find(directory, name).map_or(Ok(String::new()), |path| files::read_lines(&path, RULES_BYTES_MAX))
 }
 
 /// Lists the files to publish. Checks the limits on count and size before any file is read.
@@ -95,33 +102,44 @@ fn list(filter: &Filter, notes: &mut Vec<String>) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// The directories that decide which assets are published.
-pub(crate) struct Directories<'a> {
+/// The paths that decide which assets are published.
+pub(crate) struct Layout<'a> {
     pub(crate) assets: &'a Path,
     pub(crate) project: &'a Path,
     pub(crate) out: &'a Path,
+    pub(crate) wrangler_file: &'a Path,
+    pub(crate) is_pages: bool,
 }
 
 /// Adds the files and rules of a directory to `assets`.
 pub(crate) fn collect(
-    directories: &Directories<'_>,
+    layout: &Layout<'_>,
     assets: &mut Assets,
     blobs: &mut BlobWriter,
     notes: &mut Vec<String>,
 ) -> Result<()> {
-    let root = directories.assets.canonicalize().map_err(read_error(directories.assets))?;
-    let defaults = if directories.project.starts_with(&root) { PROJECT_DEFAULTS } else { "" };
+    let root = layout.assets.canonicalize().map_err(read_error(layout.assets))?;
+    let defaults = match layout.is_pages {
+        true => PAGES_DEFAULTS,
+        false if layout.project.starts_with(&root) => PROJECT_DEFAULTS,
+        false => "",
+    };
+    if files::find(layout.project, IGNORE_FILE).is_some() && files::find(&root, IGNORE_FILE).is_none() {
+        let directory = files::relative(layout.project, &root);
+        notes.push(format!("{IGNORE_FILE} has no effect: it must be in the assets directory {directory}"));
+    }
+    let out = layout.out.canonicalize().map_err(read_error(layout.out))?;
     let filter = Filter {
-        out_dir: directories.out.canonicalize().map_err(read_error(directories.out))?,
+        private_paths: std::iter::once(out).chain(layout.wrangler_file.canonicalize()).collect(),
         private: IgnoreList::parse(PRIVATE),
-        ignored: IgnoreList::parse(&format!("{defaults}{}", read_rules(&root.join(".assetsignore"))?)),
+        ignored: IgnoreList::parse(&format!("{defaults}{}", read_rules(&root, IGNORE_FILE)?)),
         root,
     };
     for path in list(&filter, notes)? {
         let asset = blobs.add(&files::read(&path, FILE_BYTES_MAX)?)?;
         assets.files.insert(format!("/{}", files::relative(&filter.root, &path)), asset);
     }
-    assets.headers = read_rules(&filter.root.join("_headers"))?;
-    assets.redirects = read_rules(&filter.root.join("_redirects"))?;
+    assets.headers = read_rules(&filter.root, "_headers")?;
+    assets.redirects = read_rules(&filter.root, "_redirects")?;
     Ok(())
 }

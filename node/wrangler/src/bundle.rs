@@ -70,10 +70,17 @@ impl Bundler<'_> {
         if !self.main.is_file() {
             return Err(Error::Missing { what: "the main module", path: self.main.to_owned() });
         }
-        let sources = self.read_sources()?;
-        let is_required = requires_bundler(&sources, script);
+        let minifies = script.esbuild_flags.iter().any(|flag| flag == "--minify");
+        // The limits apply to the bundle, which is one script, and smaller if it is minified.
+        let (sources, is_over_limit) = match self.read_sources() {
+            Err(Error::TooMany { .. }) if !script.no_bundle => (Modules::default(), true),
+            Err(Error::ScriptsTooLarge) if !script.no_bundle && minifies => (Modules::default(), true),
+            sources => (sources?, false),
+        };
+        let is_required = is_over_limit || requires_bundler(&sources, script);
         let uses_node = sources.external.iter().any(|name| is_node_module(name));
-        let may_need_polyfills = uses_node || sources.has_unresolved_import || packages(&sources).next().is_some();
+        let may_need_polyfills =
+            is_over_limit || uses_node || sources.has_unresolved_import || packages(&sources).next().is_some();
         let needs_wrangler = prefers_wrangler && (may_need_polyfills || script.find_additional_modules);
         if let Some(modules) = self.try_wrangler(wrangler.take_if(|_| needs_wrangler), notes)? {
             return Ok(modules);

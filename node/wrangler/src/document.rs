@@ -25,7 +25,10 @@ fn from_toml(offset: usize, value: &DeValue<'_>) -> Node {
     let child = |value: &toml::Spanned<DeValue<'_>>| from_toml(value.span().start, value.get_ref());
     let content = match value {
         DeValue::String(text) => Content::Scalar(text.as_ref().into()),
-        DeValue::Integer(number) => Content::Scalar(i64::from_str_radix(number.as_str(), number.radix()).ok().into()),
+        DeValue::Integer(number) => Content::Scalar(match i64::from_str_radix(number.as_str(), number.radix()) {
+            Ok(integer) => integer.into(),
+            Err(_) => number.as_str().parse::<f64>().ok().filter(|_| number.radix() == 10).into(),
+        }),
         DeValue::Float(number) => Content::Scalar(number.as_str().parse::<f64>().ok().into()),
         DeValue::Boolean(flag) => Content::Scalar((*flag).into()),
         DeValue::Datetime(date) => Content::Scalar(date.to_string().into()),
@@ -40,7 +43,7 @@ fn from_toml(offset: usize, value: &DeValue<'_>) -> Node {
 impl Document {
     /// Parses TOML or JSON with comments, depending on the file's extension.
     pub(crate) fn parse(file: &str, text: String) -> Result<Self> {
-        let root = if file.ends_with(".toml") {
+        let root = if file.to_ascii_lowercase().ends_with(".toml") {
             let table = DeTable::parse(&text).map_err(|error| {
                 error_at(file, &text, error.span().map_or(0, |span| span.start), error.message().to_owned())
             })?;

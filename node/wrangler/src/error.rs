@@ -32,6 +32,8 @@ pub enum Error {
     NotText(PathBuf),
     #[error("{0} has no module type; add its extension to \"rules\" in the wrangler file")]
     NoModuleRule(String),
+    #[error("the build output is for environment {built:?}, not {selected:?}; build with CLOUDFLARE_ENV={selected}")]
+    OtherEnvironment { built: String, selected: String },
     #[error("the project's packages are not installed; run: npm install")]
     NotInstalled,
     #[error("esbuild or wrangler is required to bundle {0}; run: npm install --save-dev esbuild")]

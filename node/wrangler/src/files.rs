@@ -34,6 +34,19 @@ pub(crate) fn read_text(path: &Path, bytes_max: u64) -> Result<String> {
     text.ok_or_else(|| Error::NotText(path.to_owned()))
 }
 
+/// Reads a file with line comments. If its lines end with a carriage return alone, the first comment would hide the rest.
+pub(crate) fn read_lines(path: &Path, bytes_max: u64) -> Result<String> {
+    read_text(path, bytes_max).map(|text| if text.contains('\n') { text } else { text.replace('\r', "\n") })
+}
+
+/// Finds a file by name, ignoring case as macOS and Windows do. A broken link is found too, so that reading it fails.
+pub(crate) fn find(directory: &Path, name: &str) -> Option<PathBuf> {
+    let is_file = |path: &PathBuf| path.symlink_metadata().is_ok() && !path.is_dir();
+    let has_name = |path: &PathBuf| path.file_name().is_some_and(|found| found.eq_ignore_ascii_case(name));
+    let exact = Some(directory.join(name)).filter(is_file);
+    exact.or_else(|| entries(directory).ok()?.into_iter().filter(has_name).find(is_file))
+}
+
 /// The entries of a directory, sorted by name.
 pub(crate) fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut paths = Vec::new();

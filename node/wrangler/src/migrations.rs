@@ -15,6 +15,8 @@ const MIGRATION_BYTES_MAX: u64 = 16 << 20;
 #[derive(Debug, Clone)]
 pub(crate) struct Database {
     pub(crate) directory: PathBuf,
+    /// The wrangler file names the directory, so it is expected to exist.
+    pub(crate) is_directory_configured: bool,
     /// Selects the migrations by their path in the directory.
     pub(crate) pattern: String,
     pub(crate) table: String,
@@ -29,17 +31,36 @@ fn sort_key(name: &str) -> (u128, &str) {
 impl Database {
     /// A database with wrangler's default settings.
     pub(crate) fn new(folder: &Path) -> Self {
-        Database { directory: folder.join("migrations"), pattern: "*.sql".into(), table: "d1_migrations".into() }
+        Database {
+            directory: folder.join("migrations"),
+            is_directory_configured: false,
+            pattern: "*.sql".into(),
+            table: "d1_migrations".into(),
+        }
     }
 
     /// The names of the migrations, in the order in which they apply.
-    pub(crate) fn names(&self) -> Result<Vec<String>> {
+    pub(crate) fn names(&self, notes: &mut Vec<String>) -> Result<Vec<String>> {
         if !self.directory.is_dir() {
+            if self.is_directory_configured {
+                notes.push(format!("the migrations directory {} does not exist", self.directory.display()));
+            }
             return Ok(Vec::new());
         }
         let (paths, glob) = (files::list(&self.directory, &files::is_hidden)?, Glob::new(&self.pattern));
-        let mut names: Vec<String> = paths.iter().map(|path| files::relative(&self.directory, path)).collect();
-        names.retain(|name| glob.matches(name));
+        let names = paths.iter().map(|path| files::relative(&self.directory, path));
+        let (mut names, others): (Vec<_>, Vec<_>) = names.partition(|name| glob.matches(name));
+        // Beside matching files, others are usually left out on purpose, such as those in `down/`.
+        let looks_like_migration = |name: &&String| {
+            let name = name.to_ascii_lowercase();
+            glob.matches(&name) || (names.is_empty() && name.ends_with(".sql"))
+        };
+        if let Some(name) = others.iter().find(looks_like_migration) {
+            let pattern = &self.pattern;
+            notes.push(format!(
+                "skipped the migration {name}: it does not match {pattern}; rename it, or set migrations_pattern"
+            ));
+        }
         if names.len() > MIGRATIONS_MAX {
             return Err(Error::TooMany { what: "migrations", max: MIGRATIONS_MAX });
         }
@@ -47,10 +68,10 @@ impl Database {
         Ok(names)
     }
 
-    pub(crate) fn binding(&self, blobs: &mut BlobWriter) -> Result<Binding> {
+    pub(crate) fn binding(&self, blobs: &mut BlobWriter, notes: &mut Vec<String>) -> Result<Binding> {
         let mut migrations = Vec::new();
-        for name in self.names()? {
-            let sql = files::read_text(&self.directory.join(&name), MIGRATION_BYTES_MAX)?;
+        for name in self.names(notes)? {
+            let sql = files::read_lines(&self.directory.join(&name), MIGRATION_BYTES_MAX)?;
             migrations.push(Migration { name, sql: blobs.add(sql.as_bytes())?.content });
         }
         Ok(Binding::D1 { migrations, migrations_table: self.table.clone() })

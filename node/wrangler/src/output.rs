@@ -6,7 +6,7 @@ use std::path::Path;
 use smartnode_platform::program::Program;
 use smartnode_platform::worker::{Binding, MANIFEST_FILE, Manifest, Module};
 
-use crate::assets::{self, Directories};
+use crate::assets::{self, Layout};
 use crate::blobs::BlobWriter;
 use crate::config::{Config, DEFAULT_COMPATIBILITY_DATE, Unsupported};
 use crate::error::{Result, write_error};
@@ -39,7 +39,7 @@ fn app_folder(path: &Path) -> &Path {
 
 /// Whether an app without a wrangler file has `migrations/*.sql`.
 pub fn has_migrations(path: &Path) -> bool {
-    Database::new(app_folder(path)).names().is_ok_and(|names| !names.is_empty())
+    Database::new(app_folder(path)).names(&mut Vec::new()).is_ok_and(|names| !names.is_empty())
 }
 
 impl Build {
@@ -65,10 +65,12 @@ impl Build {
         let mut blobs = BlobWriter::create(out_dir)?;
         // Assets come first, so that a change to the code leaves the start of the file as it was uploaded.
         if let (Some(directory), Some(assets)) = (&config.assets_directory, &mut manifest.assets) {
-            assets::collect(&Directories { assets: directory, project, out: out_dir }, assets, &mut blobs, &mut notes)?;
+            let (wrangler_file, is_pages) = (&config.file, config.is_pages);
+            let layout = Layout { assets: directory, project, out: out_dir, wrangler_file, is_pages };
+            assets::collect(&layout, assets, &mut blobs, &mut notes)?;
         }
         for (name, database) in &config.databases {
-            manifest.bindings.insert(name.clone(), database.binding(&mut blobs)?);
+            manifest.bindings.insert(name.clone(), database.binding(&mut blobs, &mut notes)?);
         }
         manifest.is_service_worker = modules.is_service_worker();
         for module in modules.data.keys().filter(|_| manifest.is_service_worker) {

@@ -1,5 +1,7 @@
 //! Finds a project's wrangler file, and runs the steps of its build.
 
+use std::borrow::Cow;
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -30,7 +32,6 @@ const STATIC_MAIN: &str = "export default { fetch: () => new Response(null, { st
 #[derive(Debug, Clone)]
 pub struct Project {
     folder: PathBuf,
-    file: PathBuf,
     environment: Option<String>,
     config: Config,
     package: Package,
@@ -39,13 +40,27 @@ pub struct Project {
 
 /// A wrangler file that a framework generated.
 struct Generated {
-    file: PathBuf,
     config: Config,
     environment: Option<String>,
+    /// The wrangler file that the framework read.
+    source: Option<PathBuf>,
 }
 
 fn read_document(folder: &Path, path: &Path) -> Result<Document> {
-    Document::parse(&files::relative(folder, path), files::read_text(path, CONFIG_BYTES_MAX)?)
+    Document::parse(&files::relative(folder, path), files::read_lines(path, CONFIG_BYTES_MAX)?)
+}
+
+/// The wrangler file that `path` names, or those in that directory in order of precedence.
+fn config_files(path: &Path) -> Vec<PathBuf> {
+    let is_config = |end: &OsStr| ["toml", "json", "jsonc"].iter().any(|known| end.eq_ignore_ascii_case(known));
+    if path.extension().is_some_and(is_config) && path.is_file() {
+        return vec![path.to_owned()];
+    }
+    CONFIG_FILES.iter().filter_map(|name| files::find(path, name)).collect()
+}
+
+fn file_name(path: &Path) -> Cow<'_, str> {
+    path.file_name().unwrap_or_default().to_string_lossy()
 }
 
 fn modified(path: &Path) -> Option<SystemTime> {
@@ -55,19 +70,18 @@ fn modified(path: &Path) -> Option<SystemTime> {
 impl Project {
     /// Reads the wrangler file in a directory, or the one that `path` names. `None` if there is none.
     pub fn find(path: &Path, environment: Option<&str>) -> Result<Option<Project>> {
-        let is_config = path.extension().is_some_and(|end| end == "toml" || end == "json" || end == "jsonc");
-        let named = is_config.then(|| path.to_owned());
-        let Some(file) = named.into_iter().chain(CONFIG_FILES.map(|name| path.join(name))).find(|file| file.is_file())
-        else {
-            return Ok(None);
-        };
-        let file = std::path::absolute(&file).map_err(read_error(&file))?;
+        let found = config_files(path);
+        let Some((file, others)) = found.split_first() else { return Ok(None) };
+        let file = std::path::absolute(file).map_err(read_error(file))?;
         let folder = file.parent().unwrap_or(&file).canonicalize().map_err(read_error(&file))?;
         let file = folder.join(file.file_name().unwrap_or_default());
         let environment = environment.filter(|name| !name.is_empty());
-        let config = Config::read(&read_document(&folder, &file)?, &file, environment)?;
+        let mut config = Config::read(&read_document(&folder, &file)?, &file, environment)?;
+        for other in others {
+            config.notes.push(format!("{} is ignored: {} takes precedence", file_name(other), file_name(&file)));
+        }
         let (package, environment) = (Package::read(&folder), environment.map(str::to_owned));
-        Ok(Some(Project { folder, file, environment, config, package, has_default_database: false }))
+        Ok(Some(Project { folder, environment, config, package, has_default_database: false }))
     }
 
     pub fn folder(&self) -> &Path {
@@ -76,7 +90,7 @@ impl Project {
 
     /// The wrangler file.
     pub fn file(&self) -> &Path {
-        &self.file
+        &self.config.file
     }
 
     /// The same as [`Build::name`], without a build.
@@ -103,7 +117,7 @@ impl Project {
     /// would trigger the next.
     pub fn watched_paths(&self) -> Vec<PathBuf> {
         let mut paths = match &self.config.script.build {
-            Some(build) => [&build.watched[..], std::slice::from_ref(&self.file)].concat(),
+            Some(build) => [&build.watched[..], std::slice::from_ref(&self.config.file)].concat(),
             None if self.package.framework().is_some() => self.source_paths(),
             None => vec![self.folder.clone()],
         };
@@ -141,7 +155,30 @@ impl Project {
         for (name, database) in &mut config.databases {
             *database = self.config.databases.get(name).unwrap_or(database).clone();
         }
-        Ok(Some(Generated { file, config, environment: environment.map(str::to_owned) }))
+        let source = document.root().get("userConfigPath")?.text()?.map(|path| files::join(&self.folder, path));
+        Ok(Some(Generated { config, environment: environment.map(str::to_owned), source }))
+    }
+
+    /// Checks that a framework used the selected file and environment. Its build script may select others.
+    fn accept(&self, Generated { mut config, environment, source }: Generated) -> Result<Config> {
+        match (environment, self.environment.clone()) {
+            (Some(built), Some(selected)) if built != selected => {
+                return Err(Error::OtherEnvironment { built, selected });
+            }
+            (Some(built), None) => {
+                config.notes.push(format!("the build output has the settings of environment {built:?}"));
+            }
+            // Some frameworks do not record the environment, but it is part of the name.
+            (None, Some(selected)) if config.name != self.config.name => {
+                config.notes.push(format!("the build output lacks the settings of environment {selected:?}"));
+            }
+            _ => {}
+        }
+        let own = file_name(self.file());
+        if let Some(source) = source.as_deref().map(file_name).filter(|source| !source.eq_ignore_ascii_case(&own)) {
+            config.notes.push(format!("the build output has the settings of {source}, not those of {own}"));
+        }
+        Ok(config)
     }
 
     fn has_sources_newer_than(&self, time: SystemTime, outputs: &[&PathBuf]) -> Result<bool> {
@@ -161,7 +198,7 @@ impl Project {
     fn needs_build_script(&self, generated: Option<&Generated>) -> Result<bool> {
         let outputs: Vec<&PathBuf> = match generated {
             Some(generated) if generated.environment != self.environment => return Ok(true),
-            Some(generated) => vec![&generated.file],
+            Some(generated) => vec![&generated.config.file],
             None if self.package.generates_config() => return Ok(true),
             None if self.config.script.build.is_some() => return Ok(false),
             None => self.config.assets_directory.iter().chain(&self.config.script.main).collect(),
@@ -179,8 +216,8 @@ impl Project {
         }
     }
 
-    /// Runs the project's build script if necessary, and returns the configuration to deploy with its file.
-    fn prepare(&self) -> Result<(Config, PathBuf)> {
+    /// Runs the project's build script if necessary, and returns the configuration to deploy.
+    fn prepare(&self) -> Result<Config> {
         let mut generated = self.read_generated()?;
         if let Some(command) = self.package.build_command()
             && self.needs_build_script(generated.as_ref())?
@@ -191,7 +228,7 @@ impl Project {
             self.tools().run(command, &self.folder)?;
             generated = self.read_generated()?;
         }
-        Ok(generated.map_or_else(|| (self.config.clone(), self.file.clone()), |found| (found.config, found.file)))
+        generated.map_or_else(|| Ok(self.config.clone()), |generated| self.accept(generated))
     }
 
     fn assemble(&self, mut config: Config, modules: Modules, out_dir: &Path) -> Result<Build> {
@@ -204,14 +241,17 @@ impl Project {
     /// Builds the project for workerd, and writes its blobs to `out_dir`. Can run the project's tools, and blocks until
     /// they exit.
     pub fn build(&self, out_dir: &Path) -> Result<Build> {
-        let (mut config, file) = self.prepare()?;
+        let mut config = self.prepare()?;
+        if config.manifest.assets.is_some() && config.assets_directory.is_none() && !self.package.generates_config() {
+            config.notes.push("no static assets are published: assets.directory is not set".to_owned());
+        }
         if config.is_pages || config.script.main.is_none() {
             // The command's output decides whether there is a script.
             if let Some(build) = config.script.build.take() {
                 self.tools().run(&build.command, &build.directory)?;
             }
         }
-        let config_file = (config.script.main.is_some() && !config.is_pages).then_some(file.as_path());
+        let names_main = config.script.main.is_some() && !config.is_pages;
         match config.assets_directory.clone() {
             Some(output) if config.is_pages => pages::configure(&mut config, &output)?,
             // Projects from before wrangler 2 name their main module in package.json.
@@ -224,7 +264,7 @@ impl Project {
         if let Some(main) = &config.script.main {
             std::fs::create_dir_all(out_dir).map_err(write_error(out_dir))?;
             let scratch = &out_dir.canonicalize().map_err(write_error(out_dir))?.join(".bundle");
-            let (tools, package) = (self.tools(), &self.package);
+            let (tools, package, config_file) = (self.tools(), &self.package, names_main.then_some(&*config.file));
             modules = Bundler { tools, package, config: &config, config_file, main, scratch }.run(&mut notes)?;
         } else {
             config.manifest.is_static = true;

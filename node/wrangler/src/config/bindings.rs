@@ -30,7 +30,7 @@ fn resource_name(field: &Field<'_>) -> Result<Option<String>> {
 fn database(item: &Field<'_>, directory: &Path) -> Result<Database> {
     let mut database = Database::new(directory);
     if let Some(path) = item.get("migrations_dir")?.text()? {
-        database.directory = files::join(directory, path);
+        (database.directory, database.is_directory_configured) = (files::join(directory, path), true);
     }
     if let Some(table) = item.get("migrations_table")?.text()? {
         database.table = table.to_owned();

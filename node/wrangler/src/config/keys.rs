@@ -27,13 +27,33 @@ const UNSUPPORTED: &str = "access agent_memory ai ai_search ai_search_namespaces
     websearch worker_loaders workflows";
 /// The supported keys that an environment does not inherit.
 const NOT_INHERITED: &str = "vars define kv_namespaces d1_databases r2_buckets durable_objects queues services";
-/// The members of objects in which a misspelled key would silently change the app's behaviour.
-const MEMBERS: [(&str, &str); 4] = [
+/// The members of objects, and of the objects in lists, where a misspelled key would change the app's behaviour.
+const MEMBERS: [(&str, &str); 16] = [
     ("assets", "directory binding html_handling not_found_handling run_worker_first"),
-    ("triggers", "crons events"),
-    ("queues", "producers consumers"),
+    ("build", "command cwd watch_dir upload"),
+    (
+        "d1_databases",
+        "binding database_name database_id preview_database_id database_internal_env remote migrations_dir \
+         migrations_pattern migrations_table",
+    ),
     ("durable_objects", "bindings"),
+    ("durable_objects.bindings", "name class_name script_name"),
+    ("limits", "cpu_ms"),
+    ("migrations", "tag new_classes new_sqlite_classes renamed_classes deleted_classes transferred_classes"),
+    ("queues", "producers consumers"),
+    ("queues.consumers", "queue type max_batch_size max_batch_timeout max_retries retry_delay dead_letter_queue"),
+    ("queues.producers", "binding queue delivery_delay remote"),
+    ("r2_buckets", "binding bucket_name preview_bucket_name remote local_dev"),
+    ("rules", "type globs fallthrough"),
+    ("secrets", "required"),
+    ("services", "binding service entrypoint props remote"),
+    ("triggers", "crons events"),
+    ("unsafe", "bindings"),
 ];
+/// Members that Cloudflare applies and smartnode does not.
+const IGNORED_MEMBERS: &str = "durable_objects.bindings.environment limits.subrequests \
+    queues.consumers.max_concurrency queues.consumers.visibility_timeout_ms r2_buckets.jurisdiction \
+    services.environment unsafe.capnp unsafe.metadata";
 
 fn contains(list: &str, key: &str) -> bool {
     list.split(' ').any(|name| name == key)
@@ -71,6 +91,23 @@ pub(super) fn unsupported(scope: &Scope<'_>) -> Result<Vec<Unsupported>> {
     Ok(found)
 }
 
+/// Collects the unused members below `key`. Values of the wrong type are reported when they are read.
+fn check_members(key: &str, field: &Field<'_>, ignored: &mut BTreeSet<String>, unknown: &mut BTreeSet<String>) {
+    let Some((_, members)) = MEMBERS.iter().find(|(name, _)| *name == key) else { return };
+    for object in field.items().unwrap_or_else(|_| vec![field.clone()]) {
+        for (member, value) in object.entries().into_iter().flatten().filter(|(_, value)| !value.is_empty()) {
+            let key = format!("{key}.{member}");
+            if contains(members, member) {
+                check_members(&key, &value, ignored, unknown);
+            } else if contains(IGNORED_MEMBERS, &key) {
+                ignored.insert(key);
+            } else {
+                unknown.insert(value.path().to_owned());
+            }
+        }
+    }
+}
+
 pub(super) fn notes(scope: &Scope<'_>, file: &str) -> Result<Vec<String>> {
     let (mut ignored, mut unknown, mut not_inherited) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     for table in std::iter::once(&scope.top).chain(&scope.environment) {
@@ -82,10 +119,7 @@ pub(super) fn notes(scope: &Scope<'_>, file: &str) -> Result<Vec<String>> {
             } else if contains(NOT_INHERITED, key) && !scope.own(key)?.is_present() {
                 not_inherited.insert(key.to_owned());
             }
-            if let Some((_, members)) = MEMBERS.iter().find(|(name, _)| *name == key) {
-                let others = value.entries()?.into_iter().filter(|(member, _)| !contains(members, member));
-                unknown.extend(others.map(|(_, value)| value.path().to_owned()));
-            }
+            check_members(key, &value, &mut ignored, &mut unknown);
         }
     }
     let lists = [

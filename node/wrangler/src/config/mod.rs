@@ -54,6 +54,7 @@ pub(crate) struct ModuleFile {
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Config {
+    pub(crate) file: PathBuf,
     /// The directory of the wrangler file, against which its paths are resolved.
     pub(crate) directory: PathBuf,
     pub(crate) name: Option<String>,
@@ -110,6 +111,7 @@ impl Config {
             (name, _) => name.map(str::to_owned),
         };
         let mut config = Config {
+            file: path.to_owned(),
             directory: path.parent().unwrap_or(path).to_owned(),
             name: name.map(|name| app_name(&name)).filter(|name| !name.is_empty()),
             cpu_ms: scope.inherited("limits")?.get("cpu_ms")?.number(1, CPU_MS_MAX)?.map(|ms| ms as u64),
@@ -130,6 +132,9 @@ impl Config {
         config.script = Script::read(&scope, &config.directory, &config.manifest.compatibility_flags)?;
         config.read_bindings(&scope)?;
         config.read_assets(&scope)?;
+        if config.is_pages && environment.is_none() && !scope.top.get("env")?.get("production")?.is_empty() {
+            config.notes.push(format!("{file}: env.production is not used; to use it, pass --wrangler-env production"));
+        }
         Ok(config)
     }
 
@@ -147,19 +152,27 @@ impl Config {
         Ok(())
     }
 
+    /// An empty path is probably a template's unset variable, and would publish the whole project.
+    fn published_directory(&self, field: &Field<'_>) -> Result<Option<PathBuf>> {
+        match field.text()? {
+            Some("") => Err(field.error("is empty: expected the directory to publish, such as \"public\"")),
+            path => Ok(path.map(|path| files::join(&self.directory, path))),
+        }
+    }
+
     fn read_assets(&mut self, scope: &Scope<'_>) -> Result<()> {
         use HtmlHandling::{AutoTrailingSlash, DropTrailingSlash, ForceTrailingSlash};
         use NotFoundHandling::{NotFoundPage, SinglePageApplication};
 
-        if let Some(directory) = scope.top.get("pages_build_output_dir")?.text()? {
-            (self.assets_directory, self.is_pages) = (Some(files::join(&self.directory, directory)), true);
+        if let Some(directory) = self.published_directory(&scope.top.get("pages_build_output_dir")?)? {
+            (self.assets_directory, self.is_pages) = (Some(directory), true);
             return Ok(());
         }
         let assets = scope.inherited("assets")?;
         if !assets.is_present() {
             return Ok(());
         }
-        self.assets_directory = assets.get("directory")?.text()?.map(|path| files::join(&self.directory, path));
+        self.assets_directory = self.published_directory(&assets.get("directory")?)?;
         if assets.get("binding")?.is_present() {
             self.bind(&assets.get("binding")?, Binding::Assets)?;
         }

@@ -70,3 +70,42 @@ fn pages_output_becomes_a_worker_with_assets() {
     let patterns = WorkerFirst::Patterns(vec!["/*".into(), "!/img/*".into()]);
     assert_eq!(build.manifest.assets.unwrap().run_worker_first, patterns);
 }
+
+#[test]
+fn wrangler_files_of_any_name_are_not_published() {
+    let fixture = Fixture::new(&[("live.toml", "assets.directory = '.'"), ("index.html", "")]);
+    ["wrangler.staging.jsonc", "wrangler.test.toml", "live.dev.vars"].iter().for_each(|name| fixture.write(name, b""));
+    let build = Project::find(&fixture.path("live.toml"), None).unwrap().unwrap().build(&fixture.out()).unwrap();
+    assert_eq!(published(&build), ["/index.html"]);
+}
+
+#[test]
+fn empty_directory_setting_does_not_publish_the_project() {
+    for key in ["assets.directory", "pages_build_output_dir"] {
+        let error = Fixture::with_toml(&format!("{key} = ''"), &[]).error();
+        assert!(error.starts_with(&format!("wrangler.toml:4: {key} is empty")), "{error}");
+    }
+    let notes = Fixture::with_toml("assets.binding = 'ASSETS'", &[]).build().notes;
+    assert_eq!(notes, ["no static assets are published: assets.directory is not set"]);
+}
+
+#[test]
+fn ignore_file_is_applied_or_reported() {
+    let fixture = Fixture::with_toml("assets.directory = 'public'", &[("public/a", ""), (".assetsignore", "a")]);
+    assert_eq!(fixture.build().notes, [".assetsignore has no effect: it must be in the assets directory public"]);
+    fixture.write("public/.AssetsIgnore", b"a");
+    fixture.write("public/_HEADERS", b"# a\r/*\r  X: y");
+    let build = fixture.build();
+    assert!(published(&build).is_empty() && build.notes.is_empty());
+    assert_eq!(build.manifest.assets.unwrap().headers, "# a\n/*\n  X: y");
+    symlink("none", fixture.path("public/.assetsignore")).unwrap();
+    assert!(fixture.error().starts_with("failed to read "));
+}
+
+#[test]
+fn pages_functions_are_not_published_and_unused_settings_are_reported() {
+    let toml = "compatibility_date = '2025-06-01'\npages_build_output_dir = '.'\nenv.production.vars.A = 1";
+    let build = Fixture::new(&[("wrangler.toml", toml), ("index.html", ""), ("functions/api.js", "")]).build();
+    assert_eq!(published(&build), ["/index.html"]);
+    assert!(build.notes[0].ends_with("pass --wrangler-env production"));
+}

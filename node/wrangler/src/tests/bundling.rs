@@ -132,3 +132,30 @@ fn framework_is_built_when_its_output_is_missing_or_stale() {
     fixture.build_for(Some("live")).unwrap();
     assert_eq!(fixture.take_runs(), "npm");
 }
+
+#[test]
+fn limits_apply_to_the_bundle_and_not_to_its_sources() {
+    let fixture = with_tools("minify = true", &[]);
+    fixture.write_sparse("main.js", 9 << 20);
+    assert!(main_source(&fixture.build()).contains("--minify"));
+
+    let fixture = with_tools("", &[("main.js", "import './0.js';")]);
+    (0..1000).for_each(|at| fixture.write(&format!("{at}.js"), format!("import './{}.js';", at + 1).as_bytes()));
+    assert_eq!(fixture.build().program.modules.len(), 1);
+}
+
+#[test]
+fn output_for_other_settings_is_refused_or_reported() {
+    let redirect = (".wrangler/deploy/config.json", r#"{"configPath": "../../dist/wrangler.json"}"#);
+    let fixture = Fixture::with_toml("[env.live]\n[env.test]", &[redirect, ("dist/a.js", "export default {};")]);
+    let notes = |environment, rest: &str| {
+        fixture.write("dist/wrangler.json", format!(r#"{{"name": "shop", "main": "a.js", {rest}}}"#).as_bytes());
+        fixture.build_for(environment).map(|build| build.notes.concat()).map_err(|error| error.to_string())
+    };
+    let live = r#""targetEnvironment": "live""#;
+    assert_eq!(notes(Some("live"), live).unwrap(), "");
+    assert!(notes(Some("test"), live).unwrap_err().ends_with("build with CLOUDFLARE_ENV=test"));
+    assert!(notes(None, live).unwrap().ends_with(r#"has the settings of environment "live""#));
+    assert!(notes(Some("test"), "").unwrap().ends_with(r#"lacks the settings of environment "test""#));
+    assert!(notes(None, r#""userConfigPath": "/a/b.toml""#).unwrap().ends_with("b.toml, not those of wrangler.toml"));
+}

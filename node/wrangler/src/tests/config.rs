@@ -156,3 +156,38 @@ fn migrations_are_sorted_by_number() {
     assert_eq!(describe(&plain(true), "DB"), "d1_migrations 2_a.sql 10_b.sql");
     assert_eq!(bindings(&plain(false)), json!({ "KV": { "type": "kv" } }));
 }
+
+#[test]
+fn skipped_migrations_are_reported() {
+    let notes = |settings: &str, files: &[(&str, &str)]| {
+        Fixture::with_toml(&format!("[[d1_databases]]\nbinding = 'A'\n{settings}"), files).build().notes.concat()
+    };
+    assert_eq!(notes("", &[]), "");
+    assert_eq!(notes("", &[("migrations/1.sql", ""), ("migrations/down/1.sql", "")]), "");
+    assert!(notes("migrations_dir = 'none'", &[]).ends_with("none does not exist"));
+    assert!(
+        notes("", &[("migrations/1.sql", ""), ("migrations/2.SQL", "")]).starts_with("skipped the migration 2.SQL")
+    );
+    assert!(notes("", &[("migrations/1/up.sql", "")]).starts_with("skipped the migration 1/up.sql"));
+}
+
+#[test]
+fn unused_members_of_bindings_are_reported() {
+    let toml = "limits.subrequests = 3\nd1_databases = [{ binding = 'A', database_id = 'a', migration_dir = 'b' }]\n\
+                queues.consumers = [{ queue = 'a', max_concurrency = 2, dead_letter = 'b' }]";
+    let notes = [
+        "wrangler.toml: ignored Cloudflare settings: limits.subrequests, queues.consumers.max_concurrency",
+        "wrangler.toml: ignored unknown keys: d1_databases[0].migration_dir, queues.consumers[0].dead_letter",
+    ];
+    assert_eq!(Fixture::with_toml(toml, &[]).build().notes, notes);
+}
+
+#[test]
+fn no_wrangler_file_is_ignored_silently() {
+    let fixture = Fixture::new(&[MAIN, ("Wrangler.TOML", "main = 'main.js'\nvars.A = 100_000_000_000_000_000_000")]);
+    assert_eq!(fixture.build().manifest.vars["A"], 1e20);
+    fixture.write("wrangler.jsonc", br#"{"main": "main.js", "compatibility_date": "2025-06-01"}"#);
+    assert_eq!(fixture.build().notes, ["Wrangler.TOML is ignored: wrangler.jsonc takes precedence"]);
+    std::os::unix::fs::symlink("none", fixture.path("wrangler.json")).unwrap();
+    assert!(fixture.error().starts_with("failed to read "));
+}
