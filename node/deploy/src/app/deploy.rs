@@ -20,6 +20,7 @@ use super::rollout::{
     update_patch, wait_ready,
 };
 use super::service::{Service, find_app, image_name, require_app, versions};
+use super::uploaded::{self, EXTERNAL_ENGINE_BYTES, EXTERNAL_ENGINES};
 use super::worker::{QUICKJS, Target, Worker};
 use super::{database, links, previews, schedules, secrets, version};
 use crate::client::{DeployJob, to_json};
@@ -34,11 +35,6 @@ const NAME_BYTES_MAX: usize = 40;
 const RETAINED_VERSIONS: usize = 10;
 /// The engine's limit on the total size of all modules.
 const MODULES_BYTES_MAX: usize = 8 << 20;
-/// Additional memory for an external engine.
-const EXTERNAL_ENGINE_BYTES: u64 = 512 << 20;
-const EXTERNAL_ENGINES: [&str; 3] = ["workerd", "deno", "bun"];
-/// The directory of external engine binaries in an image.
-const ENGINE_DIR: &str = "/opt/engine";
 
 /// The deployment request for a new version.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -239,7 +235,7 @@ impl Deploy {
         }
         let mut files = vec![modules];
         if let Some(engine) = &self.settings.engine {
-            let path = format!("{ENGINE_DIR}/{}", engine.name);
+            let path = uploaded::binary_path(&engine.name);
             files.push(ImageFile { path, mode: 0o755, chunks: parse_chunks(&engine.chunks)? });
         }
         job.context.pack_image(image, &files, job.context.feature_level() < DEPLOY_LEVEL).await
@@ -254,11 +250,9 @@ impl Deploy {
              --run-time={run_ms}ms --body={body_bytes} --subrequests={subrequests}",
             secrets::MOUNT_DIR
         );
-        let engine =
-            self.settings.engine.iter().map(|it| format!(" --engine {0} --engine-program {ENGINE_DIR}/{0}", it.name));
-        let flags = flags + &engine.collect::<String>();
+        let engine = self.settings.engine.iter().flat_map(|engine| uploaded::flags(&engine.name));
         let first = binary.into_iter().chain(["app-server".to_owned(), "--packed".to_owned(), modules]);
-        first.chain(flags.split(' ').map(str::to_owned)).collect()
+        first.chain(flags.split(' ').map(str::to_owned)).chain(engine).collect()
     }
 
     /// The instance range, or `None` if it is unchanged.

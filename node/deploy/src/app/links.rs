@@ -17,6 +17,7 @@ use crate::client::DeployJob;
 pub(crate) struct Peer {
     name: String,
     bindings: Vec<AppBinding>,
+    dead_letter_queues: Vec<String>,
 }
 
 /// The tenant's other Workers projects that can have links.
@@ -30,7 +31,11 @@ pub(crate) async fn peers(job: &DeployJob<'_>, app: &str) -> Result<Vec<Peer>> {
             && can_link
             && let Some(info) = version::current(job, &service).await
         {
-            peers.push(Peer { name: service.name, bindings: info.bindings });
+            peers.push(Peer {
+                name: service.name,
+                bindings: info.bindings,
+                dead_letter_queues: info.dead_letter_queues,
+            });
         }
     }
     Ok(peers)
@@ -44,6 +49,21 @@ pub(crate) fn caller_of<'a>(peers: &'a [Peer], app: &str) -> Option<&'a str> {
 
 fn consumes(bindings: &[AppBinding], queue: &str) -> bool {
     bindings.iter().any(|binding| binding.kind == QUEUE_CONSUMER && binding.name == queue)
+}
+
+/// Describes each dead-letter queue of `source` that `consumer` waits for in vain.
+fn undelivered_dead_letters(source: &Peer, consumer: &Peer) -> Vec<String> {
+    let describe = |queue: &String| {
+        format!(
+            "app {} will not receive the failed messages of app {1}, because dead-letter queue {queue} stays on the \
+             volume of {1}; move the consumer of {queue} to {1}",
+            consumer.name, source.name
+        )
+    };
+    let mut notes: Vec<String> =
+        source.dead_letter_queues.iter().filter(|queue| consumes(&consumer.bindings, queue)).map(describe).collect();
+    notes.dedup();
+    notes
 }
 
 /// Points each queue binding at the queue's consumer. Returns notes for the user.
@@ -72,6 +92,11 @@ pub(crate) fn connect_queues(app: &str, manifest: &mut Manifest, peers: &[Peer])
         for Peer { name, .. } in peers.iter().filter(|peer| peer.bindings.iter().any(sends_elsewhere)) {
             notes.push(format!("app {name} does not send queue {queue} to {app} yet; deploy {name} again"));
         }
+    }
+    let own = Peer { name: app.to_owned(), bindings: own, dead_letter_queues: manifest.dead_letter_queues() };
+    for peer in peers {
+        notes.extend(undelivered_dead_letters(peer, &own));
+        notes.extend(undelivered_dead_letters(&own, peer));
     }
     Ok(notes)
 }
@@ -112,7 +137,11 @@ mod tests {
 
     /// Deploys `own` as the app `shop`, and returns the consumer of its first binding with the notes.
     fn connect(own: &Value, others: &[(&str, &Value)]) -> Result<(Option<String>, String)> {
-        let peer = |(name, it): &(&str, &Value)| Peer { name: (*name).to_owned(), bindings: manifest(it).bindings() };
+        let peer = |(name, it): &(&str, &Value)| Peer {
+            name: (*name).to_owned(),
+            bindings: manifest(it).bindings(),
+            dead_letter_queues: manifest(it).dead_letter_queues(),
+        };
         let mut own = manifest(own);
         let notes = connect_queues("shop", &mut own, &others.iter().map(peer).collect::<Vec<_>>())?;
         Ok((own.bindings().remove(0).app, notes.join("\n")))
@@ -129,5 +158,14 @@ mod tests {
         assert!(connect(&consumer, &[("web", &producer)]).unwrap().1.ends_with("deploy web again"));
         assert!(connect(&consumer, &[("mailer", &consumer)]).is_err());
         assert!(connect(&producer, &[("a", &consumer), ("b", &consumer)]).is_err());
+    }
+
+    #[test]
+    fn consumer_of_a_foreign_dead_letter_queue_is_reported_in_either_order() {
+        let source = json!({ "consumers": { "jobs": { "dead_letter_queue": "dead" } } });
+        let consumer = json!({ "consumers": { "dead": { "dead_letter_queue": null } } });
+        assert!(connect(&consumer, &[("mailer", &source)]).unwrap().1.ends_with("consumer of dead to mailer"));
+        assert!(connect(&source, &[("audit", &consumer)]).unwrap().1.ends_with("consumer of dead to shop"));
+        assert_eq!(connect(&source, &[]).unwrap().1, "");
     }
 }

@@ -77,6 +77,11 @@ impl Manifest {
         self.bindings.iter().map(binding).chain(self.consumers.keys().map(consumer)).collect()
     }
 
+    /// The queues that receive the failed messages of this app's consumers.
+    pub(crate) fn dead_letter_queues(&self) -> Vec<String> {
+        self.consumers.values().filter_map(|fields| Some(fields.get("dead_letter_queue")?.as_str()?.into())).collect()
+    }
+
     /// Follows `smartnode_platform::worker::Manifest::needs_volume`.
     pub(crate) fn needs_volume(&self) -> bool {
         let is_stored = |it: &AppBinding| match it.kind.as_str() {

@@ -15,6 +15,7 @@ mod rollout;
 mod schedules;
 mod secrets;
 mod service;
+mod uploaded;
 mod version;
 mod view;
 mod worker;

@@ -7,9 +7,9 @@ use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{AppBinding, AppLimits, MachineSpec};
 
-use super::database;
 use super::object_keys::ObjectKeys;
 use super::service::{Service, image_name};
+use super::{database, uploaded};
 use crate::client::DeployJob;
 
 const VARIABLE: &str = "SMARTNODE_WORKER";
@@ -34,6 +34,7 @@ pub(crate) struct WorkerInfo {
     /// Whether the project has cron triggers.
     pub has_crons: bool,
     pub bindings: Vec<AppBinding>,
+    pub dead_letter_queues: Vec<String>,
     /// The Durable Object classes whose storage key is not their name.
     pub renamed_classes: ObjectKeys,
 }
@@ -86,7 +87,15 @@ pub(crate) fn limits_of(command: &[String]) -> AppLimits {
 /// The app's machine spec for another version. Fails if the version would lack its volume.
 pub(crate) async fn machine_for(job: &DeployJob<'_>, app: &Service, number: u32) -> Result<MachineSpec> {
     let mut machine = app.with_version(number, job.context.feature_level());
-    let Some((_, info)) = read(job, &app.name, number).await? else { return Ok(machine) };
+    let Some((_, info)) = read(job, &app.name, number).await? else {
+        // An uploaded engine cannot serve `env.DB` or run schedules in the instance.
+        if !database::is_enabled(app) && number != app.version() {
+            let engine = uploaded::find(job, &machine.image).await?;
+            uploaded::select(&mut machine, engine);
+        }
+        return Ok(machine);
+    };
+    uploaded::select(&mut machine, None);
     if info.needs_volume && !database::is_enabled(app) {
         let message = format!("version {number} of app {} stores data on a volume, which the app lacks", app.name);
         return Err(Failure::new("conflict", message).hint("deploy that version's source again: smartnode app deploy"));

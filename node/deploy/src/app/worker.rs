@@ -183,7 +183,17 @@ impl Worker {
         let (is_static, needs_volume) = (manifest.is_static, manifest.needs_volume());
         let before = current.map(|(_, info)| info).unwrap_or_default();
         let (bindings, renamed_classes) = (manifest.bindings(), manifest.keep_object_keys(&before.renamed_classes));
-        let info = WorkerInfo { project, workerd, is_static, needs_volume, has_crons, bindings, renamed_classes };
+        let dead_letter_queues = manifest.dead_letter_queues();
+        let info = WorkerInfo {
+            project,
+            workerd,
+            is_static,
+            needs_volume,
+            has_crons,
+            bindings,
+            dead_letter_queues,
+            renamed_classes,
+        };
         info.to_variable()?;
         Ok(Worker {
             manifest: if target.dry_run { vec![] } else { job.context.store_chunks(manifest.into_bytes()).await? },

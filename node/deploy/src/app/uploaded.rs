@@ -1,0 +1,67 @@
+//! Engines that were uploaded with a version: Deno, Bun, and workerd as smartnode 0.4 deployed it.
+//!
+//! Such an engine is selected by the command line, so a switch between versions must change that too.
+
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::types::MachineSpec;
+
+use super::version::{limits_of, machine_memory};
+use crate::client::DeployJob;
+use crate::context::BorrowedFile;
+
+pub(crate) const EXTERNAL_ENGINES: [&str; 3] = ["workerd", "deno", "bun"];
+/// Additional memory for an external engine.
+pub(crate) const EXTERNAL_ENGINE_BYTES: u64 = 512 << 20;
+
+/// The path of an engine's binary in an image.
+pub(crate) fn binary_path(engine: &str) -> String {
+    format!("/opt/engine/{engine}")
+}
+
+/// The `app-server` flags that select an engine.
+pub(crate) fn flags(engine: &str) -> [String; 4] {
+    ["--engine".to_owned(), engine.to_owned(), "--engine-program".to_owned(), binary_path(engine)]
+}
+
+/// The engine in the image of a version that has no manifest.
+pub(crate) async fn find(job: &DeployJob<'_>, image: &str) -> Result<Option<&'static str>> {
+    let Some((image, _)) = job.context.image_variables(image).await? else { return Ok(None) };
+    for engine in EXTERNAL_ENGINES {
+        // A binary exceeds the size limit for reads, so this only looks it up.
+        match job.context.read_image_file(&BorrowedFile { image, path: binary_path(engine) }).await {
+            Err(failure) if failure.refusal.code != "too-large" => {}
+            _ => return Ok(Some(engine)),
+        }
+    }
+    Ok(None)
+}
+
+/// Makes a machine run an uploaded engine, or none.
+pub(crate) fn select(machine: &mut MachineSpec, engine: Option<&str>) {
+    let command = &mut machine.command;
+    if let Some(at) = command.iter().position(|word| word == "--engine") {
+        command.drain(at..command.len().min(at + flags("").len()));
+    }
+    if let Some(engine) = engine {
+        command.extend(flags(engine));
+        let needed = machine_memory(&limits_of(command), false).saturating_add(EXTERNAL_ENGINE_BYTES);
+        machine.burst_memory_bytes = machine.burst_memory_bytes.map(|bytes| bytes.max(needed));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn command_and_memory_follow_the_engine() {
+        let mut machine = MachineSpec::with_image("app-shop-1");
+        (machine.command, machine.burst_memory_bytes) = (vec!["app-server".to_owned()], Some(1));
+        select(&mut machine, Some("deno"));
+        select(&mut machine, Some("workerd"));
+        assert_eq!(machine.command.join(" "), "app-server --engine workerd --engine-program /opt/engine/workerd");
+        assert!(machine.burst_memory_bytes > Some(EXTERNAL_ENGINE_BYTES));
+        select(&mut machine, None);
+        assert_eq!(machine.command, ["app-server"]);
+    }
+}
