@@ -55,16 +55,15 @@ pub(crate) async fn ensure_volume(job: &DeployJob<'_>, app: &str, is_for_worker:
         return Ok(());
     }
     let copies = if job.context.node_count() > 1 { COPIES } else { 0 };
+    let default = CreateVolume::named(volume.clone());
+    job.create_volume(&CreateVolume { copies, every_ms: every_ms.unwrap_or(default.every_ms), ..default }).await?;
     if copies == 0 {
         job.note(format!(
             "the database is not replicated because the cluster has only one node; after adding a node, run \
              `smartnode volume copies {volume} {COPIES}`"
         ));
     }
-    let default = CreateVolume::named(volume);
-    job.create_volume(&CreateVolume { copies, every_ms: every_ms.unwrap_or(default.every_ms), ..default })
-        .await
-        .map(drop)
+    Ok(())
 }
 
 #[cfg(test)]
