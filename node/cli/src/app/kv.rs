@@ -1,5 +1,6 @@
 //! `app kv`: shows and changes the key-value stores of an app.
 
+mod namespaces;
 mod restore;
 
 use std::fmt;
@@ -19,6 +20,7 @@ use smartnode_kv::namespace::{DEFAULT_BINDING, store_name};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 
+pub(super) use self::namespaces::report_kept_stores;
 use super::view::get_app;
 use crate::backup::SourceArgs;
 use crate::flags::Output;
@@ -163,11 +165,13 @@ fn key_path(session: &Session, store: &str, key: &str) -> String {
 pub(crate) async fn run(session: &mut Session, command: KvCommand) -> Result<()> {
     match command {
         KvCommand::List { store, prefix } => {
+            namespaces::check(session, &store).await?;
             let query = format!("limit={LIST_MAX}&prefix={}", encode_segment(&prefix));
             let path = store_path(session, &store.name()?);
             output::print_list(session.global.output, &list_all::<StoredKey>(session, &path, &query).await?)
         }
         KvCommand::Get { store, key } => {
+            namespaces::check(session, &store).await?;
             let path = key_path(session, &store.name()?, &key);
             let value = session.client.get_bytes(&path).await?;
             print_value(session.global.output, &key, &value)
@@ -181,6 +185,7 @@ pub(crate) async fn run(session: &mut Session, command: KvCommand) -> Result<()>
 async fn put(session: &mut Session, args: PutArgs) -> Result<()> {
     // The app must exist: a value under a mistyped name would never be read.
     get_app(session, &args.store.app).await?;
+    namespaces::check(session, &args.store).await?;
     let value = match args.value {
         Some(value) => value.into_bytes(),
         None => {
@@ -201,6 +206,7 @@ async fn put(session: &mut Session, args: PutArgs) -> Result<()> {
 }
 
 async fn delete(session: &mut Session, store: &StoreArgs, mut keys: Vec<String>, prefix: Option<String>) -> Result<()> {
+    namespaces::check(session, store).await?;
     let name = store.name()?;
     if let Some(prefix) = prefix {
         let query = format!("limit={LIST_MAX}&prefix={}", encode_segment(&prefix));

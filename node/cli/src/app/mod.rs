@@ -123,10 +123,14 @@ async fn run_secrets(session: &mut Session, command: SecretsCommand) -> Result<(
 }
 
 async fn delete(session: &mut Session, name: &str) -> Result<()> {
-    view::get_app(session, name).await?;
+    let app = view::get_app(session, name).await?;
     session.confirm(&format!("Delete app {name} and all its versions from tenant {}", session.global.tenant()))?;
-    match submit_change(session, name, (Method::DELETE, ""), &json!({})).await? {
-        Some(_) => session.report_done(&format!("app {name} deleted")),
-        None => Ok(()),
+    if submit_change(session, name, (Method::DELETE, ""), &json!({})).await?.is_none() {
+        return Ok(());
     }
+    if let Some(volume) = &app.volume {
+        session.info(&format!("kept volume {volume}; to delete it, run `smartnode volume delete {volume}`"));
+    }
+    kv::report_kept_stores(session, &app).await;
+    session.report_done(&format!("app {name} deleted"))
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use fabric::human;
+use fabric::limits::NAME_BYTES_MAX;
 use futures_util::future::try_join_all;
 use serde_json::json;
 use smartnode_api_types::backend::Method;
@@ -14,7 +15,7 @@ use smartnode_kv::limits::{LIST_MAX, TTL_MIN};
 use smartnode_kv::{PushV1, parse_store_id};
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::{RestoreArgs, StoreArgs, key_path, store_path};
+use super::{RestoreArgs, StoreArgs, key_path, namespaces, store_path};
 use crate::app::view::get_app;
 use crate::lists::list_all;
 use crate::output;
@@ -47,24 +48,40 @@ fn key_writes(session: &Session, store: &str, part: PushV1, now_ms: u64, keys: &
     writes
 }
 
+/// Lists the flags that select the `stores` of a backup. The store name of a namespace is a hash, which only `bound`,
+/// the app's bindings with their stores, can translate.
+fn suggest_stores(stores: &[String], bound: &[(&str, String)]) -> String {
+    let to_flag = |store: &String| match bound.iter().find(|(_, name)| name == store) {
+        Some((namespace, _)) => Some(format!("--namespace {namespace}")),
+        None if store.rsplit('/').next()?.len() == NAME_BYTES_MAX => None,
+        None => Some(format!("--source-app {store}")),
+    };
+    let mut flags: Vec<String> = stores.iter().filter_map(to_flag).collect();
+    let others = stores.len() - flags.len();
+    flags.extend((others > 0).then(|| format!("{} that the app does not bind", human::count(others, "namespace"))));
+    match flags[..] {
+        [] => "use another backup; this one contains no key-value stores".to_owned(),
+        _ => format!("select one of the stores in the backup: {}", flags.join(", ")),
+    }
+}
+
 pub(crate) async fn run(session: &mut Session, args: RestoreArgs) -> Result<()> {
     let RestoreArgs { store, source, of, replace } = args;
-    get_app(session, &store.app).await?;
+    let target = get_app(session, &store.app).await?;
     let of = of.unwrap_or_else(|| store.app.clone());
     let (tenant, app) = of.split_once('/').unwrap_or((session.global.tenant(), &of));
     let original = StoreArgs { app: app.to_owned(), namespace: store.namespace.clone() };
     let (name, of) = (store.name()?, format!("{tenant}/{}", original.name()?));
     let missing = format!("the backup contains no key-value data for {original} in tenant {tenant}");
+    let in_backup = |namespace: &str| {
+        Some(format!("{tenant}/{}", StoreArgs { app: app.to_owned(), namespace: namespace.to_owned() }.name().ok()?))
+    };
+    let bound: Vec<_> = namespaces::bound(&target).into_iter().filter_map(|it| Some((it, in_backup(it)?))).collect();
     let source = source.open(session.global.quiet).await?;
     // The whole backup must be verified before any of it is used.
     let stores = backup::read(&mut *source.open_reader()?, |_| Ok::<_, CliError>(()))?.summary().stores;
     if !stores.contains(&of) {
-        let hint = if stores.is_empty() {
-            "use another backup; this one contains no key-value stores".to_owned()
-        } else {
-            format!("use --source-app or --namespace to select one of the stores in the backup: {}", stores.join(", "))
-        };
-        return Err(CliError::new(Exit::NotFound, missing).hint(hint));
+        return Err(CliError::new(Exit::NotFound, missing).hint(suggest_stores(&stores, &bound)));
     }
     let current =
         list_all::<StoredKey>(session, &store_path(session, &name), &format!("limit={LIST_MAX}")).await?.items;
@@ -113,4 +130,17 @@ async fn restore_keys(
     });
     try_join_all(lanes).await?;
     Ok(keys)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hint_names_namespaces_by_their_binding() {
+        let hashed = |letter: &str| format!("acme/{}", letter.repeat(NAME_BYTES_MAX));
+        let hint = suggest_stores(&[hashed("a"), hashed("b"), "acme/blog".to_owned()], &[("SESSIONS", hashed("a"))]);
+        let expected = "--namespace SESSIONS, --source-app acme/blog, 1 namespace that the app does not bind";
+        assert!(hint.ends_with(expected), "{hint}");
+    }
 }

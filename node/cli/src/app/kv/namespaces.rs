@@ -1,0 +1,72 @@
+//! Relates an app's key-value stores to its bindings. The node accepts any store name, and stores outlive their app.
+
+use smartnode_api_types::types::{App, List, StoredKey};
+use smartnode_kv::namespace::DEFAULT_BINDING;
+use smartnode_settings::error::{CliError, Exit, Result};
+
+use super::{StoreArgs, store_path};
+use crate::app::view::get_app;
+use crate::session::Session;
+
+/// The app's KV bindings, starting with the default one.
+pub(super) fn bound(app: &App) -> Vec<&str> {
+    let others = app.bindings.iter().filter(|binding| binding.kind == "kv" && binding.name != DEFAULT_BINDING);
+    std::iter::once(DEFAULT_BINDING).chain(others.map(|binding| binding.name.as_str())).collect()
+}
+
+async fn has_keys(session: &mut Session, store: &StoreArgs) -> Result<bool> {
+    let path = format!("{}?limit=1", store_path(session, &store.name()?));
+    let page: List<StoredKey> = session.client.get(&path).await?;
+    Ok(!page.items.is_empty() || page.next_cursor.is_some())
+}
+
+fn require_bound(app: &App, namespace: &str) -> Result<()> {
+    let names = bound(app);
+    if names.contains(&namespace) {
+        return Ok(());
+    }
+    let message = format!("app {} has no KV namespace {namespace:?} (available: {})", app.name, names.join(", "));
+    Err(CliError::new(Exit::NotFound, message).hint("to add one, list it under kv_namespaces and deploy the app"))
+}
+
+/// Refuses a namespace that the app does not bind, unless an earlier version has left keys in it.
+pub(super) async fn check(session: &mut Session, store: &StoreArgs) -> Result<()> {
+    if store.namespace == DEFAULT_BINDING {
+        return Ok(());
+    }
+    let checked = match get_app(session, &store.app).await {
+        Err(error) if error.exit == Exit::NotFound => return Ok(()),
+        app => require_bound(&app?, &store.namespace),
+    };
+    if checked.is_err() && has_keys(session, store).await? { Ok(()) } else { checked }
+}
+
+/// Names the stores of a deleted app that still have keys, since no command lists them afterwards.
+pub(in crate::app) async fn report_kept_stores(session: &mut Session, app: &App) {
+    for namespace in bound(app) {
+        let store = StoreArgs { app: app.name.clone(), namespace: namespace.to_owned() };
+        if has_keys(session, &store).await.unwrap_or(false) {
+            let flag = if namespace == DEFAULT_BINDING { String::new() } else { format!(" --namespace {namespace}") };
+            let command = format!("smartnode app kv delete {}{flag} --prefix ''", app.name);
+            session.info(&format!("kept the keys of env.{namespace}; to delete them, run `{command}`"));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use smartnode_api_types::types::AppBinding;
+
+    use super::*;
+
+    #[test]
+    fn only_kv_bindings_are_namespaces() {
+        let binding =
+            |(name, kind): (&str, &str)| AppBinding { name: name.into(), kind: kind.into(), ..AppBinding::default() };
+        let bindings = [("DB", "d1"), ("KV", "kv"), ("SESSIONS", "kv")].map(binding).into();
+        let app = App { name: "shop".to_owned(), bindings, ..App::default() };
+        assert!(require_bound(&app, "SESSIONS").is_ok() && require_bound(&app, "DB").is_err());
+        let expected = r#"app shop has no KV namespace "sessions" (available: KV, SESSIONS)"#;
+        assert_eq!(require_bound(&app, "sessions").unwrap_err().cause, expected);
+    }
+}
