@@ -134,15 +134,22 @@ fn version_from_output(output: &str) -> Option<String> {
     parse_version(&format!("1.{}.0", output.lines().next()?.strip_prefix("workerd ")?.replace('-', ""))).ok()
 }
 
-fn open_binary(path: &Path, args: &InstallArgs) -> Result<Package> {
-    let reported = || {
-        let output = std::process::Command::new(path.canonicalize().ok()?).arg("--version").output().ok()?;
-        version_from_output(&String::from_utf8_lossy(&output.stdout))
-    };
-    let version = args.version.clone().or_else(reported).ok_or_else(|| {
+/// Runs a binary to read its version. `None` if it is not workerd, or does not run on this host.
+fn reported_version(path: &Path) -> Option<String> {
+    let output = std::process::Command::new(path.canonicalize().ok()?).arg("--version").output().ok()?;
+    version_from_output(&String::from_utf8_lossy(&output.stdout))
+}
+
+fn open_binary(path: &Path, args: &InstallArgs, pinned: Release, dry_run: bool) -> Result<Package> {
+    let reported = reported_version(path);
+    let version = args.version.clone().or_else(|| reported.clone()).ok_or_else(|| {
         CliError::new(Exit::Usage, format!("{} did not report a workerd version", path.display()))
-            .hint("make the file executable, or pass --version VERSION")
+            .hint("if it is workerd, make the file executable or pass --version VERSION")
     })?;
+    if reported.is_some() && !dry_run {
+        // The copy is for test starts. Without it, a deployment skips them and says so.
+        let _ = pinned.of_binary(&version).store_binary(path);
+    }
     Ok(Package { binary: path.to_owned(), version, integrity: None })
 }
 
@@ -171,7 +178,7 @@ fn open_file(path: &Path, args: &InstallArgs, pinned: Release, dry_run: bool) ->
         workerd::verify(path, expected, &path.display().to_string())?;
     }
     match magic[..] {
-        [0x7f, b'E', b'L', b'F'] => open_binary(path, args),
+        [0x7f, b'E', b'L', b'F'] => open_binary(path, args, pinned, dry_run),
         [0x1f, 0x8b, ..] => open_tarball(path, args, pinned, dry_run),
         _ => Err(CliError::new(Exit::Failed, format!("{} is not an npm tarball or a Linux binary", path.display()))
             .hint(format!("npm pack {}@{}", pinned.package, pinned.version))),

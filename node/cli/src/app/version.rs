@@ -55,6 +55,12 @@ fn release_for(engines: &AppEngines, architecture: &str) -> Option<Release> {
     }
 }
 
+/// The cached copy of an engine that was installed from a binary on this host.
+fn cached_binary(engines: &AppEngines) -> Option<PathBuf> {
+    let active = engines.items.first().filter(|active| active.integrity.is_none())?;
+    Release::pinned(&engines.architecture).ok()?.of_binary(&active.version).cached()
+}
+
 impl Builder<'_> {
     pub(crate) async fn run(mut self) -> Result<Version> {
         let engine = choice::engine(self.args.engine, self.app, self.project.is_some());
@@ -257,7 +263,7 @@ impl Builder<'_> {
 
     /// This host's copy of the cluster's workerd. A dry run downloads nothing.
     async fn matching_binary(&self, engines: &AppEngines) -> Result<PathBuf> {
-        if let Some(path) = workerd::configured_binary()? {
+        if let Some(path) = workerd::configured_binary()?.or_else(|| cached_binary(engines)) {
             return Ok(path);
         }
         let missing = |reason: &str| CliError::new(Exit::NotFound, reason);

@@ -84,6 +84,11 @@ impl Release {
         Ok(Release { package, version: PINNED_VERSION.to_owned(), integrity: (*integrity).to_owned() })
     }
 
+    /// A version that was installed from a binary. It has no digest, so it can be cached but not downloaded.
+    pub(crate) fn of_binary(self, version: &str) -> Self {
+        Release { version: version.to_owned(), integrity: String::new(), ..self }
+    }
+
     fn spec(&self) -> String {
         format!("{}@{}", self.package, self.version)
     }
@@ -124,6 +129,18 @@ impl Release {
         copy_entry(tarball, "package/bin/workerd", &mut file)?;
         file.sync_all().and_then(|()| fs::rename(&temporary, &path)).map_err(failed("write", &path))?;
         Ok(path)
+    }
+
+    /// Copies a binary into the cache, unless it is there.
+    pub(crate) fn store_binary(&self, binary: &Path) -> Result<()> {
+        let size = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.len());
+        if self.cached().is_some_and(|cached| size(&cached) == size(binary)) {
+            return Ok(());
+        }
+        let (scratch, path) = (self.scratch()?, self.cache_path()?);
+        let temporary = scratch.0.join(BINARY_NAME);
+        let copied = fs::copy(binary, &temporary).and_then(|_| File::open(&temporary)?.sync_all());
+        copied.and_then(|()| fs::rename(&temporary, &path)).map_err(failed("write", &path))
     }
 
     /// Creates a directory beside the cached binaries, and removes those that interrupted downloads left.
@@ -278,6 +295,7 @@ mod tests {
         let pinned = Release::pinned("aarch64").unwrap();
         let other = Release { integrity: "sha512-other".to_owned(), ..pinned.clone() };
         assert_ne!(pinned.cache_path().unwrap(), other.cache_path().unwrap());
+        assert_ne!(pinned.cache_path().unwrap(), pinned.of_binary(PINNED_VERSION).cache_path().unwrap());
         assert!(Release::pinned("riscv64").is_err());
     }
 }
