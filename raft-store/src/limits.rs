@@ -55,6 +55,8 @@ pub const LEASE_WAIVER_LEVEL: u32 = 5;
 pub const JOB_STOP_LEVEL: u32 = 5;
 /// The feature level from which planned moves respect the disruption budgets of services.
 pub const EVICTION_LEVEL: u32 = 5;
+/// The feature level from which the ingress view marks the routes of apps.
+pub(crate) const APP_ROUTE_LEVEL: u32 = 5;
 
 /// Derives the feature level from a version's major and minor numbers; `None` if the version is invalid.
 pub fn feature_level_of(version: &str) -> Option<u32> {

@@ -40,6 +40,7 @@ mod tests {
                 rank: 0,
                 endpoint: port,
                 is_ready: *is_ready,
+                is_app: false,
                 share: [0, 100],
                 load: Arc::default(),
                 options: Arc::default(),

@@ -51,7 +51,7 @@ impl Connection {
             .header_read_timeout(HEAD_TIMEOUT)
             .max_header_size(HEAD_BYTES_MAX)
             .max_headers(HEADERS_MAX)
-                        .preserve_header_case(true)
+            .preserve_header_case(true)
             .serve_connection(TokioIo::new(EscapedStream::new(stream)), service)
             .with_upgrades();
         log_failure(served.await);

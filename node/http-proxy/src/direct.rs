@@ -178,10 +178,10 @@ impl Session<'_> {
             vhost.metrics.record(response.status().as_u16(), start.elapsed());
             Err(Exit::Handover(FirstRequest::Responded(Box::new(response))))
         };
-        let result = match self.exchange(request, endpoint, start).await {
+        let result = match self.exchange(request, target, start).await {
             Outcome::Unreachable => return retry(false),
-            Outcome::Lost if request.can_retry => return retry(true),
-            Outcome::Lost => respond(pages::error_page(StatusCode::BAD_GATEWAY)),
+            Outcome::Lost | Outcome::Closed if request.can_retry => return retry(true),
+            Outcome::Lost | Outcome::Closed => respond(pages::error_page(StatusCode::BAD_GATEWAY)),
             Outcome::Failed(status) => respond(pages::error_page(status)),
             Outcome::Disconnected => Err(Exit::Close),
             Outcome::Unusual(response) => {

@@ -62,6 +62,9 @@ pub const IDLE_PER_PORT_MAX: usize = 256;
 /// Maximum attempts for a request whose upstream connection keeps breaking, so that a request that crashes a machine
 /// cannot crash all of them.
 pub const FAILED_ATTEMPTS_MAX: usize = 2;
+/// If an app closes a connection without a response after this time, the request is not retried. An earlier close may
+/// be that of an idle connection.
+pub const APP_RETRY_WINDOW: Duration = Duration::from_millis(250);
 /// How long a machine is deprioritized after it did not accept a request.
 pub const FAILURE_PENALTY: Duration = Duration::from_secs(2);
 /// Maximum number of domains with their own metrics. Further domains share the label `other`.

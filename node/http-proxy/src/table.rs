@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::time::Duration;
 
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{RouteOptions, has_path_prefix, wildcard_of};
 use rustls::sign::CertifiedKey;
 
+use crate::limits::APP_RETRY_WINDOW;
 use crate::load::Load;
 use crate::metrics::DomainMetrics;
 
@@ -26,6 +28,7 @@ pub struct MachinePort {
 pub struct Target {
     pub endpoint: MachinePort,
     pub is_ready: bool,
+    pub is_app: bool,
     /// 0 for the preferred targets. Other sites have higher ranks, and get a request only if no lower rank can take it.
     pub rank: u8,
     /// The machine's share of requests, as a range in percent. An empty range gets none.
@@ -33,6 +36,16 @@ pub struct Target {
     pub load: Arc<Load>,
     /// The route's options in this machine's spec.
     pub options: Arc<RouteOptions>,
+}
+
+impl Target {
+    /// Whether a request may have crashed the machine, which closed the connection normally after `waited`.
+    ///
+    /// An app's process is killed when a request exceeds its limits, and a retry would kill the next instance too.
+    /// Requests that were only queued behind it are unread, so their connections are reset instead.
+    pub(crate) fn suspects_request(&self, waited: Duration) -> bool {
+        self.is_app && waited >= APP_RETRY_WINDOW
+    }
 }
 
 /// The routes and settings of one domain.
@@ -130,7 +143,15 @@ mod tests {
 
     fn target(machine: u8) -> Target {
         let endpoint = MachinePort { machine: MachineId([machine; 16]), node: NodeId::default(), port: None };
-        Target { endpoint, is_ready: true, rank: 0, share: [0, 100], load: Arc::default(), options: Arc::default() }
+        Target {
+            endpoint,
+            is_ready: true,
+            is_app: false,
+            rank: 0,
+            share: [0, 100],
+            load: Arc::default(),
+            options: Arc::default(),
+        }
     }
 
     #[test]

@@ -135,7 +135,15 @@ fn world_with_proxies(behaviors: &[Behavior], proxies: &[&str]) -> Fixture {
     let machines = Arc::new(FakeMachines { behaviors: shared, connections, woken, started });
     let target = |number: usize| {
         let endpoint = MachinePort { machine: MachineId([number as u8; 16]), node: NodeId::default(), port: None };
-        Target { endpoint, is_ready: true, rank: 0, share: [0, 100], load: Arc::default(), options: Arc::default() }
+        Target {
+            endpoint,
+            is_ready: true,
+            is_app: false,
+            rank: 0,
+            share: [0, 100],
+            load: Arc::default(),
+            options: Arc::default(),
+        }
     };
     let targets = (0..behaviors.len()).map(target).collect();
     let vhost = VirtualHost { name: HOST.into(), paths: [(String::new(), targets)].into(), ..VirtualHost::default() };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use fabric::human::with_causes;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Name, RouteOptions, wildcard_of};
-use raft_store::feed::{IngressRoute, IngressView, LoginV1};
+use raft_store::feed::{IngressRoute, IngressView, LoginV1, ROUTE_APP_PREFIX};
 use raft_store::state::CertificateRecord;
 use smartnode_http_proxy::certificates::Certificate;
 use smartnode_http_proxy::load::Load;
@@ -36,7 +36,9 @@ impl TableBuilder {
         self.read_certificates(&config.certificates);
         let mut hosts: BTreeMap<String, VirtualHost> = BTreeMap::new();
         let options = parse_options(config);
-        for (route, options) in config.routes.iter().zip(&options) {
+        let app_groups = config.options.iter().filter(|group| group.text.starts_with(ROUTE_APP_PREFIX));
+        let app_routes: BTreeSet<u32> = app_groups.flat_map(|group| group.routes.iter().copied()).collect();
+        for ((route, options), at) in config.routes.iter().zip(&options).zip(0..) {
             let vhost =
                 hosts.entry(route.host.clone()).or_insert_with(|| self.virtual_host(route, config, metrics, now_ms));
             let targets = vhost.paths.entry(route.path.clone()).or_default();
@@ -47,7 +49,8 @@ impl TableBuilder {
             let endpoint = MachinePort { machine: route.machine, node, port: route.port };
             let load = self.loads.entry(route.machine).or_default().clone();
             let is_ready = is_ready(node, route.machine);
-            targets.push(Target { endpoint, is_ready, rank: 0, share: route.share, load, options: options.clone() });
+            let (is_app, options) = (app_routes.contains(&at), options.clone());
+            targets.push(Target { endpoint, is_ready, is_app, rank: 0, share: route.share, load, options });
         }
         if !config.options.is_empty() {
             add_rules(&mut hosts, &config.routes, &options);
@@ -59,7 +62,7 @@ impl TableBuilder {
             if let Some(targets) = targets.filter(|_| routed.insert(endpoint.machine)) {
                 let (load, options) = (self.loads.entry(endpoint.machine).or_default().clone(), options[at].clone());
                 let is_ready = is_ready(REMOTE_NODE, endpoint.machine);
-                targets.push(Target { endpoint, is_ready, rank, share: [0, 100], load, options });
+                targets.push(Target { endpoint, is_ready, is_app: false, rank, share: [0, 100], load, options });
             }
         }
         self.loads.retain(|machine, _| routed.contains(machine));

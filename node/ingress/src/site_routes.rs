@@ -2,7 +2,7 @@
 
 use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::model::Name;
-use raft_store::feed::{IngressRoute, IngressView};
+use raft_store::feed::{IngressRoute, IngressView, ROUTE_APP_PREFIX};
 use raft_store::state::{ROUTE_SITE_ACTIVE, ROUTE_SITES_SEPARATOR};
 
 /// No key hashes to this id.
@@ -26,8 +26,9 @@ impl SiteRoute {
     }
 }
 
-/// The options of a route, without its sites.
+/// The options of a route, without its sites and [`ROUTE_APP_PREFIX`].
 pub(crate) fn options_text(text: &str) -> &str {
+    let text = text.strip_prefix(ROUTE_APP_PREFIX).unwrap_or(text);
     text.split_once(ROUTE_SITES_SEPARATOR).map_or(text, |(options, _)| options)
 }
 

@@ -45,6 +45,9 @@ const ROUTES_PER_FRAME: usize = 512;
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LoginV1(pub Name, pub String);
 
+/// Precedes the options of a route to an app's machine.
+pub const ROUTE_APP_PREFIX: char = '\u{1}';
+
 /// Route options, stored once for the routes that have them. Requires feature level 5.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct RouteOptionsV1 {
@@ -217,6 +220,18 @@ mod tests {
         assert!(!worker_view.has_same_records(&view) && worker_view.routes == view.routes);
         assert!(worker_view.certificates[0].certificate.as_ref().unwrap().key.is_none());
         assert!(worker_view.accounts[0].credentials.is_none());
+    }
+
+    #[test]
+    fn routes_of_apps_are_marked_once_all_nodes_know_options() {
+        let mut world = World::new();
+        world.ok(Command::SetFeatureLevel { level: 4 });
+        let options = MachineOptions { domains: vec!["a.example".into()], engine: true, ..MachineOptions::default() };
+        world.run(1, MachineSpec { options, ..spec(GIB) }, 2);
+        let options = |world: &World| IngressView::from_state(&world.state, (1, 9), CaKeys::Without).options;
+        assert_eq!(options(&world), []);
+        world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
+        assert_eq!(options(&world), [RouteOptionsV1 { text: ROUTE_APP_PREFIX.into(), routes: vec![0] }]);
     }
 
     #[test]

@@ -13,9 +13,12 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::Frames;
 use super::changes::{Changes, policies_differ};
 use super::delta::encode_delta;
-use super::ingress::{IngressRoute, IngressView, LoginV1, group_options, machine_routes, placeholder_routes};
+use super::ingress::{
+    IngressRoute, IngressView, LoginV1, ROUTE_APP_PREFIX, group_options, machine_routes, placeholder_routes,
+};
 use super::sorted::{patch, reduce};
 use crate::command::{AcmeAccount, PolicyKind};
+use crate::limits::APP_ROUTE_LEVEL;
 use crate::snapshot::CaKeys;
 use crate::state::{CertificateRecord, State, Topic, changed_records};
 
@@ -85,7 +88,11 @@ fn route_groups<'a>(
         let mut logins = Vec::new();
         for (route, options) in &mut routes {
             *options = allowed(&route.tenant, &route.host, std::mem::take(options));
-            state.add_route_sites(&route.tenant, &route.host, state.machines.get(&route.machine), options);
+            let machine = state.machines.get(&route.machine);
+            state.add_route_sites(&route.tenant, &route.host, machine, options);
+            if state.settings.feature_level >= APP_ROUTE_LEVEL && machine.is_some_and(|it| it.spec.options.engine) {
+                options.insert(0, ROUTE_APP_PREFIX);
+            }
             for login in by_host.get(route.host.as_str()).into_iter().flatten() {
                 if state.login_applies(login, &route.tenant) {
                     logins.push(LoginV1(route.tenant.clone(), login.key.name.clone()));

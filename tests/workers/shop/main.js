@@ -1,7 +1,10 @@
 const routes = {
   "/": async (env) => `first version sells ${await env.STOCK.prepare("SELECT name FROM items").first("name")}`,
   "/price": async (env) => `${await env.PRICES.price("tea")} ${env.CURRENCY}`,
-  "/secret": (env) => env.API_KEY ?? "unset",
+    "/loop": () => {
+    for (;;);
+  },
+"/secret": (env) => env.API_KEY ?? "unset",
   "/cron": async (env) => (await env.PRICES.lastRun()) ?? "never",
 };
 

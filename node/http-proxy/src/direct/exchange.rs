@@ -17,7 +17,7 @@ use super::replay::Replay;
 use crate::body::RequestBody;
 use crate::limits::{IDLE_MAX, IDLE_NO_RETRY_MAX, RESPONSE_TIMEOUT};
 use crate::sender::Sender;
-use crate::table::MachinePort;
+use crate::table::Target;
 use crate::{Duplex, headers};
 
 pub(super) enum Outcome {
@@ -29,6 +29,8 @@ pub(super) enum Outcome {
     Unreachable,
     /// The machine may have received the request, but sent no valid response.
     Lost,
+    /// Like `Lost`, but the machine closed the connection normally.
+    Closed,
     /// A failure that is never retried.
     Failed(StatusCode),
     /// The client closed its connection.
@@ -37,7 +39,8 @@ pub(super) enum Outcome {
 
 impl Session<'_> {
     /// Uses an idle connection to the machine, or a new one.
-    pub(super) async fn exchange(&mut self, request: &RequestHead, endpoint: MachinePort, mut now: Instant) -> Outcome {
+    pub(super) async fn exchange(&mut self, request: &RequestHead, target: &Target, mut now: Instant) -> Outcome {
+        let endpoint = target.endpoint;
         let max_idle = if request.can_retry { IDLE_MAX } else { IDLE_NO_RETRY_MAX };
         let mut idle = self.gateway.pool.take_stream(endpoint, max_idle, now);
         loop {
@@ -52,8 +55,11 @@ impl Session<'_> {
             };
             self.deadline.set(now + RESPONSE_TIMEOUT);
             match self.send(request, machine).await {
+                Ok(Outcome::Closed) if target.suspects_request(now.elapsed()) => {
+                    return Outcome::Failed(StatusCode::BAD_GATEWAY);
+                }
                 // The machine closed an idle connection just as it was reused, which is normal.
-                Ok(Outcome::Lost) if is_reused && request.can_retry => self.response.release(),
+                Ok(Outcome::Lost | Outcome::Closed) if is_reused && request.can_retry => self.response.release(),
                 Ok(outcome) | Err(outcome) => return outcome,
             }
         }
@@ -68,7 +74,7 @@ impl Session<'_> {
         loop {
             let read = wait(client, deadline, pin!(poll_fn(|cx| response.poll_fill(cx, &mut *machine)))).await?;
             if !matches!(read, Ok(1..)) {
-                return Ok(Outcome::Lost);
+                return Ok(if read.is_ok() { Outcome::Closed } else { Outcome::Lost });
             }
             match head::rewrite_response(&response.bytes, request.is_head, &mut client.output) {
                 Ok(head) => return Ok(Outcome::Plain(head, machine)),

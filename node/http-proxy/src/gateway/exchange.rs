@@ -11,7 +11,7 @@ use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
 use hyper::http::uri::{Authority, Scheme};
 use hyper::{Request, Response, Uri, Version, header};
-use tokio::time::{sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::Gateway;
 use crate::backends::Http2Connection;
@@ -67,8 +67,9 @@ impl RetryableRequest {
         &mut self,
         mut sending: Pin<&mut (dyn Future<Output = SendResult> + Send)>,
         progress: &UploadProgress,
-        timeout: Duration,
+        hop: Hop<'_>,
     ) -> Result<Response<Incoming>, ExchangeFailure> {
+        let (timeout, start) = (hop.timeout(), Instant::now());
         let result = loop {
             let deadline = progress.deadline(timeout);
             tokio::select! {
@@ -86,6 +87,7 @@ impl RetryableRequest {
         };
         result.map_err(|mut error| {
             self.body = error.take_message().map(Request::into_body);
+            self.can_retry &= !(error.error().is_incomplete_message() && hop.target.suspects_request(start.elapsed()));
             if self.body.is_some() { ExchangeFailure::Unsent } else { ExchangeFailure::ConnectionLost }
         })
     }
@@ -174,7 +176,7 @@ impl Gateway {
             let ((mut request, progress), mut sender) = (message.next_attempt(hop), connection.sender.clone());
             convert_to_http2(&mut request, hop.uses_tls());
             let sending = pin!(sender.try_send_request(request));
-            let failure = match message.await_response(sending, &progress, hop.timeout()).await {
+            let failure = match message.await_response(sending, &progress, hop).await {
                 Ok(response) => return Ok((response, Lease::Http2(connection))),
                 Err(failure) => failure,
             };
@@ -224,8 +226,7 @@ async fn send_http1(
         return Err(ExchangeFailure::Unsent);
     }
     let (request, progress) = message.next_attempt(hop);
-    let response =
-        message.await_response(pin!(sender.http.try_send_request(request)), &progress, hop.timeout()).await?;
+    let response = message.await_response(pin!(sender.http.try_send_request(request)), &progress, hop).await?;
     Ok((
         response,
         Lease::Http1(PooledConnection { pool: pool.clone(), endpoint: hop.target.endpoint, sender, progress }),

@@ -101,6 +101,33 @@ async fn lost_request_is_retried_once_and_counted_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn request_that_an_app_held_before_closing_is_not_retried() {
+    let (early, late) = (APP_RETRY_WINDOW / 2, APP_RETRY_WINDOW);
+    for (is_app, held, is_retried) in [(true, late, false), (true, early, true), (false, late, true)] {
+        for path in PATHS {
+            let mut ingress = Scripted::with_machine(is_app);
+            let mut client = ingress.connect(path);
+            client.write_all(GET).await.unwrap();
+            let mut machine = ingress.accept().await;
+            // The second request reuses the connection.
+            machine.write_all(OK).await.unwrap();
+            receive(&mut client).await;
+            client.write_all(GET).await.unwrap();
+            assert!(receive(&mut machine).await.bytes.starts_with(b"GET"));
+            advance(held).await;
+            drop(machine);
+            if is_retried {
+                ingress.accept().await.write_all(OK).await.unwrap();
+            }
+            let status = if is_retried { "http/1.1 200" } else { "http/1.1 502" };
+            assert!(receive(&mut client).await.text().starts_with(status), "{path:?} {is_app} {held:?}");
+            assert!(ingress.dialed.is_empty());
+            assert_counted(&ingress, 2);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn silent_machine_causes_a_gateway_timeout() {
     for path in PATHS {
         let (ingress, mut client, mut machine) = start(path, GET).await;

@@ -65,10 +65,15 @@ pub(super) struct Scripted {
 
 impl Scripted {
     pub(super) fn new() -> Self {
+        Scripted::with_machine(false)
+    }
+
+    pub(super) fn with_machine(is_app: bool) -> Self {
         let endpoint = MachinePort { machine: MachineId([0; 16]), node: NodeId::default(), port: None };
         let target = Target {
             endpoint,
             is_ready: true,
+            is_app,
             rank: 0,
             share: [0, 100],
             load: Arc::default(),

@@ -15,7 +15,7 @@ use fabric::model::PortKind;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::client::call;
 use super::entry::LastStatus;
@@ -70,7 +70,7 @@ impl Destination {
         let is_prepared = self.status.borrow().line.preserves_client_ip && !self.is_vm;
         let client = client.filter(|_| is_prepared).and_then(client_ip::routable);
         match kind {
-            PortKind::Tcp | PortKind::Proxy => self.connect_tcp(port, client).await,
+            PortKind::Tcp | PortKind::Proxy => self.connect_tcp(kind, port, client).await,
             PortKind::Udp => self.connect_udp(port, client).await,
         }
     }
@@ -84,8 +84,13 @@ impl Destination {
         })
     }
 
-    async fn connect_tcp(&self, port: u16, client: Option<SocketAddr>) -> Result<Box<dyn Duplex>, RuntimeError> {
-        let id = self.id;
+    async fn connect_tcp(
+        &self,
+        kind: PortKind,
+        port: u16,
+        client: Option<SocketAddr>,
+    ) -> Result<Box<dyn Duplex>, RuntimeError> {
+        let (id, is_published) = (self.id, kind == PortKind::Proxy || client.is_some());
         let client = client.filter(|_| !self.fallback_ports.contains(id, port));
         let mut first_error = None;
         let attempts = match self.is_vm {
@@ -94,7 +99,7 @@ impl Destination {
         };
         for (ip, client) in attempts {
             match self.dial(SocketAddr::new(ip, port), client).await? {
-                Ok(stream) => return Ok(Box::new(MachineStream::new(stream))),
+                Ok(stream) => return Ok(Box::new(MachineStream::new(stream, !is_published))),
                 Err(error) => first_error = first_error.or(Some(error)),
             }
         }
@@ -147,46 +152,68 @@ impl Destination {
     }
 }
 
+/// After this time without data, a machine's earlier data has been forwarded, and a reset cannot destroy it.
+const SILENCE_MIN: Duration = Duration::from_millis(200);
+
 /// A connection to a machine. If the machine closes it with unread data, the kernel resets it. Everything that the
 /// machine sent has arrived by then, so the reset is treated as end of stream.
-struct MachineStream(TcpStream);
+///
+/// The exception is a reset after a request that got no response. It tells the ingress that the request was not read.
+struct MachineStream {
+    socket: TcpStream,
+    /// False for a published port.
+    reports_resets: bool,
+    /// Data was written after the last read.
+    is_unanswered: bool,
+    silent_since: Option<Instant>,
+}
 
 impl MachineStream {
-    fn new(stream: TcpStream) -> Self {
+    fn new(stream: TcpStream, reports_resets: bool) -> Self {
         // Nagle's algorithm would delay a request body until the headers are acknowledged, which takes up to 40 ms.
         let _ = stream.set_nodelay(true);
-        MachineStream(stream)
+        MachineStream { socket: stream, reports_resets, is_unanswered: false, silent_since: None }
+    }
+
+    fn has_ignored_request(&self) -> bool {
+        self.reports_resets && self.is_unanswered && self.silent_since.is_some_and(|at| at.elapsed() >= SILENCE_MIN)
     }
 }
 
 impl AsyncRead for MachineStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        match Pin::new(&mut self.0).poll_read(cx, buffer) {
-            Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::ConnectionReset => Poll::Ready(Ok(())),
-            read => read,
-        }
+        let Poll::Ready(read) = Pin::new(&mut self.socket).poll_read(cx, buffer) else {
+            self.silent_since.get_or_insert_with(Instant::now);
+            return Poll::Pending;
+        };
+        let is_reset = read.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset);
+        let read = if is_reset && !self.has_ignored_request() { Ok(()) } else { read };
+        (self.is_unanswered, self.silent_since) = (false, None);
+        Poll::Ready(read)
     }
 }
 
 impl AsyncWrite for MachineStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, bytes)
+        self.is_unanswered = true;
+        Pin::new(&mut self.socket).poll_write(cx, bytes)
     }
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
+        Pin::new(&mut self.socket).poll_flush(cx)
     }
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
+        Pin::new(&mut self.socket).poll_shutdown(cx)
     }
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write_vectored(cx, parts)
+        self.is_unanswered = true;
+        Pin::new(&mut self.socket).poll_write_vectored(cx, parts)
     }
     fn is_write_vectored(&self) -> bool {
-        self.0.is_write_vectored()
+        self.socket.is_write_vectored()
     }
 }
 
@@ -214,7 +241,7 @@ mod tests {
     #[tokio::test]
     async fn reset_after_a_response_reads_as_end_of_stream() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        let mut stream = MachineStream(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
+        let mut stream = MachineStream::new(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap(), true);
         stream.write_all(&[7; 1_000]).await.unwrap();
         let (mut server, _) = listener.accept().await.unwrap();
         server.read_u8().await.unwrap();
@@ -226,9 +253,24 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn reset_after_an_unread_request_is_an_error_except_at_published_ports() {
+        for reports_resets in [true, false] {
+            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+            let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            let mut stream = MachineStream::new(socket, reports_resets);
+            stream.write_all(b"request").await.unwrap();
+            let (server, _) = listener.accept().await.unwrap();
+            server.readable().await.unwrap();
+            assert!(timeout(2 * SILENCE_MIN, stream.read_u8()).await.is_err());
+            drop(server);
+            assert_eq!(stream.read(&mut [0]).await.is_err(), reports_resets);
+        }
+    }
+
+    #[tokio::test]
     async fn connections_to_machines_set_tcp_nodelay() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        let stream = MachineStream::new(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
-        assert!(stream.0.nodelay().unwrap());
+        let stream = MachineStream::new(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap(), false);
+        assert!(stream.socket.nodelay().unwrap());
     }
 }
