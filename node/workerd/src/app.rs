@@ -69,7 +69,18 @@ impl Bundle {
     pub(crate) fn mentions(&self, text: &str) -> bool {
         self.program.modules.values().any(|source| source.contains(text))
     }
+
+    /// Whether clients can connect to workerd itself, which is faster than through [`crate::front::Front`].
+    pub(crate) fn is_served_directly(&self) -> bool {
+        let name = CLIENT_HEADER.as_bytes();
+        let reads_client =
+            |source: &String| source.as_bytes().windows(name.len()).any(|it| it.eq_ignore_ascii_case(name));
+        self.manifest.assets.is_none() && !self.manifest.is_static && !self.program.modules.values().any(reads_client)
+    }
 }
+
+/// Holds the client's address, as on Cloudflare.
+pub(crate) const CLIENT_HEADER: &str = "cf-connecting-ip";
 
 /// Adds `env.KV` and `env.DB`, which apps have on the embedded engine too, unless the names are taken.
 pub(crate) fn add_default_bindings(manifest: &mut Manifest, settings: &Settings) {

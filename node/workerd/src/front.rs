@@ -1,15 +1,16 @@
-//! Serves static assets, and forwards other requests to workerd. A deployed app without assets does not need it.
+//! Serves static assets, and forwards other requests to workerd. Most deployed apps without assets do not need it.
 
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use hyper::header::{HOST, HeaderValue};
+use hyper::header::{HOST, HeaderMap, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode, Version};
 use smartnode_bindings::{Body, text_response};
 use smartnode_platform::engine::Log;
 use smartnode_platform::server::ScheduledEvent;
 use tokio::time::Instant;
 
+use crate::app::CLIENT_HEADER;
 use crate::config::Route;
 use crate::error::Error;
 use crate::events::Events;
@@ -61,10 +62,20 @@ impl Front {
             return self.services.handle(&Route::Assets, Request::from_parts(head, body)).await;
         };
         head.version = Version::HTTP_11;
+        add_client_header(&mut head.headers, self.development.is_some());
         head.headers.entry(HOST).or_insert(HeaderValue::from_static("localhost"));
         upstream.forward(Request::from_parts(head, body)).await.unwrap_or_else(|_| {
             text_response(StatusCode::SERVICE_UNAVAILABLE, "the app failed to respond; see the app logs for details\n")
         })
+    }
+}
+
+/// Copies the client's address from the ingress's header. A proxy in front of the ingress may have set it already.
+fn add_client_header(headers: &mut HeaderMap, is_development: bool) {
+    let forwarded = headers.get("x-forwarded-for").and_then(|list| list.to_str().ok()?.split(',').next());
+    let client = forwarded.or(is_development.then_some("127.0.0.1"));
+    if let Some(client) = client.and_then(|client| HeaderValue::from_str(client.trim()).ok()) {
+        headers.entry(CLIENT_HEADER).or_insert(client);
     }
 }
 

@@ -66,7 +66,7 @@ pub async fn serve(
     let config = config::generate(&input)?;
     let _bindings = instance.install(&config)?;
     let address = match endpoint {
-        Endpoint::Address(Listen::Tcp(address)) if manifest.assets.is_none() && !manifest.is_static => Some(*address),
+        Endpoint::Address(Listen::Tcp(address)) if instance.bundle.is_served_directly() => Some(*address),
         _ => None,
     };
     let launch = Launch { bundle: &instance.bundle, settings, config: &config, run_dir: &instance.run_dir, address };

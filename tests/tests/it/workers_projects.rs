@@ -83,6 +83,7 @@ fn bindings_conform_and_an_endless_loop_is_ended() {
     }
     server.expect("/digits.txt", 200, "0123456789");
     let headers = http::request(&server.socket, "GET", "/headers", &["CF-Cache-Namespace: other"], "").body;
+    assert!(headers.contains("cf-connecting-ip"), "{headers}");
     assert!(headers.contains("host") && !headers.contains("cf-cache-namespace"), "a client chose a cache: {headers}");
 
     assert_eq!(server.get("/spin").status, 503);
@@ -176,6 +177,14 @@ impl Developer<'_> {
         self.wait_shop("/cron", "0 3 1 1 *");
     }
 
+    /// A retry of the request would kill workerd a second time.
+    fn check_endless_loop(&self) {
+        assert_eq!(self.get_shop("/loop").unwrap().0, 502);
+        self.wait_shop("/?a=\"b\"", "first version sells tea");
+        let count = || self.tenant.cli("app logs shop").ok().stdout.matches("exceeded its CPU limit").count();
+        assert_eq!(poll::until("the kill is logged", || Some(count()).filter(|count| *count > 0)).0, 1);
+    }
+
     fn check_console_deployment(&self) {
         let browser = self.cluster.open_console(0);
         browser.navigate("apps/shop?tenant=acme");
@@ -230,6 +239,7 @@ fn tenant_deploys_updates_and_rolls_back_projects() {
     developer.check_failed_deployments(&shop, "second version sells tea");
     developer.tenant.cli("app rollback shop --to 1").ok();
     developer.wait_shop("/", "first version sells tea");
+    developer.check_endless_loop();
     developer.check_console_deployment();
 }
 
