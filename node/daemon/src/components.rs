@@ -83,9 +83,8 @@ fn new_network(
 }
 
 impl Components {
-    pub(crate) fn new(cluster: &Cluster, host_services: HostServices) -> Self {
-        let HostServices { host, runtime, layers, volumes: store, ports, overlay, images, sink_transport } =
-            host_services;
+    pub(crate) fn new(cluster: &Cluster, services: HostServices) -> Self {
+        let HostServices { host, runtime, layers, volumes: store, ports, overlay, images, sink_transport } = services;
         let requests = Requests::new(cluster.clone());
         let scheduler = Scheduler::new(cluster.clone());
         let images = ImageService::new(requests.clone(), host.clone(), images(cluster.transport()));
@@ -124,6 +123,7 @@ impl Components {
                 tenancy: tenancy.clone(),
                 images: images.clone(),
                 ingress: ingress.clone(),
+                kv: kv.clone(),
                 migrator: migrator.clone(),
                 sink_transport,
             }),

@@ -1,5 +1,6 @@
 //! Connects the local replica to the cluster, and builds the ids of tenants' stores.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use fabric::ids::NodeId;
@@ -59,6 +60,17 @@ fn tenant_exists(state: &State, store: &str) -> bool {
     name.is_some_and(|(tenant, name)| store_id(state, &tenant, name.as_str()).as_deref() == Some(store))
 }
 
+/// Sums the sizes of stores by tenant, without the stores of deleted tenants.
+pub(crate) fn sum_by_tenant(state: &State, stores: &[(String, u64)]) -> BTreeMap<Name, u64> {
+    let mut sums = BTreeMap::new();
+    for (store, bytes) in stores.iter().filter(|(store, bytes)| *bytes > 0 && tenant_exists(state, store)) {
+        if let Some((tenant, _)) = parse_store_id(store) {
+            *sums.entry(tenant).or_default() += bytes;
+        }
+    }
+    sums
+}
+
 #[cfg(test)]
 mod tests {
     use fabric::model::{Quota, TenantRecord};
@@ -80,6 +92,8 @@ mod tests {
         assert!(store == "acme.5/shop" && tenant_exists(&state, &store));
         state.tenants.insert("acme".parse().unwrap(), tenant(6));
         assert!(!tenant_exists(&state, &store));
+        let stores = [(store, 1), ("acme.6/shop".to_owned(), 2), ("acme.6/blog".to_owned(), 4)];
+        assert_eq!(sum_by_tenant(&state, &stores), [("acme".parse().unwrap(), 6)].into());
         assert!(["", "acme", "acme/shop", "other.6/shop"].iter().all(|wrong| !tenant_exists(&state, wrong)));
     }
 }

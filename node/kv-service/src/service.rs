@@ -1,5 +1,6 @@
 //! Routes store requests to the local replica or to a voter.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -18,7 +19,7 @@ use smartnode_kv::request::{KvRequestV1, KvResponseV1};
 use smartnode_kv::{NOT_READY, Replica};
 use smartnode_runtime::Runtime;
 
-use crate::replica::{new_replica, store_id};
+use crate::replica::{new_replica, store_id, sum_by_tenant};
 
 /// Reads or writes a store on a voter.
 const STORE_REQUEST: Kind = 341;
@@ -70,6 +71,12 @@ impl KvService {
     /// Serves one message of another site's [`KvService::merge_with_site`].
     pub async fn serve_site(&self, tenant: &Name, name: &Name, kind: Kind, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         self.replica.serve_site(&self.store_of(tenant, name)?, kind, body).await
+    }
+
+    /// The size of each tenant's stores in this node's replica.
+    pub fn bytes_by_tenant(&self) -> Result<BTreeMap<Name, u64>, Refusal> {
+        let stores = self.replica.store_sizes()?;
+        Ok(self.cluster.ledger().read(|state| sum_by_tenant(state, &stores)))
     }
 
     pub fn replica(&self) -> &Replica {

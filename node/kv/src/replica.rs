@@ -143,6 +143,11 @@ impl Replica {
         lock(&self.shared.storage).is_some() || self.shared.disk.exists(DB_FILE).unwrap_or(false)
     }
 
+    /// Each store with the bytes that count towards its limit. Does not create the database.
+    pub fn store_sizes(&self) -> Result<Vec<(String, u64)>, Refusal> {
+        if self.is_created() { self.with_storage(Storage::store_sizes) } else { Ok(Vec::new()) }
+    }
+
     pub(crate) fn request_sync(&self) {
         self.shared.sync_signal.notify_one();
     }

@@ -420,6 +420,17 @@ impl Storage {
         Ok(sums)
     }
 
+    /// Each store with the bytes that count towards its limit.
+    pub(crate) fn store_sizes(&self) -> Result<Vec<(String, u64)>> {
+        let stores = self.database.begin_read()?.open_table(STORES)?;
+        let mut sizes = Vec::new();
+        for item in stores.iter()? {
+            let (store, totals) = item?;
+            sizes.push((store.value().to_owned(), totals.value().1));
+        }
+        Ok(sizes)
+    }
+
     /// Splits a store's keys into ranges, each with a checksum.
     pub(crate) fn range_checksums(&self, store: &str) -> Result<Vec<RangeV1>> {
         let totals = self.database.begin_read()?.open_table(STORES)?.get(store)?.map(|totals| totals.value());

@@ -8,6 +8,7 @@ use smartnode_api_types::backend::LocalApi;
 use smartnode_cluster::{Cluster, Host, Requests};
 use smartnode_images::ImageService;
 use smartnode_ingress::Ingress;
+use smartnode_kv_service::KvService;
 use smartnode_migration::Migrator;
 use smartnode_runtime::Runtime;
 use smartnode_tenancy::Tenancy;
@@ -34,6 +35,7 @@ pub struct TelemetryParts {
     pub tenancy: Arc<Tenancy>,
     pub images: Arc<ImageService>,
     pub ingress: Arc<Ingress>,
+    pub kv: Arc<KvService>,
     pub sink_transport: Arc<dyn SinkTransport>,
 }
 
@@ -49,6 +51,7 @@ pub struct Telemetry {
     pub(crate) tenancy: Arc<Tenancy>,
     pub(crate) images: Arc<ImageService>,
     pub(crate) ingress: Arc<Ingress>,
+    pub(crate) kv: Arc<KvService>,
     pub(crate) sink_transport: Arc<dyn SinkTransport>,
     pub(crate) api: OnceLock<Weak<dyn LocalApi>>,
     pub(crate) conditions: watch::Sender<NodeCondition>,

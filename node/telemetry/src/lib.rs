@@ -77,6 +77,7 @@ impl Telemetry {
             tenancy: parts.tenancy,
             images: parts.images,
             ingress: parts.ingress,
+            kv: parts.kv,
             sink_transport: parts.sink_transport,
             api: OnceLock::new(),
             conditions: watch::Sender::default(),

@@ -70,8 +70,15 @@ impl Telemetry {
     async fn sample_volumes(&self, meter: &mut VolumeMeter) -> Vec<Period> {
         let (cluster, ledger) = (&self.cluster, self.cluster.ledger());
         let is_leader = ledger.raft_role() == RaftRole::Leader && leaderless_for(cluster) <= LEADER_TIMEOUT;
-        let sample = meter.sample(cluster.merge_store(), ledger.read(VolumeMeter::input), is_leader, ledger.stamp_ms());
-        cluster.shutdown().run_until_cancelled(sample).await.unwrap_or_default()
+        let has_kv = self.kv.replica().is_created();
+        let state = ledger.read(|state| VolumeMeter::input(state, has_kv));
+        let sample = meter.sample(cluster.merge_store(), state, is_leader, ledger.stamp_ms());
+        let mut periods = cluster.shutdown().run_until_cancelled(sample).await.unwrap_or_default();
+        for period in &mut periods {
+            // The replica logs its own failures.
+            period.kv_bytes = self.kv.bytes_by_tenant().unwrap_or_default();
+        }
+        periods
     }
 
     /// Counts one sample. Returns whether records were closed.

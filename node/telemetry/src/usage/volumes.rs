@@ -1,12 +1,14 @@
 //! Meters volumes. The leader does this from the ledger, since a volume takes up space while its node is down too.
+//! It meters each tenant's key-value stores as one more volume.
 //!
 //! Before it bills a period, the leader changes a marker on a majority of voters. A leader that is cut off therefore
 //! bills nothing. Every replica measures the time since it saw the marker change, so the next leader can bill a period
 //! without a quorum, and needs no wall clock for that.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fabric::model::{Amounts, BilledKind, Meter, VolumeRecord};
+use fabric::model::{Amounts, BilledKind, Meter, Name, VolumeRecord};
 use raft_store::state::{STORE_LEVEL, State};
 use smartnode_cluster::{MergeStore, StoreEntry};
 use tokio::time::Instant;
@@ -15,6 +17,8 @@ use crate::state::usage::{Billable, mib_ms};
 
 /// Only its version matters.
 const MARKER: &str = "metering/volumes";
+/// The name of a tenant's key-value stores in reports. No volume can have it.
+const KV_NAME: &str = "(key-value)";
 /// Without the marker, a longer gap between samples is not billed, since another node may have been the leader.
 const SAMPLE_GAP_MAX: Duration = Duration::from_secs(15);
 
@@ -26,6 +30,7 @@ fn stored_volumes(state: &State) -> impl Iterator<Item = &VolumeRecord> {
 pub(super) struct Period {
     state: Box<State>,
     length: Duration,
+    pub(super) kv_bytes: BTreeMap<Name, u64>,
 }
 
 impl Period {
@@ -40,7 +45,14 @@ impl Period {
             amounts[Meter::Copies as usize] = per_copy.saturating_mul(volume.copies.len() as u64);
             (Billable { source, tenant, kind: BilledKind::Volume, name }, amounts)
         });
-        counted.collect()
+        let stores = self.kv_bytes.iter().map(|(tenant, bytes)| {
+            let source =
+                format!("{}-{node_tag}", &blake3::hash(format!("{tenant}/{KV_NAME}").as_bytes()).to_hex()[..32]);
+            let mut amounts = Amounts::default();
+            amounts[Meter::Disk as usize] = mib_ms(*bytes, self.length.as_millis() as u64);
+            (Billable { source, tenant: tenant.clone(), kind: BilledKind::Volume, name: KV_NAME.to_owned() }, amounts)
+        });
+        counted.chain(stores).collect()
     }
 }
 
@@ -53,9 +65,9 @@ pub(super) struct VolumeMeter {
 }
 
 impl VolumeMeter {
-    /// The input of [`VolumeMeter::sample`], if there are volumes to bill.
-    pub(super) fn input(state: &State) -> Option<Box<State>> {
-        stored_volumes(state).next().map(|_| Box::new(state.clone()))
+    /// The input of [`VolumeMeter::sample`], if there may be anything to bill.
+    pub(super) fn input(state: &State, has_kv: bool) -> Option<Box<State>> {
+        (has_kv || stored_volumes(state).next().is_some()).then(|| Box::new(state.clone()))
     }
 
     /// Returns the periods that this node must bill now. `stamp_ms` only makes the markers of two leaders differ.
@@ -71,7 +83,7 @@ impl VolumeMeter {
             self.unbilled = None;
             return Vec::new();
         };
-        let latest = Period { state, length };
+        let latest = Period { state, length, kv_bytes: BTreeMap::new() };
         if latest.state.settings.feature_level < STORE_LEVEL {
             return if is_leader && length < SAMPLE_GAP_MAX { vec![latest] } else { Vec::new() };
         }
@@ -121,6 +133,15 @@ mod tests {
             }
             self.started.elapsed().checked_sub(self.billed).expect("no time is billed twice").as_secs()
         }
+    }
+
+    #[test]
+    fn key_value_stores_are_billed_as_disk_space() {
+        let kv_bytes = [("acme".parse().unwrap(), 3 << 20)].into();
+        let usage = Period { state: Box::default(), length: Duration::from_secs(10), kv_bytes }.usage("n1");
+        let [(billable, amounts)] = &usage[..] else { panic!("expected one record") };
+        assert_eq!((billable.tenant.as_str(), billable.name.as_str()), ("acme", KV_NAME));
+        assert_eq!((amounts[Meter::Disk as usize], amounts.iter().sum()), (30_000, 30_000_u64));
     }
 
     #[tokio::test(start_paused = true)]
