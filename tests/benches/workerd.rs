@@ -100,7 +100,7 @@ pub(crate) fn bench(log: &ProgressLog) -> Result<Vec<Row>> {
     drop(peer);
     let title = "First-request latency of a workerd app scaled to zero, through the ingress";
     let mut cold = Row::new("app-workerd-cold", title, "ms", &[Goal::at_most(Statistic::Median, 150.0)]);
-    cold.add_note("The node has already unpacked the app's image, and the engine is in the page cache");
+    cold.add_note("The node has the app's image and network, and the engine is in the page cache");
     cold.ours = measure_cold_starts(&cluster, &project)?;
     log.info(&format!("cold: {:.0?} ms", cold.ours));
     rows.push(cold);
