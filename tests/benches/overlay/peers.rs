@@ -102,7 +102,7 @@ impl WireGuard {
             // directory.
             let interface = format!("wg{}{subnet}{n}", std::process::id() % 100_000);
             daemons.push(spawn_quiet(&mut command_on(host, &format!("{program} {interface}")))?);
-                        until(&format!("{program} is ready"), || smartnode_tests::vpn::is_listening(&interface).then_some(()));
+            until(&format!("{program} is ready"), || smartnode_tests::vpn::is_listening(&interface).then_some(()));
             let (peer, other) = (&keys[1 - n].1, addresses[1 - n]);
             let peer = format!("peer {peer} endpoint {other}:{port} allowed-ips 10.{subnet}.0.0/24");
             let set = format!("wg set {interface} private-key /dev/stdin listen-port {port} {peer}");
