@@ -36,7 +36,9 @@ pub const BACK_OFF_MAX: Duration = Duration::from_secs(3600);
 /// - 5: cluster time can be corrected; the volumes of a group are copied and snapshotted together; the ledger records
 ///   volume damage and origins; copies outlast restores and deletions; updates check that a replacement can be placed;
 ///   reasons are stored as codes
-pub const FEATURE_LEVEL: u32 = 5;
+/// - 6: failovers have a maximum loss; stores are handed over before a node leaves; resources from other sites record
+///   their origin
+pub const FEATURE_LEVEL: u32 = 6;
 /// The feature level from which a service's draining machines do not delay their replacements.
 pub const BACKGROUND_DRAIN_LEVEL: u32 = 4;
 /// The feature level from which service tokens have generations.
