@@ -19,6 +19,7 @@ use smartnode_tests::{Cluster, external_files, http, poll};
 const RELEASE_0_1: &str = "850829c";
 const RELEASE_0_3: &str = "f84ac8b";
 const RELEASE_0_4: &str = "0673b402";
+const RELEASE_0_5: &str = "987965bc";
 
 fn fixture_path(release: &str, name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("data").join(release).join(name)
@@ -185,11 +186,29 @@ fn data_of_release_0_4_opens_intact() {
     let cluster = start_from_fixture(RELEASE_0_4, "bronze");
     expect_responses(&cluster, RELEASE_0_4);
     expect_workloads(&cluster);
+    expect_app_and_member(&cluster, RELEASE_0_4);
+    wait_feature_level(&cluster, 0);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn data_of_release_0_5_opens_intact() {
+    let cluster = start_from_fixture(RELEASE_0_5, "iron");
+    expect_responses(&cluster, RELEASE_0_5);
+    expect_workloads(&cluster);
+    expect_app_and_member(&cluster, RELEASE_0_5);
+    let notes = std::fs::read_to_string(fixture_path(RELEASE_0_5, "notes.txt")).unwrap();
+    wait_eq(notes.trim(), || cluster.fetch_on(0, "http://127.0.0.1:8383/").trim().to_owned());
+    wait_feature_level(&cluster, 0);
+}
+
+/// Checks the app and the member's token that releases since 0.4 have stored.
+fn expect_app_and_member(cluster: &Cluster, release: &str) {
     poll::until("the app responds", || {
         (cluster.fetch_on(0, "http://127.0.0.1:8282/7").trim() == "kept 7 1.234,5").then_some(())
     });
 
-    let token = std::fs::read_to_string(fixture_path(RELEASE_0_4, "anna.token")).unwrap();
+    let token = std::fs::read_to_string(fixture_path(release, "anna.token")).unwrap();
     let header = format!("Authorization: Bearer {}", token.trim());
     let list_machines = |tenant: &str| {
         let path = format!("/v1/tenants/{tenant}/machines");
@@ -197,10 +216,9 @@ fn data_of_release_0_4_opens_intact() {
     };
     assert_eq!(list_machines("acme").json()["items"][0]["name"], "idle");
     assert!(matches!(list_machines("default").status, 403 | 404), "the token is limited to its tenant");
-    wait_feature_level(&cluster, 0);
 }
 
-/// Checks the disks, the key-value store and the compose project that releases 0.3 and 0.4 have stored.
+/// Checks the disks, the key-value store and the compose project that releases since 0.3 have stored.
 fn expect_workloads(cluster: &Cluster) {
     expect_written(cluster, "keeper", "/precious", "kept-for-ever");
     expect_written(cluster, "vault", "/data/precious", "kept-on-a-volume");
@@ -372,17 +390,26 @@ fn a_fabric_of_the_second_release_is_upgraded_node_by_node() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_cluster_of_release_0_4_is_upgraded_node_by_node() {
-    let mut cluster = released_cluster(RELEASE_0_4, "from4");
+    check_mixed_quorum_and_upgrade(released_cluster(RELEASE_0_4, "from4"), 4);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_cluster_of_release_0_5_is_upgraded_node_by_node() {
+    check_mixed_quorum_and_upgrade(released_cluster(RELEASE_0_5, "from5"), 5);
+}
+
+fn check_mixed_quorum_and_upgrade(mut cluster: Cluster, old_level: u64) {
     let (new_node, old_node) = (0, 1);
     let old = cluster.lab.host(old_node).binary.clone();
     restart_with(&mut cluster, new_node, &smartnode_tests::smartnode());
     expect_replication(&mut cluster, old_node, new_node);
     expect_replication(&mut cluster, new_node, old_node);
-    // Release 0.4 must be able to open the log that the new version wrote as the leader.
+    // The old release must be able to open the log that the new version wrote as the leader.
     restart_with(&mut cluster, new_node, &old);
     cluster.wait_members(3);
     cluster.wait_tolerance(0);
-    check_rolling_upgrade(cluster, 4, None);
+    check_rolling_upgrade(cluster, old_level, None);
 }
 
 /// Checks published ports, the ingress and the overlay in both directions between the first two nodes.
@@ -450,7 +477,17 @@ fn expect_failover(cluster: &mut Cluster, primary: usize, lines: &[&str]) -> usi
 #[test]
 #[ignore = "needs root and namespaces"]
 fn volume_copies_of_release_0_4_fail_over_during_and_after_an_upgrade() {
-    let (mut cluster, new) = (released_cluster(RELEASE_0_4, "copies4"), smartnode_tests::smartnode());
+    check_failovers_across_upgrade(released_cluster(RELEASE_0_4, "copies4"));
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn volume_copies_of_release_0_5_fail_over_during_and_after_an_upgrade() {
+    check_failovers_across_upgrade(released_cluster(RELEASE_0_5, "copies5"));
+}
+
+fn check_failovers_across_upgrade(mut cluster: Cluster) {
+    let new = smartnode_tests::smartnode();
     cluster.pack_image(0);
     for name in ["data", "wal"] {
         cluster.cli(0, &["volume", "create", name, "--size", "16MiB", "--copies", "1", "--every", "1s"]).ok();
