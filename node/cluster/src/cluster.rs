@@ -28,6 +28,7 @@ use super::address::AdvertisedAddress;
 use super::clone_detection::CloneDetector;
 use super::rpc;
 use crate::host::Host;
+use crate::last_copy::DataStores;
 use crate::merge_store::{MergeStore, NodeEnv};
 
 /// Time after startup during which nodes that have not been seen yet do not count as dead.
@@ -91,6 +92,7 @@ pub struct Cluster(Arc<Inner>);
 struct Inner {
     parts: ClusterParts,
     merge_store: MergeStore,
+    data_stores: DataStores,
     started: Instant,
     started_ms: u64,
     booting: watch::Sender<Option<BTreeSet<NodeId>>>,
@@ -144,6 +146,7 @@ impl Cluster {
             started: Instant::now(),
             started_ms: parts.seams.clock.wall().as_millis() as u64,
             booting: watch::Sender::default(),
+            data_stores: DataStores::default(),
             shutdown: CancellationToken::new(),
             parts,
         }))
@@ -155,6 +158,10 @@ impl Cluster {
 
     pub fn merge_store(&self) -> &MergeStore {
         &self.0.merge_store
+    }
+
+    pub fn data_stores(&self) -> &DataStores {
+        &self.0.data_stores
     }
 
     pub fn name(&self) -> &Name {

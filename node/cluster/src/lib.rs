@@ -18,6 +18,7 @@ mod disk_space;
 mod health;
 mod host;
 mod identity;
+mod last_copy;
 mod liveness;
 mod merge_store;
 mod nat_anchors;
@@ -59,6 +60,7 @@ pub use disk_space::{
 pub use health::Health;
 pub use host::{AddressCache, Host, RESERVE_FILE, ThisHost, Usage, offered_capacity};
 pub use identity::Identity;
+pub use last_copy::{DataStore, DataStores, Departure, Handover, LastCopy};
 pub use liveness::liveness;
 #[cfg(any(test, feature = "fixtures"))]
 pub use merge_store::{MemoryDisk, StoreNetwork};

@@ -1,0 +1,84 @@
+//! The interface that each store implements, and the registry of a node's stores.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use async_trait::async_trait;
+use fabric::ids::NodeId;
+use fabric::rpc::Refusal;
+
+/// Data that no remaining node has.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LastCopy {
+    /// Completes "the only copy of", such as `image shop/web`.
+    pub description: String,
+    /// False if the store cannot tell whether the data exists. It is then reported, but blocks no removal.
+    pub is_certain: bool,
+}
+
+impl LastCopy {
+    pub fn certain(description: impl Into<String>) -> Self {
+        LastCopy { description: description.into(), is_certain: true }
+    }
+
+    pub fn possible(description: impl Into<String>) -> Self {
+        LastCopy { description: description.into(), is_certain: false }
+    }
+}
+
+/// The reason for a handover.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Departure {
+    /// The node stays a member and keeps its data, but may be switched off.
+    Drain,
+    /// The node becomes a worker. It keeps its machines and volumes, and erases the data of a voter.
+    Demotion,
+    /// The node leaves or is removed.
+    Removal,
+}
+
+/// One pass of a handover.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Handover {
+    pub departure: Departure,
+    /// The live nodes with the voter role that stay, best first. Only copies on these nodes count. May be empty.
+    pub successors: Vec<NodeId>,
+    /// Whether this node is sealed, so that no later pass follows a successful one.
+    pub is_final: bool,
+}
+
+/// A store whose data must outlive any one node.
+#[async_trait]
+pub trait DataStore: Send + Sync {
+    /// The store's content for messages, such as `images`.
+    fn name(&self) -> &'static str;
+
+    /// Lists the data that would be lost without `nodes`, which may be dead and may include this node. Works without a
+    /// quorum, and changes nothing.
+    async fn last_copies(&self, nodes: &BTreeSet<NodeId>) -> Result<Vec<LastCopy>, Refusal>;
+
+    /// Runs on the departing node. Succeeds once all that it had at the call is durable on a successor. Deletes
+    /// nothing, and may be cancelled or repeated.
+    async fn hand_over(&self, handover: &Handover) -> Result<(), Refusal>;
+}
+
+/// The stores of this node.
+#[derive(Default)]
+pub struct DataStores {
+    stores: Mutex<Vec<Weak<dyn DataStore>>>,
+    /// Each departure in its last pass holds a clone.
+    seal: Arc<()>,
+}
+
+impl DataStores {
+    /// Adds a store. Stores hand over in this order, and the merge store follows, since others write to it.
+    pub fn register(&self, store: Weak<dyn DataStore>) {
+        self.stores.lock().unwrap_or_else(PoisonError::into_inner).push(store);
+    }
+
+    /// Whether this node is about to depart. A store checks this *after* it has persisted a write. If it is true, the
+    /// last pass may have missed the write, so the store acknowledges it only once another node has it.
+    pub fn is_sealed(&self) -> bool {
+        Arc::strong_count(&self.seal) > 1
+    }
+}
