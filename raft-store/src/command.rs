@@ -476,6 +476,11 @@ pub enum CommandV1 {
         /// The id of the waiver that the owner no longer uses. `None` requests a new one.
         returned: Option<u64>,
     },
+    /// The owner is about to run a machine whose placement it has not confirmed yet.
+    Starting {
+        machine: MachineId,
+        epoch: u64,
+    },
 }
 fabric::declare_send_sync!(CommandV1);
 pub type Command = CommandV1;
@@ -504,6 +509,7 @@ impl CommandV1 {
             RestartMachine { .. } => "restart-machine",
             Forget { .. } => "forget-machine",
             Place { .. } => "place",
+            Starting { .. } => "starting",
             Confirm { .. } => "confirm",
             Ended { .. } => "ended",
             Failed { .. } => "failed",
@@ -568,6 +574,7 @@ impl CommandV1 {
             | RestartMachine { machine, .. }
             | Forget { machine, .. }
             | Confirm { machine, .. }
+            | Starting { machine, .. }
             | Ended { machine, .. }
             | Failed { machine, .. }
             | Release { machine, .. }
@@ -631,6 +638,7 @@ impl CommandV1 {
             CommandV1::CreateMachine { spec, .. } if spec.env.len() > ENV_MAX_LEVEL_4 => 5,
             CommandV1::UpdateMachine { update, .. } if update.spec.env.len() > ENV_MAX_LEVEL_4 => 5,
             CommandV1::UseDisk { .. } | CommandV1::ForgetLost { .. } => 3,
+            CommandV1::Starting { .. } => crate::limits::STARTING_LEVEL,
             CommandV1::SetLeaseWaiver { .. } => crate::limits::LEASE_WAIVER_LEVEL,
             CommandV1::UpdateMachine { update, .. } => update.spec.options.needs_level().max(3),
             CommandV1::MoveMeasured { .. } | CommandV1::PutPulledImage { .. } => 3,

@@ -53,6 +53,8 @@ pub const NAME_REUSE_LEVEL: u32 = 5;
 pub const ALERT_NOTICE_LEVEL: u32 = 5;
 /// From this feature level on, an exclusive machine that cannot fail over needs no lease.
 pub const LEASE_WAIVER_LEVEL: u32 = 5;
+/// From this feature level on, an owner announces a machine's start, which rules out a return to older data.
+pub const STARTING_LEVEL: u32 = 6;
 /// The feature level from which a job's machine is stopped at its deadline instead of deleted.
 pub const JOB_STOP_LEVEL: u32 = 5;
 /// The feature level from which planned moves respect the disruption budgets of services.

@@ -201,6 +201,7 @@ impl State {
             | RestartMachine { machine, .. }
             | Forget { machine, .. }
             | Confirm { machine, .. }
+            | Starting { machine, .. }
             | Ended { machine, .. }
             | Failed { machine, .. }
             | Release { machine, .. }

@@ -55,6 +55,7 @@ impl State {
             | PlanAbsence { node: subject, .. }
             | EndAbsence { node: subject } => *subject == node,
             Confirm { machine, .. }
+            | Starting { machine, .. }
             | Ended { machine, .. }
             | Failed { machine, .. }
             | Release { machine, .. }

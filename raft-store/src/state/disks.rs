@@ -10,7 +10,7 @@ use fabric::rpc::Refusal;
 
 use super::State;
 use super::machines::check_deleted;
-use super::placement::{clear_failures, unsettled_move};
+use super::placement::{clear_failures, may_have_run, reversible_move, unsettled_move};
 use crate::command::{Command, Outcome};
 
 /// Error code: the takeover was rejected because the machine waits for its disk, which is on a dead node.
@@ -45,7 +45,7 @@ impl State {
     /// Whether the machine is already recorded as waiting for the disk on its dead owner, so that another takeover
     /// attempt would be a no-op.
     pub fn waits_for_disk(&self, machine: &MachineRecord) -> bool {
-        let settled = machine.placement.filter(|placement| unsettled_move(placement).is_none());
+        let settled = machine.placement.filter(|_| reversible_move(machine).is_none());
         let waits = settled.and_then(|placement| self.check_abandon_disk(machine, &placement).err());
         waits.is_some_and(|refusal| machine.wait_reason == Some(self.encode_reason(&refusal.reason())))
     }
@@ -62,6 +62,7 @@ impl State {
         let abandoned = self.abandoned_disk(placement);
         let used = placement.confirmed || unsettled_move(placement).is_some();
         self.change_machine(id, |machine| {
+            let used = used || may_have_run(machine);
             let options = &mut machine.spec.options;
             if (used || options.history.abandoned_disk_in(placement.epoch)) && options.root_disk().is_none() {
                 options.history.left_disk = Some(abandoned);
@@ -69,13 +70,18 @@ impl State {
         });
     }
 
-    /// Audit details for a takeover that abandoned a disk, phrased to follow the machine's name.
+    /// Audit details for a takeover that abandoned a disk or rolled back a move, phrased to follow the machine's name.
     pub(super) fn takeover_details(&self, command: &Command) -> Option<String> {
         if let Command::ForgetLost { machine, .. } = command {
             return self.machines.contains_key(machine).then(|| self.reason_text(reason!(AwaitsStop)));
         }
-        let Command::Takeover { machine, epoch, .. } = command else { return None };
+        let Command::Takeover { machine, epoch, from, .. } = command else { return None };
         let record = self.machines.get(machine)?;
+        if let Some((owner, _)) = reversible_move(record).filter(|(_, previous)| previous == from)
+            && self.settings.feature_level >= crate::limits::STARTING_LEVEL
+        {
+            return Some(self.reason_text(reason!(MoveRolledBack, self.name_of(owner), self.name_of(*from))));
+        }
         let abandoned = record.spec.options.history.left_disk.as_ref().filter(|abandoned| abandoned.epoch == *epoch)?;
         let owner = record.placement.filter(|placement| placement.epoch > *epoch)?.node;
         Some(self.reason_text(reason!(StartedWithoutDisk, self.name_of(owner), abandoned.node)))

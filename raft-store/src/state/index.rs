@@ -345,6 +345,7 @@ impl State {
 
     /// Removes a machine from the records, the index and its service.
     pub(super) fn delete_machine(&mut self, id: MachineId) {
+        self.settle_started(id);
         self.record_volume_peers(id);
         if let Some(machine) = self.unlink_machine(id) {
             self.bump_placement_revisions(machine.placement, None);

@@ -59,6 +59,9 @@ impl State {
         if disk_reset.is_some_and(|placement| placement.active_move.is_some() || unsettled_move(&placement).is_some()) {
             return Err(unsettled_move_error(&machine));
         }
+        if disk_reset.is_some() || spec.options.volumes != machine.spec.options.volumes {
+            self.settle_started(id);
+        }
         let interfaces = self.commit_addresses(assigned);
         self.create_missing_volumes(id, &machine.tenant, &spec);
         let owner = machine.placement.map(|placement| placement.node);

@@ -87,6 +87,7 @@ impl State {
         }
         self.check_destination(record, to)?;
         let (members, since_ms) = (self.migration_group(record).ids(), self.now_ms());
+        self.settle_started(machine);
         for other in members {
             let id = move_id_for(id, machine, other);
             self.change_placement(other, |placement| placement.active_move = Some(Move { id, to, since_ms }));

@@ -106,7 +106,7 @@ pub use lists::entries_after;
 pub use metering::*;
 pub use migration::KeyedMoveStatus;
 pub use node_locks::NODE_LOCKS_LEVEL;
-pub use placement::{move_id_for, unsettled_move};
+pub use placement::{may_have_run, move_id_for, reversible_move, unsettled_move};
 pub use policies::*;
 pub use records::*;
 pub use secrets::*;
@@ -288,6 +288,7 @@ impl State {
             RestartMachine { machine, expected_revision } => self.restart_machine(*machine, *expected_revision),
             Forget { machine, epoch } => self.forget_machine(actor.node, *machine, *epoch),
             Place { items } => self.place(items),
+            Starting { machine, epoch } => self.record_start(actor.node, *machine, *epoch),
             Confirm { machine, epoch } => self.confirm_placement(actor.node, *machine, *epoch),
             Ended { machine, epoch, restarts, code } => {
                 self.machine_exited(actor.node, *machine, *epoch, *restarts, *code)

@@ -2,10 +2,12 @@
 //!
 //! Every change of owner increments the machine's epoch. A move is unsettled until the destination reports that the
 //! machine runs. Until then only the source and destination have the disk, so only they can become the owner.
+//! The source qualifies only until the machine may have run: see [`starts`].
 //!
 //! Machines that share volumes are placed together: see [`group`].
 
 mod group;
+mod starts;
 
 use fabric::ids::{MachineId, NodeId};
 use fabric::limits::{PLACE_BATCH_MAX, PLACE_CANDIDATES_MAX};
@@ -21,6 +23,7 @@ use crate::command::{Outcome, PlaceItem, PlaceResult};
 use crate::limits::BACK_OFF_MAX;
 
 pub use group::move_id_for;
+pub use starts::{may_have_run, reversible_move};
 
 /// For an unsettled move, returns the current owner and the previous owner.
 pub fn unsettled_move(placement: &Placement) -> Option<(NodeId, NodeId)> {
@@ -309,6 +312,7 @@ impl State {
         self.change_machine(id, |machine| {
             clear_failures(machine);
             machine.wait_reason = None;
+            machine.spec.options.history.starting_epoch = None;
             if abandoned {
                 // The dead owner came back before another node could start the machine without its disk.
                 machine.spec.options.history.left_disk = None;
@@ -361,7 +365,7 @@ impl State {
         let is_alone = self.migration_group(machine).machines().len() == 1;
         // If the machine fails during an unsettled move, return it to the previous owner, which still has the disk and
         // the reserved resources.
-        let fallback = unsettled_move(&placement).map(|(_, other)| other);
+        let fallback = unsettled_move(&placement).map(|(_, other)| other).filter(|_| !self.has_settled_volume(machine));
         let fallback = fallback.filter(|other| is_alone && self.nodes.contains_key(other));
         self.abort_group_move(id, &placement);
         let stays = is_bound || (unsettled_move(&placement).is_some() && fallback.is_none());
@@ -398,6 +402,7 @@ impl State {
         if unsettled_move(&placement).is_some() {
             return Err(unsettled_move_error(machine));
         }
+        self.settle_started(id);
         self.change_machine(id, |machine| machine.placement = None);
         Ok(self.owner_outcome(id))
     }
@@ -426,6 +431,8 @@ impl State {
         }
         check_should_run(machine)?;
         self.check_takeover(machine, from, checked_in_term)?;
+        self.settle_started(id);
+        let machine = self.machine_of(id)?;
         let result = match self.pick_new_owner(machine, &placement, (candidates, reason)) {
             Ok((node, previous, fresh)) => {
                 if fresh {
@@ -465,11 +472,11 @@ impl State {
         placement: &Placement,
         (candidates, reason): (&[NodeId], &str),
     ) -> Result<(NodeId, Previous, bool), Refusal> {
-        let picked = match unsettled_move(placement) {
+        let picked = match reversible_move(machine) {
             Some((_, source)) if self.nodes.contains_key(&source) => {
                 self.pick_source_or_destination(machine, placement, source, candidates)
             }
-            // No unsettled move: any node except the dead owner may take the machine, without its disk.
+            // No move to roll back: any node except the dead owner may take the machine, without its disk.
             _ => {
                 self.check_abandon_disk(machine, placement)?;
                 let from = placement.node;

@@ -534,6 +534,7 @@ impl State {
         if changed.desired_copies > volume.desired_copies {
             self.check_copy_count(changed.desired_copies)?;
         }
+        self.check_copy_removal(volume, changed.desired_copies)?;
         let [before, after] = [volume, &changed].map(|volume| total_bytes(volume.size_bytes, volume.desired_copies));
         if after > before {
             self.check_volume_quota(&volume.tenant, before, after)?;

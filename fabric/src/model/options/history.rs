@@ -68,6 +68,9 @@ pub struct MachineHistory {
     /// The machine's `restarts` counter at its last forced stop. Runs up to that one get no grace period.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub killed_run: Option<u64>,
+    /// The epoch of an unconfirmed placement in which the machine may already run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub starting_epoch: Option<u64>,
 }
 
 impl MachineHistory {

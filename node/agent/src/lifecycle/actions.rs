@@ -11,7 +11,7 @@ use raft_store::command::{Actor, Command, Outcome};
 use smartnode_cluster::{Cluster, LEDGER_RETRY_DELAY};
 use smartnode_runtime::RuntimeError;
 
-use super::launch::{is_premature, launch, prepare};
+use super::launch::{START_IN_DOUBT, is_premature, launch, prepare};
 use super::stop::stop_machine;
 use crate::agent::Agent;
 use crate::garbage_collection::driver::quarantine_time;
@@ -163,10 +163,11 @@ pub(crate) async fn perform(
             // A machine that was moved while stopped must adopt its disk now, since the source destroys its copy after
             // the confirmation.
             if let Some(record) = record.filter(|record| record.desired == Desired::Stopped) {
+                let stays = raft_store::state::may_have_run(&record) && has_disk(agent, &record, epoch).await;
                 match prepare(agent, &record, epoch).await {
                     Ok(_) => logs::import(agent, &record).await,
                     Err(failure) if is_premature(&failure) => return Err(failure),
-                    Err(failure) => return Err(report_failure(agent, lock, (&record, epoch), failure, false).await),
+                    Err(failure) => return Err(report_failure(agent, lock, (&record, epoch), failure, stays).await),
                 }
             }
             // Make the local disk durable first: the source of a move destroys its copy after the confirmation.
@@ -243,6 +244,10 @@ async fn start(agent: &Agent, lock: &MachineGuard, record: &MachineRecord, epoch
     match launch(agent, record, epoch).await {
         Ok(()) => Ok(()),
         Err(failure) if is_premature(&failure) => Err(failure),
+        Err(failure) if failure.code == START_IN_DOUBT => {
+            agent.runtime.persist(record.id).await?;
+            Err(report_failure(agent, lock, (record, epoch), failure, true).await)
+        }
         Err(failure) => {
             // Stop the machine before giving it up. If it was only slow to start, it would otherwise run on two nodes.
             if !has_data

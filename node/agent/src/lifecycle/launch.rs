@@ -7,6 +7,7 @@ use fabric::limits::LEASE_WAIVED_DEADLINE;
 use fabric::model::{MachineRecord, MachineSpec};
 use fabric::rpc::Refusal;
 use futures_util::future::BoxFuture;
+use raft_store::command::{Actor, Command};
 use smartnode_cluster::Cluster;
 use smartnode_runtime::{INCOMING_EPOCH, Launch, RuntimeError, SecretFiles};
 use smartnode_vm::protocol;
@@ -23,15 +24,44 @@ use crate::sessions::logs;
 pub(crate) const STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Failure code when this node has no valid lease for the start. Does not count as a machine failure.
 const NO_LEASE: &str = "unleased";
+/// Failure code when the ledger has not recorded the start. Does not count as a machine failure.
+const UNANNOUNCED: &str = "unannounced";
+/// Failure code of a start during which the machine may have written data. The machine must stay on this node.
+pub(crate) const START_IN_DOUBT: &str = "start-in-doubt";
 
-/// Whether the start failed only because the lease or volume content is not available yet, or the daemon is stopping.
-/// These do not count as machine failures.
+/// Whether the start failed only because the lease, the ledger or volume content is not available yet, or the daemon is
+/// stopping. These do not count as machine failures.
 pub(crate) fn is_premature(failure: &Refusal) -> bool {
-    [NO_LEASE, VOLUME_POPULATING, STOPPING].contains(&failure.code.as_str())
+    [NO_LEASE, UNANNOUNCED, VOLUME_POPULATING, STOPPING].contains(&failure.code.as_str())
 }
 
 fn no_lease_error() -> Refusal {
     Refusal::new(NO_LEASE, "the lease of this node expired before the machine could start")
+}
+
+/// Records the start in the ledger if older data could otherwise replace the machine's first writes, and returns whether
+/// it did. The volumes must be active, since the ledger may settle them from now on.
+async fn announce_start(cluster: &Cluster, record: &MachineRecord, epoch: u64) -> Result<bool, Refusal> {
+    if !cluster.ledger().read(|state| state.must_announce_start(record)) {
+        return Ok(false);
+    }
+    // The local replica need not apply the entry first, which would add to a move's downtime.
+    let starting = Command::Starting { machine: record.id, epoch };
+    match cluster.ledger().write(Actor::system(cluster.me()), None, starting).await {
+        Ok(_) => Ok(true),
+        Err(error) => {
+            Err(Refusal::new(UNANNOUNCED, format!("failed to record the start: {}", Refusal::from(error).message)))
+        }
+    }
+}
+
+/// Whether the process may have run although its start failed: the supervisor timed out or was killed.
+async fn is_in_doubt(agent: &Agent, record: &MachineRecord, error: &RuntimeError) -> bool {
+    if matches!(error, RuntimeError::Timeout { .. }) {
+        return true;
+    }
+    let Ok(machines) = agent.runtime.list().await else { return true };
+    machines.iter().any(|machine| machine.id == record.id && machine.lost)
 }
 
 pub(crate) async fn launch(agent: &Agent, record: &MachineRecord, epoch: u64) -> Result<(), Refusal> {
@@ -49,8 +79,11 @@ pub(crate) async fn launch(agent: &Agent, record: &MachineRecord, epoch: u64) ->
     }
     let mut launch = prepare(agent, record, epoch).await?;
     launch.secrets = smartnode_secrets::decrypt_for_machine(&agent.cluster, record).await?;
+    let hooks = agent.volumes()?;
+    let (volumes, announced) =
+        tokio::join!(hooks.attach(record, &mut launch.spec), announce_start(&agent.cluster, record, epoch));
     // Keep the volumes attached until the machine has mounted them.
-    let volumes = agent.volumes()?.attach(record, &mut launch.spec).await?;
+    let (volumes, is_announced) = (volumes?, announced?);
     guests::adapt_launch(agent, record, &mut launch).await?;
     // Recompute the deadline, since the image and volumes may have taken a long time.
     launch.lease_deadline = lease_deadline(agent, record, epoch)?;
@@ -61,7 +94,12 @@ pub(crate) async fn launch(agent: &Agent, record: &MachineRecord, epoch: u64) ->
             agent.runtime.stop(record.id, Duration::ZERO).await?;
             Err(no_lease_error())
         }
-        started => Ok(started?),
+        Err(error) => {
+            let stays = is_announced && is_in_doubt(agent, record, &error).await;
+            let failure = Refusal::from(error);
+            Err(if stays { Refusal::new(START_IN_DOUBT, failure.message) } else { failure })
+        }
+        Ok(()) => Ok(()),
     }
 }
 
@@ -75,7 +113,7 @@ async fn resumable_guest(agent: &Agent, record: &MachineRecord) -> Result<Option
 }
 
 /// Resumes a guest that is in memory. If this fails on a move's destination, the machine is handed back to the source,
-/// which still has the guest. If it fails on the source, the guest reboots.
+/// which still has the guest. If it fails on the source, or the guest may have run, the guest reboots here.
 async fn resume_guest(agent: &Agent, record: &MachineRecord, epoch: u64, guest: LocalMachine) -> Result<(), Refusal> {
     let (runtime, old_epoch) = (&agent.runtime, guest.epoch);
     let resuming = async {
@@ -98,15 +136,28 @@ async fn resume_guest(agent: &Agent, record: &MachineRecord, epoch: u64, guest: 
         // Restarts and limit changes requested meanwhile are applied afterwards.
         launch.requested_restarts = guest.restarts;
         launch.spec.resources = guest.limits.map_or(launch.spec.resources, |limits| limits.resources);
-        let _attached = volumes.attach(record, &mut launch.spec).await?;
+        let (attached, announced) =
+            tokio::join!(volumes.attach(record, &mut launch.spec), announce_start(&agent.cluster, record, epoch));
+        let _attached = attached?;
+        announced?;
         guests::adapt_launch(agent, record, &mut launch).await?;
         let command =
             (old_epoch == INCOMING_EPOCH).then(|| agent.migration()?.guest_resume_command(record.id)).transpose()?;
         let Some(monitor) = runtime.resume(&launch, command.as_deref()).await? else { return Ok(()) };
-        let resumed = protocol::expect_line(&mut BufReader::new(monitor), protocol::DONE, STOP_GRACE_PERIOD).await;
-        resumed.map_err(|error| Refusal::new("start", format!("failed to resume the guest: {error}")))
+        let response = protocol::read_line(&mut BufReader::new(monitor), STOP_GRACE_PERIOD).await;
+        match response {
+            Ok(line) if line == protocol::DONE => Ok(()),
+            Ok(error) => Err(Refusal::new("start", format!("failed to resume the guest: {error}"))),
+            Err(error) => Err(Refusal::new(START_IN_DOUBT, format!("failed to resume the guest: {error}"))),
+        }
     };
     match tokio::join!(biased; resuming, logs::import(agent, record)).0 {
+        Err(failure) if failure.code == START_IN_DOUBT => {
+            if let Err(error) = runtime.stop(record.id, Duration::ZERO).await {
+                tracing::warn!(machine = %record.name, %error, "failed to stop a guest that did not resume");
+            }
+            Err(failure)
+        }
         Err(failure) if !is_premature(&failure) && old_epoch == INCOMING_EPOCH => {
             runtime.destroy(record.id).await?;
             Err(failure)

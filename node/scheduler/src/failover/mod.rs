@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use fabric::ids::{MachineId, MoveId, NodeId};
 use fabric::limits::{PLACE_BATCH_MAX, TAKEOVERS_IN_FLIGHT_MAX};
 use fabric::model::{Desired, MachineRecord};
-use raft_store::state::{State, unsettled_move};
+use raft_store::state::{State, reversible_move};
 use smartnode_cluster::OwnerState;
 
 use crate::placement::{self, Inventory, ScheduleError};
@@ -78,11 +78,11 @@ pub fn rescheduler_of(machine: MachineId, reschedulers: &BTreeSet<NodeId>) -> Op
 /// The nodes to propose for a machine, or the reason why there are none. For a placement group, the spec holds the
 /// resources of all members.
 ///
-/// Until the destination has confirmed a move, only the source and destination have the disk, so only they are
+/// While a move can still be rolled back, only the source and destination have the disk, so only they are
 /// proposed, even if they accept no new machines. Nodes on which the machine has failed come last: a node where
 /// everything fails is idle, and would otherwise score best.
 pub(crate) fn candidate_nodes(machine: &MachineRecord, inventory: &Inventory) -> (Vec<NodeId>, Option<ScheduleError>) {
-    let move_nodes = machine.placement.as_ref().and_then(unsettled_move);
+    let move_nodes = reversible_move(machine);
     if let Some((owner, source)) = move_nodes.filter(|(_, source)| inventory.contains_key(source)) {
         let alive = |node: &NodeId| inventory.get(node).is_some_and(|node| node.alive);
         return ([source, owner].into_iter().filter(alive).collect(), None);
@@ -160,9 +160,9 @@ pub(crate) fn merge_groups(state: &State, plan: SweepPlan, owners: &BTreeMap<Nod
     // group to the move's source and destination.
     let takeover_for = |machine: &MachineRecord| {
         let group = state.migration_group(machine);
-        let placed = group.machines().iter().filter_map(|other| Some((other.id, other.placement?)));
-        let first = placed.min_by_key(|(id, placement)| (unsettled_move(placement).is_none(), *id));
-        first.map(|(id, placement)| (id, placement.node, placement.epoch))
+        let placed = group.machines().iter().filter_map(|other| Some((*other, other.placement?)));
+        let first = placed.min_by_key(|(other, _)| (reversible_move(other).is_none(), other.id));
+        first.map(|(other, placement)| (other.id, placement.node, placement.epoch))
     };
     takeovers.extend(plan.take_over.iter().filter_map(|(id, ..)| takeover_for(state.machines.get(id)?)));
     for machine in plan.place.iter().filter_map(|id| state.machines.get(id)) {

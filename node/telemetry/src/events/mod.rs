@@ -166,6 +166,9 @@ fn describe_entry<'a>(
         "place" if is_waiting => ("machine-waiting", format!("{subject} is waiting for an available node")),
         "place" => ("machine-placed", format!("{subject} scheduled")),
         "takeover" if is_waiting => ("machine-waiting", format!("{subject} is waiting for the node that has its disk")),
+        "takeover" if fabric::reason::Code::MoveRolledBack.parameters_in(stored).is_some() => {
+            ("machine-taken-over", format!("{subject} {details}"))
+        }
         "takeover" if !details.is_empty() => ("machine-without-disk", format!("{subject} {details}")),
         "takeover" => ("machine-taken-over", format!("{subject} rescheduled because its node is not responding")),
         "ended" => ("machine-ended", format!("{subject} exited on {node}")),
@@ -173,7 +176,7 @@ fn describe_entry<'a>(
         "release" => ("machine-released", format!("{subject} stopped on {node} so that it can be rescheduled")),
         "forget-machine" => ("machine-deleted", format!("{subject} deleted from {node}")),
         "forget-lost" if !details.is_empty() => ("machine-waiting", format!("{subject} {details}")),
-        "waive-lease" | "require-lease" => return None,
+        "starting" | "waive-lease" | "require-lease" => return None,
         "forget-lost" => {
             ("machine-deleted", format!("{subject} deleted; its disk will be quarantined when its node returns"))
         }

@@ -11,7 +11,7 @@ use fabric::reason;
 use fabric::reason::Reason;
 use fabric::rpc::Refusal;
 
-use super::{State, check_should_run, unsettled_move};
+use super::{State, check_should_run, may_have_run, unsettled_move};
 use crate::codes;
 use crate::command::{Outcome, PlaceItem, PlaceResult};
 use crate::state::groups::runs_once;
@@ -108,6 +108,8 @@ impl State {
         check_should_run(assigned.machines()[0])?;
         self.check_takeover(machine, from, checked_in_term)?;
         let machines = assigned.ids();
+        self.settle_started(id);
+        let machine = self.machine_of(id)?;
         let result = match self.plan_takeover(machine, from, (candidates, reason)) {
             Ok(plan) => self.apply_takeover_plan(plan),
             Err(refusal) => {
@@ -135,6 +137,7 @@ impl State {
         let (deleted, stranded): (Vec<_>, Vec<_>) = stranded.partition(|(other, _)| other.desired == Desired::Deleted);
         let group_ids: BTreeSet<MachineId> = group.ids().into_iter().collect();
         let source = stranded.iter().find_map(|(_, placement)| unsettled_move(placement)).map(|(_, source)| source);
+        let source = source.filter(|_| !stranded.iter().any(|(other, _)| may_have_run(other)));
         let has_volumes =
             |node: &NodeId| self.nodes.contains_key(node) && group.missing_volume_reason(*node, |_| true).is_none();
         let node = match source.filter(has_volumes) {
@@ -159,7 +162,9 @@ impl State {
             }
         };
         stranded.iter().chain(&deleted).try_for_each(|(other, _)| self.check_no_waiver(other))?;
-        let has_disk = |placement: &Placement| unsettled_move(placement).is_some_and(|(_, source)| source == node);
+        let has_disk = |placement: &Placement| {
+            source.is_some() && unsettled_move(placement).is_some_and(|(_, source)| source == node)
+        };
         let assigned = group.machines().iter().map(|member| match member.placement {
             Some(placement) => (member.id, Some(placement), !has_disk(&placement)),
             None => (member.id, None, member.epoch > 0),

@@ -67,6 +67,30 @@ fn repair_moves_the_whole_group_to_its_copies() {
 }
 
 #[test]
+fn copies_that_a_repair_needs_cannot_be_removed() {
+    let set_copies = |volume_name: &str, copies| {
+        Command::Volume(Box::new(VolumeCommand::Change {
+            tenant: name("default"),
+            name: name(volume_name),
+            size_bytes: None,
+            copies: Some(copies),
+            sync_interval_ms: None,
+            expected_revision: None,
+        }))
+    };
+    let mut world = database_world(6, &["data", "wal"]);
+    report_damage(&mut world, true);
+    for volume_name in ["data", "wal"] {
+        world.ok(set_copies(volume_name, 2));
+        world.ok(set_copies(volume_name, 1));
+        assert_eq!(world.err(set_copies(volume_name, 0)), codes::LAST_COPY);
+    }
+    let repaired = |volume, epoch| VolumeCommand::Damaged { volume, epoch, reason: None, is_mountable: true };
+    send_report(&mut world, 2, "data", repaired);
+    world.ok(set_copies("data", 0));
+}
+
+#[test]
 fn copies_of_unused_volumes_are_promoted_together_or_not_at_all() {
     let promote_data = |copied: &[&str], is_primary_removed: bool| {
         let mut world = database_world(5, copied);

@@ -44,6 +44,7 @@ mod services;
 mod settings;
 mod sinks;
 mod sites;
+mod starts;
 mod surge;
 mod tenant_policy;
 mod tenants;

@@ -432,6 +432,7 @@ fn machine_command() -> impl Strategy<Value = Command> {
             keep_on_node,
         }),
         1 => (any_machine(), epoch()).prop_map(|(machine, epoch)| Release { machine, epoch }),
+        2 => (any_machine(), epoch()).prop_map(|(machine, epoch)| Starting { machine, epoch }),
         2 => (any_machine(), epoch()).prop_map(|(machine, epoch)| SetLeaseWaiver { machine, epoch, returned: None }),
         4 => (small_id(), epoch(), small_id(), candidates(), 1u64..3)
             .prop_map(|(n, epoch, from, candidates, term)| takeover(n, epoch, from, &candidates, term)),
@@ -501,6 +502,7 @@ pub(super) fn make_plausible(state: &State, mut command: Command, actor: &mut Ac
         Confirm { machine, epoch }
         | Ended { machine, epoch, .. }
         | Failed { machine, epoch, .. }
+        | Starting { machine, epoch }
         | Release { machine, epoch }
         | SetLeaseWaiver { machine, epoch, .. }
         | Forget { machine, epoch }

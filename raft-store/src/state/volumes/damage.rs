@@ -17,6 +17,9 @@ use crate::codes;
 use crate::command::Outcome;
 use crate::limits::REASON_BYTES_MAX;
 
+/// From this feature level on, the copies that a repair needs cannot be removed.
+const REPAIR_COPIES_LEVEL: u32 = 6;
+
 /// The effect of resuming a volume from a copy.
 #[derive(Debug, Default)]
 pub struct ResumePlan<'a> {
@@ -48,6 +51,23 @@ impl State {
     /// The other volumes of the placement group that have the same primary.
     pub fn sibling_volumes<'a>(&'a self, volume: &VolumeRecord) -> Vec<&'a VolumeRecord> {
         self.partition_group(volume).0
+    }
+
+    /// A damaged or lost volume whose repair needs the copies of `volume`: the volume itself, or a sibling.
+    pub fn awaiting_repair<'a>(&'a self, volume: &'a VolumeRecord) -> Option<&'a VolumeRecord> {
+        let mut group = std::iter::once(volume).chain(self.sibling_volumes(volume));
+        group.find(|member| member.damage_or_loss().is_some() && !self.secondary_nodes(member).is_empty())
+    }
+
+    /// Refuses to lower the copy count to `copies` while a repair needs the copies. Any of them may be the best one.
+    pub(super) fn check_copy_removal(&self, volume: &VolumeRecord, copies: u32) -> Result<(), Refusal> {
+        let removes = copies < volume.desired_copies && (copies as usize) < volume.copies.len();
+        if !removes || self.settings.feature_level < REPAIR_COPIES_LEVEL {
+            return Ok(());
+        }
+        let Some(damaged) = self.awaiting_repair(volume) else { return Ok(()) };
+        let message = reason!(CopiesNeeded, volume.name, damaged.name);
+        Err(volume_error(codes::LAST_COPY, &volume.name, message).hint(reason!(RepairVolume, damaged.name)))
     }
 
     pub fn resume_plan(&self, volume: &VolumeRecord) -> ResumePlan<'_> {

@@ -104,6 +104,9 @@ impl State {
 
     /// Removes a departed node from all volume records.
     pub(in crate::state) fn remove_node_from_volumes(&mut self, node: NodeId) {
+        for machine in self.machines_on(node).map(|machine| machine.id).collect::<Vec<_>>() {
+            self.settle_started(machine);
+        }
         let (on_node, reports_loss) = (self.volumes_on(node).cloned(), self.settings.feature_level >= LAST_COPY_LEVEL);
         for volume in on_node.collect::<Vec<_>>() {
             let remaining = self.without_holder(&volume, node, Retention::Failed);

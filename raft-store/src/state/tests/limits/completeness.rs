@@ -9,7 +9,7 @@ use super::*;
 const NO_GROWTH: &[(&str, &str)] = &[
     ("Command", "InitCluster AdmitNode UpdateNode RemoveNode PlanAbsence EndAbsence CreateToken RevokeToken AddCa"),
     ("Command", "SetFeatureLevel Setting SetQuota DeleteTenant DeleteImage DeleteNetwork SetDesired RestartMachine"),
-    ("Command", "Forget ForgetLost Place Confirm Failed Ended Release Takeover UseDisk"),
+    ("Command", "Forget ForgetLost Place Starting Confirm Failed Ended Release Takeover UseDisk"),
     ("Command", "MoveBegin MoveSwitch MoveAbort MoveMeasured SetLeaseWaiver"),
     ("AccessCommand", "RemoveMember RevokeToken"),
     ("CertificateCommand", "Delete Issued DnsChallenge Retry"),
