@@ -10,6 +10,7 @@ use std::process::Command;
 use fabric::disk_image::check_complete;
 use fabric::human;
 use fabric::model::DISK_FILE;
+use nix::sys::statfs::{BTRFS_SUPER_MAGIC, statfs};
 
 use crate::host::{QEMU_IMG, UEFI_FILES};
 use crate::plan::{DISK, Plan, UEFI_VARS, VOLUMES};
@@ -77,6 +78,11 @@ pub(crate) fn prepare(plan: &Plan) -> io::Result<Vec<u64>> {
         Err(error) => Err(io::Error::other(format!("failed to find disk file {path} on a read-only volume: {error}"))),
     };
     plan.hardware.files().into_iter().map(size).collect()
+}
+
+/// Only a disk in a host directory can be on btrfs, since other volumes are ext4.
+pub(crate) fn is_on_btrfs(path: &str) -> bool {
+    statfs(path).is_ok_and(|stat| stat.filesystem_type() == BTRFS_SUPER_MAGIC)
 }
 
 /// Creates a file atomically.

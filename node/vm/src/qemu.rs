@@ -14,10 +14,11 @@ pub(crate) const VNC_SOCKET: &str = "/run/screen";
 pub(crate) const SEED_DIR: &str = "/run/seed";
 
 /// The block node `file{number}` for a volume file. Bypasses the host's page cache, since the guest has its own.
+/// The exception is btrfs, which stores a wrong checksum if the guest changes a page during a direct write.
 pub(crate) fn file_node(number: usize, path: &str, read_only: bool) -> Value {
     json!({
         "driver": "file", "node-name": format!("file{number}"), "filename": path, "read-only": read_only,
-        "cache": { "direct": true }, "discard": "unmap",
+        "cache": { "direct": !crate::disks::is_on_btrfs(path) }, "discard": "unmap",
     })
 }
 

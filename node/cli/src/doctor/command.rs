@@ -143,6 +143,7 @@ fn host_findings(global: &Global, data_dir: &Path, daemon: &DaemonState, info: &
     findings.push(host::check_hypervisor(&smartnode_vm::host::probe()));
     findings.extend(host::check_sync_latency(&facts::measure_syncs(data_dir).unwrap_or_default(), data_dir));
     findings.extend(facts::disk_space(data_dir).map(|space| host::check_disk_space(space, data_dir)));
+    findings.extend(smartnode_storage::volumes::count_buffered_volumes(data_dir).map(host::check_btrfs));
     findings.push(host::check_clock(clock_is_synced(), parse_metric(&info.metrics, "smartnode_clock_ahead_ms")));
     findings.extend(facts::certificate_expiry(data_dir).map(|ends| host::check_certificate(ends, KernelClock.wall())));
     findings.extend(host::check_ports([(listen, "udp"), (admin, "tcp")], &facts::port_owners(listen, admin), is_up));

@@ -103,6 +103,18 @@ pub(crate) fn check_hypervisor(probe: &smartnode_vm::host::Probe) -> Finding {
     Finding::ok("guests", format!("virtual machines: {support}"))
 }
 
+/// Reports how volumes on btrfs are written. `buffered` is the number of volume files without the NOCOW attribute.
+pub(crate) fn check_btrfs(buffered: usize) -> Finding {
+    if buffered == 0 {
+        return Finding::ok("btrfs", "volume files on btrfs use the NOCOW attribute");
+    }
+    let message = format!(
+        "volume files on btrfs without the NOCOW attribute: {buffered}; they use slower buffered I/O, and a power cut \
+         before version 0.6 may have left unreadable blocks in them"
+    );
+    Finding::warning("btrfs", message, "smartnode volume clone NAME NEW")
+}
+
 /// Checks the median fsync latency of the data directory's disk. Returns `None` if there are no samples.
 pub(crate) fn check_sync_latency(syncs: &[Duration], data_dir: &Path) -> Option<Finding> {
     let mut sorted = syncs.to_vec();

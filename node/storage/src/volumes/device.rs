@@ -19,6 +19,7 @@ use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen,
 };
 
+use super::btrfs;
 use super::superblock::{self, Superblock};
 
 /// Major number of loop devices.
@@ -29,6 +30,7 @@ const ATTACH_ATTEMPTS: u32 = 16;
 // Constants from linux/loop.h, linux/fs.h and fs/ext4/ext4.h.
 const LOOP_GET_STATUS64: u32 = 0x4C05;
 const LOOP_SET_CAPACITY: u32 = 0x4C07;
+const LOOP_SET_DIRECT_IO: u32 = 0x4C08;
 const LOOP_CONFIGURE: u32 = 0x4C0A;
 const LOOP_CTL_GET_FREE: u32 = 0x4C82;
 const LO_FLAGS_AUTOCLEAR: u32 = 4;
@@ -115,7 +117,7 @@ impl Device {
         for _ in 0..ATTACH_ATTEMPTS {
             let number = ioctl::<u8>(&control, LOOP_CTL_GET_FREE, None)?;
             let device = Self::open(number, true)?;
-            let flags = LO_FLAGS_AUTOCLEAR | LO_FLAGS_DIRECT_IO;
+            let flags = LO_FLAGS_AUTOCLEAR | if btrfs::has_checksums(&file) { 0 } else { LO_FLAGS_DIRECT_IO };
             let info = LoopInfo { flags, file_name: device_tag(image, meta.ino()), ..NO_INFO };
             let file = file.as_raw_fd().unsigned_abs();
             let mut config = LoopConfig { file, block_size: 0, info, reserved: [0; 8] };
@@ -127,6 +129,17 @@ impl Device {
             }
         }
         Err(io::Error::new(io::ErrorKind::ResourceBusy, "other processes claimed all free loop devices"))
+    }
+
+    /// Switches a file's existing device to buffered I/O if [`btrfs`] needs that. Versions before 0.6 always used direct
+    /// I/O, and their devices outlive an upgrade.
+    pub(crate) fn correct_io_mode(image: &Path) -> io::Result<()> {
+        if File::open(image).is_ok_and(|file| btrfs::has_checksums(&file))
+            && let Some(device) = Self::find(image)?
+        {
+            ioctl::<u8>(&device.file, LOOP_SET_DIRECT_IO, None)?;
+        }
+        Ok(())
     }
 
     /// The existing device of a file, if there is one.

@@ -23,7 +23,7 @@ use rustix::fs::AtFlags;
 use super::device::Device;
 use super::messages::{CommitV1, Stamp, VolumeMeta};
 use super::superblock::{self, Superblock};
-use super::{VolumeError, journal};
+use super::{VolumeError, btrfs, journal};
 use crate::tree::flush;
 
 /// The file with the file system.
@@ -62,6 +62,19 @@ impl UnwrittenImage {
         let modified = fs::metadata(dir.file(IMAGE)).and_then(|meta| meta.modified());
         modified.is_ok_and(|modified| modified == self.modified)
     }
+}
+
+/// The number of volumes and copies in a data directory that need buffered I/O. `None` if they are not on btrfs, or
+/// cannot be read.
+pub fn count_buffered_volumes(data_dir: &Path) -> Option<usize> {
+    let root = data_dir.join("volumes");
+    if !root.try_exists().ok()? {
+        return btrfs::is_on_btrfs(&File::open(data_dir).ok()?).then_some(0);
+    }
+    File::open(&root).ok().filter(btrfs::is_on_btrfs)?;
+    let is_volume = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().parse::<fabric::ids::VolumeId>().is_ok();
+    let dirs = fs::read_dir(root).ok()?.flatten().filter(is_volume);
+    Some(dirs.filter(|dir| File::open(dir.path().join(IMAGE)).is_ok_and(|image| btrfs::has_checksums(&image))).count())
 }
 
 /// Adds the failed action to an error.
@@ -118,6 +131,18 @@ impl VolumeDir {
         // Without the image, stale metadata would describe content that is gone.
         let is_usable = self.file(IMAGE).try_exists()? && self.structural_damage()?.is_none();
         if is_usable { Ok(self.read(META)?.unwrap_or_default()) } else { Ok(VolumeMeta::default()) }
+    }
+
+    /// Whether the image was written to after its last sync. Unlike [`Self::meta`], this also covers damaged content.
+    pub(crate) fn has_unsynced_writes(&self) -> io::Result<bool> {
+        if !self.file(IMAGE).try_exists()? {
+            return Ok(false);
+        }
+        if self.has_bad_meta() {
+            // Only a primary has a dirty log.
+            return self.file(DIRTY).try_exists();
+        }
+        Ok(self.read::<VolumeMeta>(META)?.is_some_and(|meta| meta.epoch > 0 && meta.stamp.is_none()))
     }
 
     /// Whether the metadata file exists but is corrupt.
@@ -264,7 +289,7 @@ impl VolumeDir {
             EpochOrigin::Epoch(before) => (before..epoch).contains(&stored.epoch),
             // A machine may have written to the volume and moved here before the ledger recorded it as running.
             EpochOrigin::Empty if (1..epoch).contains(&stored.epoch) => true,
-            EpochOrigin::Empty if damage.is_some() => false,
+            EpochOrigin::Empty if damage.is_some() || stored.epoch > epoch => false,
             EpochOrigin::Empty => {
                 self.create_fs(size)?;
                 true
@@ -303,6 +328,7 @@ impl VolumeDir {
         let path = self.file(NEW_IMAGE);
         let make = || -> io::Result<()> {
             let new = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path)?;
+            btrfs::disable_checksums(&new);
             new.set_len(size)?;
             self.remove(DIRTY)?;
             // The file is sparse: its zeros need not be written, now or later.
@@ -388,6 +414,7 @@ mod tests {
         // The ledger has not recorded any write yet.
         dir.begin_epoch((2, EpochOrigin::Empty, 0), false).unwrap();
         assert_eq!((fs::read(dir.file(IMAGE)).unwrap(), dir.meta().unwrap().epoch), (superblock::fake(4096), 2));
+        assert!(matches!(dir.begin_epoch((1, EpochOrigin::Empty, 0), false), Err(VolumeError::WrongEpoch { .. })));
         fs::write(dir.file(IMAGE), &superblock::fake(8192)[..4096]).unwrap();
         let refused = dir.begin_epoch((3, EpochOrigin::Empty, 0), false).unwrap_err();
         assert!(matches!(refused, VolumeError::Damaged(_)), "{refused}");

@@ -154,6 +154,9 @@ impl HostVolumes {
             if let Some(Ok(root)) = used.map(|device| device.mount_root()) {
                 thaw(root);
             }
+            if let Err(error) = Device::correct_io_mode(&image) {
+                tracing::warn!(volume = %volume.short(), %error, "failed to disable direct I/O on btrfs; restart the volume's machines");
+            }
         }
         if volumes.dirs().iter().any(|dir| dir.file(DIRTY).exists()) {
             // Open the tracer now: the kernel's buffer has been filling since the previous daemon exited.
@@ -668,7 +671,7 @@ impl Volumes for HostVolumes {
     async fn retain(&self, volume: VolumeId, retention: RetentionInfo, for_copy: bool) -> Result<bool, VolumeError> {
         let retained = self.with_volume(volume, move |dir, live| {
             // Content that other nodes also have need not be retained; the incoming copy updates it in place.
-            if for_copy && !retained::has_unsynced_writes(dir)? {
+            if for_copy && !dir.has_unsynced_writes()? {
                 return Ok(false);
             }
             if is_in_use(dir)? {

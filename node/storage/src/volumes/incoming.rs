@@ -108,6 +108,7 @@ impl IncomingCopy {
         prepare_for_copy(&dir)?;
         let path = dir.file(IMAGE);
         let image = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path)?;
+        super::btrfs::disable_checksums(&image);
         let (meta, reader) = (VolumeMeta { stamp: dir.checkpoint()?, ..dir.meta()? }, Image::open(&path)?);
         let (journal, sealed, staged) = (None, None, BlockSet::default());
         let checksums = Checksums::open(&dir, meta.stamp)?;

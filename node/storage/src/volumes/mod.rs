@@ -26,6 +26,7 @@ use crate::stream::StreamError;
 use crate::transfer::SpaceCheck;
 
 mod blocks;
+mod btrfs;
 mod changes;
 mod checksums;
 mod damage;
@@ -56,6 +57,7 @@ mod writeback;
 
 pub(crate) use blocks::{BLOCK, BlockSet};
 pub use damage::Damage;
+pub use dir::count_buffered_volumes;
 pub use folder::percent_used;
 pub use host::HostVolumes;
 pub(crate) use image::{CHUNK_BLOCKS, Image, digest};

@@ -22,11 +22,11 @@ use fabric::{extension, records};
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::VolumeError;
 use super::device::Device;
 use super::dir::{IMAGE, VolumeDir, with_context};
 use super::incoming::recover;
 use super::messages::VolumeMeta;
+use super::{VolumeError, btrfs};
 
 const IDENTITY_FILE: &str = "about";
 const RETENTION_FILE: &str = "kept";
@@ -164,12 +164,6 @@ pub(crate) fn list(root: &Path) -> io::Result<Vec<RetainedContent>> {
     Ok(all)
 }
 
-/// Whether only this node has the latest content: it has writes that were never copied.
-pub(crate) fn has_unsynced_writes(volume_dir: &VolumeDir) -> io::Result<bool> {
-    let meta = volume_dir.meta()?;
-    Ok(meta.epoch > 0 && meta.stamp.is_none())
-}
-
 /// Whether there is neither complete content nor damaged content that might be repaired.
 fn is_disposable(volume_dir: &VolumeDir) -> io::Result<bool> {
     Ok(volume_dir.meta()?.epoch == 0 && volume_dir.structural_damage()?.is_none())
@@ -205,6 +199,10 @@ pub(crate) fn seed_copy(volume_dir: &VolumeDir, volume: VolumeId, id: VolumeId) 
     let path = volume_dir.file(IMAGE);
     let reflink = || -> io::Result<()> {
         let image = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
+        // btrfs shares blocks only between files with the same setting.
+        if !btrfs::has_checksums(&from) {
+            btrfs::disable_checksums(&image);
+        }
         Ok(rustix::fs::ioctl_ficlone(image, from)?)
     };
     reflink().inspect_err(|_| drop(fs::remove_dir_all(&volume_dir.0)))
@@ -361,12 +359,21 @@ mod tests {
     fn synced_content_has_no_unsynced_writes() {
         let directory = tempfile::tempdir().unwrap();
         let volume_dir = create_volume(directory.path(), 3, "data");
-        assert!(has_unsynced_writes(&volume_dir).unwrap());
+        assert!(volume_dir.has_unsynced_writes().unwrap());
         let stamp = Some(Stamp { epoch: 3, at_ms: 0, nonce: 1 });
         volume_dir.set_meta(VolumeMeta { epoch: 3, stamp }).unwrap();
-        assert!(!has_unsynced_writes(&volume_dir).unwrap());
+        assert!(!volume_dir.has_unsynced_writes().unwrap());
         volume_dir.set_meta(VolumeMeta::default()).unwrap();
-        assert!(!has_unsynced_writes(&volume_dir).unwrap(), "part of a copy");
+        assert!(!volume_dir.has_unsynced_writes().unwrap(), "part of a copy");
+    }
+
+    #[test]
+    fn a_truncated_primary_keeps_its_unsynced_writes() {
+        let directory = tempfile::tempdir().unwrap();
+        let volume_dir = create_volume(directory.path(), 3, "data");
+        fs::write(volume_dir.file(IMAGE), superblock::fake(1 << 20)).unwrap();
+        assert!(volume_dir.structural_damage().unwrap().is_some() && volume_dir.has_unsynced_writes().unwrap());
+        assert!(retain(&volume_dir, VOLUME, &retention(1)).unwrap());
     }
 
     #[test]

@@ -15,6 +15,8 @@ use super::dir::IMAGE;
 use super::image::Image;
 use super::*;
 
+mod btrfs;
+
 const VOLUME: VolumeId = VolumeId([7; 16]);
 const COPY: NodeId = NodeId([2; 32]);
 const SIZE: u64 = 256 << 20;
