@@ -72,7 +72,7 @@ impl DiskMonitor {
         // Remove quarantined volume contents before stopping any machine.
         if full
             && let Ok(volumes) = self.agent.volumes()
-            && let Some(event) = volumes.evict_oldest().await
+            && let Some(event) = volumes.evict_retained().await
         {
             tracing::warn!("{}", event.message);
             self.agent.cluster.events().record(event);

@@ -33,8 +33,8 @@ pub trait VolumeHooks: Send + Sync {
     /// volumes are mounted.
     async fn attach(&self, record: &MachineRecord, spec: &mut MachineSpec) -> Result<Vec<AttachedVolume>, Refusal>;
 
-    /// Removes the oldest retained volume content to free disk space. Returns an event if anything was removed.
-    async fn evict_oldest(&self) -> Option<NewEvent>;
+    /// Removes some retained volume content to free disk space. Returns an event if anything was removed.
+    async fn evict_retained(&self) -> Option<NewEvent>;
 }
 
 #[async_trait]

@@ -128,11 +128,11 @@ export const forms = {
     const affected = items(T('volumes'))?.filter((s) => s.snapshot_group?.includes(snapshot)).map((s) => s.snapshot_of);
     return affected && { title: `Restore ${snapshot}`, up: ['volumes', of], button: 'Restore', confirm: of,
       fields: [{ id: 'single', label: `Only ${of}`, check: true, help: 'The other volumes keep their newer data, which can break a database' }],
-      intro: `Restoring permanently discards all later writes to ${affected.join(', ')}.`,
+      intro: `Restoring discards all later writes to ${affected.join(', ')}. The replaced data is retained for seven days.`,
       request: (v) => ['POST', one('volumes', of, '/restore'), { snapshot, group: !v.single }], line: (v) => cli('snapshot', 'restore', snapshot, v.single ? '--group=false' : '--group') };
   },
   'snapshot-restore': (of, snapshot) => simple(`Restore ${snapshot}`, ['volumes', of], 'member', ['POST', one('volumes', of, '/restore'), { snapshot }], cli('snapshot', 'restore', snapshot),
-    { confirm: of, says: () => warning(`Restoring ${snapshot} permanently discards all later writes to ${of} and its copies`) }),
+    { confirm: of, says: () => warning(`Restoring ${snapshot} discards all later writes to ${of}. The replaced data is retained for seven days`) }),
   'snapshot-delete': (of, name) => simple(`Delete ${name}`, ['volumes', of], 'member', ['DELETE', one('volumes', name)], cli('snapshot', 'delete', name),
     { confirm: name, says: () => deletionCost(name) }),
   'kept-restore': (id) => ({ title: 'Restore retained volume', up: ['volumes'], button: (v) => (v.to ? `Restore as ${v.to}` : 'Restore in place'),

@@ -8,7 +8,7 @@ use smartnode_agent::VolumeHooks;
 use smartnode_storage::volumes::AttachedVolume;
 
 use crate::manager::VolumeManager;
-use crate::{prepare, retained};
+use crate::{eviction, prepare};
 
 #[async_trait]
 impl VolumeHooks for VolumeManager {
@@ -20,7 +20,7 @@ impl VolumeHooks for VolumeManager {
         prepare::attach(self, record, spec).await
     }
 
-    async fn evict_oldest(&self) -> Option<NewEvent> {
-        retained::evict_oldest(self).await
+    async fn evict_retained(&self) -> Option<NewEvent> {
+        eviction::evict_next(self).await
     }
 }

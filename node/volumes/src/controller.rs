@@ -143,6 +143,8 @@ pub(crate) async fn run(manager: Arc<VolumeManager>) {
             () = tokio::time::sleep_until(due) => {}
             Some(Ok(id)) = filling.join_next() => {
                 busy.remove(&id);
+                // The new content may be smaller, and lacks the volume's name.
+                sizes.remove(&id);
             }
             () = changed => {}
             () = tokio::time::sleep(RETRY_DELAY), if is_deleting => {}
@@ -156,16 +158,23 @@ async fn fill_volume(manager: Arc<VolumeManager>, id: VolumeId) -> VolumeId {
         if group_snapshot::fill(&manager, id).await? {
             return Ok(());
         }
+        // A stale replica could show a finished clone or restore as pending, which would overwrite later writes.
+        manager.cluster.ledger().linearizable().await?;
         let volume = manager.cluster.ledger().read(|state| state.volumes.get(&id).cloned());
-        let parts = volume
-            .and_then(|volume| Some((volume.primary?, fill_source(manager.cluster.me(), &volume)?, volume.size_bytes)));
-        let Some((primary, source, size)) = parts else { return Ok(()) };
+        let parts =
+            volume.and_then(|volume| Some((volume.primary?, fill_source(manager.cluster.me(), &volume)?, volume)));
+        let Some((primary, source, volume)) = parts else { return Ok(()) };
         // An earlier attempt may have filled the volume without settling it. Do not refill it then, since a machine may
         // have written to it.
-        let begin = || manager.store.begin_epoch(id, primary.epoch, primary.origin, size);
+        let begin = || manager.store.begin_epoch(id, primary.epoch, primary.origin, volume.size_bytes);
         if begin().await.is_err() {
             if manager.cluster.ledger().read(|state| state.volumes.contains_key(&source)) {
-                clone_content(&manager, id, source, primary.epoch).await?;
+                if primary.epoch > 1 {
+                    retained::retain_replaced(&manager, &volume, primary.since_ms).await?;
+                }
+                let cloned = clone_content(&manager, id, source, primary.epoch).await;
+                report_fill_space(&manager, &volume, cloned.as_ref().is_err_and(|refusal| refusal.code == "disk-full"));
+                cloned?;
             } else {
                 retained::restore(&manager, id, (source, primary.epoch)).await?;
                 begin().await?;
@@ -179,6 +188,18 @@ async fn fill_volume(manager: Arc<VolumeManager>, id: VolumeId) -> VolumeId {
         tokio::time::sleep(RETRY_DELAY).await;
     }
     id
+}
+
+/// Shows as the volume's problem whether its clone or restore waits for disk space.
+fn report_fill_space(manager: &VolumeManager, volume: &VolumeRecord, is_full: bool) {
+    let mut problems = manager.replication.problems();
+    problems.remove(&volume.id);
+    if is_full {
+        let node = manager.cluster.name();
+        let advice = "free some, for example with `smartnode volume retained delete ID`";
+        problems.insert(volume.id, format!("waiting for disk space on {node}; {advice}"));
+    }
+    manager.replication.set_problems(problems);
 }
 
 async fn apply_step(manager: &VolumeManager, step: &Step, sizes: &mut BTreeMap<VolumeId, u64>) -> Result<(), Refusal> {
@@ -310,6 +331,8 @@ async fn check_primaries(
         sizes.remove(&id);
     }
     problems.extend(local().filter_map(|(id, _, stored)| Some((id, stored.problem.clone()?))));
+    let is_filling = |id: &VolumeId| volumes.iter().any(|it| it.id == *id && fill_source(cluster.me(), it).is_some());
+    problems.extend(manager.replication.problems().into_iter().filter(|(id, _)| is_filling(id)));
     let new_problems = manager.replication.set_problems(problems.clone());
     for (id, volume, stored) in local().filter(|(id, ..)| new_problems.contains(id)) {
         let (problem, subject) = (&problems[&id], volume.name.to_string());

@@ -332,6 +332,8 @@ async fn update_copies(manager: &VolumeManager, set: &[MemberConfig]) -> Result<
         let wanted = volume.desired_copies as usize;
         manager.replication.update_copies(volume.id, |copies| copies.record_count(volume.copies.len(), wanted, now_ms));
         match wanted {
+            // The damage may have been found after the copy count was lowered.
+            0 if damage::needs_copies(manager, &all).await => {}
             0 => publish_copies(manager, volume, BTreeSet::new(), false).await?,
             _ => volumes.push(volume.clone()),
         }

@@ -91,6 +91,16 @@ async fn report_damage(
     submit(manager, VolumeCommand::Damaged { volume: volume.id, epoch: primary.epoch, reason, is_mountable }).await
 }
 
+/// Whether one of these local primaries is damaged or lost, so that its repair needs the copies of all of them.
+pub(crate) async fn needs_copies(manager: &VolumeManager, set: &[VolumeRecord]) -> bool {
+    for volume in set.iter().filter(|volume| !volume.copies.is_empty()) {
+        if volume.damage_or_loss().is_some() || manager.store.damage(volume.id).await.is_some() {
+            return true;
+        }
+    }
+    false
+}
+
 /// Why the copies of a volume must not be updated.
 pub(crate) async fn sync_block_reason(manager: &VolumeManager, id: VolumeId) -> Option<String> {
     propagate_feature_level(manager);

@@ -35,6 +35,7 @@ mod damage;
 mod degraded;
 mod deletion;
 mod evacuation;
+mod eviction;
 mod external;
 mod fs_errors;
 mod group_snapshot;

@@ -2,13 +2,12 @@
 //! content replaced by a restore.
 //!
 //! Like quarantined disks, retained data is tracked only by this node. It appears in the ledger only when a volume is
-//! restored from it. When the disk is nearly full, the oldest data is removed first.
+//! restored from it. A nearly full disk ends the retention early: see `eviction`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use fabric::events::NewEvent;
-use fabric::ids::{NodeId, VolumeId};
+use fabric::ids::{Digest, NodeId, VolumeId};
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{EpochOrigin, VolumeRecord};
 use fabric::rpc::{Kind, Peer, Refusal, Router};
@@ -127,6 +126,25 @@ pub(crate) async fn retain_unique(manager: &VolumeManager, volume: VolumeId) -> 
     Ok(())
 }
 
+/// Retains a volume's content before the snapshot restore that was requested at `since_ms`.
+///
+/// # Errors
+/// After an error the restore must not start.
+pub(crate) async fn retain_replaced(
+    manager: &VolumeManager,
+    volume: &VolumeRecord,
+    since_ms: u64,
+) -> Result<(), Refusal> {
+    // The id is the same in each attempt, so that a retry does not also retain the snapshot's data.
+    let mut id = VolumeId::default();
+    id.0.copy_from_slice(&Digest::of(&[&volume.id.0[..], &since_ms.to_le_bytes()[..]].concat()).0[..16]);
+    if manager.store.list_retained().await?.iter().all(|retained| retained.retention.id != id) {
+        manager.store.save_identity(volume.id, identity_of(volume)).await?;
+        manager.store.retain(volume.id, RetentionInfo { id, ..new_retention(manager, REPLACED) }, false).await?;
+    }
+    Ok(())
+}
+
 /// The volumes that the ledger assigns to this node, and those being received.
 pub(crate) fn assigned_volumes(manager: &VolumeManager) -> BTreeSet<VolumeId> {
     let cluster = &manager.cluster;
@@ -142,9 +160,12 @@ pub(crate) fn has_unsynced_writes(stored: &LocalVolume) -> bool {
     stored.epoch > 0 && stored.stamp.is_none()
 }
 
-/// Whether the ledger lists no good copy of the volume.
+/// Whether the ledger lists no good copy of the volume, or only a damaged primary.
 pub(crate) fn is_lost(manager: &VolumeManager, id: VolumeId) -> bool {
-    manager.cluster.ledger().read(|state| state.volumes.get(&id).is_some_and(|volume| state.is_lost(volume)))
+    manager.cluster.ledger().read(|state| {
+        let Some(volume) = state.volumes.get(&id).filter(|volume| !volume.deleted) else { return false };
+        state.is_lost(volume) || (volume.damage().is_some() && state.secondary_nodes(volume).is_empty())
+    })
 }
 
 /// Retains content that is no longer assigned to this node and exists nowhere else: the last writes of a former primary,
@@ -233,7 +254,7 @@ pub(crate) async fn restore(
 }
 
 /// Whether a volume is about to be restored from this content.
-fn is_restore_source(state: &State, retained: VolumeId) -> bool {
+pub(crate) fn is_restore_source(state: &State, retained: VolumeId) -> bool {
     state.volumes.values().any(|volume| {
         volume
             .primary
@@ -241,7 +262,7 @@ fn is_restore_source(state: &State, retained: VolumeId) -> bool {
     })
 }
 
-fn name_of(retained: &RetainedContent) -> String {
+pub(crate) fn name_of(retained: &RetainedContent) -> String {
     retained.identity.as_ref().map_or_else(|| retained.volume.short(), |meta| format!("{}/{}", meta.tenant, meta.name))
 }
 
@@ -268,23 +289,4 @@ pub(crate) async fn remove_expired(manager: &VolumeManager) {
             }
         }
     }
-}
-
-/// Removes the oldest content to free disk space. Returns the event to record, if anything was removed.
-pub(crate) async fn evict_oldest(manager: &VolumeManager) -> Option<NewEvent> {
-    let cluster = &manager.cluster;
-    let all = manager.store.list_retained().await.ok()?;
-    let is_evictable =
-        |retained: &RetainedContent| !cluster.ledger().read(|state| is_restore_source(state, retained.retention.id));
-    let oldest = all.into_iter().find(is_evictable)?;
-    if let Err(error) = manager.store.remove_retained(oldest.retention.id).await {
-        tracing::warn!(volume = name_of(&oldest), %error, "failed to remove retained volume data");
-        return None;
-    }
-    let subject = name_of(&oldest);
-    let message = format!(
-        "retained data of volume {subject} on {} was deleted early because the disk is nearly full",
-        cluster.name()
-    );
-    Some(NewEvent { kind: "kept-volume-removed", subject, message, data: vec![] })
 }

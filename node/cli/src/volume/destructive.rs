@@ -14,6 +14,9 @@ use crate::lists::list_all;
 use crate::output;
 use crate::session::Session;
 
+pub(super) const RETENTION_NOTE: &str =
+    "The replaced data is retained for seven days: see `smartnode volume retained list`";
+
 fn deletion_impact(volume: &Volume, snapshots: &[&str], now_ms: u64) -> String {
     if let Some(location) = external_location(volume) {
         return format!("volume {} refers to {location}; the files there will not be deleted", volume.name);
@@ -66,7 +69,7 @@ pub(crate) async fn restore_snapshot(session: &mut Session, name: &str, group: O
         return Err(CliError::new(Exit::Failed, format!("{name} is not a snapshot")).hint("smartnode snapshot list"));
     };
     let impact = format!(
-        "snapshot {name} was created {}; restoring it permanently discards all later writes to {volume} and its copies",
+        "snapshot {name} was created {}; restoring it discards all later writes to {volume}. {RETENTION_NOTE}",
         human::age(output::now_ms(), snapshot.created_ms)
     );
     session.explain_and_confirm(&impact, &format!("Restore volume {volume} from {name}"))?;

@@ -6,7 +6,7 @@ use smartnode_api_types::backend::Method;
 use smartnode_api_types::types::{ItemResponse, RestoreVolume, Volume};
 use smartnode_settings::error::{CliError, Exit};
 
-use super::destructive::{request_restore, wait_restored};
+use super::destructive::{RETENTION_NOTE, request_restore, wait_restored};
 use super::volume_path;
 use crate::output;
 use crate::session::Session;
@@ -30,8 +30,9 @@ pub(crate) async fn restore(session: &mut Session, name: String) -> Result<(), C
         volumes.extend(get_volume(session, member).await?.snapshot_of);
     }
     let (list, age) = (volumes.join(", "), human::age(output::now_ms(), snapshot.created_ms));
-    let impact =
-        format!("snapshot {name} was created {age}; restoring it permanently discards all later writes to {list}");
+    let impact = format!(
+        "snapshot {name} was created {age}; restoring it discards all later writes to {list}. {RETENTION_NOTE}"
+    );
     session.explain_and_confirm(&impact, &format!("Restore volumes {list}"))?;
     let source = snapshot.snapshot_of.unwrap_or_default();
     let started = request_restore(session, &source, &RestoreVolume { snapshot: name, group: Some(true) }).await?;

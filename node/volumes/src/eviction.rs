@@ -1,0 +1,167 @@
+//! Chooses the retained data that a nearly full node deletes early.
+//!
+//! The volumes of a placement group are useful only together, so they are evicted together. Data that a user discarded
+//! goes before writes that a failover discarded, and the last good data of an existing volume stays.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use fabric::compact::CompactSort;
+use fabric::events::NewEvent;
+use fabric::ids::VolumeId;
+use smartnode_storage::volumes::RetainedContent;
+
+use crate::manager::VolumeManager;
+use crate::retained::{self, DELETED, REPLACED, RESTORED};
+
+/// Maximum time between the retention of two volumes by one failover, restore or deletion.
+const SAME_EVENT_MS: u64 = 3_600_000;
+
+#[derive(Debug)]
+struct Candidate {
+    content: RetainedContent,
+    /// The other volumes of its placement group. `None` if unknown, as on a worker after a failover.
+    siblings: Option<BTreeSet<VolumeId>>,
+    is_protected: bool,
+}
+
+impl Candidate {
+    fn rank(&self) -> u8 {
+        match self.content.retention.reason.as_str() {
+            RESTORED | DELETED => 0,
+            REPLACED => 1,
+            _ => 2,
+        }
+    }
+
+    fn distance_ms(&self, other: &Candidate) -> u64 {
+        self.content.retention.since_ms.abs_diff(other.content.retention.since_ms)
+    }
+
+    fn belongs_with(&self, other: &Candidate) -> bool {
+        let tenant = |it: &Candidate| it.content.identity.as_ref().map(|identity| identity.tenant.clone());
+        let is_sibling = match (&self.siblings, &other.siblings) {
+            (Some(own), Some(others)) => own.contains(&other.content.volume) || others.contains(&self.content.volume),
+            _ => tenant(self) == tenant(other),
+        };
+        is_sibling
+            && self.content.retention.reason == other.content.retention.reason
+            && self.distance_ms(other) <= SAME_EVENT_MS
+    }
+}
+
+/// `first` and the content of its siblings. Of several versions of a volume, the closest in time belongs to the group.
+fn group_of<'a>(first: &'a Candidate, all: &'a [Candidate]) -> Vec<&'a Candidate> {
+    let mut group = BTreeMap::from([(first.content.volume, first)]);
+    for other in all.iter().filter(|other| first.belongs_with(other)) {
+        let closest = group.entry(other.content.volume).or_insert(other);
+        if first.distance_ms(other) < first.distance_ms(closest) {
+            *closest = other;
+        }
+    }
+    group.into_values().collect()
+}
+
+fn next_group(all: &[Candidate]) -> Option<Vec<&Candidate>> {
+    let mut order: Vec<&Candidate> = all.iter().filter(|it| !it.is_protected).collect();
+    order.compact_sort_by_key(|it| (it.rank(), it.content.retention.since_ms));
+    order.into_iter().map(|first| group_of(first, all)).find(|group| group.iter().all(|it| !it.is_protected))
+}
+
+async fn candidate(manager: &VolumeManager, content: RetainedContent) -> Candidate {
+    let (id, ledger) = (content.retention.id, manager.cluster.ledger());
+    let siblings: Option<BTreeSet<VolumeId>> = if content.retention.reason == DELETED {
+        let options = manager.store.retained_record(id).await.map(|record| record.options).unwrap_or_default();
+        Some(options.written_with.iter().chain(&options.snapshot_group).copied().collect())
+    } else {
+        ledger.read(|state| {
+            let volume = state.volumes.get(&content.volume)?;
+            Some(state.sibling_volumes(volume).iter().map(|sibling| sibling.id).collect())
+        })
+    };
+    let is_protected =
+        retained::is_lost(manager, content.volume) || ledger.read(|state| retained::is_restore_source(state, id));
+    Candidate { content, siblings, is_protected }
+}
+
+/// Deletes one group. Returns the event to record, if anything was deleted.
+pub(crate) async fn evict_next(manager: &VolumeManager) -> Option<NewEvent> {
+    let mut all = Vec::new();
+    for content in manager.store.list_retained().await.ok()? {
+        all.push(candidate(manager, content).await);
+    }
+    let mut names = Vec::new();
+    for Candidate { content, .. } in next_group(&all)? {
+        let name = retained::name_of(content);
+        match manager.store.remove_retained(content.retention.id).await {
+            Ok(()) => names.push(name),
+            Err(error) => tracing::warn!(volume = name, %error, "failed to remove retained volume data"),
+        }
+    }
+    names.compact_sort();
+    let (subject, noun) = (names.first()?.clone(), if names.len() == 1 { "volume" } else { "volumes" });
+    let (names, node) = (names.join(", "), manager.cluster.name());
+    let message =
+        format!("retained data of {noun} {names} on {node} was deleted early because the disk is nearly full");
+    Some(NewEvent { kind: "kept-volume-removed", subject, message, data: vec![] })
+}
+
+#[cfg(test)]
+mod tests {
+    use smartnode_storage::volumes::RetentionInfo;
+
+    use super::*;
+    use crate::retained::LEFT_BEHIND;
+
+    fn entry(since_ms: u64, volume: u8, reason: &str, siblings: &[u8]) -> Candidate {
+        let content = RetainedContent {
+            retention: RetentionInfo { id: VolumeId::default(), reason: reason.into(), since_ms, host_ms: 0 },
+            volume: VolumeId([volume; 16]),
+            identity: None,
+            epoch: 1,
+            as_of_ms: 0,
+            size_bytes: 0,
+            bytes: 0,
+            created_host_ms: 0,
+        };
+        let siblings = Some(siblings.iter().map(|number| VolumeId([*number; 16])).collect());
+        Candidate { content, siblings, is_protected: false }
+    }
+
+    /// The retention times of each evicted group.
+    fn evictions(mut all: Vec<Candidate>) -> Vec<Vec<u64>> {
+        let mut evicted = Vec::new();
+        loop {
+            let Some(group) = next_group(&all) else { return evicted };
+            let times: Vec<u64> = group.iter().map(|it| it.content.retention.since_ms).collect();
+            all.retain(|it| !times.contains(&it.content.retention.since_ms));
+            evicted.push(times);
+        }
+    }
+
+    #[test]
+    fn groups_are_evicted_whole_and_unreplicated_writes_last() {
+        let all = vec![
+            entry(1, 1, LEFT_BEHIND, &[2]),
+            entry(2, 3, LEFT_BEHIND, &[]),
+            entry(3, 2, LEFT_BEHIND, &[1]),
+            entry(50, 1, LEFT_BEHIND, &[2]),
+            entry(51, 2, LEFT_BEHIND, &[1]),
+            entry(60, 1, REPLACED, &[2]),
+            entry(70, 4, DELETED, &[]),
+        ];
+        assert_eq!(evictions(all), [vec![70], vec![60], vec![1, 3], vec![2], vec![50, 51]]);
+    }
+
+    #[test]
+    fn a_protected_member_keeps_its_whole_group() {
+        let last = Candidate { is_protected: true, ..entry(2, 2, LEFT_BEHIND, &[1]) };
+        assert_eq!(evictions(vec![entry(1, 1, LEFT_BEHIND, &[2]), last, entry(3, 3, LEFT_BEHIND, &[])]), [[3]]);
+    }
+
+    #[test]
+    fn volumes_without_a_record_are_grouped_by_time() {
+        let unknown = |since_ms, volume| Candidate { siblings: None, ..entry(since_ms, volume, LEFT_BEHIND, &[]) };
+        let later = 2 * SAME_EVENT_MS;
+        assert_eq!(evictions(vec![unknown(1, 1), unknown(2, 2), unknown(later, 3)]), [vec![1, 2], vec![later]]);
+    }
+}
