@@ -634,6 +634,8 @@ catalogue! {
     MovingFromSite "moving from site {0}"
     StandbyOfSite "standby for site {0}"
     AwaitingSite "waiting for site {0} to confirm the primary after a recovery"
+    NotFromSite "{0} {1} already exists, and site {2} did not create it"
+    RenameForSite "give the {0} a name that is unused at both sites"
     ListSites "smartnode site list"
     ListStandbys "smartnode standby list"
     RenameSite "give each site its own name"

@@ -45,12 +45,14 @@ pub enum PolicyKindV1 {
     SiteDeployment,
     /// The sites to which a domain falls back. The name is the host name.
     SiteRoute,
+    /// The origin of a volume, secret or image. The name is `KIND/NAME`. No command sets it directly.
+    SiteOrigin,
 }
 pub type PolicyKind = PolicyKindV1;
 
 impl PolicyKindV1 {
     pub fn is_site(self) -> bool {
-        matches!(self, Self::SiteLink | Self::SiteGroup | Self::SiteDeployment | Self::SiteRoute)
+        matches!(self, Self::SiteLink | Self::SiteGroup | Self::SiteDeployment | Self::SiteRoute | Self::SiteOrigin)
     }
 }
 
@@ -218,6 +220,8 @@ pub enum PolicyV1 {
     SiteGroup(Box<SiteGroupV1>),
     SiteDeployment(Box<SiteDeploymentV1>),
     SiteRoute(Vec<Name>),
+    /// The sites that may replace or mount the resource. Empty for a local one that another site's workload reads.
+    SiteOrigin(Vec<Name>),
 }
 pub type Policy = PolicyV1;
 
@@ -240,6 +244,7 @@ impl PolicyV1 {
             Policy::SiteGroup(_) => PolicyKind::SiteGroup,
             Policy::SiteDeployment(_) => PolicyKind::SiteDeployment,
             Policy::SiteRoute(_) => PolicyKind::SiteRoute,
+            Policy::SiteOrigin(_) => PolicyKind::SiteOrigin,
         }
     }
 }
@@ -313,7 +318,13 @@ impl PolicyCommandV1 {
             (PolicyCommand::Site { action, .. }, _) => action.verb(),
             (
                 _,
-                Some(PolicyKind::SiteLink | PolicyKind::SiteGroup | PolicyKind::SiteDeployment | PolicyKind::SiteRoute),
+                Some(
+                    PolicyKind::SiteLink
+                    | PolicyKind::SiteGroup
+                    | PolicyKind::SiteDeployment
+                    | PolicyKind::SiteRoute
+                    | PolicyKind::SiteOrigin,
+                ),
             ) => "set-sites",
             (PolicyCommand::SetGateway { .. }, _) => "carry-vpn-client",
             (PolicyCommand::Delete(_), Some(PolicyKind::Client)) => "delete-vpn-client",

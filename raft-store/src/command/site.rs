@@ -11,6 +11,12 @@ pub use crate::ownership::{Ownership, OwnershipV1, Phase, PhaseV1};
 
 /// The feature level that introduced linked sites.
 pub const SITES_LEVEL: u32 = 5;
+/// The feature level from which the ledger records origins and lineages, and a group lasts as long as its volumes.
+pub const SITE_SAFETY_LEVEL: u32 = 6;
+/// Marks the services that another site maintains. The value is that site's name.
+pub const SITE_ORIGIN_LABEL: &str = "origin-site";
+/// The watermark of a group's record while its problem is that both sites run it.
+pub const TWO_PRIMARIES_WATERMARK: u64 = 1;
 
 /// What one site may do at another. A grant without tenants allows nothing.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]

@@ -60,6 +60,7 @@ mod settings;
 mod shares;
 mod sinks;
 mod site_groups;
+mod site_origins;
 mod sites;
 mod table;
 mod tags;
@@ -235,9 +236,14 @@ impl State {
 
     fn execute(&mut self, entry: &EntryContext, command: &Command, actor: &Actor) -> Result<Outcome, Refusal> {
         self.check_site_ownership(command)?;
-        let tenant = self.tenant_to_prune(command);
+        self.check_site_origins(actor, command)?;
+        let (tenant, before) = (self.tenant_to_prune(command), self.has_site_records().then(|| self.clone_tables()));
         let outcome = self.dispatch(entry, command, actor)?;
         tenant.iter().for_each(|tenant| self.prune_site_groups(tenant));
+        if let Some(before) = before.filter(|_| self.has_site_safety()) {
+            self.update_site_origins(&before, actor, command);
+            self.update_lineages(&before, actor, command);
+        }
         Ok(outcome)
     }
 

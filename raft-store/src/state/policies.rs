@@ -76,6 +76,7 @@ fn name_and_limit(kind: PolicyKind) -> (Reason, usize) {
         PolicyKind::SiteGroup => ("standby".into(), 500),
         PolicyKind::SiteDeployment => (reason!(SiteDeploymentNoun), 1_000),
         PolicyKind::SiteRoute => (reason!(SiteRouteNoun), 1_000),
+        PolicyKind::SiteOrigin => ("origin".into(), 0),
         PolicyKind::Floating => ("floating address".into(), 64),
         PolicyKind::Routes => (reason!(RouteListNoun), NETWORKS_PER_TENANT_MAX),
         PolicyKind::Lan => (reason!(LanNoun), NETWORKS_PER_TENANT_MAX),

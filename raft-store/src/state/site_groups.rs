@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use fabric::ids::{MoveId, NodeId};
 use fabric::model::{
-    Desired, EpochOrigin, GROUP_MACHINES_MAX, MachineRecord, Name, VolumePrimary, VolumeRecord, VolumeSite,
-    VolumeSiteRole,
+    Desired, EpochOrigin, GROUP_MACHINES_MAX, MachineRecord, Name, VolumeLineage, VolumePrimary, VolumeRecord,
+    VolumeSite, VolumeSiteRole,
 };
 use fabric::reason;
 use fabric::reason::Reason;
@@ -24,6 +24,7 @@ use crate::command::{
 use crate::ownership::GENERATION_MAX;
 
 mod guards;
+mod lineage;
 mod workloads;
 
 /// Maximum volumes of a group, so that one sync can commit them together.
@@ -73,6 +74,15 @@ impl State {
     pub fn is_standby(&self, machine: &MachineRecord) -> bool {
         let group = self.site_group_of(&machine.tenant, &machine.name).and_then(|record| record.site_group());
         group.is_some_and(|group| group.ownership.phase != Phase::Primary)
+    }
+
+    /// The name and site of the standby that has a copy of this volume.
+    pub fn standby_of(&self, volume: &VolumeRecord) -> Option<(&str, &Name)> {
+        volume.options.site.as_ref().filter(|site| site.role == VolumeSiteRole::Source && !volume.deleted)?;
+        self.policies_in(PolicyKind::SiteGroup, Some(&volume.tenant)).into_iter().find_map(|record| {
+            let group = record.site_group().filter(|group| group.volumes.contains(&volume.name))?;
+            Some((record.key.name.as_str(), &group.site))
+        })
     }
 
     pub fn site_volumes(&self, tenant: &Name, group: &SiteGroup) -> Vec<&VolumeRecord> {
@@ -145,7 +155,9 @@ impl State {
             // Retention empties the volumes.
             (SiteAction::Force { .. }, _) if group.has_diverged => return Err(wrong_phase(key)),
             (SiteAction::Force { above }, Phase::Standby | Phase::Prepared | Phase::Released | Phase::Unconfirmed) => {
-                self.check_site_machines(tenant, &group)?;
+                if own.phase != Phase::Unconfirmed || !self.has_site_safety() {
+                    self.check_site_machines(tenant, &group)?;
+                }
                 let phase = if own.phase == Phase::Unconfirmed { Phase::Primary } else { Phase::Starting };
                 let generation = own.generation.max(*above).min(GENERATION_MAX) + 1;
                 (group.ownership, group.is_forced) = (Ownership { generation, phase, ..own }, true);
@@ -225,6 +237,13 @@ impl State {
 
     fn begin_transfer(&self, tenant: &Name, group: &mut SiteGroup) -> Result<(), Refusal> {
         self.site_group_node(tenant, group)?;
+        if self.has_site_safety() {
+            let present = self.site_workloads(tenant, group);
+            if let Some(name) = group.machines.first().filter(|_| present.is_empty()) {
+                return Err(Refusal::new(codes::NOT_FOUND, reason!(MachineNotFound, name)));
+            }
+            group.machines = present;
+        }
         group.machines.iter().try_for_each(|name| self.check_transferable(tenant, name))?;
         let members = self.site_machines(tenant, group);
         for volume in self.site_volumes(tenant, group) {
@@ -391,7 +410,11 @@ impl State {
         if volumes.len() != epochs.len() || !volumes.iter().zip(epochs).all(is_next) {
             return Err(wrong_phase(key));
         }
-        for (volume, epoch) in volumes.into_iter().zip(epochs) {
+        for (mut volume, epoch) in volumes.into_iter().zip(epochs) {
+            if let Some(site) = volume.options.site.as_mut().filter(|_| self.has_site_safety()) {
+                // After a planned transfer, this site has every write of the other.
+                site.lineage = Some(if group.is_forced { self.new_lineage(*epoch) } else { VolumeLineage::default() });
+            }
             let primary = node.map(|node| self.settled_primary(node, *epoch));
             self.put_volume(VolumeRecord { primary, copies: Vec::new(), ..volume });
         }
@@ -422,6 +445,9 @@ impl State {
         if before == Some(Phase::Primary) && phase != Phase::Primary {
             group.running = self.running_workloads(tenant, &group);
         }
+        if before.is_some_and(Phase::is_owner) && !phase.is_owner() && self.has_site_safety() {
+            self.hand_over_origins(tenant, &group);
+        }
         group.is_forced &= phase.is_owner();
         if before != Some(phase) {
             group.changed_ms = self.now_ms();
@@ -434,16 +460,19 @@ impl State {
     }
 
     fn mark_site_volumes(&mut self, tenant: &Name, group: &SiteGroup) {
-        let site = VolumeSite { name: group.site.clone(), role: volume_role(group) };
-        let changed = self.site_volumes(tenant, group).into_iter().filter(|it| it.options.site.as_ref() != Some(&site));
-        for mut volume in changed.cloned().collect::<Vec<_>>() {
+        for mut volume in self.site_volumes(tenant, group).into_iter().cloned().collect::<Vec<_>>() {
+            let lineage = volume.options.site.as_ref().and_then(|site| site.lineage);
+            let site = VolumeSite { name: group.site.clone(), role: volume_role(group), lineage };
+            if volume.options.site.as_ref() == Some(&site) {
+                continue;
+            }
             if site.role == VolumeSiteRole::Receiving {
                 // Syncs from the other site do not update local copies.
                 volume.copies.clear();
                 volume.options.damage = None;
                 volume.primary = volume.primary.map(|primary| self.settled_primary(primary.node, primary.epoch));
             }
-            volume.options.site = Some(site.clone());
+            volume.options.site = Some(site);
             self.put_volume(volume);
         }
     }

@@ -39,6 +39,16 @@ impl State {
         self.policies_of(PolicyKind::SiteLink).filter_map(|it| Some((it.key.name.as_str(), it.site_link()?)))
     }
 
+    pub(super) fn has_site_records(&self) -> bool {
+        let kinds = [PolicyKind::SiteLink, PolicyKind::SiteGroup, PolicyKind::SiteOrigin];
+        kinds.into_iter().any(|kind| self.policies_of(kind).next().is_some())
+    }
+
+    /// A tenant's ancestors from the top level down, then the tenant. Empty if it does not exist.
+    pub fn tenant_path(&self, tenant: &Name) -> Vec<Name> {
+        self.self_and_ancestors(tenant).into_iter().rev().filter(|name| self.tenants.contains_key(name)).collect()
+    }
+
     /// Fails unless the invitation to `site` has been used.
     pub fn require_site(&self, site: &str) -> Result<&SiteLink, Refusal> {
         let link = self.site_link(site).filter(|link| link.cluster.is_some());

@@ -69,6 +69,24 @@ pub struct VolumeOptions {
 pub struct VolumeSite {
     pub name: crate::model::Name,
     pub role: VolumeSiteRole,
+    /// `None` until the volume's first new epoch at feature level 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lineage: Option<VolumeLineage>,
+}
+
+impl VolumeSite {
+    /// The lineage of a volume whose current epoch is `epoch`.
+    pub fn lineage_at(&self, epoch: u64) -> VolumeLineage {
+        self.lineage.unwrap_or(VolumeLineage { first_epoch: epoch, since_stamp_ms: 0 })
+    }
+}
+
+/// The start of the history in which a volume has lost no write.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct VolumeLineage {
+    pub first_epoch: u64,
+    /// A restored ledger reuses epoch numbers, so the time is needed too.
+    pub since_stamp_ms: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

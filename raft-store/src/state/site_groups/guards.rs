@@ -69,7 +69,12 @@ impl State {
                 continue;
             }
             let is_allowed = phase == Phase::Primary || (phase == Phase::Standby && desired == Desired::Stopped);
-            if !is_allowed || spec.pinned.is_some() {
+            // A deleted member's name is reserved for a workload that uses the volumes again.
+            let is_unrelated = self.has_site_safety()
+                && phase == Phase::Primary
+                && spec.options.volumes.is_empty()
+                && !self.site_workloads(tenant, group).contains(service.as_ref().unwrap_or(name));
+            if !is_allowed || is_unrelated || spec.pinned.is_some() {
                 return Err(linked_error(name, group));
             }
             own_status = status(group);
@@ -140,19 +145,20 @@ impl State {
     }
 
     /// Removes what a successful command has deleted from its group. A standby keeps the names of deleted machines,
-    /// which its primary creates again.
+    /// which its primary creates again. So does a primary with volumes: without its generation, a recreated machine
+    /// could run at both sites.
     pub(in crate::state) fn prune_site_groups(&mut self, tenant: &Name) {
         for record in self.policies_in(PolicyKind::SiteGroup, Some(tenant)).into_iter().cloned().collect::<Vec<_>>() {
             let Some(mut group) = record.site_group().cloned() else { continue };
             let had_volumes = !group.volumes.is_empty();
             group.volumes.retain(|name| self.volume_by_name(tenant, name).is_some());
             let machines = self.site_workloads(tenant, &group);
-            let is_owner = group.ownership.phase.is_owner();
-            if machines.is_empty() && (is_owner || (had_volumes && group.volumes.is_empty())) {
+            let drops_names = group.ownership.phase.is_owner() && (group.volumes.is_empty() || !self.has_site_safety());
+            if machines.is_empty() && (drops_names || (had_volumes && group.volumes.is_empty())) {
                 self.dissolve_site_group(tenant, &record.key, &group);
                 continue;
             }
-            if is_owner {
+            if drops_names {
                 group.machines = machines;
             }
             self.put_site_group(tenant, &record.key, group);

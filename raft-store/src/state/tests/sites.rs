@@ -120,7 +120,7 @@ fn the_loser_of_a_forced_promotion_stops_its_service() {
 }
 
 #[test]
-fn deleting_the_primary_service_ends_its_group() {
+fn deleting_the_primary_service_ends_its_group_below_level_6() {
     let mut world = promoted();
     world.ok(service_command("db", ServiceCommand::Delete { expected_revision: None }));
     assert!(world.state.site_group_of(&name("default"), &name("db")).is_none());
@@ -132,4 +132,144 @@ fn a_smaller_site_does_not_reduce_the_number_of_copies() {
     let mut world = standby(1);
     world.ok(offer(0));
     assert_eq!(world.state.volume_by_name(&name("default"), &name("data")).unwrap().desired_copies, 1);
+}
+
+fn upgraded(mut world: World) -> World {
+    world.ok(Command::SetFeatureLevel { level: SITE_SAFETY_LEVEL });
+    world
+}
+
+/// Applies a command that the other site sends on its own behalf, and returns the error code.
+fn from_site(world: &mut World, command: Command) -> Option<String> {
+    let actor = Actor { subject: "site ams".into(), ..Actor::system(node_id(1)) };
+    world.apply_as(actor, None, command).err().map(|refusal| refusal.code)
+}
+
+fn new_volume(volume: &str, id: u8) -> Command {
+    Command::Volume(Box::new(VolumeCommand::Create {
+        id: VolumeId([id; 16]),
+        tenant: name("default"),
+        name: name(volume),
+        size_bytes: GIB,
+        copies: 0,
+        sync_interval_ms: 10_000,
+        source: None,
+        snapshot: false,
+    }))
+}
+
+fn remove_volume(volume: &str) -> Command {
+    Command::Volume(Box::new(VolumeCommand::Delete {
+        tenant: name("default"),
+        name: name(volume),
+        expected_revision: None,
+    }))
+}
+
+fn remove_service(service: &str) -> Command {
+    service_command(service, ServiceCommand::Delete { expected_revision: None })
+}
+
+fn create_resources() -> [Command; 3] {
+    [new_volume("files-1", 2), set_secret("default", "password", 0), put_image("default", "app", 2)]
+}
+
+fn take_resources() -> [Command; 4] {
+    [
+        create_db("a", "files-1"),
+        create_db("b", "files-#"),
+        set_secret("default", "password", 0),
+        put_image("default", "app", 3),
+    ]
+}
+
+#[test]
+fn a_site_replaces_and_mounts_only_what_it_created() {
+    let (mut local, mut deployed) = (upgraded(standby(0)), upgraded(standby(0)));
+    for command in create_resources() {
+        local.ok(command.clone());
+        assert_eq!(from_site(&mut deployed, command), None);
+    }
+    for command in take_resources() {
+        assert_eq!(from_site(&mut local, command.clone()).as_deref(), Some(codes::EXISTS));
+        assert_eq!(from_site(&mut deployed, command), None);
+    }
+}
+
+#[test]
+fn a_reused_name_does_not_inherit_an_origin() {
+    let mut world = upgraded(standby(0));
+    assert_eq!(from_site(&mut world, new_volume("files", 2)), None);
+    world.ok(remove_volume("files"));
+    world.ok(new_volume("files", 3));
+    assert_eq!(from_site(&mut world, create_db("a", "files")).as_deref(), Some(codes::EXISTS));
+}
+
+#[test]
+fn deployments_and_standbys_from_level_5_keep_their_resources() {
+    let mut world = standby(0);
+    for command in create_resources() {
+        world.ok(command);
+    }
+    let mut spec = service_spec(1);
+    spec.machine.image = name("app");
+    spec.machine.labels.insert(SITE_ORIGIN_LABEL.into(), "ams".into());
+    spec.machine.options.volumes = vec!["files-#:/data".into()];
+    spec.machine.options.secrets.insert("/run/secrets/password".into(), "password".into());
+    world.ok(service_command("blog", ServiceCommand::Create(Box::new(ServiceSpecUpdate { spec, pull: false }))));
+    let mut world = upgraded(world);
+    world.ok(remove_service("blog"));
+    for command in take_resources().into_iter().chain([put_image("default", "shell", 4)]) {
+        assert_eq!(from_site(&mut world, command), None);
+    }
+}
+
+#[test]
+fn the_image_of_a_group_follows_its_primary() {
+    let mut world = upgraded(promoted());
+    assert_eq!(from_site(&mut world, put_image("default", "shell", 4)).as_deref(), Some(codes::EXISTS));
+    world.ok(group_command(SiteAction::Observe { id: GROUP, peer: peer(3, Phase::Primary), is_fresh: false }));
+    assert_eq!(from_site(&mut world, put_image("default", "shell", 4)), None);
+}
+
+#[test]
+fn the_generation_lasts_as_long_as_the_volumes() {
+    let generation = |world: &World| {
+        Some(world.state.site_group_of(&name("default"), &name("db"))?.site_group()?.ownership.generation)
+    };
+    let mut world = upgraded(promoted());
+    world.ok(remove_service("db"));
+    assert_eq!(world.err(group_command(SiteAction::Stop)), codes::NOT_FOUND);
+    world.ok(create_db("db", "data"));
+    assert_eq!(generation(&world), Some(2));
+    world.ok(remove_service("db"));
+    world.ok(remove_volume("data"));
+    assert_eq!(generation(&world), None);
+}
+
+#[test]
+fn a_move_continues_a_lineage_and_a_restore_starts_a_new_one() {
+    let first_epoch = |world: &World| {
+        Some(world.state.volume_by_name(&name("default"), &name("data"))?.options.site.as_ref()?.lineage?.first_epoch)
+    };
+    let [mut moved, mut restored] = [promoted(), promoted()].map(upgraded);
+    moved.ok(Command::Volume(Box::new(VolumeCommand::SetPrimary {
+        volume: VolumeId([1; 16]),
+        epoch: 2,
+        to: node_id(2),
+    })));
+    assert_eq!(first_epoch(&moved), Some(2));
+    restored.ok(remove_service("db"));
+    restored.ok(Command::Volume(Box::new(VolumeCommand::RestoreRetained(Box::new(RestoreRetained {
+        tenant: name("default"),
+        name: name("data"),
+        node: node_id(1),
+        retained_id: VolumeId([8; 16]),
+        size_bytes: GIB,
+        id: VolumeId([9; 16]),
+        copies: 0,
+        sync_interval_ms: 10_000,
+        expected_revision: None,
+    })))));
+    assert_eq!(first_epoch(&restored), Some(3));
 }
