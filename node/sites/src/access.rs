@@ -1,4 +1,4 @@
-//! Who may use a link, and what a request from one may do. Pure.
+//! Who may use a link. [`crate::grant`] checks the requests that arrive on one. Pure.
 
 use fabric::model::{AccessRole, Name};
 use raft_store::command::{SiteGrant, SiteLink};
@@ -7,11 +7,7 @@ use smartnode_api_types::backend::{Caller, Result, Rights, SITE_SUBJECT_PREFIX a
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{self, LOCAL_SITE, parse_name};
 
-use crate::protocol::Identity;
-
-const SUBJECT_CHARS_MAX: usize = 128;
 const TENANTS_MAX: usize = 64;
-const SERVICES_MAX: usize = fabric::limits::API_TOKEN_SCOPE_ITEMS_MAX;
 /// Below this, transfers would time out between two blocks.
 const BYTES_PER_S_MIN: u64 = 125_000;
 
@@ -56,7 +52,7 @@ pub(crate) fn calling_site(caller: &Caller) -> Option<&str> {
 
 /// Whether the peer's grant covers a local tenant.
 ///
-/// Tenants match by name. Any tenant can create a descendant with a name of its choice, so the granted name must belong
+/// A grant lists names. Any tenant can create a descendant with a name of its choice, so the granted name must belong
 /// to a tenant that an operator has chosen: a top-level one, or one in this site's own grant.
 pub(crate) fn may_use(state: &State, link: &SiteLink, tenant: &Name) -> bool {
     let is_trusted = |granted: &Name| {
@@ -92,62 +88,4 @@ pub(crate) fn check_outgoing(state: &State, caller: &Caller, site: &str, tenant:
 pub(crate) fn not_granted(site: &str, tenant: &Name) -> Failure {
     Failure::denied(format!("site {site} does not grant this site access to tenant {tenant}"))
         .hint(format!("an operator of {site} can change the list of tenants: smartnode site update SITE --tenant LIST"))
-}
-
-/// The caller of a request that a site makes on its own behalf.
-pub(crate) fn site_caller(site: &str, tenant: &Name) -> Caller {
-    Caller::new(format!("{SUBJECT_PREFIX}{site}"), Rights::Tenant(tenant.clone()))
-}
-
-/// Limits a forwarded request to the link's grant.
-pub(crate) fn incoming_caller(state: &State, site: &str, identity: &Identity) -> Result<Caller> {
-    let grant = &state.require_site(site)?.grant;
-    let tenant = identity.tenant.as_ref().or(grant.tenants.first());
-    let Some(tenant) = tenant.filter(|tenant| grant.tenants.iter().any(|granted| state.is_within(tenant, granted)))
-    else {
-        let what = tenant.map_or("any tenant".to_owned(), |tenant| format!("tenant {tenant}"));
-        return Err(Failure::denied(format!("the link does not grant access to {what}")).hint(format!(
-            "an operator there can change the list of tenants: smartnode site update {site} --tenant LIST"
-        )));
-    };
-    let role = AccessRole::from(identity.role);
-    if role == AccessRole::Auditor || identity.services.len() > SERVICES_MAX {
-        return Err(Failure::denied("this token cannot be used through a site link"));
-    }
-    let mut caller = site_caller(site, tenant);
-    if !identity.subject.is_empty() {
-        caller.subject.push_str(": ");
-        caller.subject.extend(identity.subject.chars().filter(|it| !it.is_control()).take(SUBJECT_CHARS_MAX));
-    }
-    Ok(Caller { role: role.min(grant.role), services: identity.services.clone(), ..caller })
-}
-
-/// Like [`incoming_caller`], for a request of the site itself, with the grant's role.
-pub(crate) fn granted_caller(state: &State, site: &str, tenant: &Name) -> Result<Caller> {
-    let identity = Identity {
-        subject: String::new(),
-        tenant: Some(tenant.clone()),
-        role: AccessRole::Member.into(),
-        services: Vec::new(),
-    };
-    incoming_caller(state, site, &identity)
-}
-
-/// Like [`granted_caller`], for requests that bypass the API's permission table.
-pub(crate) fn member_caller(state: &State, site: &str, tenant: &Name) -> Result<Caller> {
-    match granted_caller(state, site, tenant)? {
-        caller if caller.role == AccessRole::Member => Ok(caller),
-        caller => {
-            Err(Failure::denied(format!("the link grants the role {}, and this request needs member", caller.role))
-                .hint(format!("an operator there can run: smartnode site update {site} --role member")))
-        }
-    }
-}
-
-pub(crate) fn check_volumes(state: &State, site: &str) -> Result<()> {
-    match state.require_site(site)?.grant.allows_volumes {
-        true => Ok(()),
-        false => Err(Failure::denied("the link does not allow volumes")
-            .hint(format!("an operator there can run: smartnode site update {site} --allow volumes"))),
-    }
 }

@@ -106,6 +106,11 @@ impl Sites {
 
     /// Raises or resolves the alert of a record.
     pub(crate) async fn set_problem(&self, key: &PolicyKey, problem: Option<String>) {
+        self.set_status(key, problem, 0).await;
+    }
+
+    /// Like [`Sites::set_problem`], with a watermark that selects the alert.
+    pub(crate) async fn set_status(&self, key: &PolicyKey, problem: Option<String>, watermark: u64) {
         let Some(record) = self.read(|state| state.policies.get(key).cloned()) else { return };
         let is_changed = match (&record.problem, &problem) {
             (Some((old, since_ms)), Some(new)) => {
@@ -114,8 +119,8 @@ impl Sites {
             }
             (old, new) => old.is_some() != new.is_some(),
         };
-        if is_changed {
-            let status = PolicyStatus { key: key.clone(), revision: record.revision, watermark: 0, problem };
+        if is_changed || record.watermark != watermark {
+            let status = PolicyStatus { key: key.clone(), revision: record.revision, watermark, problem };
             // The caller's next pass repeats a failed write.
             let _ = self.cluster.submit(Command::Policy(Box::new(PolicyCommand::UpdateStatus(vec![status])))).await;
         }

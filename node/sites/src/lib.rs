@@ -4,7 +4,7 @@
 //! | subject | runs on | module |
 //! |---|---|---|
 //! | connections and their authentication | one voter per link dials; any voter accepts | `links` |
-//! | requests from another site | the voter that has the connection | `serve`, `access` |
+//! | requests from another site | the voter that has the connection | `grant`, `serve` |
 //! | moves and standbys | the leader, and the node that has the volumes | `groups` |
 //! | services, projects, apps and exports at other sites | the leader | `deployments` |
 //! | connections to machines at other sites | any node, through a voter | `traffic` |
@@ -16,6 +16,7 @@ mod access;
 mod api;
 mod controller;
 mod deployments;
+mod grant;
 mod groups;
 mod handle;
 mod jobs;

@@ -14,7 +14,7 @@ pub(crate) use smartnode_storage::images::Pipe;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
 
-const MESSAGE_BYTES_MAX: usize = 4 << 20;
+pub(crate) const MESSAGE_BYTES_MAX: usize = 4 << 20;
 const BUFFER_BYTES: usize = 64 << 10;
 /// Longer texts from another site are cut off.
 const TEXT_CHARS_MAX: usize = 2_000;

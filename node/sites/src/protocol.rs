@@ -10,7 +10,10 @@ use fabric::model::Name;
 use raft_store::command::Ownership;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use smartnode_api_types::backend::Result;
 use smartnode_api_types::types::{AccessRole, SiteGrant, SiteState};
+
+use crate::pipe;
 
 /// The versions of the link protocol that this binary supports. Independent of the feature level, so that sites upgrade
 /// on their own.
@@ -54,6 +57,9 @@ pub(crate) struct Description {
     pub addresses: Vec<SocketAddr>,
     /// The peer's grant at that site.
     pub grant: SiteGrant,
+    /// The path of each tenant in the grant. Sites of version 0.5 send none.
+    #[serde(default)]
+    pub tenant_paths: Vec<Vec<Name>>,
 }
 
 /// Follows the [`Welcome`] on a connection that redeems a token.
@@ -145,6 +151,12 @@ pub(crate) enum Request {
         name: Name,
         digest: Digest,
     },
+    /// Returns whether a version of a secret has the value with this digest.
+    HasSecret {
+        tenant: Name,
+        reference: String,
+        digest: Digest,
+    },
     Group(GroupRef, GroupRequest),
     /// A connection to a machine that serves this route follows.
     Ingress {
@@ -176,10 +188,12 @@ pub(crate) enum Request {
 impl Request {
     pub(crate) fn tenant(&self) -> Option<&Name> {
         match self {
-            Request::Describe(_) | Request::Api(_) => None,
+            Request::Describe(_) => None,
+            Request::Api(identity) => identity.tenant.as_ref(),
             Request::Group(GroupRef { tenant, .. }, _)
             | Request::Call { tenant, .. }
             | Request::Image { tenant, .. }
+            | Request::HasSecret { tenant, .. }
             | Request::Ingress { tenant, .. }
             | Request::Import { tenant, .. }
             | Request::Export { tenant, .. }
@@ -193,6 +207,41 @@ impl Request {
             Request::Image { .. } | Request::Kv { .. } | Request::Group(_, GroupRequest::Volume { .. }) => Lane::Bulk,
             _ => Lane::Control,
         }
+    }
+}
+
+/// A request as it crosses a link.
+///
+/// The path is one more field next to the request's `tenant`, where sites of version 0.5 ignore it.
+pub(crate) struct Envelope {
+    pub request: Request,
+    /// The tenant's path at the sending site: empty if that has no such tenant, and `None` if it runs version 0.5.
+    pub tenant_path: Option<Vec<Name>>,
+}
+
+impl Envelope {
+    const PATH_FIELD: &str = "tenant_path";
+
+    fn fields(request: &mut Value) -> Option<&mut serde_json::Map<String, Value>> {
+        match request.as_object_mut()?.values_mut().next()? {
+            Value::Array(parts) => parts.first_mut()?.as_object_mut(),
+            fields => fields.as_object_mut(),
+        }
+    }
+
+    pub(crate) fn encode(request: &Request, tenant_path: &[Name]) -> Vec<u8> {
+        let mut json = serde_json::json!(request);
+        if let Some(fields) = Self::fields(&mut json) {
+            fields.insert(Self::PATH_FIELD.to_owned(), serde_json::json!(tenant_path));
+        }
+        pipe::encode(&json)
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self> {
+        let mut json: Value = pipe::decode(bytes)?;
+        let path = Self::fields(&mut json).and_then(|fields| fields.remove(Self::PATH_FIELD));
+        let tenant_path = path.map(|path| pipe::decode(&pipe::encode(&path))).transpose()?;
+        Ok(Envelope { request: pipe::decode(bytes)?, tenant_path })
     }
 }
 

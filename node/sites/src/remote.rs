@@ -73,12 +73,25 @@ impl Remote<'_> {
     }
 
     /// Sends the image, secrets and networks that a spec refers to, and adapts the spec to the site.
-    pub(crate) async fn prepare_spec(&self, spec: &mut MachineSpec, image: Digest) -> Result<()> {
-        self.send_image(&parse_name("image", &spec.image)?, image).await?;
+    ///
+    /// `existing` is the machine or service at the site. It keeps the image and secret versions that are still right,
+    /// since their names may have newer content there.
+    pub(crate) async fn prepare_spec(
+        &self,
+        spec: &mut MachineSpec,
+        image: Digest,
+        existing: Option<&Value>,
+    ) -> Result<()> {
+        let existing = existing.unwrap_or(&Value::Null);
+        let current = existing["spec"].get("machine").unwrap_or(&existing["spec"]);
+        if existing["image_digest"] != json!(image) || current["image"] != json!(spec.image) {
+            self.send_image(&parse_name("image", &spec.image)?, image).await?;
+        }
         let mut versions = BTreeMap::new();
-        for reference in spec.secrets.values_mut() {
+        for (path, reference) in &mut spec.secrets {
             if !versions.contains_key(reference) {
-                versions.insert(reference.clone(), self.send_secret(reference).await?);
+                let in_use = current["secrets"][path.as_str()].as_str();
+                versions.insert(reference.clone(), self.send_secret(reference, in_use).await?);
             }
             *reference = versions[reference].clone();
         }
@@ -131,10 +144,20 @@ impl Remote<'_> {
     }
 
     /// Returns the reference to the same value at the site.
-    async fn send_secret(&self, reference: &str) -> Result<String> {
+    async fn send_secret(&self, reference: &str, in_use: Option<&str>) -> Result<String> {
         let secret =
             SecretRef::parse(reference).ok_or_else(|| Failure::invalid("secrets", reference, "NAME@VERSION"))?;
         let value = self.sites.read(|state| smartnode_secrets::decrypt_secret(state, self.tenant, &secret))?;
+        if let Some(in_use) = in_use.filter(|text| SecretRef::parse(text).is_some_and(|it| it.name == secret.name)) {
+            let (tenant, digest) = (self.tenant.clone(), Digest::of(&value));
+            let request = Request::HasSecret { tenant, reference: in_use.to_owned(), digest };
+            match self.sites.call::<bool>(self.site, &request).await {
+                Ok(true) => return Ok(in_use.to_owned()),
+                // Version 0.5 lacks the request.
+                Err(failure) if failure.refusal.code != "unknown-request" => return Err(failure),
+                _ => {}
+            }
+        }
         let stored =
             self.call(Method::PUT, &format!("secrets/{}", secret.name), to_json(&SetSecret::from_bytes(value))).await?;
         Ok(SecretRef { version: stored["version"].as_u64(), ..secret }.to_string())

@@ -5,14 +5,16 @@ use std::time::Duration;
 
 use fabric::ids::Digest;
 use fabric::limits::{FRAME_BYTES_MAX, REQUEST_READ_TIMEOUT};
-use fabric::model::Name;
+use fabric::model::{Name, SecretRef};
+use raft_store::command::SITE_ORIGIN_LABEL;
 use serde_json::Value;
 use smartnode_api_types::backend::{Caller, Method, Result, Write};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::redact::Redaction;
+use smartnode_api_types::types::APP_LABEL;
 use tokio::io::AsyncWriteExt;
 
-use crate::access::{granted_caller, incoming_caller, member_caller};
+use crate::grant::{Authorized, Granted, Unchecked};
 use crate::handle::Sites;
 use crate::link_table::SiteLimits;
 use crate::pipe::{self, Pipe, within};
@@ -31,7 +33,7 @@ pub(crate) enum Continuation {
     /// Join it to this stream.
     Splice(Pipe),
     Api(Caller),
-    Image(Caller, Name, Name, Digest),
+    Image(Box<Write>, Name, Name, Digest),
     Kv(Name, Name, u16),
 }
 
@@ -39,8 +41,8 @@ pub(crate) fn reply<T: serde::Serialize>(value: T) -> Continuation {
     Continuation::Reply(serde_json::to_value(value).unwrap_or_default())
 }
 
-pub(crate) fn write_as(caller: Caller) -> Write {
-    Write { caller, idempotency: None, if_revision: None, dry_run: false }
+fn disconnected() -> Failure {
+    Failure::new("no-leader", "the gateway is disconnected from its cluster")
 }
 
 impl Sites {
@@ -52,7 +54,7 @@ impl Sites {
         mut pipe: Pipe,
     ) {
         let busy = || Failure::new("busy", "too many requests from this site").hint("retry in a few seconds");
-        let mut tenant = None;
+        let mut caller = None;
         let handled = async {
             let per_second = if lane == Lane::Traffic { CONNECTIONS_PER_SECOND } else { REQUESTS_PER_SECOND };
             if !limits.rate.wait(&lane, per_second).await {
@@ -64,20 +66,27 @@ impl Sites {
             .await?;
             let bytes =
                 within(REQUEST_READ_TIMEOUT, "the request", pipe::receive_bytes(&mut pipe, REQUEST_BYTES_MAX)).await?;
-            let request: Request = pipe::decode(&bytes)?;
+            let request = Unchecked::decode(&bytes)?;
             if request.lane() != lane {
                 return Err(Failure::denied("the request used the wrong connection"));
             }
-            tenant = request.tenant().cloned();
+            if request.needs_linearizable_read() && self.cluster.ledger().linearizable().await.is_err() {
+                return Err(disconnected());
+            }
+            let (granted, request) = match self.read(|state| request.authorize(state, site))? {
+                Authorized::Describe(peer) => return self.serve_describe(site, &peer, from, limits).await.map(reply),
+                Authorized::InTenant(granted, request) => (granted, request),
+            };
+            caller = Some(granted.caller().clone());
             // Waiting connections and long polls must not block other requests. The stream limit bounds them.
             let _permit = (lane != Lane::Traffic
                 && !matches!(&request, Request::Call { method, .. } if method == "GET"))
             .then_some(permit);
-            self.dispatch(site, from, limits, request).await
+            self.dispatch(&granted, request).await
         };
         let continuation = match handled.await {
             Ok(Continuation::Reply(value)) => return pipe::finish(pipe, Ok(value)).await,
-            Err(failure) => return pipe::finish::<()>(pipe, Err(self.redact(site, tenant, failure))).await,
+            Err(failure) => return pipe::finish::<()>(pipe, Err(self.redact(caller, failure))).await,
             Ok(continuation) => continuation,
         };
         if pipe::reply(&mut pipe, Ok(())).await.is_ok() {
@@ -86,8 +95,7 @@ impl Sites {
     }
 
     /// Hides this site's nodes, as from any tenant.
-    fn redact(&self, site: &str, tenant: Option<Name>, mut failure: Failure) -> Failure {
-        let caller = tenant.map(|tenant| crate::access::site_caller(site, &tenant));
+    fn redact(&self, caller: Option<Caller>, mut failure: Failure) -> Failure {
         if let Some(redaction) = caller.and_then(|caller| Redaction::for_caller(&*self.parts.auth, &caller)) {
             let mut json = serde_json::json!({ "detail": failure.refusal.message, "hint": failure.refusal.hint });
             redaction.redact_value(&mut json);
@@ -97,47 +105,63 @@ impl Sites {
         failure
     }
 
-    async fn dispatch(
-        &self,
-        site: &str,
-        from: SocketAddr,
-        limits: &SiteLimits,
-        request: Request,
-    ) -> Result<Continuation> {
-        let member = |tenant: &Name| self.read(|state| member_caller(state, site, tenant));
+    async fn dispatch(&self, granted: &Granted, request: Request) -> Result<Continuation> {
+        let (caller, tenant) = (granted.caller(), granted.tenant());
         Ok(match request {
-            Request::Describe(peer) => reply(self.serve_describe(site, &peer, from, limits).await?),
-            Request::Api(identity) => {
+            Request::Describe(_) => return Err(Failure::internal("a description has no tenant")),
+            Request::Api(_) => {
                 self.check_current()?;
-                Continuation::Api(self.read(|state| incoming_caller(state, site, &identity))?)
+                Continuation::Api(caller.clone())
             }
-            Request::Call { tenant, method, path, body } => {
+            Request::Call { method, path, body, .. } => {
                 self.check_current()?;
-                let caller = self.read(|state| granted_caller(state, site, &tenant))?;
                 let method = method.parse().map_err(|_| Failure::invalid("method", &method, "an HTTP method"))?;
-                Continuation::Reply(self.call_api(&caller, &tenant, method, &path, &body).await?)
+                Continuation::Reply(self.call_api(caller, tenant, method, &path, &body).await?)
             }
-            Request::Image { tenant, name, digest } => Continuation::Image(member(&tenant)?, tenant, name, digest),
-            Request::Group(group, request) => self.serve_group(site, &group, request).await?,
-            Request::Ingress { tenant, host, path } => {
-                member(&tenant)?;
-                Continuation::Splice(self.connect_route(&tenant, &host, &path).await?)
+            Request::Image { name, digest, .. } => {
+                Continuation::Image(Box::new(granted.write()), tenant.clone(), name, digest)
             }
-            Request::Import { tenant, export, alias, ports } => {
-                reply(self.put_import(&member(&tenant)?, (site, &tenant), (&export, &alias), &ports).await?)
+            Request::HasSecret { reference, digest, .. } => {
+                let decrypt =
+                    |it: SecretRef| self.read(|state| smartnode_secrets::decrypt_secret(state, tenant, &it)).ok();
+                reply(SecretRef::parse(&reference).and_then(decrypt).is_some_and(|value| Digest::of(&value) == digest))
             }
-            Request::Export { tenant, export, port } => {
-                Continuation::Splice(self.connect_export(site, &tenant, &export, port).await?)
+            Request::Group(group, request) => self.serve_group(granted, &group, request).await?,
+            Request::Ingress { host, path, .. } => {
+                Continuation::Splice(self.connect_route(granted, &host, &path).await?)
             }
-            Request::Kv { tenant, store, kind } => member(&tenant).map(|_| Continuation::Kv(tenant, store, kind))?,
+            Request::Import { export, alias, ports, .. } => {
+                reply(self.put_import(granted, (&export, &alias), &ports).await?)
+            }
+            Request::Export { export, port, .. } => {
+                Continuation::Splice(self.connect_export(granted, &export, port).await?)
+            }
+            Request::Kv { store, kind, .. } => {
+                self.check_app_origin(granted, &store)?;
+                Continuation::Kv(tenant.clone(), store, kind)
+            }
         })
+    }
+
+    /// Keeps a shared store from merging with that of an unrelated app of the same name.
+    fn check_app_origin(&self, granted: &Granted, app: &Name) -> Result<()> {
+        let origins: Vec<Option<String>> = self.read(|state| {
+            let labels = state.services_of(granted.tenant()).map(|service| &service.spec.machine.labels);
+            let of_app = labels.filter(|labels| labels.get(APP_LABEL).is_some_and(|name| name == app.as_str()));
+            of_app.map(|labels| labels.get(SITE_ORIGIN_LABEL).cloned()).collect()
+        });
+        if origins.iter().all(|origin| origin.as_deref() == Some(granted.site())) {
+            return Ok(());
+        }
+        let message = format!("app {app} already exists, and site {} did not create it", granted.site());
+        Err(Failure::new(fabric::codes::EXISTS, message))
     }
 
     /// A node that is cut off from its cluster may have missed an unlink, so it stops serving links, as it does tokens.
     fn check_current(&self) -> Result<()> {
         match self.parts.auth.can_verify_tokens() {
             true => Ok(()),
-            false => Err(Failure::new("no-leader", "the gateway is disconnected from its cluster")),
+            false => Err(disconnected()),
         }
     }
 
@@ -184,10 +208,9 @@ impl Sites {
                     api.serve_site(caller, pipe::into_duplex(pipe)).await;
                 }
             }
-            Continuation::Image(caller, tenant, name, digest) => {
+            Continuation::Image(write, tenant, name, digest) => {
                 let _permit = limits.transfers.acquire().await;
-                let received =
-                    self.parts.images.receive_from_site(&write_as(caller), (&tenant, &name), digest, &mut pipe).await;
+                let received = self.parts.images.receive_from_site(&write, (&tenant, &name), digest, &mut pipe).await;
                 if let Err(failure) = &received {
                     // The sender may still expect the image protocol.
                     let _ = smartnode_storage::stream::write_record(&mut pipe.writer, &*failure.refusal).await;

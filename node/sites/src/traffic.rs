@@ -9,22 +9,22 @@ use fabric::model::{Desired, Domain, MachineRecord, Name};
 use fabric::seams::random_bytes;
 use fabric::transport::Class;
 use fabric::{codes, wire};
-use raft_store::command::{Command, PolicyKey, PolicyKind, TargetMode};
+use raft_store::command::Command;
 use raft_store::state::State;
 use serde_json::{Value, json};
 use smartnode_agent::EXPOSED_PORT;
-use smartnode_api_types::backend::{Caller, Duplex, Method, Result};
+use smartnode_api_types::backend::{Duplex, Method, Result};
 use smartnode_api_types::failure::Failure;
 use smartnode_cluster::{CONNECT_STREAM, ConnectRequestV1, Health};
 use smartnode_ingress::SiteRoute;
 use smartnode_storage::images::pack::UploadedFile;
 use tokio::time::{Instant, sleep};
 
+use crate::grant::{Granted, require_member};
 use crate::handle::Sites;
 use crate::pipe::{self, Pipe};
 use crate::protocol::Request;
 use crate::remote::{found, merge_patch};
-use crate::serve::write_as;
 
 /// Labels of a proxy service: the exporting site, and the export's name there.
 const SITE_LABEL: &str = "imported-from";
@@ -79,8 +79,8 @@ impl Sites {
     }
 
     /// Connects to a local machine that serves a route.
-    pub(crate) async fn connect_route(&self, tenant: &Name, host: &str, path: &str) -> Result<Pipe> {
-        let deadline = Instant::now() + WAKE_TIMEOUT;
+    pub(crate) async fn connect_route(&self, granted: &Granted, host: &str, path: &str) -> Result<Pipe> {
+        let (tenant, deadline) = (granted.tenant(), Instant::now() + WAKE_TIMEOUT);
         loop {
             let health = self.health();
             let (backends, scales_to_zero) = self.read(|state| {
@@ -110,21 +110,17 @@ impl Sites {
         Ok(pipe::into_duplex(pipe))
     }
 
-    /// Connects to a local service or machine that is exported to `site`. The export is the permission.
-    pub(crate) async fn connect_export(&self, site: &str, tenant: &Name, name: &Name, port: u16) -> Result<Pipe> {
-        let (health, key) =
-            (self.health(), PolicyKey::new(PolicyKind::SiteDeployment, Some(tenant), &format!("export/{name}")));
+    /// Connects to an exported service or machine.
+    pub(crate) async fn connect_export(&self, granted: &Granted, name: &Name, port: u16) -> Result<Pipe> {
+        let (health, tenant) = (self.health(), granted.tenant());
         let backends = self.read(|state| {
-            let export = state.policies.get(&key)?.site_deployment().filter(|export| export.ports.contains(&port))?;
-            export.targets.iter().find(|target| target.site.as_str() == site && target.mode == TargetMode::Export)?;
             let machines: Vec<&MachineRecord> = match state.service(tenant, name) {
                 Some(service) => service.members.keys().filter_map(|id| state.machines.get(id)).collect(),
                 None => state.machine_by_name(tenant, name).into_iter().collect(),
             };
-            Some(machines.into_iter().filter_map(|it| Some((serving_node(state, &health, it)?, it.id, port))).collect())
+            machines.into_iter().filter_map(|it| Some((serving_node(state, &health, it)?, it.id, port))).collect()
         });
-        self.connect_any(backends.ok_or_else(|| Failure::denied(format!("port {port} of {name} is not exported")))?)
-            .await
+        self.connect_any(backends).await
     }
 
     /// Connects a proxy service to the export that it represents.
@@ -136,8 +132,8 @@ impl Sites {
         else {
             return Err(Failure::denied(format!("service {service} is not the proxy of an export")));
         };
-        // Tenants match by name, so the exporting site must be trusted in this one.
-        self.read(|state| crate::access::member_caller(state, site, tenant))?;
+        // Any member can set these labels, so the exporting site must be trusted in this tenant.
+        self.read(|state| require_member(state, site, tenant))?;
         let ((), pipe) = self.open(site, &Request::Export { tenant: tenant.clone(), export, port }).await?;
         Ok(pipe::into_duplex(pipe))
     }
@@ -145,11 +141,11 @@ impl Sites {
     /// Creates, updates or deletes the service that gives another site's export a local name and address.
     pub(crate) async fn put_import(
         &self,
-        caller: &Caller,
-        (site, tenant): (&str, &Name),
+        granted: &Granted,
         (export, alias): (&Name, &Name),
         ports: &[u16],
     ) -> Result<()> {
+        let (site, tenant, caller) = (granted.site(), granted.tenant(), granted.caller());
         if ports.len() > EXPORT_PORTS_MAX {
             return Err(Failure::invalid("ports", ports.len(), format!("at most {EXPORT_PORTS_MAX} ports")));
         }
@@ -174,7 +170,7 @@ impl Sites {
                     .hint("export it under another name with --as NAME"));
             }
             None => {
-                self.put_proxy_image(caller, tenant).await?;
+                self.put_proxy_image(granted).await?;
                 let machine = json!({
                     "image": PROXY_IMAGE, "engine": true, "api": true, "command": command, "labels": labels,
                     "networks": [{ "network": "default" }], "cpu_millis": 10, "memory_bytes": 16 << 20,
@@ -189,11 +185,11 @@ impl Sites {
         self.call_api(caller, tenant, method, &path, &body).await.map(drop)
     }
 
-    async fn put_proxy_image(&self, caller: &Caller, tenant: &Name) -> Result<()> {
+    async fn put_proxy_image(&self, granted: &Granted) -> Result<()> {
         // An image needs at least one file.
         let marker = UploadedFile { path: format!("/{PROXY_IMAGE}"), mode: 0o444, parts: Vec::new() };
         let packed = self.parts.images.store().pack_uploads(vec![marker], false).await?;
-        let (tenant, name) = (tenant.clone(), smartnode_api_types::types::parse_name("image", PROXY_IMAGE)?);
+        let (tenant, name) = (granted.tenant().clone(), smartnode_api_types::types::parse_name("image", PROXY_IMAGE)?);
         let command = Command::PutImage {
             tenant,
             name,
@@ -201,6 +197,6 @@ impl Sites {
             size_bytes: packed.size_bytes,
             expected_revision: None,
         };
-        self.parts.requests.write(&write_as(caller.clone()), command).await.map(drop)
+        self.parts.requests.write(&granted.write(), command).await.map(drop)
     }
 }

@@ -240,15 +240,30 @@ impl Sites {
         (link.cluster, link.peer_grant) = (Some(peer.cluster), parse_grant(&peer.grant)?);
         if request.mutual {
             link.grant = link.peer_grant.clone();
-            self.create_tenants(write, &link.grant.tenants).await?;
+            self.create_tenants(write, &link.grant.tenants, &peer.tenant_paths).await?;
         }
         self.put_link(&Write { idempotency: None, ..write.clone() }, name, link, revision).await?;
         self.connected_view(&write.caller, name).await
     }
 
-    async fn create_tenants(&self, write: &Write, tenants: &[Name]) -> Result<()> {
-        for name in tenants.iter().filter(|name| self.read(|state| !state.tenants.contains_key(*name))) {
-            let create = Command::CreateTenant { name: name.clone(), parent: None, quota: Quota::default() };
+    /// Creates the missing tenants of a mutual grant. `paths` has their paths at the other site.
+    async fn create_tenants(&self, write: &Write, tenants: &[Name], paths: &[Vec<Name>]) -> Result<()> {
+        let path_of = |name: &Name| paths.iter().find(|path| path.last() == Some(name)).cloned().unwrap_or_default();
+        let mut tenants: Vec<(Name, Vec<Name>)> = tenants.iter().map(|name| (name.clone(), path_of(name))).collect();
+        tenants.sort_by_key(|(_, path)| path.len());
+        for (name, path) in tenants {
+            let own = self.read(|state| state.tenant_path(&name));
+            // A tenant admin may have created this subtenant, and the grant would pair it with the other site's.
+            if own.len() > 1 && own != path {
+                return Err(crate::grant::different_parents(&name)
+                    .hint("repeat the command with --tenant LIST instead of --mutual"));
+            }
+            if !own.is_empty() {
+                continue;
+            }
+            let parents = &path[..path.len().saturating_sub(1)];
+            let parent = parents.last().filter(|it| self.read(|state| state.tenant_path(it)) == parents).cloned();
+            let create = Command::CreateTenant { name, parent, quota: Quota::default() };
             self.parts.requests.write(&Write { idempotency: None, if_revision: None, ..write.clone() }, create).await?;
         }
         Ok(())

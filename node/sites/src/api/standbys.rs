@@ -10,7 +10,7 @@ use raft_store::command::{Ownership, Phase, SiteAction};
 use raft_store::state::{State, Topic};
 use serde_json::Value;
 use smartnode_api_types::backend::{Method, OperationView, Result, Write};
-use smartnode_api_types::failure::Failure;
+use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::types::{PromoteStandby, PutStandby, SiteState, Standby};
 use smartnode_cluster::{IdempotentRequest, Progress, wait_for_topics};
 
@@ -52,6 +52,16 @@ enum Task {
 
 fn conflict(message: String) -> Failure {
     Failure::new("conflict", message).hint("smartnode standby list")
+}
+
+/// Either site of a group can stop the other's machines and replace its volumes, so each must grant the other.
+fn check_mutual(state: &State, site: &str, tenant: &Name) -> Result<()> {
+    crate::grant::require_member(state, site, tenant).map_err(|_| {
+        Failure::denied(format!(
+            "moves and standbys need a mutual grant, but site {site} is not a member of tenant {tenant} here"
+        ))
+        .hint(format!("an operator can run: smartnode site update {site} --tenant LIST --role member --allow volumes"))
+    })
 }
 
 /// Shows a job's events as the progress of an operation.
@@ -227,6 +237,7 @@ impl Sites {
                     format!("an operator of {site} can run: smartnode site update {} --allow volumes", link.own_name),
                 ));
             }
+            check_mutual(state, site.as_str(), tenant)?;
             Ok(site)
         })?;
         let key = existing.as_ref().map_or(group_key(tenant, name), |group| group.key.clone());
@@ -360,6 +371,11 @@ impl Sites {
         }
         let query = group.request(GroupRequest::Exchange { ownership: group.record.ownership, age_ms: None });
         let peer = within(PEER_QUERY_TIMEOUT, "the other site", self.call::<Ownership>(group.site(), &query)).await;
+        if let Some(denied) = peer.as_ref().err().filter(|it| it.class == Class::Denied && !group.phase().is_owner()) {
+            let site = group.site();
+            return Err(Failure::denied(format!("{name} would keep running at {}", denied.refusal.message))
+                .hint(format!("ask an operator of {site} for the grant, or unlink the sites to run both")));
+        }
         if group.phase().is_owner() && !self.group(&group.key)?.phase().is_owner() {
             return Err(retaining());
         }

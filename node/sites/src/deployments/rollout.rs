@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use fabric::codes;
 use fabric::model::Name;
-use raft_store::command::{SiteTarget, TargetMode};
+use raft_store::command::{SITE_ORIGIN_LABEL as ORIGIN_LABEL, SiteTarget, TargetMode};
 use serde_json::{Value, json};
 use smartnode_api_types::backend::{Method, Result};
 use smartnode_api_types::client::encode_segment;
@@ -17,12 +17,10 @@ use crate::handle::Sites;
 use crate::protocol::Request;
 use crate::remote::{Remote, found};
 
-/// Marks the services that another site maintains. The value is that site's name.
-const ORIGIN_LABEL: &str = "origin-site";
 const READY_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Remote<'_> {
-    /// Each site has its own data, so a new volume is empty.
+    /// Each site has its own data, so a new volume is empty. The site refuses a service that mounts one of another origin.
     async fn ensure_volume(&self, name: &Name) -> Result<()> {
         let local = self.sites.read(|state| state.volume_by_name(self.tenant, name).cloned());
         let Some(local) = local else { return Ok(()) };
@@ -50,7 +48,7 @@ impl Remote<'_> {
                 .hint(format!("smartnode service delete {name} --site {}", self.site)));
         }
         let image = image_digest.parse().map_err(|_| Failure::internal("invalid image digest"))?;
-        self.prepare_spec(&mut spec.machine, image).await?;
+        self.prepare_spec(&mut spec.machine, image, existing.as_ref()).await?;
         for mount in spec.machine.volumes.iter().filter_map(|text| fabric::model::VolumeMount::parse(text)?.volume()) {
             self.ensure_volume(&mount).await?;
         }

@@ -7,7 +7,9 @@ use std::time::Duration;
 use fabric::ids::Digest;
 use fabric::model::Desired;
 use fabric::{codes, human};
-use raft_store::command::{Command, Phase, PolicyKey, ServiceCommand, SiteAction, SiteGroup, VolumeCommand};
+use raft_store::command::{
+    Command, Phase, PolicyKey, ServiceCommand, SiteAction, SiteGroup, TWO_PRIMARIES_WATERMARK, VolumeCommand,
+};
 use raft_store::state::{State, Topic};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
@@ -16,6 +18,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::record::{Group, group_key};
+use super::sync::TWO_PRIMARIES;
 use crate::handle::Sites;
 use crate::jobs::Job;
 use crate::pipe::{self, Pipe, within};
@@ -70,7 +73,10 @@ impl Sites {
         while let Ok(group) = self.group(&key) {
             let error = memory.last_error.clone();
             let pass = async {
-                let result = self.reconcile(&group, &mut memory).await;
+                let mut result = self.reconcile(&group, &mut memory).await;
+                if result.as_ref().is_err_and(|failure| failure.class == Class::NotFound) {
+                    result = self.check_single_primary(&group).await.and(result);
+                }
                 memory.last_error = result.as_ref().err().cloned();
                 self.report_problem(&key, memory.last_error.as_ref()).await;
                 sleep_until(result.unwrap_or_else(|_| Instant::now() + RETRY_DELAY)).await;
@@ -119,6 +125,9 @@ impl Sites {
 
     async fn report_problem(&self, key: &PolicyKey, error: Option<&Failure>) {
         let Ok(group) = self.group(key) else { return };
+        if let Some(error) = error.filter(|error| error.refusal.code == TWO_PRIMARIES) {
+            return self.set_status(key, Some(error.refusal.message.clone()), TWO_PRIMARIES_WATERMARK).await;
+        }
         let (age, now_ms) = (self.standby_age(&group).await, self.cluster.ledger().now_ms());
         self.set_problem(key, problem(&group.record, age, error, now_ms)).await;
     }

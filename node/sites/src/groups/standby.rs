@@ -15,11 +15,11 @@ use smartnode_cluster::wait_for_topics;
 use smartnode_scheduler::rank_nodes;
 
 use super::record::{Group, group_key};
-use crate::access::{check_volumes, member_caller, site_caller};
+use crate::grant::Granted;
 use crate::handle::Sites;
 use crate::pipe::within;
 use crate::protocol::{Checkpoint, GroupRef, GroupRequest, NodeRequest, Offer};
-use crate::serve::{Continuation, reply, write_as};
+use crate::serve::{Continuation, reply};
 
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A response waits this long for a promotion, which saves the old primary from polling.
@@ -38,22 +38,17 @@ fn not_receiving(group: &Group) -> Failure {
 impl Sites {
     pub(crate) async fn serve_group(
         &self,
-        site: &str,
+        granted: &Granted,
         reference: &GroupRef,
         request: GroupRequest,
     ) -> Result<Continuation> {
-        // The other site acts on the response, so it must not come from a stale replica.
-        self.cluster.ledger().linearizable().await?;
-        let GroupRef { tenant, name, id } = reference;
+        let (site, tenant, write) = (granted.site(), granted.tenant(), granted.write());
+        let GroupRef { name, id, .. } = reference;
         let (key, missing) = (group_key(tenant, name), || Failure::not_found("standby", name));
         let group =
             self.group(&key).ok().filter(|group| group.reference.id == *id && group.site() == site).ok_or_else(missing);
-        // Without a grant, a site can still report its state and remove the group that this site shares with it.
-        let write = write_as(site_caller(site, tenant));
-        let check_grant = || self.read(|state| member_caller(state, site, tenant).map(drop));
         Ok(match request {
             GroupRequest::Offer { offer, may_create } => {
-                check_grant()?;
                 let before = if may_create { group.ok() } else { Some(group?) };
                 reply(self.accept_offer(&write, (site, reference), before, offer).await?)
             }
@@ -65,19 +60,13 @@ impl Sites {
                 reply(self.read(|state| state.check_site_capacity(tenant, &group.record))?)
             }
             GroupRequest::Prepare { ownership, running, checkpoints } => {
-                check_grant()?;
                 self.check_checkpoints(&group?, &checkpoints).await?;
                 reply(self.write(&write, &key, SiteAction::Prepare { id: *id, peer: ownership, running }).await?)
             }
             GroupRequest::Volume { generation, name } => {
-                check_grant()?;
-                self.read(|state| check_volumes(state, site))?;
                 Continuation::Splice(self.open_receiver(&group?, generation, &name).await?)
             }
-            GroupRequest::Handover => {
-                check_grant()?;
-                Continuation::Splice(self.start_job(&group?, true).await?)
-            }
+            GroupRequest::Handover => Continuation::Splice(self.start_job(&group?, true).await?),
             GroupRequest::Remove { is_from_primary } => {
                 let group = group?;
                 // If both sites are standbys, this one may have the only current data.
@@ -111,9 +100,6 @@ impl Sites {
         before: Option<Group>,
         offer: Offer,
     ) -> Result<Vec<Name>> {
-        if !offer.volumes.is_empty() {
-            self.read(|state| check_volumes(state, site))?;
-        }
         let known =
             self.read(|state| before.as_ref()?.storage_node(state).filter(|node| state.nodes.contains_key(node)));
         let node = match known {

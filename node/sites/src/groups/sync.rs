@@ -12,12 +12,14 @@ use smartnode_api_types::types::{Machine, Service};
 use tokio::time::Instant;
 
 use super::record::Group;
+use crate::grant::require_member;
 use crate::handle::Sites;
 use crate::jobs::Job;
 use crate::pipe::{self, Pipe};
 use crate::protocol::{GroupRequest, NodeRequest, SendCommand, SendResult};
 use crate::remote::{Remote, found};
 
+pub(super) const TWO_PRIMARIES: &str = "two-primaries";
 /// A sync gives up after this many passes in a row that leave no less to send.
 const STALLED_PASSES_MAX: u32 = 5;
 
@@ -57,15 +59,19 @@ pub(super) fn too_slow(group: &Group) -> Failure {
         .hint("raise the link's bandwidth limit: smartnode site list")
 }
 
+fn two_primaries(group: &Group, cause: &str) -> Failure {
+    Failure::new(TWO_PRIMARIES, format!("{} also has a primary at site {}: {cause}", group.key.name, group.site()))
+}
+
 impl Remote<'_> {
     /// The other site keeps the service stopped, since its name is in the standby's group.
     async fn send_standby_service(&self, name: &Name) -> Result<()> {
         let path = format!("services/{name}");
         let Service { mut spec, image_digest, .. } = self.read_local(&path).await?;
         let image = image_digest.parse().map_err(|_| Failure::internal("invalid image digest"))?;
-        self.prepare_spec(&mut spec.machine, image).await?;
-        self.put(("services", name), self.find(&path).await?.as_ref(), json!({ "name": name, "spec": spec }), image)
-            .await
+        let existing = self.find(&path).await?;
+        self.prepare_spec(&mut spec.machine, image, existing.as_ref()).await?;
+        self.put(("services", name), existing.as_ref(), json!({ "name": name, "spec": spec }), image).await
     }
 }
 
@@ -78,10 +84,36 @@ impl Sites {
         let current = self.group(&group.key)?;
         // The response is fresh only for the state that asked for it.
         let is_fresh = current.record.ownership == ownership;
-        if self.read(|state| state.observed_ownership(&current.record, peer, is_fresh)) != current.record.ownership {
+        let next = self.read(|state| state.observed_ownership(&current.record, peer, is_fresh));
+        // A response must not do what the grant would deny to a request.
+        if current.phase().is_owner() && !next.phase.is_owner() {
+            self.read(|state| require_member(state, group.site(), group.tenant())).map_err(|_| {
+                two_primaries(group, "that site has no grant for the tenant here, so this one keeps its role")
+            })?;
+        }
+        if next != current.record.ownership {
             self.submit(&group.key, SiteAction::Observe { id: group.reference.id, peer, is_fresh }).await?;
         }
         Ok(peer)
+    }
+
+    /// Fails if the other site, which has no record of the group, runs one of its machines or services too.
+    pub(super) async fn check_single_primary(&self, group: &Group) -> Result<()> {
+        // A new group's names may belong to unrelated machines there.
+        if group.record.ownership.generation == 1 && self.standby_age(group).await.is_none() {
+            return Ok(());
+        }
+        let remote = Remote { sites: self, site: group.site(), tenant: group.tenant() };
+        for name in self.read(|state| state.running_workloads(group.tenant(), &group.record)) {
+            let runs = match remote.find(&format!("services/{name}")).await? {
+                Some(service) => service["stopped"] != true,
+                None => remote.find(&format!("machines/{name}")).await?.is_some_and(|it| it["desired"] == "running"),
+            };
+            if runs {
+                return Err(two_primaries(group, "both accept writes, and nothing is synced; stop one of them"));
+            }
+        }
+        Ok(())
     }
 
     /// Creates or updates the standby's volumes and stopped machines. Returns the version that it sent.
@@ -89,6 +121,10 @@ impl Sites {
         let (offer, version) = self.read(|state| (group.offer(state), group.version(state)));
         let remote = Remote { sites: self, site: group.site(), tenant: group.tenant() };
         let machines = offer.machines.clone();
+        if machines.is_empty() {
+            // Only the volumes are left. The standby keeps the last specs, so that it can still be promoted.
+            return Ok(version);
+        }
         let removed: Vec<Name> =
             self.call(group.site(), &group.request(GroupRequest::Offer { offer, may_create })).await?;
         for name in removed {
@@ -103,9 +139,9 @@ impl Sites {
             let path = format!("machines/{name}");
             let Machine { mut spec, image_digest, .. } = remote.read_local(&path).await?;
             let image = image_digest.parse().map_err(|_| Failure::internal("invalid image digest"))?;
-            remote.prepare_spec(&mut spec, image).await?;
-            let (existing, new) =
-                (remote.find(&path).await?, json!({ "name": name, "spec": spec, "desired": "stopped" }));
+            let existing = remote.find(&path).await?;
+            remote.prepare_spec(&mut spec, image, existing.as_ref()).await?;
+            let new = json!({ "name": name, "spec": spec, "desired": "stopped" });
             remote.put(("machines", name), existing.as_ref(), new, image).await?;
         }
         Ok(version)

@@ -81,7 +81,8 @@ impl Sites {
         let address = |state: &State, id| state.nodes.get(id)?.address.parse().ok();
         let addresses =
             self.read(|state| voters.iter().filter_map(|id| address(state, id)).take(ADDRESSES_MAX).collect());
-        Description { cluster: self.cluster.id(), addresses, grant: grant_view(grant) }
+        let tenant_paths = self.read(|state| grant.tenants.iter().map(|tenant| state.tenant_path(tenant)).collect());
+        Description { cluster: self.cluster.id(), addresses, grant: grant_view(grant), tenant_paths }
     }
 
     /// Dials a site, and proves to it and checks that both have the secret.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fabric::ids::NodeId;
-use fabric::model::Role;
+use fabric::model::{Name, Role};
 use fabric::rpc::Peer;
 use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
@@ -15,7 +15,7 @@ use smartnode_api_types::types::SiteState;
 
 use crate::handle::Sites;
 use crate::pipe::{self, Pipe, Throttled, within};
-use crate::protocol::{GroupRequest, Lane, LinkStatus, NodeRequest, Request};
+use crate::protocol::{Envelope, GroupRequest, Lane, LinkStatus, NodeRequest, Request};
 
 /// Above the longest wait that a request to the admin API can ask for.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(40);
@@ -76,11 +76,16 @@ impl Sites {
         Err(Failure::unreachable(format!("site {site} is unreachable")).hint("smartnode site list"))
     }
 
+    fn tenant_path(&self, request: &Request) -> Vec<Name> {
+        request.tenant().map(|tenant| self.read(|state| state.tenant_path(tenant))).unwrap_or_default()
+    }
+
     /// Sends a request, and returns its result and the rest of the stream.
     pub(crate) async fn open<T: DeserializeOwned>(&self, site: &str, request: &Request) -> Result<(T, Pipe)> {
+        let bytes = Envelope::encode(request, &self.tenant_path(request));
         let mut pipe = self.open_lane(site, request.lane()).await?;
         let exchange = async {
-            pipe::send(&mut pipe, request).await?;
+            pipe::send_bytes(&mut pipe, &bytes).await?;
             pipe::receive_result(&mut pipe).await
         };
         let result = within(RESPONSE_TIMEOUT, "a response", exchange).await;
@@ -114,11 +119,15 @@ impl Sites {
         };
         let forward = async {
             pipe::reply(&mut local, Ok(())).await?;
-            let request: Request = pipe::receive(&mut local).await?;
+            let bytes = pipe::receive_bytes(&mut local, pipe::MESSAGE_BYTES_MAX).await?;
+            let Envelope { request, tenant_path } = Envelope::decode(&bytes)?;
             if !self.may_relay(peer, &request) {
                 return Err(Failure::denied("a worker may not send this request to another site"));
             }
-            pipe::send(&mut remote, &request).await
+            // Workers do not have the tenant tree.
+            let path = tenant_path.filter(|path| peer.role == Role::Voter && !path.is_empty());
+            let path = path.unwrap_or_else(|| self.tenant_path(&request));
+            pipe::send_bytes(&mut remote, &Envelope::encode(&request, &path)).await
         };
         match within(RESPONSE_TIMEOUT, "a request", forward).await {
             Ok(()) => pipe::splice(local, remote).await,

@@ -1,6 +1,6 @@
 //! Alerts for unreachable sites, lagging standbys and failed rollouts.
 
-use raft_store::command::{Policy, PolicyKind};
+use raft_store::command::{Policy, PolicyKind, TWO_PRIMARIES_WATERMARK};
 use raft_store::state::{PolicyRecord, State};
 use smartnode_api_types::types::AlertKind;
 
@@ -20,6 +20,9 @@ fn alert(record: &PolicyRecord, now_ms: u64) -> Option<Alert> {
     let (name, code, command) = match &record.policy {
         Policy::SiteLink(_) if now_ms < since_ms? + LINK_FAILURE_GRACE_MS => return None,
         Policy::SiteLink(_) => (format!("site {name}"), "site-unreachable", format!("site inspect {name}")),
+        Policy::SiteGroup(_) if record.watermark == TWO_PRIMARIES_WATERMARK => {
+            (format!("standby {name}"), "two-primaries", "machine list --site all".to_owned())
+        }
         Policy::SiteGroup(_) => (format!("standby {name}"), "standby-behind", format!("standby inspect {name}")),
         Policy::SiteDeployment(deployment) => {
             let mut targets = deployment.targets.iter();
