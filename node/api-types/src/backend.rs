@@ -158,8 +158,8 @@ pub trait ClusterBackend: Send + Sync {
     /// Cordons or uncordons a node. Uncordoning also stops a drain.
     async fn cordon(&self, write: &Write, node: &str, cordoned: bool) -> Result<One<NodeView>>;
     /// Removes a node and revokes its certificate. Unless forced, fails while the node owns machines (`in-use`) or has
-    /// a volume's last copy (`last-copy`).
-    async fn remove_node(&self, write: &Write, node: &str, force: bool) -> Result<()>;
+    /// data that it cannot hand over (`last-copy`).
+    async fn remove_node(&self, write: &Write, node: &str, force: bool) -> Result<super::types::DataLoss>;
 }
 
 /// Quarantined disks.

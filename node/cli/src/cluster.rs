@@ -293,7 +293,11 @@ pub(crate) async fn leave(session: &mut Session, args: LeaveArgs) -> Result<()> 
     let lost = match session.follow_operation(operation).await {
         // The daemon exits once it is no longer a member, possibly before its last response arrives.
         Err(error) if error.exit == Exit::Unreachable && !session.is_reachable().await => String::new(),
-        left => losses_text(&left?),
+        left => {
+            let left = left?;
+            left.notes.iter().for_each(|note| session.info(&format!("warning: {note}")));
+            losses_text(&left)
+        }
     };
     wait_for_daemon_exit(session, process).await?;
     if session.is_member() {

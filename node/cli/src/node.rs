@@ -8,7 +8,7 @@ use serde_json::json;
 use smartnode_api_types::backend::Method;
 use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::types::{
-    BalanceNodes, DedicateNode, Dedication, ItemResponse, Node, Operation, Pressure, Role, UpdateNode,
+    BalanceNodes, DataLoss, DedicateNode, Dedication, ItemResponse, Node, Operation, Pressure, Role, UpdateNode,
 };
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::units;
@@ -84,7 +84,7 @@ pub enum NodeCommand {
     Remove {
         /// Node name or ID
         node: String,
-        /// Remove the node even if it is in use: its machines restart elsewhere, and volumes without another copy are
+        /// Remove the node even if it is in use: its machines restart elsewhere, and data without another copy is
         /// lost
         #[arg(long)]
         force: bool,
@@ -328,25 +328,28 @@ async fn remove(session: &mut Session, node: &str, force: bool) -> Result<(), Cl
     // not remove nodes.
     let lookup = session.client.get::<ItemResponse<Node>>(&node_path(node, "")).await;
     lookup.iter().for_each(|lookup| warn_of_removal(session, &lookup.item));
-    let last_copies = lookup.map(|lookup| lookup.item.last_copies).unwrap_or_default();
+    let volumes = lookup.map(|lookup| lookup.item.last_copies).unwrap_or_default();
     crate::retained_volumes::warn_before_removal(session, node).await;
-    session.confirm(&match last_copies.is_empty() {
-        true => format!("Permanently remove node {node}"),
-        false => {
-            format!(
-                "{node} has the only copy of {}, which will be lost. Permanently remove the node",
-                format_volumes(&last_copies)
-            )
+    let (path, body) = (node_path(node, &format!("?force={force}")), json!({}));
+    let report_path = format!("{path}&report=true");
+    // Nodes up to version 0.5 reject `report`, and name only volumes. The removal itself repeats any other error.
+    let plan: Option<DataLoss> =
+        session.client.send(Method::DELETE, &format!("{report_path}&dry_run=true"), &body).await.ok();
+    let has_report = plan.is_some();
+    let lost = volumes.iter().map(|name| format!("volume {name}")).collect();
+    let mut loss = plan.unwrap_or(DataLoss { lost, possibly_lost: Vec::new() });
+    for (verb, items) in [("has", &loss.lost), ("may have", &loss.possibly_lost)] {
+        if !items.is_empty() {
+            session.info(&format!("warning: {node} {verb} the only copy of {}", DataLoss::summarize(items)));
         }
-    })?;
-    let query = if force { "?force=true" } else { "" };
-    session.write_no_response(Method::DELETE, &node_path(node, query), &json!({})).await?;
-    session.report_done(&match last_copies.is_empty() {
-        true => format!("node {node} removed"),
-        false => {
-            format!("node {node} removed; the only copy of {} was lost", format_volumes(&last_copies))
-        }
-    })
+    }
+    let consequence = if loss.lost.is_empty() { "" } else { " and lose the data that only it has" };
+    session.confirm(&format!("Permanently remove node {node}{consequence}"))?;
+    match has_report {
+        true => loss = session.write(Method::DELETE, &report_path, &body).await?,
+        false => session.write_no_response(Method::DELETE, &path, &body).await?,
+    }
+    session.report_done(&[vec![format!("node {node} removed")], loss.describe()].concat().join("; "))
 }
 
 #[cfg(test)]

@@ -76,6 +76,8 @@ fn plan_text(plan: &Recovery, now_ms: u64) -> String {
     ];
     for (label, names, explanation) in [
         ("lost volumes", &plan.lost_volumes, "none of the remaining nodes has a copy"),
+        ("lost data", &plan.other_data.lost, "none of the remaining nodes has a copy"),
+        ("at risk", &plan.other_data.possibly_lost, "may have existed only on the removed nodes"),
         ("not fenced", &plan.unleased_machines, "may still be running without a lease; power off the host first"),
         ("from a copy", &plan.reverted_volumes, "writes since the last sync are lost"),
         (

@@ -38,6 +38,9 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between attempts to learn the outcome of a ledger write.
 pub const LEDGER_RETRY_DELAY: Duration = Duration::from_millis(500);
 
+/// From this feature level on, every node hands over its data on request.
+const HANDOVER_LEVEL: u32 = 6;
+
 pub const GOSSIPED_IMAGES_MAX: usize = 64;
 
 /// The IP addresses of all nodes. Machines are blocked from reaching them.
@@ -92,7 +95,7 @@ pub struct Cluster(Arc<Inner>);
 struct Inner {
     parts: ClusterParts,
     merge_store: MergeStore,
-    data_stores: DataStores,
+    data_stores: Arc<DataStores>,
     started: Instant,
     started_ms: u64,
     booting: watch::Sender<Option<BTreeSet<NodeId>>>,
@@ -134,7 +137,9 @@ pub async fn wait_for_topics(cluster: &Cluster, topics: &[Topic], condition: imp
 
 impl Cluster {
     pub fn new(parts: ClusterParts) -> Self {
+        let data_stores = Arc::<DataStores>::default();
         let env = NodeEnv {
+            data_stores: data_stores.clone(),
             ledger: parts.ledger.clone(),
             transport: parts.transport.clone(),
             membership: parts.membership.clone(),
@@ -146,7 +151,7 @@ impl Cluster {
             started: Instant::now(),
             started_ms: parts.seams.clock.wall().as_millis() as u64,
             booting: watch::Sender::default(),
-            data_stores: DataStores::default(),
+            data_stores,
             shutdown: CancellationToken::new(),
             parts,
         }))
@@ -162,6 +167,11 @@ impl Cluster {
 
     pub fn data_stores(&self) -> &DataStores {
         &self.0.data_stores
+    }
+
+    /// Whether all nodes serve the requests of a handover.
+    pub fn has_handovers(&self) -> bool {
+        self.ledger().read(|state| state.settings.feature_level) >= HANDOVER_LEVEL
     }
 
     pub fn name(&self) -> &Name {

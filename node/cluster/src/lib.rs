@@ -15,6 +15,7 @@ mod clone_detection;
 mod cluster;
 mod cold_start;
 mod disk_space;
+mod handover;
 mod health;
 mod host;
 mod identity;
@@ -73,7 +74,7 @@ pub use requests::Requests;
 pub use requests::reads::{CACHE_AGE_MAX, REFRESH_TIMEOUT, ReadAge, staleness_ms};
 pub use requests::tenant_limits::rate_exceeded;
 pub use requests::writes::unexpected_outcome;
-pub use role_change::{HandOver, change_role};
+pub use role_change::change_role;
 pub use rpc::{
     CLIENT_ADDRESS_LEVEL, CONNECT_STREAM, CONNECT_WHEN_READY_STREAM, ConnectRequestV1, ConnectRequestV2,
     DATAGRAMS_STREAM, EXEC_STREAM, ExecRequestV1, FIND_NODE_RPC, FindNodeRequestV1, FindNodeResponseV1, IMAGE_REFS_MAX,
@@ -96,6 +97,7 @@ pub mod messages {
     pub use crate::clock::ClockResponseV1;
     pub use crate::clone_detection::{IncarnationV1, ProbeResponseV1, SignedIncarnationV1};
     pub use crate::cold_start::BootingNodesV1;
+    pub use crate::handover::{HandoverRequestV1, HandoverResponseV1};
     pub use crate::merge_store::StoreMessageV1;
     pub use crate::operations::remote::{OperationRequestV1, OperationResponseV1};
     pub use crate::rpc::{

@@ -16,14 +16,13 @@ use tokio::time::{Instant, sleep};
 
 use crate::admission::{self, Issuer};
 use crate::cluster::{Cluster, wait_for_topics};
+use crate::handover::hand_over_locally;
 use crate::identity::Identity;
+use crate::last_copy::{Departure, Seal};
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Interval between warnings while a role change is blocked.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
-
-/// Sends the remaining voters any data that only this node may have.
-pub type HandOver = Box<dyn Fn() -> BoxFuture<Result<(), Refusal>> + Send + Sync>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Action {
@@ -47,14 +46,19 @@ fn due_action(cluster: &Cluster, state: &State) -> Option<(Action, NodeRecord)> 
 }
 
 /// Advances this node's role changes. Completes when the daemon must restart in a new role.
-pub fn change_role(identity: Arc<Identity>, hand_over: HandOver) -> BoxFuture<()> {
+pub fn change_role(identity: Arc<Identity>) -> BoxFuture<()> {
     Box::pin(async move {
-        let (cluster, mut blocked_since) = (&identity.cluster, None);
+        let (cluster, mut blocked_since, mut seal) = (&identity.cluster, None, None);
         loop {
+            if cluster.ledger().read(|state| due_action(cluster, state).is_none()) {
+                seal = None;
+            }
             wait_for_topics(cluster, &[Topic::Settings, Topic::Nodes], |state| due_action(cluster, state).is_some())
                 .await;
-            let result = advance(&identity, &hand_over).await;
+            let result = advance(&identity, &mut seal).await;
             if identity.credentials().role() != cluster.role() {
+                // The node stays sealed until its daemon has stopped.
+                std::mem::forget(seal);
                 return;
             }
             let Err(error) = result else {
@@ -70,7 +74,7 @@ pub fn change_role(identity: Arc<Identity>, hand_over: HandOver) -> BoxFuture<()
     })
 }
 
-async fn advance(identity: &Identity, hand_over: &HandOver) -> Result<(), Refusal> {
+async fn advance(identity: &Identity, seal: &mut Option<Seal>) -> Result<(), Refusal> {
     let (cluster, ledger) = (&identity.cluster, identity.cluster.ledger());
     // A replica that is catching up passes through this node's earlier roles.
     ledger.linearizable().await?;
@@ -83,7 +87,12 @@ async fn advance(identity: &Identity, hand_over: &HandOver) -> Result<(), Refusa
             if status.role != RaftRole::Spare || status.voters.contains(&own.id) {
                 return Err(Refusal::new("not-ready", "no other voter has replaced this node yet"));
             }
-            hand_over().await?;
+            *seal = None;
+            let (sealed, failures) = hand_over_locally(cluster, Departure::Demotion, false).await;
+            if let Some(failure) = failures.first() {
+                return Err(failure.to_refusal(cluster.name().as_str()));
+            }
+            *seal = sealed;
             if !cluster.merge_store().flush().await {
                 return Err(Refusal::new("not-ready", "failed to copy bills and sink queues to a majority of voters"));
             }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use fabric::model::Role;
 use fabric::rpc::{BoxFuture, Router};
+use fabric::transport::StreamRouter;
 use smartnode_settings::cluster_file::ClusterFile;
 
 use crate::address::tracking;
@@ -16,18 +17,20 @@ use crate::requests::Requests;
 use crate::rpc::{ISSUE_RPC, REVOKE_RPC, TOMBSTONES_RPC, require_voter};
 use crate::starting::{Starting, require_started};
 use crate::{
-    admission, ca_rotation, cert_renewal, clock, clone_detection, cold_start, nat_anchors, operations, peers,
+    admission, ca_rotation, cert_renewal, clock, clone_detection, cold_start, handover, nat_anchors, operations, peers,
     tombstone_sync,
 };
 
 pub fn register(
     router: &mut Router,
+    streams: &mut StreamRouter,
     cluster: &Starting<Cluster>,
     identity: &Starting<Identity>,
     requests: &Starting<Requests>,
 ) {
     ca_rotation::register(router, identity);
     cold_start::register(router, cluster);
+    handover::register(router, streams, cluster);
     operations::remote::register(router, requests);
     let handle = cluster.clone();
     router.on(TOMBSTONES_RPC, move |_, _| admission::serve_tombstones(handle.clone()));

@@ -103,9 +103,10 @@ function dedicateForm(name) {
 }
 
 /** @param {string} name */
-function removalWarning(name) {
-  const text = get(path(name), 5e3)?.removal_warning;
-  return text && warning(capital(text));
+function removalWarning(name, { lost = [], possibly_lost: possible = [] }) {
+  const texts = [get(path(name), 5e3)?.removal_warning, lost.length && `The node has the only copy of ${lost.join(', ')}`,
+    possible.length && `The node may have the only copy of ${possible.join(', ')}`].filter(Boolean);
+  return texts.length > 0 && warning(capital(texts.join('. ')));
 }
 
 export const forms = {
@@ -118,7 +119,7 @@ export const forms = {
   'node-drain': (name) => drainForm(name, moves),
   'node-balance': () => simple('Balance nodes', ['nodes'], 'operator', ['POST', 'v1/balance'], bare('node', 'balance'), { says: moves }),
   'node-remove': (name) => ({ title: `Remove ${name}`, up: ['nodes'], role: 'operator', button: `Remove ${name}`, confirm: name, intro: 'Removes the node and permanently revokes its certificate.',
-    says: () => removalWarning(name),
-    fields: [{ id: 'force', label: 'Remove even if the node has machines or the only copy of a volume', check: true, help: 'Data that exists only on this node will be lost' }],
-    request: (v) => ['DELETE', path(name, v.force ? '?force=true' : '')], line: (v) => bare('node', 'remove', name, !!v.force && '--force') }),
+    says: (loss) => removalWarning(name, loss),
+    fields: [{ id: 'force', label: 'Remove even if the node has machines or the only copy of data', check: true, help: 'Data that exists only on this node will be lost' }],
+    request: (v) => ['DELETE', path(name, `?report=true${v.force ? '&force=true' : ''}`)], line: (v) => bare('node', 'remove', name, !!v.force && '--force') }),
 };

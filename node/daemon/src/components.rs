@@ -201,6 +201,11 @@ impl Components {
     /// Gives lower-level packages their weak references to higher-level ones. Must be called before any task starts or
     /// any request is served.
     pub(crate) fn bind(&self, api: &Arc<LocalServer>) {
+        let stores = self.requests.cluster().data_stores();
+        stores.register(Arc::downgrade(&self.volumes) as _);
+        stores.register(Arc::downgrade(&self.kv) as _);
+        stores.register(Arc::downgrade(&self.images) as _);
+        stores.register(Arc::downgrade(&self.deployer) as _);
         self.scheduler.set_locality(Arc::downgrade(&self.volumes) as _);
         self.agent.bind_hooks(AgentHooks {
             volumes: Arc::downgrade(&self.volumes) as _,

@@ -248,12 +248,7 @@ impl Node {
 
     /// Carries out this node's promotion or demotion. When the future completes, the caller must restart the node.
     pub fn change_role(&self) -> BoxFuture<()> {
-        let replica = self.components.kv.replica().clone();
-        let hand_over: smartnode_cluster::HandOver = Box::new(move || {
-            let replica = replica.clone();
-            Box::pin(async move { replica.hand_over().await })
-        });
-        smartnode_cluster::change_role(self.identity.clone(), hand_over)
+        smartnode_cluster::change_role(self.identity.clone())
     }
 
     /// Stops the node. Its machines keep running.

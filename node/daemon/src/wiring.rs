@@ -176,7 +176,7 @@ pub(crate) fn build_handlers(
     let mut router = Router::default();
     let registration = Ledger::register(&mut router);
     let mut streams = StreamRouter::default();
-    smartnode_cluster::register(&mut router, &servers.cluster, &servers.identity, &servers.requests);
+    smartnode_cluster::register(&mut router, &mut streams, &servers.cluster, &servers.identity, &servers.requests);
     smartnode_secrets::register(&mut router, &mut streams, &servers.secrets);
     smartnode_images::register(&mut router, &mut streams, &servers.images);
     smartnode_agent::register(&mut router, &mut streams, &servers.agent);

@@ -3,7 +3,6 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -28,10 +27,14 @@ use crate::deployer::Deployer;
 
 /// RPC that stores a chunk on a voter, or fetches one from it.
 pub(crate) const CHUNK: Kind = 376;
+/// RPC that returns those of the listed chunks that a voter lacks.
+const MISSING_CHUNKS: Kind = 862;
+/// Maximum number of chunks in a [`ChunkListV1`].
+const LISTED_CHUNKS_MAX: usize = 4_096;
 /// The directory of all chunks, in the data directory.
 const UPLOADS_DIR: &str = "uploads";
-/// Interval for removing old chunks.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a measurement of a tenant's uploads is used.
+const USAGE_TTL: Duration = Duration::from_secs(60);
 
 /// Request and response of [`CHUNK`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
@@ -42,12 +45,21 @@ pub struct UploadedChunkV1 {
     pub content: Option<Vec<u8>>,
 }
 
-records!(UploadedChunkV1 = (570, 1));
+/// Request and response of `MISSING_CHUNKS`.
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct ChunkListV1 {
+    pub tenant: Name,
+    pub chunks: Vec<Digest>,
+}
 
-/// Serves [`CHUNK`].
+records!(UploadedChunkV1 = (570, 1), ChunkListV1 = (862, 1));
+
+/// Registers the RPCs for chunks.
 pub fn register(router: &mut Router, _streams: &mut StreamRouter, starting: &Starting<Deployer>) {
     let deployer = starting.clone();
     router.on(CHUNK, move |peer, body| serve(deployer.clone(), peer, body));
+    let deployer = starting.clone();
+    router.on(MISSING_CHUNKS, move |peer, body| serve_missing(deployer.clone(), peer, body));
 }
 
 async fn serve(starting: Starting<Deployer>, peer: Peer, body: Vec<u8>) -> std::result::Result<Vec<u8>, Refusal> {
@@ -55,27 +67,40 @@ async fn serve(starting: Starting<Deployer>, peer: Peer, body: Vec<u8>) -> std::
     let UploadedChunkV1 { tenant, digest, content } = decode_message(&body)?;
     let deployer = require_started(&starting)?;
     let response = match content {
-        Some(content) => deployer.store_local_chunk(&tenant, content).await.map(|_| None),
+        Some(content) => {
+            let stored = deployer.store_local_chunk(&tenant, content).await;
+            deployer.cluster.data_stores().check_unsealed()?;
+            stored.map(|_| None)
+        }
         None => deployer.read_local_chunk(&tenant, digest).await,
     };
     Ok(wire::encode(&UploadedChunkV1 { tenant, digest, content: response.map_err(|failure| *failure.refusal)? }))
 }
 
-/// Removes old chunks until the node stops.
-pub(crate) async fn sweep_loop(deployer: Arc<Deployer>) {
-    let Some(root) = deployer.uploads_root() else { return };
-    while deployer.cluster.shutdown().run_until_cancelled(tokio::time::sleep(SWEEP_INTERVAL)).await.is_some() {
-        let retention =
-            if deployer.agent.disk_space().full { uploads::LOW_SPACE_RETENTION } else { uploads::RETENTION };
-        // Add the clock skew, since a wrong host clock can make files appear older than they are.
-        let retention = retention + Duration::from_millis(deployer.cluster.ledger().clock_skew_ms().unsigned_abs());
-        let root = root.clone();
-        let _ = blocking(move || uploads::remove_expired(&root, retention)).await;
+async fn serve_missing(
+    starting: Starting<Deployer>,
+    peer: Peer,
+    body: Vec<u8>,
+) -> std::result::Result<Vec<u8>, Refusal> {
+    require_voter(peer)?;
+    let ChunkListV1 { tenant, chunks } = decode_message(&body)?;
+    if chunks.len() > LISTED_CHUNKS_MAX {
+        return Err(Refusal::new(codes::LIMIT, format!("too many chunks: expected at most {LISTED_CHUNKS_MAX}")));
     }
+    let chunks = require_started(&starting)?.chunks_missing_locally(&tenant, chunks).await.map_err(|it| *it.refusal)?;
+    Ok(wire::encode(&ChunkListV1 { tenant, chunks }))
 }
 
 impl Deployer {
-    fn uploads_root(&self) -> Option<PathBuf> {
+    pub(crate) async fn remove_expired_chunks(&self) {
+        let Some(root) = self.uploads_root() else { return };
+        let retention = if self.agent.disk_space().full { uploads::LOW_SPACE_RETENTION } else { uploads::RETENTION };
+        // Add the clock skew, since a wrong host clock can make files appear older than they are.
+        let retention = retention + Duration::from_millis(self.cluster.ledger().clock_skew_ms().unsigned_abs());
+        let _ = blocking(move || uploads::remove_expired(&root, retention)).await;
+    }
+
+    pub(crate) fn uploads_root(&self) -> Option<PathBuf> {
         self.cluster.seams().disk.path().map(|path| path.join(UPLOADS_DIR))
     }
 
@@ -98,7 +123,7 @@ impl Deployer {
             return Ok(());
         };
         let mut usage = self.upload_usage.lock().await;
-        usage.retain(|_, (_, at)| at.elapsed() < SWEEP_INTERVAL);
+        usage.retain(|_, (_, at)| at.elapsed() < USAGE_TTL);
         if !usage.contains_key(tenant) {
             usage.insert(
                 tenant.clone(),
@@ -124,12 +149,12 @@ impl Deployer {
         })
     }
 
-    async fn read_local_chunk(&self, tenant: &Name, digest: Digest) -> Result<Option<Vec<u8>>> {
+    pub(crate) async fn read_local_chunk(&self, tenant: &Name, digest: Digest) -> Result<Option<Vec<u8>>> {
         self.with_uploads(tenant, move |uploads| uploads.read(&digest)).await
     }
 
     /// The other live voters, in a stable order per tenant.
-    fn chunk_peers(&self, tenant: &Name) -> Vec<NodeId> {
+    pub(crate) fn chunk_peers(&self, tenant: &Name) -> Vec<NodeId> {
         let alive = self.cluster.membership().active();
         let mut nodes: Vec<NodeId> = self.cluster.ledger().read(|state| {
             let voters = state.nodes.values().filter(|node| node.role == Role::Voter && node.id != self.cluster.me());
@@ -139,18 +164,57 @@ impl Deployer {
         nodes
     }
 
-    /// Stores a chunk locally and on one other voter. Tries up to two voters, and succeeds even if both fail.
-    pub(crate) async fn replicate_chunk(&self, tenant: &Name, content: Vec<u8>) -> Result<Digest> {
+    /// Stores a chunk on the first of `nodes` that accepts it.
+    pub(crate) async fn send_chunk(
+        &self,
+        tenant: &Name,
+        content: Vec<u8>,
+        nodes: &[NodeId],
+    ) -> std::result::Result<(), Refusal> {
         let digest = Digest::of(&content);
-        let request = wire::encode(&UploadedChunkV1 { tenant: tenant.clone(), digest, content: Some(content.clone()) });
-        let remote = async {
-            for node in self.chunk_peers(tenant).into_iter().take(2) {
-                if self.cluster.call(node, CHUNK, request.clone(), CALL_TIMEOUT).await.is_ok() {
-                    return;
-                }
+        let request = wire::encode(&UploadedChunkV1 { tenant: tenant.clone(), digest, content: Some(content) });
+        let mut error = Refusal::new("unreachable", "no other voter is available");
+        for node in nodes {
+            match self.cluster.call(*node, CHUNK, request.clone(), CALL_TIMEOUT).await {
+                Ok(_) => return Ok(()),
+                Err(refusal) => error = refusal,
             }
-        };
-        tokio::join!(self.store_local_chunk(tenant, content), remote).0
+        }
+        Err(error)
+    }
+
+    /// Stores a chunk locally and on one other voter. Tries up to two voters, and needs neither unless this node is
+    /// sealed.
+    pub(crate) async fn replicate_chunk(&self, tenant: &Name, content: Vec<u8>) -> Result<Digest> {
+        let mut peers = self.chunk_peers(tenant);
+        peers.truncate(2);
+        let remote = self.send_chunk(tenant, content.clone(), &peers);
+        let (local, remote) = tokio::join!(self.store_local_chunk(tenant, content), remote);
+        remote.or_else(|_| self.cluster.data_stores().check_unsealed())?;
+        local
+    }
+
+    /// Those of `chunks` that a node lacks, or all of them if it may be too old to tell. Restarts the retention of the
+    /// others.
+    pub(crate) async fn chunks_missing_on(
+        &self,
+        node: NodeId,
+        tenant: &Name,
+        chunks: &[Digest],
+    ) -> std::result::Result<Vec<Digest>, Refusal> {
+        if node == self.cluster.me() {
+            return self.chunks_missing_locally(tenant, chunks.to_vec()).await.map_err(|it| *it.refusal);
+        }
+        if !self.cluster.has_handovers() {
+            return Ok(chunks.to_vec());
+        }
+        let mut missing = Vec::new();
+        for batch in chunks.chunks(LISTED_CHUNKS_MAX) {
+            let request = wire::encode(&ChunkListV1 { tenant: tenant.clone(), chunks: batch.to_vec() });
+            let response = self.cluster.call(node, MISSING_CHUNKS, request, CALL_TIMEOUT).await?;
+            missing.extend(decode_message::<ChunkListV1>(&response)?.chunks);
+        }
+        Ok(missing)
     }
 
     /// Copies a newly built image to another voter, so that it survives the loss of this node.

@@ -20,6 +20,7 @@ mod encoding;
 mod engines;
 mod executor;
 mod image_use;
+mod last_copy;
 mod node_context;
 mod operations;
 mod output;
@@ -35,12 +36,12 @@ pub use deployer::Deployer;
 
 #[doc(hidden)]
 pub mod messages {
-    pub use crate::chunks::UploadedChunkV1;
+    pub use crate::chunks::{ChunkListV1, UploadedChunkV1};
 }
 
 impl Deployer {
     /// The background tasks, which end when the node stops.
     pub fn tasks(self: &Arc<Self>) -> Vec<BoxFuture<()>> {
-        vec![Box::pin(executor::supervise(self.clone())), Box::pin(chunks::sweep_loop(self.clone()))]
+        vec![Box::pin(executor::supervise(self.clone())), Box::pin(last_copy::maintain(self.clone()))]
     }
 }

@@ -53,7 +53,7 @@ pub(crate) type Archive = BoxStream<'static, io::Result<Bytes>>;
 /// Registers the image RPC handlers.
 pub(crate) fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting<ImageService>) {
     let handle = starting.clone();
-    router.on(STORED_IMAGES_RPC, move |peer, body| serve_stored(handle.clone(), peer, body));
+    router.on(STORED_IMAGES_RPC, move |_, body| serve_stored(handle.clone(), body));
     let handle = starting.clone();
     streams.on(PREFETCH_STREAM, move |request| serve_prefetch(handle.clone(), request));
     let handle = starting.clone();
@@ -75,8 +75,11 @@ fn first_image(images: &[Digest]) -> Result<Digest, Refusal> {
     images.first().copied().ok_or_else(|| Refusal::new("garbled", "the request specifies no image"))
 }
 
-async fn serve_stored(starting: Starting<ImageService>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
-    let (service, images) = parse_request(&starting, peer, &body)?;
+/// Also serves workers, which check for other copies before they leave.
+async fn serve_stored(starting: Starting<ImageService>, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    let (service, ImageRefsRequestV1 { images }) = (require_started(&starting)?, decode_message(&body)?);
+    // The copies of a departing node do not count.
+    service.cluster.data_stores().check_unsealed()?;
     let stored: BTreeSet<Digest> = service.store.local_images().into_iter().collect();
     let images = images.into_iter().take(IMAGE_REFS_MAX).filter(|image| stored.contains(image)).collect();
     Ok(wire::encode(&ImageRefsResponseV1 { images }))

@@ -5,6 +5,7 @@
 
 mod api;
 mod distribution;
+mod last_copy;
 mod logins;
 mod pruning;
 mod references;

@@ -10,6 +10,8 @@ use std::time::Duration;
 use fabric::ids::{Digest, NodeId};
 use fabric::model::{NodeRecord, Role};
 use raft_store::state::Topic;
+use smartnode_api_types::backend::Liveness;
+use smartnode_cluster::{Cluster, liveness};
 
 use crate::references::{active_images, used_images};
 use crate::service::ImageService;
@@ -18,6 +20,20 @@ use crate::service::ImageService;
 const COPIES: usize = 3;
 /// Pause before an image that could not be fetched is requested again.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The copies of a node that has been down for this long are replaced. A reboot takes less.
+const REPLACE_AFTER: Duration = Duration::from_secs(300);
+
+/// Drops the nodes that have been down for too long. Returns the time until that applies to the next one.
+fn drop_lost_nodes(nodes: &mut BTreeSet<NodeId>, downtime: impl Fn(NodeId) -> Option<Duration>) -> Option<Duration> {
+    nodes.retain(|node| downtime(*node).is_none_or(|down| down < REPLACE_AFTER));
+    nodes.iter().filter_map(|node| downtime(*node)).max().map(|down| REPLACE_AFTER.saturating_sub(down))
+}
+
+fn downtime(cluster: &Cluster, node: NodeId) -> Option<Duration> {
+    let (state, since_ms) = liveness(cluster, node);
+    let is_down = matches!(state, Liveness::Down | Liveness::Unknown);
+    is_down.then(|| Duration::from_millis(cluster.now_ms().saturating_sub(since_ms)))
+}
 
 /// The nodes that may store replicas: voters that can run machines and are not draining. Workers are excluded because
 /// they do not receive image records.
@@ -44,10 +60,13 @@ pub(crate) async fn run(service: Arc<ImageService>) {
     let mut ledger = cluster.ledger().watch(&[Topic::ImageUse, Topic::Nodes]);
     let (mut stored, mut was_active) = <(BTreeSet<Digest>, BTreeSet<Digest>)>::default();
     let (mut last_inputs, mut wanted) = <(_, BTreeSet<Digest>)>::default();
+    let mut members = cluster.membership().members();
     loop {
         ledger.mark_unchanged();
+        members.mark_unchanged();
         let uses = cluster.ledger().image_uses();
-        let nodes = cluster.ledger().read(|state| eligible_nodes(state.nodes.values()));
+        let mut nodes = cluster.ledger().read(|state| eligible_nodes(state.nodes.values()));
+        let next_loss = drop_lost_nodes(&mut nodes, |node| downtime(cluster, node));
         let (active, inputs) = (active_images(&uses), (used_images(&uses), nodes));
         // Hashing every image with every node is slow, so skip it unless the images or nodes changed.
         if inputs != last_inputs {
@@ -94,6 +113,8 @@ pub(crate) async fn run(service: Arc<ImageService>) {
             biased;
             () = cluster.shutdown().cancelled() => return,
             () = changed => {}
+            Ok(()) = members.changed(), if !failed => {}
+            () = tokio::time::sleep(next_loss.unwrap_or_default()), if next_loss.is_some() => {}
         }
     }
 }
@@ -108,6 +129,14 @@ mod tests {
         let base = NodeRecord::new((id, [0; 32]), format!("n{number}").parse().unwrap(), Role::Voter);
         let capacity = Capacity { cpu_millis: 1000, memory_bytes: 1 << 30, disk_bytes: 1 << 30 };
         NodeRecord { capacity, ..base }
+    }
+
+    #[test]
+    fn a_node_loses_its_replicas_only_after_a_long_outage() {
+        let mut nodes = BTreeSet::from([0, 2, 9].map(|minutes| NodeId([minutes; 32])));
+        let downtime = |node: NodeId| (node.0[0] > 0).then(|| Duration::from_secs(60 * u64::from(node.0[0])));
+        assert_eq!(drop_lost_nodes(&mut nodes, downtime), Some(Duration::from_secs(180)));
+        assert_eq!(nodes, BTreeSet::from([NodeId([0; 32]), NodeId([2; 32])]));
     }
 
     #[test]

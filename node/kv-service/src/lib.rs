@@ -1,4 +1,4 @@
-//! Key-value stores for apps. Every voter has a replica of all stores (`smartnode_kv`).
+//! Key-value stores for apps. Every Raft voter and standby has a replica of all stores (`smartnode_kv`).
 //!
 //! Processes in machines use a socket that their node binds to one store (`sockets`). Users use the admin port. Nodes
 //! without a replica send an RPC to a voter; a worker may only access the stores of its own machines.
@@ -8,6 +8,7 @@
 //! The data is not in the ledger, which accepts only small writes and needs a quorum. Replicas merge it key by key, so
 //! a partition stops no app. Start reading at [`KvService`].
 
+mod last_copy;
 mod replica;
 mod service;
 mod sockets;

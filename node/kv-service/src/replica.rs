@@ -1,10 +1,11 @@
 //! Connects the local replica to the cluster, and builds the ids of tenants' stores.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use fabric::ids::NodeId;
 use fabric::model::Name;
+use fabric::rpc::Refusal;
 use raft_store::state::State;
 use smartnode_cluster::{Cluster, DiskSpaceState};
 use smartnode_kv::{Replica, ReplicaEnv, parse_store_id};
@@ -28,7 +29,13 @@ impl ReplicaEnv for NodeEnvironment {
         self.cluster.ledger().confirmed_time().as_millis() as u64
     }
     fn replica_nodes(&self) -> Vec<NodeId> {
-        self.cluster.ledger().status().voters
+        self.cluster.ledger().raft_group().voters
+    }
+    fn standby_nodes(&self) -> Vec<NodeId> {
+        self.cluster.ledger().raft_group().standbys
+    }
+    fn check_unsealed(&self) -> Result<(), Refusal> {
+        self.cluster.data_stores().check_unsealed()
     }
     fn is_alive(&self, node: NodeId) -> bool {
         // Just after startup the membership view is incomplete, so assume that every node is alive.
@@ -52,6 +59,14 @@ pub(crate) fn new_replica(cluster: &Cluster, disk_space: watch::Receiver<DiskSpa
 /// cannot see the stores of a deleted tenant with the same name.
 pub(crate) fn store_id(state: &State, tenant: &Name, name: &str) -> Option<String> {
     state.tenants.get(tenant).map(|tenant| format!("{}.{}/{name}", tenant.name, tenant.created_ms))
+}
+
+/// The ids of the stores that machines and services are configured to use.
+pub(crate) fn declared_stores(state: &State) -> BTreeSet<String> {
+    let machines = state.machines.values().map(|it| (&it.tenant, &it.spec.options.kv));
+    let services = state.services.values().map(|it| (&it.tenant, &it.spec.machine.options.kv));
+    let names = machines.chain(services).filter(|(_, name)| !name.is_empty());
+    names.filter_map(|(tenant, name)| store_id(state, tenant, name)).collect()
 }
 
 /// Whether the store's tenant still exists.

@@ -3,13 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use fabric::model::Role;
 use fabric::rpc::BoxFuture;
+use smartnode_cluster::poll_delay;
 
+use crate::replica::declared_stores;
 use crate::service::KvService;
 use crate::sockets;
 
 /// Stores of deleted tenants are removed this often.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(3600);
+/// Interval for noticing new and returned replicas.
+const PEER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 impl KvService {
     pub fn tasks(self: &Arc<Self>) -> Vec<BoxFuture<()>> {
@@ -24,6 +29,30 @@ async fn run(service: Arc<KvService>) {
         biased;
         () = service.cluster.shutdown().cancelled() => {}
         _ = work => {}
+        () = sync_new_peers(&service), if service.cluster.role() == Role::Voter => {}
+    }
+}
+
+/// Syncs as soon as a node replaces a lost replica, or returns.
+async fn sync_new_peers(service: &KvService) {
+    let (cluster, mut known) = (&service.cluster, Vec::new());
+    loop {
+        poll_delay(cluster, PEER_POLL_INTERVAL).await;
+        if !cluster.ledger().is_in_raft_group() {
+            known.clear();
+            continue;
+        }
+        let peers = service.replica.live_peers();
+        let has_new_peer = peers.iter().any(|peer| !known.contains(peer));
+        // Older voters send nothing to a standby, so it fetches the stores itself.
+        let must_fetch = || !cluster.has_handovers() && !cluster.ledger().read(declared_stores).is_empty();
+        if has_new_peer
+            && (service.replica.is_created() || must_fetch())
+            && let Err(refusal) = service.replica.start_sync()
+        {
+            tracing::debug!(%refusal, "failed to sync the key-value stores");
+        }
+        known = peers;
     }
 }
 

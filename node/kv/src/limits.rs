@@ -38,6 +38,10 @@ pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(3600);
 pub const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for replicating a write to another node.
 pub const PUSH_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for a message of a sync that carries entries. Allows for the largest one on a slow link.
+pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
+/// How many nodes receive the stores when the last replica departs.
+pub const SUCCESSORS_MAX: usize = 3;
 /// Maximum concurrent replication pushes.
 pub const PUSHES_MAX: usize = 64;
 /// Maximum keys compared individually per request.

@@ -33,8 +33,16 @@ pub trait ReplicaEnv: Send + Sync {
     fn confirmed_ms(&self) -> u64 {
         self.now_ms()
     }
-    /// The nodes that should have a replica, possibly including this one.
+    /// The nodes that serve requests from a replica, possibly including this one.
     fn replica_nodes(&self) -> Vec<NodeId>;
+    /// Further nodes that receive all writes. They do not count towards a majority.
+    fn standby_nodes(&self) -> Vec<NodeId> {
+        Vec::new()
+    }
+    /// Fails with [`NOT_READY`] while this node is about to depart, so that its replica does not count as a copy.
+    fn check_unsealed(&self) -> Result<(), Refusal> {
+        Ok(())
+    }
     fn is_alive(&self, node: NodeId) -> bool;
     fn has_disk_space(&self) -> bool;
     /// Whether a store still exists. Deleted stores are not synced, and their data is eventually removed.
@@ -132,9 +140,10 @@ impl Replica {
         &*self.shared.rpc
     }
 
-    pub(crate) fn live_peers(&self) -> Vec<NodeId> {
+    /// The other live nodes with a replica.
+    pub fn live_peers(&self) -> Vec<NodeId> {
         let me = self.env().node();
-        let holders = self.env().replica_nodes().into_iter();
+        let holders = self.env().replica_nodes().into_iter().chain(self.env().standby_nodes());
         holders.filter(|node| *node != me && self.env().is_alive(*node)).collect()
     }
 
@@ -146,6 +155,11 @@ impl Replica {
     /// Each store with the bytes that count towards its limit. Does not create the database.
     pub fn store_sizes(&self) -> Result<Vec<(String, u64)>, Refusal> {
         if self.is_created() { self.with_storage(Storage::store_sizes) } else { Ok(Vec::new()) }
+    }
+
+    /// Starts a sync soon. Creates the database if necessary.
+    pub fn start_sync(&self) -> Result<(), Refusal> {
+        self.open_storage().map(|_| self.request_sync())
     }
 
     pub(crate) fn request_sync(&self) {
@@ -253,8 +267,10 @@ impl Replica {
             KvRequestV1::Delete { key } => Change { store, key, value: None, metadata: None, expires_ms: None },
         };
         let store = change.store.clone();
-        if let Some(entry) = self.commit(Write::Local(change)).await? {
-            self.replicate(store, entry).await;
+        if let Some(entry) = self.commit(Write::Local(change)).await?
+            && !self.replicate(store, entry).await
+        {
+            self.env().check_unsealed()?;
         }
         Ok(KvResponseV1::Done)
     }
@@ -293,13 +309,14 @@ impl Replica {
     }
 
     /// Pushes a write to the peers and waits until one has persisted it. Peers that miss it get it in the next sync.
-    async fn replicate(&self, store: String, entry: EntryV1) {
+    /// Returns whether one has.
+    async fn replicate(&self, store: String, entry: EntryV1) -> bool {
         let others = self.live_peers();
         let frame = wire::encode(&PushV1 { store, entries: vec![entry] });
         let (ack_tx, mut ack_rx) = mpsc::channel(others.len().max(1));
         for other in others {
             // The semaphore is never closed.
-            let Ok(permit) = self.shared.push_permits.clone().acquire_owned().await else { return };
+            let Ok(permit) = self.shared.push_permits.clone().acquire_owned().await else { return false };
             let (rpc, frame, ack_tx) = (self.shared.rpc.clone(), frame.clone(), ack_tx.clone());
             tokio::spawn(async move {
                 let pushed = rpc.call(other, PUSH, frame, PUSH_TIMEOUT).await;
@@ -308,6 +325,11 @@ impl Replica {
             });
         }
         drop(ack_tx);
-        while ack_rx.recv().await == Some(false) {}
+        while let Some(is_stored) = ack_rx.recv().await {
+            if is_stored {
+                return true;
+            }
+        }
+        false
     }
 }

@@ -11,7 +11,9 @@ use fabric::rpc::{BoxFuture, Kind, Peer, Refusal, Router};
 use fabric::wire::{self, Readable, Record};
 use tokio::time::sleep;
 
-use crate::limits::{CHECKPOINT_INTERVAL, EXCHANGE_KEYS_MAX, PUSH_TIMEOUT, SYNC_COOLDOWN, SYNC_INTERVAL};
+use crate::limits::{
+    CHECKPOINT_INTERVAL, EXCHANGE_KEYS_MAX, SUCCESSORS_MAX, SYNC_COOLDOWN, SYNC_INTERVAL, TRANSFER_TIMEOUT,
+};
 use crate::messages::{
     COMPARE, CompareRequestV1, CompareResponseV1, EXCHANGE, ExchangeRequestV1, ExchangeResponseV1, PUSH, PushV1,
     StoreSumV1, decode_message,
@@ -89,11 +91,12 @@ impl Replica {
     pub(crate) async fn sync_once(&self) -> Result<(), Refusal> {
         let (me, now_ms) = (self.env().node(), self.env().now_ms());
         self.with_storage(|storage| storage.purge_expired(self.env().confirmed_ms()))?;
+        let holders = self.env().replica_nodes();
         let (mut synced, mut is_complete) = (1, false);
         for other in self.live_peers() {
             match self.sync_with(other).await {
                 Ok(peer_complete) => {
-                    synced += 1;
+                    synced += usize::from(holders.contains(&other));
                     is_complete |= peer_complete;
                 }
                 Err(refusal) => {
@@ -101,7 +104,6 @@ impl Replica {
                 }
             }
         }
-        let holders = self.env().replica_nodes();
         let last_ms = self.sync_state().last_synced_ms;
         if is_complete || (holders.contains(&me) && synced > holders.len() / 2) {
             self.mark_complete(now_ms)?;
@@ -111,22 +113,36 @@ impl Replica {
         Ok(())
     }
 
-    /// Sends all entries to the live replicas, before this one is erased.
+    /// Sends all entries to the replicas among `successors`, or else to the first few, which pass them on.
     ///
     /// # Errors
-    /// Fails if no replica is alive, or if one of them does not respond.
-    pub async fn hand_over(&self) -> Result<(), Refusal> {
-        if !self.is_created() {
+    /// Fails unless one of them has all entries afterwards.
+    pub async fn hand_over(&self, successors: &[NodeId]) -> Result<(), Refusal> {
+        if !self.is_created() || self.store_checksums()?.is_empty() {
             return Ok(());
         }
-        let peers = self.live_peers();
+        let mut peers = self.live_peers();
+        peers.retain(|peer| successors.contains(peer));
         if peers.is_empty() {
-            return Err(Refusal::new(NOT_READY, "no other key-value replica is reachable"));
+            peers.extend(successors.iter().take(SUCCESSORS_MAX));
         }
+        let mut result = Err(Refusal::new(NOT_READY, "no other voter is available"));
         for peer in peers {
-            self.sync_with(peer).await?;
+            result = result.or(self.sync_with(peer).await.map(drop));
         }
-        Ok(())
+        result
+    }
+
+    /// The stores of a node's replica, and whether it has all their entries. `None` if the node does not respond.
+    pub async fn list_stores(&self, node: NodeId) -> Option<(Vec<String>, bool)> {
+        let request = CompareRequestV1::Stores { sums: Vec::new(), is_complete: false };
+        let response = match node == self.env().node() {
+            true => self.compare(request),
+            false if self.env().is_alive(node) => self.call(node, COMPARE, &request).await,
+            false => return None,
+        };
+        let Ok(CompareResponseV1::Stores { differing, is_complete }) = response else { return None };
+        Some((differing, is_complete))
     }
 
     fn mark_complete(&self, now_ms: u64) -> Result<(), Refusal> {
@@ -215,7 +231,8 @@ impl Replica {
     where
         A::Archived: Readable<A>,
     {
-        decode_message(&self.send(other, kind, wire::encode(request), CALL_TIMEOUT).await?)
+        let timeout = if kind == EXCHANGE { TRANSFER_TIMEOUT } else { CALL_TIMEOUT };
+        decode_message(&self.send(other, kind, wire::encode(request), timeout).await?)
     }
 
     pub(crate) async fn sync_store(&self, other: Counterpart<'_>, store: &str) -> Result<(), Refusal> {
@@ -281,7 +298,7 @@ impl Replica {
             // No entries means that all remaining keys were removed in the meantime.
             let Some(last) = entries.last().map(|entry| entry.key.clone()) else { return Ok(()) };
             let push = PushV1 { store: store.to_owned(), entries };
-            self.send(other, PUSH, wire::encode(&push), PUSH_TIMEOUT).await?;
+            self.send(other, PUSH, wire::encode(&push), TRANSFER_TIMEOUT).await?;
             let sent = wanted.iter().position(|key| *key == last).map_or(wanted.len(), |at| at + 1);
             wanted = &wanted[sent..];
         }
@@ -292,6 +309,7 @@ impl Replica {
         match kind {
             PUSH => {
                 self.commit(Write::Replicated(decode_message(body)?)).await?;
+                self.env().check_unsealed()?;
                 Ok(Vec::new())
             }
             COMPARE => Ok(wire::encode(&self.compare(decode_message(body)?)?)),

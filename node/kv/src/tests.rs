@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::ids::NodeId;
-use fabric::rpc::{CallError, Kind, Rpc};
+use fabric::rpc::{CallError, Kind, Refusal, Rpc};
 use fabric::seams::real::Directory;
 
 use crate::backup::KvRestore;
@@ -27,6 +27,7 @@ const DAY_MS: u64 = 24 * 3_600_000;
 struct Net {
     replicas: Mutex<BTreeMap<NodeId, Replica>>,
     cut_off: Mutex<BTreeSet<NodeId>>,
+    sealed: Mutex<BTreeSet<NodeId>>,
     /// The store of a deleted tenant.
     deleted_store: Mutex<String>,
     now_ms: AtomicU64,
@@ -50,6 +51,10 @@ impl ReplicaEnv for TestNode {
     fn is_alive(&self, node: NodeId) -> bool {
         let cut_off = self.net.cut_off.lock().unwrap();
         !cut_off.contains(&node) && !cut_off.contains(&self.me)
+    }
+    fn check_unsealed(&self) -> Result<(), Refusal> {
+        let is_sealed = self.net.sealed.lock().unwrap().contains(&self.me);
+        if is_sealed { Err(Refusal::new(crate::NOT_READY, "sealed")) } else { Ok(()) }
     }
     fn has_disk_space(&self) -> bool {
         true
@@ -118,6 +123,23 @@ async fn sync_all(replicas: &[Replica]) {
 
 fn checksum(replica: &Replica) -> u64 {
     replica.with_storage(Storage::store_checksums).unwrap().iter().map(|one| one.sum).sum()
+}
+
+#[tokio::test]
+async fn a_sealed_replica_acknowledges_only_writes_that_a_staying_node_has() {
+    let (data, net) = (tempfile::tempdir().unwrap(), Arc::new(Net::default()));
+    let old = net.add(1, data.path());
+    net.advance(1_000);
+    put(&old, "before", "a", None).await;
+    assert!(old.hand_over(&[]).await.is_err());
+    let new = net.add(2, data.path());
+    net.sealed.lock().unwrap().insert(NodeId([1; 32]));
+    old.hand_over(&[NodeId([2; 32])]).await.unwrap();
+    put(&old, "during", "b", None).await;
+    assert_eq!(checksum(&new), checksum(&old));
+    net.sealed.lock().unwrap().insert(NodeId([2; 32]));
+    let refused = old.handle(STORE, KvRequestV1::Delete { key: "before".to_owned() }).await;
+    assert_eq!(refused.unwrap_err().code, crate::NOT_READY);
 }
 
 #[tokio::test]

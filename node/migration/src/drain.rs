@@ -1,5 +1,5 @@
-//! Drains a node: moves its machines away, then its remaining volumes. A relocation moves only the machines and volumes
-//! that are on nodes their tenant may not use.
+//! Drains a node: moves its machines away, then its remaining volumes, and copies the data that only it has.
+//! A relocation moves only the machines and volumes that are on nodes their tenant may not use.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -71,9 +71,22 @@ pub(crate) async fn drain(
             .read(|state| standby_notes(state, node))
             .into_iter()
             .for_each(|it| progress.add_note(it));
-        drain_result(moved, failed_volumes)
+        drain_result(moved, failed_volumes)?;
+        copy_data(&migrator.cluster, node, policy.options.force, progress).await
     };
     cancel_on(progress, undrained, work).await
+}
+
+async fn copy_data(cluster: &Cluster, node: NodeId, force: bool, progress: &Progress) -> Result<(), Refusal> {
+    progress.set_phase("copying data", 900);
+    match progress.cancelled.run_until_cancelled(cluster.hand_over_drained(node, force)).await {
+        None => Err(Refusal::new("cancelled", "the drain was cancelled")),
+        Some(Err(refusal)) if force => {
+            progress.add_note(refusal.message);
+            Ok(())
+        }
+        Some(result) => result,
+    }
 }
 
 fn standby_notes(state: &State, node: NodeId) -> Vec<String> {

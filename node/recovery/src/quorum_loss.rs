@@ -35,12 +35,22 @@ pub(crate) async fn recover(
 ) -> Result<Recovery, Failure> {
     let dead_ids = dead.iter().map(|text| resolve_node(cluster, text)).collect::<Result<BTreeSet<_>, _>>()?;
     // Read the dead nodes' names now, since recovery removes them from the ledger.
-    let dead = dead_ids.iter().map(|node| cluster.node_name(*node)).collect();
+    let dead: Vec<String> = dead_ids.iter().map(|node| cluster.node_name(*node)).collect();
     let impact = cluster.ledger().read(|state| state.removal_impact(&dead_ids));
+    let mut loss = cluster.data_loss(&dead_ids).await;
     let plan = match dry_run {
         true => cluster.ledger().plan_recovery(dead_ids).await?,
         false => cluster.ledger().recover(actor, dead_ids).await?,
     };
+    if !dry_run {
+        cluster.report_data_loss(&dead.join(", "), &loss);
+    }
+    // Volumes have their own fields.
+    let volumes = impact.lost_volumes.union(&impact.reverted_volumes);
+    let volumes: Vec<String> = volumes.map(|name| format!("volume {name}")).collect();
+    for items in [&mut loss.lost, &mut loss.possibly_lost] {
+        items.retain(|item| !volumes.iter().any(|volume| item.ends_with(volume.as_str())));
+    }
     Ok(Recovery {
         epoch: plan.epoch,
         last_index: plan.last_index,
@@ -50,6 +60,7 @@ pub(crate) async fn recover(
         dead,
         lost_volumes: impact.lost_volumes.into_iter().collect(),
         reverted_volumes: impact.reverted_volumes.into_iter().collect(),
+        other_data: loss,
         blocked_machines: impact.blocked_machines.into_iter().collect(),
         unleased_machines: impact.unleased_machines.into_iter().collect(),
         survivors: plan.survivors.into_iter().map(|node| cluster.node_name(node)).collect(),

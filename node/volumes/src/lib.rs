@@ -39,6 +39,7 @@ mod eviction;
 mod external;
 mod fs_errors;
 mod group_snapshot;
+mod last_copy;
 mod locality;
 mod lookup;
 mod machine_move;

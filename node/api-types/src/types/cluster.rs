@@ -523,7 +523,7 @@ pub struct LeaveCluster {
     /// Also delete the node's data.
     #[serde(default)]
     pub purge: bool,
-    /// Leave even if machines or the last good copies of volumes cannot be moved. They are lost with the node.
+    /// Leave even if machines or the last copies of data cannot be moved. They are lost with the node.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
 }

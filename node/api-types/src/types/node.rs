@@ -7,6 +7,40 @@ use serde::{Deserialize, Serialize};
 
 use crate::backend::views::{self, NodeView};
 
+/// Maximum number of items in a summary of lost data.
+const SUMMARY_ITEMS_MAX: usize = 20;
+
+/// The data that is lost with removed nodes. Each item is a description, such as `image shop/web`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct DataLoss {
+    /// Data that no remaining live node has.
+    pub lost: Vec<String>,
+    /// Data that may have existed only on the removed nodes.
+    pub possibly_lost: Vec<String>,
+}
+
+impl DataLoss {
+    pub fn is_empty(&self) -> bool {
+        self.lost.is_empty() && self.possibly_lost.is_empty()
+    }
+
+    /// `a, b and 3 more`.
+    pub fn summarize(items: &[String]) -> String {
+        match items.split_at(items.len().min(SUMMARY_ITEMS_MAX)) {
+            (listed, []) => listed.join(", "),
+            (listed, more) => format!("{} and {} more", listed.join(", "), more.len()),
+        }
+    }
+
+    /// One clause for each list that has items.
+    pub fn describe(&self) -> Vec<String> {
+        let lists = [("lost the only copy of", &self.lost), ("may have lost", &self.possibly_lost)];
+        let lists = lists.into_iter().filter(|(_, items)| !items.is_empty());
+        lists.map(|(verb, items)| format!("{verb} {}", Self::summarize(items))).collect()
+    }
+}
+
 /// The role with which a node joined.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

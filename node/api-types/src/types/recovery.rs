@@ -36,6 +36,9 @@ pub struct Recovery {
     /// Volumes that fail over to a copy and lose the writes since their last sync.
     #[serde(default)]
     pub reverted_volumes: Vec<String>,
+    /// The data of other stores that is lost with the removed nodes.
+    #[serde(default)]
+    pub other_data: super::DataLoss,
     /// Machines that cannot start because their volume, disk or pinned node is gone.
     #[serde(default)]
     pub blocked_machines: Vec<String>,

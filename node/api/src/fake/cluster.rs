@@ -80,9 +80,9 @@ impl ClusterBackend for Fake {
         response.item.record.cordoned = cordoned;
         Ok(response)
     }
-    async fn remove_node(&self, _: &Write, node: &str, force: bool) -> Result<()> {
+    async fn remove_node(&self, _: &Write, node: &str, force: bool) -> Result<crate::types::DataLoss> {
         let refusal = Refusal::new(codes::IN_USE, format!("node {node} owns 2 machines"));
-        if force { Ok(()) } else { Err(refusal.hint(format!("smartnode node drain {node}")).into()) }
+        if force { Ok(Default::default()) } else { Err(refusal.hint(format!("smartnode node drain {node}")).into()) }
     }
 }
 

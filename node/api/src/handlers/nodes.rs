@@ -2,6 +2,7 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
 use fabric::limits::BALANCE_AFTER_MS;
 
 use super::ApiState;
@@ -156,22 +157,24 @@ pub(crate) async fn set_auto_balance(
     Ok(Json(request))
 }
 
-/// Remove a node and revoke its certificate cluster-wide.
+/// Remove a node and revoke its certificate cluster-wide. A live node first hands over its data.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/nodes/{node}", tag = "nodes",
     params(WriteParams, ("node" = String, Path),
         ("force" = Option<bool>, Query,
-    description = "Remove the node even if it has machines or the only copy of a volume. The machines restart elsewhere; such \
-     volumes are lost")),
-    responses((status = 204, description = "Removed"))))]
+    description = "Remove the node even if it has machines or the only copy of data. The machines restart elsewhere; such \
+     data is lost"),
+        ("report" = Option<bool>, Query, description = "Respond with the data that is lost")),
+    responses((status = 204, description = "Removed"), (status = 200, body = schema::DataLoss))))]
 pub(crate) async fn remove(
     State(shared): State<ApiState>,
     write: Write,
     params: Params,
     PathParams(node): PathParams<String>,
-) -> ApiResult<StatusCode> {
+) -> ApiResult<Response> {
     rights::require_operator(&write.caller)?;
-    shared.backends.cluster.remove_node(&write, &node, params.flag("force", false)?).await?;
-    Ok(StatusCode::NO_CONTENT)
+    let (force, report) = (params.flag("force", false)?, params.flag("report", false)?);
+    let loss = shared.backends.cluster.remove_node(&write, &node, force).await?;
+    Ok(if report { Json(loss).into_response() } else { StatusCode::NO_CONTENT.into_response() })
 }
 
 /// Promote a worker or demote a voter. `changing_role` is set until the node's daemon has restarted; its machines keep

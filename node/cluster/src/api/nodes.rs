@@ -15,6 +15,7 @@ use raft_store::command::{Command, NodePatch, Outcome, RoleCommand, RoleStep};
 use raft_store::state::{State, TokenRecord};
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::DataLoss;
 use tokio::time::Instant;
 
 use super::views::{find_node, node_view};
@@ -51,14 +52,32 @@ impl Requests {
         all.take(JOIN_PEERS_MAX).map(|address| address.to_string()).collect()
     }
 
-    /// Removes a node, retrying until it is no longer a voter or the write timeout expires.
-    pub async fn remove_when_demoted(&self, write: &Write, node: NodeId, force: bool) -> Result<()> {
-        let tombstone = admission::sign_tombstone(self.cluster(), node).await?;
-        let has_store = self.cluster().role() == fabric::model::Role::Voter;
-        if has_store && !write.dry_run && !self.cluster().merge_store().hand_over(node).await && !force {
-            let refusal = Refusal::new("unreachable", "failed to copy bills and sink queues to another voter");
-            return Err(refusal.hint("check the voters with `smartnode status`, then try again").into());
+    /// Hands over a node's data and removes the node. Returns the data that is lost with it.
+    pub async fn hand_over_and_remove(&self, write: &Write, node: NodeId, force: bool) -> Result<DataLoss> {
+        let (cluster, name) = (self.cluster(), self.cluster().node_name(node));
+        if write.dry_run {
+            self.remove_when_demoted(write, node, force).await?;
+            return Ok(cluster.plan_removal(node, force).await?);
         }
+        if cluster.role() == Role::Voter {
+            // A removal that the ledger would reject must not seal the node.
+            cluster.ledger().linearizable().await?;
+            self.remove_when_demoted(&Write { dry_run: true, ..write.clone() }, node, force).await?;
+        }
+        let (_handover, loss) = Box::pin(cluster.prepare_removal(node, force)).await?;
+        // Peers disconnect a removed node immediately, so the response to its own removal may never arrive.
+        tokio::select! {
+            biased;
+            () = cluster.transport().wait_removed(), if node == cluster.me() => {}
+            removed = self.remove_when_demoted(write, node, force) => removed?,
+        }
+        cluster.report_data_loss(&name, &loss);
+        Ok(loss)
+    }
+
+    /// Removes a node, retrying until it is no longer a voter or the write timeout expires.
+    async fn remove_when_demoted(&self, write: &Write, node: NodeId, force: bool) -> Result<()> {
+        let tombstone = admission::sign_tombstone(self.cluster(), node).await?;
         let command = Command::RemoveNode { node, tombstone, force, expected_revision: write.if_revision };
         let deadline = Instant::now() + WRITE_TIMEOUT;
         loop {
@@ -169,9 +188,9 @@ impl ClusterBackend for Requests {
         Ok(self.single_item(node_view(cluster, &cluster.ledger().status(), find_node(cluster, &node.to_string())?)))
     }
 
-    async fn remove_node(&self, write: &Write, node: &str, force: bool) -> Result<()> {
+    async fn remove_node(&self, write: &Write, node: &str, force: bool) -> Result<DataLoss> {
         let node = find_node(self.cluster(), node)?.id;
-        self.remove_when_demoted(write, node, force).await
+        self.hand_over_and_remove(write, node, force).await
     }
 
     fn node_name(&self, node: NodeId) -> Option<Name> {

@@ -1,17 +1,18 @@
 //! Connects the merge store to a running node.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::ids::NodeId;
 use fabric::membership::Membership;
-use fabric::model::Role;
-use fabric::rpc::Rpc;
+use fabric::rpc::{Refusal, Rpc};
 use fabric::transport::Transport;
 use raft_store::ledger::{Ledger, RaftGroup};
 use raft_store::state::STORE_LEVEL;
 use tokio::time::Instant;
 
 use super::replica::StoreEnv;
+use crate::last_copy::DataStores;
 
 /// Time after startup during which a node that has not been seen yet counts as alive.
 const DISCOVERY_TIME: Duration = Duration::from_secs(10);
@@ -21,6 +22,7 @@ pub(crate) struct NodeEnv {
     pub transport: Transport,
     pub membership: Membership,
     pub started: Instant,
+    pub data_stores: Arc<DataStores>,
 }
 
 impl StoreEnv for NodeEnv {
@@ -44,8 +46,8 @@ impl StoreEnv for NodeEnv {
         self.ledger.raft_group()
     }
 
-    fn candidates(&self) -> Vec<NodeId> {
-        self.ledger.read(|state| state.nodes.values().filter(|it| it.role == Role::Voter).map(|it| it.id).collect())
+    fn check_unsealed(&self) -> Result<(), Refusal> {
+        self.data_stores.check_unsealed()
     }
 
     fn is_alive(&self, node: NodeId) -> bool {

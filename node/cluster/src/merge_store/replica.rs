@@ -26,8 +26,10 @@ pub(crate) trait StoreEnv: Send + Sync {
     fn is_enabled(&self) -> bool;
     fn is_replica(&self) -> bool;
     fn group(&self) -> RaftGroup;
-    /// The nodes that can become replicas.
-    fn candidates(&self) -> Vec<NodeId>;
+    /// Fails while this node is about to depart.
+    fn check_unsealed(&self) -> Result<(), Refusal> {
+        Ok(())
+    }
     fn is_alive(&self, node: NodeId) -> bool;
     /// A ledger timestamp that a wrong host clock cannot advance.
     fn confirmed_ms(&self) -> u64;

@@ -136,7 +136,10 @@ impl MergeStore {
                 }
                 Message::Notify => return self.pull(peer).await.map(|()| Message::Done(true)),
                 Message::Sync => return Ok(Message::Done(self.sync().await)),
-                Message::Put(entry) => return self.put(&[entry]).map(|()| Message::Done(true)),
+                Message::Put(entry) => {
+                    self.put(&[entry])?;
+                    return self.0.env.check_unsealed().map(|()| Message::Done(true));
+                }
                 Message::Fetch(keys) if keys.len() <= PAGE_KEYS_MAX => keys,
                 Message::Scan { prefix, after } => self.with_log(|log| {
                     Ok(log.index.range(&prefix, &after).take(PAGE_KEYS_MAX).map(|(key, _)| key.clone()).collect())
@@ -232,7 +235,11 @@ impl MergeStore {
         self.0.announced.store(sequence, Ordering::Relaxed);
         let peers = self.live_peers();
         self.in_sync().retain(|peer| peers.contains(peer));
-        sequence == 0 || self.is_majority(&self.transfer(Direction::Push, peers, PEER_TIMEOUT).await)
+        if sequence == 0 {
+            return true;
+        }
+        let reached = self.transfer(Direction::Push, peers, PEER_TIMEOUT).await;
+        self.is_majority(&reached) && (!reached.is_empty() || self.0.env.check_unsealed().is_ok())
     }
 
     /// Pulls from all live replicas. Returns whether this node now has all that a majority of voters had.
@@ -240,32 +247,32 @@ impl MergeStore {
         self.is_majority(&self.transfer(Direction::Pull, self.live_peers(), PEER_TIMEOUT).await)
     }
 
-    /// Copies the data of a node that is about to be removed to the nodes that remain. Returns false if that node is
-    /// this one, and none of its live peers took the data.
-    pub(crate) async fn hand_over(&self, leaving: NodeId) -> bool {
-        let (env, mut peers) = (&self.0.env, self.live_peers());
-        if leaving != env.me() {
-            if env.is_enabled() && peers.contains(&leaving) {
-                self.transfer(Direction::Pull, vec![leaving], TRANSFER_TIMEOUT).await;
-                self.0.written.notify_one();
-            }
-            return true;
+    /// Pulls from a node that is about to be removed and is too old to hand over its data.
+    pub(crate) async fn take_over(&self, leaving: NodeId) {
+        if self.0.env.is_enabled() && self.live_peers().contains(&leaving) {
+            self.transfer(Direction::Pull, vec![leaving], TRANSFER_TIMEOUT).await;
+            self.0.written.notify_one();
         }
+    }
+
+    /// Copies this node's data to the replicas among `successors`, or else to the first few. One must take it.
+    pub(crate) async fn hand_over(&self, successors: &[NodeId]) -> Result<(), Refusal> {
+        if self.sequence()? == 0 {
+            return Ok(());
+        }
+        let mut peers = self.replicas();
+        peers.retain(|node| successors.contains(node));
         if peers.is_empty() {
-            peers = env.candidates();
-            peers.retain(|node| *node != leaving && env.is_alive(*node));
-            peers.truncate(SUCCESSORS_MAX);
+            peers.extend(successors.iter().take(SUCCESSORS_MAX));
         }
-        if peers.is_empty() || self.sequence() == Ok(0) {
-            return true;
-        }
-        for _ in 0..HAND_OVER_ATTEMPTS {
+        let attempts = if peers.is_empty() { 0 } else { HAND_OVER_ATTEMPTS };
+        for _ in 0..attempts {
             if !self.transfer(Direction::Push, peers.clone(), PEER_TIMEOUT).await.is_empty() {
-                return true;
+                return Ok(());
             }
             sleep(TICK / 10).await;
         }
-        false
+        Err(Refusal::new("unreachable", "no other voter is available"))
     }
 
     /// Sends a request to this node if it is a replica, and otherwise to the first replica that serves it.

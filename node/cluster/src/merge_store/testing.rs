@@ -175,9 +175,6 @@ impl StoreEnv for TestEnv {
         let voters = lock(&self.network.0).voters.iter().map(|node| NodeId([*node; 32])).collect();
         RaftGroup { voters, standbys: Vec::new(), witnesses: Vec::new() }
     }
-    fn candidates(&self) -> Vec<NodeId> {
-        lock(&self.network.0).stores.keys().map(|node| NodeId([*node; 32])).collect()
-    }
     fn is_alive(&self, _: NodeId) -> bool {
         true
     }

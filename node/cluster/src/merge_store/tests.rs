@@ -72,7 +72,8 @@ async fn data_survives_the_replacement_of_the_only_voter() {
     let (old, new, entries) = (network.store(0), network.start(1, new_disk()), many_entries(1_500));
     new.write(entries.clone()).await.unwrap();
     assert!(new.list("").is_empty() && new.read("q/").await.unwrap() == entries);
-    assert!(old.hand_over(NodeId([0; 32])).await);
+    assert!(old.hand_over(&[]).await.is_err());
+    old.hand_over(&[NodeId([1; 32])]).await.unwrap();
     assert!(new.scan("") == entries);
 }
 

@@ -6,7 +6,8 @@ use fabric::rpc::Refusal;
 use futures_util::future::BoxFuture;
 use raft_store::audit_text::ClientSubject;
 use raft_store::command::{
-    Actor, Command, DeployAction, DeployCommand, DeploymentKey, DeploymentKind, Envelope, FencingToken, Outcome,
+    Actor, Command, DeployAction, DeployCommand, DeploymentKey, DeploymentKind, Envelope, FencingToken, ImageAction,
+    Outcome,
 };
 use raft_store::ledger::{Applied, LedgerError};
 use raft_store::limits::FEATURE_LEVEL;
@@ -49,6 +50,15 @@ impl Requests {
             return self.dry_run_command(actor, command);
         }
         self.throttle_write(&write.caller).await?;
+        // These commands refer to content on this node, which the last pass of a handover may have missed.
+        let needs_local_content = match &command {
+            Command::PutImage { .. } | Command::PutPulledImage { .. } => true,
+            Command::Image(request) => matches!(request.action, ImageAction::Register { .. }),
+            Command::Deploy(request) => matches!(request.action, DeployAction::Begin { .. }),
+            _ => false,
+        };
+        let check_unsealed = || if needs_local_content { self.cluster.data_stores().check_unsealed() } else { Ok(()) };
+        check_unsealed()?;
         let blocker = self.wait_for_deletions(&actor, write.idempotency, &command).await;
         let envelope =
             |command| Envelope { actor: actor.clone(), idempotency: None, at_ms: self.cluster.now_ms(), command };
@@ -76,6 +86,7 @@ impl Requests {
             }
             applied => applied?,
         };
+        check_unsealed()?;
         self.cluster.catch_up(applied.index).await;
         Ok(applied)
     }

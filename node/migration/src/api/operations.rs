@@ -144,7 +144,11 @@ impl Migrator {
 
     /// Dissolves the cluster when its last node leaves. There is no other node to take over the machines or to remove
     /// this node from the ledger. The daemon stops the machines after shutting down.
-    fn dissolve_cluster(&self, write: &Write, LeaveCluster { purge, force }: LeaveCluster) -> Result<OperationView> {
+    async fn dissolve_cluster(
+        &self,
+        write: &Write,
+        LeaveCluster { purge, force }: LeaveCluster,
+    ) -> Result<OperationView> {
         let last = self.cluster.ledger().read(|state| state.describe_last_copies(self.cluster.me()));
         if let Some(volumes) = last.filter(|_| !force) {
             let message = format!("this is the last node and has the only copy of {volumes}");
@@ -154,6 +158,8 @@ impl Migrator {
             ));
         }
         let progress = self.requests.operations().begin("leave", None, self.cluster.name().as_str())?;
+        let loss = self.cluster.data_loss(&[self.cluster.me()].into()).await;
+        loss.describe().into_iter().for_each(|note| progress.add_note(note));
         let (id, view) = (progress.id(), progress.view());
         progress.succeed();
         if !write.dry_run {
@@ -198,13 +204,8 @@ impl Migrator {
         progress.set_phase("removing", 900);
         // The client's idempotency key and revision applied to the initial cordon. The removal is a separate write.
         let write = Write { idempotency: None, if_revision: None, ..write.clone() };
-        // Peers disconnect a removed node immediately, so the response to the removal may never arrive. Treat being
-        // disconnected as a removed node as success too.
-        tokio::select! {
-            biased;
-            () = self.cluster.transport().wait_removed() => {}
-            removed = self.requests.remove_when_demoted(&write, self.cluster.me(), params.force) => removed?,
-        }
+        let loss = self.requests.hand_over_and_remove(&write, self.cluster.me(), params.force).await?;
+        loss.describe().into_iter().for_each(|note| progress.add_note(note));
         let _ = self.purge_on_exit.set(params.purge);
         self.cluster.membership().leave().await;
         Ok(())
@@ -250,7 +251,7 @@ impl MigrationBackend for Migrator {
         // Check for the last voter first. Otherwise the ledger would reject the removal only after the node had been
         // drained.
         if self.is_last_node().await? {
-            return self.dissolve_cluster(write, params);
+            return self.dissolve_cluster(write, params).await;
         }
         if !params.force {
             self.check_may_leave().await?;

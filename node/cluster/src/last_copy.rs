@@ -1,4 +1,6 @@
-//! The interface that each store implements, and the registry of a node's stores.
+//! The last-copy rule: no node departs with the only copy of any data, unless it is forced to and the loss is named.
+//!
+//! Each store implements [`DataStore`], and `handover` applies the rule to all of them.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -70,8 +72,21 @@ pub struct DataStores {
     seal: Arc<()>,
 }
 
+/// Keeps this node sealed.
+pub(crate) struct Seal {
+    _count: Arc<()>,
+}
+
 impl DataStores {
-    /// Adds a store. Stores hand over in this order, and the merge store follows, since others write to it.
+    pub(crate) fn all(&self) -> Vec<Arc<dyn DataStore>> {
+        self.stores.lock().unwrap_or_else(PoisonError::into_inner).iter().filter_map(Weak::upgrade).collect()
+    }
+
+    pub(crate) fn seal(&self) -> Seal {
+        Seal { _count: self.seal.clone() }
+    }
+
+    /// Adds a store. Stores hand over concurrently, and the merge store follows, since others write to it.
     pub fn register(&self, store: Weak<dyn DataStore>) {
         self.stores.lock().unwrap_or_else(PoisonError::into_inner).push(store);
     }
@@ -80,5 +95,13 @@ impl DataStores {
     /// last pass may have missed the write, so the store acknowledges it only once another node has it.
     pub fn is_sealed(&self) -> bool {
         Arc::strong_count(&self.seal) > 1
+    }
+
+    /// Fails with `not-ready` if this node is sealed.
+    pub fn check_unsealed(&self) -> Result<(), Refusal> {
+        match self.is_sealed() {
+            true => Err(Refusal::new("not-ready", "this node is handing over its data").hint("retry on another node")),
+            false => Ok(()),
+        }
     }
 }

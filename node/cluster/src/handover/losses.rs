@@ -1,0 +1,106 @@
+//! Names the data that is lost with a node, and decides whether the node may be removed.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use fabric::events::NewEvent;
+use fabric::ids::NodeId;
+use fabric::model::Role;
+use fabric::rpc::Refusal;
+use futures_util::future::join_all;
+use raft_store::codes;
+use smartnode_api_types::types::DataLoss;
+use tokio::time::timeout;
+
+use super::remote::{HandedOver, HandoverRequestV1};
+use crate::cluster::Cluster;
+use crate::last_copy::LastCopy;
+
+/// How long a store may take to list its last copies.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Leaves time for the removal itself within an API request.
+const REMOTE_TIMEOUT: Duration = Duration::from_secs(40);
+/// The longest that a node can delay its own forced removal.
+const FORCED_REMOTE_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl Cluster {
+    /// The data of all stores that would be lost without `nodes`.
+    pub async fn data_loss(&self, nodes: &BTreeSet<NodeId>) -> DataLoss {
+        let (stores, mut loss) = (self.data_stores().all(), DataLoss::default());
+        let mut queries = Vec::new();
+        for store in &stores {
+            queries.push(timeout(QUERY_TIMEOUT, store.last_copies(nodes)));
+        }
+        let results = join_all(queries).await;
+        for (store, result) in stores.iter().zip(results) {
+            let unknown = || vec![LastCopy::possible(format!("some {}", store.name()))];
+            for copy in result.ok().and_then(Result::ok).unwrap_or_else(unknown) {
+                let list = if copy.is_certain { &mut loss.lost } else { &mut loss.possibly_lost };
+                list.push(copy.description);
+            }
+        }
+        loss
+    }
+
+    /// Records a loss as an event and in the log. `nodes` names the removed nodes.
+    pub fn report_data_loss(&self, nodes: &str, loss: &DataLoss) {
+        if !loss.is_empty() {
+            let message = loss.describe().join("; ");
+            tracing::warn!(nodes, loss = message, "removed nodes without a complete handover");
+            self.events().record(NewEvent { kind: "node-data-lost", subject: nodes.to_owned(), message, data: vec![] });
+        }
+    }
+
+    async fn check_data_loss(&self, node: NodeId, force: bool) -> Result<DataLoss, Refusal> {
+        let loss = self.data_loss(&BTreeSet::from([node])).await;
+        if force || loss.lost.is_empty() {
+            return Ok(loss);
+        }
+        let name = self.node_name(node);
+        let message = format!("node {name} still has the only copy of {}", DataLoss::summarize(&loss.lost));
+        let hint = format!("start {name} and run `smartnode leave` there, or add --force to discard the data");
+        Err(Refusal::new(codes::LAST_COPY, message).hint(hint))
+    }
+
+    /// The most that a removal would lose.
+    pub(crate) async fn plan_removal(&self, node: NodeId, force: bool) -> Result<DataLoss, Refusal> {
+        if !force && self.can_hand_over(node) {
+            return Ok(DataLoss::default());
+        }
+        self.check_data_loss(node, force).await
+    }
+
+    /// Hands over a node's data, and returns the rest. The caller holds the handover until the node is removed.
+    pub(crate) async fn prepare_removal(
+        &self,
+        node: NodeId,
+        force: bool,
+    ) -> Result<(Option<HandedOver>, DataLoss), Refusal> {
+        let (name, work) = (self.node_name(node), self.hand_over(node, HandoverRequestV1 { is_removal: true, force }));
+        let result = if node == self.me() {
+            work.await
+        } else {
+            timeout(if force { FORCED_REMOTE_TIMEOUT } else { REMOTE_TIMEOUT }, work).await.unwrap_or_else(|_| {
+                let hint = format!("run `smartnode node drain {name} --wait`, then try again");
+                Some(HandedOver::failed(Refusal::new("timeout", "the transfer has not finished").hint(hint)))
+            })
+        };
+        let Some(result) = result else {
+            if self.role() == Role::Voter {
+                self.merge_store().take_over(node).await;
+            }
+            let loss = self.check_data_loss(node, force).await?;
+            return Ok((None, loss));
+        };
+        match result.failures.first() {
+            None => return Ok((Some(result), DataLoss::default())),
+            Some(failure) if !force => return Err(failure.to_refusal(&name)),
+            Some(_) => {}
+        }
+        let mut loss = self.check_data_loss(node, force).await?;
+        // A store that fails with this code has named its last copies.
+        let unnamed = result.failures.iter().filter(|failure| failure.cause.code != codes::LAST_COPY);
+        loss.possibly_lost.extend(unnamed.map(|failure| format!("recent changes to {}", failure.store)));
+        Ok((Some(result), loss))
+    }
+}

@@ -1,0 +1,127 @@
+//! Requests a handover from any node. That node stays sealed while the request's stream is open.
+
+use std::time::Duration;
+
+use fabric::ids::NodeId;
+use fabric::limits::{CALL_TIMEOUT, WRITE_TIMEOUT};
+use fabric::rpc::{Kind, Refusal, Router};
+use fabric::transport::{Class, StreamRequest, StreamRouter};
+use fabric::{records, wire};
+use rkyv::{Archive, Deserialize, Serialize};
+use tokio::io::AsyncWriteExt;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::passes::{RETRY_DELAY, RETRY_TIME, STAYING_RPC, StoreFailureV1, hand_over_locally};
+use crate::cluster::Cluster;
+use crate::last_copy::Departure;
+use crate::rpc::{decode_message, require_voter};
+use crate::starting::{Starting, require_started};
+use crate::streams::{accept_or_refuse, read_frame};
+
+/// Makes the receiver hand over its stores.
+const HANDOVER_STREAM: Kind = 861;
+/// The longest that another node can keep this one sealed.
+const SEAL_TIMEOUT: Duration = Duration::from_secs(120);
+
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HandoverRequestV1 {
+    /// False for a drain.
+    pub is_removal: bool,
+    pub force: bool,
+}
+
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct HandoverResponseV1 {
+    pub failures: Vec<StoreFailureV1>,
+}
+
+records!(HandoverRequestV1 = (860, 1), HandoverResponseV1 = (861, 1));
+
+impl HandoverRequestV1 {
+    fn departure(self) -> Departure {
+        if self.is_removal { Departure::Removal } else { Departure::Drain }
+    }
+}
+
+/// The result of a handover. Dropping it unseals the node.
+pub(crate) struct HandedOver {
+    pub(super) failures: Vec<StoreFailureV1>,
+    _seal: Box<dyn Send>,
+}
+
+impl HandedOver {
+    pub(super) fn failed(cause: Refusal) -> Self {
+        HandedOver { failures: vec![StoreFailureV1::of_all_stores(cause)], _seal: Box::new(()) }
+    }
+}
+
+pub(crate) fn register(router: &mut Router, streams: &mut StreamRouter, cluster: &Starting<Cluster>) {
+    let handle = cluster.clone();
+    router.on(STAYING_RPC, move |_, _| {
+        let staying = require_started(&handle).and_then(|cluster| cluster.data_stores().check_unsealed());
+        std::future::ready(staying.map(|()| Vec::new()))
+    });
+    let handle = cluster.clone();
+    streams.on(HANDOVER_STREAM, move |request| serve(handle.clone(), request));
+}
+
+async fn serve(starting: Starting<Cluster>, request: StreamRequest) {
+    let prepared = require_voter(request.peer)
+        .and_then(|()| Ok((require_started(&starting)?, decode_message::<HandoverRequestV1>(&request.header)?)));
+    let Some((mut stream, (cluster, params))) = accept_or_refuse(request, prepared).await else { return };
+    let abandoned = stream.writer.abandoned();
+    let (seal, failures) = tokio::select! {
+        biased;
+        result = hand_over_locally(&cluster, params.departure(), params.force) => result,
+        () = abandoned => return,
+    };
+    let may_be_removed = seal.is_some() && (params.force || failures.is_empty());
+    let _ = stream.write_all(&wire::encode(&HandoverResponseV1 { failures })).await;
+    let _ = stream.shutdown().await;
+    if may_be_removed {
+        let _ = timeout(SEAL_TIMEOUT, read_frame(&mut stream)).await;
+        // The removal may still commit after the stream has ended.
+        sleep(2 * WRITE_TIMEOUT).await;
+    }
+}
+
+impl Cluster {
+    pub(super) fn can_hand_over(&self, node: NodeId) -> bool {
+        node == self.me() || (self.has_handovers() && self.membership().active().contains_key(&node))
+    }
+
+    async fn request_handover(&self, node: NodeId, request: HandoverRequestV1) -> Result<HandedOver, Refusal> {
+        let header = wire::encode(&request);
+        let mut stream = self.open_stream(node, Class::Bulk, HANDOVER_STREAM, header, CALL_TIMEOUT).await?;
+        let Ok(Some(frame)) = read_frame(&mut stream).await else {
+            return Err(Refusal::new("unreachable", "the connection was lost"));
+        };
+        let HandoverResponseV1 { failures } = decode_message(&frame)?;
+        Ok(HandedOver { failures, _seal: Box::new(stream) })
+    }
+
+    /// Returns `None` if the node is down, or may be too old for the request.
+    pub(super) async fn hand_over(&self, node: NodeId, request: HandoverRequestV1) -> Option<HandedOver> {
+        if node == self.me() {
+            let (seal, failures) = hand_over_locally(self, request.departure(), request.force).await;
+            return Some(HandedOver { failures, _seal: Box::new(seal) });
+        }
+        let deadline = Instant::now() + RETRY_TIME;
+        while self.can_hand_over(node) {
+            match self.request_handover(node, request).await {
+                Ok(result) => return Some(result),
+                Err(cause) if request.force || Instant::now() > deadline => return Some(HandedOver::failed(cause)),
+                Err(_) => {}
+            }
+            sleep(RETRY_DELAY).await;
+        }
+        None
+    }
+
+    /// Copies the data that only a drained node has to other nodes. Does nothing if the node is down.
+    pub async fn hand_over_drained(&self, node: NodeId, force: bool) -> Result<(), Refusal> {
+        let result = self.hand_over(node, HandoverRequestV1 { is_removal: false, force }).await;
+        let failure = result.and_then(|result| result.failures.into_iter().next());
+        failure.map_or(Ok(()), |failure| Err(failure.to_refusal(&self.node_name(node))))
+    }
+}

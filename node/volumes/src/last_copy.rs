@@ -1,0 +1,63 @@
+//! Volumes and site standbys under the last-copy rule. The ledger records their copies, and a drain moves them.
+
+use std::collections::BTreeSet;
+
+use async_trait::async_trait;
+use fabric::ids::NodeId;
+use fabric::model::Role;
+use fabric::rpc::Refusal;
+use raft_store::codes;
+use raft_store::state::State;
+use smartnode_cluster::{DataStore, Departure, Handover, LastCopy};
+
+use crate::evacuation::Selection;
+use crate::manager::VolumeManager;
+
+/// A worker has no records of other nodes, so it cannot tell whether their copies count.
+fn last_copies(state: &State, nodes: &BTreeSet<NodeId>, role: Role) -> Vec<LastCopy> {
+    let mut found = BTreeSet::new();
+    for volume in nodes.iter().flat_map(|node| state.volumes_on(*node)) {
+        let kind = if volume.options.is_standby() { "standby volume" } else { "volume" };
+        let description = format!("{kind} {}/{}", volume.tenant, volume.name);
+        let holders = state.nodes_with_good_copy(volume);
+        let loses_primary = volume.primary.is_some_and(|primary| nodes.contains(&primary.node));
+        if holders.is_disjoint(nodes) || (role != Role::Voter && !loses_primary) {
+            continue;
+        }
+        if holders.is_subset(nodes) {
+            found.insert(LastCopy { description, is_certain: role == Role::Voter || volume.copies.is_empty() });
+        } else if loses_primary && volume.snapshot_of.is_none() {
+            found.insert(LastCopy::possible(format!("recent writes to {description}")));
+        }
+    }
+    found.into_iter().collect()
+}
+
+#[async_trait]
+impl DataStore for VolumeManager {
+    fn name(&self) -> &'static str {
+        "volumes"
+    }
+
+    async fn last_copies(&self, nodes: &BTreeSet<NodeId>) -> Result<Vec<LastCopy>, Refusal> {
+        Ok(self.cluster.ledger().read(|state| last_copies(state, nodes, self.cluster.role())))
+    }
+
+    /// Moves the volumes of a node that is removed without a drain. A demoted node keeps its volumes.
+    async fn hand_over(&self, handover: &Handover) -> Result<(), Refusal> {
+        if handover.departure != Departure::Removal {
+            return Ok(());
+        }
+        let departing = BTreeSet::from([self.cluster.me()]);
+        if !handover.is_final && !self.last_copies(&departing).await?.is_empty() {
+            let progress = self.requests.operations().begin("drain", None, self.cluster.name().as_str())?;
+            let failed = self.shared().evacuate(self.cluster.me(), Selection::All, &progress).await?;
+            progress.finish(failed.into_iter().next().map_or(Ok(()), |(_, refusal)| Err(refusal)));
+        }
+        let remaining = self.last_copies(&departing).await?;
+        let Some(first) = remaining.first() else { return Ok(()) };
+        let verb = if first.is_certain { "has" } else { "may have" };
+        Err(Refusal::new(codes::LAST_COPY, format!("the node {verb} the only copy of {}", first.description))
+            .hint(format!("smartnode node drain {} --wait", self.cluster.name())))
+    }
+}
