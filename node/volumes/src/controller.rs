@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use fabric::events::NewEvent;
 use fabric::ids::{NodeId, VolumeId};
-use fabric::model::{EpochOrigin, MachineRecord, VolumePrimary, VolumeRecord};
+use fabric::model::{EpochOrigin, VolumePrimary, VolumeRecord};
 use fabric::rpc::Refusal;
-use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::{State, Topic};
-use smartnode_agent::{QUARANTINE, VOLUME_POPULATING};
+use smartnode_agent::QUARANTINE;
 use smartnode_storage::images::Pipe;
 use smartnode_storage::space::usable_bytes;
 use smartnode_storage::volumes::{LocalVolume, percent_used, pseudo_node_id};
@@ -22,6 +21,7 @@ use tokio::time::Instant;
 use crate::fs_errors::FsckRestarts;
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
+use crate::settle::settle;
 use crate::{damage, deletion, group_snapshot, retained, sets};
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -221,28 +221,6 @@ async fn apply_step(manager: &VolumeManager, step: &Step, sizes: &mut BTreeMap<V
             deletion::remove(manager, volume).await
         }
     }
-}
-
-/// Settles a volume that a machine has gained since its placement, before the machine writes to it. Neither the
-/// announcement of the start nor the confirmation covers such a volume.
-pub(crate) async fn settle_added(
-    manager: &VolumeManager,
-    machine: &MachineRecord,
-    volume: &VolumeRecord,
-) -> Result<(), Refusal> {
-    let (Some(placement), Some(primary)) = (machine.placement, volume.primary) else { return Ok(()) };
-    let is_added = placement.confirmed || primary.since_ms > placement.since_ms;
-    if primary.settled || !is_added || !machine.spec.options.writes_to(Some(&volume.name)) {
-        return Ok(());
-    }
-    settle(manager, volume.id, primary.epoch).await.map_err(|refusal| {
-        Refusal::new(VOLUME_POPULATING, format!("volume {} is not ready: {}", volume.name, refusal.message))
-    })
-}
-
-async fn settle(manager: &VolumeManager, volume: VolumeId, epoch: u64) -> Result<(), Refusal> {
-    let settle = VolumeCommand::ReportCopies { volume, epoch, copies: Vec::new() };
-    manager.cluster.submit(Command::Volume(Box::new(settle))).await.map(drop)
 }
 
 /// One end of the connection between a volume and a copy on this node.

@@ -9,7 +9,6 @@ use fabric::ids::VolumeId;
 use fabric::model::{EpochOrigin, VolumeRecord};
 use fabric::rpc::Refusal;
 use futures_util::future::join_all;
-use raft_store::command::{Command, VolumeCommand};
 use smartnode_storage::space::usable_bytes;
 use smartnode_storage::volumes::pseudo_node_id;
 
@@ -17,6 +16,7 @@ use crate::controller::{PIPE_BYTES, local_pipe};
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
 use crate::sets;
+use crate::settle::settle;
 
 /// The epoch of a new snapshot.
 const FIRST_EPOCH: u64 = 1;
@@ -59,8 +59,7 @@ pub(crate) async fn fill(manager: &VolumeManager, group: VolumeId) -> Result<boo
     // Settle the first snapshot last, because clients treat it as the signal that the group is complete.
     pending.compact_sort_by_key(|member| member.id == group);
     for member in pending {
-        let settle = VolumeCommand::ReportCopies { volume: member.id, epoch: FIRST_EPOCH, copies: Vec::new() };
-        cluster.submit(Command::Volume(Box::new(settle))).await?;
+        settle(manager, member.id, FIRST_EPOCH).await?;
     }
     Ok(true)
 }

@@ -49,6 +49,7 @@ mod replication;
 mod retained;
 mod serve;
 mod sets;
+mod settle;
 mod sites;
 mod sizes;
 mod status;

@@ -168,7 +168,7 @@ pub(crate) async fn attach(
         }
         if guards.last().is_none_or(|(id, _)| *id != volume.id) {
             guards.push((volume.id, attach_one(manager, &volume).await?));
-            crate::controller::settle_added(manager, record, &volume).await?;
+            crate::settle::settle_added(manager, record, &volume).await?;
         }
         let device = guards.last().map(|(_, attached)| attached.device.display().to_string()).unwrap_or_default();
         devices.push(VolumeMount { source: device, ..mount }.to_string());

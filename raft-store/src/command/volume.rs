@@ -156,6 +156,9 @@ pub enum VolumeCommandV1 {
     },
     /// Like `Create` or `Change`, and also sets the constraints of the volume's copies.
     Configure(Box<ConfigureVolumeV1>),
+    /// The primary reports that it has the content of its epoch. Unlike an empty `ReportCopies`, a delayed duplicate
+    /// keeps the copies that were listed since.
+    Settle { volume: VolumeId, epoch: u64 },
 }
 pub type VolumeCommand = VolumeCommandV1;
 
@@ -243,7 +246,7 @@ impl VolumeCommandV1 {
             Change { .. } | Configure(_) => "update-volume",
             Restore { .. } => "restore-volume",
             Delete { .. } => "delete-volume",
-            ReportCopies { .. } => "settle-volume",
+            ReportCopies { .. } | Settle { .. } => "settle-volume",
             Forget { .. } | PassRetention { .. } => "forget-volume",
             Import { .. } => "import-volume",
             Schedule { plan: Some(_), .. } => "schedule-backups",
@@ -282,7 +285,7 @@ impl VolumeCommandV1 {
             CreateTenantWithVolumeQuota { name, .. } => Some((name, name)),
             RestoreRetained(ask) => Some((&ask.tenant, &ask.name)),
             Undelete(request) => Some((&request.content.tenant, &request.content.name)),
-            Damaged { .. } | PassRetention { .. } => None,
+            Damaged { .. } | PassRetention { .. } | Settle { .. } => None,
             Mount(ask) => Some((&ask.tenant, &ask.name)),
             ReportCopies { .. } | Forget { .. } | BackedUp { .. } | Lost { .. } | Resume { .. } | SetPrimary { .. } => {
                 None
@@ -294,6 +297,7 @@ impl VolumeCommandV1 {
     pub fn volume(&self) -> Option<VolumeId> {
         match self {
             VolumeCommandV1::ReportCopies { volume, .. }
+            | VolumeCommandV1::Settle { volume, .. }
             | VolumeCommandV1::Forget { volume }
             | VolumeCommandV1::PassRetention { volume }
             | VolumeCommandV1::BackedUp { volume, .. }
@@ -310,6 +314,7 @@ impl VolumeCommandV1 {
         match self {
             VolumeCommandV1::SetPrimary { .. } | VolumeCommandV1::RestoreRetained(_) | VolumeCommandV1::Mount(_) => 4,
             VolumeCommandV1::Undelete(_) | VolumeCommandV1::PassRetention { .. } => UNDELETE_LEVEL,
+            VolumeCommandV1::Settle { .. } => 6,
             VolumeCommandV1::SetOrigin(_) => 5,
             VolumeCommandV1::Group(_) | VolumeCommandV1::Configure(_) => 5,
             VolumeCommandV1::Damaged { .. } | VolumeCommandV1::Repair { .. } => fabric::model::VOLUME_DAMAGE_LEVEL,

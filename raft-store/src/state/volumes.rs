@@ -392,6 +392,7 @@ impl State {
             VolumeCommand::ReportCopies { volume, epoch, copies } => {
                 self.record_copies(actor, (*volume, *epoch), copies)
             }
+            VolumeCommand::Settle { volume, epoch } => self.settle_volume(actor, *volume, *epoch),
             VolumeCommand::Import { .. } => self.import_volume(actor, command),
             VolumeCommand::CreateTenantWithVolumeQuota { name, parent, quota, volume_bytes } => {
                 let extension = QuotaExtension { volume_bytes: Some(*volume_bytes) };
@@ -555,6 +556,14 @@ impl State {
         })
     }
 
+    fn settle_volume(&mut self, actor: NodeId, id: VolumeId, epoch: u64) -> Result<Outcome, Refusal> {
+        let volume = self.volume_on_primary(actor, id, epoch)?;
+        if volume.primary.is_some_and(|primary| primary.settled) {
+            return Ok(Outcome::Done { revision: volume.revision });
+        }
+        self.record_copies(actor, (id, epoch), &[])
+    }
+
     fn record_copies(
         &mut self,
         actor: NodeId,
@@ -569,6 +578,9 @@ impl State {
         }
         let others: BTreeSet<NodeId> =
             copies.iter().copied().filter(|node| *node != actor && self.nodes.contains_key(node)).collect();
+        if others.is_empty() && self.keeps_copies_for_repair(volume) {
+            return Ok(Outcome::Done { revision: volume.revision });
+        }
         let copies = others.into_iter().map(|node| VolumeCopy { node, epoch }).collect();
         let updated = VolumeRecord { copies, ..mark_settled(volume.clone()) };
         if updated == *volume {

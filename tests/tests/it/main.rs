@@ -99,6 +99,7 @@ mod tidy;
 mod tutorial;
 mod update;
 mod volume_damage;
+mod volume_rollbacks;
 mod volume_sets;
 mod volumes;
 mod vpn;

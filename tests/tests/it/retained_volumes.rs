@@ -37,6 +37,23 @@ pub(crate) fn wait_retained(cluster: &Cluster, volume: &str, reason: &str) -> St
 
 #[test]
 #[ignore = "needs root and namespaces"]
+fn a_snapshot_restore_can_be_undone() {
+    let cluster = Cluster::new(1, "undo");
+    cluster.pack_image(0);
+    cluster.run_ok("volume create data --size 16MiB");
+    write_word(&cluster, "n1", "data", "old");
+    cluster.run_ok("snapshot create data before");
+    write_word(&cluster, "n1", "data", "new");
+    cluster.cli(0, &["snapshot", "restore", "before", "--yes"]).expect(0, &["retained for seven days"]);
+    assert_eq!(read_word(&cluster, "data"), "old");
+    let id = wait_retained(&cluster, "data", "replaced");
+    cluster.cli(0, &["volume", "retained", "restore", &id, "--yes"]).ok();
+    assert_eq!(read_word(&cluster, "data"), "new");
+    assert_ne!(wait_retained(&cluster, "data", "replaced"), id);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
 fn removing_a_node_never_drops_a_last_copy_silently() {
     let mut cluster = Cluster::new(3, "last");
     cluster.pack_image(0);

@@ -120,6 +120,9 @@ fn damaged_primaries_raise_alerts_and_resume_from_their_copies() {
     cluster.wait_output(0, "status", "n2 has a copy. Next: smartnode volume repair stopped");
     assert!(cluster.cli(0, &["volume", "list"]).stdout.contains("n3 (damaged)"));
 
+    for name in ["stopped", "stopped-wal"] {
+        cluster.cli(0, &["volume", "copies", name, "0"]).expect(5, &["smartnode volume repair stopped"]);
+    }
     cluster.cli(0, &["machine", "start", "truncated"]).ok();
     cluster.cli(0, &["machine", "start", "stopped"]).ok();
     cluster.wait_machine(0, "stopped", "is refused", |machine| machine.to_string().contains("volume repair stopped"));

@@ -67,6 +67,19 @@ fn repair_moves_the_whole_group_to_its_copies() {
 }
 
 #[test]
+fn a_delayed_settlement_keeps_the_last_good_copy() {
+    let mut world = database_world(6, &["data", "wal"]);
+    send_report(&mut world, 2, "data", |volume, epoch| VolumeCommand::Settle { volume, epoch });
+    report_damage(&mut world, true);
+    for volume_name in ["data", "wal"] {
+        let no_copies = |volume, epoch| VolumeCommand::ReportCopies { volume, epoch, copies: Vec::new() };
+        send_report(&mut world, 2, volume_name, no_copies);
+        assert_eq!(world.state.secondary_nodes(volume(&world, volume_name)), [node_id(3)].into());
+    }
+    world.ok(repair(false, 3));
+}
+
+#[test]
 fn copies_that_a_repair_needs_cannot_be_removed() {
     let set_copies = |volume_name: &str, copies| {
         Command::Volume(Box::new(VolumeCommand::Change {

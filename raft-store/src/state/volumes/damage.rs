@@ -59,6 +59,14 @@ impl State {
         group.find(|member| member.damage_or_loss().is_some() && !self.secondary_nodes(member).is_empty())
     }
 
+    /// Whether to ignore a report that a settled volume has no copies. A damaged group does not sync, so such a report
+    /// predates the damage.
+    pub(super) fn keeps_copies_for_repair(&self, volume: &VolumeRecord) -> bool {
+        self.settings.feature_level >= REPAIR_COPIES_LEVEL
+            && volume.primary.is_some_and(|primary| primary.settled)
+            && self.awaiting_repair(volume).is_some()
+    }
+
     /// Refuses to lower the copy count to `copies` while a repair needs the copies. Any of them may be the best one.
     pub(super) fn check_copy_removal(&self, volume: &VolumeRecord, copies: u32) -> Result<(), Refusal> {
         let removes = copies < volume.desired_copies && (copies as usize) < volume.copies.len();

@@ -20,7 +20,7 @@ const NO_GROWTH: &[(&str, &str)] = &[
     ("SecretCommand", "Delete Rotate Reseal"),
     ("ServiceCommand", "Delete"),
     ("ServiceStep", "Retire Remove FinishUpdate Retry EndRun Place Stop Evict EndEviction"),
-    ("VolumeCommand", "Restore Delete ReportCopies Forget BackedUp Lost Resume SetPrimary"),
+    ("VolumeCommand", "Restore Delete Settle ReportCopies Forget BackedUp Lost Resume SetPrimary"),
     ("VolumeCommand", "PassRetention Damaged Repair"),
     ("TenantPolicyCommand", "Change Dedicate IngressPorts ProofLost Release AuditAccess RequireDedicated"),
 ];
