@@ -386,6 +386,10 @@ impl Volumes for FakeVolumes {
         Ok(stored.epoch > 0)
     }
 
+    async fn retain_checkpoint(&self, id: VolumeId, info: RetentionInfo, has_space: bool) -> Result<bool, VolumeError> {
+        self.retain_duplicate(id, info, has_space)
+    }
+
     async fn restore(
         &self,
         retained: VolumeId,

@@ -1,5 +1,7 @@
 //! Warnings about the side effects of restoring a cluster from a backup.
 
+use std::collections::BTreeSet;
+
 use fabric::human::count;
 
 use crate::Backup;
@@ -24,6 +26,14 @@ impl Backup {
                     count(number, kind)
                 ));
             }
+        }
+        let standbys: BTreeSet<_> =
+            state.volumes.values().filter_map(|it| Some((&it.tenant, state.standby_of(it)?))).collect();
+        for (tenant, (name, site)) in standbys {
+            warnings.push(format!(
+                "{tenant}/{name} has a standby, which is probably newer than any volume backup; promote it first, at \
+                 site {site}: smartnode standby promote {name} --force --tenant {tenant}"
+            ));
         }
         let volumes = state.volumes.values().filter(|volume| !state.nodes_with_good_copy(volume).is_empty()).count();
         if volumes > 0 {

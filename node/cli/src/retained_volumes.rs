@@ -64,6 +64,7 @@ fn describe_reason(code: &str) -> &str {
     match code {
         "deleted" => "deleted",
         "left-behind" => "failed over to a copy",
+        "standby" => "standby was ahead of its primary",
         "replaced" => "replaced",
         "adopted" => "from a former node",
         "restored" => "from a backup",

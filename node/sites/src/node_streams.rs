@@ -53,7 +53,9 @@ impl Sites {
                 NodeRequest::Send { site, group, generation, local } => {
                     self.serve_send((&site, &group, generation), &local, pipe).await
                 }
-                NodeRequest::Receive { index, volume } => self.serve_receive(index, volume, pipe).await,
+                NodeRequest::Receive { index, volume, ancestry } => {
+                    self.serve_receive(index, volume, ancestry, pipe).await
+                }
                 NodeRequest::Inspect(local) => pipe::finish(pipe, self.local_checkpoints(&local).await).await,
                 NodeRequest::Activate { local, should_verify } => {
                     pipe::finish(pipe, self.activate_locally(&local, should_verify).await).await

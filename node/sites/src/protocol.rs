@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::types::{AccessRole, SiteGrant, SiteState};
+use smartnode_volumes::Ancestry;
 
 use crate::pipe;
 
@@ -122,8 +123,8 @@ pub(crate) enum GroupRequest {
     CheckCapacity,
     /// The first phase of a transfer. `checkpoints` has the nonce of each volume's final checkpoint.
     Prepare { ownership: Ownership, running: Vec<Name>, checkpoints: Vec<(Name, u64)> },
-    /// The volume sync protocol follows.
-    Volume { generation: u64, name: Name },
+    /// The volume sync protocol follows. Sites of version 0.5 send no ancestry.
+    Volume { generation: u64, name: Name, ancestry: Option<Ancestry> },
     /// Asks the primary for a transfer. [`Event`]s follow.
     Handover,
     /// Deletes the standby, or tells the primary that it is being deleted.
@@ -299,7 +300,7 @@ pub(crate) enum NodeRequest {
     /// Connects the volumes to the standby. [`SendCommand`]s follow.
     Send { site: String, group: GroupRef, generation: u64, local: LocalGroup },
     /// The volume sync protocol follows.
-    Receive { index: u64, volume: VolumeId },
+    Receive { index: u64, volume: VolumeId, ancestry: Option<Ancestry> },
     /// Returns the [`Checkpoint`] of each volume that is complete.
     Inspect(LocalGroup),
     /// Returns the volumes' new epochs.

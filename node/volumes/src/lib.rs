@@ -63,7 +63,7 @@ pub use evacuation::Selection;
 pub use lookup::group_volumes;
 pub use manager::{MachineMover, VolumeManager};
 pub use serve::register;
-pub use sites::{SiteSender, SiteSync};
+pub use sites::{Ancestry, SiteSender, SiteSync};
 
 /// Peer messages, for the test that decodes malformed input.
 #[doc(hidden)]

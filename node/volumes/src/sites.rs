@@ -2,12 +2,14 @@
 //!
 //! A standby's content keeps the epochs of the site that sent it. Its record gets a matching epoch only on promotion.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::codes;
-use fabric::ids::{NodeId, VolumeId};
-use fabric::model::{EpochOrigin, VolumeRecord, VolumeSiteRole};
+use fabric::events::NewEvent;
+use fabric::ids::{Digest, NodeId, VolumeId};
+use fabric::model::{EpochOrigin, VolumeLineage, VolumeRecord, VolumeSiteRole};
 use fabric::rpc::Refusal;
 use fabric::seams::random_bytes;
 use futures_util::future::{join_all, try_join_all};
@@ -16,7 +18,7 @@ use smartnode_cluster::wait_for_topics;
 use smartnode_storage::images::Pipe;
 use smartnode_storage::space::usable_bytes;
 use smartnode_storage::stream::{IDLE_TIMEOUT, read_frame, write_frame};
-use smartnode_storage::volumes::{CopyCheck, SetMember, SetSync, Stamp, remote_node_id};
+use smartnode_storage::volumes::{CopyCheck, RetentionInfo, SetMember, SetSync, Stamp, remote_node_id};
 use tokio::io::AsyncReadExt;
 
 use crate::lookup::local_primary;
@@ -27,6 +29,22 @@ use crate::{damage, retained, sets};
 const PASS_TIME_LIMIT: Duration = Duration::from_secs(2);
 const VERIFY_ATTEMPTS_MAX: u32 = 5;
 const RECEIVER_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Retention reason: a standby's checkpoint, whose writes its primary may have lost.
+const SUPERSEDED_STANDBY: &str = "standby";
+
+/// The checkpoints that a primary's content descends from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Ancestry {
+    lineage: VolumeLineage,
+    /// The current epoch.
+    epoch: u64,
+}
+
+impl Ancestry {
+    fn includes(&self, stamp: Stamp) -> bool {
+        (self.lineage.first_epoch..=self.epoch).contains(&stamp.epoch) && stamp.at_ms >= self.lineage.since_stamp_ms
+    }
+}
 
 /// The result of one sync to another site.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,6 +63,8 @@ pub struct SiteSender {
     volumes: Vec<VolumeId>,
     /// The id of each volume at the other site.
     remote_ids: Vec<VolumeId>,
+    /// As reported to the standby.
+    ancestries: BTreeMap<VolumeId, Ancestry>,
 }
 
 impl Drop for SiteSender {
@@ -58,9 +78,22 @@ impl Drop for SiteSender {
 }
 
 impl SiteSender {
+    /// Returns what the standby needs before [`SiteSender::connect`]. Syncs fail once that is outdated.
+    pub async fn announce(&mut self, volume: VolumeId) -> Result<Ancestry, Refusal> {
+        let ancestry = self.manager.sendable_ancestry(volume).await?;
+        self.ancestries.insert(volume, ancestry);
+        Ok(ancestry)
+    }
+
+    async fn announced(&self, volume: VolumeId) -> Result<Ancestry, Refusal> {
+        let current = self.manager.sendable_ancestry(volume).await?;
+        let announced = self.ancestries.get(&volume).copied().filter(|announced| *announced == current);
+        announced.ok_or_else(|| Refusal::new(codes::STALE_EPOCH, "the volume was replaced during the sync"))
+    }
+
     /// Adds a volume. The pipe connects to the other site's [`VolumeManager::receive_from_site`].
     pub async fn connect(&mut self, volume: VolumeId, remote_id: VolumeId, mut pipe: Pipe) -> Result<(), Refusal> {
-        self.manager.sendable_epoch(volume).await?;
+        self.announced(volume).await?;
         // Wait for the first message here, because the store locks the volume while it reads that.
         let mut hello = Vec::new();
         let read = async {
@@ -82,7 +115,8 @@ impl SiteSender {
             if is_final {
                 manager.store.wait_unmounted(volume).await;
             }
-            let stamp = Stamp { epoch: manager.sendable_epoch(volume).await?, ..now };
+            let Ancestry { lineage, epoch } = self.announced(volume).await?;
+            let stamp = Stamp { epoch, at_ms: now.at_ms.max(lineage.since_stamp_ms), ..now };
             members.push(SetMember { volume, stamp, copies: vec![self.copy], required: vec![self.copy] });
         }
         let (stamps, pass_time_limit) = (members.iter().map(|member| member.stamp).collect(), Some(PASS_TIME_LIMIT));
@@ -131,7 +165,13 @@ impl SiteSender {
 impl VolumeManager {
     pub fn site_sender(&self) -> SiteSender {
         let copy = remote_node_id(random_bytes(&*self.cluster.seams().entropy));
-        SiteSender { manager: self.shared(), copy, volumes: Vec::new(), remote_ids: Vec::new() }
+        SiteSender {
+            manager: self.shared(),
+            copy,
+            volumes: Vec::new(),
+            remote_ids: Vec::new(),
+            ancestries: BTreeMap::new(),
+        }
     }
 
     /// The volume's record, if this node stores it in one of these roles.
@@ -143,16 +183,57 @@ impl VolumeManager {
         volume.cloned().ok_or_else(|| Refusal::new(codes::STALE_EPOCH, "the volume's site or node has changed"))
     }
 
-    async fn sendable_epoch(&self, id: VolumeId) -> Result<u64, Refusal> {
+    async fn sendable_ancestry(&self, id: VolumeId) -> Result<Ancestry, Refusal> {
         let volume = self.cluster.ledger().read(|state| self.site_volume(state, id, VolumeSiteRole::Source))?;
         let primary = local_primary(&self.cluster, &volume).filter(|primary| primary.settled && !primary.lost);
-        match (primary, damage::sync_block_reason(self, id).await) {
-            (Some(primary), None) => Ok(primary.epoch),
+        match (primary.zip(volume.options.site.as_ref()), damage::sync_block_reason(self, id).await) {
+            (Some((primary, site)), None) => {
+                Ok(Ancestry { lineage: site.lineage_at(primary.epoch), epoch: primary.epoch })
+            }
             (_, reason) => {
                 let reason = reason.unwrap_or_else(|| "not ready yet".to_owned());
                 Err(Refusal::new("volume", format!("volume {} cannot be sent: {reason}", volume.name)))
             }
         }
+    }
+
+    /// Retains a standby's checkpoint unless the sender descends from it. After an error, the sync must not start.
+    pub async fn retain_superseded(&self, id: VolumeId, sender: Ancestry) -> Result<(), Refusal> {
+        let _incoming = self.replication.mark_incoming(id);
+        let volume = self.cluster.ledger().read(|state| self.site_volume(state, id, VolumeSiteRole::Receiving))?;
+        if !self.store.list_local().await?.contains_key(&id) {
+            return Ok(());
+        }
+        // An earlier sender must not commit another checkpoint.
+        self.store.complete_copy(id).await?;
+        let stored = self.store.list_local().await?.remove(&id).unwrap_or_default();
+        let Some(stamp) = stored.stamp.filter(|stamp| !sender.includes(*stamp)) else { return Ok(()) };
+        // Derived, so that an interrupted sync retains the checkpoint only once.
+        let mut retained_id = VolumeId::default();
+        retained_id.0.copy_from_slice(&Digest::of(format!("{id}/{}", stamp.nonce).as_bytes()).0[..16]);
+        let retention = RetentionInfo { id: retained_id, ..retained::new_retention(self, SUPERSEDED_STANDBY) };
+        let mut claim = self.agent.incoming_bytes().claim();
+        let free_bytes = self.agent.host().disk().map(|disk| claim.try_reserve(stored.bytes, usable_bytes(disk)));
+        let has_space = free_bytes.is_none_or(|bytes| bytes >= stored.bytes);
+        self.store.save_identity(id, retained::identity_of(&volume)).await?;
+        let is_new = self.store.retain_checkpoint(id, retention, has_space).await.map_err(|error| {
+            let cause = Refusal::from(error);
+            let message = format!("failed to retain the newer data of volume {}: {}", volume.name, cause.message);
+            Refusal { message, ..cause }
+        })?;
+        if is_new {
+            let subject = format!("{}/{}", volume.tenant, volume.name);
+            let message = format!(
+                "standby of volume {subject} retained as {}, because its primary was restored or failed over",
+                retained_id.short()
+            );
+            tracing::warn!(
+                volume = subject,
+                "retained a standby's checkpoint because its primary may lack those writes"
+            );
+            self.cluster.events().record(NewEvent { kind: "standby-retained", subject, message, data: Vec::new() });
+        }
+        Ok(())
     }
 
     /// Updates a standby volume until the sender closes the stream, or the standby is promoted.
@@ -235,5 +316,18 @@ impl VolumeManager {
             retained::retain_unique(self, id).await?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checkpoints_of_other_or_reused_epochs_are_not_ancestors() {
+        let ancestry = Ancestry { lineage: VolumeLineage { first_epoch: 2, since_stamp_ms: 100 }, epoch: 3 };
+        let includes = |epoch, at_ms| ancestry.includes(Stamp { epoch, at_ms, nonce: 1 });
+        assert!(includes(2, 100) && includes(3, 200));
+        assert!(!includes(1, 200) && !includes(4, 200) && !includes(2, 99));
     }
 }

@@ -39,6 +39,7 @@ pub mod site_convergence;
 pub mod site_generations;
 pub mod site_grants;
 pub mod site_isolation;
+pub mod site_overwrites;
 pub mod site_owner;
 pub mod site_writes;
 pub mod takeovers;

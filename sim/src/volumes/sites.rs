@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use fabric::ids::{NodeId, VolumeId};
-use smartnode_storage::volumes::AttachedVolume;
+use smartnode_storage::volumes::{AttachedVolume, RetentionInfo, VolumeError};
 
-use super::{COUNTER_BITS, FakeVolumes, StoredVolume, VolumeStore};
+use super::{COUNTER_BITS, FakeVolumes, RetainedEntry, StoredVolume, VolumeStore};
 
 /// The last write in a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,6 +56,25 @@ impl VolumeStore {
 }
 
 impl FakeVolumes {
+    pub(super) fn retain_duplicate(
+        &self,
+        volume: VolumeId,
+        retention: RetentionInfo,
+        has_space: bool,
+    ) -> Result<bool, VolumeError> {
+        let stored = self.stored(volume);
+        let mut all = self.store.lock();
+        let retained = all.retained.entry(self.me).or_default();
+        if retained.contains_key(&retention.id) {
+            return Ok(false);
+        }
+        if !has_space {
+            return Err(VolumeError::NoSpace);
+        }
+        retained.insert(retention.id, RetainedEntry { volume, stored, retention });
+        Ok(true)
+    }
+
     pub(super) fn attach_device(&self, volume: VolumeId) -> AttachedVolume {
         self.save(volume, StoredVolume { stamp: None, ..self.stored(volume) });
         let guard = Arc::new(());

@@ -22,7 +22,7 @@ pub struct RetainedVolume {
     pub node: String,
     /// Why the data is retained: `deleted` (the volume was deleted), `left-behind` (it failed over to a copy on another
     /// node), `replaced` (its content was replaced), `adopted` (from a former node's data directory), `restored` (from
-    /// a backup).
+    /// a backup), `standby` (a standby that was ahead of its primary).
     pub reason: String,
     /// When the data was last written.
     pub as_of_ms: u64,

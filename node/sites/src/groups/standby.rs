@@ -13,6 +13,7 @@ use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::parse_name;
 use smartnode_cluster::wait_for_topics;
 use smartnode_scheduler::rank_nodes;
+use smartnode_volumes::Ancestry;
 
 use super::record::{Group, group_key};
 use crate::grant::Granted;
@@ -63,8 +64,8 @@ impl Sites {
                 self.check_checkpoints(&group?, &checkpoints).await?;
                 reply(self.write(&write, &key, SiteAction::Prepare { id: *id, peer: ownership, running }).await?)
             }
-            GroupRequest::Volume { generation, name } => {
-                Continuation::Splice(self.open_receiver(&group?, generation, &name).await?)
+            GroupRequest::Volume { generation, name, ancestry } => {
+                Continuation::Splice(self.open_receiver(&group?, generation, &name, ancestry).await?)
             }
             GroupRequest::Handover => Continuation::Splice(self.start_job(&group?, true).await?),
             GroupRequest::Remove { is_from_primary } => {
@@ -172,7 +173,13 @@ impl Sites {
         }
     }
 
-    async fn open_receiver(&self, group: &Group, generation: u64, name: &Name) -> Result<crate::pipe::Pipe> {
+    async fn open_receiver(
+        &self,
+        group: &Group,
+        generation: u64,
+        name: &Name,
+        ancestry: Option<Ancestry>,
+    ) -> Result<crate::pipe::Pipe> {
         let own = group.record.ownership;
         if (own.phase, own.generation) != (Phase::Standby, generation) || group.record.has_diverged {
             return Err(not_receiving(group));
@@ -180,6 +187,8 @@ impl Sites {
         let (node, local) = self.read(|state| (group.storage_node(state), group.local(state)));
         let volume = local.volumes.iter().find(|(_, other)| other == name).map(|(id, _)| *id);
         let (node, volume) = node.zip(volume).ok_or_else(|| Failure::not_found("volume", name))?;
-        self.open_node(node, &NodeRequest::Receive { index: local.index, volume }).await.map(|((), pipe)| pipe)
+        self.open_node(node, &NodeRequest::Receive { index: local.index, volume, ancestry })
+            .await
+            .map(|((), pipe)| pipe)
     }
 }

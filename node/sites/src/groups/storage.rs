@@ -6,7 +6,7 @@ use fabric::ids::VolumeId;
 use futures_util::future::try_join_all;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
-use smartnode_volumes::{SiteSender, SiteSync};
+use smartnode_volumes::{Ancestry, SiteSender, SiteSync};
 
 use crate::handle::Sites;
 use crate::links::streams::at_site;
@@ -65,13 +65,13 @@ impl Sites {
         local: &LocalGroup,
     ) -> Result<SiteSender> {
         self.catch_up(local.index).await?;
-        let mut requests = Vec::new();
-        for (_, name) in &local.volumes {
-            requests.push(Request::Group(group.clone(), GroupRequest::Volume { generation, name: name.clone() }));
+        let (mut sender, mut requests) = (self.parts.volumes.site_sender(), Vec::new());
+        for (volume, name) in &local.volumes {
+            let (name, ancestry) = (name.clone(), Some(sender.announce(*volume).await?));
+            requests.push(Request::Group(group.clone(), GroupRequest::Volume { generation, name, ancestry }));
         }
         let mut opening = Vec::new();
         requests.iter().for_each(|request| opening.push(self.open::<()>(site, request)));
-        let mut sender = self.parts.volumes.site_sender();
         for (((), mut pipe), (volume, _)) in try_join_all(opening).await?.into_iter().zip(&local.volumes) {
             let remote_id = within(CATCH_UP_TIMEOUT, "the standby's node", pipe::receive(&mut pipe)).await?;
             sender.connect(*volume, remote_id, pipe).await?;
@@ -126,8 +126,12 @@ impl Sites {
         pipe::finish(pipe, result).await;
     }
 
-    pub(crate) async fn serve_receive(&self, index: u64, volume: VolumeId, mut pipe: Pipe) {
-        if let Err(failure) = self.catch_up(index).await {
+    pub(crate) async fn serve_receive(&self, index: u64, volume: VolumeId, sender: Option<Ancestry>, mut pipe: Pipe) {
+        let mut prepared = self.catch_up(index).await;
+        if let Some(sender) = sender.filter(|_| prepared.is_ok()) {
+            prepared = self.parts.volumes.retain_superseded(volume, sender).await.map_err(Failure::from);
+        }
+        if let Err(failure) = prepared {
             return pipe::finish::<()>(pipe, Err(failure)).await;
         }
         if pipe::reply(&mut pipe, Ok(())).await.is_ok()

@@ -690,6 +690,10 @@ impl Volumes for HostVolumes {
         retained.await.map(|(is_retained, _)| is_retained)
     }
 
+    async fn retain_checkpoint(&self, id: VolumeId, info: RetentionInfo, has_space: bool) -> Result<bool, VolumeError> {
+        Ok(self.with_volume(id, move |dir, _| retained::checkpoint::retain(dir, id, &info, has_space)).await?.0)
+    }
+
     async fn restore(
         &self,
         id: VolumeId,

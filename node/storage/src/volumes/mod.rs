@@ -405,6 +405,15 @@ pub trait Volumes: Send + Sync {
     /// Set `for_copy` if a copy is about to be received. Content that another node also has is then left in place.
     async fn retain(&self, volume: VolumeId, retention: RetentionInfo, for_copy: bool) -> Result<bool, VolumeError>;
 
+    /// Retains a duplicate of a complete copy, unless this retention id exists, and returns whether it did. Without
+    /// `has_space`, it fails unless the file system can share the blocks.
+    async fn retain_checkpoint(
+        &self,
+        volume: VolumeId,
+        retention: RetentionInfo,
+        has_space: bool,
+    ) -> Result<bool, VolumeError>;
+
     /// Replaces a volume's content with retained content, for the given epoch. The replaced content is retained in
     /// turn. Fails if a machine uses the volume.
     async fn restore(&self, id: VolumeId, target: (VolumeId, u64), retention: RetentionInfo)

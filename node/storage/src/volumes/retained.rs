@@ -28,6 +28,8 @@ use super::incoming::recover;
 use super::messages::VolumeMeta;
 use super::{VolumeError, btrfs};
 
+pub(super) mod checkpoint;
+
 const IDENTITY_FILE: &str = "about";
 const RETENTION_FILE: &str = "kept";
 const RECORD_FILE: &str = "record";

@@ -10,9 +10,10 @@ use smartnode_api_types::types::{AlertIdentity, Severity};
 use crate::outbox::alerts::AlertEvent;
 
 /// Codes that mean an outage or data loss.
-const CRITICAL: [&str; 16] = [
+const CRITICAL: [&str; 17] = [
     "writes-stopped",
     "cut-off",
+    "two-primaries",
     "no-leader",
     "node-down",
     "node-removed",

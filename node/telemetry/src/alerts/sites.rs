@@ -1,5 +1,6 @@
 //! Alerts for unreachable sites, lagging standbys and failed rollouts.
 
+use fabric::model::VolumeRecord;
 use raft_store::command::{Policy, PolicyKind, TWO_PRIMARIES_WATERMARK};
 use raft_store::state::{PolicyRecord, State};
 use smartnode_api_types::types::AlertKind;
@@ -12,6 +13,20 @@ const LINK_FAILURE_GRACE_MS: u64 = 60_000;
 pub(super) fn alerts(state: &State, now_ms: u64) -> Vec<Alert> {
     let kinds = [PolicyKind::SiteLink, PolicyKind::SiteGroup, PolicyKind::SiteDeployment];
     kinds.into_iter().flat_map(|kind| state.policies_of(kind)).filter_map(|record| alert(record, now_ms)).collect()
+}
+
+/// The alert for a lost volume that has a standby, which is usually newer than its backups.
+pub(super) fn offer_promotion(state: &State, volume: &VolumeRecord, code: &'static str, cause: &str) -> Option<Alert> {
+    let (standby, site) = state.standby_of(volume)?;
+    Some(Alert {
+        kind: AlertKind::Volume,
+        tenant: Some(volume.tenant.clone()),
+        name: volume.name.to_string(),
+        code,
+        reason: format!("{cause}; site {site} has a standby, so promote that instead of restoring a backup"),
+        since_ms: None,
+        hint: tenant_command(&volume.tenant, &format!("standby promote {standby} --force --site {site}")),
+    })
 }
 
 fn alert(record: &PolicyRecord, now_ms: u64) -> Option<Alert> {

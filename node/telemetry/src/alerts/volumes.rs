@@ -52,6 +52,12 @@ pub(crate) fn alerts(state: &State, volumes: &[&VolumeRecord], observed: &Observ
             continue;
         }
         let loss = check_data_loss(state, volume, primary);
+        if let Some(alert) =
+            loss.as_ref().and_then(|(code, cause)| super::sites::offer_promotion(state, volume, code, cause))
+        {
+            all.push(alert);
+            continue;
+        }
         // Missing data cannot be copied or backed up, so late copies and backups raise no additional alerts.
         let is_available = primary.settled && loss.is_none() && !observed.is_down(primary.node);
         let copies =

@@ -1,6 +1,7 @@
 //! The history of one group at both of its sites: its writes, its owners, and what each transfer must deliver.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use fabric::ids::{MachineId, NodeId, VolumeId};
 use raft_store::command::{Phase, SiteGroup};
@@ -9,7 +10,7 @@ use raft_store::state::State;
 use super::setup::{self, SHARED_TENANT, name};
 use crate::invariants::site_generations::{Change, Generations};
 use crate::invariants::site_owner::{self, Instance};
-use crate::invariants::{site_convergence, site_writes};
+use crate::invariants::{site_convergence, site_overwrites, site_writes};
 use crate::site::Site;
 use crate::volumes::{LastWrite, VolumeStore};
 
@@ -49,6 +50,10 @@ struct SideHistory {
     last_write: Option<LastWrite>,
     /// Forced promotions that operators requested, and that the ledger has not applied.
     force_requests: u32,
+    /// The writes that failovers within the site have lost.
+    discarded: Vec<RangeInclusive<u64>>,
+    /// The node and the last write of the standby, while the site has that role.
+    standby: Option<(NodeId, u64)>,
 }
 
 #[derive(Debug)]
@@ -165,10 +170,27 @@ impl GroupHistory {
             violation = violation.or(site_writes::check_checkpoint(self.name, site.name(), &writes));
             self.sequence += 1;
             let side = &mut self.sides[site as usize];
+            if let Some((stored, last)) = writes.first().copied().flatten().zip(side.last_write)
+                && stored < last.sequence
+            {
+                side.discarded.push(stored + 1..=last.sequence);
+            }
             side.view.volumes.iter().for_each(|volume| self.store.write(node, *volume, self.sequence));
             side.last_write = side.view.volumes.first().and_then(|volume| self.store.last_write(node, *volume));
         }
-        violation
+        violation.or(Site::PAIR.into_iter().find_map(|site| self.check_standby(site)))
+    }
+
+    /// Checks a change of the standby's checkpoint.
+    fn check_standby(&mut self, site: Site) -> Option<String> {
+        let is_receiving = |it: &SiteGroup| it.ownership.phase == Phase::Standby && !it.has_diverged;
+        let node = self.view(site).node.filter(|_| self.view(site).record.as_ref().is_some_and(is_receiving));
+        let current = node.and_then(|node| Some((node, self.checkpoint(site)?)));
+        let (old_node, old) = std::mem::replace(&mut self.sides[site as usize].standby, current)?;
+        let (_, new) = current.filter(|(node, new)| *node == old_node && *new != old)?;
+        let is_retained =
+            self.view(site).volumes.iter().all(|it| self.store.has_write(*it, old) || self.store.was_evicted(*it, old));
+        site_overwrites::check_sync(self.name, (old, new), &self.sides[site.peer() as usize].discarded, is_retained)
     }
 
     pub(super) fn check_settled(&self, is_running: impl Fn(MachineId) -> bool) -> Option<String> {

@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
 use super::operators::Client;
-use super::setup::{GUEST_TENANT, PRIVATE_TENANT, SHARED_TENANT, name};
+use super::setup::{GUEST_TENANT, NAMESAKE_TENANT, PRIVATE_TENANT, SHARED_TENANT, name};
 use super::{Records, Site};
 use crate::invariants::site_grants::PROBE_PREFIX;
 
@@ -47,9 +47,10 @@ impl Client<'_> {
     /// Returns the name of the outcome's counter, if there was a response.
     async fn probe(&self, rng: &mut StdRng) -> Option<&'static str> {
         let link_id = || self.ledger.read(|state| Some(state.site_link(Site::Ams.name())?.id));
-        let tenant = [GUEST_TENANT, GUEST_TENANT, PRIVATE_TENANT, SHARED_TENANT][rng.random_range(0..4)];
+        let tenant =
+            [GUEST_TENANT, GUEST_TENANT, PRIVATE_TENANT, SHARED_TENANT, NAMESAKE_TENANT][rng.random_range(0..5)];
         // The tenant that the connection is opened for need not be the one in the path.
-        let claimed = name(if rng.random_bool(0.7) { GUEST_TENANT } else { tenant });
+        let claimed = name(if tenant != NAMESAKE_TENANT && rng.random_bool(0.7) { GUEST_TENANT } else { tenant });
         let (id, caller) = (link_id()?, self.backends.auth.root_caller());
         let connection = self.backends.site.connect_site(&caller, Site::Ams.name(), Some(&claimed)).await;
         let Ok(connection) = connection else { return Some("site-connections-failed") };

@@ -1,4 +1,4 @@
-//! Follows the newest committed state of every site and the running machines, and checks the invariants I26 to I31.
+//! Follows the newest committed state of every site and the running machines, and checks the invariants I26 to I31 and I34.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,11 +8,11 @@ use raft_store::state::State;
 
 use super::groups::{GroupHistory, GroupView};
 use super::setup::{
-    self, DATABASE, GROUPS, GUEST_TENANT, PRIVATE_TENANT, SERVICE, SHARED_TENANT, UNLINKED_MACHINE, name,
+    self, COLLIDING, DATABASE, GROUPS, GUEST_TENANT, PRIVATE_TENANT, SERVICE, SHARED_TENANT, UNLINKED_MACHINE, name,
 };
 use crate::actor::{HostId, Recorder};
 use crate::invariants::site_isolation::Isolation;
-use crate::invariants::{site_convergence, site_grants};
+use crate::invariants::{site_convergence, site_grants, site_overwrites};
 use crate::kernel::RunningMachine;
 use crate::scenario::TransferStep;
 use crate::site::Site;
@@ -129,6 +129,8 @@ impl Observer {
         let unlinked_machine = setup::machine(state, PRIVATE_TENANT, UNLINKED_MACHINE).map(|machine| machine.id);
         self.newest.insert(site, Newest { index, state: state.clone(), unlinked_machine });
         let mut violations = Vec::from_iter(site_grants::check(state, GUEST_TENANT, &self.revoked_probes));
+        let is_deployed = site == Site::Fra && state.service(&name(SHARED_TENANT), &name(COLLIDING)).is_some();
+        violations.extend(site_overwrites::check_collision(COLLIDING, is_deployed));
         for group in self.groups.iter_mut().filter(|_| site != Site::Lon) {
             let view = GroupView::read(state, group.name);
             if let Some(record) = view.record.as_ref().filter(|_| view.record != group.view(site).record) {

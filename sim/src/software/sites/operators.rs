@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 
 use super::observer::ReachedStep;
 use super::setup::{
-    self, DATABASE, GROUPS, GUEST_TENANT, PRIVATE_TENANT, SERVICE, SHARED_TENANT, UNLINKED_MACHINE, name,
+    self, COLLIDING, DATABASE, GROUPS, GUEST_TENANT, PRIVATE_TENANT, SERVICE, SHARED_TENANT, UNLINKED_MACHINE, name,
 };
 use super::{Driver, Records, Site, SiteWorkload};
 use crate::actor::Boot;
@@ -55,7 +55,7 @@ enum Request {
     Unlink(Site),
     CreateStandby,
     DeleteStandby(&'static str),
-    Deploy,
+    Deploy(&'static str),
     Move { group: &'static str, to: Site },
     Force(&'static str),
 }
@@ -122,7 +122,7 @@ impl<'a> Client<'a> {
         }
         observer.state(Site::Fra)?.require_site(site.name()).ok()?;
         if state.policies_of(PolicyKind::SiteDeployment).next().is_none() {
-            return Some(Request::Deploy);
+            return Some(Request::Deploy(SERVICE));
         }
         let has_standby = observer.group(DATABASE).checkpoint(Site::Fra).is_some();
         (!has_standby && observer.is_running(site, DATABASE)).then_some(Request::CreateStandby)
@@ -171,6 +171,9 @@ impl<'a> Client<'a> {
         view.machine?;
         observer.state(site)?.require_site(site.peer().name()).ok()?;
         Some(match (rng.random_range(0..10), site) {
+            (0, Site::Ams) if observer.state(site)?.policies_of(PolicyKind::SiteDeployment).count() == 1 => {
+                Request::Deploy(COLLIDING)
+            }
             (0..2, Site::Ams) => Request::Command(setup::update_service(rng.random())),
             (2, Site::Ams) => {
                 observer.state(site)?.require_site(Site::Lon.name()).ok()?;
@@ -239,10 +242,10 @@ impl<'a> Client<'a> {
                 sites.link_site(write, &name(Site::Ams.name()), request).await?;
             }
             Request::Unlink(peer) => sites.unlink_site(write, &name(peer.name()), false).await?,
-            Request::Deploy => {
+            Request::Deploy(service) => {
                 let targets = Some(vec!["local".to_owned(), Site::Fra.name().to_owned()]);
                 let request = PutSiteDeployment { sites: targets, ..PutSiteDeployment::default() };
-                sites.put_site_deployment(write, (tenant, SiteDeploymentKind::Service, SERVICE), request).await?;
+                sites.put_site_deployment(write, (tenant, SiteDeploymentKind::Service, service), request).await?;
             }
             Request::CreateStandby => {
                 let request = PutStandby { site: Site::Fra.name().to_owned(), every_ms: Some(STANDBY_INTERVAL_MS) };

@@ -15,6 +15,10 @@ pub(super) const SHARED_TENANT: &str = "shop";
 pub(super) const PRIVATE_TENANT: &str = "private";
 /// The tenant that `ams` grants to `lon`.
 pub(super) const GUEST_TENANT: &str = "guest";
+/// A subtenant of the guest tenant at `ams`, and of the private one elsewhere.
+pub(super) const NAMESAKE_TENANT: &str = "team";
+/// A volume that each site creates for itself, and the service at `ams` that mounts it.
+pub(super) const COLLIDING: &str = "blog";
 /// The group with a standby that syncs on a schedule.
 pub(super) const DATABASE: &str = "db";
 /// Each group is one machine with two volumes, and starts at this site.
@@ -51,18 +55,22 @@ fn put_image(state: &State, tenant: &str) -> Option<Command> {
     is_missing.then_some(Command::PutImage { tenant, name, digest, size_bytes: 1, expected_revision: None })
 }
 
+fn create_volume(site: Site, tenant: &str, volume: &str, copies: u32) -> Command {
+    Command::Volume(Box::new(VolumeCommand::Create {
+        id: VolumeId(derive_id(site, volume)),
+        tenant: name(tenant),
+        name: name(volume),
+        size_bytes: 16 << 20,
+        copies,
+        sync_interval_ms: 2_000,
+        source: None,
+        snapshot: false,
+    }))
+}
+
 fn create_machine(state: &State, site: Site, (tenant, machine): (&str, &str), volumes: &[String]) -> Option<Command> {
     if let Some(volume) = volumes.iter().find(|volume| state.volume_by_name(&name(tenant), &name(volume)).is_none()) {
-        return Some(Command::Volume(Box::new(VolumeCommand::Create {
-            id: VolumeId(derive_id(site, volume)),
-            tenant: name(tenant),
-            name: name(volume),
-            size_bytes: 16 << 20,
-            copies: u32::from(machine == DATABASE && state.nodes.len() > 1),
-            sync_interval_ms: 2_000,
-            source: None,
-            snapshot: false,
-        })));
+        return Some(create_volume(site, tenant, volume, u32::from(machine == DATABASE && state.nodes.len() > 1)));
     }
     let mut spec = Box::new(MachineSpec { exclusive: true, ..MachineSpec::new(name(IMAGE)) });
     spec.options.volumes = volumes.iter().map(|volume| format!("{volume}:/{volume}")).collect();
@@ -87,6 +95,23 @@ pub(super) fn update_service(version: u64) -> Command {
     service_command(ServiceCommand::Change { change, expected_revision: None })
 }
 
+/// Creates the resources whose names mean something else at another site.
+fn create_namesakes(state: &State, site: Site) -> Option<Command> {
+    if !state.tenants.contains_key(&name(NAMESAKE_TENANT)) {
+        let parent = Some(name(if site == Site::Ams { GUEST_TENANT } else { PRIVATE_TENANT }));
+        return Some(Command::CreateTenant { name: name(NAMESAKE_TENANT), parent, quota: Quota::default() });
+    }
+    let (tenant, name) = (name(SHARED_TENANT), name(COLLIDING));
+    if state.volume_by_name(&tenant, &name).is_none() {
+        return Some(create_volume(site, SHARED_TENANT, COLLIDING, 0));
+    }
+    let mut update = service_update(0);
+    update.spec.replicas = 0;
+    update.spec.machine.options.volumes = vec![format!("{COLLIDING}:/data")];
+    let is_missing = site == Site::Ams && state.service(&tenant, &name).is_none();
+    is_missing.then(|| Command::Service { tenant, name, command: Box::new(ServiceCommand::Create(update)) })
+}
+
 /// The command that creates the site's next missing resource.
 pub(super) fn next_command(state: &State, site: Site) -> Option<Command> {
     let unlinked = || create_machine(state, site, (PRIVATE_TENANT, UNLINKED_MACHINE), &[]);
@@ -102,5 +127,6 @@ pub(super) fn next_command(state: &State, site: Site) -> Option<Command> {
         .or_else(|| put_image(state, PRIVATE_TENANT))
         .or_else(unlinked)
         .or_else(group)
+        .or_else(|| create_namesakes(state, site))
         .or_else(|| needs_service.then(|| service_command(ServiceCommand::Create(service_update(0)))))
 }
