@@ -253,7 +253,7 @@ fn leave_prompt(is_last: bool, machine_count: u32, last: &[String], args: &Leave
     format!("This is the last node, so removing it destroys {destroyed}. Permanently remove it{data}")
 }
 
-/// Describes the machines and volumes lost in a forced leave because the drain could not move them.
+/// Describes the machines and data lost in a forced leave because the drain could not move them.
 fn losses_text(operation: &Operation) -> String {
     let stuck = operation.moves.iter().filter(|machine| machine.reason.is_some());
     let machines: Vec<String> = stuck.map(|it| format!("{}/{}", it.tenant, it.machine)).collect();
@@ -263,7 +263,9 @@ fn losses_text(operation: &Operation) -> String {
     if !machines.is_empty() {
         message.push_str(&format!("; machines that could not be moved were removed with it: {}", machines.join(", ")));
     }
-    if !lost.is_empty() {
+    operation.notes.iter().for_each(|note| message.push_str(&format!("; {note}")));
+    // Nodes up to version 0.5 do not name their losses in notes.
+    if !lost.is_empty() && !operation.notes.iter().any(|note| note.contains(&lost[0])) {
         message.push_str(&format!("; the only copy of {} was lost", format_volumes(&lost)));
     }
     message
@@ -293,11 +295,7 @@ pub(crate) async fn leave(session: &mut Session, args: LeaveArgs) -> Result<()> 
     let lost = match session.follow_operation(operation).await {
         // The daemon exits once it is no longer a member, possibly before its last response arrives.
         Err(error) if error.exit == Exit::Unreachable && !session.is_reachable().await => String::new(),
-        left => {
-            let left = left?;
-            left.notes.iter().for_each(|note| session.info(&format!("warning: {note}")));
-            losses_text(&left)
-        }
+        left => losses_text(&left?),
     };
     wait_for_daemon_exit(session, process).await?;
     if session.is_member() {
@@ -306,10 +304,10 @@ pub(crate) async fn leave(session: &mut Session, args: LeaveArgs) -> Result<()> 
             .hint("restart it and retry: smartnode start --detach && smartnode leave"));
     }
     let mut message = match is_last {
-        true => "removed the last node and destroyed the cluster".to_owned(),
+        true => format!("removed the last node and destroyed the cluster{lost}"),
         false => format!("this node left the cluster{lost}"),
     };
-    if is_last && !last_copies.is_empty() {
+    if is_last && lost.is_empty() && !last_copies.is_empty() {
         message.push_str(&format!(", including {}", format_volumes(&last_copies)));
     }
     let left = if args.purge { session.leftover_files() } else { vec![] };

@@ -38,7 +38,7 @@ async fn sync_new_peers(service: &KvService) {
     let (cluster, mut known) = (&service.cluster, Vec::new());
     loop {
         poll_delay(cluster, PEER_POLL_INTERVAL).await;
-        if !cluster.ledger().is_in_raft_group() {
+        if !cluster.ledger().is_in_raft_group() && !service.replica.is_created() {
             known.clear();
             continue;
         }
