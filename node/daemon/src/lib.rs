@@ -242,6 +242,10 @@ impl Node {
         &self.components.network
     }
 
+    pub fn kv_replica(&self) -> &smartnode_kv::Replica {
+        self.components.kv.replica()
+    }
+
     pub fn migrator(&self) -> &Arc<Migrator> {
         &self.components.migrator
     }

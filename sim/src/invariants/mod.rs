@@ -21,6 +21,7 @@ pub mod garbage;
 pub mod good_copies;
 pub mod isolated;
 pub mod kernel_ports;
+pub mod kv_handover;
 pub mod last_copies;
 pub mod lease_waivers;
 pub mod linearizable;

@@ -18,6 +18,7 @@ mod guests;
 mod handles;
 pub mod history;
 pub mod kernel_ports;
+pub mod kv;
 pub mod ledger;
 pub mod move_kills;
 pub mod node;

@@ -59,6 +59,7 @@ use crate::software::database::{self, Database};
 use crate::software::fuzzer::Fuzzer;
 use crate::software::greedy_tenant::{self, GreedyTenant};
 use crate::software::history::{History, WRITES_IN_CALM_US, is_full_replica};
+use crate::software::kv::KvWorkload;
 use crate::software::operators::Operators;
 use crate::software::projects;
 use crate::software::role_changes;
@@ -175,6 +176,7 @@ pub struct Nodes {
     site: Option<SiteWorkload>,
     clocks: ClockObserver,
     bills: BillObserver,
+    kv: KvWorkload,
     calm_us: u64,
     /// Selects the restart at which each host is upgraded. See [`Roster::version`].
     upgrade_seed: Option<u64>,
@@ -213,6 +215,7 @@ impl Nodes {
             site: None,
             clocks: ClockObserver::default(),
             bills: BillObserver::default(),
+            kv: KvWorkload::default(),
             calm_us,
             upgrade_seed,
         }
@@ -454,6 +457,7 @@ impl Nodes {
             transfer_rate: if boot.seed.is_multiple_of(4) { 1 << 20 } else { 0 },
             snapshot_every,
         };
+        self.kv.discard_if_corrupted(boot, &self.roster)?;
         let node = Node::start(boot.seams.clone(), parts, config).await?;
         boot.recorder.event(format_args!("{}", NodeStarted::format(node.cluster().me())));
         self.roster.set_node(boot.host, node.cluster().me());
@@ -517,6 +521,7 @@ impl Nodes {
                 self.fuzzer.run(boot, node),
                 self.confirm_disk(boot),
                 self.bills.watch(boot, node.cluster()),
+                self.kv.run(boot, node, &self.roster),
                 self.clocks.watch(boot, ledger, &self.roster),
                 super::kernel_ports::run(boot, ledger, &self.roster),
                 database,
@@ -533,6 +538,7 @@ impl Nodes {
                 let me = node.cluster().me();
                 anyhow::ensure!(self.roster.was_leave_requested(me), "node {} was removed unexpectedly", me.short());
                 self.roster.record_coverage("left");
+                self.kv.checker().record_leave(me);
                 let others = self.roster.others(boot.host).into_iter().filter_map(|(host, _)| self.history.first_full_replica(&[host]));
                 let violation = others.into_iter().find_map(|ledger| ledger.read(|state| last_copies::check_leave(state, me)));
                 violation.into_iter().for_each(|violation| boot.recorder.violation(&violation));
@@ -639,6 +645,7 @@ impl Software for Nodes {
         views.iter().filter(is_reinstalled_voter).for_each(|_| self.roster.record_coverage("voter-replaced"));
         violations.extend(self.fuzzer.final_violations(up));
         violations.extend(converged::check(&views));
+        violations.extend(self.kv.checker().check());
         if let Some(ledger) = self.history.first_full_replica(up) {
             violations.extend(self.machine_violations(up, &ledger));
             violations.extend(self.operators.check_final(&ledger));
@@ -684,11 +691,13 @@ impl Software for Nodes {
     }
 
     fn disk_corrupted(&self, host: HostId) {
+        self.kv.checker().record_disk_loss(self.roster.node(host));
         self.roster.mark_corrupted(host);
         self.roster.node(host).into_iter().for_each(|node| self.volume_store.inject_bit_rot(node));
     }
 
     fn disk_wiped(&self, host: HostId) {
+        self.kv.checker().record_disk_loss(self.roster.node(host));
         self.roster.node(host).into_iter().for_each(|node| self.volume_store.lose_disk(node));
         self.roster.record_wipe(host);
     }

@@ -36,6 +36,7 @@ mod groups;
 mod guest_disks;
 mod guest_hardware;
 mod guests;
+mod handover;
 mod hostile;
 mod identity;
 mod image_retention;

@@ -1,0 +1,82 @@
+//! Writes keys through nodes while they leave, and samples each replica for `invariants::kv_handover`.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use fabric::model::{Name, Role};
+use smartnode_cluster::DEFAULT_TENANT;
+use smartnode_daemon::Node;
+use smartnode_kv::Replica;
+use smartnode_kv::limits::LIST_MAX;
+use smartnode_kv::request::{KvRequestV1, KvResponseV1};
+use tokio::time::sleep;
+
+use crate::actor::Boot;
+use crate::invariants::kv_handover::KvChecker;
+use crate::software::roster::Roster;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+/// Writes per boot before the node is sealed, and again afterwards.
+const WRITES_MAX: usize = 5;
+
+/// Clones share state.
+#[derive(Clone, Default)]
+pub struct KvWorkload(Arc<Mutex<KvChecker>>);
+
+async fn stored_keys(replica: &Replica) -> Option<BTreeSet<u64>> {
+    let mut keys = BTreeSet::new();
+    for (store, _) in replica.store_sizes().ok()? {
+        let list = KvRequestV1::List { prefix: String::new(), after: None, limit: LIST_MAX };
+        let Ok(KvResponseV1::Page(page)) = replica.handle(&store, list).await else { return None };
+        keys.extend(page.keys.iter().filter_map(|key| key.name.parse::<u64>().ok()));
+    }
+    Some(keys)
+}
+
+impl KvWorkload {
+    pub fn checker(&self) -> MutexGuard<'_, KvChecker> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Deletes a replica that may be damaged, as the manual tells operators to.
+    pub fn discard_if_corrupted(&self, boot: &Boot, roster: &Roster) -> std::io::Result<()> {
+        if roster.is_corrupted(boot.host) && boot.seams.disk.exists(smartnode_kv::DB_FILE)? {
+            self.checker().record_disk_loss(roster.node(boot.host));
+            boot.seams.disk.remove(smartnode_kv::DB_FILE)?;
+        }
+        Ok(())
+    }
+
+    pub async fn run(&self, boot: &Boot, node: &Node, roster: &Roster) {
+        tokio::join!(self.write(boot, node, roster), self.sample(node));
+    }
+
+    async fn write(&self, boot: &Boot, node: &Node, roster: &Roster) {
+        let (name, mut writes): (Name, usize) = (DEFAULT_TENANT.parse().expect("a valid name"), 0);
+        while node.cluster().role() == Role::Voter && boot.recorder.world_us() < boot.calm_us {
+            let limit = if node.cluster().data_stores().is_sealed() { 2 * WRITES_MAX } else { WRITES_MAX };
+            if roster.is_leaving(boot.host) && writes < limit {
+                writes += 1;
+                let key = self.checker().begin_write();
+                let put = KvRequestV1::Put { key: key.to_string(), value: Vec::new(), metadata: None, expiry: None };
+                if node.backends().kv.kv_request(&name, &name, put).await.is_ok() {
+                    self.checker().acknowledge(key);
+                    roster.record_coverage("kv-written-while-leaving");
+                }
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn sample(&self, node: &Node) {
+        loop {
+            sleep(SAMPLE_INTERVAL).await;
+            let has_writes = self.checker().has_writes();
+            if has_writes && let Some(keys) = stored_keys(node.kv_replica()).await {
+                self.checker().record_keys(node.cluster().me(), keys);
+            }
+        }
+    }
+}
