@@ -15,6 +15,8 @@ use crate::command::{ImageAction, ImageCommand, ImageContent, Outcome, PulledIma
 
 /// Maximum length of an image reference and of its resolved digest.
 const SOURCE_BYTES_MAX: usize = 1_024;
+/// From this feature level on, storing an image again ends the start backoff of its machines.
+const RETRY_LEVEL: u32 = 6;
 
 impl State {
     /// A tenant's images, sorted by name.
@@ -42,7 +44,9 @@ impl State {
                     (image.digest, image.size_bytes, image.revision) = (digest, size_bytes, revision);
                     image.source = source;
                 }
-                Ok(Outcome::Done { revision: image.revision })
+                let revision = image.revision;
+                self.retry_machines_of_image(tenant, digest);
+                Ok(Outcome::Done { revision })
             }
             None if expected.is_some() => Err(image_not_found(tenant, name)),
             None if full => {
@@ -51,9 +55,21 @@ impl State {
             None => {
                 let (tenant, name) = key.clone();
                 let record = ImageRecord { tenant, name, digest, size_bytes, created_ms, revision, source };
+                self.retry_machines_of_image(&key.0, digest);
                 self.images.insert(key, record);
                 Ok(Outcome::Done { revision })
             }
+        }
+    }
+
+    /// Ends the start backoff of an image's machines, which may have failed because no node had its files.
+    fn retry_machines_of_image(&mut self, tenant: &Name, digest: Digest) {
+        if self.settings.feature_level < RETRY_LEVEL {
+            return;
+        }
+        let delayed = self.machines_of(tenant).filter(|it| it.image == digest && it.not_before_ms > self.now_ms());
+        for id in delayed.map(|machine| machine.id).collect::<Vec<_>>() {
+            self.change_machine(id, |machine| machine.not_before_ms = 0);
         }
     }
 

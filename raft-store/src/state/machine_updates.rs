@@ -19,6 +19,9 @@ use super::{State, units};
 use crate::codes;
 use crate::command::{MachineUpdate, Outcome};
 
+/// From this feature level on, a machine on a removed node can be pinned to another node.
+const REPIN_LEVEL: u32 = 6;
+
 impl State {
     pub(super) fn update_machine(
         &mut self,
@@ -86,12 +89,15 @@ impl State {
         Ok(Outcome::Done { revision })
     }
 
-    /// A scheduled machine can only be pinned to its current node. An unscheduled one can be pinned to any node.
+    /// A scheduled machine can only be pinned to its current node. One without a node can be pinned to any.
     fn check_pin(&self, machine: &MachineRecord, pinned: Option<NodeId>) -> Result<(), Refusal> {
         let Some(node) = pinned else { return Ok(()) };
         let to = self.node_of(node)?.name.clone();
         let stays = |placement: Placement| placement.node == node && placement.active_move.is_none();
-        if machine.placement.is_none_or(stays) {
+        let is_stranded = |placement: Placement| {
+            self.settings.feature_level >= REPIN_LEVEL && !self.nodes.contains_key(&placement.node)
+        };
+        if machine.placement.is_none_or(|placement| stays(placement) || is_stranded(placement)) {
             return Ok(());
         }
         let name = &machine.name;

@@ -79,7 +79,15 @@ pub(crate) async fn try_update_machine(
         ));
     }
     let mut changes = Changes::between(&current, &desired);
-    let pinned = pinned_node(backends, &read, &before, (&current, &desired)).await?;
+    // An unchanged name may now belong to the node that replaced the pinned one.
+    let repins = update.spec.contains_key("node") && rights::check_node_choice(&read.caller, true).is_ok();
+    let pinned = match desired.node == current.node && !repins {
+        true => before.record.spec.pinned,
+        false => pinned_node(backends, &read, &desired).await?,
+    };
+    if desired.node == current.node && pinned != before.record.spec.pinned {
+        changes.at_once.push("node".to_owned());
+    }
     let spec = to_model_spec(&before, desired, pinned)?;
     rights::check_privileges(&write.caller, &before.record.spec.options, &spec.options)?;
     let (restart, pull, keep_disk) = (!changes.by_restart.is_empty(), update.pull, update.keep_disk);
@@ -98,15 +106,9 @@ pub(crate) async fn try_update_machine(
 }
 
 /// Resolves the node to which the new spec pins the machine.
-async fn pinned_node(
-    backends: &Backends,
-    read: &Read,
-    before: &MachineView,
-    (current, desired): (&MachineSpec, &MachineSpec),
-) -> Result<Option<NodeId>> {
+async fn pinned_node(backends: &Backends, read: &Read, desired: &MachineSpec) -> Result<Option<NodeId>> {
     match &desired.node {
         None => Ok(None),
-        same if *same == current.node => Ok(before.record.spec.pinned),
         Some(node) => {
             rights::check_node_choice(&read.caller, true)?;
             Ok(Some(backends.cluster.node(read, node).await?.item.record.id))
