@@ -20,7 +20,12 @@ pub(crate) fn parse_variable(text: &str) -> Result<(String, String), ParseValueE
 /// Parses a file with one variable per line. Quotes are part of the value. A bare `KEY` is skipped if it is not set in
 /// this process's environment.
 fn parse_file(text: &str) -> Result<Vec<(String, String)>, ParseValueError> {
-    let lines = text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let line_end = if text.contains('\n') { '\n' } else { '\r' };
+    let lines = text
+        .split(line_end)
+        .map(|line| line.trim_end_matches('\r'))
+        .map(str::trim_start)
+        .filter(|line| !line.is_empty() && !line.starts_with('#'));
     lines.filter(|line| line.contains('=') || std::env::var(line).is_ok()).map(parse_variable).collect()
 }
 

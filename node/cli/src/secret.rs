@@ -93,6 +93,7 @@ impl SecretFlags {
     /// Builds the patch for a spec's `secrets` field, whose value is `current`. Returns `None` if nothing changes.
     /// Fails if a secret to remove is not mounted.
     pub async fn build_patch(self, session: &mut Session, current: &BTreeMap<String, String>) -> Result<Option<Value>> {
+        check_stdin_use(&self.secrets)?;
         let mount_paths = |name: &Name| {
             let uses = |text: &String| SecretRef::parse(text).is_some_and(|used| used.name == *name);
             let mount_paths = current.iter().filter(|(_, text)| uses(text)).map(|(target, _)| target.clone());
@@ -119,8 +120,18 @@ impl SecretFlags {
     }
 }
 
+/// The first secret would consume standard input, and leave the others empty.
+fn check_stdin_use(secrets: &[SecretArg]) -> Result<()> {
+    if secrets.iter().filter(|secret| secret.file.as_deref() == Some("-")).count() > 1 {
+        return Err(CliError::new(Exit::Usage, "only one secret can be read from standard input")
+            .hint("use --secret NAME=FILE for the others"));
+    }
+    Ok(())
+}
+
 /// Builds the `secrets` field for a new machine's spec.
 pub(crate) async fn resolve_mounts(session: &mut Session, input: &[SecretArg]) -> Result<BTreeMap<String, String>> {
+    check_stdin_use(input)?;
     let mut secrets = BTreeMap::new();
     for input in input {
         if let Some(used) = versioned_ref(session, input).await? {

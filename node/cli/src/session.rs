@@ -1,7 +1,7 @@
 //! The state of one client command: its connection to a node, plus helpers for waiting and for messages.
 #![expect(clippy::disallowed_methods, reason = "reads the token file of the user, which no seam covers")]
 
-use std::io::{self, IsTerminal};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -273,15 +273,7 @@ impl Session {
         if self.global.yes || self.global.dry_run {
             return Ok(());
         }
-        if !io::stdin().is_terminal() {
-            return Err(CliError::new(Exit::Usage, "cannot prompt for confirmation: stdin is not a terminal")
-                .hint("pass --yes to confirm"));
-        }
-        output::print_prompt(&format!("{question}? [y/N] "));
-        match read_stdin_line()?.to_ascii_lowercase().as_str() {
-            "y" | "yes" => Ok(()),
-            _ => Err(CliError::new(Exit::Failed, "cancelled; nothing was changed")),
-        }
+        super::stdin::confirm(question)
     }
 
     /// Long-polls `path` until it succeeds or `--timeout` expires. `path` must not include `timeout_ms`. Returns `None`

@@ -35,7 +35,7 @@ pub(crate) use self::server::serve;
 use super::flags::Global;
 use super::output;
 use super::session::Session;
-use super::stdin::read_stdin_line;
+use super::stdin::read_secret;
 
 /// Runs the commands that need no cluster. See [`local_command_name`].
 pub(crate) async fn run_local(global: &Global, command: AppCommand) -> Result<()> {
@@ -107,7 +107,7 @@ async fn run_secrets(session: &mut Session, command: SecretsCommand) -> Result<(
     match command {
         SecretsCommand::Set { app, key } => {
             view::get_app(session, &app).await?;
-            let value = SetSecret { value: read_stdin_line()?, hex: false };
+            let value = SetSecret { value: read_secret(&format!("Value of {key}"))?, hex: false };
             submit_change(session, &app, (Method::PUT, &path(&key)), &value).await?;
             session.report_done(&format!("secret {key} set for app {app}"))
         }

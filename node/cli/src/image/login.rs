@@ -1,6 +1,6 @@
 //! Registry credentials. They are stored in the user's configuration, as with `docker login`, or in the cluster.
 
-use std::io::{self, IsTerminal, Read, Write};
+use std::io::{self, IsTerminal, Write};
 
 use clap::Args;
 use fabric::human::with_causes;
@@ -13,7 +13,7 @@ use smartnode_storage::registry::{self, Credentials, ImportError, Reference, Reg
 
 use crate::output::Row;
 use crate::session::Session;
-use crate::stdin::{prompt_hidden, read_stdin_line};
+use crate::stdin::{prompt_hidden, read_all, read_stdin_line};
 
 /// Large, because some registries use a whole key file as the password.
 const PASSWORD_BYTES_MAX: u64 = 64 * 1024;
@@ -98,9 +98,7 @@ pub(crate) async fn login(session: &mut Session, args: LoginArgs) -> Result<()> 
         None => return Err(CliError::new(Exit::Usage, "a username is required").hint("pass --username USER")),
     };
     let password = if args.password_stdin {
-        let mut password = String::new();
-        io::stdin().lock().take(PASSWORD_BYTES_MAX).read_to_string(&mut password)?;
-        password.trim_end_matches(['\r', '\n']).to_owned()
+        read_all(PASSWORD_BYTES_MAX)?.trim_end_matches(['\r', '\n']).to_owned()
     } else if io::stdin().is_terminal() {
         prompt_hidden(&format!("Password for {user}"))?
     } else {

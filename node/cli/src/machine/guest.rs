@@ -60,8 +60,12 @@ pub struct GuestFlags {
 fn read_text(path: &Path) -> Result<String> {
     use std::io::Read;
     let mut bytes = Vec::new();
-    let read = std::fs::File::open(path).and_then(|file| file.take(TEXT_BYTES_MAX).read_to_end(&mut bytes));
+    let read = std::fs::File::open(path).and_then(|file| file.take(TEXT_BYTES_MAX + 1).read_to_end(&mut bytes));
     read.map_err(|error| file_error("read", path, &error))?;
+    if bytes.len() as u64 > TEXT_BYTES_MAX {
+        let limit = fabric::human::bytes(TEXT_BYTES_MAX);
+        return Err(CliError::new(Exit::Usage, format!("{} exceeds the limit of {limit}", path.display())));
+    }
     let from_utf16 = |rest: &[u8], word: fn([u8; 2]) -> u16| {
         String::from_utf16(&rest.as_chunks().0.iter().copied().map(word).collect::<Vec<_>>()).ok()
     };

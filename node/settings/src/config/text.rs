@@ -21,8 +21,13 @@ const FORMER_KEYS: [&str; 2] = ["front_door", "keep_memory"];
 /// # Errors
 /// Fails on I/O errors, or if the file exceeds `bytes_max` or is not UTF-8.
 pub fn read(path: &Path, bytes_max: u64) -> io::Result<String> {
+    read_from(File::open(path)?, bytes_max)
+}
+
+/// Like [`read`], for an open file or a pipe.
+pub fn read_from(source: impl Read, bytes_max: u64) -> io::Result<String> {
     let mut bytes = Vec::new();
-    File::open(path)?.take(bytes_max + 1).read_to_end(&mut bytes)?;
+    source.take(bytes_max + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > bytes_max {
         let message = format!("file exceeds the limit of {}", human::bytes(bytes_max));
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
