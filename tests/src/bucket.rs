@@ -35,6 +35,10 @@ pub struct ServerOptions {
     pub may_delete: bool,
     /// Imitates a faulty server that ends a listing at the first page with deleted objects.
     pub stops_early: bool,
+    /// The status of a response with a range. Some servers send 200.
+    pub range_status: u16,
+    /// Whether such a response has a `Content-Range` header.
+    pub has_content_range: bool,
 }
 
 impl Default for ServerOptions {
@@ -47,6 +51,8 @@ impl Default for ServerOptions {
             md5_only: false,
             may_delete: true,
             stops_early: false,
+            range_status: 206,
+            has_content_range: true,
         }
     }
 }
@@ -302,7 +308,16 @@ impl Server {
 
 fn serve_request(bucket: &Mutex<Bucket>, mut stream: TcpStream) -> io::Result<()> {
     let request = Request::read(&stream)?;
-    let (status, content) = bucket.lock().expect("no request panics").handle(&request);
-    let head = format!("HTTP/1.1 {status} So\r\nContent-Length: {}\r\nConnection: close\r\n\r\n", content.len());
+    let mut bucket = bucket.lock().expect("no request panics");
+    let (mut status, content) = bucket.handle(&request);
+    let mut headers = format!("Content-Length: {}\r\nConnection: close\r\n", content.len());
+    if status == 206 {
+        status = bucket.options.range_status;
+        if bucket.options.has_content_range {
+            headers += &format!("Content-Range: {}/*\r\n", request.header("range").replace('=', " "));
+        }
+    }
+    drop(bucket);
+    let head = format!("HTTP/1.1 {status} So\r\n{headers}\r\n");
     stream.write_all(&[head.into_bytes(), content].concat())
 }

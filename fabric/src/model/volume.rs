@@ -114,6 +114,19 @@ pub struct BackupPlanV1 {
 }
 pub type BackupPlan = BackupPlanV1;
 
+impl BackupPlanV1 {
+    /// Stops the schedule until it is saved again. The released format has no field for this, so a pause is a failure
+    /// whose retry is never due.
+    pub fn pause(&mut self) {
+        self.last_attempt_ms = u64::MAX;
+        self.problem = Some("paused since the cluster was restored; resume with `smartnode backup --resume`".into());
+    }
+
+    pub fn is_paused(&self) -> bool {
+        self.last_attempt_ms == u64::MAX
+    }
+}
+
 impl std::fmt::Debug for BackupPlanV1 {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "BackupPlan({:?}, last: {:?}, problem: {:?})", self.target, self.last_ms, self.problem)

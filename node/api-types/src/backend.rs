@@ -32,9 +32,9 @@ use futures_util::stream::BoxStream;
 use smartnode_kv::request::{KvRequestV1, KvResponseV1};
 
 use super::types::{
-    AcmeDnsZone, BackUpCluster, BackUpVolume, Certificate, CreateVolume, Disk, Domain, LeaveCluster, MachineChange,
-    MoveMachine, PutCertificate, Recovery, RestoreBackup, ServiceView, Volume, VolumeBackup, VolumeBackups,
-    VolumeChange,
+    AcmeDnsZone, BackUpCluster, BackUpVolume, BackupLineage, Certificate, CreateVolume, Disk, Domain, LeaveCluster,
+    MachineChange, MoveMachine, PutCertificate, Recovery, RestoreBackup, ServiceView, UpdateBackupSchedule, Volume,
+    VolumeBackup, VolumeBackups, VolumeChange,
 };
 
 pub use access::*;
@@ -222,6 +222,8 @@ pub trait BackupBackend: Send + Sync {
     async fn list_backups(&self, read: &Read, volume: (&Name, &Name), query: &Query) -> Result<Page<VolumeBackup>>;
     /// Backs a volume up with the settings of its schedule.
     async fn create_backup(&self, write: &Write, volume: (&Name, &Name)) -> Result<OperationView>;
+    /// Changes some settings of a volume's schedule.
+    async fn update_schedule(&self, write: &Write, of: (&Name, &Name), update: UpdateBackupSchedule) -> Result<Volume>;
     /// Restores a backup from the target of a volume's schedule.
     async fn restore_backup(&self, write: &Write, of: (&Name, &Name), params: RestoreBackup) -> Result<OperationView>;
     /// Creates a volume from backup data that the client uploads.
@@ -355,6 +357,13 @@ pub trait RecoveryBackend: Send + Sync {
     async fn schedule_backups(&self, write: &Write, params: BackUpCluster) -> Result<Option<VolumeBackups>>;
     /// The schedule of the cluster's own backups.
     async fn backup_schedule(&self) -> Result<Option<VolumeBackups>>;
+    /// Changes some settings of the schedule. `None` if there is no schedule.
+    async fn update_backup_schedule(
+        &self,
+        write: &Write,
+        update: UpdateBackupSchedule,
+    ) -> Result<Option<VolumeBackups>>;
+    async fn backup_lineage(&self, read: &Read) -> Result<BackupLineage>;
 }
 
 #[async_trait]

@@ -43,9 +43,9 @@ use crate::failure::Failure;
 use crate::frames::ExecFrame;
 use crate::port::{AdminPort, PortConfig};
 use crate::types::{
-    AcmeDnsZone, BackUpCluster, BackUpVolume, Certificate, CreateVolume, Disk, Domain, DomainMachine, LeaveCluster,
-    MachineChange, MachineMove, MoveMachine, PutCertificate, Recovery, RestoreBackup, Secret, Volume, VolumeBackup,
-    VolumeBackups, VolumeChange,
+    AcmeDnsZone, BackUpCluster, BackUpVolume, BackupLineage, Certificate, CreateVolume, Disk, Domain, DomainMachine,
+    LeaveCluster, MachineChange, MachineMove, MoveMachine, PutCertificate, Recovery, RestoreBackup, Secret,
+    UpdateBackupSchedule, Volume, VolumeBackup, VolumeBackups, VolumeChange,
 };
 
 pub const OPERATOR_TOKEN: &str = "operator-token";
@@ -640,6 +640,9 @@ impl EventBackend for Fake {
 impl BackupBackend for Fake {
     async fn back_up_volume(&self, _: &Write, _: &Name, volume: &Name, _: BackUpVolume) -> Result<OperationView> {
         Ok(Self::operation_view("backup", volume.as_str()))
+    }
+    async fn update_schedule(&self, _: &Write, of: (&Name, &Name), _: UpdateBackupSchedule) -> Result<Volume> {
+        Err(Failure::not_found("volume", of.1))
     }
     async fn list_backups(&self, _: &Read, volume: (&Name, &Name), _: &Query) -> Result<Page<VolumeBackup>> {
         Err(Failure::not_found("volume", volume.1))

@@ -47,7 +47,9 @@ routes! {
     "/v1/api-tokens/{id}" => delete(access::revoke_token);
     "/v1/audit" => get(tenant_policy::export_audit);
     "/v1/audit/denied" => get(tenant_policy::list_denied);
-    "/v1/backup" => post(backup::backup), put(backup::set_schedule), get(backup::get_schedule);
+    "/v1/backup" => post(backup::backup), put(backup::set_schedule), get(backup::get_schedule),
+        patch(backup::update_schedule);
+    "/v1/backup/lineage" => get(backup::lineage);
     "/v1/balance" => post(nodes::balance), put(nodes::set_auto_balance);
     "/v1/disks" => get(disks::list);
     "/v1/disks/{id}" => delete(disks::delete);
@@ -189,7 +191,8 @@ routes! {
     "/v1/tenants/{tenant}/volumes/{name}/move" => post(retained::move_volume);
     "/v1/tenants/{tenant}/volumes/{name}/repair" => post(volumes::repair);
     "/v1/tenants/{tenant}/volumes/{name}/restore" => post(volumes::restore);
-    "/v1/tenants/{tenant}/volumes/{name}/schedule" => post(volumes::set_backup_schedule);
+    "/v1/tenants/{tenant}/volumes/{name}/schedule" =>
+        post(volumes::set_backup_schedule), patch(volume_backups::update_schedule);
     "/v1/tenants/{tenant}/vpn-clients" => get(connectivity::list_clients), post(connectivity::create_client);
     "/v1/tenants/{tenant}/vpn-clients/{name}" => delete(connectivity::delete_client);
     "/v1/tokens" => get(cluster::list_tokens), post(cluster::create_token);

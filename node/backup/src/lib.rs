@@ -17,6 +17,7 @@ mod warnings;
 use std::collections::BTreeSet;
 use std::io::{self, Read};
 
+use fabric::extension::{Extensible, ExtensionV1};
 use fabric::ids::{ClusterId, Digest};
 use fabric::limits::CHUNK_BYTES;
 use fabric::model::Name;
@@ -24,7 +25,7 @@ use fabric::records;
 use fabric::wire::{self, HEADER_BYTES, Record, WireError};
 use raft_store::limits::{FEATURE_LEVEL, feature_level_of};
 use raft_store::snapshot::{Reader, SnapshotEnd, SnapshotError};
-use raft_store::state::State;
+use raft_store::state::{Settings, State};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_kv::{PushV1, parse_store_id};
 use smartnode_settings::VERSION;
@@ -345,6 +346,10 @@ impl FrameReader<'_> {
 #[derive(Debug, Default)]
 pub struct BackupScanner {
     buffer: Vec<u8>,
+    /// Whether the previous frame held the ledger's settings, so that an extension frame belongs to them.
+    follows_settings: bool,
+    /// The lineage of the cluster, if it has ever been restored.
+    pub lineage: Option<String>,
     /// Set once the header has been read.
     pub header: Option<BackupHeader>,
     /// Why some content of key-value stores is missing.
@@ -364,12 +369,19 @@ impl BackupScanner {
                 break;
             }
             let frame: Vec<u8> = self.buffer.drain(..length).collect();
-            match wire::verify(&frame)?.0.kind {
+            let kind = wire::verify(&frame)?.0.kind;
+            match kind {
+                ExtensionV1::TYPE if self.follows_settings => {
+                    let mut settings = Settings::default();
+                    settings.decode_extension(&frame)?;
+                    self.lineage = settings.extension.lineages.pop();
+                }
                 BackupHeaderV1::TYPE => self.header = Some(wire::decode(&frame)?),
                 BackupStoresV1::TYPE => self.stores_problem = wire::decode::<BackupStores>(&frame)?.problem,
                 BackupEndV1::TYPE => self.end = Some(wire::decode(&frame)?),
                 _ => {}
             }
+            self.follows_settings = kind == Settings::TYPE;
             frames.push(frame);
         }
         Ok(frames)

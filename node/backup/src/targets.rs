@@ -95,14 +95,15 @@ pub async fn store_backup<E: From<Refusal>>(
         }
     }
     let incomplete = missing_content(&scanner).map(|missing| Refusal::new("backup", missing));
-    let BackupScanner { header, end, .. } = scanner;
+    let BackupScanner { header, end, lineage, .. } = scanner;
     let (Some(header), Some(_), Some(mut writer)) = (header, end, writer) else {
         return Err(Refusal::new("unreachable", "the node stopped before the backup was complete").into());
     };
-    let metadata = Backup { cluster: header.cluster.to_string(), made_ms: header.created_ms, ..Backup::default() };
+    let metadata =
+        Backup { cluster: header.cluster.to_string(), made_ms: header.created_ms, lineage, ..Backup::default() };
     let stored = archive.finish(&mut writer, metadata).await.map_err(Refusal::from)?;
     let prune_error = match keep {
-        Some(keep) => writer.prune(keep as usize, Some(&stored)).await.err(),
+        Some(keep) => writer.prune(keep as usize, &stored).await.err(),
         None => None,
     };
     if let Err(error) = writer.close().await {

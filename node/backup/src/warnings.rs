@@ -42,6 +42,14 @@ impl Backup {
                 count(volumes, "volume")
             ));
         }
+        let schedules = state.volumes.values().filter(|volume| volume.backup.is_some() && !volume.deleted).count()
+            + usize::from(state.settings.extension.backup.is_some());
+        if schedules > 0 {
+            warnings.push(format!(
+                "restoring pauses {}; unless this is a drill, resume with: smartnode backup --resume",
+                count(schedules, "backup schedule")
+            ));
+        }
         warnings.push(
             "restoring does not recover machine disks, changes made after the backup, or usage records for the hour \
              in which it was taken"

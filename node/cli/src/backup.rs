@@ -27,7 +27,7 @@ use super::flags::{Global, Output};
 use super::output;
 use super::progress::Progress;
 use super::session::Session;
-use super::stdin::{prompt_hidden, read_line};
+use super::stdin::{LINE_BYTES_MAX, prompt_hidden, read_line};
 
 /// Highest accepted scrypt work factor, which needs 4 GiB of memory. The limit is fixed rather than based on this
 /// host's speed, so that a slow host can decrypt a backup from a fast one.
@@ -36,11 +36,12 @@ const WORK_FACTOR_MAX: u8 = 22;
 #[derive(Debug, Args)]
 pub struct BackupArgs {
     /// File to write; - writes to standard output
-    #[arg(value_name = "FILE", required_unless_present_any = ["to", "every", "schedule"], conflicts_with_all = ["to", "every"])]
+    #[arg(value_name = "FILE", required_unless_present_any = ["to", "every", "schedule", "resume"])]
+    #[arg(conflicts_with_all = ["to", "every", "schedule", "resume"])]
     file: Option<PathBuf>,
     /// Include image data; otherwise restored machines cannot start until their images are pulled or imported again
-    #[arg(long)]
-    images: bool,
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    images: Option<bool>,
     /// Encrypt to this age public key instead of a passphrase (repeatable)
     #[arg(long = "recipient", value_name = "AGE1...", requires = "file")]
     recipients: Vec<String>,
@@ -81,7 +82,7 @@ pub struct RestoreArgs {
 }
 
 pub(crate) async fn run(session: &mut Session, args: BackupArgs) -> Result<(), CliError> {
-    let request = CreateBackup { images: args.images };
+    let request = CreateBackup { images: args.images.unwrap_or_default() };
     let Some(name) = args.file.clone() else { return targets::run(session, args.images, args.place).await };
     if name == Path::new("-") {
         if io::stdout().is_terminal() {
@@ -172,7 +173,7 @@ enum Prompts {
 
 fn read_passphrase(file: Option<&Path>, prompts: Prompts) -> Result<SecretString, CliError> {
     let input = match file {
-        Some(path) => read_passphrase_file(path)?,
+        Some(path) => read_passphrase_file(path, prompts)?,
         None if io::stdin().is_terminal() => {
             let input = prompt_hidden("Backup passphrase")?;
             if prompts == Prompts::Twice && prompt_hidden("Confirm passphrase")? != input {
@@ -192,8 +193,17 @@ fn read_passphrase(file: Option<&Path>, prompts: Prompts) -> Result<SecretString
 }
 
 /// Reads a passphrase from a file. Fails if other users can access the file.
-fn read_passphrase_file(path: &Path) -> Result<String, CliError> {
-    let read = File::open(path).and_then(|file| Ok((file.metadata()?, read_line(BufReader::new(file))?)));
+fn read_passphrase_file(path: &Path, prompts: Prompts) -> Result<String, CliError> {
+    let read = File::open(path).and_then(|file| {
+        // Versions before 0.6 encrypted with only the beginning of a long line.
+        let limit = if prompts == Prompts::Once { LINE_BYTES_MAX } else { 2 * LINE_BYTES_MAX };
+        let (meta, mut reader) = (file.metadata()?, BufReader::new(file.take(limit as u64)));
+        let line = read_line(&mut reader, LINE_BYTES_MAX)?;
+        if prompts == Prompts::Twice && !reader.buffer().trim_ascii().is_empty() {
+            output::print_diagnostic(&format!("warning: only the first line of {} is the passphrase", path.display()));
+        }
+        Ok((meta, line))
+    });
     let (meta, line) = read.map_err(|error| file_error("read passphrase file", path, &error))?;
     if meta.is_file() && meta.mode() & 0o077 != 0 {
         let message = format!("passphrase file {} is accessible to other users", path.display());

@@ -6,6 +6,9 @@
 mod copies;
 mod first_backup;
 mod group;
+pub(crate) mod lineage;
+mod prune;
+pub(crate) mod schedule;
 pub(crate) mod scheduled;
 
 use std::collections::BTreeSet;
@@ -21,9 +24,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use fabric::compact::{CompactCollect, CompactSort};
 use fabric::human;
-use fabric::ids::Digest;
 use fabric::rpc::Refusal;
-use fabric::seams::random_bytes;
 use fabric::seams::real::{KernelClock, KernelEntropy};
 use jiff::Timestamp;
 use serde::Serialize;
@@ -31,16 +32,19 @@ use serde_json::json;
 use smartnode_api_types::backend::Method;
 use smartnode_api_types::client::Body;
 use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{BackUpVolume, BackupTarget, List, Operation, ScheduleBackups, TimeArg, Volume};
+use smartnode_api_types::types::{
+    BackUpVolume, BackupLineage, BackupTarget, List, Operation, TimeArg, UpdateBackupSchedule, Volume,
+};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::units;
 use smartnode_storage::repository::{
-    Backup, BackupEnv, BackupKey, BackupWriter, LockHolder, RepoError, Repository, StoreConfig, aws_credentials,
+    Backup, BackupEnv, BackupKey, RepoError, Repository, StoreConfig, aws_credentials,
 };
 use tokio_util::io::ReaderStream;
 
-pub(crate) use self::first_backup::FirstBackupWait;
+pub(crate) use self::first_backup::{EXTRA_BACKUP_NOTE, FirstBackupWait};
+use self::schedule::ScheduleFlags;
 use super::files::file_error;
 use super::flags::{Global, Output};
 use super::output::{self, Row};
@@ -91,22 +95,18 @@ pub struct BackupArgs {
     /// target and settings of the volume's schedule]
     #[arg(long, value_name = "DIR|URL")]
     to: Option<String>,
-    /// Schedule backups at this interval; "never" removes the schedule
-    #[arg(long, value_name = "DURATION|never", value_parser = parse_interval)]
-    every: Option<BackupInterval>,
-    /// Keep the newest N backups and delete older ones [default: all, or 7 with --every]
-    #[arg(long, value_name = "N")]
-    keep: Option<u32>,
+    #[command(flatten)]
+    schedule: ScheduleFlags,
     /// Shell command to run first in the machine that writes to the volume, such as 'redis-cli SAVE'; the backup is
-    /// aborted if it fails
+    /// aborted if it fails; "none" removes it from the schedule
     #[arg(long, value_name = "COMMAND")]
     before: Option<String>,
-    /// Shell command to run in that machine after the backup's snapshot, even if the snapshot failed
+    /// Shell command to run in that machine after the backup's snapshot, even if the snapshot failed; "none" removes it
     #[arg(long, value_name = "COMMAND")]
     after: Option<String>,
-    /// Back up all volumes in the placement group at the same instant
-    #[arg(long)]
-    group: bool,
+    /// Back up all volumes in the placement group at the same instant; =false turns this off
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    group: Option<bool>,
     #[command(flatten)]
     access: RepositoryAccessArgs,
 }
@@ -119,6 +119,9 @@ pub struct BackupSourceArgs {
     /// Select backups by volume name or repository subdirectory
     #[arg(long, value_name = "NAME|DIRECTORY")]
     volume: Option<String>,
+    /// Select the backups of one lineage: "original", or the ID of a restored cluster
+    #[arg(long, value_name = "ID")]
+    lineage: Option<String>,
     #[command(flatten)]
     access: RepositoryAccessArgs,
 }
@@ -159,8 +162,8 @@ pub enum BackupsCommand {
     Prune {
         #[command(flatten)]
         from: BackupSourceArgs,
-        /// Keep the newest N backups of each volume
-        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+        /// Keep the newest N backups of each volume and lineage; 0 requires --lineage
+        #[arg(long, value_name = "N")]
         keep: u32,
     },
     /// Generate a backup encryption key
@@ -206,16 +209,6 @@ impl RepositoryAccessArgs {
     }
 }
 
-/// Builds the backup target to save in a schedule. Rejects temporary credentials, since they expire.
-pub(crate) fn to_scheduled_target(target: StoreConfig, key: &BackupKey) -> Result<BackupTarget, CliError> {
-    let target = to_node_target(target, key);
-    if target.session_token.is_some() {
-        let message = "scheduled backups cannot use temporary credentials";
-        return Err(CliError::new(Exit::Usage, message).hint("use an access key without a session token"));
-    }
-    Ok(target)
-}
-
 /// The host's clock and entropy source.
 pub(crate) fn host_env() -> BackupEnv {
     BackupEnv { clock: Arc::new(KernelClock), entropy: Arc::new(KernelEntropy) }
@@ -238,33 +231,24 @@ fn to_node_target(target: StoreConfig, key: &BackupKey) -> BackupTarget {
 }
 
 /// Wraps a shell command in an argv for `/bin/sh -c`.
-fn shell_argv(command: Option<String>) -> Vec<String> {
-    command.map_or_else(Vec::new, |command| vec!["/bin/sh".to_owned(), "-c".to_owned(), command])
+fn shell_argv(command: String) -> Vec<String> {
+    if command.is_empty() || command == "none" { vec![] } else { vec!["/bin/sh".to_owned(), "-c".to_owned(), command] }
 }
 
 pub(crate) async fn back_up(session: &mut Session, args: BackupArgs) -> Result<(), CliError> {
-    let BackupArgs { name, to, every, keep, before, after, group, access } = args;
-    let (before, after) = (shell_argv(before), shell_argv(after));
+    let BackupArgs { name, to, schedule: flags, before, after, group, access } = args;
+    let (before, after, keep) = (before.map(shell_argv), after.map(shell_argv), flags.keep);
     let path = session.tenant_path(&format!("volumes/{}", encode_segment(&name)));
-    if every == Some(BackupInterval(None)) {
-        let disable =
-            ScheduleBackups { place: None, every_ms: DAY_MS, keep: DEFAULT_KEEP, before, after, group: false };
-        return set_schedule(session, &path, disable).await;
+    if flags.selects_schedule() {
+        let update = UpdateBackupSchedule { before, after, group, ..flags.to_update(to.as_deref(), &access)? };
+        return schedule::run_for_volume(session, &path, &flags, update).await;
     }
-    if to.is_none() && every.is_none() && keep.is_none() && before.is_empty() && after.is_empty() && !group {
+    if to.is_none() && keep.is_none() && before.is_none() && after.is_none() && group.is_none() {
         return scheduled::create(session, &name).await;
     }
-    let to = to.ok_or_else(|| {
-        CliError::new(Exit::Usage, "no backup target specified").hint("pass --to s3://BUCKET/PREFIX or --to DIRECTORY")
-    })?;
+    let to = to.ok_or_else(schedule::no_target)?;
+    let (before, after, group) = (before.unwrap_or_default(), after.unwrap_or_default(), group.unwrap_or_default());
     let (target, key) = (access.store_config(&to)?, access.read_key()?);
-    if let Some(BackupInterval(Some(every))) = every {
-        let target = to_scheduled_target(target, &key)?;
-        let every_ms = u64::try_from(every.as_millis()).unwrap_or(u64::MAX);
-        let request =
-            ScheduleBackups { place: Some(target), every_ms, keep: keep.unwrap_or(DEFAULT_KEEP), before, after, group };
-        return set_schedule(session, &path, request).await;
-    }
     let target = to_node_target(target, &key);
     let operation: Operation = session
         .write(Method::POST, &format!("{path}/backup"), &BackUpVolume { place: target, keep, before, after, group })
@@ -275,30 +259,6 @@ pub(crate) async fn back_up(session: &mut Session, args: BackupArgs) -> Result<(
     session.follow_or_cancel(operation).await?;
     let scope = if group { "the group of " } else { "" };
     session.report_done(&format!("backed up {scope}volume {name}"))
-}
-
-async fn set_schedule(session: &mut Session, path: &str, request: ScheduleBackups) -> Result<(), CliError> {
-    let mut volume: Volume = session.write(Method::POST, &format!("{path}/schedule"), &request).await?;
-    if let Some(first) = volume.backups.as_ref().map(|saved| FirstBackupWait::new(session, saved)) {
-        let goal = |volume: &Volume| match &volume.backups {
-            Some(schedule) if volume.node.is_some() => first.pending(schedule),
-            Some(_) => Err(CliError::new(Exit::Conflict, format!("volume {} has no data to back up yet", volume.name))
-                .hint("the schedule is saved; the first backup starts when a machine mounts the volume")),
-            None => Err(CliError::new(Exit::Conflict, "the schedule was disabled before its first backup")),
-        };
-        volume = wait_for_volume(session, volume, &goal).await?;
-        if session.should_wait()
-            && !first.is_due()
-            && let ScheduleBackups { place: Some(place), before, after, group, .. } = request
-        {
-            // The idempotency key belongs to the request that saved the schedule.
-            session.client.idempotency_key = None;
-            let extra = BackUpVolume { place, keep: None, before, after, group };
-            let operation: Operation = session.write(Method::POST, &format!("{path}/backup"), &extra).await?;
-            session.follow_or_cancel(operation).await?;
-        }
-    }
-    output::print_object(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
 }
 
 /// A backup, and the repository with all backups of the same volume.
@@ -342,6 +302,7 @@ async fn list_backups(
     }
     let is_wanted = |found: &StoredBackup| {
         args.volume.as_ref().is_none_or(|name| found.backup.volume == *name || found.directory() == *name)
+            && args.lineage.as_ref().is_none_or(|lineage| lineage == found.backup.lineage())
     };
     found.retain(is_wanted);
     // Backup ids sort in creation order even if a clock was wrong, unlike timestamps.
@@ -367,12 +328,14 @@ struct BackupRow {
     /// Group id, shared by the backups of all volumes that were backed up together.
     #[serde(skip_serializing_if = "Option::is_none")]
     group: Option<String>,
+    lineage: String,
 }
 
 impl From<StoredBackup> for BackupRow {
     fn from(found: StoredBackup) -> Self {
         let (volume_id, backup) = (found.directory(), found.backup);
         let made = Timestamp::from_millisecond(backup.made_ms as i64).unwrap_or_default().to_string();
+        let lineage = backup.lineage().to_owned();
         let Backup { cluster, tenant, volume, made_ms, size_bytes, sent_bytes, group, .. } = backup;
         BackupRow {
             volume,
@@ -384,13 +347,14 @@ impl From<StoredBackup> for BackupRow {
             sent_bytes,
             volume_id,
             group: group.map(|group| group.id),
+            lineage,
         }
     }
 }
 
 impl Row for BackupRow {
     const COLUMNS: &'static [&'static str] =
-        &["volume", "tenant", "created", "age", "size", "uploaded", "directory", "group"];
+        &["volume", "tenant", "created", "age", "size", "uploaded", "directory", "group", "lineage"];
     fn name(&self) -> String {
         self.made.clone()
     }
@@ -404,6 +368,7 @@ impl Row for BackupRow {
             human::bytes(self.sent_bytes),
             self.volume_id.clone(),
             self.group.as_deref().unwrap_or("-").chars().take(8).collect(),
+            self.lineage.clone(),
         ]
     }
 }
@@ -434,7 +399,7 @@ pub(crate) async fn run_backups(global: &Global, command: BackupsCommand) -> Res
             )
         }
         BackupsCommand::Verify(args) => verify(global, &args).await,
-        BackupsCommand::Prune { from, keep } => prune(global, &from, keep as usize).await,
+        BackupsCommand::Prune { from, keep } => prune::run(global, &from, keep as usize).await,
         BackupsCommand::Key { file } => create_key(global, &file),
     }
 }
@@ -449,32 +414,6 @@ async fn one_per_repository(
     found.compact_sort_by_key(StoredBackup::directory);
     found.dedup_by_key(|found| found.directory());
     Ok(found)
-}
-
-async fn prune(global: &Global, args: &BackupSourceArgs, keep: usize) -> Result<(), CliError> {
-    let report = |volume: &str, count: usize, action: &str| {
-        if !global.quiet {
-            output::print_diagnostic(&format!("{volume}: {} {action}", human::count(count, "old backup")));
-        }
-    };
-    for StoredBackup { repository, backup: Backup { volume, .. } } in
-        one_per_repository(global, args, &args.access.read_key()?).await?
-    {
-        if global.dry_run {
-            let count = repository.count_expired(keep).await.map_err(repository_error)?;
-            report(&volume, count, "would be removed");
-            continue;
-        }
-        let id = Digest(random_bytes(&KernelEntropy)).to_string();
-        let mut writer =
-            BackupWriter::begin(repository, &LockHolder { id, name: "smartnode volume backups prune".into() })
-                .await
-                .map_err(repository_error)?;
-        let removed = writer.prune(keep, None).await;
-        writer.close().await.map_err(repository_error)?;
-        report(&volume, removed.map_err(repository_error)?, "removed");
-    }
-    Ok(())
 }
 
 async fn verify(global: &Global, args: &BackupSourceArgs) -> Result<(), CliError> {
@@ -544,7 +483,12 @@ fn create_key(global: &Global, file: &Path) -> Result<(), CliError> {
 
 /// Selects the newest backup, or the newest one created by `at_ms`. If `found` covers several volume names, selects
 /// among the backups of `name`. Also returns how many other volumes have the same name as the selected one.
-fn select_backup(found: Vec<StoredBackup>, name: &str, at_ms: Option<u64>) -> Result<(StoredBackup, usize), CliError> {
+fn select_backup(
+    found: Vec<StoredBackup>,
+    name: &str,
+    at_ms: Option<u64>,
+    own: Option<&BackupLineage>,
+) -> Result<(StoredBackup, usize), CliError> {
     let names: BTreeSet<String> = found.iter().map(|found| found.backup.volume.clone()).collect();
     let wanted = if names.len() > 1 { names.get(name) } else { names.first() };
     let Some(wanted) = wanted.cloned() else {
@@ -560,7 +504,9 @@ fn select_backup(found: Vec<StoredBackup>, name: &str, at_ms: Option<u64>) -> Re
     }
     let volumes: BTreeSet<String> = found.iter().map(StoredBackup::directory).collect();
     let is_before_cutoff = |found: &StoredBackup| at_ms.is_none_or(|at_ms| found.backup.made_ms <= at_ms);
-    let chosen = found.into_iter().rfind(is_before_cutoff).ok_or_else(|| {
+    let found: Vec<StoredBackup> = found.into_iter().filter(is_before_cutoff).collect();
+    let newest = lineage::select(found.iter().map(|found| &found.backup), own)?.cloned();
+    let chosen = found.into_iter().rfind(|found| Some(&found.backup) == newest.as_ref()).ok_or_else(|| {
         CliError::new(Exit::NotFound, format!("no backup of volume {wanted} found before that time"))
             .hint("list the available backups: smartnode volume backups list")
     })?;
@@ -600,7 +546,10 @@ pub(crate) async fn restore(session: &mut Session, args: RestoreArgs) -> Result<
     let tenant = session.global.tenant().to_owned();
     let found = list_backups(&session.global, &from, (&key, false)).await?;
     let found = filter_by_tenant(found, &tenant, &name, from.volume.is_some())?;
-    let (chosen, others) = select_backup(found, &name, at_ms)?;
+    let own = if from.lineage.is_none() { lineage::of_cluster(session).await? } else { None };
+    let all: Vec<Backup> = found.iter().map(|found| found.backup.clone()).collect();
+    let (chosen, others) = select_backup(found, &name, at_ms, own.as_ref())?;
+    lineage::newer_warning(&all, &chosen.backup, at_ms).iter().for_each(|warning| session.info(warning));
     if others > 0 {
         let (directory, volume) = (chosen.directory(), &chosen.backup.volume);
         let message = format!(
@@ -692,7 +641,7 @@ mod tests {
     #[tokio::test]
     async fn latest_backup_with_the_same_name_is_chosen() {
         async fn chosen(backups: &[(&str, u64)], name: &str, at_ms: Option<u64>) -> Result<u64, CliError> {
-            select_backup(stored_backups(backups).await, name, at_ms).map(|(found, _)| found.backup.made_ms)
+            select_backup(stored_backups(backups).await, name, at_ms, None).map(|(found, _)| found.backup.made_ms)
         }
         let all = [("data", 1), ("conf", 2), ("data", 3), ("data", 5)];
         assert_eq!(chosen(&all, "data", None).await, Ok(5));
@@ -704,7 +653,7 @@ mod tests {
 
         let mut two = stored_backups(&[("data", 1), ("data", 2)]).await;
         (two[0].backup.cluster, two[1].backup.cluster) = ("a".into(), "b".into());
-        assert!(select_backup(two, "data", None).err().unwrap().hint.unwrap().contains("--volume DIRECTORY"));
+        assert!(select_backup(two, "data", None, None).err().unwrap().hint.unwrap().contains("--volume DIRECTORY"));
     }
 
     #[tokio::test]

@@ -1,21 +1,32 @@
 //! The admin API for cluster backups and quorum recovery.
 
 use async_trait::async_trait;
+use fabric::model::BackupPlan;
 use futures_util::stream::BoxStream;
 use raft_store::command::{Command, SettingCommand};
-use smartnode_api_types::backend::{RecoveryBackend, Result, Write};
-use smartnode_api_types::types::{BackUpCluster, Recovery, VolumeBackups};
-use smartnode_volumes::{ScheduleSecrets, build_backup_plan};
+use smartnode_api_types::backend::{Read, RecoveryBackend, Result, Write};
+use smartnode_api_types::types::{BackUpCluster, BackupLineage, Recovery, UpdateBackupSchedule, VolumeBackups};
+use smartnode_volumes::{ScheduleSecrets, backup_lineages, build_backup_plan, load_cluster_backup_secrets};
 
 use crate::backup::{self, ClusterBackups};
 use crate::quorum_loss;
 
 impl ClusterBackups {
-    fn cluster_backup_plan(&self) -> Option<VolumeBackups> {
-        self.requests
-            .cluster()
-            .ledger()
-            .read(|state| state.settings.extension.backup.as_deref().cloned().map(Into::into))
+    fn plan(&self) -> Option<Box<BackupPlan>> {
+        self.requests.cluster().ledger().read(|state| state.settings.extension.backup.clone())
+    }
+
+    fn plan_view(&self, plan: &BackupPlan) -> VolumeBackups {
+        let cluster = self.requests.cluster();
+        let view = VolumeBackups { lineage: cluster.ledger().read(backup_lineages).pop(), ..plan.clone().into() };
+        load_cluster_backup_secrets(cluster, plan).unwrap_or_default().add_to(view)
+    }
+
+    async fn save_plan(&self, write: &Write, plan: Option<Box<BackupPlan>>) -> Result<Option<VolumeBackups>> {
+        self.requests.write(write, Command::Setting(Box::new(SettingCommand::BackUp { plan: plan.clone() }))).await?;
+        // A dry run has not written the plan to the ledger.
+        let saved = if write.dry_run { plan } else { self.plan() };
+        Ok(saved.map(|plan| self.plan_view(&plan)))
     }
 }
 
@@ -37,13 +48,29 @@ impl RecoveryBackend for ClusterBackups {
         let plan = config
             .map(|config| build_backup_plan(cluster, &cluster.id().to_string(), config, (every_ms, keep)))
             .transpose()?;
-        let planned = plan.as_deref().cloned().map(Into::into);
-        self.requests.write(write, Command::Setting(Box::new(SettingCommand::BackUp { plan }))).await?;
-        // A dry run has not written the plan to the ledger.
-        Ok(if write.dry_run { planned } else { self.cluster_backup_plan() })
+        self.save_plan(write, plan).await
     }
 
     async fn backup_schedule(&self) -> Result<Option<VolumeBackups>> {
-        Ok(self.cluster_backup_plan())
+        Ok(self.plan().map(|plan| self.plan_view(&plan)))
+    }
+
+    async fn update_backup_schedule(
+        &self,
+        write: &Write,
+        update: UpdateBackupSchedule,
+    ) -> Result<Option<VolumeBackups>> {
+        let cluster = self.requests.cluster();
+        cluster.ledger().linearizable().await?;
+        let Some(current) = self.plan() else { return Ok(None) };
+        let mut secrets = load_cluster_backup_secrets(cluster, &current)?;
+        let plan = secrets.update(cluster, &cluster.id().to_string(), &current, update)?;
+        self.save_plan(write, Some(plan)).await
+    }
+
+    async fn backup_lineage(&self, read: &Read) -> Result<BackupLineage> {
+        self.requests.prepare_read(read).await?;
+        let cluster = self.requests.cluster();
+        Ok(BackupLineage { cluster: cluster.id().to_string(), lineages: cluster.ledger().read(backup_lineages) })
     }
 }

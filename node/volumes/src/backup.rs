@@ -8,6 +8,7 @@
 
 pub(crate) mod hooks;
 pub(crate) mod remote;
+pub(crate) mod schedule;
 pub(crate) mod secrets;
 pub(crate) mod staging;
 
@@ -28,7 +29,7 @@ use smartnode_api_types::types::{BackUpVolume, BackupTarget};
 use smartnode_backup::targets::{StoredBackup, merge_warnings};
 use smartnode_cluster::{Cluster, Progress, Starting};
 use smartnode_storage::repository::{
-    Backup, BackupEnv, BackupGroup, BackupKey, BackupWriter, LockHolder, ObjectStore, RepoError, Repository,
+    Backup, BackupEnv, BackupGroup, BackupKey, BackupWriter, LockEpoch, LockHolder, ObjectStore, RepoError, Repository,
     S3Credentials, StoreConfig, VolumeCheckpoint, WriteKey, pre_copy, read_checkpoint,
 };
 use smartnode_storage::space::usable_bytes;
@@ -161,7 +162,7 @@ pub(crate) async fn create(
     for volume in members {
         // Always allow creating repositories for the other volumes, which may be new to the group. A replaced backup
         // target is still detected, because the requested volume is opened first.
-        let mut writer = open_writer(manager, volume.id, (request, may_init || volume.id != id)).await?;
+        let mut writer = open_writer(manager, &volume, (request, may_init || volume.id != id)).await?;
         let Some(path) = manager.store.image_path(volume.id) else {
             return Err(Refusal::new("backup", "the volume storage on this node does not support backups"));
         };
@@ -177,7 +178,7 @@ pub(crate) async fn create(
     let mut prune_error = None;
     for (Source { volume, mut writer, .. }, backup) in sources.into_iter().zip(&backups) {
         if let Some(keep) = request.keep {
-            prune_error = writer.prune(keep as usize, Some(backup)).await.err().or(prune_error);
+            prune_error = writer.prune(keep as usize, backup).await.err().or(prune_error);
         }
         if let Err(error) = writer.close().await {
             tracing::info!(volume = %volume.name, %error, "failed to release the backup lock; waiting for it to expire");
@@ -209,6 +210,7 @@ async fn upload_and_commit(
             made_ms: created_ms,
             size_bytes: captured.size_bytes,
             group: group.clone(),
+            lineage: source.volume.options.lineage.clone(),
             ..Backup::default()
         };
         let index = uploaded.len() as u64;
@@ -225,13 +227,13 @@ async fn upload_and_commit(
 /// Opens a volume's backup repository and locks it for writing.
 async fn open_writer(
     manager: &VolumeManager,
-    id: VolumeId,
+    volume: &VolumeRecord,
     (request, may_init): (&BackUpVolume, bool),
 ) -> Result<BackupWriter, Refusal> {
     let (cluster, seams) = (&manager.cluster, manager.cluster.seams());
     let (store, key) = (open_backup_target(&request.place, seams.clock.clone())?, parse_write_key(&request.place)?);
     let env = BackupEnv { clock: seams.clock.clone(), entropy: seams.entropy.clone() };
-    let folder = id.to_string();
+    let folder = volume.id.to_string();
     let repository = match Repository::open(&store, &folder, &key, &env).await? {
         Some(repository) => repository,
         None if may_init => Repository::create(&store, &folder, &key, &env).await?,
@@ -244,7 +246,9 @@ async fn open_writer(
                 .hint("run `smartnode volume backup` manually to create a new repository"));
         }
     };
-    let holder = LockHolder { id: cluster.me().to_string(), name: cluster.name().to_string() };
+    let epoch =
+        volume.primary.map(|primary| LockEpoch { lineage: volume.options.lineage.clone(), number: primary.epoch });
+    let holder = LockHolder { id: cluster.me().to_string(), name: cluster.name().to_string(), epoch };
     Ok(BackupWriter::begin(repository, &holder).await?)
 }
 

@@ -122,6 +122,9 @@ impl Rewind {
     }
 
     fn adjust_backup(self, plan: &mut BackupPlan) {
+        if plan.is_paused() {
+            return;
+        }
         plan.last_ms.iter_mut().chain([&mut plan.last_attempt_ms]).for_each(|ms| self.clamp_to_now(ms));
     }
 

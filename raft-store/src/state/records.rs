@@ -32,6 +32,9 @@ pub struct SettingsExtension {
     /// Hours of usage data lost by restoring a backup, by month. Only a restore sets this, never a log entry.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub usage_gaps: BTreeMap<u32, u32>,
+    /// The backup lineages that restores have started, oldest first. Only a restore sets this, never a log entry.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub lineages: Vec<String>,
     /// The id under which the merge store holds the ledger's former bill lines.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub usage_export: Option<u64>,

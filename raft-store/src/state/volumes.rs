@@ -603,7 +603,8 @@ impl State {
     }
 
     /// Adds or replaces a record and updates the index. The record gets the entry's index as its revision.
-    pub(super) fn put_volume(&mut self, volume: VolumeRecord) {
+    pub(super) fn put_volume(&mut self, mut volume: VolumeRecord) {
+        volume.options.lineage = self.backup_lineage();
         self.drop_volume(volume.id);
         self.charge_volume(&volume, true);
         let volume = VolumeRecord { revision: self.revision(), ..volume };

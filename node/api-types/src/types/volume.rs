@@ -209,7 +209,7 @@ pub struct ScheduleBackups {
 }
 
 /// The backup schedule of a volume or the cluster, and its latest result.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct VolumeBackups {
     /// The backup target.
@@ -224,12 +224,37 @@ pub struct VolumeBackups {
     /// The current backup problem, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
+    /// Whether the schedule waits to be resumed, as it does after a cluster restore.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub paused: bool,
+    /// The lineage of new backups. Absent before version 0.6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lineage: Option<String>,
+    /// Whether backups cover the whole placement group.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub group: bool,
+    /// Whether cluster backups include images.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub images: bool,
+    /// The command that runs before each backup. Shown only to operators, and not in lists.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub before: Vec<String>,
+    /// The command that runs afterwards. Shown like `before`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub after: Vec<String>,
+    /// S3 endpoint. Shown like `before`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub endpoint: Option<String>,
+    /// S3 region. Shown like `before`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub region: Option<String>,
 }
 
 impl From<BackupPlan> for VolumeBackups {
     fn from(plan: BackupPlan) -> Self {
+        let paused = plan.is_paused();
         let BackupPlan { target: to, interval_ms: every_ms, keep, last_ms, problem, .. } = plan;
-        VolumeBackups { to, every_ms, keep, last_ms, problem }
+        VolumeBackups { to, every_ms, keep, last_ms, problem, paused, ..VolumeBackups::default() }
     }
 }
 

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::BackupTarget;
+
 /// A backup of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -14,6 +16,51 @@ pub struct VolumeBackup {
     pub size_bytes: u64,
     /// Number of volumes that were backed up at the same instant, including this one.
     pub volumes: u32,
+    /// `original`, or the id of the restored cluster that wrote the backup. Absent before version 0.6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lineage: Option<String>,
+}
+
+/// Changes to the backup schedule of a volume or the cluster. Omitted fields are unchanged.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct UpdateBackupSchedule {
+    /// The backup target; setting it also resumes the schedule. Within the same bucket, an omitted endpoint, region or
+    /// access key is unchanged, and an empty endpoint or region is removed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub place: Option<BackupTarget>,
+    /// Time between two backups, milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub every_ms: Option<u64>,
+    /// Number of backups to keep.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep: Option<u32>,
+    /// Back up the whole placement group. Only for volumes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<bool>,
+    /// The command to run before each backup; empty removes it. Only for volumes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub before: Option<Vec<String>>,
+    /// The command to run after each backup; empty removes it. Only for volumes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub after: Option<Vec<String>>,
+    /// Include the content of all images. Only for the cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub images: Option<bool>,
+    /// Resume a paused schedule.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub resume: bool,
+}
+
+/// Identifies the backups of a cluster. A restored cluster keeps its id and starts a new lineage.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct BackupLineage {
+    /// Cluster id.
+    pub cluster: String,
+    /// `original`, then one id for each restore. New backups get the last one.
+    pub lineages: Vec<String>,
 }
 
 /// A request to restore a backup. A group backup restores all of its volumes.

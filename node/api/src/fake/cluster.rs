@@ -155,7 +155,13 @@ impl RecoveryBackend for Fake {
     }
     async fn schedule_backups(&self, _: &Write, request: BackUpCluster) -> Result<Option<VolumeBackups>> {
         let BackUpCluster { place, every_ms, keep, .. } = request;
-        Ok(place.map(|place| VolumeBackups { to: place.to, every_ms, keep, last_ms: None, problem: None }))
+        Ok(place.map(|place| VolumeBackups { to: place.to, every_ms, keep, ..VolumeBackups::default() }))
+    }
+    async fn update_backup_schedule(&self, _: &Write, _: UpdateBackupSchedule) -> Result<Option<VolumeBackups>> {
+        Ok(None)
+    }
+    async fn backup_lineage(&self, _: &Read) -> Result<BackupLineage> {
+        Ok(BackupLineage::default())
     }
     async fn backup_schedule(&self) -> Result<Option<VolumeBackups>> {
         Ok(None)

@@ -19,7 +19,9 @@ use crate::respond::{ApiResult, Json};
 use crate::rights;
 #[cfg(test)]
 use crate::schema;
-use crate::types::{BackUpCluster, CreateBackup, RecoverLedger, Recovery, VolumeBackups};
+use crate::types::{
+    BackUpCluster, BackupLineage, CreateBackup, RecoverLedger, Recovery, UpdateBackupSchedule, VolumeBackups,
+};
 
 /// Recover from this node's copy of the ledger after a majority of voters is permanently lost. Machines keep running.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/self/recover", tag = "cluster", request_body = schema::RecoverLedger,
@@ -86,6 +88,37 @@ pub(crate) async fn set_schedule(
 pub(crate) async fn get_schedule(State(shared): State<ApiState>, read: Read) -> ApiResult<Json<VolumeBackups>> {
     rights::require_operator(&read.caller)?;
     let schedule = shared.backends.recovery.backup_schedule().await?;
-    let not_found = || Failure::new("not-found", "no cluster backup schedule is configured");
-    Ok(schedule.map(Json).ok_or_else(|| not_found().hint("smartnode backup --to s3://BUCKET/PREFIX --every 1d"))?)
+    Ok(schedule.map(Json).ok_or_else(no_schedule)?)
+}
+
+fn no_schedule() -> Failure {
+    Failure::new("not-found", "no cluster backup schedule is configured")
+        .hint("smartnode backup --to s3://BUCKET/PREFIX --every 1d")
+}
+
+/// Change or resume the cluster backup schedule. Operators only.
+#[cfg_attr(test, utoipa::path(patch, path = "/v1/backup", tag = "cluster",
+    request_body = schema::UpdateBackupSchedule, params(WriteParams),
+    responses((status = 200, body = schema::VolumeBackups))))]
+pub(crate) async fn update_schedule(
+    State(shared): State<ApiState>,
+    write: Write,
+    JsonBody(update): JsonBody<UpdateBackupSchedule>,
+) -> ApiResult<Json<VolumeBackups>> {
+    rights::require_operator(&write.caller)?;
+    let for_volumes =
+        [("group", update.group.is_some()), ("before", update.before.is_some()), ("after", update.after.is_some())];
+    if let Some((field, _)) = for_volumes.into_iter().find(|(_, is_set)| *is_set) {
+        return Err(Failure::invalid(field, "set", "no value for a cluster backup").into());
+    }
+    let schedule = shared.backends.recovery.update_backup_schedule(&write, update).await?;
+    Ok(schedule.map(Json).ok_or_else(no_schedule)?)
+}
+
+/// Get the lineage of this cluster's backups. Operators only.
+#[cfg_attr(test, utoipa::path(get, path = "/v1/backup/lineage", tag = "cluster",
+    responses((status = 200, body = schema::BackupLineage))))]
+pub(crate) async fn lineage(State(shared): State<ApiState>, read: Read) -> ApiResult<Json<BackupLineage>> {
+    rights::require_operator(&read.caller)?;
+    Ok(Json(shared.backends.recovery.backup_lineage(&read).await?))
 }

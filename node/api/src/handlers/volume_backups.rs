@@ -3,15 +3,18 @@
 
 use axum::extract::State;
 
+use super::update::retry_on_conflict;
 use super::{ApiState, ResourcePath};
 use crate::backend::{Query, Read, Write};
 use crate::extract::{JsonBody, PathParams};
 #[cfg(test)]
 use crate::extract::{ListParams, ReadParams, WriteParams};
-use crate::respond::{Accepted, ApiResult, Json};
+use crate::failure::Failure;
+use crate::respond::{Accepted, ApiResult, Json, WithEtag};
+use crate::rights;
 #[cfg(test)]
 use crate::schema;
-use crate::types::{List, RestoreBackup, VolumeBackup};
+use crate::types::{List, RestoreBackup, UpdateBackupSchedule, Volume, VolumeBackup};
 
 /// List the backups in the target of a volume's schedule, oldest first.
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/volumes/{name}/backups", tag = "volumes",
@@ -55,4 +58,26 @@ pub(crate) async fn restore_backup(
 ) -> ApiResult<Accepted> {
     let (tenant, name) = shared.authorize_resource(&write.caller, "volume", &path)?;
     Ok(Accepted(shared.backends.backup.restore_backup(&write, (&tenant, &name), request).await?.into()))
+}
+
+/// Change or resume a volume's backup schedule. Operators only.
+#[cfg_attr(test, utoipa::path(patch, path = "/v1/tenants/{tenant}/volumes/{name}/schedule", tag = "volumes",
+    request_body = schema::UpdateBackupSchedule,
+    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
+    responses((status = 200, body = schema::Volume))))]
+pub(crate) async fn update_schedule(
+    State(shared): State<ApiState>,
+    write: Write,
+    PathParams(path): PathParams<ResourcePath>,
+    JsonBody(update): JsonBody<UpdateBackupSchedule>,
+) -> ApiResult<WithEtag<Volume>> {
+    rights::require_operator(&write.caller)?;
+    let (tenant, name) = shared.authorize_resource(&write.caller, "volume", &path)?;
+    if update.images.is_some() {
+        return Err(Failure::invalid("images", "set", "no value for a volume backup").into());
+    }
+    let (backend, of, update) = (&shared.backends.backup, (&tenant, &name), &update);
+    let attempt = |_: Read, write: Write| async move { backend.update_schedule(&write, of, update.clone()).await };
+    let volume = retry_on_conflict(&write, attempt).await?;
+    Ok(WithEtag::ok(volume.revision, volume))
 }

@@ -155,7 +155,11 @@ pub(crate) const RULES: &[Rule] = &[
         "backup",
         "volume",
         OPERATOR_ONLY,
-        &["POST /v1/tenants/{tenant}/volumes/{name}/backup", "POST /v1/tenants/{tenant}/volumes/{name}/schedule"],
+        &[
+            "POST /v1/tenants/{tenant}/volumes/{name}/backup",
+            "POST /v1/tenants/{tenant}/volumes/{name}/schedule",
+            "PATCH /v1/tenants/{tenant}/volumes/{name}/schedule",
+        ],
     ),
     rule("see", "backup", VIEW, &["GET /v1/tenants/{tenant}/volumes/{name}/backups"]),
     // A new backup expires the oldest one.
@@ -293,7 +297,12 @@ pub(crate) const RULES: &[Rule] = &[
     rule("remove", "node", OPERATOR_ONLY, &["DELETE /v1/nodes/{node}"]),
     rule("stop", "node", OPERATOR_ONLY, &["POST /v1/self/stop", "POST /v1/self/leave"]),
     rule("see", "cluster", VIEW_CLUSTER, &["GET /v1/status", "GET /metrics", "GET /v1/backup", "GET /v1/history"]),
-    rule("backup", "cluster", OPERATOR_ONLY, &["POST /v1/backup", "PUT /v1/backup"]),
+    rule(
+        "backup",
+        "cluster",
+        OPERATOR_ONLY,
+        &["POST /v1/backup", "PUT /v1/backup", "PATCH /v1/backup", "GET /v1/backup/lineage"],
+    ),
     rule("recover", "cluster", OPERATOR_ONLY, &["POST /v1/self/recover"]),
     rule("begin", "session", ALL, &["POST /v1/session", "POST /v1/session/codes"]),
     rule("end", "session", ALL, &["DELETE /v1/session"]),

@@ -16,14 +16,16 @@ use fabric::seams::random_bytes;
 use fabric::seams::real::KernelEntropy;
 use futures_util::stream;
 use smartnode_api_types::backend::Method;
-use smartnode_api_types::types::{BackUpCluster, CreateBackup, TimeArg, VolumeBackups};
+use smartnode_api_types::failure::Class;
+use smartnode_api_types::types::{BackUpCluster, CreateBackup, TimeArg, UpdateBackupSchedule, VolumeBackups};
 use smartnode_backup::targets::{BackupOptions, store_backup};
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_storage::repository::{Backup, BackupKey, LockHolder, Repository, StoreConfig};
 
 use crate::output;
 use crate::progress::Progress;
-use crate::repository::{self, BackupInterval, FirstBackupWait, RepositoryAccessArgs, repository_error};
+use crate::repository::schedule::{self, ScheduleFlags};
+use crate::repository::{self, EXTRA_BACKUP_NOTE, FirstBackupWait, RepositoryAccessArgs, lineage, repository_error};
 use crate::session::Session;
 use crate::waiting::Poller;
 
@@ -36,15 +38,8 @@ pub(crate) struct BackupTargetArgs {
     /// Backup repository: s3://BUCKET/PREFIX or a local directory; with --every, the directory must exist on all voters
     #[arg(long, value_name = "DIR|URL")]
     pub to: Option<String>,
-    /// Schedule backups at this interval; "never" removes the schedule
-    #[arg(long, value_name = "DURATION|never", value_parser = repository::parse_interval)]
-    pub every: Option<BackupInterval>,
-    /// Keep the newest N backups and delete older ones [default: all, or 7 with --every]
-    #[arg(long, value_name = "N")]
-    pub keep: Option<u32>,
-    /// Show the backup schedule and the result of the last run
-    #[arg(long, conflicts_with_all = ["file", "to", "every", "keep"])]
-    pub schedule: bool,
+    #[command(flatten)]
+    flags: ScheduleFlags,
     #[command(flatten)]
     pub access: RepositoryAccessArgs,
 }
@@ -60,53 +55,85 @@ pub(crate) struct RestoreTargetArgs {
     /// ID of the cluster to restore, if the repository holds several
     #[arg(long, value_name = "ID", requires = "from")]
     cluster: Option<String>,
+    /// Lineage to restore, if a restored cluster has also written to the repository
+    #[arg(long, value_name = "ID", requires = "from")]
+    lineage: Option<String>,
     #[command(flatten)]
     access: RepositoryAccessArgs,
 }
 
 /// Creates a backup now, or changes the cluster's backup schedule.
-pub(crate) async fn run(session: &mut Session, images: bool, args: BackupTargetArgs) -> Result<(), CliError> {
-    if args.schedule {
-        let schedule: VolumeBackups = session.client.get("/v1/backup").await?;
-        return print_schedule(session, &schedule);
-    }
-    let BackupTargetArgs { to, every, keep, access, .. } = args;
-    if every == Some(BackupInterval(None)) {
-        let disable =
-            BackUpCluster { place: None, every_ms: repository::DAY_MS, keep: repository::DEFAULT_KEEP, images };
-        session.write_no_response(Method::PUT, "/v1/backup", &disable).await?;
+pub(crate) async fn run(session: &mut Session, images: Option<bool>, args: BackupTargetArgs) -> Result<(), CliError> {
+    if args.flags.removes_schedule() {
+        session.write_no_response(Method::PUT, "/v1/backup", &serde_json::json!({})).await?;
         return session.report_done("scheduled cluster backups disabled");
     }
-    let to = to
-        .ok_or_else(|| CliError::new(Exit::Usage, "no backup target specified").hint("pass --to s3://BUCKET/PREFIX"))?;
-    let (target, key) = (access.store_config(&to)?, access.read_key()?);
-    if let Some(BackupInterval(Some(every))) = every {
-        let (target, every_ms) =
-            (repository::to_scheduled_target(target, &key)?, u64::try_from(every.as_millis()).unwrap_or(u64::MAX));
-        let request =
-            BackUpCluster { place: Some(target), every_ms, keep: keep.unwrap_or(repository::DEFAULT_KEEP), images };
-        let mut schedule: VolumeBackups = session.write(Method::PUT, "/v1/backup", &request).await?;
-        if session.should_wait() {
-            let (first, poller) = (FirstBackupWait::new(session, &schedule), Poller::new(session));
-            while let Some(state) = first.pending(&schedule)? {
-                poller.pause(&state).await?;
-                schedule = session.client.get("/v1/backup").await?;
-            }
-            if !first.is_due() {
-                // The idempotency key belongs to the request that saved the schedule.
-                session.client.idempotency_key = None;
-                let options = BackupOptions { create_repository: false, keep: None };
-                let tested = back_up_now(session, &access.store_config(&to)?, &key, images, options).await;
-                tested.map_err(|error| {
-                    error.hint("the schedule is saved; check its settings, and that this host can reach the target")
-                })?;
-            }
-        }
-        return print_schedule(session, &schedule);
+    if args.flags.selects_schedule() {
+        let update = UpdateBackupSchedule { images, ..args.flags.to_update(args.to.as_deref(), &args.access)? };
+        return run_schedule(session, &args, update).await;
     }
-    back_up_now(session, &target, &key, images, BackupOptions { create_repository: true, keep }).await?;
+    let to = args.to.ok_or_else(schedule::no_target)?;
+    let (target, key) = (args.access.store_config(&to)?, args.access.read_key()?);
+    let options = BackupOptions { create_repository: true, keep: args.flags.keep };
+    back_up_now(session, &target, &key, images.unwrap_or_default(), options).await?;
     session
         .report_done(&format!("backed up the cluster to {to}; verify it with: smartnode restore --from {to} --check"))
+}
+
+async fn run_schedule(
+    session: &mut Session,
+    args: &BackupTargetArgs,
+    update: UpdateBackupSchedule,
+) -> Result<(), CliError> {
+    let current = match session.client.get::<VolumeBackups>("/v1/backup").await {
+        current if update == UpdateBackupSchedule::default() => return schedule::print(session, &current?),
+        Err(failure) if failure.class == Class::NotFound => None,
+        current => Some(current?),
+    };
+    if update.resume {
+        let message =
+            format!("resumed the backups of {}", human::count(schedule::resume_volumes(session).await?, "volume"));
+        if current.is_none() && update == (UpdateBackupSchedule { resume: true, ..UpdateBackupSchedule::default() }) {
+            session.report_dry_run();
+            return session.report_done(&message);
+        }
+        if !session.global.dry_run {
+            session.info(&message);
+        }
+    }
+    let mut saved: VolumeBackups = if args.flags.merges(current.as_ref(), &update)? {
+        session.write(Method::PATCH, "/v1/backup", &update).await?
+    } else {
+        let request = BackUpCluster {
+            place: update.place,
+            every_ms: update.every_ms.unwrap_or(repository::DAY_MS),
+            keep: update.keep.unwrap_or(repository::DEFAULT_KEEP),
+            images: update.images.unwrap_or_default(),
+        };
+        session.write(Method::PUT, "/v1/backup", &request).await?
+    };
+    if session.should_wait() && !saved.paused {
+        let (first, poller) = (FirstBackupWait::new(&saved), Poller::new(session));
+        while let Some(state) = first.pending(&saved)? {
+            poller.pause(&state).await?;
+            saved = session.client.get("/v1/backup").await?;
+        }
+        if let Some(to) = args.to.as_ref().filter(|_| !first.is_due()) {
+            session.info(EXTRA_BACKUP_NOTE);
+            // The idempotency key belongs to the request that saved the schedule.
+            session.client.idempotency_key = None;
+            let (mut target, key) = (args.access.store_config(to)?, args.access.read_key()?);
+            target.endpoint = saved.endpoint.clone().or(target.endpoint).filter(|endpoint| !endpoint.is_empty());
+            target.region = saved.region.clone().or(target.region).filter(|region| !region.is_empty());
+            let options = BackupOptions { create_repository: false, keep: None };
+            back_up_now(session, &target, &key, update.images.unwrap_or(saved.images), options).await.map_err(
+                |error| {
+                    error.hint("the schedule is saved; check its settings, and that this host can reach the target")
+                },
+            )?;
+        }
+    }
+    schedule::print(session, &saved)
 }
 
 /// Downloads a backup, and writes it to the target from this host.
@@ -126,24 +153,17 @@ async fn back_up_now(
         let chunk = response.next_chunk().await.map_err(CliError::from).transpose()?;
         Some((chunk.map(|chunk| chunk.to_vec()), response))
     });
-    let holder = LockHolder { id: Digest(random_bytes(&KernelEntropy)).to_string(), name: "smartnode backup".into() };
+    let holder = LockHolder {
+        id: Digest(random_bytes(&KernelEntropy)).to_string(),
+        name: "smartnode backup".into(),
+        epoch: None,
+    };
     let outcome = store_backup(chunks, (&store, key.write_key(), &env), &holder, options).await?;
     drop(progress);
     if let Some(error) = outcome.warning {
         return Err(Refusal { message: format!("backup created with a warning: {}", error.message), ..error }.into());
     }
     Ok(())
-}
-
-fn print_schedule(session: &Session, schedule: &VolumeBackups) -> Result<(), CliError> {
-    let last = schedule.last_ms.map_or("none yet".to_owned(), |last| human::age(output::now_ms(), last));
-    let every = human::duration(std::time::Duration::from_millis(schedule.every_ms));
-    let problem = schedule.problem.as_ref().map(|problem| format!("; {problem}")).unwrap_or_default();
-    let message = format!(
-        "backing up to {} every {every}, keeping the last {}; last backup: {last}{problem}\n",
-        schedule.to, schedule.keep
-    );
-    output::print_object(session.global.output, schedule, &schedule.to, || message)
 }
 
 /// Creates an unlinked file, which disappears when this process exits.
@@ -167,12 +187,14 @@ impl RestoreTargetArgs {
         let at_ms = self.at.map(|at| at.to_unix_ms(output::now_ms()));
         let mut found: Vec<(Repository, Backup)> = Vec::new();
         for repository in Repository::list_clusters(&store, key.write_key(), &env).await.map_err(repository_error)? {
-            let mut backups = repository.list_backups().await.map_err(repository_error)?.0.into_iter();
-            let is_wanted = |backup: &Backup| {
+            let (backups, _) = repository.list_backups().await.map_err(repository_error)?;
+            let is_wanted = |backup: &&Backup| {
                 at_ms.is_none_or(|at_ms| backup.made_ms <= at_ms)
                     && self.cluster.as_ref().is_none_or(|cluster| backup.cluster == *cluster)
+                    && self.lineage.as_ref().is_none_or(|lineage| lineage == backup.lineage())
             };
-            found.extend(backups.rfind(is_wanted).map(|backup| (repository.clone(), backup)));
+            let newest = lineage::select(backups.iter().filter(is_wanted), None)?;
+            found.extend(newest.map(|backup| (repository.clone(), backup.clone())));
         }
         if found.len() > 1 {
             let ids: Vec<&str> = found.iter().map(|(_, backup)| backup.cluster.as_str()).collect();

@@ -4,7 +4,8 @@ use smartnode_api_types::types::VolumeBackups;
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use crate::output::now_ms;
-use crate::session::Session;
+
+pub(crate) const EXTRA_BACKUP_NOTE: &str = "no scheduled backup is due yet; testing the settings with an extra backup";
 
 pub(crate) struct FirstBackupWait {
     /// Time of the most recent backup before the schedule was saved.
@@ -13,11 +14,8 @@ pub(crate) struct FirstBackupWait {
 }
 
 impl FirstBackupWait {
-    pub(crate) fn new(session: &Session, saved: &VolumeBackups) -> Self {
+    pub(crate) fn new(saved: &VolumeBackups) -> Self {
         let is_due = saved.last_ms.is_none_or(|last_ms| last_ms.saturating_add(saved.every_ms) <= now_ms());
-        if !is_due && session.should_wait() {
-            session.info("no scheduled backup is due yet; testing the settings with an extra backup");
-        }
         FirstBackupWait { previous_ms: saved.last_ms, is_due }
     }
 

@@ -32,7 +32,8 @@ async fn find_members(stored: &StoredBackup) -> Result<Option<Vec<StoredBackup>>
 /// Finds the newest complete group backup that is not newer than `latest`, and returns its volume backups.
 async fn newest_complete_group(session: &mut Session, latest: &StoredBackup) -> Result<Vec<StoredBackup>, CliError> {
     let (backups, _) = latest.repository.list_backups().await.map_err(repository_error)?;
-    for backup in backups.into_iter().rev().filter(|backup| backup.id <= latest.backup.id && backup.group.is_some()) {
+    let backups = backups.into_iter().filter(|backup| backup.lineage == latest.backup.lineage);
+    for backup in backups.rev().filter(|backup| backup.id <= latest.backup.id && backup.group.is_some()) {
         let age = human::age(output::now_ms(), backup.made_ms);
         match find_members(&StoredBackup { repository: latest.repository.clone(), backup }).await? {
             Some(members) => return Ok(members),
@@ -72,7 +73,12 @@ pub(super) async fn restore(
             Err(error) => {
                 let at = Timestamp::from_millisecond(member.backup.made_ms as i64).unwrap_or_default();
                 let command = |rest: &StoredBackup| {
-                    format!("smartnode volume restore {} --volume {} --at {at}", target_name(rest), rest.directory())
+                    format!(
+                        "smartnode volume restore {} --volume {} --lineage {} --at {at}",
+                        target_name(rest),
+                        rest.directory(),
+                        rest.backup.lineage()
+                    )
                 };
                 let commands = members[index..].iter().map(command).collect::<Vec<_>>().join("; ");
                 return Err(error.hint(format!(

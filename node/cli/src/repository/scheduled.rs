@@ -31,12 +31,18 @@ pub struct RestoreBackupArgs {
 }
 
 impl Row for VolumeBackup {
-    const COLUMNS: &'static [&'static str] = &["id", "created", "size", "volumes"];
+    const COLUMNS: &'static [&'static str] = &["id", "created", "size", "volumes", "lineage"];
     fn name(&self) -> String {
         self.id.clone()
     }
     fn cells(&self, now_ms: u64) -> Vec<String> {
-        vec![self.name(), human::age(now_ms, self.created_ms), human::bytes(self.size_bytes), self.volumes.to_string()]
+        vec![
+            self.name(),
+            human::age(now_ms, self.created_ms),
+            human::bytes(self.size_bytes),
+            self.volumes.to_string(),
+            self.lineage.clone().unwrap_or_else(|| "-".into()),
+        ]
     }
 }
 

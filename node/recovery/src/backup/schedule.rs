@@ -9,7 +9,7 @@ use futures_util::StreamExt;
 use raft_store::command::{Command, SettingCommand};
 use raft_store::state::Topic;
 use smartnode_backup::targets::{BackupOptions, StoredBackup, store_backup};
-use smartnode_storage::repository::{BackupEnv, LockHolder};
+use smartnode_storage::repository::{BackupEnv, LockEpoch, LockHolder};
 use smartnode_volumes::{
     BACKUP_POLL_INTERVAL, load_cluster_backup_secrets, next_backup_due_ms, open_backup_target, parse_write_key,
 };
@@ -56,7 +56,7 @@ async fn run_due(backups: &ClusterBackups, plan: &BackupPlan) -> Result<(), Refu
     cluster.ledger().linearizable().await?;
     let (created_ms, problem) = match create_and_upload(backups, plan).await {
         Ok(StoredBackup { created_ms, warning: rest }) => (Some(created_ms), rest),
-        // The repository is locked: the previous leader is still writing a backup. Retry later instead of recording a
+        // The repository is locked: a client or a newer leader is writing to it. Retry later instead of recording a
         // failure.
         Err(refusal) if refusal.code == "in-use" => return Err(refusal),
         Err(refusal) => (None, Some(refusal)),
@@ -74,13 +74,15 @@ async fn run_due(backups: &ClusterBackups, plan: &BackupPlan) -> Result<(), Refu
 async fn create_and_upload(backups: &ClusterBackups, plan: &BackupPlan) -> Result<StoredBackup, Refusal> {
     let cluster = backups.requests.cluster();
     let seams = cluster.seams();
+    let term = cluster.ledger().status().term;
     let config = load_cluster_backup_secrets(cluster, plan)?;
     let key = parse_write_key(&config.target)?;
     let store = open_backup_target(&config.target, seams.clock.clone())?;
     let env = BackupEnv { clock: seams.clock.clone(), entropy: seams.entropy.clone() };
     let frames = super::create(backups, config.images).await;
     let frames = frames.map_err(|failure| *failure.refusal)?;
-    let holder = LockHolder { id: cluster.me().to_string(), name: cluster.name().to_string() };
+    let epoch = Some(LockEpoch { lineage: cluster.ledger().read(|state| state.backup_lineage()), number: term });
+    let holder = LockHolder { id: cluster.me().to_string(), name: cluster.name().to_string(), epoch };
     let options = BackupOptions { create_repository: plan.last_ms.is_none(), keep: Some(plan.keep) };
     store_backup(frames.map(Ok::<_, Refusal>), (&store, &key, &env), &holder, options).await
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::seams::Clock;
-use reqwest::header::{RANGE, RETRY_AFTER};
+use reqwest::header::{CONTENT_RANGE, RANGE, RETRY_AFTER};
 use reqwest::{Response, StatusCode, Url, redirect};
 use rusty_s3::Method;
 
@@ -82,6 +82,11 @@ fn bucket_url(bucket: &str, endpoint: Option<&str>, region: &str) -> Result<Url,
         url.set_path(&path);
     }
     Ok(url)
+}
+
+/// The first offset in a `Content-Range` header, such as `bytes 100-199/500`.
+fn range_start(header: &str) -> Option<u64> {
+    header.strip_prefix("bytes")?.split_once('-')?.0.trim().parse().ok()
 }
 
 /// Splits `BUCKET/PREFIX`. Characters that need escapes are refused, since servers treat escapes differently.
@@ -182,12 +187,14 @@ impl Bucket {
         let response = builder.send().await.map_err(|error| self.transport_error(error))?;
         let (status, headers) = (response.status(), response.headers());
         let wait = headers.get(RETRY_AFTER).and_then(|text| text.to_str().ok()?.trim().parse().ok());
+        let first = headers.get(CONTENT_RANGE).and_then(|text| range_start(text.to_str().ok()?));
         let reply = self.read_body(response).await?;
         match (status, part) {
-            // A server without support for ranges returned the whole object.
-            (StatusCode::OK, Some(part)) => {
-                let end = part.end.min(reply.len() as u64) as usize;
-                Ok(reply.get(part.start as usize..end).map(<[u8]>::to_vec))
+            (StatusCode::OK | StatusCode::PARTIAL_CONTENT, Some(part)) => {
+                // With status 200, some servers return the whole object, and others the range with its header.
+                let first = first.unwrap_or(if status == StatusCode::OK { 0 } else { part.start });
+                let end = part.end.saturating_sub(first).min(reply.len() as u64) as usize;
+                Ok(part.start.checked_sub(first).and_then(|start| reply.get(start as usize..end)).map(<[u8]>::to_vec))
             }
             (status, _) if status.is_success() => Ok(Some(reply)),
             (status, _) => {

@@ -2,7 +2,7 @@
 //!
 //! A writer stores a lock object, then checks that there is no other. Two writers that start at once may both give up,
 //! but never both continue. Locks of crashed writers expire by age. Only times reported by the target are compared, so
-//! clocks need not agree.
+//! clocks need not agree. A newer primary or leader takes the lock at once, and its predecessor can then not commit.
 //!
 //! If the target forbids deletion, a released lock is marked as void, and the same writer reuses its object later.
 
@@ -29,6 +29,24 @@ pub struct LockHolder {
     pub id: String,
     /// Display name.
     pub name: String,
+    /// Absent for a client, which neither takes over a lock nor loses its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub epoch: Option<LockEpoch>,
+}
+
+/// A primary's epoch or a leader's term. Numbers of different lineages are unrelated.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LockEpoch {
+    pub lineage: Option<String>,
+    pub number: u64,
+}
+
+impl LockHolder {
+    fn supersedes(&self, other: &LockHolder) -> bool {
+        let epochs = self.epoch.as_ref().zip(other.epoch.as_ref());
+        self.id == other.id
+            || epochs.is_some_and(|(own, other)| own.lineage == other.lineage && own.number > other.number)
+    }
 }
 
 /// The content of a lock object.
@@ -76,7 +94,7 @@ async fn list_locks(repository: &Repository) -> Result<Vec<(Object, LockRecord)>
             Ok((record, _)) => found.push((object, record)),
             Err(RepoError::Missing(_)) => {}
             Err(RepoError::Damaged(_)) => {
-                let by = LockHolder { id: String::new(), name: "somebody".into() };
+                let by = LockHolder { id: String::new(), name: "somebody".into(), epoch: None };
                 found.push((object, LockRecord { by, void: false }));
             }
             Err(error) => return Err(error),
@@ -122,7 +140,7 @@ impl Lock {
         let own = all.iter().find(|(other, _)| other.name == lock.object);
         let (own, _) = own.ok_or_else(|| RepoError::Unlisted(lock.object.clone()))?;
         for (other, record) in all.iter().filter(|(other, record)| other.name != lock.object && !record.void) {
-            if record.by.id != holder.id && own.modified_ms < other.modified_ms.saturating_add(STALE_MS) {
+            if !holder.supersedes(&record.by) && own.modified_ms < other.modified_ms.saturating_add(STALE_MS) {
                 return Err(RepoError::Locked(record.by.name.clone()));
             }
             remove_or_void(repository, &other.name, record).await?;

@@ -49,9 +49,9 @@ mod writer;
 pub use archive::ArchiveBuilder;
 pub use checkpoint::{BackupProgress, VolumeCheckpoint, pre_copy, read_checkpoint};
 pub use keys::{BackupKey, KeyError, WriteKey};
-pub use lock::LockHolder;
+pub use lock::{LockEpoch, LockHolder};
 pub use read::VerifyReport;
-pub use repo::{Backup, BackupContent, BackupEnv, BackupGroup, CLUSTER_PREFIX, FORMAT, Repository};
+pub use repo::{Backup, BackupContent, BackupEnv, BackupGroup, CLUSTER_PREFIX, FORMAT, ORIGINAL_LINEAGE, Repository};
 pub use sign::S3Credentials;
 pub use store::{ListError, Object, ObjectStore, StoreError};
 pub use target::StoreConfig;
@@ -72,6 +72,8 @@ pub enum RepoError {
     /// An object does not exist.
     #[error("{0} is missing")]
     Missing(String),
+    #[error("the backup target did not return the data that was just written to {0}")]
+    ReadBack(String),
     /// Another writer has the lock.
     #[error("the backup repository is locked by {0}")]
     Locked(String),
@@ -119,6 +121,7 @@ impl From<RepoError> for Refusal {
                 ("in-use", Some("try again after the other operation finishes"))
             }
             RepoError::BlocksDeleted => ("backup", Some("run the backup again to upload the missing blocks")),
+            RepoError::ReadBack(_) => ("backup", Some("check that the target supports range requests")),
             RepoError::SpoolFull => ("disk-full", None),
             _ => ("backup", None),
         };

@@ -18,7 +18,6 @@ use fabric::ids::Digest;
 use super::RepoError;
 use super::keys::BlockName;
 use super::repo::{Backup, Repository, id_of};
-use super::retention::{complete_groups, expired_ids};
 use super::store::StoreError;
 use super::writer::BackupWriter;
 
@@ -88,12 +87,26 @@ impl Repository {
 }
 
 impl BackupWriter {
-    /// Keeps the newest `count` backups (at least one) and the newly `created` backup, and removes the rest. Returns
-    /// the number removed.
+    /// Keeps the newest `count` backups (at least one) and the newly `created` backup, and removes the rest of its
+    /// lineage. Returns the number removed.
     ///
     /// # Errors
     /// Fails on target errors. Nothing is removed if a remaining backup or a listing is incomplete.
-    pub async fn prune(&mut self, count: usize, created: Option<&Backup>) -> Result<usize, RepoError> {
+    pub async fn prune(&mut self, count: usize, created: &Backup) -> Result<usize, RepoError> {
+        self.remove_expired(created.lineage(), count.max(1), Some(created)).await
+    }
+
+    /// Like [`BackupWriter::prune`], without a new backup. A `count` of 0 removes the whole lineage.
+    pub async fn prune_lineage(&mut self, lineage: &str, count: usize) -> Result<usize, RepoError> {
+        self.remove_expired(lineage, count, None).await
+    }
+
+    async fn remove_expired(
+        &mut self,
+        lineage: &str,
+        count: usize,
+        created: Option<&Backup>,
+    ) -> Result<usize, RepoError> {
         let (mut backups, unreadable) = self.repository.list_backups().await?;
         if let Some(created) = created.filter(|created| !backups.iter().any(|backup| backup.id == created.id)) {
             return Err(RepoError::Unlisted(self.repository.object_name(&format!("backups/{}", created.id))));
@@ -102,7 +115,7 @@ impl BackupWriter {
         if let Some(error) = unreadable.into_iter().next() {
             return Err(error);
         }
-        let expired = expired_ids(&backups, &complete_groups(&self.repository, &backups).await?, count);
+        let expired = self.repository.expired_in(&backups, lineage, count).await?;
         let mut retained: Vec<Backup> = backups.extract_if(.., |backup| !expired.contains(&backup.id)).collect();
         let is_created = |backup: &mut Backup| created.is_some_and(|created| created.id == backup.id);
         retained.extend(backups.extract_if(.., is_created));
@@ -118,6 +131,7 @@ impl BackupWriter {
         self.repository.add_orphaned(lists.iter().filter(is_orphaned), &mut needed).await?;
 
         removed.retain(|id| !retained.iter().any(|backup| backup.id == *id));
+        self.lock.check().await?;
         self.repository.write(&self.repository.object_name("removed"), &removed, &[]).await?;
         let (mut count, mut protected) = (0, None);
         for Backup { id, .. } in &backups {
@@ -193,6 +207,7 @@ impl BackupWriter {
         let now_ms = self.repository.env.clock.wall().as_millis() as u64;
         let (dropped, due) = partition_unneeded(existing.into_iter(), &in_use, &self.index.dropped, now_ms);
         self.index.dropped = dropped;
+        self.lock.check().await?;
         self.replace_index().await?;
         for pack in due {
             self.remove(&format!("packs/{pack}")).await?;

@@ -64,6 +64,18 @@ pub struct Backup {
     /// Set if this backup is part of a group backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group: Option<BackupGroup>,
+    /// Set by a restored cluster, which has the same cluster and volume ids as the original.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lineage: Option<String>,
+}
+
+/// The lineage of a cluster that has never been restored.
+pub const ORIGINAL_LINEAGE: &str = "original";
+
+impl Backup {
+    pub fn lineage(&self) -> &str {
+        self.lineage.as_deref().unwrap_or(ORIGINAL_LINEAGE)
+    }
 }
 
 /// Links the backups of several volumes that were taken at the same instant.

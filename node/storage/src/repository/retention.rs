@@ -1,7 +1,7 @@
 //! Decides which backups of a volume have expired.
 //!
 //! Single backups and complete group backups are counted separately, so that a single backup or an interrupted group
-//! backup never expires a member of the last restorable group.
+//! backup never expires a member of the last restorable group. Each lineage is pruned on its own.
 
 use std::collections::BTreeSet;
 
@@ -10,10 +10,7 @@ use super::repo::{Backup, Repository};
 use fabric::compact::CompactCollect;
 
 /// The ids of complete group backups. A group is complete if its last member's backup exists.
-pub(super) async fn complete_groups(
-    repository: &Repository,
-    backups: &[Backup],
-) -> Result<BTreeSet<String>, RepoError> {
+async fn complete_groups(repository: &Repository, backups: &[Backup]) -> Result<BTreeSet<String>, RepoError> {
     let folders: BTreeSet<&String> =
         backups.iter().filter_map(|backup| backup.group.as_ref()?.folders.last()).compact_collect();
     let mut complete = BTreeSet::new();
@@ -27,11 +24,11 @@ pub(super) async fn complete_groups(
 
 /// Returns the ids of the backups that have at least `keep` newer backups of the same kind (single or group). `backups`
 /// must be sorted oldest first.
-pub(super) fn expired_ids(backups: &[Backup], complete: &BTreeSet<String>, keep: usize) -> BTreeSet<String> {
+fn expired_ids(backups: &[Backup], complete: &BTreeSet<String>, keep: usize) -> BTreeSet<String> {
     let (mut singles, mut groups, mut expired) = (0, 0, BTreeSet::new());
     for backup in backups.iter().rev() {
         let newer = if backup.group.is_some() { &mut groups } else { &mut singles };
-        if *newer >= keep.max(1) {
+        if *newer >= keep {
             expired.insert(backup.id.clone());
         }
         *newer += usize::from(backup.group.as_ref().is_none_or(|group| complete.contains(&group.id)));
@@ -40,10 +37,19 @@ pub(super) fn expired_ids(backups: &[Backup], complete: &BTreeSet<String>, keep:
 }
 
 impl Repository {
-    /// The number of backups that pruning to `keep` would remove.
-    pub async fn count_expired(&self, keep: usize) -> Result<usize, RepoError> {
-        let (backups, _) = self.list_backups().await?;
-        Ok(expired_ids(&backups, &complete_groups(self, &backups).await?, keep).len())
+    /// The number of a lineage's backups that pruning to `keep` would remove.
+    pub async fn count_expired(&self, lineage: &str, keep: usize) -> Result<usize, RepoError> {
+        Ok(self.expired_in(&self.list_backups().await?.0, lineage, keep).await?.len())
+    }
+
+    pub(super) async fn expired_in(
+        &self,
+        backups: &[Backup],
+        lineage: &str,
+        keep: usize,
+    ) -> Result<BTreeSet<String>, RepoError> {
+        let own: Vec<Backup> = backups.iter().filter(|backup| backup.lineage() == lineage).cloned().collect();
+        Ok(expired_ids(&own, &complete_groups(self, &own).await?, keep))
     }
 }
 

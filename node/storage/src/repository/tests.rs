@@ -2,6 +2,7 @@
 #![expect(clippy::disallowed_methods, reason = "looks at files of backups and volumes, and damages them")]
 
 mod buckets;
+mod lineages;
 #[path = "../../../../tests/src/bucket.rs"]
 #[expect(unreachable_pub, reason = "public in the end-to-end tests, which share the file")]
 mod server;
@@ -42,7 +43,7 @@ fn test_env() -> BackupEnv {
 }
 
 fn holder(id: &str) -> LockHolder {
-    LockHolder { id: id.into(), name: id.into() }
+    LockHolder { id: id.into(), name: id.into(), epoch: None }
 }
 
 /// Applies the writes, then adds the superblock that every volume must start with.
@@ -133,7 +134,7 @@ impl Operator {
             Backup { volume: "data".into(), made_ms: at_ms, size_bytes: checkpoint.size_bytes, ..Backup::default() };
         let blocks = checkpoint.upload(&mut writer, &|_, _| ()).await?;
         let backup = writer.commit(metadata, &blocks).await?;
-        writer.prune(keep, Some(&backup)).await?;
+        writer.prune(keep, &backup).await?;
         writer.close().await?;
         Ok(backup)
     }

@@ -4,6 +4,7 @@
 //! reuses. Earlier backups are not affected.
 
 use std::io;
+use std::ops::Range;
 
 use fabric::compact::CompactCollect;
 use fabric::ids::Digest;
@@ -22,6 +23,8 @@ use super::store::{Object, StoreError};
 const PARALLEL_UPLOADS: usize = 4;
 /// Packs per index object. After a crash, packs that were not yet indexed (up to 1 GiB) are uploaded again.
 const PACKS_PER_INDEX: usize = 64;
+/// Maximum size of the range that each backup reads back.
+const SAMPLE_BYTES_MAX: usize = 64 << 10;
 /// Largest timestamp that fits in the 13-digit prefix of a backup id.
 const ID_MS_MAX: u64 = 9_999_999_999_999;
 
@@ -29,13 +32,21 @@ const ID_MS_MAX: u64 = 9_999_999_999_999;
 pub struct BackupWriter {
     pub(super) repository: Repository,
     pub(super) index: Index,
-    lock: Lock,
+    pub(super) lock: Lock,
     /// The pack that is currently being filled.
     pack: Pack,
     uploads: JoinSet<Result<(), StoreError>>,
     /// Packs that are not in the stored index yet.
     unindexed: Vec<(Digest, Table)>,
     sent_bytes: u64,
+    sample: Option<Sample>,
+}
+
+/// A part of the last uploaded pack.
+struct Sample {
+    object: String,
+    range: Range<u64>,
+    digest: Digest,
 }
 
 impl BackupWriter {
@@ -44,7 +55,8 @@ impl BackupWriter {
         let lock = Lock::acquire(&repository, holder).await?;
         let (index, was_rebuilt) = repository.load_index().await?;
         let (pack, uploads) = (Pack::default(), JoinSet::new());
-        let mut writer = BackupWriter { repository, index, lock, pack, uploads, unindexed: Vec::new(), sent_bytes: 0 };
+        let mut writer =
+            BackupWriter { repository, index, lock, pack, uploads, unindexed: Vec::new(), sent_bytes: 0, sample: None };
         if was_rebuilt && !writer.index.is_empty() {
             writer.replace_index().await?;
         }
@@ -93,6 +105,10 @@ impl BackupWriter {
         }
         self.sent_bytes += content.len() as u64;
         let (store, object) = (self.repository.store.clone(), self.repository.pack_object_name(name));
+        let start = content.len() / 3;
+        let end = start + start.min(SAMPLE_BYTES_MAX);
+        let digest = Digest::of(&content[start..end]);
+        self.sample = Some(Sample { object: object.clone(), range: start as u64..end as u64, digest });
         self.uploads.spawn(async move { store.put(&object, content).await });
         self.index.add(name, &table);
         self.unindexed.push((name, table));
@@ -114,6 +130,15 @@ impl BackupWriter {
             self.wait_for_upload().await?;
         }
         Ok(())
+    }
+
+    /// Reads a range as a restore would, so that a target that cannot serve one fails the backup instead.
+    async fn read_back(&mut self) -> Result<(), RepoError> {
+        let Some(Sample { object, range, digest }) = self.sample.take() else { return Ok(()) };
+        match self.repository.store.get(&object, Some(range)).await? {
+            Some(bytes) if Digest::of(&bytes) == digest => Ok(()),
+            _ => Err(RepoError::ReadBack(object)),
+        }
     }
 
     fn new_index_name(&self) -> String {
@@ -160,6 +185,7 @@ impl BackupWriter {
     /// some blocks were deleted meanwhile. The backup then does not exist.
     pub async fn commit(&mut self, backup: Backup, content: &BackupContent) -> Result<Backup, RepoError> {
         self.flush().await?;
+        self.read_back().await?;
         self.append_index().await?;
         self.lock.check().await?;
         let names = content.chunks.iter().chain(content.patches.iter().map(|(_, name)| name));

@@ -2,24 +2,41 @@
 
 use async_trait::async_trait;
 use fabric::ids::VolumeId;
-use fabric::model::{Name, VolumeRecord};
+use fabric::model::{BackupPlan, Name, VolumeRecord};
 use fabric::rpc::Refusal;
 use fabric::seams::random_bytes;
 use raft_store::codes;
 use raft_store::command::{Command, GroupAction, RestoreRetained, VolumeCommand};
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::{Class, Failure};
-use smartnode_api_types::types::{BackUpVolume, CreateVolume, RestoreBackup, ScheduleBackups, Volume, VolumeBackup};
+use smartnode_api_types::types::{
+    BackUpVolume, CreateVolume, RestoreBackup, ScheduleBackups, UpdateBackupSchedule, Volume, VolumeBackup,
+    VolumeBackups,
+};
 use smartnode_cluster::IdempotentRequest;
 use smartnode_storage::images::Pipe;
 use smartnode_storage::space::usable_bytes;
 use smartnode_storage::volumes::RetentionInfo;
 
 use super::group_snapshots::group_command;
-use crate::backup::secrets::ScheduleSecrets;
-use crate::backup::{self, remote};
+use super::scheduled_backups::no_schedule;
+use crate::backup::secrets::{ScheduleSecrets, load_for_volume};
+use crate::backup::{self, remote, schedule};
 use crate::manager::VolumeManager;
 use crate::{retained, volume_move};
+
+fn plan_command(
+    volume: &VolumeRecord,
+    plan: Option<Box<BackupPlan>>,
+    is_group: bool,
+    expected_revision: Option<u64>,
+) -> VolumeCommand {
+    let (tenant, name) = (volume.tenant.clone(), volume.name.clone());
+    match plan {
+        Some(plan) if is_group => group_command(&tenant, &name, GroupAction::Schedule { plan, expected_revision }),
+        plan => VolumeCommand::Schedule { tenant, name, plan, expected_revision },
+    }
+}
 
 impl VolumeManager {
     /// Receives a volume's data, then proposes the `command` that records it in the ledger. If the import replaces a
@@ -67,11 +84,18 @@ impl VolumeManager {
         let plan = config
             .map(|config| backup::build_backup_plan(&self.cluster, &volume.id.to_string(), config, (every_ms, keep)))
             .transpose()?;
-        let (tenant, name) = (volume.tenant.clone(), volume.name.clone());
-        Ok(match plan {
-            Some(plan) if group => group_command(&tenant, &name, GroupAction::Schedule { plan, expected_revision }),
-            plan => VolumeCommand::Schedule { tenant, name, plan, expected_revision },
-        })
+        Ok(plan_command(volume, plan, group, expected_revision))
+    }
+
+    /// A volume's schedule, with all settings that the caller may see.
+    pub(super) async fn schedule_view(&self, read: &Read, volume: &VolumeRecord) -> Option<VolumeBackups> {
+        let view = schedule::view(volume)?;
+        if matches!(read.caller.rights, Rights::Operator)
+            && let Ok(secrets) = load_for_volume(&self.cluster, volume).await
+        {
+            return Some(secrets.add_to(view));
+        }
+        Some(view)
     }
 
     /// Receives uploaded data over the volume sync protocol, as a single checkpoint.
@@ -146,6 +170,29 @@ impl BackupBackend for VolumeManager {
             self.open_repository(&volume, &request.place).await?;
         }
         self.back_up_volume(write, tenant, name, request).await
+    }
+
+    async fn update_schedule(
+        &self,
+        write: &Write,
+        (tenant, name): (&Name, &Name),
+        update: UpdateBackupSchedule,
+    ) -> Result<Volume> {
+        self.cluster.ledger().linearizable().await?;
+        let lookup = || self.volume_named(tenant, name).ok_or_else(|| Failure::not_found("volume", name));
+        let mut volume = lookup()?;
+        let current = volume.backup.as_deref().ok_or_else(|| no_schedule(name))?;
+        let mut secrets = load_for_volume(&self.cluster, &volume).await?;
+        let is_group = update.group.unwrap_or(volume.options.backup_group);
+        let plan = secrets.update(&self.cluster, &volume.id.to_string(), current, update)?;
+        let command = plan_command(&volume, Some(plan.clone()), is_group, write.if_revision.or(Some(volume.revision)));
+        self.requests.write(write, Command::Volume(Box::new(command))).await?;
+        match write.dry_run {
+            true => (volume.backup, volume.options.backup_group) = (Some(plan), is_group),
+            false => volume = lookup()?,
+        }
+        let backups = schedule::view(&volume).map(|view| secrets.add_to(view));
+        Ok(Volume { backups, ..self.volume_view(&volume, &Default::default()) })
     }
 
     async fn restore_backup(&self, write: &Write, of: (&Name, &Name), params: RestoreBackup) -> Result<OperationView> {

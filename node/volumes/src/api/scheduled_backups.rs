@@ -35,15 +35,22 @@ impl RestoreStep {
     }
 }
 
-/// Tenants may share a target and its key, so only the backups of `tenant` are returned.
-async fn backups_in(repository: &Repository, tenant: &Name) -> Result<Vec<Backup>> {
-    let (mut backups, _) = repository.list_backups().await.map_err(Refusal::from)?;
-    backups.retain(|backup| backup.tenant == tenant.as_str());
-    Ok(backups)
+pub(super) fn no_schedule(name: &Name) -> Failure {
+    Failure::new("conflict", format!("volume {name} has no backup schedule"))
+        .hint(format!("an operator can set one: smartnode volume backup {name} --to TARGET --every 1d"))
 }
 
 impl VolumeManager {
-    fn volume_named(&self, tenant: &Name, name: &Name) -> Option<VolumeRecord> {
+    /// Tenants and restored clusters may share a target and its key, so this returns only the backups of `tenant` that
+    /// this cluster or one of its ancestors wrote.
+    async fn backups_in(&self, repository: &Repository, tenant: &Name) -> Result<Vec<Backup>> {
+        let (mut backups, _) = repository.list_backups().await.map_err(Refusal::from)?;
+        let lineages = self.cluster.ledger().read(backup::schedule::backup_lineages);
+        backups.retain(|backup| backup.tenant == tenant.as_str() && lineages.iter().any(|it| it == backup.lineage()));
+        Ok(backups)
+    }
+
+    pub(super) fn volume_named(&self, tenant: &Name, name: &Name) -> Option<VolumeRecord> {
         self.cluster.ledger().read(|state| state.volume_by_name(tenant, name).cloned())
     }
 
@@ -51,8 +58,7 @@ impl VolumeManager {
     pub(super) async fn scheduled_request(&self, tenant: &Name, name: &Name) -> Result<(VolumeRecord, BackUpVolume)> {
         let volume = self.volume_named(tenant, name).ok_or_else(|| Failure::not_found("volume", name))?;
         if volume.backup.is_none() {
-            let hint = format!("an operator can set one: smartnode volume backup {name} --to TARGET --every 1d");
-            return Err(Failure::new("conflict", format!("volume {name} has no backup schedule")).hint(hint));
+            return Err(no_schedule(name));
         }
         let request = backup::scheduled_request(&self.cluster, &volume).await?;
         Ok((volume, request))
@@ -96,12 +102,13 @@ impl VolumeManager {
         let (volume, request) = self.scheduled_request(tenant, name).await?;
         let Some(repository) = self.open_repository(&volume, &request.place).await? else { return Ok(vec![]) };
         let view = |backup: Backup| VolumeBackup {
+            lineage: Some(backup.lineage().to_owned()),
             id: backup.id,
             created_ms: backup.made_ms,
             size_bytes: backup.size_bytes,
             volumes: backup.group.map_or(1, |group| group.folders.len() as u32),
         };
-        Ok(backups_in(&repository, tenant).await?.into_iter().map(view).collect())
+        Ok(self.backups_in(&repository, tenant).await?.into_iter().map(view).collect())
     }
 
     /// Finds the backup of each volume to restore, and chooses its name and node.
@@ -116,7 +123,7 @@ impl VolumeManager {
                 .hint(format!("smartnode volume list-backups {}", volume.name))
         };
         let own = self.open_repository(volume, target).await?.ok_or_else(not_found)?;
-        let backups = backups_in(&own, &volume.tenant).await?;
+        let backups = self.backups_in(&own, &volume.tenant).await?;
         let chosen = backups.into_iter().find(|it| it.id == params.backup).ok_or_else(not_found)?;
         let is_lost = self.cluster.ledger().read(|state| state.is_lost(volume));
         let node = volume.primary.filter(|_| !is_lost).map_or(self.cluster.me(), |primary| primary.node);
@@ -127,9 +134,12 @@ impl VolumeManager {
             let is_member = |it: &Backup| it.group == chosen.group;
             let backup = match folder == own.folder {
                 true => chosen.clone(),
-                false => {
-                    backups_in(&repository, &volume.tenant).await?.into_iter().find(is_member).ok_or_else(not_found)?
-                }
+                false => self
+                    .backups_in(&repository, &volume.tenant)
+                    .await?
+                    .into_iter()
+                    .find(is_member)
+                    .ok_or_else(not_found)?,
             };
             let name = match &params.to {
                 None => parse_name("volume", &backup.volume)?,

@@ -126,7 +126,7 @@ impl VolumeManager {
             backup_group: volume.options.backup_group,
             constraints: volume.options.constraints.clone(),
             preferences: volume.options.preferences.clone(),
-            backups: volume.backup.as_deref().cloned().map(Into::into),
+            backups: crate::backup::schedule::view(volume),
             on_delete: None,
             epoch: volume.primary.map(|primary| primary.epoch),
             machines,
@@ -209,7 +209,11 @@ impl VolumeBackend for VolumeManager {
         let (reports, unreachable) = self.volume_reports(std::slice::from_ref(&volume)).await;
         let on_delete = Some(deletion_forecast::forecast(&self.cluster, &volume, &reports));
         Ok(One {
-            item: Volume { on_delete, ..self.volume_view(&volume, &reports) },
+            item: Volume {
+                on_delete,
+                backups: self.schedule_view(read, &volume).await,
+                ..self.volume_view(&volume, &reports)
+            },
             staleness_ms: age.ms(),
             unreachable,
         })

@@ -36,7 +36,7 @@ pub struct TargetResponseV1 {
 records!(TargetRequestV1 = (492, 1), TargetResponseV1 = (493, 1));
 
 /// The secret part of a schedule.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct ScheduleSecrets {
     /// Includes credentials and keys.
     pub target: BackupTarget,
@@ -95,7 +95,7 @@ fn decrypt_locally(cluster: &Cluster, label: &str, plan: &BackupPlan) -> Result<
             "backup",
             "the backup schedule's credentials were encrypted with a key that the cluster no longer has",
         )
-        .hint("recreate the backup schedule with --every")
+        .hint("recreate the backup schedule with --to, --every and --replace")
     })
 }
 

@@ -15,7 +15,11 @@ const PROBLEM_BYTES_MAX: usize = 500;
 pub(in crate::state) fn new_schedule(plan: &BackupPlan, current: Option<&BackupPlan>) -> Result<BackupPlan, Refusal> {
     check_backup(plan)?;
     let last_ms = current.filter(|current| current.target == plan.target).and_then(|current| current.last_ms);
-    Ok(BackupPlan { last_ms, last_attempt_ms: 0, problem: None, ..plan.clone() })
+    let mut saved = BackupPlan { last_ms, last_attempt_ms: 0, problem: None, ..plan.clone() };
+    if plan.is_paused() && current.is_some_and(BackupPlan::is_paused) {
+        saved.pause();
+    }
+    Ok(saved)
 }
 
 pub(in crate::state) fn record_backup_result(
@@ -25,11 +29,32 @@ pub(in crate::state) fn record_backup_result(
     problem: Option<&str>,
 ) {
     plan.last_ms = created_ms.or(plan.last_ms);
+    if plan.is_paused() {
+        return;
+    }
     plan.last_attempt_ms = now_ms;
     plan.problem = problem.map(|problem| truncate(problem, PROBLEM_BYTES_MAX));
 }
 
 impl State {
+    /// Distinguishes this cluster's backups from those of other clusters with the same id. `None` until a restore.
+    pub fn backup_lineage(&self) -> Option<String> {
+        self.settings.extension.lineages.last().cloned()
+    }
+
+    /// Separates a restored cluster's backups from those of the original, which may still be running, and pauses all
+    /// schedules.
+    pub(crate) fn start_backup_lineage(&mut self, lineage: String) {
+        self.settings.extension.lineages.push(lineage.clone());
+        self.settings.extension.backup.iter_mut().for_each(|plan| plan.pause());
+        for id in self.volumes.keys().copied().collect::<Vec<_>>() {
+            if let Some(volume) = self.volumes.get_mut(&id) {
+                volume.options.lineage = Some(lineage.clone());
+                volume.backup.iter_mut().for_each(|plan| plan.pause());
+            }
+        }
+    }
+
     /// Creates a volume whose content `actor` has already received, with that node as its primary.
     pub(super) fn import_volume(&mut self, actor: NodeId, command: &VolumeCommand) -> Result<Outcome, Refusal> {
         let VolumeCommand::Import { id, tenant, name, size_bytes, copies, sync_interval_ms } = command else {

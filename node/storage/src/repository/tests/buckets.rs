@@ -17,6 +17,8 @@ const SMALL_PAGES: ServerOptions = ServerOptions {
     md5_only: false,
     may_delete: true,
     stops_early: false,
+    range_status: 206,
+    has_content_range: true,
 };
 
 fn serve(options: ServerOptions) -> Server {
@@ -67,6 +69,7 @@ fn backups_work_with_every_server_variant() {
         for options in [
             ServerOptions { fails_every: 4, ..SMALL_PAGES },
             ServerOptions { list_v1_only: true, ..SMALL_PAGES },
+            ServerOptions { range_status: 200, ..SMALL_PAGES },
             ServerOptions { is_locked: true, ..SMALL_PAGES },
             ServerOptions { is_locked: true, md5_only: true, ..SMALL_PAGES },
         ] {
@@ -86,6 +89,17 @@ fn backups_work_with_every_server_variant() {
             let names = server.bucket().names();
             assert!(names.iter().all(|name| name.starts_with("of/mine/0707")), "{names:?}");
         }
+    });
+}
+
+#[test]
+fn backup_fails_if_the_server_returns_wrong_ranges() {
+    run(async {
+        let server = serve(ServerOptions { range_status: 200, has_content_range: false, ..SMALL_PAGES });
+        let (scratch, store) = (tempfile::tempdir().unwrap(), open(&server, ACCESS.1));
+        let (operator, mut content) = (Operator::new(scratch.path()), vec![3; CHUNK_BYTES]);
+        let result = operator.back_up(&store, &mut content, (&vec![], 1, 1)).await;
+        assert!(matches!(result, Err(RepoError::ReadBack(_))), "{result:?}");
     });
 }
 
@@ -154,11 +168,11 @@ fn append_only_credentials_can_back_up_repeatedly() {
         assert_eq!(locks(&server), 1, "the same one each time");
         let repository = operator.repository(&store).await.unwrap();
         let mut other = BackupWriter::begin(repository, &holder("n2")).await.expect("a released lock does not block");
-        let error = other.prune(2, None).await.unwrap_err();
+        let error = other.prune_lineage(ORIGINAL_LINEAGE, 2).await.unwrap_err();
         assert!(["failed to delete", ": AccessDenied"].iter().all(|part| error.to_string().contains(part)), "{error}");
         assert_eq!(count_intact(&operator, &store).await, 5);
         server.bucket().options.may_delete = true;
-        assert_eq!(other.prune(2, None).await.unwrap(), 3);
+        assert_eq!(other.prune_lineage(ORIGINAL_LINEAGE, 2).await.unwrap(), 3);
         other.close().await.unwrap();
         assert_eq!(count_intact(&operator, &store).await, 2);
     });

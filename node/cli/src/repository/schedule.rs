@@ -1,0 +1,230 @@
+//! The flags that set backup schedules, and the schedules of volumes.
+
+use std::ffi::OsStr;
+use std::time::Duration;
+
+use clap::Args;
+use fabric::human;
+use serde_json::json;
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::types::{
+    BackUpVolume, BackupTarget, ItemResponse, Operation, ScheduleBackups, Tenant, UpdateBackupSchedule, Volume,
+    VolumeBackups,
+};
+use smartnode_settings::error::{CliError, Exit, Result};
+
+use super::{
+    BackupInterval, DAY_MS, DEFAULT_KEEP, EXTRA_BACKUP_NOTE, FirstBackupWait, RepositoryAccessArgs, parse_interval,
+    to_node_target,
+};
+use crate::flags::ListArgs;
+use crate::lists::{list_all, list_query};
+use crate::output;
+use crate::session::Session;
+use crate::waiting::wait_for_volume;
+
+#[derive(Debug, Args)]
+pub(crate) struct ScheduleFlags {
+    /// Schedule backups at this interval; a schedule keeps the settings that you omit, and "never" removes it
+    #[arg(long, value_name = "DURATION|never", value_parser = parse_interval)]
+    every: Option<BackupInterval>,
+    /// Keep the newest N backups and delete older ones [default: all, or 7 for a new schedule]
+    #[arg(long, value_name = "N")]
+    pub keep: Option<u32>,
+    /// Show the schedule and its last result, or apply the other options to it
+    #[arg(long)]
+    schedule: bool,
+    /// Resume backups that a cluster restore has paused
+    #[arg(long)]
+    resume: bool,
+    /// Reset the schedule's omitted settings to their defaults
+    #[arg(long, requires_all = ["to", "every"])]
+    replace: bool,
+}
+
+pub(crate) fn no_target() -> CliError {
+    CliError::new(Exit::Usage, "no backup target specified")
+        .hint("pass --to s3://BUCKET/PREFIX or --to DIRECTORY; to change an existing schedule, pass --schedule")
+}
+
+/// The target to save in a schedule.
+fn scheduled_target(to: Option<&str>, access: &RepositoryAccessArgs) -> Result<Option<BackupTarget>> {
+    let Some(to) = to else {
+        let flags = [
+            ("--key", "SMARTNODE_BACKUP_KEY", access.key.as_ref().map(|path| path.as_os_str())),
+            ("--endpoint", "AWS_ENDPOINT_URL", access.endpoint.as_ref().map(OsStr::new)),
+            ("--region", "AWS_REGION", access.region.as_ref().map(OsStr::new)),
+        ];
+        let typed = flags
+            .into_iter()
+            .find(|(_, variable, value)| value.is_some() && *value != std::env::var_os(variable).as_deref());
+        return typed.map_or(Ok(None), |(flag, ..)| {
+            Err(no_target().hint(format!("{flag} requires --to; omit both to keep the target")))
+        });
+    };
+    let target = to_node_target(access.store_config(to)?, &access.read_key()?);
+    if target.session_token.is_some() {
+        let message = "scheduled backups cannot use temporary credentials";
+        return Err(CliError::new(Exit::Usage, message).hint("use an access key without a session token"));
+    }
+    Ok(Some(target))
+}
+
+impl ScheduleFlags {
+    /// Whether the command is about the schedule, and not a single backup.
+    pub(crate) fn selects_schedule(&self) -> bool {
+        self.every.is_some() || self.schedule || self.resume
+    }
+
+    pub(crate) fn removes_schedule(&self) -> bool {
+        self.every == Some(BackupInterval(None))
+    }
+
+    pub(crate) fn to_update(&self, to: Option<&str>, access: &RepositoryAccessArgs) -> Result<UpdateBackupSchedule> {
+        Ok(UpdateBackupSchedule {
+            place: if self.removes_schedule() { None } else { scheduled_target(to, access)? },
+            every_ms: self.every.and_then(|every| every.0).map(|it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX)),
+            keep: self.keep,
+            resume: self.resume,
+            ..UpdateBackupSchedule::default()
+        })
+    }
+
+    /// Whether to merge the update into the `current` schedule, instead of saving a new one.
+    pub(crate) fn merges(&self, current: Option<&VolumeBackups>, update: &UpdateBackupSchedule) -> Result<bool> {
+        match current.filter(|_| !self.replace) {
+            Some(VolumeBackups { lineage: None, .. }) => {
+                Err(CliError::new(Exit::Conflict, "nodes before version 0.6 can only replace the whole schedule")
+                    .hint("pass all of its settings, and add --replace"))
+            }
+            None if update.place.is_none() => Err(no_target().hint("there is no schedule yet; pass --to and --every")),
+            current => Ok(current.is_some()),
+        }
+    }
+}
+
+pub(crate) fn describe(schedule: &VolumeBackups) -> String {
+    let every = human::duration(Duration::from_millis(schedule.every_ms));
+    let mut text = format!("backing up to {} every {every}, keeping the last {}", schedule.to, schedule.keep);
+    text.extend(schedule.group.then_some(", with the placement group"));
+    text.extend(schedule.images.then_some(", with images"));
+    text.extend((!schedule.before.is_empty()).then_some(", with a --before command"));
+    text.extend((!schedule.after.is_empty()).then_some(", with an --after command"));
+    let last = schedule.last_ms.map_or("none yet".to_owned(), |last| human::age(output::now_ms(), last));
+    let problem = schedule.problem.as_ref().map(|problem| format!("; {problem}")).unwrap_or_default();
+    format!("{text}; last backup: {last}{problem}")
+}
+
+/// Shows, changes or removes the schedule of the volume at `path`.
+pub(super) async fn run_for_volume(
+    session: &mut Session,
+    path: &str,
+    flags: &ScheduleFlags,
+    update: UpdateBackupSchedule,
+) -> Result<()> {
+    let volume: Volume = if flags.removes_schedule() {
+        session.write(Method::POST, &format!("{path}/schedule"), &json!({})).await?
+    } else if update == UpdateBackupSchedule::default() {
+        let Volume { name, backups, .. } = session.client.get::<ItemResponse<Volume>>(path).await?.item;
+        let schedule =
+            backups.ok_or_else(|| CliError::new(Exit::NotFound, format!("volume {name} has no backup schedule")))?;
+        return print(session, &schedule);
+    } else {
+        save(session, path, flags, update).await?
+    };
+    output::print_object(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
+}
+
+pub(crate) fn print(session: &Session, schedule: &VolumeBackups) -> Result<()> {
+    output::print_object(session.global.output, schedule, &schedule.to, || describe(schedule) + "\n")
+}
+
+async fn save(
+    session: &mut Session,
+    path: &str,
+    flags: &ScheduleFlags,
+    update: UpdateBackupSchedule,
+) -> Result<Volume> {
+    let latest = format!("{path}?consistency=linearizable");
+    let current = session.client.get::<ItemResponse<Volume>>(&latest).await?.item.backups;
+    let schedule_path = format!("{path}/schedule");
+    let volume: Volume = if flags.merges(current.as_ref(), &update)? {
+        let volume: Volume = session.write(Method::PATCH, &schedule_path, &update).await?;
+        volume.backups.iter().for_each(|saved| session.info(&describe(saved)));
+        volume
+    } else {
+        let request = ScheduleBackups {
+            place: update.place.clone(),
+            every_ms: update.every_ms.unwrap_or(DAY_MS),
+            keep: update.keep.unwrap_or(DEFAULT_KEEP),
+            before: update.before.clone().unwrap_or_default(),
+            after: update.after.clone().unwrap_or_default(),
+            group: update.group.unwrap_or_default(),
+        };
+        session.write(Method::POST, &schedule_path, &request).await?
+    };
+    let Some(saved) = volume.backups.clone().filter(|saved| session.should_wait() && !saved.paused) else {
+        return Ok(volume);
+    };
+    let first = FirstBackupWait::new(&saved);
+    let goal = |volume: &Volume| match &volume.backups {
+        Some(schedule) if volume.node.is_some() => first.pending(schedule),
+        Some(_) => Err(CliError::new(Exit::Conflict, format!("volume {} has no data to back up yet", volume.name))
+            .hint("the schedule is saved; the first backup starts when a machine mounts the volume")),
+        None => Err(CliError::new(Exit::Conflict, "the schedule was disabled before its first backup")),
+    };
+    let volume = wait_for_volume(session, volume, &goal).await?;
+    if !first.is_due() {
+        test_settings(session, path, saved, update).await?;
+    }
+    Ok(volume)
+}
+
+/// Creates an extra backup, if the update changed a setting that can make backups fail.
+async fn test_settings(
+    session: &mut Session,
+    path: &str,
+    saved: VolumeBackups,
+    update: UpdateBackupSchedule,
+) -> Result<()> {
+    let UpdateBackupSchedule { place, before, after, group, .. } = update;
+    let (route, body) = match place {
+        None if before.is_none() && after.is_none() && group.is_none() => return Ok(()),
+        Some(place) if place.access_key.is_some() || !place.to.starts_with("s3://") => {
+            let endpoint = saved.endpoint.or(place.endpoint).filter(|endpoint| !endpoint.is_empty());
+            let region = saved.region.or(place.region).filter(|region| !region.is_empty());
+            let extra = BackUpVolume {
+                place: BackupTarget { endpoint, region, ..place },
+                keep: None,
+                before: before.unwrap_or(saved.before),
+                after: after.unwrap_or(saved.after),
+                group: group.unwrap_or(saved.group),
+            };
+            ("backup", json!(extra))
+        }
+        // Only the cluster has the credentials.
+        _ => ("backups", json!({})),
+    };
+    session.info(EXTRA_BACKUP_NOTE);
+    // The idempotency key belongs to the request that saved the schedule.
+    session.client.idempotency_key = None;
+    let operation: Operation = session.write(Method::POST, &format!("{path}/{route}"), &body).await?;
+    session.follow_or_cancel(operation).await.map(drop)
+}
+
+/// Resumes the paused schedules of all tenants' volumes, and returns their number.
+pub(crate) async fn resume_volumes(session: &mut Session) -> Result<usize> {
+    let (query, mut count) = (list_query(&ListArgs::default()), 0);
+    for tenant in list_all::<Tenant>(session, "/v1/tenants", &query).await?.items {
+        let path = format!("/v1/tenants/{}/volumes", tenant.name);
+        for volume in list_all::<Volume>(session, &path, &query).await?.items {
+            if volume.backups.is_some_and(|schedule| schedule.paused) {
+                let path = session.with_dry_run(&format!("{path}/{}/schedule", volume.name));
+                // A separate client has no idempotency key, which covers only one request.
+                session.client.duplicate().send_only(Method::PATCH, &path, &json!({ "resume": true })).await?;
+                count += 1;
+            }
+        }
+    }
+    Ok(count)
+}

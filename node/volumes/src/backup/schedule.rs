@@ -1,0 +1,97 @@
+//! Shows and changes backup schedules. A node merges the changes, because clients cannot read the stored credentials.
+
+use fabric::model::{BackupPlan, VolumeRecord};
+use fabric::rpc::Refusal;
+use raft_store::state::State;
+use smartnode_api_types::types::{BackupTarget, UpdateBackupSchedule, VolumeBackups};
+use smartnode_cluster::Cluster;
+use smartnode_storage::repository::ORIGINAL_LINEAGE;
+
+use super::build_backup_plan;
+use super::secrets::ScheduleSecrets;
+
+/// The lineages that this cluster descends from, oldest first, and then its own.
+pub fn backup_lineages(state: &State) -> Vec<String> {
+    [ORIGINAL_LINEAGE.to_owned()].into_iter().chain(state.settings.extension.lineages.iter().cloned()).collect()
+}
+
+/// A volume's schedule, without the encrypted settings.
+pub(crate) fn view(volume: &VolumeRecord) -> Option<VolumeBackups> {
+    let lineage = Some(volume.options.lineage.as_deref().unwrap_or(ORIGINAL_LINEAGE).to_owned());
+    Some(VolumeBackups { lineage, group: volume.options.backup_group, ..volume.backup.as_deref()?.clone().into() })
+}
+
+fn bucket_of(target: &BackupTarget) -> Option<&str> {
+    target.to.strip_prefix("s3://")?.split('/').next()
+}
+
+/// Completes a target with the current settings of the same bucket. Credentials never follow to another server.
+fn merge_target(current: &BackupTarget, mut new: BackupTarget) -> BackupTarget {
+    if bucket_of(&new).is_some() && bucket_of(&new) == bucket_of(current) {
+        new.endpoint = new.endpoint.or_else(|| current.endpoint.clone());
+        new.region = new.region.or_else(|| current.region.clone());
+        if new.access_key.is_none() && new.secret_key.is_none() && new.endpoint == current.endpoint {
+            (new.access_key, new.secret_key) = (current.access_key.clone(), current.secret_key.clone());
+        }
+    }
+    new.endpoint.take_if(|endpoint| endpoint.is_empty());
+    new.region.take_if(|region| region.is_empty());
+    new
+}
+
+impl ScheduleSecrets {
+    /// Adds the settings that only operators may see: a command can contain a password.
+    pub fn add_to(self, view: VolumeBackups) -> VolumeBackups {
+        let ScheduleSecrets { target: BackupTarget { endpoint, region, .. }, hooks, images } = self;
+        VolumeBackups { before: hooks.before, after: hooks.after, images, endpoint, region, ..view }
+    }
+
+    /// Applies an update to these secrets, and returns the plan that replaces `current`.
+    pub fn update(
+        &mut self,
+        cluster: &Cluster,
+        owner_id: &str,
+        current: &BackupPlan,
+        update: UpdateBackupSchedule,
+    ) -> Result<Box<BackupPlan>, Refusal> {
+        let UpdateBackupSchedule { place, every_ms, keep, before, after, images, resume, .. } = update;
+        let stays_paused = current.is_paused() && !resume && place.is_none();
+        if let Some(place) = place {
+            self.target = merge_target(&self.target, place);
+        }
+        self.hooks.before = before.unwrap_or_else(|| self.hooks.before.clone());
+        self.hooks.after = after.unwrap_or_else(|| self.hooks.after.clone());
+        self.hooks.check()?;
+        self.images = images.unwrap_or(self.images);
+        let retention = (every_ms.unwrap_or(current.interval_ms), keep.unwrap_or(current.keep));
+        let mut plan = build_backup_plan(cluster, owner_id, self.clone(), retention)?;
+        if stays_paused {
+            plan.pause();
+        }
+        Ok(plan)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn access_settings_are_kept_only_for_the_same_bucket() {
+        let target = |to: &str, endpoint: Option<&str>, key: Option<&str>| BackupTarget {
+            to: to.to_owned(),
+            endpoint: endpoint.map(str::to_owned),
+            access_key: key.map(str::to_owned),
+            ..BackupTarget::default()
+        };
+        let current = target("s3://a/one", Some("here"), Some("key"));
+        for (new, expected) in [
+            (target("s3://a/two", None, None), target("s3://a/two", Some("here"), Some("key"))),
+            (target("s3://a/one", None, Some("new")), target("s3://a/one", Some("here"), Some("new"))),
+            (target("s3://a/one", Some(""), None), target("s3://a/one", None, None)),
+            (target("s3://b/one", None, None), target("s3://b/one", None, None)),
+        ] {
+            assert_eq!(merge_target(&current, new), expected);
+        }
+    }
+}
