@@ -70,10 +70,10 @@ pub struct DnsArgs {
     /// Unused subdomain to delegate, such as acme.example.org, or "off"
     #[arg(long, value_name = "NAME")]
     zone: Option<String>,
-    /// Name outside the zone that resolves to the ingress nodes [default: ns-ZONE]
+    /// Name outside the zone that resolves to the ingress nodes [default: unchanged, or ns-ZONE]
     #[arg(long, value_name = "NAME", requires = "zone")]
     nameserver: Option<String>,
-    /// Port on the ingress nodes that receives queries sent to public port 53 [default: 53]
+    /// Port on the ingress nodes that receives queries sent to public port 53 [default: unchanged, or 53]
     #[arg(long, value_name = "PORT", requires = "zone")]
     port: Option<u16>,
 }
@@ -146,6 +146,14 @@ async fn configure_dns(session: &mut Session, DnsArgs { zone, nameserver, port }
             return session.report_done("DNS validation disabled");
         }
         Some(zone) => {
+            let current = match session.client.get::<AcmeDnsZone>(ZONE_PATH).await.map_err(CliError::from) {
+                Err(error) if error.exit == Exit::NotFound => None,
+                current => Some(current?),
+            };
+            let port = port.or(current.as_ref().and_then(|current| current.port));
+            // The default name follows the zone.
+            let chosen = current.and_then(|it| it.nameserver.filter(|name| *name != format!("ns-{}", it.zone)));
+            let nameserver = nameserver.or(chosen);
             session.write(Method::PUT, ZONE_PATH, &AcmeDnsZone { zone, nameserver, port, records: vec![] }).await?
         }
     };

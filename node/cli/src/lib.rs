@@ -42,6 +42,7 @@ mod hosts;
 mod image;
 mod ingress;
 mod install_conflicts;
+mod kinds;
 mod lists;
 mod log_search;
 mod logfile;

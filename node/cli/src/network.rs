@@ -77,9 +77,9 @@ pub struct FloatArgs {
     /// Machines, in order of preference
     #[arg(required = true, value_name = "MACHINE")]
     machines: Vec<String>,
-    /// Network to allocate the address in
-    #[arg(long, default_value = "default", value_name = "NAME")]
-    network: String,
+    /// Network to allocate the address in [default: unchanged, or default]
+    #[arg(long, value_name = "NAME")]
+    network: Option<String>,
     /// IP address, one per subnet (repeatable) [default: unchanged, or a free address]
     #[arg(long = "address", value_name = "IP")]
     addresses: Vec<String>,
@@ -184,6 +184,10 @@ pub(crate) async fn run(session: &mut Session, command: NetworkCommand) -> Resul
             output::print_object(output, &reach.routes, &name, || routes_text(&reach))
         }
         NetworkCommand::Float(FloatArgs { name, machines, network, addresses }) => {
+            let network = match network {
+                Some(network) => network,
+                None => network_of_floating(session, &name).await?,
+            };
             let path = session.tenant_path(&format!("floating/{}", encode_segment(&name)));
             let floating: FloatingAddress =
                 session.write(Method::PUT, &path, &PutFloating { network, machines, addresses }).await?;
@@ -205,6 +209,14 @@ pub(crate) async fn run(session: &mut Session, command: NetworkCommand) -> Resul
             session.report_done(&format!("network {name} deleted"))
         }
     }
+}
+
+/// The network of a floating address; the default network for a new one.
+async fn network_of_floating(session: &mut Session, name: &str) -> Result<String, CliError> {
+    let path = session.tenant_path("networks");
+    let networks = list_all::<Network>(session, &path, &list_query(&ListArgs::default())).await?.items;
+    let current = networks.into_iter().find(|network| network.reach.floating.iter().any(|it| it.name == name));
+    Ok(current.map_or_else(|| fabric::model::DEFAULT_NETWORK.to_owned(), |network| network.name))
 }
 
 fn routes_text(reach: &NetworkReach) -> String {

@@ -28,6 +28,7 @@ use super::session::Session;
 use super::site::deployments::{self, Rollout};
 use super::systemd_unit::UnitCommand;
 use super::update_helpers::{stale_image_warning, summarize};
+use super::volume_flags::new_volume_notes;
 use super::waiting::{allow_for_shutdown, wait_for_service};
 
 impl ServiceCommand {
@@ -220,12 +221,20 @@ async fn fetch_image(session: &mut Session, name: &str, body: &mut UpdateService
     Ok(())
 }
 
-async fn patch_service(session: &mut Session, name: &str, body: &UpdateService) -> Result<()> {
+async fn patch_service(session: &mut Session, name: &str, mut body: UpdateService) -> Result<()> {
     let path = service_path(session, name, "");
+    if let Some(Value::Object(scaling)) = body.spec.get_mut("scaling")
+        && !scaling.contains_key("cpu_percent")
+        && session.client.get::<ItemResponse<Service>>(&path).await?.item.spec.scaling.is_none()
+    {
+        scaling.insert("cpu_percent".to_owned(), args::DEFAULT_CPU_PERCENT.into());
+    }
     if lacks_only_image(session, Method::PATCH, &path, &json!(body)).await {
         return session.report_done(&format!("service {name} would be updated"));
     }
-    let updated: UpdatedService = session.write(Method::PATCH, &path, body).await?;
+    let notes = new_volume_notes(session, body.spec.get("machine").and_then(|machine| machine.get("volumes"))).await;
+    let updated: UpdatedService = session.write(Method::PATCH, &path, &body).await?;
+    notes.iter().for_each(|note| session.info(note));
     session.info(&describe_changes(name, &updated.changes, session.global.dry_run));
     let UpdatedService { service, changes } = updated;
     let sets_image = body.spec.get("machine").is_some_and(|machine| machine.get("image").is_some());
@@ -266,7 +275,7 @@ async fn update(session: &mut Session, mut args: UpdateServiceArgs) -> Result<()
             body.spec.entry("machine".to_owned()).or_insert_with(|| json!({}))["secrets"] = secrets;
         }
     }
-    patch_service(session, &name, &body).await?;
+    patch_service(session, &name, body).await?;
     rollout.finish(session, false).await
 }
 
@@ -277,7 +286,7 @@ async fn scale(session: &mut Session, args: &ScaleArgs) -> Result<()> {
             .hint("specify a range: smartnode service scale web=2..10 --requests 200"));
     }
     for (name, wanted) in &args.services {
-        patch_service(session, name, &args.to_request(*wanted)).await?;
+        patch_service(session, name, args.to_request(*wanted)).await?;
     }
     Ok(())
 }
@@ -305,6 +314,9 @@ async fn rotate_token(session: &mut Session, name: &str) -> Result<()> {
 }
 
 async fn delete(session: &mut Session, names: &[String], force: bool) -> Result<()> {
+    for name in names {
+        crate::kinds::check_service(session, name).await?;
+    }
     if !force {
         let (which, whose) = match names {
             [name] => (format!("service {name}"), "its"),

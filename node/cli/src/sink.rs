@@ -9,7 +9,6 @@ use serde_json::json;
 use smartnode_api_types::backend::Method;
 use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::types::{Alarms, MuteAlarms, PutSink, Sink, Topic};
-use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 use tokio::time::{Instant, sleep};
@@ -17,16 +16,17 @@ use tokio::time::{Instant, sleep};
 use super::lists::list_all;
 use super::output::{self, Row};
 use super::session::Session;
-use super::stdin::read_stdin_line;
+use super::stdin::read_url;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub enum SinkCommand {
-    /// Create or replace a sink
+    /// Create or update a sink
     ///
-    /// The sink covers the whole cluster, or only the tenant given by --tenant.
+    /// The sink covers the whole cluster, or only the tenant given by --tenant. An existing sink keeps the settings
+    /// that you omit.
     #[command(visible_alias = "add")]
     Create(CreateSinkArgs),
     /// List sinks and their delivery status
@@ -58,12 +58,15 @@ pub struct CreateSinkArgs {
     /// Topics to send (repeatable) [default: alerts]
     #[arg(long = "topic", value_name = "TOPIC", value_delimiter = ',', value_parser = topic_parser())]
     topics: Vec<Topic>,
-    /// Send only events of this kind, such as machine-moved or 'machine-*' (repeatable)
+    /// Send only events of this kind, such as machine-moved or 'machine-*'; "all" removes the filter (repeatable)
     #[arg(long = "kind", value_name = "KIND", value_delimiter = ',')]
     kinds: Vec<String>,
-    /// Also accept API requests from the AMQP queue smartnode.commands
+    /// Also accept API requests from the AMQP queue smartnode.commands; =false turns this off
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    commands: Option<bool>,
+    /// Reset the omitted settings of an existing sink to their defaults
     #[arg(long)]
-    commands: bool,
+    replace: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -86,7 +89,7 @@ pub enum AlertCommand {
         /// Duration of the mute, at most 30d
         #[arg(long = "for", value_name = "DURATION", value_parser = units::parse_duration, default_value = "2h")]
         length: Duration,
-        /// Reason to show to other users
+        /// Reason to show to other users [default: unchanged]
         #[arg(long = "reason", alias = "why", value_name = "TEXT")]
         why: Option<String>,
     },
@@ -171,15 +174,45 @@ async fn send_test(session: &mut Session, name: &str) -> Result<()> {
     session.report_done(&format!("test message delivered to sink {name}"))
 }
 
+/// Completes the flags with the settings of the existing sink, if there is one.
+async fn build_request(session: &mut Session, path: &str, args: CreateSinkArgs) -> Result<PutSink> {
+    let CreateSinkArgs { name, address, format, topics, kinds, commands, replace } = args;
+    let address = if address == "-" { read_url()? } else { address };
+    let mut request = PutSink { address, format, topics, kinds, commands: commands.unwrap_or_default() };
+    let query = tenant_query(session);
+    let mut sinks = if replace { vec![] } else { list_all::<Sink>(session, "/v1/sinks", &query).await?.items };
+    sinks.retain(|sink| sink.name == name);
+    if !sinks.is_empty() {
+        // A dry run shows the sink's tenant, and the format that its address implies.
+        let probe = format!("{path}{}dry_run=true", if path.contains('?') { '&' } else { '?' });
+        let new: Sink =
+            session.client.duplicate().send(Method::PUT, &probe, &json!({ "address": request.address })).await?;
+        if let Some(current) = sinks.into_iter().find(|sink| sink.tenant == new.tenant) {
+            let keeps_format =
+                current.target.starts_with("http") && (new.format == "cloudevents" || new.target == current.target);
+            request.format = request.format.or(keeps_format.then_some(current.format));
+            request.commands = commands.unwrap_or(current.commands);
+            if request.topics.is_empty() {
+                request.topics = current.topics;
+            }
+            if request.kinds.is_empty() {
+                request.kinds = current.kinds;
+            }
+        }
+    }
+    if request.kinds.iter().any(|kind| kind == "all") {
+        request.kinds.clear();
+    }
+    Ok(request)
+}
+
 pub(crate) async fn run(session: &mut Session, command: SinkCommand) -> Result<()> {
     let output = session.global.output;
     match command {
-        SinkCommand::Create(CreateSinkArgs { name, address, format, topics, kinds, commands }) => {
-            let address = if address == "-" { text::clean_pasted(&read_stdin_line()?) } else { address };
-            let (path, body) = (
-                api_path(session, &format!("sinks/{}", encode_segment(&name))),
-                PutSink { address, format, topics, kinds, commands },
-            );
+        SinkCommand::Create(args) => {
+            let name = args.name.clone();
+            let path = api_path(session, &format!("sinks/{}", encode_segment(&name)));
+            let body = build_request(session, &path, args).await?;
             let sink: Sink = session.write(Method::PUT, &path, &body).await?;
             if !session.global.dry_run {
                 let secret = if sink.secret.is_some() {
@@ -260,7 +293,13 @@ pub(crate) async fn run_alert(session: &mut Session, command: AlertCommand) -> R
             session.write_no_response(Method::POST, &path, &json!({ "key": key })).await?;
             return session.report_done(&format!("alert {key} acknowledged"));
         }
-        AlertCommand::Mute { what, length, why } => (what, length, why.unwrap_or_default()),
+        AlertCommand::Mute { what, length, why: Some(why) } => (what, length, why),
+        AlertCommand::Mute { what, length, why: None } => {
+            let alarms: Alarms = session.client.get(&api_path(session, "alarms")).await?;
+            let current =
+                alarms.mutes.into_iter().find(|mute| mute.what == what && mute.tenant == session.global.tenant);
+            (what, length, current.map(|mute| mute.why).unwrap_or_default())
+        }
         AlertCommand::Unmute { what } => (what, Duration::ZERO, String::new()),
     };
     let message = if length.is_zero() {

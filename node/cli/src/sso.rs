@@ -60,6 +60,9 @@ pub struct SetSsoArgs {
     /// (repeatable)
     #[arg(long = "grant", value_name = "GROUP=ROLE[@TENANT]", value_parser = parse_grant)]
     grants: Vec<Grant>,
+    /// Reset a setting to its default (repeatable)
+    #[arg(long, value_name = "SETTING", value_parser = ["client-secret", "scopes", "groups-claim", "grants"])]
+    clear: Vec<String>,
 }
 
 fn parse_grant(text: &str) -> Result<Grant, ArgError> {
@@ -82,6 +85,7 @@ async fn set_provider(session: &mut Session, args: SetSsoArgs) -> Result<()> {
             .map(|it| it.trim().to_owned())
             .map_err(|error| file_error("read", &file, &error))
     };
+    let keeps = |setting: &str| !args.clear.iter().any(|cleared| cleared == setting);
     let issuer = args.issuer.unwrap_or_else(|| current.issuer.clone());
     let sso = Sso {
         client_id: args.client_id.unwrap_or(current.client_id),
@@ -89,11 +93,11 @@ async fn set_provider(session: &mut Session, args: SetSsoArgs) -> Result<()> {
             .client_secret_file
             .map(read)
             .transpose()?
-            .or(current.client_secret.filter(|_| issuer == current.issuer)),
+            .or(current.client_secret.filter(|_| issuer == current.issuer && keeps("client-secret"))),
         issuer,
-        scopes: args.scopes.or(current.scopes),
-        groups_claim: args.groups_claim.or(current.groups_claim),
-        grants: if args.grants.is_empty() { current.grants } else { args.grants },
+        scopes: args.scopes.or(current.scopes.filter(|_| keeps("scopes"))),
+        groups_claim: args.groups_claim.or(current.groups_claim.filter(|_| keeps("groups-claim"))),
+        grants: if args.grants.is_empty() && keeps("grants") { current.grants } else { args.grants },
     };
     session.write_no_response(Method::PUT, "/v1/sso", &sso).await?;
     session.report_done(if sso.grants.is_empty() {

@@ -23,7 +23,7 @@ use super::update_helpers::{
     OrNone, cores_or_none, domain_or_none, list_patch, map_patch, or_none, parse_json_or_string, ports_or_none,
     ports_patch, size_or_none, stale_image_warning, summarize,
 };
-use super::volume_flags::VolumeFlags;
+use super::volume_flags::{VolumeFlags, new_volume_notes};
 use super::waiting::{wait_for_machine, wait_for_restart};
 
 fn parse_network(text: &str) -> Result<OrNone<Attachment>, ParseValueError> {
@@ -198,7 +198,9 @@ pub(crate) async fn run(session: &mut Session, mut args: UpdateArgs) -> Result<(
         true => Some(session.client.get(&path).await?),
         false => None,
     };
+    let notes = new_volume_notes(session, body.spec.get("volumes")).await;
     let mut updated: UpdatedMachine = session.write(Method::PATCH, &path, &body).await?;
+    notes.iter().for_each(|note| session.info(note));
     session.info(&describe_changes(&name, &updated.changes, session.global.dry_run));
     if !body.pull
         && body.spec.contains_key("image")

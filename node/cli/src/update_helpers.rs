@@ -44,6 +44,15 @@ pub(crate) fn stale_image_warning(reference: Option<&str>, changed: &[String]) -
     Some(format!("warning: the image is unchanged; add --pull to check the registry for a newer {reference}"))
 }
 
+/// The values of a repeatable flag, without `none`.
+pub(crate) fn values<T: Clone>(items: &[OrNone<T>]) -> Vec<T> {
+    items.iter().filter_map(|item| item.0.clone()).collect()
+}
+
+pub(crate) fn has_none<T>(items: &[OrNone<T>]) -> bool {
+    items.iter().any(|item| item.0.is_none())
+}
+
 /// A list that replaces the current one; `None` if no item was given.
 pub(crate) fn list_patch<T: Serialize>(items: Vec<OrNone<T>>) -> Option<Value> {
     (!items.is_empty()).then(|| json!(items.into_iter().filter_map(|item| item.0).collect::<Vec<_>>()))

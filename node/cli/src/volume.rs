@@ -484,7 +484,10 @@ pub(crate) async fn run(session: &mut Session, command: VolumeCommand) -> Result
         VolumeCommand::Clone { from, name } => {
             create(session, CreateVolume { of: Some(from), ..CreateVolume::named(name) }).await
         }
-        VolumeCommand::Delete { name } => delete(session, "volume", &name).await,
+        VolumeCommand::Delete { name } => {
+            crate::kinds::check_volume(session, &name).await?;
+            delete(session, "volume", &name).await
+        }
         VolumeCommand::Move { name, to } => retained_volumes::move_volume(session, &name, to).await,
         VolumeCommand::Kept(command) => retained_volumes::run(session, command).await,
         VolumeCommand::ListBackups { name } => repository::scheduled::list(session, &name).await,
@@ -496,6 +499,9 @@ pub(crate) async fn run(session: &mut Session, command: VolumeCommand) -> Result
 }
 
 pub(crate) async fn run_snapshot(session: &mut Session, command: SnapshotCommand) -> Result<(), CliError> {
+    if let SnapshotCommand::Restore { name, .. } | SnapshotCommand::Delete { name, .. } = &command {
+        crate::kinds::check_snapshot(session, name).await?;
+    }
     match command {
         SnapshotCommand::Create { volume, name, group } => {
             create(session, CreateVolume { of: Some(volume), snapshot: true, group, ..CreateVolume::named(name) }).await

@@ -2,8 +2,12 @@
 
 use clap::Args;
 use fabric::model::VolumeMount;
+use serde_json::Value;
+use smartnode_api_types::failure::Class;
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
+
+use crate::session::Session;
 
 #[derive(Debug, Default, Args)]
 pub(crate) struct VolumeFlags {
@@ -40,6 +44,24 @@ impl VolumeFlags {
         }
         Ok(mounts)
     }
+}
+
+/// Describes the volumes that an update to these `mounts` creates, since a mistyped name gives a machine an empty one.
+pub(crate) async fn new_volume_notes(session: &mut Session, mounts: Option<&Value>) -> Vec<String> {
+    let (verb, mut notes) = (if session.global.dry_run { "would create" } else { "creating" }, Vec::new());
+    for mount in mounts.and_then(Value::as_array).map_or(&[][..], Vec::as_slice) {
+        let Some((source, _)) = mount.as_str().and_then(|mount| mount.split_once(':')) else { continue };
+        // Each replica has its own volume, and the first stands for all.
+        let Some(mount) = mount.as_str().and_then(|mount| VolumeMount::parse(&mount.replace('#', "1"))) else {
+            continue;
+        };
+        let Some(name) = mount.volume() else { continue };
+        let found = session.client.get::<Value>(&session.tenant_path(&format!("volumes/{name}"))).await;
+        if found.is_err_and(|failure| failure.class == Class::NotFound) {
+            notes.push(format!("volume {source} does not exist; {verb} an empty one for {}", mount.path));
+        }
+    }
+    notes
 }
 
 #[cfg(test)]

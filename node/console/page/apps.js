@@ -52,7 +52,7 @@ export const forms = {
   'app-deploy'(name) {
     const a = get(one('apps', name), 5e3), isUploaded = ['deno', 'bun'].includes(a?.engine) || (a?.engine === 'workerd' && !a.engine_version);
     return a && { ...planned, title: `Deploy code to ${name}`, up: ['apps', name], role: 'deployer', layout: 'editor', button: 'Deploy',
-      intro: `This module replaces all of the app's code. The app keeps its engine, bindings, files, variables and secrets.${a.bindings ? '' : ' Request limits return to their defaults.'}`,
+      intro: `This module replaces all of the app's code. The app keeps its engine, bindings, files, variables, secrets and limits.`,
       fields: [{ id: 'code', label: 'Main module', needed: true, area: 16, start: EXAMPLE, help: 'JavaScript, with all packages bundled' },
         ...a.volume ? [] : [{ id: 'preview', label: 'Run as a preview, beside the current version', check: true }]],
       request(v) {

@@ -16,3 +16,5 @@ pub const ORIGINAL_PATH: &str = "/.smartnode/compose.yaml";
 
 /// The label that all machines of a project have.
 pub const PROJECT_LABEL: &str = "project";
+/// A label that `up` always sets. It distinguishes a project's services from others that a user gave [`PROJECT_LABEL`].
+pub const COMPOSED_LABEL: &str = "aliases";

@@ -15,8 +15,16 @@ pub const APP_VARIABLE_PREFIX: &str = "APP_VAR_";
 
 /// The tenant whose engine is available to all tenants. It must have no parent, so only operators can create it.
 pub const SHARED_ENGINES_TENANT: &str = "smartnode-engines";
+/// The values of [`AppSettings::clear`].
+pub const APP_CLEARABLE_SETTINGS: [&str; 4] = ["port", "domains", "networks", "schedules"];
 /// Maximum size of [`AppWorker::manifest`].
 pub const APP_MANIFEST_BYTES_MAX: usize = 8 << 20;
+
+/// Whether a machine's command line runs an app. [`APP_LABEL`] alone does not show that, since users also put this label
+/// on ordinary services. In version 0.3, the path of the binary came first.
+pub fn is_app_command(command: &[String]) -> bool {
+    command.iter().take(2).any(|word| word == "app-server") && command.iter().any(|word| word.starts_with("--packed"))
+}
 
 /// The code of an app.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -158,7 +166,7 @@ pub struct AppBinding {
     pub app: Option<String>,
 }
 
-/// Runtime settings of an app. Omitted fields keep their current values, except `limits` and an uploaded `engine`.
+/// Runtime settings of an app. Omitted fields keep their current values, except an uploaded `engine`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
@@ -179,11 +187,25 @@ pub struct AppSettings {
     pub db: bool,
     /// Cron schedules for the app's `scheduled` handler.
     pub schedules: Vec<String>,
-    /// Resource limits.
-    pub limits: AppLimits,
+    /// Resource limits; replaces all of them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub limits: Option<AppLimits>,
+    /// Variables to remove. Requires feature level 6.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub remove_env: Vec<String>,
+    /// Settings whose current values are not kept: `port`, `domains`, `networks` or `schedules`. Requires feature
+    /// level 6.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub clear: Vec<String>,
     /// The JavaScript engine.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub engine: Option<AppEngine>,
+}
+
+impl AppSettings {
+    pub fn clears(&self, setting: &str) -> bool {
+        self.clear.iter().any(|cleared| cleared == setting)
+    }
 }
 
 /// A new version of an app.
@@ -346,6 +368,9 @@ pub struct App {
     /// The volume that stores the app's databases, objects and queues.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<String>,
+    /// Resource limits. Absent before version 0.6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limits: Option<AppLimits>,
     /// Variable names.
     pub variables: Vec<String>,
     /// Secret names.

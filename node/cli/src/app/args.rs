@@ -2,13 +2,14 @@
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
+use std::num::NonZeroU16;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::builder::PossibleValuesParser;
 use clap::{Args, FromArgMatches, Subcommand, ValueEnum};
 use fabric::model::{Domain, Schedule};
-use smartnode_api_types::types::{APP_PORT, Attachment};
+use smartnode_api_types::types::{APP_PORT, App, AppLimits, Attachment};
 use smartnode_platform::limits::Limits;
 use smartnode_platform::server::Listen;
 use smartnode_platform::template::EXAMPLES;
@@ -21,6 +22,7 @@ use super::kv::KvCommand;
 use super::view::AppLogsArgs;
 use crate::arg_error::ArgError;
 use crate::flags::ListArgs;
+use crate::update_helpers::{OrNone, or_none};
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -50,6 +52,8 @@ pub enum AppCommand {
         to: PathBuf,
     },
     /// Deploy an app or a new version of it
+    ///
+    /// An app keeps the settings and limits that you omit.
     Deploy(Box<DeployArgs>),
     /// List apps
     #[command(visible_alias = "ls")]
@@ -154,24 +158,28 @@ pub struct DeployArgs {
     /// Name of the app [default: the name in the wrangler file, or the directory name]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
-    /// TCP port to publish on every node [default: unchanged; for a new app without --domain, the first free port from
-    /// 8080]
-    #[arg(short, long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
-    pub port: Option<u16>,
-    /// Route this domain and path to the app; replaces the current list (repeatable) [default: unchanged]
+    /// TCP port to publish on every node, or "none" [default: unchanged; for a new app without --domain, the first free
+    /// port from 8080]
+    #[arg(short, long, value_name = "PORT", value_parser = |text: &str| or_none(text, str::parse::<NonZeroU16>))]
+    pub(super) port: Option<OrNone<NonZeroU16>>,
+    /// Remove a variable (repeatable)
+    #[arg(long, value_name = "KEY", conflicts_with = "preview")]
+    pub remove_env: Vec<String>,
+    /// Route this domain and path to the app, or "none"; replaces the current list (repeatable) [default: unchanged]
     ///
     /// Options follow in the same argument, as in 'example.org sticky timeout=5m': protocol=https|grpc|grpcs|h2c|h2,
     /// timeout=TIME, sticky, redirect=HOST, strip-prefix, header="NAME: VALUE", compress; behind a login: bearer,
     /// open=/PATH, preflight
-    #[arg(long = "domain", value_name = "HOST[/PATH]", value_parser = parse_domain)]
-    pub domains: Vec<String>,
+    #[arg(long = "domain", value_name = "HOST[/PATH]", value_parser = |text: &str| or_none(text, parse_domain))]
+    pub(super) domains: Vec<OrNone<String>>,
     /// Number of instances, or a range for autoscaling; 0..10 scales to zero while the ingress receives no requests
     /// [default: unchanged, or up to 10]
     #[arg(long, value_name = "N|MIN..MAX", value_parser = parse_instances)]
     pub instances: Option<Instances>,
-    /// Call the app's scheduled() handler on this cron schedule, once per cluster (repeatable) [default: unchanged]
-    #[arg(long = "cron", value_name = "SCHEDULE", value_parser = parse_schedule)]
-    pub schedules: Vec<String>,
+    /// Call the app's scheduled() handler on this cron schedule, once per cluster; "none" removes all (repeatable)
+    /// [default: unchanged]
+    #[arg(long = "cron", value_name = "SCHEDULE", value_parser = |text: &str| or_none(text, parse_schedule))]
+    pub(super) schedules: Vec<OrNone<String>>,
     /// Add a database (env.DB) on a volume with one copy on another node; limits the app to one instance [default:
     /// unchanged]
     #[arg(long)]
@@ -191,10 +199,11 @@ pub struct DeployArgs {
         conflicts_with_all = ["environment", "port", "domains", "instances", "schedules", "db", "networks", "cpu_time", "memory", "run_time", "body", "subrequests", "sites", "shared_kv"]
     )]
     pub preview: bool,
-    /// Connect the app to a network, so that fetch() can reach other machines and the internet (repeatable) [default:
-    /// unchanged]
-    #[arg(long = "network", value_name = "NET[:IP[,IP]]", value_parser = units::parse_attachment)]
-    pub networks: Vec<Attachment>,
+    /// Connect the app to a network, so that fetch() can reach other machines and the internet; "none" removes all
+    /// (repeatable) [default: unchanged]
+    #[arg(long = "network", value_name = "NET[:IP[,IP]]")]
+    #[arg(value_parser = |text: &str| or_none(text, units::parse_attachment))]
+    pub(super) networks: Vec<OrNone<Attachment>>,
     #[command(flatten)]
     pub limits: LimitArgs,
 }
@@ -239,7 +248,9 @@ fn parse_traffic_share(text: &str) -> Result<(u32, u8), ArgError> {
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub enum SecretsCommand {
-    /// Set a secret from the first line of standard input
+    /// Set a secret from standard input
+    ///
+    /// Reads up to 64 KiB of text. A single line is stored without its line end.
     Set {
         /// Name of the app.
         app: String,
@@ -266,43 +277,62 @@ pub enum SecretsCommand {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Per-request limits")]
 pub struct LimitArgs {
-    /// Maximum CPU time until the response starts, and for each later chunk
-    #[arg(long, value_name = "DURATION", value_parser = units::parse_duration, default_value = "1s")]
-    pub cpu_time: Duration,
-    /// Maximum memory of the app, shared by all its requests
-    #[arg(long, value_name = "SIZE", value_parser = units::parse_size, default_value = "128MiB")]
-    pub memory: u64,
-    /// Maximum time until the response starts, and for background work after it
-    #[arg(long, value_name = "DURATION", value_parser = units::parse_duration, default_value = "30s")]
-    pub run_time: Duration,
-    /// Maximum size of the request body
-    #[arg(long, value_name = "SIZE", value_parser = units::parse_size, default_value = "10MiB")]
-    pub body: u64,
-    /// Maximum number of fetch() calls
-    #[arg(long, value_name = "N", default_value_t = 50)]
-    pub subrequests: u32,
+    /// Maximum CPU time until the response starts, and for each later chunk [default: 1s]
+    #[arg(long, value_name = "DURATION", value_parser = units::parse_duration)]
+    pub cpu_time: Option<Duration>,
+    /// Maximum memory of the app, shared by all its requests [default: 128MiB]
+    #[arg(long, value_name = "SIZE", value_parser = units::parse_size)]
+    pub memory: Option<u64>,
+    /// Maximum time until the response starts, and for background work after it [default: 30s]
+    #[arg(long, value_name = "DURATION", value_parser = units::parse_duration)]
+    pub run_time: Option<Duration>,
+    /// Maximum size of the request body [default: 10MiB]
+    #[arg(long, value_name = "SIZE", value_parser = units::parse_size)]
+    pub body: Option<u64>,
+    /// Maximum number of fetch() calls [default: 50]
+    #[arg(long, value_name = "N")]
+    pub subrequests: Option<u32>,
 }
 
 impl LimitArgs {
+    /// Replaces those of the `current` limits that have a flag.
+    pub fn applied_to(&self, current: AppLimits) -> AppLimits {
+        let millis = |time: Duration| time.as_millis() as u64;
+        AppLimits {
+            cpu_ms: self.cpu_time.map_or(current.cpu_ms, millis),
+            memory_bytes: self.memory.unwrap_or(current.memory_bytes),
+            run_ms: self.run_time.map_or(current.run_ms, millis),
+            body_bytes: self.body.unwrap_or(current.body_bytes),
+            subrequests: self.subrequests.unwrap_or(current.subrequests),
+        }
+    }
+
     /// The limits for the engine.
     pub fn limits(&self) -> Limits {
+        self.limits_for(None)
+    }
+
+    /// The limits for the engine, if it runs a new version of `app`.
+    pub fn limits_for(&self, app: Option<&App>) -> Limits {
+        let limits = self.applied_to(app.and_then(|app| app.limits).unwrap_or_default());
         Limits {
-            cpu: self.cpu_time,
-            memory_bytes: usize::try_from(self.memory).unwrap_or(usize::MAX),
-            wall_time: self.run_time,
-            body_bytes: usize::try_from(self.body).unwrap_or(usize::MAX),
-            subrequests: self.subrequests,
+            cpu: Duration::from_millis(limits.cpu_ms),
+            memory_bytes: usize::try_from(limits.memory_bytes).unwrap_or(usize::MAX),
+            wall_time: Duration::from_millis(limits.run_ms),
+            body_bytes: usize::try_from(limits.body_bytes).unwrap_or(usize::MAX),
+            subrequests: limits.subrequests,
         }
     }
 
     /// Formats the limits as `app-server` flags.
     pub fn to_flags(&self) -> Vec<String> {
+        let AppLimits { cpu_ms, memory_bytes, run_ms, body_bytes, subrequests } = self.applied_to(AppLimits::default());
         vec![
-            format!("--cpu-time={}ms", self.cpu_time.as_millis()),
-            format!("--memory={}", self.memory),
-            format!("--run-time={}ms", self.run_time.as_millis()),
-            format!("--body={}", self.body),
-            format!("--subrequests={}", self.subrequests),
+            format!("--cpu-time={cpu_ms}ms"),
+            format!("--memory={memory_bytes}"),
+            format!("--run-time={run_ms}ms"),
+            format!("--body={body_bytes}"),
+            format!("--subrequests={subrequests}"),
         ]
     }
 }

@@ -17,11 +17,12 @@ pub(crate) fn keeps_directory_name(project: &str, by_directory: &App, by_project
     !by_project.is_some_and(is_from_project) && (is_plain(by_directory) || is_from_project(by_directory))
 }
 
-/// A wrangler file selects workerd for a new app. Deployed apps keep their engine, except Deno and Bun, whose binaries
-/// come with each deployment.
+/// A wrangler file selects workerd for a new app. Deployed apps keep their engine.
 pub(crate) fn engine(flag: Option<Engine>, app: Option<&App>, has_project: bool) -> Engine {
     flag.unwrap_or(match app.map(|app| app.engine.as_deref()) {
         Some(Some("workerd")) => Engine::Workerd,
+        Some(Some("deno")) => Engine::Deno,
+        Some(Some("bun")) => Engine::Bun,
         None | Some(Some("none")) if has_project => Engine::Workerd,
         _ => Engine::Quickjs,
     })
@@ -59,7 +60,7 @@ mod tests {
             (Some("quickjs"), true, Engine::Quickjs),
             (Some("workerd"), false, Engine::Workerd),
             (Some("none"), true, Engine::Workerd),
-            (Some("deno"), true, Engine::Quickjs),
+            (Some("deno"), true, Engine::Deno),
         ] {
             assert_eq!(engine(None, running.map(|it| app(it, None)).as_ref(), has_project), expected, "{running:?}");
         }

@@ -23,6 +23,7 @@ use super::{choice, db};
 use crate::output;
 use crate::session::Session;
 use crate::site::deployments::Rollout;
+use crate::update_helpers::{has_none, values};
 use crate::upload::upload;
 
 /// Derives an app's name from its folder.
@@ -89,24 +90,26 @@ async fn find_project(session: &mut Session, args: &DeployArgs) -> Result<(Optio
     }
 }
 
-fn settings(args: &DeployArgs, build: Option<&Build>, engine: Option<AppEngine>) -> AppSettings {
-    let (limits, default) = (&args.limits, AppLimits::default());
-    let cpu_ms = Some(limits.cpu_time.as_millis() as u64).filter(|cpu_ms| *cpu_ms != default.cpu_ms);
+fn settings(args: &DeployArgs, app: Option<&App>, build: Option<&Build>, engine: Option<AppEngine>) -> AppSettings {
+    let current = app.and_then(|app| app.limits).unwrap_or_default();
+    let cpu_ms = build.and_then(|build| build.cpu_ms).unwrap_or(current.cpu_ms);
+    let cleared = [
+        ("port", has_none(args.port.as_slice())),
+        ("domains", has_none(&args.domains)),
+        ("networks", has_none(&args.networks)),
+        ("schedules", has_none(&args.schedules)),
+    ];
     AppSettings {
         env: args.source.environment.iter().cloned().collect(),
-        port: args.port,
+        remove_env: args.remove_env.clone(),
+        clear: cleared.into_iter().filter(|(_, is_cleared)| *is_cleared).map(|(name, _)| name.to_owned()).collect(),
+        port: args.port.as_ref().and_then(|port| port.0).map(u16::from),
         instances: args.instances.map(|(min, max)| AppInstances { min, max }),
         db: args.db,
-        limits: AppLimits {
-            cpu_ms: cpu_ms.or(build.and_then(|build| build.cpu_ms)).unwrap_or(default.cpu_ms),
-            memory_bytes: limits.memory,
-            run_ms: limits.run_time.as_millis() as u64,
-            body_bytes: limits.body,
-            subrequests: limits.subrequests,
-        },
-        domains: args.domains.clone(),
-        networks: args.networks.clone(),
-        schedules: args.schedules.clone(),
+        limits: Some(args.limits.applied_to(AppLimits { cpu_ms, ..current })),
+        domains: values(&args.domains),
+        networks: values(&args.networks),
+        schedules: values(&args.schedules),
         engine,
     }
 }
@@ -122,7 +125,7 @@ fn usable_crons(session: &Session, build: &Build, has_handler: bool) -> Vec<Stri
 }
 
 /// The request for a version, without its files.
-fn request_for(session: &Session, args: &DeployArgs, version: &Version) -> Result<PutApp> {
+fn request_for(session: &Session, args: &DeployArgs, app: Option<&App>, version: &Version) -> Result<PutApp> {
     let Version { program, build, engine } = version;
     let to_worker = |build: &Build| {
         let manifest = serde_json::to_string(&build.manifest).map_err(app_error)?;
@@ -136,7 +139,7 @@ fn request_for(session: &Session, args: &DeployArgs, version: &Version) -> Resul
     Ok(PutApp {
         code: serde_json::from_str(&program.pack()).map_err(app_error)?,
         worker: build.as_ref().map(to_worker).transpose()?,
-        settings: settings(args, build.as_ref(), engine.clone()),
+        settings: settings(args, app, build.as_ref(), engine.clone()),
         preview: args.preview,
     })
 }
@@ -182,7 +185,7 @@ pub(crate) async fn run(session: &mut Session, args: DeployArgs) -> Result<()> {
     }
     let out = Scratch::within(&std::env::temp_dir())?;
     let version = Builder { session, args: &args, app, project, out: &out.0 }.run().await?;
-    let mut request = request_for(session, &args, &version)?;
+    let mut request = request_for(session, &args, app, &version)?;
     if let Some(build) = &version.build {
         report_notes(session, &args, &target, build);
         if let Some(worker) = request.worker.as_mut().filter(|_| !session.global.dry_run) {

@@ -112,7 +112,7 @@ impl Builder<'_> {
     /// is discarded.
     async fn start_on_quickjs(&self) -> Result<Program> {
         let program = self.load()?;
-        let mut settings = dev_settings(self.args.limits.limits(), &self.args.source.environment);
+        let mut settings = dev_settings(self.args.limits.limits_for(self.app), &self.args.source.environment);
         settings.log = Arc::new(|_, _| {});
         let started = engine::Engine::start(Arc::new(program.clone()), settings).await;
         started.map(|_| program).map_err(|fault| CliError::from_error(Exit::Failed, &fault))
@@ -128,7 +128,7 @@ impl Builder<'_> {
     async fn with_uploaded_engine(&self, engine: Engine, reason: &str) -> Result<Version> {
         if self.args.preview || self.args.db {
             let message = format!("--preview and --db cannot be used with this host's {}", engine.name());
-            return Err(CliError::new(Exit::Usage, message).hint("omit --engine"));
+            return Err(CliError::new(Exit::Usage, message).hint("pass --engine quickjs"));
         }
         let program = self.load()?;
         // There is no test start, since the app may use features that the built-in engine lacks.
@@ -289,7 +289,8 @@ impl Builder<'_> {
         };
         build.write(self.out).map_err(app_error)?;
         let variables = self.args.source.environment.iter().cloned().collect();
-        let checked = smartnode_workerd::check(self.out, &binary, self.args.limits.limits(), &variables).await;
+        let checked =
+            smartnode_workerd::check(self.out, &binary, self.args.limits.limits_for(self.app), &variables).await;
         let checked = checked.map_err(workerd_error)?;
         if let Some(error) = checked.inconclusive {
             self.warn(&format!("the test start failed, possibly because it has no secrets: {error}"));

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use fabric::compact::CompactCollect;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Number, Value, json};
-use smartnode_api_types::types::{Job, Metric, OnFailure, Scaling, UpdateOrder, UpdatePolicy, UpdateService};
+use smartnode_api_types::types::{Job, OnFailure, Scaling, UpdateOrder, UpdatePolicy, UpdateService};
 use smartnode_settings::units::{self, Ports};
 
 use crate::arg_error::ArgError;
@@ -17,7 +17,7 @@ use crate::secret::SecretFlags;
 use crate::site::deployments::{ExportArgs, ServiceSitesArgs};
 use crate::systemd_unit::UnitArgs;
 use crate::update_helpers::{
-    OrNone, domain_or_none, list_patch, map_patch, parse_json_or_string, ports_or_none, ports_patch,
+    OrNone, domain_or_none, list_patch, map_patch, or_none, parse_json_or_string, ports_or_none, ports_patch,
 };
 
 #[derive(Debug, Subcommand)]
@@ -137,7 +137,7 @@ pub struct ServiceLogsArgs {
 }
 
 /// Default autoscaling target for CPU usage, as a percentage of a machine's guaranteed cores.
-const DEFAULT_CPU_PERCENT: u32 = 60;
+pub(super) const DEFAULT_CPU_PERCENT: u32 = 60;
 
 /// Parses an API enum value, such as a policy.
 fn parse_api_enum<T: DeserializeOwned>(text: &str) -> Result<T, serde_json::Error> {
@@ -161,10 +161,10 @@ pub struct UpdatePolicyArgs {
     /// Number of machines to replace at a time [default: 1]
     #[arg(long, value_name = "N")]
     update_parallelism: Option<u32>,
-    /// Replacement order: start-first or stop-first [default: stop-first for machines that are exclusive or have a
-    /// fixed address]
-    #[arg(long, value_name = "ORDER", value_parser = parse_api_enum::<UpdateOrder>)]
-    update_order: Option<UpdateOrder>,
+    /// Replacement order: start-first or stop-first; "none" resets it [default: stop-first for machines that are
+    /// exclusive or have a fixed address]
+    #[arg(long, value_name = "ORDER", value_parser = |text: &str| or_none(text, parse_api_enum::<UpdateOrder>))]
+    update_order: Option<OrNone<UpdateOrder>>,
     /// Action when new machines do not become ready: rollback, pause or continue [default: rollback]
     #[arg(long, value_name = "ACTION", value_parser = parse_api_enum::<OnFailure>)]
     update_failure_action: Option<OnFailure>,
@@ -192,7 +192,7 @@ impl UpdatePolicyArgs {
         let fields = [
             ("parallelism", self.update_parallelism.map(Value::from)),
             ("max_unavailable", self.max_unavailable.map(Value::from)),
-            ("order", self.update_order.map(|order| json!(order))),
+            ("order", self.update_order.as_ref().map(|order| json!(order.0))),
             ("on_failure", self.update_failure_action.map(|action| json!(action))),
             ("monitor_ms", self.update_monitor.map(|time| millis(time).into())),
             ("ready_within_ms", self.update_ready_within.map(|time| millis(time).into())),
@@ -245,15 +245,25 @@ impl JobArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct MetricArgs {
-    /// Autoscaling target per machine for a Prometheus metric that the machines expose, such as queue_length=100
-    #[arg(long, value_name = "NAME=N", value_parser = parse_metric, requires = "scale")]
-    metric: Option<(String, Number)>,
-    /// HTTP path of the metrics endpoint
-    #[arg(long, value_name = "PATH", default_value = "/metrics", requires = "metric")]
-    metric_path: String,
-    /// Port of the metrics endpoint [default: the image's exposed port]
-    #[arg(long, value_name = "PORT", requires = "metric")]
-    metric_port: Option<u16>,
+    /// Autoscaling target per machine for a Prometheus metric that the machines expose, such as queue_length=100, or
+    /// "none"
+    #[arg(long, value_name = "NAME=N", value_parser = |text: &str| or_none(text, parse_metric), requires = "scale")]
+    metric: Option<OrNone<(String, Number)>>,
+    /// HTTP path of the metrics endpoint [default: unchanged, or /metrics]
+    #[arg(long, value_name = "PATH", requires = "metric")]
+    metric_path: Option<String>,
+    /// Port of the metrics endpoint; "none" resets it [default: unchanged, or the image's exposed port]
+    #[arg(long, value_name = "PORT", value_parser = number_or_none::<u16>, requires = "metric")]
+    metric_port: Option<OrNone<u16>>,
+}
+
+fn number_or_none<T: std::str::FromStr>(text: &str) -> Result<OrNone<T>, T::Err> {
+    or_none(text, str::parse)
+}
+
+/// A merge patch with the fields that have a value.
+fn given_fields<const N: usize>(fields: [(&str, Option<Value>); N]) -> Value {
+    Value::Object(fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).compact_collect())
 }
 
 /// Parses `queue_length=100`.
@@ -264,14 +274,23 @@ fn parse_metric(text: &str) -> Result<(String, Number), ArgError> {
 }
 
 impl MetricArgs {
-    fn scaling(&self, (min, max): (u32, u32), cpu_percent: u32, requests_per_second: Option<u32>) -> Scaling {
-        let metric = self.metric.clone().map(|(name, target)| Metric {
-            name,
-            target,
-            path: self.metric_path.clone(),
-            port: self.metric_port,
-        });
-        Scaling { requests_per_second, metric, ..fabric::model::Scaling::between(min, max, cpu_percent).into() }
+    /// Builds a merge patch for the autoscaling settings, with only the fields given on the command line.
+    fn to_patch(&self, (min, max): (u32, u32), cpu_percent: Option<u32>, requests: Option<&OrNone<u32>>) -> Value {
+        let metric = |(name, target): &(String, Number)| {
+            given_fields([
+                ("name", Some(json!(name))),
+                ("target", Some(json!(target))),
+                ("path", self.metric_path.clone().map(Value::from)),
+                ("port", self.metric_port.as_ref().map(|port| json!(port.0))),
+            ])
+        };
+        given_fields([
+            ("min", Some(min.into())),
+            ("max", Some(max.into())),
+            ("cpu_percent", cpu_percent.map(Value::from)),
+            ("requests_per_second", requests.map(|requests| json!(requests.0))),
+            ("metric", self.metric.as_ref().map(|it| it.0.as_ref().map_or(Value::Null, metric))),
+        ])
     }
 }
 
@@ -280,12 +299,12 @@ pub struct ScalingArgs {
     /// Autoscale within this range of replicas, such as 2..10
     #[arg(long, value_name = "MIN..MAX", value_parser = parse_range)]
     scale: Option<(u32, u32)>,
-    /// Autoscaling target for average CPU usage, as a percentage of the guaranteed cores
-    #[arg(long, value_name = "PERCENT", value_parser = parse_percent, default_value = "60%", requires = "scale")]
-    scale_cpu: u32,
-    /// Autoscaling target for ingress requests per second per machine
-    #[arg(long, value_name = "N", requires = "scale")]
-    scale_requests: Option<u32>,
+    /// Autoscaling target for average CPU usage, as a percentage of the guaranteed cores [default: unchanged, or 60%]
+    #[arg(long, value_name = "PERCENT", value_parser = parse_percent, requires = "scale")]
+    scale_cpu: Option<u32>,
+    /// Autoscaling target for ingress requests per second per machine, or "none"
+    #[arg(long, value_name = "N", value_parser = number_or_none::<u32>, requires = "scale")]
+    scale_requests: Option<OrNone<u32>>,
     #[command(flatten)]
     metric: MetricArgs,
 }
@@ -293,19 +312,14 @@ pub struct ScalingArgs {
 impl ScalingArgs {
     /// Builds the autoscaling settings, or returns `None` if `--scale` was not given.
     pub fn scaling(&self) -> Option<Scaling> {
-        self.scale.map(|range| self.metric.scaling(range, self.scale_cpu, self.scale_requests))
+        let mut fields = self.to_patch()?;
+        fields["cpu_percent"] = self.scale_cpu.unwrap_or(DEFAULT_CPU_PERCENT).into();
+        serde_json::from_value(fields).ok()
     }
-}
 
-/// Converts autoscaling settings to a merge patch. Omitted optional fields become null, which clears their old values.
-fn scaling_patch(scaling: &Scaling) -> Value {
-    let mut patch = json!(scaling);
-    patch["requests_per_second"] = json!(scaling.requests_per_second);
-    patch["metric"] = json!(scaling.metric);
-    if let Some(metric) = &scaling.metric {
-        patch["metric"]["port"] = json!(metric.port);
+    fn to_patch(&self) -> Option<Value> {
+        self.scale.map(|range| self.metric.to_patch(range, self.scale_cpu, self.scale_requests.as_ref()))
     }
-    patch
 }
 
 #[derive(Debug, Args)]
@@ -385,7 +399,7 @@ pub struct UpdateServiceArgs {
     removed_labels: Vec<String>,
     #[command(flatten)]
     policy: UpdatePolicyArgs,
-    /// New cron schedule for a job
+    /// New cron schedule for a job, or "none"
     #[arg(long, value_name = "CRON")]
     schedule: Option<String>,
     /// Set any field of the machine spec (see inspect -o json) to a JSON value; null resets it (repeatable)
@@ -419,9 +433,9 @@ impl UpdateServiceArgs {
             ("machine", non_empty(machine)),
             ("replicas", self.replicas.map(Value::from)),
             // A fixed replica count disables autoscaling.
-            ("scaling", self.replicas.map(|_| Value::Null).or(self.scaling.scaling().as_ref().map(scaling_patch))),
+            ("scaling", self.replicas.map(|_| Value::Null).or(self.scaling.to_patch())),
             ("update", non_empty(self.policy.to_patch())),
-            ("job", self.schedule.map(|schedule| json!({ "schedule": schedule }))),
+            ("job", self.schedule.map(|schedule| json!({ "schedule": (schedule != "none").then_some(schedule) }))),
         ];
         let spec = fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).compact_collect();
         UpdateService { spec, pull: self.pull }
@@ -433,12 +447,12 @@ pub struct ScaleArgs {
     /// Service and replica count (web=5), or autoscaling range (web=2..10)
     #[arg(id = "scale", required = true, value_name = "NAME=N", value_parser = parse_replica_target)]
     pub services: Vec<(String, ReplicaTarget)>,
-    /// Autoscaling target for average CPU usage, as a percentage of the guaranteed cores [default: 60%]
+    /// Autoscaling target for average CPU usage, as a percentage of the guaranteed cores [default: unchanged, or 60%]
     #[arg(long, value_name = "PERCENT", value_parser = parse_percent)]
     cpu: Option<u32>,
-    /// Autoscaling target for ingress requests per second per machine
-    #[arg(long, value_name = "N")]
-    requests: Option<u32>,
+    /// Autoscaling target for ingress requests per second per machine, or "none"
+    #[arg(long, value_name = "N", value_parser = number_or_none::<u32>)]
+    requests: Option<OrNone<u32>>,
     #[command(flatten)]
     metric: MetricArgs,
 }
@@ -474,8 +488,7 @@ impl ScaleArgs {
         let spec = match replica_target {
             ReplicaTarget::Fixed(replicas) => [("replicas", json!(replicas)), ("scaling", Value::Null)].to_vec(),
             ReplicaTarget::Range(min, max) => {
-                let scaling = self.metric.scaling((min, max), self.cpu.unwrap_or(DEFAULT_CPU_PERCENT), self.requests);
-                [("scaling", scaling_patch(&scaling))].to_vec()
+                [("scaling", self.metric.to_patch((min, max), self.cpu, self.requests.as_ref()))].to_vec()
             }
         };
         UpdateService {
@@ -525,8 +538,11 @@ mod tests {
         assert_eq!(json!(args.to_request(args.services[0].1)), json!({"spec": {"replicas": 5, "scaling": null}}));
         let scaling = &json!(args.to_request(args.services[1].1))["spec"]["scaling"];
         assert_eq!((&scaling["min"], &scaling["max"], &scaling["cpu_percent"]), (&json!(2), &json!(10), &json!(70)));
-        assert_eq!(scaling.get("requests_per_second"), Some(&Value::Null));
-        let ServiceCommand::Scale(args) = parse(&["scale", "web=2..10", "--requests", "200"]) else { panic!() };
+        assert_eq!(scaling.get("requests_per_second"), None);
+        let ServiceCommand::Scale(args) = parse(&["scale", "web=2..10", "--requests", "200", "--metric", "none"])
+        else {
+            panic!()
+        };
         let scaling = &json!(args.to_request(args.services[0].1))["spec"]["scaling"];
         assert_eq!((&scaling["requests_per_second"], scaling.get("metric")), (&json!(200), Some(&Value::Null)));
         let lacks = |line: &[&str]| match parse(&[&["scale"][..], line].concat()) {
@@ -545,7 +561,7 @@ mod tests {
         assert!(parse_metric("queue_length").is_err() && parse_metric("queue_length=long").is_err());
         let line = ["scale", "web=2..10", "--metric", "queue_length=0.5"];
         let ServiceCommand::Scale(args) = parse(&line) else { panic!() };
-        let metric = json!({"name": "queue_length", "target": 0.5, "path": "/metrics", "port": null});
+        let metric = json!({"name": "queue_length", "target": 0.5});
         assert_eq!(json!(args.to_request(args.services[0].1))["spec"]["scaling"]["metric"], metric);
         let line = ["update", "web", "--scale", "2..10", "--metric", "queue_length=0.5"];
         let ServiceCommand::Update(args) = parse(&line) else { panic!() };

@@ -32,19 +32,22 @@ pub struct UsageArgs {
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub enum PriceCommand {
-    /// Replace the price list
+    /// Set prices
     ///
-    /// Meters without a price are free.
+    /// Meters that you omit keep their prices. A price of 0 makes a meter free.
     Set {
         /// Unit price of a meter, such as cpu-reserved=0.012EUR; price list shows all meters and units
         #[arg(value_name = "METER=PRICE", required_unless_present = "file", conflicts_with = "file")]
         prices: Vec<String>,
-        /// Read prices from a file with a meter, a price and a currency on each line
+        /// Replace the price list by a file with a meter, a price and a currency on each line
         #[arg(long, value_name = "FILE", value_parser = text::path_parser())]
         file: Option<PathBuf>,
         /// First month to which the prices apply [default: the current month]
         #[arg(long, value_name = "MONTH", value_parser = parse_month_arg)]
         from: Option<String>,
+        /// Make all omitted meters free
+        #[arg(long)]
+        replace: bool,
     },
     /// List meters and their prices
     #[command(visible_alias = "ls")]
@@ -61,9 +64,9 @@ pub enum BudgetCommand {
         /// Amount in the price list's currency, such as 50
         #[arg(value_parser = prices::parse_amount)]
         amount: (u64, Option<String>),
-        /// Stop the machines when the budget is spent, until it is raised or the month ends
-        #[arg(long)]
-        stop: bool,
+        /// Stop the machines when the budget is spent, until it is raised or the month ends [default: unchanged]
+        #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        stop: Option<bool>,
     },
     /// List budgets and spending
     #[command(visible_alias = "ls")]
@@ -118,17 +121,30 @@ fn price_table(prices: &Prices) -> String {
     )
 }
 
+fn keep_other_prices(list: &mut Prices, mut current: Prices) -> Result<()> {
+    current.price_micros.retain(|meter, price| *price > 0 && !list.price_micros.contains_key(meter));
+    if !current.price_micros.is_empty() && current.currency != list.currency {
+        let message = format!("the other prices are in {}, not in {}", current.currency, list.currency);
+        return Err(CliError::new(Exit::Usage, message).hint("set them too, or remove them with --replace"));
+    }
+    list.price_micros.extend(current.price_micros);
+    Ok(())
+}
+
 pub(crate) async fn run_price(session: &mut Session, command: PriceCommand) -> Result<()> {
     let prices: Prices = match command {
         PriceCommand::List(args) => fetch_report(session, args.month).await?.prices.unwrap_or_default(),
-        PriceCommand::Set { prices, file, from } => {
+        PriceCommand::Set { prices, file, from, replace } => {
             let lines = match &file {
                 Some(file) => text::read(file, FILE_BYTES_MAX).map_err(|error| file_error("read", file, &error))?,
                 None => prices.join("\n"),
             };
             let list = prices::parse_list(lines.lines().flat_map(|line| line.split('\r')))
                 .map_err(|why| CliError::new(Exit::Usage, why.to_string()))?;
-            let list = Prices { currency: list.currency, price_micros: list.price_micros };
+            let mut list = Prices { currency: list.currency, price_micros: list.price_micros };
+            if !replace && file.is_none() {
+                keep_other_prices(&mut list, fetch_report(session, from.clone()).await?.prices.unwrap_or_default())?;
+            }
             let path = from.map_or_else(|| "/v1/prices".to_owned(), |month| format!("/v1/prices?month={month}"));
             session.write(Method::PUT, &path, &list).await?
         }
@@ -150,6 +166,8 @@ pub(crate) async fn run_budget(session: &mut Session, command: BudgetCommand) ->
                     format!("the prices are in {currency}, not in {given_currency}"),
                 ));
             }
+            let stop =
+                stop.unwrap_or_else(|| report.budgets.iter().any(|budget| budget.tenant == tenant && budget.stop));
             session.write::<_, SetBudget>(Method::PUT, &path, &SetBudget { budget_micros, stop }).await?;
             session.report_done(&format!(
                 "budget of tenant {tenant} set to {} {currency} per month",

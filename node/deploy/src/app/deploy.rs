@@ -11,8 +11,8 @@ use serde_json::Value;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::types::{
-    APP_LABEL, APP_PORT, APP_VARIABLE_PREFIX, AppCode, AppInstances, AppLimits, AppSettings, Attachment, MachineSpec,
-    Publish, PutApp, ServiceSpec, Share, parse_chunks,
+    APP_CLEARABLE_SETTINGS, APP_LABEL, APP_PORT, APP_VARIABLE_PREFIX, AppCode, AppInstances, AppLimits, AppSettings,
+    Attachment, MachineSpec, Publish, PutApp, ServiceSpec, Share, parse_chunks,
 };
 
 use super::rollout::{
@@ -33,6 +33,8 @@ const TARGET_CPU_PERCENT: u32 = 500;
 /// Maximum length of an app name. Leaves space for the derived names of images, schedules and previews.
 const NAME_BYTES_MAX: usize = 40;
 const RETAINED_VERSIONS: usize = 10;
+/// From this feature level on, every node can resume a deployment that removes settings.
+const REMOVAL_LEVEL: u32 = 6;
 /// The engine's limit on the total size of all modules.
 const MODULES_BYTES_MAX: usize = 8 << 20;
 
@@ -107,6 +109,17 @@ fn validate_app(name: &str, request: &PutApp, before: Option<&Service>, is_stati
     Ok(())
 }
 
+fn check_removals(settings: &AppSettings, feature_level: u32) -> Result<()> {
+    if let Some(unknown) = settings.clear.iter().find(|it| !APP_CLEARABLE_SETTINGS.contains(&it.as_str())) {
+        return Err(Failure::invalid("clear", unknown, APP_CLEARABLE_SETTINGS.join(", ")));
+    }
+    if feature_level < REMOVAL_LEVEL && !(settings.clear.is_empty() && settings.remove_env.is_empty()) {
+        return Err(Failure::new(codes::FEATURE_LEVEL, "removing an app's settings needs version 0.6 on all nodes")
+            .hint("smartnode node upgrade"));
+    }
+    Ok(())
+}
+
 /// Whether the source calls `fetch`. The definition of the app's own `fetch` handler does not count.
 fn source_calls_fetch(source: &str) -> bool {
     ["await fetch(", "return fetch(", "= fetch(", "=> fetch(", "(fetch("].iter().any(|call| source.contains(call))
@@ -143,6 +156,7 @@ impl Deploy {
         reserved_version: u32,
         dry_run: bool,
     ) -> Result<(Self, bool)> {
+        check_removals(&request.settings, job.context.feature_level())?;
         let before = if request.preview { Some(require_app(job, name).await?) } else { find_app(job, name).await? };
         let target = Target { name, before: before.as_ref(), modules: &modules_path(name, before.as_ref()), dry_run };
         let worker = Worker::prepare(job, &target, &mut request).await?;
@@ -156,7 +170,8 @@ impl Deploy {
             let message = format!("app {name} cannot scale to zero, because another app has a service binding to it");
             return Err(invalid_field("instances", 0, message, "use a range that starts at 1, such as 1..10"));
         }
-        let PutApp { code, settings, preview, .. } = request;
+        let PutApp { code, mut settings, preview, .. } = request;
+        settings.limits = settings.limits.or_else(|| Some(version::limits_of(&before.as_ref()?.spec.machine.command)));
         settings.engine.iter().try_for_each(|engine| parse_chunks(&engine.chunks).map(drop))?;
         let number = versions(job, name)
             .await?
@@ -184,7 +199,9 @@ impl Deploy {
 
     /// Whether the app keeps its current schedules.
     fn keeps_schedules(&self) -> bool {
-        self.settings.schedules.is_empty() && !self.worker_is(|worker| worker.clears_schedules)
+        self.settings.schedules.is_empty()
+            && !self.settings.clears("schedules")
+            && !self.worker_is(|worker| worker.clears_schedules)
     }
 
     /// Runs the deployment, skipping steps that an interrupted attempt has completed.
@@ -244,7 +261,8 @@ impl Deploy {
     /// Builds the app's command line. `binary` is the path of a smartnode binary inside the image, needed only while
     /// some nodes lack the built-in engine.
     fn command(&self, binary: Option<String>, modules: String) -> Vec<String> {
-        let AppLimits { cpu_ms, memory_bytes, run_ms, body_bytes, subrequests } = self.settings.limits;
+        let AppLimits { cpu_ms, memory_bytes, run_ms, body_bytes, subrequests } =
+            self.settings.limits.unwrap_or_default();
         let flags = format!(
             "--listen 0.0.0.0:{APP_PORT} --kv {NODE_SOCKETS_DIR}/{KV_SOCKET} --secrets {} --cpu-time={cpu_ms}ms --memory={memory_bytes} \
              --run-time={run_ms}ms --body={body_bytes} --subrequests={subrequests}",
@@ -258,7 +276,8 @@ impl Deploy {
     /// The instance range, or `None` if it is unchanged.
     fn instance_range(&self, before: Option<&Service>) -> Option<AppInstances> {
         let AppSettings { networks, db, port, domains, instances, .. } = &self.settings;
-        let must_run = port.is_some() || self.worker_is(|worker| worker.is_called);
+        let loses_domains = domains.is_empty() && self.settings.clears("domains");
+        let must_run = port.is_some() || loses_domains || self.worker_is(|worker| worker.is_called);
         let default = match before {
             // A static IP address or a database cannot be shared, so either one limits the app to one instance.
             _ if *db || networks.iter().any(|network| !network.addresses.is_empty()) => Some((1, 1)),
@@ -288,8 +307,11 @@ impl Deploy {
             };
         }
         let machine = self.machine_spec(job, name, command, before.is_some()).await?;
-        let (replicas, scaling) = self.instance_range(before).map(scaling_fields).unzip();
+        let (replicas, mut scaling) = self.instance_range(before).map(scaling_fields).unzip();
         if let Some(app) = before {
+            if let (Some(Some(new)), Some(current)) = (&mut scaling, &app.spec.scaling) {
+                new.cpu_percent = current.cpu_percent;
+            }
             let (machine, update) = (Some(self.requested_fields_patch(&machine, app)), update_patch(app));
             patch_service(job, name, ServicePatch { machine, replicas, scaling, share: None, update }).await?;
         } else {
@@ -304,7 +326,10 @@ impl Deploy {
     /// network if the tenant can have one.
     async fn create(&self, job: &DeployJob<'_>, name: &str, spec: ServiceSpec) -> Result<()> {
         let is_port_fixed = self.settings.port.is_some();
-        if !spec.machine.networks.is_empty() || !self.worker_is(|it| it.info.workerd.is_some() || it.is_called) {
+        if !spec.machine.networks.is_empty()
+            || self.settings.clears("networks")
+            || !self.worker_is(|it| it.info.workerd.is_some() || it.is_called)
+        {
             return create_service(job, name, spec, is_port_fixed).await;
         }
         let mut connected = spec.clone();
@@ -325,10 +350,13 @@ impl Deploy {
     ) -> Result<MachineSpec> {
         let AppSettings { env, port, domains, networks, db, limits, engine, .. } = &self.settings;
         let host_port = match port {
-            None if !exists && domains.is_empty() => Some(find_free_port(job).await?),
+            None if !exists && domains.is_empty() && !self.settings.clears("port") => Some(find_free_port(job).await?),
             port => *port,
         };
-        let memory = version::machine_memory(limits, self.worker_is(|worker| worker.info.workerd.is_some()));
+        let memory = version::machine_memory(
+            &limits.unwrap_or_default(),
+            self.worker_is(|worker| worker.info.workerd.is_some()),
+        );
         Ok(MachineSpec {
             command,
             engine: job.context.feature_level() >= DEPLOY_LEVEL,
@@ -358,10 +386,21 @@ impl Deploy {
                 "publish" => port.is_some(),
                 "domains" => !domains.is_empty(),
                 "networks" => !networks.is_empty(),
-                "volumes" => *db,
                 "health" => app.spec.machine.health.is_default(),
                 field => matches!(field, "image" | "command" | "engine" | "env" | "burst_memory_bytes" | "kv"),
             });
+            for (setting, field) in [("port", "publish"), ("domains", "domains"), ("networks", "networks")] {
+                if self.settings.clears(setting) {
+                    fields.entry(field).or_insert(Value::Null);
+                }
+            }
+        }
+        if *db && !database::is_enabled(app) {
+            machine["volumes"] =
+                app.spec.machine.volumes.iter().cloned().chain([database::mount_entry(&app.name)]).collect();
+        }
+        for key in self.settings.remove_env.iter().filter(|key| !self.settings.env.contains_key(*key)) {
+            machine["env"][format!("{APP_VARIABLE_PREFIX}{key}")] = Value::Null;
         }
         machine
     }

@@ -25,6 +25,7 @@ use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{
     APP_LABEL, AppChange, AppTrafficShare, DeploymentPlan, Machine, MachineSpec, PlannedAction, PlannedChange,
+    is_app_command,
 };
 
 use self::deploy::Deploy;
@@ -150,7 +151,8 @@ async fn delete(job: &DeployJob<'_>, name: &str, secrets: &[String]) -> Result<(
         job.delete(Kind::Service, service).await?;
     }
     // Wait for the machines first, since they use the secrets and images.
-    for machine in job.list::<Machine>(Some(&format!("{APP_LABEL}={name}"))).await? {
+    let machines = job.list::<Machine>(Some(&format!("{APP_LABEL}={name}"))).await?;
+    for machine in machines.iter().filter(|machine| is_app_command(&machine.spec.command)) {
         job.wait_gone(&machine.name)
             .await
             .map_err(|failure| failure.hint("delete the app's images later; find them with `smartnode image list`"))?;

@@ -5,7 +5,9 @@ use fabric::compact::CompactSort;
 use serde::Deserialize;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{APP_LABEL, AppVersion, Image, MachineSpec, Rollout, Scaling, ServiceMachine, Share};
+use smartnode_api_types::types::{
+    APP_LABEL, AppVersion, Image, MachineSpec, Rollout, Scaling, ServiceMachine, Share, is_app_command,
+};
 
 use crate::client::{DeployJob, Kind, Resource};
 use crate::context::DEPLOY_LEVEL;
@@ -52,7 +54,7 @@ impl Service {
     /// Whether this is an app's main service. Jobs and previews also carry the app label, but their names differ from
     /// its value.
     pub(crate) fn is_app(&self) -> bool {
-        self.spec.machine.labels.get(APP_LABEL) == Some(&self.name)
+        self.spec.machine.labels.get(APP_LABEL) == Some(&self.name) && is_app_command(&self.spec.machine.command)
     }
 
     /// The version that the app's main service runs.
@@ -94,13 +96,16 @@ pub(crate) async fn find_app(job: &DeployJob<'_>, name: &str) -> Result<Option<S
 
 /// The service of an app, which must exist.
 pub(crate) async fn require_app(job: &DeployJob<'_>, name: &str) -> Result<Service> {
-    find_app(job, name).await?.ok_or_else(|| Failure::not_found("app", name))
+    job.find::<Service>(name).await?.filter(Service::is_app).ok_or_else(|| Failure::not_found("app", name))
 }
 
 /// An app's preview and schedule services.
 pub(crate) async fn auxiliary_services(job: &DeployJob<'_>, app: &str) -> Result<Vec<Service>> {
     let services: Vec<Service> = job.list(Some(&format!("{APP_LABEL}={app}"))).await?;
-    Ok(services.into_iter().filter(|service| service.name != app).collect())
+    Ok(services
+        .into_iter()
+        .filter(|service| service.name != app && is_app_command(&service.spec.machine.command))
+        .collect())
 }
 
 /// The versions of an app, oldest first.

@@ -30,6 +30,7 @@ fn to_app(service: Service, https_hosts: &[String]) -> App {
         url: domain.map(|domain| format!("{}://{}", scheme(&domain), domain.host_path())).unwrap_or_default(),
         port: machine.publish.first().map(|port| port.host_port),
         version: service.version(),
+        limits: Some(version::limits_of(&machine.command)),
         variables: variables.map(str::to_owned).collect(),
         secrets: secrets::names_by_key(machine).into_keys().collect(),
         volume: database::is_enabled(&service).then(|| database::volume_name(&service.name)),

@@ -97,7 +97,8 @@ impl Source {
             return Err(Failure::invalid("files", files.len(), format!("at most {FILE_CHUNKS_MAX} chunks")));
         }
         schedules::check(&crons)?;
-        let has_crons = !crons.is_empty() && request.settings.schedules.is_empty();
+        let has_crons =
+            !crons.is_empty() && request.settings.schedules.is_empty() && !request.settings.clears("schedules");
         if has_crons {
             request.settings.schedules = crons;
         }
@@ -143,9 +144,8 @@ impl Worker {
             }
             (Some(worker), ..) => Source::uploaded(worker, request)?,
             (None, Some((image, info)), Selection::Unchanged | Selection::InstalledWorkerd) => {
-                if let Some(app) = target.before.filter(|_| request.settings.limits == AppLimits::default()) {
-                    request.settings.limits = version::limits_of(&app.spec.machine.command);
-                }
+                // Clients before version 0.6 send the defaults in place of omitted limits.
+                request.settings.limits.take_if(|limits| *limits == AppLimits::default());
                 Source::kept(job, target, *image, info).await?
             }
             (None, None, Selection::InstalledWorkerd) => {

@@ -10,7 +10,7 @@ use smartnode_api_types::backend::Result;
 use smartnode_api_types::types::{DeploymentPlan, Machine, Network, PlannedAction, PlannedChange};
 use smartnode_compose::plan::names::sanitize;
 use smartnode_compose::plan::{Plan, Secret};
-use smartnode_project::{Claims, Layout, ORIGIN_LEVEL, PROJECT_LABEL};
+use smartnode_project::{COMPOSED_LABEL, Claims, Layout, ORIGIN_LEVEL, PROJECT_LABEL};
 
 use super::fill::HELPER_SUFFIX;
 use super::steps::ExistingService;
@@ -42,7 +42,7 @@ impl Down {
         directory: &str,
         with_volumes: bool,
     ) -> Result<(Self, DeploymentPlan)> {
-        let services: Vec<ExistingService> = job.list(Some(&format!("{PROJECT_LABEL}={name}"))).await?;
+        let services = services_of(job, name).await?;
         let in_use = &storage::mounted_volumes(&services);
         let (existing, level) = (storage::list_volumes(job).await?, job.context.feature_level());
         if let Some(plan) = &mut planned {
@@ -135,7 +135,7 @@ impl Down {
             }
         }
         let label = format!("{PROJECT_LABEL}={name}");
-        delete_services(job, &job.list::<ExistingService>(Some(&label)).await?).await?;
+        delete_services(job, &services_of(job, name).await?).await?;
         for machine in job.list::<Machine>(Some(&label)).await? {
             // A failed `up` may have left behind a helper machine that was populating a volume.
             let is_helper = machine.name.ends_with(HELPER_SUFFIX);
@@ -143,7 +143,8 @@ impl Down {
                 delete(job, Kind::Machine, &machine.name).await?;
             }
             // Wait for every service machine: a previous executor may have deleted the service without waiting.
-            if is_helper || machine.spec.labels.contains_key(SERVICE_LABEL) {
+            if is_helper || [SERVICE_LABEL, COMPOSED_LABEL].iter().all(|label| machine.spec.labels.contains_key(*label))
+            {
                 job.wait_gone(&machine.name).await?;
             }
         }
@@ -152,6 +153,11 @@ impl Down {
         }
         Ok(())
     }
+}
+
+async fn services_of(job: &DeployJob<'_>, project: &str) -> Result<Vec<ExistingService>> {
+    let labelled: Vec<ExistingService> = job.list(Some(&format!("{PROJECT_LABEL}={project}"))).await?;
+    Ok(labelled.into_iter().filter(ExistingService::is_composed).collect())
 }
 
 /// Deletes services, and waits until their machines are gone, which frees their networks and volumes.

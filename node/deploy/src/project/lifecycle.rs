@@ -46,7 +46,7 @@ impl Lifecycle {
             return Err(Failure::new(codes::FEATURE_LEVEL, message).hint("smartnode node list"));
         }
         let mut services: Vec<ExistingService> = job.list(Some(&label_selector(name))).await?;
-        services.retain(|service| service.spec["job"].is_null());
+        services.retain(|service| service.is_composed() && service.spec["job"].is_null());
         if services.is_empty() {
             return Err(Failure::not_found("project", name));
         }

@@ -39,7 +39,7 @@ use self::spec::{check_supported, compose_error, load, with_location};
 use self::steps::ExistingService;
 pub(crate) use self::up::Up;
 use self::up::{check_losses, label_selector, secret_version};
-use crate::client::DeployJob;
+use crate::client::{DeployJob, Kind};
 use crate::encoding::{pack, unpack};
 use crate::request::{DeploymentRequest, PreparedDeployment};
 
@@ -235,7 +235,18 @@ async fn prepare_down(
     };
     let directory = loaded.as_ref().map(|loaded| loaded.project.folder.clone()).unwrap_or_default();
     let planned = loaded.and_then(|loaded| plan::plan(&loaded.bundle, &loaded.project).ok());
+    let is_unknown = planned.is_none() && versions.is_empty();
     let (down, plan) = Down::prepare(job, name, planned, &directory, request.volumes).await?;
+    // Repeating `down` succeeds, unless that would suggest that something else with this name was deleted.
+    if is_unknown && plan.changes.is_empty() {
+        for kind in [Kind::Service, Kind::Machine] {
+            if job.exists(kind, name).await.unwrap_or(false) {
+                return Err(
+                    Failure::not_found("project", name).hint(format!("smartnode {} inspect {name}", kind.as_str()))
+                );
+            }
+        }
+    }
     Ok(PreparedDeployment::new("down", DeploymentRequest::Down(down), plan))
 }
 
@@ -263,7 +274,8 @@ pub(crate) async fn services_by_project(
 ) -> Result<BTreeMap<String, Vec<ProjectService>>> {
     let mut all: BTreeMap<String, Vec<ProjectService>> = BTreeMap::new();
     let wanted = only.map_or_else(|| PROJECT_LABEL.to_owned(), label_selector);
-    for ExistingService { name, spec, ready, wanted, stopped, .. } in job.list(Some(&wanted)).await? {
+    let services = job.list::<ExistingService>(Some(&wanted)).await?.into_iter().filter(ExistingService::is_composed);
+    for ExistingService { name, spec, ready, wanted, stopped, .. } in services {
         let project = spec["machine"]["labels"][PROJECT_LABEL].as_str().unwrap_or_default().to_owned();
         all.entry(project).or_default().push(ProjectService { name, ready, wanted, stopped });
     }

@@ -44,6 +44,13 @@ pub(crate) struct ExistingService {
     pub stopped: bool,
 }
 
+impl ExistingService {
+    /// Whether `up` created this service.
+    pub(crate) fn is_composed(&self) -> bool {
+        self.spec["machine"]["labels"].get(smartnode_project::COMPOSED_LABEL).is_some()
+    }
+}
+
 impl Resource for ExistingService {
     const KIND: Kind = Kind::Service;
 }

@@ -122,7 +122,8 @@ impl Up {
         let (images, pulled) = resolver.resolve_all(job, &plan).await?;
         let mut declared = names::service_names(&loaded.project);
         declared.extend(options.left_out.iter().map(|key| names::service_name(&loaded.project, key)));
-        let existing = job.list::<ExistingService>(Some(&label_selector(name))).await?;
+        let mut existing = job.list::<ExistingService>(Some(&label_selector(name))).await?;
+        existing.retain(|it| it.is_composed() || declared.contains(&it.name));
         let (before, orphans): (Vec<ExistingService>, Vec<ExistingService>) =
             existing.into_iter().partition(|it| declared.contains(&it.name));
         let machines: Vec<Machine> = job.list(Some(&label_selector(name))).await?;
