@@ -28,6 +28,7 @@ mod setting;
 mod site;
 mod tenant_policy;
 mod volume;
+mod volume_failover;
 mod volume_group;
 
 use std::fmt;
@@ -62,6 +63,7 @@ pub use volume::{
     ConfigureVolume, ConfigureVolumeV1, MountVolume, MountVolumeV1, RestoreRetained, RestoreRetainedV1, UNDELETE_LEVEL,
     Undelete, UndeleteV1, VolumeCommand, VolumeCommandV1,
 };
+pub use volume_failover::{FailoverCommand, FailoverCommandV1};
 pub use volume_group::{GroupAction, GroupActionV1, GroupCommand, GroupCommandV1};
 
 /// A cluster CA: certificate and private key.

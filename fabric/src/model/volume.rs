@@ -5,6 +5,7 @@
 
 mod damage;
 mod external;
+mod failover;
 mod per_replica;
 
 use std::collections::BTreeSet;
@@ -25,6 +26,7 @@ use crate::records;
 
 pub use damage::*;
 pub use external::*;
+pub use failover::*;
 
 /// Size of a volume created implicitly by a machine spec.
 pub const VOLUME_BYTES_DEFAULT: u64 = 10 << 30;

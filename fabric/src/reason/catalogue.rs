@@ -557,6 +557,11 @@ catalogue! {
     CopyToSmallerVolume "create a smaller volume and copy the data"
     NotPrimary "this node is not the primary of volume {0} in epoch {1}"
     CopyLimit "a volume can have at most {0} copies"
+    FailoverBlocked "waiting for {1}: the copy of volume {0} may lack {2} s of writes, which exceeds its maximum loss; \
+        to fail over anyway: smartnode volume accept-loss {0}"
+    FailoverNotBlocked "no failover of volume {0} is waiting for its loss to be accepted"
+    FailoverCommitted "volume {0} can no longer return to its previous primary"
+    CopyAgeUnknown "waiting for the copies of volume {0} to report their last sync"
     VolumeNotDamaged "volume {0} is not damaged"
     VolumeNotMountable "volume {0} cannot be mounted: {1}"
     ResumeFromCopy "recover the volume from one of its copies: smartnode volume repair {0}"

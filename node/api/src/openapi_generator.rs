@@ -363,7 +363,8 @@ fn setting_bounds() -> [(&'static str, Value); 3] {
     [("BalanceNodes.after_ms", after), ("RecoverLedger.dead", json!({ "minItems": 1 })), ("UpdateTenant.quota", limits)]
 }
 
-fn volume_bounds() -> [(&'static str, Value); 22] {
+fn volume_bounds() -> [(&'static str, Value); 24] {
+    let max_loss = || json!({ "pattern": "^(default|any|[0-9]+(ms|s|m|h|d))$" });
     let between = |min: u64, max: u64| json!({ "minimum": min, "maximum": max });
     let copies = || json!({ "maximum": VOLUME_COPIES_MAX });
     // The minimum size is 16 MiB, but sizes are rounded up to whole MiB first, so anything above 15 MiB is accepted.
@@ -381,6 +382,7 @@ fn volume_bounds() -> [(&'static str, Value); 22] {
         ("CreateVolume.copies", copies()),
         ("CreateVolume.every_ms", interval()),
         ("CreateVolume.host_path", json!({ "pattern": "^/", "maxLength": 1_024 })),
+        ("CreateVolume.max_loss", max_loss()),
         ("CreateVolume.name", name_schema()),
         ("CreateVolume.nfs", json!({ "pattern": ":/" })),
         ("CreateVolume.of", name_schema()),
@@ -397,6 +399,7 @@ fn volume_bounds() -> [(&'static str, Value); 22] {
         ("UpdateBackupSchedule.keep", keep_count()),
         ("UpdateVolume.copies", copies()),
         ("UpdateVolume.every_ms", interval()),
+        ("UpdateVolume.max_loss", max_loss()),
         ("UpdateVolume.size_bytes", size()),
     ]
 }

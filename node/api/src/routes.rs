@@ -189,6 +189,7 @@ routes! {
     "/v1/tenants/{tenant}/volumes/{name}/backups/restore" => post(volume_backups::restore_backup);
     "/v1/tenants/{tenant}/volumes/{name}/content" => post(volumes::import);
     "/v1/tenants/{tenant}/volumes/{name}/move" => post(retained::move_volume);
+    "/v1/tenants/{tenant}/volumes/{name}/accept-loss" => post(volumes::accept_loss);
     "/v1/tenants/{tenant}/volumes/{name}/repair" => post(volumes::repair);
     "/v1/tenants/{tenant}/volumes/{name}/restore" => post(volumes::restore);
     "/v1/tenants/{tenant}/volumes/{name}/schedule" =>

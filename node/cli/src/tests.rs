@@ -279,6 +279,8 @@ fn volume_and_snapshot_commands_parse() {
         "volume clone data trial --wait",
         "volume rm trial --yes",
         "volume move trial --to n2 --wait",
+        "volume accept-loss data --yes",
+        "volume copies data 1 --max-loss 1h30m",
         "volume repair data --yes",
         "volume repair data --accept-damage --yes",
         "volume kept list",

@@ -2,6 +2,7 @@
 //! `delete`. Backups are in [`super::repository`], and retained content in [`super::retained_volumes`].
 
 pub(crate) mod destructive;
+mod failover;
 mod group;
 mod repair;
 
@@ -46,6 +47,10 @@ pub enum VolumeCommand {
         /// Interval at which the copies are synced [default: 10s]
         #[arg(long, value_name = "DURATION", value_parser = units::parse_duration)]
         every: Option<Duration>,
+        /// Longest span of writes that an automatic failover may discard: a duration, any, or default (six sync
+        /// intervals, at least 60s)
+        #[arg(long, value_name = "DURATION", value_parser = failover::parse_max_loss)]
+        max_loss: Option<String>,
         #[command(flatten, next_help_heading = "Placement of copies")]
         placement: ConstraintFlags,
     },
@@ -65,7 +70,7 @@ pub enum VolumeCommand {
         #[arg(value_name = "SIZE", value_parser = units::parse_size)]
         size: u64,
     },
-    /// Set a volume's number of copies and their sync interval
+    /// Set a volume's number of copies, sync interval and maximum loss
     Copies {
         /// Name of the volume.
         name: String,
@@ -75,6 +80,10 @@ pub enum VolumeCommand {
         /// Interval at which the copies are synced
         #[arg(long, value_name = "DURATION", value_parser = units::parse_duration)]
         every: Option<Duration>,
+        /// Longest span of writes that an automatic failover may discard: a duration, any, or default (six sync
+        /// intervals, at least 60s)
+        #[arg(long, value_name = "DURATION", value_parser = failover::parse_max_loss)]
+        max_loss: Option<String>,
         #[command(flatten, next_help_heading = "Placement of copies")]
         placement: ConstraintFlags,
     },
@@ -104,6 +113,13 @@ pub enum VolumeCommand {
         /// Keep the damaged content instead, and overwrite the copies with it
         #[arg(long)]
         accept_damage: bool,
+    },
+    /// Fail over to a copy that exceeds the maximum loss
+    ///
+    /// This applies once, to the volume and its placement group. If the old primary returns, it retains its data for seven days.
+    AcceptLoss {
+        /// Name of the volume.
+        name: String,
     },
     /// Manage data retained after a deletion or failover
     ///
@@ -196,6 +212,10 @@ pub struct DiskFlags {
     /// Interval at which the copies are synced [default: 10s]
     #[arg(long, value_name = "DURATION", value_parser = units::parse_duration, requires = "copies")]
     every: Option<Duration>,
+    /// Longest span of writes that an automatic failover may discard: a duration, any, or default (six sync
+    /// intervals, at least 60s)
+    #[arg(long, value_name = "DURATION", value_parser = failover::parse_max_loss, requires = "copies")]
+    max_loss: Option<String>,
     /// Store the disk on a volume, NAME-disk, of this size; VMs always have one [default: 10GiB, or more if the image
     /// needs it]
     #[arg(long = "disk", value_name = "SIZE", value_parser = units::parse_size)]
@@ -243,6 +263,7 @@ impl DiskFlags {
                 let new = CreateVolume::named(name.to_owned());
                 let new = CreateVolume {
                     copies: self.copies.unwrap_or(0),
+                    max_loss: self.max_loss.clone(),
                     every_ms: every_ms.unwrap_or(new.every_ms),
                     size_bytes: size.unwrap_or(new.size_bytes),
                     ..new
@@ -255,8 +276,13 @@ impl DiskFlags {
                 if !self.wants_volume() {
                     return Ok(existing.item);
                 }
-                let update =
-                    UpdateVolume { copies: self.copies, every_ms, size_bytes: self.size, ..UpdateVolume::default() };
+                let update = UpdateVolume {
+                    copies: self.copies,
+                    every_ms,
+                    max_loss: self.max_loss.clone(),
+                    size_bytes: self.size,
+                    ..UpdateVolume::default()
+                };
                 session.write(Method::PATCH, &path, &update).await
             }
         }
@@ -333,8 +359,10 @@ impl Row for Volume {
         let external = external_location(self);
         let node = self.node.as_ref().map(|node| match (self.lost, self.ready) {
             (true, _) => format!("{node} (lost)"),
+            _ if self.failover.as_ref().is_some_and(|it| it.blocked) => format!("{node} (failover blocked)"),
             _ if self.damage.is_some() => format!("{node} (damaged)"),
             (_, true) => node.clone(),
+            _ if self.failover.is_some() => format!("{node} (failing over)"),
             (_, false) => format!("{node} (comes)"),
         });
         vec![
@@ -450,7 +478,7 @@ fn millis(duration: Duration) -> u64 {
 
 pub(crate) async fn run(session: &mut Session, command: VolumeCommand) -> Result<(), CliError> {
     match command {
-        VolumeCommand::Create { name, size, outside, copies, every, placement } => {
+        VolumeCommand::Create { name, size, outside, copies, every, max_loss, placement } => {
             let new = CreateVolume {
                 constraints: placement.required().unwrap_or_default(),
                 preferences: placement.preferred().unwrap_or_default(),
@@ -458,9 +486,10 @@ pub(crate) async fn run(session: &mut Session, command: VolumeCommand) -> Result
             };
             let (size_bytes, every_ms) = (size.unwrap_or(new.size_bytes), every.map_or(new.every_ms, millis));
             let ExternalFlags { host_path, node, nfs } = outside;
-            create(session, CreateVolume { size_bytes, copies, every_ms, host_path, node, nfs, ..new }).await
+            create(session, CreateVolume { size_bytes, copies, every_ms, max_loss, host_path, node, nfs, ..new }).await
         }
         VolumeCommand::Repair { name, accept_damage } => repair::run(session, &name, accept_damage).await,
+        VolumeCommand::AcceptLoss { name } => failover::accept_loss(session, &name).await,
         VolumeCommand::List => list(session, false).await,
         VolumeCommand::Inspect { name } => {
             let volume: ItemResponse<Volume> = session.client.get(&volume_path(session, &name)).await?;
@@ -475,10 +504,10 @@ pub(crate) async fn run(session: &mut Session, command: VolumeCommand) -> Result
             )
             .await
         }
-        VolumeCommand::Copies { name, copies, every, placement } => {
+        VolumeCommand::Copies { name, copies, every, max_loss, placement } => {
             let (copies, every_ms) = (Some(copies), every.map(millis));
             let (constraints, preferences) = (placement.required(), placement.preferred());
-            let update = UpdateVolume { copies, every_ms, constraints, preferences, size_bytes: None };
+            let update = UpdateVolume { copies, every_ms, max_loss, constraints, preferences, size_bytes: None };
             patch_volume(session, &name, update, &copies_complete).await
         }
         VolumeCommand::Clone { from, name } => {

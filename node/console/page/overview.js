@@ -12,6 +12,7 @@ import { capital, many } from './words.js';
 const PAGES = { machine: 'machines', node: 'nodes', service: 'services', volume: 'volumes', tenant: 'tenants' };
 // The form that resolves an alert, by the alert's code.
 const HELPS = new Map([['update', ['Roll back', 'deployer', (name) => ['service-rollback', name]]],
+  ['failover-blocked', ['Accept loss', 'member', (name) => ['volume-accept-loss', name]]],
   ['stopped', ['Move', 'member', (name) => ['machine-move', name]]], ['misplaced', ['Relocate', 'operator', () => ['node-relocate']]]]);
 
 export function placeOf({ kind, name, code }) {

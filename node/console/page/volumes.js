@@ -10,12 +10,15 @@ import * as spec from './spec.js';
 // A logarithmic axis, from now to 30 days ago: seconds matter for copies, days for backups.
 const place = (ms) => ({ '--x': Math.min(1, Math.log(Math.max(1, ms / 1000)) / Math.log(30 * 86400)) });
 const TICKS = { now: 1, '10 s': 10, '1 min': 60, '10 min': 600, '1 h': 3600, '6 h': 21600, '1 d': 86400, '7 d': 604800, '30 d': 2592e3 };
+// A primary that is cut off can write until its lease ends.
+const LEASE_MS = 6000;
 const newest = (v) => v.copies.filter((c) => c.complete && c.as_of_ms).sort((a, b) => b.as_of_ms - a.as_of_ms)[0];
 const nodeOr = (name, otherwise) => (seesCluster() && name) || otherwise;
 const keptPath = () => `v1/retained-volumes?tenant=${encodeURIComponent(S.tenant)}`;
 
 export function volumeState(v) {
   if (v.lost) return ['bad', 'lost'];
+  if (v.failover) return v.failover.blocked ? ['bad', 'failover blocked'] : ['warn', 'failing over'];
   if (v.damage) return ['bad', 'damaged'];
   if (unreached().has(v.node)) return ['unknown', 'unreachable'];
   return v.problem ? ['warn', 'degraded'] : v.machines.length ? ['ok', 'in use'] : ['off', 'unused'];
@@ -23,7 +26,10 @@ export function volumeState(v) {
 
 function ifItFails(v) {
   const best = newest(v), home = nodeOr(v.node, 'the primary node');
-  if (v.nfs || !v.node) return null;
+  if (v.nfs || !v.node || v.failover) return null;
+  if (best && S.now - best.as_of_ms + LEASE_MS > v.max_loss_ms) {
+    return answer('warn', h('strong', `If ${home} fails now`), `, the volume waits for it, because a failover would exceed the maximum loss of ${span(v.max_loss_ms)}.`);
+  }
   return answer(best ? 'ok' : 'warn', h('strong', `If ${home} fails now`), best
     ? [`, the volume fails over to ${nodeOr(best.node, 'its copy')} and loses the last `, h('strong', age(best.as_of_ms)), ' of writes.'] : `, the volume is unavailable until ${home} returns, because it has no copy.`);
 }
@@ -53,6 +59,28 @@ function damageNotice(name, damage) {
     acts(opens('Resume from copy', 'member', ['volume-repair', name]), damage.mountable && opens('Accept damage', 'member', ['volume-accept-damage', name]))];
 }
 
+/** @param {{synced_ms: number, until_ms: number}} loss */
+const lostWrites = (loss) => `up to ${span(loss.until_ms - loss.synced_ms)} of writes`;
+
+/** @param {string} name A volume that may have a blocked failover or unacknowledged losses. */
+function failoverNotices(name) {
+  const { failover, losses = [] } = get(one('volumes', name), 2e3);
+  const open = losses.filter((loss) => !loss.acknowledged);
+  return [
+    failover?.blocked && [
+      answer('bad', `Waiting for ${nodeOr(failover.from, 'the primary node')}. A failover would discard ${lostWrites(failover)}.`),
+      acts(opens('Accept loss', 'member', ['volume-accept-loss', name]))],
+    open.map((loss) => answer('bad', `A failover ${span(S.now - loss.at_ms)} ago may have discarded ${lostWrites(loss)}.`)),
+    open.length > 0 && acts(opens('Acknowledge', 'member', ['alert-acknowledge', `volume/${S.tenant}/${name}:writes-lost`])),
+  ];
+}
+
+/** @param {string} name The volume whose failover is blocked. */
+function failoverCost(name) {
+  const failover = get(one('volumes', name), 2e3)?.failover;
+  return failover && warning(`Failing over discards ${lostWrites(failover)} to ${[name, ...(failover.group || [])].join(', ')}`);
+}
+
 /** @param {string} name The volume to resume from a copy. */
 function repairCost(name) {
   const v = get(one('volumes', name), 2e3);
@@ -69,6 +97,7 @@ function volume(name) {
   const isOwn = !v.nfs && !v.host_path, where = isOwn ? `${v.used_bytes == null ? '' : `${bytes(v.used_bytes)} of `}${bytes(v.size_bytes)}` : v.nfs || v.host_path;
   return page(name, { up: ['volumes'], mood: volumeState(v), sub: [where, onNode(v.node, ' on '), v.machines.length > 0 && [', used by ', joined(v.machines.slice(0, 10).map((m) => to('machines', m)))]],
     acts: [isOwn && opens('New snapshot', 'member', ['snapshot-create', name]), isOwn && opens('Placement', 'member', ['volume-placement', name]), opens('Delete', 'member', ['volume-delete', name]), isOwn && opens('Edit', 'member', ['volume-change', name], 'main')] },
+  failoverNotices(name),
   v.damage ? damageNotice(name, v.damage) : v.problem && answer('warn', v.problem), ifItFails(v), isOwn && [section('Recovery points', null, lanes(v, snapshots)),
     section('Snapshots', null, snapshots.length ? table('Snapshots', ['Snapshot', 'Created', ''], snapshots, (s) => [[s.name, s.snapshot_group && note(` group: ${s.snapshot_group.join(', ')}`)], age(s.created_ms, ' ago'),
       acts(opens('Restore', 'member', [s.snapshot_group ? 'snapshot-restore-group' : 'snapshot-restore', name, s.name]), opens('Delete', 'member', ['snapshot-delete', name, s.name]))]) : h('p.soft', 'No snapshots yet.')),
@@ -93,6 +122,8 @@ function deletionCost(name) {
 
 const sizeField = { id: 'size', label: 'Size', needed: true, help: 'A volume can grow while in use, but cannot shrink' };
 const copiesField = { id: 'copies', label: 'Copies', needed: true, help: 'Number of copies on other nodes. Failover uses the latest copy' };
+const lossField = { id: 'loss', label: 'Maximum loss',
+  help: 'Longest span of writes that an automatic failover may discard, such as 90s or 5m, or "any". The default is six sync intervals, at least 60s' };
 
 /** @param {string} name */
 function placementForm(name) {
@@ -105,17 +136,21 @@ function placementForm(name) {
 export const forms = {
   'volume-placement': placementForm,
   'volume-create': () => ({ title: 'New volume', up: ['volumes'], after: (v) => ['volumes', v.name], button: (v) => `Create ${v.name}`,
-    fields: [{ id: 'name', label: 'Name', needed: true }, { ...sizeField, start: '10GiB' }, { ...copiesField, start: '1' }],
-    request: (v) => ['POST', T('volumes'), { name: named(v.name), size_bytes: size(v.size), copies: whole(v.copies) }],
-    line: (v) => cli('volume', 'create', v.name, '--size', exact(size(v.size)), '--copies', v.copies) }),
+    fields: [{ id: 'name', label: 'Name', needed: true }, { ...sizeField, start: '10GiB' }, { ...copiesField, start: '1' }, lossField],
+    request: (v) => ['POST', T('volumes'), { name: named(v.name), size_bytes: size(v.size), copies: whole(v.copies), ...(v.loss && { max_loss: v.loss }) }],
+    line: (v) => cli('volume', 'create', v.name, '--size', exact(size(v.size)), '--copies', v.copies, !!v.loss && ['--max-loss', v.loss]) }),
   'volume-change'(name) {
-    const had = get(one('volumes', name), 2e3), parts = { size: (v) => [{ size_bytes: size(v) }, cli('volume', 'grow', name, exact(size(v)))], copies: (v) => [{ copies: whole(v) }, cli('volume', 'copies', name, v)] };
+    const had = get(one('volumes', name), 2e3), parts = { size: (v) => [{ size_bytes: size(v) }, cli('volume', 'grow', name, exact(size(v)))], copies: (v) => [{ copies: whole(v) }, cli('volume', 'copies', name, v)],
+      loss: (v, all) => [{ max_loss: v || 'default' }, cli('volume', 'copies', name, all.copies, '--max-loss', v || 'default')] };
     return had && { title: `Edit ${name}`, up: ['volumes', name], revision: had.revision, button: (v) => (v.size === exact(had.size_bytes) ? 'Apply' : `Grow to ${v.size}`),
-      fields: [{ ...sizeField, now: exact(had.size_bytes) }, { ...copiesField, now: String(had.copies_wanted) }],
-      request: (v, changed) => ['PATCH', one('volumes', name), Object.assign({}, ...changed.map((f) => parts[f.id](v[f.id])[0]))], line: (v, changed) => changed.map((f) => parts[f.id](v[f.id])[1]).join(' && ') };
+      fields: [{ ...sizeField, now: exact(had.size_bytes) }, { ...copiesField, now: String(had.copies_wanted) }, { ...lossField, now: had.max_loss || 'default' }],
+      request: (v, changed) => ['PATCH', one('volumes', name), Object.assign({}, ...changed.map((f) => parts[f.id](v[f.id], v)[0]))],
+      line: (v, changed) => changed.map((f) => parts[f.id](v[f.id], v)[1]).join(' && ') };
   },
   'volume-repair': (name) => simple(`Resume ${name} from a copy`, ['volumes', name], 'member', ['POST', one('volumes', name, '/repair'), {}], cli('volume', 'repair', name),
     { confirm: name, says: () => repairCost(name) }),
+  'volume-accept-loss': (name) => simple(`Fail over ${name}`, ['volumes', name], 'member', ['POST', one('volumes', name, '/accept-loss')],
+    cli('volume', 'accept-loss', name), { confirm: name, says: () => failoverCost(name) }),
   'volume-accept-damage': (name) => simple(`Accept the damage to ${name}`, ['volumes', name], 'member', ['POST', one('volumes', name, '/repair'), { accept_damage: true }],
     cli('volume', 'repair', name, '--accept-damage'), { confirm: name, says: () => warning(`The damaged content of ${name} will overwrite its good copies`) }),
   'volume-delete': (name) => simple(`Delete ${name}`, ['volumes'], 'member', ['DELETE', one('volumes', name)], cli('volume', 'delete', name),

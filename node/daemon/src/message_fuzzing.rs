@@ -88,7 +88,7 @@ fn decode_as_all_types(body: &[u8]) {
     feed!(SizeRequestV1, SizeResponseV1);
     feed!(HistoryRequestV1, HistoryResponseV1);
     feed!(DenialsRequestV1, DenialsResponseV1, OutboxRequestV1, OutboxResponseV1);
-    feed!(FolderRequestV1, FolderResponseV1);
+    feed!(FolderRequestV1, FolderResponseV1, ConfirmSyncV1, TimesRequestV1, TimesResponseV1);
     feed!(StoreMessageV1, UsageMessageV1, UnsentUsageV1, RetainLogsRequestV1);
     feed!(smartnode_storage::logs::LogQueryV1, smartnode_storage::logs::LogMatchesV1);
     feed!(AuthCheckRequestV1, AuthCheckResponseV1);

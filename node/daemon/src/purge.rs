@@ -38,6 +38,7 @@ const FILES: &[&str] = &[
     smartnode_agent::MOVES_DONE_FILE,
     smartnode_agent::MOVES_GIVEN_UP_FILE,
     smartnode_agent::LEASE_WAIVERS_FILE,
+    smartnode_volumes::SYNC_TIMES_FILE,
     smartnode_telemetry::DENIALS_FILE,
     smartnode_kv::DB_FILE,
     smartnode_cluster::STORE_FILE,

@@ -15,7 +15,7 @@ use smartnode_cluster::{
     Cluster, FIND_NODE_RPC, FindNodeRequestV1, FindNodeResponseV1, STATUS_RPC, Starting, StatusRequestV1,
     decode_message, require_started, require_voter,
 };
-use smartnode_scheduler::{Inventory, PreflightCheck, VolumeLocality, preflight_checks, preflight_failure};
+use smartnode_scheduler::{Inventory, PreflightCheck, preflight_checks, preflight_failure};
 use smartnode_volumes::group_volumes;
 
 use crate::live;
@@ -191,7 +191,7 @@ async fn find_destination_local(migrator: &Migrator, machine: MachineId, node: N
     if !volumes.iter().any(|volume| volume.primary.is_some_and(|primary| primary.lost)) {
         return Ok(ranked[0]);
     }
-    Ok(migrator.volumes.newest_first(&record, ranked).await[0])
+    migrator.volumes.best_copy_holder(&record, ranked).await
 }
 
 /// Serves [`FIND_NODE_RPC`] and [`ESTIMATE_MOVE`].

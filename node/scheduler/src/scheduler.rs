@@ -21,6 +21,10 @@ pub trait VolumeLocality: Send + Sync {
     async fn nodes_in_sync(&self, record: &MachineRecord, inventory: &Inventory) -> Inventory;
     /// Why the machine cannot be placed, if a volume is the cause.
     fn waiting_reason(&self, record: &MachineRecord, holders: &Inventory) -> Option<Reason>;
+    /// Removes the candidates whose copies are too old for a failover. Fails with the reason to wait if none remains.
+    async fn within_max_loss(&self, _: &MachineRecord, candidates: Vec<NodeId>) -> Result<Vec<NodeId>, Reason> {
+        Ok(candidates)
+    }
     /// Orders the candidates so that nodes with the newest volume copies come first.
     async fn newest_first(&self, record: &MachineRecord, candidates: Vec<NodeId>) -> Vec<NodeId>;
 }

@@ -65,6 +65,8 @@ struct MemberConfig {
     every_ms: u64,
     is_replicated: bool,
     is_stranded: bool,
+    /// Idle copies need their first confirmation as soon as failovers become bounded.
+    confirms_syncs: bool,
     has_ineligible_copy: bool,
     constraints: Vec<String>,
     preferences: Vec<String>,
@@ -79,6 +81,7 @@ fn member_configs(state: &State, id: VolumeId, me: NodeId) -> Vec<MemberConfig> 
         every_ms: volume.interval_ms,
         is_replicated: is_replicated(volume),
         is_stranded: is_stranded(state, volume),
+        confirms_syncs: state.settings.feature_level >= fabric::model::MAX_LOSS_LEVEL,
         has_ineligible_copy: copy_placement::has_ineligible_copy(state, volume),
         constraints: volume.options.constraints.clone(),
         preferences: volume.options.preferences.clone(),

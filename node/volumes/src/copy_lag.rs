@@ -125,6 +125,11 @@ impl CopyTracker {
         self.entry(node);
     }
 
+    pub(crate) fn record_stored_age(&mut self, node: NodeId, at_ms: u64) {
+        let copy = self.entry(node);
+        copy.at_ms = copy.at_ms.max(Some(at_ms));
+    }
+
     /// Records why a node could not join a sync.
     pub(crate) fn record_error(&mut self, node: NodeId, refusal: &Refusal, now_ms: u64) {
         self.entry(node).set_lag(&refusal.code, &refusal.message, now_ms);
@@ -218,13 +223,29 @@ pub(crate) fn find_shortfall(
     }
     let mut reasons: Vec<String> = copies.iter().filter_map(|copy| describe_problem(copy, &name_of)).collect();
     reasons.dedup();
-    if reasons.is_empty() {
+    if reasons.is_empty() && !is_short {
+        reasons.push("no later sync has finished".to_owned());
+    } else if reasons.is_empty() {
         reasons.push(match volume.options.constraints.join(" and ") {
             constraints if constraints.is_empty() => "no other node can store a copy (workers store none)".to_owned(),
             constraints => format!("no other available voter has an approved match for {constraints}"),
         });
     }
     Some(Shortfall { wanted, complete, stale, reason: reasons.join("; ") })
+}
+
+/// Describes the lag that would block a failover if the primary failed now. Its lease counts towards the loss.
+pub(crate) fn find_failover_risk(volume: &VolumeRecord, copies: &[CopyStatus], now_ms: u64) -> Option<String> {
+    volume
+        .primary
+        .filter(|primary| primary.settled && !primary.lost && !volume.deleted && volume.desired_copies > 0)?;
+    let listed = copies.iter().filter(|copy| volume.copies.iter().any(|listed| listed.node == copy.node));
+    let (newest_ms, max_ms) = (listed.filter_map(|copy| copy.at_ms).max()?, volume.max_loss_ms()?);
+    let loss_ms = now_ms.saturating_sub(newest_ms) + fabric::limits::LEASE_TTL.as_millis() as u64;
+    (loss_ms > max_ms).then(|| {
+        let (age, max) = (human::age(now_ms, newest_ms), fabric::model::MaxLoss::Millis(max_ms));
+        format!("a failover would exceed the maximum loss of {max}: the newest copy was last synced {age}")
+    })
 }
 
 /// Describes a copy's problem. `None` if it is healthy.
@@ -348,6 +369,18 @@ mod tests {
             assert_eq!(copies.unfit_nodes(second * 1_000, 1_000).contains(&NEAR), is_unfit, "{second}");
         }
         assert!(copies.is_slow(NEAR) && !copies.is_slow(FAR));
+    }
+
+    #[test]
+    fn stored_ages_raise_alerts_before_a_failover_would_be_blocked() {
+        let (mut copies, mut volume) = (CopyTracker::default(), volume(&[NEAR, FAR], 2));
+        copies.record_stored_age(NEAR, 1_000);
+        copies.record_stored_age(FAR, 20_000);
+        assert_eq!(find_shortfall(&volume, (&copies.all, None), 40_000, name_of).unwrap().stale, [(NEAR, 1_000)]);
+        assert_eq!(find_failover_risk(&volume, &copies.all, 70_000), None, "one copy is recent enough");
+        assert!(find_failover_risk(&volume, &copies.all, 75_000).unwrap().ends_with("55s ago"));
+        volume.options.max_loss = fabric::model::MaxLoss::Any;
+        assert_eq!(find_failover_risk(&volume, &copies.all, 900_000), None);
     }
 
     #[test]

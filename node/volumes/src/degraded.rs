@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::decode_message;
 
-use crate::copy_lag::{CopyTracker, find_shortfall};
+use crate::copy_lag::{CopyTracker, find_failover_risk, find_shortfall};
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
 use crate::status::{QUERY_TIMEOUT, VOLUMES_MAX, VolumeStatus, VolumesResponseV2, supports_v2};
@@ -28,6 +28,14 @@ pub struct DegradedRequestV1 {
 
 records!(DegradedRequestV1 = (520, 1));
 
+/// The problems that primaries report, with a message for each volume.
+#[derive(Debug, Default)]
+pub struct DegradedVolumes {
+    pub problems: BTreeMap<VolumeId, String>,
+    /// Volumes whose copies are too old for an automatic failover.
+    pub at_risk: BTreeMap<VolumeId, String>,
+}
+
 /// Up to `limit` of this node's degraded volumes.
 pub(crate) fn list_local(manager: &VolumeManager, limit: usize) -> Vec<VolumeStatus> {
     let cluster = &manager.cluster;
@@ -38,12 +46,13 @@ pub(crate) fn list_local(manager: &VolumeManager, limit: usize) -> Vec<VolumeSta
     });
     let now_ms = cluster.ledger().stamp_ms();
     let reports = volumes.iter().filter_map(|volume| {
-        let (problem, tracked) = (problems.remove(&volume.id), manager.replication.copies_of(volume.id));
+        let (problem, tracked) = (problems.remove(&volume.id), manager.tracked_copies(volume.id));
         let is_short =
             find_shortfall(volume, (&tracked.all, tracked.short_since_ms), now_ms, |_| String::new()).is_some();
+        let is_at_risk = find_failover_risk(volume, &tracked.all, now_ms).is_some();
         let CopyTracker { all: copies, short_since_ms, .. } = tracked;
         let epoch = volume.primary?.epoch;
-        (is_short || problem.is_some()).then_some(VolumeStatus {
+        (is_short || is_at_risk || problem.is_some()).then_some(VolumeStatus {
             volume: volume.id,
             epoch,
             at_ms: None,
@@ -67,7 +76,7 @@ impl VolumeManager {
 
     /// The degraded volumes on the given primaries, each with a message. Nodes that are down or run an older version report
     /// nothing.
-    pub async fn degraded_on(&self, primaries: BTreeSet<NodeId>) -> BTreeMap<VolumeId, String> {
+    pub async fn degraded_on(&self, primaries: BTreeSet<NodeId>) -> DegradedVolumes {
         let cluster = &self.cluster;
         let own = if primaries.contains(&cluster.me()) { list_local(self, VOLUMES_MAX) } else { Vec::new() };
         let active = cluster.membership().active();
@@ -84,6 +93,11 @@ impl VolumeManager {
             cluster.ledger().read(|state| reports.keys().filter_map(|id| state.volumes.get(id).cloned()).collect());
         let now_ms = cluster.ledger().stamp_ms();
         let name_of = |node| cluster.node_name(node);
+        let risk = |volume: &VolumeRecord| {
+            Some((volume.id, find_failover_risk(volume, &reports.get(&volume.id)?.copies, now_ms)?))
+        };
+        let at_risk =
+            volumes.iter().filter(|_| crate::sync_times::is_enabled(cluster)).filter_map(risk).compact_collect();
         let degraded = volumes.into_iter().filter_map(|volume| {
             let report = reports.get(&volume.id)?;
             let short = find_shortfall(&volume, (&report.copies, report.short_since_ms), now_ms, name_of);
@@ -91,6 +105,6 @@ impl VolumeManager {
             let message = message.into_iter().flatten().collect::<Vec<_>>().join("; ");
             (!message.is_empty()).then_some((volume.id, message))
         });
-        degraded.compact_collect()
+        DegradedVolumes { problems: degraded.compact_collect(), at_risk }
     }
 }

@@ -197,7 +197,7 @@ async fn evacuate_one(manager: &Arc<VolumeManager>, volume: &VolumeRecord, node:
     let mut volume = volume.clone();
     if volume.primary.is_some_and(|primary| primary.node != node) {
         // The primary is unavailable, and `node` has the only reachable copy.
-        promote_copy(cluster, &volume, node).await?;
+        promote_copy(manager, &volume, node).await?;
         volume = cluster.ledger().read(|state| state.volumes.get(&volume.id).cloned()).unwrap_or(volume);
     }
     let mut failed = None;
@@ -301,7 +301,7 @@ pub(crate) async fn run(manager: &Arc<VolumeManager>) {
                 continue;
             }
             let Some(node) = locality::newest_copy_node(manager, volume.id, good).await else { continue };
-            if let Err(refusal) = promote_copy(cluster, &volume, node).await {
+            if let Err(refusal) = promote_copy(manager, &volume, node).await {
                 tracing::info!(volume = %volume.name, reason = %refusal, "failed to promote a volume copy to primary");
             }
         }

@@ -4,6 +4,7 @@
 //! | event | action | module |
 //! |---|---|---|
 //! | a machine is placed | pick a node with its volumes, or the newest copies if the primary is dead | `locality` |
+//! | a primary fails | bound and record the lost writes | `failover`, `sync_times` |
 //! | it starts | start each volume's epoch and attach its device | `prepare` |
 //! | it uses a host directory or NFS export | mount that instead of a device | `external` |
 //! | it runs | sync all copies to one instant every few seconds | `copier`, `sets`, `copy_placement`, `copy_lag` |
@@ -37,6 +38,7 @@ mod deletion;
 mod evacuation;
 mod eviction;
 mod external;
+mod failover;
 mod fs_errors;
 mod group_snapshot;
 mod last_copy;
@@ -54,17 +56,20 @@ mod sites;
 mod sizes;
 mod status;
 mod stranded;
+mod sync_times;
 mod tasks;
 mod volume_move;
 
 pub use backup::schedule::backup_lineages;
 pub use backup::secrets::{ScheduleSecrets, load_cluster_backup_secrets};
 pub use backup::{BACKUP_POLL_INTERVAL, build_backup_plan, next_backup_due_ms, open_backup_target, parse_write_key};
+pub use degraded::DegradedVolumes;
 pub use evacuation::Selection;
 pub use lookup::group_volumes;
 pub use manager::{MachineMover, VolumeManager};
 pub use serve::register;
 pub use sites::{Ancestry, SiteSender, SiteSync};
+pub use sync_times::SYNC_TIMES_FILE;
 
 /// Peer messages, for the test that decodes malformed input.
 #[doc(hidden)]
@@ -76,8 +81,10 @@ pub mod messages {
     pub use crate::degraded::DegradedRequestV1;
     pub use crate::evacuation::VolumeTargetsRequestV1;
     pub use crate::external::{FolderRequestV1, FolderResponseV1};
+    pub use crate::failover::{TimesRequestV1, TimesResponseV1};
     pub use crate::retained::{ListRetainedResponseV1, RemoveRetainedRequestV1, RetainedRecordRequestV1};
     pub use crate::sizes::{SizeRequestV1, SizeResponseV1};
     pub use crate::status::{VolumesRequestV1, VolumesRequestV2, VolumesResponseV1, VolumesResponseV2};
+    pub use crate::sync_times::ConfirmSyncV1;
     pub use crate::volume_move::{VolumeMoveRequestV1, VolumeMoveResponseV1};
 }

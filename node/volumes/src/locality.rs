@@ -8,9 +8,11 @@ use fabric::compact::{CompactCollect, CompactSort};
 use fabric::human;
 use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{EpochOrigin, MachineRecord, MachineSpec, VolumeRecord};
+use fabric::rpc::Refusal;
 use smartnode_cluster::{COLD_START_GRACE, Cluster, OwnerState, is_booting, owner_states};
 use smartnode_scheduler::{Inventory, VolumeLocality, rejection_reason};
 
+use crate::failover;
 use crate::lookup::group_volumes;
 use crate::manager::VolumeManager;
 use crate::status::{self, VolumeStatus};
@@ -83,6 +85,36 @@ impl VolumeLocality for VolumeManager {
         })
     }
 
+    async fn within_max_loss(
+        &self,
+        record: &MachineRecord,
+        candidates: Vec<NodeId>,
+    ) -> Result<Vec<NodeId>, fabric::reason::Reason> {
+        if record.spec.options.volumes.is_empty() {
+            return Ok(candidates);
+        }
+        let cluster = &self.cluster;
+        let mut volumes: Vec<VolumeRecord> =
+            cluster.ledger().read(|state| state.scheduling_group(record).volumes().cloned().collect());
+        volumes.retain(|volume| !candidates.iter().all(|node| failover::has_latest(volume, *node)));
+        let (owners, mut failing, mut candidates) = (owner_states(cluster), Vec::new(), candidates);
+        for volume in volumes {
+            let is_up = |node| matches!(owners.get(&node), Some(OwnerState::Alive | OwnerState::Away));
+            let Some(primary) = volume.primary.filter(|primary| !primary.lost && is_up(primary.node)) else {
+                failing.push(volume);
+                continue;
+            };
+            // The primary may have returned since the candidates were chosen. Only an identical copy can replace it.
+            let queries =
+                candidates.iter().chain([&primary.node]).map(|node| (*node, vec![volume.id])).compact_collect();
+            let status = status::query_all(self, queries).await;
+            candidates.retain(|node| {
+                failover::has_latest(&volume, *node) || is_same_checkpoint(&status, volume.id, (primary.node, *node))
+            });
+        }
+        failover::screen(self, &failing, candidates).await
+    }
+
     /// Sorts nodes by the age of their copies, newest first. Considers only volumes whose primary is not among the
     /// candidates.
     async fn newest_first(&self, record: &MachineRecord, mut candidates: Vec<NodeId>) -> Vec<NodeId> {
@@ -108,6 +140,21 @@ impl VolumeLocality for VolumeManager {
         // Nodes where the machine failed to start come last, so that another node gets tried.
         candidates.compact_sort_by_key(|node| record.spec.options.history.failure_recency(*node));
         candidates
+    }
+}
+
+impl VolumeManager {
+    /// The best destination for a machine whose node has lost its volumes.
+    ///
+    /// # Errors
+    /// Fails if every copy exceeds the maximum loss.
+    pub async fn best_copy_holder(&self, record: &MachineRecord, candidates: Vec<NodeId>) -> Result<NodeId, Refusal> {
+        let mut lost = group_volumes(&self.cluster, record);
+        lost.retain(|volume| volume.primary.is_some_and(|primary| primary.lost));
+        let allowed =
+            failover::screen(self, &lost, candidates).await.map_err(|reason| Refusal::new("in-use", reason))?;
+        let best = self.newest_first(record, allowed).await.into_iter().next();
+        best.ok_or_else(|| Refusal::new(raft_store::codes::NO_NODE, fabric::reason!(NoNode)))
     }
 }
 

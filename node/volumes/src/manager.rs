@@ -3,14 +3,19 @@
 use std::sync::{Arc, OnceLock, Weak};
 
 use async_trait::async_trait;
-use fabric::ids::NodeId;
+use fabric::ids::{NodeId, VolumeId};
 use fabric::model::MachineRecord;
 use fabric::rpc::Refusal;
 use smartnode_agent::Agent;
 use smartnode_cluster::{Cluster, Progress, Requests};
 use smartnode_storage::volumes::Volumes;
 
+use crate::copy_lag::CopyTracker;
 use crate::replication::ReplicationState;
+use crate::sync_times::SyncTimes;
+
+/// How long after startup a copy may have an unknown age.
+const FIRST_SYNC_GRACE_MS: u64 = 30_000;
 
 /// Moves machines to the nodes that have their volume data.
 #[async_trait]
@@ -33,6 +38,7 @@ pub struct VolumeManager {
     pub(crate) agent: Arc<Agent>,
     pub(crate) store: Arc<dyn Volumes>,
     pub(crate) replication: ReplicationState,
+    pub(crate) sync_times: SyncTimes,
     /// Only one backup runs at a time, since each reads a whole volume.
     pub(crate) backup_lock: tokio::sync::Mutex<()>,
     mover: OnceLock<Weak<dyn MachineMover>>,
@@ -43,16 +49,40 @@ fabric::declare_send_sync!(VolumeManager);
 
 impl VolumeManager {
     pub fn new(requests: Requests, agent: Arc<Agent>, store: Arc<dyn Volumes>) -> Arc<Self> {
+        let (replication, (sync_times, shortages)) = (ReplicationState::default(), SyncTimes::load(requests.cluster()));
+        for (volume, since_ms) in shortages {
+            replication.update_copies(volume, |copies| copies.short_since_ms = Some(since_ms));
+        }
         Arc::new_cyclic(|this| VolumeManager {
             cluster: requests.cluster().clone(),
             requests,
             agent,
             store,
-            replication: ReplicationState::default(),
+            replication,
+            sync_times,
             backup_lock: tokio::sync::Mutex::default(),
             mover: OnceLock::new(),
             this: this.clone(),
         })
+    }
+
+    /// The copies of a local volume. Every listed copy has its stored age, even if this daemon has never synced it.
+    pub(crate) fn tracked_copies(&self, id: VolumeId) -> CopyTracker {
+        let mut tracked = self.replication.copies_of(id);
+        let listed = self.cluster.ledger().read(|state| {
+            let volume = state.volumes.get(&id)?;
+            volume.primary.filter(|it| it.node == self.cluster.me() && it.settled).map(|_| volume.copies.clone())
+        });
+        for copy in listed.unwrap_or_default() {
+            // Without a record, as after an upgrade, a copy is at least as old as this daemon.
+            let uptime_ms = self.cluster.started_at().elapsed().as_millis() as u64;
+            let started =
+                (uptime_ms > FIRST_SYNC_GRACE_MS).then(|| self.cluster.ledger().stamp_ms().saturating_sub(uptime_ms));
+            if let Some(at_ms) = self.sync_times.synced_ms(id, copy.node, copy.epoch).or(started) {
+                tracked.record_stored_age(copy.node, at_ms);
+            }
+        }
+        tracked
     }
 
     /// Must be called before the tasks start. The reference is weak because the mover owns this manager.

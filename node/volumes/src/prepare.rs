@@ -6,7 +6,6 @@ use fabric::ids::VolumeId;
 use fabric::model::{Desired, EpochOrigin, MachineRecord, MachineSpec, VolumeMount, VolumePrimary, VolumeRecord};
 use fabric::rpc::Refusal;
 use futures_util::future::join_all;
-use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::unsettled_move;
 use smartnode_agent::{VOLUME_POPULATING, mounted_volumes};
 use smartnode_cluster::Cluster;
@@ -14,7 +13,7 @@ use smartnode_storage::volumes::{AttachedVolume, Damage, VolumeError};
 
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
-use crate::{damage, external};
+use crate::{damage, external, failover};
 
 /// Returns all volumes of a machine. Fails if the local ledger replica lacks one.
 fn required_volumes(cluster: &Cluster, record: &MachineRecord) -> Result<Vec<(VolumeMount, VolumeRecord)>, Refusal> {
@@ -74,9 +73,9 @@ async fn activate_one(manager: &VolumeManager, record: &MachineRecord, volume: &
     // A settled volume must already have content here. Using its original origin could recreate it empty, which would
     // also wipe its copies.
     let origin = if primary.settled { EpochOrigin::Epoch(primary.epoch) } else { primary.origin };
-    if !primary.settled && is_rolled_back(&manager.cluster, record, primary) && matches!(origin, EpochOrigin::Epoch(_))
-    {
-        report_copy_age(manager, volume, primary).await;
+    let is_copy = volume.promoted_failover().is_some() || is_rolled_back(&manager.cluster, record, primary);
+    if !primary.settled && is_copy && matches!(origin, EpochOrigin::Epoch(_)) {
+        failover::commit(manager, volume, primary).await?;
     }
     let (volumes, size) = (&manager.store, volume.size_bytes);
     let result = match record.desired {
@@ -102,25 +101,6 @@ async fn activate_one(manager: &VolumeManager, record: &MachineRecord, volume: &
             Refusal { message, ..refusal }.hint(format!("smartnode volume inspect {}", volume.name))
         }
     })
-}
-
-/// Records the age of a copy that a volume resumes from.
-async fn report_copy_age(manager: &VolumeManager, volume: &VolumeRecord, primary: VolumePrimary) {
-    let stored = manager.store.list_local().await.unwrap_or_default();
-    let copy = stored.get(&volume.id).filter(|stored| stored.epoch != primary.epoch);
-    let Some(stamp) = copy.and_then(|stored| stored.stamp) else { return };
-    let (cluster, name) = (manager.cluster.clone(), volume.name.clone());
-    let command = VolumeCommand::Resume {
-        volume: volume.id,
-        epoch: primary.epoch,
-        as_of_ms: manager.cluster.ledger().time_of(stamp.at_ms),
-    };
-    // Do not delay the machine's start.
-    fabric::task::spawn(async move {
-        if let Err(refusal) = cluster.submit(Command::Volume(Box::new(command))).await {
-            tracing::info!(volume = %name, reason = %refusal, "failed to report the age of a volume copy");
-        }
-    });
 }
 
 /// Attaches a volume for a machine, and reports a repair of its file system.

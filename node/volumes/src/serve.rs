@@ -36,6 +36,7 @@ pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Star
     router.on(HOLDERS, move |peer, body| serve_holders(handle.clone(), peer, body));
     let handle = starting.clone();
     streams.on(COPY, move |request| serve_copy(handle.clone(), request));
+    crate::failover::register(router, starting);
     sizes::register(router, starting);
     external::register(router, starting);
     let handle = starting.clone();

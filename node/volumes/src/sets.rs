@@ -17,6 +17,7 @@ use smartnode_storage::images::Pipe;
 use smartnode_storage::volumes::{SET_VOLUMES_MAX, SetMember, SetSync, Stamp, SyncResult, VolumeError};
 
 use crate::manager::VolumeManager;
+use crate::sync_times::ConfirmedSyncV1;
 
 /// From this feature level on, all nodes support the two-phase commit.
 const ATOMIC_LEVEL: u32 = 5;
@@ -113,7 +114,13 @@ pub(crate) async fn sync(
     let atomic = manager.cluster.ledger().read(|state| state.settings.feature_level >= ATOMIC_LEVEL);
     let set =
         SetSync { members: members.clone(), atomic, pass_time_limit: pass_time, is_idle, is_current: &is_current };
-    Ok((at_ms, manager.store.sync_set(&set).await?))
+    let (results, mut syncs) = (manager.store.sync_set(&set).await?, Vec::new());
+    for (member, result) in members.iter().zip(&results) {
+        let (volume, epoch) = (member.volume, member.stamp.epoch);
+        syncs.extend(result.copies.iter().map(|&node| ConfirmedSyncV1 { volume, node, epoch, at_ms }));
+    }
+    manager.sync_times.confirm(&manager.cluster, syncs);
+    Ok((at_ms, results))
 }
 
 /// Sends volumes to receivers on this node, all as of one instant, and returns that instant in Unix milliseconds. Each

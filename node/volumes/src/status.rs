@@ -85,7 +85,7 @@ pub struct VolumeStatusV2 {
     pub size_bytes: Option<u64>,
     /// File system errors.
     pub problem: Option<String>,
-    /// Only set on the primary.
+    /// On the primary, all copies. Elsewhere, the local copy if a sync has been confirmed.
     pub copies: Vec<CopyStatus>,
     /// Since when the volume has had fewer copies than configured, in Unix milliseconds.
     pub short_since_ms: Option<u64>,
@@ -103,6 +103,13 @@ records!(
     VolumesRequestV2 = (488, 2),
     VolumesResponseV2 = (489, 2)
 );
+
+impl VolumeStatusV2 {
+    /// The last sync of the copy on `node`, which sent this status. An idle volume's checkpoint is older.
+    pub(crate) fn synced_ms(&self, node: NodeId) -> Option<u64> {
+        self.copies.iter().find(|copy| copy.node == node).and_then(|copy| copy.at_ms).max(self.at_ms)
+    }
+}
 
 impl From<CopyStatusV1> for CopyStatus {
     fn from(copy: CopyStatusV1) -> Self {
@@ -144,8 +151,14 @@ pub(crate) async fn local_statuses(manager: &VolumeManager, ids: &[VolumeId]) ->
     };
     let statuses = ids.iter().filter_map(|volume| {
         let LocalVolume { epoch, stamp, bytes, size_bytes, problem } = stored.get(volume)?.clone();
-        let (at_ms, CopyTracker { all: copies, short_since_ms, .. }) =
-            (stamp.map(|stamp| stamp.at_ms), manager.replication.copies_of(*volume));
+        let (me, mut tracked) = (manager.cluster.me(), manager.tracked_copies(*volume));
+        let primary = manager.cluster.ledger().read(|state| state.volumes.get(volume)?.primary);
+        if primary.is_some_and(|primary| primary.node != me)
+            && let Some(at_ms) = manager.sync_times.synced_ms(*volume, me, epoch)
+        {
+            tracked.record_stored_age(me, at_ms);
+        }
+        let (at_ms, CopyTracker { all: copies, short_since_ms, .. }) = (stamp.map(|stamp| stamp.at_ms), tracked);
         Some(VolumeStatus { volume: *volume, epoch, at_ms, bytes, size_bytes, problem, copies, short_since_ms })
     });
     statuses.collect()

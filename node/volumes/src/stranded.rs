@@ -38,15 +38,19 @@ pub(crate) async fn run(manager: &Arc<VolumeManager>) {
     }
 }
 
-/// Waits for `pause`, or until a node may have become eligible, for example by an uncordon.
+/// Waits for `pause`, or until a node may have become eligible, for example by an uncordon or an accepted loss.
 async fn back_off(manager: &VolumeManager, pause: Duration) {
     let nodes = || -> Vec<_> {
         manager.cluster.ledger().read(|state| {
             state.nodes.values().map(|node| (node.revision, state.dedicated_to(node.id).cloned())).collect()
         })
     };
-    let (before, deadline) = (nodes(), tokio::time::Instant::now() + pause);
-    while tokio::time::Instant::now() < deadline && nodes() == before {
+    let blocked = || {
+        let me = manager.cluster.me();
+        manager.cluster.ledger().read(|state| state.volumes_on(me).filter(|it| it.blocked_failover().is_some()).count())
+    };
+    let (before, deadline) = ((nodes(), blocked()), tokio::time::Instant::now() + pause);
+    while tokio::time::Instant::now() < deadline && (nodes(), blocked()) == before {
         tokio::time::sleep(RETRY_DELAY_INITIAL).await;
     }
 }

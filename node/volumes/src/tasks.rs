@@ -5,7 +5,7 @@ use std::sync::Arc;
 use fabric::rpc::BoxFuture;
 
 use crate::manager::VolumeManager;
-use crate::{backup, colocate, controller, copier, damage, evacuation, stranded};
+use crate::{backup, colocate, controller, copier, damage, evacuation, failover, stranded};
 
 impl VolumeManager {
     pub fn tasks(self: &Arc<Self>) -> Vec<BoxFuture<()>> {
@@ -18,6 +18,7 @@ async fn run(manager: Arc<VolumeManager>) {
     let work = async {
         tokio::join!(
             damage::run(&manager),
+            failover::run(&manager),
             copier::run(manager.clone()),
             controller::run(manager.clone()),
             backup::run(&manager),

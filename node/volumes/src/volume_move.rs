@@ -102,7 +102,12 @@ pub(crate) async fn move_volume(
 }
 
 /// Promotes a good copy of a volume whose primary is gone.
-pub(crate) async fn promote_copy(cluster: &Cluster, volume: &VolumeRecord, node: NodeId) -> Result<(), Refusal> {
+pub(crate) async fn promote_copy(manager: &VolumeManager, volume: &VolumeRecord, node: NodeId) -> Result<(), Refusal> {
+    let cluster = &manager.cluster;
+    let group: Vec<VolumeRecord> = cluster
+        .ledger()
+        .read(|state| state.resume_plan(volume).rolled_back.into_iter().chain([volume]).cloned().collect());
+    crate::failover::screen(manager, &group, vec![node]).await.map_err(|reason| Refusal::new("in-use", reason))?;
     let epoch = volume.primary.map_or(0, |primary| primary.epoch);
     cluster.submit(set_primary_command(VolumeMoveRequestV1 { volume: volume.id, epoch, to: node })).await?;
     wait_settled(cluster, volume).await

@@ -336,6 +336,21 @@ fn lease_waiver_command_keeps_its_encoding() {
 }
 
 #[test]
+fn failover_commands_require_level_6_and_keep_their_encoding() {
+    let (volume, epoch) = (VolumeId([6; 16]), 3);
+    let commands: [Command; 6] = [
+        crate::state::tests::failovers::set_max_loss("data", None, fabric::model::MaxLoss::Millis(7)),
+        FailoverCommand::AcceptLoss { tenant: name("sub"), name: name("data"), expected_revision: Some(5) }.into(),
+        FailoverCommand::Acknowledge { tenant: name("sub"), name: name("data"), epoch }.into(),
+        FailoverCommand::Assess { volume, epoch, to: node_id(2), synced_ms: 4, until_ms: 5 }.into(),
+        FailoverCommand::Cancel { volume, epoch }.into(),
+        FailoverCommand::Retained { volume, epoch, retained: Some(volume) }.into(),
+    ];
+    assert!(commands.iter().all(|command| command.needs_level() == 6));
+    assert_eq!(Digest::of(&commands.map(encode_envelope).concat()).short(), "0000000000");
+}
+
+#[test]
 fn every_command_round_trips() {
     for command in samples() {
         let frame = encode_envelope(command.clone());

@@ -15,6 +15,7 @@ mod constraints;
 mod damage;
 mod deletion;
 mod external;
+mod failover;
 mod group_snapshots;
 mod last_copy;
 mod lost;
@@ -84,6 +85,7 @@ fn total_bytes(size_bytes: u64, copies: u32) -> u64 {
 
 /// Marks the primary as settled and drops copies from older epochs.
 fn mark_settled(mut volume: VolumeRecord) -> VolumeRecord {
+    volume.finish_failover();
     if let Some(primary) = &mut volume.primary {
         (primary.settled, primary.previous_node, primary.lost) = (true, None, false);
         let (node, epoch) = (primary.node, primary.epoch);
@@ -312,12 +314,11 @@ impl State {
             let mut id = VolumeId::default();
             id.0.copy_from_slice(&hash.finalize().as_bytes()[..16]);
             let key = (id, tenant.clone(), name);
-            self.put_volume(VolumeRecord::new(
-                key,
-                VOLUME_BYTES_DEFAULT,
-                self.inherited_copies(tenant, spec),
-                self.now_ms(),
-            ));
+            let mut volume =
+                VolumeRecord::new(key, VOLUME_BYTES_DEFAULT, self.inherited_copies(tenant, spec), self.now_ms());
+            let disk = spec.options.root_disk().and_then(|mount| self.volume_by_name(tenant, &mount.volume()?));
+            volume.options.max_loss = disk.map(|disk| disk.options.max_loss).unwrap_or_default();
+            self.put_volume(volume);
         }
     }
 
@@ -411,10 +412,10 @@ impl State {
                 self.repair_volume((tenant, name), *accept_damage, *to, *expected_revision)
             }
             VolumeCommand::Lost { volume, epoch } => self.record_content_loss(actor, *volume, *epoch),
-            VolumeCommand::Resume { volume, epoch, .. } => {
-                let revision = self.volume_on_primary(actor, *volume, *epoch)?.revision;
-                Ok(Outcome::Done { revision })
+            VolumeCommand::Resume { volume, epoch, as_of_ms } => {
+                self.resume_from_copy(actor, (*volume, *epoch), *as_of_ms)
             }
+            VolumeCommand::Failover(request) => self.apply_failover(actor, request),
             VolumeCommand::SetPrimary { volume, epoch, to } => self.set_volume_primary(actor, (*volume, *epoch), *to),
             VolumeCommand::RestoreRetained(ask) => self.restore_retained(ask),
             VolumeCommand::Configure(request) => self.configure_volume(request),
@@ -488,6 +489,7 @@ impl State {
         let key = (*id, tenant.clone(), name.clone());
         let mut volume = VolumeRecord::new(key, size_bytes, (*copies, *sync_interval_ms), self.now_ms());
         if let Some(source) = source {
+            volume.options.max_loss = source.options.max_loss;
             volume.options.constraints.clone_from(&source.options.constraints);
             volume.options.preferences.clone_from(&source.options.preferences);
         }

@@ -100,6 +100,7 @@ mod tidy;
 mod tutorial;
 mod update;
 mod volume_damage;
+mod volume_failover;
 mod volume_rollbacks;
 mod volume_sets;
 mod volumes;

@@ -59,6 +59,13 @@ pub struct VolumeOptions {
     /// The last damage report, which may belong to an earlier epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub damage: Option<super::damage::VolumeDamage>,
+    #[serde(skip_serializing_if = "super::MaxLoss::is_default")]
+    pub max_loss: super::MaxLoss,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failover: Option<Box<super::PendingFailover>>,
+    /// The latest failovers that may have discarded writes, oldest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub losses: Vec<super::VolumeLoss>,
     /// Set if the volume has a counterpart at another site.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub site: Option<VolumeSite>,

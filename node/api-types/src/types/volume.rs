@@ -38,6 +38,10 @@ pub struct CreateVolume {
     /// Sync interval of the copies, in milliseconds.
     #[serde(default = "every_ms")]
     pub every_ms: u64,
+    /// The longest span of writes that an automatic failover may discard: a whole number with a unit (`90s`, `5m`) up
+    /// to `365d`, `any`, or `default` (six sync intervals, at least 60 s).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_loss: Option<String>,
     /// Required of the nodes that store copies, such as `zone==home` or `labels.disk!=hdd`. At most 16.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub constraints: Vec<String>,
@@ -84,6 +88,10 @@ pub struct UpdateVolume {
     /// Sync interval of the copies, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub every_ms: Option<u64>,
+    /// The longest span of writes that an automatic failover may discard: a whole number with a unit (`90s`, `5m`) up
+    /// to `365d`, `any`, or `default` (six sync intervals, at least 60 s).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_loss: Option<String>,
 }
 
 /// A request to restore a volume from a snapshot.
@@ -96,6 +104,54 @@ pub struct RestoreVolume {
     /// Restore all volumes of a group snapshot (true) or only this one (false). Required for group snapshots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group: Option<bool>,
+}
+
+/// Parses the `max_loss` field of a request.
+pub fn parse_max_loss(text: Option<&str>) -> Result<Option<model::MaxLoss>, Failure> {
+    const RULE: &str = "a duration of at most 365d such as 90s or 5m, `any` or `default`";
+    text.map(|text| model::MaxLoss::parse(text).ok_or_else(|| Failure::invalid("max_loss", text, RULE))).transpose()
+}
+
+/// A failover that is blocked or in progress.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct VolumeFailover {
+    /// The node with the latest writes.
+    pub from: String,
+    /// The node with the best usable copy.
+    pub to: String,
+    /// Time of that copy's last confirmed sync.
+    pub synced_ms: u64,
+    /// Time of the last possible write on the old primary.
+    pub until_ms: u64,
+    /// Whether the loss exceeds the volume's maximum and has not been accepted.
+    pub blocked: bool,
+    /// The other volumes of the placement group, which fail over too.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub group: Vec<String>,
+}
+
+/// Writes that a failover may have discarded.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct VolumeLoss {
+    /// The old primary.
+    pub from: String,
+    /// The new primary.
+    pub to: String,
+    /// Time of the copy's last confirmed sync. No earlier write was lost.
+    pub synced_ms: u64,
+    /// Time of the last possible write on the old primary.
+    pub until_ms: u64,
+    /// Time of the failover.
+    pub at_ms: u64,
+    /// Whether a user accepted a loss above the maximum.
+    pub accepted: bool,
+    /// Whether the alert has been acknowledged.
+    pub acknowledged: bool,
+    /// Id of the retained volume with the old primary's data. Updated until the alert is acknowledged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retained: Option<String>,
 }
 
 /// A request to repair a damaged volume.
@@ -275,6 +331,8 @@ pub enum VolumeChange {
         group: Option<bool>,
     },
     Repair(RepairVolume),
+    /// Lets a blocked failover proceed.
+    AcceptLoss,
     /// Sets or removes the backup schedule.
     Schedule(ScheduleBackups),
     Delete,
@@ -289,6 +347,7 @@ impl CreateVolume {
             size_bytes,
             copies: 0,
             every_ms,
+            max_loss: None,
             constraints: Vec::new(),
             preferences: Vec::new(),
             of: None,
@@ -332,6 +391,11 @@ impl CreateVolume {
         let new = CreateVolume { size_bytes: model::round_volume_size(self.size_bytes), ..self };
         model::check_volume(new.size_bytes, new.copies, new.every_ms)?;
         new.check_external()?;
+        if let Some(max_loss) = parse_max_loss(new.max_loss.as_deref())?
+            && (new.is_external() || new.of.is_some())
+        {
+            return Err(Failure::invalid("max_loss", max_loss, "none for a clone, snapshot, host path or NFS volume"));
+        }
         model::check_constraints(&new.constraints, &new.preferences)?;
         if let Some(first) = new.constraints.first().or(new.preferences.first())
             && (new.is_external() || new.of.is_some())
@@ -433,6 +497,18 @@ pub struct Volume {
     /// Constraints that those nodes should meet if possible. At most 16.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub preferences: Vec<String>,
+    /// The configured maximum loss of a failover: `default`, `any` or a duration.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_loss: Option<String>,
+    /// The effective maximum loss. Absent if a failover may use a copy of any age.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_loss_ms: Option<u64>,
+    /// Set while a failover is blocked or in progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover: Option<VolumeFailover>,
+    /// The last eight failovers that may have discarded writes, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub losses: Vec<VolumeLoss>,
     /// Existing copies.
     pub copies: Vec<VolumeCopy>,
     /// For a snapshot, the name of the source volume, or its id if it was deleted.

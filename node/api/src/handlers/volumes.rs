@@ -125,6 +125,21 @@ pub(crate) async fn repair(
     Ok(WithEtag::ok(volume.revision, volume))
 }
 
+/// Accept the loss of a blocked failover, which the volume's `failover` field describes. This covers the other volumes of
+/// its placement group, and does not change the maximum loss.
+#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes/{name}/accept-loss", tag = "volumes",
+    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
+    responses((status = 200, body = schema::Volume))))]
+pub(crate) async fn accept_loss(
+    State(shared): State<ApiState>,
+    write: Write,
+    PathParams(path): PathParams<ResourcePath>,
+) -> ApiResult<WithEtag<Volume>> {
+    let (tenant, name) = shared.authorize_resource(&write.caller, "volume", &path)?;
+    let volume = shared.backends.volume.change_volume(&write, &tenant, &name, VolumeChange::AcceptLoss).await?;
+    Ok(WithEtag::ok(volume.revision, volume))
+}
+
 /// Delete a volume or snapshot that no machine uses, with all copies.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/volumes/{name}", tag = "volumes",
     params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),

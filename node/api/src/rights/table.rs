@@ -148,7 +148,12 @@ pub(crate) const RULES: &[Rule] = &[
     rule("create", "volume", USE, &["POST /v1/tenants/{tenant}/volumes"]),
     rule("update", "volume", USE, &["PATCH /v1/tenants/{tenant}/volumes/{name}"]),
     rule("restore", "volume", USE, &["POST /v1/tenants/{tenant}/volumes/{name}/restore"]),
-    rule("repair", "volume", USE, &["POST /v1/tenants/{tenant}/volumes/{name}/repair"]),
+    rule(
+        "repair",
+        "volume",
+        USE,
+        &["POST /v1/tenants/{tenant}/volumes/{name}/repair", "POST /v1/tenants/{tenant}/volumes/{name}/accept-loss"],
+    ),
     rule("move", "volume", USE, &["POST /v1/tenants/{tenant}/volumes/{name}/move"]),
     rule("delete", "volume", USE, &["DELETE /v1/tenants/{tenant}/volumes/{name}"]),
     rule(

@@ -188,7 +188,11 @@ fn volume_actions<'a>(plan: &'a Plan, existing: &Volumes) -> Vec<(&'a plan::Volu
     let mut all = vec![];
     for volume in plan.volumes.iter().filter(|volume| !volume.external) {
         let is_folder = volume.folder.is_some() || volume.filled_from.is_some();
-        let VolumeOptions { size_bytes, copies } = volume.wanted;
+        let VolumeOptions { size_bytes, copies, max_loss_ms } = volume.wanted;
+        let max_loss = max_loss_ms.map(|ms| match ms {
+            VolumeOptions::ANY_LOSS => fabric::model::MaxLoss::Any.to_string(),
+            ms => fabric::model::MaxLoss::Millis(ms).to_string(),
+        });
         let (size, copies) = (size_bytes.map(round_volume_size), copies.and_then(|copies| u32::try_from(copies).ok()));
         for name in volume_names(volume, plan) {
             let action = match existing.get(&name) {
@@ -196,12 +200,13 @@ fn volume_actions<'a>(plan: &'a Plan, existing: &Volumes) -> Vec<(&'a plan::Volu
                 None => {
                     let new = CreateVolume::named(&name);
                     let (size_bytes, copies) = (size.unwrap_or(new.size_bytes), copies.unwrap_or_default());
-                    VolumeAction::Create(CreateVolume { size_bytes, copies, ..new })
+                    VolumeAction::Create(CreateVolume { size_bytes, copies, max_loss: max_loss.clone(), ..new })
                 }
                 Some(existing) if existing.host_path.is_some() || existing.nfs.is_some() => continue,
                 Some(existing) => VolumeAction::Update(UpdateVolume {
                     size_bytes: size.filter(|size| *size > existing.size_bytes),
                     copies: copies.filter(|copies| *copies != existing.copies_wanted),
+                    max_loss: max_loss.clone().filter(|_| max_loss != existing.max_loss),
                     ..UpdateVolume::default()
                 }),
             };
@@ -260,6 +265,9 @@ pub(crate) async fn reconcile(job: &DeployJob<'_>, plan: &Plan, existing: &mut V
                 "volume {name} set to {size} with {copies} {}",
                 if copies == 1 { "copy" } else { "copies" }
             ));
+        }
+        if let VolumeAction::Update(UpdateVolume { max_loss: Some(max_loss), .. }) = &action {
+            job.note(format!("maximum loss of volume {name} set to {max_loss}"));
         }
         existing.insert(name, updated);
     }

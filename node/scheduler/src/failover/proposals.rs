@@ -56,8 +56,8 @@ pub(super) async fn place(scheduler: &Scheduler, records: &[MachineRecord]) -> P
     let cluster = &*scheduler.cluster;
     let (mut batch, mut items) = (BatchInventory::observe(cluster), Vec::new());
     for record in records {
-        let mut item = build_place_item(&mut batch, &*locality, record).await;
-        item.candidates = locality.newest_first(record, item.candidates).await;
+        let item = build_place_item(&mut batch, &*locality, record).await;
+        let item = select_copies(cluster, &*locality, record, item).await;
         // Skip an unchanged wait reason: writing it would wake this sweep again and cause a busy loop.
         if !item.candidates.is_empty() || item.reason != record.wait_reason {
             items.push(item);
@@ -119,6 +119,20 @@ async fn build_place_item(
     PlaceItem { machine, expected_epoch, candidates, reason }
 }
 
+/// Keeps the candidates whose volume copies are recent enough, newest first.
+async fn select_copies(
+    cluster: &dyn ClusterView,
+    locality: &dyn VolumeLocality,
+    record: &MachineRecord,
+    mut item: PlaceItem,
+) -> PlaceItem {
+    match locality.within_max_loss(record, std::mem::take(&mut item.candidates)).await {
+        Ok(allowed) => item.candidates = locality.newest_first(record, allowed).await,
+        Err(reason) => item.reason = Some(cluster.ledger().read(|state| state.encode_reason(&reason))),
+    }
+    item
+}
+
 /// Takes machines from their dead owners. The proposals are concurrent, so that they share the leader's disk syncs.
 pub(super) async fn take_over(scheduler: &Scheduler, machines: &[(MachineId, NodeId, u64)]) -> Progress {
     let Some(locality) = scheduler.locality().filter(|_| !machines.is_empty()) else { return Progress::default() };
@@ -173,9 +187,9 @@ async fn propose_takeover(
     from: NodeId,
     item: PlaceItem,
 ) -> Progress {
-    let PlaceItem { machine, expected_epoch: epoch, candidates, reason } = item;
+    let PlaceItem { machine, expected_epoch: epoch, candidates, reason } =
+        select_copies(cluster, locality, record, item).await;
     let reason = reason.unwrap_or_else(|| cluster.ledger().read(|state| state.encode_reason(&reason!(NodeDead))));
-    let candidates = locality.newest_first(record, candidates).await;
     let is_recorded = cluster.ledger().read(|state| {
         let wait_reason = state.takeover_wait_reason(record, &candidates, &reason);
         wait_reason.is_some() && state.scheduling_group(record).machines()[0].wait_reason == wait_reason

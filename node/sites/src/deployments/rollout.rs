@@ -27,7 +27,13 @@ impl Remote<'_> {
         if self.find(&format!("volumes/{name}")).await?.is_some() {
             return Ok(());
         }
-        let create = |copies| json!({ "name": name, "size_bytes": local.size_bytes, "copies": copies, "every_ms": local.interval_ms });
+        let create = |copies| {
+            let mut body = json!({ "name": name, "size_bytes": local.size_bytes, "copies": copies, "every_ms": local.interval_ms });
+            if !local.options.max_loss.is_default() {
+                body["max_loss"] = local.options.max_loss.to_string().into();
+            }
+            body
+        };
         let mut copies = local.desired_copies;
         loop {
             match self.call(Method::POST, "volumes", create(copies)).await {

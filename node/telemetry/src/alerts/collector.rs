@@ -113,8 +113,17 @@ pub(super) async fn collect_for(telemetry: &Telemetry, duty: Duty) -> AlertSnaps
     let outbox = outbox_reads::summary(telemetry).await.unwrap_or_default();
     let unresponsive = unreachable.iter().filter_map(|name| state.node_by_name(name)).map(|it| it.id).compact_collect();
     let (reported, is_partitioned) = (outbox.reported.clone().with_ledger(&state), duty == Duty::Partition);
-    let observed =
-        Observed { nodes, machines: statuses, volumes, quorum, unresponsive, reported, outbox, is_partitioned };
+    let observed = Observed {
+        nodes,
+        machines: statuses,
+        volumes: volumes.problems,
+        volumes_at_risk: volumes.at_risk,
+        quorum,
+        unresponsive,
+        reported,
+        outbox,
+        is_partitioned,
+    };
     let now_ms = cluster.ledger().now_ms();
     let mut watchlist = telemetry.watchlist.lock().unwrap_or_else(PoisonError::into_inner);
     if cluster.role() == Role::Worker {

@@ -10,7 +10,7 @@ use smartnode_api_types::types::{AlertIdentity, Severity};
 use crate::outbox::alerts::AlertEvent;
 
 /// Codes that mean an outage or data loss.
-const CRITICAL: [&str; 17] = [
+const CRITICAL: &[&str] = &[
     "writes-stopped",
     "cut-off",
     "two-primaries",
@@ -26,6 +26,8 @@ const CRITICAL: [&str; 17] = [
     "machines",
     "lost",
     "damaged",
+    "failover-blocked",
+    "writes-lost",
     "ended",
     "budget-used-up",
 ];

@@ -18,6 +18,7 @@ pub(crate) mod cluster;
 pub(crate) mod collector;
 mod constraints;
 mod dedication;
+mod failover;
 pub(crate) mod identity;
 pub(crate) mod local;
 mod machines;
@@ -70,11 +71,11 @@ impl Alert {
         AlertKey { tenant: self.tenant.clone(), kind, name: self.name.clone(), code }
     }
 
-    /// Whether the alert can be acknowledged. Only past failures can: a rolled-back update or a failed job run.
+    /// Whether the alert can be acknowledged. Only past failures can: lost writes, a rolled-back update or a failed job run.
     pub(crate) fn can_acknowledge(&self, state: &State) -> bool {
         let service = || state.service(self.tenant.as_ref()?, &self.name.parse().ok()?);
         let is_rolled_back = || service().is_some_and(|it| it.rollout.state == RolloutState::RolledBack);
-        self.code == "failed" || (self.code == "update" && is_rolled_back())
+        matches!(self.code, "failed" | failover::WRITES_LOST) || (self.code == "update" && is_rolled_back())
     }
 
     /// Converts the alert to its API form. `reader` is the requesting tenant, or `None` for an operator.
@@ -141,6 +142,8 @@ pub(crate) struct Observed {
     pub machines: BTreeMap<MachineId, MachineStatus>,
     /// Problems with volumes and their copies, as reported by the primaries.
     pub volumes: BTreeMap<VolumeId, String>,
+    /// Volumes whose copies are too old for an automatic failover.
+    pub volumes_at_risk: BTreeMap<VolumeId, String>,
     /// `None` on a worker, which lacks the records of other nodes.
     pub quorum: Option<Quorum>,
     /// Live nodes that did not return the requested statuses.
@@ -173,7 +176,13 @@ pub(crate) fn evaluate(state: &State, watchlist: &Watchlist, observed: &Observed
     let affected = faults.keys().filter_map(|id| state.service_of(*id)).map(|it| (it.tenant.clone(), it.name.clone()));
     let service_keys: BTreeSet<_> = affected.chain(watchlist.services.iter().cloned()).compact_collect();
     let services: Vec<_> = service_keys.iter().filter_map(|key| state.services.get(key)).collect();
-    let volume_ids: BTreeSet<_> = watchlist.volumes.iter().chain(observed.volumes.keys()).copied().compact_collect();
+    let volume_ids: BTreeSet<_> = watchlist
+        .volumes
+        .iter()
+        .chain(observed.volumes.keys())
+        .chain(observed.volumes_at_risk.keys())
+        .copied()
+        .compact_collect();
     let volumes: Vec<_> = volume_ids.iter().filter_map(|id| state.volumes.get(id)).collect();
     let mut machines = BTreeMap::new();
     for record in faults.keys().filter_map(|id| state.machines.get(id)) {

@@ -22,7 +22,8 @@ const FIRE_DELAY: Duration = Duration::from_secs(4);
 /// An alert resolves once its problem has been absent this long.
 const RESOLVE_DELAY: Duration = Duration::from_secs(10);
 /// Codes of problems that often come and go. They resolve only after `INTERMITTENT_DELAY`.
-const INTERMITTENT_CODES: [&str; 6] = ["crashes", "unhealthy", "machines", "overload", "memory", "copies"];
+const INTERMITTENT_CODES: [&str; 7] =
+    ["crashes", "unhealthy", "machines", "overload", "memory", "copies", "failover-at-risk"];
 const INTERMITTENT_DELAY: Duration = Duration::from_secs(60);
 /// An alert that returns this soon after resolving is flapping.
 const FLAP_WINDOW: Duration = Duration::from_secs(600);
@@ -162,6 +163,14 @@ impl Transitions {
         for alert in alerts.iter().filter(|alert| muted_until(state, alert, None, now_ms).is_none()) {
             let (key, muted_for) = (alert.key(), muting_tenant(state, alert, now_ms));
             if let Some(open) = reported.get(&key) {
+                // Sinks must receive every loss, and an alert fires again only after it has resolved.
+                let is_later = alert
+                    .since_ms
+                    .is_some_and(|ms| ms > open.update.since_ms + FIRE_DELAY.as_millis() as u64 && ms <= now_ms);
+                if alert.code == super::failover::WRITES_LOST && is_later {
+                    events.push(resolution(open, "superseded by a later failover".to_owned()));
+                    continue;
+                }
                 let was_unmuted = |before: &_| !muted_for.as_ref().is_some_and(|root| state.is_within(before, root));
                 // If the other side of a partition has resolved the alert, all sinks must receive it again.
                 let is_disputed = reported.has_resolution(&key);

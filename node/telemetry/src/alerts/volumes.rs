@@ -47,6 +47,7 @@ pub(crate) fn alerts(state: &State, volumes: &[&VolumeRecord], observed: &Observ
     let mut all = Vec::new();
     for &volume in volumes.iter().filter(|volume| !volume.deleted) {
         let Some(primary) = volume.primary else { continue };
+        all.extend(super::failover::alerts(state, volume, observed));
         if let Some(alert) = damage_alert(state, volume, primary) {
             all.push(alert);
             continue;

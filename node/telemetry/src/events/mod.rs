@@ -176,7 +176,8 @@ fn describe_entry<'a>(
         "release" => ("machine-released", format!("{subject} stopped on {node} so that it can be rescheduled")),
         "forget-machine" => ("machine-deleted", format!("{subject} deleted from {node}")),
         "forget-lost" if !details.is_empty() => ("machine-waiting", format!("{subject} {details}")),
-        "starting" | "waive-lease" | "require-lease" => return None,
+        "starting" | "assess-failover" | "locate-lost-writes" => return None,
+        "waive-lease" | "require-lease" => return None,
         "forget-lost" => {
             ("machine-deleted", format!("{subject} deleted; its disk will be quarantined when its node returns"))
         }

@@ -313,6 +313,9 @@ impl SinkBackend for Telemetry {
             let message = format!("cannot acknowledge alert {key}: the problem is ongoing");
             return Err(Failure::new("conflict", message).hint(format!("smartnode alert mute {key}")));
         }
+        if let Some(command) = alert.loss_acknowledgement(&state) {
+            return self.requests.write(write, command).await.map(drop);
+        }
         let ((policy, reason), until_ms) = (acknowledgement(alert), self.cluster.ledger().now_ms() + MUTE_MS_MAX);
         self.requests.set_policy(write, policy, Some(Policy::Mute { until_ms, reason })).await
     }

@@ -2,6 +2,7 @@
 
 mod backups;
 mod deletion_forecast;
+mod failover;
 mod group_snapshots;
 mod repair;
 mod retained;

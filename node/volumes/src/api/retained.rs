@@ -89,7 +89,7 @@ impl VolumeManager {
         (found, unreachable)
     }
 
-    async fn query_retained(&self, node: NodeId) -> Option<Vec<RetainedContent>> {
+    pub(crate) async fn query_retained(&self, node: NodeId) -> Option<Vec<RetainedContent>> {
         if node == self.cluster.me() {
             return retained::list(self).await.ok();
         }
@@ -295,7 +295,10 @@ async fn restore(
         move_to_node(&manager, &volume, request.node, progress).await?;
     }
     progress.set_phase("swapping volume data", 800);
-    let applied = cluster.ledger().write(actor, None, command).await?;
+    let applied = cluster.ledger().write(actor.clone(), None, command).await?;
+    if let Some(old) = origin.deleted.as_ref().filter(|old| !old.options.max_loss.is_default()) {
+        cluster.ledger().write(actor, None, super::failover::restore_max_loss(old)).await?;
+    }
     cluster.catch_up(applied.index).await;
     let Some(volume) = lookup() else { return Ok(()) };
     volume_move::wait_settled(cluster, &volume).await?;

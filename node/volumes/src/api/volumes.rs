@@ -6,13 +6,13 @@ use async_trait::async_trait;
 use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{ExternalSource, Name, VolumeRecord, round_volume_size};
 use fabric::seams::random_bytes;
-use raft_store::command::{Command, ConfigureVolume, MountVolume, Outcome, VolumeCommand};
+use raft_store::command::{Command, ConfigureVolume, FailoverCommand, MountVolume, Outcome, VolumeCommand};
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{CreateVolume, UpdateVolume, Volume, VolumeChange, VolumeCopy};
+use smartnode_api_types::types::{CreateVolume, UpdateVolume, Volume, VolumeChange, VolumeCopy, parse_max_loss};
 use smartnode_cluster::{find_node, liveness};
 
-use super::{deletion_forecast, repair};
+use super::{deletion_forecast, failover, repair};
 use crate::copy_lag::{self, find_shortfall};
 use crate::manager::VolumeManager;
 use crate::status::{self, VolumeStatus};
@@ -40,7 +40,7 @@ fn copy_views(volume: &VolumeRecord, reports: &NodeReports, name_of: impl Fn(Nod
         let tracked = from_primary.iter().find(|copy| copy.node == node);
         VolumeCopy {
             node: name_of(node),
-            as_of_ms: tracked.and_then(|copy| copy.at_ms).or_else(|| report_of(node)?.at_ms),
+            as_of_ms: tracked.and_then(|copy| copy.at_ms).or_else(|| report_of(node)?.synced_ms(node)),
             behind_bytes: tracked.map_or(0, |copy| copy.behind_bytes),
             pause_us: tracked.map_or(0, |copy| copy.pause_us),
             // A node reports epoch 0 if its copy was damaged after the ledger listed it.
@@ -100,6 +100,7 @@ impl VolumeManager {
             as_of_ms: copy.as_of_ms.map(|ms| self.cluster.ledger().time_of(ms)),
             ..copy
         };
+        let is_bounded = self.cluster.ledger().read(|state| failover::is_bounded(state, volume));
         let host_node = host.as_ref().map(|(node, _)| *node);
         Volume {
             tenant: volume.tenant.to_string(),
@@ -117,10 +118,11 @@ impl VolumeManager {
             damage: self.cluster.ledger().read(|state| repair::damage_view(state, volume)),
             copies_wanted: volume.desired_copies,
             every_ms: volume.interval_ms,
-            copies: copy_views(volume, reports, |node| self.cluster.node_name(node))
-                .into_iter()
-                .map(with_time)
-                .collect(),
+            max_loss: is_bounded.then(|| volume.options.max_loss.to_string()),
+            max_loss_ms: volume.max_loss_ms().filter(|_| is_bounded),
+            failover: self.cluster.ledger().read(|state| failover::pending_view(state, volume)),
+            losses: self.cluster.ledger().read(|state| failover::loss_views(state, volume)),
+            copies: copy_views(volume, reports, name_of).into_iter().map(with_time).collect(),
             snapshot_of: source,
             snapshot_group: self.snapshot_group_names(volume),
             backup_group: volume.options.backup_group,
@@ -227,6 +229,7 @@ impl VolumeBackend for VolumeManager {
         let command = match change {
             VolumeChange::Create { new, source } => {
                 let mut record = self.new_volume_record(tenant, name, &new);
+                record.options.max_loss = parse_max_loss(new.max_loss.as_deref())?.unwrap_or_default();
                 let command = match source {
                     _ if new.is_external() => self.external_volume_command(&mut record, &new).await?,
                     Some(source) if new.group => self.snapshot_group(&record, &source).await?,
@@ -249,7 +252,7 @@ impl VolumeBackend for VolumeManager {
                 to: repair::best_copy_node(self, volume.as_ref()).await,
                 expected_revision: revision,
             },
-            change => change_command(tenant.clone(), name.clone(), change, revision),
+            change => change_command(tenant.clone(), name.clone(), change, revision)?,
         };
         let outcome = self.write_volume(write, command).await?;
         if let Some(outcome) = outcome.filter(|_| !write.dry_run) {
@@ -264,8 +267,9 @@ impl VolumeBackend for VolumeManager {
 }
 
 fn create_command(record: &VolumeRecord, source: Option<Name>, snapshot: bool) -> VolumeCommand {
-    if !record.options.constraints.is_empty() || !record.options.preferences.is_empty() {
-        return VolumeCommand::Configure(Box::new(ConfigureVolume {
+    let max_loss = Some(record.options.max_loss).filter(|it| !it.is_default());
+    if max_loss.is_some() || !record.options.constraints.is_empty() || !record.options.preferences.is_empty() {
+        let request = ConfigureVolume {
             new_id: Some(record.id),
             tenant: record.tenant.clone(),
             name: record.name.clone(),
@@ -275,7 +279,8 @@ fn create_command(record: &VolumeRecord, source: Option<Name>, snapshot: bool) -
             constraints: Some(record.options.constraints.clone()),
             preferences: Some(record.options.preferences.clone()),
             expected_revision: None,
-        }));
+        };
+        return failover::configure_command(request, max_loss);
     }
     VolumeCommand::Create {
         id: record.id,
@@ -290,18 +295,31 @@ fn create_command(record: &VolumeRecord, source: Option<Name>, snapshot: bool) -
 }
 
 /// The command for a change of an existing volume.
-fn change_command(tenant: Name, name: Name, change: VolumeChange, expected_revision: Option<u64>) -> VolumeCommand {
-    let UpdateVolume { size_bytes, copies, every_ms, constraints, preferences } = match change {
+fn change_command(
+    tenant: Name,
+    name: Name,
+    change: VolumeChange,
+    expected_revision: Option<u64>,
+) -> Result<VolumeCommand> {
+    let UpdateVolume { size_bytes, copies, every_ms, max_loss, constraints, preferences } = match change {
         VolumeChange::Update(update) => update,
-        VolumeChange::Delete => return VolumeCommand::Delete { tenant, name, expected_revision },
+        VolumeChange::Delete => return Ok(VolumeCommand::Delete { tenant, name, expected_revision }),
+        VolumeChange::AcceptLoss => {
+            return Ok(VolumeCommand::Failover(Box::new(FailoverCommand::AcceptLoss {
+                tenant,
+                name,
+                expected_revision,
+            })));
+        }
         VolumeChange::Create { .. }
         | VolumeChange::Repair(_)
         | VolumeChange::Restore { .. }
         | VolumeChange::Schedule(_) => UpdateVolume::default(),
     };
     let size_bytes = size_bytes.map(round_volume_size);
-    if constraints.is_some() || preferences.is_some() {
-        return VolumeCommand::Configure(Box::new(ConfigureVolume {
+    let max_loss = parse_max_loss(max_loss.as_deref())?;
+    if max_loss.is_some() || constraints.is_some() || preferences.is_some() {
+        let request = ConfigureVolume {
             new_id: None,
             tenant,
             name,
@@ -311,9 +329,10 @@ fn change_command(tenant: Name, name: Name, change: VolumeChange, expected_revis
             constraints,
             preferences,
             expected_revision,
-        }));
+        };
+        return Ok(failover::configure_command(request, max_loss));
     }
-    VolumeCommand::Change { tenant, name, size_bytes, copies, sync_interval_ms: every_ms, expected_revision }
+    Ok(VolumeCommand::Change { tenant, name, size_bytes, copies, sync_interval_ms: every_ms, expected_revision })
 }
 
 #[cfg(test)]

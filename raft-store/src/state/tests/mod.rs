@@ -15,6 +15,7 @@ mod deployments;
 mod disks;
 mod eligibility;
 mod external;
+pub(crate) mod failovers;
 mod group_snapshots;
 mod groups;
 pub(crate) mod images;

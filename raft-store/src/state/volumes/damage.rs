@@ -206,6 +206,8 @@ impl State {
             return Err(volume_error(codes::NO_NODE, name, reason!(NoReachableCopy, name)).hint(reason!(RecoverVolume)));
         };
         let mut volumes = self.group_marked_lost(volume);
+        // A requested rollback replaces the automatic failover, which may be blocked.
+        volumes.iter_mut().for_each(|volume| volume.options.failover = None);
         volumes.iter().try_for_each(|volume| self.check_not_clone_source(volume))?;
         let Some(holder) = volumes.iter().find_map(|volume| self.pinning_machine(volume)) else {
             for volume in &mut volumes {

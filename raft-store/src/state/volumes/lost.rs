@@ -47,6 +47,9 @@ impl State {
         volume: &VolumeRecord,
         to: NodeId,
     ) -> Result<(), Refusal> {
+        if let Some(reason) = self.blocked_failover_reason(volume) {
+            return Err(Refusal::new(codes::IN_USE, reason).field("machine", &machine.name));
+        }
         if group.can_provide(volume, to) {
             return Ok(());
         }
@@ -82,7 +85,9 @@ impl State {
     pub(in crate::state) fn resume_details(&self, command: &Command) -> Option<String> {
         let Command::Volume(command) = command else { return None };
         let VolumeCommand::Resume { volume, as_of_ms, .. } = **command else { return None };
-        let since_ms = self.volumes.get(&volume)?.primary?.since_ms;
-        Some(self.reason_text(reason!(CopyAge, since_ms.saturating_sub(as_of_ms).div_ceil(1000))))
+        let volume = self.volumes.get(&volume)?;
+        let age_ms = volume.primary?.since_ms.saturating_sub(as_of_ms);
+        let loss_ms = volume.promoted_failover().map_or(age_ms, |pending| pending.loss_ms());
+        Some(self.reason_text(reason!(CopyAge, loss_ms.div_ceil(1000))))
     }
 }

@@ -184,6 +184,7 @@ fn volume_cases() -> Vec<GrowthCase> {
             VOLUME_RESOURCES,
             group(new(), GroupAction::Snapshot { sources, copies, sync_interval_ms }),
         ),
+        case("bounded volume", VOLUME_RESOURCES, bounded_volume(id)),
         case("constrained volume", VOLUME_RESOURCES, constrained_volume(id)),
         case("restore of a backup", VOLUME_RESOURCES, volume_command(import)),
         case(
@@ -218,6 +219,10 @@ fn undelete_command(content: RestoreRetained) -> Command {
         snapshot_group: vec![],
         created_ms: 0,
     })))
+}
+
+fn bounded_volume(id: VolumeId) -> Command {
+    crate::state::tests::failovers::set_max_loss("new", Some(id), fabric::model::MaxLoss::Any)
 }
 
 fn constrained_volume(id: VolumeId) -> Command {

@@ -22,6 +22,7 @@ const NO_GROWTH: &[(&str, &str)] = &[
     ("ServiceStep", "Retire Remove FinishUpdate Retry EndRun Place Stop Evict EndEviction"),
     ("VolumeCommand", "Restore Delete Settle ReportCopies Forget BackedUp Lost Resume SetPrimary"),
     ("VolumeCommand", "PassRetention Damaged Repair"),
+    ("FailoverCommand", "AcceptLoss Acknowledge Assess Cancel Retained"),
     ("TenantPolicyCommand", "Change Dedicate IngressPorts ProofLost Release AuditAccess RequireDedicated"),
 ];
 /// Commands that nodes send as reports. They are tested in `shares`.
@@ -74,6 +75,9 @@ fn variant_names(command: &Command) -> Vec<String> {
         }
         Command::Volume(inner) => {
             add("VolumeCommand", inner);
+            if let VolumeCommand::Failover(request) = &**inner {
+                add("FailoverCommand", request);
+            }
             if let VolumeCommand::Group(group) = &**inner {
                 add("GroupAction", &group.action);
             }

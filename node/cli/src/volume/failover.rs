@@ -1,0 +1,42 @@
+//! `--max-loss` and `volume accept-loss`.
+
+use std::time::Duration;
+
+use fabric::human;
+use fabric::model::MaxLoss;
+use smartnode_api_types::backend::Method;
+use smartnode_api_types::types::{ItemResponse, Volume};
+use smartnode_settings::error::CliError;
+use smartnode_settings::units::{self, ParseValueError};
+
+use super::{millis, volume_path};
+use crate::output;
+use crate::session::Session;
+use crate::waiting::wait_for_volume;
+
+/// Converts the flag's value to the API's form, which has a single unit.
+pub(super) fn parse_max_loss(text: &str) -> Result<String, ParseValueError> {
+    match MaxLoss::parse(text) {
+        Some(max_loss) => Ok(max_loss.to_string()),
+        None => Ok(MaxLoss::Millis(millis(units::parse_duration(text)?)).to_string()),
+    }
+}
+
+fn failover_complete(volume: &Volume) -> Result<Option<String>, CliError> {
+    Ok(volume.failover.as_ref().map(|it| format!("waiting for volume {} to fail over to {}", volume.name, it.to)))
+}
+
+pub(super) async fn accept_loss(session: &mut Session, name: &str) -> Result<(), CliError> {
+    let path = volume_path(session, name);
+    let volume = session.client.get::<ItemResponse<Volume>>(&path).await?.item;
+    if let Some(failover) = volume.failover.as_ref().filter(|failover| failover.blocked) {
+        let loss = human::duration(Duration::from_millis(failover.until_ms.saturating_sub(failover.synced_ms)));
+        let names = [std::slice::from_ref(&volume.name), &failover.group].concat().join(", ");
+        let (from, to) = (&failover.from, &failover.to);
+        session.info(&format!("Failing over from {from} to {to} discards up to {loss} of writes to {names}."));
+    }
+    session.confirm(&format!("Accept the loss of writes to volume {name}"))?;
+    let volume: Volume = session.write(Method::POST, &format!("{path}/accept-loss"), &serde_json::json!({})).await?;
+    let volume = wait_for_volume(session, volume, &failover_complete).await?;
+    output::print_object(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
+}

@@ -1,0 +1,122 @@
+//! Keeps a failover within the maximum loss of its volumes. Every automatic promotion of a copy passes [`screen`].
+//!
+//! The loss ends at the primary's last possible write. A writer needs a lease, and a lease needs a majority of the
+//! voters, so that write was at most one lease after a majority last saw the primary. The loss therefore does not grow
+//! while the primary, or the whole cluster, is down.
+
+mod monitor;
+mod times;
+
+use std::collections::BTreeMap;
+
+use fabric::ids::NodeId;
+use fabric::model::{EpochOrigin, VolumePrimary, VolumeRecord, VolumeRepair};
+use fabric::reason;
+use fabric::reason::Reason;
+use fabric::rpc::Refusal;
+use futures_util::future::join_all;
+use raft_store::command::{Command, FailoverCommand, VolumeCommand};
+use smartnode_agent::VOLUME_POPULATING;
+
+pub(crate) use self::monitor::run;
+pub(crate) use self::times::register;
+pub use self::times::{TimesRequestV1, TimesResponseV1};
+use crate::manager::VolumeManager;
+use crate::sync_times::is_enabled;
+
+/// Whether `node` has the content that the ledger treats as current, so that using it promotes no copy.
+pub(crate) fn has_latest(volume: &VolumeRecord, node: NodeId) -> bool {
+    volume.primary.is_none_or(|primary| {
+        let is_new = !primary.settled && primary.origin == EpochOrigin::Empty;
+        let is_holder = (primary.node == node && !primary.lost) || primary.previous_node == Some(node);
+        is_new || is_holder || volume.snapshot_of.is_some()
+    })
+}
+
+/// The candidates whose copies may replace the primaries of `volumes`, in their original order.
+///
+/// # Errors
+/// The reason to wait, if no candidate qualifies.
+pub(crate) async fn screen(
+    manager: &VolumeManager,
+    volumes: &[VolumeRecord],
+    mut candidates: Vec<NodeId>,
+) -> Result<Vec<NodeId>, Reason> {
+    let is_requested = volumes.iter().any(|volume| volume.repair() == Some(VolumeRepair::FromCopy));
+    if candidates.is_empty() || is_requested || !is_enabled(&manager.cluster) {
+        return Ok(candidates);
+    }
+    let is_lossless = |node: &NodeId| volumes.iter().all(|volume| has_latest(volume, *node));
+    if candidates.iter().any(is_lossless) {
+        candidates.retain(is_lossless);
+        return Ok(candidates);
+    }
+    let mut checks = Vec::new();
+    for volume in volumes {
+        checks.push(assess(manager, volume, &candidates));
+    }
+    let results = join_all(checks).await;
+    for (volume, allowed) in volumes.iter().zip(results) {
+        let allowed = allowed.unwrap_or_default();
+        candidates.retain(|node| allowed.contains(node) || has_latest(volume, *node));
+        if candidates.is_empty() {
+            let blocked =
+                manager.cluster.ledger().read(|state| state.blocked_failover_reason(state.volumes.get(&volume.id)?));
+            return Err(blocked.unwrap_or_else(|| reason!(CopyAgeUnknown, volume.name)));
+        }
+    }
+    Ok(candidates)
+}
+
+/// Records the loss of the best candidate, and returns the candidates whose loss is allowed. `None` if it is unknown.
+async fn assess(manager: &VolumeManager, volume: &VolumeRecord, candidates: &[NodeId]) -> Option<Vec<NodeId>> {
+    let (cluster, primary) = (&manager.cluster, volume.primary?);
+    // A primary that has lost its content is a candidate only while there is no copy.
+    if candidates.iter().all(|node| *node == primary.node || has_latest(volume, *node)) {
+        return Some(candidates.to_vec());
+    }
+    let from = cluster.ledger().read(|state| state.last_writer(volume))?;
+    let responses = times::query(manager, TimesRequestV1 { volume: volume.id, primary: from }, candidates).await;
+    let synced_at = |node: &NodeId| Some((*node, cluster.ledger().time_of(responses.get(node)?.synced_ms?)));
+    let synced: BTreeMap<NodeId, u64> = candidates.iter().filter_map(synced_at).collect();
+    let Some((&to, &synced_ms)) = synced.iter().max_by_key(|(_, at_ms)| **at_ms) else {
+        // No machine can start on an incomplete copy, and the attempt reports it as lost.
+        return Some(candidates.iter().copied().filter(|node| responses.contains_key(node)).collect());
+    };
+    let until_ms = times::last_write_ms(manager, volume, from, &responses).await?;
+    let recorded = volume.options.failover.as_ref().map(|it| (it.assessed_epoch, it.to, it.synced_ms, it.until_ms));
+    if recorded != Some((primary.epoch, to, synced_ms, until_ms)) {
+        let command = FailoverCommand::Assess { volume: volume.id, epoch: primary.epoch, to, synced_ms, until_ms };
+        cluster.submit(command.into()).await.ok()?;
+    }
+    Some(
+        synced
+            .into_iter()
+            .filter(|(_, at_ms)| volume.allows_loss(until_ms.saturating_sub(*at_ms)))
+            .map(|it| it.0)
+            .collect(),
+    )
+}
+
+/// Commits this node to its copy. The old primary can take the volume back until then, so no machine may start before.
+pub(crate) async fn commit(
+    manager: &VolumeManager,
+    volume: &VolumeRecord,
+    primary: VolumePrimary,
+) -> Result<(), Refusal> {
+    let (cluster, pending) = (manager.cluster.clone(), volume.promoted_failover());
+    let stored = manager.store.list_local().await?.remove(&volume.id).unwrap_or_default();
+    let is_done = pending.map_or(stored.epoch == primary.epoch, |it| it.resumed_epoch == Some(primary.epoch));
+    let is_needed = !is_done && primary.previous_node != Some(cluster.me());
+    let Some(synced_ms) = times::local_sync_ms(manager, volume.id, &stored).filter(|_| is_needed) else {
+        return Ok(());
+    };
+    let as_of_ms = cluster.ledger().time_of(synced_ms);
+    let resume = VolumeCommand::Resume { volume: volume.id, epoch: primary.epoch, as_of_ms };
+    cluster.submit(Command::Volume(Box::new(resume))).await.map(drop).map_err(|refusal| {
+        Refusal::new(
+            VOLUME_POPULATING,
+            format!("failed to record the failover of volume {}: {}", volume.name, refusal.message),
+        )
+    })
+}

@@ -1,0 +1,176 @@
+//! Collects the start and the end of a failover's loss from other nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use fabric::ids::{NodeId, VolumeId};
+use fabric::limits::LEASE_TTL;
+use fabric::model::VolumeRecord;
+use fabric::rpc::{Kind, Peer, Refusal, Router};
+use fabric::{records, wire};
+use futures_util::future::join_all;
+use raft_store::lease::LeaseVerdict;
+use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_cluster::{Starting, decode_message, require_started, require_voter};
+use smartnode_storage::volumes::{LocalVolume, SET_VOLUMES_MAX};
+
+use crate::manager::VolumeManager;
+use crate::status::QUERY_TIMEOUT;
+use crate::sync_times::{CONFIRM_SYNC, ConfirmSyncV1, LastSeenV1};
+
+/// Requests a copy's last confirmed sync, and when its primary was last seen.
+const FAILOVER_TIMES: Kind = 901;
+
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TimesRequestV1 {
+    pub volume: VolumeId,
+    pub primary: NodeId,
+}
+
+/// The times are ledger stamps.
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TimesResponseV1 {
+    /// `None` without a complete copy.
+    pub synced_ms: Option<u64>,
+    pub last_seen: Option<LastSeenV1>,
+}
+
+records!(TimesRequestV1 = (902, 1), TimesResponseV1 = (903, 1));
+
+pub(crate) fn register(router: &mut Router, starting: &Starting<VolumeManager>) {
+    let handle = starting.clone();
+    router.on(CONFIRM_SYNC, move |peer, body| serve_confirm(handle.clone(), peer, body));
+    let handle = starting.clone();
+    router.on(FAILOVER_TIMES, move |peer, body| serve_times(handle.clone(), peer, body));
+}
+
+async fn serve_confirm(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    let manager = require_started(&starting)?;
+    let ConfirmSyncV1 { syncs } = decode_message(&body)?;
+    if syncs.len() > SET_VOLUMES_MAX {
+        return Err(Refusal::new("limit", format!("a sync has at most {SET_VOLUMES_MAX} volumes")));
+    }
+    for sync in syncs {
+        let primary = manager.cluster.ledger().read(|state| state.volumes.get(&sync.volume)?.primary);
+        if sync.node == manager.cluster.me() && primary.is_some_and(|it| (it.node, it.epoch) == (peer.id, sync.epoch)) {
+            manager.sync_times.record(sync);
+        }
+    }
+    Ok(Vec::new())
+}
+
+async fn serve_times(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    require_voter(peer)?;
+    let (manager, request) = (require_started(&starting)?, decode_message::<TimesRequestV1>(&body)?);
+    Ok(wire::encode(&local_times(&manager, request).await?))
+}
+
+/// The last confirmed sync of the local copy, if it is complete. Without any record, it is as old as the volume.
+pub(super) fn local_sync_ms(manager: &VolumeManager, volume: VolumeId, stored: &LocalVolume) -> Option<u64> {
+    let confirmed = manager.sync_times.synced_ms(volume, manager.cluster.me(), stored.epoch);
+    let created = || manager.cluster.ledger().read(|state| Some(state.volumes.get(&volume)?.created_ms));
+    confirmed.max(stored.stamp.map(|stamp| stamp.at_ms)).or_else(created).filter(|_| stored.epoch > 0)
+}
+
+async fn local_times(manager: &VolumeManager, request: TimesRequestV1) -> Result<TimesResponseV1, Refusal> {
+    let stored = manager.store.list_local().await?.remove(&request.volume).unwrap_or_default();
+    let synced_ms = local_sync_ms(manager, request.volume, &stored);
+    Ok(TimesResponseV1 { synced_ms, last_seen: manager.sync_times.last_seen(request.primary) })
+}
+
+/// Queries the live voters and `holders`, omitting those that do not respond.
+pub(super) async fn query(
+    manager: &VolumeManager,
+    request: TimesRequestV1,
+    holders: &[NodeId],
+) -> BTreeMap<NodeId, TimesResponseV1> {
+    let cluster = &manager.cluster;
+    let active = cluster.membership().active();
+    let mut nodes: BTreeSet<NodeId> = cluster.ledger().status().voters.iter().chain(holders).copied().collect();
+    nodes.retain(|node| *node == cluster.me() || active.contains_key(node));
+    let calls = nodes.into_iter().map(|node| async move {
+        if node == cluster.me() {
+            return Some((node, local_times(manager, request).await.ok()?));
+        }
+        let response = cluster.call(node, FAILOVER_TIMES, wire::encode(&request), QUERY_TIMEOUT).await.ok()?;
+        Some((node, decode_message::<TimesResponseV1>(&response).ok()?))
+    });
+    join_all(calls).await.into_iter().flatten().collect()
+}
+
+/// The facts that bound a primary's last write, in cluster time.
+#[derive(Debug, Clone, Copy, Default)]
+struct Evidence {
+    now_ms: u64,
+    /// The latest time at which any responding node saw the primary.
+    seen_ms: u64,
+    /// Whether the primary cannot have renewed its lease without being seen.
+    is_conclusive: bool,
+    /// The end of a planned absence, which extends the lease.
+    absent_until_ms: u64,
+}
+
+impl Evidence {
+    fn last_write_ms(self) -> u64 {
+        let lease_end_ms = (self.seen_ms + LEASE_TTL.as_millis() as u64).max(self.absent_until_ms);
+        if self.is_conclusive { lease_end_ms.min(self.now_ms) } else { self.now_ms }
+    }
+}
+
+/// The last possible write to a volume on `from`, in cluster time. `None` while that node may still be writing.
+pub(super) async fn last_write_ms(
+    manager: &VolumeManager,
+    volume: &VolumeRecord,
+    from: NodeId,
+    responses: &BTreeMap<NodeId, TimesResponseV1>,
+) -> Option<u64> {
+    let (ledger, primary) = (manager.cluster.ledger(), volume.primary?);
+    let seen = |node: &NodeId| responses.get(node)?.last_seen;
+    let (has_writer, is_waived, node) = ledger.read(|state| {
+        let mut users = state.users_of(volume);
+        users.retain(|user| user.placement.is_some_and(|at| at.node == from) && user.spec.options.writes_to(None));
+        let is_waived = users.iter().any(|user| user.spec.options.history.lease_waiver.is_some());
+        (!users.is_empty(), is_waived, state.nodes.get(&from).cloned())
+    });
+    if let Some(pending) = &volume.options.failover {
+        // A primary that returns cancels the failover, unless it fails again first.
+        let deadline_ms = pending.until_ms + LEASE_TTL.as_millis() as u64;
+        let was_back =
+            responses.keys().filter_map(seen).any(|it| it.saw_failure && ledger.time_of(it.at_ms) > deadline_ms);
+        if !was_back || !primary.settled || primary.lost {
+            return Some(pending.until_ms);
+        }
+    }
+    if has_writer && !primary.lost {
+        // A node that reaches the leader only through a relay gets no verdict. The leader checks the takeover itself.
+        let verdict = tokio::time::timeout(QUERY_TIMEOUT, ledger.check_lease(from, true)).await;
+        if (is_waived && node.is_some()) || matches!(verdict, Ok(Ok(LeaseVerdict::Held { .. } | LeaseVerdict::Unknown)))
+        {
+            return None;
+        }
+    }
+    let status = ledger.status();
+    let has_majority = 2 * status.voters.iter().filter_map(seen).count() > status.voters.len() + status.witnesses.len();
+    // After a quorum recovery, a removed primary may have had a majority that includes none of today's voters.
+    let is_covered = node.is_some() || responses.keys().filter_map(seen).any(|it| it.saw_failure);
+    let evidence = Evidence {
+        now_ms: if primary.settled { ledger.now_ms() } else { primary.since_ms },
+        seen_ms: ledger.time_of(responses.keys().filter_map(seen).map(|it| it.at_ms).max().unwrap_or(0)),
+        is_conclusive: has_majority && is_covered && !is_waived,
+        absent_until_ms: node.and_then(|node| node.absent_until_ms).filter(|_| has_writer).unwrap_or(0),
+    };
+    Some(evidence.last_write_ms())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn last_write_is_the_end_of_the_lease_unless_the_primary_may_have_run_unseen() {
+        let down = Evidence { now_ms: 900_000, seen_ms: 10_000, is_conclusive: true, absent_until_ms: 0 };
+        assert_eq!(down.last_write_ms(), 16_000);
+        assert_eq!(Evidence { now_ms: 12_000, ..down }.last_write_ms(), 12_000);
+        assert_eq!(Evidence { absent_until_ms: 70_000, ..down }.last_write_ms(), 70_000);
+        assert_eq!(Evidence { is_conclusive: false, ..down }.last_write_ms(), 900_000);
+    }
+}

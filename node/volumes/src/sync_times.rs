@@ -1,0 +1,186 @@
+//! The two times that bound a failover's loss: each copy's last confirmed sync, and when each node was last seen.
+//!
+//! A sync of an idle volume creates no checkpoint, so the primary confirms every sync to the copies' nodes. The times
+//! change too often for the ledger, and are saved in one local file. A crash can only make a loss seem larger.
+//! All times are ledger stamps.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use fabric::ids::{NodeId, VolumeId};
+use fabric::model::MAX_LOSS_LEVEL;
+use fabric::rpc::Kind;
+use fabric::{records, wire};
+use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_cluster::Cluster;
+
+/// Confirms a sync to the node of a copy.
+pub(crate) const CONFIRM_SYNC: Kind = 900;
+pub(crate) const SAVE_INTERVAL: Duration = Duration::from_secs(10);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+pub const SYNC_TIMES_FILE: &str = "sync-times";
+
+/// The copy on `node` has every write that the primary of `epoch` completed before `at_ms`.
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ConfirmedSyncV1 {
+    pub volume: VolumeId,
+    pub node: NodeId,
+    pub epoch: u64,
+    pub at_ms: u64,
+}
+
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
+pub struct ConfirmSyncV1 {
+    /// At most one per member of a volume set.
+    pub syncs: Vec<ConfirmedSyncV1>,
+}
+
+/// An upper bound for when this node last saw another one alive.
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LastSeenV1 {
+    pub at_ms: u64,
+    /// Whether this node saw the other one fail. If not, this daemon stopped first.
+    pub saw_failure: bool,
+}
+
+#[derive(Archive, Serialize, Deserialize, Debug, Default)]
+struct SyncTimesV1 {
+    syncs: Vec<ConfirmedSyncV1>,
+    nodes: Vec<(NodeId, LastSeenV1)>,
+    /// Since when each local volume has had too few copies.
+    shortages: Vec<(VolumeId, u64)>,
+}
+
+records!(ConfirmSyncV1 = (900, 1), SyncTimesV1 = (901, 1));
+
+#[derive(Default)]
+struct Times {
+    syncs: BTreeMap<(VolumeId, NodeId), ConfirmedSyncV1>,
+    nodes: BTreeMap<NodeId, LastSeenV1>,
+    active: BTreeSet<NodeId>,
+}
+
+#[derive(Default)]
+pub(crate) struct SyncTimes(Mutex<Times>);
+
+pub(crate) fn is_enabled(cluster: &Cluster) -> bool {
+    cluster.ledger().read(|state| state.settings.feature_level >= MAX_LOSS_LEVEL)
+}
+
+impl SyncTimes {
+    /// Also returns the shortages that were passed to [`Self::save`]. A damaged file counts as missing.
+    pub(crate) fn load(cluster: &Cluster) -> (Self, Vec<(VolumeId, u64)>) {
+        let bytes = cluster.seams().disk.read(SYNC_TIMES_FILE).ok().flatten();
+        let saved = bytes.and_then(|bytes| wire::decode::<SyncTimesV1>(&bytes).ok()).unwrap_or_default();
+        let times = SyncTimes::default();
+        times.lock().nodes.extend(saved.nodes);
+        saved.syncs.into_iter().for_each(|sync| times.record(sync));
+        (times, saved.shortages)
+    }
+
+    pub(crate) fn save(&self, cluster: &Cluster, shortages: Vec<(VolumeId, u64)>) {
+        let saved = {
+            let times = self.lock();
+            let nodes = times.nodes.iter().map(|(node, seen)| (*node, *seen)).collect();
+            SyncTimesV1 { syncs: times.syncs.values().copied().collect(), nodes, shortages }
+        };
+        if let Err(error) = cluster.seams().disk.write(SYNC_TIMES_FILE, &wire::encode(&saved)) {
+            tracing::info!(%error, "failed to save the sync times of volume copies");
+            Self::discard(cluster);
+        }
+    }
+
+    /// Removes a file that is no longer updated, since it would understate how long other nodes were alive.
+    pub(crate) fn discard(cluster: &Cluster) {
+        let disk = &cluster.seams().disk;
+        if disk.exists(SYNC_TIMES_FILE).unwrap_or(true) {
+            let _ = disk.remove(SYNC_TIMES_FILE);
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Times> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn record(&self, sync: ConfirmedSyncV1) {
+        let mut times = self.lock();
+        let latest = times.syncs.entry((sync.volume, sync.node)).or_insert(sync);
+        if (latest.epoch, latest.at_ms) < (sync.epoch, sync.at_ms) {
+            *latest = sync;
+        }
+    }
+
+    /// The last confirmed sync of a copy whose content is from `epoch`.
+    pub(crate) fn synced_ms(&self, volume: VolumeId, node: NodeId, epoch: u64) -> Option<u64> {
+        self.lock().syncs.get(&(volume, node)).filter(|sync| sync.epoch <= epoch).map(|sync| sync.at_ms)
+    }
+
+    /// Records completed syncs on the primary, and sends them to the copies' nodes in the background.
+    pub(crate) fn confirm(&self, cluster: &Cluster, syncs: Vec<ConfirmedSyncV1>) {
+        let mut by_node = BTreeMap::<NodeId, Vec<ConfirmedSyncV1>>::new();
+        for sync in syncs {
+            self.record(sync);
+            by_node.entry(sync.node).or_default().push(sync);
+        }
+        for (node, syncs) in by_node.into_iter().filter(|_| is_enabled(cluster)) {
+            let (cluster, request) = (cluster.clone(), wire::encode(&ConfirmSyncV1 { syncs }));
+            fabric::task::spawn(async move {
+                if let Err(refusal) = cluster.call(node, CONFIRM_SYNC, request, CONFIRM_TIMEOUT).await {
+                    tracing::debug!(node = %node.short(), reason = %refusal, "failed to confirm a volume sync");
+                }
+            });
+        }
+    }
+
+    /// Records which nodes are alive. Returns whether one has appeared, which outdates the saved file.
+    pub(crate) fn observe(&self, active: BTreeSet<NodeId>, now_ms: u64) -> bool {
+        let mut times = self.lock();
+        for node in &times.active - &active {
+            times.nodes.insert(node, LastSeenV1 { at_ms: now_ms, saw_failure: true });
+        }
+        // This daemon may run until just before its next save.
+        let alive = LastSeenV1 { at_ms: now_ms + SAVE_INTERVAL.as_millis() as u64, saw_failure: false };
+        times.nodes.extend(active.iter().map(|node| (*node, alive)));
+        let has_new = !active.is_subset(&times.active);
+        times.active = active;
+        has_new
+    }
+
+    pub(crate) fn last_seen(&self, node: NodeId) -> Option<LastSeenV1> {
+        self.lock().nodes.get(&node).copied()
+    }
+
+    pub(crate) fn retain(&self, volumes: &BTreeSet<VolumeId>, nodes: &BTreeSet<NodeId>) {
+        let mut times = self.lock();
+        times.syncs.retain(|(volume, _), _| volumes.contains(volume));
+        times.nodes.retain(|node, _| nodes.contains(node));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NODE: NodeId = NodeId([1; 32]);
+
+    #[test]
+    fn last_seen_time_stops_advancing_while_a_node_is_down() {
+        let times = SyncTimes::default();
+        assert!(times.observe([NODE].into(), 1_000) && !times.observe([NODE].into(), 2_000));
+        assert_eq!(times.last_seen(NODE), Some(LastSeenV1 { at_ms: 12_000, saw_failure: false }));
+        for now_ms in [3_000, 900_000] {
+            times.observe(BTreeSet::new(), now_ms);
+            assert_eq!(times.last_seen(NODE), Some(LastSeenV1 { at_ms: 3_000, saw_failure: true }));
+        }
+    }
+
+    #[test]
+    fn confirmation_is_monotonic_and_does_not_cover_older_content() {
+        let (times, volume) = (SyncTimes::default(), VolumeId([1; 16]));
+        for (epoch, at_ms) in [(2, 70), (2, 50), (1, 90)] {
+            times.record(ConfirmedSyncV1 { volume, node: NODE, epoch, at_ms });
+        }
+        assert_eq!([1, 2].map(|epoch| times.synced_ms(volume, NODE, epoch)), [None, Some(70)]);
+    }
+}

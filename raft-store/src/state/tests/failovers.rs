@@ -1,0 +1,112 @@
+//! The maximum loss of a failover, its report, and the return to the old primary.
+
+use fabric::model::MaxLoss;
+
+use super::*;
+use crate::command::FailoverCommand;
+
+const VOLUMES: [&str; 2] = ["data", "wal"];
+
+pub(crate) fn set_max_loss(volume: &str, new_id: Option<VolumeId>, max_loss: MaxLoss) -> Command {
+    let VolumeCommand::Configure(mut request) = constraints::configure_volume("default", volume, new_id, "zone==a")
+    else {
+        unreachable!()
+    };
+    request.size_bytes = new_id.map(|_| GIB);
+    FailoverCommand::Configure { request, max_loss }.into()
+}
+
+fn volume<'a>(world: &'a World, volume: &str) -> &'a VolumeRecord {
+    world.state.volume_by_name(&name("default"), &name(volume)).unwrap()
+}
+
+/// Two machines share their volumes on node 2. The copies on node 3 lack `loss_ms` of writes.
+fn assessed(loss_ms: u64) -> World {
+    let mut world = World::new();
+    world.ok(Command::SetFeatureLevel { level: 6 });
+    for number in [1, 2] {
+        let mut spec = spec(GIB);
+        spec.options.volumes = vec!["data:/data".into(), "wal:/wal".into()];
+        world.run(number, spec, 2);
+    }
+    for volume in VOLUMES.map(|it| volume(&world, it).id) {
+        let report = VolumeCommand::ReportCopies { volume, epoch: 1, copies: vec![node_id(3)] };
+        world.ok_from(2, Command::Volume(Box::new(report)));
+        world
+            .ok(FailoverCommand::Assess { volume, epoch: 1, to: node_id(3), synced_ms: 5, until_ms: 5 + loss_ms }
+                .into());
+    }
+    world
+}
+
+fn resume(world: &World, of: &str) -> Command {
+    Command::Volume(Box::new(VolumeCommand::Resume { volume: volume(world, of).id, epoch: 2, as_of_ms: 5 }))
+}
+
+fn cancel(world: &World, epoch: u64) -> Command {
+    FailoverCommand::Cancel { volume: volume(world, "data").id, epoch }.into()
+}
+
+fn accept() -> Command {
+    FailoverCommand::AcceptLoss { tenant: name("default"), name: name("data"), expected_revision: None }.into()
+}
+
+#[test]
+fn limit_follows_the_interval_unless_it_is_set() {
+    let mut world = assessed(60_001);
+    let limit = |interval_ms| VolumeRecord { interval_ms, ..volume(&world, "data").clone() }.max_loss_ms();
+    assert_eq!([1_000, 20_000].map(limit), [Some(60_000), Some(120_000)]);
+    for (text, is_blocked) in [("any", false), ("default", true), ("2m", false), ("0s", true)] {
+        world.ok(set_max_loss("data", None, MaxLoss::parse(text).unwrap()));
+        assert_eq!(volume(&world, "data").options.max_loss.to_string(), text);
+        assert_eq!(volume(&world, "data").blocked_failover().is_some(), is_blocked, "{text}");
+    }
+    assert_eq!(["", "5", "s", "-1s", "366d", "99999999999999999d"].map(MaxLoss::parse), [None; 6]);
+}
+
+#[test]
+fn acceptance_covers_the_group_but_no_larger_or_later_loss() {
+    assert_eq!(assessed(60_000).err(accept()), codes::IN_USE);
+    let mut world = assessed(90_000);
+    world.ok(accept());
+    assert!(volume(&world, "wal").allows_loss(90_000) && !volume(&world, "wal").allows_loss(90_001));
+    world.ok_from(2, cancel(&world, 1));
+    assert!(!volume(&world, "data").allows_loss(90_000));
+}
+
+#[test]
+fn group_returns_to_a_primary_that_is_back_before_the_start() {
+    let mut world = assessed(9_000);
+    world.takeover(1, 2, &[3], 1).unwrap();
+    assert_eq!(world.err_from(1, cancel(&world, 2)), codes::IN_USE, "only the old primary has the writes");
+    world.ok_from(2, cancel(&world, 2));
+    assert_eq!(world.err_from(3, resume(&world, "wal")), codes::STALE_EPOCH);
+    world.ok_from(2, Command::Confirm { machine: machine_id(2), epoch: 3 });
+    for volume in VOLUMES.map(|it| volume(&world, it)) {
+        assert_eq!(volume.primary.map(|it| (it.node, it.settled)), Some((node_id(2), true)));
+        assert!(volume.options.losses.is_empty() && volume.options.failover.is_none());
+    }
+}
+
+#[test]
+fn committed_failover_records_its_loss_until_it_is_acknowledged() {
+    let mut world = assessed(9_000);
+    world.takeover(1, 2, &[3], 1).unwrap();
+    world.ok_from(3, resume(&world, "wal"));
+    assert_eq!(world.err_from(2, cancel(&world, 2)), codes::IN_USE);
+    world.ok_from(3, Command::Confirm { machine: machine_id(1), epoch: 2 });
+    for (epoch, expected) in [(0, vec![9_000]), (1, vec![])] {
+        world.ok(FailoverCommand::Acknowledge { tenant: name("default"), name: name("data"), epoch }.into());
+        assert_eq!(volume(&world, "data").open_losses().map(|it| it.loss_ms()).collect::<Vec<_>>(), expected);
+    }
+}
+
+#[test]
+fn takeover_that_races_with_a_cancellation_is_still_reported() {
+    let mut world = assessed(9_000);
+    world.ok_from(2, cancel(&world, 1));
+    world.takeover(1, 2, &[3], 1).unwrap();
+    world.ok_from(3, resume(&world, "data"));
+    world.ok_from(3, Command::Confirm { machine: machine_id(1), epoch: 2 });
+    assert_eq!(volume(&world, "data").open_losses().count(), 1);
+}

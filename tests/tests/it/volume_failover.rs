@@ -1,0 +1,132 @@
+//! A failover stays within the volume's maximum loss, prefers a primary that returns, and reports what it lost.
+#![expect(clippy::disallowed_methods, reason = "stalls a verification through a node's files")]
+
+use std::fs;
+
+use serde_json::Value;
+use smartnode_tests::machines::{IDLE, owner};
+use smartnode_tests::tenants::words;
+use smartnode_tests::web::WebServer;
+use smartnode_tests::{Cluster, poll};
+
+/// Runs `db` on the volume `data`, with one copy. Returns the hosts of the primary and of the copy.
+fn start_database(cluster: &Cluster, flags: &str) -> (usize, usize) {
+    cluster.pack_image(0);
+    cluster.cli(0, &words(&format!("volume create data --size 32MiB --copies 1 --every 1s {flags}"))).ok();
+    let primary = owner(&cluster.create_machine(0, "db", &["--volume", "data:/data"], IDLE)).unwrap();
+    write(cluster, 0, "synced");
+    (primary, cluster.wait_synced(0, "data")[1..].parse::<usize>().unwrap() - 1)
+}
+
+fn write(cluster: &Cluster, at: usize, word: &str) {
+    cluster.exec(at, "db", &["/bin/sh", "-c", &format!("echo {word} | dd of=/data/word conv=fsync")]).ok();
+}
+
+fn read(cluster: &Cluster, at: usize) -> String {
+    cluster.exec(at, "db", &["/bin/cat", "/data/word"]).ok().stdout.trim().to_owned()
+}
+
+fn volume(cluster: &Cluster, at: usize) -> Value {
+    poll::until("the node responds", || cluster.get(at, "/v1/tenants/default/volumes/data")).0
+}
+
+fn alert(cluster: &Cluster, at: usize, code: &str) -> Option<Value> {
+    let list = poll::until("the node responds", || cluster.get(at, "/v1/alerts")).0;
+    list["items"].as_array()?.iter().find(|alert| alert["code"] == code).cloned()
+}
+
+fn wait_alert(cluster: &Cluster, at: usize, code: &str) -> Value {
+    poll::until(code, || alert(cluster, at, code)).0
+}
+
+fn restart(cluster: &mut Cluster, at: usize) {
+    cluster.kill_daemon(at);
+    cluster.start(at);
+    cluster.wait_ready(at);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn idle_volume_fails_over_and_its_alert_lasts_until_acknowledged() {
+    let (mut cluster, key) = (Cluster::new(3, "loss"), "volume/default/data:writes-lost");
+    let web = WebServer::start(&cluster, None, |_| (200, String::new()));
+    cluster.cli(0, &["sink", "create", "ops", &web.url("/")]).ok();
+    let (primary, copy) = start_database(&cluster, "");
+    let (idle_ms, _) = cluster.wait_copy(0, "data", 0);
+    cluster.wait_copy(0, "data", idle_ms + 8_000);
+    cluster.kill_host(primary);
+    cluster.wait_running_on(copy, "db", copy);
+    assert_eq!(read(&cluster, copy), "synced");
+    wait_alert(&cluster, copy, "writes-lost");
+    let loss = volume(&cluster, copy)["losses"][0].take();
+    assert!(loss["synced_ms"].as_u64() > Some(idle_ms + 5_000), "the span starts at the last sync: {loss}");
+
+    cluster.start(primary);
+    let id = poll::until("the old data is found", || {
+        volume(&cluster, copy)["losses"][0]["retained"].as_str().map(str::to_owned)
+    })
+    .0;
+    assert!(cluster.cli(copy, &words("volume retained list")).ok().stdout.contains(&id));
+    assert!(wait_alert(&cluster, copy, "writes-lost").to_string().contains(&id));
+    poll::until("the sink is notified", || {
+        web.accepted().iter().any(|it| it.json()["data"]["alert"]["key"] == key).then_some(())
+    });
+    cluster.cli(copy, &["alert", "ack", key]).ok();
+    assert_eq!(alert(&cluster, copy, "writes-lost"), None);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn old_copy_needs_acceptance_and_a_returning_primary_wins() {
+    let mut cluster = Cluster::new(3, "bound");
+    let (primary, copy) = start_database(&cluster, "--max-loss any");
+    cluster.cli(copy, &words("volume copies data 1 --every 1h --max-loss 10s")).ok();
+    wait_alert(&cluster, copy, "failover-at-risk");
+    write(&cluster, copy, "unsynced");
+    cluster.kill_host(primary);
+    let blocked = wait_alert(&cluster, copy, "failover-blocked");
+    assert!(blocked["severity"] == "critical" && blocked.to_string().contains("volume accept-loss data"), "{blocked}");
+    cluster.wait_machine(copy, "db", "waits", |machine| machine.to_string().contains("accept-loss"));
+    let before = volume(&cluster, copy);
+    restart(&mut cluster, copy);
+    wait_alert(&cluster, copy, "failover-blocked");
+
+    // Opening a FIFO blocks, which imitates the verification of a large copy.
+    let journal = cluster.lab.host(copy).data_dir.join("volumes").join(before["id"].as_str().unwrap()).join("round");
+    let _ = fs::remove_file(&journal);
+    cluster.run_on(copy, "mkfifo", &[journal.to_str().unwrap()]).ok();
+    cluster.cli(copy, &words("volume accept-loss data --yes")).ok();
+    wait_alert(&cluster, copy, "failing-over");
+    assert_eq!(
+        volume(&cluster, copy)["failover"]["until_ms"],
+        before["failover"]["until_ms"],
+        "the loss has not grown"
+    );
+    cluster.start(primary);
+    cluster.wait_running_on(copy, "db", primary);
+    let unblock = fs::OpenOptions::new().read(true).write(true).open(&journal).unwrap();
+    fs::remove_file(&journal).unwrap();
+    drop(unblock);
+    assert_eq!(read(&cluster, copy), "unsynced");
+    poll::until("the failover ends", || volume(&cluster, copy)["failover"].is_null().then_some(()));
+    assert_eq!(alert(&cluster, copy, "writes-lost"), None);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn copy_keeps_syncing_after_a_demotion_and_keeps_its_age_after_a_restart() {
+    let mut cluster = Cluster::new(2, "age");
+    cluster.pack_image(0);
+    cluster.cli(0, &words("volume create data --size 32MiB --copies 1 --every 1s --max-loss 20s")).ok();
+    cluster.create_machine(0, "db", &["--volume", "data:/data", "--node", "n1"], IDLE);
+    cluster.wait_synced(0, "data");
+    cluster.cli(0, &words("node demote n2 --yes --wait")).ok();
+    let (demoted_ms, _) = cluster.wait_copy(0, "data", 0);
+    cluster.wait_copy(0, "data", demoted_ms + 5_000);
+    cluster.kill_host(1);
+    wait_alert(&cluster, 0, "failover-at-risk");
+    let synced = volume(&cluster, 0)["copies"][0]["as_of_ms"].take();
+    restart(&mut cluster, 0);
+    assert_eq!(volume(&cluster, 0)["copies"][0]["as_of_ms"], synced);
+    wait_alert(&cluster, 0, "failover-at-risk");
+}
