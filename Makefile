@@ -102,9 +102,9 @@ test-package: package ## install, upgrade and remove the package on a minimal De
 sim: ## simulate one cluster under faults; SEED=n, NODES=n
 	cargo run --profile swarm --locked -p smartnode-sim -- run --seed $(or $(SEED),1) --nodes $(or $(NODES),5)
 
-swarm: ## run the simulator with many seeds; SEEDS=n, FROM=n, NODES=n, SECONDS=n, SOFTWARE=sites
+swarm: ## run the simulator with many seeds, from a random one; SEEDS=n, FROM=n, NODES=n, SECONDS=n, SOFTWARE=sites
 	cargo build --profile swarm --locked -p smartnode-sim
-	target/swarm/smartnode-sim swarm --seeds $(or $(SEEDS),1000) --from $(or $(FROM),1) --nodes $(or $(NODES),5) --seconds $(or $(SECONDS),60) --software $(or $(SOFTWARE),node)
+	target/swarm/smartnode-sim swarm --seeds $(or $(SEEDS),1000) --from $(or $(FROM),$(shell shuf -i 1-999999999 -n 1)) --nodes $(or $(NODES),5) --seconds $(or $(SECONDS),60) --software $(or $(SOFTWARE),node)
 
 mutants: ## check that the simulator detects each bug in sim/mutants; ONLY=name for one
 	./scripts/mutants $(ONLY)

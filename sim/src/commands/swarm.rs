@@ -158,6 +158,7 @@ impl Swarm {
         let last = self.from.checked_add(self.seeds - 1).context("the last seed overflows 64 bits; lower --from")?;
         let jobs = self.jobs.unwrap_or_else(|| available_parallelism().map_or(1, |n| JOBS_MAX.min(n.get() as u64)));
         ensure!((1..=JOBS_MAX).contains(&jobs), "invalid --jobs {jobs}: expected 1-{JOBS_MAX}");
+        print_note(format_args!("starting at seed {}", self.from));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let mut summary = Summary { from: self.from, seeds: self.seeds, ..Summary::default() };
         let result = runtime.block_on(self.run(self.from..=last, jobs, &mut summary));

@@ -14,15 +14,11 @@ fn shipped_scenarios() -> Vec<PathBuf> {
     scripts
 }
 
-/// Checks every second scenario, starting at index `first`. Sharded because the full set takes minutes. Without
-/// `TEST_ALL_ENV`, each shard runs only its first three scenarios.
+/// Checks every second scenario, starting at index `first`. Sharded because the full set takes minutes.
 fn check_shard(first: usize) {
     let scripts = shipped_scenarios().into_iter().skip(first).step_by(2);
-    let mut commands: Vec<String> = scripts.map(|path| format!("scenario {} --check", path.display())).collect();
+    let commands: Vec<String> = scripts.map(|path| format!("scenario {} --check", path.display())).collect();
     assert!(commands.len() >= 6, "{} scenarios", commands.len());
-    if std::env::var_os(fabric::limits::TEST_ALL_ENV).is_none() {
-        commands.truncate(3);
-    }
     expect_all_succeed(&commands);
 }
 

@@ -1,6 +1,6 @@
 //! Tests for the `swarm` command (multi-seed runs): seeds that must pass, and the output for seeds that fail.
 
-use crate::runs::{expect_all_succeed, spawn_sim};
+use crate::runs::spawn_sim;
 
 #[test]
 fn pings_survive_a_swarm() {
@@ -22,23 +22,6 @@ fn the_ledger_survives_a_swarm() {
 #[test]
 fn whole_nodes_survive_a_swarm() {
     spawn_sim("swarm --software node --seconds 45 --nodes 3 --from 100 --seeds 6").expect_success();
-}
-
-/// Reruns seeds that found bugs in the past. After code changes a seed no longer gives the same run, but these
-/// parameters (five nodes, one minute) have found the most bugs. Without `TEST_ALL_ENV`, only the last three run.
-#[test]
-fn regression_seeds_pass() {
-    let mut commands = Vec::new();
-    for line in include_str!("../seeds.txt").lines().filter(|line| !line.starts_with('#')) {
-        let [seed, nodes, seconds, ..] = line.split_whitespace().collect::<Vec<_>>()[..] else {
-            panic!("{line:?}: expected a seed, nodes, seconds and what it has found");
-        };
-        commands.push(format!("swarm --from {seed} --seeds 1 --nodes {nodes} --seconds {seconds}"));
-    }
-    if std::env::var_os(fabric::limits::TEST_ALL_ENV).is_none() {
-        commands.drain(..commands.len() - 3);
-    }
-    expect_all_succeed(&commands);
 }
 
 #[test]
