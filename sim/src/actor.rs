@@ -140,6 +140,11 @@ pub trait Software: fmt::Debug + Send + Sync {
     /// Drops everything that belongs to the runtime of a boot that has ended.
     fn on_boot_ended(&self, host: HostId);
 
+    /// Extends the calm phase to this time, for operations that may outlast it.
+    fn earliest_end_us(&self) -> u64 {
+        0
+    }
+
     /// Lists all violations after the calm phase. Every host in `up` is running.
     fn final_violations(&self, up: &[HostId]) -> Vec<String>;
 

@@ -14,7 +14,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
 /// Situations that a long swarm must reach when it runs the real node software with all faults.
-pub const SITUATIONS: [&str; 128] = [
+pub const SITUATIONS: [&str; 129] = [
     "alert-without-quorum",
     "balanced",
     "ca-retired",
@@ -67,6 +67,7 @@ pub const SITUATIONS: [&str; 128] = [
     "machine-deaths",
     "members-change",
     "move-resumed",
+    "loss-reported",
     "moved",
     "moved-together",
     "one-way",
@@ -145,6 +146,9 @@ pub const SITUATIONS: [&str; 128] = [
     "worker",
 ];
 
+/// Logged situations that are too rare to require of a swarm. A scenario reaches each.
+const SCRIPTED_SITUATIONS: [&str; 2] = ["batch-interrupted", "takeover-dropped"];
+
 /// The situations that a swarm with this tally has not reached.
 pub fn unreached(tally: &BTreeMap<String, u64>) -> Vec<&'static str> {
     let reached = |situation: &&str| tally.get(*situation).is_some_and(|count| *count > 0);
@@ -163,7 +167,7 @@ impl LoggedSituations {
     }
 
     fn record(&self, situation: &str) {
-        if SITUATIONS.contains(&situation) {
+        if SITUATIONS.contains(&situation) || SCRIPTED_SITUATIONS.contains(&situation) {
             *self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(situation.to_owned()).or_default() += 1;
         }
     }

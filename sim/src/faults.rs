@@ -14,7 +14,7 @@ use crate::disk::WriteLoss;
 use crate::ids::HostId;
 use crate::limits::{ACTIONS_MAX, QUANTUM_US};
 use crate::net::{LinkConditions, WanState};
-use crate::scenario::{MoveKill, SiteStep};
+use crate::scenario::{MoveKill, Request, SiteStep};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
@@ -246,6 +246,8 @@ pub enum Action {
     Wan(Vec<HostId>, Vec<HostId>, WanState),
     /// Passes a script's request to the operators of linked sites.
     Site(SiteStep),
+    /// Passes a script's request to the operator of the database.
+    Request(Request),
     /// Puts a host behind NAT permanently. Used only by scripts.
     Hide(HostId),
     /// Restores cut and slow links.

@@ -22,7 +22,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use fabric::ids::{Digest, MachineId, MoveId};
 use fabric::limits::LEASE_FREEZE_MARGIN;
-use fabric::model::{MachineSpec, MachineState, MachineStatus, Name};
+use fabric::model::{MachineSpec, MachineState, MachineStatus};
 use fabric::seams::Clock;
 use smartnode_runtime::{
     DualTimestamp, Duplex, ExecStream, FreezeReasons, Launch, Limits, LogLine, LogQuery, Meters, Monitor,
@@ -488,9 +488,10 @@ impl FakeRuntime {
         self.kernel.running(self.clock.boottime())
     }
 
-    /// Whether a machine of a tenant is running or frozen.
-    pub fn has_machine_up(&self, tenant: &Name) -> bool {
-        self.kernel.machines().values().any(|machine| machine.up && machine.launch.tenant == *tenant)
+    pub fn writable_devices(&self, id: MachineId) -> Vec<String> {
+        let machines = self.kernel.machines();
+        let mounts = machines.get(&id).into_iter().flat_map(|machine| machine.launch.spec.options.mounts());
+        mounts.filter(|mount| !mount.read_only).map(|mount| mount.source).collect()
     }
 
     /// Whether a running or frozen machine has mounted a device.

@@ -1,11 +1,10 @@
-//! Volumes of simulated hosts. Content is modelled as a creation id and an attach count.
+//! Volumes of simulated hosts. Content is modelled as a creation id and the time of the last write.
 //!
 //! Like real volumes, they survive daemon restarts and power cuts. A copy applies each sync atomically. The bit rot
 //! fault also damages copies: truncation is detected on open, but corruption only by comparison with the primary. A
 //! full disk rejects syncs.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -29,13 +28,16 @@ mod database;
 mod integrity;
 mod sets;
 mod sites;
+mod writes;
 
 pub use sites::LastWrite;
 
 const SYNC_DURATION: Duration = Duration::from_millis(20);
+/// As in the real store.
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a copy waits for the next sync.
 const SYNC_WAIT_MAX: Duration = Duration::from_secs(900);
-/// The low bits of a content value count attachments. The high bits are the content id, assigned at creation.
+/// The low bits of a content value identify the last write. The high bits are the content id, assigned at creation.
 const COUNTER_BITS: u32 = 32;
 
 /// Disk space that a sync needs on a copy.
@@ -83,13 +85,12 @@ struct AllVolumes {
     /// Nonces of the checkpoints taken for snapshots and restores. Such a checkpoint carries the source volume's epoch,
     /// which cannot be compared with the target volume's epoch.
     local_checkpoints: BTreeSet<u64>,
-    /// The newest content that a machine attached, by volume.
-    newest_content: BTreeMap<VolumeId, u64>,
+    writes: writes::Writes,
     /// The last content id assigned to a new, empty volume.
     last_content_id: u64,
     /// Whether the volumes behave as described in `sites`.
     is_multi_site: bool,
-    /// The guard of each volume's last attachment, in a run with sites.
+    /// The guard of each volume's last attachment.
     attachments: BTreeMap<(NodeId, VolumeId), Weak<()>>,
     /// Nodes whose disks were lost.
     lost_nodes: BTreeSet<NodeId>,
@@ -124,19 +125,6 @@ impl VolumeStore {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reports a volume whose primary lacks the latest writes. Not an invariant, since a node failure may lose writes.
-    pub fn check_latest_writes(&self, state: &State) -> Option<String> {
-        let all = self.lock();
-        state.volumes.values().filter(|volume| !volume.deleted).find_map(|volume| {
-            let (node, newest) = (volume.primary?.node, *all.newest_content.get(&volume.id)?);
-            let stored = all.disks.get(&node).and_then(|disk| disk.get(&volume.id)).map_or(0, |stored| stored.content);
-            let (name, node) = (&volume.name, node.short());
-            (stored != newest).then(|| format!("volume {name} has content {stored} on {node}, expected {newest}"))
-        })
-    }
-}
-
-impl VolumeStore {
     /// Damages the copies on a node, alternating between truncation and silent corruption. A volume's last good copy is
     /// spared, since nothing could repair it.
     pub fn inject_bit_rot(&self, node: NodeId) {
@@ -205,16 +193,15 @@ pub struct FakeVolumes {
     me: NodeId,
     recorder: Recorder,
     machines: Arc<FakeRuntime>,
-    /// Each attached database volume holds a clone, so the reference count shows whether any is attached.
-    attach_guard: Arc<()>,
     copies: tokio::sync::Mutex<BTreeMap<(VolumeId, NodeId), Pipe>>,
     receivers: tokio::sync::Mutex<BTreeMap<VolumeId, sets::Receiver>>,
 }
 
 impl FakeVolumes {
     pub fn new(store: VolumeStore, me: NodeId, recorder: Recorder, machines: Arc<FakeRuntime>) -> Self {
-        let (attached, copies, receivers) = Default::default();
-        FakeVolumes { store, me, recorder, machines, attach_guard: attached, copies, receivers }
+        store.lock().writes.runtimes.insert(me, machines.clone());
+        let (copies, receivers) = Default::default();
+        FakeVolumes { store, me, recorder, machines, copies, receivers }
     }
 
     /// The volume as stored on this node. A truncated volume counts as absent.
@@ -268,23 +255,7 @@ impl Volumes for FakeVolumes {
         let stored = self.stored(volume);
         let violation = self.store.lock().content_checker.check_attach(volume, stored.content_id());
         violation.into_iter().for_each(|violation| self.recorder.violation(&violation));
-        if self.store.lock().is_multi_site {
-            return Ok(self.attach_device(volume));
-        }
-        if self.store.lock().observer.is_tracked(volume) {
-            self.save(volume, StoredVolume { stamp: None, ..stored });
-            let guard = Box::new(self.attach_guard.clone());
-            return Ok(AttachedVolume { device: PathBuf::from("/dev/simulated"), repairs: None, guard });
-        }
-        let content = stored.content + 1;
-        self.store
-            .lock()
-            .newest_content
-            .entry(volume)
-            .and_modify(|newest| *newest = content.max(*newest))
-            .or_insert(content);
-        self.save(volume, StoredVolume { stamp: None, content, ..stored });
-        Ok(AttachedVolume { device: PathBuf::from("/dev/simulated"), repairs: None, guard: Box::new(()) })
+        Ok(self.attach_device(volume))
     }
 
     async fn connect_copy(&self, volume: VolumeId, node: NodeId, mut copy: Pipe) -> Result<(), VolumeError> {
@@ -324,7 +295,8 @@ impl Volumes for FakeVolumes {
     }
 
     async fn wait_unmounted(&self, volume: VolumeId) {
-        while self.is_device_in_use(volume) {
+        let deadline = tokio::time::Instant::now() + UNMOUNT_TIMEOUT;
+        while self.is_device_in_use(volume) && tokio::time::Instant::now() < deadline {
             tokio::time::sleep(SYNC_DURATION).await;
         }
     }

@@ -152,7 +152,7 @@ impl World {
         // Run due steps now, or an action scripted for the last quantum with faults would run in the fault-free phase.
         self.run_script();
         self.clear_faults();
-        while self.now_us < end_us && !self.env.trace.has_sink_error() {
+        while self.now_us < end_us.max(self.env.software.earliest_end_us()) && !self.env.trace.has_sink_error() {
             self.run_script();
             self.step();
         }
@@ -335,7 +335,7 @@ impl World {
         self.env.software.on_action(action);
         match action {
             Action::Wan(from, to, state) => self.env.net.set_wan(from, to, *state),
-            Action::Site(_) => {}
+            Action::Site(_) | Action::Request(_) => {}
             Action::Weather(conditions) => self.env.net.set_conditions(conditions.clone()),
             Action::Slow(from, to, extra_us) => self.env.net.delay_link(*from, *to, *extra_us),
             Action::Hide(host) => self.env.net.enable_nat(*host),

@@ -76,6 +76,7 @@ impl Proposals {
         drop(raft);
         // When openraft stops, this stream ends after the first error, and panics if it is polled again.
         let mut results = results.fuse();
+        let mut unanswered = 0_usize;
         for (write, reply) in batch {
             let attempt = match results.next().await {
                 Some(Ok(Ok(written))) => match written.response {
@@ -85,16 +86,23 @@ impl Proposals {
                 },
                 Some(Ok(Err(ClientWriteError::ForwardToLeader(forward)))) => {
                     if let Some((term, owner)) = write.takeover {
+                        tracing::info!(name: "takeover-dropped", node = %owner.short(), "dropped a takeover without a quorum");
                         shared.leases().end_takeover(term, owner);
                     }
                     Err(AttemptError::NotLeader(forward.leader_id.map(|leader| leader.0)))
                 }
                 // Only a redirect proves that the entry was not appended.
-                _ => Err(AttemptError::OutcomeUnknown),
+                _ => {
+                    unanswered += 1;
+                    Err(AttemptError::OutcomeUnknown)
+                }
             };
             drop(turn.take());
             // The caller may have stopped waiting.
             let _ = reply.send(attempt);
+        }
+        if unanswered > 1 {
+            tracing::info!(name: "batch-interrupted", writes = unanswered, "the outcome of a batch of writes is unknown");
         }
     }
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use clap::Args;
 use smartnode_sim::actor::Software;
+use smartnode_sim::coverage::LoggedSituations;
 use smartnode_sim::faults::SkippedActions;
 use smartnode_sim::limits::SCENARIO_BYTES_MAX;
 use smartnode_sim::report::Report;
@@ -19,6 +20,7 @@ use smartnode_sim::software::node::Nodes;
 use smartnode_sim::software::sites::{Driver, Sites};
 use smartnode_sim::trace::{Record, Trace, TraceSink};
 use smartnode_sim::world::{Config, World};
+use tracing_subscriber::layer::SubscriberExt as _;
 
 use crate::commands::{CALM_PHASE, WARMUP, binary_name, join_lines, print_note, print_result, trace_file};
 
@@ -35,6 +37,10 @@ pub(crate) struct RunScenario {
     /// Write the full trace to this file
     #[arg(long)]
     trace: Option<PathBuf>,
+    /// Write node logs at this level to standard error; the result is not recorded. Disables the counters that are
+    /// derived from logs
+    #[arg(long, conflicts_with = "check")]
+    log: Option<tracing::Level>,
 }
 
 /// File name extension of scripts.
@@ -155,7 +161,7 @@ impl RunScenario {
                 ));
                 passed = false;
             }
-        } else if self.seed.is_none() {
+        } else if self.seed.is_none() && self.log.is_none() {
             save_transcript(&record_path, &transcript)
                 .with_context(|| format!("failed to write {}", record_path.display()))?;
         }
@@ -174,14 +180,24 @@ impl RunScenario {
             skip: SkippedActions::default(),
         };
         let calm_us = length.saturating_sub(CALM_PHASE).as_micros() as u64;
+        let logged = LoggedSituations::default();
+        let _guard = match self.log {
+            Some(level) => {
+                crate::logs::start(level);
+                None
+            }
+            None => Some(tracing::subscriber::set_default(tracing_subscriber::registry().with(logged.clone()))),
+        };
         let software: Arc<dyn Software> = match scenario.has_sites {
             true => Arc::new(Sites::new(scenario.nodes, calm_us, Budget::default(), Driver::Script)?),
-            false => Arc::new(Nodes::new(calm_us, Budget::default(), None)),
+            false => {
+                Arc::new(Nodes::new(calm_us, Budget::default(), None).with_script(scenario.database, logged.clone()))
+            }
         };
         let transcript = Transcript::default();
         let sinks = Tee(Box::new(transcript.clone()), trace_file(self.trace.as_deref())?);
         let world = World::new(config, software, Trace::new(Some(Box::new(sinks))))?;
-        let report = world.with_script(scenario.steps.clone()).run()?;
+        let report = world.with_script(scenario.steps.clone()).run()?.with_counts(logged.counts());
         transcript.push_line(report.is_clean(), "invariants hold and the cluster converges after faults stop");
         let text = std::mem::take(&mut transcript.lock().text);
         Ok((report, text))

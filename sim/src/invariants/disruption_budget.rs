@@ -3,24 +3,37 @@
 //!
 //! Source: docs/planned-moves.md. A manual move ignores the budget.
 
-use fabric::ids::MachineId;
+use std::collections::BTreeSet;
+
+use fabric::ids::{MachineId, MoveId};
 use fabric::model::{Desired, Name, ServiceRecord};
 use raft_store::state::State;
 
-/// Checks all services. Replicas of `tenant` are never moved by hand, so their moves count even without an eviction.
-pub fn check(state: &State, tenant: &Name) -> Option<String> {
-    state.services.values().find_map(|service| check_service(state, service, service.tenant == *tenant))
+#[derive(Debug, Default)]
+pub struct BudgetChecker {
+    /// Moves of stopped replicas. They use no budget, even if the service starts before they finish.
+    idle_moves: BTreeSet<MoveId>,
 }
 
-fn check_service(state: &State, service: &ServiceRecord, counts_all_moves: bool) -> Option<String> {
+impl BudgetChecker {
+    /// Checks all services. Replicas of `tenant` are never moved by hand, so their moves count even without an
+    /// eviction.
+    pub fn check(&mut self, state: &State, tenant: &Name) -> Option<String> {
+        let stopped = state.machines.values().filter(|machine| machine.desired != Desired::Running);
+        self.idle_moves.extend(stopped.filter_map(|machine| Some(machine.placement?.active_move?.id)));
+        state.services.values().find_map(|service| {
+            check_service(state, service, &|id| service.tenant == *tenant && !self.idle_moves.contains(&id))
+        })
+    }
+}
+
+fn check_service(state: &State, service: &ServiceRecord, counts_move: &dyn Fn(MoveId) -> bool) -> Option<String> {
     let is_disrupted = |id: &&MachineId| {
         let Some(machine) = state.machines.get(*id).filter(|it| it.desired == Desired::Running) else { return false };
         match service.options.evictions.iter().find(|eviction| eviction.machine == machine.id) {
             Some(eviction) if eviction.is_forced || !eviction.was_ready => false,
             Some(eviction) if eviction.uses_budget() => true,
-            // A stopped replica moves without an eviction, and may have been started since.
-            None if machine.restarts > 0 => false,
-            _ => counts_all_moves && machine.placement.is_some_and(|placement| placement.active_move.is_some()),
+            _ => machine.placement.and_then(|placement| placement.active_move).is_some_and(|it| counts_move(it.id)),
         }
     };
     let active = service.members.iter().filter(|(_, member)| member.drain_start_ms.is_none());
@@ -49,7 +62,7 @@ mod tests {
             let evict = |id: &MachineId| ReplicaEviction { machine: *id, was_ready: true, ..Default::default() };
             service.options.evictions = state.machines.keys().take(evicted).map(evict).collect();
             service.spec.options.max_unavailable = Some(budget);
-            check_service(&state, &service, false).is_some()
+            check_service(&state, &service, &|_| false).is_some()
         };
         assert_eq!([(1, 1), (0, 1), (2, 1), (2, 2)].map(is_reported), [false, true, false, true]);
     }

@@ -2,24 +2,24 @@
 //! leaving node or an incoming copy.
 //!
 //! Source: docs/volumes.md and docs/operating.md. Disk loss is not checked here. Simulated volume content is a single
-//! number: the upper bits are a creation id, and the lower bits count how often a machine attached the volume.
+//! number: the upper bits are a creation id, and the lower bits identify the last write.
 
 use fabric::ids::{NodeId, VolumeId};
 use raft_store::state::State;
 
 /// Whether `other` equals `content` or is a later version of it.
-fn covers(other: u64, content: u64, attach_bits: u32) -> bool {
-    other >> attach_bits == content >> attach_bits && other >= content
+fn covers(other: u64, content: u64, write_bits: u32) -> bool {
+    other >> write_bits == content >> write_bits && other >= content
 }
 
 /// Returns a violation if a node overwrites `content` that exists nowhere else. `others` holds the volume's contents on
 /// all other disks, and the quarantined contents on this node's disk.
 pub fn check_overwrite(
     volume: VolumeId,
-    (content, attach_bits): (u64, u32),
+    (content, write_bits): (u64, u32),
     others: impl IntoIterator<Item = u64>,
 ) -> Option<String> {
-    let is_elsewhere = others.into_iter().any(|other| covers(other, content, attach_bits));
+    let is_elsewhere = others.into_iter().any(|other| covers(other, content, write_bits));
     (!is_elsewhere).then(|| format!("the last copy of content {content} of volume {volume:?} was overwritten"))
 }
 

@@ -14,6 +14,7 @@ pub mod converged;
 pub mod deployments;
 pub mod disruption_budget;
 pub mod domains;
+pub mod drains;
 pub mod feed_views;
 #[cfg(test)]
 pub(crate) mod fixtures;
@@ -25,6 +26,7 @@ pub mod kv_handover;
 pub mod last_copies;
 pub mod lease_waivers;
 pub mod linearizable;
+pub mod lost_writes;
 pub mod machine_commands;
 pub mod machines_once;
 pub mod migrated_disks;

@@ -18,10 +18,12 @@ use crate::site::Site;
 
 mod move_kill;
 mod parse;
+mod requests;
 mod sites;
 
 pub use move_kill::{MoveKill, PHASES, Victim};
 pub use parse::{ScenarioError, decode, parse};
+pub use requests::{DatabaseRequest, HostRequest, Layout, Request};
 pub use sites::{Interrupt, InterruptTarget, SiteStep, TransferStep};
 
 /// A group of hosts, named by number or by role.
@@ -88,13 +90,17 @@ pub enum ScriptAction {
     MoveKill(MoveKill),
     /// Moves or promotes a group between sites.
     Site(SiteStep),
+    Database(DatabaseRequest),
+    Host(HostRequest, HostGroup),
 }
 
 impl ScriptAction {
     pub fn targets_leader(&self) -> bool {
         let (first, second) = match self {
             ScriptAction::Cut { from, to, .. } | ScriptAction::Slow(from, to, _) => (Some(from), Some(to)),
-            ScriptAction::Heal | ScriptAction::MoveKill(_) | ScriptAction::Site(_) => (None, None),
+            ScriptAction::Heal | ScriptAction::MoveKill(_) | ScriptAction::Site(_) | ScriptAction::Database(_) => {
+                (None, None)
+            }
             ScriptAction::Crash(group, _)
             | ScriptAction::Kill(group, _)
             | ScriptAction::Pause(group, _)
@@ -111,6 +117,7 @@ impl ScriptAction {
             | ScriptAction::BitRot(group, _)
             | ScriptAction::LoseDisk(group, _)
             | ScriptAction::Busy(group, _)
+            | ScriptAction::Host(_, group)
             | ScriptAction::Leave(group) => (Some(group), None),
         };
         first == Some(&HostGroup::Leader) || second == Some(&HostGroup::Leader)
@@ -138,6 +145,10 @@ pub enum Expectation {
     Relayed(HostGroup),
     /// The group with a standby has one running primary, at this site if one is given, and no transfer in progress.
     Primary(Option<Site>),
+    /// The database runs on one of these hosts, or nowhere.
+    Database(Option<HostGroup>),
+    /// The counter with this name is above zero.
+    Reached(String),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -164,6 +175,8 @@ pub struct Scenario {
     pub nodes: u64,
     /// Whether the hosts form linked sites instead of one cluster.
     pub has_sites: bool,
+    /// The database that the script operates, in place of the random operators.
+    pub database: Option<Layout>,
     /// Simulated seconds.
     pub seconds: u64,
     /// Kinds of random faults to inject in addition.
@@ -273,6 +286,10 @@ impl HostRoles<'_> {
             ScriptAction::Leave(group) => self.per_host(group, Action::Leave),
             ScriptAction::Busy(group, late_us) => self.per_host(group, |host| Action::Busy(host, *late_us)),
             ScriptAction::MoveKill(kill) => Ok(vec![Action::Strike(*kill)]),
+            ScriptAction::Database(request) => Ok(vec![Action::Request(Request::Database(*request))]),
+            ScriptAction::Host(request, group) => {
+                self.per_host(group, |host| Action::Request(Request::Host(*request, host)))
+            }
             ScriptAction::Site(step) => Ok(vec![Action::Site(*step)]),
         }
     }

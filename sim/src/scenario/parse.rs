@@ -6,8 +6,8 @@ use std::time::Duration;
 use thiserror::Error;
 
 use super::{
-    Expectation, HostGroup, Interrupt, InterruptTarget, MoveKill, PHASES, Scenario, ScriptAction, SiteStep, Step,
-    StepKind, TransferStep, Victim,
+    DatabaseRequest, Expectation, HostGroup, HostRequest, Interrupt, InterruptTarget, Layout, MoveKill, PHASES,
+    Scenario, ScriptAction, SiteStep, Step, StepKind, TransferStep, Victim,
 };
 use crate::faults::Faults;
 use crate::ids::HostId;
@@ -37,6 +37,8 @@ struct Tokens<'a> {
     end_column: usize,
     /// Whether the script has the setting `sites`.
     has_sites: bool,
+    /// Whether the script has the setting `database`.
+    has_database: bool,
 }
 
 impl<'a> Tokens<'a> {
@@ -45,7 +47,7 @@ impl<'a> Tokens<'a> {
         let column_of = |word: &str| code[..word.as_ptr() as usize - code.as_ptr() as usize].chars().count() + 1;
         let tokens = code.split_whitespace().map(|word| (column_of(word), word)).collect();
         let end = code.trim_end().chars().count() + 1;
-        Tokens { line, text: code.trim(), tokens, next: 0, end_column: end, has_sites: false }
+        Tokens { line, text: code.trim(), tokens, next: 0, end_column: end, has_sites: false, has_database: false }
     }
 
     /// An error at the column of the last word read.
@@ -214,6 +216,24 @@ fn parse_transfer(tokens: &mut Tokens<'_>) -> Result<SiteStep, ScenarioError> {
     Ok(SiteStep::Transfer(Some(Interrupt { target, step, length_us: parse_duration(tokens)? })))
 }
 
+/// Parses the rest of a setting such as `database service copies 2`.
+fn parse_layout(tokens: &mut Tokens<'_>) -> Result<Layout, ScenarioError> {
+    let is_service = tokens.parse_choice("kind", &[(false, "machine"), (true, "service")])?;
+    tokens.expect("copies")?;
+    Ok(Layout { is_service, copies: tokens.parse_choice("number of copies", &[(0, "0"), (1, "1"), (2, "2")])? })
+}
+
+/// Parses the rest of an operator's request. `None` if `verb` starts none.
+fn parse_request(tokens: &mut Tokens<'_>, verb: &str, nodes: u64) -> Result<Option<ScriptAction>, ScenarioError> {
+    let on_host = HostRequest::ALL.into_iter().find(|(_, name)| *name == verb);
+    Ok(match on_host {
+        None if verb != "database" => None,
+        _ if !tokens.has_database => return Err(tokens.error(format!("{verb:?} needs the setting \"database\""))),
+        None => Some(ScriptAction::Database(tokens.parse_choice("request", &DatabaseRequest::ALL)?)),
+        Some((request, _)) => Some(ScriptAction::Host(request, tokens.parse_group(nodes)?)),
+    })
+}
+
 fn parse_action(tokens: &mut Tokens<'_>, nodes: u64) -> Result<ScriptAction, ScenarioError> {
     let verb = tokens.take("an action")?;
     match verb {
@@ -221,6 +241,9 @@ fn parse_action(tokens: &mut Tokens<'_>, nodes: u64) -> Result<ScriptAction, Sce
         "transfer" if tokens.has_sites => return parse_transfer(tokens).map(ScriptAction::Site),
         "force" if tokens.has_sites => return Ok(ScriptAction::Site(SiteStep::Force)),
         _ => {}
+    }
+    if let Some(request) = parse_request(tokens, verb, nodes)? {
+        return Ok(request);
     }
     if !VERBS.contains(&verb) {
         return Err(
@@ -273,6 +296,11 @@ fn parse_expectation(tokens: &mut Tokens<'_>, nodes: u64) -> Result<Expectation,
     match tokens.take("a condition")? {
         "leader" => Ok(Expectation::Leader(tokens.eat("other"))),
         "primary" if tokens.has_sites => Ok(Expectation::Primary(tokens.eat_site(nodes))),
+        "database" if tokens.has_database => match tokens.parse_choice("state", &[(true, "on"), (false, "down")])? {
+            true => Ok(Expectation::Database(Some(tokens.parse_group(nodes)?))),
+            false => Ok(Expectation::Database(None)),
+        },
+        "reached" => Ok(Expectation::Reached(tokens.take("the name of a counter")?.to_owned())),
         "machines" => Ok(Expectation::Machines),
         "volumes" => Ok(Expectation::Volumes),
         "relayed" => Ok(Expectation::Relayed(tokens.parse_group(nodes)?)),
@@ -295,7 +323,7 @@ fn parse_expectation(tokens: &mut Tokens<'_>, nodes: u64) -> Result<Expectation,
         }
         other => Err(tokens.error(format!(
             "invalid condition {other:?}: expected one of leader, machines, volumes, term, voters, writes, no \
-             writes, sees, misses, relayed"
+             writes, sees, misses, relayed, reached"
         ))),
     }
 }
@@ -313,10 +341,12 @@ pub fn decode(bytes: &[u8]) -> Result<&str, ScenarioError> {
 /// Parses a script. `calm` is the length of the fault-free phase at the end of the run.
 pub fn parse(text: &str, calm: Duration) -> Result<Scenario, ScenarioError> {
     let faults = Faults::of([]);
-    let mut scenario = Scenario { seed: 1, nodes: 3, has_sites: false, seconds: 60, faults, steps: Vec::new() };
+    let mut scenario =
+        Scenario { seed: 1, nodes: 3, has_sites: false, database: None, seconds: 60, faults, steps: Vec::new() };
     let mut directives = BTreeSet::new();
     for (index, line) in text.lines().enumerate() {
-        let mut tokens = Tokens { has_sites: scenario.has_sites, ..Tokens::new(index + 1, line) };
+        let (has_sites, has_database) = (scenario.has_sites, scenario.database.is_some());
+        let mut tokens = Tokens { has_sites, has_database, ..Tokens::new(index + 1, line) };
         if tokens.tokens.is_empty() {
             continue;
         }
@@ -344,6 +374,9 @@ pub fn parse(text: &str, calm: Duration) -> Result<Scenario, ScenarioError> {
 fn parse_line(tokens: &mut Tokens<'_>, scenario: &mut Scenario, calm: Duration) -> Result<bool, ScenarioError> {
     match tokens.take("a keyword")? {
         "seed" => scenario.seed = tokens.parse_number("a seed")?,
+        "sites" if tokens.has_database => return Err(tokens.error("a run with a database cannot have sites")),
+        "database" if tokens.has_sites => return Err(tokens.error("a run with sites cannot have a database")),
+        "database" => scenario.database = Some(parse_layout(tokens)?),
         "sites" => scenario.has_sites = true,
         "nodes" => {
             scenario.nodes = tokens.parse_number("a number of nodes")?;
@@ -371,8 +404,9 @@ fn parse_line(tokens: &mut Tokens<'_>, scenario: &mut Scenario, calm: Duration) 
             return Ok(true);
         }
         other => {
-            return Err(tokens
-                .error(format!("invalid keyword {other:?}: expected one of seed, nodes, seconds, faults, sites, at")));
+            return Err(tokens.error(format!(
+                "invalid keyword {other:?}: expected one of seed, nodes, seconds, faults, sites, database, at"
+            )));
         }
     }
     Ok(false)
@@ -459,6 +493,9 @@ mod tests {
             ("at 9s expect voters 4", "line 1, column 21: invalid number of voters: expected 1-3"),
             ("at 9s pause h1,h2,h1 for 2s", "line 1, column 13: duplicate host h1"),
             ("at 9s pause h1 for 0s", "line 1, column 20: duration must be greater than zero"),
+            ("at 9s drain h1", "line 1, column 7: \"drain\" needs the setting \"database\""),
+            ("database machine copies 9", "line 1, column 25: invalid number of copies"),
+            ("sites\ndatabase machine copies 1", "line 2, column 1: a run with sites cannot have a database"),
             ("faults gremlins", "line 1, column 8: invalid fault \"gremlins\""),
             ("at 9s cut h1 und h2", "line 1, column 14: expected \"to\", found \"und\""),
             (

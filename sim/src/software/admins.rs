@@ -2,6 +2,7 @@
 //! reinstalled hosts, remove those hosts' old nodes, drain and uncordon nodes, make nodes leave, and retry exhausted
 //! tokens.
 
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use fabric::ids::NodeId;
@@ -16,14 +17,16 @@ use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 use smartnode_api::Backends;
-use smartnode_api_types::backend::{NewToken, OperationState, Write};
+use smartnode_api_types::backend::{NewToken, OperationState};
 use smartnode_api_types::types::{DrainNode, LeaveCluster};
 use smartnode_daemon::Node;
 use tokio::time::{sleep, timeout};
 
 use crate::actor::{Boot, HostId};
-use crate::invariants::disruption_budget;
+use crate::invariants::disruption_budget::BudgetChecker;
 use crate::software::budget::Budget;
+use crate::software::drains::Drains;
+use crate::software::handles::{has_stale_view, root_write};
 use crate::software::roster::Roster;
 
 /// Delay between an administrator's iterations.
@@ -44,8 +47,6 @@ const VOTERS_MIN: usize = 3;
 const RESTART_US: u64 = 200_000;
 /// Probability of removing a cordon before the fault-free phase.
 const UNCORDON_CHANCE: f64 = 0.2;
-/// Drains and leaves can wait for minutes, so they are cancelled this long into the fault-free phase.
-const DRAIN_GRACE_US: u64 = 4_000_000;
 /// Automatic balancing is enabled if the boot's seed is a multiple of this number.
 const BALANCE_ONE_IN: u64 = 3;
 const BALANCE_AFTER_MS: u64 = 2_000;
@@ -55,17 +56,24 @@ const BALANCE_AFTER_MS: u64 = 2_000;
 pub struct Admins {
     roster: Roster,
     budget: Budget,
+    pub(super) drains: Drains,
+    disruptions: Arc<Mutex<BudgetChecker>>,
 }
 
 impl Admins {
     /// `budget` limits the total number of operations.
     pub fn new(roster: Roster, budget: Budget) -> Self {
-        Admins { roster, budget }
+        Admins { roster, budget, drains: Drains::default(), disruptions: Arc::default() }
     }
 
     /// Runs on one node until its daemon exits.
     pub async fn run(&self, boot: &Boot, node: &Node) {
-        tokio::join!(self.administer(boot, node), self.check_budgets(boot, node));
+        tokio::join!(self.administer(boot, node), self.watch(boot, node));
+    }
+
+    /// Follows the drains that others start.
+    pub async fn watch(&self, boot: &Boot, node: &Node) {
+        tokio::join!(self.drains.run(boot, node), self.check_budgets(boot, node));
     }
 
     async fn check_budgets(&self, boot: &Boot, node: &Node) {
@@ -75,7 +83,8 @@ impl Admins {
             if ledger.read(|state| state.services.values().any(|service| !service.options.evictions.is_empty())) {
                 self.roster.record_coverage("replica-evicted");
             }
-            if let Some(violation) = ledger.read(|state| disruption_budget::check(state, &super::service::tenant())) {
+            let mut checker = self.disruptions.lock().unwrap_or_else(PoisonError::into_inner);
+            if let Some(violation) = ledger.read(|state| checker.check(state, &super::service::tenant())) {
                 return boot.recorder.violation(&violation);
             }
         }
@@ -94,13 +103,14 @@ impl Admins {
             let as_worker = rng.random_bool(WORKER_CHANCE);
             self.issue_token(boot, backends, as_worker).await;
             let is_fault_free = boot.recorder.world_us() >= boot.calm_us;
-            if self.has_stale_cordon(boot, node) && (is_fault_free || rng.random_bool(UNCORDON_CHANCE)) {
+            let uncordons = match is_fault_free {
+                true => !self.drains.running().contains(node.cluster().name().as_str()),
+                false => rng.random_bool(UNCORDON_CHANCE),
+            };
+            if uncordons && self.has_stale_cordon(boot, node) {
                 let result =
                     backends.cluster.cordon(&root_write(backends), node.cluster().name().as_str(), false).await;
                 boot.recorder.event(format_args!("admin uncordon: {:?}", result.map(drop).map_err(|f| f.refusal.code)));
-            }
-            if boot.recorder.world_us() >= boot.calm_us + DRAIN_GRACE_US {
-                uncordon_all(boot, backends, node).await;
             }
             self.toggle_balancing(boot, node, is_fault_free).await;
             if !is_fault_free && rng.random_bool(DRAIN_CHANCE) && self.budget.try_spend() {
@@ -253,35 +263,12 @@ impl Admins {
         loop {
             sleep(Duration::from_millis(100)).await;
             let current = node.requests().operations().list().into_iter().find(|other| other.id == view.id);
-            if let Some(failed) = current.filter(|view| view.state == OperationState::Failed) {
+            if let Some(failed) =
+                current.filter(|view| matches!(view.state, OperationState::Failed | OperationState::Cancelled))
+            {
                 boot.recorder.event(format_args!("failed to leave: {:?}", failed.error));
                 return self.roster.cancel_leave(boot.host);
             }
         }
     }
-}
-
-/// On the leader, cancels all drains and removes all cordons. A worker cannot remove an operator's cordon itself.
-async fn uncordon_all(boot: &Boot, backends: &Backends, node: &Node) {
-    let ledger = node.cluster().ledger();
-    if ledger.status().leader != Some(ledger.node()) {
-        return;
-    }
-    let names: Vec<_> =
-        ledger.read(|state| state.nodes.values().filter(|it| it.cordoned).map(|it| it.name.clone()).collect());
-    for name in names {
-        let result = backends.cluster.cordon(&root_write(backends), name.as_str(), false).await;
-        boot.recorder.event(format_args!("admin uncordon {name}: {:?}", result.map(drop).map_err(|f| f.refusal.code)));
-    }
-}
-
-/// Whether this node has a valid lease but may not thaw machines until its ledger view catches up.
-fn has_stale_view(node: &Node) -> bool {
-    let (lease, now) = (node.agent().lease().current(), node.cluster().clock().boottime());
-    let view = node.cluster().ledger().read_at(|index, _| index);
-    lease.may_thaw(now, u64::MAX, true) && !lease.may_thaw(now, view, true)
-}
-
-fn root_write(backends: &Backends) -> Write {
-    Write { caller: backends.auth.root_caller(), idempotency: None, if_revision: None, dry_run: false }
 }

@@ -233,7 +233,8 @@ impl History {
 
     /// Sends requests to this node's ledger until late in the fault-free phase.
     pub async fn run(&self, boot: &Boot, ledger: &Ledger) {
-        let until_us = boot.calm_us + WRITES_IN_CALM_US;
+        // A host whose leave finished late must still show that it can write.
+        let until_us = (boot.calm_us + WRITES_IN_CALM_US).max(boot.recorder.world_us() + RECENT_US);
         let mut rng = StdRng::seed_from_u64(boot.seed ^ 1);
         for count in 0_u64.. {
             let now_us = boot.recorder.world_us();

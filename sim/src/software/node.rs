@@ -7,40 +7,33 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::Poll;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use fabric::identity::{IdentityError, NodeKey};
 use fabric::ids::{Digest, NodeId, TokenId};
 use fabric::limits::CERTIFICATE_TTL;
-use fabric::model::{Capacity, DISK_FORMAT_LABEL, Hypervisor, Labels, Role};
-use fabric::rpc::{BoxFuture, Refusal};
+use fabric::model::{Labels, Role};
+use fabric::rpc::BoxFuture;
 use fabric::seams::random_bytes;
 use fabric::token::JoinToken;
-use fabric::transport::Stream;
 use fabric::wire::WireError;
 use netvirt::plane::Plane;
 use raft_store::command::{Actor, Command};
 use raft_store::ledger::{HaltKind, HaltReason, Ledger};
 use raft_store::limits::{FEATURE_LEVEL, feature_level_of};
 use smartnode_cluster::{
-    BootstrapError, Cluster, Host, MemberOptions, NodeConfig, StartError, Usage, init_cluster, join_cluster, member_id,
+    BootstrapError, Cluster, MemberOptions, NodeConfig, StartError, init_cluster, join_cluster, member_id,
 };
 use smartnode_daemon::{HostServices, Node};
 use smartnode_network::Overlay;
 use smartnode_settings::cluster_file::{ClusterFile, DataDirError};
-use smartnode_storage::images::config::ImageConfig;
-use smartnode_storage::images::service::{ImageDetails, Images, ReadyImage, SizeCheck};
-use smartnode_storage::images::{PackedImage, Pipe};
-use smartnode_storage::space::DiskSpace;
 use tokio::time::sleep;
 
 use crate::actor::{Boot, CheckContext, ExitAction, HostId, Software};
-use crate::disk::HostDisk;
+use crate::coverage::LoggedSituations;
+use crate::faults::Action;
 use crate::invariants::converged::{self, View};
 use crate::invariants::migrated_disks::DestroyedCopy;
 use crate::invariants::takeovers::Takeover;
@@ -49,13 +42,14 @@ use crate::invariants::{roles, trusted_cas};
 use crate::kernel::RunningMachine;
 use crate::net::address;
 use crate::ports::FakePorts;
-use crate::scenario::{Expectation, MoveKill, StepError};
+use crate::scenario::{Expectation, Layout, MoveKill, StepError};
 use crate::software::admins::Admins;
 use crate::software::bills::BillObserver;
 use crate::software::budget::Budget;
 use crate::software::clocks::ClockObserver;
 use crate::software::cluster::PORT;
-use crate::software::database::{self, Database};
+use crate::software::database::{self, Database, ScriptedOperator};
+use crate::software::fake_host::{FakeImages, IdleHost};
 use crate::software::fuzzer::Fuzzer;
 use crate::software::greedy_tenant::{self, GreedyTenant};
 use crate::software::history::{History, WRITES_IN_CALM_US, is_full_replica};
@@ -82,79 +76,6 @@ const DISK_FAILURE_WINDOW: Duration = Duration::from_secs(2);
 /// How far `expect relayed` looks back.
 const RELAYED_WITHIN_US: u64 = 10_000_000;
 
-/// A host of fixed size that is never busy, but whose disk can become full.
-#[derive(Debug)]
-struct IdleHost(HostDisk);
-
-impl Host for IdleHost {
-    fn total(&self) -> Capacity {
-        Capacity { cpu_millis: 8_000, memory_bytes: 16 << 30, disk_bytes: 1 << 40 }
-    }
-    fn usage(&self) -> Usage {
-        Usage { memory_available_bytes: 8 << 30, load_millis: 100 }
-    }
-    fn disk(&self) -> Option<DiskSpace> {
-        let (total_bytes, free_bytes) = self.0.space();
-        Some(DiskSpace { total_bytes, free_bytes })
-    }
-    fn hypervisor(&self) -> Poll<Option<Hypervisor>> {
-        Poll::Ready(Some(Hypervisor::default()))
-    }
-}
-
-/// A fake image store in which every image exists and can also serve as a VM disk.
-#[derive(Debug)]
-struct FakeImages;
-
-#[async_trait]
-impl Images for FakeImages {
-    async fn fetch(&self, _: Digest, _: Vec<NodeId>) -> Result<ReadyImage, Refusal> {
-        let (command, env, workdir) = (vec!["simulated".to_owned()], Vec::new(), String::new());
-        let config = ImageConfig { labels: [(DISK_FORMAT_LABEL.into(), "raw".into())].into(), ..Default::default() };
-        Ok(ReadyImage { rootfs: PathBuf::from("simulated"), command, env, workdir, config })
-    }
-    async fn pack(&self, _: Vec<String>, _: bool) -> Result<PackedImage, Refusal> {
-        Err(Refusal::internal("simulated hosts have no files to pack"))
-    }
-    async fn pack_own_binary(&self, _: Vec<PathBuf>) -> Result<PackedImage, Refusal> {
-        Ok(PackedImage { digest: Digest::of(b"monitor"), size_bytes: 1, manifest: Default::default(), skipped: 0 })
-    }
-    async fn pull(
-        &self,
-        _: &fabric::model::Name,
-        request: smartnode_storage::images::service::PullRequest,
-        _: smartnode_storage::images::service::ProgressFn,
-    ) -> Result<ImageDetails, Refusal> {
-        Ok(projects::pulled_image(request.reference.to_string()))
-    }
-    async fn layer_sizes(&self, _: Digest) -> Result<Vec<u64>, Refusal> {
-        Ok(vec![1, 1])
-    }
-    async fn inspect(&self, digest: Digest) -> Result<ImageDetails, Refusal> {
-        Ok(ImageDetails { digest, size_bytes: 1, entries: 1, config: ImageConfig::default(), origin: None })
-    }
-    fn local_images(&self) -> Vec<Digest> {
-        Vec::new()
-    }
-    async fn collect_garbage(&self, _: BTreeSet<Digest>, _: Duration) -> Result<Option<Digest>, Refusal> {
-        Ok(None)
-    }
-    async fn send_to_site(&self, _: Digest, _: &mut Pipe) -> Result<(), Refusal> {
-        Ok(())
-    }
-    async fn receive_from_site(
-        &self,
-        _: (Digest, Vec<Digest>),
-        admit: SizeCheck<'_>,
-        _: &mut Pipe,
-    ) -> Result<(), Refusal> {
-        admit(1)
-    }
-    async fn serve(&self, stream: Stream, _: BTreeSet<Digest>) {
-        drop(stream);
-    }
-}
-
 /// Software that runs a full node and all workloads on each host.
 #[derive(Clone)]
 pub struct Nodes {
@@ -174,6 +95,9 @@ pub struct Nodes {
     rotations: Option<Rotations>,
     /// Replaces all other workloads if the cluster is one of several sites.
     site: Option<SiteWorkload>,
+    /// Replaces the random operators.
+    script: Option<ScriptedOperator>,
+    logged: LoggedSituations,
     clocks: ClockObserver,
     bills: BillObserver,
     kv: KvWorkload,
@@ -213,6 +137,8 @@ impl Nodes {
             stationary: None,
             rotations: None,
             site: None,
+            script: None,
+            logged: LoggedSituations::default(),
             clocks: ClockObserver::default(),
             bills: BillObserver::default(),
             kv: KvWorkload::default(),
@@ -229,6 +155,13 @@ impl Nodes {
     /// Adds the database workload, with its random choices derived from `seed`.
     pub fn with_database(self, seed: u64) -> Self {
         Nodes { database: Some(Database::new(seed, self.volume_store.clone(), self.budget.clone())), ..self }
+    }
+
+    /// Prepares the run of a scenario. With a `database`, the script is the only operator.
+    pub fn with_script(self, database: Option<Layout>, logged: LoggedSituations) -> Self {
+        let script = database.map(|it| ScriptedOperator::new(it, self.roster.clone(), self.volume_store.clone()));
+        let nodes = if script.is_some() { self.with_database(0) } else { self };
+        Nodes { script, logged, ..nodes }
     }
 
     /// Adds the CA rotation and role change workloads if `seed` is even.
@@ -268,6 +201,10 @@ impl Nodes {
             Some((*host, View { node: cluster.me(), alive, gossiped, voters, nodes }))
         };
         up.iter().filter_map(view).collect()
+    }
+
+    fn has_reached(&self, situation: &str) -> bool {
+        self.counts().into_iter().chain(self.logged.counts()).any(|(name, count)| name == situation && count > 0)
     }
 
     /// Describes how an expectation is violated, if it is. Returns an error if it names a role that no host has.
@@ -322,6 +259,11 @@ impl Nodes {
                 let since_us = now_us.saturating_sub(RELAYED_WITHIN_US);
                 let missing = roles.resolve(group, None)?.into_iter().find(|host| !net.has_relayed_to(*host, since_us));
                 missing.map(|host| format!("{host} has no active relay channel"))
+            }
+            Expectation::Reached(name) => (!self.has_reached(name)).then(|| "it has not occurred".to_owned()),
+            Expectation::Database(group) => {
+                let expected = group.as_ref().map(|group| roles.resolve(group, None)).transpose()?;
+                self.database.as_ref().ok_or(StepError::NoEffect)?.check_host(expected.as_deref())
             }
             Expectation::Primary(_) => Some("the run has no sites".to_owned()),
             Expectation::Machines => {
@@ -481,8 +423,12 @@ impl Nodes {
         }
     }
 
-    /// Runs all workloads on a node until its daemon exits.
-    async fn run_workloads(&self, boot: &Boot, node: &Node) -> anyhow::Result<ExitAction> {
+    /// Runs the workloads that this kind of run has.
+    async fn drive(&self, boot: &Boot, node: &Node) {
+        if let Some(site) = &self.site {
+            site.run(boot, node).await;
+            return;
+        }
         let ledger = node.cluster().ledger();
         let stationary = async {
             if let Some(stationary) = &self.stationary {
@@ -506,28 +452,45 @@ impl Nodes {
                 );
             }
         };
-        let work = async {
-            if let Some(site) = &self.site {
-                site.run(boot, node).await;
-                return std::future::pending().await;
+        self.operators.register(boot, node);
+        let operators = async {
+            if let (Some(script), Some(database)) = (&self.script, &self.database) {
+                tokio::join!(
+                    script.run(boot, node),
+                    database.check_new_states(boot, ledger),
+                    self.admins.watch(boot, node)
+                );
+                return;
             }
             tokio::join!(
-                self.history.run(boot, ledger),
                 self.operators.run(boot, node),
                 projects::run(boot, node, &self.budget, &self.roster),
                 self.greedy.run(boot, node, (&self.budget, &self.roster)),
                 self.sink.run(boot, node),
                 self.admins.run(boot, node),
-                self.fuzzer.run(boot, node),
-                self.confirm_disk(boot),
-                self.bills.watch(boot, node.cluster()),
-                self.kv.run(boot, node, &self.roster),
-                self.clocks.watch(boot, ledger, &self.roster),
                 super::kernel_ports::run(boot, ledger, &self.roster),
                 database,
                 stationary,
                 rotations,
             );
+        };
+        tokio::join!(
+            self.history.run(boot, ledger),
+            operators,
+            self.observe_volumes(ledger),
+            self.fuzzer.run(boot, node),
+            self.confirm_disk(boot),
+            self.bills.watch(boot, node.cluster()),
+            self.kv.run(boot, node, &self.roster),
+            self.clocks.watch(boot, ledger, &self.roster),
+        );
+    }
+
+    /// Runs all workloads on a node until its daemon exits.
+    async fn run_workloads(&self, boot: &Boot, node: &Node) -> anyhow::Result<ExitAction> {
+        let ledger = node.cluster().ledger();
+        let work = async {
+            self.drive(boot, node).await;
             std::future::pending::<()>().await;
         };
         // The daemon exits when its ledger has stopped, and is restarted.
@@ -547,6 +510,15 @@ impl Nodes {
             down_us = self.admins.wait_for_stop(boot, node) => ExitAction::Stopped(down_us),
             () = work => ExitAction::Restart,
         })
+    }
+
+    async fn observe_volumes(&self, ledger: &Ledger) {
+        let mut changes = ledger.changed();
+        while changes.changed().await.is_ok() {
+            if is_full_replica(ledger) {
+                ledger.read(|state| self.volume_store.observe(state));
+            }
+        }
     }
 
     /// Marks the disk as healthy once the node has run with it for a while.
@@ -629,12 +601,24 @@ impl Software for Nodes {
     fn on_boot_ended(&self, host: HostId) {
         self.operators.on_exit(host);
         self.history.on_exit(host);
+        self.admins.drains.on_exit(host);
         let removed = self.running().remove(&host);
         drop(removed);
     }
 
+    fn on_action(&self, action: &Action) {
+        if let (Action::Request(request), Some(script)) = (action, &self.script) {
+            script.enqueue(*request);
+        }
+    }
+
+    fn earliest_end_us(&self) -> u64 {
+        self.admins.drains.running().end_us(self.calm_us)
+    }
+
     fn final_violations(&self, up: &[HostId]) -> Vec<String> {
-        let mut violations = self.history.final_violations(up, self.calm_us);
+        let mut violations = Vec::from_iter(self.admins.drains.running().check());
+        violations.extend(self.history.final_violations(up, self.calm_us));
         if up.is_empty() {
             violations.push("I9: no host is up after the fault-free phase".to_owned());
         }
@@ -655,6 +639,14 @@ impl Software for Nodes {
                 violations.extend(ledger.read(|state| roles::check_converged(state, cluster.me(), cluster.role())));
                 violations.extend(ledger.read(|state| trusted_cas::check_converged(state, cluster.me(), &trust)));
             }
+            violations.extend(ledger.read(|state| self.script.as_ref()?.final_violation(state)));
+            let level = ledger.read(|state| state.settings.feature_level);
+            self.roster.record_coverage(&format!("feature-level-{level}"));
+            if level < FEATURE_LEVEL && self.roster.are_all_upgraded() {
+                violations
+                    .push(format!("I9: all nodes support feature level {FEATURE_LEVEL}, but the cluster has {level}"));
+            }
+            violations.extend(ledger.read(|state| self.volume_store.check_lost_writes(state)));
             violations.extend(ledger.read(deployments::check));
             violations.extend(ledger.read(crate::invariants::needed_images::check));
             violations.extend(ledger.read(greedy_tenant::check));
@@ -726,7 +718,9 @@ impl Software for Nodes {
     ) -> Option<String> {
         let violation = self.operators.check_step(running, destroyed, (takeovers, &self.history.drain_disk_events()));
         let violation = violation.or_else(|| self.stationary.as_ref()?.check(running, &self.roster));
-        violation.or_else(|| self.database.as_ref()?.write(running, &self.roster))
+        let torn = self.database.as_ref().and_then(|database| database.check(running, &self.roster));
+        self.volume_store.write_all(running, |host| self.roster.node(host));
+        violation.or(torn)
     }
 
     fn leader(&self, up: &[HostId]) -> Option<HostId> {

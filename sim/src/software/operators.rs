@@ -357,17 +357,19 @@ impl Operators {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Includes a daemon in the checks until it exits.
+    pub fn register(&self, boot: &Boot, node: &Node) {
+        let mut inner = self.inner();
+        inner.runtimes.insert(boot.host, boot.machines.clone());
+        inner.daemons.insert(boot.host, NodeHandles::of(node));
+        inner.nodes.insert(node.cluster().me(), boot.host);
+        inner.triggers.insert(boot.host, boot.fault_trigger.clone());
+    }
+
     /// Runs on one node until the fault-free phase.
     pub async fn run(&self, boot: &Boot, node: &Node) {
         let (backends, daemon) = (&*node.backends(), NodeHandles::of(node));
         let ledger = daemon.cluster.ledger();
-        {
-            let mut inner = self.inner();
-            inner.runtimes.insert(boot.host, boot.machines.clone());
-            inner.daemons.insert(boot.host, daemon.clone());
-            inner.nodes.insert(ledger.node(), boot.host);
-            inner.triggers.insert(boot.host, boot.fault_trigger.clone());
-        }
         let mut rng = StdRng::seed_from_u64(boot.seed);
         let mut kill_rng = StdRng::seed_from_u64(!boot.seed);
         // Run one move at a time, since a move can block for the length of a partition.

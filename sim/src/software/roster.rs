@@ -95,6 +95,11 @@ impl Roster {
         self.records().upgraded.insert(host);
     }
 
+    pub fn are_all_upgraded(&self) -> bool {
+        let records = self.records();
+        records.hosts.is_subset(&records.upgraded)
+    }
+
     pub fn request_stop(&self, host: HostId, down_us: u64) {
         self.records().stopping.insert(host, down_us);
     }

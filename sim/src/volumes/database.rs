@@ -1,20 +1,21 @@
-//! Writes to the database workload's volumes, damages them, and checks their content against invariants I11
+//! Damages the database workload's volumes, and checks their content against invariants I11
 //! (`write_order`) and I12 (`good_copies`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use fabric::ids::{NodeId, VolumeId};
-use fabric::model::{Name, VolumeRecord};
+use fabric::model::VolumeRecord;
 use raft_store::state::State;
 
 use super::{AllVolumes, COUNTER_BITS, Damage, StoredVolume, VolumeStore};
 use crate::invariants::good_copies::GoodCopies;
+use crate::invariants::lost_writes::WRITE_INTERVAL_MS;
 use crate::invariants::write_order;
 
 /// Maximum number of recent changes listed in a violation message.
 const HISTORY_MAX: usize = 24;
 
-/// Tracks the database's volumes. The low bits of their content hold the sequence number of the last write.
+/// Tracks the database's volumes. The low bits of their content hold the time of the last write.
 #[derive(Debug, Default)]
 pub(super) struct VolumeTracker {
     volumes: BTreeMap<VolumeId, (VolumeRecord, GoodCopies)>,
@@ -25,11 +26,6 @@ pub(super) struct VolumeTracker {
 }
 
 impl VolumeTracker {
-    /// The volume's tenant, or `None` if the volume is not tracked.
-    pub(crate) fn tenant_of(&self, volume: VolumeId) -> Option<&Name> {
-        self.volumes.get(&volume).map(|(record, _)| &record.tenant)
-    }
-
     pub(crate) fn is_tracked(&self, volume: VolumeId) -> bool {
         self.volumes.contains_key(&volume)
     }
@@ -107,9 +103,8 @@ impl VolumeStore {
         all.report_first(violation)
     }
 
-    /// Checks write order (I11) on the node that runs the database, then writes the next sequence number to each volume
-    /// there.
-    pub fn write_database(&self, node: NodeId) -> Option<String> {
+    /// Checks write order (I11) on the node that runs the database, before the writes of a step.
+    pub fn check_database(&self, node: NodeId) -> Option<String> {
         let all = &mut *self.lock();
         let sequences = all.observer.volumes.keys().map(|volume| all.stored(node, *volume).map_or(0, sequence_of));
         let sequences: Vec<u64> = sequences.collect();
@@ -118,12 +113,7 @@ impl VolumeStore {
             all.record_coverage("database-rolled-back");
         }
         let violation = all.report_first(write_order::check(&sequences));
-        all.observer.sequence += 1;
-        for volume in all.observer.volumes.keys() {
-            if let Some(stored) = all.disks.get_mut(&node).and_then(|disk| disk.get_mut(volume)) {
-                stored.content = stored.content_id() << COUNTER_BITS | all.observer.sequence;
-            }
-        }
+        all.observer.sequence = all.writes.now_ms + WRITE_INTERVAL_MS;
         violation
     }
 
@@ -136,9 +126,11 @@ impl VolumeStore {
 
     /// Truncates or corrupts a volume on a node, provided that another node has good copies of all volumes. Corruption
     /// of a primary is marked as detected at once, because the block comparison that would find it is not simulated.
-    pub fn inject_damage(&self, state: &State, volume: &VolumeRecord, node: NodeId, truncates: bool) {
-        if self.intact_nodes(state).iter().all(|other| *other == node) {
-            return;
+    /// Returns whether the volume was damaged.
+    pub fn inject_damage(&self, state: &State, volume: &VolumeRecord, node: NodeId, truncates: bool) -> bool {
+        if self.intact_nodes(state).iter().all(|other| *other == node) || self.lock().stored(node, volume.id).is_none()
+        {
+            return false;
         }
         let is_primary = volume.primary.is_some_and(|primary| primary.node == node);
         let damage = match (truncates, is_primary) {
@@ -150,6 +142,7 @@ impl VolumeStore {
         all.set_damage(node, volume.id, Some(damage));
         all.record_coverage(if is_primary { "primaries-damaged" } else { "copies-damaged" });
         all.observer.log(format!("injected damage {damage:?} into volume {} on {}", volume.name, node.short()));
+        true
     }
 
     /// The recent changes of the database's volumes and their content on each disk, as indented lines.

@@ -1,7 +1,5 @@
 //! Rejects operations on damaged or mounted volumes, as the real store does.
 
-use std::sync::Arc;
-
 use fabric::ids::VolumeId;
 use smartnode_storage::volumes::{self, VolumeError};
 
@@ -30,14 +28,7 @@ impl FakeVolumes {
         self.check_intact(volume)
     }
 
-    /// Fails if the volume is mounted. Only the database's mounts are tracked, since other machines do not write after
-    /// they start.
     pub(super) fn check_unmounted(&self, volume: VolumeId) -> Result<(), VolumeError> {
-        if self.is_device_in_use(volume) {
-            return Err(VolumeError::InUse);
-        }
-        let Some(tenant) = self.store.lock().observer.tenant_of(volume).cloned() else { return Ok(()) };
-        let is_mounted = Arc::strong_count(&self.attach_guard) > 1 || self.machines.has_machine_up(&tenant);
-        if is_mounted { Err(VolumeError::InUse) } else { Ok(()) }
+        if self.is_device_in_use(volume) { Err(VolumeError::InUse) } else { Ok(()) }
     }
 }

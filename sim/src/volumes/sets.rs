@@ -151,7 +151,8 @@ impl FakeVolumes {
             && local.epoch < commit.stamp.epoch
             && !self.is_local_checkpoint(commit)
         {
-            let others = self.store.lock().other_contents(volume, self.me);
+            let mut others = self.store.lock().other_contents(volume, self.me);
+            others.retain(|other| !self.store.lock().writes.has_diverged(volume, local.content, *other));
             let lost = last_copies::check_overwrite(volume, (local.content, COUNTER_BITS), others);
             lost.into_iter().for_each(|violation| self.recorder.violation(&violation));
         }

@@ -1,5 +1,5 @@
-//! The volumes of a run with linked sites. The low bits of their content hold the sequence number of the last write, and
-//! each has its own device, so that mounts are tracked per volume.
+//! The devices of attached volumes, and the writes of a run with linked sites. In such a run, the low bits of a
+//! volume's content hold the sequence number of the last write.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,6 +23,10 @@ fn last_write_of(stored: &StoredVolume) -> LastWrite {
 
 fn device(volume: VolumeId) -> String {
     format!("/dev/simulated-{volume}")
+}
+
+pub(super) fn volume_of_device(device: &str) -> Option<VolumeId> {
+    device.strip_prefix("/dev/simulated-")?.parse().ok()
 }
 
 impl VolumeStore {

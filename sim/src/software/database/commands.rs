@@ -10,6 +10,8 @@ use raft_store::command::{
 };
 use raft_store::state::State;
 
+use crate::scenario::Layout;
+
 /// The name of the tenant, its image, and its machine or service.
 pub(crate) const TENANT: &str = "database";
 const DATA: &str = "data";
@@ -17,13 +19,6 @@ const SNAPSHOT: &str = "before";
 /// The volumes and their sync intervals in milliseconds. The intervals differ, so the volumes would diverge if they
 /// were synced separately.
 const VOLUMES: [(&str, u64); 2] = [(DATA, 2_000), ("wal", 3_300)];
-
-/// How a run deploys the database.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Layout {
-    pub is_service: bool,
-    pub copies: u32,
-}
 
 pub(crate) fn name(text: &str) -> Name {
     text.parse().expect("a valid name")

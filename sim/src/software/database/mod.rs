@@ -5,6 +5,7 @@
 //! go straight to the leader's ledger, like requests that passed the API's checks just before a node failed.
 
 mod commands;
+mod script;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,10 +20,12 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 
-use self::commands::{Layout, TENANT};
+use self::commands::TENANT;
+pub use self::script::ScriptedOperator;
 use crate::actor::{Boot, FaultTrigger, HostId, TargetedFault, TargetedFaultKind};
 use crate::kernel::RunningMachine;
 use crate::random;
+use crate::scenario::Layout;
 use crate::software::budget::Budget;
 use crate::software::history::is_full_replica;
 use crate::software::roster::Roster;
@@ -93,6 +96,8 @@ struct Workload {
     next_episode_us: u64,
     triggers: BTreeMap<NodeId, FaultTrigger>,
     machines: BTreeSet<MachineId>,
+    /// The host on which the database runs now.
+    host: Option<HostId>,
     /// The highest ledger index that any node has applied.
     max_applied: u64,
 }
@@ -189,6 +194,7 @@ impl Database {
             next_episode_us: 0,
             triggers,
             machines,
+            host: None,
             max_applied: 0,
         };
         Database(Arc::new(Mutex::new(workload)))
@@ -205,7 +211,7 @@ impl Database {
     }
 
     /// Checks each ledger state once, on the first node that applies it.
-    async fn check_new_states(&self, boot: &Boot, ledger: &Ledger) {
+    pub async fn check_new_states(&self, boot: &Boot, ledger: &Ledger) {
         let mut changes = ledger.changed();
         while changes.changed().await.is_ok() {
             let mut workload = self.lock();
@@ -237,11 +243,18 @@ impl Database {
         }
     }
 
-    /// Performs one database write if the database is running. Returns a violation if its volumes are out of step with
-    /// each other.
-    pub fn write(&self, running: &[(HostId, RunningMachine)], roster: &Roster) -> Option<String> {
-        let workload = self.lock();
-        let (host, _) = running.iter().find(|(_, machine)| workload.machines.contains(&machine.id))?;
-        workload.volume_store.write_database(roster.node(*host)?)
+    /// Returns a violation if the database is running, and its volumes are out of step with each other.
+    pub fn check(&self, running: &[(HostId, RunningMachine)], roster: &Roster) -> Option<String> {
+        let mut workload = self.lock();
+        workload.host = running.iter().find(|(_, it)| workload.machines.contains(&it.id)).map(|(host, _)| *host);
+        workload.volume_store.check_database(roster.node(workload.host?)?)
+    }
+
+    /// Checks that the database runs on one of the `expected` hosts or, without any, nowhere.
+    pub fn check_host(&self, expected: Option<&[HostId]>) -> Option<String> {
+        match self.lock().host {
+            Some(host) => (!expected.unwrap_or_default().contains(&host)).then(|| format!("it runs on {host}")),
+            None => expected.map(|_| "it is not running".to_owned()),
+        }
     }
 }

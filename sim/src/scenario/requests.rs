@@ -1,0 +1,69 @@
+//! The steps of a script with the setting `database`, in which the script is the only operator.
+
+/// How a run deploys the database.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Layout {
+    pub is_service: bool,
+    pub copies: u32,
+}
+
+/// A request that concerns the database.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DatabaseRequest {
+    Deploy,
+    Start,
+    Stop,
+    Update,
+    Repair,
+}
+
+impl DatabaseRequest {
+    pub const ALL: [(Self, &str); 5] = [
+        (Self::Deploy, "deploy"),
+        (Self::Start, "start"),
+        (Self::Stop, "stop"),
+        (Self::Update, "update"),
+        (Self::Repair, "repair"),
+    ];
+}
+
+/// A request that concerns one host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HostRequest {
+    Cordon,
+    Uncordon,
+    Drain,
+    Demote,
+    Promote,
+    /// Corrupts the host's content of the database's first volume.
+    Corrupt,
+    /// Truncates that content.
+    Truncate,
+    /// Moves the database to the host, as soon as it starts on another.
+    MoveTo,
+    /// Sends a batch of ledger writes through the host.
+    Write,
+    /// Delivers an outdated report from the host that the first volume has no copies.
+    LateReport,
+}
+
+impl HostRequest {
+    pub const ALL: [(Self, &str); 10] = [
+        (Self::Cordon, "cordon"),
+        (Self::Uncordon, "uncordon"),
+        (Self::Drain, "drain"),
+        (Self::Demote, "demote"),
+        (Self::Promote, "promote"),
+        (Self::Corrupt, "corrupt"),
+        (Self::Truncate, "truncate"),
+        (Self::MoveTo, "move-to"),
+        (Self::Write, "write"),
+        (Self::LateReport, "late-report"),
+    ];
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Request {
+    Database(DatabaseRequest),
+    Host(HostRequest, crate::ids::HostId),
+}

@@ -1,0 +1,93 @@
+//! The capacity and the images of a simulated host.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::task::Poll;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use fabric::ids::{Digest, NodeId};
+use fabric::model::{Capacity, DISK_FORMAT_LABEL, Hypervisor};
+use fabric::rpc::Refusal;
+use fabric::transport::Stream;
+use smartnode_cluster::{Host, Usage};
+use smartnode_storage::images::config::ImageConfig;
+use smartnode_storage::images::service::{ImageDetails, Images, ReadyImage, SizeCheck};
+use smartnode_storage::images::{PackedImage, Pipe};
+use smartnode_storage::space::DiskSpace;
+
+use crate::disk::HostDisk;
+use crate::software::projects;
+
+/// A host of fixed size that is never busy, but whose disk can become full.
+#[derive(Debug)]
+pub(super) struct IdleHost(pub HostDisk);
+
+impl Host for IdleHost {
+    fn total(&self) -> Capacity {
+        Capacity { cpu_millis: 8_000, memory_bytes: 16 << 30, disk_bytes: 1 << 40 }
+    }
+    fn usage(&self) -> Usage {
+        Usage { memory_available_bytes: 8 << 30, load_millis: 100 }
+    }
+    fn disk(&self) -> Option<DiskSpace> {
+        let (total_bytes, free_bytes) = self.0.space();
+        Some(DiskSpace { total_bytes, free_bytes })
+    }
+    fn hypervisor(&self) -> Poll<Option<Hypervisor>> {
+        Poll::Ready(Some(Hypervisor::default()))
+    }
+}
+
+/// A fake image store in which every image exists and can also serve as a VM disk.
+#[derive(Debug)]
+pub(super) struct FakeImages;
+
+#[async_trait]
+impl Images for FakeImages {
+    async fn fetch(&self, _: Digest, _: Vec<NodeId>) -> Result<ReadyImage, Refusal> {
+        let (command, env, workdir) = (vec!["simulated".to_owned()], Vec::new(), String::new());
+        let config = ImageConfig { labels: [(DISK_FORMAT_LABEL.into(), "raw".into())].into(), ..Default::default() };
+        Ok(ReadyImage { rootfs: PathBuf::from("simulated"), command, env, workdir, config })
+    }
+    async fn pack(&self, _: Vec<String>, _: bool) -> Result<PackedImage, Refusal> {
+        Err(Refusal::internal("simulated hosts have no files to pack"))
+    }
+    async fn pack_own_binary(&self, _: Vec<PathBuf>) -> Result<PackedImage, Refusal> {
+        Ok(PackedImage { digest: Digest::of(b"monitor"), size_bytes: 1, manifest: Default::default(), skipped: 0 })
+    }
+    async fn pull(
+        &self,
+        _: &fabric::model::Name,
+        request: smartnode_storage::images::service::PullRequest,
+        _: smartnode_storage::images::service::ProgressFn,
+    ) -> Result<ImageDetails, Refusal> {
+        Ok(projects::pulled_image(request.reference.to_string()))
+    }
+    async fn layer_sizes(&self, _: Digest) -> Result<Vec<u64>, Refusal> {
+        Ok(vec![1, 1])
+    }
+    async fn inspect(&self, digest: Digest) -> Result<ImageDetails, Refusal> {
+        Ok(ImageDetails { digest, size_bytes: 1, entries: 1, config: ImageConfig::default(), origin: None })
+    }
+    fn local_images(&self) -> Vec<Digest> {
+        Vec::new()
+    }
+    async fn collect_garbage(&self, _: BTreeSet<Digest>, _: Duration) -> Result<Option<Digest>, Refusal> {
+        Ok(None)
+    }
+    async fn send_to_site(&self, _: Digest, _: &mut Pipe) -> Result<(), Refusal> {
+        Ok(())
+    }
+    async fn receive_from_site(
+        &self,
+        _: (Digest, Vec<Digest>),
+        admit: SizeCheck<'_>,
+        _: &mut Pipe,
+    ) -> Result<(), Refusal> {
+        admit(1)
+    }
+    async fn serve(&self, stream: Stream, _: BTreeSet<Digest>) {
+        drop(stream);
+    }
+}

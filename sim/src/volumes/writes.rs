@@ -1,0 +1,142 @@
+//! In every step, each running machine writes the current time to its writable volumes. Invariant I32 (`lost_writes`)
+//! compares those writes with the ledger's reports.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use fabric::ids::{MachineId, NodeId, VolumeId};
+use fabric::model::{EpochOrigin, VolumeRecord};
+use raft_store::state::State;
+
+use super::sites::volume_of_device;
+use super::{AllVolumes, COUNTER_BITS, StoredVolume, VolumeStore};
+use crate::ids::HostId;
+use crate::invariants::lost_writes::{LossReport, Version, WRITE_INTERVAL_MS, WriteLog};
+use crate::kernel::{FakeRuntime, RunningMachine};
+
+/// Below this feature level, the ledger neither bounds nor reports a loss.
+const REPORT_LEVEL: u32 = 6;
+
+#[derive(Debug, Default)]
+struct TrackedVolume {
+    name: String,
+    log: WriteLog,
+    epoch: u64,
+    settled_epoch: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Writes {
+    pub now_ms: u64,
+    pub runtimes: BTreeMap<NodeId, Arc<FakeRuntime>>,
+    /// The machines that ran in the last step, and the volumes that they write to.
+    running: Vec<(HostId, MachineId)>,
+    mounted: Vec<(NodeId, VolumeId)>,
+    volumes: BTreeMap<VolumeId, TrackedVolume>,
+    /// The index of the newest ledger state that was observed.
+    index: u64,
+}
+
+fn version_of(stored: &StoredVolume) -> Version {
+    Version { epoch: stored.epoch, written_ms: stored.content % (1 << COUNTER_BITS) }
+}
+
+impl Writes {
+    /// Whether a rollback discarded `content` before `other` was written, so that `other` does not include it.
+    pub(super) fn has_diverged(&self, volume: VolumeId, content: u64, other: u64) -> bool {
+        let [written_ms, other_ms] = [content, other].map(|content| content % (1 << COUNTER_BITS));
+        let mut rollbacks = self.volumes.get(&volume).into_iter().flat_map(|it| &it.log.rollbacks);
+        rollbacks.any(|it| it.lost_ms.contains(&written_ms) && other_ms > *it.lost_ms.end())
+    }
+
+    fn observe(&mut self, state: &State, volume: &VolumeRecord) {
+        let Some(primary) = volume.primary else { return };
+        let tracked = self.volumes.entry(volume.id).or_default();
+        if std::mem::replace(&mut tracked.epoch, primary.epoch) != primary.epoch {
+            tracked.name = format!("{}/{}", volume.tenant, volume.name);
+            let is_restore = matches!(primary.origin, EpochOrigin::Volume(_));
+            if is_restore || state.settings.feature_level < REPORT_LEVEL {
+                tracked.log.exempt_epochs.insert(primary.epoch.saturating_sub(1));
+            }
+        }
+        if primary.settled {
+            tracked.settled_epoch = primary.epoch;
+        }
+        for loss in &volume.options.losses {
+            let span_ms = loss.until_ms.saturating_sub(loss.synced_ms);
+            let max_ms = volume.max_loss_ms().filter(|_| !loss.is_accepted);
+            tracked.log.reports.insert(loss.epoch, LossReport { span_ms, max_ms });
+        }
+        if volume.repair().is_some() {
+            for member in state.sibling_volumes(volume).into_iter().chain([volume]) {
+                self.volumes.entry(member.id).or_default().log.exempt_epochs.extend(member.primary.map(|it| it.epoch));
+            }
+        }
+    }
+}
+
+impl AllVolumes {
+    /// Finds the rollbacks of volumes that no machine has written to since.
+    fn read_primaries(&mut self, state: &State) {
+        for volume in state.volumes.values().filter(|volume| !volume.deleted) {
+            let Some(primary) = volume.primary.filter(|primary| primary.settled && !primary.lost) else { continue };
+            let stored = self.disks.get(&primary.node).and_then(|disk| disk.get(&volume.id));
+            let found = stored.map_or(Version { epoch: primary.epoch, written_ms: 0 }, version_of);
+            let log = &mut self.writes.volumes.entry(volume.id).or_default().log;
+            // The state may be behind a move, and a removed node may have deleted its data.
+            if primary.epoch >= log.last_epoch() && !self.lost_nodes.contains(&primary.node) {
+                log.read(found);
+            }
+        }
+    }
+}
+
+impl VolumeStore {
+    /// Performs the writes of one step.
+    pub fn write_all(&self, running: &[(HostId, RunningMachine)], node_of: impl Fn(HostId) -> Option<NodeId>) {
+        let AllVolumes { writes, disks, is_multi_site: false, .. } = &mut *self.lock() else { return };
+        writes.now_ms += WRITE_INTERVAL_MS;
+        let machines = running.iter().map(|(host, machine)| (*host, machine.id));
+        if !machines.clone().eq(writes.running.iter().copied()) {
+            writes.running = machines.collect();
+            writes.mounted.clear();
+            for (node, machine) in writes.running.iter().filter_map(|(host, id)| Some((node_of(*host)?, *id))) {
+                let devices = writes.runtimes.get(&node).map(|it| it.writable_devices(machine)).unwrap_or_default();
+                writes.mounted.extend(devices.iter().filter_map(|device| Some((node, volume_of_device(device)?))));
+            }
+        }
+        for (node, volume) in &writes.mounted {
+            let stored = disks.entry(*node).or_default().entry(*volume).or_default();
+            writes.volumes.entry(*volume).or_default().log.write(version_of(stored), writes.now_ms);
+            (stored.content, stored.stamp) = (stored.content_id() << COUNTER_BITS | writes.now_ms, None);
+        }
+    }
+
+    /// Records the loss reports and the requested rollbacks in a full ledger replica.
+    pub fn observe(&self, state: &State) {
+        let writes = &mut self.lock().writes;
+        if state.settings.index > writes.index {
+            writes.index = state.settings.index;
+            state.volumes.values().for_each(|volume| writes.observe(state, volume));
+        }
+    }
+
+    /// Checks invariant I32 at the end of a run.
+    pub fn check_lost_writes(&self, state: &State) -> Option<String> {
+        let mut all = self.lock();
+        all.read_primaries(state);
+        if all.writes.volumes.values().any(|it| !it.log.rollbacks.is_empty() && !it.log.reports.is_empty()) {
+            all.record_coverage("loss-reported");
+        }
+        all.writes.volumes.values().find_map(|volume| volume.log.check(&volume.name, volume.settled_epoch))
+    }
+
+    /// Reports any write that was lost so far, even one that I32 allows.
+    pub fn check_latest_writes(&self, state: &State) -> Option<String> {
+        let mut all = self.lock();
+        all.read_primaries(state);
+        all.writes.volumes.values().find_map(|TrackedVolume { name, log, .. }| {
+            Some(format!("volume {name} lost the writes of {:?} ms", log.rollbacks.first()?.lost_ms))
+        })
+    }
+}
