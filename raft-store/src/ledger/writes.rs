@@ -268,15 +268,17 @@ impl Inner {
             Either::Left((first, other)) => (first, Either::Right(other)),
             Either::Right((first, other)) => (first, Either::Left(other)),
         };
-        match first {
-            Ok(responses) => Ok(self.mark_uncertain(responses)),
-            Err(error) if had_no_effect(&error) => other.await,
+        let (responses, parallel) = match first {
+            Ok(responses) if responses.iter().any(is_denied) => (responses, other.await),
+            Ok(responses) => return Ok(self.mark_uncertain(responses)),
+            Err(error) if had_no_effect(&error) => return other.await,
             Err(error) => match other.await {
-                Ok(responses) => Ok(self.mark_uncertain(responses)),
-                Err(other) if had_no_effect(&other) => Err(error),
-                Err(other) => Err(other),
+                Ok(responses) => (responses, Err(error)),
+                Err(other) if had_no_effect(&other) => return Err(error),
+                Err(other) => return Err(other),
             },
-        }
+        };
+        Ok(self.mark_uncertain(resolve_denials(responses, &parallel)))
     }
 
     /// Turns `NotLeader` into `Unknown`, since a parallel request may have reached a leader.
@@ -427,6 +429,27 @@ fn encode_within_limit(envelope: &Envelope) -> Result<Vec<u8>, Refusal> {
     Ok(frame)
 }
 
+fn is_denied(response: &WriteResponseV1) -> bool {
+    matches!(response, WriteResponseV1::Refused(refusal) if refusal.code == codes::DENIED)
+}
+
+/// A denial is final only if the parallel request had no effect either: this node's role may have changed between the
+/// two, and with it the scope of their idempotency key.
+fn resolve_denials(
+    mut responses: Vec<WriteResponseV1>,
+    parallel: &Result<Vec<WriteResponseV1>, CallError>,
+) -> Vec<WriteResponseV1> {
+    for (index, response) in responses.iter_mut().enumerate().filter(|(_, response)| is_denied(response)) {
+        match parallel.as_ref().map(|others| others.get(index)) {
+            Ok(Some(WriteResponseV1::NotLeader(_))) => {}
+            Ok(Some(other)) => *response = other.clone(),
+            Err(error) if had_no_effect(error) => {}
+            Ok(None) | Err(_) => *response = WriteResponseV1::Unknown,
+        }
+    }
+    responses
+}
+
 fn had_no_effect(error: &CallError) -> bool {
     matches!(error, CallError::Unreachable { .. } | CallError::Refused(_))
 }
@@ -494,4 +517,24 @@ fn spawn_send_batch(ledger: &Arc<Inner>, batch: Vec<PendingWrite>, permit: Owned
         task.send_batch(target, batch).await;
         drop(permit);
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn denial_is_final_only_if_the_parallel_request_had_no_effect() {
+        let denied = WriteResponseV1::Refused(Refusal::new(codes::DENIED, "the node is a worker"));
+        let applied = WriteResponseV1::Applied { index: 7, outcome: Outcome::Done { revision: 7 } };
+        let lost = CallError::ConnectionLost { node: NodeId([1; 32]), cause: "reset".into() };
+        for (parallel, expected) in [
+            (Ok(vec![denied.clone()]), denied.clone()),
+            (Ok(vec![WriteResponseV1::NotLeader(None)]), denied.clone()),
+            (Ok(vec![applied.clone()]), applied),
+            (Err(lost), WriteResponseV1::Unknown),
+        ] {
+            assert_eq!(resolve_denials(vec![denied.clone()], &parallel), [expected]);
+        }
+    }
 }

@@ -16,6 +16,9 @@ use crate::command::{
 };
 use crate::limits::{PRUNED_PER_ENTRY_MAX, SUBJECT_BYTES_MAX};
 
+/// From this feature level on, a promoted node's requests match the responses that it received as a worker.
+const PROMOTED_RETRY_LEVEL: u32 = 6;
+
 /// Hashes a request to detect an idempotency key that is reused for a different request. Covers only the verb and
 /// target, since a retry may generate new ids.
 fn fingerprint(envelope: &Envelope) -> [u8; 8] {
@@ -55,6 +58,10 @@ fn key_in_scope(scope: [&[u8]; 3], key: IdempotencyKey) -> IdempotencyKey {
     IdempotencyKey(out)
 }
 
+fn worker_scope(actor: &Actor) -> [&[u8]; 3] {
+    [b"node", &actor.node.0, actor.subject.as_bytes()]
+}
+
 /// Scopes the idempotency key of a move command to the machine, so that a retry still matches after the machine has
 /// changed nodes.
 pub(super) fn move_key(verb: &str, machine: MachineId, key: IdempotencyKey) -> IdempotencyKey {
@@ -89,7 +96,7 @@ impl State {
     pub fn client_key(&self, actor: &Actor, key: IdempotencyKey) -> IdempotencyKey {
         let role = self.nodes.get(&actor.node).map(|node| node.role);
         let client: [&[u8]; 3] = match (role, &actor.tenant) {
-            (Some(Role::Worker), _) => [b"node", &actor.node.0, actor.subject.as_bytes()],
+            (Some(Role::Worker), _) => worker_scope(actor),
             (_, None) => [b"operator", b"", b""],
             (_, Some(tenant)) => {
                 [b"tenant", tenant.as_str().as_bytes(), ClientSubject::credential(&actor.subject).as_bytes()]
@@ -105,7 +112,12 @@ impl State {
 
     /// The stored response to an earlier request with the same key.
     pub fn cached_response(&self, envelope: &Envelope) -> Option<Result<Outcome, Refusal>> {
-        let record = self.idempotency_record(self.scoped_key(envelope, envelope.idempotency?))?;
+        let key = envelope.idempotency?;
+        let record = self.idempotency_record(self.scoped_key(envelope, key)).or_else(|| {
+            // A delayed attempt may arrive after its node was promoted, which changes the scope of its key.
+            let is_enabled = self.settings.feature_level >= PROMOTED_RETRY_LEVEL;
+            is_enabled.then(|| self.idempotency_record(key_in_scope(worker_scope(&envelope.actor), key)))?
+        })?;
         let tenant = envelope.actor.tenant.as_ref().and_then(|tenant| self.tenants.get(tenant));
         let predates_tenant = tenant.is_some_and(|tenant| record.at_ms < tenant.created_ms);
         if predates_tenant && self.settings.feature_level >= crate::limits::NAME_REUSE_LEVEL {

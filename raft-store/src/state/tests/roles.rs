@@ -49,6 +49,24 @@ fn demotion_revokes_earlier_voter_certificates_for_good() {
 }
 
 #[test]
+fn denied_request_of_a_worker_stays_denied_after_its_promotion() {
+    for (level, is_applied) in [(5, true), (6, false)] {
+        let mut world = World::new();
+        world.ok(Command::SetFeatureLevel { level });
+        let send = |world: &mut World, key| {
+            let command =
+                Command::SetQuota { name: name("default"), quota: Default::default(), expected_revision: None };
+            world.apply_as(Actor::system(node_id(4)), Some(IdempotencyKey([key; 16])), command)
+        };
+        assert_eq!(send(&mut world, 1).unwrap_err().code, codes::DENIED);
+        world.ok(role_step(4, Promote));
+        world.ok(role_step(4, Finish));
+        assert_eq!(send(&mut world, 1).is_ok(), is_applied);
+        send(&mut world, 2).unwrap();
+    }
+}
+
+#[test]
 fn promotion_cancels_a_demotion_until_the_node_steps_down() {
     let mut world = world();
     for step in [Demote, Promote, StepDown] {
