@@ -27,9 +27,10 @@ function backupTable(name) {
   ]);
 }
 
-/** @param {{name: string, backup_group?: boolean, backups?: {to: string, every_ms: number}}} volume */
+/** @param {{name: string, backup_group?: boolean, backups?: {to: string, every_ms: number, paused?: boolean}}} volume */
 export function backupSection({ name, backups: schedule, backup_group: isGroup }) {
   const buttons = acts(
+    may('operator') && schedule?.paused && opens('Resume', 'operator', ['backup-resume', name]),
     may('operator') && schedule && opens('Disable', 'operator', ['backup-disable', name]),
     may('operator') && opens('Schedule', 'operator', ['backup-schedule', name]),
     schedule && opens('Back up now', 'admin', ['backup-create', name]),
@@ -39,7 +40,9 @@ export function backupSection({ name, backups: schedule, backup_group: isGroup }
   }
   const scope = isGroup ? ', with all volumes of its placement group' : '';
   return section('Backups', buttons,
-    h('p.soft', `Backed up to ${schedule.to} every ${span(schedule.every_ms)}${scope}.`),
+    h('p.soft', schedule.paused
+      ? `Backups to ${schedule.to} are paused since the cluster was restored.`
+      : `Backed up to ${schedule.to} every ${span(schedule.every_ms)}${scope}.`),
     backupTable(name),
     command(cli('volume', 'list-backups', name)));
 }
@@ -50,43 +53,51 @@ function scheduleForm(name) {
   const current = volume?.backups;
   const target = (values) => ({
     to: values.to,
-    endpoint: values.endpoint || undefined,
-    region: values.region || undefined,
+    endpoint: values.endpoint || (current && ''),
+    region: values.region || (current && ''),
     access_key: values.access || undefined,
     secret_key: values.secret || undefined,
     recipient: '',
     write_key: secretKey(values.key),
   });
-  const hook = (script) => (script ? ['/bin/sh', '-c', script] : []);
+  const changesTarget = (values) => !current || ['key', 'access', 'secret'].some((id) => values[id])
+    || ['to', 'endpoint', 'region'].some((id) => (values[id] || '') !== (current[id] ?? ''));
+  const script = (id) => (current?.[id] ?? []).join(' ').replace(/^\/bin\/sh -c /, '').replace(/\n/g, ' ').trim();
+  const hook = (id, text) => {
+    if ((text || '') === script(id)) return undefined;
+    return text ? ['/bin/sh', '-c', text] : [];
+  };
   const interval = current && current.every_ms !== 864e5 ? `${Math.round(current.every_ms / 6e4)}m` : '1d';
   return volume && {
     title: `Schedule backups of ${name}`,
     up: ['volumes', name],
     role: 'operator',
     button: 'Save',
-    intro: current && 'Replaces the whole schedule, including its credentials and commands.',
+    intro: current && 'The backup key is needed only to change the target or its credentials.',
     fields: [
       { id: 'to', label: 'Target', needed: true, start: current?.to, help: 's3://BUCKET/PREFIX or a shared directory' },
-      { ...KEY_FIELD, help: 'No node stores it. To create one, run: smartnode volume backups key FILE' },
+      { ...KEY_FIELD, needed: !current,
+        help: 'No node stores it. To create one, run: smartnode volume backups key FILE' },
       { id: 'every', label: 'Interval', needed: true, start: interval },
       { id: 'keep', label: 'Backups to keep', needed: true, start: String(current?.keep ?? 7) },
       { id: 'group', label: 'Whole placement group', check: true, start: volume.backup_group },
-      { id: 'endpoint', label: 'S3 endpoint', help: 'Leave empty for AWS' },
-      { id: 'region', label: 'S3 region' },
+      { id: 'endpoint', label: 'S3 endpoint', start: current?.endpoint, help: 'Leave empty for AWS' },
+      { id: 'region', label: 'S3 region', start: current?.region },
       { id: 'access', label: 'S3 access key ID' },
       { id: 'secret', label: 'S3 secret access key', secret: true },
-      { id: 'before', label: 'Command before each backup' },
-      { id: 'after', label: 'Command after each backup' },
+      { id: 'before', label: 'Command before each backup', start: script('before') },
+      { id: 'after', label: 'Command after each backup', start: script('after') },
     ],
-    request: (values) => ['POST', one('volumes', name, '/schedule'), {
-      place: target(values),
-      every_ms: duration(values.every),
+    request: (values) => [current ? 'PATCH' : 'POST', one('volumes', name, '/schedule'), {
+      place: changesTarget(values) ? target(values) : undefined,
+      every_ms: current && values.every === interval ? undefined : duration(values.every),
       keep: whole(values.keep),
       group: !!values.group,
-      before: hook(values.before),
-      after: hook(values.after),
+      before: hook('before', values.before),
+      after: hook('after', values.after),
     }],
     line: (values) => cli('volume', 'backup', name, '--key', 'FILE', !!values.group && '--group',
+      !!current && '--replace',
       ['to', 'every', 'keep', 'endpoint', 'region', 'before', 'after']
         .filter((id) => values[id]).map((id) => [`--${id}`, values[id]])),
   };
@@ -123,6 +134,9 @@ export const forms = {
   'backup-create': (name) => simple(`Back up ${name}`, ['volumes', name], 'admin',
     ['POST', backupsPath(name)], cli('volume', 'backup', name),
     { intro: 'Uses the settings of the schedule. At its limit, the oldest backup is deleted.' }),
+  'backup-resume': (name) => simple(`Resume backups of ${name}`, ['volumes', name], 'operator',
+    ['PATCH', one('volumes', name, '/schedule'), { resume: true }], cli('volume', 'backup', name, '--resume'),
+    { intro: 'Leave the backups paused if this cluster is a drill.' }),
   'backup-disable': (name) => simple(`Disable backups of ${name}`, ['volumes', name], 'operator',
     ['POST', one('volumes', name, '/schedule'), {}], cli('volume', 'backup', name, '--every', 'never'),
     { intro: 'Existing backups stay in the target.' }),

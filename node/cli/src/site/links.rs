@@ -119,7 +119,13 @@ impl GrantArgs {
         })
     }
 
-    fn new_grant(&self, session: &Session) -> Result<Option<SiteGrant>> {
+    /// The grant for an invitation or link, which may renew an existing one.
+    async fn grant_for(&self, session: &mut Session, name: &str) -> Result<Option<SiteGrant>> {
+        match session.client.get::<ItemResponse<Site>>(&site_path(name)).await.map_err(CliError::from) {
+            Ok(site) if !site.item.grant.tenants.is_empty() => return Ok(self.apply(session, site.item.grant)),
+            Err(error) if error.exit != Exit::NotFound => return Err(error),
+            _ => {}
+        }
         let grant = self.apply(session, SiteGrant::default());
         if grant.is_some() && !session.global.tenant_is_typed {
             return Err(CliError::new(Exit::Usage, "a grant needs at least one tenant").hint("add --tenant NAME"));
@@ -163,11 +169,12 @@ pub(crate) async fn run(session: &mut Session, command: SiteCommand) -> Result<(
     match command {
         SiteCommand::Invite { name, grant, addresses, ttl } => {
             let ttl_ms = ttl.map(|ttl| ttl.as_millis() as u64);
-            invite(session, &name, &InviteSite { grant: grant.new_grant(session)?, ttl_ms, addresses }).await
+            let grant = grant.grant_for(session, &name).await?;
+            invite(session, &name, &InviteSite { grant, ttl_ms, addresses }).await
         }
         SiteCommand::Link { name, token, mutual, grant, addresses } => {
             let token = if token.trim() == "-" { read_pasted()? } else { text::clean_pasted(&token) };
-            let request = LinkSite { token, mutual, grant: grant.new_grant(session)?, addresses };
+            let request = LinkSite { token, mutual, grant: grant.grant_for(session, &name).await?, addresses };
             let site = session.write(Method::POST, &format!("{}/link", site_path(&name)), &request).await?;
             print_site(session, &site)
         }

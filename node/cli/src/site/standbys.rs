@@ -29,7 +29,7 @@ pub enum StandbyCommand {
     Create {
         /// Name of the machine or service
         name: String,
-        /// Interval between syncs [default: 10s]
+        /// Interval between syncs [default: unchanged, or 10s]
         #[arg(long, value_name = "DURATION", value_parser = units::parse_duration)]
         every: Option<Duration>,
     },

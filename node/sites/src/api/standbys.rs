@@ -261,7 +261,8 @@ impl Sites {
         (tenant, name): (&Name, &Name),
         request: PutStandby,
     ) -> Result<OperationView> {
-        let interval_ms = request.every_ms.unwrap_or(INTERVAL_DEFAULT_MS);
+        let current_ms = self.find_group(tenant, name).ok().map(|group| group.record.interval_ms).filter(|ms| *ms > 0);
+        let interval_ms = request.every_ms.or(current_ms).unwrap_or(INTERVAL_DEFAULT_MS);
         if !INTERVAL_RANGE_MS.contains(&interval_ms) {
             return Err(Failure::invalid("every_ms", interval_ms, "one second to one day"));
         }

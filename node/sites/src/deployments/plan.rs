@@ -85,6 +85,10 @@ impl Deployment {
             Some(label) => state
                 .services_of(&self.tenant)
                 .filter(|it| it.spec.machine.labels.get(label) == Some(&self.name))
+                .filter(|it| match self.kind {
+                    SiteDeploymentKind::App => smartnode_api_types::types::is_app_command(&it.spec.machine.command),
+                    _ => it.spec.machine.labels.contains_key(smartnode_project::COMPOSED_LABEL),
+                })
                 .collect(),
             None => self.name.parse().ok().and_then(|name| state.service(&self.tenant, &name)).into_iter().collect(),
         };
