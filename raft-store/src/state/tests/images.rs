@@ -98,3 +98,18 @@ fn layers_registry_logins_and_long_environments_need_level_5() {
         world().ok(command);
     }
 }
+
+#[test]
+fn storing_an_image_again_ends_the_backoff_of_its_machines() {
+    let mut world = world();
+    world.run(1, spec(GIB), 2);
+    let (machine, reason) = (machine_id(1), "no node has the image".to_owned());
+    world.ok_from(2, Command::Failed { machine, epoch: 1, reason, back_off_ms: 60_000, keep_on_node: true });
+    let same = put_image("default", "shell", world.machine(1).image.0[0]);
+    world.ok(same.clone());
+    world.ok(Command::SetFeatureLevel { level: 6 });
+    world.ok(put_image("default", "other", 99));
+    assert!(world.machine(1).not_before_ms > world.at_ms);
+    world.ok(same);
+    assert_eq!(world.machine(1).not_before_ms, 0);
+}
