@@ -55,6 +55,15 @@ pub(crate) async fn search(session: &mut Session, params: [(&str, Option<String>
     } else if let Some(before_ms) = found.more_before_ms {
         session.info(&format!("earlier matches may exist; show them with --until {}", format_timestamp(before_ms)));
     }
+    if let (Some(first), Some(last)) = (found.gaps.first(), found.gaps.last()) {
+        let lines = human::count(found.gaps.iter().map(|gap| gap.lines as usize).sum(), "line");
+        let (from, to) = (format_timestamp(first.first_ms), format_timestamp(last.last_ms));
+        let message =
+            format!("the logs have a gap: removed nodes had the only copy of at least {lines} from {from} to {to}");
+        let hint =
+            format!("search after the gap with --since {}", format_timestamp(last.last_ms.saturating_add(1_000)));
+        return Err(CliError::new(Exit::Unreachable, message).hint(hint));
+    }
     if found.partial {
         return Err(CliError::new(Exit::Unreachable, "results may be incomplete, since some nodes did not respond")
             .hint("repeat the search when the nodes are back"));

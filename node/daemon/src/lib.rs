@@ -238,6 +238,10 @@ impl Node {
         &self.components.agent
     }
 
+    pub fn telemetry(&self) -> &smartnode_telemetry::Telemetry {
+        &self.components.telemetry
+    }
+
     pub fn network(&self) -> &Arc<smartnode_network::Network> {
         &self.components.network
     }

@@ -1,20 +1,24 @@
 //! Retained tenant logs. Each tenant has a directory of segment files, which grow by whole frames and are deleted
 //! oldest first.
 //!
-//! The files are not fsynced, since another node stores the same lines. After a restart the daemon always starts a new
+//! Only one node, the *origin*, appends to a segment. Other nodes hold copies with the same bytes, so a position in a
+//! segment is valid on every node.
+//!
+//! Appends are not fsynced, since another node stores the same lines. After a restart the daemon always starts a new
 //! segment, so a partly written frame can only be at the end of a file.
 #![expect(clippy::disallowed_methods, reason = "log files are not simulated and affect no decisions")]
 
 use std::collections::BTreeMap;
-use std::fs::{self, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::ops::Range;
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use fabric::compact::CompactSort;
-use fabric::ids::MachineId;
+use fabric::ids::{MachineId, NodeId};
 use fabric::model::Name;
 use fabric::{records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -24,6 +28,10 @@ pub const DIRECTORY: &str = "logs";
 /// A segment is closed at this size, or after [`SEGMENT_MS`].
 const SEGMENT_BYTES: u64 = 1 << 20;
 const SEGMENT_MS: u64 = 3_600_000;
+/// The last append to a segment adds at most one request, which framing can enlarge.
+const COPY_BYTES_MAX: u64 = 32 << 20;
+/// The kernel has written a file to disk this long after its last change.
+const WRITEBACK_MS: u64 = 120_000;
 /// Maximum clock difference between two nodes.
 const SKEW_MS: u64 = 60_000;
 /// Time limit of a search, and size limit of its result in bytes.
@@ -47,7 +55,7 @@ pub struct LogChunkV1 {
     pub machine: MachineId,
     pub name: Name,
     pub service: Option<Name>,
-    /// Whether the node that stores this chunk forwards it to sinks.
+    /// False in the second of two [legacy](SegmentIdV1::is_legacy) segments, so that sinks receive each line once.
     pub forward_to_sinks: bool,
     pub lines: Vec<RetainedLineV1>,
 }
@@ -142,7 +150,7 @@ impl NewestLines {
     }
 }
 
-/// A position in a tenant's logs: segment number and byte offset.
+/// The value of a cursor in a cursor file.
 pub type LogPosition = (u64, u64);
 
 /// Retention limits for a tenant's logs.
@@ -157,22 +165,101 @@ pub struct Retention {
     pub root_tenant: Option<Name>,
 }
 
+/// Identifies a segment of a tenant on all nodes.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SegmentIdV1 {
+    /// Creation time in Unix milliseconds, raised where necessary to be unique at the origin.
+    pub number: u64,
+    /// A prefix of the origin's node id. The lowest bit marks a legacy segment.
+    origin: u64,
+}
+pub type SegmentId = SegmentIdV1;
+
+impl SegmentIdV1 {
+    pub fn new(number: u64, origin: NodeId) -> Self {
+        SegmentId { number, origin: origin.0.first_chunk().copied().map_or(0, u64::from_be_bytes) << 1 }
+    }
+
+    pub fn legacy(number: u64, origin: NodeId) -> Self {
+        SegmentId { number, origin: Self::new(number, origin).origin | 1 }
+    }
+
+    /// Whether it was written below feature level 6, where two nodes each appended a line to a segment of their own.
+    pub fn is_legacy(self) -> bool {
+        self.origin & 1 == 1
+    }
+
+    pub fn is_from(self, node: NodeId) -> bool {
+        self.origin & !1 == Self::new(0, node).origin
+    }
+
+    pub fn parse(text: &str) -> Option<Self> {
+        let (number, origin) = text.split_once('-')?;
+        Some(SegmentId { number: number.parse().ok()?, origin: u64::from_str_radix(origin, 16).ok()? })
+    }
+}
+
+impl std::fmt::Display for SegmentIdV1 {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "{}-{:016x}", self.number, self.origin)
+    }
+}
+
+/// The size of a prefix of a segment.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ExtentV1 {
+    pub bytes: u64,
+    /// Only lines that are forwarded to sinks count.
+    pub lines: u64,
+}
+pub type Extent = ExtentV1;
+
+/// The readable part of one copy of a segment.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SegmentSummaryV1 {
+    pub id: SegmentIdV1,
+    pub extent: ExtentV1,
+    /// The timestamps of the earliest and the latest line.
+    pub first_ms: u64,
+    pub last_ms: u64,
+}
+pub type SegmentSummary = SegmentSummaryV1;
+
+/// Bytes of a segment, in transit to another node.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct SegmentPartV1 {
+    pub id: SegmentIdV1,
+    pub offset: u64,
+    pub bytes: Vec<u8>,
+    /// A copy gets the modification time of its source, so that both expire together.
+    modified_seconds: u32,
+}
+
 /// One log file.
 #[derive(Debug, Clone, Copy)]
-struct Segment {
-    number: u64,
-    bytes: u64,
+pub struct Segment {
+    pub id: SegmentId,
+    pub bytes: u64,
+    /// When the origin last appended to it.
     modified_ms: u64,
+    /// When this node last wrote to it.
+    changed_ms: u64,
 }
+
+/// Size and earliest timestamp of segments.
+type SegmentCache = BTreeMap<(String, SegmentId), (u64, u64)>;
 
 /// The logs of all tenants. Its methods block.
 #[derive(Debug)]
 pub struct LogStore {
     root: PathBuf,
-    /// The active segment of each tenant directory.
-    active_segments: Mutex<BTreeMap<String, LogPosition>>,
-    /// Size and earliest timestamp of each segment searched so far, so that a search for older lines can skip it.
-    segment_cache: Mutex<BTreeMap<(String, u64), (u64, u64)>>,
+    node: NodeId,
+    /// The active segment of each tenant directory, and its size.
+    active_segments: Mutex<BTreeMap<String, (SegmentId, u64)>>,
+    /// The segments searched so far, so that a search for older lines can skip them.
+    segment_cache: Mutex<SegmentCache>,
+    /// The highest segment number that this process has pruned in each tenant directory.
+    pruned: Mutex<BTreeMap<String, u64>>,
 }
 
 /// A tenant's directory name. A tenant recreated under the same name gets a new directory.
@@ -186,11 +273,17 @@ pub fn parse_tenant_dir(tenant_dir: &str) -> Option<(Name, u64)> {
 }
 
 impl LogStore {
-    pub fn new(data: &std::path::Path) -> Self {
-        LogStore { root: data.join(DIRECTORY), active_segments: Mutex::default(), segment_cache: Mutex::default() }
+    pub fn new(data: &std::path::Path, node: NodeId) -> Self {
+        let (active_segments, segment_cache, pruned) = Default::default();
+        LogStore { root: data.join(DIRECTORY), node, active_segments, segment_cache, pruned }
     }
 
-    fn segment_cache(&self) -> std::sync::MutexGuard<'_, BTreeMap<(String, u64), (u64, u64)>> {
+    /// The highest segment number that retention has deleted since startup, or 0.
+    pub fn pruned_to(&self, tenant_dir: &str) -> u64 {
+        self.pruned.lock().unwrap_or_else(PoisonError::into_inner).get(tenant_dir).copied().unwrap_or(0)
+    }
+
+    fn segment_cache(&self) -> std::sync::MutexGuard<'_, SegmentCache> {
         self.segment_cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -203,11 +296,13 @@ impl LogStore {
         self.dir_entries("").map(|(name, _)| name).filter(|name| parse_tenant_dir(name).is_some()).collect()
     }
 
-    fn segments(&self, tenant_dir: &str) -> Vec<Segment> {
+    /// Sorted by id.
+    pub fn segments(&self, tenant_dir: &str) -> Vec<Segment> {
         let segment = |(name, entry): (String, fs::DirEntry)| {
             let meta = entry.metadata().ok()?;
             Some(Segment {
-                number: name.parse().ok()?,
+                id: SegmentId::parse(&name).or_else(|| Some(SegmentId::legacy(name.parse().ok()?, self.node)))?,
+                changed_ms: meta.ctime().max(0) as u64 * 1_000,
                 bytes: meta.len(),
                 modified_ms: (meta.mtime().max(0) as u64 + 1) * 1_000,
             })
@@ -217,25 +312,41 @@ impl LogStore {
             .flat_map(|_| self.dir_entries(tenant_dir))
             .filter_map(segment)
             .collect();
-        all.sort_unstable_by_key(|segment| segment.number);
+        all.sort_unstable_by_key(|segment| segment.id);
         all
     }
 
-    fn segment_path(&self, tenant_dir: &str, number: u64) -> PathBuf {
-        self.root.join(tenant_dir).join(number.to_string())
+    fn segment_path(&self, tenant_dir: &str, id: SegmentId) -> PathBuf {
+        let is_own_legacy = id == SegmentId::legacy(id.number, self.node);
+        self.root.join(tenant_dir).join(if is_own_legacy { id.number.to_string() } else { id.to_string() })
     }
 
-    /// Adds chunks to the logs of a tenant.
-    pub fn append(&self, tenant_dir: &str, chunks: &[LogChunkV1], now_ms: u64) -> io::Result<()> {
+    fn segment_bytes(&self, tenant_dir: &str, id: SegmentId) -> u64 {
+        fs::metadata(self.segment_path(tenant_dir, id)).map_or(0, |meta| meta.len())
+    }
+
+    /// Adds chunks to the logs of a tenant, and returns their location. If that takes a new segment, it gets the id
+    /// `next`, or a higher number.
+    pub fn append(
+        &self,
+        tenant_dir: &str,
+        chunks: &[LogChunkV1],
+        next: SegmentId,
+    ) -> io::Result<(SegmentId, Range<u64>)> {
         let mut open = self.active_segments.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_appendable = |(number, bytes): &LogPosition| {
-            *bytes < SEGMENT_BYTES && now_ms < number + SEGMENT_MS && self.segment_path(tenant_dir, *number).exists()
+        let is_appendable = |(id, bytes): &(SegmentId, u64)| {
+            id.origin == next.origin
+                && *bytes < SEGMENT_BYTES
+                && next.number < id.number.saturating_add(SEGMENT_MS)
+                && self.segment_bytes(tenant_dir, *id) == *bytes
         };
-        let (number, bytes) = match open.remove(tenant_dir).filter(is_appendable) {
-            Some(position) => position,
+        let (id, start) = match open.remove(tenant_dir).filter(is_appendable) {
+            Some(active) => active,
             None => {
                 fs::DirBuilder::new().recursive(true).mode(0o700).create(self.root.join(tenant_dir))?;
-                (self.segments(tenant_dir).last().map_or(now_ms, |last| now_ms.max(last.number + 1)), 0)
+                let last = self.segments(tenant_dir).last().map_or(0, |last| last.id.number);
+                let unused = last.max(self.pruned_to(tenant_dir)).saturating_add(1);
+                (SegmentId { number: next.number.max(unused), ..next }, 0)
             }
         };
         let frames: Vec<u8> = chunks.iter().flat_map(wire::encode).collect();
@@ -243,33 +354,88 @@ impl LogStore {
             .append(true)
             .create(true)
             .mode(0o600)
-            .open(self.segment_path(tenant_dir, number))?
+            .open(self.segment_path(tenant_dir, id))?
             .write_all(&frames)?;
-        open.insert(tenant_dir.to_owned(), (number, bytes + frames.len() as u64));
-        Ok(())
+        let end = start + frames.len() as u64;
+        open.insert(tenant_dir.to_owned(), (id, end));
+        Ok((id, start..end))
     }
 
-    /// Reads a segment's complete chunks from an offset. Also returns the end offset.
-    fn read_chunks(&self, tenant_dir: &str, (number, mut offset): LogPosition) -> (Vec<LogChunkV1>, u64) {
-        let (bytes, mut chunks) = (fs::read(self.segment_path(tenant_dir, number)).unwrap_or_default(), Vec::new());
+    /// Reads a segment's complete chunks after a prefix. Also returns the prefix that includes them.
+    pub fn read_chunks(&self, tenant_dir: &str, id: SegmentId, mut read: Extent) -> (Vec<LogChunkV1>, Extent) {
+        let (bytes, mut chunks) = (fs::read(self.segment_path(tenant_dir, id)).unwrap_or_default(), Vec::new());
         let frame_at = |offset: u64| {
             let rest = bytes.get(offset as usize..)?;
             rest.get(..wire::frame_bytes(rest.first_chunk()?).ok()?)
         };
-        while let Some((frame, Ok(chunk))) = frame_at(offset).map(|frame| (frame, wire::decode(frame))) {
+        while let Some((frame, Ok(chunk))) = frame_at(read.bytes).map(|it| (it, wire::decode::<LogChunkV1>(it))) {
+            read.bytes += frame.len() as u64;
+            read.lines += if chunk.forward_to_sinks { chunk.lines.len() as u64 } else { 0 };
             chunks.push(chunk);
-            offset += frame.len() as u64;
         }
-        (chunks, offset)
+        (chunks, read)
     }
 
-    /// Reads the next chunks after `position`, and returns them with the new position; `None` at the end.
-    pub fn read_after(&self, tenant_dir: &str, position: LogPosition) -> Option<(Vec<LogChunkV1>, LogPosition)> {
-        let unread = self.segments(tenant_dir).into_iter().filter(|it| (it.number, it.bytes) > position);
-        unread.map(|it| (it.number, if it.number == position.0 { position.1 } else { 0 })).find_map(|from| {
-            let (chunks, offset) = self.read_chunks(tenant_dir, from);
-            (!chunks.is_empty()).then_some((chunks, (from.0, offset)))
-        })
+    /// Summarizes a tenant's readable segments, sorted by id. Reads only the bytes that `earlier` does not cover, or
+    /// that a power cut at `verified_ms` could have damaged.
+    pub fn summarize(&self, tenant_dir: &str, earlier: &[SegmentSummary], verified_ms: u64) -> Vec<SegmentSummary> {
+        let summarize = |Segment { id, bytes, changed_ms, .. }: Segment| {
+            let cached = earlier.binary_search_by_key(&id, |it| it.id).ok().map(|at| earlier[at]);
+            let cached = cached.filter(|it| it.extent.bytes <= bytes && changed_ms + WRITEBACK_MS < verified_ms);
+            let mut summary = cached.unwrap_or(SegmentSummary { id, first_ms: u64::MAX, ..SegmentSummary::default() });
+            if summary.extent.bytes < bytes {
+                let (chunks, extent) = self.read_chunks(tenant_dir, id, summary.extent);
+                summary.extent = extent;
+                for line in chunks.iter().flat_map(|chunk| &chunk.lines) {
+                    summary.first_ms = summary.first_ms.min(line.at_ms);
+                    summary.last_ms = summary.last_ms.max(line.at_ms);
+                }
+            }
+            summary
+        };
+        self.segments(tenant_dir).into_iter().map(summarize).filter(|it| it.extent.bytes > 0).collect()
+    }
+
+    pub fn read_part(&self, tenant_dir: &str, id: SegmentId, range: Range<u64>) -> io::Result<SegmentPartV1> {
+        let file = File::open(self.segment_path(tenant_dir, id))?;
+        let mut bytes = vec![0; range.end.saturating_sub(range.start) as usize];
+        file.read_exact_at(&mut bytes, range.start)?;
+        Ok(SegmentPartV1 { id, offset: range.start, bytes, modified_seconds: file.metadata()?.mtime().max(0) as u32 })
+    }
+
+    /// Writes to this node's copy of a segment, unless that would leave a hole. Returns the offset to continue from.
+    pub fn write_part(&self, tenant_dir: &str, part: &SegmentPartV1) -> io::Result<u64> {
+        let end = part.offset.saturating_add(part.bytes.len() as u64);
+        if parse_tenant_dir(tenant_dir).is_none() || end > COPY_BYTES_MAX {
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "invalid part of a log segment"));
+        }
+        let _open = self.active_segments.lock();
+        let length = self.segment_bytes(tenant_dir, part.id);
+        if length < part.offset {
+            return Ok(length);
+        }
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(self.root.join(tenant_dir))?;
+        let path = self.segment_path(tenant_dir, part.id);
+        let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
+        file.write_all_at(&part.bytes, part.offset)?;
+        file.set_modified(UNIX_EPOCH + Duration::from_secs(part.modified_seconds.into()))?;
+        Ok(end)
+    }
+
+    /// Flushes a tenant's recently written segments to disk.
+    pub fn sync(&self, tenant_dir: &str) -> io::Result<()> {
+        let segments = self.segments(tenant_dir);
+        let Some(newest_ms) = segments.iter().map(|it| it.changed_ms).max() else { return Ok(()) };
+        let recent = segments.iter().filter(|it| it.changed_ms + WRITEBACK_MS >= newest_ms);
+        let directories = [self.root.join(tenant_dir), self.root.clone()];
+        for path in recent.map(|it| self.segment_path(tenant_dir, it.id)).chain(directories) {
+            match File::open(path) {
+                // Pruned meanwhile.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                file => file?.sync_all()?,
+            }
+        }
+        Ok(())
     }
 
     /// Returns the newest matching lines.
@@ -279,8 +445,11 @@ impl LogStore {
         let is_match = |line: &RetainedLineV1| {
             (since_ms..until_ms).contains(&line.at_ms) && line.text.to_lowercase().contains(&text)
         };
-        for segment in self.segments(&query.tenant_dir).into_iter().rev() {
-            let key = (query.tenant_dir.clone(), segment.number);
+        let mut segments = self.segments(&query.tenant_dir);
+        // Segments of different origins overlap in time.
+        segments.compact_sort_by_key(|segment| segment.modified_ms);
+        for segment in segments.into_iter().rev() {
+            let key = (query.tenant_dir.clone(), segment.id);
             if segment.modified_ms + SKEW_MS < newest.more_before_ms.unwrap_or(since_ms) {
                 break;
             }
@@ -295,7 +464,7 @@ impl LogStore {
                 newest.more_before_ms = newest.more_before_ms.max(Some(segment.modified_ms.min(until_ms)));
                 break;
             }
-            let chunks = self.read_chunks(&query.tenant_dir, (segment.number, 0)).0;
+            let chunks = self.read_chunks(&query.tenant_dir, segment.id, Extent::default()).0;
             let oldest_ms = chunks.iter().flat_map(|chunk| &chunk.lines).map(|line| line.at_ms).min();
             self.segment_cache().insert(key, (segment.bytes, oldest_ms.unwrap_or(u64::MAX)));
             for chunk in chunks {
@@ -315,31 +484,37 @@ impl LogStore {
     /// tenants with the most logs until the total is at most `total_bytes_max`.
     pub fn prune(&self, limits: &BTreeMap<String, Retention>, total_bytes_max: u64) {
         let remove = |tenant_dir: &String, segment: &Segment| {
-            let _ = fs::remove_file(self.segment_path(tenant_dir, segment.number));
-            self.segment_cache().remove(&(tenant_dir.clone(), segment.number));
+            let number = self.pruned_to(tenant_dir).max(segment.id.number);
+            self.pruned.lock().unwrap_or_else(PoisonError::into_inner).insert(tenant_dir.clone(), number);
+            let _ = fs::remove_file(self.segment_path(tenant_dir, segment.id));
+            self.segment_cache().remove(&(tenant_dir.clone(), segment.id));
             segment.bytes
         };
         let mut remaining = BTreeMap::<_, (u64, Vec<(&String, Segment)>)>::new();
         for (tenant_dir, limits) in limits {
             let mut segments = self.segments(tenant_dir);
-            let mut bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
+            // Once legacy segments are copied, a node has their lines twice. That must not shorten the retention.
+            let has_both = segments.iter().any(|it| it.id.is_legacy() && !it.id.is_from(self.node));
+            let charged = |it: &Segment| if has_both && it.id.is_legacy() { it.bytes.div_ceil(2) } else { it.bytes };
+            let mut bytes: u64 = segments.iter().map(charged).sum();
             segments.reverse();
             while let Some(oldest) =
                 segments.pop_if(|oldest| bytes > limits.bytes || oldest.modified_ms < limits.oldest_ms)
             {
-                bytes -= remove(tenant_dir, &oldest);
+                remove(tenant_dir, &oldest);
+                bytes -= charged(&oldest);
             }
             if segments.is_empty() {
                 let _open = self.active_segments.lock();
                 let _ = fs::remove_dir(self.root.join(tenant_dir));
             }
             let group = remaining.entry(&limits.root_tenant).or_default();
-            group.0 += bytes;
+            group.0 += segments.iter().map(|segment| segment.bytes).sum::<u64>();
             group.1.extend(segments.into_iter().map(|segment| (tenant_dir, segment)));
         }
         remaining
             .values_mut()
-            .for_each(|(_, segments)| segments.compact_sort_by_key(|(_, it)| std::cmp::Reverse(it.number)));
+            .for_each(|(_, segments)| segments.compact_sort_by_key(|(_, it)| std::cmp::Reverse(it.id)));
         let mut sum: u64 = remaining.values().map(|(bytes, _)| bytes).sum();
         while let Some((bytes, segments)) =
             remaining.values_mut().max_by_key(|(bytes, _)| *bytes).filter(|_| sum > total_bytes_max)
@@ -372,6 +547,12 @@ impl LogStore {
 mod tests {
     use super::*;
 
+    const NODE: NodeId = NodeId([1; 32]);
+
+    fn id(number: u64) -> SegmentId {
+        SegmentId::new(number, NODE)
+    }
+
     fn chunk(machine: u8, times: std::ops::Range<u64>, text: &str) -> LogChunkV1 {
         let lines =
             times.map(|at_ms| RetainedLineV1 { at_ms, ordinal: 0, stderr: false, text: format!("{text} {at_ms}") });
@@ -395,20 +576,17 @@ mod tests {
     #[test]
     fn search_deduplicates_and_survives_a_torn_file() {
         let data = tempfile::tempdir().unwrap();
-        let store = LogStore::new(data.path());
-        store.append("acme.1", &[chunk(1, 0..4, "Größe"), chunk(2, 4..6, "other")], 100).unwrap();
+        let store = LogStore::new(data.path(), NODE);
+        store.append("acme.1", &[chunk(1, 0..4, "Größe"), chunk(2, 4..6, "other")], id(100)).unwrap();
         let torn = &wire::encode(&chunk(1, 0..9, "torn"))[..70];
-        OpenOptions::new().append(true).open(store.segment_path("acme.1", 100)).unwrap().write_all(torn).unwrap();
-        let store = LogStore::new(data.path());
-        store.append("acme.1", &[chunk(1, 3..4, "Größe"), chunk(3, 7..12, "GRÖßE")], 50).unwrap();
-        store.append("acme.2", &[chunk(1, 5..6, "Größe")], 50).unwrap();
+        OpenOptions::new().append(true).open(store.segment_path("acme.1", id(100))).unwrap().write_all(torn).unwrap();
+        let store = LogStore::new(data.path(), NODE);
+        store.append("acme.1", &[chunk(1, 3..4, "Größe"), chunk(3, 7..12, "GRÖßE")], id(50)).unwrap();
+        store.append("acme.2", &[chunk(1, 5..6, "Größe")], id(50)).unwrap();
         assert_eq!(search_times(&store, "größe", "", 9), (vec![2, 3, 7, 8], false));
         assert_eq!(search_times(&store, "", "web", 3), (vec![3, 4, 5], true));
         assert_eq!(search_times(&store, "", "web-3", 9), (vec![7, 8], false));
-        let read = std::iter::successors(store.read_after("acme.1", (0, 0)), |(_, position)| {
-            store.read_after("acme.1", *position)
-        });
-        assert_eq!(read.map(|(chunks, _)| chunks.len()).collect::<Vec<_>>(), [2, 2]);
+        assert_eq!(store.summarize("acme.1", &[], 0).iter().map(|it| it.extent.lines).collect::<Vec<_>>(), [6, 6]);
         assert_eq!(
             store
                 .search(&LogQueryV1 {
@@ -423,11 +601,31 @@ mod tests {
     }
 
     #[test]
+    fn copy_has_no_holes_and_is_repaired_by_overwriting() {
+        let data = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let (origin, other) = (LogStore::new(data[0].path(), NODE), LogStore::new(data[1].path(), NodeId([2; 32])));
+        let [first, second] = [2..4, 4..6].map(|times| {
+            let (id, range) = origin.append("acme.1", &[chunk(1, times, "x")], SegmentId::legacy(7, NODE)).unwrap();
+            origin.read_part("acme.1", id, range).unwrap()
+        });
+        assert!(data[0].path().join("logs/acme.1/7").exists(), "release 0.5 reads this name");
+        assert!(other.write_part("../acme.1", &first).is_err());
+        assert_eq!(other.write_part("acme.1", &second).unwrap(), 0);
+        other.write_part("acme.1", &SegmentPartV1 { bytes: vec![0; first.bytes.len()], ..first.clone() }).unwrap();
+        other.write_part("acme.1", &second).unwrap();
+        let complete = origin.summarize("acme.1", &[], 0);
+        assert_eq!(other.summarize("acme.1", &complete, 0), []);
+        other.write_part("acme.1", &first).unwrap();
+        assert_eq!(other.summarize("acme.1", &[], 0), complete);
+        assert_eq!(search_times(&other, "", "", 9), (vec![2, 3, 4, 5], false));
+    }
+
+    #[test]
     fn prune_deletes_oldest_logs_of_the_largest_tenant() {
         let data = tempfile::tempdir().unwrap();
-        let (store, mebibyte) = (LogStore::new(data.path()), [chunk(1, 0..1, &"x".repeat(1 << 20))]);
+        let (store, mebibyte) = (LogStore::new(data.path(), NODE), [chunk(1, 0..1, &"x".repeat(1 << 20))]);
         for (tenant_dir, files) in [("loud.1", 6), ("quiet.1", 1), ("gone.1", 1), ("old.1", 1)] {
-            (0..files).for_each(|_| store.append(tenant_dir, &mebibyte, 10).unwrap());
+            (0..files).for_each(|_| _ = store.append(tenant_dir, &mebibyte, id(10)).unwrap());
         }
         let retention = |tenant_dir: &str| Retention {
             bytes: if tenant_dir == "gone.1" { 0 } else { 5 << 20 },
@@ -436,7 +634,8 @@ mod tests {
         };
         let limits =
             store.tenant_dirs().into_iter().map(|tenant_dir| (tenant_dir.clone(), retention(&tenant_dir))).collect();
-        let numbers = |tenant_dir| store.segments(tenant_dir).iter().map(|segment| segment.number).collect::<Vec<_>>();
+        let numbers =
+            |tenant_dir| store.segments(tenant_dir).iter().map(|segment| segment.id.number).collect::<Vec<_>>();
         store.prune(&limits, u64::MAX);
         assert_eq!((numbers("loud.1"), store.tenant_dirs().len()), (vec![12, 13, 14, 15], 2));
         store.prune(&limits, 3 << 20);

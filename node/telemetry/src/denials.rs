@@ -13,9 +13,10 @@ use fabric::{records, wire};
 use futures_util::stream::{self, StreamExt};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::backend::{DenialBackend, DenialQuery, Liveness, Page, Result};
+use smartnode_api_types::limits::DENIALS_MAX;
 use smartnode_api_types::types::DeniedRequest;
 use smartnode_cluster::{
-    Starting, decode_message, find_node, liveness, require_started, require_voter, sleep_or_shutdown,
+    Starting, StoreEntry, decode_message, find_node, liveness, require_started, require_voter, sleep_or_shutdown,
 };
 use smartnode_storage::stream::blocking;
 
@@ -28,6 +29,12 @@ pub const FILE: &str = "denied.jsonl";
 pub(crate) const DENIALS: Kind = 399;
 /// The feature level from which all nodes serve [`DENIALS`].
 const DENIALS_LEVEL: u32 = 5;
+/// Stores the log of a node that is about to be removed. The body is a [`DenialsResponseV1`].
+const KEEP_DENIALS: Kind = 883;
+/// The merge store keeps a removed node's log under this prefix and the node's id, for [`KEEP_MS`].
+const KEPT_PREFIX: &str = "denials/";
+const KEEP_MS: u64 = 30 * 24 * 3_600_000;
+const KEEP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Bounds both the disk writes that a flood causes and the entries that a crash loses.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -92,8 +99,10 @@ pub(crate) async fn persist(telemetry: Arc<Telemetry>) {
     }
 }
 
-/// Serves [`DENIALS`].
+/// Serves [`DENIALS`] and [`KEEP_DENIALS`].
 pub(crate) fn register(router: &mut Router, starting: &Starting<Telemetry>) {
+    let handle = starting.clone();
+    router.on(KEEP_DENIALS, move |peer, body| serve_keep(handle.clone(), peer, body));
     let starting = starting.clone();
     router.on(DENIALS, move |peer, body| serve(starting.clone(), peer, body));
 }
@@ -103,7 +112,52 @@ async fn serve(starting: Starting<Telemetry>, peer: Peer, body: Vec<u8>) -> std:
     Ok(wire::encode(&require_started(&starting)?.local_denials(&decode_message(&body)?)))
 }
 
+async fn serve_keep(starting: Starting<Telemetry>, peer: Peer, body: Vec<u8>) -> std::result::Result<Vec<u8>, Refusal> {
+    let (telemetry, DenialsResponseV1(lines)) = (require_started(&starting)?, decode_message(&body)?);
+    let cluster = &telemetry.cluster;
+    let (node, stamp_ms) = (cluster.node_name(peer.id), cluster.ledger().stamp_ms());
+    let entries: Vec<_> =
+        decode(&lines).take(DENIALS_MAX).map(|it| DeniedRequest { node: node.clone(), ..it }).collect();
+    let entry = StoreEntry::new(format!("{KEPT_PREFIX}{}", peer.id), stamp_ms, encode(&entries));
+    cluster.merge_store().write(vec![StoreEntry { expires_ms: stamp_ms.saturating_add(KEEP_MS), ..entry }]).await?;
+    Ok(Vec::new())
+}
+
+impl DenialsRequestV1 {
+    fn matches(&self, entry: &DeniedRequest) -> bool {
+        entry.caller.contains(&self.caller) || entry.from.contains(&self.caller)
+    }
+}
+
 impl Telemetry {
+    /// Sends this node's log to the first of `successors` that accepts it.
+    pub(crate) async fn hand_over_denials(&self, successors: &[NodeId]) -> std::result::Result<(), Refusal> {
+        let entries = self.copy_denials();
+        if entries.is_empty() || !self.cluster.has_handovers() {
+            return Ok(());
+        }
+        let body = wire::encode(&DenialsResponseV1(encode(&entries)));
+        for node in successors {
+            if self.cluster.call(*node, KEEP_DENIALS, body.clone(), KEEP_TIMEOUT).await.is_ok() {
+                return Ok(());
+            }
+        }
+        Err(Refusal::new("not-ready", "no voter accepted this node's log of denied requests"))
+    }
+
+    /// The newest matching entries of the nodes that have left.
+    async fn kept_denials(&self, request: &DenialsRequestV1) -> Vec<DeniedRequest> {
+        let mut entries = Vec::new();
+        for stored in self.cluster.merge_store().read(KEPT_PREFIX).await.unwrap_or_default() {
+            let node = stored.key.strip_prefix(KEPT_PREFIX).and_then(|id| id.parse::<NodeId>().ok());
+            if node.is_some_and(|node| !self.cluster.ledger().read(|state| state.nodes.contains_key(&node))) {
+                let matching = decode(&stored.value).filter(|entry| request.matches(entry));
+                matching.for_each(|entry| insert_newest(&mut entries, entry, request.last as usize));
+            }
+        }
+        entries
+    }
+
     fn denial_log(&self) -> MutexGuard<'_, DenialLog> {
         self.denials.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -120,7 +174,7 @@ impl Telemetry {
     fn local_denials(&self, request: &DenialsRequestV1) -> DenialsResponseV1 {
         let mut entries = Vec::new();
         for entry in self.copy_denials() {
-            if entry.caller.contains(&request.caller) || entry.from.contains(&request.caller) {
+            if request.matches(&entry) {
                 insert_newest(&mut entries, entry, request.last as usize);
             }
         }
@@ -155,6 +209,9 @@ impl DenialBackend for Telemetry {
         let queries = stream::iter(nodes).map(|node| async move { (node, self.fetch_denials(node, request).await) });
         let mut responses = queries.buffer_unordered(CONCURRENT_QUERIES);
         let (mut items, mut unreachable) = (Vec::new(), Vec::new());
+        if query.node.is_none() && self.cluster.role() == Role::Voter {
+            items = self.kept_denials(request).await;
+        }
         while let Some((node, response)) = responses.next().await {
             let Some(DenialsResponseV1(lines)) = response else {
                 unreachable.extend(self.requests.node_name(node));

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use fabric::model::NodeCondition;
 use smartnode_agent::Agent;
 use smartnode_api_types::backend::LocalApi;
-use smartnode_cluster::{Cluster, Host, Requests};
+use smartnode_cluster::{Cluster, DataStore, Host, Requests};
 use smartnode_images::ImageService;
 use smartnode_ingress::Ingress;
 use smartnode_kv_service::KvService;
@@ -13,8 +13,9 @@ use smartnode_migration::Migrator;
 use smartnode_runtime::Runtime;
 use smartnode_tenancy::Tenancy;
 use smartnode_volumes::VolumeManager;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 
+use crate::audit_archive::AuditArchive;
 use crate::outbox::Outbox;
 use crate::state::denials::DenialLog;
 use crate::state::history::History;
@@ -60,6 +61,12 @@ pub struct Telemetry {
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) watchlist: Mutex<Watchlist>,
     pub(crate) usage: Mutex<UsageMeter>,
+    /// Makes the metering task close all records.
+    pub(crate) usage_closer: OnceLock<mpsc::Sender<oneshot::Sender<u64>>>,
+    /// `None` on workers, witnesses and simulated hosts.
+    pub(crate) audit: Option<Arc<AuditArchive>>,
+    /// Owned here, because the cluster's registry holds weak references.
+    pub(crate) data_stores: Vec<Arc<dyn DataStore>>,
     pub(crate) denials: Mutex<DenialLog>,
 }
 

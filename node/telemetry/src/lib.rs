@@ -6,11 +6,14 @@
 mod agent_hooks;
 mod alerts;
 mod audit;
+mod audit_archive;
+mod audit_repair;
 mod denials;
 mod duty;
 mod events;
 mod handle;
 mod history;
+mod last_copy;
 mod logs;
 mod outbox;
 mod outbox_reads;
@@ -26,11 +29,11 @@ use fabric::rpc::{BoxFuture, Router};
 use fabric::transport::StreamRouter;
 use smartnode_cluster::Starting;
 use smartnode_storage::logs::LogStore;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 
 pub use self::alerts::cluster::resource_pressure;
 pub use self::alerts::local::{ALERTS_LEVEL, DowntimeTracker};
-pub use self::audit::{DIRECTORY as AUDIT_DIRECTORY, FILES as AUDIT_FILES};
+pub use self::audit_archive::{DIRECTORY as AUDIT_DIRECTORY, FILES as AUDIT_FILES};
 pub use self::denials::FILE as DENIALS_FILE;
 pub use self::handle::{Telemetry, TelemetryParts};
 pub use self::sinks::{SinkProgress, sink_progress};
@@ -43,8 +46,10 @@ pub use self::usage::stored::billed_total;
 /// The messages between nodes, for tests of their decoders.
 #[doc(hidden)]
 pub mod messages {
+    pub use crate::audit_repair::AuditMessageV1;
     pub use crate::denials::{DenialsRequestV1, DenialsResponseV1};
     pub use crate::history::{HistoryRequestV1, HistoryResponseV1};
+    pub use crate::logs::copies::LogCopyMessageV1;
     pub use crate::logs::retention::RetainLogsRequestV1;
     pub use crate::outbox_reads::{OutboxRequestV1, OutboxResponseV1};
     pub use crate::usage::UnsentUsageV1;
@@ -57,13 +62,18 @@ pub fn register(router: &mut Router, _streams: &mut StreamRouter, starting: &Sta
     history::register(router, starting);
     outbox_reads::register(router, starting);
     usage::register(router, starting);
+    audit_repair::register(router, starting);
+    logs::copies::register(router, starting);
     logs::retention::register(router, starting);
 }
 
 impl Telemetry {
     pub fn new(parts: TelemetryParts) -> Arc<Self> {
         let writer = u64::from_le_bytes(fabric::seams::random_bytes(&*parts.cluster.seams().entropy));
-        Arc::new(Telemetry {
+        let telemetry = Arc::new_cyclic(|handle| Telemetry {
+            data_stores: last_copy::data_stores(handle),
+            audit: audit::open_archive(&parts.cluster),
+            usage_closer: OnceLock::new(),
             outbox: Arc::new(outbox::Outbox::new(parts.cluster.merge_store().clone(), writer)),
             watchlist: Mutex::default(),
             denials: denials::load(&*parts.cluster.seams().disk),
@@ -84,27 +94,33 @@ impl Telemetry {
             history: Default::default(),
             logs: Default::default(),
             usage: Mutex::default(),
-        })
+        });
+        telemetry.data_stores.iter().for_each(|store| telemetry.cluster.data_stores().register(Arc::downgrade(store)));
+        telemetry
     }
 
     pub fn tasks(self: &Arc<Self>) -> Vec<BoxFuture<()>> {
         let (sender, readings) = watch::channel(Default::default());
+        let (closer, close_requests) = mpsc::channel(1);
+        let _ = self.usage_closer.set(closer);
         let mut tasks: Vec<BoxFuture<()>> = vec![
             Box::pin(alerts::local::watch_host(self.clone())),
             Box::pin(alerts::notifier::run(self.clone())),
             Box::pin(history::run_sampler(self.clone(), sender)),
             Box::pin(usage::migration::run(self.clone())),
-            Box::pin(usage::metering::run(self.clone(), readings)),
+            Box::pin(usage::metering::run(self.clone(), readings, close_requests)),
             Box::pin(usage::watch_budgets(self.clone())),
             Box::pin(sinks::sending::run(self.clone())),
             Box::pin(sinks::sending::watch_leader(self.clone())),
         ];
         // Simulated hosts have no data directory.
         if let Some(data) = self.cluster.seams().disk.path() {
-            let _ = self.logs.store.set(Arc::new(LogStore::new(data)));
+            let _ = self.logs.store.set(Arc::new(LogStore::new(data, self.cluster.me())));
             tasks.push(Box::pin(denials::persist(self.clone())));
             tasks.push(Box::pin(logs::ship::run(self.clone())));
             tasks.push(Box::pin(logs::retention::run_pruner(self.clone())));
+            tasks.push(Box::pin(logs::repair::run(self.clone())));
+            tasks.push(Box::pin(audit_repair::run(self.clone())));
         }
         tasks.push(Box::pin(audit::run_archiver(self.clone())));
         tasks

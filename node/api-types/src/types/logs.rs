@@ -42,6 +42,21 @@ pub struct LogMatches {
     /// same timestamp.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
-    /// Two or more nodes did not respond, so lines may be missing.
+    /// Lines may be missing, because the nodes that store them did not respond or because of `gaps`.
     pub partial: bool,
+    /// The searched periods in which the tenant has lost lines, oldest first. At most 100.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gaps: Vec<LogGap>,
+}
+
+/// Stored lines that were lost with all nodes that had them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct LogGap {
+    /// The start of the period.
+    pub first_ms: u64,
+    /// When the last line that is known to be lost was printed.
+    pub last_ms: u64,
+    /// The minimum number of lost lines, from all of the tenant's machines.
+    pub lines: u64,
 }

@@ -5,17 +5,20 @@ use std::time::Duration;
 use async_trait::async_trait;
 use fabric::extension;
 use fabric::ids::NodeId;
-use fabric::model::{Name, Role};
+use fabric::model::Name;
 use futures_util::future::join_all;
 use raft_store::command::{Policy, PolicyKey, PolicyKind};
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{LogMatch, LogMatches, LogRetention};
+use smartnode_api_types::types::{LogGap, LogMatch, LogMatches, LogRetention};
 use smartnode_cluster::{decode_message, liveness};
 use smartnode_storage::logs::{LineKey, LogMatchesV1, LogPage, LogQueryV1, NewestLines, tenant_dir_name};
 
-use super::retention::{SEARCH_LOGS, TOTAL_BYTES_MAX, effective_retention, search};
+use super::copies::missing_segments;
+use super::inventory::{self, effective_retention};
+use super::retention::{SEARCH_LOGS, TOTAL_BYTES_MAX, search};
 use crate::handle::Telemetry;
+use crate::state::log_catalog::gaps;
 
 /// How long a search waits for nodes.
 const RPC_TIMEOUT: Duration = Duration::from_secs(20);
@@ -32,6 +35,21 @@ fn parse_cursor(text: &str) -> Option<LineKey> {
 }
 
 impl Telemetry {
+    /// Whether the `responding` nodes lack lines from the searched period, and the periods that all `members` lack.
+    async fn check_coverage(
+        &self,
+        query: &LogQueryV1,
+        members: &[NodeId],
+        responding: &[NodeId],
+    ) -> (bool, Vec<LogGap>) {
+        let Ok(mut catalog) = inventory::load_catalog(&self.cluster, &query.tenant_dir).await else {
+            return (true, Vec::new());
+        };
+        let span_ms = query.span_ms.0..query.span_ms.1;
+        let missing = missing_segments(self, &query.tenant_dir, &mut catalog, responding, &span_ms).await;
+        (!missing.is_empty(), gaps(&catalog.missing(members, &span_ms)))
+    }
+
     async fn search_node(&self, node: NodeId, query: &LogQueryV1) -> Option<LogMatchesV1> {
         match node {
             _ if node == self.cluster.me() => search(self, query.clone()).await.ok(),
@@ -66,15 +84,14 @@ impl LogBackend for Telemetry {
             limit: params.limit,
             page: LogPage { before },
         };
-        // Query every node with the voter role, including standbys: a standby may have been an active voter when the
-        // lines were stored.
-        let nodes: Vec<NodeId> = self
-            .cluster
-            .ledger()
-            .read(|state| state.nodes.values().filter(|node| node.role == Role::Voter).map(|node| node.id).collect());
+        let nodes = inventory::members(&self.cluster);
         let responses = join_all(nodes.iter().map(|node| self.search_node(*node, &query))).await;
         let (unreachable, mut newest) =
             (responses.iter().filter(|response| response.is_none()).count(), NewestLines::default());
+        let responding: Vec<NodeId> =
+            nodes.iter().zip(&responses).filter(|it| it.1.is_some()).map(|it| *it.0).collect();
+        let (is_incomplete, gaps) = self.check_coverage(&query, &nodes, &responding).await;
+        let partial = is_incomplete || unreachable >= nodes.len().min(2);
         let cutoff = responses.iter().flatten().filter_map(LogMatchesV1::next_page).max();
         for found in responses.into_iter().flatten() {
             newest.more_before_ms = newest.more_before_ms.max(found.more_before_ms);
@@ -90,7 +107,7 @@ impl LogBackend for Telemetry {
             stderr: it.stderr,
             text: it.text,
         });
-        Ok(LogMatches { lines: lines.collect(), more_before_ms, next, partial: unreachable >= nodes.len().min(2) })
+        Ok(LogMatches { lines: lines.collect(), more_before_ms, next, partial, gaps })
     }
 
     async fn log_retention(&self, read: &Read, tenant: &Name) -> Result<LogRetention> {

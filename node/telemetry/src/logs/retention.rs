@@ -6,26 +6,27 @@ use std::time::Duration;
 
 use fabric::compact::CompactCollect;
 use fabric::ids::NodeId;
-use fabric::model::{Name, Role};
+use fabric::model::Name;
 use fabric::rpc::{Kind, Peer, Refusal, Router};
 use fabric::{records, wire};
-use raft_store::command::{Policy, PolicyKind};
-use raft_store::state::{Ineligible, Purpose, State};
+use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{Starting, decode_message, require_started, require_voter, sleep_or_shutdown};
 use smartnode_storage::logs::{
-    LogChunkV1, LogMatchesV1, LogQueryV1, LogStore, Retention, parse_tenant_dir, tenant_dir_name,
+    LogChunkV1, LogMatchesV1, LogQueryV1, Retention, SegmentId, parse_tenant_dir, tenant_dir_name,
 };
 use smartnode_storage::stream::blocking;
 
+use super::copies::{check_eligible, mirror, writable_store};
+use super::inventory::{effective_retention, log_store, self_and_ancestors};
 use crate::handle::Telemetry;
 
-/// Ships log lines to a voter for retention.
+/// Ships log lines to a voter, which copies them to a second one.
+pub(crate) const STORE_LOGS: Kind = 880;
+/// Ships log lines to each of two voters, below feature level 6.
 pub(crate) const RETAIN_LOGS: Kind = 378;
 /// Searches a node's retained logs.
 pub(crate) const SEARCH_LOGS: Kind = 379;
-/// Retention in bytes and milliseconds for a tenant without a policy.
-const DEFAULT_RETENTION: (u64, u64) = (256 << 20, 7 * 24 * 3_600_000);
 /// Limit for all tenants' logs on a node, further capped at 5 % of the disk.
 pub(crate) const TOTAL_BYTES_MAX: u64 = 16 << 30;
 const PRUNE_INTERVAL: Duration = Duration::from_secs(10);
@@ -38,47 +39,30 @@ pub struct RetainLogsRequestV1 {
 
 records!(RetainLogsRequestV1 = (584, 1));
 
-/// A tenant and its ancestors.
-fn self_and_ancestors<'a>(state: &'a State, tenant: &'a Name) -> impl Iterator<Item = &'a Name> {
-    std::iter::successors(Some(tenant), |tenant| state.tenants.get(*tenant)?.parent.as_ref())
-}
-
-/// A tenant's log retention as `(bytes, milliseconds)`: the lowest limits set on the tenant or any ancestor.
-pub(crate) fn effective_retention(state: &State, tenant: &Name) -> (u64, u64) {
-    let limits = self_and_ancestors(state, tenant).filter_map(|tenant| {
-        match state.policy(PolicyKind::Logs, Some(tenant), "")? {
-            Policy::Logs { bytes, for_ms } => Some((*bytes, *for_ms)),
-            _ => None,
-        }
-    });
-    limits.reduce(|a, b| (a.0.min(b.0), a.1.min(b.1))).unwrap_or(DEFAULT_RETENTION)
-}
-
 fn root_tenant(state: &State, tenant_dir: &str) -> Option<Name> {
     self_and_ancestors(state, &parse_tenant_dir(tenant_dir)?.0).last().cloned()
 }
 
-/// Serves [`RETAIN_LOGS`] and [`SEARCH_LOGS`].
+/// Serves [`STORE_LOGS`], [`RETAIN_LOGS`] and [`SEARCH_LOGS`].
 pub(crate) fn register(router: &mut Router, starting: &Starting<Telemetry>) {
-    let handle = starting.clone();
-    router.on(RETAIN_LOGS, move |peer, body| serve_retain(handle.clone(), peer, body));
+    for kind in [STORE_LOGS, RETAIN_LOGS] {
+        let handle = starting.clone();
+        router.on(kind, move |peer, body| serve_retain(handle.clone(), kind, peer, body));
+    }
     let handle = starting.clone();
     router.on(SEARCH_LOGS, move |peer, body| serve_search(handle.clone(), peer, body));
 }
 
-async fn serve_retain(starting: Starting<Telemetry>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+async fn serve_retain(
+    starting: Starting<Telemetry>,
+    kind: Kind,
+    peer: Peer,
+    body: Vec<u8>,
+) -> Result<Vec<u8>, Refusal> {
     let worker = require_voter(peer).is_err().then_some(peer.id);
     let (telemetry, request) = (require_started(&starting)?, decode_message::<RetainLogsRequestV1>(&body)?);
     check_eligible(&telemetry, telemetry.cluster.me(), &request.tenant)?;
-    store_lines(&telemetry, worker, request).await.map(|()| Vec::new())
-}
-
-/// Refuses to retain a tenant's logs on a node that is dedicated to another tenant.
-pub(super) fn check_eligible(telemetry: &Telemetry, node: NodeId, tenant: &Name) -> Result<(), Refusal> {
-    match telemetry.cluster.ledger().read(|state| state.check_eligibility(node, tenant, Purpose::Storage)) {
-        Err(why @ Ineligible::OtherTenant) => Err(Refusal::new(fabric::codes::NO_NODE, format!("the node {why}"))),
-        _ => Ok(()),
-    }
+    store_lines(&telemetry, kind, worker, request).await.map(|()| Vec::new())
 }
 
 async fn serve_search(starting: Starting<Telemetry>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
@@ -87,20 +71,16 @@ async fn serve_search(starting: Starting<Telemetry>, peer: Peer, body: Vec<u8>) 
     Ok(wire::encode(&search(&*require_started(&starting)?, query).await?))
 }
 
-fn log_store(telemetry: &Telemetry) -> Result<Arc<LogStore>, Refusal> {
-    let store = telemetry.logs.store.get().filter(|_| telemetry.cluster.role() == Role::Voter);
-    store.cloned().ok_or_else(|| Refusal::new("not-ready", "this node does not store logs"))
-}
-
 /// Stores log lines. If the sender is a `worker`, lines from machines that it does not own are dropped.
 pub(super) async fn store_lines(
     telemetry: &Telemetry,
+    kind: Kind,
     worker: Option<NodeId>,
     mut request: RetainLogsRequestV1,
 ) -> Result<(), Refusal> {
-    let store = log_store(telemetry)?;
-    if telemetry.agent.disk_space().full {
-        return Err(Refusal::new("not-ready", "this node's disk is full"));
+    let (store, cluster) = (writable_store(telemetry)?, &telemetry.cluster);
+    if kind == STORE_LOGS && !cluster.has_handovers() {
+        return Err(Refusal::new("not-ready", "this node has not reached feature level 6"));
     }
     let directory = telemetry.cluster.ledger().read(|state| {
         let is_owned_by = |chunk: &LogChunkV1, node: NodeId| {
@@ -120,8 +100,15 @@ pub(super) async fn store_lines(
     else {
         return Ok(());
     };
-    let added = blocking(move || store.append(&directory, &request.chunks, now_ms)).await;
-    added.and_then(|added| added).map_err(|error| Refusal::internal(error.to_string()))
+    let new_id = if kind == STORE_LOGS { SegmentId::new } else { SegmentId::legacy };
+    let (next, task_dir) = (new_id(now_ms, cluster.me()), directory.clone());
+    let added = blocking(move || store.append(&task_dir, &request.chunks, next)).await;
+    let (id, range) = added.and_then(|added| added).map_err(|error| Refusal::internal(error.to_string()))?;
+    let is_copied = kind == STORE_LOGS && mirror(telemetry, &directory, id, range.clone()).await;
+    if range.start == 0 {
+        telemetry.logs.replication().grown.insert(directory);
+    }
+    if is_copied { Ok(()) } else { cluster.data_stores().check_unsealed() }
 }
 
 /// Searches this node's retained logs. Fails on a node without a log store.

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::events::NewEvent;
-use fabric::ids::{Digest, MachineId, NodeId};
+use fabric::ids::MachineId;
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{Name, Role, SERVICE_LABEL};
+use fabric::rpc::Refusal;
 use fabric::{codes, wire};
 use smartnode_cluster::sleep_or_shutdown;
 use smartnode_runtime::log::{Line, Selection};
@@ -15,8 +16,11 @@ use smartnode_storage::logs::{LogChunkV1, RetainedLineV1};
 use smartnode_storage::stream::blocking;
 use tokio::time::timeout;
 
-use super::retention::{RETAIN_LOGS, RetainLogsRequestV1, check_eligible, effective_retention, store_lines};
+use super::copies::{check_eligible, storage_nodes};
+use super::inventory::effective_retention;
+use super::retention::{RETAIN_LOGS, RetainLogsRequestV1, STORE_LOGS, store_lines};
 use crate::handle::Telemetry;
+use crate::state::log_catalog::COPIES;
 use crate::state::logs::{LOGS_LOST, LogCursor};
 
 /// The feature level from which voters retain logs.
@@ -31,8 +35,6 @@ const OUTBOX_BYTES_MAX: usize = 8 << 20;
 const REQUEST_BYTES: usize = 512 << 10;
 /// Timeout for shipping a machine's last lines before its disk is removed.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(8);
-/// Number of nodes that retain each line.
-const COPIES: usize = 2;
 /// Name of the checkpoint with the timestamps of the last shipped lines.
 const CHECKPOINT: &str = "shipped";
 
@@ -102,33 +104,27 @@ async fn queue_new_lines(telemetry: &Telemetry, machine: MachineId, is_final: bo
     }
 }
 
-/// The nodes that may store a tenant's logs: voters, then standbys. The order is hashed per tenant to spread the load.
-fn storage_nodes(telemetry: &Telemetry, tenant: &Name) -> Vec<NodeId> {
-    let status = telemetry.cluster.ledger().status();
-    let mut nodes = [&status.voters[..], &status.standbys].concat();
-    nodes.sort_by_cached_key(|node| {
-        (!status.voters.contains(node), Digest::of(&[&node.0, tenant.as_str().as_bytes()].concat()))
-    });
-    nodes
-}
-
 /// Sends lines to eligible nodes. Returns false if the delivery must be retried.
 async fn deliver(telemetry: &Telemetry, mut request: RetainLogsRequestV1) -> bool {
     let (cluster, alive) = (&telemetry.cluster, telemetry.cluster.membership().active());
-    let nodes = storage_nodes(telemetry, &request.tenant);
+    let nodes = storage_nodes(cluster, &request.tenant);
+    let (kind, receivers, limit) = match cluster.has_handovers() {
+        true => (STORE_LOGS, 1, 2 * CALL_TIMEOUT),
+        false => (RETAIN_LOGS, COPIES, CALL_TIMEOUT),
+    };
     let (mut copies, mut ineligible) = (0, 0);
     for &node in &nodes {
         request.chunks.iter_mut().for_each(|chunk| chunk.forward_to_sinks = copies == 0);
         // The receiver checks again, since workers have no records of dedicated nodes.
         let result = match check_eligible(telemetry, node, &request.tenant) {
-            Ok(()) if node == cluster.me() => store_lines(telemetry, None, request.clone()).await,
+            Ok(()) if node == cluster.me() => store_lines(telemetry, kind, None, request.clone()).await,
             Ok(()) if !alive.contains_key(&node) => continue,
-            Ok(()) => cluster.call(node, RETAIN_LOGS, wire::encode(&request), CALL_TIMEOUT).await.map(drop),
+            Ok(()) => cluster.call(node, kind, wire::encode(&request), limit).await.map(drop),
             refused => refused,
         };
         copies += usize::from(result.is_ok());
         ineligible += usize::from(result.is_err_and(|refusal| refusal.code == codes::NO_NODE));
-        if copies == COPIES {
+        if copies == receivers {
             break;
         }
     }
@@ -137,7 +133,7 @@ async fn deliver(telemetry: &Telemetry, mut request: RetainLogsRequestV1) -> boo
     }
     // Every candidate is dedicated to another tenant, and retrying would block the outbox. Store the lines here
     // instead, since this node already has the machine's log.
-    if let Err(refusal) = store_lines(telemetry, None, request).await {
+    if let Err(refusal) = store_lines(telemetry, kind, None, request).await {
         tracing::debug!(reason = %refusal, "failed to store logs on this node, which was the fallback because all voters are dedicated to other \
              tenants");
     }
@@ -187,6 +183,19 @@ pub(crate) async fn flush_machine(telemetry: &Telemetry, machine: MachineId) {
         }
     };
     let _ = timeout(FLUSH_TIMEOUT, saving).await;
+}
+
+/// Ships the unsent lines of all local machines before this node is removed.
+pub(crate) async fn flush_all(telemetry: &Telemetry) -> Result<(), Refusal> {
+    for machine in telemetry.runtime.list().await.unwrap_or_default() {
+        send_outbox(telemetry).await;
+        queue_new_lines(telemetry, machine.id, true).await;
+    }
+    send_outbox(telemetry).await;
+    if telemetry.logs.outbox().chunks.is_empty() {
+        return Ok(());
+    }
+    Err(Refusal::new("not-ready", "no voter accepted the last log lines of this node's machines"))
 }
 
 /// Sends lines until the node stops.

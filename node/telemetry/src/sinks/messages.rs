@@ -93,6 +93,12 @@ pub(crate) fn from_log<'a>(tenant: &'a Name, chunk: &'a LogChunkV1) -> impl Iter
     })
 }
 
+/// Announces log lines that a sink will never receive.
+pub(super) fn log_gap(sink: &PolicyRecord, id: String, at_ms: u64, message: String) -> Message {
+    let (kind, subject) = ("gap".to_owned(), sink.key.name.clone());
+    from_event(id + "-gap", "alarm", Event { at_ms, kind, subject, message, ..Event::default() })
+}
+
 /// Selects and formats the messages for one sink.
 pub(super) struct Recipient<'a> {
     pub state: &'a State,

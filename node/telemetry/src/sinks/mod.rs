@@ -2,6 +2,7 @@
 
 mod batch;
 mod commands;
+mod log_forwarding;
 mod messages;
 mod progress;
 pub(crate) mod sending;

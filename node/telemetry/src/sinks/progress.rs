@@ -110,7 +110,7 @@ impl RowWriter<'_> {
 
 pub(crate) fn log_drop(key: &PolicyKey, count: u64, reason: &str) {
     let tenant = key.tenant.as_ref().map(|tenant| tenant.as_str());
-    tracing::warn!(sink = key.name, tenant, count, reason, "dropped messages that a sink rejected");
+    tracing::warn!(sink = key.name, tenant, count, reason, "dropped messages for a sink");
 }
 
 /// Saves the progress of all tasks. After a failure, returns `None`, and the next call retries.

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::human;
-use fabric::model::Name;
 use fabric::rpc::{BoxFuture, Refusal};
 use futures_util::future::join_all;
 use raft_store::command::{Command, PolicyCommand, PolicyKey, PolicyKind, Topic};
@@ -15,33 +14,27 @@ use smartnode_api_types::backend::{Caller, Rights};
 use smartnode_api_types::redact::Redaction;
 use smartnode_api_types::types::AlertKind;
 use smartnode_cluster::{Cluster, sleep_or_shutdown};
-use smartnode_storage::logs::parse_tenant_dir;
-use smartnode_storage::stream::blocking;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::batch::{Batch, next_batch};
-use super::messages::{Recipient, from_log, leader_alert};
+use super::log_forwarding::send_logs;
+use super::messages::{Recipient, leader_alert};
 use super::progress::{self, Progress, Source};
-use super::target::sink_label;
+use super::target::deliver;
 use crate::alerts::Alert;
 use crate::alerts::policies::muted_until;
 use crate::duty::{Duty, PARTITION_TIMEOUT, leaderless_for};
 use crate::handle::Telemetry;
+use crate::logs::inventory::cursor_name;
 use crate::outbox::backlog::CHUNK_ENTRIES;
 use crate::outbox::status::Position;
-use crate::transport::Delivery;
-use crate::transport::formats::Message;
 
 /// Interval for checking the set of sinks and saving their progress.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before the ledger is read again, so that simultaneous events go out in one mail.
 const BATCH_DELAY: Duration = Duration::from_millis(500);
-/// Initial and maximum retry delay. It doubles after each failure.
-const BACKOFF: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(60)];
-/// Maximum messages per attempt.
-const BATCH_MAX: usize = 256;
 /// The position is saved after this many ledger entries even if none produced a message, so that they are not
 /// retained for the sink.
 const SKIPPED_MAX: u64 = 1_000;
@@ -81,30 +74,6 @@ impl SinkTasks {
                 )
             });
             self.0.insert(record.key.clone(), task);
-        }
-    }
-}
-
-/// Sends all messages, retrying indefinitely. After each attempt, calls `report` with the number of messages finished
-/// so far and the attempt's outcome.
-async fn deliver(
-    telemetry: &Telemetry,
-    record: &PolicyRecord,
-    messages: &[Message],
-    mut report: impl FnMut(usize, &Delivery),
-) {
-    let (mut done, mut backoff) = (0, BACKOFF[0]);
-    while done < messages.len() {
-        let batch = &messages[done..messages.len().min(done + BATCH_MAX)];
-        // Send a `sink test` message in its own batch, so that a drop can be attributed to it.
-        let length = batch.iter().position(Message::is_test).map_or(batch.len(), |at| at.max(1));
-        let delivery = telemetry.send_to_sink(record, &batch[..length]).await;
-        done += delivery.done;
-        backoff = if delivery.done > 0 { BACKOFF[0] } else { backoff };
-        report(done, &delivery);
-        if delivery.error.is_some() {
-            sleep(backoff.max(delivery.retry_after)).await;
-            backoff = BACKOFF[1].min(backoff * 2);
         }
     }
 }
@@ -203,57 +172,6 @@ async fn consume_commands(telemetry: Arc<Telemetry>, record: Arc<PolicyRecord>, 
     }
 }
 
-/// The name under which a node saves a sink's log positions.
-fn cursor_name(record: &PolicyRecord) -> String {
-    sink_label(&record.key).replace([' ', '/'], ".")
-}
-
-/// Sends stored log lines to a sink. Each line is stored on two nodes, but only the node with the first copy sends it.
-/// Read positions are saved on the local disk.
-async fn send_logs(telemetry: Arc<Telemetry>, record: Arc<PolicyRecord>, progress: watch::Sender<Progress>) {
-    let Some(store) = telemetry.logs.store.get().cloned() else { return std::future::pending().await };
-    let name = cursor_name(&record);
-    let mut positions = store.load_cursors(&name);
-    let is_in_scope = |(tenant, created_ms): &(Name, u64)| {
-        telemetry.cluster.ledger().read(|state| {
-            let exists = state.tenants.get(tenant).is_some_and(|it| it.created_ms == *created_ms);
-            exists && record.key.tenant.as_ref().is_none_or(|root| state.is_within(tenant, root))
-        })
-    };
-    loop {
-        let (task_store, before) = (store.clone(), positions.clone());
-        let tenant_dirs = blocking(move || task_store.tenant_dirs()).await.unwrap_or_default();
-        positions.retain(|owner, _| tenant_dirs.contains(owner));
-        for owner in tenant_dirs {
-            let Some((tenant, _)) = parse_tenant_dir(&owner).filter(is_in_scope) else { continue };
-            let (store, key, position) =
-                (store.clone(), owner.clone(), positions.get(&owner).copied().unwrap_or_default());
-            let Ok(Some((chunks, end))) = blocking(move || store.read_after(&key, position)).await else { continue };
-            let lines: Vec<Message> = chunks
-                .iter()
-                .filter(|chunk| chunk.forward_to_sinks)
-                .flat_map(|chunk| from_log(&tenant, chunk))
-                .collect();
-            let report = |_, delivery: &Delivery| {
-                if delivery.error.is_some() && progress.borrow().error.is_none() {
-                    tracing::warn!(sink = record.key.name, reason = delivery.error, "failed to send logs; retrying");
-                }
-                let now_ms = telemetry.cluster.ledger().now_ms();
-                progress.send_modify(|progress| progress.record(delivery, now_ms));
-            };
-            deliver(&telemetry, &record, &lines, report).await;
-            positions.insert(owner, end);
-        }
-        if positions == before {
-            sleep(2 * POLL_INTERVAL).await;
-        } else {
-            // Wait until any dropped lines are counted before saving a position beyond them.
-            let _ = progress.subscribe().wait_for(|progress| progress.dropped == 0).await;
-            store.save_cursors(&name, &positions);
-        }
-    }
-}
-
 /// Copies audit entries for slow sinks as fast as the ledger grows. Waits for no other node.
 async fn keep_backlog(telemetry: Arc<Telemetry>) {
     let (ledger, mut copied_count) = (telemetry.cluster.ledger(), 0);
@@ -331,6 +249,7 @@ pub(crate) async fn run(telemetry: Arc<Telemetry>) {
             sinks.iter().filter(|it| it.subscribes(&[Topic::Logs])).map(|it| cursor_name(it)).collect();
         if let Some(store) = telemetry.logs.store.get().filter(|_| last_cursors.as_ref() != Some(&cursors)) {
             store.retain_cursors(|name| !name.starts_with("sink.") || cursors.iter().any(|cursor| cursor == name));
+            telemetry.logs.replication().sinks.retain(|name, _| cursors.contains(name));
             last_cursors = Some(cursors);
         }
         progress::save(&telemetry, Source::Cluster, &cluster_tasks.progress()).await;

@@ -1,19 +1,26 @@
-//! Converts stored sink records to delivery targets.
+//! Converts stored sink records to delivery targets, and delivers to them.
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use fabric::model::Name;
 use raft_store::command::PolicyKey;
 use raft_store::state::PolicyRecord;
 use smartnode_api_types::backend::Result;
 use smartnode_secrets::{decrypt_policy, encrypt_policy};
+use tokio::time::sleep;
 
 use crate::handle::Telemetry;
 use crate::transport::Delivery;
 use crate::transport::address::{Address, AddressError};
 use crate::transport::formats::Message;
 use crate::transport::target::{HostFilter, Target};
+
+/// Initial and maximum retry delay. It doubles after each failure.
+const BACKOFF: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(60)];
+/// Maximum messages per attempt.
+const BATCH_MAX: usize = 256;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TargetError {
@@ -75,6 +82,30 @@ impl Telemetry {
         match self.sink_target(record) {
             Ok(target) => self.sink_transport.send(&target, messages).await,
             Err(error) => Delivery { error: Some(error.to_string()), ..Delivery::default() },
+        }
+    }
+}
+
+/// Sends all messages, retrying indefinitely. After each attempt, calls `report` with the number of messages finished
+/// so far and the attempt's outcome.
+pub(super) async fn deliver(
+    telemetry: &Telemetry,
+    record: &PolicyRecord,
+    messages: &[Message],
+    mut report: impl FnMut(usize, &Delivery),
+) {
+    let (mut done, mut backoff) = (0, BACKOFF[0]);
+    while done < messages.len() {
+        let batch = &messages[done..messages.len().min(done + BATCH_MAX)];
+        // Send a `sink test` message in its own batch, so that a drop can be attributed to it.
+        let length = batch.iter().position(Message::is_test).map_or(batch.len(), |at| at.max(1));
+        let delivery = telemetry.send_to_sink(record, &batch[..length]).await;
+        done += delivery.done;
+        backoff = if delivery.done > 0 { BACKOFF[0] } else { backoff };
+        report(done, &delivery);
+        if delivery.error.is_some() {
+            sleep(backoff.max(delivery.retry_after)).await;
+            backoff = BACKOFF[1].min(backoff * 2);
         }
     }
 }

@@ -1,14 +1,16 @@
-//! A node's log shipping state.
+//! A node's state for shipping, copying and forwarding logs.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use fabric::ids::MachineId;
+use fabric::ids::{MachineId, NodeId};
 use fabric::model::Name;
 use fabric::shares::Shares;
 use smartnode_runtime::log::Position;
-use smartnode_storage::logs::{LogChunkV1, LogStore};
+use smartnode_storage::logs::{Extent, LogChunkV1, LogPosition, LogStore, SegmentId};
+
+use super::log_catalog::Inventory;
 
 /// Maximum concurrent log searches per node. Each top-level tenant may run one at a time.
 const SEARCHES_MAX: usize = 4;
@@ -47,8 +49,57 @@ pub(crate) struct Outbox {
     pub lost_at: BTreeMap<MachineId, Duration>,
 }
 
+/// How far one sink has received this node's segments.
+#[derive(Debug, Default)]
+pub(crate) struct SinkCursors {
+    /// The cursor file. `TENANT_DIR/SEGMENT` maps to bytes and lines. `TENANT_DIR` maps to a number and an offset in
+    /// this node's legacy segments, as in release 0.5.
+    pub positions: BTreeMap<String, LogPosition>,
+    pub is_unsaved: bool,
+    /// Lines that retention deleted before they were sent, and that the sink's status does not include yet.
+    pub expired_lines: u64,
+}
+
+impl SinkCursors {
+    /// The forwarded prefix of a segment. May exceed the segment.
+    pub(crate) fn get(&self, me: NodeId, tenant_dir: &str, id: SegmentId) -> Extent {
+        let (bytes, lines) = self.positions.get(&format!("{tenant_dir}/{id}")).copied().unwrap_or_default();
+        let legacy_bytes = match self.positions.get(tenant_dir).filter(|_| id == SegmentId::legacy(id.number, me)) {
+            Some((number, _)) if *number > id.number => u64::MAX,
+            Some((number, offset)) if *number == id.number => *offset,
+            _ => 0,
+        };
+        Extent { bytes: bytes.max(legacy_bytes), lines }
+    }
+
+    pub(crate) fn advance(&mut self, me: NodeId, tenant_dir: &str, id: SegmentId, to: Extent) {
+        if to.bytes > self.get(me, tenant_dir, id).bytes {
+            self.positions.insert(format!("{tenant_dir}/{id}"), (to.bytes, to.lines));
+            self.is_unsaved = true;
+        }
+    }
+}
+
+/// The state that the tasks for stored logs share.
+#[derive(Debug, Default)]
+pub(crate) struct Replication {
+    /// The latest inventory of each tenant directory.
+    pub inventories: BTreeMap<String, Inventory>,
+    /// Tenant directories that have gained a segment since then.
+    pub grown: BTreeSet<String>,
+    /// By tenant directory, the segments of other origins that this node forwards to sinks.
+    pub adopted: BTreeMap<String, BTreeSet<SegmentId>>,
+    /// Below feature level 6, how far each segment has been handed over to each node.
+    pub resent: BTreeMap<(NodeId, String, SegmentId), Extent>,
+    /// By the name of the cursor file.
+    pub sinks: BTreeMap<String, SinkCursors>,
+}
+
 #[derive(Debug)]
 pub(crate) struct Logs {
+    replication: Mutex<Replication>,
+    /// Held while an inventory is taken, so that a later version never has older content.
+    pub scanning: tokio::sync::Mutex<()>,
     /// Set at startup, unless the host is simulated.
     pub store: OnceLock<Arc<LogStore>>,
     pub cursors: tokio::sync::Mutex<BTreeMap<MachineId, LogCursor>>,
@@ -60,17 +111,35 @@ pub(crate) struct Logs {
 
 impl Default for Logs {
     fn default() -> Self {
-        let (store, cursors, outbox, sending) = Default::default();
-        Logs { store, cursors, outbox, sending, searches: Shares::new(SEARCHES_MAX, 1) }
+        let (store, cursors, outbox, sending, replication, scanning) = Default::default();
+        Logs { store, cursors, outbox, sending, replication, scanning, searches: Shares::new(SEARCHES_MAX, 1) }
     }
 }
 
 impl Logs {
+    pub(crate) fn replication(&self) -> MutexGuard<'_, Replication> {
+        self.replication.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     pub(crate) fn has_lost_lines(&self, machine: MachineId, now: Duration) -> bool {
         self.outbox().lost_at.get(&machine).is_some_and(|at| now.saturating_sub(*at) < LOSS_REPORTED_FOR)
     }
 
     pub(crate) fn outbox(&self) -> MutexGuard<'_, Outbox> {
         self.outbox.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cursor_of_release_0_5_applies_only_to_own_legacy_segments() {
+        let (me, other) = (NodeId([1; 32]), NodeId([2; 32]));
+        let cursors = SinkCursors { positions: [("acme.1".to_owned(), (5, 70))].into(), ..SinkCursors::default() };
+        let sent = |id| cursors.get(me, "acme.1", id).bytes;
+        assert_eq!([4, 5, 6].map(|number| sent(SegmentId::legacy(number, me))), [u64::MAX, 70, 0]);
+        assert_eq!([SegmentId::new(4, me), SegmentId::legacy(4, other)].map(sent), [0, 0]);
     }
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod denials;
 pub(crate) mod history;
+pub(crate) mod log_catalog;
 pub(crate) mod logs;
 pub(crate) mod usage;
 pub(crate) mod watchlist;

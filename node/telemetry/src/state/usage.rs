@@ -208,6 +208,14 @@ impl UsageMeter {
         !done.is_empty()
     }
 
+    /// Closes all records before their hour ends. Their ids get a suffix, because the node may stay after all and meter
+    /// the same sources again in this hour. Returns whether there were any.
+    pub(crate) fn close_early(&mut self, now_ms: u64) -> bool {
+        let suffix = format!("-{:x}", now_ms.max(self.header.last_batch + 1));
+        self.open.values_mut().for_each(|record| record.source.push_str(&suffix));
+        self.close_records(now_ms, |_| true)
+    }
+
     /// Adds a batch to the totals, unless it is already counted. `keys` has the line of each record, and `billed` is
     /// this node's last batch that the cluster has.
     pub(crate) fn count(&mut self, batch: &UsageBatchV1, keys: Vec<BillKey>, billed: u64, pool_bytes: usize) {

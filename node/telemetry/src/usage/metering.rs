@@ -5,7 +5,7 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::compact::CompactSort;
+use fabric::compact::{CompactCollect, CompactSort};
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Amounts, BilledKind, MachineRecord, MachineState, Meter, RaftRole, SERVICE_LABEL, UsageRecord};
 use fabric::rpc::Refusal;
@@ -13,8 +13,8 @@ use fabric::wire;
 use raft_store::command::{Command, PolicyCommand};
 use smartnode_cluster::{STORE_LEVEL, decode_message};
 use smartnode_runtime::{INCOMING_EPOCH, Meters, ObservedMachine};
-use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::intake::{Intake, REPORT_USAGE, UsageMessageV1};
 use super::reporting::{Reporter, ReportingEnv};
@@ -28,11 +28,17 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 const OFFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Allows for large totals on a slow link, and for their replication.
 const STORE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a departing node waits for voters to store its last records, and how often it checks.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Minimum feature level at which the ledger accepts usage.
 const USAGE_LEVEL: u32 = 4;
 
 /// The latest meter readings of the running machines.
 pub(crate) type Readings = watch::Receiver<BTreeMap<MachineId, Meters>>;
+
+/// Requests to close all records. The response is the last unreported batch, or 0.
+pub(crate) type CloseRequests = mpsc::Receiver<oneshot::Sender<u64>>;
 
 fn source_id(machine: MachineId, epoch: u64) -> String {
     format!("{machine}-{epoch}")
@@ -65,6 +71,33 @@ fn amounts_of(counted: &[(Meter, u64)]) -> Amounts {
 impl Telemetry {
     pub(super) fn meter(&self) -> MutexGuard<'_, UsageMeter> {
         self.usage.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The machine time that this node has metered but no replica has received, for the simulator's invariants.
+    pub fn unreported_machine_ms(&self) -> u64 {
+        let meter = self.meter();
+        let batches = meter.unsent().filter(|batch| batch.0 > meter.progress.counted);
+        batches.flat_map(|batch| batch.1).map(|record| record.amounts[Meter::Machine as usize]).sum()
+    }
+
+    /// Takes a last sample, closes all records, and waits until a majority of voters has them.
+    pub(crate) async fn close_usage(&self) -> Result<(), Refusal> {
+        if self.cluster.ledger().read(|state| state.settings.feature_level) < USAGE_LEVEL {
+            return Ok(());
+        }
+        let close = async {
+            let (respond, response) = oneshot::channel();
+            self.usage_closer.get()?.send(respond).await.ok()?;
+            let last = response.await.ok()?;
+            while self.meter().closed.front().is_some_and(|batch| batch.0 <= last) {
+                sleep(CLOSE_POLL_INTERVAL).await;
+            }
+            Some(())
+        };
+        timeout(CLOSE_TIMEOUT, close).await.ok().flatten().ok_or_else(|| {
+            Refusal::new("not-ready", "failed to store this node's last usage records on a majority of voters")
+                .hint("check the voters and this node's disk: smartnode doctor")
+        })
     }
 
     async fn sample_volumes(&self, meter: &mut VolumeMeter) -> Vec<Period> {
@@ -199,7 +232,7 @@ impl ReportingEnv for Telemetry {
 }
 
 /// Meters and reports usage until the node stops.
-pub(crate) async fn run(telemetry: Arc<Telemetry>, readings: Readings) {
+pub(crate) async fn run(telemetry: Arc<Telemetry>, readings: Readings, requests: CloseRequests) {
     if let Ok(Some(bytes)) = telemetry.cluster.seams().disk.read(FILE) {
         match UsageMeter::decode(&bytes) {
             Some(meter) => *telemetry.meter() = meter,
@@ -220,25 +253,40 @@ pub(crate) async fn run(telemetry: Arc<Telemetry>, readings: Readings) {
     // One task runs both, so that their writes to the meter's file cannot overlap.
     tokio::select! {
         biased;
-        () = sample(&telemetry, readings, sender) => {}
+        () = sample(&telemetry, readings, requests, sender) => {}
         () = report => {}
     }
 }
 
 /// Counts each reading, and then announces the last closed batch that is on disk.
-async fn sample(telemetry: &Telemetry, mut readings: Readings, saved: watch::Sender<u64>) {
+async fn sample(telemetry: &Telemetry, mut readings: Readings, mut requests: CloseRequests, saved: watch::Sender<u64>) {
     let (mut last, mut saved_at, mut is_unsaved) = (None::<Instant>, Instant::now(), false);
-    let mut volume_meter = VolumeMeter::default();
+    let (mut volume_meter, mut has_closed) = (VolumeMeter::default(), false);
     loop {
-        let is_running = tokio::select! {
+        let (is_running, request) = tokio::select! {
             biased;
-            () = telemetry.cluster.shutdown().cancelled() => false,
-            changed = readings.changed() => changed.is_ok(),
+            () = telemetry.cluster.shutdown().cancelled() => (false, None),
+            Some(request) = requests.recv() => (true, Some(request)),
+            changed = readings.changed() => (changed.is_ok(), None),
         };
-        if is_running && let Ok(listed) = telemetry.runtime.list().await {
+        // Later records would be lost with the node. If it stays, its next sample covers the pause. Otherwise the next
+        // leader bills the volumes.
+        has_closed &= telemetry.cluster.data_stores().is_sealed();
+        let may_sample = is_running && (request.is_some() || !has_closed);
+        if may_sample && let Ok(listed) = telemetry.runtime.list().await {
             let elapsed_ms = last.replace(Instant::now()).map(|last| last.elapsed().as_millis() as u64);
             let volumes = telemetry.sample_volumes(&mut volume_meter).await;
-            is_unsaved |= telemetry.count_usage(&listed, &readings.borrow_and_update(), &volumes, elapsed_ms);
+            let mut meters = readings.borrow_and_update().clone();
+            if request.is_some() {
+                meters = telemetry.runtime.meters().await.into_iter().compact_collect();
+            }
+            is_unsaved |= telemetry.count_usage(&listed, &meters, &volumes, elapsed_ms);
+        }
+        if let Some(respond) = request {
+            let now_ms = telemetry.cluster.ledger().now_ms();
+            is_unsaved |= telemetry.meter().close_early(now_ms);
+            has_closed = true;
+            let _ = respond.send(telemetry.meter().closed.back().map_or(0, |batch| batch.0));
         }
         let is_due = (!is_running || saved_at.elapsed() >= SAVE_INTERVAL) && !telemetry.meter().is_idle();
         if (is_unsaved || is_due) && telemetry.save_meter() {

@@ -92,15 +92,23 @@ impl Telemetry {
         UnsentUsageV1(batches, is_complete)
     }
 
-    /// The unsent usage of all nodes, and whether every node responded in full.
-    async fn unsent_usage(&self) -> (Vec<(NodeId, UsageBatchV1)>, bool) {
-        let nodes: Vec<NodeId> = self.cluster.ledger().read(|state| state.nodes.keys().copied().collect());
-        let query = async |node: NodeId| match node {
+    async fn fetch_unsent(&self, node: NodeId) -> Option<UnsentUsageV1> {
+        match node {
             _ if node == self.cluster.me() => Some(self.local_unsent()),
             _ if liveness(&self.cluster, node).0 == Liveness::Down => None,
             _ => decode_message(&self.cluster.call(node, UNSENT, Vec::new(), RPC_TIMEOUT).await.ok()?).ok(),
-        };
-        let responses = join_all(nodes.iter().copied().map(query)).await;
+        }
+    }
+
+    /// The number of records that a node has not reported yet, or `None` if it does not respond.
+    pub(crate) async fn count_unsent(&self, node: NodeId) -> Option<usize> {
+        Some(self.fetch_unsent(node).await?.0.iter().map(|batch| batch.1.len()).sum())
+    }
+
+    /// The unsent usage of all nodes, and whether every node responded in full.
+    async fn unsent_usage(&self) -> (Vec<(NodeId, UsageBatchV1)>, bool) {
+        let nodes: Vec<NodeId> = self.cluster.ledger().read(|state| state.nodes.keys().copied().collect());
+        let responses = join_all(nodes.iter().map(|node| self.fetch_unsent(*node))).await;
         let is_complete = responses.iter().all(|response| response.as_ref().is_some_and(|response| response.1));
         let batches = nodes
             .into_iter()

@@ -104,3 +104,16 @@ fn time_before_metering_or_frozen_is_not_billed() {
     assert_eq!(meter.closed[0].1[0].amounts[..3], [10_000, 2_500_000, 0]);
     assert_eq!(UsageMeter::decode(&meter.encode()[..100]), None);
 }
+
+#[test]
+fn records_closed_early_keep_all_usage_and_never_share_an_id() {
+    let (mut meter, machine) = (UsageMeter::default(), machine(1, 0));
+    for _ in 0..2 {
+        meter.add_sample(machine.sample(DECEMBER_MS, Some(10_000)), |_| false);
+        assert!(meter.close_early(DECEMBER_MS) && !meter.close_early(DECEMBER_MS));
+    }
+    meter.add_sample(machine.sample(DECEMBER_MS, Some(10_000)), |_| true);
+    let records = meter.closed.iter().flat_map(|batch| &batch.1);
+    let by_id: BTreeMap<String, u64> = records.map(|it| (it.id(), it.amounts[Meter::Machine as usize])).collect();
+    assert_eq!(by_id.into_values().collect::<Vec<_>>(), [10_000; 3]);
+}
