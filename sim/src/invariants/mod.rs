@@ -47,6 +47,7 @@ pub mod site_owner;
 pub mod site_writes;
 pub mod takeovers;
 pub mod trusted_cas;
+pub mod usage_handover;
 pub mod volumes;
 pub mod write_order;
 pub mod writers;

@@ -504,6 +504,7 @@ impl Nodes {
                 self.kv.checker().record_leave(me);
                 let others = self.roster.others(boot.host).into_iter().filter_map(|(host, _)| self.history.first_full_replica(&[host]));
                 let violation = others.into_iter().find_map(|ledger| ledger.read(|state| last_copies::check_leave(state, me)));
+                let violation = violation.or_else(|| crate::invariants::usage_handover::check(node));
                 violation.into_iter().for_each(|violation| boot.recorder.violation(&violation));
                 ExitAction::Reinstall
             }

@@ -93,6 +93,7 @@ mod sso;
 mod strangers;
 mod streams;
 mod surface;
+mod telemetry_copies;
 mod tenant_backups;
 mod tenant_load;
 mod tenant_resources;

@@ -12,7 +12,7 @@ use serde_json::Value;
 use smartnode_tests::machines::IDLE;
 use smartnode_tests::tenants::words;
 use smartnode_tests::web::WebServer;
-use smartnode_tests::{Cluster, poll};
+use smartnode_tests::{Cluster, http, poll};
 
 /// Runs all cases on one cluster, even if some of them fail.
 pub(crate) fn run_all(cluster: &Cluster, cases: &[fn(&Cluster)]) {
@@ -24,6 +24,30 @@ pub(crate) fn run_all(cluster: &Cluster, cases: &[fn(&Cluster)]) {
 pub(crate) fn wait_for_sink(cluster: &Cluster, name: &str, condition: impl Fn(&Value) -> bool) {
     let sink = || cluster.get(0, "/v1/sinks")?["items"].as_array()?.iter().find(|sink| sink["name"] == name).cloned();
     poll::until_or(|| sink().filter(&condition), || format!("another state of sink {name}: {:?}", sink()));
+}
+
+/// Creates a sink whose server fails while the returned flag is false.
+pub(crate) fn create_sink(cluster: &Cluster, name: &str, flags: &str) -> (WebServer, Arc<AtomicBool>) {
+    let is_up = Arc::new(AtomicBool::new(true));
+    let shared = is_up.clone();
+    let status = move || if shared.load(Ordering::Relaxed) { 200 } else { 503 };
+    let web = WebServer::start(cluster, None, move |_| (status(), String::new()));
+    cluster.cli(0, &words(&format!("sink create {name} {} {flags}", web.url("/")))).ok();
+    (web, is_up)
+}
+
+/// Writes `count` audit entries that leave no record behind.
+pub(crate) fn write_entries(cluster: &Cluster, count: usize) {
+    let socket = cluster.lab.host(cluster.leader(0)).admin_socket();
+    let mute = |number: usize| {
+        let body = format!(r#"{{"what": "e{number}", "for_ms": 1}}"#);
+        let send =
+            || http::try_request(&socket, "POST", "/v1/alarms/mute", &[], &body).ok().filter(|it| it.status == 204);
+        poll::until("the ledger accepts a write", send);
+    };
+    std::thread::scope(|scope| {
+        (0..8).for_each(|first| drop(scope.spawn(move || (first..count).step_by(8).for_each(mute))))
+    });
 }
 
 fn rejected_lines_are_counted(cluster: &Cluster) {

@@ -1,8 +1,7 @@
 //! Alerts and the positions of sinks across a partition, a long outage and an upgrade.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 
 use fabric::limits::AUDIT_ENTRIES_MAX;
 use fabric::testing::deadline;
@@ -10,22 +9,12 @@ use serde_json::Value;
 use smartnode_tests::machines::IMAGE;
 use smartnode_tests::tenants::words;
 use smartnode_tests::web::{WebRequest, WebServer};
-use smartnode_tests::{Cluster, external_files, http, poll};
+use smartnode_tests::{Cluster, external_files, poll};
 
-use crate::sink_losses::wait_for_sink;
+use crate::sink_losses::{create_sink, wait_for_sink, write_entries};
 
 /// More entries than the ledger retains.
 const BACKLOG: usize = AUDIT_ENTRIES_MAX + 400;
-
-/// Creates a sink whose server fails while the returned flag is false.
-fn create_sink(cluster: &Cluster, name: &str, flags: &str) -> (WebServer, Arc<AtomicBool>) {
-    let is_up = Arc::new(AtomicBool::new(true));
-    let shared = is_up.clone();
-    let status = move || if shared.load(Ordering::Relaxed) { 200 } else { 503 };
-    let web = WebServer::start(cluster, None, move |_| (status(), String::new()));
-    cluster.cli(0, &words(&format!("sink create {name} {} {flags}", web.url("/")))).ok();
-    (web, is_up)
-}
 
 /// The received events of one type that contain `text`, in order and without redeliveries.
 fn received(web: &WebServer, kind: &str, text: &str) -> Vec<Value> {
@@ -36,20 +25,6 @@ fn received(web: &WebServer, kind: &str, text: &str) -> Vec<Value> {
 
 fn wait_received(web: &WebServer, kind: &str, text: &str) -> Value {
     poll::within(&format!("{kind} {text} is delivered"), 2 * deadline(), || received(web, kind, text).pop()).0
-}
-
-/// Writes `count` audit entries that leave no record behind.
-fn write_entries(cluster: &Cluster, count: usize) {
-    let socket = cluster.lab.host(cluster.leader(0)).admin_socket();
-    let mute = |number: usize| {
-        let body = format!(r#"{{"what": "e{number}", "for_ms": 1}}"#);
-        let send =
-            || http::try_request(&socket, "POST", "/v1/alarms/mute", &[], &body).ok().filter(|it| it.status == 204);
-        poll::until("the ledger accepts a write", send);
-    };
-    std::thread::scope(|scope| {
-        (0..8).for_each(|first| drop(scope.spawn(move || (first..count).step_by(8).for_each(mute))))
-    });
 }
 
 #[test]
