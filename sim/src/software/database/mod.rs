@@ -5,6 +5,7 @@
 //! go straight to the leader's ledger, like requests that passed the API's checks just before a node failed.
 
 mod commands;
+mod max_loss;
 mod script;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -89,6 +90,7 @@ pub fn owns(tenant: &Name) -> bool {
 struct Workload {
     rng: StdRng,
     layout: Layout,
+    has_tight_limit: bool,
     volume_store: VolumeStore,
     budget: Budget,
     steps: VecDeque<Step>,
@@ -114,12 +116,19 @@ fn is_steady(state: &State) -> bool {
 impl Workload {
     fn next_command(&mut self, boot: &Boot, state: &State) -> Option<Command> {
         let now_us = boot.recorder.world_us();
-        let recover = || commands::set_desired(state, Desired::Running).or_else(|| commands::repair(state));
+        let recover = || {
+            commands::set_desired(state, Desired::Running)
+                .or_else(|| max_loss::accept(state))
+                .or_else(|| commands::repair(state))
+        };
         if state.settings.feature_level < REQUIRED_LEVEL || state.settings.index < self.max_applied {
             return None;
         }
         if now_us + WIND_DOWN_US >= boot.calm_us {
             return commands::end_dedication(state).or_else(recover);
+        }
+        if let Some(command) = max_loss::tighten(state).filter(|_| self.has_tight_limit) {
+            return Some(command);
         }
         if let Some(command) = commands::deploy(state, self.layout) {
             return (state.nodes.len() > self.layout.copies as usize && self.budget.try_spend()).then_some(command);
@@ -187,6 +196,7 @@ impl Database {
         let workload = Workload {
             rng,
             layout,
+            has_tight_limit: seed.is_multiple_of(2),
             volume_store,
             budget,
             steps,
