@@ -63,7 +63,11 @@ fn is_rolled_back(cluster: &Cluster, record: &MachineRecord, primary: VolumePrim
     let is_gone = primary
         .previous_node
         .is_none_or(|from| from != cluster.me() && !cluster.membership().active().contains_key(&from));
-    !is_moved(record, primary) && (is_takeover || is_gone)
+    // Below feature level 6, a move returns from a dead destination even if the machine has run there.
+    let may_have_run = primary.previous_node == Some(cluster.me())
+        && record.failures == 0
+        && cluster.ledger().read(|state| state.settings.feature_level < raft_store::limits::STARTING_LEVEL);
+    if is_moved(record, primary) { may_have_run } else { is_takeover || is_gone }
 }
 
 async fn activate_one(manager: &VolumeManager, record: &MachineRecord, volume: &VolumeRecord) -> Result<(), Refusal> {

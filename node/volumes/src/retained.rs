@@ -120,7 +120,13 @@ pub(crate) fn identity_of(volume: &VolumeRecord) -> VolumeIdentity {
 /// # Errors
 /// After an error the copy must not start.
 pub(crate) async fn retain_unique(manager: &VolumeManager, volume: VolumeId) -> Result<(), Refusal> {
-    if manager.store.retain(volume, new_retention(manager, LEFT_BEHIND), true).await? {
+    // Listing reads every volume, so skip it in the regular sync of a current copy.
+    let is_listed = manager.cluster.ledger().read(|state| {
+        state.volumes.get(&volume).is_some_and(|it| state.secondary_nodes(it).contains(&manager.cluster.me()))
+    });
+    let stored = if is_listed { None } else { manager.store.list_local().await?.remove(&volume) };
+    let is_newer = stored.is_some_and(|stored| has_discarded_checkpoint(manager, volume, &stored));
+    if manager.store.retain(volume, new_retention(manager, LEFT_BEHIND), !is_newer).await? {
         tracing::info!(volume = %volume.short(), "saved unreplicated data as a retained volume before resyncing from the primary");
     }
     Ok(())
@@ -160,6 +166,21 @@ pub(crate) fn has_unsynced_writes(stored: &LocalVolume) -> bool {
     stored.epoch > 0 && stored.stamp.is_none()
 }
 
+/// Whether a checkpoint of `epoch`, taken at cluster time `at_ms`, has writes that the volume has discarded since: a
+/// failover used an older copy, or a restore replaced a damaged primary, whose retained data is damaged too.
+fn is_discarded(volume: &VolumeRecord, epoch: u64, at_ms: u64) -> bool {
+    let Some(primary) = volume.primary.filter(|primary| primary.epoch > epoch) else { return false };
+    let was_damaged = volume.options.damage.as_ref().is_some_and(|damage| damage.epoch == epoch);
+    (was_damaged && matches!(primary.origin, EpochOrigin::Volume(_)))
+        || volume.options.losses.iter().any(|loss| loss.epoch == epoch && loss.synced_ms < at_ms)
+}
+
+fn has_discarded_checkpoint(manager: &VolumeManager, id: VolumeId, stored: &LocalVolume) -> bool {
+    let (ledger, Some(stamp)) = (manager.cluster.ledger(), stored.stamp) else { return false };
+    let at_ms = ledger.time_of(stamp.at_ms);
+    ledger.read(|state| state.volumes.get(&id).is_some_and(|volume| is_discarded(volume, stamp.epoch, at_ms)))
+}
+
 /// Whether the ledger lists no good copy of the volume, or only a damaged primary.
 pub(crate) fn is_lost(manager: &VolumeManager, id: VolumeId) -> bool {
     manager.cluster.ledger().read(|state| {
@@ -176,13 +197,11 @@ pub(crate) fn is_lost(manager: &VolumeManager, id: VolumeId) -> bool {
 pub(crate) async fn retain_orphans(manager: &VolumeManager) -> Result<(), Refusal> {
     let (ledger, volumes) = (manager.cluster.ledger(), &manager.store);
     let stored = volumes.list_local().await?;
+    let is_needed = |id: VolumeId| is_lost(manager, id) || has_discarded_checkpoint(manager, id, &stored[&id]);
     let orphans = || -> Vec<VolumeId> {
         let assigned = assigned_volumes(manager);
         let unassigned = stored.iter().filter(|(id, stored)| stored.epoch > 0 && !assigned.contains(id));
-        unassigned
-            .filter(|(id, stored)| has_unsynced_writes(stored) || is_lost(manager, **id))
-            .map(|(id, _)| *id)
-            .collect()
+        unassigned.filter(|(id, stored)| has_unsynced_writes(stored) || is_needed(**id)).map(|(id, _)| *id).collect()
     };
     let is_current = ledger.state_age().is_some_and(|age| age < LEDGER_AGE_MAX);
     if stored.is_empty() || (is_current && orphans().is_empty()) {
@@ -194,7 +213,7 @@ pub(crate) async fn retain_orphans(manager: &VolumeManager) -> Result<(), Refusa
         if assigned_volumes(manager).contains(&id) {
             continue;
         }
-        match volumes.retain(id, new_retention(manager, LEFT_BEHIND), !is_lost(manager, id)).await {
+        match volumes.retain(id, new_retention(manager, LEFT_BEHIND), !is_needed(id)).await {
             Ok(true) => {
                 tracing::info!(volume = %id.short(), "retained this node's volume data because no other node has a copy")
             }
@@ -288,5 +307,47 @@ pub(crate) async fn remove_expired(manager: &VolumeManager) {
                 tracing::warn!(volume = name_of(&retained), %error, "failed to remove volume data whose retention period has expired")
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fabric::model::{VolumeDamage, VolumeLoss, VolumePrimary};
+    use smartnode_cluster::fixtures;
+
+    use super::*;
+
+    fn volume(origin: EpochOrigin) -> VolumeRecord {
+        let node = NodeId([1; 32]);
+        let primary =
+            VolumePrimary { node, epoch: 2, origin, previous_node: None, settled: true, lost: false, since_ms: 0 };
+        fixtures::volume("data", Some(primary))
+    }
+
+    #[test]
+    fn a_copy_newer_than_the_promoted_one_is_retained() {
+        let mut volume = volume(EpochOrigin::Epoch(1));
+        assert!(!is_discarded(&volume, 1, 60), "a move discards nothing");
+        volume.options.losses.push(VolumeLoss {
+            epoch: 1,
+            from: NodeId([2; 32]),
+            to: NodeId([1; 32]),
+            synced_ms: 50,
+            until_ms: 70,
+            at_ms: 80,
+            is_accepted: false,
+            is_acknowledged: false,
+            retained: None,
+        });
+        assert!(is_discarded(&volume, 1, 60) && !is_discarded(&volume, 1, 50) && !is_discarded(&volume, 2, 90));
+    }
+
+    #[test]
+    fn the_copy_of_a_damaged_primary_is_retained_after_a_restore() {
+        let mut volume = volume(EpochOrigin::Volume(VolumeId([9; 16])));
+        assert!(!is_discarded(&volume, 1, 0));
+        volume.options.damage =
+            Some(VolumeDamage { epoch: 1, reason: String::new(), is_mountable: true, repair: None });
+        assert!(is_discarded(&volume, 1, 0));
     }
 }

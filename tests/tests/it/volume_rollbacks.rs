@@ -28,20 +28,21 @@ fn a_machine_waits_for_a_destination_that_is_cut_off_after_the_start() {
     let image = volumes.join(volume["id"].as_str().unwrap()).join("image");
 
     // The delay keeps the destination's confirmation in flight until the cut.
-    let link = SlowLink::insert(&cluster, destination, Conditions::wan(400, 0.0));
+    let _link = SlowLink::insert(&cluster, destination, Conditions::wan(400, 0.0));
     cluster.cli(source, &["machine", "move", "db", "--to", &to]).ok();
     let (marker, _) = poll::until("the machine has written at its destination", || {
         let bytes = fs::read(&image).ok()?;
         let block = bytes.chunks(4096).find(|block| block.starts_with(b"moved-"))?;
         Some(String::from_utf8_lossy(block).trim_end_matches('\0').to_owned())
     });
-    link.set_cut(true);
+    cluster.lab.drop_packets(destination, source).unwrap();
+    cluster.isolate(destination);
     let (machine, _) = cluster.wait_machine(source, "db", "waits or returns", |machine| {
         owner(machine) == Some(source) || machine.to_string().contains("volume data")
     });
     assert_eq!(owner(&machine), Some(destination), "{machine}");
 
-    link.set_cut(false);
+    cluster.heal();
     let read =
         || Some(cluster.exec(destination, "db", &["/bin/cat", "/data/marker"]).stdout).filter(|it| !it.is_empty());
     assert_eq!(poll::until("the machine runs again", read).0, marker);
