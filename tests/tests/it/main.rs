@@ -86,6 +86,7 @@ mod services;
 mod sharing;
 mod sink_losses;
 mod sinks;
+mod site_safety;
 mod sites;
 mod slow_links;
 mod ssh;

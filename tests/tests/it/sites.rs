@@ -34,17 +34,17 @@ const SERVER: &str = r#"$SIG{TERM} = sub { exit }; $SIG{PIPE} = "IGNORE"; socket
 const CLIENT: &str = r#"alarm 5; socket(S, 2, 1, 0); connect(S, pack("Sna4x8", 2, 80, scalar gethostbyname $ARGV[0])) or die;
     syswrite(S, "GET / HTTP/1.0\r\n\r\n"); @lines = <S>; print $lines[-1]"#;
 
-fn pack_image(sites: &TwoSites) {
+pub(crate) fn pack_image(sites: &TwoSites) {
     sites.run_ok(&format!("image from-host {IMAGE} /bin/sh /bin/sleep /bin/cat /bin/dd /usr/bin/perl"));
 }
 
 /// Runs `service create` or `machine create` at fra, for a [`SERVER`].
-fn create_server(sites: &TwoSites, line: &str) {
+pub(crate) fn create_server(sites: &TwoSites, line: &str) {
     let line = format!("{line} --image {IMAGE} --cpu 0.05 -- /usr/bin/perl -e");
     sites.cli(FRA, &[&words(&line)[..], &[SERVER]].concat()).ok();
 }
 
-fn write_word(sites: &TwoSites, at: usize, machine: &str, path: &str, word: &str) {
+pub(crate) fn write_word(sites: &TwoSites, at: usize, machine: &str, path: &str, word: &str) {
     sites.exec(at, machine, &["/bin/sh", "-c", &format!("echo {word} | dd of={path} conv=fsync")]).ok();
 }
 
