@@ -75,6 +75,12 @@ async fn assess(manager: &VolumeManager, volume: &VolumeRecord, candidates: &[No
     if candidates.iter().all(|node| *node == primary.node || has_latest(volume, *node)) {
         return Some(candidates.to_vec());
     }
+    // The ledger refuses this takeover, with a better reason.
+    if cluster.ledger().read(|state| state.users_of(volume).iter().any(|user| state.is_lease_waived(user)))
+        && !primary.lost
+    {
+        return Some(candidates.to_vec());
+    }
     let from = cluster.ledger().read(|state| state.last_writer(volume))?;
     let responses = times::query(manager, TimesRequestV1 { volume: volume.id, primary: from }, candidates).await;
     let synced_at = |node: &NodeId| Some((*node, cluster.ledger().time_of(responses.get(node)?.synced_ms?)));

@@ -92,6 +92,10 @@ async fn cancel_failovers(manager: &VolumeManager) {
             // The volumes of a placement group return together.
             let group = cluster.ledger().read(|state| {
                 let record = state.volumes.get(&volume).filter(|it| state.can_cancel_failover(it, me))?;
+                if record.promoted_failover().is_none() {
+                    // Even a damaged primary may write again, which outdates the assessment. A missing one cannot.
+                    return stored.contains_key(&volume).then(Vec::new);
+                }
                 Some(state.sibling_volumes(record).into_iter().map(|it| it.id).chain([volume]).collect::<Vec<_>>())
             });
             let mut is_intact = group.is_some();

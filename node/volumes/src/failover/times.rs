@@ -143,8 +143,7 @@ pub(super) async fn last_write_ms(
     if has_writer && !primary.lost {
         // A node that reaches the leader only through a relay gets no verdict. The leader checks the takeover itself.
         let verdict = tokio::time::timeout(QUERY_TIMEOUT, ledger.check_lease(from, true)).await;
-        if (is_waived && node.is_some()) || matches!(verdict, Ok(Ok(LeaseVerdict::Held { .. } | LeaseVerdict::Unknown)))
-        {
+        if matches!(verdict, Ok(Ok(LeaseVerdict::Held { .. } | LeaseVerdict::Unknown))) {
             return None;
         }
     }

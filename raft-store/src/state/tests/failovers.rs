@@ -110,3 +110,17 @@ fn takeover_that_races_with_a_cancellation_is_still_reported() {
     world.ok_from(3, Command::Confirm { machine: machine_id(1), epoch: 2 });
     assert_eq!(volume(&world, "data").open_losses().count(), 1);
 }
+
+#[test]
+fn volumes_return_after_their_machines_failed_to_start_on_the_copy() {
+    let mut world = assessed(9_000);
+    world.takeover(1, 2, &[3], 1).unwrap();
+    for machine in [1, 2].map(machine_id) {
+        world.ok_from(
+            3,
+            Command::Failed { machine, epoch: 2, reason: "no image".into(), back_off_ms: 0, keep_on_node: false },
+        );
+    }
+    world.ok_from(2, cancel(&world, 2));
+    assert_eq!(VOLUMES.map(|it| volume(&world, it).primary.unwrap().node), [node_id(2); 2]);
+}

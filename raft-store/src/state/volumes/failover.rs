@@ -13,7 +13,7 @@ use fabric::reason::Reason;
 use fabric::rpc::Refusal;
 
 use super::super::{Purpose, State, may_have_run, unsettled_move};
-use super::volume_error;
+use super::{next_primary, volume_error};
 use crate::codes;
 use crate::command::{FailoverCommand, Outcome};
 
@@ -173,11 +173,26 @@ impl State {
             volume.options.failover = None;
             return Ok(self.put_changed_volumes(vec![volume]));
         }
+        if self.pinning_machine(&volume).is_none() {
+            let returned = self.returned_volumes(&volume, actor).ok_or(too_late)?;
+            return Ok(self.put_changed_volumes(returned));
+        }
         // A volume follows its last writer.
         for (machine, previous) in self.returning_machines(&volume, actor).ok_or(too_late)? {
             self.change_owner(machine, actor, Some(previous), true);
         }
         Ok(Outcome::Done { revision: self.revision() })
+    }
+
+    /// An unused volume and its placement group, with `node` as their primary again.
+    fn returned_volumes(&self, volume: &VolumeRecord, node: NodeId) -> Option<Vec<VolumeRecord>> {
+        self.check_eligibility(node, &volume.tenant, Purpose::Running).ok()?;
+        let returned = |member: &VolumeRecord| {
+            let primary = Some(next_primary(member.primary, node, self.now_ms()));
+            let can_return = self.can_cancel_failover(member, node) && self.pinning_machine(member).is_none();
+            can_return.then(|| VolumeRecord { primary, ..member.clone() })
+        };
+        std::iter::once(volume).chain(self.sibling_volumes(volume)).map(returned).collect()
     }
 
     /// The machines that return to `node` with a volume. `None` if one may have started, or the node cannot run them.
