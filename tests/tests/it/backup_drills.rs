@@ -1,4 +1,4 @@
-//! Backup schedules across updates, and a restored cluster that shares its repository with the running original.
+//! Backup schedules across updates, and repositories with several writers: a restored cluster, or a new primary.
 #![expect(clippy::disallowed_methods, reason = "creates the backup directory")]
 
 use std::fs::{self, File};
@@ -6,6 +6,7 @@ use std::io::Write;
 
 use nix::pty::openpty;
 use serde_json::{Value, json};
+use smartnode_tests::machines::owner;
 use smartnode_tests::tenants::words;
 use smartnode_tests::{Cluster, CommandOutput, poll};
 
@@ -65,7 +66,9 @@ impl Drill {
         let node = format!("--data-dir {} --name n1 --listen {}:7420", host.data_dir.display(), host.address);
         self.cluster.isolate(DRILL);
         self.run(DRILL, &format!("restore --from REPOSITORY --force {node}")).expect(0, &["pauses 2 backup schedules"]);
+        let name = std::mem::replace(&mut self.cluster.lab.host_mut(DRILL).name, "n1".to_owned());
         self.cluster.start(DRILL);
+        self.cluster.lab.host_mut(DRILL).name = name;
         self.cluster.wait_ready(DRILL);
         self.run(DRILL, "volume restore data --from REPOSITORY").ok();
         poll::until("the pin moves to the new node", || {
@@ -133,4 +136,28 @@ fn a_drill_leaves_the_backups_of_the_original_intact() {
     drill.cluster.create_machine(ORIGINAL, "reader", &["-v", "again:/data"], IDLE);
     assert_eq!(drill.cluster.exec(ORIGINAL, "reader", &["/bin/cat", "/data/word"]).stdout, "original\n");
     drill.pruning_asks_on_a_terminal(lineage);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_new_primary_takes_over_the_lock_of_a_crashed_backup() {
+    let mut cluster = Cluster::new(3, "relock");
+    cluster.pack_image(0);
+    cluster.run_ok("volume create data --size 64MiB --copies 1 --every 1s");
+    let primary = owner(&cluster.create_machine(0, "db", &["-v", "data:/data"], IDLE)).unwrap();
+    let other = cluster.other_than(&[primary]);
+    let [target, key] = ["target", "key"].map(|name| cluster.path(name).display().to_string());
+    fs::create_dir(&target).unwrap();
+    cluster.run_ok(&format!("volume backups key {key}"));
+    cluster.wait_synced(other, "data");
+    let back_up = ["volume", "backup", "data", "--to", &target, "--key", &key];
+    cluster.cli(other, &[&back_up[..], &["--every", "1d", "--before", "echo > /locked; sleep 999"]].concat()).ok();
+    poll::until("the backup runs", || (cluster.exec(other, "db", &["/bin/ls", "/locked"]).code == 0).then_some(()));
+    cluster.run_ok("volume backup data --every never");
+
+    cluster.kill_host(primary);
+    cluster.wait_elsewhere(other, "db", primary);
+    cluster.wait_output(other, "volume inspect data -o json", r#""ready": true"#);
+    cluster.cli(other, &back_up).ok();
+    cluster.cli(other, &["volume", "backups", "verify", "--from", &target, "--key", &key]).ok();
 }
