@@ -19,7 +19,7 @@ use smartnode_tests::{Cluster, external_files, http, poll};
 const RELEASE_0_1: &str = "850829c";
 const RELEASE_0_3: &str = "f84ac8b";
 const RELEASE_0_4: &str = "0673b402";
-const RELEASE_0_5: &str = "987965bc";
+pub(crate) const RELEASE_0_5: &str = "987965bc";
 
 fn fixture_path(release: &str, name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("data").join(release).join(name)
@@ -157,7 +157,7 @@ fn expect_written(cluster: &Cluster, machine: &str, file: &str, line: &str) {
 }
 
 /// Waits until the cluster reaches the newest feature level.
-fn wait_feature_level(cluster: &Cluster, at: usize) {
+pub(crate) fn wait_feature_level(cluster: &Cluster, at: usize) {
     let newest = Some(u64::from(raft_store::limits::FEATURE_LEVEL));
     poll::until("the feature level rises", || (feature_level(cluster, at) == newest).then_some(()));
 }
@@ -234,7 +234,7 @@ fn feature_level(cluster: &Cluster, at: usize) -> Option<u64> {
     cluster.get(at, "/v1/status")?["feature_level"].as_u64()
 }
 
-fn release_binary(cluster: &Cluster, release: &str) -> PathBuf {
+pub(crate) fn release_binary(cluster: &Cluster, release: &str) -> PathBuf {
     let binary = cluster.path(&format!("smartnode-{release}"));
     external_files::unpack_release(release, &binary);
     binary
@@ -280,7 +280,7 @@ fn released_cluster(release: &str, tag: &str) -> Cluster {
     cluster
 }
 
-fn restart_with(cluster: &mut Cluster, at: usize, binary: &Path) {
+pub(crate) fn restart_with(cluster: &mut Cluster, at: usize, binary: &Path) {
     cluster.stop(at);
     cluster.lab.host_mut(at).binary = binary.to_owned();
     cluster.start(at);

@@ -3,15 +3,16 @@
 
 use std::fs;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use smartnode_tests::connectivity::wait_eq;
 use smartnode_tests::machines::{IMAGE, is_running};
-use smartnode_tests::poll;
 use smartnode_tests::sites::{AMS, FRA, TwoSites};
+use smartnode_tests::{Cluster, poll};
 
+use crate::releases::{RELEASE_0_5, release_binary, restart_with, wait_feature_level};
 use crate::sites::{create_server, pack_image, write_word};
 
-const STANDBY_PATH: &str = "/v1/tenants/default/standbys/db";
+const STANDBY_PATH: &str = "/v1/tenants/default/standbys/shop-db";
 
 fn read(sites: &TwoSites, at: usize, machine: &str, path: &str) -> String {
     sites.exec(at, machine, &["/bin/cat", path]).stdout.trim().to_owned()
@@ -41,9 +42,9 @@ fn retained_checkpoints(sites: &TwoSites, at: usize) -> Vec<String> {
     items.map(|item| item["id"].as_str().expect("an id").to_owned()).collect()
 }
 
-/// Syncs the standby of `db` once. Retries while the link or the volume is not ready.
-fn sync(sites: &TwoSites, at: usize, to: &str) {
-    sites.wait_output(at, &format!("standby create db --site {to} --every 1h --wait"), "");
+/// Syncs a standby once. Retries while the link or the volume is not ready.
+fn sync(sites: &TwoSites, at: usize, name: &str, to: &str) {
+    sites.wait_output(at, &format!("standby create {name} --site {to} --every 1h --wait"), "");
 }
 
 fn grant_at_fra(sites: &TwoSites, tenants: &str) {
@@ -128,7 +129,7 @@ fn a_standby_retains_its_checkpoint_when_the_primary_is_restored() {
     sites.run_ok("volume create data --size 16MiB");
     create_server(&sites, "machine create db --volume data:/data --wait");
     write_word(&sites, FRA, "db", "/data/word", "old");
-    sync(&sites, FRA, "ams");
+    sync(&sites, FRA, "db", "ams");
     let [target, key, file, identity] =
         ["target", "key", "backup", "identity"].map(|name| sites.path(name).display().to_string());
     fs::create_dir(&target).unwrap();
@@ -137,7 +138,7 @@ fn a_standby_retains_its_checkpoint_when_the_primary_is_restored() {
     sites.run_ok(&format!("volume backup data --to {target} --key {key}"));
     sites.run_ok(&format!("backup {file} --images --recipient {}", crate::recovery::RECIPIENT));
     write_word(&sites, FRA, "db", "/data/word", "new");
-    sync(&sites, FRA, "ams");
+    sync(&sites, FRA, "db", "ams");
 
     sites.kill_host(FRA);
     let heir = sites.lab.hosts().len();
@@ -151,7 +152,7 @@ fn a_standby_retains_its_checkpoint_when_the_primary_is_restored() {
     assert!(wait_alert(&sites, heir, "lost").to_string().contains("standby promote db --force --site ams"));
     sites.run(heir, &format!("volume restore data --from {target} --key {key} --yes")).ok();
     wait_eq("old", || read(&sites, heir, "db", "/data/word"));
-    (0..2).for_each(|_| sync(&sites, heir, "ams"));
+    (0..2).for_each(|_| sync(&sites, heir, "db", "ams"));
 
     let retained = retained_checkpoints(&sites, AMS);
     assert_eq!(retained.len(), 1, "{retained:?}");
@@ -162,31 +163,88 @@ fn a_standby_retains_its_checkpoint_when_the_primary_is_restored() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
-fn a_promoted_machine_keeps_its_generation_when_it_is_recreated() {
+fn a_promoted_project_keeps_its_generation_through_down_and_up() {
     let sites = TwoSites::linked(2, "sitege");
     pack_image(&sites);
-    sites.run_ok("volume create data --size 16MiB");
-    let create = idle(&format!("service create db --image {IMAGE} --volume data:/data"));
+    let service = json!({ "image": IMAGE, "command": ["/bin/sleep", "9999"], "stop_grace_period": "1s", "volumes": ["data:/data"] });
+    let file = sites.path("compose.yaml").display().to_string();
+    fs::write(&file, json!({ "name": "shop", "services": { "db": service }, "volumes": { "data": {} } }).to_string())
+        .unwrap();
+    let create = format!("up --file {file} --wait");
     sites.run_ok(&create);
-    sites.run_ok("standby create db --site ams --every 1s --wait");
+    sites.run_ok("standby create shop-db --site ams --every 1s --wait");
     sites.wan.set_cut(true);
-    sites.run(AMS, "standby promote db --force --yes --wait").ok();
-    sites.run(AMS, "service delete db --yes --wait").ok();
+    sites.run(AMS, "standby promote shop-db --force --yes --wait").ok();
+    sites.run(AMS, &format!("down --file {file} --yes")).ok();
     sites.run(AMS, &create).ok();
-    write_word(&sites, AMS, "db-1", "/data/word", "promoted");
+    write_word(&sites, AMS, "shop-db-1", "/data/word", "promoted");
     sites.wan.set_cut(false);
     sites.wait_field(FRA, STANDBY_PATH, "/role", "standby");
-    sync(&sites, AMS, "fra");
-    sites.run_ok("standby promote db --wait");
-    wait_eq("promoted", || read(&sites, FRA, "db-1", "/data/word"));
-    sync(&sites, FRA, "ams");
+    sync(&sites, AMS, "shop-db", "fra");
+    sites.run_ok("standby promote shop-db --wait");
+    wait_eq("promoted", || read(&sites, FRA, "shop-db-1", "/data/word"));
+    sync(&sites, FRA, "shop-db", "ams");
     assert_eq!(retained_checkpoints(&sites, AMS), [""; 0], "a planned promotion loses nothing");
 
     // A site that has dropped its record can no longer stop the other.
     sites.wan.set_cut(true);
     sites.wait_link("unreachable");
-    sites.run_ok("standby delete db --force --yes");
+    sites.run_ok("standby delete shop-db --force --yes");
     sites.wan.set_cut(false);
-    sites.run(AMS, "standby promote db --force --yes --wait").ok();
+    sites.run(AMS, "standby promote shop-db --force --yes --wait").ok();
     wait_alert(&sites, AMS, "two-primaries");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_standby_retains_the_writes_that_a_local_failover_loses() {
+    let (mut sites, worker) = (TwoSites::linked(3, "sitefo"), AMS + 1);
+    sites.run(AMS, &format!("image from-host {IMAGE} /bin/sh /bin/sleep /bin/cat /bin/dd")).ok();
+    sites.run(AMS, "volume create data --size 16MiB --copies 1 --every 1h").ok();
+    sites.run(AMS, &idle(&format!("machine create db --image {IMAGE} --volume data:/data --node n3"))).ok();
+    sites.run(AMS, "machine update db --node none").ok();
+    sites.wait_copy(AMS, "data", 0);
+    write_word(&sites, AMS, "db", "/data/word", "last");
+    sync(&sites, AMS, "db", "fra");
+    sites.kill_host(worker);
+    sites.wait_running_on(AMS, "db", AMS);
+    sync(&sites, AMS, "db", "fra");
+
+    let retained = retained_checkpoints(&sites, FRA);
+    assert_eq!(retained.len(), 1, "{retained:?}");
+    sites.run_ok(&format!("volume retained restore {} --to newer --yes", retained[0]));
+    sites.run_ok(&idle(&format!("machine create reader --image {IMAGE} --volume newer:/data")));
+    assert_eq!(read(&sites, FRA, "reader", "/data/word"), "last");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn sites_of_release_0_5_keep_deploying_and_syncing_through_an_upgrade() {
+    let mut cluster = Cluster::with_hosts(2, "siteup");
+    let old = release_binary(&cluster, RELEASE_0_5);
+    [FRA, AMS].into_iter().for_each(|at| cluster.lab.host_mut(at).binary = old.clone());
+    let mut sites = TwoSites::start(cluster);
+    sites.link();
+    pack_image(&sites);
+    set_secret(&sites, FRA, "token", "first");
+    let flags = format!("--image {IMAGE} --secret token");
+    sites.run_ok("volume create files --size 16MiB");
+    sites.run_ok(&idle(&format!("service create web --sites local,ams --update-monitor 100ms {flags} -v files:/f")));
+    set_secret(&sites, AMS, "password", "ams");
+    sites.run(AMS, "volume create data --size 16MiB").ok();
+    sites.run(AMS, &idle(&format!("machine create db --image {IMAGE} --secret password -v data:/data"))).ok();
+    sync(&sites, AMS, "db", "fra");
+
+    for (at, value) in [(AMS, "second"), (FRA, "third")] {
+        restart_with(&mut sites, at, &smartnode_tests::smartnode());
+        wait_feature_level(&sites, at);
+        set_secret(&sites, FRA, "token", value);
+        sites.run_ok("service restart web");
+        let names = || sites.run(AMS, "machine list -o name").stdout;
+        wait_eq(value, || {
+            names().lines().last().map(|it| read(&sites, AMS, it, "/run/secrets/token")).unwrap_or_default()
+        });
+        sync(&sites, AMS, "db", "fra");
+    }
+    assert_eq!(retained_checkpoints(&sites, FRA), [""; 0]);
 }
