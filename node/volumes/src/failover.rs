@@ -113,8 +113,7 @@ pub(crate) async fn commit(
     let (cluster, pending) = (manager.cluster.clone(), volume.promoted_failover());
     let stored = manager.store.list_local().await?.remove(&volume.id).unwrap_or_default();
     let is_done = pending.map_or(stored.epoch == primary.epoch, |it| it.resumed_epoch == Some(primary.epoch));
-    let is_needed = !is_done && primary.previous_node != Some(cluster.me());
-    let Some(synced_ms) = times::local_sync_ms(manager, volume.id, &stored).filter(|_| is_needed) else {
+    let Some(synced_ms) = times::local_sync_ms(manager, volume.id, &stored).filter(|_| !is_done) else {
         return Ok(());
     };
     let as_of_ms = cluster.ledger().time_of(synced_ms);

@@ -59,15 +59,14 @@ fn is_moved(record: &MachineRecord, primary: VolumePrimary) -> bool {
 /// Whether the volume resumes from a copy that may lack recent writes. That is not the case after a move, or when a
 /// live primary has just handed the volume over.
 fn is_rolled_back(cluster: &Cluster, record: &MachineRecord, primary: VolumePrimary) -> bool {
+    if primary.previous_node == Some(cluster.me()) {
+        // Below feature level 6, a move returns from a dead destination even if the machine has run there.
+        let level = cluster.ledger().read(|state| state.settings.feature_level);
+        return level < raft_store::limits::STARTING_LEVEL && is_moved(record, primary) && record.failures == 0;
+    }
     let is_takeover = record.placement.is_some_and(|placement| placement.needs_new_disk);
-    let is_gone = primary
-        .previous_node
-        .is_none_or(|from| from != cluster.me() && !cluster.membership().active().contains_key(&from));
-    // Below feature level 6, a move returns from a dead destination even if the machine has run there.
-    let may_have_run = primary.previous_node == Some(cluster.me())
-        && record.failures == 0
-        && cluster.ledger().read(|state| state.settings.feature_level < raft_store::limits::STARTING_LEVEL);
-    if is_moved(record, primary) { may_have_run } else { is_takeover || is_gone }
+    let is_gone = primary.previous_node.is_none_or(|from| !cluster.membership().active().contains_key(&from));
+    !is_moved(record, primary) && (is_takeover || is_gone)
 }
 
 async fn activate_one(manager: &VolumeManager, record: &MachineRecord, volume: &VolumeRecord) -> Result<(), Refusal> {
