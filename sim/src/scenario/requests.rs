@@ -45,10 +45,12 @@ pub enum HostRequest {
     Write,
     /// Delivers an outdated report from the host that the first volume has no copies.
     LateReport,
+    /// Cuts the host off when the database next starts on it, before the start is confirmed.
+    CutOnStart,
 }
 
 impl HostRequest {
-    pub const ALL: [(Self, &str); 10] = [
+    pub const ALL: [(Self, &str); 11] = [
         (Self::Cordon, "cordon"),
         (Self::Uncordon, "uncordon"),
         (Self::Drain, "drain"),
@@ -58,6 +60,7 @@ impl HostRequest {
         (Self::Truncate, "truncate"),
         (Self::MoveTo, "move-to"),
         (Self::Write, "write"),
+        (Self::CutOnStart, "cut-on-start"),
         (Self::LateReport, "late-report"),
     ];
 }

@@ -607,6 +607,10 @@ impl Software for Nodes {
         drop(removed);
     }
 
+    fn due_actions(&self, _: u64) -> Vec<Action> {
+        self.script.as_ref().map(ScriptedOperator::take_faults).unwrap_or_default()
+    }
+
     fn on_action(&self, action: &Action) {
         if let (Action::Request(request), Some(script)) = (action, &self.script) {
             script.enqueue(*request);

@@ -67,9 +67,18 @@ impl Writes {
             let max_ms = volume.max_loss_ms().filter(|_| !loss.is_accepted);
             tracked.log.reports.insert(loss.epoch, LossReport { span_ms, max_ms });
         }
-        if volume.repair().is_some() {
-            for member in state.sibling_volumes(volume).into_iter().chain([volume]) {
-                self.volumes.entry(member.id).or_default().log.exempt_epochs.extend(member.primary.map(|it| it.epoch));
+    }
+
+    /// A repair rolls back the volumes that its entry has changed. The entry may already have begun their next epoch.
+    fn observe_repairs(&mut self, state: &State) {
+        let entries = state.audit.iter().rev().take_while(|entry| entry.index > self.index);
+        for entry in
+            entries.filter(|entry| entry.verb == "repair-volume" && entry.result.split(':').next() == Some("ok"))
+        {
+            let of_tenant = state.volumes.values().filter(|volume| entry.tenant.as_ref() == Some(&volume.tenant));
+            for volume in of_tenant.filter(|volume| volume.revision >= entry.index) {
+                let tracked = self.volumes.entry(volume.id).or_default();
+                tracked.log.exempt_epochs.insert(tracked.epoch);
             }
         }
     }
@@ -116,6 +125,7 @@ impl VolumeStore {
     pub fn observe(&self, state: &State) {
         let writes = &mut self.lock().writes;
         if state.settings.index > writes.index {
+            writes.observe_repairs(state);
             writes.index = state.settings.index;
             state.volumes.values().for_each(|volume| writes.observe(state, volume));
         }

@@ -22,6 +22,12 @@ fn every_mutant_applies_and_names_its_invariant() {
         let has_header =
             |head: &str| text.lines().any(|line| line.strip_prefix(head).is_some_and(|rest| !rest.trim().is_empty()));
         assert!(has_header("Bug: ") && has_header("Breaks: I"), "{} does not say what it is", patch.display());
+        if let Some(name) = text.lines().find_map(|line| line.strip_prefix("Scenario: ")) {
+            let script = root.join(format!("sim/scenarios/{name}.scenario"));
+            #[expect(clippy::disallowed_methods, reason = "a file of the sources")]
+            let script = std::fs::read_to_string(script);
+            assert!(script.is_ok(), "{} names the unknown scenario {name}", patch.display());
+        }
         let output = Command::new("git").args(["apply", "--check"]).arg(&patch).current_dir(root).output().unwrap();
         assert!(output.status.success(), "{}: {}", patch.display(), String::from_utf8_lossy(&output.stderr));
     }

@@ -11,21 +11,22 @@ use fabric::rpc::Refusal;
 use futures_util::future::join_all;
 use raft_store::command::{Actor, Command, VolumeCommand};
 use raft_store::ledger::{Ledger, LedgerError};
-use raft_store::state::State;
+use raft_store::state::{State, may_have_run};
 use smartnode_api_types::backend::OperationState;
 use smartnode_api_types::types::DrainNode;
 use smartnode_daemon::Node;
 use tokio::time::sleep;
 
 use super::commands;
-use crate::actor::Boot;
+use crate::actor::{Boot, HostId};
+use crate::faults::Action;
 use crate::scenario::{DatabaseRequest, HostRequest, Layout, Request};
-use crate::software::handles::{has_stale_view, root_write};
+use crate::software::handles::root_write;
 use crate::software::roster::Roster;
 use crate::volumes::VolumeStore;
 
-/// Shorter than the start of a machine, so that a move can begin during one.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Shorter than the start of a machine, so that a host can be cut off during one.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const BATCH_WRITES: u32 = 8;
 
 #[derive(Debug, Default)]
@@ -33,6 +34,8 @@ struct Requests {
     pending: VecDeque<Request>,
     /// Tenants whose creation was rejected. None of them may ever exist.
     rejected: Vec<Name>,
+    cut_on_start: Option<NodeId>,
+    faults: Vec<Action>,
 }
 
 /// Clones share the requests.
@@ -68,7 +71,22 @@ impl ScriptedOperator {
         self.requests().pending.push_back(request);
     }
 
-    /// Runs on one node until its daemon exits.
+    pub fn take_faults(&self) -> Vec<Action> {
+        std::mem::take(&mut self.requests().faults)
+    }
+
+    fn cut_if_starting(&self, boot: &Boot, ledger: &Ledger) {
+        let is_starting = |it: MachineRecord| may_have_run(&it) && it.placement.is_some_and(|at| !at.confirmed);
+        let is_due = |node: &mut NodeId| *node == ledger.node() && local_machine(boot, ledger).is_some_and(is_starting);
+        let mut requests = self.requests();
+        if requests.cut_on_start.take_if(is_due).is_some() {
+            let others = (1..=boot.host_count).map(HostId).filter(|other| *other != boot.host);
+            requests.faults.push(Action::Cut(others.flat_map(|it| [(it, boot.host), (boot.host, it)]).collect()));
+            self.roster.record_coverage("cut-on-start");
+        }
+    }
+
+    /// Runs on one node until the script has no more requests.
     pub async fn run(&self, boot: &Boot, node: &Node) {
         let ledger = node.cluster().ledger();
         let is_local = |request: &mut Request| match *request {
@@ -76,11 +94,9 @@ impl ScriptedOperator {
             Request::Host(HostRequest::MoveTo, _) => local_machine(boot, ledger).is_some(),
             _ => ledger.status().leader == Some(ledger.node()),
         };
-        while boot.recorder.world_us() < boot.calm_us {
+        while boot.recorder.world_us() < boot.calm_us || !self.requests().pending.is_empty() {
             sleep(POLL_INTERVAL).await;
-            if has_stale_view(node) {
-                self.roster.record_coverage("stale-view");
-            }
+            self.cut_if_starting(boot, ledger);
             let Some(request) = self.requests().pending.pop_front_if(is_local) else { continue };
             let result = match request {
                 Request::Database(request) => self.change_database(node, request).await,
@@ -135,6 +151,10 @@ impl ScriptedOperator {
                 let (volume, epoch) = first.ok_or_else(no_effect)?;
                 let report = VolumeCommand::ReportCopies { volume, epoch, copies: Vec::new() };
                 return node.cluster().submit(Command::Volume(Box::new(report))).await.map(drop);
+            }
+            HostRequest::CutOnStart => {
+                self.requests().cut_on_start = Some(target);
+                Ok(())
             }
             HostRequest::Write => {
                 join_all((0..BATCH_WRITES).map(|number| self.create_tenant(boot, ledger, number))).await;
