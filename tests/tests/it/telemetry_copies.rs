@@ -9,7 +9,7 @@ use fabric::testing::deadline;
 use smartnode_tests::machines::IDLE;
 use smartnode_tests::tenants::words;
 use smartnode_tests::web::WebServer;
-use smartnode_tests::{Cluster, CommandOutput, http, poll};
+use smartnode_tests::{Cluster, CommandOutput, external_files, http, poll, smartnode};
 
 use crate::sink_losses::{create_sink, write_entries};
 
@@ -77,7 +77,7 @@ fn logs_usage_and_denials_survive_leave_and_demotion() {
     wait_delivered(&web, "sent-line");
     is_up.store(false, Ordering::Relaxed);
     log_line(&cluster, 0, "queued-line");
-    assert_eq!(http::request(&cluster.lab.host(0).admin_socket(), "POST", "/v1/alarms/mute", &[], "{").status, 400);
+    assert_eq!(http::request(&cluster.lab.host(0).admin_socket(), "POST", "/v1/alarms/mute", &[], "{").status, 422);
     let usage = |cluster: &Cluster, at: usize| ["billed", "data"].map(|name| metered(cluster, at, name));
     poll::until("the machine and its volume are metered", || (!usage(&cluster, 0).contains(&0.0)).then_some(()));
     for name in ["billed", "queued-line"] {
@@ -141,6 +141,69 @@ fn lost_log_copy_is_replaced_and_loss_of_the_last_is_reported() {
     wait_delivered(&web, loss);
     wait_output(&cluster, at, "sink list", "lost 1 log line");
     assert_eq!(cluster.get(at, "/v1/sinks").unwrap()["items"][0]["dropped"]["count"], 1);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn lines_that_expire_before_delivery_are_counted() {
+    let cluster = Cluster::new(1, "expired");
+    cluster.pack_image(0);
+    run(&cluster, 0, "log-retention --size 4m").ok();
+    let (web, is_up) = create_sink(&cluster, "out", LOG_SINK);
+    is_up.store(false, Ordering::Relaxed);
+    log_line(&cluster, 0, "first-line");
+    let script = format!("i=0; while [ $i -lt 200 ]; do printf '%10000s\\n' padded; i=$((i+1)); done; {IDLE}");
+    for name in ["a", "b", "c"] {
+        cluster.create_machine(0, name, &[], &script);
+    }
+    poll::until("the oldest lines expire", || {
+        run(&cluster, 0, "logs first-line --search line").ok().stdout.is_empty().then_some(())
+    });
+    is_up.store(true, Ordering::Relaxed);
+    wait_delivered(&web, "expired before delivery");
+    let delivered = || web.accepted().iter().map(|it| it.body.matches("padded").count() as u64).sum::<u64>();
+    let dropped = || cluster.get(0, "/v1/sinks")?["items"][0]["dropped"]["count"].as_u64();
+    poll::until_or(
+        || dropped().filter(|dropped| dropped + delivered() == 600),
+        || format!("600 lines; {} were delivered and {:?} dropped", delivered(), dropped()),
+    );
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn logs_survive_departures_during_and_after_an_upgrade_from_0_5() {
+    let mut cluster = Cluster::with_hosts(3, "oldlogs");
+    let old = cluster.path("smartnode-old");
+    external_files::unpack_release("987965bc", &old);
+    cluster.lab.host_mut(0).binary = old;
+    cluster.init();
+    cluster.pack_image(0);
+    let (web, is_up) = create_sink(&cluster, "out", LOG_SINK);
+    log_line(&cluster, 0, "sent-line");
+    wait_delivered(&web, "sent-line");
+    is_up.store(false, Ordering::Relaxed);
+    join(&mut cluster, 1, 0);
+    // Only n2 may store the next line.
+    for line in ["machine delete sent-line --yes --wait", "tenant create acme", "node dedicate n1 --tenant acme"] {
+        run(&cluster, 0, line).ok();
+    }
+    log_line(&cluster, 1, "queued-line");
+    for line in ["machine delete queued-line --yes --wait", "node dedicate n1 --clear", "leave --yes"] {
+        run(&cluster, 1, line).ok();
+    }
+    expect(run(&cluster, 0, "logs --search line"), 0, &["sent-line", "queued-line"]);
+
+    cluster.stop(0);
+    cluster.lab.host_mut(0).binary = smartnode();
+    cluster.start(0);
+    cluster.wait_ready(0);
+    join(&mut cluster, 2, 0);
+    poll::until("the new node has a copy", || find_segment(&cluster, 2));
+    run(&cluster, 0, "leave --yes").ok();
+    expect(run(&cluster, 2, "logs --search line"), 0, &["sent-line", "queued-line"]);
+    is_up.store(true, Ordering::Relaxed);
+    wait_delivered(&web, "queued-line");
+    assert_eq!(deliveries(&web, "sent-line"), 1);
 }
 
 fn has_whole_audit_log(cluster: &Cluster, at: usize) -> bool {

@@ -94,7 +94,14 @@ impl Forwarder {
                 .flat_map(|chunk| from_log(&tenant, chunk))
                 .collect();
             self.send(&lines).await;
+            // If the segment expired during the retries, these lines were counted as unsent.
+            let is_listed =
+                telemetry.logs.replication().inventories.get(tenant_dir).is_some_and(|it| it.find(id).is_some());
+            let has_expired = !is_listed && id.number <= self.store.pruned_to(tenant_dir);
             with_cursors(telemetry, &self.record, |cursors| {
+                if has_expired {
+                    cursors.expired_lines = cursors.expired_lines.saturating_sub(lines.len() as u64);
+                }
                 cursors.advance(me, tenant_dir, id, end);
                 if id == SegmentId::legacy(id.number, me) {
                     cursors.positions.insert(tenant_dir.to_owned(), (id.number, end.bytes));
