@@ -1,9 +1,12 @@
 //! A failover stays within the volume's maximum loss, prefers a primary that returns, and reports what it lost.
-#![expect(clippy::disallowed_methods, reason = "stalls a verification through a node's files")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "writes a compose file, and stalls a verification through a node's files"
+)]
 
 use std::fs;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use smartnode_tests::machines::{IDLE, owner};
 use smartnode_tests::tenants::words;
 use smartnode_tests::web::WebServer;
@@ -129,4 +132,36 @@ fn copy_keeps_syncing_after_a_demotion_and_keeps_its_age_after_a_restart() {
     restart(&mut cluster, 0);
     assert_eq!(volume(&cluster, 0)["copies"][0]["as_of_ms"], synced);
     wait_alert(&cluster, 0, "failover-at-risk");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn console_accepts_a_loss_above_the_limit_of_a_compose_file() {
+    let mut cluster = Cluster::new(3, "accept");
+    cluster.pack_image(0);
+    cluster.run_ok("node cordon n1");
+    let db = json!({ "image": smartnode_tests::machines::IMAGE, "command": ["/bin/sh", "-c", IDLE], "volumes": ["data:/data"] });
+    let (data, file) = (json!({ "x-size": "32MiB", "x-copies": 1, "x-max-loss": "1s" }), cluster.path("compose.yaml"));
+    fs::write(&file, json!({ "name": "shop", "services": { "db": db }, "volumes": { "data": data } }).to_string())
+        .unwrap();
+    cluster.run_ok(&format!("up --yes --wait --file {}", file.display()));
+    let copy = cluster.wait_copy(0, "shop-data", 0).1[1..].parse::<usize>().unwrap() - 1;
+    cluster.kill_host(cluster.other_than(&[0, copy]));
+    wait_alert(&cluster, 0, "failover-blocked");
+
+    let browser = cluster.open_console(0);
+    browser.navigate("volumes/shop-data");
+    browser.click("Accept loss");
+    browser.wait_text("Failing over discards up to");
+    browser.fill("Type shop-data to confirm", "shop-data");
+    browser.click("Fail over shop-data");
+    browser.wait_text("Request accepted");
+    browser.navigate("volumes/shop-data");
+    browser.wait_text("may have discarded up to");
+    let inspect = || cluster.get(0, "/v1/tenants/default/volumes/shop-data");
+    assert_eq!(inspect().unwrap()["losses"][0]["accepted"], true);
+    browser.navigate("do/volume-change/shop-data");
+    browser.fill("Maximum loss", "5m");
+    browser.click("Apply");
+    poll::until("the limit is raised", || (inspect()?["max_loss_ms"] == 300_000).then_some(()));
 }

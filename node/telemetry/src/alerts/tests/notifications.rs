@@ -105,3 +105,31 @@ fn minority_reports_unreachable_nodes_but_not_their_machines() {
     assert_eq!(leader.run(9), ["+node-down"]);
     assert_eq!(leader.observed.reported.open().next().unwrap().update.key.kind, "node");
 }
+
+#[test]
+fn each_failover_is_notified_while_an_earlier_loss_is_unacknowledged() {
+    use fabric::model::{EpochOrigin, VolumeLoss, VolumePrimary};
+    let (mut leader, from, to) = (Leader::new(), node(2), node(1));
+    let origin = EpochOrigin::Epoch(2);
+    let primary =
+        VolumePrimary { node: to, epoch: 3, origin, previous_node: None, settled: true, lost: false, since_ms: 0 };
+    let mut volume = smartnode_cluster::fixtures::volume("data", Some(primary));
+    for (epoch, expected) in [(1, "+writes-lost"), (2, "-superseded by a later failover +writes-lost")] {
+        let at_ms = NOW + leader.seconds * 1_000;
+        let (synced_ms, until_ms, is_accepted, is_acknowledged) = (at_ms - 9_000, at_ms, false, false);
+        volume.options.losses.push(VolumeLoss {
+            epoch,
+            from,
+            to,
+            synced_ms,
+            until_ms,
+            at_ms,
+            is_accepted,
+            is_acknowledged,
+            retained: None,
+        });
+        leader.ledger.volumes.insert(volume.id, volume.clone());
+        leader.ledger.rebuild_index();
+        assert_eq!(leader.run(60).join(" "), expected);
+    }
+}
