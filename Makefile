@@ -1,6 +1,6 @@
 # Two commands do all their own set-up on a fresh Debian 12 with Rust: `make demo` and `make test`.
 
-.PHONY: help demo demo-release test test-e2e unit lint check-arm64 test-all proofs test-console test-api test-guests chaos chaos-vm bench bench-check bench-overlay peers build package test-package sim swarm mutants fuzz fmt setup tools browser clients virtual clean
+.PHONY: help demo demo-release test test-e2e unit lint check-arm64 test-all proofs test-console test-api test-guests chaos chaos-vm soak bench bench-check bench-overlay peers build package test-package sim swarm mutants fuzz fmt setup tools browser clients virtual clean
 
 # Checks the host, then installs the given groups of scripts/setup.
 prepare = @./scripts/preflight $@ $(1) && ./scripts/setup $(1)
@@ -66,6 +66,11 @@ chaos-vm: ## run the chaos test on three VMs with systemd and the package (root;
 	@./scripts/setup packages guests
 	cargo build --release --locked -p smartnode
 	./scripts/chaos guests $(or $(FROM),1) $(or $(SEEDS),1) $(or $(SECONDS),120)
+
+soak: setup ## run random commands and faults on real nodes at two sites (root); MINUTES=n, FROM=n, BINARY=path, REPLAY=file
+	./scripts/cargo-quick all
+	PATH="$$PATH:/usr/sbin:/sbin" target/debug/soak \
+	  $(foreach name,BINARY FROM SEEDS MINUTES ROUNDS NODES TOPICS SHRINK REPLAY,$(if $($(name)),'$(name)=$($(name))'))
 
 test-api: ## check the API against its OpenAPI document with Schemathesis (root)
 	@./scripts/setup packages api

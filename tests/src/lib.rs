@@ -31,6 +31,7 @@ pub mod runtimes;
 pub mod shared;
 pub mod sites;
 pub mod slow_link;
+pub mod soak;
 pub mod tenants;
 pub mod tokenizer;
 pub mod vpn;

@@ -6,8 +6,11 @@ use std::time::Duration;
 pub use super::schedule::{FaultKind, HOSTS};
 use crate::CommandOutput;
 
-/// Three hosts that form a cluster.
+/// The hosts under test.
 pub trait Hosts: Sync {
+    fn count(&self) -> usize {
+        HOSTS
+    }
     /// The supported faults.
     fn fault_kinds(&self) -> &'static [FaultKind];
     /// Factor by which timeouts and delays are multiplied on these hosts.
@@ -32,16 +35,18 @@ pub trait Hosts: Sync {
 const REMOVE_RULES: &str = "nft add table ip chaos && nft delete table ip chaos";
 
 /// Injects a fault. Intermittent faults (flapping, slow disk) block for their whole `length`.
-pub(super) fn inject(hosts: &dyn Hosts, kind: FaultKind, at: usize, length: Duration) {
-    let [next, last] = [1, 2].map(|step| hosts.address((at + step) % HOSTS));
+pub(crate) fn inject(hosts: &dyn Hosts, kind: FaultKind, at: usize, length: Duration) {
+    let count = hosts.count();
+    let peers: Vec<String> = (1..count).map(|step| hosts.address((at + step) % count).to_string()).collect();
+    let (next, all) = (&peers[0], peers.join(", "));
     let drop_rules = |input: &str, output: &str| {
         format!(
             "nft 'table ip chaos {{ chain heard {{ type filter hook input priority 0; {input} drop; }}; \
              chain said {{ type filter hook output priority 0; {output}; }}; }}'"
         )
     };
-    let others = format!("ip saddr {{ {next}, {last} }}");
-    let cut = drop_rules(&others, &format!("ip daddr {{ {next}, {last} }} drop"));
+    let others = format!("ip saddr {{ {all} }}");
+    let cut = drop_rules(&others, &format!("ip daddr {{ {all} }} drop"));
     let (cycles, (interface, disk)) = (length.as_secs().div_ceil(3), hosts.nic_and_disk(at));
     let script = match kind {
         FaultKind::Cut => cut,
@@ -63,7 +68,7 @@ pub(super) fn inject(hosts: &dyn Hosts, kind: FaultKind, at: usize, length: Dura
 }
 
 /// Clears a fault.
-pub(super) fn heal(hosts: &dyn Hosts, kind: FaultKind, at: usize) {
+pub(crate) fn heal(hosts: &dyn Hosts, kind: FaultKind, at: usize) {
     let (interface, disk) = hosts.nic_and_disk(at);
     let script = match kind {
         FaultKind::Cut | FaultKind::InboundCut | FaultKind::PartialCut | FaultKind::Flapping | FaultKind::Loss => {

@@ -8,7 +8,7 @@ pub mod guests;
 pub mod hosts;
 pub mod namespaces;
 pub mod report;
-mod schedule;
+pub(crate) mod schedule;
 mod workload;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};

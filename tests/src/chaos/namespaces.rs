@@ -5,6 +5,7 @@
 use std::fs;
 use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::process::Stdio;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -36,14 +37,25 @@ pub struct Namespaces(Mutex<Cluster>);
 impl Namespaces {
     /// Creates the hosts and forms a cluster.
     pub fn form() -> Self {
-        let hosts = Namespaces(Mutex::new(Cluster::with_hosts(HOSTS, "chaos")));
-        for at in 0..HOSTS {
-            let (_, data) = hosts.nic_and_disk(at);
-            shell(&format!("truncate -s 4G {data}.disk; mkfs.ext4 -q {data}.disk; mount -o loop {data}.disk {data}"));
-            shell(&format!("rmdir {data}/lost+found; chmod 700 {data}"));
-        }
+        let hosts = Namespaces::empty("chaos");
+        (0..HOSTS).for_each(|_| hosts.add_host(&smartnode()));
         hosts.cluster().form();
         hosts
+    }
+
+    /// Creates only the switch.
+    pub(crate) fn empty(tag: &str) -> Self {
+        Namespaces(Mutex::new(Cluster::with_hosts(0, tag)))
+    }
+
+    /// Adds a host that will run `binary`.
+    pub(crate) fn add_host(&self, binary: &Path) {
+        let at = self.count();
+        self.cluster().lab.add_host().expect("a host").binary = binary.to_owned();
+        self.cluster().set_load(at, 0);
+        let (_, data) = self.nic_and_disk(at);
+        shell(&format!("truncate -s 4G {data}.disk; mkfs.ext4 -q {data}.disk; mount -o loop {data}.disk {data}"));
+        shell(&format!("rmdir {data}/lost+found; chmod 700 {data}"));
     }
 
     /// Locks the cluster.
@@ -61,13 +73,17 @@ impl Namespaces {
 
 impl Drop for Namespaces {
     fn drop(&mut self) {
-        let disks: Vec<String> = (0..HOSTS).map(|at| self.nic_and_disk(at).1).collect();
+        let disks: Vec<String> = (0..self.count()).map(|at| self.nic_and_disk(at).1).collect();
         self.cluster().lab.tear_down();
         disks.iter().for_each(|disk| _ = nix::mount::umount2(disk.as_str(), nix::mount::MntFlags::MNT_DETACH));
     }
 }
 
 impl Hosts for Namespaces {
+    fn count(&self) -> usize {
+        self.cluster().lab.hosts().len()
+    }
+
     fn fault_kinds(&self) -> &'static [FaultKind] {
         FAULT_KINDS
     }

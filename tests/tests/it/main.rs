@@ -89,6 +89,7 @@ mod sinks;
 mod site_safety;
 mod sites;
 mod slow_links;
+mod soak;
 mod ssh;
 mod sso;
 mod strangers;

@@ -1,0 +1,107 @@
+//! `soak [NAME=VALUE]...`: runs the soak test, with its output in `target/soak`. docs/soak.md lists the settings.
+#![expect(clippy::disallowed_methods, clippy::print_stdout, reason = "writes and prints a report")]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::hash::{BuildHasher, RandomState};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::str::FromStr;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use smartnode_tests::project::root;
+use smartnode_tests::soak::{self, NODES_MAX, Report, Soak, Step};
+use smartnode_tests::{poll, smartnode};
+
+const SETTINGS: [&str; 9] = ["BINARY", "FROM", "SEEDS", "MINUTES", "ROUNDS", "NODES", "TOPICS", "SHRINK", "REPLAY"];
+
+struct Settings(BTreeMap<String, String>);
+
+impl Settings {
+    fn from_arguments() -> anyhow::Result<Self> {
+        let parse = |argument: String| {
+            let pair = argument.split_once('=').filter(|(name, _)| SETTINGS.contains(name));
+            let (name, value) = pair.with_context(|| {
+                format!("invalid argument {argument:?}: expected NAME=VALUE for one of {SETTINGS:?}")
+            })?;
+            Ok((name.to_owned(), value.to_owned()))
+        };
+        std::env::args().skip(1).map(parse).collect::<anyhow::Result<_>>().map(Settings)
+    }
+
+    fn get<T: FromStr>(&self, name: &str) -> anyhow::Result<Option<T>> {
+        self.0
+            .get(name)
+            .map(|value| value.parse().ok().with_context(|| format!("invalid {name} {value:?}")))
+            .transpose()
+    }
+
+    fn minutes(&self, name: &str) -> anyhow::Result<Option<Duration>> {
+        Ok(self.get::<u32>(name)?.map(|count| Duration::from_secs(60) * count))
+    }
+
+    fn soak(&self) -> anyhow::Result<Soak> {
+        let binary: PathBuf = self.get("BINARY")?.unwrap_or_else(smartnode);
+        let binary = binary.canonicalize().with_context(|| format!("failed to find {}", binary.display()))?;
+        let topics: String = self.get("TOPICS")?.unwrap_or_default();
+        let (topics, known) = (Vec::from_iter(topics.split_terminator(',').map(str::to_owned)), soak::topics());
+        ensure!(topics.iter().all(|topic| known.contains(topic)), "invalid TOPICS: expected some of {known:?}");
+        let nodes = self.get("NODES")?;
+        ensure!(nodes.is_none_or(|count| (1..=NODES_MAX).contains(&count)), "invalid NODES: expected 1-{NODES_MAX}");
+        Ok(Soak { binary, rounds: self.get("ROUNDS")?.unwrap_or(80), nodes, topics })
+    }
+}
+
+fn save<'a>(path: &Path, steps: impl Iterator<Item = &'a Step>) -> anyhow::Result<String> {
+    let list: String = steps.map(|step| step.to_string() + "\n").collect();
+    fs::write(path, &list)?;
+    Ok(list)
+}
+
+/// Prints a run's result and shortens its first failure. Returns whether the run was clean.
+fn conclude(soak: &Soak, report: &Report, shrink: Duration, directory: &Path) -> anyhow::Result<bool> {
+    save(&directory.join("steps.txt"), report.steps.iter().map(|(step, _)| step))?;
+    let succeeded = report.steps.iter().filter(|(_, code)| *code == Some(0)).count();
+    println!("  {} steps, of which {succeeded} succeeded; {} volume writes", report.steps.len(), report.writes);
+    BTreeSet::from_iter(&report.known).iter().for_each(|description| println!("  known failure: {description}"));
+    for (index, failure) in &report.failures {
+        println!("  FAILED at step {}: {}", index + 1, failure.to_string().trim_end());
+    }
+    if !report.failures.is_empty() {
+        println!("  shortening the command list for {} min", shrink.as_secs() / 60);
+        let path = directory.join("failure.txt");
+        let list = save(&path, soak.shorten(report, shrink, &directory.join("shrink")).iter())?;
+        println!("\n{list}\n  to reproduce: make soak REPLAY={} BINARY={}", path.display(), soak.binary.display());
+    }
+    Ok(report.failures.is_empty() && !poll::is_interrupted())
+}
+
+fn main() -> anyhow::Result<ExitCode> {
+    let settings = Settings::from_arguments()?;
+    let (soak, shrink, output) = (settings.soak()?, settings.minutes("SHRINK")?, root().join("target/soak"));
+    ensure!(nix::unistd::geteuid().is_root(), "the hosts are network namespaces: run this as root");
+    poll::handle_signals()?;
+    if let Some(path) = settings.get::<String>("REPLAY")? {
+        let steps = soak::parse_list(&fs::read_to_string(&path).with_context(|| format!("failed to read {path}"))?)?;
+        let directory = output.join("replay");
+        println!("replay: {}", directory.display());
+        let is_clean = conclude(&soak, &soak.replay(&steps, &directory), shrink.unwrap_or_default(), &directory)?;
+        return Ok(ExitCode::from(u8::from(!is_clean)));
+    }
+    let from: u64 = settings.get("FROM")?.unwrap_or_else(|| RandomState::new().hash_one(()) % 100_000_000);
+    let (seeds, ten_minutes) = (settings.get::<usize>("SEEDS")?, Duration::from_secs(600));
+    let budget = settings.minutes("MINUTES")?.unwrap_or(if seeds.is_some() { Duration::MAX } else { ten_minutes });
+    let (start, mut results) = (Instant::now(), Vec::new());
+    println!("testing {} with FROM={from}", soak.binary.display());
+    for seed in (from..=u64::MAX).take(seeds.unwrap_or(usize::MAX)) {
+        let directory = output.join(seed.to_string());
+        println!("seed {seed}: {}", directory.display());
+        results.push(conclude(&soak, &soak.run_seed(seed, &directory), shrink.unwrap_or(ten_minutes), &directory)?);
+        if start.elapsed() >= budget || poll::is_interrupted() {
+            break;
+        }
+    }
+    println!("{} of {} seeds are clean", results.iter().filter(|is_clean| **is_clean).count(), results.len());
+    Ok(ExitCode::from(u8::from(results.contains(&false))))
+}

@@ -1,0 +1,88 @@
+//! The soak test: random commands and faults on real daemons at two sites, checked by oracles. Run with `make soak`; see
+//! docs/soak.md.
+#![expect(clippy::disallowed_methods, reason = "has a budget of real time")]
+
+mod actions;
+mod catalogue;
+mod draw;
+mod fixtures;
+mod inventory;
+mod monitor;
+mod oracle;
+mod oracles;
+mod runner;
+mod shrink;
+mod step;
+mod world;
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+pub use self::actions::NODES_MAX;
+pub use self::catalogue::{coverage_errors, topics};
+pub use self::oracle::Failure;
+pub use self::runner::Report;
+use self::step::NO_TENANT;
+pub use self::step::{Step, parse_list};
+use crate::poll;
+
+pub struct Soak {
+    pub binary: PathBuf,
+    /// The number of draws for each seed.
+    pub rounds: usize,
+    /// The first size of the larger site. By default, the seed selects it.
+    pub nodes: Option<usize>,
+    /// The topics to draw from; all if empty.
+    pub topics: Vec<String>,
+}
+
+impl Soak {
+    /// Runs a seed, with its transcript and logs in `directory`.
+    pub fn run_seed(&self, seed: u64, directory: &Path) -> Report {
+        let mut templates = catalogue::templates();
+        templates.retain(|template| self.topics.is_empty() || self.topics.contains(&template.topic));
+        let mut generator = draw::Generator::new(seed, &templates);
+        runner::run(&self.binary, directory, |runner| {
+            for step in generator.setup(&catalogue::read_table("setup.txt"), self.nodes) {
+                if runner.step(&step) != Some(0) {
+                    return runner.fail(Failure::new("failed setup", step.to_string()));
+                }
+            }
+            for _ in 0..self.rounds {
+                generator.next_round(&runner.world.inventory).iter().for_each(|step| _ = runner.step(step));
+            }
+            for command in ["drill", "clean-up"] {
+                runner.step(&Step::new("fra", NO_TENANT, command));
+            }
+        })
+    }
+
+    /// Runs a command list.
+    pub fn replay(&self, steps: &[Step], directory: &Path) -> Report {
+        runner::run(&self.binary, directory, |runner| steps.iter().for_each(|step| _ = runner.step(step)))
+    }
+
+    /// The shortest list found within `budget` that has shown the report's first failure.
+    pub fn shorten(&self, report: &Report, budget: Duration, directory: &Path) -> Vec<Step> {
+        let Some((end, failure)) = report.failures.first() else { return Vec::new() };
+        let (start, earlier, (last, _)) = (Instant::now(), &report.steps[..*end], &report.steps[*end]);
+        let complete = |steps: &[Step]| [steps, std::slice::from_ref(last)].concat();
+        let fails = |steps: &[Step]| {
+            let has_time = start.elapsed() < budget && !poll::is_interrupted();
+            has_time.then(|| {
+                self.replay(&complete(steps), directory).failures.iter().any(|(_, it)| it.kind == failure.kind)
+            })
+        };
+        let select = |keep: &dyn Fn(&Step, i32) -> bool| -> Vec<Step> {
+            earlier
+                .iter()
+                .filter(|(step, code)| code.is_some_and(|code| keep(step, code)))
+                .map(|(step, _)| step.clone())
+                .collect()
+        };
+        // Replays are slow, so first try without the steps that should have changed nothing.
+        let likely = select(&|step, code| !oracle::is_refusal(code) && step.command != "check");
+        let steps = if fails(&likely) == Some(true) { likely } else { select(&|_, _| true) };
+        complete(&shrink::shrink(steps, fails))
+    }
+}

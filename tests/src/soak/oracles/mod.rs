@@ -1,0 +1,22 @@
+//! One file per oracle.
+
+mod convergence;
+pub(super) mod drills;
+mod effects;
+pub(super) mod leaks;
+mod settings;
+mod stores;
+mod volumes;
+
+use super::oracle::Oracle;
+
+/// Convergence comes first, so that the others check a settled cluster.
+pub(super) fn all() -> Vec<Box<dyn Oracle>> {
+    vec![
+        Box::<convergence::Convergence>::default(),
+        Box::new(effects::Effects),
+        Box::<settings::Settings>::default(),
+        Box::<stores::Stores>::default(),
+        Box::<volumes::Volumes>::default(),
+    ]
+}

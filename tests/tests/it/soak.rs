@@ -1,0 +1,29 @@
+//! One short seed of the soak test, and its coverage of the CLI.
+#![expect(clippy::disallowed_methods, reason = "reads the command reference and the transcript")]
+
+use std::fs;
+
+use smartnode_tests::project::root;
+use smartnode_tests::smartnode;
+use smartnode_tests::soak::{Soak, coverage_errors};
+
+/// Reads the commands from the reference, which another test compares with the parser.
+#[test]
+fn every_command_is_drawn_or_exempt() {
+    let reference = fs::read_to_string(root().join("docs/commands.md")).unwrap();
+    let usages = reference.lines().filter_map(|line| line.strip_prefix("`Usage: smartnode "));
+    let is_name = |word: &&str| word.starts_with(char::is_lowercase);
+    let name = |usage: &str| usage.split([' ', '`']).take_while(is_name).collect::<Vec<_>>().join(" ");
+    let commands: Vec<String> = usages.map(name).collect();
+    assert!(commands.len() > 150, "{commands:?}");
+    assert_eq!(coverage_errors(&commands), Vec::<String>::new());
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn short_seed_is_clean() {
+    let directory = root().join("target/soak/short");
+    let report = Soak { binary: smartnode(), rounds: 10, nodes: Some(2), topics: Vec::new() }.run_seed(1, &directory);
+    let transcript = fs::read_to_string(directory.join("transcript.txt")).unwrap();
+    assert!(report.failures.is_empty() && report.writes > 0, "{transcript}");
+}
