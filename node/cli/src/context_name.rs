@@ -26,7 +26,7 @@ fn is_same_identity(old: &WhoAmI, new: &WhoAmI) -> bool {
 }
 
 /// Whether `login` renews the existing context `name`. That context's token is sent only to its own address.
-async fn is_renewal(global: &Global, name: &str, login: &Login, me: &WhoAmI) -> bool {
+pub(crate) async fn is_renewal(global: &Global, name: &str, login: &Login, me: &WhoAmI) -> bool {
     let context = Some(name.to_owned());
     let flags = Global { context, admin: None, ca: None, token_file: None, tenant: None, ..global.clone() };
     let Ok(mut old) = Session::new(flags) else { return false };

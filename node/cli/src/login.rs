@@ -193,8 +193,17 @@ async fn login(global: &Global, LoginArgs { urls, name, fingerprint, sso, sso_fl
     let (directory, ca) = (directory()?, endpoints.ca.map(|ca| ca.to_pem()));
     let mut fallbacks: Vec<String> = endpoints.addresses.iter().map(Address::to_string).collect();
     let admin = fallbacks.remove(0);
-    let login = Login { admin, fallbacks, ca, token, tenant };
+    let mut login = Login { admin, fallbacks, ca, token, tenant };
     let name = super::context_name::choose(global, &name, is_explicit, &login, &me).await?;
+    if let Some(old) = load_all(&directory)?.remove(&name)
+        && old.admin.as_ref() == Some(&login.admin)
+        && super::context_name::is_renewal(global, &name, &login, &me).await
+    {
+        login.tenant = global.tenant.clone().or(old.tenant).or(login.tenant);
+        if login.fallbacks.is_empty() {
+            login.fallbacks = old.fallbacks;
+        }
+    }
     saved::save(&directory, &name, &login)?;
     saved::set_current(&directory, Some(&name))?;
     print_info(global, &format!("logged in as {}; {}", member::describe_caller(&me), selection_note(global, &name)));

@@ -21,6 +21,8 @@ use super::session::is_locked;
 #[command(defer = true)]
 pub enum UnitCommand {
     /// Install the systemd unit
+    ///
+    /// An existing unit keeps its --data-dir and --config unless you pass others.
     Install(UnitArgs),
     /// Remove the systemd unit
     Uninstall(UnitArgs),
@@ -135,13 +137,22 @@ pub(crate) fn run(command: UnitCommand, global: &Global) -> Result<(), CliError>
     }
 }
 
+/// The path that [`render_unit`] wrote for a flag.
+fn start_argument(unit: &str, flag: &str) -> Option<PathBuf> {
+    let command = unit.lines().find_map(|line| line.strip_prefix("ExecStart="))?;
+    Some(command.split_once(&format!(" {flag} \""))?.1.split_once('"')?.0.into())
+}
+
 fn install(global: &Global, directory: &Path) -> Result<(), CliError> {
     let path = directory.join(UNIT_NAME);
     let binary = std::env::current_exe()?;
-    let (data_dir, _) = global.place.resolve()?;
-    let config = global.place.config.as_deref().map(std::path::absolute).transpose()?;
-    let text = render_unit(&binary, &data_dir, config.as_deref());
     let existing = std::fs::read_to_string(&path).ok();
+    let installed = |flag: &str| start_argument(existing.as_deref()?, flag);
+    let (data_dir, _) = global.place.resolve()?;
+    let is_default = global.place.data_dir.is_none() && data_dir == Path::new(DATA_DIR);
+    let data_dir = installed("--data-dir").filter(|_| is_default).unwrap_or(data_dir);
+    let config = global.place.config.as_deref().map(std::path::absolute).transpose()?.or_else(|| installed("--config"));
+    let text = render_unit(&binary, &data_dir, config.as_deref());
     let packaged = read_packaged_unit(directory);
     let same = packaged.as_ref().filter(|(_, packaged)| can_use_packaged_unit(&text, existing.as_deref(), packaged));
     if let Some((packaged, _)) = same {
@@ -246,6 +257,16 @@ fn inspect(global: &Global) -> Result<(), CliError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reinstalling_keeps_the_paths_of_the_unit() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, config) = (directory.path().join(UNIT_NAME), Some(Path::new("/srv/node.toml")));
+        let unit = |binary: &Path| render_unit(binary, Path::new("/srv/my node"), config);
+        std::fs::write(&path, unit(Path::new("/old"))).unwrap();
+        install(&<crate::Cli as clap::Parser>::parse_from(["smartnode", "version"]).global, directory.path()).unwrap();
+        assert_eq!(std::fs::read_to_string(path).unwrap(), unit(&std::env::current_exe().unwrap()));
+    }
 
     #[test]
     fn systemd_does_not_restart_after_permanent_errors() {
