@@ -1,5 +1,7 @@
-//! Key-value stores and images survive the departure of nodes, or their loss is named.
+//! Key-value stores, images and uploads survive the departure of nodes, or their loss is named.
 
+use std::collections::BTreeSet;
+use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use smartnode_tests::machines::IDLE;
@@ -106,4 +108,40 @@ fn removing_a_dead_node_with_the_only_image_needs_force() {
     cluster.cli(0, &words("node remove n2 --yes")).expect(5, &["only copy of image default/large", "--force"]);
     cluster.run_ok("node remove n2 --yes --force").expect(0, &["lost the only copy of image default/large"]);
     cluster.wait_output(0, "events", "lost the only copy of image default/large");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+#[expect(clippy::disallowed_methods, reason = "writes a project and reads the files of real nodes")]
+fn demotion_hands_over_the_uploads_of_a_running_deployment() {
+    let mut cluster = Cluster::with_hosts(2, "upld");
+    cluster.init();
+    cluster.pack_image(0);
+    // The deployment keeps running, because `setup` never completes.
+    let compose = serde_json::json!({ "name": "site", "services": {
+        "setup": { "image": "base", "command": ["/bin/sleep", "1000"] },
+        "web": { "image": "base", "command": ["/bin/sleep", "1000"], "volumes": ["./html:/www"],
+            "depends_on": { "setup": { "condition": "service_completed_successfully" } } },
+    } });
+    let file = cluster.path("site/compose.yaml");
+    fs::create_dir_all(cluster.path("site/html")).unwrap();
+    fs::write(cluster.path("site/html/index"), "hello").unwrap();
+    fs::write(&file, compose.to_string()).unwrap();
+    let mut up =
+        cluster.client(0, &["up", "-q", "--timeout", "10m", "--file", file.to_str().unwrap()]).spawn().unwrap();
+    cluster.wait_output(0, "machine list", "site-setup");
+    up.kill().unwrap();
+    up.wait().unwrap();
+    let token = cluster.create_token(1);
+    cluster.join(1, &token);
+    cluster.wait_members(2);
+
+    let chunks = |at: usize| -> BTreeSet<_> {
+        let tenants = fs::read_dir(cluster.lab.host(at).data_dir.join("uploads")).into_iter().flatten().flatten();
+        tenants.flat_map(|tenant| fs::read_dir(tenant.path()).unwrap()).map(|it| it.unwrap().file_name()).collect()
+    };
+    let uploaded = chunks(0);
+    assert!(!uploaded.is_empty());
+    cluster.cli(1, &words("node demote n1 --yes --wait")).ok();
+    assert_eq!((chunks(0), chunks(1)), (BTreeSet::new(), uploaded));
 }
