@@ -13,7 +13,7 @@ use raft_store::state::{State, Topic};
 use smartnode_agent::QUARANTINE;
 use smartnode_storage::images::Pipe;
 use smartnode_storage::space::usable_bytes;
-use smartnode_storage::volumes::{LocalVolume, percent_used, pseudo_node_id};
+use smartnode_storage::volumes::{LocalVolume, VolumeError, percent_used, pseudo_node_id};
 use tokio::io::DuplexStream;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -169,10 +169,10 @@ async fn fill_volume(manager: Arc<VolumeManager>, id: VolumeId) -> VolumeId {
         let begin = || manager.store.begin_epoch(id, primary.epoch, primary.origin, volume.size_bytes);
         if begin().await.is_err() {
             if manager.cluster.ledger().read(|state| state.volumes.contains_key(&source)) {
-                if primary.epoch > 1 {
-                    retained::retain_replaced(&manager, &volume, primary.since_ms).await?;
-                }
-                let cloned = clone_content(&manager, id, source, primary.epoch).await;
+                let cloned = match primary.epoch {
+                    1 => clone_content(&manager, id, source, primary.epoch).await,
+                    _ => restore_snapshot(&manager, &volume, primary, source).await,
+                };
                 report_fill_space(&manager, &volume, cloned.as_ref().is_err_and(|refusal| refusal.code == "disk-full"));
                 cloned?;
             } else {
@@ -188,6 +188,24 @@ async fn fill_volume(manager: Arc<VolumeManager>, id: VolumeId) -> VolumeId {
         tokio::time::sleep(RETRY_DELAY).await;
     }
     id
+}
+
+/// Retains a volume's content, and replaces it with a snapshot's.
+async fn restore_snapshot(
+    manager: &VolumeManager,
+    volume: &VolumeRecord,
+    primary: VolumePrimary,
+    snapshot: VolumeId,
+) -> Result<(), Refusal> {
+    retained::retain_replaced(manager, volume, primary.since_ms).await?;
+    // An attempt that filled the disk could evict the content that was just retained.
+    let stored = manager.store.list_local().await?;
+    let bytes = |id: VolumeId| stored.get(&id).map_or(0, |stored| stored.bytes);
+    let needed = bytes(snapshot).saturating_sub(bytes(volume.id));
+    if manager.agent.host().disk().is_some_and(|disk| usable_bytes(disk) < needed) {
+        return Err(VolumeError::NoSpace.into());
+    }
+    clone_content(manager, volume.id, snapshot, primary.epoch).await
 }
 
 /// Shows as the volume's problem whether its clone or restore waits for disk space.
