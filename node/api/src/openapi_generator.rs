@@ -363,7 +363,7 @@ fn setting_bounds() -> [(&'static str, Value); 3] {
     [("BalanceNodes.after_ms", after), ("RecoverLedger.dead", json!({ "minItems": 1 })), ("UpdateTenant.quota", limits)]
 }
 
-fn volume_bounds() -> [(&'static str, Value); 24] {
+fn volume_bounds() -> [(&'static str, Value); 28] {
     let max_loss = || json!({ "pattern": "^(default|any|[0-9]+(ms|s|m|h|d))$" });
     let between = |min: u64, max: u64| json!({ "minimum": min, "maximum": max });
     let copies = || json!({ "maximum": VOLUME_COPIES_MAX });
