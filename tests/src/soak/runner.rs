@@ -105,13 +105,20 @@ impl Runner {
     fn execute(&mut self, step: &Step) -> Option<CommandOutput> {
         let at = self.world.locate(&step.place)?;
         let site = if step.is_forwarded() { other_site(self.world.sites[&at]) } else { self.world.sites[&at] };
+        // A forced operation is compared with the state just before it.
+        if step.command.contains("--force") {
+            self.refresh();
+        }
         self.oracles.iter_mut().for_each(|oracle| oracle.before(&self.world, site, step));
         let (before, started_ms) = (self.world.inventory.clone(), self.refreshed_ms);
         let output = actions::execute(&mut self.world, at, step)?;
         self.log(&format!("    exit {}: {:.1500}{:.1500}", output.code, output.stderr, output.stdout));
         // Any change by a refused command shows up in the next inventory.
         if !is_refusal(output.code) || step.command.contains("--wait") {
-            self.refresh();
+            self.refreshed_ms = now_ms();
+            // Reading dominates the run time, so changes in the other tenants are left to the next check.
+
+            self.world.refresh_tenants(&|name| name == "acme" || name == step.tenant);
         }
         let outcome = Outcome { step, site, output: &output, before: &before, started_ms };
         let failures: Vec<_> = self.oracles.iter_mut().flat_map(|it| it.after(&mut self.world, &outcome)).collect();

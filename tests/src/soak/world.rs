@@ -189,11 +189,18 @@ impl World {
 
     /// Reads both sites' resources, and powers off the hosts of removed nodes.
     pub(super) fn refresh(&mut self) {
+        self.refresh_tenants(&|_| true);
+    }
+
+    /// Like [`World::refresh`], but keeps the earlier state of the tenants that are not selected.
+    pub(super) fn refresh_tenants(&mut self, is_selected: &dyn Fn(&str) -> bool) {
         for site in [FRA, AMS] {
-            let items = self.read_site(site);
+            let items = self.read_site(site, is_selected);
             self.inventory.is_current[site] = items.is_some();
             let Some(items) = items else { continue };
-            self.inventory.items.retain(|key, _| key.site != site);
+            self.inventory
+                .items
+                .retain(|key, _| key.site != site || (key.tenant != NO_TENANT && !is_selected(&key.tenant)));
             self.inventory.items.extend(items);
             for at in self.members_of(site) {
                 if !self.inventory.at(site, "node").any(|(key, _)| host_index(&key.name) == Some(at)) {
@@ -210,12 +217,16 @@ impl World {
         self.faults.remove(&at);
     }
 
-    fn read_site(&self, site: usize) -> Option<Vec<(Key, Value)>> {
+    fn read_site(&self, site: usize, is_selected: &dyn Fn(&str) -> bool) -> Option<Vec<(Key, Value)>> {
         let at = self.entry(site);
         self.get_on(at, "/v1/status").filter(|status| status["writable"] == true && status["role"] == "voter")?;
         let tenants = self.get_on(at, "/v1/tenants?consistency=linearizable")?;
         let mut lists = Vec::from(CLUSTER_KINDS.map(|(kind, path)| (NO_TENANT, kind, format!("/v1/{path}"))));
-        for tenant in array(&tenants["items"]).iter().map(|it| text(&it["name"])).filter(|name| *name != "default") {
+        for tenant in array(&tenants["items"])
+            .iter()
+            .map(|it| text(&it["name"]))
+            .filter(|name| *name != "default" && is_selected(name))
+        {
             lists.extend(TENANT_KINDS.map(|(kind, path)| (tenant, kind, format!("/v1/tenants/{tenant}/{path}"))));
         }
         let read = |(tenant, kind, path): &(&str, &str, String)| {

@@ -23,7 +23,9 @@ fn every_command_is_drawn_or_exempt() {
 #[ignore = "needs root and namespaces"]
 fn short_seed_is_clean() {
     let directory = root().join("target/soak/short");
-    let report = Soak { binary: smartnode(), rounds: 10, nodes: Some(2), topics: Vec::new() }.run_seed(1, &directory);
+    // Without the topic `faults`, which has long waits. `nodes` includes crashes.
+    let topics = ["nodes", "machines", "volumes", "backups", "sites"].map(str::to_owned).into();
+    let report = Soak { binary: smartnode(), rounds: 10, nodes: Some(2), topics }.run_seed(1, &directory);
     let transcript = fs::read_to_string(directory.join("transcript.txt")).unwrap();
     assert!(report.failures.is_empty() && report.writes > 0, "{transcript}");
 }
