@@ -146,7 +146,8 @@ fn recover(world: &mut World, at: usize) -> Option<CommandOutput> {
         if result.is_ok() { world.retire(other) } else { _ = world.faults.insert(other, FaultKind::PowerCut) }
     }
     heal(world);
-    Some(result.unwrap_or_else(|output| output))
+    // Not a refusal, since the hosts did lose power.
+    Some(result.unwrap_or_else(|output| CommandOutput { code: 1, ..output }))
 }
 
 /// Backs a site up, powers off all its hosts, and restores it on a new one.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
 use fabric::testing::{deadline, scaled};
@@ -24,6 +25,9 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 const COMMAND_TIMEOUT_DURING_FAULTS: Duration = Duration::from_secs(6);
 /// Without `--pull never`, a missing image would be requested from a public registry.
 const MACHINE_FLAGS: &str = "--pull never --cpu 0.02 --stop-timeout 1s --";
+
+/// Distinguishes the namespaces of concurrent runs in one process.
+static STARTED: AtomicU8 = AtomicU8::new(0);
 
 /// Repeats `attempt` until it succeeds or `limit` has passed, and returns its last result.
 pub(super) fn retry<T, E>(limit: Duration, mut attempt: impl FnMut() -> Result<T, E>) -> Result<T, E> {
@@ -50,7 +54,8 @@ pub(super) struct World {
 impl World {
     /// Starts one node at each site, and moves this thread into the hosts' network.
     pub(super) fn start(binary: &Path) -> Self {
-        let hosts = Namespaces::empty("soak");
+        let hosts =
+            Namespaces::empty(&format!("soak{}", char::from(b'a' + STARTED.fetch_add(1, Ordering::Relaxed) % 26)));
         hosts.enter_switch_network();
         let directory = hosts.cluster().path("files");
         fixtures::write(&directory, hosts.client_address()).expect("the fixture files");
