@@ -252,7 +252,9 @@ pub(crate) async fn run(cluster: Cluster, overlay: Overlay) {
                 }
                 Err(reason) => {
                     tracing::warn!(reason = reason.to_string(), "failed to start the VPN gateway; retrying");
-                    sleep_or_shutdown(&cluster, RETRY_DELAY).await;
+                    if !sleep_or_shutdown(&cluster, RETRY_DELAY).await {
+                        return;
+                    }
                 }
             }
         }

@@ -1,11 +1,11 @@
-//! One short seed of the soak test, and its coverage of the CLI.
+//! One short seed of the soak test, its coverage of the CLI, and command lists that once failed.
 #![expect(clippy::disallowed_methods, reason = "reads the command reference and the transcript")]
 
 use std::fs;
 
 use smartnode_tests::project::root;
 use smartnode_tests::smartnode;
-use smartnode_tests::soak::{Soak, coverage_errors};
+use smartnode_tests::soak::{Soak, coverage_errors, parse_list};
 
 /// Reads the commands from the reference, which another test compares with the parser.
 #[test]
@@ -28,4 +28,17 @@ fn short_seed_is_clean() {
     let report = Soak { binary: smartnode(), rounds: 10, nodes: Some(2), topics }.run_seed(1, &directory);
     let transcript = fs::read_to_string(directory.join("transcript.txt")).unwrap();
     assert!(report.failures.is_empty() && report.writes > 0, "{transcript}");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn vpn_gateway_restarts_after_its_demotion() {
+    let list = "fra -: join n3 voter
+        fra default: network create lan
+        fra -: status => shows n3 in status -o json
+        fra default: vpn create laptop --network lan --gateway n3
+        fra -: node demote n3 --wait --timeout 2m => has node/n3:role=worker";
+    let soak = Soak { binary: smartnode(), rounds: 0, nodes: None, topics: Vec::new() };
+    let report = soak.replay(&parse_list(list).unwrap(), &root().join("target/soak/vpn"));
+    assert!(report.failures.is_empty() && report.steps.iter().all(|(_, code)| *code == Some(0)), "{report:?}");
 }
