@@ -133,6 +133,11 @@ fn format_lines(tree: &OrderedJson, format: Format, now_ms: u64) -> Vec<String> 
                 let (label, inner_format) = label_and_format(key, format);
                 let (label, inner) = (quote(label), format_lines(value, inner_format, now_ms));
                 match (value, &inner[..]) {
+                    // The effective limit has the same label.
+                    (OrderedJson::Text(_), _)
+                        if key == "max_loss"
+                            && format != Format::Verbatim
+                            && fields.iter().any(|it| it.0 == "max_loss_ms") => {}
                     // Counters without names mean nothing to a reader.
                     (OrderedJson::List(_), _) if key == "machines_by_state" => {}
                     (_, []) if format != Format::Verbatim => {}

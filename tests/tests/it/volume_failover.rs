@@ -146,10 +146,20 @@ fn console_accepts_a_loss_above_the_limit_of_a_compose_file() {
         .unwrap();
     cluster.run_ok(&format!("up --yes --wait --file {}", file.display()));
     let copy = cluster.wait_copy(0, "shop-data", 0).1[1..].parse::<usize>().unwrap() - 1;
+    let inspect = |cluster: &Cluster| {
+        poll::until("the node responds", || cluster.get(0, "/v1/tenants/default/volumes/shop-data")).0
+    };
+    assert_eq!(inspect(&cluster)["max_loss_ms"], 1_000);
+    let browser = cluster.open_console(0);
+    browser.navigate("do/volume-change/shop-data");
+    browser.fill("Maximum loss", "0s");
+    browser.click("Apply");
+    browser.wait_text("Request accepted");
+    assert_eq!(inspect(&cluster)["max_loss_ms"], 0);
+
     cluster.kill_host(cluster.other_than(&[0, copy]));
     wait_alert(&cluster, 0, "failover-blocked");
 
-    let browser = cluster.open_console(0);
     browser.navigate("volumes/shop-data");
     browser.click("Accept loss");
     browser.wait_text("Failing over discards up to");
@@ -158,10 +168,5 @@ fn console_accepts_a_loss_above_the_limit_of_a_compose_file() {
     browser.wait_text("Request accepted");
     browser.navigate("volumes/shop-data");
     browser.wait_text("may have discarded up to");
-    let inspect = || cluster.get(0, "/v1/tenants/default/volumes/shop-data");
-    assert_eq!(inspect().unwrap()["losses"][0]["accepted"], true);
-    browser.navigate("do/volume-change/shop-data");
-    browser.fill("Maximum loss", "5m");
-    browser.click("Apply");
-    poll::until("the limit is raised", || (inspect()?["max_loss_ms"] == 300_000).then_some(()));
+    assert_eq!(inspect(&cluster)["losses"][0]["accepted"], true);
 }
