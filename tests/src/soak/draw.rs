@@ -51,6 +51,12 @@ impl Arguments<'_> {
                 return pick(&mut self.rng, if nodes.is_empty() { &["n1"] } else { &nodes }).into();
             }
             "name" => Vec::new(),
+            // Some machine commands act on a service if they are given its name.
+            "strict" => {
+                let name = self.fill("{machine}");
+                let exists = |kind| inventory.items.contains_key(&Key::new(site, self.tenant, kind, &name));
+                return if exists("service") && !exists("machine") { "none".into() } else { name };
+            }
             "free" => ["d", "e", "f", "g", "h", "i"]
                 .into_iter()
                 .filter(|name| {
