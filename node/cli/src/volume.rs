@@ -424,7 +424,8 @@ async fn wait_ready(session: &mut Session, mut volume: Volume) -> Result<Volume,
         };
         let waited = tokio::time::timeout(timeout, wait).await;
         waited.map_err(|_| {
-            CliError::new(Exit::Timeout, format!("timed out waiting for volume {} to become ready", volume.name))
+            let cause = volume.problem.as_ref().map(|problem| format!(": {problem}")).unwrap_or_default();
+            CliError::new(Exit::Timeout, format!("timed out waiting for volume {} to become ready{cause}", volume.name))
                 .hint("copying continues and includes new writes to the source; use --timeout 10m to wait longer")
         })??;
     }

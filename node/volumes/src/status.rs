@@ -149,8 +149,11 @@ pub(crate) async fn local_statuses(manager: &VolumeManager, ids: &[VolumeId]) ->
             return Vec::new();
         }
     };
+    let problems = manager.replication.problems();
     let statuses = ids.iter().filter_map(|volume| {
-        let LocalVolume { epoch, stamp, bytes, size_bytes, problem } = stored.get(volume)?.clone();
+        // A clone or restore that waits for disk space has no files yet.
+        let waiting = || Some(LocalVolume { problem: Some(problems.get(volume)?.clone()), ..LocalVolume::default() });
+        let LocalVolume { epoch, stamp, bytes, size_bytes, problem } = stored.get(volume).cloned().or_else(waiting)?;
         let (me, mut tracked) = (manager.cluster.me(), manager.tracked_copies(*volume));
         let primary = manager.cluster.ledger().read(|state| state.volumes.get(volume)?.primary);
         if primary.is_some_and(|primary| primary.node != me)
