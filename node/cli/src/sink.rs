@@ -75,7 +75,7 @@ pub enum AlertCommand {
     /// List active alerts and mutes
     #[command(visible_alias = "ls")]
     List,
-    /// Close an alert about lost writes, a rolled-back update or a failed job run
+    /// Close an alert about lost writes, a rollback or a failed job
     #[command(visible_alias = "acknowledge")]
     Ack {
         /// Key of the alert, as shown by alert list
