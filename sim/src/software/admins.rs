@@ -56,6 +56,8 @@ const BALANCE_AFTER_MS: u64 = 2_000;
 pub struct Admins {
     roster: Roster,
     budget: Budget,
+    /// Whether a reinstalled host may rejoin as a worker. A script's expectations must not depend on that chance.
+    pub(super) adds_workers: bool,
     pub(super) drains: Drains,
     disruptions: Arc<Mutex<BudgetChecker>>,
 }
@@ -63,7 +65,7 @@ pub struct Admins {
 impl Admins {
     /// `budget` limits the total number of operations.
     pub fn new(roster: Roster, budget: Budget) -> Self {
-        Admins { roster, budget, drains: Drains::default(), disruptions: Arc::default() }
+        Admins { roster, budget, adds_workers: true, drains: Drains::default(), disruptions: Arc::default() }
     }
 
     /// Runs on one node until its daemon exits.
@@ -100,7 +102,7 @@ impl Admins {
                 self.roster.record_coverage("stale-view");
             }
             self.remove_lost_node(boot, backends, node, &mut rng).await;
-            let as_worker = rng.random_bool(WORKER_CHANCE);
+            let as_worker = rng.random_bool(WORKER_CHANCE) && self.adds_workers;
             self.issue_token(boot, backends, as_worker).await;
             let is_fault_free = boot.recorder.world_us() >= boot.calm_us;
             let uncordons = match is_fault_free {

@@ -158,7 +158,8 @@ impl Nodes {
     }
 
     /// Prepares the run of a scenario. With a `database`, the script is the only operator.
-    pub fn with_script(self, database: Option<Layout>, logged: LoggedSituations) -> Self {
+    pub fn with_script(mut self, database: Option<Layout>, logged: LoggedSituations) -> Self {
+        self.admins.adds_workers = false;
         let script = database.map(|it| ScriptedOperator::new(it, self.roster.clone(), self.volume_store.clone()));
         let nodes = if script.is_some() { self.with_database(0) } else { self };
         Nodes { script, logged, ..nodes }
