@@ -14,9 +14,9 @@ fn shipped_scenarios() -> Vec<PathBuf> {
     scripts
 }
 
-/// Checks every second scenario, starting at index `first`. Sharded because the full set takes minutes.
+/// Checks every sixth scenario, starting at index `first`. The full set would exceed the time limit of one test.
 fn check_shard(first: usize) {
-    let scripts = shipped_scenarios().into_iter().skip(first).step_by(2);
+    let scripts = shipped_scenarios().into_iter().skip(first).step_by(6);
     let commands: Vec<String> = scripts.map(|path| format!("scenario {} --check", path.display())).collect();
     assert!(commands.len() >= 6, "{} scenarios", commands.len());
     expect_all_succeed(&commands);
@@ -30,6 +30,26 @@ fn scenario_shard_0() {
 #[test]
 fn scenario_shard_1() {
     check_shard(1);
+}
+
+#[test]
+fn scenario_shard_2() {
+    check_shard(2);
+}
+
+#[test]
+fn scenario_shard_3() {
+    check_shard(3);
+}
+
+#[test]
+fn scenario_shard_4() {
+    check_shard(4);
+}
+
+#[test]
+fn scenario_shard_5() {
+    check_shard(5);
 }
 
 fn write(path: &Path, script: &[u8]) {
