@@ -150,6 +150,7 @@ fn reference_lists_every_error_code() {
         ("node/agent", "const STOPPING: &str = \"", "\""),
         ("node/sites", "const LINK_REVOKED: &str = \"", "\""),
         ("node/sites", "const LINK_VERSION: &str = \"", "\""),
+        ("node/sites", "const TWO_PRIMARIES: &str = \"", "\""),
         ("", "Refusal::new(\"", "\""),
         ("", "Failure::new(\"", "\""),
     ];
