@@ -32,7 +32,8 @@ fn read_word(cluster: &Cluster, machine: &str) -> String {
 /// The id of the data that `node` has retained for this volume after a deletion or failover, if any.
 fn retained_id(cluster: &Cluster, name: &str, node: &str) -> Option<String> {
     let list = cluster.get(0, "/v1/kept-volumes")?;
-    let entry = list["items"].as_array()?.iter().find(|entry| entry["volume"] == name && entry["node"] == node)?;
+    let mut entries = list["items"].as_array()?.iter().filter(|entry| entry["reason"] != "replaced");
+    let entry = entries.find(|entry| entry["volume"] == name && entry["node"] == node)?;
     Some(entry["id"].as_str()?.to_owned())
 }
 

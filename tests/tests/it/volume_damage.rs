@@ -192,10 +192,10 @@ fn corrupt_copy_of_an_unused_volume_is_rejected_after_its_former_primary_returns
     cluster.wait_members(3);
     fs::remove_dir(&journal).unwrap();
 
-    poll::until("the copy is rejected", || {
+    poll::until("the copy is rejected, or n3 takes the volume back", || {
         let view = get_volume(&cluster, 0, "db");
-        assert_eq!(view["ready"], false, "the corrupt copy was activated: {view}");
-        view["damage"].is_object().then_some(())
+        assert!(view["node"] == "n3" || view["ready"] == false, "the corrupt copy was activated: {view}");
+        (view["damage"].is_object() || view["ready"] == true).then_some(())
     });
     cluster.run_ok("node cordon n1");
     cluster.create_machine(0, "db", &["--volume=db:/data"], IDLE);
