@@ -163,7 +163,10 @@ pub enum VolumeCommandV1 {
     Configure(Box<ConfigureVolumeV1>),
     /// The primary reports that it has the content of its epoch. Unlike an empty `ReportCopies`, a delayed duplicate
     /// keeps the copies that were listed since.
-    Settle { volume: VolumeId, epoch: u64 },
+    Settle {
+        volume: VolumeId,
+        epoch: u64,
+    },
     Failover(Box<super::FailoverCommandV1>),
 }
 pub type VolumeCommand = VolumeCommandV1;
