@@ -91,6 +91,11 @@ fn relayed_worker_writes_only_its_own_records() {
         .await;
         cluster.net.cut_direction(cluster.hosts[leader].id, id_of(4));
         cluster.write(3, Command::Confirm { machine: machine_id(1), epoch: 1 }).await.unwrap();
+        // The relayed request is denied, but the unanswered direct one could still apply after a promotion.
+        let error = cluster.write(3, create_tenant(1)).await.unwrap_err();
+        assert!(matches!(error, LedgerError::Timeout { .. }), "{error}");
+
+        cluster.net.unreachable.lock().unwrap().insert((id_of(4), cluster.hosts[leader].id));
         let denied = |error: &LedgerError| matches!(error, LedgerError::Refused(refusal) if refusal.code == "denied");
         let error = cluster.write(3, create_tenant(1)).await.unwrap_err();
         assert!(denied(&error), "{error}");

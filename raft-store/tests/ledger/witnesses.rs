@@ -1,7 +1,7 @@
 //! Two voters and a witness, which votes on entries that it cannot read.
 
 use fabric::model::Role;
-use raft_store::command::{CA_ROTATION_LEVEL, Ca, CaCommand, Command};
+use raft_store::command::{Ca, CaCommand};
 
 use crate::common::{Cluster, create_tenant, eventually, id_of, name, run};
 
@@ -88,7 +88,6 @@ fn a_voter_catches_up_from_the_witness_across_a_ca_retirement() {
             add_witness(&cluster).await;
             let leader = cluster.leader().await;
             let other = 1 - leader;
-            cluster.write(leader, Command::SetFeatureLevel { level: CA_ROTATION_LEVEL }).await.unwrap();
             for number in 0..40 {
                 cluster.write(leader, create_tenant(number)).await.unwrap();
             }

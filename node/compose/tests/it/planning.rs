@@ -198,11 +198,11 @@ volumes: {data: {driver_opts: {size: 40g}, x-copies: 2}}
     assert_eq!([wanted["shop-site"], wanted["shop-web-at-cache-#"]], [(gib(30), 1); 2]);
     assert_eq!(wanted["shop-big"], (gib(2048), 1));
     assert_eq!(plan.services[0].unnamed.copies, Some(1), "for what the image declares");
-    let bad =
-        "services: {a: {image: a, volumes: ['d:/d'], x-copies: 9}}\nvolumes: {d: {x-size: large, x-max-loss: some}}";
+    let bad = "services: {a: {image: a, volumes: ['d:/d', 'e:/e'], x-copies: 9}}\n\
+               volumes: {d: {x-size: large}, e: {x-max-loss: some}}";
     let errors = messages(&plan_for(bad), Level::Refused).join("\n");
     assert!(errors.contains("services.a.x-copies: expected a number of copies from 0 to 4"), "{errors}");
-    assert!(errors.contains("volumes.d.x-max-loss: expected a duration"), "{errors}");
+    assert!(errors.contains("volumes.e.x-max-loss: expected a duration"), "{errors}");
     assert!(errors.contains("volumes.d.x-size: expected a size"), "{errors}");
 }
 

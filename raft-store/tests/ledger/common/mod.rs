@@ -58,6 +58,8 @@ pub(crate) struct Net {
     cut_links: Mutex<BTreeSet<(NodeId, NodeId)>>,
     /// Calls that are dropped, as `(sender, RPC kind)`.
     pub muted: Mutex<BTreeSet<(NodeId, Kind)>>,
+    /// `(sender, recipient)` pairs without a connection: a call fails before it is sent.
+    pub unreachable: Mutex<BTreeSet<(NodeId, NodeId)>>,
     /// Calls that were delivered, as `(recipient, RPC kind)`.
     pub called: Mutex<BTreeSet<(NodeId, Kind)>>,
     /// Number of calls and total bytes, by kind.
@@ -100,6 +102,9 @@ pub(crate) struct Link {
 #[async_trait]
 impl Rpc for Link {
     async fn call(&self, to: NodeId, kind: Kind, body: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, CallError> {
+        if self.net.unreachable.lock().unwrap().contains(&(self.me, to)) {
+            return Err(CallError::Unreachable { node: to, cause: "no connection".into() });
+        }
         let lost = || CallError::Timeout { node: to, after: timeout };
         let serve = async {
             let muted = || self.net.muted.lock().unwrap().contains(&(self.me, kind));
