@@ -16,8 +16,9 @@ fn shipped_scenarios() -> Vec<PathBuf> {
 
 /// Checks every sixth scenario, starting at index `first`. The full set would exceed the time limit of one test.
 fn check_shard(first: usize) {
+    let check = if std::env::var_os("SMARTNODE_UPDATE_SNAPSHOTS").is_some() { "" } else { "--check" };
     let scripts = shipped_scenarios().into_iter().skip(first).step_by(6);
-    let commands: Vec<String> = scripts.map(|path| format!("scenario {} --check", path.display())).collect();
+    let commands: Vec<String> = scripts.map(|path| format!("scenario {} {check}", path.display())).collect();
     assert!(commands.len() >= 6, "{} scenarios", commands.len());
     expect_all_succeed(&commands);
 }
