@@ -162,7 +162,7 @@ pub enum BackupsCommand {
     Prune {
         #[command(flatten)]
         from: BackupSourceArgs,
-        /// Keep the newest N backups of each volume and lineage; 0 requires --lineage
+        /// Keep the newest N backups of each volume in the cluster's own lineage; 0 requires --lineage
         #[arg(long, value_name = "N")]
         keep: u32,
     },
@@ -385,7 +385,8 @@ async fn with_progress<T>(quiet: bool, label: &str, permille: &AtomicU64, work: 
     }
 }
 
-pub(crate) async fn run_backups(global: &Global, command: BackupsCommand) -> Result<(), CliError> {
+pub(crate) async fn run_backups(session: &mut Session, command: BackupsCommand) -> Result<(), CliError> {
+    let global = &session.global;
     match command {
         BackupsCommand::List(args) => {
             let items = list_backups(global, &args, (&args.access.read_key()?, true))
@@ -399,7 +400,7 @@ pub(crate) async fn run_backups(global: &Global, command: BackupsCommand) -> Res
             )
         }
         BackupsCommand::Verify(args) => verify(global, &args).await,
-        BackupsCommand::Prune { from, keep } => prune::run(global, &from, keep as usize).await,
+        BackupsCommand::Prune { from, keep } => prune::run(session, &from, keep as usize).await,
         BackupsCommand::Key { file } => create_key(global, &file),
     }
 }

@@ -523,7 +523,7 @@ pub(crate) async fn run(session: &mut Session, command: VolumeCommand) -> Result
         VolumeCommand::ListBackups { name } => repository::scheduled::list(session, &name).await,
         VolumeCommand::RestoreBackup(args) => repository::scheduled::restore(session, args).await,
         VolumeCommand::Backup(args) => repository::back_up(session, args).await,
-        VolumeCommand::Backups(command) => repository::run_backups(&session.global, command).await,
+        VolumeCommand::Backups(command) => repository::run_backups(session, command).await,
         VolumeCommand::Restore(args) => repository::restore(session, args).await,
     }
 }

@@ -83,6 +83,7 @@ impl Drill {
 
     fn pruning_asks_on_a_terminal(&self, lineage: &str) {
         self.run(ORIGINAL, "backup --to REPOSITORY").ok();
+        self.run(DRILL, "volume backups prune --from REPOSITORY --keep 1").expect(0, &["other lineages: original"]);
         let terminal = openpty(None, None).unwrap();
         let mut keyboard = File::from(terminal.master);
         keyboard.write_all(b"n\n").unwrap();
@@ -115,6 +116,7 @@ fn a_drill_leaves_the_backups_of_the_original_intact() {
     drill.schedules_keep_omitted_settings();
     drill.restore_beside_the_original();
 
+    drill.run(DRILL, "volume backups prune --from REPOSITORY --keep 1").expect(2, &["original", "--lineage"]);
     drill.write(DRILL, "drill");
     drill.run(DRILL, "volume backup data").ok();
     for command in ["backup", "volume backup data"] {
