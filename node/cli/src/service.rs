@@ -25,7 +25,7 @@ use super::machine::create::CreateArgs;
 use super::output::{self, Row};
 use super::secret::SecretFlags;
 use super::session::Session;
-use super::site::deployments::{self, Rollout};
+use super::site::deployments::{self, Rollout, service_names};
 use super::systemd_unit::UnitCommand;
 use super::update_helpers::{stale_image_warning, summarize};
 use super::volume_flags::new_volume_notes;
@@ -176,6 +176,9 @@ async fn create(session: &mut Session, args: CreateServiceArgs) -> Result<()> {
         job: args.job.into_job(),
         ..ServiceSpec::new(MachineSpec { api: args.api, ..machine })
     };
+    if rollout.has_changes() {
+        rollout.check_names(session, vec![service_names(&name, &spec.machine)]).await?;
+    }
     let collection = session.tenant_path("services");
     let body = CreateService { name, spec };
     if lacks_only_image(session, Method::POST, &collection, &json!(body)).await {
@@ -249,14 +252,26 @@ async fn patch_service(session: &mut Session, name: &str, mut body: UpdateServic
     output::print_object(session.global.output, &updated, name, || format!("{name}\n"))
 }
 
+/// Checks that the service exists, and that its updated spec collides with nothing at its other sites.
+async fn check_site_names(session: &mut Session, rollout: &Rollout, name: &str, body: &UpdateService) -> Result<()> {
+    let service: ItemResponse<Service> = session.client.get(&service_path(session, name, "")).await?;
+    // The update itself reports an invalid patch.
+    let Ok(spec) = body.applied_to(&service.item.spec) else { return Ok(()) };
+    let mut names = service_names(name, &spec.machine);
+    if body.pull {
+        // The node would check the digest that the update replaces.
+        names.image.clear();
+    }
+    rollout.check_names(session, vec![names]).await
+}
+
 async fn update(session: &mut Session, mut args: UpdateServiceArgs) -> Result<()> {
     let (secrets, volumes) = (std::mem::take(&mut args.secrets), std::mem::take(&mut args.volumes));
     let rollout = Rollout::check(session, (SiteDeploymentKind::Service, &args.name), args.sites.request()).await?;
     let (name, mut body) = (args.name.clone(), args.into_request());
     if body == UpdateService::default() && secrets == SecretFlags::default() && volumes.is_empty() {
         if rollout.has_changes() {
-            // The API accepts a dry run for a service that does not exist yet.
-            session.client.get::<Value>(&service_path(session, &name, "")).await?;
+            check_site_names(session, &rollout, &name, &body).await?;
             rollout.finish(session, false).await?;
             session.report_dry_run();
             return session.report_done(&format!("updated the sites of {name}"));
@@ -274,6 +289,11 @@ async fn update(session: &mut Session, mut args: UpdateServiceArgs) -> Result<()
         if let Some(secrets) = secrets.build_patch(session, &service.item.spec.machine.secrets).await? {
             body.spec.entry("machine".to_owned()).or_insert_with(|| json!({}))["secrets"] = secrets;
         }
+    }
+    // At its current sites, only a new mount can collide.
+    let sets_volumes = body.spec.get("machine").is_some_and(|machine| machine.get("volumes").is_some());
+    if rollout.has_changes() || (sets_volumes && rollout.has_sites(session).await) {
+        check_site_names(session, &rollout, &name, &body).await?;
     }
     patch_service(session, &name, body).await?;
     rollout.finish(session, false).await

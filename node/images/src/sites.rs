@@ -31,7 +31,15 @@ impl ImageService {
             self.cluster.ledger().read(|state| state.images_of(tenant).map(|it: &ImageRecord| it.digest).collect());
         self.store.receive_from_site((digest, owned), &admit, pipe).await?;
         let details = self.store.inspect(digest).await?;
-        let (content, origin) = (self.content_of(&details).await?, details.origin.unwrap_or_default());
+        let (content, mut origin) = (self.content_of(&details).await?, details.origin.unwrap_or_default());
+        // A reference resolves to its newest image, so an alias would replace this site's own image in new machines.
+        let has_reference = |it: &ImageRecord| it.name != *name && it.source.reference == origin.reference;
+        if name.as_str().contains("-from-")
+            && self.cluster.ledger().read(|state| state.images_of(tenant).any(has_reference))
+        {
+            origin.reference.clear();
+            origin.resolved_digest.clear();
+        }
         let (size_bytes, reference, resolved_digest) = (details.size_bytes, origin.reference, origin.resolved_digest);
         self.requests
             .write(write, register(ImageAction::Register { content, size_bytes, reference, resolved_digest }))

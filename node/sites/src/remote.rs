@@ -1,5 +1,7 @@
 //! Creates a tenant's resources at another site, through that site's admin API and within its grant.
 
+pub(crate) mod aliases;
+
 use std::collections::BTreeMap;
 
 use fabric::codes;
@@ -12,6 +14,7 @@ use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::types::{MachineSpec, SetSecret, parse_name};
 use smartnode_storage::stream::{IDLE_TIMEOUT, StreamError, check_not_refused, read_frame};
 
+use self::aliases::candidates;
 use crate::handle::Sites;
 use crate::links::streams::at_site;
 use crate::protocol::Request;
@@ -26,6 +29,18 @@ pub(crate) struct Remote<'a> {
 /// Whether an error may end by itself, and says nothing about the request.
 pub(crate) fn is_transient(failure: &Failure) -> bool {
     matches!(failure.class, Class::Unreachable | Class::Timeout | Class::Busy)
+}
+
+/// Whether a site has refused a name because its own resource or workload has it.
+pub(crate) fn is_collision(failure: &Failure) -> bool {
+    failure.refusal.code == codes::EXISTS || failure.refusal.code == codes::IN_USE
+}
+
+/// The content of an image or secret.
+#[derive(Clone, Copy)]
+enum Content<'a> {
+    Image(Digest),
+    Secret(&'a [u8]),
 }
 
 pub(crate) fn to_json<T: serde::Serialize>(value: &T) -> Value {
@@ -82,16 +97,20 @@ impl Remote<'_> {
         image: Digest,
         existing: Option<&Value>,
     ) -> Result<()> {
-        let existing = existing.unwrap_or(&Value::Null);
+        let (is_new, existing) = (existing.is_none(), existing.unwrap_or(&Value::Null));
         let current = existing["spec"].get("machine").unwrap_or(&existing["spec"]);
-        if existing["image_digest"] != json!(image) || current["image"] != json!(spec.image) {
-            self.send_image(&parse_name("image", &spec.image)?, image).await?;
-        }
+        let in_use: Option<Name> = current["image"].as_str().and_then(|text| text.parse().ok());
+        let names = self.names_for(&parse_name("image", &spec.image)?, in_use.as_ref())?;
+        let unchanged = in_use.filter(|name| names.first() == Some(name) && existing["image_digest"] == json!(image));
+        spec.image = match unchanged {
+            Some(name) => name.to_string(),
+            None => self.store(Content::Image(image), &names, is_new).await?,
+        };
         let mut versions = BTreeMap::new();
         for (path, reference) in &mut spec.secrets {
             if !versions.contains_key(reference) {
                 let in_use = current["secrets"][path.as_str()].as_str();
-                versions.insert(reference.clone(), self.send_secret(reference, in_use).await?);
+                versions.insert(reference.clone(), self.send_secret(reference, in_use, is_new).await?);
             }
             *reference = versions[reference].clone();
         }
@@ -119,6 +138,39 @@ impl Remote<'_> {
         Ok(())
     }
 
+    fn names_for(&self, name: &Name, in_use: Option<&Name>) -> Result<Vec<Name>> {
+        let own_site = self.sites.read(|state| state.require_site(self.site).map(|link| link.own_name.clone()))?;
+        Ok(candidates(name, in_use, own_site.as_str(), self.site))
+    }
+
+    /// Stores content under the first name that the site accepts, and returns the reference for a spec.
+    ///
+    /// A new workload is refused if the name belongs to an unrelated resource, unless an alias exists already. An
+    /// existing one must keep receiving updates.
+    async fn store(&self, content: Content<'_>, names: &[Name], is_new: bool) -> Result<String> {
+        let collection = if matches!(content, Content::Image(_)) { "images" } else { "secrets" };
+        let mut refused: Option<Failure> = None;
+        for (index, name) in names.iter().enumerate() {
+            let path = format!("{collection}/{name}");
+            let is_unrelated = index == 1 && refused.as_ref().is_some_and(|it| it.refusal.code == codes::EXISTS);
+            if is_new && is_unrelated && self.find(&path).await?.is_none() {
+                break;
+            }
+            let stored = match content {
+                Content::Image(digest) => self.send_image(name, digest).await.map(|()| name.to_string()),
+                Content::Secret(value) => {
+                    let stored = self.call(Method::PUT, &path, to_json(&SetSecret::from_bytes(value.to_vec()))).await;
+                    stored.map(|it| SecretRef { name: name.clone(), version: it["version"].as_u64() }.to_string())
+                }
+            };
+            match stored {
+                Err(failure) if is_collision(&failure) => refused = refused.or(Some(failure)),
+                stored => return stored,
+            }
+        }
+        Err(refused.unwrap_or_else(|| Failure::internal("a resource has no name")))
+    }
+
     async fn send_image(&self, name: &Name, digest: Digest) -> Result<()> {
         if self.find(&format!("images/{name}")).await?.is_some_and(|image| image["digest"] == json!(digest)) {
             return Ok(());
@@ -144,11 +196,13 @@ impl Remote<'_> {
     }
 
     /// Returns the reference to the same value at the site.
-    async fn send_secret(&self, reference: &str, in_use: Option<&str>) -> Result<String> {
+    async fn send_secret(&self, reference: &str, in_use: Option<&str>, is_new: bool) -> Result<String> {
         let secret =
             SecretRef::parse(reference).ok_or_else(|| Failure::invalid("secrets", reference, "NAME@VERSION"))?;
         let value = self.sites.read(|state| smartnode_secrets::decrypt_secret(state, self.tenant, &secret))?;
-        if let Some(in_use) = in_use.filter(|text| SecretRef::parse(text).is_some_and(|it| it.name == secret.name)) {
+        let current = in_use.and_then(SecretRef::parse).map(|it| it.name);
+        let names = self.names_for(&secret.name, current.as_ref())?;
+        if let Some(in_use) = in_use.filter(|_| names.first() == current.as_ref()) {
             let (tenant, digest) = (self.tenant.clone(), Digest::of(&value));
             let request = Request::HasSecret { tenant, reference: in_use.to_owned(), digest };
             match self.sites.call::<bool>(self.site, &request).await {
@@ -158,9 +212,7 @@ impl Remote<'_> {
                 _ => {}
             }
         }
-        let stored =
-            self.call(Method::PUT, &format!("secrets/{}", secret.name), to_json(&SetSecret::from_bytes(value))).await?;
-        Ok(SecretRef { version: stored["version"].as_u64(), ..secret }.to_string())
+        self.store(Content::Secret(&value), &names, is_new).await
     }
 
     /// Creates a network with the same firewall. An existing one is not changed, since other machines may use it.

@@ -14,6 +14,7 @@ use smartnode_api_types::redact::Redaction;
 use smartnode_api_types::types::APP_LABEL;
 use tokio::io::AsyncWriteExt;
 
+use crate::deployments::preflight::check_needs;
 use crate::grant::{Authorized, Granted, Unchecked};
 use crate::handle::Sites;
 use crate::link_table::SiteLimits;
@@ -126,6 +127,7 @@ impl Sites {
                     |it: SecretRef| self.read(|state| smartnode_secrets::decrypt_secret(state, tenant, &it)).ok();
                 reply(SecretRef::parse(&reference).and_then(decrypt).is_some_and(|value| Digest::of(&value) == digest))
             }
+            Request::CheckNames { needs, .. } => self.read(|state| check_needs(state, granted, &needs)).map(reply)?,
             Request::Group(group, request) => self.serve_group(granted, &group, request).await?,
             Request::Ingress { host, path, .. } => {
                 Continuation::Splice(self.connect_route(granted, &host, &path).await?)

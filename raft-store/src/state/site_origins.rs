@@ -2,12 +2,12 @@
 //!
 //! Sites refer to these resources by name, and unrelated ones may have equal names. The entry that creates a resource for
 //! a site's deployment or standby records that origin, and the site's later writes need it. Requests of that site's users
-//! are not restricted, since they name their target.
+//! are not restricted, since they name their target. A local write ends the origin, and local use suspends it.
 
 use std::collections::BTreeSet;
 
 use fabric::ids::{Digest, NodeId};
-use fabric::model::{MachineSpec, Name, SecretRef, ServiceChange, VolumeMount};
+use fabric::model::{Desired, MachineSpec, Name, SecretRef, ServiceChange, VolumeMount};
 use fabric::reason;
 use fabric::rpc::Refusal;
 
@@ -49,6 +49,22 @@ fn may_mount(mount: &VolumeMount, volume: &Name) -> bool {
     middle.is_some_and(|text| text.parse::<u32>().is_ok() || is_node(text))
 }
 
+/// Whether a spec uses a secret or image, or writes to a volume.
+fn depends_on(spec: &MachineSpec, kind: &str, name: &Name) -> bool {
+    match kind {
+        VOLUME => spec.options.mounts().any(|mount| !mount.read_only && may_mount(&mount, name)),
+        SECRET => spec.options.secrets.values().filter_map(|text| SecretRef::parse(text)).any(|it| it.name == *name),
+        _ => spec.image == *name,
+    }
+}
+
+/// A service or standalone machine that depends on a resource.
+struct Dependent {
+    name: Name,
+    /// The site that deploys it or has its primary; `None` for this site.
+    site: Option<Name>,
+}
+
 fn service_spec(command: &ServiceCommand) -> Option<&MachineSpec> {
     match command {
         ServiceCommand::Create(request) | ServiceCommand::Change { change: ServiceChange::Spec(request), .. } => {
@@ -83,45 +99,88 @@ impl State {
         })
     }
 
+    fn dependents(&self, tenant: &Name, kind: &str, name: &Name) -> Vec<Dependent> {
+        let services = self.services_of(tenant).map(|service| (&service.name, &service.spec.machine));
+        let standalone =
+            self.machines_of(tenant).filter(|it| it.desired != Desired::Deleted && self.service_of(it.id).is_none());
+        let workloads = services.chain(standalone.map(|machine| (&machine.name, &machine.spec)));
+        let mut found = Vec::new();
+        for (workload, spec) in workloads.filter(|(_, spec)| depends_on(spec, kind, name)) {
+            let group = self.site_group_of(tenant, workload).and_then(|record| record.site_group());
+            let primary = group.filter(|it| !it.ownership.phase.is_owner()).map(|it| it.site.clone());
+            found.push(Dependent { name: workload.clone(), site: primary.or_else(|| labelled_site(spec)) });
+        }
+        found
+    }
+
     fn require_origin(&self, site: &Name, tenant: &Name, kind: &str, name: &Name) -> Result<(), Refusal> {
         let key = origin_key(tenant, kind, name);
-        if !self.resource_exists(&key) || self.origins(&key).is_some_and(|sites| sites.contains(site)) {
+        if !self.has_site_safety() || !self.resource_exists(&key) {
             return Ok(());
         }
-        Err(Refusal::new(codes::EXISTS, reason!(NotFromSite, kind, name, site)).hint(reason!(RenameForSite, kind)))
+        let refusal = if self.origins(&key).is_none_or(|sites| !sites.contains(site)) {
+            Refusal::new(codes::EXISTS, reason!(NotFromSite, kind, name, site))
+        } else if let Some(other) = self.dependents(tenant, kind, name).iter().find(|it| it.site.as_ref() != Some(site))
+        {
+            Refusal::new(codes::IN_USE, reason!(SharedWithSite, kind, name, other.name, site))
+        } else {
+            return Ok(());
+        };
+        Err(refusal.hint(reason!(RenameForSite, kind)))
+    }
+
+    /// Checks that a site may change a secret's value.
+    ///
+    /// # Errors
+    /// `EXISTS` if the secret has another origin, and `IN_USE` if a workload of another site depends on it.
+    pub fn check_site_secret(&self, site: &Name, tenant: &Name, name: &Name) -> Result<(), Refusal> {
+        self.require_origin(site, tenant, SECRET, name)
+    }
+
+    /// Checks that a site may store an image under a name. Fails like [`State::check_site_secret`].
+    pub fn check_site_image(&self, site: &Name, tenant: &Name, name: &Name, digest: Digest) -> Result<(), Refusal> {
+        match self.images.get(&(tenant.clone(), name.clone())) {
+            Some(image) if image.digest != digest => self.require_origin(site, tenant, IMAGE, name),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that a site's service may have a mount. Fails like [`State::check_site_secret`].
+    pub fn check_site_mount(
+        &self,
+        site: &Name,
+        tenant: &Name,
+        service: &Name,
+        mount: &VolumeMount,
+    ) -> Result<(), Refusal> {
+        let current = self.service(tenant, service).map(|service| &service.spec.machine.options);
+        if current.is_some_and(|it| it.mounts().any(|old| old.source == mount.source)) {
+            return Ok(());
+        }
+        let mut volumes = self.volumes_of(tenant).filter(|volume| may_mount(mount, &volume.name));
+        volumes.try_for_each(|volume| self.require_origin(site, tenant, VOLUME, &volume.name))
     }
 
     /// Rejects a site's own write if it would replace or mount a resource of another origin.
     pub(super) fn check_site_origins(&self, actor: &Actor, command: &Command) -> Result<(), Refusal> {
         let Some(site) = acting_site(actor).filter(|_| self.has_site_safety()) else { return Ok(()) };
-        let check_image =
-            |tenant: &Name, name: &Name, digest: Digest| match self.images.get(&(tenant.clone(), name.clone())) {
-                Some(image) if image.digest != digest => self.require_origin(&site, tenant, IMAGE, name),
-                _ => Ok(()),
-            };
         match command {
-            Command::PutImage { tenant, name, digest, .. } => check_image(tenant, name, *digest),
+            Command::PutImage { tenant, name, digest, .. } => self.check_site_image(&site, tenant, name, *digest),
             Command::Image(image) => match &image.action {
-                ImageAction::Register { content, .. } => check_image(&image.tenant, &image.name, content.digest),
+                ImageAction::Register { content, .. } => {
+                    self.check_site_image(&site, &image.tenant, &image.name, content.digest)
+                }
                 _ => Ok(()),
             },
             // An unchanged value never reaches the ledger.
             Command::Secret(secret) => match &**secret {
-                SecretCommand::Set { tenant, name, .. } => self.require_origin(&site, tenant, SECRET, name),
+                SecretCommand::Set { tenant, name, .. } => self.check_site_secret(&site, tenant, name),
                 _ => Ok(()),
             },
             // A standby can mount only the volumes of its group.
             Command::Service { tenant, name, command } if self.site_group_of(tenant, name).is_none() => {
-                let current = self.service(tenant, name).map(|service| &service.spec.machine.options);
-                let mounts = service_spec(command).into_iter().flat_map(|spec| spec.options.mounts());
-                for mount in
-                    mounts.filter(|new| current.is_none_or(|it| it.mounts().all(|old| old.source != new.source)))
-                {
-                    for volume in self.volumes_of(tenant).filter(|volume| may_mount(&mount, &volume.name)) {
-                        self.require_origin(&site, tenant, VOLUME, &volume.name)?;
-                    }
-                }
-                Ok(())
+                let mut mounts = service_spec(command).into_iter().flat_map(|spec| spec.options.mounts());
+                mounts.try_for_each(|mount| self.check_site_mount(&site, tenant, name, &mount))
             }
             _ => Ok(()),
         }
@@ -156,19 +215,74 @@ impl State {
         }
         if acting_site(actor).is_some() {
             self.mark_borrowed(command);
+        } else {
+            self.adopt_replaced(before);
+            self.adopt_volumes(command);
+        }
+    }
+
+    fn is_used_by_site(&self, tenant: &Name, kind: &str, name: &Name) -> bool {
+        self.dependents(tenant, kind, name).iter().any(|it| it.site.is_some())
+    }
+
+    /// Makes the secrets and images local whose content a user has replaced.
+    fn adopt_replaced(&mut self, before: &State) {
+        let secrets = changed_records(&before.secrets, &self.secrets)
+            .filter_map(|(old, new)| old.zip(new))
+            .filter(|(old, new)| old.version() != new.version())
+            .map(|(_, new)| (new.tenant.clone(), SECRET, new.name.clone()));
+        let images = changed_records(&before.images, &self.images)
+            .filter_map(|(old, new)| old.zip(new))
+            .filter(|(old, new)| old.digest != new.digest)
+            .map(|(_, new)| (new.tenant.clone(), IMAGE, new.name.clone()));
+        let replaced: Vec<_> = secrets.chain(images).collect();
+        for (tenant, kind, name) in replaced {
+            let key = origin_key(&tenant, kind, &name);
+            if self.origins(&key).is_none_or(|sites| sites.is_empty()) {
+                continue;
+            }
+            match self.is_used_by_site(&tenant, kind, &name) {
+                true => self.set_origins(key, Vec::new()),
+                false => drop(self.policies.remove(&key)),
+            }
+        }
+    }
+
+    /// Makes the volumes local that a deployment has left behind, once a local workload can write to them.
+    fn adopt_volumes(&mut self, command: &Command) {
+        let Some((tenant, spec)) = self.written_spec(command).filter(|(_, it)| !it.options.volumes.is_empty()) else {
+            return;
+        };
+        let is_deployed = |name: &Name| {
+            let mut specs = self.services_of(tenant).map(|service| &service.spec.machine);
+            specs.any(|it| labelled_site(it).is_some() && it.options.mounts().any(|mount| may_mount(&mount, name)))
+        };
+        let adopted: Vec<PolicyKey> = self
+            .volumes_of(tenant)
+            .filter(|volume| depends_on(spec, VOLUME, &volume.name) && !is_deployed(&volume.name))
+            .map(|volume| origin_key(tenant, VOLUME, &volume.name))
+            .filter(|key| self.origins(key).is_some())
+            .collect();
+        for key in adopted {
+            self.policies.remove(&key);
+        }
+    }
+
+    /// The tenant and spec of the machine or service that a command has created or updated.
+    fn written_spec<'a>(&'a self, command: &'a Command) -> Option<(&'a Name, &'a MachineSpec)> {
+        match command {
+            Command::Service { tenant, command, .. } => service_spec(command).map(|spec| (tenant, spec)),
+            Command::CreateMachine { id, .. } | Command::UpdateMachine { machine: id, .. } => {
+                self.machines.get(id).map(|it| (&it.tenant, &it.spec))
+            }
+            _ => None,
         }
     }
 
     /// Marks the local secrets and images that a site's workload uses because they equal its own, so that they are never
     /// handed over with that workload.
     fn mark_borrowed(&mut self, command: &Command) {
-        let used = match command {
-            Command::Service { tenant, command, .. } => service_spec(command).map(|it| image_and_secrets(tenant, it)),
-            Command::CreateMachine { id, .. } | Command::UpdateMachine { machine: id, .. } => {
-                self.machines.get(id).map(|it| image_and_secrets(&it.tenant, &it.spec))
-            }
-            _ => None,
-        };
+        let used = self.written_spec(command).map(|(tenant, spec)| image_and_secrets(tenant, spec));
         for key in used.unwrap_or_default() {
             if self.origins(&key).is_none() && self.resource_exists(&key) {
                 self.set_origins(key, Vec::new());

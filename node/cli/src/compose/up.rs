@@ -9,7 +9,7 @@ use smartnode_api_types::backend::Method;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::SiteDeploymentKind;
 use smartnode_api_types::types::{
-    DeploymentPlan, ImagePullPolicy, PlannedAction, PutProject, RollBackProject, UpOptions,
+    DeploymentPlan, ImagePullPolicy, PlannedAction, PutProject, RollBackProject, ServiceNames, UpOptions,
 };
 use smartnode_compose::plan::{self, Plan};
 use smartnode_compose::{Files, Level, Project};
@@ -93,6 +93,15 @@ pub(crate) async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
     args.project.attach_original(&project, &mut request.source);
     let path = project_path(session, &project.name);
     let rollout = Rollout::check(session, (SiteDeploymentKind::Project, &project.name), args.sites.request()).await?;
+    if rollout.has_changes() {
+        // Images and secrets get their content only during the deployment.
+        let names = plan.services.iter().map(|it| ServiceNames {
+            name: it.name.clone(),
+            volumes: it.machine.volumes.clone(),
+            ..ServiceNames::default()
+        });
+        rollout.check_names(session, names.collect()).await?;
+    }
     if session.global.dry_run {
         return dry_run(session, (&project, &plan), &path, request, &args).await;
     }

@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use clap::Args;
+use fabric::codes;
 use smartnode_api_types::backend::Method;
 use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::types::{
-    DomainSites, ItemResponse, PutSiteDeployment, SiteDeployment, SiteDeploymentKind, SiteTarget, SiteTargetState,
+    DomainSites, ItemResponse, MachineSpec, PutSiteDeployment, ServiceNames, SiteDeployment, SiteDeploymentKind,
+    SiteTarget, SiteTargetState,
 };
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::time::{Instant, sleep};
@@ -86,6 +88,15 @@ impl Row for SiteDeployment {
     }
 }
 
+pub(crate) fn service_names(name: &str, spec: &MachineSpec) -> ServiceNames {
+    ServiceNames {
+        name: name.to_owned(),
+        image: spec.image.clone(),
+        secrets: spec.secrets.values().cloned().collect(),
+        volumes: spec.volumes.clone(),
+    }
+}
+
 /// The other sites' part of a command that deploys something.
 pub(crate) struct Rollout {
     path: String,
@@ -104,7 +115,30 @@ impl Rollout {
         if rollout.has_changes() {
             rollout.put(session, true).await?;
         }
+        if rollout.has_changes() && kind == SiteDeploymentKind::App {
+            let service = ServiceNames { name: name.to_owned(), ..ServiceNames::default() };
+            rollout.check_names(session, vec![service]).await?;
+        }
         Ok(rollout)
+    }
+
+    /// Whether the command names other sites, or the workload has some already.
+    pub(crate) async fn has_sites(&self, session: &mut Session) -> bool {
+        self.has_changes() || self.fetch(session).await.is_ok_and(|sites| !sites.is_empty())
+    }
+
+    /// Fails if the names of these services collide at another site.
+    pub(crate) async fn check_names(&self, session: &Session, check: Vec<ServiceNames>) -> Result<()> {
+        let (path, request) =
+            (format!("{}?dry_run=true", self.path), PutSiteDeployment { check, ..self.request.clone() });
+        let checked = session.client.duplicate().send(Method::PUT, &path, &request).await;
+        match checked.map(|_: SiteDeployment| ()) {
+            Err(failure) if [codes::EXISTS, codes::IN_USE].contains(&failure.refusal.code.as_str()) => {
+                Err(failure.into())
+            }
+            // Older nodes lack the check, and a token may allow only the update. The rollout then reports a collision.
+            _ => Ok(()),
+        }
     }
 
     pub(crate) fn has_changes(&self) -> bool {

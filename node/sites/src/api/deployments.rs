@@ -73,7 +73,7 @@ fn apply_request(
     request: PutSiteDeployment,
 ) -> Result<()> {
     let Deployment { tenant, kind, record, .. } = deployment;
-    let (is_export, PutSiteDeployment { sites, overflow, shared_kv, ports, alias }) =
+    let (is_export, PutSiteDeployment { sites, overflow, shared_kv, ports, alias, .. }) =
         (*kind == SiteDeploymentKind::Export, request);
     let misplaced = [
         ("overflow", overflow.is_some(), SiteDeploymentKind::Service),
@@ -194,12 +194,13 @@ impl Sites {
         &self,
         write: &Write,
         (tenant, kind, name): SiteDeploymentKey<'_>,
-        request: PutSiteDeployment,
+        mut request: PutSiteDeployment,
     ) -> Result<SiteDeployment> {
         if !raft_store::state::is_deployment_name(raft_store::command::DeploymentKind::Project, name) {
             return Err(Failure::invalid("name", name, format!("the name of a {}", kind.as_str())));
         }
         self.cluster.ledger().linearizable().await?;
+        let services = std::mem::take(&mut request.check);
         let mut deployment = self.read(|state| {
             let mut deployment = Deployment::read(state, &deployment_key(tenant, kind, name))
                 .ok_or_else(|| Failure::not_found(kind.as_str(), name))?;
@@ -219,6 +220,9 @@ impl Sites {
             }
             Ok(deployment)
         })?;
+        if !services.is_empty() {
+            self.check_names(&deployment, &services).await?;
+        }
         if deployment.record.ports.is_empty()
             && deployment.record.targets.iter().any(|it| it.mode == TargetMode::Export)
         {

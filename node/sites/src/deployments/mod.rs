@@ -4,5 +4,6 @@
 //! that was unreachable catches up in one step.
 
 pub(crate) mod plan;
+pub(crate) mod preflight;
 mod reconcile;
 mod rollout;

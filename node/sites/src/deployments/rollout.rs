@@ -13,6 +13,7 @@ use smartnode_api_types::types::{Service, SiteDeploymentKind, parse_name};
 use tokio::time::Instant;
 
 use super::plan::{Deployment, Version};
+use super::preflight::service_exists;
 use crate::handle::Sites;
 use crate::protocol::Request;
 use crate::remote::{Remote, found};
@@ -49,9 +50,7 @@ impl Remote<'_> {
         let Service { mut spec, image_digest, stopped, .. } = self.read_local(&path).await?;
         let existing = self.find(&path).await?;
         if existing.as_ref().is_some_and(|it| it["spec"]["machine"]["labels"][ORIGIN_LABEL] != origin) {
-            let message = format!("site {} has its own service named {name}", self.site);
-            return Err(Failure::new(codes::EXISTS, message)
-                .hint(format!("smartnode service delete {name} --site {}", self.site)));
+            return Err(service_exists(name, origin));
         }
         let image = image_digest.parse().map_err(|_| Failure::internal("invalid image digest"))?;
         self.prepare_spec(&mut spec.machine, image, existing.as_ref()).await?;
