@@ -27,15 +27,24 @@ impl Backup {
                 ));
             }
         }
+        let links = state.site_links().filter(|(_, link)| link.cluster.is_some()).count();
+        if links > 0 {
+            warnings.push(format!(
+                "restoring pauses {}; unless this is a drill, resume with: smartnode site resume",
+                count(links, "site link")
+            ));
+        }
         let standbys: BTreeSet<_> =
             state.volumes.values().filter_map(|it| Some((&it.tenant, state.standby_of(it)?))).collect();
         for (tenant, (name, site)) in standbys {
             warnings.push(format!(
-                "{tenant}/{name} has a standby, which is probably newer than any volume backup; promote it first, at \
-                 site {site}: smartnode standby promote {name} --force --tenant {tenant}"
+                "{tenant}/{name} has a standby, which is probably newer than any volume backup; unless this is a \
+                 drill, promote it: smartnode standby promote {name} --force --site {site} --tenant {tenant}"
             ));
         }
-        let volumes = state.volumes.values().filter(|volume| !state.nodes_with_good_copy(volume).is_empty()).count();
+        // The primaries rebuild the volumes of standbys.
+        let own = state.volumes.values().filter(|volume| !volume.options.is_standby());
+        let volumes = own.filter(|volume| !state.nodes_with_good_copy(volume).is_empty()).count();
         if volumes > 0 {
             warnings.push(format!(
                 "the backup does not include the data of {}; restore it separately: smartnode volume restore",

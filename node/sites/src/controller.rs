@@ -11,8 +11,7 @@ use smartnode_api_types::types::SiteState;
 use smartnode_cluster::poll_delay;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::handle::Sites;
-use crate::links::handshake::link_key;
+use crate::handle::{Sites, link_key};
 
 /// Changes of leadership and liveness are polled for, and only while there are site records.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,8 +37,9 @@ impl Sites {
             return None;
         }
         let (me, voters) = (self.cluster.me(), self.live_voters());
+        let active = linked.into_iter().filter(|site| !self.claims(site).is_paused);
         let mut duties: Vec<Duty> =
-            linked.into_iter().filter(|site| self.gateway_of(site, &voters) == Some(me)).map(Duty::Dial).collect();
+            active.filter(|site| self.gateway_of(site, &voters) == Some(me)).map(Duty::Dial).collect();
         if self.cluster.ledger().status().leader == Some(me) {
             duties.push(Duty::WatchLinks);
             duties.extend(groups.into_iter().map(Duty::Group));

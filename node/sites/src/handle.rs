@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock, Weak};
 
 use fabric::rpc::BoxFuture;
-use raft_store::command::{Command, PolicyCommand, PolicyKey, PolicyStatus, SiteAction};
+use raft_store::command::{Command, PolicyCommand, PolicyKey, PolicyKind, PolicyStatus, SiteAction};
 use raft_store::state::State;
 use smartnode_agent::Agent;
 use smartnode_api_types::backend::{LocalApi, Result, Write};
@@ -43,6 +43,10 @@ pub struct Sites {
 }
 
 fabric::declare_send_sync!(Sites);
+
+pub(crate) fn link_key(site: &str) -> PolicyKey {
+    PolicyKey::new(PolicyKind::SiteLink, None, site)
+}
 
 pub(crate) fn site_command(key: &PolicyKey, action: SiteAction) -> Command {
     Command::Policy(Box::new(PolicyCommand::Site { key: key.clone(), action: Box::new(action) }))

@@ -42,12 +42,20 @@ pub(crate) struct Hello {
     /// The same for the lanes that were dialled together.
     pub session: u64,
     pub proof: Digest,
+    /// See [`raft_store::state::LinkClaims`].
+    #[serde(default)]
+    pub claim_ms: u64,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Welcome {
     pub version: u32,
     pub proof: Digest,
+    #[serde(default)]
+    pub claim_ms: u64,
+    /// Not an error response, because the dialer acts on it and so needs the proof.
+    #[serde(default)]
+    pub is_claim_refused: bool,
 }
 
 /// A site's description of itself, sent to its peer.
@@ -96,6 +104,8 @@ pub(crate) struct VolumeOffer {
     pub size_bytes: u64,
     pub copies: u32,
     pub interval_ms: u64,
+    /// As in the admin API. Sites below feature level 6 send none.
+    pub max_loss: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,14 +121,24 @@ pub(crate) struct Offer {
     pub constraints: Vec<String>,
 }
 
+/// A site's state of a group. Sites of version 0.5 send and read only the ownership.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Report {
+    #[serde(flatten)]
+    pub ownership: Ownership,
+    #[serde(default)]
+    pub has_lost_volume: bool,
+}
+
 /// A request about a group.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum GroupRequest {
     /// Updates a standby, or creates it if `may_create`. Returns the machines that have left the group.
     Offer { offer: Offer, may_create: bool },
-    /// Returns the receiver's state after it has seen the sender's. `age_ms` reports a completed sync.
-    Exchange { ownership: Ownership, age_ms: Option<u64> },
+    /// Returns the receiver's [`Report`] after it has seen the sender's state. `age_ms` reports a completed sync, and
+    /// `spec_error` why that did not update the specs.
+    Exchange { ownership: Ownership, age_ms: Option<u64>, spec_error: Option<String> },
     /// Checks that the standby's machines could start now.
     CheckCapacity,
     /// The first phase of a transfer. `checkpoints` has the nonce of each volume's final checkpoint.

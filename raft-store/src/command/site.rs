@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 
 use fabric::ids::{ClusterId, Digest, MoveId, NodeId, TokenId, VolumeId};
-use fabric::model::{AccessRole, Name};
+use fabric::model::{AccessRole, MaxLoss, Name};
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::policy::PolicyV1;
+use super::policy::{PolicyCommand, PolicyV1};
 pub use crate::ownership::{Ownership, OwnershipV1, Phase, PhaseV1};
 
 /// The feature level that introduced linked sites.
@@ -15,8 +15,28 @@ pub const SITES_LEVEL: u32 = 5;
 pub const SITE_SAFETY_LEVEL: u32 = 6;
 /// Marks the services that another site maintains. The value is that site's name.
 pub const SITE_ORIGIN_LABEL: &str = "origin-site";
-/// The watermark of a group's record while its problem is that both sites run it.
-pub const TWO_PRIMARIES_WATERMARK: u64 = 1;
+
+/// The kind of a group's problem, stored as the watermark of its record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GroupAlert {
+    Behind = 0,
+    TwoPrimaries = 1,
+    /// No site can run the group until this one is promoted by force.
+    PromoteHere = 2,
+    /// No site can run the group until the other one is promoted by force.
+    PromotePeer = 3,
+    /// The standby has no copy of the volumes.
+    Lost = 4,
+    /// The standby has current data, but an old spec.
+    Outdated = 5,
+}
+
+impl GroupAlert {
+    pub fn from_watermark(watermark: u64) -> Self {
+        let kinds = [Self::TwoPrimaries, Self::PromoteHere, Self::PromotePeer, Self::Lost, Self::Outdated];
+        kinds.into_iter().find(|kind| *kind as u64 == watermark).unwrap_or(Self::Behind)
+    }
+}
 
 /// What one site may do at another. A grant without tenants allows nothing.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -156,7 +176,26 @@ pub struct StandbyOfferV1 {
 }
 pub type StandbyOffer = StandbyOfferV1;
 
-/// A change to a site record. All actions but the first apply to groups.
+/// The settings that bound a volume's loss in a local failover, once its standby is promoted.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct StandbySettingsV1 {
+    pub volume: Name,
+    pub interval_ms: u64,
+    pub max_loss: MaxLoss,
+}
+pub type StandbySettings = StandbySettingsV1;
+
+/// A change to a link's [`crate::state::LinkClaims`].
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClaimChangeV1 {
+    Pause,
+    Resume,
+    Accept { claim_ms: u64 },
+    Reset,
+}
+pub type ClaimChange = ClaimChangeV1;
+
+/// A change to a site record. All actions but `Set` and `Claim` apply to groups.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum SiteActionV1 {
     /// Replaces or deletes a link, deployment or route, if its record has this revision. 0 means that it has none.
@@ -183,8 +222,17 @@ pub enum SiteActionV1 {
     Retained { generation: u64 },
     /// Dissolves a primary's group, or starts to delete a standby. Removes the record once that is done.
     Remove { id: MoveId },
+    /// Changes which copy of a cluster may use a link.
+    Claim(ClaimChangeV1),
+    /// Gives a standby's volume the settings of its primary.
+    Configure(Box<StandbySettingsV1>),
 }
 pub type SiteAction = SiteActionV1;
+
+pub(super) fn needs_safety_level(command: &PolicyCommand) -> bool {
+    let PolicyCommand::Site { action, .. } = command else { return false };
+    matches!(**action, SiteAction::Claim(_) | SiteAction::Configure(_))
+}
 
 impl SiteActionV1 {
     pub(super) fn is_deletion(&self) -> bool {
@@ -197,7 +245,10 @@ impl SiteActionV1 {
             SiteAction::Set { policy: Some(PolicyV1::SiteRoute(_)), .. } => "set-site-route",
             SiteAction::Set { policy: Some(_), .. } => "set-sites",
             SiteAction::Set { policy: None, .. } => "clear-sites",
-            SiteAction::Begin { .. } | SiteAction::Offer(_) => "set-standby",
+            SiteAction::Begin { .. } | SiteAction::Offer(_) | SiteAction::Configure(_) => "set-standby",
+            SiteAction::Claim(ClaimChange::Pause) => "pause-site-link",
+            SiteAction::Claim(ClaimChange::Resume | ClaimChange::Reset) => "resume-site-link",
+            SiteAction::Claim(ClaimChange::Accept { .. }) => "accept-restored-site",
             SiteAction::Stop => "begin-transfer",
             SiteAction::Abort { .. } => "abort-transfer",
             SiteAction::Prepare { .. } => "prepare-transfer",

@@ -35,6 +35,9 @@ pub struct SettingsExtension {
     /// The backup lineages that restores have started, oldest first. Only a restore sets this, never a log entry.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub lineages: Vec<String>,
+    /// By site. Empty until this cluster or a linked one is restored.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub link_claims: BTreeMap<String, super::LinkClaims>,
     /// The id under which the merge store holds the ledger's former bill lines.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub usage_export: Option<u64>,

@@ -18,8 +18,8 @@ use fabric::rpc::Refusal;
 use super::{PolicyRecord, State, check_name};
 use crate::codes;
 use crate::command::{
-    Actor, Ownership, Phase, Policy, PolicyKey, PolicyKind, SiteAction, SiteGroup, StandbyOffer, StandbyVolume,
-    VolumeCommand,
+    Actor, Ownership, Phase, Policy, PolicyKey, PolicyKind, SiteAction, SiteGroup, StandbyOffer, StandbySettings,
+    StandbyVolume, VolumeCommand,
 };
 use crate::ownership::GENERATION_MAX;
 
@@ -155,12 +155,10 @@ impl State {
             // Retention empties the volumes.
             (SiteAction::Force { .. }, _) if group.has_diverged => return Err(wrong_phase(key)),
             (SiteAction::Force { above }, Phase::Standby | Phase::Prepared | Phase::Released | Phase::Unconfirmed) => {
-                if own.phase != Phase::Unconfirmed || !self.has_site_safety() {
-                    self.check_site_machines(tenant, &group)?;
-                }
-                let phase = if own.phase == Phase::Unconfirmed { Phase::Primary } else { Phase::Starting };
-                let generation = own.generation.max(*above).min(GENERATION_MAX) + 1;
-                (group.ownership, group.is_forced) = (Ownership { generation, phase, ..own }, true);
+                (group.ownership, group.is_forced) = (self.forced_ownership(tenant, &group, *above)?, true);
+            }
+            (SiteAction::Configure(settings), Phase::Standby) if group.volumes.contains(&settings.volume) => {
+                self.configure_standby_volume(tenant, settings)?;
             }
             (SiteAction::Activate { generation, node, epochs }, Phase::Starting) if *generation == own.generation => {
                 self.activate_volumes((tenant, key), &group, *node, epochs)?;
@@ -181,6 +179,25 @@ impl State {
         }
         self.put_site_group(tenant, key, group);
         Ok(())
+    }
+
+    /// `above` is the other site's generation, or 0 if it did not respond.
+    fn forced_ownership(&self, tenant: &Name, group: &SiteGroup, above: u64) -> Result<Ownership, Refusal> {
+        let own = group.ownership;
+        if own.phase != Phase::Unconfirmed || !self.has_site_safety() {
+            self.check_site_machines(tenant, group)?;
+        } else if above == 0 {
+            // This ledger is out of date, so it must lose to any promotion that the other site has had meanwhile.
+            return Ok(own.with_phase(Phase::Primary));
+        }
+        let phase = if own.phase == Phase::Unconfirmed { Phase::Primary } else { Phase::Starting };
+        Ok(Ownership { generation: own.generation.max(above).min(GENERATION_MAX) + 1, phase, ..own })
+    }
+
+    fn configure_standby_volume(&mut self, tenant: &Name, settings: &StandbySettings) -> Result<(), Refusal> {
+        let Some(mut volume) = self.volume_by_name(tenant, &settings.volume).cloned() else { return Ok(()) };
+        (volume.interval_ms, volume.options.max_loss) = (settings.interval_ms, settings.max_loss);
+        self.change_volume(volume).map(drop)
     }
 
     /// The group's state once it has seen the other site's.

@@ -57,6 +57,9 @@ impl State {
 
     pub(super) fn apply_site(&mut self, actor: &Actor, key: &PolicyKey, action: &SiteAction) -> Result<(), Refusal> {
         let invalid = || Err(Refusal::new(codes::INVALID, reason!(InvalidPolicy, reason!(SiteLinkNoun))));
+        if let SiteAction::Claim(change) = action {
+            return self.change_link_claims(key, *change);
+        }
         let SiteAction::Set { policy, revision } = action else {
             let Some(tenant) = key.tenant.as_ref().filter(|_| key.kind == PolicyKind::SiteGroup) else {
                 return invalid();
@@ -114,6 +117,7 @@ impl State {
 
     /// Removes an unlinked site from deployments and routes. Groups stay, so that no standby starts by accident.
     fn forget_site(&mut self, site: &str) {
+        self.settings.extension.link_claims.remove(site);
         for kind in [PolicyKind::SiteDeployment, PolicyKind::SiteRoute] {
             self.edit_policies(kind, |policy| match policy {
                 Policy::SiteDeployment(deployment) => {

@@ -7,28 +7,28 @@ use serde_json::{Value, json};
 use smartnode_tests::connectivity::wait_eq;
 use smartnode_tests::machines::{IMAGE, is_running};
 use smartnode_tests::sites::{AMS, FRA, TwoSites};
-use smartnode_tests::{Cluster, poll};
+use smartnode_tests::{Cluster, CommandOutput, poll};
 
 use crate::releases::{RELEASE_0_5, release_binary, restart_with, wait_feature_level};
 use crate::sites::{create_server, pack_image, write_word};
 
 const STANDBY_PATH: &str = "/v1/tenants/default/standbys/shop-db";
 
-fn read(sites: &TwoSites, at: usize, machine: &str, path: &str) -> String {
+pub(crate) fn read(sites: &TwoSites, at: usize, machine: &str, path: &str) -> String {
     sites.exec(at, machine, &["/bin/cat", path]).stdout.trim().to_owned()
 }
 
-fn set_secret(sites: &TwoSites, at: usize, name: &str, value: &str) {
+pub(crate) fn set_secret(sites: &TwoSites, at: usize, name: &str, value: &str) {
     fs::write(sites.path(name), value).unwrap();
     sites.run(at, &format!("secret set {name} {}", sites.path(name).display())).ok();
 }
 
 /// A command that creates an idle machine or service.
-fn idle(line: &str) -> String {
+pub(crate) fn idle(line: &str) -> String {
     format!("{line} --cpu 0.05 --stop-timeout 1s --wait -- /bin/sleep 9999")
 }
 
-fn wait_alert(sites: &TwoSites, at: usize, code: &str) -> Value {
+pub(crate) fn wait_alert(sites: &TwoSites, at: usize, code: &str) -> Value {
     let find = || {
         let alerts = sites.get(at, "/v1/alerts")?;
         alerts["items"].as_array()?.iter().find(|alert| alert["code"] == code).cloned()
@@ -43,8 +43,27 @@ fn retained_checkpoints(sites: &TwoSites, at: usize) -> Vec<String> {
 }
 
 /// Syncs a standby once. Retries while the link or the volume is not ready.
-fn sync(sites: &TwoSites, at: usize, name: &str, to: &str) {
+pub(crate) fn sync(sites: &TwoSites, at: usize, name: &str, to: &str) {
     sites.wait_output(at, &format!("standby create {name} --site {to} --every 1h --wait"), "");
+}
+
+pub(crate) fn back_up(sites: &TwoSites, at: usize) {
+    let file = sites.path("backup");
+    sites.run(at, &format!("backup {} --images --recipient {}", file.display(), crate::recovery::RECIPIENT)).ok();
+}
+
+/// Restores and starts the cluster from [`back_up`], even if the original still runs.
+pub(crate) fn restore_on_new_host(sites: &mut TwoSites) -> (usize, CommandOutput) {
+    let [file, identity] = ["backup", "identity"].map(|name| sites.path(name).display().to_string());
+    fs::write(&identity, crate::recovery::KEY).unwrap();
+    let heir = sites.lab.hosts().len();
+    sites.lab.add_host().expect("a host");
+    let host = sites.lab.host(heir);
+    let flags = format!("--data-dir {} --name n3 --listen {}:7420", host.data_dir.display(), host.address);
+    let restored = sites.run(heir, &format!("restore {file} --identity {identity} {flags} --force")).ok();
+    sites.start(heir);
+    sites.wait_ready(heir);
+    (heir, restored)
 }
 
 fn grant_at_fra(sites: &TwoSites, tenants: &str) {
@@ -130,25 +149,30 @@ fn a_standby_retains_its_checkpoint_when_the_primary_is_restored() {
     create_server(&sites, "machine create db --volume data:/data --wait");
     write_word(&sites, FRA, "db", "/data/word", "old");
     sync(&sites, FRA, "db", "ams");
-    let [target, key, file, identity] =
-        ["target", "key", "backup", "identity"].map(|name| sites.path(name).display().to_string());
+    let [target, key] = ["target", "key"].map(|name| sites.path(name).display().to_string());
     fs::create_dir(&target).unwrap();
-    fs::write(&identity, crate::recovery::KEY).unwrap();
     sites.run_ok(&format!("volume backups key {key}"));
     sites.run_ok(&format!("volume backup data --to {target} --key {key}"));
-    sites.run_ok(&format!("backup {file} --images --recipient {}", crate::recovery::RECIPIENT));
+    back_up(&sites, FRA);
     write_word(&sites, FRA, "db", "/data/word", "new");
+    sites.run_ok("machine update db --label version=new");
+    sync(&sites, FRA, "db", "ams");
+
+    let (heir, restored) = restore_on_new_host(&mut sites);
+    restored.expect(0, &["site resume", "standby promote db --force --site ams"]);
+    wait_alert(&sites, heir, "site-paused");
+    sites.run(heir, "--site ams volume list").expect(7, &["paused"]);
+    sites.run(heir, "standby promote db --force --yes").expect(5, &["no copy of volume data"]);
+    sites.run(heir, "site resume").expect(5, &["another copy"]);
     sync(&sites, FRA, "db", "ams");
 
     sites.kill_host(FRA);
-    let heir = sites.lab.hosts().len();
-    sites.lab.add_host().expect("a host");
-    let host = sites.lab.host(heir);
-    let flags = format!("--data-dir {} --name n3 --listen {}:7420", host.data_dir.display(), host.address);
-    let restored = sites.run(heir, &format!("restore {file} --identity {identity} {flags}"));
-    restored.expect(0, &["standby promote db --force"]);
-    sites.start(heir);
-    sites.wait_ready(heir);
+    sites.run(heir, "site resume").ok();
+    wait_alert(&sites, heir, "no-primary");
+    assert_eq!(sites.inspect(AMS, "db").expect("a standby")["spec"]["labels"]["version"], "new");
+    for at in [heir, AMS] {
+        sites.run(at, "standby delete db --yes").expect(5, &["last copy"]);
+    }
     assert!(wait_alert(&sites, heir, "lost").to_string().contains("standby promote db --force --site ams"));
     sites.run(heir, &format!("volume restore data --from {target} --key {key} --yes")).ok();
     wait_eq("old", || read(&sites, heir, "db", "/data/word"));

@@ -47,6 +47,8 @@ pub enum SiteState {
     Revoked,
     /// The sites have no version of the link protocol in common.
     Incompatible,
+    /// This cluster was restored, or another copy of it uses the link.
+    Paused,
 }
 
 /// A linked cluster.
@@ -138,6 +140,9 @@ pub struct UpdateSite {
     /// Addresses of the site's voters, as `IP:PORT`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub addresses: Option<Vec<String>>,
+    /// Resume a paused link. Fails while another copy of this cluster is connected to the site.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub resume: bool,
 }
 
 /// The kind of resource that a deployment sends to other sites.
@@ -305,6 +310,9 @@ pub struct Standby {
     /// An upper bound for the age of the standby's data. Absent if no complete copy is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub age_ms: Option<u64>,
+    /// One of the volumes that this site has lost, if any. This site then cannot be promoted by force.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost_volume: Option<String>,
     /// Why the standby needs attention.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,

@@ -78,6 +78,14 @@ pub enum SiteCommand {
         #[arg(long = "address", value_name = "IP:PORT")]
         addresses: Vec<String>,
     },
+    /// Resume links that a cluster restore has paused
+    ///
+    /// This cluster then replaces the original at the other sites, so do not run this in a drill. A site refuses while
+    /// the original is connected to it.
+    Resume {
+        /// Name of the site [default: all paused links]
+        name: Option<String>,
+    },
     /// Remove a link or an invitation; workloads and data stay
     #[command(visible_aliases = ["rm", "delete"])]
     Unlink {
@@ -186,13 +194,14 @@ pub(crate) async fn run(session: &mut Session, command: SiteCommand) -> Result<(
         SiteCommand::Update { name, grant, addresses } => {
             let site: ItemResponse<Site> = session.client.get(&site_path(&name)).await?;
             let addresses = Some(addresses).filter(|addresses| !addresses.is_empty());
-            let request = UpdateSite { grant: grant.apply(session, site.item.grant), addresses };
+            let request = UpdateSite { grant: grant.apply(session, site.item.grant), addresses, resume: false };
             if request == UpdateSite::default() {
                 return Err(CliError::new(Exit::Usage, "nothing to update").hint("smartnode site update --help"));
             }
             let site = session.write(Method::PATCH, &site_path(&name), &request).await?;
             print_site(session, &site)
         }
+        SiteCommand::Resume { name } => resume(session, name).await,
         SiteCommand::Unlink { name, force } => {
             session.confirm(&format!("Unlink site {name}"))?;
             let path = format!("{}?force={force}", site_path(&name));
@@ -204,6 +213,22 @@ pub(crate) async fn run(session: &mut Session, command: SiteCommand) -> Result<(
             output::print_list(output, &list_all::<SiteDeployment>(session, &path, &query).await?)
         }
     }
+}
+
+async fn resume(session: &mut Session, name: Option<String>) -> Result<()> {
+    let sites = match name {
+        Some(name) => vec![session.client.get::<ItemResponse<Site>>(&site_path(&name)).await?.item],
+        None => session.client.get::<List<Site>>("/v1/sites").await?.items,
+    };
+    let paused: Vec<Site> = sites.into_iter().filter(|site| site.state == SiteState::Paused).collect();
+    let request = UpdateSite { resume: true, ..UpdateSite::default() };
+    for Site { name, .. } in &paused {
+        let site: Site = session.write(Method::PATCH, &site_path(name), &request).await?;
+        if site.state != SiteState::Connected && !session.global.dry_run {
+            session.info(&format!("site {name} is not connected yet; see: smartnode site inspect {name}"));
+        }
+    }
+    session.report_done(&format!("{} resumed", human::count(paused.len(), "link")))
 }
 
 async fn invite(session: &mut Session, name: &str, request: &InviteSite) -> Result<()> {

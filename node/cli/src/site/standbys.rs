@@ -56,7 +56,7 @@ pub enum StandbyCommand {
     Delete {
         /// Name of the machine or service
         name: String,
-        /// Change only this site if the other does not respond
+        /// Delete even the last copy of a volume, and change only this site if the other does not respond
         #[arg(short, long)]
         force: bool,
     },
@@ -121,7 +121,11 @@ pub(crate) async fn run(session: &mut Session, command: StandbyCommand) -> Resul
         StandbyCommand::Delete { name, force } => {
             let standby = fetch(session, &name).await?.item;
             let place = if standby.role == "primary" { format!("site {}", standby.site) } else { "this site".into() };
-            session.confirm(&format!("Delete the standby of {name} at {place}, including its volumes"))?;
+            let question = format!("Delete the standby of {name} at {place}, including its volumes");
+            match standby.problem {
+                Some(problem) => session.explain_and_confirm(&format!("{name}: {problem}"), &question)?,
+                None => session.confirm(&question)?,
+            }
             let path = format!("{}?force={force}", standby_path(session, &name));
             session.write_no_response(Method::DELETE, &path, &json!({})).await?;
             session.report_done(&format!("standby of {name} deleted"))
@@ -130,11 +134,23 @@ pub(crate) async fn run(session: &mut Session, command: StandbyCommand) -> Resul
 }
 
 async fn confirm_forced_promotion(session: &mut Session, name: &str) -> Result<()> {
-    let Standby { site, role, age_ms, volumes, .. } = fetch(session, name).await?.item;
+    let Standby { site, role, age_ms, volumes, lost_volume, problem, .. } = fetch(session, name).await?.item;
     if role == "primary" {
         return Err(CliError::new(Exit::Conflict, format!("this site is already the primary of {name}"))
             .hint(format!("run the command at site {site}, or omit --force for a planned promotion")));
     }
+    if let Some(volume) = lost_volume {
+        return Err(CliError::new(Exit::Conflict, format!("this site has no copy of volume {volume}"))
+            .hint(format!("to use the other site's copy: smartnode standby promote {name} --force --site {site}")));
+    }
+    if role == "unconfirmed" {
+        let consequences = format!(
+            "{name} starts from this site's volumes. If {site} has been promoted, {name} runs at both sites until they \
+             reconnect."
+        );
+        return session.explain_and_confirm(&consequences, &format!("Make this site the primary of {name}"));
+    }
+    problem.iter().for_each(|problem| session.info(&format!("{name}: {problem}")));
     let loss = match age_ms {
         _ if volumes.is_empty() => format!("{name} has no volumes."),
         Some(ms) => format!("The copy of {name} is {} old. Later writes at {site} will be missing.", seconds(ms)),

@@ -9,20 +9,24 @@ use fabric::limits::{TOKEN_TTL_MAX, WRITE_TIMEOUT};
 use fabric::model::{Name, Quota};
 use fabric::seams::random_bytes;
 use fabric::token::site::SiteToken;
-use raft_store::command::{Command, Policy, PolicyKind, SiteAction, SiteGrant, SiteLink};
+use raft_store::command::{
+    ClaimChange, Command, Policy, PolicyKind, SITE_SAFETY_LEVEL, SiteAction, SiteGrant, SiteLink,
+};
 use raft_store::state::{PolicyRecord, State};
 use smartnode_api_types::backend::{Caller, Result, Rights, Write};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{
     ALL_SITES, InviteSite, LOCAL_SITE, LinkSite, Site, SiteInvitation, SiteState, UpdateSite,
 };
+use smartnode_cluster::wait_for_ledger;
 use smartnode_secrets::{derive_keys, require_ca_key};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::access::{calling_site, grant_view, may_use, parse_grant};
-use crate::handle::Sites;
+use crate::handle::{Sites, link_key};
+use crate::links::claims::link_in_use;
 use crate::links::dial::first_to_connect;
-use crate::links::handshake::{ADDRESSES_MAX, LINK_REVOKED, link_key, usable_addresses};
+use crate::links::handshake::{ADDRESSES_MAX, LINK_REVOKED, usable_addresses};
 use crate::links::secrets::LinkSecrets;
 use crate::pipe::{self, within};
 use crate::protocol::{Description, LinkStatus, Redeem};
@@ -31,6 +35,8 @@ const TOKEN_TTL_DEFAULT: Duration = Duration::from_secs(24 * 3_600);
 const DEFAULT_PORT: u16 = 7420;
 /// How long a change waits for the link to connect.
 const CONNECT_WAIT: Duration = Duration::from_secs(5);
+/// Long enough for a refused link to pause again.
+const RESUME_WAIT: Duration = Duration::from_secs(20);
 const KEY_CONTEXT: &str = "smartnode keys of site links v1";
 
 fn parse_addresses(texts: &[String]) -> Result<Vec<SocketAddr>> {
@@ -61,6 +67,7 @@ fn view(
     let status = match (link.cluster, link.invite_expires_ms) {
         (None, Some(expires_ms)) if expires_ms > now_ms => LinkStatus::down(SiteState::Invited, None),
         (None, _) => LinkStatus::down(SiteState::Expired, None),
+        (Some(_), _) if state.link_claims(&record.key.name).is_paused => LinkStatus::down(SiteState::Paused, None),
         (Some(_), _) => status.cloned().unwrap_or(LinkStatus::down(SiteState::Unreachable, None)),
     };
     let mut site = Site {
@@ -243,6 +250,7 @@ impl Sites {
             self.create_tenants(write, &link.grant.tenants, &peer.tenant_paths).await?;
         }
         self.put_link(&Write { idempotency: None, ..write.clone() }, name, link, revision).await?;
+        self.reset_claims(name.as_str()).await?;
         self.connected_view(&write.caller, name).await
     }
 
@@ -280,7 +288,7 @@ impl Sites {
             let request = crate::protocol::Request::Describe(self.describe(&grant));
             let is_described =
                 site.state == SiteState::Connected && self.call::<Description>(name.as_str(), &request).await.is_ok();
-            if is_described || Instant::now() >= deadline {
+            if is_described || site.state == SiteState::Paused || Instant::now() >= deadline {
                 return Ok(site);
             }
             sleep(Duration::from_millis(50)).await;
@@ -293,10 +301,32 @@ impl Sites {
         link.grant = request.grant.as_ref().map_or(Ok(link.grant), parse_grant)?;
         link.addresses = request.addresses.as_deref().map_or(Ok(link.addresses), parse_addresses)?;
         self.put_link(write, name, link, revision).await?;
+        if request.resume && !write.dry_run && self.claims(name.as_str()).is_paused {
+            return self.resume_link(write, name).await;
+        }
         if write.dry_run {
             self.site_view(&write.caller, name).await
         } else {
             self.connected_view(&write.caller, name).await
+        }
+    }
+
+    /// Returns once the link has connected, or the other site turns out to be unreachable.
+    async fn resume_link(&self, write: &Write, name: &Name) -> Result<Site> {
+        // A cluster from an older backup raises its level just after it starts.
+        let has_level = |state: &State| state.settings.feature_level >= SITE_SAFETY_LEVEL;
+        let _ = timeout(CONNECT_WAIT, wait_for_ledger(&self.cluster, has_level)).await;
+        let write = Write { idempotency: None, if_revision: None, ..write.clone() };
+        self.write(&write, &link_key(name.as_str()), SiteAction::Claim(ClaimChange::Resume)).await?;
+        let deadline = Instant::now() + RESUME_WAIT;
+        loop {
+            let site = self.site_view(&write.caller, name).await?;
+            match site.state {
+                SiteState::Paused => return Err(link_in_use(name.as_str())),
+                SiteState::Connected => return self.connected_view(&write.caller, name).await,
+                SiteState::Unreachable if Instant::now() < deadline => sleep(Duration::from_millis(100)).await,
+                _ => return Ok(site),
+            }
         }
     }
 

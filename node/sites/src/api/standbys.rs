@@ -6,7 +6,7 @@ use fabric::ids::MoveId;
 use fabric::model::Name;
 use fabric::seams::random_bytes;
 use fabric::{codes, human};
-use raft_store::command::{Ownership, Phase, SiteAction};
+use raft_store::command::{GroupAlert, Phase, SiteAction};
 use raft_store::state::{State, Topic};
 use serde_json::Value;
 use smartnode_api_types::backend::{Method, OperationView, Result, Write};
@@ -19,7 +19,7 @@ use crate::access::is_local_name;
 use crate::groups::record::{Group, START_POLL_INTERVAL, START_TIMEOUT, group_key, is_running};
 use crate::handle::Sites;
 use crate::pipe::{self, Pipe, within};
-use crate::protocol::{Event, GroupRequest};
+use crate::protocol::{Event, GroupRequest, Report};
 use crate::remote::{found, is_transient};
 
 const INTERVAL_DEFAULT_MS: u64 = 10_000;
@@ -30,6 +30,7 @@ const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Includes reading all volumes once, to verify them.
 const FORCED_START_TIMEOUT: Duration = Duration::from_secs(3_600);
+const FORCE_DELETE_HINT: &str = "to change only this site, add --force";
 
 /// Whether a workload uses a volume that its node has not confirmed yet, which it does just after the machine's start.
 fn has_unsettled_volume(state: &State, tenant: &Name, workload: &Name) -> bool {
@@ -110,11 +111,13 @@ impl Sites {
             volumes: names(&group.record.volumes),
             every_ms: group.record.interval_ms,
             age_ms: self.standby_age(group).await.map(|age| age.as_millis() as u64),
+            lost_volume: self.lost_volume(group).map(|name| name.to_string()),
             problem: self.read(|state| Some(state.policies.get(&group.key)?.problem.clone()?.0)),
         }
     }
 
     async fn require_connected(&self, site: &str) -> Result<()> {
+        self.check_not_paused(site)?;
         match self.link_statuses().await.get(site).is_some_and(|link| link.state == SiteState::Connected) {
             true => Ok(()),
             false => Err(Failure::unreachable(format!("site {site} is unreachable")).hint("smartnode site list")),
@@ -278,6 +281,16 @@ impl Sites {
         self.start_task(write, ("standby", tenant, name, &request.site), prepare).await
     }
 
+    fn check_has_primary(&self, group: &Group) -> Result<()> {
+        let Some(record) = self.read(|state| state.policies.get(&group.key).cloned()) else { return Ok(()) };
+        match (GroupAlert::from_watermark(record.watermark), &record.problem) {
+            (alert @ (GroupAlert::PromoteHere | GroupAlert::PromotePeer), Some((problem, _))) => {
+                Err(conflict(problem.clone()).hint(group.promotion_hint(alert == GroupAlert::PromotePeer)))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// A planned transfer to `site`, or to whichever site is the standby.
     async fn plan_transfer(
         &self,
@@ -286,6 +299,7 @@ impl Sites {
         site: Option<&str>,
     ) -> Result<(Task, Option<Group>, bool)> {
         let existing = self.find_group(tenant, name);
+        existing.iter().try_for_each(|group| self.check_has_primary(group))?;
         let is_local = site.map(|site| self.read(|state| is_local_name(state, site)));
         match (existing, is_local, site) {
             (Err(_), Some(false), Some(site)) => {
@@ -307,6 +321,7 @@ impl Sites {
                     "if {} is lost, promote the last copy: smartnode standby promote {name} --force",
                     group.site()
                 );
+                self.check_not_paused(group.site())?;
                 self.require_connected(group.site()).await.map_err(|failure| failure.hint(hint))?;
                 Ok((Task::Take, Some(group), false))
             }
@@ -363,6 +378,7 @@ impl Sites {
         if group.record.has_diverged {
             return Err(retaining());
         }
+        self.check_not_lost(group)?;
         if group.phase() != Phase::Unconfirmed && self.checkpoints(group).await?.contains(&None) {
             let since = self.standby_age(group).await.map(|age| format!(" (last sync {} ago)", human::duration(age)));
             return Err(conflict(format!(
@@ -370,8 +386,7 @@ impl Sites {
                 since.unwrap_or_default()
             )));
         }
-        let query = group.request(GroupRequest::Exchange { ownership: group.record.ownership, age_ms: None });
-        let peer = within(PEER_QUERY_TIMEOUT, "the other site", self.call::<Ownership>(group.site(), &query)).await;
+        let peer = within(PEER_QUERY_TIMEOUT, "the other site", self.query_peer(group)).await;
         if let Some(denied) = peer.as_ref().err().filter(|it| it.class == Class::Denied && !group.phase().is_owner()) {
             let site = group.site();
             return Err(Failure::denied(format!("{name} would keep running at {}", denied.refusal.message))
@@ -383,22 +398,42 @@ impl Sites {
         self.write(
             &Write { idempotency: None, ..write.clone() },
             &group.key,
-            SiteAction::Force { above: peer.map_or(0, |peer| peer.generation) },
+            SiteAction::Force { above: peer.map_or(0, |peer| peer.ownership.generation) },
         )
         .await
+    }
+
+    async fn query_peer(&self, group: &Group) -> Result<Report> {
+        let query = GroupRequest::Exchange { ownership: group.record.ownership, age_ms: None, spec_error: None };
+        self.call(group.site(), &group.request(query)).await
+    }
+
+    /// Fails if the standby has data that the other site has lost.
+    async fn check_not_last_copy(&self, group: &Group) -> Result<()> {
+        let (is_primary, is_lost_here) = (group.phase() == Phase::Primary, self.lost_volume(group).is_some());
+        if is_primary != is_lost_here || group.phase() == Phase::Deleting {
+            return Ok(());
+        }
+        let peer = found(self.query_peer(group).await).map_err(|failure| failure.hint(FORCE_DELETE_HINT))?;
+        if peer.is_none_or(|peer| peer.has_lost_volume == is_lost_here) {
+            return Ok(());
+        }
+        Err(conflict(format!("the standby of {} has the last copy of a lost volume", group.key.name))
+            .hint(format!("{}; or add --force to delete it", group.promotion_hint(is_primary))))
     }
 
     pub(super) async fn remove_standby(&self, write: &Write, group: &Group, force: bool) -> Result<()> {
         let remove = SiteAction::Remove { id: group.reference.id };
         self.write(&Write { dry_run: true, idempotency: None, ..write.clone() }, &group.key, remove.clone()).await?;
+        if !force {
+            self.check_not_last_copy(group).await?;
+        }
         if write.dry_run {
             return Ok(());
         }
         let request = group.request(GroupRequest::Remove { is_from_primary: group.phase() == Phase::Primary });
         match found(self.call::<()>(group.site(), &request).await) {
-            Err(failure) if !force && group.phase() != Phase::Deleting => {
-                Err(failure.hint("to change only this site, add --force"))
-            }
+            Err(failure) if !force && group.phase() != Phase::Deleting => Err(failure.hint(FORCE_DELETE_HINT)),
             _ => self.write(write, &group.key, remove).await,
         }
     }

@@ -6,6 +6,7 @@
 mod reconcile;
 pub(crate) mod record;
 mod standby;
+mod status;
 mod storage;
 mod sync;
 mod transfer;

@@ -4,11 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::Digest;
+use fabric::codes;
 use fabric::model::Desired;
-use fabric::{codes, human};
 use raft_store::command::{
-    Command, Phase, PolicyKey, ServiceCommand, SiteAction, SiteGroup, TWO_PRIMARIES_WATERMARK, VolumeCommand,
+    Command, GroupAlert, Ownership, Phase, PolicyKey, ServiceCommand, SiteAction, VolumeCommand,
 };
 use raft_store::state::{State, Topic};
 use smartnode_api_types::backend::Result;
@@ -18,75 +17,57 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::record::{Group, group_key};
-use super::sync::TWO_PRIMARIES;
+use super::status::{Facts, diagnose};
+use super::sync::{SentSpecs, TWO_PRIMARIES};
 use crate::handle::Sites;
 use crate::jobs::Job;
 use crate::pipe::{self, Pipe, within};
-use crate::protocol::{Event, GroupRef, NodeRequest};
+use crate::protocol::{Event, GroupRef, NodeRequest, Report};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How often the sites compare their states if no sync does.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(10);
-/// A standby lags once its data is this much older than its interval explains.
-const LAG_MARGIN: Duration = Duration::from_secs(30);
-/// A transfer or recovery that takes longer is an alert.
-const STUCK_AFTER_MS: u64 = 30_000;
 /// How long a job waits for a new leader or group to start its task.
 const TASK_START_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The task's state between passes. A new leader starts without it.
 #[derive(Default)]
 struct Memory {
-    /// The version of the specs that the standby has.
-    sent: Option<Digest>,
+    sent: Option<SentSpecs>,
+    /// The state that the last pass sent, with the other site's response.
+    exchanged: Option<(Ownership, Report)>,
     last_sync: Option<Instant>,
     last_error: Option<Failure>,
-}
-
-/// Why a group needs attention. Pure.
-fn problem(group: &SiteGroup, age: Option<Duration>, error: Option<&Failure>, now_ms: u64) -> Option<String> {
-    let (site, unchanged_ms) = (&group.site, now_ms.saturating_sub(group.changed_ms));
-    let limit = Duration::from_millis(group.interval_ms).saturating_mul(2) + LAG_MARGIN;
-    let is_lagging = group.interval_ms > 0 && age.unwrap_or(Duration::from_millis(unchanged_ms)) > limit;
-    let summary = match group.ownership.phase {
-        Phase::Standby if error.is_some_and(|error| error.class == Class::NotFound) => {
-            return Some(format!(
-                "the primary at {site} is deleted or unlinked; delete the standby, or force its promotion"
-            ));
-        }
-        Phase::Primary | Phase::Standby if is_lagging => {
-            format!("the standby is more than {} behind", human::duration(limit))
-        }
-        Phase::Primary | Phase::Standby | Phase::Stopping => return None,
-        _ if unchanged_ms < STUCK_AFTER_MS => return None,
-        Phase::Released | Phase::Prepared => format!("stopped at both sites until the move is confirmed with {site}"),
-        Phase::Unconfirmed => format!("stopped until {site} confirms that this site is still the primary"),
-        Phase::Starting => "the volumes could not be activated".to_owned(),
-        Phase::Deleting => "the standby could not be deleted".to_owned(),
-    };
-    Some(error.map_or(summary.clone(), |error| format!("{summary}: {}", error.refusal.message)))
 }
 
 impl Sites {
     pub(crate) async fn run_group(self: Arc<Self>, key: PolicyKey) {
         let (mut jobs, mut memory) = (self.mailboxes.open(&key), Memory::default());
         while let Ok(group) = self.group(&key) {
-            let error = memory.last_error.clone();
-            let pass = async {
+            let (error, exchanged) = (memory.last_error.clone(), memory.exchanged.take());
+            let step = async {
                 let mut result = self.reconcile(&group, &mut memory).await;
                 if result.as_ref().is_err_and(|failure| failure.class == Class::NotFound) {
                     result = self.check_single_primary(&group).await.and(result);
                 }
                 memory.last_error = result.as_ref().err().cloned();
-                self.report_problem(&key, memory.last_error.as_ref()).await;
-                sleep_until(result.unwrap_or_else(|_| Instant::now() + RETRY_DELAY)).await;
+                self.report_problem(&key, memory.last_error.as_ref(), memory.exchanged).await;
+                result.unwrap_or_else(|_| Instant::now() + RETRY_DELAY)
             };
             // A slow sync must raise the alert too.
             let monitor = async {
                 loop {
                     sleep(EXCHANGE_INTERVAL).await;
-                    self.report_problem(&key, error.as_ref()).await;
+                    self.report_problem(&key, error.as_ref(), exchanged).await;
                 }
+            };
+            let pass = async {
+                let due = tokio::select! {
+                    biased;
+                    due = step => due,
+                    never = monitor => never,
+                };
+                sleep_until(due).await;
             };
             let has_changed = |state: &State| Group::read(state, &key).map_or(true, |now| now.record != group.record);
             let job = tokio::select! {
@@ -94,7 +75,6 @@ impl Sites {
                 () = wait_for_topics(&self.cluster, &[Topic::Policies], has_changed) => None,
                 job = jobs.recv(), if group.phase() != Phase::Stopping => job,
                 () = pass => None,
-                () = monitor => None,
             };
             if let Some(job) = job {
                 let result = tokio::select! {
@@ -123,24 +103,34 @@ impl Sites {
             .hint("smartnode standby list")
     }
 
-    async fn report_problem(&self, key: &PolicyKey, error: Option<&Failure>) {
+    async fn report_problem(&self, key: &PolicyKey, error: Option<&Failure>, exchanged: Option<(Ownership, Report)>) {
         let Ok(group) = self.group(key) else { return };
         if let Some(error) = error.filter(|error| error.refusal.code == TWO_PRIMARIES) {
-            return self.set_status(key, Some(error.refusal.message.clone()), TWO_PRIMARIES_WATERMARK).await;
+            return self.set_status(key, Some(error.refusal.message.clone()), GroupAlert::TwoPrimaries as u64).await;
         }
-        let (age, now_ms) = (self.standby_age(&group).await, self.cluster.ledger().now_ms());
-        self.set_problem(key, problem(&group.record, age, error, now_ms)).await;
+        let facts = Facts {
+            sync: self.sync_status(&group).await,
+            has_lost_volume: self.lost_volume(&group).is_some(),
+            peer: exchanged.filter(|(sent, _)| *sent == group.record.ownership).map(|(_, report)| report),
+            error,
+            now_ms: self.cluster.ledger().now_ms(),
+        };
+        let (alert, problem) = diagnose(&group.record, &facts).unzip();
+        self.set_status(key, problem, alert.map_or(0, |alert| alert as u64)).await;
     }
 
     /// Takes the next step, and returns when the following one is due.
     async fn reconcile(&self, group: &Group, memory: &mut Memory) -> Result<Instant> {
         let (own, start) = (group.record.ownership, Instant::now());
         let interval = Duration::from_millis(group.record.interval_ms);
+        let is_sync_due = memory.last_sync.is_none_or(|last| last + interval <= start)
+            || memory.sent.as_ref().is_some_and(SentSpecs::is_retry_due);
         match own.phase {
-            Phase::Primary if !interval.is_zero() && memory.last_sync.is_none_or(|last| last + interval <= start) => {
+            Phase::Primary if !interval.is_zero() && is_sync_due => {
                 if memory.last_sync.is_none() || memory.last_error.is_some() {
                     self.exchange(group, None).await?;
                 }
+                memory.last_sync = None;
                 self.sync_group(group, &mut memory.sent, None).await.inspect_err(|_| memory.sent = None)?;
                 memory.last_sync = Some(start);
             }
@@ -155,7 +145,15 @@ impl Sites {
             }
             Phase::Deleting => self.delete_standby_resources(group).await?,
             Phase::Standby if group.record.has_diverged => self.retain_diverged(group).await?,
-            _ => drop(self.exchange(group, None).await?),
+            _ => {
+                let report = self.exchange(group, None).await?;
+                memory.exchanged = Some((own, report));
+                if report.has_lost_volume && own.phase == Phase::Primary && !interval.is_zero() {
+                    // Rebuild the standby now.
+                    (memory.sent, memory.last_sync) = (None, None);
+                    return Ok(start + RETRY_DELAY);
+                }
+            }
         }
         Ok(match (own.phase, memory.last_sync) {
             (Phase::Primary, Some(last)) if !interval.is_zero() => (last + interval).min(start + EXCHANGE_INTERVAL),
@@ -280,51 +278,5 @@ impl Sites {
             }
             let _ = pipe::reply(&mut pipe, event).await;
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use raft_store::command::Ownership;
-
-    use super::*;
-
-    fn group(phase: Phase, interval_ms: u64) -> SiteGroup {
-        SiteGroup {
-            id: fabric::ids::MoveId([1; 16]),
-            site: "ams".parse().unwrap(),
-            ownership: Ownership { generation: 1, phase, attempt: 0 },
-            machines: Vec::new(),
-            running: Vec::new(),
-            volumes: Vec::new(),
-            stopped_epochs: Vec::new(),
-            interval_ms,
-            has_diverged: false,
-            is_forced: false,
-            changed_ms: 0,
-        }
-    }
-
-    #[test]
-    fn lag_is_a_problem_after_two_intervals_and_a_margin() {
-        let at_age =
-            |interval_ms, secs| problem(&group(Phase::Primary, interval_ms), Some(Duration::from_secs(secs)), None, 0);
-        assert_eq!(at_age(10_000, 50), None);
-        assert_eq!(at_age(10_000, 51).as_deref(), Some("the standby is more than 50s behind"));
-        assert_eq!(at_age(0, 1_000_000), None);
-    }
-
-    #[test]
-    fn a_standby_without_a_primary_is_a_problem() {
-        let with = |error| problem(&group(Phase::Standby, 0), None, Some(&error), 0);
-        assert!(with(Failure::not_found("standby", "db")).unwrap().contains("deleted or unlinked"));
-        assert_eq!(with(Failure::unreachable("site ams is unreachable")), None);
-    }
-
-    #[test]
-    fn a_stalled_transfer_is_a_problem() {
-        let after = |now_ms| problem(&group(Phase::Released, 0), None, None, now_ms);
-        assert_eq!(after(STUCK_AFTER_MS - 1), None);
-        assert!(after(STUCK_AFTER_MS).unwrap().starts_with("stopped at both sites"));
     }
 }

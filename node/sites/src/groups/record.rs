@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use fabric::ids::{Digest, NodeId};
 use fabric::model::Name;
-use raft_store::command::{Phase, PolicyKey, PolicyKind, SiteGroup};
+use raft_store::command::{Phase, PolicyKey, PolicyKind, SITE_SAFETY_LEVEL, SiteGroup};
 use raft_store::state::State;
 use serde_json::Value;
 use smartnode_api_types::backend::Result;
@@ -25,6 +25,19 @@ pub(crate) struct Group {
     pub key: PolicyKey,
     pub reference: GroupRef,
     pub record: SiteGroup,
+}
+
+/// The result of a group's last sync. Stored in the merge store, with the time of the sync as its version.
+#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+#[serde(default)]
+pub(crate) struct SyncStatus {
+    /// An upper bound for the age of the standby's data; `None` if it has none.
+    #[serde(skip)]
+    pub age: Option<Duration>,
+    /// Whether the standby has lost its copy since.
+    pub is_lost: bool,
+    /// Why the sync did not update the specs.
+    pub spec_error: Option<String>,
 }
 
 pub(crate) fn group_key(tenant: &Name, name: &Name) -> PolicyKey {
@@ -82,6 +95,7 @@ impl Group {
             size_bytes: volume.size_bytes,
             copies: volume.desired_copies,
             interval_ms: volume.interval_ms,
+            max_loss: (state.settings.feature_level >= SITE_SAFETY_LEVEL).then(|| volume.options.max_loss.to_string()),
         });
         Offer {
             generation: self.record.ownership.generation,
@@ -117,6 +131,14 @@ impl Group {
         }
     }
 
+    pub(crate) fn promotion_hint(&self, is_at_peer: bool) -> String {
+        let command = format!("smartnode standby promote {} --force", self.key.name);
+        match is_at_peer {
+            true => format!("to use the other site's copy: {command} --site {}", self.site()),
+            false => format!("to use this site's copy: {command}"),
+        }
+    }
+
     fn sync_key(&self) -> String {
         format!("sites/{}/{}", self.tenant(), self.reference.id)
     }
@@ -134,24 +156,55 @@ impl Sites {
     }
 
     /// Records that the standby had all writes `age` ago. Each site uses its own clock, so theirs may differ.
-    pub(crate) fn record_sync(&self, group: &Group, age: Duration) {
-        let now_ms = self.cluster.ledger().stamp_ms();
-        let (version, expires_ms) =
-            (now_ms.saturating_sub(age.as_millis() as u64), now_ms + SYNC_RECORD_TTL.as_millis() as u64);
-        if let Err(refusal) = self.cluster.merge_store().put(&[StoreEntry {
-            key: group.sync_key(),
-            version,
-            expires_ms,
-            value: Vec::new(),
-        }]) {
+    pub(crate) fn record_sync(&self, group: &Group, age: Duration, spec_error: Option<String>) {
+        let version = self.cluster.ledger().stamp_ms().saturating_sub(age.as_millis() as u64);
+        self.put_sync_status(group, version, &SyncStatus { spec_error, ..SyncStatus::default() });
+    }
+
+    /// Records that the standby no longer has the data of its last sync.
+    pub(crate) async fn record_lost_copy(&self, group: &Group) {
+        if let Some((version, _)) = self.stored_sync_status(group).await.filter(|(_, status)| !status.is_lost) {
+            self.put_sync_status(group, version + 1, &SyncStatus { is_lost: true, ..SyncStatus::default() });
+        }
+    }
+
+    fn put_sync_status(&self, group: &Group, version: u64, status: &SyncStatus) {
+        let expires_ms = self.cluster.ledger().stamp_ms() + SYNC_RECORD_TTL.as_millis() as u64;
+        let entry = StoreEntry { key: group.sync_key(), version, expires_ms, value: crate::pipe::encode(status) };
+        if let Err(refusal) = self.cluster.merge_store().put(&[entry]) {
             tracing::debug!(%refusal, "failed to record the time of a standby's sync");
         }
     }
 
-    /// An upper bound for the age of the standby's data; `None` before the first sync.
-    pub(crate) async fn standby_age(&self, group: &Group) -> Option<Duration> {
+    async fn stored_sync_status(&self, group: &Group) -> Option<(u64, SyncStatus)> {
         let (store, key) = (self.cluster.merge_store(), group.sync_key());
-        let entry = if store.is_replica() { store.get(&key) } else { store.read(&key).await.ok()?.pop() };
-        Some(Duration::from_millis(self.cluster.ledger().stamp_ms().saturating_sub(entry?.version)))
+        let entry = if store.is_replica() { store.get(&key) } else { store.read(&key).await.ok()?.pop() }?;
+        // Version 0.5 stores no value.
+        Some((entry.version, serde_json::from_slice(&entry.value).unwrap_or_default()))
+    }
+
+    pub(crate) async fn sync_status(&self, group: &Group) -> SyncStatus {
+        let Some((version, status)) = self.stored_sync_status(group).await else { return SyncStatus::default() };
+        let is_lost = status.is_lost || (!group.phase().is_owner() && self.lost_volume(group).is_some());
+        let age = Duration::from_millis(self.cluster.ledger().stamp_ms().saturating_sub(version));
+        SyncStatus { age: (!is_lost).then_some(age), is_lost, ..status }
+    }
+
+    pub(crate) async fn standby_age(&self, group: &Group) -> Option<Duration> {
+        self.sync_status(group).await.age
+    }
+
+    /// One of the group's volumes whose content no node of this site has any more.
+    pub(crate) fn lost_volume(&self, group: &Group) -> Option<Name> {
+        self.read(|state| {
+            let mut volumes = state.site_volumes(group.tenant(), &group.record).into_iter();
+            volumes.find(|volume| state.is_lost(volume)).map(|volume| volume.name.clone())
+        })
+    }
+
+    pub(crate) fn check_not_lost(&self, group: &Group) -> Result<()> {
+        let Some(volume) = self.lost_volume(group) else { return Ok(()) };
+        Err(Failure::new("conflict", format!("this site has no copy of volume {volume}"))
+            .hint(group.promotion_hint(true)))
     }
 }

@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use fabric::codes;
 use fabric::ids::{Digest, MachineId, NodeId, VolumeId};
-use fabric::model::{MachineRecord, MachineSpec, Name};
+use fabric::model::{MachineRecord, MachineSpec, MaxLoss, Name};
 use fabric::seams::random_bytes;
-use raft_store::command::{Ownership, Phase, SiteAction, StandbyOffer, StandbyVolume};
+use raft_store::command::{
+    Ownership, Phase, SITE_SAFETY_LEVEL, SiteAction, StandbyOffer, StandbySettings, StandbyVolume,
+};
 use raft_store::state::Topic;
 use smartnode_api_types::backend::{Result, Write};
 use smartnode_api_types::failure::Failure;
@@ -18,8 +20,8 @@ use smartnode_volumes::Ancestry;
 use super::record::{Group, group_key};
 use crate::grant::Granted;
 use crate::handle::Sites;
-use crate::pipe::within;
-use crate::protocol::{Checkpoint, GroupRef, GroupRequest, NodeRequest, Offer};
+use crate::pipe::{truncate, within};
+use crate::protocol::{Checkpoint, GroupRef, GroupRequest, NodeRequest, Offer, Report, VolumeOffer};
 use crate::serve::{Continuation, reply};
 
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -53,8 +55,15 @@ impl Sites {
                 let before = if may_create { group.ok() } else { Some(group?) };
                 reply(self.accept_offer(&write, (site, reference), before, offer).await?)
             }
-            GroupRequest::Exchange { ownership, age_ms } => {
-                reply(self.observe(&write, group?, ownership, age_ms).await?)
+            GroupRequest::Exchange { ownership, age_ms, spec_error } => {
+                let group = group?;
+                let own = group.record.ownership;
+                if let (Some(age_ms), Phase::Standby, true) =
+                    (age_ms, own.phase, own.generation == ownership.generation)
+                {
+                    self.record_sync(&group, Duration::from_millis(age_ms), spec_error.as_deref().map(truncate));
+                }
+                reply(self.observe(&write, group, ownership).await?)
             }
             GroupRequest::CheckCapacity => {
                 let group = group?;
@@ -101,6 +110,11 @@ impl Sites {
         before: Option<Group>,
         offer: Offer,
     ) -> Result<Vec<Name>> {
+        if let Some(group) = before.as_ref().filter(|it| it.phase() == Phase::Standby && self.lost_volume(it).is_some())
+        {
+            // The volumes get a new node now, but have no content until the sync ends.
+            self.record_lost_copy(group).await;
+        }
         let known =
             self.read(|state| before.as_ref()?.storage_node(state).filter(|node| state.nodes.contains_key(node)));
         let node = match known {
@@ -114,36 +128,51 @@ impl Sites {
             .flat_map(|group| group.record.machines)
             .filter(|name| !machines.contains(name))
             .collect();
-        let volumes = volumes.into_iter().map(|volume| StandbyVolume {
+        let records = volumes.iter().map(|volume| StandbyVolume {
             id: VolumeId(random_bytes(&*self.cluster.seams().entropy)),
-            name: volume.name,
+            name: volume.name.clone(),
             size_bytes: volume.size_bytes,
             copies: volume.copies,
             interval_ms: volume.interval_ms,
         });
         let (id, site) = (reference.id, parse_name("site", site)?);
         let offer =
-            StandbyOffer { id, site, generation, machines, running, volumes: volumes.collect(), interval_ms, node };
+            StandbyOffer { id, site, generation, machines, running, volumes: records.collect(), interval_ms, node };
         self.write(write, &group_key(&reference.tenant, &reference.name), SiteAction::Offer(offer)).await?;
+        for volume in volumes {
+            self.configure_volume(write, reference, volume).await?;
+        }
         Ok(removed)
     }
 
-    async fn observe(&self, write: &Write, group: Group, peer: Ownership, age_ms: Option<u64>) -> Result<Ownership> {
-        let (own, key) = (group.record.ownership, &group.key);
-        if let (Some(age_ms), Phase::Standby, true) = (age_ms, own.phase, own.generation == peer.generation) {
-            self.record_sync(&group, Duration::from_millis(age_ms));
+    async fn configure_volume(&self, write: &Write, group: &GroupRef, offer: VolumeOffer) -> Result<()> {
+        let VolumeOffer { name, interval_ms, max_loss, .. } = offer;
+        let Some(max_loss) = max_loss.as_deref().and_then(MaxLoss::parse) else { return Ok(()) };
+        let is_changed = self.read(|state| {
+            let current = state.volume_by_name(&group.tenant, &name).map(|it| (it.interval_ms, it.options.max_loss));
+            state.settings.feature_level >= SITE_SAFETY_LEVEL && current != Some((interval_ms, max_loss))
+        });
+        if !is_changed {
+            return Ok(());
         }
+        let settings = Box::new(StandbySettings { volume: name, interval_ms, max_loss });
+        self.write(write, &group_key(&group.tenant, &group.name), SiteAction::Configure(settings)).await
+    }
+
+    async fn observe(&self, write: &Write, group: Group, peer: Ownership) -> Result<Report> {
+        let (own, key) = (group.record.ownership, &group.key);
         if self.read(|state| state.observed_ownership(&group.record, peer, false)) != own {
             self.write(write, key, SiteAction::Observe { id: group.reference.id, peer, is_fresh: false }).await?;
         }
         if own.phase == Phase::Prepared && self.group(key)?.phase() == Phase::Starting {
-            self.record_sync(&group, Duration::ZERO);
+            self.record_sync(&group, Duration::ZERO, None);
         }
         let is_settled =
             |state: &raft_store::state::State| Group::read(state, key).map_or(true, |it| it.phase() != Phase::Starting);
         let _ =
             tokio::time::timeout(ACTIVATION_WAIT, wait_for_topics(&self.cluster, &[Topic::Policies], is_settled)).await;
-        Ok(self.group(key)?.record.ownership)
+        let now = self.group(key)?;
+        Ok(Report { ownership: now.record.ownership, has_lost_volume: self.lost_volume(&now).is_some() })
     }
 
     /// The checkpoint of each of the group's volumes at this site; `None` for one that is incomplete.

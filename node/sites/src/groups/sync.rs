@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use fabric::ids::{Digest, NodeId};
 use fabric::model::Name;
-use raft_store::command::{Ownership, SiteAction};
+use raft_store::command::{Phase, SiteAction};
 use serde_json::{Value, json};
 use smartnode_api_types::backend::{Method, Result};
 use smartnode_api_types::failure::Failure;
@@ -16,12 +16,26 @@ use crate::grant::require_member;
 use crate::handle::Sites;
 use crate::jobs::Job;
 use crate::pipe::{self, Pipe};
-use crate::protocol::{GroupRequest, NodeRequest, SendCommand, SendResult};
+use crate::protocol::{GroupRequest, NodeRequest, Report, SendCommand, SendResult};
 use crate::remote::{Remote, found};
 
 pub(super) const TWO_PRIMARIES: &str = "two-primaries";
 /// A sync gives up after this many passes in a row that leave no less to send.
 const STALLED_PASSES_MAX: u32 = 5;
+const SPEC_RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// The last attempt to update the standby's specs.
+pub(super) struct SentSpecs {
+    version: Digest,
+    at: Instant,
+    error: Option<Failure>,
+}
+
+impl SentSpecs {
+    pub(super) fn is_retry_due(&self) -> bool {
+        self.error.is_some() && self.at.elapsed() >= SPEC_RETRY_DELAY
+    }
+}
 
 /// The leader's stream to the node that sends a group's volumes. Empty if the group is on no node.
 pub(super) struct Sender(Option<(NodeId, Pipe)>);
@@ -76,11 +90,17 @@ impl Remote<'_> {
 }
 
 impl Sites {
-    /// Sends this site's state of a group, and reacts to the other's, which it returns.
-    pub(super) async fn exchange(&self, group: &Group, age: Option<Duration>) -> Result<Ownership> {
+    /// Sends this site's state of a group, and reacts to the other's, which it returns. `synced` has the age of a
+    /// completed sync, and why that did not update the specs.
+    pub(super) async fn exchange(&self, group: &Group, synced: Option<(Duration, Option<String>)>) -> Result<Report> {
+        let (age, spec_error) = synced.unzip();
         let (ownership, age_ms) = (group.record.ownership, age.map(|age| age.as_millis() as u64));
-        let peer: Ownership =
-            self.call(group.site(), &group.request(GroupRequest::Exchange { ownership, age_ms })).await?;
+        let request = group.request(GroupRequest::Exchange { ownership, age_ms, spec_error: spec_error.flatten() });
+        let report: Report = self.call(group.site(), &request).await?;
+        let peer = report.ownership;
+        if report.has_lost_volume && (ownership.phase, peer.phase) == (Phase::Primary, Phase::Standby) {
+            self.record_lost_copy(group).await;
+        }
         let current = self.group(&group.key)?;
         // The response is fresh only for the state that asked for it.
         let is_fresh = current.record.ownership == ownership;
@@ -94,13 +114,14 @@ impl Sites {
         if next != current.record.ownership {
             self.submit(&group.key, SiteAction::Observe { id: group.reference.id, peer, is_fresh }).await?;
         }
-        Ok(peer)
+        Ok(report)
     }
 
     /// Fails if the other site, which has no record of the group, runs one of its machines or services too.
     pub(super) async fn check_single_primary(&self, group: &Group) -> Result<()> {
+        let sync = self.sync_status(group).await;
         // A new group's names may belong to unrelated machines there.
-        if group.record.ownership.generation == 1 && self.standby_age(group).await.is_none() {
+        if group.record.ownership.generation == 1 && sync.age.is_none() && !sync.is_lost {
             return Ok(());
         }
         let remote = Remote { sites: self, site: group.site(), tenant: group.tenant() };
@@ -118,12 +139,20 @@ impl Sites {
 
     /// Creates or updates the standby's volumes and stopped machines. Returns the version that it sent.
     pub(super) async fn send_specs(&self, group: &Group, may_create: bool) -> Result<Digest> {
+        let (version, workloads) = self.send_offer(group, may_create).await?;
+        self.send_workloads(group, &workloads).await.map(|()| version)
+    }
+
+    /// Creates or updates the standby's group and volumes. Returns the version, and the workloads to send next.
+    async fn send_offer(&self, group: &Group, may_create: bool) -> Result<(Digest, Vec<Name>)> {
+        // The standby keeps its data, so it must keep the matching specs. After a restore, this site's are older.
+        self.check_not_lost(group)?;
         let (offer, version) = self.read(|state| (group.offer(state), group.version(state)));
         let remote = Remote { sites: self, site: group.site(), tenant: group.tenant() };
         let machines = offer.machines.clone();
         if machines.is_empty() {
             // Only the volumes are left. The standby keeps the last specs, so that it can still be promoted.
-            return Ok(version);
+            return Ok((version, machines));
         }
         let removed: Vec<Name> =
             self.call(group.site(), &group.request(GroupRequest::Offer { offer, may_create })).await?;
@@ -131,7 +160,12 @@ impl Sites {
             found(remote.call(Method::DELETE, &format!("services/{name}"), Value::Null).await)?;
             found(remote.call(Method::DELETE, &format!("machines/{name}"), Value::Null).await)?;
         }
-        for name in &machines {
+        Ok((version, machines))
+    }
+
+    async fn send_workloads(&self, group: &Group, names: &[Name]) -> Result<()> {
+        let remote = Remote { sites: self, site: group.site(), tenant: group.tenant() };
+        for name in names {
             if self.read(|state| state.service(group.tenant(), name).is_some()) {
                 remote.send_standby_service(name).await?;
                 continue;
@@ -144,7 +178,7 @@ impl Sites {
             let new = json!({ "name": name, "spec": spec, "desired": "stopped" });
             remote.put(("machines", name), existing.as_ref(), new, image).await?;
         }
-        Ok(version)
+        Ok(())
     }
 
     pub(super) async fn open_sender(&self, group: &Group) -> Result<Sender> {
@@ -159,19 +193,36 @@ impl Sites {
     }
 
     /// Tells both sites that the standby had all writes at `start`.
-    pub(super) async fn confirm_sync(&self, group: &Group, start: Instant) -> Result<()> {
-        self.record_sync(group, start.elapsed());
-        self.exchange(group, Some(start.elapsed())).await.map(drop)
+    pub(super) async fn confirm_sync(&self, group: &Group, start: Instant, spec_error: Option<&Failure>) -> Result<()> {
+        let spec_error = spec_error.map(|failure| pipe::truncate(&failure.refusal.message));
+        self.record_sync(group, start.elapsed(), spec_error.clone());
+        self.exchange(group, Some((start.elapsed(), spec_error))).await.map(drop)
     }
 
-    /// One complete sync. `sent` is the version of the specs that the standby is known to have.
-    pub(super) async fn sync_group(&self, group: &Group, sent: &mut Option<Digest>, job: Option<&Job>) -> Result<()> {
-        if job.is_some() || *sent != Some(self.read(|state| group.version(state))) {
+    /// One complete sync. If the specs cannot be updated, the volumes are still sent, and only a job fails.
+    pub(super) async fn sync_group(
+        &self,
+        group: &Group,
+        sent: &mut Option<SentSpecs>,
+        job: Option<&Job>,
+    ) -> Result<()> {
+        let current = self.read(|state| group.version(state));
+        if job.is_some() || sent.as_ref().is_none_or(|sent| sent.version != current || sent.is_retry_due()) {
             job.iter().for_each(|job| job.phase("sending images and specs", 0));
-            *sent = Some(self.send_specs(group, job.is_some()).await?);
+            let (version, workloads) = self.send_offer(group, job.is_some()).await?;
+            let error = self.send_workloads(group, &workloads).await.err();
+            *sent = Some(SentSpecs { version, at: Instant::now(), error });
+        }
+        let error = sent.as_ref().and_then(|sent| sent.error.as_ref());
+        if let Some(error) = error.filter(|_| job.is_some())
+            && self.standby_age(group).await.is_none()
+        {
+            // A new standby is of no use without its specs.
+            return Err(error.clone());
         }
         job.iter().for_each(|job| job.phase("copying volumes", 100));
         let start = self.open_sender(group).await?.catch_up(job).await?;
-        self.confirm_sync(group, start.ok_or_else(|| too_slow(group))?).await
+        self.confirm_sync(group, start.ok_or_else(|| too_slow(group))?, error).await?;
+        error.filter(|_| job.is_some()).cloned().map_or(Ok(()), Err)
     }
 }

@@ -45,7 +45,7 @@ impl Sites {
         job.phase("copying volumes", 100);
         let mut sender = self.open_sender(group).await?;
         if let Some(start) = sender.catch_up(Some(job)).await? {
-            self.confirm_sync(group, start).await?;
+            self.confirm_sync(group, start, None).await?;
             sender.run(SendCommand::Verify).await?;
         }
         self.call::<()>(group.site(), &group.request(GroupRequest::CheckCapacity)).await?;
@@ -99,7 +99,7 @@ impl Sites {
         self.submit(&group.key, SiteAction::Release { attempt: ownership.attempt }).await?;
         job.phase("starting", 950);
         let outage = self.await_start(&group).await.map(|started| started - start);
-        self.record_sync(&group, start.elapsed());
+        self.record_sync(&group, start.elapsed(), None);
         Ok(Some(outage?.as_millis() as u64).filter(|_| !group.record.running.is_empty()))
     }
 

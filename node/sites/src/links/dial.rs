@@ -8,11 +8,13 @@ use fabric::ids::{Digest, NodeId};
 use fabric::seams::random_bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use raft_store::command::ClaimChange;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::SiteState;
 use tokio::time::{Instant, sleep};
 
+use super::claims::LINK_IN_USE;
 use super::handshake::{LINK_REVOKED, LINK_VERSION};
 use super::secrets::{LinkSecrets, terms};
 use crate::handle::Sites;
@@ -21,10 +23,14 @@ use crate::protocol::{Description, Lane, Request};
 
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
+const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long one address has before the next is tried too.
 const STAGGER: Duration = Duration::from_millis(300);
 /// How often this site checks whether its own addresses have changed.
 const DESCRIBE_INTERVAL: Duration = Duration::from_secs(5);
+/// A link pauses once its claim has been refused for this long, so it cannot take over in a later outage of the
+/// other copy. The peer needs about 6 s to notice that a copy is gone.
+const REFUSED_CLAIM_TIMEOUT: Duration = Duration::from_secs(8);
 
 fn state_of(failure: &Failure) -> SiteState {
     match failure.refusal.code.as_str() {
@@ -52,6 +58,7 @@ pub(crate) async fn first_to_connect<T, F: Future<Output = Result<T>>>(
         match result {
             Ok(connected) => return Ok(connected),
             Err(failure) if error.as_ref().is_none_or(|it| it.refusal.code == "unreachable") => error = Some(failure),
+            Err(failure) if failure.refusal.code == LINK_IN_USE => error = Some(failure),
             Err(_) => {}
         }
     }
@@ -65,23 +72,32 @@ impl Sites {
     }
 
     pub(crate) async fn dial_loop(self: Arc<Self>, site: String) {
-        let mut delay = RETRY_DELAY_MIN;
+        let (mut delay, mut refused_since) = (RETRY_DELAY_MIN, None::<Instant>);
         loop {
             let start = Instant::now();
-            match self.run_session(&site).await {
+            let result = self.run_session(&site).await;
+            let is_refused = result.as_ref().is_err_and(|failure| failure.refusal.code == LINK_IN_USE);
+            refused_since = is_refused.then(|| refused_since.unwrap_or(start));
+            if refused_since.is_some_and(|since| start - since >= REFUSED_CLAIM_TIMEOUT) {
+                tracing::warn!(site, "pausing a link that another copy of this cluster uses");
+                // The next attempt repeats a failed write.
+                let _ = self.change_claims(&site, ClaimChange::Pause).await;
+            }
+            match result {
                 Ok(()) => tracing::info!(site, "lost the connection to a site"),
                 Err(failure) => self.links.record_failure(&site, state_of(&failure), failure.refusal.message),
             }
             if start.elapsed() > RETRY_DELAY_MAX {
                 delay = RETRY_DELAY_MIN;
             }
-            sleep(delay).await;
+            sleep(if is_refused { REFUSED_RETRY_DELAY } else { delay }).await;
             delay = (delay * 2).min(RETRY_DELAY_MAX);
         }
     }
 
     /// Connects all lanes, and returns when they close.
     async fn run_session(self: &Arc<Self>, site: &str) -> Result<()> {
+        self.check_not_paused(site)?;
         let (link, key, terms) = self.read(|state| {
             let link = state.require_site(site)?;
             Ok::<_, Failure>((link.clone(), LinkSecrets::open(state, site, link)?.key, terms(state, site)))
@@ -90,7 +106,7 @@ impl Sites {
         let mut addresses = link.addresses.clone();
         addresses.extend(link.reported_addresses.iter().filter(|it| !link.addresses.contains(it)));
         let session = u64::from_le_bytes(random_bytes(&*self.cluster.seams().entropy));
-        let dial = |address, lane| self.dial_and_greet(address, (link.id, &key), Some(lane), session);
+        let dial = |address, lane| self.dial_and_greet(address, (link.id, &key), Some((site, lane)), session);
         let (control, _) = first_to_connect(&addresses, |address| dial(address, Lane::Control)).await?;
         let address = control.remote_address();
         let ((traffic, _), (bulk, _)) = tokio::try_join!(dial(address, Lane::Traffic), dial(address, Lane::Bulk))?;

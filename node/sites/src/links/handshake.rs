@@ -8,16 +8,17 @@ use fabric::codes;
 use fabric::ids::{Digest, TokenId};
 use fabric::limits::{HANDSHAKE_TIMEOUT, WRITE_TIMEOUT};
 use fabric::transport::SiteConnection;
-use raft_store::command::{Policy, PolicyKey, PolicyKind, SiteAction, SiteGrant, SiteLink};
+use raft_store::command::{Policy, SiteAction, SiteGrant, SiteLink};
 use raft_store::state::State;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_cluster::{Starting, require_started};
 use tokio::time::timeout;
 
+use super::claims::link_in_use;
 use super::secrets::{End, LinkSecrets, is_valid_proof, proof, terms};
 use crate::access::{grant_view, parse_grant};
-use crate::handle::Sites;
+use crate::handle::{Sites, link_key};
 use crate::link_table::OpenConnection;
 use crate::pipe::{self, Pipe, within};
 use crate::protocol::{Description, Hello, Lane, Redeem, VERSIONS, Welcome};
@@ -31,10 +32,6 @@ const REFUSAL_LINGER: Duration = Duration::from_secs(1);
 /// The other lanes close with the control lane, so only that one has to notice a dead peer quickly.
 const CONTROL_KEEPALIVE: Duration = Duration::from_secs(2);
 const OTHER_KEEPALIVE: Duration = Duration::from_secs(60);
-
-pub(crate) fn link_key(site: &str) -> PolicyKey {
-    PolicyKey::new(PolicyKind::SiteLink, None, site)
-}
 
 /// The newest version that both ends support.
 fn common_version((min, max): (u32, u32)) -> Result<u32> {
@@ -85,19 +82,23 @@ impl Sites {
         Description { cluster: self.cluster.id(), addresses, grant: grant_view(grant), tenant_paths }
     }
 
-    /// Dials a site, and proves to it and checks that both have the secret.
+    /// Dials a site, and proves to it and checks that both have the secret. `target` has the site's name and the lane,
+    /// unless the connection redeems a token.
     pub(crate) async fn dial_and_greet(
         &self,
         address: SocketAddr,
         (link, secret): (TokenId, &[u8; 32]),
-        lane: Option<Lane>,
+        target: Option<(&str, Lane)>,
         session: u64,
     ) -> Result<(SiteConnection, Pipe)> {
         let unreachable = |error| Failure::unreachable(format!("failed to connect to {address}: {error}"));
         let connection = self.cluster.transport().dial_site(address).await.map_err(unreachable)?;
         let binding = connection.binding().map_err(unreachable)?;
         let own_proof = Digest(*proof(secret, End::Dialer, &binding).as_bytes());
-        let hello = Hello { versions: (*VERSIONS.start(), *VERSIONS.end()), link, lane, session, proof: own_proof };
+        let (site, lane) = target.unzip();
+        let claim_ms = site.map_or(0, |site| self.claims(site).own_ms);
+        let hello =
+            Hello { versions: (*VERSIONS.start(), *VERSIONS.end()), link, lane, session, proof: own_proof, claim_ms };
         let mut pipe = Pipe::from(connection.open_stream().await.map_err(unreachable)?);
         pipe::send(&mut pipe, &hello).await?;
         let welcome: Welcome = within(HANDSHAKE_TIMEOUT, "the handshake", pipe::receive_result(&mut pipe)).await?;
@@ -105,6 +106,14 @@ impl Sites {
             return Err(Failure::denied(format!("the node at {address} does not have the link's key")));
         }
         common_version((welcome.version, welcome.version))?;
+        if let Some(site) = site {
+            if !self.admit_claim(site, welcome.claim_ms).await? {
+                return Err(Failure::denied(format!("the node at {address} belongs to another copy of site {site}")));
+            }
+            if welcome.is_claim_refused {
+                return Err(link_in_use(site));
+            }
+        }
         Ok((connection, pipe))
     }
 
@@ -130,8 +139,16 @@ impl Sites {
         }
         let (site, secret, terms) =
             found.ok_or_else(|| Failure::new(LINK_REVOKED, "the other site has removed the link"))?;
-        pipe::reply(pipe, Ok(Welcome { version, proof: Digest(*proof(&secret, End::Acceptor, &binding).as_bytes()) }))
-            .await?;
+        let claims = self.claims(&site);
+        if hello.lane.is_some() && claims.is_paused {
+            return Err(Failure::new("not-ready", "the other site has paused the link"));
+        }
+        let is_claim_refused = hello.lane.is_some() && !self.admit_claim(&site, hello.claim_ms).await?;
+        let own_proof = Digest(*proof(&secret, End::Acceptor, &binding).as_bytes());
+        pipe::reply(pipe, Ok(Welcome { version, proof: own_proof, claim_ms: claims.own_ms, is_claim_refused })).await?;
+        if is_claim_refused {
+            return Err(Failure::denied("another copy of the cluster uses the link"));
+        }
         let (Some(lane), Some(terms)) = (hello.lane, terms) else {
             return self
                 .redeem(&site, &secret, pipe::receive(pipe).await?, connection.remote_address())
@@ -178,6 +195,7 @@ impl Sites {
         let own = self.describe(&link.grant);
         self.submit(&link_key(site), SiteAction::Set { policy: Some(Policy::SiteLink(Box::new(link))), revision })
             .await?;
+        self.reset_claims(site).await?;
         Ok(own)
     }
 

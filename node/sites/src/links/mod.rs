@@ -1,5 +1,6 @@
 //! Connections to other sites.
 
+pub(crate) mod claims;
 pub(crate) mod dial;
 pub(crate) mod handshake;
 pub(crate) mod secrets;

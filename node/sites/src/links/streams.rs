@@ -60,6 +60,7 @@ impl Sites {
     }
 
     async fn open_lane(&self, site: &str, lane: Lane) -> Result<Pipe> {
+        self.check_not_paused(site)?;
         if let Ok(pipe) = self.open_direct(site, lane).await {
             return Ok(pipe);
         }

@@ -14,6 +14,7 @@ const CRITICAL: &[&str] = &[
     "writes-stopped",
     "cut-off",
     "two-primaries",
+    "no-primary",
     "no-leader",
     "node-down",
     "node-removed",

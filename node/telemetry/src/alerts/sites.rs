@@ -1,7 +1,7 @@
 //! Alerts for unreachable sites, lagging standbys and failed rollouts.
 
 use fabric::model::VolumeRecord;
-use raft_store::command::{Policy, PolicyKind, TWO_PRIMARIES_WATERMARK};
+use raft_store::command::{GroupAlert, Policy, PolicyKind};
 use raft_store::state::{PolicyRecord, State};
 use smartnode_api_types::types::AlertKind;
 
@@ -12,7 +12,11 @@ const LINK_FAILURE_GRACE_MS: u64 = 60_000;
 
 pub(super) fn alerts(state: &State, now_ms: u64) -> Vec<Alert> {
     let kinds = [PolicyKind::SiteLink, PolicyKind::SiteGroup, PolicyKind::SiteDeployment];
-    kinds.into_iter().flat_map(|kind| state.policies_of(kind)).filter_map(|record| alert(record, now_ms)).collect()
+    kinds
+        .into_iter()
+        .flat_map(|kind| state.policies_of(kind))
+        .filter_map(|record| alert(state, record, now_ms))
+        .collect()
 }
 
 /// The alert for a lost volume that has a standby, which is usually newer than its backups.
@@ -29,16 +33,28 @@ pub(super) fn offer_promotion(state: &State, volume: &VolumeRecord, code: &'stat
     })
 }
 
-fn alert(record: &PolicyRecord, now_ms: u64) -> Option<Alert> {
+fn alert(state: &State, record: &PolicyRecord, now_ms: u64) -> Option<Alert> {
     let (name, problem) = (&record.key.name, record.problem.clone());
     let (mut reason, since_ms) = problem.unzip();
     let (name, code, command) = match &record.policy {
+        Policy::SiteLink(_) if state.link_claims(name).is_paused => {
+            reason = Some("the link is paused, because another copy of this cluster may be running".to_owned());
+            (format!("site {name}"), "site-paused", format!("site resume {name}"))
+        }
         Policy::SiteLink(_) if now_ms < since_ms? + LINK_FAILURE_GRACE_MS => return None,
         Policy::SiteLink(_) => (format!("site {name}"), "site-unreachable", format!("site inspect {name}")),
-        Policy::SiteGroup(_) if record.watermark == TWO_PRIMARIES_WATERMARK => {
-            (format!("standby {name}"), "two-primaries", "machine list --site all".to_owned())
+        Policy::SiteGroup(group) => {
+            let (inspect, promote) = (format!("standby inspect {name}"), format!("standby promote {name} --force"));
+            let (code, command) = match GroupAlert::from_watermark(record.watermark) {
+                GroupAlert::Behind => ("standby-behind", inspect),
+                GroupAlert::Lost => ("standby-lost", inspect),
+                GroupAlert::Outdated => ("standby-outdated", inspect),
+                GroupAlert::TwoPrimaries => ("two-primaries", "machine list --site all".to_owned()),
+                GroupAlert::PromoteHere => ("no-primary", promote),
+                GroupAlert::PromotePeer => ("no-primary", format!("{promote} --site {}", group.site)),
+            };
+            (format!("standby {name}"), code, command)
         }
-        Policy::SiteGroup(_) => (format!("standby {name}"), "standby-behind", format!("standby inspect {name}")),
         Policy::SiteDeployment(deployment) => {
             let mut targets = deployment.targets.iter();
             let failure = targets.find_map(|target| Some(format!("at {}: {}", target.site, target.error.as_ref()?)));

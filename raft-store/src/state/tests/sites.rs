@@ -273,3 +273,26 @@ fn a_move_continues_a_lineage_and_a_restore_starts_a_new_one() {
     })))));
     assert_eq!(first_epoch(&restored), Some(3));
 }
+
+#[test]
+fn a_restored_primary_that_is_forced_in_a_partition_yields_to_a_promoted_standby() {
+    let mut world = promoted();
+    world.ok(Command::SetFeatureLevel { level: 6 });
+    world.state.suspend_site_groups();
+    world.ok(group_command(SiteAction::Force { above: 0 }));
+    let own = world.state.site_group_of(&name("default"), &name("db")).unwrap().site_group().unwrap().ownership;
+    assert_eq!(own.after_observing(peer(2, Phase::Standby), true, true).phase, Phase::Primary);
+    assert_eq!(own.after_observing(peer(3, Phase::Primary), true, true).phase, Phase::Standby);
+    assert_eq!(peer(3, Phase::Primary).after_observing(own, false, true).phase, Phase::Primary);
+}
+
+#[test]
+fn a_link_admits_one_copy_of_a_cluster_at_a_time() {
+    let mut world = standby(0);
+    world.ok(Command::SetFeatureLevel { level: 6 });
+    let action = Box::new(SiteAction::Claim(crate::command::ClaimChange::Accept { claim_ms: 5 }));
+    world.ok(policy(PolicyCommand::Site { key: PolicyKey::new(PolicyKind::SiteLink, None, "ams"), action }));
+    let claims = world.state.link_claims("ams");
+    assert_eq!([0, 5, 6].map(|claim_ms| claims.admits(claim_ms, true)), [false, true, false]);
+    assert_eq!([0, 5, 6].map(|claim_ms| claims.admits(claim_ms, false)), [false, true, true]);
+}

@@ -21,3 +21,4 @@ mod server;
 mod shop;
 mod sinks;
 mod slow_links;
+mod standbys;
