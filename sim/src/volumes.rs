@@ -16,8 +16,8 @@ use smartnode_storage::images::Pipe;
 use smartnode_storage::stream::{IDLE_TIMEOUT, finish, read_record};
 use smartnode_storage::transfer::SpaceCheck;
 use smartnode_storage::volumes::{
-    AttachedVolume, CopyHelloV1, LocalVolume, RetainedContent, RetentionInfo, ScrubResult, SetSync, Stamp, SyncResult,
-    VolumeError, VolumeIdentity, Volumes,
+    AttachedVolume, ContentId, CopyHelloV1, LocalVolume, RetainedContent, RetentionInfo, ScrubResult, SetSync, Stamp,
+    SyncResult, VolumeError, VolumeIdentity, Volumes,
 };
 
 use crate::invariants::volumes::VolumeContents;
@@ -25,6 +25,7 @@ use crate::kernel::FakeRuntime;
 use crate::trace::Recorder;
 
 mod database;
+mod handover;
 mod integrity;
 mod sets;
 mod sites;
@@ -80,6 +81,8 @@ struct AllVolumes {
     retained: BTreeMap<NodeId, BTreeMap<VolumeId, RetainedEntry>>,
     /// Retained volumes that were removed.
     evicted: Vec<RetainedEntry>,
+    /// Content that departing nodes have sent.
+    sent: Vec<(StoredVolume, Option<RetentionInfo>)>,
     content_checker: VolumeContents,
     observer: database::VolumeTracker,
     /// Nonces of the checkpoints taken for snapshots and restores. Such a checkpoint carries the source volume's epoch,
@@ -376,10 +379,26 @@ impl Volumes for FakeVolumes {
         Ok(())
     }
 
+    async fn send_content(&self, content: ContentId, pipe: &mut Pipe) -> Result<(), VolumeError> {
+        self.send_stored(content, pipe).await
+    }
+
+    async fn receive_content(
+        &self,
+        content: ContentId,
+        _: VolumeId,
+        pipe: &mut Pipe,
+        space: SpaceCheck<'_>,
+    ) -> Result<(), VolumeError> {
+        self.receive_stored(content, pipe, space).await
+    }
+
     async fn remove_retained(&self, retained: VolumeId) -> Result<(), VolumeError> {
         let mut all = self.store.lock();
         let removed = all.retained.entry(self.me).or_default().remove(&retained).ok_or(VolumeError::NotRetained)?;
-        all.evicted.push(removed);
+        if !all.retained.values().any(|other| other.contains_key(&retained)) {
+            all.evicted.push(removed);
+        }
         Ok(())
     }
 

@@ -277,7 +277,9 @@ pub(crate) async fn leave(session: &mut Session, args: LeaveArgs) -> Result<()> 
     let node: ItemResponse<Node> = session.client.get(&format!("/v1/nodes/{}", encode_segment(&status.node))).await?;
     crate::node::warn_of_removal(session, &node.item);
     let last_copies = node.item.last_copies;
-    crate::retained_volumes::warn_before_removal(session, &node.item.name).await;
+    if is_last || args.force || status.feature_level < crate::retained_volumes::HANDOVER_LEVEL {
+        crate::retained_volumes::warn_before_removal(session, &node.item.name).await;
+    }
     session.confirm(&leave_prompt(is_last, status.machines.total, &last_copies, &args))?;
     let process = session.daemon_process().await;
     let body = LeaveCluster { purge: args.purge, force: args.force };

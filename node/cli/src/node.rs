@@ -329,13 +329,15 @@ async fn remove(session: &mut Session, node: &str, force: bool) -> Result<(), Cl
     let lookup = session.client.get::<ItemResponse<Node>>(&node_path(node, "")).await;
     lookup.iter().for_each(|lookup| warn_of_removal(session, &lookup.item));
     let volumes = lookup.map(|lookup| lookup.item.last_copies).unwrap_or_default();
-    crate::retained_volumes::warn_before_removal(session, node).await;
     let (path, body) = (node_path(node, &format!("?force={force}")), json!({}));
     let report_path = format!("{path}&report=true");
     // Nodes up to version 0.5 reject `report`, and name only volumes. The removal itself repeats any other error.
     let plan: Option<DataLoss> =
         session.client.send(Method::DELETE, &format!("{report_path}&dry_run=true"), &body).await.ok();
     let has_report = plan.is_some();
+    if !has_report {
+        crate::retained_volumes::warn_before_removal(session, node).await;
+    }
     let lost = volumes.iter().map(|name| format!("volume {name}")).collect();
     let mut loss = plan.unwrap_or(DataLoss { lost, possibly_lost: Vec::new() });
     for (verb, items) in [("has", &loss.lost), ("may have", &loss.possibly_lost)] {

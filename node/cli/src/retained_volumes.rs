@@ -18,6 +18,9 @@ use super::lists::list_all;
 use super::output::{self, Row};
 use super::session::Session;
 
+/// The feature level from which a departing node hands over its retained data.
+pub(crate) const HANDOVER_LEVEL: u32 = 6;
+
 /// Version prefixes of the smartnode releases that predate volume retention.
 const PRE_RETENTION_VERSIONS: [&str; 3] = ["0.1.", "0.2.", "0.3."];
 
@@ -72,15 +75,15 @@ fn describe_reason(code: &str) -> &str {
     }
 }
 
-/// Warns about retained volume data that would be lost by removing `node`. Prints nothing if the node is unreachable,
+/// Warns about the retained data of a node that may not hand it over. Prints nothing if the node is unreachable,
 /// since its data could not be restored anyway.
 pub(crate) async fn warn_before_removal(session: &mut Session, node: &str) {
     let Ok(retained) = list_all::<RetainedVolume>(session, "/v1/kept-volumes", "").await else { return };
     for retained in retained.items.iter().filter(|retained| retained.node == node) {
         let RetainedVolume { id, volume, reason, .. } = retained;
         session.info(&format!(
-            "warning: retained data of volume {volume} ({reason}) will be lost with node {node}; to restore it \
-             first: smartnode volume retained restore {id}"
+            "warning: retained data of volume {volume} ({reason}) may be lost with node {node}; to keep it as \
+             a new volume: smartnode volume retained restore {id} --to {volume}-old"
         ));
     }
 }

@@ -9,6 +9,7 @@ use fabric::ids::NodeId;
 use fabric::model::{Desired, MachineRecord};
 use fabric::rpc::Refusal;
 use raft_store::codes;
+use raft_store::command::SITE_SAFETY_LEVEL;
 use raft_store::state::State;
 use smartnode_cluster::{Cluster, Progress, wait_for_ledger};
 use smartnode_volumes::Selection;
@@ -65,12 +66,10 @@ pub(crate) async fn drain(
         }
         let mut failed_volumes = migrator.volumes.evacuate(node, Selection::All, progress).await?;
         failed_volumes.retain(|(_, refusal)| !keep_pinned || refusal.code != codes::PINNED);
-        migrator
-            .cluster
-            .ledger()
-            .read(|state| standby_notes(state, node))
-            .into_iter()
-            .for_each(|it| progress.add_note(it));
+        if !policy.options.force {
+            let notes = migrator.cluster.ledger().read(|state| standby_notes(state, node));
+            notes.into_iter().for_each(|note| progress.add_note(note));
+        }
         drain_result(moved, failed_volumes)?;
         copy_data(&migrator.cluster, node, policy.options.force, progress).await
     };
@@ -90,9 +89,11 @@ async fn copy_data(cluster: &Cluster, node: NodeId, force: bool, progress: &Prog
 }
 
 fn standby_notes(state: &State, node: NodeId) -> Vec<String> {
-    let standbys = state.volumes_on(node).filter(|volume| volume.options.is_standby() && !volume.deleted);
-    let outcome = "if you remove the node with --force, the next sync rebuilds it on another";
-    standbys.map(|it| format!("standby volume {}/{} stays on the node; {outcome}", it.tenant, it.name)).collect()
+    let stays = state.settings.feature_level < SITE_SAFETY_LEVEL;
+    let standbys = state.volumes_on(node).filter(|volume| stays && volume.options.is_standby() && !volume.deleted);
+    standbys
+        .map(|it| format!("standby volume {}/{} cannot move until all nodes are upgraded", it.tenant, it.name))
+        .collect()
 }
 
 /// Whether the machine, or one that shares its volumes, is pinned.

@@ -22,9 +22,9 @@ use smartnode_cluster::{Cluster, Progress, Starting, decode_message, require_sta
 use smartnode_scheduler::Inventory;
 
 use crate::copy_placement::HoldersResponseV1;
-use crate::locality;
 use crate::manager::VolumeManager;
 use crate::volume_move::{move_volume, promote_copy, wait_settled};
+use crate::{handover, locality};
 
 /// Requests destinations for a volume from a voter, since workers have no records of other nodes.
 pub(crate) const VOLUME_TARGETS: Kind = 325;
@@ -68,8 +68,10 @@ fn volumes_to_evacuate<'a>(
             user_of.is_some_and(|user| user.placement.is_some_and(|placement| placement.node == node));
         let is_elsewhere = good.iter().any(|other| *other != node && is_available(*other));
         let can_move = state.settings.feature_level >= VOLUME_MOVE_LEVEL;
-        let is_selected =
-            !volume.options.is_standby() && (selection == Selection::All || state.is_misplaced_volume(volume, node));
+        let is_selected = selection == Selection::All || state.is_misplaced_volume(volume, node);
+        if volume.options.is_standby() {
+            return handover::is_enabled(state) && is_selected && is_primary && good.contains(&node);
+        }
         can_move && is_selected && good.contains(&node) && !moves_with_user && (is_primary || !is_elsewhere)
     })
 }
@@ -108,6 +110,12 @@ fn placeholder_machine(volume: &VolumeRecord) -> MachineRecord {
     MachineRecord::new((id, volume.tenant.clone(), volume.name.clone()), spec, Digest::default(), 0)
 }
 
+/// The machine that a standby service would start. It has no replicas until it is promoted.
+fn standby_replica(state: &State, volume: &VolumeRecord) -> Option<MachineRecord> {
+    let service = state.standby_group(volume)?.machines.iter().find_map(|name| state.service(&volume.tenant, name))?;
+    Some(MachineRecord { spec: service.spec.machine.clone(), ..placeholder_machine(volume) })
+}
+
 /// Placement constraints from related volumes.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Affinity {
@@ -131,7 +139,7 @@ fn affinity_of(state: &State, volume: &VolumeRecord, from: NodeId) -> Affinity {
 /// Destinations for a volume, best first: nodes with a good copy, then nodes where its machine could run.
 fn rank_targets_locally(cluster: &Cluster, volume: &VolumeRecord, from: NodeId) -> Result<Vec<NodeId>, Refusal> {
     let (user, affinity, good, workers) = cluster.ledger().read(|state| {
-        let user = state.users_of(volume).first().copied().cloned();
+        let user = state.users_of(volume).first().copied().cloned().or_else(|| standby_replica(state, volume));
         let workers = state.nodes.values().filter(|node| node.role == Role::Worker).map(|node| node.id);
         (user, affinity_of(state, volume, from), state.nodes_with_good_copy(volume), workers.collect::<BTreeSet<_>>())
     });
@@ -203,6 +211,10 @@ async fn evacuate_one(manager: &Arc<VolumeManager>, volume: &VolumeRecord, node:
     let mut failed = None;
     for to in candidates.into_iter().take(ATTEMPTS_MAX) {
         match move_volume(manager, &volume, to).await {
+            // The caller must see that the standby's other volumes have moved too.
+            Ok(()) if volume.options.is_standby() => {
+                return cluster.ledger().linearizable().await.map(|()| to).map_err(Refusal::from);
+            }
             Ok(()) => return Ok(to),
             Err(refusal) => {
                 if let Some(to) = settled_elsewhere(cluster, &volume, node).await {
@@ -233,7 +245,7 @@ async fn evacuate_all(
     let cluster = &manager.cluster;
     // Machines have just left with their volumes, which this node's ledger replica may not show yet.
     cluster.ledger().linearizable().await?;
-    let (mut tried, mut failed) = (BTreeSet::new(), Vec::new());
+    let (mut tried, mut failed) = (BTreeSet::new(), Vec::<(String, Refusal)>::new());
     loop {
         let available = available_nodes(cluster);
         let next = cluster.ledger().read(|state| {
@@ -254,7 +266,15 @@ async fn evacuate_all(
             reason: None,
         };
         match evacuate_one(manager, &volume, node).await {
-            Ok(to) => progress.report_volumes([VolumeMove { to: Some(cluster.node_name(to)), ..entry }]),
+            Ok(to) => {
+                let group = cluster.ledger().read(|state| Some(state.standby_group(&volume)?.volumes.clone()));
+                for name in group.unwrap_or_else(|| vec![volume.name.clone()]) {
+                    // A standby's volumes move together, even one whose own attempt failed.
+                    failed.retain(|(other, _)| *other != format!("{}/{name}", volume.tenant));
+                    let to = Some(cluster.node_name(to));
+                    progress.report_volumes([VolumeMove { volume: name.to_string(), to, ..entry.clone() }]);
+                }
+            }
             Err(refusal) => {
                 progress.report_volumes([VolumeMove { reason: Some(refusal.message.clone()), ..entry }]);
                 failed.push((format!("{}/{}", volume.tenant, volume.name), refusal));

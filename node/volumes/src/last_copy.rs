@@ -1,4 +1,4 @@
-//! Volumes and site standbys under the last-copy rule. The ledger records their copies, and a drain moves them.
+//! Volumes, site standbys and retained data under the last-copy rule.
 
 use std::collections::BTreeSet;
 
@@ -11,6 +11,7 @@ use raft_store::state::State;
 use smartnode_cluster::{DataStore, Departure, Handover, LastCopy};
 
 use crate::evacuation::Selection;
+use crate::handover::retained;
 use crate::manager::VolumeManager;
 
 /// A worker has no records of other nodes, so it cannot tell whether their copies count.
@@ -33,6 +34,21 @@ fn last_copies(state: &State, nodes: &BTreeSet<NodeId>, role: Role) -> Vec<LastC
     found.into_iter().collect()
 }
 
+/// Moves the volumes of a node that is removed without a drain.
+async fn hand_over_volumes(manager: &VolumeManager, is_final: bool) -> Result<(), Refusal> {
+    let (cluster, departing) = (&manager.cluster, BTreeSet::from([manager.cluster.me()]));
+    let remaining = || cluster.ledger().read(|state| last_copies(state, &departing, cluster.role()));
+    if !is_final && !remaining().is_empty() {
+        let progress = manager.requests.operations().begin("drain", None, cluster.name().as_str())?;
+        let failed = manager.shared().evacuate(cluster.me(), Selection::All, &progress).await?;
+        progress.finish(failed.into_iter().next().map_or(Ok(()), |(_, refusal)| Err(refusal)));
+    }
+    let Some(first) = remaining().into_iter().next() else { return Ok(()) };
+    let verb = if first.is_certain { "has" } else { "may have" };
+    Err(Refusal::new(codes::LAST_COPY, format!("the node {verb} the only copy of {}", first.description))
+        .hint(format!("smartnode node drain {} --wait", cluster.name())))
+}
+
 #[async_trait]
 impl DataStore for VolumeManager {
     fn name(&self) -> &'static str {
@@ -40,24 +56,17 @@ impl DataStore for VolumeManager {
     }
 
     async fn last_copies(&self, nodes: &BTreeSet<NodeId>) -> Result<Vec<LastCopy>, Refusal> {
-        Ok(self.cluster.ledger().read(|state| last_copies(state, nodes, self.cluster.role())))
+        let mut found = self.cluster.ledger().read(|state| last_copies(state, nodes, self.cluster.role()));
+        found.extend(retained::last_copies(self, nodes).await);
+        Ok(found)
     }
 
-    /// Moves the volumes of a node that is removed without a drain. A demoted node keeps its volumes.
+    /// A demoted node keeps its volumes.
     async fn hand_over(&self, handover: &Handover) -> Result<(), Refusal> {
-        if handover.departure != Departure::Removal {
-            return Ok(());
-        }
-        let departing = BTreeSet::from([self.cluster.me()]);
-        if !handover.is_final && !self.last_copies(&departing).await?.is_empty() {
-            let progress = self.requests.operations().begin("drain", None, self.cluster.name().as_str())?;
-            let failed = self.shared().evacuate(self.cluster.me(), Selection::All, &progress).await?;
-            progress.finish(failed.into_iter().next().map_or(Ok(()), |(_, refusal)| Err(refusal)));
-        }
-        let remaining = self.last_copies(&departing).await?;
-        let Some(first) = remaining.first() else { return Ok(()) };
-        let verb = if first.is_certain { "has" } else { "may have" };
-        Err(Refusal::new(codes::LAST_COPY, format!("the node {verb} the only copy of {}", first.description))
-            .hint(format!("smartnode node drain {} --wait", self.cluster.name())))
+        let volumes = match handover.departure {
+            Departure::Removal => hand_over_volumes(self, handover.is_final).await,
+            Departure::Drain | Departure::Demotion => Ok(()),
+        };
+        volumes.and(retained::hand_over(self, handover.departure).await)
     }
 }

@@ -12,6 +12,7 @@
 //! | a volume is damaged | record that; send and start nothing until it is repaired | `damage` |
 //! | a node loses a machine's volume | move the machine to the newest copy | `stranded` |
 //! | a node is drained | move the volumes that no machine takes along | `evacuation`, `volume_move` |
+//! | it has standbys or retained data | move those too | `handover` |
 //! | a volume is deleted or fails over | retain its old content for seven days | `retained` |
 //! | a volume is backed up | send a point-in-time capture to an external target | `backup` |
 //! | a volume has a standby at another site | send it checkpoints; promote it | `sites` |
@@ -41,6 +42,7 @@ mod external;
 mod failover;
 mod fs_errors;
 mod group_snapshot;
+mod handover;
 mod last_copy;
 mod locality;
 mod lookup;
@@ -82,6 +84,8 @@ pub mod messages {
     pub use crate::evacuation::VolumeTargetsRequestV1;
     pub use crate::external::{FolderRequestV1, FolderResponseV1};
     pub use crate::failover::{TimesRequestV1, TimesResponseV1};
+    pub use crate::handover::retained::{RetainedTargetsRequestV1, RetainedTransferV1};
+    pub use crate::handover::standbys::{StandbyContentV1, StandbyMoveV1, StandbyVolumesV1};
     pub use crate::retained::{ListRetainedResponseV1, RemoveRetainedRequestV1, RetainedRecordRequestV1};
     pub use crate::sizes::{SizeRequestV1, SizeResponseV1};
     pub use crate::status::{VolumesRequestV1, VolumesRequestV2, VolumesResponseV1, VolumesResponseV2};

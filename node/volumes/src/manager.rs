@@ -41,6 +41,8 @@ pub struct VolumeManager {
     pub(crate) sync_times: SyncTimes,
     /// Only one backup runs at a time, since each reads a whole volume.
     pub(crate) backup_lock: tokio::sync::Mutex<()>,
+    pub(crate) standby_move_lock: Arc<tokio::sync::Mutex<()>>,
+    pub(crate) retained_move_lock: tokio::sync::Mutex<()>,
     mover: OnceLock<Weak<dyn MachineMover>>,
     this: Weak<Self>,
 }
@@ -61,6 +63,8 @@ impl VolumeManager {
             replication,
             sync_times,
             backup_lock: tokio::sync::Mutex::default(),
+            standby_move_lock: Arc::default(),
+            retained_move_lock: tokio::sync::Mutex::default(),
             mover: OnceLock::new(),
             this: this.clone(),
         })

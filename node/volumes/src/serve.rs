@@ -21,7 +21,7 @@ use crate::status::{
     self, VOLUMES, VOLUMES_MAX, VolumesRequestV1, VolumesRequestV2, VolumesResponseV1, VolumesResponseV2,
 };
 use crate::volume_move::{self, MOVE_VOLUME};
-use crate::{backup, external, retained, sizes};
+use crate::{backup, external, handover, retained, sizes};
 
 /// How long to wait for the local replica to show a volume's primary.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,6 +44,7 @@ pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Star
     let handle = starting.clone();
     streams.on(MOVE_VOLUME, move |request| volume_move::serve(handle.clone(), request));
     retained::register(router, starting);
+    handover::register(router, streams, starting);
     backup::register(router, streams, starting);
 }
 

@@ -21,6 +21,7 @@ use smartnode_storage::stream::{IDLE_TIMEOUT, read_frame, write_frame};
 use smartnode_storage::volumes::{CopyCheck, RetentionInfo, SetMember, SetSync, Stamp, remote_node_id};
 use tokio::io::AsyncReadExt;
 
+use crate::handover::standbys;
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
 use crate::{damage, retained, sets};
@@ -200,6 +201,7 @@ impl VolumeManager {
     /// Retains a standby's checkpoint unless the sender descends from it. After an error, the sync must not start.
     pub async fn retain_superseded(&self, id: VolumeId, sender: Ancestry) -> Result<(), Refusal> {
         let _incoming = self.replication.mark_incoming(id);
+        standbys::check_not_moving(self, id)?;
         let volume = self.cluster.ledger().read(|state| self.site_volume(state, id, VolumeSiteRole::Receiving))?;
         if !self.store.list_local().await?.contains_key(&id) {
             return Ok(());
@@ -236,10 +238,11 @@ impl VolumeManager {
         Ok(())
     }
 
-    /// Updates a standby volume until the sender closes the stream, or the standby is promoted.
+    /// Updates a standby volume until the sender closes the stream, or the standby is promoted or moved.
     pub async fn receive_from_site(&self, id: VolumeId, pipe: Pipe) -> Result<(), Refusal> {
         let _incoming = self.replication.mark_incoming(id);
         let check = |state: &State| self.site_volume(state, id, VolumeSiteRole::Receiving);
+        standbys::check_not_moving(self, id)?;
         let volume = self.cluster.ledger().read(check)?;
         // A site that was restored from a backup may not know that it has written to the volume.
         retained::retain_unique(self, id).await?;
@@ -263,6 +266,7 @@ impl VolumeManager {
         tokio::select! {
             biased;
             () = wait_for_topics(&self.cluster, &topics, |state| check(state).is_err()) => Ok(()),
+            refusal = standbys::wait_moving(self, id) => Err(refusal),
             received = received => received,
         }
     }

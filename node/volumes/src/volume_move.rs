@@ -23,6 +23,7 @@ use smartnode_storage::transfer::SendError;
 use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
 
+use crate::handover::standbys::{self, StandbyMoveV1};
 use crate::lookup::local_primary;
 use crate::machine_move;
 use crate::manager::VolumeManager;
@@ -157,6 +158,10 @@ async fn move_local(manager: &Arc<VolumeManager>, params: VolumeMoveRequestV1) -
         let volume = state.volumes.get(&params.volume)?;
         Some((volume.clone(), state.pinning_machine(volume).map(|user| user.name.clone())))
     });
+    if found.as_ref().is_some_and(|(volume, _)| volume.options.is_standby()) {
+        let VolumeMoveRequestV1 { volume, epoch, to } = params;
+        return standbys::move_local(manager, StandbyMoveV1 { volume, epoch, from: cluster.me(), to }).await;
+    }
     let is_ours = |volume: &VolumeRecord| {
         local_primary(cluster, volume)
             .is_some_and(|primary| primary.epoch == params.epoch && primary.settled && !primary.lost)

@@ -216,11 +216,12 @@ impl State {
             return Err(Refusal::new(codes::INVALID, reason!(TombstoneMismatch)).field("tombstone", id));
         }
         self.check_not_last_voter(id)?;
+        let name = node.name.clone();
         if !force {
             self.check_node_empty(node)?;
+            self.unplace_standby_machines(self.idle_standby_machines(id));
         }
         let claims = self.index.claims.get(&id).cloned().unwrap_or_default();
-        let name = node.name.clone();
         self.index.node_names.remove(&name);
         self.nodes.remove(&id);
         self.settings.extension.witnesses.remove(&id);

@@ -23,6 +23,7 @@ mod peers;
 mod primaries;
 pub(super) mod removal_impact;
 mod restore;
+mod standbys;
 
 use std::collections::BTreeSet;
 
@@ -371,6 +372,11 @@ impl State {
     }
 
     pub(super) fn apply_volume(&mut self, actor: NodeId, command: &VolumeCommand) -> Result<Outcome, Refusal> {
+        if let VolumeCommand::SetPrimary { volume, epoch, to } = *command
+            && self.is_movable_standby(volume)
+        {
+            return self.move_standby(actor, (volume, epoch), to);
+        }
         self.check_target_not_external(command)?;
         match command {
             VolumeCommand::Create { .. } => self.create_volume(command),

@@ -116,9 +116,19 @@ fn deleted_and_unsynced_volume_data_can_be_restored() {
     // The name can be reused immediately, without affecting the retained data.
     write_word(&cluster, "n3", "data", "new");
     let id = wait_retained(&cluster, "data", "deleted");
-    cluster
-        .cli(1, &["leave", "--dry-run"])
-        .expect(0, &["retained data of volume data (deleted) will be lost with node n2", &id]);
+    cluster.cli(1, &["leave", "--force", "--dry-run"]).expect(0, &[&format!("retained restore {id} --to data-old")]);
+    let plan = cluster.cli(0, &["node", "remove", "n2", "--force", "--dry-run"]);
+    plan.expect(0, &[&format!("retained volume {id} (default/data, deleted)")]);
+    // A drain moves the data, which keeps its id and its expiry.
+    let listed = || cluster.get(0, "/v1/kept-volumes").unwrap()["items"].as_array().unwrap().clone();
+    let before = listed();
+    cluster.run_ok("node drain n2 --wait");
+    cluster.run_ok("node uncordon n2");
+    let after = listed();
+    assert!(after.len() == 1 && after[0]["node"] != "n2", "{after:?}");
+    for field in ["id", "tenant", "volume", "reason", "until_ms"] {
+        assert_eq!(after[0][field], before[0][field], "{field}");
+    }
     cluster.cli(0, &["volume", "kept", "restore", &id, "--yes"]).expect(5, &["already exists", "--to NAME"]);
     cluster.cli(2, &["volume", "kept", "restore", &id, "--to", "look", "--yes"]).ok();
     assert_eq!([read_word(&cluster, "look"), read_word(&cluster, "data")], ["old", "new"]);
@@ -138,6 +148,15 @@ fn deleted_and_unsynced_volume_data_can_be_restored() {
     cluster.start(2);
     cluster.wait_ready(2);
     let id = wait_retained(&cluster, "data", "left-behind");
+    let has_alert = |cluster: &Cluster| cluster.get(0, "/v1/alerts")?.to_string().contains(&id).then_some(());
+    poll::until("an alert names the data", || has_alert(&cluster));
+    cluster.kill_daemon(2);
+    let plan = cluster.cli(0, &["node", "remove", "n3", "--force", "--dry-run"]);
+    plan.expect(0, &[&format!("retained volume {id} (default/data, left-behind)")]);
+    cluster.start(2);
+    cluster.wait_ready(2);
+    cluster.cli(2, &["leave", "--purge", "--yes"]).ok();
+    poll::until("the alert still names the data", || has_alert(&cluster));
     cluster.cli(0, &["volume", "kept", "restore", &id, "--yes"]).expect(5, &["volume data is used by machine db"]);
     cluster.cli(0, &["machine", "stop", "db", "--wait"]).ok();
     cluster.cli(0, &["volume", "kept", "restore", &id, "--yes"]).ok();

@@ -38,7 +38,7 @@ pub(crate) const DIRTY: &str = "dirty";
 pub(crate) const CORRUPT: &str = "corrupt";
 /// Marks an image that may have been modified outside its device.
 pub(crate) const UNVERIFIED: &str = "unverified";
-const META: &str = "note";
+pub(crate) const META: &str = "note";
 /// A quarantined image that could not be mounted.
 const DAMAGED: &str = "damaged";
 /// A file system that is being created.

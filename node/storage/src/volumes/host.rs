@@ -30,8 +30,8 @@ use super::scrub::{CopyCheck, ScrubProgress, ScrubResult};
 use super::throttle::ScrubThrottle;
 use super::trace::Tracer;
 use super::{
-    AttachedVolume, LocalVolume, RetainedContent, RetentionInfo, SyncResult, VolumeError, VolumeIdentity, Volumes,
-    boottime, folder, fsck, page_cache, retained,
+    AttachedVolume, ContentId, LocalVolume, RetainedContent, RetentionInfo, SyncResult, VolumeError, VolumeIdentity,
+    Volumes, boottime, folder, fsck, handover, page_cache, retained,
 };
 use crate::images::Pipe;
 use crate::stream::{self, blocking, read_frame, write_record};
@@ -713,6 +713,34 @@ impl Volumes for HostVolumes {
     async fn remove_retained(&self, id: VolumeId) -> Result<(), VolumeError> {
         let root = self.root.clone();
         blocking(move || retained::remove(&root, id)).await?
+    }
+
+    async fn send_content(&self, content: ContentId, pipe: &mut Pipe) -> Result<(), VolumeError> {
+        handover::send(&self.root, content, pipe).await
+    }
+
+    async fn receive_content(
+        &self,
+        content: ContentId,
+        staging: VolumeId,
+        pipe: &mut Pipe,
+        space: SpaceCheck<'_>,
+    ) -> Result<(), VolumeError> {
+        let (root, received) = (self.root.clone(), VolumeDir(self.dir(staging).file("received")));
+        let mut result = handover::receive(&received, pipe, space).await;
+        if result.is_ok() {
+            let locked = content.retained.map_or(content.volume, |_| staging);
+            let installed = self.with_volume(locked, move |dir, live| {
+                if is_in_use(dir)? {
+                    return Err(VolumeError::InUse);
+                }
+                live.close();
+                Ok(handover::install(&root, &received, content)?)
+            });
+            result = installed.await.map(drop);
+        }
+        result.and(self.remove(staging).await)?;
+        handover::send_done(pipe).await
     }
 
     async fn adopt(&self, data_dir: PathBuf, retention: RetentionInfo) -> Result<usize, VolumeError> {

@@ -37,6 +37,7 @@ mod dirty_log;
 mod folder;
 mod freeze;
 mod fsck;
+mod handover;
 mod history;
 mod host;
 mod image;
@@ -59,6 +60,7 @@ pub(crate) use blocks::{BLOCK, BlockSet};
 pub use damage::Damage;
 pub use dir::count_buffered_volumes;
 pub use folder::percent_used;
+pub use handover::{ContentId, ContentIdV1};
 pub use host::HostVolumes;
 pub(crate) use image::{CHUNK_BLOCKS, Image, digest};
 pub(crate) use messages::{BlockRunV1, CompareRequestV1, CompareResponseV1};
@@ -420,6 +422,20 @@ pub trait Volumes: Send + Sync {
     -> Result<(), VolumeError>;
 
     async fn remove_retained(&self, id: VolumeId) -> Result<(), VolumeError>;
+
+    /// Sends content to another node's [`Volumes::receive_content`], and returns once it is durable there. Fails if the
+    /// content changes meanwhile.
+    async fn send_content(&self, content: ContentId, pipe: &mut Pipe) -> Result<(), VolumeError>;
+
+    /// Stores content completely or not at all. It is collected under the unused id `staging`, so a crash leaves only an
+    /// incomplete, unassigned volume.
+    async fn receive_content(
+        &self,
+        content: ContentId,
+        staging: VolumeId,
+        pipe: &mut Pipe,
+        space: SpaceCheck<'_>,
+    ) -> Result<(), VolumeError>;
 
     /// Adopts the volumes in a former node's data directory as retained content. Returns their number.
     ///

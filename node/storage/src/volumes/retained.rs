@@ -30,9 +30,9 @@ use super::{VolumeError, btrfs};
 
 pub(super) mod checkpoint;
 
-const IDENTITY_FILE: &str = "about";
-const RETENTION_FILE: &str = "kept";
-const RECORD_FILE: &str = "record";
+pub(super) const IDENTITY_FILE: &str = "about";
+pub(super) const RETENTION_FILE: &str = "kept";
+pub(super) const RECORD_FILE: &str = "record";
 /// Maximum entries in a listing.
 const LISTED_MAX: usize = 10_000;
 
@@ -118,7 +118,7 @@ fn parse_ids(dir: &Path) -> Option<(VolumeId, VolumeId)> {
     Some((volume.parse().ok()?, id.parse().ok()?))
 }
 
-fn retained_path(root: &Path, volume: VolumeId, id: VolumeId) -> PathBuf {
+pub(super) fn retained_path(root: &Path, volume: VolumeId, id: VolumeId) -> PathBuf {
     root.join(format!("{volume}-{id}"))
 }
 
@@ -129,7 +129,7 @@ fn list_dir(root: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-fn sync_dir(directory: &Path) -> io::Result<()> {
+pub(super) fn sync_dir(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 

@@ -21,8 +21,8 @@ fn describe_span(synced_ms: u64, until_ms: u64) -> String {
 fn describe_loss(state: &State, observed: &Observed, loss: &VolumeLoss) -> String {
     let (from, to) = (state.name_of(loss.from), state.name_of(loss.to));
     let data = match loss.retained {
-        _ if !state.nodes.contains_key(&loss.from) => format!("the old data was on {from}, which has been removed"),
-        Some(id) => format!("{from} has the old data as retained volume {}", id.short()),
+        Some(id) => format!("the old data is in retained volume {}", id.short()),
+        None if !state.nodes.contains_key(&loss.from) => format!("the old data was on {from}, which has been removed"),
         None if observed.is_down(loss.from) => format!("{from} will retain the old data when it returns"),
         None => format!("{from} has reported no retained data"),
     };

@@ -294,6 +294,11 @@ async fn restore(
     if let Some(volume) = lookup() {
         move_to_node(&manager, &volume, request.node, progress).await?;
     }
+    let listed = manager.query_retained(request.node).await;
+    if listed.is_some_and(|all| all.iter().all(|it| it.retention.id != request.retained_id)) {
+        return Err(Refusal::new(codes::NOT_FOUND, "the retained data was moved or deleted during the restore")
+            .hint("smartnode volume retained list"));
+    }
     progress.set_phase("swapping volume data", 800);
     let applied = cluster.ledger().write(actor.clone(), None, command).await?;
     if let Some(old) = origin.deleted.as_ref().filter(|old| !old.options.max_loss.is_default()) {

@@ -9,7 +9,10 @@ use fabric::model::{RaftRole, VolumeLoss, VolumeRecord};
 use raft_store::command::FailoverCommand;
 use raft_store::state::{State, Topic};
 use smartnode_cluster::{poll_delay, wait_for_topics};
+use smartnode_storage::volumes::RetainedContent;
+use tokio::time::Instant;
 
+use crate::handover::retained::list_on;
 use crate::manager::VolumeManager;
 use crate::retained::LEFT_BEHIND;
 use crate::sync_times::{SAVE_INTERVAL, SyncTimes, is_enabled};
@@ -17,6 +20,8 @@ use crate::sync_times::{SAVE_INTERVAL, SyncTimes, is_enabled};
 const RETRY_DELAY_INITIAL: Duration = Duration::from_millis(500);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(16);
 const RETAINED_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// How often all nodes are searched for data that was not found.
+const RETAINED_SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs until shutdown.
 pub(crate) async fn run(manager: &VolumeManager) {
@@ -43,7 +48,7 @@ async fn track_times(manager: &VolumeManager) {
             };
             if is_outdated {
                 // One save covers a burst of changes.
-                let soon = due.deadline().min(tokio::time::Instant::now() + RETRY_DELAY_INITIAL);
+                let soon = due.deadline().min(Instant::now() + RETRY_DELAY_INITIAL);
                 due.as_mut().reset(soon);
             }
         }
@@ -115,38 +120,73 @@ async fn cancel_failovers(manager: &VolumeManager) {
     }
 }
 
+/// The node and the id of the retained data that has a loss's writes.
+fn find_lost_writes(
+    listed: &BTreeMap<NodeId, Vec<RetainedContent>>,
+    volume: VolumeId,
+    loss: &VolumeLoss,
+) -> Option<(NodeId, VolumeId)> {
+    let all = listed.iter().flat_map(|(node, all)| all.iter().map(move |it| (*node, it)));
+    let matching =
+        all.filter(|(_, it)| it.volume == volume && it.epoch == loss.epoch && it.retention.reason == LEFT_BEHIND);
+    // A discarded copy has the same epoch, but older data.
+    let best =
+        matching.max_by_key(|(node, it)| (*node == loss.from, loss.retained == Some(it.retention.id), it.as_of_ms));
+    best.map(|(node, it)| (node, it.retention.id))
+}
+
 /// On the leader, keeps the retained ids of unacknowledged losses current. The old primary cannot: if it is a worker, it
-/// no longer sees the volume.
+/// no longer sees the volume. A drain moves the data, so all nodes are searched if its last known node lacks it.
 async fn locate_retained(manager: &VolumeManager) {
     let cluster = &manager.cluster;
-    let (mut checked, mut open) = (None, BTreeMap::<NodeId, Vec<(VolumeId, VolumeLoss)>>::new());
+    let (mut checked, mut open) = (None, Vec::<(VolumeId, VolumeLoss)>::new());
+    let (mut holders, mut next_search) = (BTreeMap::<(VolumeId, u64), NodeId>::new(), Instant::now());
     loop {
         poll_delay(cluster, RETAINED_POLL_INTERVAL).await;
         if cluster.ledger().status().role != RaftRole::Leader {
             continue;
         }
-        let revision = Some(cluster.ledger().revision(&[Topic::Volumes]));
+        let revision = Some(cluster.ledger().revision(&[Topic::Volumes, Topic::Nodes]));
         if std::mem::replace(&mut checked, revision) != revision {
-            open.clear();
-            cluster.ledger().read(|state| {
-                for volume in state.volumes.values().filter(|volume| !volume.deleted) {
-                    volume.open_losses().for_each(|loss| open.entry(loss.from).or_default().push((volume.id, *loss)));
-                }
+            open = cluster.ledger().read(|state| {
+                let volumes = state.volumes.values().filter(|volume| !volume.deleted);
+                volumes.flat_map(|volume| volume.open_losses().map(move |loss| (volume.id, *loss))).collect()
             });
+            let known = std::mem::take(&mut holders);
+            for (volume, loss) in &open {
+                let key = (*volume, loss.epoch);
+                holders.insert(key, known.get(&key).copied().unwrap_or(loss.from));
+            }
+            next_search = Instant::now();
         }
-        for (node, losses) in &open {
-            let Some(all) = manager.query_retained(*node).await else { continue };
-            for &(volume, loss) in losses {
-                let found = all
-                    .iter()
-                    .find(|it| it.volume == volume && it.epoch == loss.epoch && it.retention.reason == LEFT_BEHIND);
-                let retained = found.map(|it| it.retention.id);
-                let command = FailoverCommand::Retained { volume, epoch: loss.epoch, retained };
-                if retained != loss.retained
-                    && let Err(refusal) = cluster.submit(command.into()).await
-                {
-                    tracing::info!(volume = %volume.short(), reason = %refusal, "failed to record retained volume data");
-                }
+        let is_member = |node: NodeId| cluster.ledger().read(|state| state.nodes.contains_key(&node));
+        let expected: BTreeSet<NodeId> = holders
+            .values()
+            .copied()
+            .chain(open.iter().map(|(_, loss)| loss.from))
+            .filter(|node| is_member(*node))
+            .collect();
+        let (mut listed, mut has_searched) = (list_on(manager, Vec::from_iter(expected)).await, false);
+        for &(volume, loss) in &open {
+            let holder = holders[&(volume, loss.epoch)];
+            if is_member(holder) && !listed.contains_key(&holder) {
+                continue;
+            }
+            let found = find_lost_writes(&listed, volume, &loss).map(|(_, id)| id);
+            let is_missing =
+                loss.retained.map_or(found.is_none() && next_search <= Instant::now(), |id| found != Some(id));
+            if is_missing && !has_searched {
+                let nodes: Vec<NodeId> = cluster.ledger().read(|state| state.nodes.keys().copied().collect());
+                listed.extend(list_on(manager, nodes).await);
+                (has_searched, next_search) = (true, Instant::now() + RETAINED_SEARCH_INTERVAL);
+            }
+            let (node, retained) = find_lost_writes(&listed, volume, &loss).unzip();
+            holders.insert((volume, loss.epoch), node.unwrap_or(holder));
+            let command = FailoverCommand::Retained { volume, epoch: loss.epoch, retained };
+            if retained != loss.retained
+                && let Err(refusal) = cluster.submit(command.into()).await
+            {
+                tracing::info!(volume = %volume.short(), reason = %refusal, "failed to record retained volume data");
             }
         }
     }

@@ -138,6 +138,7 @@ impl State {
         let volume = match (command, command.qualified_name()) {
             // A volume without machines is not part of a transfer.
             (VolumeCommand::Delete { .. } | VolumeCommand::Create { .. }, _) => None,
+            (VolumeCommand::SetPrimary { volume, .. }, _) if self.is_movable_standby(*volume) => None,
             (_, Some((tenant, name))) => self.volume_by_name(tenant, name),
             (_, None) => command.volume().and_then(|id| self.volumes.get(&id)).filter(|volume| !volume.deleted),
         };

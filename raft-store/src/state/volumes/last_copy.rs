@@ -87,6 +87,7 @@ impl State {
     /// Refuses to remove a node with machines, or with the last copy of a volume.
     pub(crate) fn check_node_empty(&self, node: &NodeRecord) -> Result<(), Refusal> {
         let machines = self.index.claims.get(&node.id).map_or(0, |claims| claims.count());
+        let machines = machines.saturating_sub(self.idle_standby_machines(node.id).len());
         let machines = (machines > 0).then(|| count(machines, "machine"));
         let protects_last_copy = self.settings.feature_level >= LAST_COPY_LEVEL;
         let volumes =

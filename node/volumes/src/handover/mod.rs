@@ -1,0 +1,55 @@
+//! Moves the content that syncs do not replicate: standbys of other sites, and retained data.
+
+use std::time::Duration;
+
+use fabric::ids::VolumeId;
+use fabric::rpc::{Refusal, Router};
+use fabric::seams::random_bytes;
+use fabric::transport::StreamRouter;
+use raft_store::command::SITE_SAFETY_LEVEL;
+use raft_store::state::State;
+use smartnode_cluster::Starting;
+use smartnode_storage::images::Pipe;
+use smartnode_storage::space::usable_bytes;
+use smartnode_storage::stream::{finish, write_record};
+use smartnode_storage::volumes::ContentId;
+
+use crate::manager::VolumeManager;
+
+pub(crate) mod retained;
+pub(crate) mod standbys;
+
+/// The receiver may first consult the ledger.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(crate) fn is_enabled(state: &State) -> bool {
+    state.settings.feature_level >= SITE_SAFETY_LEVEL
+}
+
+pub(crate) fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting<VolumeManager>) {
+    let handle = starting.clone();
+    router.on(standbys::STANDBY_VOLUMES, move |_, body| standbys::serve_volumes(handle.clone(), body));
+    let handle = starting.clone();
+    streams.on(standbys::RECEIVE_STANDBY, move |request| standbys::serve(handle.clone(), request));
+    let handle = starting.clone();
+    router.on(retained::RETAINED_TARGETS, move |peer, body| retained::serve_targets(handle.clone(), peer, body));
+    let handle = starting.clone();
+    streams.on(retained::RECEIVE_RETAINED, move |request| retained::serve(handle.clone(), request));
+}
+
+async fn receive(manager: &VolumeManager, content: ContentId, pipe: &mut Pipe) -> Result<(), Refusal> {
+    let staging = VolumeId(random_bytes(&*manager.cluster.seams().entropy));
+    let _incoming = manager.replication.mark_incoming(staging);
+    let mut claim = manager.agent.incoming_bytes().claim();
+    let mut reserve = |needed| manager.agent.host().disk().map(|disk| claim.try_reserve(needed, usable_bytes(disk)));
+    Ok(manager.store.receive_content(content, staging, pipe, &mut reserve).await?)
+}
+
+/// Ends the receiver's side of a stream, and sends the reason for a failure.
+async fn close(pipe: &mut Pipe, result: Result<(), Refusal>) {
+    if let Err(refusal) = result {
+        tracing::info!(reason = %refusal, "failed to receive volume data from a departing node");
+        let _ = write_record(&mut pipe.writer, &refusal).await;
+    }
+    let _ = finish(&mut pipe.writer).await;
+}
