@@ -20,6 +20,8 @@ use super::session::Session;
 
 /// Number of alerts that `status` shows without `--check`.
 const ALERTS_SHOWN_MAX: usize = 10;
+/// The first version in which a leaving node hands over all its stores.
+const HANDOVER_VERSION: &str = "0.6.0";
 
 #[derive(Debug, Args)]
 pub struct StopArgs {
@@ -33,7 +35,7 @@ pub struct LeaveArgs {
     /// Also delete the node's data
     #[arg(long)]
     pub purge: bool,
-    /// Leave even if machines or the only copies of volumes cannot be moved; they are lost
+    /// Leave even if machines or data cannot be moved; data that only this node has is lost
     #[arg(long)]
     pub force: bool,
 }
@@ -253,7 +255,7 @@ fn leave_prompt(is_last: bool, machine_count: u32, last: &[String], args: &Leave
     format!("This is the last node, so removing it destroys {destroyed}. Permanently remove it{data}")
 }
 
-/// Describes the machines and data lost in a forced leave because the drain could not move them.
+/// Describes the machines and data that a forced leave could not move.
 fn losses_text(operation: &Operation) -> String {
     let stuck = operation.moves.iter().filter(|machine| machine.reason.is_some());
     let machines: Vec<String> = stuck.map(|it| format!("{}/{}", it.tenant, it.machine)).collect();
@@ -261,7 +263,11 @@ fn losses_text(operation: &Operation) -> String {
     let lost: Vec<String> = stuck.map(|it| format!("{}/{}", it.tenant, it.volume)).collect();
     let mut message = String::new();
     if !machines.is_empty() {
-        message.push_str(&format!("; machines that could not be moved were removed with it: {}", machines.join(", ")));
+        message.push_str(&format!(
+            "; machines that could not be moved lost their root disks, but stay in the cluster: {} (to unpin one: \
+             smartnode machine update NAME --node none)",
+            machines.join(", ")
+        ));
     }
     operation.notes.iter().for_each(|note| message.push_str(&format!("; {note}")));
     // Nodes up to version 0.5 do not name their losses in notes.
@@ -271,28 +277,64 @@ fn losses_text(operation: &Operation) -> String {
     message
 }
 
+/// Rejects a node that is too old to hand over its data. With `force`, returns a warning instead.
+fn check_leave_version(status: &Status, force: bool) -> Result<Option<String>> {
+    let Status { node, version, .. } = status;
+    let data = match status.role {
+        _ if is_last_node(status) || !crate::hosts::is_older(version, HANDOVER_VERSION) => return Ok(None),
+        Role::Voter => "key-value stores, images, logs and usage records",
+        Role::Worker => "images and usage records",
+        _ => return Ok(None),
+    };
+    let message = format!("{node} runs version {version}, which does not hand over its {data}");
+    if force {
+        return Ok(Some(message));
+    }
+    Err(CliError::new(Exit::Conflict, message)
+        .hint(format!("upgrade {node} first, or add --force to discard the data that only it has")))
+}
+
+/// The most that a leave would lose. `volumes` have their only copy on the node.
+async fn forecast_leave(
+    session: &Session,
+    status: &Status,
+    volumes: &[String],
+    body: &LeaveCluster,
+) -> Result<Vec<String>> {
+    if crate::hosts::is_older(&status.version, HANDOVER_VERSION) {
+        let note = || format!("{} has the only copy of {}", status.node, format_volumes(volumes));
+        return Ok(Vec::from_iter((!volumes.is_empty()).then(note)));
+    }
+    let plan: Operation = session.client.duplicate().send(Method::POST, "/v1/self/leave?dry_run=true", body).await?;
+    Ok(plan.notes)
+}
+
 pub(crate) async fn leave(session: &mut Session, args: LeaveArgs) -> Result<()> {
     let status: Status = session.client.get("/v1/status").await?;
     let is_last = is_last_node(&status);
+    let version_warning = check_leave_version(&status, args.force)?;
     let node: ItemResponse<Node> = session.client.get(&format!("/v1/nodes/{}", encode_segment(&status.node))).await?;
     crate::node::warn_of_removal(session, &node.item);
     let last_copies = node.item.last_copies;
     if is_last || args.force || status.feature_level < crate::retained_volumes::HANDOVER_LEVEL {
         crate::retained_volumes::warn_before_removal(session, &node.item.name).await;
     }
+    let body = LeaveCluster { purge: args.purge, force: args.force };
+    let mut warnings = Vec::from_iter(version_warning.clone());
+    if (args.force || is_last) && (session.global.dry_run || !session.global.yes) {
+        warnings.extend(forecast_leave(session, &status, &last_copies, &body).await?);
+    }
+    warnings.iter().for_each(|warning| session.info(&format!("warning: {warning}")));
     session.confirm(&leave_prompt(is_last, status.machines.total, &last_copies, &args))?;
     let process = session.daemon_process().await;
-    let body = LeaveCluster { purge: args.purge, force: args.force };
     let operation: Operation = session.write(Method::POST, "/v1/self/leave", &body).await?;
     if session.global.dry_run {
         if !is_last && !args.force && status.role == Role::Voter {
             crate::dry_run::check_drain(session, &node.item.id, Default::default()).await?;
         }
-        return session.report_done(if is_last {
-            "the cluster would be destroyed"
-        } else {
-            "this node would leave the cluster"
-        });
+        let outcome = if is_last { "the cluster would be destroyed" } else { "this node would leave the cluster" };
+        warnings.insert(0, outcome.to_owned());
+        return session.report_done(&warnings.join("; "));
     }
     let lost = match session.follow_operation(operation).await {
         // The daemon exits once it is no longer a member, possibly before its last response arrives.
@@ -312,6 +354,7 @@ pub(crate) async fn leave(session: &mut Session, args: LeaveArgs) -> Result<()> 
     if is_last && lost.is_empty() && !last_copies.is_empty() {
         message.push_str(&format!(", including {}", format_volumes(&last_copies)));
     }
+    message.extend(version_warning.map(|warning| format!("; data may be lost: {warning}")));
     let left = if args.purge { session.leftover_files() } else { vec![] };
     if let Some((directory, names)) = left.split_first() {
         message.push_str(&format!("; kept unrelated files in {directory}: {}", names.join(", ")));
@@ -385,6 +428,16 @@ mod tests {
         // Nodes of earlier versions use another field, and later versions may send unknown kinds.
         let earlier = status(json!({ "troubles": [{ "kind": "moon", "name": "it", "reason": "it is full" }] }));
         assert_eq!(alerts_text(&earlier, 9, "default", 0), "other it: it is full\n");
+    }
+
+    #[test]
+    fn an_old_node_with_data_leaves_only_by_force() {
+        let check = |changes, force| check_leave_version(&status(changes), force).ok().map(|it| it.is_some());
+        assert_eq!([false, true].map(|force| check(json!({ "version": "0.5.0" }), force)), [None, Some(true)]);
+        let alone = json!({ "nodes": { "alive": 1, "suspect": 0, "down": 0 } });
+        for changes in [json!({ "version": "0.6.0" }), json!({ "role": "witness" }), alone] {
+            assert_eq!(check(changes, false), Some(false));
+        }
     }
 
     #[test]

@@ -56,7 +56,7 @@ pub trait DataStore: Send + Sync {
     fn name(&self) -> &'static str;
 
     /// Lists the data that would be lost without `nodes`, which may be dead and may include this node. Works without a
-    /// quorum, and changes nothing.
+    /// quorum, and changes nothing. Copies on other nodes that are down do not count.
     async fn last_copies(&self, nodes: &BTreeSet<NodeId>) -> Result<Vec<LastCopy>, Refusal>;
 
     /// Runs on the departing node. Succeeds once all that it had at the call is durable on a successor. Deletes

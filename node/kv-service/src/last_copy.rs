@@ -23,6 +23,8 @@ struct Survey {
     known: BTreeSet<String>,
     /// Whether nodes that did not respond may have acknowledged writes among themselves.
     may_miss_writes: bool,
+    /// Whether only standbys remain, and the voters may be too old to send writes to them.
+    is_stale: bool,
 }
 
 impl Survey {
@@ -32,6 +34,7 @@ impl Survey {
             let name = format!("key-value store {tenant}/{name}");
             match (self.complete.contains(store), self.departing.contains(store)) {
                 (false, true) => Some(LastCopy::certain(name)),
+                (true, true) if self.is_stale => Some(LastCopy::certain(format!("recent writes to {name}"))),
                 _ if !self.may_miss_writes => None,
                 (false, false) => Some(LastCopy::possible(name)),
                 (true, _) => Some(LastCopy::possible(format!("recent writes to {name}"))),
@@ -51,7 +54,8 @@ impl DataStore for KvService {
         let (cluster, group) = (&self.cluster, self.cluster.ledger().raft_group());
         let replicas = [&group.voters[..], &group.standbys[..]].concat();
         let mut survey = Survey { known: cluster.ledger().read(declared_stores), ..Survey::default() };
-        let is_unused = survey.known.is_empty() && !self.replica.is_created();
+        let receives_writes = cluster.has_handovers() || group.voters.contains(&cluster.me());
+        let is_unused = receives_writes && survey.known.is_empty() && !self.replica.is_created();
         if is_unused || cluster.role() != Role::Voter || !replicas.iter().any(|node| nodes.contains(node)) {
             return Ok(Vec::new());
         }
@@ -68,6 +72,7 @@ impl DataStore for KvService {
             }
         }
         survey.may_miss_writes = is_silent && remaining_voters <= group.voters.len() / 2;
+        survey.is_stale = remaining_voters == 0 && !cluster.has_handovers();
         Ok(survey.last_copies())
     }
 
@@ -84,9 +89,16 @@ mod tests {
     fn stores_without_a_complete_remaining_replica_are_named() {
         let stores = |names: &[&str]| names.iter().map(|name| format!("acme.1/{name}")).collect();
         let (departing, complete, known) = (stores(&["a", "b"]), stores(&["b"]), stores(&["b", "c"]));
-        let survey = Survey { departing, complete, known, may_miss_writes: false };
+        let survey = Survey { departing, complete, known, ..Survey::default() };
         assert_eq!(survey.last_copies(), [LastCopy::certain("key-value store acme/a")]);
         let possible = ["recent writes to key-value store acme/b", "key-value store acme/c"].map(LastCopy::possible);
         assert_eq!(Survey { may_miss_writes: true, ..survey }.last_copies()[1..], possible);
+    }
+
+    #[test]
+    fn the_standby_of_an_older_voter_lacks_recent_writes() {
+        let stores = BTreeSet::from(["acme.1/a".to_owned()]);
+        let survey = Survey { departing: stores.clone(), complete: stores, is_stale: true, ..Survey::default() };
+        assert_eq!(survey.last_copies(), [LastCopy::certain("recent writes to key-value store acme/a")]);
     }
 }

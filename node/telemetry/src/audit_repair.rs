@@ -280,6 +280,8 @@ pub(crate) async fn last_copies(telemetry: &Telemetry, nodes: &BTreeSet<NodeId>)
     };
     let current = join_all(cluster.merge_store().live_peers().into_iter().chain([cluster.me()]).map(refresh)).await;
     archives.extend(current.into_iter().flatten());
+    let alive = cluster.membership().active();
+    archives.retain(|(node, _)| nodes.contains(node) || *node == cluster.me() || alive.contains_key(node));
     let (departing, remaining): (Vec<_>, Vec<_>) = archives.into_iter().partition(|(node, _)| nodes.contains(node));
     let held: Vec<SpanV1> =
         departing.iter().flat_map(|(_, coverage)| only_archived(cluster, &coverage.spans)).collect();

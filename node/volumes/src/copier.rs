@@ -141,8 +141,10 @@ async fn sync_set(manager: Arc<VolumeManager>, set: Vec<MemberConfig>) -> Vec<Me
     let interval_ms = |member: &MemberConfig| if member.is_stranded { 0 } else { member.every_ms };
     let every_ms = set.iter().filter(|member| member.is_replicated).map(interval_ms).min().unwrap_or_default();
     let topics = [Topic::Node(cluster.me()), Topic::Nodes, Topic::Tenants, Topic::Settings];
+    let signal = manager.replication.sync_signal();
     while cluster.ledger().read(|state| is_current(state, &set, cluster.me())) {
-        let started = Instant::now();
+        // A request that arrives during this sync starts another.
+        let (started, requested) = (Instant::now(), signal.notified());
         let updated = update_copies(&manager, &set).await;
         let remaining = Duration::from_millis(every_ms).saturating_sub(started.elapsed());
         let delay = match updated {
@@ -156,6 +158,7 @@ async fn sync_set(manager: Arc<VolumeManager>, set: Vec<MemberConfig>) -> Vec<Me
         tokio::select! {
             biased;
             () = tokio::time::sleep(delay.max(SYNC_GAP_MIN)) => {}
+            () = requested => {}
             () = wait_for_topics(cluster, &topics, |state| !is_current(state, &set, cluster.me())) => {}
         }
     }

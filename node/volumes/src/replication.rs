@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use fabric::ids::{NodeId, VolumeId};
+use tokio::sync::Notify;
 
 use crate::copy_lag::CopyTracker;
 
@@ -22,6 +23,7 @@ struct Inner {
     outgoing: BTreeMap<VolumeId, NodeId>,
     /// Copies that were proposed to the ledger without a known outcome.
     proposed: BTreeMap<VolumeId, BTreeSet<NodeId>>,
+    sync_signal: Arc<Notify>,
 }
 
 /// Marks a volume as receiving a copy for as long as this guard lives.
@@ -59,6 +61,11 @@ impl Drop for OutgoingGuard {
 impl ReplicationState {
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Makes every set sync once without waiting for its interval.
+    pub(crate) fn sync_signal(&self) -> Arc<Notify> {
+        self.lock().sync_signal.clone()
     }
 
     pub(crate) fn mark_incoming(&self, volume: VolumeId) -> IncomingGuard {

@@ -65,6 +65,9 @@ impl Requests {
             self.remove_when_demoted(&Write { dry_run: true, ..write.clone() }, node, force).await?;
         }
         let (_handover, loss) = Box::pin(cluster.prepare_removal(node, force)).await?;
+        if node == cluster.me() {
+            cluster.announce_data_loss(&loss).await;
+        }
         // Peers disconnect a removed node immediately, so the response to its own removal may never arrive.
         tokio::select! {
             biased;

@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use fabric::events::NewEvent;
 use fabric::ids::NodeId;
 use fabric::model::Role;
 use fabric::rpc::Refusal;
 use futures_util::future::join_all;
 use raft_store::codes;
+use raft_store::limits::feature_level_of;
 use smartnode_api_types::types::DataLoss;
 use tokio::time::timeout;
 
 use super::remote::{HandedOver, HandoverRequestV1};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, HANDOVER_LEVEL};
 use crate::last_copy::LastCopy;
 
 /// How long a store may take to list its last copies.
@@ -42,15 +42,6 @@ impl Cluster {
         loss
     }
 
-    /// Records a loss as an event and in the log. `nodes` names the removed nodes.
-    pub fn report_data_loss(&self, nodes: &str, loss: &DataLoss) {
-        if !loss.is_empty() {
-            let message = loss.describe().join("; ");
-            tracing::warn!(nodes, loss = message, "removed nodes without a complete handover");
-            self.events().record(NewEvent { kind: "node-data-lost", subject: nodes.to_owned(), message, data: vec![] });
-        }
-    }
-
     async fn check_data_loss(&self, node: NodeId, force: bool) -> Result<DataLoss, Refusal> {
         let loss = self.data_loss(&BTreeSet::from([node])).await;
         if force || loss.lost.is_empty() {
@@ -58,7 +49,15 @@ impl Cluster {
         }
         let name = self.node_name(node);
         let message = format!("node {name} still has the only copy of {}", DataLoss::summarize(&loss.lost));
-        let hint = format!("start {name} and run `smartnode leave` there, or add --force to discard the data");
+        let level = self.gossip_states().get(&node).and_then(|state| feature_level_of(&state.version));
+        let is_old = level.is_some_and(|level| level < HANDOVER_LEVEL);
+        let remedy = match (self.membership().active().contains_key(&node), is_old) {
+            (true, false) => format!("run `smartnode leave` on {name}"),
+            (true, true) => format!("upgrade {name} first and then run `smartnode leave` there"),
+            (false, false) => format!("start {name} and run `smartnode leave` there"),
+            (false, true) => format!("start and upgrade {name} and then run `smartnode leave` there"),
+        };
+        let hint = format!("{remedy}, or add --force to discard the data");
         Err(Refusal::new(codes::LAST_COPY, message).hint(hint))
     }
 

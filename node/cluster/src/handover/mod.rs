@@ -6,6 +6,7 @@
 //! data, so any number of nodes can depart at once.
 
 mod losses;
+mod notice;
 mod passes;
 mod remote;
 

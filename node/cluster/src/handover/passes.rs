@@ -61,6 +61,24 @@ async fn copy_store(store: &str, work: BoxFuture<'_, Result<(), Refusal>>, force
     result.err().map(|cause| StoreFailureV1 { store: store.to_owned(), cause })
 }
 
+impl Cluster {
+    /// Those of `nodes` that respond and are not sealed, in order. Until all nodes have seals, those that are alive.
+    pub async fn staying_nodes(&self, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
+        let alive = self.membership().active();
+        nodes.retain(|node| *node == self.me() || alive.contains_key(node));
+        if !self.has_handovers() {
+            return nodes;
+        }
+        let confirm = |node: NodeId| async move {
+            if node == self.me() {
+                return (!self.data_stores().is_sealed()).then_some(node);
+            }
+            self.call(node, STAYING_RPC, Vec::new(), STAYING_TIMEOUT).await.ok().map(|_| node)
+        };
+        join_all(nodes.into_iter().map(confirm)).await.into_iter().flatten().collect()
+    }
+}
+
 #[async_trait]
 impl DepartingNode for Cluster {
     fn stores(&self) -> &DataStores {
@@ -74,26 +92,20 @@ impl DepartingNode for Cluster {
 
     async fn successors(&self) -> Result<Vec<NodeId>, Refusal> {
         self.ledger().linearizable().await?;
-        let (group, alive, has_seals) = (self.ledger().raft_group(), self.membership().active(), self.has_handovers());
+        let (group, has_seals) = (self.ledger().raft_group(), self.has_handovers());
         // A worker has no records of other nodes, and knows only the Raft group.
         let members = [group.voters, group.standbys].concat();
         let nodes = self.ledger().read(|state| {
             let is_draining = |node: &NodeId| state.nodes.get(node).is_some_and(|it| it.draining);
             let spares = state.nodes.values().filter(|it| it.role == Role::Voter && !members.contains(&it.id));
             let mut nodes: Vec<NodeId> = members.iter().copied().chain(spares.map(|it| it.id)).collect();
-            nodes.retain(|node| *node != self.me() && alive.contains_key(node) && !state.tombstones.contains_key(node));
+            nodes.retain(|node| *node != self.me() && !state.tombstones.contains_key(node));
             // Without seals, any draining node may be about to leave.
             nodes.retain(|node| state.pending_role(*node).is_none() && (has_seals || !is_draining(node)));
             nodes.compact_sort_by_key(is_draining);
             nodes
         });
-        if !has_seals {
-            return Ok(nodes);
-        }
-        let confirm = |node: NodeId| async move {
-            self.call(node, STAYING_RPC, Vec::new(), STAYING_TIMEOUT).await.ok().map(|_| node)
-        };
-        Ok(join_all(nodes.into_iter().map(confirm)).await.into_iter().flatten().collect())
+        Ok(self.staying_nodes(nodes).await)
     }
 
     async fn copy_stores(&self, handover: &Handover, force: bool) -> Vec<StoreFailureV1> {

@@ -63,6 +63,7 @@ pub(crate) fn register(router: &mut Router, streams: &mut StreamRouter, cluster:
     });
     let handle = cluster.clone();
     streams.on(HANDOVER_STREAM, move |request| serve(handle.clone(), request));
+    super::notice::register(router, cluster.clone());
 }
 
 async fn serve(starting: Starting<Cluster>, request: StreamRequest) {

@@ -12,7 +12,7 @@ use raft_store::command::{Command, NodePatch};
 use raft_store::state::KeyedMoveStatus;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{DrainNode, LeaveCluster, MachineMove, MoveMachine, VolumeMove};
+use smartnode_api_types::types::{DataLoss, DrainNode, LeaveCluster, MachineMove, MoveMachine, VolumeMove};
 use smartnode_cluster::{IdempotentRequest, LAST_VOTER_HINT, Progress, find_node, local_root_only};
 use smartnode_volumes::Selection;
 
@@ -28,6 +28,13 @@ type TaskResult<T> = std::result::Result<T, Refusal>;
 
 /// Delay before the daemon exits, so that the response can be sent.
 const SHUTDOWN_DELAY: Duration = Duration::from_millis(100);
+
+/// Describes the most that a leave would lose.
+fn forecast_notes(node: &Name, loss: &DataLoss) -> Vec<String> {
+    let lists = [("has", &loss.lost), ("may have", &loss.possibly_lost)];
+    let lists = lists.into_iter().filter(|(_, items)| !items.is_empty());
+    lists.map(|(verb, items)| format!("{node} {verb} the only copy of {}", DataLoss::summarize(items))).collect()
+}
 
 impl Migrator {
     fn schedule_shutdown(&self) {
@@ -159,7 +166,8 @@ impl Migrator {
         }
         let progress = self.requests.operations().begin("leave", None, self.cluster.name().as_str())?;
         let loss = self.cluster.data_loss(&[self.cluster.me()].into()).await;
-        loss.describe().into_iter().for_each(|note| progress.add_note(note));
+        let notes = if write.dry_run { forecast_notes(self.cluster.name(), &loss) } else { loss.describe() };
+        notes.into_iter().for_each(|note| progress.add_note(note));
         let (id, view) = (progress.id(), progress.view());
         progress.succeed();
         if !write.dry_run {
@@ -267,6 +275,10 @@ impl MigrationBackend for Migrator {
                 return Err(failure);
             }
         };
+        if write.dry_run && params.force {
+            let loss = self.cluster.data_loss(&[node].into()).await;
+            forecast_notes(self.cluster.name(), &loss).into_iter().for_each(|note| progress.add_note(note));
+        }
         let view = progress.view();
         if write.dry_run {
             progress.succeed();

@@ -243,7 +243,8 @@ async fn last_copy(
         return Ok(None);
     };
     let (mut catalog, mut remaining) = (inventory::load_catalog(cluster, &tenant_dir).await?, members(cluster));
-    remaining.retain(|node| !nodes.contains(node));
+    let alive = cluster.membership().active();
+    remaining.retain(|node| !nodes.contains(node) && (*node == cluster.me() || alive.contains_key(node)));
     let mut missing = missing_segments(telemetry, &tenant_dir, &mut catalog, &remaining, &(since_ms..u64::MAX)).await;
     // Other segments were lost earlier.
     missing.retain(|it| nodes.iter().any(|node| catalog.bytes_on(*node, it.segment.id) > it.remaining.bytes));

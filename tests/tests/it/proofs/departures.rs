@@ -1,0 +1,75 @@
+//! Nodes that depart by force, beside a dead node, or before their upgrade.
+
+use smartnode_tests::machines::IDLE;
+use smartnode_tests::tenants::words;
+use smartnode_tests::{Cluster, poll, smartnode};
+
+use crate::releases::{RELEASE_0_5, release_binary, restart_with};
+
+const WRITE: &[&str] = &["/bin/sh", "-c", "echo last > /data/word"];
+
+fn read_word(cluster: &Cluster) -> String {
+    cluster.create_machine(0, "reader", &["-v", "data:/data"], IDLE);
+    cluster.exec(0, "reader", &["/bin/cat", "/data/word"]).ok().stdout
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_dead_primary_does_not_count_as_a_copy() {
+    let mut cluster = Cluster::new(4, "deadp");
+    cluster.pack_image(0);
+    cluster.run_ok("node drain n1 --wait");
+    cluster.run_ok("volume create data --size 16MiB --copies 1 --every 1s");
+    cluster.create_machine(0, "db", &["--node", "n4", "-v", "data:/data"], IDLE);
+    cluster.exec(0, "db", WRITE).ok();
+    cluster.run_ok("machine delete db --yes --wait");
+    let holder = cluster.wait_synced(0, "data");
+    cluster.run_ok("node uncordon n1");
+    cluster.kill_host(3);
+    cluster.wait_alive(0, 3);
+    let plan = cluster.run_ok(&format!("node remove {holder} --force --dry-run"));
+    plan.expect(0, &["volume default/data (unless n4 returns)"]);
+    cluster.run_ok(&format!("node remove {holder} --yes"));
+    assert_eq!(read_word(&cluster), "last\n");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_forced_leave_syncs_copies_and_reports_its_loss() {
+    let cluster = Cluster::new(2, "force");
+    cluster.pack_image(0);
+    cluster.run_ok("volume create data --size 16MiB --copies 1 --every 1h");
+    cluster.create_machine(0, "db", &["--node", "n2", "-v", "data:/data"], IDLE);
+    cluster.wait_copy(0, "data", 0);
+    cluster.create_machine(0, "pin", &["--node", "n2", "-v", "single:/data"], IDLE);
+    cluster.exec(0, "db", WRITE).ok();
+    let losses = ["volume default/single", "recent writes to volume default/data"];
+    cluster.cli(1, &words("leave --force --dry-run")).expect(0, &losses);
+    let left = cluster.cli_stale(1, &words("leave --force --yes"));
+    left.expect(0, &[losses[0], losses[1], "stay in the cluster"]);
+    cluster.wait_output(0, "events", "may have lost recent writes to volume default/data");
+    cluster.run_ok("machine delete db --yes --wait");
+    assert_eq!(read_word(&cluster), "last\n");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_node_of_release_0_5_leaves_only_after_its_upgrade() {
+    let mut cluster = Cluster::with_hosts(2, "oldlv");
+    let old = release_binary(&cluster, RELEASE_0_5);
+    cluster.lab.host_mut(0).binary = old;
+    cluster.form();
+    cluster.lab.host_mut(0).binary = smartnode();
+    let request = |cluster: &Cluster, at: usize, arguments: &str| {
+        let socket = cluster.lab.host(at).admin_socket().display().to_string();
+        let url = "http://n/v1/tenants/default/kv/shop/value?key=a";
+        cluster.run_on(at, "curl", &words(&format!("-fsS --unix-socket {socket} {url} {arguments}")))
+    };
+    request(&cluster, 0, "-X PUT --data-binary kept").ok();
+    cluster.cli(1, &words("node remove n1 --yes")).expect(5, &["key-value store default/shop", "upgrade n1"]);
+    cluster.cli(0, &words("leave --yes")).expect(5, &["upgrade n1"]);
+    restart_with(&mut cluster, 0, &smartnode());
+    poll::until("the feature level rises", || cluster.get(0, "/v1/status").filter(|it| it["feature_level"] != 5));
+    cluster.cli_stale(0, &words("leave --yes")).ok();
+    poll::until("n2 has the key", || (request(&cluster, 1, "-X GET").stdout == "kept").then_some(()));
+}
