@@ -230,7 +230,10 @@ pub(crate) async fn run_client(mut session: Session, command: Command) -> Result
         Command::Status(status) => cluster::status(session, status).await,
         Command::Ui(args) => super::ui::run(session, args).await,
         Command::Top(args) => super::overview::run(session, args).await,
-        Command::Stop(stop) => cluster::stop(session, stop).await,
+        Command::Stop(stop) => {
+            super::absence::warn_of_blocked_failovers(session, stop.absence).await;
+            cluster::stop(session, stop).await
+        }
         Command::Leave(leave) => cluster::leave(session, leave).await,
         Command::Token(token) => token::run(session, token).await,
         Command::Member(member) => member::run(session, member).await,

@@ -7,6 +7,7 @@
 //! `commands` defines all commands, and `dispatch` runs them. Command modules import neither of these. The shared
 //! modules (`flags`, `session`, `output`, `progress`, `lists`, `files`, `stdin`) import no command module.
 
+mod absence;
 mod app;
 mod arg_error;
 mod argv;

@@ -234,16 +234,22 @@ pub(crate) fn find_shortfall(
     Some(Shortfall { wanted, complete, stale, reason: reasons.join("; ") })
 }
 
-/// Describes the lag that would block a failover if the primary failed now. Its lease counts towards the loss.
+/// Describes the lag that would block a failover if the primary failed now. Its lease counts towards the loss. A limit
+/// of zero requests manual failovers, so lag puts nothing at risk.
 pub(crate) fn find_failover_risk(volume: &VolumeRecord, copies: &[CopyStatus], now_ms: u64) -> Option<String> {
     volume
         .primary
         .filter(|primary| primary.settled && !primary.lost && !volume.deleted && volume.desired_copies > 0)?;
     let listed = copies.iter().filter(|copy| volume.copies.iter().any(|listed| listed.node == copy.node));
     let (newest_ms, max_ms) = (listed.filter_map(|copy| copy.at_ms).max()?, volume.max_loss_ms()?);
-    let loss_ms = now_ms.saturating_sub(newest_ms) + fabric::limits::LEASE_TTL.as_millis() as u64;
-    (loss_ms > max_ms).then(|| {
+    let lease_ms = fabric::limits::LEASE_TTL.as_millis() as u64;
+    (max_ms > 0 && now_ms.saturating_sub(newest_ms) + lease_ms > max_ms).then(|| {
         let (age, max) = (human::age(now_ms, newest_ms), fabric::model::MaxLoss::Millis(max_ms));
+        if max_ms <= lease_ms {
+            return format!(
+                "the maximum loss of {max} is too short for an automatic failover; raise it, or set it to 0s"
+            );
+        }
         format!("a failover would exceed the maximum loss of {max}: the newest copy was last synced {age}")
     })
 }
@@ -381,6 +387,10 @@ mod tests {
         assert!(find_failover_risk(&volume, &copies.all, 75_000).unwrap().ends_with("55s ago"));
         volume.options.max_loss = fabric::model::MaxLoss::Any;
         assert_eq!(find_failover_risk(&volume, &copies.all, 900_000), None);
+        volume.options.max_loss = fabric::model::MaxLoss::Millis(0);
+        assert_eq!(find_failover_risk(&volume, &copies.all, 900_000), None, "failovers are manual");
+        volume.options.max_loss = fabric::model::MaxLoss::Millis(1_000);
+        assert!(find_failover_risk(&volume, &copies.all, 20_000).unwrap().contains("too short"));
     }
 
     #[test]

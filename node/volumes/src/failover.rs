@@ -7,8 +7,6 @@
 mod monitor;
 mod times;
 
-use std::collections::BTreeMap;
-
 use fabric::ids::NodeId;
 use fabric::model::{EpochOrigin, VolumePrimary, VolumeRecord, VolumeRepair};
 use fabric::reason;
@@ -83,13 +81,13 @@ async fn assess(manager: &VolumeManager, volume: &VolumeRecord, candidates: &[No
     }
     let from = cluster.ledger().read(|state| state.last_writer(volume))?;
     let responses = times::query(manager, TimesRequestV1 { volume: volume.id, primary: from }, candidates).await;
-    let synced_at = |node: &NodeId| Some((*node, cluster.ledger().time_of(responses.get(node)?.synced_ms?)));
-    let synced: BTreeMap<NodeId, u64> = candidates.iter().filter_map(synced_at).collect();
+    let synced = times::current_until_ms(manager, volume, candidates, &responses).await;
     let Some((&to, &synced_ms)) = synced.iter().max_by_key(|(_, at_ms)| **at_ms) else {
         // No machine can start on an incomplete copy, and the attempt reports it as lost.
         return Some(candidates.iter().copied().filter(|node| responses.contains_key(node)).collect());
     };
     let until_ms = times::last_write_ms(manager, volume, from, &responses).await?;
+    let synced_ms = synced_ms.min(until_ms);
     let recorded = volume.options.failover.as_ref().map(|it| (it.assessed_epoch, it.to, it.synced_ms, it.until_ms));
     if recorded != Some((primary.epoch, to, synced_ms, until_ms)) {
         let command = FailoverCommand::Assess { volume: volume.id, epoch: primary.epoch, to, synced_ms, until_ms };
@@ -116,7 +114,9 @@ pub(crate) async fn commit(
     let Some(synced_ms) = times::local_sync_ms(manager, volume.id, &stored).filter(|_| !is_done) else {
         return Ok(());
     };
-    let as_of_ms = cluster.ledger().time_of(synced_ms);
+    let detached = manager.sync_times.detached(volume.id, cluster.me(), primary.epoch.saturating_sub(1));
+    let next_use_ms = cluster.ledger().read(|state| detached?.end_ms(state, volume.id)).unwrap_or(0);
+    let as_of_ms = cluster.ledger().time_of(synced_ms).max(next_use_ms.min(cluster.ledger().now_ms()));
     let resume = VolumeCommand::Resume { volume: volume.id, epoch: primary.epoch, as_of_ms };
     cluster.submit(Command::Volume(Box::new(resume))).await.map(drop).map_err(|refusal| {
         Refusal::new(

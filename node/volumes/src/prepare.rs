@@ -13,6 +13,7 @@ use smartnode_storage::volumes::{AttachedVolume, Damage, VolumeError};
 
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
+use crate::sync_times::detached::check_in_use;
 use crate::{damage, external, failover};
 
 /// Returns all volumes of a machine. Fails if the local ledger replica lacks one.
@@ -151,6 +152,7 @@ pub(crate) async fn attach(
         }
         if guards.last().is_none_or(|(id, _)| *id != volume.id) {
             guards.push((volume.id, attach_one(manager, &volume).await?));
+            check_in_use(&manager.cluster, &volume)?;
             crate::settle::settle_added(manager, record, &volume).await?;
         }
         let device = guards.last().map(|(_, attached)| attached.device.display().to_string()).unwrap_or_default();

@@ -18,6 +18,7 @@ use smartnode_storage::volumes::{SET_VOLUMES_MAX, SetMember, SetSync, Stamp, Syn
 
 use crate::manager::VolumeManager;
 use crate::sync_times::ConfirmedSyncV1;
+use crate::sync_times::detached::DetachedV1;
 
 /// From this feature level on, all nodes support the two-phase commit.
 const ATOMIC_LEVEL: u32 = 5;
@@ -95,6 +96,18 @@ fn stamp_members(
     (now.at_ms, members.iter().map(stamp).collect())
 }
 
+/// The period between two uses, if the volume is unmounted.
+async fn find_detached(manager: &VolumeManager, member: &Member) -> Option<DetachedV1> {
+    let (volume, epoch) = (member.volume, member.epoch);
+    let period = manager.cluster.ledger().read(|state| DetachedV1::current(state, volume))?;
+    // Listing reads every volume, so do it once per period.
+    if member.nodes.iter().all(|node| manager.sync_times.detached(volume, *node, epoch) != Some(period)) {
+        // Only an unmounted primary has a checkpoint.
+        manager.store.list_local().await.ok()?.get(&volume)?.stamp.filter(|stamp| stamp.epoch == epoch)?;
+    }
+    Some(period)
+}
+
 /// Runs one sync to the copies on other nodes. Returns the checkpoint time and a result for each member.
 pub(crate) async fn sync(
     manager: &VolumeManager,
@@ -103,6 +116,10 @@ pub(crate) async fn sync(
     is_idle: bool,
     is_current: &(dyn Fn() -> bool + Sync),
 ) -> Result<(u64, Vec<SyncResult>), VolumeError> {
+    let mut periods = Vec::new();
+    for member in members {
+        periods.push(find_detached(manager, member).await);
+    }
     let (at_ms, members) =
         stamp_members(manager, members, &|volume| listed_copies(manager, volume).into_iter().collect());
     let is_newly_listed = |member: &SetMember| {
@@ -115,9 +132,9 @@ pub(crate) async fn sync(
     let set =
         SetSync { members: members.clone(), atomic, pass_time_limit: pass_time, is_idle, is_current: &is_current };
     let (results, mut syncs) = (manager.store.sync_set(&set).await?, Vec::new());
-    for (member, result) in members.iter().zip(&results) {
+    for ((member, result), detached) in members.iter().zip(&results).zip(periods) {
         let (volume, epoch) = (member.volume, member.stamp.epoch);
-        syncs.extend(result.copies.iter().map(|&node| ConfirmedSyncV1 { volume, node, epoch, at_ms }));
+        syncs.extend(result.copies.iter().map(|&node| ConfirmedSyncV1 { volume, node, epoch, at_ms, detached }));
     }
     manager.sync_times.confirm(&manager.cluster, syncs);
     Ok((at_ms, results))

@@ -4,6 +4,8 @@
 //! change too often for the ledger, and are saved in one local file. A crash can only make a loss seem larger.
 //! All times are ledger stamps.
 
+pub(crate) mod detached;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -14,6 +16,8 @@ use fabric::rpc::Kind;
 use fabric::{records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::Cluster;
+
+use self::detached::DetachedV1;
 
 /// Confirms a sync to the node of a copy.
 pub(crate) const CONFIRM_SYNC: Kind = 900;
@@ -28,6 +32,8 @@ pub struct ConfirmedSyncV1 {
     pub node: NodeId,
     pub epoch: u64,
     pub at_ms: u64,
+    /// Set if the volume was unmounted before the sync began.
+    pub detached: Option<DetachedV1>,
 }
 
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
@@ -116,6 +122,11 @@ impl SyncTimes {
         self.lock().syncs.get(&(volume, node)).filter(|sync| sync.epoch <= epoch).map(|sync| sync.at_ms)
     }
 
+    /// The period of `epoch` through which a copy stays current.
+    pub(crate) fn detached(&self, volume: VolumeId, node: NodeId, epoch: u64) -> Option<DetachedV1> {
+        self.lock().syncs.get(&(volume, node)).filter(|sync| sync.epoch == epoch)?.detached
+    }
+
     /// Records completed syncs on the primary, and sends them to the copies' nodes in the background.
     pub(crate) fn confirm(&self, cluster: &Cluster, syncs: Vec<ConfirmedSyncV1>) {
         let mut by_node = BTreeMap::<NodeId, Vec<ConfirmedSyncV1>>::new();
@@ -179,7 +190,7 @@ mod tests {
     fn confirmation_is_monotonic_and_does_not_cover_older_content() {
         let (times, volume) = (SyncTimes::default(), VolumeId([1; 16]));
         for (epoch, at_ms) in [(2, 70), (2, 50), (1, 90)] {
-            times.record(ConfirmedSyncV1 { volume, node: NODE, epoch, at_ms });
+            times.record(ConfirmedSyncV1 { volume, node: NODE, epoch, at_ms, detached: None });
         }
         assert_eq!([1, 2].map(|epoch| times.synced_ms(volume, NODE, epoch)), [None, Some(70)]);
     }

@@ -25,6 +25,7 @@ use fabric::rpc::Refusal;
 use imbl::{OrdMap, OrdSet};
 
 use super::networks::NetworkMembers;
+use super::placement::volume_use::running_node;
 use super::services::ServiceKey;
 use super::tags::Tags;
 use super::{PlacementRevision, State};
@@ -303,14 +304,17 @@ impl State {
         let revision = self.settings.index;
         if let Some(machine) = self.machines.get_mut(&id) {
             self.index.remove_placement(machine);
-            let before = machine.placement;
+            let (before, ran_on) = (machine.placement, running_node(machine));
             change(machine);
             machine.revision = revision;
-            let after = machine.placement;
+            let (after, runs_on) = (machine.placement, running_node(machine));
             self.index.add_placement(machine);
             self.bump_placement_revisions(before, after);
             if before.map(|placement| placement.node) != after.map(|placement| placement.node) {
                 self.end_lease_waiver(id);
+            }
+            if runs_on != ran_on {
+                self.count_volume_uses(id, Vec::new());
             }
         }
     }
@@ -355,8 +359,10 @@ impl State {
 
     /// Replaces and reindexes a machine's record. The placement must be the same.
     pub(super) fn replace_machine(&mut self, machine: MachineRecord) {
-        self.unlink_machine(machine.id);
+        let (id, used) = (machine.id, self.volumes_used_by(machine.id));
+        self.unlink_machine(id);
         self.insert_machine(machine);
+        self.count_volume_uses(id, used);
     }
 
     pub(super) fn unlink_machine(&mut self, id: MachineId) -> Option<MachineRecord> {

@@ -8,6 +8,7 @@
 
 mod group;
 mod starts;
+pub(super) mod volume_use;
 
 use fabric::ids::{MachineId, NodeId};
 use fabric::limits::{PLACE_BATCH_MAX, PLACE_CANDIDATES_MAX};
@@ -394,6 +395,7 @@ impl State {
                 }
             }
         });
+        self.record_unstarted_volumes(id, actor);
         Ok(self.owner_outcome(id))
     }
 

@@ -83,7 +83,8 @@ fn idle_volume_fails_over_and_its_alert_lasts_until_acknowledged() {
 fn old_copy_needs_acceptance_and_a_returning_primary_wins() {
     let mut cluster = Cluster::new(3, "bound");
     let (primary, copy) = start_database(&cluster, "--max-loss any");
-    cluster.cli(copy, &words("volume copies data 1 --every 1h --max-loss 10s")).ok();
+    let warning = cluster.cli(copy, &words("volume copies data 1 --every 1h --max-loss 10s")).ok().stderr;
+    assert!(warning.contains("needs at least 3615s"), "{warning}");
     wait_alert(&cluster, copy, "failover-at-risk");
     write(&cluster, copy, "unsynced");
     cluster.kill_host(primary);
@@ -169,4 +170,43 @@ fn console_accepts_a_loss_above_the_limit_of_a_compose_file() {
     browser.navigate("volumes/shop-data");
     browser.wait_text("may have discarded up to");
     assert_eq!(inspect(&cluster)["losses"][0]["accepted"], true);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn stop_warns_of_a_running_writer_and_a_stopped_one_loses_nothing() {
+    let mut cluster = Cluster::new(3, "detach");
+    let (primary, copy) = start_database(&cluster, "");
+    let warning = |flags: &str| cluster.cli(primary, &words(&format!("stop {flags}"))).ok().stderr;
+    let text = warning("--dry-run");
+    assert!(text.contains("volume default/data may not") && text.contains("accept-loss data"), "{text}");
+    assert!(!warning("--dry-run --absence 30s").contains("default/data"));
+
+    cluster.run_ok("volume copies data 1 --max-loss 0s");
+    assert_eq!(alert(&cluster, copy, "failover-at-risk"), None);
+    cluster.run_ok("machine delete db --yes --wait");
+    cluster.wait_synced(copy, "data");
+    cluster.wait_synced(copy, "data");
+    cluster.kill_host(primary);
+    poll::until("the primary is down", || {
+        let status: Value = cluster.get(copy, "/v1/status")?;
+        (status["nodes"]["down"] == 1 && status["writable"] == true).then_some(())
+    });
+    cluster.create_machine(copy, "db", &["--volume", "data:/data"], IDLE);
+    assert_eq!(read(&cluster, copy), "synced");
+    poll::until("the failover ends", || volume(&cluster, copy)["failover"].is_null().then_some(()));
+    assert_eq!(volume(&cluster, copy)["losses"], Value::Null);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn machine_that_never_ran_leaves_no_retained_volume() {
+    let cluster = Cluster::new(2, "unrun");
+    cluster.pack_image(0);
+    cluster.run_ok("volume create data --size 32MiB");
+    let image = smartnode_tests::machines::IMAGE;
+    cluster.run_ok(&format!("machine create db --image {image} --volume data:/data -- /bin/missing"));
+    poll::until("the machine is rescheduled", || (volume(&cluster, 0)["epoch"].as_u64() > Some(1)).then_some(()));
+    let retained: Value = cluster.get(0, "/v1/kept-volumes").unwrap();
+    assert_eq!(retained["items"], json!([]));
 }

@@ -66,6 +66,11 @@ pub struct VolumeOptions {
     /// The latest failovers that may have discarded writes, oldest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub losses: Vec<super::VolumeLoss>,
+    #[serde(skip_serializing_if = "super::VolumeUses::is_default")]
+    pub uses: super::VolumeUses,
+    /// Epochs in which the volume was created empty for a machine that never ran, newest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unstarted_epochs: Vec<u64>,
     /// Set if the volume has a counterpart at another site.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub site: Option<VolumeSite>,

@@ -77,6 +77,20 @@ impl fmt::Display for MaxLossV1 {
     }
 }
 
+/// Counts how often a machine was to start on the primary while no other machine used the volume.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeUses {
+    pub count: u64,
+    /// The ledger stamp at which the latest use began.
+    pub since_stamp_ms: u64,
+}
+
+impl VolumeUses {
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
 /// A failover that is blocked or in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingFailover {
@@ -146,7 +160,13 @@ impl VolumeRecord {
     /// The failover that waits for the primary, or for a user to accept its loss.
     pub fn blocked_failover(&self) -> Option<PendingFailover> {
         let (pending, primary) = (*self.options.failover.as_deref()?, self.primary?);
-        (pending.assessed_epoch == primary.epoch && !self.allows_loss(pending.loss_ms())).then_some(pending)
+        let is_current = pending.assessed_epoch == primary.epoch && self.copies.iter().any(|it| it.node == pending.to);
+        (is_current && !self.allows_loss(pending.loss_ms())).then_some(pending)
+    }
+
+    /// Whether content of `epoch` is an empty file system that no machine has used or will use.
+    pub fn is_unstarted(&self, epoch: u64) -> bool {
+        self.options.unstarted_epochs.contains(&epoch) && self.primary.is_some_and(|primary| primary.epoch > epoch)
     }
 
     /// The failover whose copy has been promoted, but has not settled yet.
@@ -165,6 +185,8 @@ impl VolumeRecord {
     pub fn finish_failover(&mut self) {
         let promoted = self.promoted_failover().filter(|pending| pending.loss_ms() > 0);
         self.options.failover = None;
+        let settling = self.primary.map(|primary| primary.epoch);
+        self.options.unstarted_epochs.retain(|epoch| Some(*epoch) != settling);
         let (Some(pending), Some(primary)) = (promoted, self.primary) else { return };
         let EpochOrigin::Epoch(epoch) = primary.origin else { return };
         let losses = &mut self.options.losses;

@@ -206,6 +206,8 @@ pub struct NodeView {
     pub dedicated_to: Option<Name>,
     /// Set if this is a tenant's last dedicated node.
     pub removal_warning: Option<String>,
+    /// By volume, the longest planned downtime that still allows an automatic failover.
+    pub max_absence_ms: Vec<(String, u64)>,
     /// A promotion or demotion is in progress.
     pub changing_role: bool,
     /// The declared zone and labels that no operator has approved.

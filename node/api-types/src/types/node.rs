@@ -198,6 +198,10 @@ pub struct Node {
     /// Up to 64 volumes, as `tenant/name`, whose only good copy is on this node and would be lost with it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub last_copies: Vec<String>,
+    /// The longest planned downtime after which each volume in use, as `tenant/name`, still fails over automatically.
+    /// Lists the 64 shortest.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub max_absence_ms: BTreeMap<String, u64>,
     /// The tenant to which the node is dedicated. Workers do not report this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dedicated_to: Option<String>,
@@ -331,6 +335,7 @@ impl From<NodeView> for Node {
             machines: view.machine_count,
             last_copies: view.last_copies,
             dedicated_to: view.dedicated_to.map(String::from),
+            max_absence_ms: view.max_absence_ms.into_iter().collect(),
             removal_warning: view.removal_warning,
             changing_role: view.changing_role,
             unapproved: view.unapproved,

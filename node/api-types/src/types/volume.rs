@@ -538,6 +538,22 @@ pub struct Volume {
     pub revision: u64,
 }
 
+impl Volume {
+    /// Explains a maximum loss that healthy copies cannot meet. A limit of zero requests manual failovers.
+    pub fn max_loss_warning(&self) -> Option<String> {
+        /// The time to detect a failed primary, plus its lease.
+        const DETECTION_MS: u64 = 15_000;
+        let needed_ms = self.every_ms.saturating_add(DETECTION_MS);
+        let max_ms = self.max_loss_ms.filter(|max_ms| self.copies_wanted > 0 && (1..needed_ms).contains(max_ms))?;
+        let [max, every, needed] = [max_ms, self.every_ms, needed_ms].map(model::MaxLoss::Millis);
+        Some(format!(
+            "warning: volume {} may not fail over automatically: its maximum loss is {max}, but a sync interval of \
+             {every} needs at least {needed}",
+            self.name
+        ))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -70,6 +70,7 @@ impl ClusterBackend for Fake {
             last_copies: vec![],
             dedicated_to: None,
             removal_warning: None,
+            max_absence_ms: Vec::new(),
             changing_role: false,
             unapproved: Vec::new(),
         }))

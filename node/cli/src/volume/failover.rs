@@ -6,7 +6,7 @@ use fabric::human;
 use fabric::model::MaxLoss;
 use smartnode_api_types::backend::Method;
 use smartnode_api_types::types::{ItemResponse, Volume};
-use smartnode_settings::error::CliError;
+use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::units::{self, ParseValueError};
 
 use super::{millis, volume_path};
@@ -22,7 +22,15 @@ pub(super) fn parse_max_loss(text: &str) -> Result<String, ParseValueError> {
     }
 }
 
-fn failover_complete(volume: &Volume) -> Result<Option<String>, CliError> {
+fn failover_complete(volume: &Volume, from: Option<&str>) -> Result<Option<String>, CliError> {
+    // A primary that responds reports its disk usage.
+    if volume.failover.is_none() && volume.used_bytes.is_none() {
+        let name = &volume.name;
+        return match volume.copies.is_empty() && (volume.lost || volume.node.as_deref() == from) {
+            true => Err(CliError::new(Exit::Conflict, format!("volume {name} has no copy left to fail over to"))),
+            false => Ok(Some(format!("waiting for volume {name} to fail over"))),
+        };
+    }
     Ok(volume.failover.as_ref().map(|it| format!("waiting for volume {} to fail over to {}", volume.name, it.to)))
 }
 
@@ -35,8 +43,9 @@ pub(super) async fn accept_loss(session: &mut Session, name: &str) -> Result<(),
         let (from, to) = (&failover.from, &failover.to);
         session.info(&format!("Failing over from {from} to {to} discards up to {loss} of writes to {names}."));
     }
+    let from = volume.node;
     session.confirm(&format!("Accept the loss of writes to volume {name}"))?;
     let volume: Volume = session.write(Method::POST, &format!("{path}/accept-loss"), &serde_json::json!({})).await?;
-    let volume = wait_for_volume(session, volume, &failover_complete).await?;
+    let volume = wait_for_volume(session, volume, &|volume| failover_complete(volume, from.as_deref())).await?;
     output::print_object(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
 }

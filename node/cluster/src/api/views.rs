@@ -1,5 +1,6 @@
 //! Finds nodes and builds their API views.
 
+use fabric::compact::CompactSort;
 use fabric::ids::NodeId;
 use fabric::model::{Name, NodeRecord, NodeState, RaftRole};
 use raft_store::ledger::LedgerStatus;
@@ -13,6 +14,8 @@ use crate::liveness::liveness;
 const ID_DIGITS_MIN: usize = 6;
 /// Maximum volumes listed as having their only copy on a node.
 const LAST_COPIES_MAX: usize = 64;
+/// Maximum volumes listed with their longest planned downtime.
+const ABSENCE_LIMITS_MAX: usize = 64;
 
 /// Finds a node by name, id or unambiguous id prefix.
 pub fn find_node(cluster: &Cluster, text: &str) -> Result<NodeRecord, Failure> {
@@ -52,6 +55,15 @@ fn removal_warning(cluster: &Cluster, node: NodeId) -> Option<String> {
     })
 }
 
+fn absence_limits_ms(cluster: &Cluster, node: NodeId) -> Vec<(String, u64)> {
+    let mut limits: Vec<(String, u64)> = cluster.ledger().read(|state| {
+        state.absence_limits_ms(node).map(|(volume, ms)| (format!("{}/{}", volume.tenant, volume.name), ms)).collect()
+    });
+    limits.compact_sort_by_key(|(_, ms)| *ms);
+    limits.truncate(ABSENCE_LIMITS_MAX);
+    limits
+}
+
 pub fn node_view(cluster: &Cluster, ledger: &LedgerStatus, record: NodeRecord) -> NodeView {
     let (liveness, liveness_since_ms) = liveness(cluster, record.id);
     let state = cluster.gossip_states().get(&record.id).map(|state| {
@@ -75,6 +87,7 @@ pub fn node_view(cluster: &Cluster, ledger: &LedgerStatus, record: NodeRecord) -
         changing_role: cluster.ledger().read(|state| state.pending_role(record.id).is_some()),
         dedicated_to: cluster.ledger().read(|state| state.dedicated_to(record.id).cloned()),
         removal_warning: removal_warning(cluster, record.id),
+        max_absence_ms: absence_limits_ms(cluster, record.id),
         record,
         liveness,
         liveness_since_ms,

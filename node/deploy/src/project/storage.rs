@@ -269,6 +269,9 @@ pub(crate) async fn reconcile(job: &DeployJob<'_>, plan: &Plan, existing: &mut V
         if let VolumeAction::Update(UpdateVolume { max_loss: Some(max_loss), .. }) = &action {
             job.note(format!("maximum loss of volume {name} set to {max_loss}"));
         }
+        if let Some(warning) = updated.max_loss_warning() {
+            job.note(warning);
+        }
         existing.insert(name, updated);
     }
     Ok(())

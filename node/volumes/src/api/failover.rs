@@ -35,7 +35,7 @@ pub(super) fn is_bounded(state: &State, volume: &VolumeRecord) -> bool {
 }
 
 pub(super) fn pending_view(state: &State, volume: &VolumeRecord) -> Option<VolumeFailover> {
-    let pending = volume.options.failover.as_ref()?;
+    let pending = state.pending_failover(volume)?;
     Some(VolumeFailover {
         from: state.name_of(pending.from),
         to: state.name_of(pending.to),

@@ -15,6 +15,7 @@ use smartnode_storage::volumes::{LocalVolume, SET_VOLUMES_MAX};
 
 use crate::manager::VolumeManager;
 use crate::status::QUERY_TIMEOUT;
+use crate::sync_times::detached::DetachedV1;
 use crate::sync_times::{CONFIRM_SYNC, ConfirmSyncV1, LastSeenV1};
 
 /// Requests a copy's last confirmed sync, and when its primary was last seen.
@@ -31,6 +32,7 @@ pub struct TimesRequestV1 {
 pub struct TimesResponseV1 {
     /// `None` without a complete copy.
     pub synced_ms: Option<u64>,
+    pub detached: Option<DetachedV1>,
     pub last_seen: Option<LastSeenV1>,
 }
 
@@ -74,7 +76,8 @@ pub(super) fn local_sync_ms(manager: &VolumeManager, volume: VolumeId, stored: &
 async fn local_times(manager: &VolumeManager, request: TimesRequestV1) -> Result<TimesResponseV1, Refusal> {
     let stored = manager.store.list_local().await?.remove(&request.volume).unwrap_or_default();
     let synced_ms = local_sync_ms(manager, request.volume, &stored);
-    Ok(TimesResponseV1 { synced_ms, last_seen: manager.sync_times.last_seen(request.primary) })
+    let detached = manager.sync_times.detached(request.volume, manager.cluster.me(), stored.epoch);
+    Ok(TimesResponseV1 { synced_ms, detached, last_seen: manager.sync_times.last_seen(request.primary) })
 }
 
 /// Queries the live voters and `holders`, omitting those that do not respond.
@@ -95,6 +98,27 @@ pub(super) async fn query(
         Some((node, decode_message::<TimesResponseV1>(&response).ok()?))
     });
     join_all(calls).await.into_iter().flatten().collect()
+}
+
+/// The cluster time up to which each candidate's copy has every write. Omits incomplete copies.
+pub(super) async fn current_until_ms(
+    manager: &VolumeManager,
+    volume: &VolumeRecord,
+    candidates: &[NodeId],
+    responses: &BTreeMap<NodeId, TimesResponseV1>,
+) -> BTreeMap<NodeId, u64> {
+    let ledger = manager.cluster.ledger();
+    // A new epoch's first use is not counted, and a stale replica may lack the latest one.
+    let has_all_uses = volume.primary.is_some_and(|primary| primary.settled)
+        && responses.values().any(|response| response.detached.is_some())
+        && matches!(tokio::time::timeout(QUERY_TIMEOUT, ledger.linearizable()).await, Ok(Ok(_)));
+    let current_until = |node: &NodeId| {
+        let response = responses.get(node)?;
+        let detached = response.detached.filter(|_| has_all_uses);
+        let next_use_ms = ledger.read(|state| detached?.end_ms(state, volume.id));
+        Some((*node, ledger.time_of(response.synced_ms?).max(next_use_ms.unwrap_or(0))))
+    };
+    candidates.iter().filter_map(current_until).collect()
 }
 
 /// The facts that bound a primary's last write, in cluster time.

@@ -124,3 +124,47 @@ fn volumes_return_after_their_machines_failed_to_start_on_the_copy() {
     world.ok_from(2, cancel(&world, 2));
     assert_eq!(VOLUMES.map(|it| volume(&world, it).primary.unwrap().node), [node_id(2); 2]);
 }
+
+#[test]
+fn removed_copy_is_no_longer_offered() {
+    let mut world = assessed(90_000);
+    world.ok(remove_node(3, true));
+    let data = volume(&world, "data");
+    assert_eq!((data.blocked_failover(), world.state.pending_failover(data)), (None, None));
+    assert_eq!(world.err(accept()), codes::IN_USE);
+}
+
+#[test]
+fn use_is_counted_when_the_first_machine_starts() {
+    let mut world = assessed(0);
+    let before = volume(&world, "data").options.uses.count;
+    assert_eq!(world.state.absence_limits_ms(node_id(2)).count(), 2);
+    for number in [1, 2] {
+        assert!(world.state.is_volume_in_use(volume(&world, "data")));
+        world.ok(set_desired(number, Desired::Stopped));
+    }
+    assert_eq!(world.state.absence_limits_ms(node_id(2)).count(), 0);
+    for number in [1, 2] {
+        world.ok(set_desired(number, Desired::Running));
+        assert_eq!(volume(&world, "data").options.uses.count, before + 1);
+    }
+}
+
+#[test]
+fn new_volume_is_unstarted_only_where_no_machine_ran() {
+    for (next, expected) in [(2, Vec::<u64>::new()), (3, vec![1])] {
+        let (mut world, mut spec, machine) = (World::new(), spec(GIB), machine_id(1));
+        world.ok(Command::SetFeatureLevel { level: 6 });
+        spec.options.volumes = vec!["data:/data".into()];
+        world.create(1, spec);
+        world.place(1, &[2]);
+        world.ok_from(
+            2,
+            Command::Failed { machine, epoch: 1, reason: "no image".into(), back_off_ms: 0, keep_on_node: false },
+        );
+        assert!(!volume(&world, "data").is_unstarted(1), "the machine may still run there");
+        world.place(1, &[next]);
+        world.ok_from(next, Command::Confirm { machine, epoch: 2 });
+        assert_eq!(volume(&world, "data").options.unstarted_epochs, expected);
+    }
+}

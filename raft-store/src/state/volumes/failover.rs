@@ -92,6 +92,22 @@ impl State {
         Some(primary.previous_node.or(recorded).unwrap_or(primary.node))
     }
 
+    /// The failover that is blocked or in progress. The record outlasts its copy's node, since it has the end of the loss.
+    pub fn pending_failover(&self, volume: &VolumeRecord) -> Option<PendingFailover> {
+        let pending = *volume.options.failover.as_deref()?;
+        self.nodes.contains_key(&pending.to).then_some(pending)
+    }
+
+    /// The volumes in use on `node` that fail over automatically, each with the longest planned downtime that allows it.
+    pub fn absence_limits_ms(&self, node: NodeId) -> impl Iterator<Item = (&VolumeRecord, u64)> + '_ {
+        let is_bounded = self.settings.feature_level >= MAX_LOSS_LEVEL;
+        self.volumes_on(node).filter_map(move |volume| {
+            let max_ms = volume.max_loss_ms().filter(|max_ms| is_bounded && *max_ms > 0)?;
+            let applies = volume.primary?.node == node && !volume.copies.is_empty() && self.is_volume_in_use(volume);
+            applies.then_some((volume, max_ms.saturating_sub(volume.interval_ms)))
+        })
+    }
+
     /// Why the volume's machines wait, if its failover is blocked.
     pub fn blocked_failover_reason(&self, volume: &VolumeRecord) -> Option<Reason> {
         let pending = volume.blocked_failover()?;
