@@ -26,7 +26,7 @@ fn is_same_identity(old: &WhoAmI, new: &WhoAmI) -> bool {
 }
 
 /// Whether `login` renews the existing context `name`. That context's token is sent only to its own address.
-pub(crate) async fn is_renewal(global: &Global, name: &str, login: &Login, me: &WhoAmI) -> bool {
+async fn is_renewal(global: &Global, name: &str, login: &Login, me: &WhoAmI) -> bool {
     let context = Some(name.to_owned());
     let flags = Global { context, admin: None, ca: None, token_file: None, tenant: None, ..global.clone() };
     let Ok(mut old) = Session::new(flags) else { return false };
@@ -46,6 +46,12 @@ pub(crate) async fn is_renewal(global: &Global, name: &str, login: &Login, me: &
         }
 }
 
+pub(crate) struct Choice {
+    pub name: String,
+    /// Whether the context exists with the same identity and address.
+    pub keeps_settings: bool,
+}
+
 /// Returns `wanted` or, if another identity uses it, a name with the tenant appended.
 ///
 /// # Errors
@@ -56,17 +62,21 @@ pub(crate) async fn choose(
     is_explicit: bool,
     login: &Login,
     me: &WhoAmI,
-) -> Result<String> {
+) -> Result<Choice> {
     let existing = load_all(&directory()?)?;
     let stem = format!("{wanted}-{}", me.tenant.as_deref().unwrap_or("cluster"));
     let stem: String = stem.chars().take(STEM_CHARS_MAX).collect();
     let (mut name, mut attempt) = (wanted.to_owned(), 0);
-    while existing.contains_key(&name) {
-        if (is_explicit && global.yes) || is_renewal(global, &name, login, me).await {
+    let is_forced = is_explicit && global.yes;
+    while let Some(old) = existing.get(&name) {
+        let is_same_address = old.admin.as_ref() == Some(&login.admin);
+        // Ask only once: an expired token counts as a failed authentication.
+        let renews = (is_same_address || !is_forced) && is_renewal(global, &name, login, me).await;
+        if is_forced || renews {
             if !global.quiet {
                 output::print_diagnostic(&format!("replacing the saved token of context {name}"));
             }
-            return Ok(name);
+            return Ok(Choice { name, keeps_settings: renews && is_same_address });
         }
         if is_explicit {
             return Err(CliError::new(Exit::Conflict, format!("context {name} already holds a different login"))
@@ -78,5 +88,5 @@ pub(crate) async fn choose(
     if name != wanted {
         output::print_diagnostic(&format!("context {wanted} holds a different login; saving this one as {name}"));
     }
-    Ok(name)
+    Ok(Choice { name, keeps_settings: false })
 }

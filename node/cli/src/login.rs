@@ -194,11 +194,9 @@ async fn login(global: &Global, LoginArgs { urls, name, fingerprint, sso, sso_fl
     let mut fallbacks: Vec<String> = endpoints.addresses.iter().map(Address::to_string).collect();
     let admin = fallbacks.remove(0);
     let mut login = Login { admin, fallbacks, ca, token, tenant };
-    let name = super::context_name::choose(global, &name, is_explicit, &login, &me).await?;
-    if let Some(old) = load_all(&directory)?.remove(&name)
-        && old.admin.as_ref() == Some(&login.admin)
-        && super::context_name::is_renewal(global, &name, &login, &me).await
-    {
+    let super::context_name::Choice { name, keeps_settings } =
+        super::context_name::choose(global, &name, is_explicit, &login, &me).await?;
+    if keeps_settings && let Some(old) = load_all(&directory)?.remove(&name) {
         login.tenant = global.tenant.clone().or(old.tenant).or(login.tenant);
         if login.fallbacks.is_empty() {
             login.fallbacks = old.fallbacks;
