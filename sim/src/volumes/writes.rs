@@ -69,7 +69,7 @@ impl Writes {
         }
     }
 
-    /// A repair rolls back the volumes that its entry has changed. The entry may already have begun their next epoch.
+    /// A repair rolls back the volumes that its entry has changed. The entry may already have started their next epoch.
     fn observe_repairs(&mut self, state: &State) {
         let entries = state.audit.iter().rev().take_while(|entry| entry.index > self.index);
         for entry in

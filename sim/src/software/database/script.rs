@@ -51,7 +51,7 @@ fn no_effect() -> Refusal {
     Refusal::new("conflict", "the step has no effect in the current state")
 }
 
-/// The database's machine, if this node owns it and has begun to start it.
+/// The database's machine, if this node owns it and is starting or running it.
 fn local_machine(boot: &Boot, ledger: &Ledger) -> Option<MachineRecord> {
     let is_local = |it: &&MachineRecord| it.placement.is_some_and(|at| at.node == ledger.node());
     let record = ledger.read(|state| commands::machines(state).find(is_local).cloned());
