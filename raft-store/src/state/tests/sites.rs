@@ -95,6 +95,23 @@ fn a_standby_service_cannot_run_or_lend_its_volume() {
 }
 
 #[test]
+fn only_its_node_moves_a_standby_and_only_between_transfers() {
+    let volume = VolumeId([1; 16]);
+    let move_to = |epoch, to| Command::Volume(Box::new(VolumeCommand::SetPrimary { volume, epoch, to: node_id(to) }));
+    assert_eq!(standby(0).err(move_to(1, 2)), codes::IN_USE);
+
+    let mut world = upgraded(standby(0));
+    world.ok(move_to(1, 2));
+    world.ok(offer(0));
+    assert_eq!(world.state.volumes.get(&volume).unwrap().primary.unwrap().node, node_id(2));
+    assert_eq!(world.err(move_to(2, 3)), codes::STALE_EPOCH);
+
+    let mut promoting = upgraded(standby(0));
+    promoting.ok(group_command(SiteAction::Force { above: 1 }));
+    assert_eq!(promoting.err(move_to(1, 2)), codes::IN_USE);
+}
+
+#[test]
 fn a_transfer_stops_the_service_and_an_abort_restarts_it() {
     let mut world = promoted();
     assert_eq!(replica(&world).desired, Desired::Running);

@@ -21,4 +21,5 @@ mod server;
 mod shop;
 mod sinks;
 mod slow_links;
+mod standby_hosts;
 mod standbys;
