@@ -4,6 +4,7 @@ mod bills;
 mod cold_start;
 mod console;
 mod databases;
+mod departures;
 mod guests;
 mod layouts;
 mod outbox;
