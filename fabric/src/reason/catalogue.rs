@@ -559,6 +559,7 @@ catalogue! {
     CopyLimit "a volume can have at most {0} copies"
     FailoverBlocked "waiting for {1}: the copy of volume {0} may lack {2} s of writes, which exceeds its maximum loss; \
         to fail over anyway: smartnode volume accept-loss {0}"
+    FailoverWithoutCopy "volume {0} has no copy left to fail over to"
     FailoverNotBlocked "no failover of volume {0} is waiting for its loss to be accepted"
     FailoverCommitted "volume {0} can no longer return to its previous primary"
     CopyAgeUnknown "waiting for the copies of volume {0} to report their last sync"

@@ -243,7 +243,8 @@ impl DiskFlags {
         let key = session.client.idempotency_key.take();
         let result = self.ensure_volume(session, &name, size).await;
         session.client.idempotency_key = key;
-        result.map(drop)
+        result?.max_loss_warning().into_iter().for_each(|warning| session.info(&warning));
+        Ok(())
     }
 
     /// The requested number of copies; 0 without the flag.
@@ -393,6 +394,7 @@ async fn create(session: &mut Session, body: CreateVolume) -> Result<(), CliErro
         }
         (created, _) => created?,
     };
+    created.max_loss_warning().into_iter().for_each(|warning| session.info(&warning));
     if !created.snapshot_group.is_empty() {
         session.info(&format!("creating a consistent group of snapshots: {}", created.snapshot_group.join(", ")));
     }
@@ -439,6 +441,7 @@ async fn patch_volume(
     goal: VolumeGoal<'_>,
 ) -> Result<(), CliError> {
     let volume: Volume = session.write(Method::PATCH, &volume_path(session, name), &update).await?;
+    volume.max_loss_warning().into_iter().for_each(|warning| session.info(&warning));
     let volume = wait_for_volume(session, volume, goal).await?;
     pending_resize_note(&volume).into_iter().for_each(|message| session.info(&message));
     output::print_object(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))

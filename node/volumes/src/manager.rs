@@ -73,6 +73,7 @@ impl VolumeManager {
     /// The copies of a local volume. Every listed copy has its stored age, even if this daemon has never synced it.
     pub(crate) fn tracked_copies(&self, id: VolumeId) -> CopyTracker {
         let mut tracked = self.replication.copies_of(id);
+        tracked.all.retain(|copy| !self.cluster.is_removed(copy.node));
         let listed = self.cluster.ledger().read(|state| {
             let volume = state.volumes.get(&id)?;
             volume.primary.filter(|it| it.node == self.cluster.me() && it.settled).map(|_| volume.copies.clone())

@@ -115,6 +115,24 @@ pub(crate) fn identity_of(volume: &VolumeRecord) -> VolumeIdentity {
     VolumeIdentity { tenant: volume.tenant.clone(), name: volume.name.clone() }
 }
 
+/// Removes the empty file system of a machine that never ran here. Returns whether the content was of that kind.
+async fn remove_unstarted(manager: &VolumeManager, id: VolumeId) -> Result<bool, Refusal> {
+    let cluster = &manager.cluster;
+    let applies = |test: &dyn Fn(&VolumeRecord) -> bool| {
+        let is_elsewhere = |volume: &VolumeRecord| volume.primary.is_some_and(|it| it.node != cluster.me());
+        cluster.ledger().read(|state| state.volumes.get(&id).is_some_and(|it| is_elsewhere(it) && test(it)))
+    };
+    if !applies(&|volume| !volume.options.unstarted_epochs.is_empty()) {
+        return Ok(false);
+    }
+    let stored = manager.store.list_local().await?.remove(&id).unwrap_or_default();
+    let is_unstarted = applies(&|volume| volume.is_unstarted(stored.epoch));
+    if is_unstarted {
+        manager.store.remove(id).await?;
+    }
+    Ok(is_unstarted)
+}
+
 /// Retains content that only this node has, before the new primary overwrites it with a copy.
 ///
 /// # Errors
@@ -124,6 +142,9 @@ pub(crate) async fn retain_unique(manager: &VolumeManager, volume: VolumeId) -> 
     let is_listed = manager.cluster.ledger().read(|state| {
         state.volumes.get(&volume).is_some_and(|it| state.secondary_nodes(it).contains(&manager.cluster.me()))
     });
+    if !is_listed && remove_unstarted(manager, volume).await? {
+        return Ok(());
+    }
     let stored = if is_listed { None } else { manager.store.list_local().await?.remove(&volume) };
     let is_newer = stored.is_some_and(|stored| has_discarded_checkpoint(manager, volume, &stored));
     if manager.store.retain(volume, new_retention(manager, LEFT_BEHIND), !is_newer).await? {
@@ -210,7 +231,7 @@ pub(crate) async fn retain_orphans(manager: &VolumeManager) -> Result<(), Refusa
     ledger.linearizable().await?;
     let mut result = Ok(());
     for id in orphans() {
-        if assigned_volumes(manager).contains(&id) {
+        if remove_unstarted(manager, id).await.unwrap_or(false) || assigned_volumes(manager).contains(&id) {
             continue;
         }
         match volumes.retain(id, new_retention(manager, LEFT_BEHIND), !is_needed(id)).await {

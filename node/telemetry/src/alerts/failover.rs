@@ -46,7 +46,9 @@ pub(super) fn alerts(state: &State, volume: &VolumeRecord, observed: &Observed) 
              anyway, run `{accept}`"
         );
         add("failover-blocked", reason, None, format!("volume accept-loss {name}"));
-    } else if let Some((pending, primary)) = volume.promoted_failover().zip(volume.primary) {
+    } else if let Some((pending, primary)) = volume.promoted_failover().zip(volume.primary)
+        && state.nodes.contains_key(&primary.node)
+    {
         let (from, to) = (state.name_of(pending.from), state.name_of(primary.node));
         let step = if pending.resumed_epoch == Some(primary.epoch) { "starting from" } else { "verifying" };
         let reason = format!("failing over from {from}: {step} the copy on {to}");

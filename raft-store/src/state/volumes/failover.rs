@@ -122,9 +122,11 @@ impl State {
     ) -> Result<Vec<VolumeRecord>, Refusal> {
         let volume = self.require_volume(tenant, name, expected)?;
         if volume.blocked_failover().is_none() {
-            return Err(
-                volume_error(codes::IN_USE, name, reason!(FailoverNotBlocked, name)).hint(reason!(InspectVolume, name))
-            );
+            let message = match volume.options.failover.is_some() && volume.copies.is_empty() {
+                true => reason!(FailoverWithoutCopy, name),
+                false => reason!(FailoverNotBlocked, name),
+            };
+            return Err(volume_error(codes::IN_USE, name, message).hint(reason!(InspectVolume, name)));
         }
         let accept = |volume: &VolumeRecord| {
             let pending = volume.blocked_failover()?;
