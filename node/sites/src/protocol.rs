@@ -151,6 +151,15 @@ pub(crate) enum GroupRequest {
     Remove { is_from_primary: bool },
 }
 
+/// The names that a deployed service needs, with the digests of its image and secrets.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct ServiceNeeds {
+    pub name: Name,
+    pub image: Option<(Name, Digest)>,
+    pub secrets: Vec<(Name, Digest)>,
+    pub volumes: Vec<String>,
+}
+
 /// A request from another site.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -177,6 +186,11 @@ pub(crate) enum Request {
         tenant: Name,
         reference: String,
         digest: Digest,
+    },
+    /// Fails if a service's names collide with the receiver's own.
+    CheckNames {
+        tenant: Name,
+        needs: ServiceNeeds,
     },
     Group(GroupRef, GroupRequest),
     /// A connection to a machine that serves this route follows.
@@ -215,6 +229,7 @@ impl Request {
             | Request::Call { tenant, .. }
             | Request::Image { tenant, .. }
             | Request::HasSecret { tenant, .. }
+            | Request::CheckNames { tenant, .. }
             | Request::Ingress { tenant, .. }
             | Request::Import { tenant, .. }
             | Request::Export { tenant, .. }

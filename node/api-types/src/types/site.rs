@@ -196,6 +196,28 @@ pub struct PutSiteDeployment {
     /// The name of an export at the other sites. Default: its name here.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub alias: Option<String>,
+    /// Up to 256 services, which need not exist yet. The request fails if their names collide at a site that responds
+    /// within 3 s. Not stored.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub check: Vec<ServiceNames>,
+}
+
+/// The names that a service needs at each of its sites.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ServiceNames {
+    /// The service's name.
+    pub name: String,
+    /// The image's name; empty if it is not known yet.
+    #[serde(default)]
+    pub image: String,
+    /// Up to 256 secrets, as `NAME` or `NAME@VERSION`.
+    #[serde(default)]
+    pub secrets: Vec<String>,
+    /// Up to 256 mounts, as in a machine's spec.
+    #[serde(default)]
+    pub volumes: Vec<String>,
 }
 
 /// The progress of a deployment at one site.
