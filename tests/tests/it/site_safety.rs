@@ -124,9 +124,14 @@ fn deployments_and_moves_leave_the_other_sites_resources_alone() {
         ("secret", format!("--image {IMAGE} --secret password")),
         ("image", "--image app".to_owned()),
     ] {
-        let output = sites.run(FRA, &idle(&format!("service create with-{kind} {deploy} {flags}")));
-        output.expect(1, &[kind, "site fra did not create it"]);
+        for mode in ["--dry-run", "--quiet"] {
+            let output = sites.run(FRA, &idle(&format!("service create with-{kind} {deploy} {mode} {flags}")));
+            output.expect(5, &[kind, "site fra did not create it"]);
+        }
     }
+    assert_eq!(sites.run(FRA, "service list -o name").ok().stdout, "");
+    sites.run(AMS, &idle("service create own --image app --replicas 0")).ok();
+    sites.run(FRA, &idle(&format!("service create own {deploy} --image {IMAGE}"))).expect(5, &["unused at both sites"]);
     create_server(&sites, "machine create db --secret password --wait");
     sites.move_machine(FRA, "db").expect_failure("secret password already exists");
     assert_eq!(revisions(), before);
@@ -138,6 +143,39 @@ fn deployments_and_moves_leave_the_other_sites_resources_alone() {
         sites.run_ok(&idle(&format!("service create {service} {deploy} --image {IMAGE} --secret token -v files:/f")));
         assert_eq!(read(&sites, AMS, &format!("{service}-1"), "/run/secrets/token"), value);
     }
+    standby_follows_updates_of_shared_names(&sites);
+}
+
+/// Both sites have the image and the secret before the standby exists.
+fn standby_follows_updates_of_shared_names(sites: &TwoSites) {
+    for at in [FRA, AMS] {
+        sites.run(at, "image from-host both /bin/sleep /bin/cat").ok();
+        set_secret(sites, at, "both", "equal");
+    }
+    let revisions = |at| {
+        let revision = |kind| sites.get(at, &format!("/v1/tenants/default/{kind}/both")).unwrap()["revision"].as_u64();
+        ["secrets", "images"].map(|kind| revision(kind).unwrap())
+    };
+    let at_ams = revisions(AMS);
+    sites.run_ok("volume create state --size 16MiB");
+    sites.run_ok(&idle("machine create moved --image both --secret both -v state:/data"));
+    sync(sites, FRA, "moved", "ams");
+    sites.run_ok("image from-host both /bin/sleep /bin/cat /bin/ls");
+    set_secret(sites, FRA, "both", "rotated");
+    sites.run_ok("machine update moved --pull --secret both --wait");
+    sites.run_ok("standby promote moved --wait");
+    assert_eq!(read(sites, AMS, "moved", "/run/secrets/both"), "rotated");
+    sites.exec(AMS, "moved", &["/bin/ls"]).ok();
+
+    // A service that stayed keeps its secret.
+    sites.run_ok(&idle("service create stayed --image both --secret both --replicas 0"));
+    let at_fra = revisions(FRA);
+    set_secret(sites, AMS, "both-from-fra", "promoted");
+    sites.run(AMS, "machine update moved --secret both-from-fra --wait").ok();
+    sites.run(AMS, "standby promote moved --wait").ok();
+    assert_eq!(read(sites, FRA, "moved", "/run/secrets/both"), "promoted");
+    assert_eq!(sites.inspect(FRA, "moved").expect("the machine exists")["spec"]["image"], "both");
+    assert_eq!([revisions(FRA), revisions(AMS)], [at_fra, at_ams]);
 }
 
 #[test]

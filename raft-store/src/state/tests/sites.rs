@@ -191,10 +191,17 @@ fn create_resources() -> [Command; 3] {
     [new_volume("files-1", 2), set_secret("default", "password", 0), put_image("default", "app", 2)]
 }
 
+fn deploy(service: &str, volume: &str) -> Command {
+    let mut spec = service_spec(1);
+    spec.machine.labels.insert(SITE_ORIGIN_LABEL.into(), "ams".into());
+    spec.machine.options.volumes = vec![format!("{volume}:/data")];
+    service_command(service, ServiceCommand::Create(Box::new(ServiceSpecUpdate { spec, pull: false })))
+}
+
 fn take_resources() -> [Command; 4] {
     [
-        create_db("a", "files-1"),
-        create_db("b", "files-#"),
+        deploy("a", "files-1"),
+        deploy("b", "files-#"),
         set_secret("default", "password", 0),
         put_image("default", "app", 3),
     ]
@@ -210,6 +217,44 @@ fn a_site_replaces_and_mounts_only_what_it_created() {
     for command in take_resources() {
         assert_eq!(from_site(&mut local, command.clone()).as_deref(), Some(codes::EXISTS));
         assert_eq!(from_site(&mut deployed, command), None);
+    }
+}
+
+fn with_deployed_resources() -> World {
+    let mut world = upgraded(standby(0));
+    for command in create_resources() {
+        assert_eq!(from_site(&mut world, command), None);
+    }
+    world
+}
+
+#[test]
+fn a_local_write_ends_an_origin() {
+    let mut world = with_deployed_resources();
+    world.ok(create_db("own", "files-1"));
+    world.ok(remove_service("own"));
+    world.ok(set_secret("default", "password", 0));
+    world.ok(put_image("default", "app", 9));
+    for command in take_resources() {
+        assert_eq!(from_site(&mut world, command).as_deref(), Some(codes::EXISTS));
+    }
+}
+
+#[test]
+fn local_use_suspends_an_origin() {
+    let mut world = with_deployed_resources();
+    assert_eq!(from_site(&mut world, deploy("first", "files-1")), None);
+    let mut spec = service_spec(1);
+    spec.machine.image = name("app");
+    spec.machine.options.volumes = vec!["files-1:/data".into()];
+    spec.machine.options.secrets.insert("/run/secrets/password".into(), "password".into());
+    world.ok(service_command("own", ServiceCommand::Create(Box::new(ServiceSpecUpdate { spec, pull: false }))));
+    for command in take_resources() {
+        assert_eq!(from_site(&mut world, command).as_deref(), Some(codes::IN_USE));
+    }
+    world.ok(remove_service("own"));
+    for command in take_resources() {
+        assert_eq!(from_site(&mut world, command), None);
     }
 }
 
