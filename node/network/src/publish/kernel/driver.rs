@@ -1,10 +1,11 @@
 //! Reconciles the kernel's port rules and flows with the ledger and the local machines.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::model::MachineState;
+use fabric::model::{MachineState, PortKind};
 use netvirt::switch::{Flow, MachinePorts, PortLink, PortTable, end_flows};
 use raft_store::feed::FeedView;
 use smartnode_cluster::{AddressCache, Health, is_unready};
@@ -40,6 +41,8 @@ struct Reconciler {
     lingering: Vec<Lingering>,
     /// The grants of the previous pass. `None` before the first.
     grants: Option<Vec<Grant>>,
+    /// The UDP listeners of the previous pass.
+    udp_listeners: BTreeSet<SocketAddr>,
     host_addresses: AddressCache,
     cache: PlanCache,
     /// The errors of the current pass.
@@ -55,10 +58,10 @@ async fn reconcile(network: Arc<Network>) {
     wait_until_current(&network).await;
     let (mut views, mut open, mut runs) =
         (network.overlay.views(), network.open_ports.subscribe(), network.runtime.watch());
-    let (machines, lingering, grants, host_addresses, cache, failures) = Default::default();
+    let (machines, lingering, grants, udp_listeners, host_addresses, cache, failures) = Default::default();
     let started_at = Instant::now();
     let mut reconciler =
-        Reconciler { network, started_at, machines, lingering, grants, host_addresses, cache, failures };
+        Reconciler { network, started_at, machines, lingering, grants, udp_listeners, host_addresses, cache, failures };
     loop {
         runs.mark_unchanged();
         let view = views.borrow_and_update().clone();
@@ -217,14 +220,19 @@ impl Reconciler {
     }
 
     /// Ends the flows whose grant is gone. The first pass also ends those of machines that exited without a daemon.
+    /// If a UDP port was unpublished by then, its flows end when it is published again, since a client that keeps
+    /// sending would never reach the new machine.
     fn end_stale_flows(&mut self, open: &[ListenAddr]) {
         let mut grants: Vec<Grant> = self.machines.iter().flat_map(LocalMachine::grants).collect();
         grants.extend(self.lingering.iter().flat_map(|it| &it.grants));
-        if self.grants.as_ref() == Some(&grants) {
+        let udp_listeners = open.iter().filter(|(kind, _)| *kind == PortKind::Udp).map(|(_, address)| *address);
+        let previous = std::mem::replace(&mut self.udp_listeners, udp_listeners.collect());
+        let added: Vec<ListenAddr> = self.udp_listeners.difference(&previous).map(|it| (PortKind::Udp, *it)).collect();
+        if self.grants.as_ref() == Some(&grants) && added.is_empty() {
             return;
         }
         let revoked: Vec<Grant> = self.grants.iter().flatten().filter(|it| !grants.contains(it)).copied().collect();
-        let inherited = if self.grants.is_none() { open } else { &[] };
+        let inherited = if self.grants.is_none() { open } else { &added };
         let is_stale = |flow: &Flow| {
             let is_at = |(kind, listen): &ListenAddr| {
                 (*kind, listen.port()) == (flow.kind, flow.published.port())
