@@ -11,6 +11,7 @@ use std::time::Duration;
 use fabric::human;
 use fabric::ids::NodeId;
 use fabric::model::{Desired, MachineRecord};
+use fabric::reason::{Code, Reason};
 use fabric::rpc::Refusal;
 use futures_util::stream::{self, StreamExt};
 use raft_store::codes;
@@ -44,6 +45,14 @@ pub(crate) struct Eviction {
     pub to: Option<NodeId>,
 }
 
+/// A worker has no records of standbys, and recognizes their machines by their volumes or their status.
+fn is_standby(state: &State, machine: &MachineRecord) -> bool {
+    let status = machine.wait_reason.as_deref().and_then(|reason| Reason::decode(reason).code());
+    let has_standby_volume = state.mounts_of(machine).any(|(_, volume)| volume.options.is_standby());
+    state.is_standby(machine)
+        || (machine.desired == Desired::Stopped && (has_standby_volume || status == Some(Code::StandbyOfSite)))
+}
+
 /// Groups machines that move together because they share volumes. The first of each group represents it.
 pub(crate) fn migration_groups<'a>(
     state: &'a State,
@@ -51,8 +60,8 @@ pub(crate) fn migration_groups<'a>(
 ) -> Vec<Vec<MachineRecord>> {
     let (mut visited, mut move_groups) = (BTreeSet::new(), Vec::new());
     for machine in machines {
-        // A standby cannot move, and does not run.
-        if visited.contains(&machine.id) || state.is_standby(machine) {
+        // A standby does not run. It moves with its volumes.
+        if visited.contains(&machine.id) || is_standby(state, machine) {
             continue;
         }
         let group = state.migration_group(machine);
