@@ -56,6 +56,7 @@ fn worker_runs_machines_has_no_admin_rights_and_can_leave() {
         cluster.cli(0, &["machine", "move", "free", "--to", "n2", "--wait"]).ok();
     }
     let count = *cluster.counter_values(0, "free").last().expect("the counter has a value");
+    cluster.cli(1, &["leave", "--force", "--dry-run"]).ok();
     cluster.cli(1, &["leave", "--yes"]).ok();
     cluster.wait_exit(1);
     cluster.wait_alive(0, 1);

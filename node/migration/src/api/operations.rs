@@ -268,8 +268,13 @@ impl MigrationBackend for Migrator {
         let node = self.cluster.me();
         let command = Command::UpdateNode { node, patch: Box::new(patch), expected_revision: None };
         let progress = self.requests.operations().begin("leave", None, self.cluster.name().as_str())?;
-        let drain_index = match self.requests.write_with_index(write, command).await {
-            Ok(applied) => applied.index,
+        // A dry run of a command needs the whole ledger, which only a voter has.
+        let cordoned = match write.dry_run && self.cluster.role() != Role::Voter {
+            true => Ok(0),
+            false => self.requests.write_with_index(write, command).await.map(|applied| applied.index),
+        };
+        let drain_index = match cordoned {
+            Ok(index) => index,
             Err(failure) => {
                 progress.fail((*failure.refusal).clone());
                 return Err(failure);
