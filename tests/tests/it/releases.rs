@@ -134,7 +134,12 @@ fn start_from_fixture(release: &str, tag: &str) -> Cluster {
 
 /// Asserts that this version returns the responses recorded from the release.
 fn expect_responses(cluster: &Cluster, release: &str) {
-    for (query, old) in recorded_responses(release).as_object().unwrap() {
+    let mut responses = recorded_responses(release);
+    // The site's invitation has expired during the downtime.
+    if let Some(state) = responses.pointer_mut("/site list/items/0/state") {
+        *state = "expired".into();
+    }
+    for (query, old) in responses.as_object().unwrap() {
         // Skip responses that must differ: node and cluster status are live data, and tokens expire.
         if ["status", "node list", "token list"].contains(&query.as_str()) {
             continue;
