@@ -15,7 +15,9 @@ pub(crate) fn start_run(arguments: &str) -> Run {
 
 /// Starts the simulator with these arguments, separated by spaces.
 pub(crate) fn spawn_sim(arguments: &str) -> Run {
-    let child = Command::new(env!("CARGO_BIN_EXE_smartnode-sim"))
+    // A simulation has no deadlines, unlike the real clusters that run beside it.
+    let child = Command::new("nice")
+        .args(["-n", "5", env!("CARGO_BIN_EXE_smartnode-sim")])
         .args(arguments.split_whitespace())
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
