@@ -116,7 +116,7 @@ async fn send_garbage(transport: &Transport, to: NodeId) -> (usize, Vec<String>)
     let (mut refused, mut others) = (0, Vec::new());
     for body in invalid_bodies() {
         for kind in RPC_KINDS {
-            match transport.call(to, kind, body.clone(), Duration::from_secs(5)).await {
+            match transport.call(to, kind, body.clone(), fabric::testing::deadline()).await {
                 Err(CallError::Refused(refusal)) if !refusal.message.is_empty() => refused += 1,
                 other => others.push(format!("{kind} with {} bytes: {other:?}", body.len())),
             }
