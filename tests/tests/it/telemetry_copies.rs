@@ -4,18 +4,17 @@
 use std::fs;
 use std::sync::atomic::Ordering;
 
-use fabric::limits::AUDIT_ENTRIES_MAX;
 use fabric::testing::deadline;
 use smartnode_tests::machines::IDLE;
 use smartnode_tests::tenants::words;
 use smartnode_tests::web::WebServer;
 use smartnode_tests::{Cluster, CommandOutput, external_files, http, poll, smartnode};
 
-use crate::sink_losses::{create_sink, write_entries};
+use crate::sink_losses::create_sink;
 
 const LOG_SINK: &str = "--topic logs --format otlp";
 
-fn run(cluster: &Cluster, at: usize, line: &str) -> CommandOutput {
+pub(crate) fn run(cluster: &Cluster, at: usize, line: &str) -> CommandOutput {
     cluster.cli(at, &words(line))
 }
 
@@ -45,7 +44,7 @@ fn wait_delivered(web: &WebServer, text: &str) {
     poll::within(&format!("the sink has {text}"), 2 * deadline(), || (deliveries(web, text) > 0).then_some(()));
 }
 
-fn join(cluster: &mut Cluster, at: usize, peer: usize) {
+pub(crate) fn join(cluster: &mut Cluster, at: usize, peer: usize) {
     let token = run(cluster, peer, "token create -o json").ok().json();
     let address = format!("{}:7420", cluster.lab.host(peer).address);
     cluster.lab.start_daemon(at, &["join", &address, "--token", token["token"].as_str().unwrap()]).unwrap();
@@ -204,24 +203,4 @@ fn logs_survive_departures_during_and_after_an_upgrade_from_0_5() {
     is_up.store(true, Ordering::Relaxed);
     wait_delivered(&web, "queued-line");
     assert_eq!(deliveries(&web, "sent-line"), 1);
-}
-
-fn has_whole_audit_log(cluster: &Cluster, at: usize) -> bool {
-    let path = cluster.path("audit.jsonl");
-    fs::write(&path, run(cluster, at, "audit export").ok().stdout).unwrap();
-    let chain = run(cluster, at, &format!("audit verify {} -o json", path.display())).ok().json();
-    chain["from_start"] == true && chain["entries"].as_u64() > Some(AUDIT_ENTRIES_MAX as u64)
-}
-
-#[test]
-#[ignore = "needs root and namespaces"]
-fn audit_archive_is_handed_over_and_copied_by_new_nodes() {
-    let mut cluster = Cluster::with_hosts(3, "archive");
-    cluster.init();
-    write_entries(&cluster, AUDIT_ENTRIES_MAX + 1_500);
-    join(&mut cluster, 1, 0);
-    run(&cluster, 0, "leave --yes").ok();
-    assert!(has_whole_audit_log(&cluster, 1));
-    join(&mut cluster, 2, 1);
-    poll::until("the new node has copied the archive", || has_whole_audit_log(&cluster, 2).then_some(()));
 }

@@ -27,6 +27,8 @@ pub const LAST_VOTER_HINT: &str = "add another voter first (`smartnode token cre
      on every other node and then on this one";
 /// Pause between two attempts to remove a node that is still a voter.
 const REMOVE_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long a leaving voter waits to be replaced. A successor that has just joined must first copy the ledger.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(50);
 /// Maximum number of peer addresses in a printed join command.
 const JOIN_PEERS_MAX: usize = 3;
 
@@ -78,11 +80,11 @@ impl Requests {
         Ok(loss)
     }
 
-    /// Removes a node, retrying until it is no longer a voter or the write timeout expires.
+    /// Removes a node, retrying until it is no longer a voter or the wait times out.
     async fn remove_when_demoted(&self, write: &Write, node: NodeId, force: bool) -> Result<()> {
         let tombstone = admission::sign_tombstone(self.cluster(), node).await?;
         let command = Command::RemoveNode { node, tombstone, force, expected_revision: write.if_revision };
-        let deadline = Instant::now() + WRITE_TIMEOUT;
+        let deadline = Instant::now() + if node == self.cluster().me() { SUCCESSOR_TIMEOUT } else { WRITE_TIMEOUT };
         loop {
             match self.write(write, command.clone()).await {
                 Err(failure) if failure.refusal.code == codes::VOTES && Instant::now() < deadline => {

@@ -1,5 +1,6 @@
 //! End-to-end tests with real third-party software, which take minutes: `make proofs`.
 
+mod audit_archive;
 mod bills;
 mod cold_start;
 mod console;
