@@ -415,7 +415,9 @@ impl Sites {
             return Ok(());
         }
         let peer = found(self.query_peer(group).await).map_err(|failure| failure.hint(FORCE_DELETE_HINT))?;
-        if peer.is_none_or(|peer| peer.has_lost_volume == is_lost_here) {
+        // A restored site does not know the groups that were created after its backup.
+        let is_forgotten = !is_primary && self.claims(group.site()).peer_ms > 0;
+        if peer.map_or(!is_forgotten, |peer| peer.has_lost_volume == is_lost_here) {
             return Ok(());
         }
         Err(conflict(format!("the standby of {} has the last copy of a lost volume", group.key.name))

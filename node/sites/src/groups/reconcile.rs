@@ -128,11 +128,12 @@ impl Sites {
         match own.phase {
             Phase::Primary if !interval.is_zero() && is_sync_due => {
                 if memory.last_sync.is_none() || memory.last_error.is_some() {
-                    self.exchange(group, None).await?;
+                    memory.exchanged = Some((own, self.exchange(group, None).await?));
                 }
                 memory.last_sync = None;
                 self.sync_group(group, &mut memory.sent, None).await.inspect_err(|_| memory.sent = None)?;
-                memory.last_sync = Some(start);
+                // The sync has outdated the other site's report.
+                (memory.last_sync, memory.exchanged) = (Some(start), None);
             }
             // No transfer is running in this task, so it was interrupted.
             Phase::Stopping => drop(self.submit(&group.key, SiteAction::Abort { attempt: own.attempt }).await?),

@@ -41,6 +41,10 @@ fn no_primary(group: &SiteGroup, facts: &Facts<'_>) -> Option<(GroupAlert, Strin
     match (own.phase, peer.ownership.phase) {
         (Phase::Standby | Phase::Released, Phase::Standby) | (Phase::Standby, Phase::Released) => {}
         (Phase::Unconfirmed, Phase::Standby) if is_peer_newer => {}
+        (Phase::Primary, Phase::Standby) if is_peer_newer && !peer.has_lost_volume => {
+            let text = "has writes that this site lacks, and refuses its syncs; force a promotion there";
+            return Some((GroupAlert::PromotePeer, format!("site {} {text}", group.site)));
+        }
         _ => return None,
     }
     let (alert, place) = match (facts.has_lost_volume, peer.has_lost_volume) {
@@ -152,5 +156,9 @@ mod tests {
         assert_eq!(alert(Phase::Primary, false, report(Phase::Standby, true)), Some(GroupAlert::Lost));
         assert_eq!(alert(Phase::Released, false, report(Phase::Starting, false)), None);
         assert_eq!(alert(Phase::Standby, false, report(Phase::Primary, false)), None);
+        assert_eq!(alert(Phase::Primary, false, report(Phase::Standby, false)), None);
+        let ownership = Ownership { generation: 3, phase: Phase::Standby, attempt: 0 };
+        let newer = Some(Report { ownership, has_lost_volume: false });
+        assert_eq!(alert(Phase::Primary, false, newer), Some(GroupAlert::PromotePeer));
     }
 }
