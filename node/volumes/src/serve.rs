@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use fabric::ids::NodeId;
 use fabric::model::{Role, VolumePrimary};
-use fabric::rpc::{Peer, Refusal, Router};
+use fabric::rpc::{Kind, Peer, Refusal, Router};
 use fabric::transport::{StreamRequest, StreamRouter};
 use fabric::wire;
 use raft_store::state::State;
@@ -23,6 +23,8 @@ use crate::status::{
 use crate::volume_move::{self, MOVE_VOLUME};
 use crate::{backup, external, handover, retained, sizes};
 
+/// Asks a voter which node may send an unused volume to the caller, since a worker has no record of it yet.
+const VOLUME_SENDER: Kind = 959;
 /// How long to wait for the local replica to show a volume's primary.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -34,6 +36,8 @@ pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Star
     router.on(LIST_DEGRADED, move |peer, body| serve_degraded(handle.clone(), peer, body));
     let handle = starting.clone();
     router.on(HOLDERS, move |peer, body| serve_holders(handle.clone(), peer, body));
+    let handle = starting.clone();
+    router.on(VOLUME_SENDER, move |peer, body| serve_sender(handle.clone(), peer, body));
     let handle = starting.clone();
     streams.on(COPY, move |request| serve_copy(handle.clone(), request));
     crate::failover::register(router, starting);
@@ -111,6 +115,30 @@ async fn serve_copy(starting: Starting<VolumeManager>, request: StreamRequest) {
     }
 }
 
+async fn serve_sender(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    let manager = require_started(&starting)?;
+    let params: CopyRequestV1 = decode_message(&body)?;
+    manager.cluster.ledger().linearizable().await?;
+    let sender = manager.cluster.ledger().read(|state| {
+        let volume = state.volumes.get(&params.volume).filter(|it| !it.deleted && !it.options.is_standby())?;
+        let primary = volume.primary.filter(|it| it.epoch == params.epoch && it.settled && !it.lost)?;
+        state.check_volume_node(&volume.tenant, peer.id).ok()?;
+        (primary.node != peer.id && state.pinning_machine(volume).is_none()).then_some(primary.node)
+    });
+    Ok(wire::encode(&HoldersResponseV1 { nodes: sender.into_iter().collect() }))
+}
+
+/// Whether a voter confirms the peer as the primary of an unused volume of which this worker has no record.
+async fn is_confirmed_sender(manager: &VolumeManager, peer: NodeId, params: CopyRequestV1) -> bool {
+    let cluster = &manager.cluster;
+    if cluster.role() != Role::Worker || !cluster.has_handovers() {
+        return false;
+    }
+    wait_for_ledger(cluster, move |state: &State| !state.volumes.contains_key(&params.volume)).await;
+    let response = cluster.call_voters::<HoldersResponseV1>(VOLUME_SENDER, wire::encode(&params)).await;
+    response.is_ok_and(|it| it.nodes.contains(&peer))
+}
+
 /// Checks that the peer is the volume's primary, the only node allowed to write the local copy. If the volume has just
 /// moved off this node, also waits until the new primary has all data, so that the local content is not overwritten too
 /// early.
@@ -124,6 +152,13 @@ async fn check_primary(manager: &VolumeManager, peer: NodeId, params: CopyReques
                 && peer != me
         })
     };
-    let current = tokio::time::timeout(CATCH_UP_TIMEOUT, wait_for_ledger(&manager.cluster, is_primary)).await;
+    let confirmed = async {
+        tokio::select! {
+            biased;
+            () = wait_for_ledger(&manager.cluster, is_primary) => {}
+            true = is_confirmed_sender(manager, peer, params) => {}
+        }
+    };
+    let current = tokio::time::timeout(CATCH_UP_TIMEOUT, confirmed).await;
     current.map_err(|_| Refusal::new("not-home", "the sending node is not the volume's primary"))
 }

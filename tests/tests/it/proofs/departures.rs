@@ -73,3 +73,19 @@ fn a_node_of_release_0_5_leaves_only_after_its_upgrade() {
     cluster.cli_stale(0, &words("leave --yes")).ok();
     poll::until("n2 has the key", || (request(&cluster, 1, "-X GET").stdout == "kept").then_some(()));
 }
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn an_unused_volume_and_its_snapshot_move_to_a_worker() {
+    let mut cluster = Cluster::with_hosts(2, "towrk");
+    cluster.form_with_workers();
+    cluster.pack_image(0);
+    cluster.run_ok("volume create data --size 16MiB");
+    cluster.create_machine(0, "db", &["--node", "n1", "-v", "data:/data"], IDLE);
+    cluster.exec(0, "db", WRITE).ok();
+    cluster.run_ok("snapshot create data before");
+    cluster.run_ok("machine delete db --yes --wait");
+    cluster.run_ok("volume move data --to n2 --wait");
+    cluster.run_ok("node drain n1 --wait");
+    assert_eq!(read_word(&cluster), "last\n");
+}
