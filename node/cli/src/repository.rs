@@ -13,7 +13,7 @@ pub(crate) mod scheduled;
 
 use std::collections::BTreeSet;
 use std::fs::OpenOptions;
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -33,7 +33,7 @@ use smartnode_api_types::backend::Method;
 use smartnode_api_types::client::Body;
 use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::types::{
-    BackUpVolume, BackupLineage, BackupTarget, List, Operation, TimeArg, UpdateBackupSchedule, Volume,
+    BackUpVolume, BackupLineage, BackupTarget, List, Operation, Standby, TimeArg, UpdateBackupSchedule, Volume,
 };
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit};
@@ -562,6 +562,7 @@ pub(crate) async fn restore(session: &mut Session, args: RestoreArgs) -> Result<
     if chosen.backup.tenant != tenant {
         session.info(&format!("warning: restoring data of tenant {} into tenant {tenant}", chosen.backup.tenant));
     }
+    confirm_despite_standby(session, &name).await?;
     if group {
         return group::restore(session, &key, &chosen, &name, &copies).await;
     }
@@ -573,6 +574,20 @@ pub(crate) async fn restore(session: &mut Session, args: RestoreArgs) -> Result<
     let Some(volume) = restore_volume(session, &key, &chosen, &name, &copies).await? else { return Ok(()) };
     let volume = wait_for_volume(session, volume, &copies_complete).await?;
     output::print_object(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
+}
+
+/// Warns that the restored data will replace that of the volume's standby. Asks only on a terminal.
+async fn confirm_despite_standby(session: &mut Session, volume: &str) -> Result<(), CliError> {
+    let path = session.tenant_path("standbys");
+    // Older nodes lack the route, and a token may allow only the restore.
+    let Ok(standbys) = session.client.get::<List<Standby>>(&path).await else { return Ok(()) };
+    let found = standbys.items.iter().find(|it| it.role != "standby" && it.volumes.iter().any(|name| name == volume));
+    let Some(Standby { name, site, .. }) = found else { return Ok(()) };
+    output::print_diagnostic(&format!(
+        "warning: volume {volume} has a standby at site {site}, which may be newer and will be overwritten; to use \
+         the standby instead, run: smartnode standby promote {name} --force --site {site}"
+    ));
+    if std::io::stdin().is_terminal() { session.confirm("Restore the backup anyway") } else { Ok(()) }
 }
 
 fn content_path(session: &Session, backup: &Backup, name: &str, copies: &copies::CopyArgs) -> String {

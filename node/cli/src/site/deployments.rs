@@ -182,6 +182,9 @@ impl Rollout {
         others.iter().for_each(|target| session.info(&format!("site {}", describe(target))));
         failed.first().map_or(Ok(()), |target| {
             let reason = target.reason.as_deref().unwrap_or_default();
+            if reason.starts_with("held ") {
+                return Err(CliError::new(Exit::Failed, format!("the rollout to site {} is {reason}", target.site)));
+            }
             Err(CliError::new(Exit::Failed, format!("the rollout failed at site {}: {reason}", target.site))
                 .hint("this site has the change, and the rollout is retried; check with: smartnode site deployments"))
         })

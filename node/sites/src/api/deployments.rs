@@ -13,7 +13,7 @@ use smartnode_api_types::types::{
 };
 
 use crate::access::{check_outgoing, is_local_name, may_use, not_granted};
-use crate::deployments::plan::{Deployment, deployment_key};
+use crate::deployments::plan::{Deployment, deployment_key, is_from_backup, lineage_id};
 use crate::handle::Sites;
 use crate::protocol::LinkStatus;
 use crate::traffic::EXPORT_PORTS_MAX;
@@ -52,13 +52,14 @@ fn other_sites(state: &State, caller: &Caller, tenant: &Name, sites: &[String]) 
 }
 
 /// Gives `sites` this mode, and marks the other targets that had it as removed.
-fn set_targets(targets: &mut Vec<SiteTarget>, mode: TargetMode, sites: Vec<Name>) {
+fn set_targets(state: &State, targets: &mut Vec<SiteTarget>, mode: TargetMode, sites: Vec<Name>) {
     let mut old = std::mem::take(targets);
     for site in sites {
         let known = old.extract_if(.., |it| it.site == site).next().filter(|it| it.mode == mode);
-        // A repeated request retries a failed version at once.
-        let known = known.filter(|it| it.error.is_none());
-        targets.push(known.unwrap_or(SiteTarget { site, mode, version: None, error: None, replicas: 0 }));
+        // A repeated request retries a failed version at once, and releases a held one.
+        let known = known.filter(|it| it.error.is_none() && !is_from_backup(state, it));
+        let version = lineage_id(state, mode);
+        targets.push(known.unwrap_or(SiteTarget { site, mode, version, error: None, replicas: 0 }));
     }
     old.iter_mut()
         .filter(|it| it.mode == mode)
@@ -99,7 +100,7 @@ fn apply_request(
             });
         }
         let mode = if is_export { TargetMode::Export } else { TargetMode::Copy };
-        set_targets(&mut record.targets, mode, other_sites(state, caller, tenant, &sites)?);
+        set_targets(state, &mut record.targets, mode, other_sites(state, caller, tenant, &sites)?);
     }
     if let Some(site) = overflow {
         if is_local_name(state, &site)
@@ -108,7 +109,7 @@ fn apply_request(
             return Err(Failure::invalid("overflow", &site, "a site that does not run the service already"));
         }
         let sites = Vec::from_iter((!site.is_empty()).then_some(site));
-        set_targets(&mut record.targets, TargetMode::Overflow, other_sites(state, caller, tenant, &sites)?);
+        set_targets(state, &mut record.targets, TargetMode::Overflow, other_sites(state, caller, tenant, &sites)?);
     }
     if let Some(ports) = ports.as_ref().filter(|ports| ports.len() > EXPORT_PORTS_MAX || ports.contains(&0)) {
         return Err(Failure::invalid(
@@ -131,19 +132,30 @@ fn apply_request(
     Ok(())
 }
 
+fn held_reason(target: &SiteTarget) -> String {
+    let flag = if target.mode == TargetMode::Overflow { "--overflow" } else { "--sites" };
+    format!(
+        "held since this cluster was restored, because the site may have a newer version; compare with --site {}, \
+         then deploy again with {flag} to overwrite it",
+        target.site
+    )
+}
+
 fn view(state: &State, deployment: &Deployment, links: &BTreeMap<String, LinkStatus>) -> SiteDeployment {
     let (mut sites, mut failed_at) = (Vec::new(), None);
     for target in &deployment.record.targets {
         let (version, is_copy) = (deployment.version(state, target), target.mode == TargetMode::Copy);
         let is_connected = links.get(target.site.as_str()).is_some_and(|link| link.state == SiteState::Connected);
         let (progress, reason) = match (&target.error, failed_at) {
+            _ if version.is_held => (SiteTargetState::Failed, Some(held_reason(target))),
             (None, _) if target.version == Some(version.id) => (SiteTargetState::Deployed, None),
             (Some(error), _) if target.version == Some(version.id) => (SiteTargetState::Failed, Some(error.clone())),
             (_, Some(site)) => (SiteTargetState::Blocked, Some(format!("the rollout failed at site {site}"))),
             _ if !is_connected => (SiteTargetState::Pending, Some("the site is unreachable".to_owned())),
             _ => (SiteTargetState::Deploying, (!version.is_proven).then(|| "waiting for the local rollout".to_owned())),
         };
-        failed_at = failed_at.or((progress == SiteTargetState::Failed && is_copy).then_some(&target.site));
+        let blocks_others = progress == SiteTargetState::Failed && is_copy && !version.is_held;
+        failed_at = failed_at.or(blocks_others.then_some(&target.site));
         let mode = match target.mode {
             TargetMode::Copy => "copy",
             TargetMode::Overflow => "overflow",

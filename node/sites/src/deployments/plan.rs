@@ -11,6 +11,9 @@ use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{APP_LABEL, SiteDeploymentKind};
 use smartnode_project::PROJECT_LABEL;
 
+/// In a restored cluster, this many leading bytes of a version id identify the backup lineage.
+const LINEAGE_BYTES: usize = 8;
+
 /// A deployment as the ledger has it at one moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Deployment {
@@ -34,6 +37,8 @@ pub(crate) struct Version {
     pub ports: Vec<u16>,
     /// False until the version has worked at this site.
     pub is_proven: bool,
+    /// The target came from a backup, so the site may have newer services. Nothing is sent until a request names it.
+    pub is_held: bool,
 }
 
 impl Version {
@@ -44,6 +49,17 @@ impl Version {
 
 pub(crate) fn deployment_key(tenant: &Name, kind: SiteDeploymentKind, name: &str) -> PolicyKey {
     PolicyKey::new(PolicyKind::SiteDeployment, Some(tenant), &format!("{}/{name}", kind.as_str()))
+}
+
+/// The id that a restored cluster records for a target before it sends a version. `None` in any other cluster.
+pub(crate) fn lineage_id(state: &State, mode: TargetMode) -> Option<Digest> {
+    let lineage = state.backup_lineage().filter(|_| matches!(mode, TargetMode::Copy | TargetMode::Overflow))?;
+    Some(Digest::of(lineage.as_bytes()))
+}
+
+pub(crate) fn is_from_backup(state: &State, target: &SiteTarget) -> bool {
+    let Some(lineage) = lineage_id(state, target.mode) else { return false };
+    target.version.is_none_or(|id| id.0[..LINEAGE_BYTES] != lineage.0[..LINEAGE_BYTES])
 }
 
 fn has_worked(service: &ServiceRecord) -> bool {
@@ -124,8 +140,13 @@ impl Deployment {
         for service in &services {
             text.push_str(&format!("{}{:?}{}{}", service.name, service.spec, service.image, service.options.stopped));
         }
+        let mut id = Digest::of(text.as_bytes());
+        if let Some(lineage) = lineage_id(state, target.mode) {
+            id.0[..LINEAGE_BYTES].copy_from_slice(&lineage.0[..LINEAGE_BYTES]);
+        }
         Version {
-            id: Digest::of(text.as_bytes()),
+            id,
+            is_held: !services.is_empty() && is_from_backup(state, target),
             is_proven: target.mode != TargetMode::Copy
                 || (!self.is_changing(state) && services.iter().all(|it| has_worked(it))),
             services: services.iter().map(|service| service.name.clone()).collect(),

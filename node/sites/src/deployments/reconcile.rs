@@ -71,7 +71,7 @@ impl Sites {
             let version = self.read(|state| deployment.version(state, target));
             let is_attempted = target.version == Some(version.id);
             let has_failed = match &target.error {
-                _ if !version.is_proven => continue,
+                _ if version.is_held || !version.is_proven => continue,
                 None if is_attempted => false,
                 Some(_) if is_attempted && !retries_failures => true,
                 _ => self.update_site(deployment, target, &version).await,

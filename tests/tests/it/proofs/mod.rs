@@ -17,6 +17,7 @@ mod proxy;
 mod rabbitmq;
 mod relays;
 mod replicated_postgres;
+mod restored_sites;
 mod routes;
 mod runtimes;
 mod server;
