@@ -10,7 +10,7 @@ export const LINK_STATES = new Map([
   ['invited', ['busy', 'The invitation has not been used yet.']],
   ['expired', ['off', 'The invitation expired before it was used.']],
   ['unreachable', ['bad', 'The site is not responding. Its machines may still be running.']],
-  ['paused', ['off', 'The link is paused after a restore. Unless this is a drill, run smartnode site resume.']],
+  ['paused', ['off', 'The link is paused after a restore. Unless this is a drill, run `smartnode site resume`.']],
   ['revoked', ['bad', 'The other site has removed the link.']],
   ['incompatible', ['bad', 'The sites run incompatible versions. Upgrade the older one.']],
 ]);

@@ -151,6 +151,7 @@ fn reference_lists_every_error_code() {
         ("node/sites", "const LINK_REVOKED: &str = \"", "\""),
         ("node/sites", "const LINK_VERSION: &str = \"", "\""),
         ("node/sites", "const TWO_PRIMARIES: &str = \"", "\""),
+        ("node/sites", "const LINK_IN_USE: &str = \"", "\""),
         ("", "Refusal::new(\"", "\""),
         ("", "Failure::new(\"", "\""),
     ];
