@@ -212,6 +212,12 @@ impl HostVolumes {
         }
     }
 
+    /// Waits for background writes to a volume's files, and blocks further ones until the guard is dropped.
+    #[cfg(test)]
+    pub(super) async fn quiesce(&self, volume: VolumeId) -> impl Sized {
+        self.with_volume(volume, |_, _| Ok(())).await.unwrap().1
+    }
+
     fn state(&self, volume: VolumeId) -> Arc<VolumeState> {
         self.states.lock().unwrap_or_else(PoisonError::into_inner).entry(volume).or_default().clone()
     }

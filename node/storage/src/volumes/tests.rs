@@ -96,6 +96,8 @@ async fn sync_copy(primary: &HostVolumes, other: &HostVolumes, nonce: &mut u64) 
     let mut space = |_: u64| -> Option<u64> { None };
     let ((), received) = tokio::join!(sending, other.receive(VOLUME, far, &mut space));
     received.unwrap();
+    // The checkpoint is saved in the background, and tests inspect the files next.
+    drop(primary.quiesce(VOLUME).await);
 }
 
 /// Enters a private mount namespace. Otherwise namespaces created meanwhile would inherit the volume's mount, and could

@@ -36,7 +36,9 @@ async fn checksummed_btrfs_files_never_use_direct_io() {
     assert_eq!([buffered("a"), buffered("b")], [Some(0); 2]);
 
     // A plain copy lacks the attribute, like the files of earlier versions.
+    let guard = primary.quiesce(VOLUME).await;
     run(&host.0, "cp -r --reflink=never a old");
+    drop(guard);
     assert_eq!(buffered("old"), Some(1));
     let old = open("old");
     let image = old.image_path(VOLUME).unwrap();
