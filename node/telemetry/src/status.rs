@@ -2,12 +2,14 @@
 
 use async_trait::async_trait;
 use fabric::compact::{CompactCollect, CompactSort};
-use fabric::model::{MachineState, Name};
+use fabric::ids::NodeId;
+use fabric::model::{MachineState, Name, RaftRole};
 use fabric::transport::Class;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use raft_store::ledger::LedgerStatus;
 use smartnode_api_types::backend::{Liveness, Read, StatusBackend, StatusView, VoterView};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{AlertKind, AlertSummary};
@@ -63,6 +65,17 @@ fn check_ready(cluster: &Cluster) -> Result<(), Failure> {
     Ok(())
 }
 
+/// A node outside the Raft group learns the leader only from its own requests, and an idle one sends none.
+fn gossiped_leader(cluster: &Cluster, ledger: &LedgerStatus) -> Option<NodeId> {
+    let is_outside = ledger.role == RaftRole::Spare && !ledger.voters.contains(&cluster.me());
+    if !is_outside || ledger.tolerance.is_none() {
+        return None;
+    }
+    let states = cluster.gossip().states();
+    let mut leaders = states.values().filter(|state| state.raft_role == RaftRole::Leader).map(|state| state.node);
+    leaders.find(|node| ledger.voters.contains(node) && !ledger.unreachable.contains(node))
+}
+
 /// Builds the status of this node and its view of the cluster.
 fn status_view(telemetry: &Telemetry) -> StatusView {
     let Telemetry { cluster, runtime, migrator, .. } = telemetry;
@@ -111,7 +124,7 @@ fn status_view(telemetry: &Telemetry) -> StatusView {
         address: cluster.advertise().to_string(),
         role: if ledger.witnesses.contains(&cluster.me()) { fabric::model::Role::Witness } else { cluster.role() },
         raft: ledger.role,
-        leader: ledger.leader.map(name),
+        leader: ledger.leader.or_else(|| gossiped_leader(cluster, &ledger)).map(name),
         term: ledger.term,
         applied_index: ledger.applied,
         epoch,
