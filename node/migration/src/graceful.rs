@@ -23,8 +23,10 @@ const CONCURRENT_MOVES: usize = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often a running move checks whether its eviction needs renewal.
 const RENEW_INTERVAL: Duration = Duration::from_secs(5);
-/// Delay after a failed replacement before the next one starts.
-const REPLACEMENT_BACKOFF: Duration = Duration::from_secs(60);
+/// Delay after the first failed replacement, which doubles with each failure. The cause is often brief, such as a
+/// surplus replica that is about to be deleted.
+const REPLACEMENT_BACKOFF_MIN: Duration = Duration::from_secs(2);
+const REPLACEMENT_BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// A forced move with a wait limit stops waiting once the ledger has been unreachable for this long.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(15);
 const JOB_TIMEOUT_DEFAULT: Duration = Duration::from_secs(3600);
@@ -145,11 +147,12 @@ impl<'a> Pacer<'a> {
     /// Waits until the machine may move, and returns its slot. `None` if nothing is left to move.
     async fn prepare(&self, record: &MachineRecord, poll: &mut Poll) -> Result<Option<SemaphorePermit<'_>>, Refusal> {
         let (mut slot, mut failure) = (None, None::<(Instant, String)>);
+        let mut backoff = REPLACEMENT_BACKOFF_MIN;
         loop {
             if slot.is_none() {
                 slot = self.slots.acquire().await.ok();
             }
-            failure = failure.filter(|(at, _)| poll.request.force || at.elapsed() < REPLACEMENT_BACKOFF);
+            failure = failure.filter(|(retry_at, _)| poll.request.force || Instant::now() < *retry_at);
             poll.request.skip_replacement = failure.is_some();
             match self.poll(poll).await? {
                 Status::Proceed => return Ok(slot),
@@ -163,7 +166,10 @@ impl<'a> Pacer<'a> {
                     slot = None;
                     self.report(record.id, Some(cause));
                 }
-                Status::Failed(cause) => failure = Some((Instant::now(), cause)),
+                Status::Failed(cause) => {
+                    failure = Some((Instant::now() + backoff, cause));
+                    backoff = (backoff * 2).min(REPLACEMENT_BACKOFF_MAX);
+                }
                 Status::Pending(cause) => self.report(record.id, Some(cause)),
                 Status::Settling => {}
                 Status::Replaced { name, node } => {
