@@ -13,6 +13,7 @@ use raft_store::command::SITE_SAFETY_LEVEL;
 use raft_store::state::State;
 use smartnode_cluster::{Cluster, Progress, wait_for_ledger};
 use smartnode_volumes::Selection;
+use tokio_util::sync::CancellationToken;
 
 use crate::eviction::{Eviction, cancel_on, combine_errors, migration_groups, move_all_with};
 use crate::graceful::{Pacer, Policy};
@@ -41,8 +42,9 @@ pub(crate) async fn drain(
         }
         wait_for_ledger(&migrator.cluster, |state| state.nodes.get(&node).is_none_or(|node| !node.draining)).await;
     };
-    let work = async {
-        let pacer = Pacer::new(migrator, progress, policy);
+    let machines_done = CancellationToken::new();
+    let move_machines = async {
+        let _done = machines_done.clone().drop_guard();
         let mut moved = move_all_with(migrator, machines, policy, progress).await;
         wait_for_arrivals(&migrator.cluster, node, progress).await;
         // A second pass finds the arrivals, and the rest of any placement group whose first machine was deleted.
@@ -51,6 +53,12 @@ pub(crate) async fn drain(
         if moved.is_ok() && !others.is_empty() {
             moved = move_all_with(migrator, others, policy, progress).await;
         }
+        moved
+    };
+    let work = async {
+        let pacer = Pacer::new(migrator, progress, policy);
+        let (moved, ()) =
+            tokio::join!(move_machines, migrator.volumes.evacuate_on_demand(node, progress, &machines_done));
         if progress.cancelled.is_cancelled() {
             return moved.and(Err(Refusal::new("cancelled", "the drain was cancelled")));
         }

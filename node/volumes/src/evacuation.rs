@@ -20,6 +20,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::types::VolumeMove;
 use smartnode_cluster::{Cluster, Progress, Starting, decode_message, require_started};
 use smartnode_scheduler::Inventory;
+use tokio_util::sync::CancellationToken;
 
 use crate::copy_placement::HoldersResponseV1;
 use crate::manager::VolumeManager;
@@ -34,6 +35,8 @@ const VOLUME_MOVE_LEVEL: u32 = 4;
 const ATTEMPTS_MAX: usize = 3;
 /// How often the leader checks for volumes without a primary.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// How often a drain checks for volumes that pending machines need.
+const DEMAND_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VolumeTargetsRequestV1 {
@@ -74,6 +77,48 @@ fn volumes_to_evacuate<'a>(
         }
         can_move && is_selected && good.contains(&node) && !moves_with_user && (is_primary || !is_elsewhere)
     })
+}
+
+/// Whether a pending machine needs the volume, and no machine of its placement group is on a node.
+fn is_awaited(state: &State, volume: &VolumeRecord) -> bool {
+    state.users_of(volume).into_iter().any(|user| {
+        user.desired == Desired::Running && state.group_members(user).iter().all(|member| member.placement.is_none())
+    })
+}
+
+/// Moves the volumes of pending machines off their primary `node`. Returns whether all attempts succeeded.
+async fn evacuate_awaited(manager: &Arc<VolumeManager>, node: NodeId, progress: &Progress) -> bool {
+    let cluster = &manager.cluster;
+    let awaited: Vec<VolumeRecord> = cluster.ledger().read(|state| {
+        let volumes = volumes_to_evacuate(state, node, Selection::All, |_| true);
+        let is_primary = |volume: &VolumeRecord| volume.primary.is_some_and(|primary| primary.node == node);
+        volumes.filter(|it| is_primary(it) && !it.options.is_standby() && is_awaited(state, it)).cloned().collect()
+    });
+    let mut has_succeeded = true;
+    for volume in awaited.iter().take_while(|_| !progress.cancelled.is_cancelled()) {
+        match evacuate_one(manager, volume, node).await {
+            Ok(to) => {
+                let to = Some(cluster.node_name(to));
+                progress.report_volumes([VolumeMove { to, ..describe_move(cluster, volume, node) }]);
+                // The machine's next volume must follow this one.
+                if cluster.ledger().linearizable().await.is_err() {
+                    return false;
+                }
+            }
+            Err(_) => has_succeeded = false,
+        }
+    }
+    has_succeeded
+}
+
+fn describe_move(cluster: &Cluster, volume: &VolumeRecord, from: NodeId) -> VolumeMove {
+    VolumeMove {
+        tenant: volume.tenant.to_string(),
+        volume: volume.name.to_string(),
+        from: cluster.node_name(from),
+        to: None,
+        reason: None,
+    }
 }
 
 fn is_alive(cluster: &Cluster, node: NodeId) -> bool {
@@ -258,13 +303,7 @@ async fn evacuate_all(
         let Some(volume) = next.filter(|_| !progress.cancelled.is_cancelled()) else { return Ok(failed) };
         tried.insert(volume.id);
         progress.set_phase(&format!("moving volume {}", volume.name), 900);
-        let entry = VolumeMove {
-            tenant: volume.tenant.to_string(),
-            volume: volume.name.to_string(),
-            from: cluster.node_name(node),
-            to: None,
-            reason: None,
-        };
+        let entry = describe_move(cluster, &volume, node);
         match evacuate_one(manager, &volume, node).await {
             Ok(to) => {
                 let group = cluster.ledger().read(|state| Some(state.standby_group(&volume)?.volumes.clone()));
@@ -342,6 +381,23 @@ impl VolumeManager {
         Box::pin(evacuate_all(self, node, selection, progress))
     }
 
+    /// Moves volumes off a draining node as soon as pending machines need them, since those cannot start there. Runs
+    /// until `done`, and finishes the current move. [`Self::evacuate`] reports the volumes that could not move.
+    pub fn evacuate_on_demand<'a>(
+        self: &'a Arc<Self>,
+        node: NodeId,
+        progress: &'a Progress,
+        done: &'a CancellationToken,
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let mut delay = DEMAND_POLL_INTERVAL;
+            while tokio::time::timeout(delay, done.cancelled()).await.is_err() {
+                let has_succeeded = evacuate_awaited(self, node, progress).await;
+                delay = if has_succeeded { DEMAND_POLL_INTERVAL } else { (delay * 2).min(POLL_INTERVAL) };
+            }
+        })
+    }
+
     /// Predicts where a drain would move the volumes that do not move along with a machine.
     pub fn plan_evacuation(&self, node: NodeId, selection: Selection) -> Vec<VolumeMove> {
         let cluster = &self.cluster;
@@ -353,11 +409,9 @@ impl VolumeManager {
             let found = source_node(volume, node, |primary| is_alive(cluster, primary))
                 .and_then(|source| rank_targets_locally(cluster, volume, source));
             VolumeMove {
-                tenant: volume.tenant.to_string(),
-                volume: volume.name.to_string(),
-                from: cluster.node_name(node),
                 to: found.as_ref().ok().map(|nodes| cluster.node_name(nodes[0])),
                 reason: found.err().map(|refusal| refusal.message),
+                ..describe_move(cluster, volume, node)
             }
         });
         moves.collect()

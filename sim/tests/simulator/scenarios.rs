@@ -4,10 +4,6 @@ use std::path::{Path, PathBuf};
 
 use crate::runs::{expect_all_succeed, spawn_sim};
 
-/// Runs only with `TEST_ALL_ENV`, and fails on an open bug: a new machine whose volume is on a draining node stays
-/// pending until the drain has moved all replicas.
-const FAILING_SCENARIO: &str = "rotten-voter.scenario";
-
 fn shipped_scenarios() -> Vec<PathBuf> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios");
     #[expect(clippy::disallowed_methods, reason = "a directory of the sources")]
@@ -21,9 +17,7 @@ fn shipped_scenarios() -> Vec<PathBuf> {
 /// Checks every sixth scenario, starting at index `first`. The full set would exceed the time limit of one test.
 fn check_shard(first: usize) {
     let check = if std::env::var_os("SMARTNODE_UPDATE_SNAPSHOTS").is_some() { "" } else { "--check" };
-    let runs_all = std::env::var_os(fabric::limits::TEST_ALL_ENV).is_some();
-    let scripts = shipped_scenarios().into_iter().filter(|path| runs_all || !path.ends_with(FAILING_SCENARIO));
-    let scripts = scripts.skip(first).step_by(6);
+    let scripts = shipped_scenarios().into_iter().skip(first).step_by(6);
     let commands: Vec<String> = scripts.map(|path| format!("scenario {} {check}", path.display())).collect();
     assert!(commands.len() >= 6, "{} scenarios", commands.len());
     expect_all_succeed(&commands);
