@@ -120,7 +120,8 @@ fn deleted_and_unsynced_volume_data_can_be_restored() {
     let plan = cluster.cli(0, &["node", "remove", "n2", "--force", "--dry-run"]);
     plan.expect(0, &[&format!("retained volume {id} (default/data, deleted)")]);
     // A drain moves the data, which keeps its id and its expiry.
-    let listed = || cluster.get(0, "/v1/kept-volumes").unwrap()["items"].as_array().unwrap().clone();
+    let items = || cluster.get(0, "/v1/kept-volumes")?["items"].as_array().filter(|it| !it.is_empty()).cloned();
+    let listed = || poll::until("the node with the data responds", items).0;
     let before = listed();
     cluster.run_ok("node drain n2 --wait");
     cluster.run_ok("node uncordon n2");

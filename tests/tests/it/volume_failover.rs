@@ -5,6 +5,7 @@
 )]
 
 use std::fs;
+use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
 use smartnode_tests::machines::{IDLE, owner};
@@ -69,7 +70,7 @@ fn idle_volume_fails_over_and_its_alert_lasts_until_acknowledged() {
         volume(&cluster, copy)["losses"][0]["retained"].as_str().map(str::to_owned)
     })
     .0;
-    assert!(cluster.cli(copy, &words("volume retained list")).ok().stdout.contains(&id));
+    cluster.wait_output(copy, "volume retained list", &id);
     assert!(wait_alert(&cluster, copy, "writes-lost").to_string().contains(&id));
     poll::until("the sink is notified", || {
         web.accepted().iter().any(|it| it.json()["data"]["alert"]["key"] == key).then_some(())
@@ -86,6 +87,11 @@ fn old_copy_needs_acceptance_and_a_returning_primary_wins() {
     let warning = cluster.cli(copy, &words("volume copies data 1 --every 1h --max-loss 10s")).ok().stderr;
     assert!(warning.contains("needs at least 3615s"), "{warning}");
     wait_alert(&cluster, copy, "failover-at-risk");
+    // The alert assumes a full lease, but the primary's may expire sooner.
+    poll::until("the copy is older than the limit", || {
+        let synced = Duration::from_millis(volume(&cluster, primary)["copies"][0]["as_of_ms"].as_u64()?);
+        (SystemTime::UNIX_EPOCH + synced).elapsed().ok().filter(|age| age.as_secs() >= 10)
+    });
     write(&cluster, copy, "unsynced");
     cluster.kill_host(primary);
     let blocked = wait_alert(&cluster, copy, "failover-blocked");
@@ -129,6 +135,10 @@ fn copy_keeps_syncing_after_a_demotion_and_keeps_its_age_after_a_restart() {
     cluster.wait_copy(0, "data", demoted_ms + 5_000);
     cluster.kill_host(1);
     wait_alert(&cluster, 0, "failover-at-risk");
+    let file = cluster.lab.host(0).data_dir.join("sync-times");
+    let saved = || fs::metadata(&file).ok()?.modified().ok();
+    let earlier = saved();
+    poll::until("the sync times are saved", || (saved() > earlier).then_some(()));
     let synced = volume(&cluster, 0)["copies"][0]["as_of_ms"].take();
     restart(&mut cluster, 0);
     assert_eq!(volume(&cluster, 0)["copies"][0]["as_of_ms"], synced);
@@ -189,8 +199,10 @@ fn stop_warns_of_a_running_writer_and_a_stopped_one_loses_nothing() {
     cluster.wait_synced(copy, "data");
     cluster.kill_host(primary);
     poll::until("the primary is down", || {
-        let status: Value = cluster.get(copy, "/v1/status")?;
-        (status["nodes"]["down"] == 1 && status["writable"] == true).then_some(())
+        (0..3).filter(|at| *at != primary).try_for_each(|at| {
+            let status: Value = cluster.get(at, "/v1/status")?;
+            (status["nodes"]["down"] == 1 && status["writable"] == true).then_some(())
+        })
     });
     cluster.create_machine(copy, "db", &["--volume", "data:/data"], IDLE);
     assert_eq!(read(&cluster, copy), "synced");
