@@ -339,11 +339,14 @@ async fn remove(session: &mut Session, node: &str, force: bool) -> Result<(), Cl
         crate::retained_volumes::warn_before_removal(session, node).await;
     }
     let lost = volumes.iter().map(|name| format!("volume {name}")).collect();
-    let mut loss = plan.unwrap_or(DataLoss { lost, possibly_lost: Vec::new() });
+    let mut loss = plan.unwrap_or(DataLoss { lost, ..DataLoss::default() });
     for (verb, items) in [("has", &loss.lost), ("may have", &loss.possibly_lost)] {
         if !items.is_empty() {
             session.info(&format!("warning: {node} {verb} the only copy of {}", DataLoss::summarize(items)));
         }
+    }
+    if !loss.to_hand_over.is_empty() {
+        session.info(&format!("{node} must first hand over {}", DataLoss::summarize(&loss.to_hand_over)));
     }
     let consequence = if loss.lost.is_empty() { "" } else { " and lose the data that only it has" };
     session.confirm(&format!("Permanently remove node {node}{consequence}"))?;

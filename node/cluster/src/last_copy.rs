@@ -59,6 +59,11 @@ pub trait DataStore: Send + Sync {
     /// quorum, and changes nothing. Copies on other nodes that are down do not count.
     async fn last_copies(&self, nodes: &BTreeSet<NodeId>) -> Result<Vec<LastCopy>, Refusal>;
 
+    /// Fails if the handover for a removal of the live `node` is certain to fail. Changes nothing.
+    async fn check_removal(&self, _node: NodeId) -> Result<(), Refusal> {
+        Ok(())
+    }
+
     /// Runs on the departing node. Succeeds once all that it had at the call is durable on a successor. Deletes
     /// nothing, and may be cancelled or repeated.
     async fn hand_over(&self, handover: &Handover) -> Result<(), Refusal>;

@@ -103,9 +103,10 @@ function dedicateForm(name) {
 }
 
 /** @param {string} name */
-function removalWarning(name, { lost = [], possibly_lost: possible = [] }) {
+function removalWarning(name, { lost = [], possibly_lost: possible = [], to_hand_over: pending = [] }) {
   const texts = [get(path(name), 5e3)?.removal_warning, lost.length && `The node has the only copy of ${lost.join(', ')}`,
-    possible.length && `The node may have the only copy of ${possible.join(', ')}`].filter(Boolean);
+    possible.length && `The node may have the only copy of ${possible.join(', ')}`,
+    pending.length && `The node must first hand over ${pending.join(', ')}`].filter(Boolean);
   return texts.length > 0 && warning(capital(texts.join('. ')));
 }
 

@@ -43,6 +43,18 @@ impl DataStore for VolumeManager {
         Ok([volumes, retained].concat())
     }
 
+    async fn check_removal(&self, node: NodeId) -> Result<(), Refusal> {
+        let stranded = match holders::find_stranded(&self.cluster, node).await {
+            None => retained::find_stranded(self, node).await,
+            found => found,
+        };
+        let Some(description) = stranded else { return Ok(()) };
+        let name = self.cluster.node_name(node);
+        let message = format!("node {name} has the only copy of {description}, and no other node can store it");
+        Err(Refusal::new(codes::LAST_COPY, message)
+            .hint("start, uncordon or add a node, or add --force to discard the data"))
+    }
+
     /// A demoted node keeps its volumes.
     async fn hand_over(&self, handover: &Handover) -> Result<(), Refusal> {
         let work = async {

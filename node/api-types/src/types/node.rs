@@ -18,6 +18,9 @@ pub struct DataLoss {
     pub lost: Vec<String>,
     /// Data that may have existed only on the removed nodes.
     pub possibly_lost: Vec<String>,
+    /// Data that must first be copied to another node. Set only by a dry run without `force`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub to_hand_over: Vec<String>,
 }
 
 impl DataLoss {

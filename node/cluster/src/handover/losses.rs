@@ -61,12 +61,16 @@ impl Cluster {
         Err(Refusal::new(codes::LAST_COPY, message).hint(hint))
     }
 
-    /// The most that a removal would lose.
+    /// The most that a removal would lose, or the data that it would hand over.
     pub(crate) async fn plan_removal(&self, node: NodeId, force: bool) -> Result<DataLoss, Refusal> {
-        if !force && self.can_hand_over(node) {
-            return Ok(DataLoss::default());
+        if force || !self.can_hand_over(node) {
+            return self.check_data_loss(node, force).await;
         }
-        self.check_data_loss(node, force).await
+        for store in self.data_stores().all() {
+            timeout(QUERY_TIMEOUT, store.check_removal(node)).await.unwrap_or(Ok(()))?;
+        }
+        let loss = self.data_loss(&BTreeSet::from([node])).await;
+        Ok(DataLoss { to_hand_over: [loss.lost, loss.possibly_lost].concat(), ..DataLoss::default() })
     }
 
     /// Hands over a node's data, and returns the rest. The caller holds the handover until the node is removed.

@@ -170,6 +170,21 @@ pub(crate) async fn hand_over(manager: &VolumeManager, departure: Departure) -> 
     result
 }
 
+/// Describes retained data on `node` that has no destination. A worker lacks the records to find any.
+pub(crate) async fn find_stranded(manager: &VolumeManager, node: NodeId) -> Option<String> {
+    if manager.cluster.role() != Role::Voter {
+        return None;
+    }
+    let all = manager.query_retained(node).await?;
+    let is_stranded = |content: &&RetainedContent| {
+        let tenant = content.identity.as_ref().map(|it| it.tenant.clone());
+        let request = RetainedTargetsRequestV1 { volume: content.volume, tenant, is_removal: true };
+        let is_in_use = manager.cluster.ledger().read(|state| is_restore_source(state, content.retention.id));
+        is_unique(content) && !is_in_use && rank_targets(&manager.cluster, &request, node).is_empty()
+    };
+    all.iter().find(is_stranded).map(describe)
+}
+
 /// The retained data of each of these nodes that responds.
 pub(crate) async fn list_on(manager: &VolumeManager, nodes: Vec<NodeId>) -> BTreeMap<NodeId, Vec<RetainedContent>> {
     let query = |node: NodeId| async move { Some((node, manager.query_retained(node).await?)) };

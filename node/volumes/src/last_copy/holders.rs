@@ -4,8 +4,11 @@ use std::collections::BTreeSet;
 
 use fabric::ids::NodeId;
 use fabric::model::{Role, VolumeRecord};
+use raft_store::codes;
 use raft_store::state::State;
 use smartnode_cluster::{Cluster, LastCopy};
+
+use crate::evacuation::find_targets;
 
 /// A volume with a good copy on a departing node.
 struct Holding {
@@ -57,6 +60,23 @@ pub(super) async fn last_copies(cluster: &Cluster, nodes: &BTreeSet<NodeId>) -> 
     let staying = cluster.staying_nodes(Vec::from_iter(others)).await;
     let found = holdings.iter().filter_map(|it| it.last_copy(&staying, |node| cluster.node_name(node)));
     Vec::from_iter(found.collect::<BTreeSet<_>>())
+}
+
+/// Describes a volume that depends on `node` and has no destination.
+pub(super) async fn find_stranded(cluster: &Cluster, node: NodeId) -> Option<String> {
+    let nodes = BTreeSet::from([node]);
+    let volumes: Vec<VolumeRecord> = cluster.ledger().read(|state| state.volumes_on(node).cloned().collect());
+    for volume in &volumes {
+        let holding = cluster.ledger().read(|state| Holding::of(state, volume, &nodes, cluster.role()));
+        let Some(holding) = holding else { continue };
+        if find_targets(cluster, volume, node).await.is_err_and(|refusal| refusal.code == codes::NO_NODE) {
+            let staying = cluster.staying_nodes(Vec::from_iter(holding.others.clone())).await;
+            if let Some(copy) = holding.last_copy(&staying, |other| cluster.node_name(other)) {
+                return Some(copy.description);
+            }
+        }
+    }
+    None
 }
 
 #[cfg(test)]

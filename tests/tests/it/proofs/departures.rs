@@ -24,9 +24,13 @@ fn a_dead_primary_does_not_count_as_a_copy() {
     cluster.exec(0, "db", WRITE).ok();
     cluster.run_ok("machine delete db --yes --wait");
     let holder = cluster.wait_synced(0, "data");
-    cluster.run_ok("node uncordon n1");
+    cluster.run_ok(if holder == "n2" { "node cordon n3" } else { "node cordon n2" });
     cluster.kill_host(3);
     cluster.wait_alive(0, 3);
+    let dry_run = format!("node remove {holder} --dry-run");
+    cluster.cli(0, &words(&dry_run)).expect(5, &["volume default/data", "no other node can store it"]);
+    cluster.run_ok("node uncordon n1");
+    cluster.run_ok(&dry_run).expect(0, &["must first hand over", "volume default/data"]);
     let plan = cluster.run_ok(&format!("node remove {holder} --force --dry-run"));
     plan.expect(0, &["volume default/data (unless n4 returns)"]);
     cluster.run_ok(&format!("node remove {holder} --yes"));
