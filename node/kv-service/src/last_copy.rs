@@ -21,7 +21,7 @@ struct Survey {
     complete: BTreeSet<String>,
     /// Stores that an app may use, or that any remaining node has.
     known: BTreeSet<String>,
-    /// Whether nodes that did not respond may have acknowledged writes among themselves.
+    /// Whether a departing node did not respond. It may have acknowledged writes alone, as in a partition.
     may_miss_writes: bool,
     /// Whether only standbys remain, and the voters may be too old to send writes to them.
     is_stale: bool,
@@ -56,13 +56,20 @@ impl DataStore for KvService {
         let mut survey = Survey { known: cluster.ledger().read(declared_stores), ..Survey::default() };
         let receives_writes = cluster.has_handovers() || group.voters.contains(&cluster.me());
         let is_unused = receives_writes && survey.known.is_empty() && !self.replica.is_created();
-        if is_unused || cluster.role() != Role::Voter || !replicas.iter().any(|node| nodes.contains(node)) {
+        // A dead voter is replaced without a handover, so it may have writes although it is no longer a replica.
+        let alive = cluster.membership().active();
+        survey.may_miss_writes = cluster.ledger().read(|state| {
+            let mut dead = nodes.iter().filter(|node| **node != cluster.me() && !alive.contains_key(*node));
+            dead.any(|node| state.nodes.get(node).is_some_and(|it| it.role == Role::Voter))
+        });
+        let is_affected = survey.may_miss_writes || replicas.iter().any(|node| nodes.contains(node));
+        if is_unused || cluster.role() != Role::Voter || !is_affected {
             return Ok(Vec::new());
         }
-        let (mut is_silent, mut remaining_voters) = (false, 0);
+        let mut remaining_voters = 0;
         for node in replicas {
             match self.replica.list_stores(node).await {
-                None => is_silent |= nodes.contains(&node),
+                None => survey.may_miss_writes |= nodes.contains(&node),
                 Some((stores, _)) if nodes.contains(&node) => survey.departing.extend(stores),
                 Some((stores, is_complete)) => {
                     remaining_voters += usize::from(group.voters.contains(&node));
@@ -71,7 +78,6 @@ impl DataStore for KvService {
                 }
             }
         }
-        survey.may_miss_writes = is_silent && remaining_voters <= group.voters.len() / 2;
         survey.is_stale = remaining_voters == 0 && !cluster.has_handovers();
         Ok(survey.last_copies())
     }

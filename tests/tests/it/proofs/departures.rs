@@ -93,3 +93,15 @@ fn an_unused_volume_and_its_snapshot_move_to_a_worker() {
     cluster.run_ok("node drain n1 --wait");
     assert_eq!(read_word(&cluster), "last\n");
 }
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn a_dead_node_may_have_key_value_writes_whatever_its_raft_role() {
+    let mut cluster = Cluster::new(4, "deadk");
+    let socket = cluster.lab.host(0).admin_socket().display().to_string();
+    let url = "http://n/v1/tenants/default/kv/shop/value?key=a";
+    cluster.run_on(0, "curl", &words(&format!("-fsS --unix-socket {socket} {url} -X PUT --data-binary kept"))).ok();
+    cluster.kill_host(3);
+    cluster.wait_alive(0, 3);
+    cluster.run_ok("node remove n4 --force --dry-run").expect(0, &["may have", "key-value store default/shop"]);
+}
