@@ -1,9 +1,11 @@
 //! [`Sites`], the entry point of this package.
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
 use fabric::rpc::BoxFuture;
 use raft_store::command::{Command, PolicyCommand, PolicyKey, PolicyKind, PolicyStatus, SiteAction};
+use raft_store::limits::REASON_BYTES_MAX;
 use raft_store::state::State;
 use smartnode_agent::Agent;
 use smartnode_api_types::backend::{LocalApi, Result, Write};
@@ -18,8 +20,10 @@ use smartnode_volumes::VolumeManager;
 use crate::jobs::Mailboxes;
 use crate::link_table::LinkTable;
 
-/// A problem's text is rewritten at most this often, since each change is a ledger write.
+/// A problem's numbers are rewritten at most this often, since each change is a ledger write.
 const PROBLEM_UPDATE_INTERVAL_MS: u64 = 300_000;
+/// The same limit for a problem whose cause has changed.
+const CAUSE_UPDATE_INTERVAL_MS: u64 = 5_000;
 
 pub struct SitesParts {
     pub requests: Requests,
@@ -38,6 +42,8 @@ pub struct Sites {
     pub(crate) parts: SitesParts,
     pub(crate) links: LinkTable,
     pub(crate) mailboxes: Mailboxes,
+    /// When this node last wrote each status, for recent writes only.
+    status_written_ms: Mutex<BTreeMap<PolicyKey, u64>>,
     api: OnceLock<Weak<dyn LocalApi>>,
     this: Weak<Sites>,
 }
@@ -52,6 +58,14 @@ pub(crate) fn site_command(key: &PolicyKey, action: SiteAction) -> Command {
     Command::Policy(Box::new(PolicyCommand::Site { key: key.clone(), action: Box::new(action) }))
 }
 
+/// Whether `new` should replace a problem's text that was stored `age_ms` ago.
+fn is_update_due(old: &str, new: &str, age_ms: u64) -> bool {
+    let new = &new[..new.floor_char_boundary(REASON_BYTES_MAX)];
+    let cause = |text: &str| text.replace(char::is_numeric, "");
+    let interval_ms = if cause(old) == cause(new) { PROBLEM_UPDATE_INTERVAL_MS } else { CAUSE_UPDATE_INTERVAL_MS };
+    old != new && age_ms >= interval_ms
+}
+
 impl Sites {
     pub fn new(parts: SitesParts) -> Arc<Self> {
         Arc::new_cyclic(|this| Sites {
@@ -59,6 +73,7 @@ impl Sites {
             parts,
             links: LinkTable::default(),
             mailboxes: Mailboxes::default(),
+            status_written_ms: Mutex::default(),
             api: OnceLock::new(),
             this: this.clone(),
         })
@@ -116,17 +131,39 @@ impl Sites {
     /// Like [`Sites::set_problem`], with a watermark that selects the alert.
     pub(crate) async fn set_status(&self, key: &PolicyKey, problem: Option<String>, watermark: u64) {
         let Some(record) = self.read(|state| state.policies.get(key).cloned()) else { return };
+        let now_ms = self.cluster.ledger().now_ms();
+        let written = || self.status_written_ms.lock().unwrap_or_else(PoisonError::into_inner);
         let is_changed = match (&record.problem, &problem) {
             (Some((old, since_ms)), Some(new)) => {
-                let age_ms = self.cluster.ledger().now_ms().saturating_sub(*since_ms);
-                !new.starts_with(old.as_str()) && age_ms % PROBLEM_UPDATE_INTERVAL_MS < PROBLEM_UPDATE_INTERVAL_MS / 30
+                let written_ms = written().get(key).copied().unwrap_or(*since_ms);
+                is_update_due(old, new, now_ms.abs_diff(written_ms))
             }
             (old, new) => old.is_some() != new.is_some(),
         };
         if is_changed || record.watermark != watermark {
+            written().retain(|_, at_ms| now_ms.abs_diff(*at_ms) < PROBLEM_UPDATE_INTERVAL_MS);
+            written().insert(key.clone(), now_ms);
             let status = PolicyStatus { key: key.clone(), revision: record.revision, watermark, problem };
-            // The caller's next pass repeats a failed write.
+            // A later pass of the caller repeats a failed write.
             let _ = self.cluster.submit(Command::Policy(Box::new(PolicyCommand::UpdateStatus(vec![status])))).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_cause_is_stored_sooner_than_new_numbers() {
+        for (old, new, due_ms) in [
+            ("behind: site ams is unreachable", "behind: the disk is full", CAUSE_UPDATE_INTERVAL_MS),
+            ("behind", "behind: the disk is full", CAUSE_UPDATE_INTERVAL_MS),
+            ("9 MiB free", "10 MiB free", PROBLEM_UPDATE_INTERVAL_MS),
+        ] {
+            assert!(is_update_due(old, new, due_ms) && !is_update_due(old, new, due_ms - 1), "{new}");
+        }
+        let long = "x".repeat(REASON_BYTES_MAX + 1);
+        assert!(!is_update_due(&long[..REASON_BYTES_MAX], &long, u64::MAX));
     }
 }

@@ -250,6 +250,9 @@ pub struct SiteTarget {
     /// Why the site does not have the current version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
+    /// Whether the rollout is held since a restore. It is not retried until a request names the site.
+    #[serde(default)]
+    pub held: bool,
     /// The replicas that an overflow site runs.
     #[serde(default)]
     pub replicas: u32,

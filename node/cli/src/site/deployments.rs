@@ -182,7 +182,7 @@ impl Rollout {
         others.iter().for_each(|target| session.info(&format!("site {}", describe(target))));
         failed.first().map_or(Ok(()), |target| {
             let reason = target.reason.as_deref().unwrap_or_default();
-            if reason.starts_with("held ") {
+            if target.held {
                 return Err(CliError::new(Exit::Failed, format!("the rollout to site {} is {reason}", target.site)));
             }
             Err(CliError::new(Exit::Failed, format!("the rollout failed at site {}: {reason}", target.site))

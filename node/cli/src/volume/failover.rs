@@ -38,7 +38,8 @@ pub(super) async fn accept_loss(session: &mut Session, name: &str) -> Result<(),
     let path = volume_path(session, name);
     let volume = session.client.get::<ItemResponse<Volume>>(&path).await?.item;
     if let Some(failover) = volume.failover.as_ref().filter(|failover| failover.blocked) {
-        let loss = human::duration(Duration::from_millis(failover.until_ms.saturating_sub(failover.synced_ms)));
+        let loss_ms = failover.until_ms.saturating_sub(failover.synced_ms);
+        let loss = human::duration(Duration::from_secs(loss_ms.div_ceil(1000)));
         let names = [std::slice::from_ref(&volume.name), &failover.group].concat().join(", ");
         let (from, to) = (&failover.from, &failover.to);
         session.info(&format!("Failing over from {from} to {to} discards up to {loss} of writes to {names}."));

@@ -167,6 +167,7 @@ fn view(state: &State, deployment: &Deployment, links: &BTreeMap<String, LinkSta
             mode: mode.into(),
             state: progress,
             reason,
+            held: version.is_held,
             replicas: target.replicas,
         });
     }

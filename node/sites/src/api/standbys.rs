@@ -15,7 +15,7 @@ use smartnode_api_types::types::{PromoteStandby, PutStandby, SiteState, Standby}
 use smartnode_cluster::{IdempotentRequest, Progress, wait_for_topics};
 
 use super::deployments::check_target;
-use crate::access::is_local_name;
+use crate::access::{is_local_name, local_name};
 use crate::groups::record::{Group, START_POLL_INTERVAL, START_TIMEOUT, group_key, is_running};
 use crate::handle::Sites;
 use crate::pipe::{self, Pipe, within};
@@ -168,17 +168,19 @@ impl Sites {
             Task::Force => self.wait_until_running(group, write, progress).await?,
         }
         let machines = group.record.machines.iter().map(Name::as_str).collect::<Vec<_>>().join(", ");
+        let own_site = self.read(local_name);
         let has_layers = self.read(|state| {
             state.site_machines(group.tenant(), &group.record).iter().any(|it| it.spec.options.root_disk().is_none())
         });
         match task {
             Task::Sync => progress.add_note(format!("site {site} has a standby of {machines}")),
             Task::Give => progress.add_note(format!("moved {machines} to site {site}")),
-            Task::Take | Task::Force => progress.add_note(format!("this site is now the primary of {machines}")),
+            Task::Take | Task::Force => progress.add_note(format!("site {own_site} is now the primary of {machines}")),
         }
         if task == Task::Give && group.record.interval_ms == 0 {
             progress.add_note(format!(
-                "this site keeps a stopped copy for a quick move back; to delete it: smartnode standby delete {name}"
+                "site {own_site} keeps a stopped copy for a quick move back; to delete it: smartnode standby delete \
+                 {name}"
             ));
         }
         if has_layers && group.record.ownership.generation == 1 && task != Task::Force {

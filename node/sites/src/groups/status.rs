@@ -79,7 +79,7 @@ fn problem(group: &SiteGroup, age: Option<Duration>, error: Option<&Failure>, no
     let summary = match group.ownership.phase {
         Phase::Standby if error.is_some_and(|error| error.class == Class::NotFound) => {
             return Some(format!(
-                "the primary at {site} is deleted or unlinked; delete the standby, or force its promotion"
+                "the primary at {site} is deleted or unlinked; force the standby's promotion, or delete it"
             ));
         }
         Phase::Primary | Phase::Standby if is_lagging => {

@@ -1,7 +1,7 @@
 //! Alerts for unreachable sites, lagging standbys and failed rollouts.
 
 use fabric::model::VolumeRecord;
-use raft_store::command::{GroupAlert, Policy, PolicyKind};
+use raft_store::command::{GroupAlert, Phase, Policy, PolicyKind, SiteGroup};
 use raft_store::state::{PolicyRecord, State};
 use smartnode_api_types::types::AlertKind;
 
@@ -33,6 +33,13 @@ pub(super) fn offer_promotion(state: &State, volume: &VolumeRecord, code: &'stat
     })
 }
 
+/// Whether this site is a group's primary, although another copy of this cluster has taken over the link.
+fn is_displaced_primary(state: &State, group: &SiteGroup) -> bool {
+    let claims = state.link_claims(group.site.as_str());
+    let is_drill = claims.own_ms == 0 && state.backup_lineage().is_some();
+    claims.is_paused && !is_drill && group.ownership.phase == Phase::Primary
+}
+
 fn alert(state: &State, record: &PolicyRecord, now_ms: u64) -> Option<Alert> {
     let (name, problem) = (&record.key.name, record.problem.clone());
     let (mut reason, since_ms) = problem.unzip();
@@ -43,6 +50,13 @@ fn alert(state: &State, record: &PolicyRecord, now_ms: u64) -> Option<Alert> {
         }
         Policy::SiteLink(_) if now_ms < since_ms? + LINK_FAILURE_GRACE_MS => return None,
         Policy::SiteLink(_) => (format!("site {name}"), "site-unreachable", format!("site inspect {name}")),
+        Policy::SiteGroup(group) if is_displaced_primary(state, group) => {
+            reason = Some(format!(
+                "site {} is linked to another copy of this cluster, and either may also run {name}; shut down one copy",
+                group.site
+            ));
+            (format!("standby {name}"), "two-primaries", format!("standby inspect {name}"))
+        }
         Policy::SiteGroup(group) => {
             let (inspect, promote) = (format!("standby inspect {name}"), format!("standby promote {name} --force"));
             let (code, command) = match GroupAlert::from_watermark(record.watermark) {
