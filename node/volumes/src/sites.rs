@@ -2,7 +2,7 @@
 //!
 //! A standby's content keeps the epochs of the site that sent it. Its record gets a matching epoch only on promotion.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use fabric::model::{EpochOrigin, VolumeLineage, VolumeRecord, VolumeSiteRole};
 use fabric::rpc::Refusal;
 use fabric::seams::random_bytes;
 use futures_util::future::{join_all, try_join_all};
+use raft_store::command::PolicyKind;
 use raft_store::state::{State, Topic};
 use smartnode_cluster::wait_for_topics;
 use smartnode_storage::images::Pipe;
@@ -236,6 +237,36 @@ impl VolumeManager {
             self.cluster.events().record(NewEvent { kind: "standby-retained", subject, message, data: Vec::new() });
         }
         Ok(())
+    }
+
+    /// The id and the retention time of the latest retained checkpoint of each standby volume on `nodes`.
+    pub async fn superseded_on(&self, nodes: BTreeSet<NodeId>) -> BTreeMap<VolumeId, (VolumeId, u64)> {
+        let holders: BTreeSet<NodeId> = self.cluster.ledger().read(|state| {
+            let groups = state.policies_of(PolicyKind::SiteGroup);
+            let volumes = groups.filter_map(|it| Some(state.site_volumes(it.key.tenant.as_ref()?, it.site_group()?)));
+            volumes
+                .flatten()
+                .filter(|it| it.options.is_standby())
+                .filter_map(|it| it.primary)
+                .map(|it| it.node)
+                .collect()
+        });
+        let query = |node: NodeId| async move {
+            if node == self.cluster.me() {
+                // Unlike a query, this never waits for a quorum.
+                return self.store.list_retained().await.ok();
+            }
+            self.query_retained(node).await
+        };
+        let lists = join_all((&holders & &nodes).into_iter().map(query)).await;
+        let mut latest = BTreeMap::<VolumeId, (VolumeId, u64)>::new();
+        for content in lists.into_iter().flatten().flatten() {
+            let RetentionInfo { id, reason, since_ms, .. } = content.retention;
+            if reason == SUPERSEDED_STANDBY && latest.get(&content.volume).is_none_or(|known| known.1 < since_ms) {
+                latest.insert(content.volume, (id, since_ms));
+            }
+        }
+        latest
     }
 
     /// Updates a standby volume until the sender closes the stream, or the standby is promoted or moved.

@@ -218,6 +218,9 @@ fn a_standby_retains_its_checkpoint_when_the_primary_is_restored() {
 
     let retained = retained_checkpoints(&sites, AMS);
     assert_eq!(retained.len(), 1, "{retained:?}");
+    assert!(wait_alert(&sites, AMS, "standby-retained").to_string().contains(&retained[0]));
+    sites.run(AMS, "alert ack volume/default/data:standby-retained").ok();
+    assert!(!sites.get(AMS, "/v1/alerts").expect("a list").to_string().contains("standby-retained"));
     sites.run(AMS, &format!("volume retained restore {} --to newer --yes", retained[0])).ok();
     sites.run(AMS, &idle(&format!("machine create reader --image {IMAGE} --volume newer:/data"))).ok();
     assert_eq!(read(&sites, AMS, "reader", "/data/word"), "new");

@@ -105,8 +105,13 @@ pub(super) async fn collect_for(telemetry: &Telemetry, duty: Duty) -> AlertSnaps
     let polled = cluster.ledger().read(|state| machines_to_poll(state, &nodes));
     let with_degraded = |(node, view): (&NodeId, &NodeView)| (!view.condition.volumes.is_empty()).then_some(*node);
     let degraded_primaries: BTreeSet<NodeId> = nodes.iter().filter_map(with_degraded).collect();
-    let (Observations { statuses, unreachable }, volumes) =
-        tokio::join!(telemetry.agent.observe(&polled), telemetry.volumes.degraded_on(degraded_primaries));
+    let alive: BTreeSet<NodeId> =
+        nodes.iter().filter(|(_, view)| view.liveness == Liveness::Alive).map(|(node, _)| *node).collect();
+    let (Observations { statuses, unreachable }, volumes, retained_checkpoints) = tokio::join!(
+        telemetry.agent.observe(&polled),
+        telemetry.volumes.degraded_on(degraded_primaries),
+        Box::pin(telemetry.volumes.superseded_on(alive))
+    );
     let quorum = observe_quorum(cluster, &nodes);
     // Read the ledger first: open alerts leave it only after they are in the outbox.
     let state = cluster.ledger().read(State::clone);
@@ -118,6 +123,7 @@ pub(super) async fn collect_for(telemetry: &Telemetry, duty: Duty) -> AlertSnaps
         machines: statuses,
         volumes: volumes.problems,
         volumes_at_risk: volumes.at_risk,
+        retained_checkpoints,
         quorum,
         unresponsive,
         reported,

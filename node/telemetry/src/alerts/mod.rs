@@ -75,7 +75,8 @@ impl Alert {
     pub(crate) fn can_acknowledge(&self, state: &State) -> bool {
         let service = || state.service(self.tenant.as_ref()?, &self.name.parse().ok()?);
         let is_rolled_back = || service().is_some_and(|it| it.rollout.state == RolloutState::RolledBack);
-        matches!(self.code, "failed" | failover::WRITES_LOST) || (self.code == "update" && is_rolled_back())
+        matches!(self.code, "failed" | failover::WRITES_LOST | sites::STANDBY_RETAINED)
+            || (self.code == "update" && is_rolled_back())
     }
 
     /// Converts the alert to its API form. `reader` is the requesting tenant, or `None` for an operator.
@@ -144,6 +145,8 @@ pub(crate) struct Observed {
     pub volumes: BTreeMap<VolumeId, String>,
     /// Volumes whose copies are too old for an automatic failover.
     pub volumes_at_risk: BTreeMap<VolumeId, String>,
+    /// Standby volumes whose newer data a sync has overwritten, each with the id and time of its retention.
+    pub retained_checkpoints: BTreeMap<VolumeId, (VolumeId, u64)>,
     /// `None` on a worker, which lacks the records of other nodes.
     pub quorum: Option<Quorum>,
     /// Live nodes that did not return the requested statuses.
@@ -205,6 +208,7 @@ pub(crate) fn evaluate(state: &State, watchlist: &Watchlist, observed: &Observed
     alerts.extend(certificates::alerts(state, &watchlist.certificates, now_ms));
     alerts.extend(tenants::alerts(state, watchlist));
     alerts.extend(sites::alerts(state, now_ms));
+    alerts.extend(sites::retention_alerts(state, observed));
     alerts.extend(policies::alerts(state, &observed.outbox.statuses, now_ms));
     alerts.retain(|alert| !(alert.can_acknowledge(state) && policies::is_acknowledged(state, alert, now_ms)));
     let rank = |it: &Alert| (identity::severity(it.code), AlertKind::ALL.iter().position(|kind| *kind == it.kind));

@@ -5,8 +5,9 @@ use raft_store::command::{GroupAlert, Phase, Policy, PolicyKind, SiteGroup};
 use raft_store::state::{PolicyRecord, State};
 use smartnode_api_types::types::AlertKind;
 
-use super::{Alert, tenant_command};
+use super::{Alert, Observed, tenant_command};
 
+pub(super) const STANDBY_RETAINED: &str = "standby-retained";
 /// Links reconnect within seconds after a change of leader, so shorter outages raise no alert.
 const LINK_FAILURE_GRACE_MS: u64 = 60_000;
 
@@ -17,6 +18,22 @@ pub(super) fn alerts(state: &State, now_ms: u64) -> Vec<Alert> {
         .flat_map(|kind| state.policies_of(kind))
         .filter_map(|record| alert(state, record, now_ms))
         .collect()
+}
+
+pub(super) fn retention_alerts(state: &State, observed: &Observed) -> Vec<Alert> {
+    let alerts = observed.retained_checkpoints.iter().filter_map(|(volume, (id, since_ms))| {
+        let (volume, id) = (state.volumes.get(volume).filter(|it| !it.deleted)?, id.short());
+        Some(Alert {
+            kind: AlertKind::Volume,
+            tenant: Some(volume.tenant.clone()),
+            name: volume.name.to_string(),
+            code: STANDBY_RETAINED,
+            reason: format!("the standby may have had writes that its primary lacks; they are in retained volume {id}"),
+            since_ms: Some(*since_ms),
+            hint: tenant_command(&volume.tenant, &format!("volume retained restore {id} --to {}-newer", volume.name)),
+        })
+    });
+    alerts.collect()
 }
 
 /// The alert for a lost volume that has a standby, which is usually newer than its backups.
