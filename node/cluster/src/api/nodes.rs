@@ -80,6 +80,14 @@ impl Requests {
         Ok(loss)
     }
 
+    /// The remedy for a node that still has machines or volumes.
+    fn drain_hint(&self, node: NodeId) -> String {
+        let (cluster, name) = (self.cluster(), self.cluster().node_name(node));
+        let is_up = node == cluster.me() || cluster.membership().active().contains_key(&node);
+        let start = if is_up { String::new() } else { format!("start {name} and ") };
+        format!("{start}run `smartnode node drain {name} --wait` first, or use --force to abandon the node's data")
+    }
+
     /// Removes a node, retrying until it is no longer a voter or the wait times out.
     async fn remove_when_demoted(&self, write: &Write, node: NodeId, force: bool) -> Result<()> {
         let tombstone = admission::sign_tombstone(self.cluster(), node).await?;
@@ -93,6 +101,9 @@ impl Requests {
                 Err(mut failure) if failure.refusal.code == codes::LAST_VOTER => {
                     failure.refusal.hint = Some(LAST_VOTER_HINT.to_owned());
                     return Err(failure);
+                }
+                Err(failure) if [codes::IN_USE, codes::LAST_COPY].contains(&failure.refusal.code.as_str()) => {
+                    return Err(failure.hint(self.drain_hint(node)));
                 }
                 removed => return removed.map(drop),
             }

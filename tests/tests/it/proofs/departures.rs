@@ -47,6 +47,7 @@ fn a_forced_leave_syncs_copies_and_reports_its_loss() {
     cluster.wait_copy(0, "data", 0);
     cluster.create_machine(0, "pin", &["--node", "n2", "-v", "single:/data"], IDLE);
     cluster.exec(0, "db", WRITE).ok();
+    cluster.cli(0, &words("node remove n2 --yes")).expect(5, &["node drain n2 --wait"]);
     let losses = ["volume default/single", "recent writes to volume default/data"];
     cluster.cli(1, &words("leave --force --dry-run")).expect(0, &losses);
     let left = cluster.cli_stale(1, &words("leave --force --yes"));
