@@ -205,6 +205,7 @@ fn a_standby_retains_its_checkpoint_when_the_primary_is_restored() {
     sync(&sites, FRA, "db", "ams");
 
     sites.kill_host(FRA);
+    poll::until("ams loses the original", || sites.get(AMS, "/v1/sites/fra").filter(|it| it["state"] != "connected"));
     sites.run(heir, "site resume").ok();
     wait_alert(&sites, heir, "no-primary");
     assert_eq!(sites.inspect(AMS, "db").expect("a standby")["spec"]["labels"]["version"], "new");
