@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use super::views::{find_node, node_view};
 use crate::admission;
+use crate::cluster::wait_for_ledger;
 use crate::requests::Requests;
 
 /// The hint shown when removal of the last voter is refused.
@@ -29,6 +30,8 @@ pub const LAST_VOTER_HINT: &str = "add another voter first (`smartnode token cre
 const REMOVE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long a leaving voter waits to be replaced. A successor that has just joined must first copy the ledger.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(50);
+/// How long a leaving node waits for the machines that have moved away to start.
+const MOVES_TIMEOUT: Duration = Duration::from_secs(50);
 /// Maximum number of peer addresses in a printed join command.
 const JOIN_PEERS_MAX: usize = 3;
 
@@ -61,6 +64,9 @@ impl Requests {
             self.remove_when_demoted(write, node, force).await?;
             return Ok(cluster.plan_removal(node, force).await?);
         }
+        if !force {
+            self.wait_for_moves(node).await;
+        }
         if cluster.role() == Role::Voter {
             // A removal that the ledger would reject must not seal the node.
             cluster.ledger().linearizable().await?;
@@ -86,6 +92,14 @@ impl Requests {
         let is_up = node == cluster.me() || cluster.membership().active().contains_key(&node);
         let start = if is_up { String::new() } else { format!("start {name} and ") };
         format!("{start}run `smartnode node drain {name} --wait` first, or use --force to abandon the node's data")
+    }
+
+    /// Waits for moves of other operations, such as a drain. A moved machine keeps a reservation on its source until it
+    /// runs, and the ledger does not remove a node that has one.
+    async fn wait_for_moves(&self, node: NodeId) {
+        let limit = if node == self.cluster().me() { MOVES_TIMEOUT } else { WRITE_TIMEOUT };
+        let settled = wait_for_ledger(self.cluster(), move |state| state.machines_reserved_on(node).next().is_none());
+        let _ = tokio::time::timeout(limit, settled).await;
     }
 
     /// Removes a node, retrying until it is no longer a voter or the wait times out.
