@@ -17,6 +17,7 @@ use super::flags::Output;
 use super::lists::list_all;
 use super::output::{self, Row};
 use super::session::Session;
+use super::volume::resync;
 
 /// The feature level from which a departing node hands over its retained data.
 pub(crate) const HANDOVER_LEVEL: u32 = 6;
@@ -125,9 +126,11 @@ pub(crate) async fn run(session: &mut Session, command: RetainedCommand) -> Resu
             }
             // Always wait: the volume's machine cannot start until the operation has finished.
             let name = operation.subject.clone();
+            let tenant = operation.tenant.clone().unwrap_or_else(|| session.global.tenant().to_owned());
             for note in session.follow_or_cancel(operation).await?.notes {
                 session.info(&note);
             }
+            resync::wait_or_warn_by_name(session, &tenant, &name).await;
             session.report_done(&format!("volume {name} restored from {id}"))
         }
         RetainedCommand::Delete { id } => {

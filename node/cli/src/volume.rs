@@ -5,6 +5,7 @@ pub(crate) mod destructive;
 mod failover;
 mod group;
 mod repair;
+pub(crate) mod resync;
 
 use std::time::Duration;
 

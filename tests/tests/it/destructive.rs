@@ -83,7 +83,8 @@ fn snapshots_and_protection_survive_moves_deletion_and_a_full_disk() {
     cluster.run_ok("machine stop db --wait");
     cluster.run_ok("snapshot restore before --dry-run");
     assert_eq!(inspect_volume(&cluster, "before")["node"], "n1");
-    cluster.run_ok("snapshot restore before --yes");
+    let restored = cluster.run_ok("snapshot restore before --yes --wait -o json").json();
+    assert_eq!(restored["copies"][0]["complete"], true, "{restored}");
     cluster.run_ok("machine start db --wait");
     assert_eq!(read_word(&cluster, "db"), "first");
 

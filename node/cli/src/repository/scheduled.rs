@@ -15,6 +15,7 @@ use crate::flags::ListArgs;
 use crate::lists::{list_all, list_query};
 use crate::output::{self, Row};
 use crate::session::Session;
+use crate::volume::resync;
 
 #[derive(Debug, Args)]
 pub struct RestoreBackupArgs {
@@ -78,5 +79,8 @@ pub(crate) async fn restore(session: &mut Session, args: RestoreBackupArgs) -> R
     if to.is_none() && !session.global.dry_run {
         session.confirm(&format!("Replace the data of volume {name}, and of the volumes backed up with it"))?;
     }
-    run_operation(session, &path, body, &format!("restored volume {}", to.unwrap_or(name))).await
+    let (tenant, restored) = (session.global.tenant().to_owned(), to.unwrap_or(name));
+    run_operation(session, &path, body, &format!("restored volume {restored}")).await?;
+    resync::wait_or_warn_by_name(session, &tenant, &restored).await;
+    Ok(())
 }

@@ -9,7 +9,7 @@ use smartnode_api_types::types::{ItemResponse, List, RestoreVolume, SNAPSHOT_IN_
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::time::Instant;
 
-use super::{external_location, volume_path, wait_ready};
+use super::{external_location, resync, volume_path, wait_ready};
 use crate::lists::list_all;
 use crate::output;
 use crate::session::Session;
@@ -98,11 +98,12 @@ pub(crate) async fn request_restore(session: &mut Session, volume: &str, body: &
     }
 }
 
-/// Waits for a restore to finish. Fails if a failover may have cancelled it.
+/// Waits for a restore to finish, and with `--wait` for the copies. Fails if a failover may have cancelled it.
 pub(crate) async fn wait_restored(session: &mut Session, started: Volume) -> Result<Volume> {
     let epoch = started.epoch;
-    session.global.wait = true;
+    let waits_for_copies = std::mem::replace(&mut session.global.wait, true);
     let volume = wait_ready(session, started).await?;
+    session.global.wait = waits_for_copies;
     if volume.epoch != epoch {
         let message = format!(
             "volume {} moved to another node during the restore, so the restore may not have taken effect",
@@ -110,7 +111,7 @@ pub(crate) async fn wait_restored(session: &mut Session, started: Volume) -> Res
         );
         return Err(CliError::new(Exit::Conflict, message).hint("repeat the restore"));
     }
-    Ok(volume)
+    Ok(resync::wait_or_warn(session, volume).await)
 }
 
 #[cfg(test)]
