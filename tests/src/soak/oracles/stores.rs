@@ -179,6 +179,10 @@ impl Oracle for Stores {
             if is_lost {
                 self.undeliverable.extend(self.expected.remove(&(site, store.name)).unwrap_or_default());
             }
+            // The lost nodes may disappear from the inventory only at a later step.
+            if is_lost && store.name == USAGE {
+                self.last_usage[site].clear();
+            }
         }
         // A running machine's usage grows, which would hide a loss by the next check.
         let has_left = outcome.before.at(site, "node").count() > world.inventory.at(site, "node").count();
