@@ -34,6 +34,7 @@ mod starting;
 mod status_details;
 mod streams;
 mod tombstone_sync;
+mod volume_holders;
 mod wiring;
 
 #[cfg(any(test, feature = "fixtures"))]
@@ -89,6 +90,7 @@ pub use status_details::{
     encode_status_response, is_unready, unready_machines,
 };
 pub use streams::{accept_or_refuse, read_frame};
+pub use volume_holders::volume_holders;
 pub use wiring::{register, tasks};
 
 #[doc(hidden)]

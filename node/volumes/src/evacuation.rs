@@ -18,7 +18,7 @@ use raft_store::codes;
 use raft_store::state::{State, Topic};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::types::VolumeMove;
-use smartnode_cluster::{Cluster, Progress, Starting, decode_message, require_started};
+use smartnode_cluster::{Cluster, Progress, Starting, decode_message, require_started, volume_holders};
 use smartnode_scheduler::Inventory;
 use tokio_util::sync::CancellationToken;
 
@@ -60,12 +60,13 @@ pub enum Selection {
 /// copies on available nodes count.
 fn volumes_to_evacuate<'a>(
     state: &'a State,
+    role: Role,
     node: NodeId,
     selection: Selection,
     is_available: impl Fn(NodeId) -> bool + 'a,
 ) -> impl Iterator<Item = &'a VolumeRecord> + 'a {
     state.volumes_on(node).filter(move |volume| {
-        let (good, user_of) = (state.nodes_with_good_copy(volume), state.pinning_machine(volume));
+        let (good, user_of) = (volume_holders(state, volume, role), state.pinning_machine(volume));
         let is_primary = volume.primary.is_some_and(|primary| primary.node == node);
         let moves_with_user =
             user_of.is_some_and(|user| user.placement.is_some_and(|placement| placement.node == node));
@@ -90,7 +91,7 @@ fn is_awaited(state: &State, volume: &VolumeRecord) -> bool {
 async fn evacuate_awaited(manager: &Arc<VolumeManager>, node: NodeId, progress: &Progress) -> bool {
     let cluster = &manager.cluster;
     let awaited: Vec<VolumeRecord> = cluster.ledger().read(|state| {
-        let volumes = volumes_to_evacuate(state, node, Selection::All, |_| true);
+        let volumes = volumes_to_evacuate(state, cluster.role(), node, Selection::All, |_| true);
         let is_primary = |volume: &VolumeRecord| volume.primary.is_some_and(|primary| primary.node == node);
         volumes.filter(|it| is_primary(it) && !it.options.is_standby() && is_awaited(state, it)).cloned().collect()
     });
@@ -126,10 +127,13 @@ fn is_alive(cluster: &Cluster, node: NodeId) -> bool {
     node == cluster.me() || members.borrow().get(&node).is_some_and(|it| it.state == membership::State::Alive)
 }
 
-/// The nodes that are alive and not drained.
+/// The nodes that are alive and not drained. A worker cannot tell whether other nodes are drained.
 fn available_nodes(cluster: &Cluster) -> BTreeSet<NodeId> {
     let mut nodes: BTreeSet<NodeId> =
         cluster.ledger().read(|state| state.nodes.values().filter(|it| !it.draining).map(|it| it.id).collect());
+    if cluster.role() == Role::Worker {
+        nodes.extend(cluster.membership().active().keys().copied().filter(|node| *node != cluster.me()));
+    }
     nodes.retain(|node| is_alive(cluster, *node));
     nodes
 }
@@ -294,8 +298,9 @@ async fn evacuate_all(
     loop {
         let available = available_nodes(cluster);
         let next = cluster.ledger().read(|state| {
-            let mut remaining = volumes_to_evacuate(state, node, selection, |other| available.contains(&other))
-                .filter(|it| !tried.contains(&it.id));
+            let mut remaining =
+                volumes_to_evacuate(state, cluster.role(), node, selection, |other| available.contains(&other))
+                    .filter(|it| !tried.contains(&it.id));
             // Move volumes before their snapshots, so that each snapshot can follow its source.
             let first = remaining.next()?;
             Some(std::iter::once(first).chain(remaining).min_by_key(|volume| volume.snapshot_of.is_some())?.clone())
@@ -403,7 +408,9 @@ impl VolumeManager {
         let cluster = &self.cluster;
         let available = available_nodes(cluster);
         let remaining: Vec<VolumeRecord> = cluster.ledger().read(|state| {
-            volumes_to_evacuate(state, node, selection, |other| available.contains(&other)).cloned().collect()
+            volumes_to_evacuate(state, cluster.role(), node, selection, |other| available.contains(&other))
+                .cloned()
+                .collect()
         });
         let moves = remaining.iter().map(|volume| {
             let found = source_node(volume, node, |primary| is_alive(cluster, primary))

@@ -9,6 +9,7 @@ use smartnode_api_types::failure::Failure;
 
 use crate::cluster::Cluster;
 use crate::liveness::liveness;
+use crate::volume_holders::volume_holders;
 
 /// Minimum length of a node id prefix.
 const ID_DIGITS_MIN: usize = 6;
@@ -70,8 +71,10 @@ pub fn node_view(cluster: &Cluster, ledger: &LedgerStatus, record: NodeRecord) -
         let raft = if ledger.voters.is_empty() { state.raft_role } else { raft_role(record.id, ledger) };
         NodeState { raft_role: raft, ..NodeState::clone(state) }
     });
+    let role = cluster.role();
     let (free, machines, last_copies) = cluster.ledger().read(|ledger| {
-        let last_copies = ledger.last_copies_on(record.id).map(|volume| format!("{}/{}", volume.tenant, volume.name));
+        let volumes = ledger.last_copies_on(record.id).filter(|volume| volume_holders(ledger, volume, role).len() == 1);
+        let last_copies = volumes.map(|volume| format!("{}/{}", volume.tenant, volume.name));
         let last_copies: Vec<String> = last_copies.take(LAST_COPIES_MAX).collect();
         (ledger.free_capacity(record.id), ledger.machine_count_on(record.id) as u32, last_copies)
     });
@@ -80,7 +83,7 @@ pub fn node_view(cluster: &Cluster, ledger: &LedgerStatus, record: NodeRecord) -
     let is_witness =
         ledger.witnesses.contains(&record.id) || cluster.ledger().read(|state| state.is_witness(record.id));
     NodeView {
-        unapproved: match cluster.role() {
+        unapproved: match role {
             fabric::model::Role::Voter => cluster.ledger().read(|state| state.unapproved_settings(&record)),
             _ => Vec::new(),
         },

@@ -26,3 +26,4 @@ mod sinks;
 mod slow_links;
 mod standby_hosts;
 mod standbys;
+mod worker_copies;
