@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::record::{Group, group_key};
 use super::status::{Facts, diagnose};
 use super::sync::{SentSpecs, TWO_PRIMARIES};
+use crate::grant::require_member;
 use crate::handle::Sites;
 use crate::jobs::Job;
 use crate::pipe::{self, Pipe, within};
@@ -115,8 +116,18 @@ impl Sites {
             error,
             now_ms: self.cluster.ledger().now_ms(),
         };
-        let (alert, problem) = diagnose(&group.record, &facts).unzip();
+        let (alert, problem) = diagnose(&group.record, &facts).or_else(|| self.missing_grant(&group)).unzip();
         self.set_status(key, problem, alert.map_or(0, |alert| alert as u64)).await;
+    }
+
+    /// A primary keeps syncing after its site has withdrawn the grant, so the standby would appear usable.
+    fn missing_grant(&self, group: &Group) -> Option<(GroupAlert, String)> {
+        let (site, tenant) = (group.site(), group.tenant());
+        let is_syncing = group.phase() == Phase::Primary && group.record.interval_ms > 0;
+        (is_syncing && self.read(|state| require_member(state, site, tenant).is_err())).then(|| {
+            let cause = format!("site {site} is not a member of tenant {tenant} here");
+            (GroupAlert::Behind, format!("the standby's promotion would be refused, because {cause}"))
+        })
     }
 
     /// Takes the next step, and returns when the following one is due.
