@@ -222,9 +222,19 @@ impl World {
         self.faults.remove(&at);
     }
 
+    /// The entry host, or another if that one has been demoted since the inventory was read.
+    fn writable_voter(&self, site: usize) -> Option<usize> {
+        let is_usable = |status: Value| status["writable"] == true && status["role"] == "voter";
+        let entry = self.entry(site);
+        let status = self.get_on(entry, "/v1/status")?;
+        if status["role"] == "voter" {
+            return is_usable(status).then_some(entry);
+        }
+        self.members_of(site).into_iter().find(|at| self.get_on(*at, "/v1/status").is_some_and(is_usable))
+    }
+
     fn read_site(&self, site: usize, is_selected: &dyn Fn(&str) -> bool) -> Option<Vec<(Key, Value)>> {
-        let at = self.entry(site);
-        self.get_on(at, "/v1/status").filter(|status| status["writable"] == true && status["role"] == "voter")?;
+        let at = self.writable_voter(site)?;
         let tenants = self.get_on(at, "/v1/tenants?consistency=linearizable")?;
         let mut lists = Vec::from(CLUSTER_KINDS.map(|(kind, path)| (NO_TENANT, kind, format!("/v1/{path}"))));
         for tenant in array(&tenants["items"])
