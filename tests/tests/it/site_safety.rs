@@ -91,6 +91,7 @@ fn a_site_reaches_only_granted_tenants_with_the_same_path() {
     sites.run(AMS, "--site fra --tenant prod volume list").expect(4, &["different parents"]);
     sites.run(FRA, "standby create db --site ams").expect(4, &["mutual grant"]);
     sites.run(AMS, "standby promote db --force --yes").expect(4, &["would keep running"]);
+    sites.wait_output(FRA, "standby list", "promotion would be refused");
 
     sites.wan.set_cut(true);
     sites.run(AMS, "standby promote db --force --yes --wait").ok();
