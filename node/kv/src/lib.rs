@@ -9,6 +9,7 @@ mod backup;
 mod clock;
 mod digest;
 mod entry;
+mod history;
 pub mod http;
 pub mod limits;
 mod messages;

@@ -15,6 +15,8 @@ pub(crate) const PUSH: Kind = 342;
 pub(crate) const COMPARE: Kind = 343;
 /// Compares keys one by one.
 pub(crate) const EXCHANGE: Kind = 344;
+/// Requests a [`HistoryStartV1`]; the request is empty.
+pub(crate) const HISTORY_START: Kind = 966;
 
 /// The request of [`PUSH`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -91,6 +93,13 @@ pub struct ExchangeResponseV1 {
     pub cursor: Option<String>,
 }
 
+/// The response to [`HISTORY_START`].
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct HistoryStartV1 {
+    /// Unix milliseconds. `None` if the replica has never been complete.
+    pub start_ms: Option<u64>,
+}
+
 records!(
     EntryHeaderV1 = (502, 1),
     PushV1 = (503, 1),
@@ -98,6 +107,7 @@ records!(
     CompareResponseV1 = (505, 1),
     ExchangeRequestV1 = (506, 1),
     ExchangeResponseV1 = (507, 1),
+    HistoryStartV1 = (962, 1),
 );
 
 /// Decodes a peer's message.

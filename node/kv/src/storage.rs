@@ -46,6 +46,8 @@ const META: TableDefinition<&str, u64> = TableDefinition::new("meta");
 const KEY_FORMAT: &str = "format";
 /// Key in `META` for the time of the last full sync, in Unix milliseconds.
 const KEY_LAST_SYNCED: &str = "complete";
+/// Key in `META` for the start of the replica's history, in Unix milliseconds: see `history`.
+const KEY_HISTORY_START: &str = "history-start";
 
 type Result<T> = std::result::Result<T, Error>;
 
@@ -581,16 +583,33 @@ impl Storage {
         }
     }
 
+    fn read_meta(&self, key: &str) -> Result<u64> {
+        let meta = self.database.begin_read()?.open_table(META)?;
+        Ok(meta.get(key)?.map_or(0, |value| value.value()))
+    }
+
+    fn write_meta(&self, key: &str, value: u64) -> Result<()> {
+        let transaction = self.database.begin_write()?;
+        transaction.open_table(META)?.insert(key, value)?;
+        Ok(transaction.commit()?)
+    }
+
     /// When this replica was last fully synced, in Unix milliseconds; 0 for never.
     pub(crate) fn last_synced_ms(&self) -> Result<u64> {
-        let meta = self.database.begin_read()?.open_table(META)?;
-        Ok(meta.get(KEY_LAST_SYNCED)?.map_or(0, |ms| ms.value()))
+        self.read_meta(KEY_LAST_SYNCED)
     }
 
     pub(crate) fn set_last_synced_ms(&self, ms: u64) -> Result<()> {
-        let transaction = self.database.begin_write()?;
-        transaction.open_table(META)?.insert(KEY_LAST_SYNCED, ms)?;
-        Ok(transaction.commit()?)
+        self.write_meta(KEY_LAST_SYNCED, ms)
+    }
+
+    /// 0 in the files of versions before 0.6.
+    pub(crate) fn history_start_ms(&self) -> Result<u64> {
+        self.read_meta(KEY_HISTORY_START)
+    }
+
+    pub(crate) fn set_history_start_ms(&self, ms: u64) -> Result<()> {
+        self.write_meta(KEY_HISTORY_START, ms)
     }
 }
 

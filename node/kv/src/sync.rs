@@ -15,8 +15,8 @@ use crate::limits::{
     CHECKPOINT_INTERVAL, EXCHANGE_KEYS_MAX, SUCCESSORS_MAX, SYNC_COOLDOWN, SYNC_INTERVAL, TRANSFER_TIMEOUT,
 };
 use crate::messages::{
-    COMPARE, CompareRequestV1, CompareResponseV1, EXCHANGE, ExchangeRequestV1, ExchangeResponseV1, PUSH, PushV1,
-    StoreSumV1, decode_message,
+    COMPARE, CompareRequestV1, CompareResponseV1, EXCHANGE, ExchangeRequestV1, ExchangeResponseV1, HISTORY_START, PUSH,
+    PushV1, StoreSumV1, decode_message,
 };
 use crate::replica::{NOT_READY, Replica, SyncState};
 use crate::storage::{Storage, Write};
@@ -41,7 +41,7 @@ fn require_voter(peer: Peer) -> Result<(), Refusal> {
 
 /// Registers the replication RPCs. `replica` returns the local replica, or an error during startup.
 pub fn register(router: &mut Router, replica: impl Fn() -> Result<Replica, Refusal> + Clone + Send + Sync + 'static) {
-    for kind in [PUSH, COMPARE, EXCHANGE] {
+    for kind in [PUSH, COMPARE, EXCHANGE, HISTORY_START] {
         let replica = replica.clone();
         router.on(kind, move |peer, body| {
             let replica = require_voter(peer).and_then(|()| replica());
@@ -92,11 +92,11 @@ impl Replica {
         let (me, now_ms) = (self.env().node(), self.env().now_ms());
         self.with_storage(|storage| storage.purge_expired(self.env().confirmed_ms()))?;
         let holders = self.env().replica_nodes();
-        let (mut synced, mut is_complete) = (1, false);
+        let (mut sources, mut is_complete) = (Vec::new(), false);
         for other in self.live_peers() {
             match self.sync_with(other).await {
                 Ok(peer_complete) => {
-                    synced += usize::from(holders.contains(&other));
+                    sources.push(other);
                     is_complete |= peer_complete;
                 }
                 Err(refusal) => {
@@ -105,7 +105,11 @@ impl Replica {
             }
         }
         let last_ms = self.sync_state().last_synced_ms;
+        let synced = 1 + sources.iter().filter(|source| holders.contains(source)).count();
         if is_complete || (holders.contains(&me) && synced > holders.len() / 2) {
+            if last_ms == 0 {
+                self.inherit_history(&sources, now_ms).await?;
+            }
             self.mark_complete(now_ms)?;
         } else if synced == 1 && last_ms != 0 {
             self.set_sync_state(SyncState { is_ready: true, last_synced_ms: last_ms });
@@ -188,7 +192,7 @@ impl Replica {
                 return Err(unexpected_response());
             };
             if is_complete && self.is_outdated() {
-                self.reset()?;
+                self.reset(other).await?;
                 continue;
             }
             for store in differing {
@@ -196,17 +200,6 @@ impl Replica {
             }
             return Ok(is_complete);
         }
-    }
-
-    /// Resets this replica after a partition that outlasted the tombstone retention, since it may hold keys that were
-    /// deleted elsewhere. Entries from before the partition are dropped and fetched again; later local writes are kept.
-    fn reset(&self) -> Result<(), Refusal> {
-        let common_ms = self.sync_state().last_synced_ms;
-        tracing::info!("resyncing the key-value stores after a long disconnection");
-        self.with_storage(|storage| storage.drop_where(|_, head| head.stamp.ms() < common_ms))?;
-        self.with_storage(|storage| storage.set_last_synced_ms(0))?;
-        self.set_sync_state(SyncState::default());
-        Ok(())
     }
 
     async fn send(
@@ -313,6 +306,7 @@ impl Replica {
                 Ok(Vec::new())
             }
             COMPARE => Ok(wire::encode(&self.compare(decode_message(body)?)?)),
+            HISTORY_START => Ok(wire::encode(&self.history_start()?)),
             _ => {
                 let request: ExchangeRequestV1 = decode_message(body)?;
                 Ok(wire::encode(&self.with_storage(|storage| storage.exchange(&request))?))

@@ -233,6 +233,55 @@ async fn long_partitioned_replica_does_not_resurrect_deleted_keys() {
     }
 }
 
+#[tokio::test]
+async fn long_absent_replica_keeps_keys_that_its_successors_never_had() {
+    let (data, net) = (tempfile::tempdir().unwrap(), Arc::new(Net::default()));
+    let old = net.add(1, data.path());
+    net.advance(1_000);
+    put(&old, "only-here", "old", None).await;
+    put(&old, "both", "old", None).await;
+    net.advance(1_000);
+    old.sync_once().await.unwrap();
+    net.cut_off(1);
+    net.advance(DAY_MS);
+    let mut all = vec![net.add(2, data.path()), net.add(3, data.path())];
+    sync_all(&all).await;
+    put(&all[0], "both", "new", None).await;
+    net.advance(7 * DAY_MS);
+    sync_all(&all).await;
+
+    net.heal();
+    all.insert(0, old);
+    sync_all(&all).await;
+    for replica in &all {
+        assert_eq!(get(replica, "only-here").await.as_deref(), Some("old"));
+        assert_eq!(get(replica, "both").await.as_deref(), Some("new"));
+    }
+}
+
+#[tokio::test]
+async fn replica_filled_during_a_long_absence_inherits_the_deletions() {
+    let (data, net) = (tempfile::tempdir().unwrap(), Arc::new(Net::default()));
+    let mut all = Vec::from([1, 2, 3].map(|node| net.add(node, data.path())));
+    net.advance(1_000);
+    put(&all[0], "deleted", "x", None).await;
+    net.advance(1_000);
+    sync_all(&all).await;
+    net.cut_off(3);
+    delete(&all[0], "deleted").await;
+    net.advance(8 * DAY_MS);
+    sync_all(&all[..2]).await;
+    // The returning replica meets this new one first.
+    all.insert(0, net.add(0, data.path()));
+    all[0].sync_once().await.unwrap();
+
+    net.heal();
+    all[3].sync_once().await.unwrap();
+    for replica in &all {
+        assert_eq!(get(replica, "deleted").await, None);
+    }
+}
+
 async fn export_parts(replica: &Replica) -> Vec<PushV1> {
     let (mut contents, mut parts) = (replica.export().await.unwrap(), Vec::new());
     while let Some(part) = contents.next_part().await.unwrap() {
