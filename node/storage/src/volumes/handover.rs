@@ -56,6 +56,16 @@ struct ContentManifestV1 {
     age_ms: u64,
 }
 
+impl ContentManifestV1 {
+    /// The modification time for a file's copy. The identity file's time records the age of the content.
+    fn modified_time(&self, entry: &ContentFileV1) -> SystemTime {
+        match entry.name.as_str() {
+            IDENTITY_FILE => SystemTime::now().checked_sub(Duration::from_millis(self.age_ms)).unwrap_or(UNIX_EPOCH),
+            _ => UNIX_EPOCH + Duration::from_nanos(entry.modified_ns),
+        }
+    }
+}
+
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 enum ContentMessageV1 {
     /// The data follows as a block.
@@ -179,7 +189,7 @@ pub(super) async fn receive(dir: &VolumeDir, pipe: &mut Pipe, space: SpaceCheck<
     if manifest.files.len() > FILES.len() || manifest.files.iter().any(|file| !FILES.contains(&file.name.as_str())) {
         return Err(invalid("unexpected file in volume content"));
     }
-    let created = SystemTime::now().checked_sub(Duration::from_millis(manifest.age_ms)).unwrap_or(UNIX_EPOCH);
+    let times: Vec<SystemTime> = manifest.files.iter().map(|entry| manifest.modified_time(entry)).collect();
     let mut reserve = |needed: u64| match space(needed) {
         Some(available) if available < needed => Err(VolumeError::NoSpace),
         _ => Ok(()),
@@ -187,9 +197,7 @@ pub(super) async fn receive(dir: &VolumeDir, pipe: &mut Pipe, space: SpaceCheck<
     let mut remaining = manifest.disk_bytes;
     reserve(remaining)?;
     send_done(pipe).await?;
-    for entry in manifest.files {
-        let modified =
-            if entry.name == IDENTITY_FILE { created } else { UNIX_EPOCH + Duration::from_nanos(entry.modified_ns) };
+    for (entry, modified) in manifest.files.into_iter().zip(times) {
         let (dir, length, mut writeback) = (dir.clone(), entry.length, Writeback::default());
         let file = Arc::new(blocking(move || create_file(&dir, &entry)).await??);
         while let ContentMessageV1::Chunk { offset, digest } = read_message(pipe).await? {
@@ -205,6 +213,21 @@ pub(super) async fn receive(dir: &VolumeDir, pipe: &mut Pipe, space: SpaceCheck<
         blocking(move || file.set_modified(modified).and_then(|()| file.sync_all())).await??;
     }
     expect_done(pipe).await
+}
+
+/// Like a transfer, but to a new directory on this host. The copy is durable on return.
+pub(super) fn copy(from: &VolumeDir, to: &VolumeDir) -> io::Result<()> {
+    let manifest = read_manifest(from)?;
+    for entry in &manifest.files {
+        let (file, mut next, mut writeback) = (create_file(to, entry)?, 0, Writeback::default());
+        while let Some((offset, bytes)) = next_chunk(&from.file(&entry.name), next, entry.length)? {
+            writeback = write_chunk(&file, offset, &bytes, writeback)?;
+            next = offset + CHUNK_BYTES;
+        }
+        file.set_modified(manifest.modified_time(entry))?;
+        file.sync_all()?;
+    }
+    sync_dir(&to.0)
 }
 
 /// Moves received content into place. Retained content that is already complete stays as it is.

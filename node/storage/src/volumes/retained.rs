@@ -26,13 +26,16 @@ use super::device::Device;
 use super::dir::{IMAGE, VolumeDir, with_context};
 use super::incoming::recover;
 use super::messages::VolumeMeta;
-use super::{VolumeError, btrfs};
+use super::{VolumeError, btrfs, handover};
+use crate::space::{space, usable_bytes};
 
 pub(super) mod checkpoint;
 
 pub(super) const IDENTITY_FILE: &str = "about";
 pub(super) const RETENTION_FILE: &str = "kept";
 pub(super) const RECORD_FILE: &str = "record";
+/// The unfinished copy of content that is adopted from another file system.
+const ADOPTION_DIR: &str = "adopting";
 /// Maximum entries in a listing.
 const LISTED_MAX: usize = 10_000;
 
@@ -269,15 +272,32 @@ pub fn names_in_data_dir(data_dir: &Path) -> Vec<String> {
     names
 }
 
+/// Moves content from another file system to `target` in `root`. The source is removed once the copy is durable.
+fn move_by_copy(source: &VolumeDir, root: &Path, target: &Path) -> Result<(), VolumeError> {
+    let staging = VolumeDir(root.join(ADOPTION_DIR));
+    if staging.0.try_exists()? {
+        fs::remove_dir_all(&staging.0)?;
+    }
+    if space(root).is_some_and(|disk| usable_bytes(disk) < source.disk_usage()) {
+        return Err(VolumeError::NoSpace);
+    }
+    let copied = handover::copy(source, &staging).and_then(|()| fs::rename(&staging.0, target));
+    with_context("copy", &source.0, copied.inspect_err(|_| drop(fs::remove_dir_all(&staging.0))))?;
+    sync_dir(root)?;
+    with_context("remove", &source.0, fs::remove_dir_all(&source.0))
+}
+
 /// Adopts the volumes in another node's data directory, including retained ones. Returns their number.
 ///
 /// # Errors
-/// When the directory is on another file system, or on a disk error. Volumes adopted until then stay.
+/// On a disk error, or without space for the volumes of another file system. Volumes adopted until then stay.
 pub(crate) fn adopt(root: &Path, data_dir: &Path, retention: &RetentionInfo) -> Result<usize, VolumeError> {
     let from = data_dir.join("volumes");
     let is_same = fs::canonicalize(&from).ok() == fs::canonicalize(root).ok();
-    let found = with_context("read", &from, fs::read_dir(&from).map(drop).and_then(|()| list_dir(&from)))?;
     with_context("create", root, fs::create_dir_all(root))?;
+    // A long copy outlasts its request, so a retry must wait for it.
+    let _lock = with_context("lock", root, File::open(root).and_then(|root| root.lock().map(|()| root)))?;
+    let found = with_context("read", &from, fs::read_dir(&from).map(drop).and_then(|()| list_dir(&from)))?;
     let mut adopted = 0;
     for dir in found.into_iter().filter(|_| !is_same) {
         let name = dir.file_name().and_then(|name| name.to_str()).unwrap_or_default();
@@ -299,7 +319,11 @@ pub(crate) fn adopt(root: &Path, data_dir: &Path, retention: &RetentionInfo) -> 
             &dir,
             volume_dir.write(RETENTION_FILE, &RetentionInfo { id, ..retention.clone() }),
         )?;
-        with_context("move", &dir, fs::rename(&dir, retained_path(root, volume, id)))?;
+        let target = retained_path(root, volume, id);
+        match fs::rename(&dir, &target) {
+            Err(error) if error.kind() == io::ErrorKind::CrossesDevices => move_by_copy(&volume_dir, root, &target)?,
+            renamed => with_context("move", &dir, renamed)?,
+        }
         adopted += 1;
     }
     with_context("sync", root, sync_dir(root))?;
@@ -419,5 +443,18 @@ mod tests {
         assert_eq!(adopt(&root, &old, &retention(9)).unwrap(), 0);
         assert!(adopt(&root, &directory.path().join("none"), &retention(9)).is_err());
         assert_eq!(adopt(&root, root.parent().unwrap(), &retention(9)).unwrap(), 0, "they are here already");
+    }
+
+    #[test]
+    fn volumes_on_another_file_system_are_adopted() {
+        let (old, new) = (tempfile::tempdir_in("/dev/shm").unwrap(), tempfile::tempdir().unwrap());
+        let source = create_volume(&old.path().join("volumes"), 4, "data");
+        let image = fs::read(source.file(IMAGE)).unwrap();
+        assert_eq!(fs::rename(&source.0, new.path().join("x")).unwrap_err().kind(), io::ErrorKind::CrossesDevices);
+        assert_eq!(adopt(new.path(), old.path(), &retention(9)).unwrap(), 1);
+        let retained = list(new.path()).unwrap().remove(0);
+        assert_eq!((retained.epoch, retained.retention.since_ms), (4, 9));
+        assert_eq!(fs::read(retained_path(new.path(), VOLUME, retained.retention.id).join(IMAGE)).unwrap(), image);
+        assert!(!source.0.exists() && !new.path().join(ADOPTION_DIR).exists());
     }
 }
