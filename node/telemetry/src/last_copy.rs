@@ -1,5 +1,5 @@
-//! Applies the last-copy rule to logs, usage records and the audit logs. Bills and sink queues are in the merge store,
-//! which is handed over after them.
+//! Applies the last-copy rule to logs, usage records, the audit logs and sink queues. Bills and sink queues are in the
+//! merge store, which is handed over after the others.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -7,8 +7,10 @@ use std::sync::{Arc, Weak};
 use async_trait::async_trait;
 use fabric::human;
 use fabric::ids::NodeId;
+use fabric::model::Role;
 use fabric::rpc::Refusal;
 use futures_util::future::join_all;
+use raft_store::command::PolicyKind;
 use smartnode_cluster::{DataStore, Departure, Handover, LastCopy};
 
 use crate::audit_repair;
@@ -19,9 +21,15 @@ use crate::logs::{repair, resend, ship};
 struct Logs(Weak<Telemetry>);
 struct Audit(Weak<Telemetry>);
 struct Usage(Weak<Telemetry>);
+struct SinkQueues(Weak<Telemetry>);
 
 pub(crate) fn data_stores(handle: &Weak<Telemetry>) -> Vec<Arc<dyn DataStore>> {
-    vec![Arc::new(Logs(handle.clone())), Arc::new(Audit(handle.clone())), Arc::new(Usage(handle.clone()))]
+    vec![
+        Arc::new(Logs(handle.clone())),
+        Arc::new(Audit(handle.clone())),
+        Arc::new(Usage(handle.clone())),
+        Arc::new(SinkQueues(handle.clone())),
+    ]
 }
 
 fn upgrade(handle: &Weak<Telemetry>) -> Result<Arc<Telemetry>, Refusal> {
@@ -112,5 +120,31 @@ impl DataStore for Usage {
     async fn hand_over(&self, handover: &Handover) -> Result<(), Refusal> {
         let telemetry = upgrade(&self.0)?;
         if is_last_pass_of_removal(handover) { telemetry.close_usage().await } else { Ok(()) }
+    }
+}
+
+#[async_trait]
+impl DataStore for SinkQueues {
+    fn name(&self) -> &'static str {
+        "sink queues"
+    }
+
+    /// A live node replicates its queues at once. One that is down may have queued messages alone, as in a partition.
+    async fn last_copies(&self, nodes: &BTreeSet<NodeId>) -> Result<Vec<LastCopy>, Refusal> {
+        let telemetry = upgrade(&self.0)?;
+        let (cluster, alive) = (&telemetry.cluster, telemetry.cluster.membership().active());
+        Ok(cluster.ledger().read(|state| {
+            let has_sinks = state.policies_of(PolicyKind::Sink).next().is_some();
+            let down = nodes.iter().filter(|node| has_sinks && **node != cluster.me() && !alive.contains_key(*node));
+            let voters = down.filter_map(|node| state.nodes.get(node)).filter(|node| node.role == Role::Voter);
+            voters
+                .map(|node| LastCopy::possible(format!("messages that node {} queued for sinks", node.name)))
+                .collect()
+        }))
+    }
+
+    /// The merge store hands the queues over.
+    async fn hand_over(&self, _: &Handover) -> Result<(), Refusal> {
+        Ok(())
     }
 }
