@@ -161,6 +161,23 @@ impl State {
         volumes.try_for_each(|volume| self.require_origin(site, tenant, VOLUME, &volume.name))
     }
 
+    /// Rejects a replica of a deployed service if it would mount a volume that another origin has created since the
+    /// service was deployed.
+    pub(super) fn check_replica_origins(
+        &self,
+        tenant: &Name,
+        service: &Name,
+        spec: &MachineSpec,
+    ) -> Result<(), Refusal> {
+        let Some(site) = labelled_site(spec).filter(|_| self.site_group_of(tenant, service).is_none()) else {
+            return Ok(());
+        };
+        let mut volumes = spec.options.mounts().filter_map(|mount| mount.volume());
+        let is_foreign =
+            |name: &Name| self.origins(&origin_key(tenant, VOLUME, name)).is_some_and(|it| !it.contains(&site));
+        volumes.find(is_foreign).map_or(Ok(()), |name| self.require_origin(&site, tenant, VOLUME, &name))
+    }
+
     /// Rejects a site's own write if it would replace or mount a resource of another origin.
     pub(super) fn check_site_origins(&self, actor: &Actor, command: &Command) -> Result<(), Refusal> {
         let Some(site) = acting_site(actor).filter(|_| self.has_site_safety()) else { return Ok(()) };
@@ -204,7 +221,9 @@ impl State {
             .filter_map(|(old, new)| new.filter(|it| !it.deleted).xor(old.filter(|it| !it.deleted)));
         let secrets = changed_records(&before.secrets, &self.secrets).filter_map(|(old, new)| new.xor(old));
         let images = changed_records(&before.images, &self.images).filter_map(|(old, new)| new.xor(old));
-        let mut changed: Vec<PolicyKey> = volumes.map(|it| origin_key(&it.tenant, VOLUME, &it.name)).collect();
+        let volumes: Vec<(Name, Name)> = volumes.map(|it| (it.tenant.clone(), it.name.clone())).collect();
+        let mut changed: Vec<PolicyKey> =
+            volumes.iter().map(|(tenant, name)| origin_key(tenant, VOLUME, name)).collect();
         changed.extend(secrets.map(|it| origin_key(&it.tenant, SECRET, &it.name)));
         changed.extend(images.map(|it| origin_key(&it.tenant, IMAGE, &it.name)));
         for key in changed {
@@ -213,11 +232,48 @@ impl State {
                 None => drop(self.policies.remove(&key)),
             }
         }
+        // Without a record, a later replica could not tell a new local volume from one that it was given on purpose.
+        for (tenant, name) in volumes.iter().filter(|_| creator.is_none()) {
+            if self.volume_by_name(tenant, name).is_some() && self.is_deployed_volume(tenant, name) {
+                self.set_origins(origin_key(tenant, VOLUME, name), Vec::new());
+            }
+        }
         if acting_site(actor).is_some() {
             self.mark_borrowed(command);
         } else {
             self.adopt_replaced(before);
             self.adopt_volumes(command);
+            self.give_volumes(command);
+        }
+    }
+
+    /// Whether a service of another site mounts a volume of this name, or would with more replicas.
+    fn is_deployed_volume(&self, tenant: &Name, name: &Name) -> bool {
+        let mut specs = self.services_of(tenant).map(|service| &service.spec.machine);
+        specs.any(|it| labelled_site(it).is_some() && it.options.mounts().any(|mount| may_mount(&mount, name)))
+    }
+
+    /// Gives a deployed service the volumes that it names, when a local user creates or restarts it. A volume that
+    /// another site's or a local workload writes to keeps its origin.
+    fn give_volumes(&mut self, command: &Command) {
+        let Command::Service { tenant, name, command } = command else { return };
+        let is_given = matches!(
+            **command,
+            ServiceCommand::Create(_) | ServiceCommand::Change { change: ServiceChange::Restart { .. }, .. }
+        );
+        let Some(spec) = self.service(tenant, name).map(|it| &it.spec.machine).filter(|_| is_given) else { return };
+        let Some(site) = labelled_site(spec) else { return };
+        let given: Vec<PolicyKey> = self
+            .volumes_of(tenant)
+            .filter(|volume| spec.options.mounts().any(|mount| may_mount(&mount, &volume.name)))
+            .filter(|volume| {
+                self.dependents(tenant, VOLUME, &volume.name).iter().all(|it| it.site.as_ref() == Some(&site))
+            })
+            .map(|volume| origin_key(tenant, VOLUME, &volume.name))
+            .filter(|key| self.origins(key).is_some_and(|sites| !sites.contains(&site)))
+            .collect();
+        for key in given {
+            self.set_origins(key, vec![site.clone()]);
         }
     }
 
@@ -253,13 +309,9 @@ impl State {
         let Some((tenant, spec)) = self.written_spec(command).filter(|(_, it)| !it.options.volumes.is_empty()) else {
             return;
         };
-        let is_deployed = |name: &Name| {
-            let mut specs = self.services_of(tenant).map(|service| &service.spec.machine);
-            specs.any(|it| labelled_site(it).is_some() && it.options.mounts().any(|mount| may_mount(&mount, name)))
-        };
         let adopted: Vec<PolicyKey> = self
             .volumes_of(tenant)
-            .filter(|volume| depends_on(spec, VOLUME, &volume.name) && !is_deployed(&volume.name))
+            .filter(|volume| depends_on(spec, VOLUME, &volume.name) && !self.is_deployed_volume(tenant, &volume.name))
             .map(|volume| origin_key(tenant, VOLUME, &volume.name))
             .filter(|key| self.origins(key).is_some())
             .collect();

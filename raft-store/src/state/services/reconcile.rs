@@ -206,6 +206,7 @@ impl State {
         spec.pinned = member.node.or(spec.pinned);
         spec.options.resolve_replica_volumes(&member);
         self.check_predecessors(service, &spec)?;
+        self.check_replica_origins(tenant, service_name, &spec)?;
         let full_name = format!("{service_name}-{}", member.number);
         let name: Name =
             full_name.parse().map_err(|_| Refusal::new(codes::INVALID, reason!(InvalidName, full_name)))?;
