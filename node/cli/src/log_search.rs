@@ -7,7 +7,7 @@ use fabric::compact::CompactSort;
 use fabric::human;
 use smartnode_api_types::backend::Method;
 use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{LogMatches, LogRetention};
+use smartnode_api_types::types::{LogMatches, LogRetention, UpdateLogRetention};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 
@@ -75,10 +75,15 @@ pub(crate) async fn run_retention(session: &mut Session, RetentionArgs { size, l
     let path = session.tenant_path("log-retention");
     let mut policy: LogRetention = session.client.get(&path).await?;
     if size.is_some() || length.is_some() {
-        let for_ms = length.map_or(policy.for_ms, |length| length.as_millis() as u64);
-        policy = session
-            .write(Method::PUT, &path, &LogRetention { size_bytes: size.unwrap_or(policy.size_bytes), for_ms })
-            .await?;
+        let update = UpdateLogRetention { size_bytes: size, for_ms: length.map(|length| length.as_millis() as u64) };
+        policy = match session.write(Method::PUT, &path, &update).await {
+            // Nodes before 0.6 require both fields.
+            Err(error) if error.exit == Exit::Usage && (size.is_none() || length.is_none()) => {
+                let (size_bytes, for_ms) = (size.unwrap_or(policy.size_bytes), update.for_ms.unwrap_or(policy.for_ms));
+                session.write(Method::PUT, &path, &LogRetention { size_bytes, for_ms }).await?
+            }
+            result => result?,
+        };
     }
     let summary =
         format!("{} for {}", human::bytes(policy.size_bytes), human::duration(Duration::from_millis(policy.for_ms)));

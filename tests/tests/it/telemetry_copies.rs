@@ -142,12 +142,28 @@ fn lost_log_copy_is_replaced_and_loss_of_the_last_is_reported() {
     assert_eq!(cluster.get(at, "/v1/sinks").unwrap()["items"][0]["dropped"]["count"], 1);
 }
 
+fn own_retention_survives_an_update_under_a_lower_limit(cluster: &Cluster) {
+    for line in [
+        "tenant create parent",
+        "tenant create child --parent parent",
+        "--tenant child log-retention --size 64m",
+        "--tenant parent log-retention --size 8m --for 30d",
+        "--tenant child log-retention --for 10d",
+        "--tenant parent log-retention --size 128m",
+    ] {
+        cluster.run_ok(line);
+    }
+    let retention = cluster.run_ok("--tenant child log-retention -o json").json();
+    assert_eq!((&retention["size_bytes"], &retention["for_ms"]), (&(64 << 20).into(), &864_000_000.into()));
+}
+
 #[test]
 #[ignore = "needs root and namespaces"]
 fn lines_that_expire_before_delivery_are_counted() {
     let cluster = Cluster::new(1, "expired");
     cluster.pack_image(0);
     run(&cluster, 0, "log-retention --size 4m").ok();
+    own_retention_survives_an_update_under_a_lower_limit(&cluster);
     let (web, is_up) = create_sink(&cluster, "out", LOG_SINK);
     is_up.store(false, Ordering::Relaxed);
     log_line(&cluster, 0, "first-line");

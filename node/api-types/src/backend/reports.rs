@@ -5,7 +5,8 @@ use fabric::model::Name;
 
 use super::{Page, Query, Read, Result, Write};
 use crate::types::{
-    Alarms, LogMatches, LogRetention, MuteAlarms, Prices, PutSink, SetBudget, Sink, TimeArg, UsageReport,
+    Alarms, LogMatches, LogRetention, MuteAlarms, Prices, PutSink, SetBudget, Sink, TimeArg, UpdateLogRetention,
+    UsageReport,
 };
 
 /// Sinks and alarms. A `tenant` of `None` means the cluster.
@@ -60,5 +61,6 @@ pub trait LogBackend: Send + Sync {
     /// Searches all nodes that store logs.
     async fn search_logs(&self, read: &Read, tenant: &Name, search: LogSearch) -> Result<LogMatches>;
     async fn log_retention(&self, read: &Read, tenant: &Name) -> Result<LogRetention>;
-    async fn set_log_retention(&self, write: &Write, tenant: &Name, retention: LogRetention) -> Result<()>;
+    async fn set_log_retention(&self, write: &Write, tenant: &Name, update: UpdateLogRetention)
+    -> Result<LogRetention>;
 }

@@ -13,6 +13,19 @@ pub struct LogRetention {
     pub for_ms: u64,
 }
 
+/// A change of a tenant's log retention. An omitted field keeps the tenant's own value, or else the inherited one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct UpdateLogRetention {
+    /// Size limit on each of the two nodes that store the tenant's logs. 0 disables retention.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size_bytes: Option<u64>,
+    /// Retention period.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub for_ms: Option<u64>,
+}
+
 /// A matching log line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -3,7 +3,7 @@
 use super::*;
 use crate::types::{
     Alarms, BeginLogin, FinishLogin, IngressLogin, LogMatches, LogRetention, LoginResult, MuteAlarms, PendingLogin,
-    Prices, PutSink, SetBudget, Sink, Sso, UsageReport,
+    Prices, PutSink, SetBudget, Sink, Sso, UpdateLogRetention, UsageReport,
 };
 
 fn sink(tenant: Option<&Name>, name: &str) -> Sink {
@@ -56,8 +56,8 @@ impl LogBackend for Fake {
     async fn log_retention(&self, _: &Read, _: &Name) -> Result<LogRetention> {
         Ok(LogRetention { size_bytes: 0, for_ms: 0 })
     }
-    async fn set_log_retention(&self, _: &Write, _: &Name, _: LogRetention) -> Result<()> {
-        Ok(())
+    async fn set_log_retention(&self, _: &Write, _: &Name, _: UpdateLogRetention) -> Result<LogRetention> {
+        Ok(LogRetention { size_bytes: 0, for_ms: 0 })
     }
 }
 

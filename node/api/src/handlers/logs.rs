@@ -11,7 +11,7 @@ use crate::failure::Failure;
 use crate::respond::{ApiResult, Json};
 #[cfg(test)]
 use crate::schema;
-use crate::types::{LogMatches, LogRetention};
+use crate::types::{LogMatches, LogRetention, UpdateLogRetention};
 
 /// Default and maximum number of lines in a response.
 const LINE_LIMITS: [u32; 2] = [1_000, 10_000];
@@ -69,14 +69,14 @@ pub(crate) async fn get_retention(
 
 /// Set a tenant's log retention. A tenant cannot change a value set by a parent tenant or an operator.
 #[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/log-retention", tag = "logs",
-    request_body = schema::LogRetention,
+    request_body = schema::UpdateLogRetention,
     params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = schema::LogRetention))))]
 pub(crate) async fn set_retention(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(tenant): PathParams<String>,
-    JsonBody(retention): JsonBody<LogRetention>,
+    JsonBody(update): JsonBody<UpdateLogRetention>,
 ) -> ApiResult<Json<LogRetention>> {
-    shared.backends.log.set_log_retention(&write, &shared.authorize_tenant(&write.caller, &tenant)?, retention).await?;
-    Ok(Json(retention))
+    let tenant = shared.authorize_tenant(&write.caller, &tenant)?;
+    Ok(Json(shared.backends.log.set_log_retention(&write, &tenant, update).await?))
 }

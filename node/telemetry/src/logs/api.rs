@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use raft_store::command::{Policy, PolicyKey, PolicyKind};
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{LogGap, LogMatch, LogMatches, LogRetention};
+use smartnode_api_types::types::{LogGap, LogMatch, LogMatches, LogRetention, UpdateLogRetention};
 use smartnode_cluster::{decode_message, liveness};
 use smartnode_storage::logs::{LineKey, LogMatchesV1, LogPage, LogQueryV1, NewestLines, tenant_dir_name};
 
@@ -121,8 +121,14 @@ impl LogBackend for Telemetry {
         &self,
         write: &Write,
         tenant: &Name,
-        LogRetention { size_bytes, for_ms }: LogRetention,
-    ) -> Result<()> {
+        update: UpdateLogRetention,
+    ) -> Result<LogRetention> {
+        self.requests.prepare_read(&Read { caller: write.caller.clone(), linearizable: true }).await?;
+        let current = self.cluster.ledger().read(|state| match state.policy(PolicyKind::Logs, Some(tenant), "") {
+            Some(Policy::Logs { bytes, for_ms }) => (*bytes, *for_ms),
+            _ => effective_retention(state, tenant),
+        });
+        let (size_bytes, for_ms) = (update.size_bytes.unwrap_or(current.0), update.for_ms.unwrap_or(current.1));
         let max_bytes = if write.caller.rights == Rights::Operator { TOTAL_BYTES_MAX } else { SIZE_RANGE[1] };
         if size_bytes > 0 && !(SIZE_RANGE[0]..=max_bytes).contains(&size_bytes) {
             return Err(Failure::invalid(
@@ -140,6 +146,7 @@ impl LogBackend for Telemetry {
                 PolicyKey::new(PolicyKind::Logs, Some(tenant), ""),
                 Some(Policy::Logs { bytes: size_bytes, for_ms }),
             )
-            .await
+            .await?;
+        Ok(LogRetention { size_bytes, for_ms })
     }
 }
