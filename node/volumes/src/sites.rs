@@ -239,17 +239,13 @@ impl VolumeManager {
         Ok(())
     }
 
-    /// The id and the retention time of the latest retained checkpoint of each standby volume on `nodes`.
+    /// The id and the retention time of the latest retained checkpoint of each standby volume on `nodes`, also after
+    /// its promotion.
     pub async fn superseded_on(&self, nodes: BTreeSet<NodeId>) -> BTreeMap<VolumeId, (VolumeId, u64)> {
         let holders: BTreeSet<NodeId> = self.cluster.ledger().read(|state| {
             let groups = state.policies_of(PolicyKind::SiteGroup);
             let volumes = groups.filter_map(|it| Some(state.site_volumes(it.key.tenant.as_ref()?, it.site_group()?)));
-            volumes
-                .flatten()
-                .filter(|it| it.options.is_standby())
-                .filter_map(|it| it.primary)
-                .map(|it| it.node)
-                .collect()
+            volumes.flatten().filter_map(|it| it.primary).map(|it| it.node).collect()
         });
         let query = |node: NodeId| async move {
             if node == self.cluster.me() {

@@ -91,7 +91,7 @@ fn a_site_reaches_only_granted_tenants_with_the_same_path() {
     sites.run(AMS, "--site fra --tenant prod volume list").expect(4, &["different parents"]);
     sites.run(FRA, "standby create db --site ams").expect(4, &["mutual grant"]);
     sites.run(AMS, "standby promote db --force --yes").expect(4, &["would keep running"]);
-    sites.wait_output(FRA, "standby list", "promotion would be refused");
+    [FRA, AMS].into_iter().for_each(|at| sites.wait_output(at, "standby list", "promotion would be refused"));
 
     sites.wan.set_cut(true);
     sites.run(AMS, "standby promote db --force --yes --wait").ok();
@@ -222,7 +222,7 @@ fn a_standby_retains_its_checkpoint_when_the_primary_is_restored() {
     assert_eq!(retained.len(), 1, "{retained:?}");
     assert!(wait_alert(&sites, AMS, "standby-retained").to_string().contains(&retained[0]));
     sites.run(AMS, "alert ack volume/default/data:standby-retained").ok();
-    assert!(!sites.get(AMS, "/v1/alerts").expect("a list").to_string().contains("standby-retained"));
+    assert!(!sites.get(AMS, "/v1/alerts").expect("a list")["items"].to_string().contains("standby-retained"));
     sites.run(AMS, &format!("volume retained restore {} --to newer --yes", retained[0])).ok();
     sites.run(AMS, &idle(&format!("machine create reader --image {IMAGE} --volume newer:/data"))).ok();
     assert_eq!(read(&sites, AMS, "reader", "/data/word"), "new");

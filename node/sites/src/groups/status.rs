@@ -82,6 +82,10 @@ fn problem(group: &SiteGroup, age: Option<Duration>, error: Option<&Failure>, no
                 "the primary at {site} is deleted or unlinked; force the standby's promotion, or delete it"
             ));
         }
+        // The primary keeps syncing after it has withdrawn the grant, so the standby does not lag.
+        Phase::Standby if group.interval_ms > 0 && error.is_some_and(|error| error.class == Class::Denied) => {
+            "the standby's promotion would be refused".to_owned()
+        }
         Phase::Primary | Phase::Standby if is_lagging => {
             format!("the standby is more than {} behind", human::duration(limit))
         }
