@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use fabric::testing::deadline;
 
-use super::inventory::text;
+use super::inventory::{array, text};
 use super::step::{NO_TENANT, Step, host_index};
 use super::world::{World, retry};
 use crate::chaos::hosts::{self, FaultKind, Hosts};
@@ -155,10 +155,14 @@ fn restore(world: &mut World, site: usize, host: &str) -> Option<CommandOutput> 
     if world.has_faults() || world.cli(site, NO_TENANT, "backup --to @repository --images").code != 0 {
         return None;
     }
+    // After an earlier restore, the repository has several lineages. Version 0.5 has none.
+    let lineages = world.get(site, "/v1/backup/lineage").unwrap_or_default();
+    let lineage = array(&lineages["lineages"]).last().map(|it| format!(" --lineage {}", text(it))).unwrap_or_default();
     let at = claim_host(world, site, host)?;
     world.members_of(site).into_iter().for_each(|old| world.retire(old));
     world.members.push(at);
-    let line = format!("restore --from @repository --name {host} --advertise {}:7420", world.hosts.address(at));
+    let address = world.hosts.address(at);
+    let line = format!("restore --from @repository --name {host} --advertise {address}:7420{lineage}");
     let output = world.cli_on(at, NO_TENANT, &line).ok();
     let mut cluster = world.hosts.cluster();
     cluster.start(at);
