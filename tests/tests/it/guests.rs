@@ -5,6 +5,7 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use fabric::testing::scaled;
 use serde_json::Value;
@@ -17,6 +18,8 @@ use smartnode_tests::tenants::words;
 use smartnode_tests::{Cluster, CommandOutput, poll};
 
 const SMALL_VM_FLAGS: &str = "--kind vm --memory 192MiB --disk 128MiB --wait --timeout 4m";
+/// The same limit as for `machine move` of a guest.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(240);
 const READ_BOOT_ID: &str = "cat /proc/sys/kernel/random/boot_id";
 const GUEST_PAGE: &str = "hello from the guest\n";
 
@@ -269,6 +272,9 @@ fn a_virtual_machine_migrates_live_and_survives_host_loss() {
     cluster.run_ok(&format!("node drain n{}", first + 1));
     let snapshot = cluster.cli(0, &words("snapshot create db-disk meanwhile"));
     assert!(snapshot.code == 0 || snapshot.stderr.contains("mov"), "{snapshot:?}");
+    poll::within("the drain moves the guest", scaled(MOVE_TIMEOUT), || {
+        owner(&cluster.inspect(0, "db")?).filter(|node| *node != first)
+    });
     cluster.wait_elsewhere(0, "db", first);
     assert_eq!(cluster.exec_in_guest(0, "db", READ_BOOT_ID), boot_id);
     cluster.run_ok(&format!("node uncordon n{}", first + 1));

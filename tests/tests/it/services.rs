@@ -44,6 +44,8 @@ fn service_keeps_replicas_through_updates_and_node_loss() {
     let mut cluster = Cluster::new(3, "serve");
     let binary = smartnode().display().to_string();
     cluster.cli(0, &["image", "from-host", "counter", &binary, "/bin/sh"]).ok();
+    // The image contains the unoptimized binary, whose transfer can outlast the deadline of a rollout.
+    cluster.run_ok("image prefetch counter --wait --timeout 10m");
     let image = ["--image", "counter", "--network", "none"];
     let job = ["--schedule", "* * * * *", "--", "/bin/sh", "-c", "echo ran"];
     cluster.cli(1, &[&["service", "create", "tick"][..], &image, &job].concat()).ok();
