@@ -258,9 +258,9 @@ fn local_use_suspends_an_origin() {
     }
 }
 
-fn add_replica(world: &World, service: &str, number: u32) -> Command {
-    let step_count = world.state.service(&name("default"), &name(service)).unwrap().step_count;
-    reconcile(service, step_count, vec![ServiceStep::Add { number, template: 1, node: None, run: 0 }])
+fn add_blog_replica(world: &World) -> Command {
+    let step_count = world.state.service(&name("default"), &name("blog")).unwrap().step_count;
+    reconcile("blog", step_count, vec![ServiceStep::Add { number: 1, template: 1, node: None, run: 0 }])
 }
 
 #[test]
@@ -269,17 +269,17 @@ fn a_new_replica_does_not_mount_a_volume_that_was_created_locally_after_the_depl
         let mut world = upgraded(standby(0));
         assert_eq!(from_site(&mut world, deploy("blog", source)), None);
         world.ok(new_volume(volume, 2));
-        assert_eq!(world.err(add_replica(&world, "blog", 1)), codes::EXISTS);
+        assert_eq!(world.err(add_blog_replica(&world)), codes::EXISTS);
 
         let restart = || change_service("blog", ServiceChange::Restart { update_secrets: false });
         world.ok(create_db("own", volume));
         world.ok(restart());
-        assert_eq!(world.err(add_replica(&world, "blog", 1)), codes::EXISTS, "a local service uses the volume");
+        assert_eq!(world.err(add_blog_replica(&world)), codes::EXISTS, "a local service uses the volume");
         world.ok(remove_service("own"));
         assert_eq!(from_site(&mut world, restart()), None);
-        assert_eq!(world.err(add_replica(&world, "blog", 1)), codes::EXISTS, "only a local user can give it away");
+        assert_eq!(world.err(add_blog_replica(&world)), codes::EXISTS, "only a local user can give it away");
         world.ok(restart());
-        world.ok(add_replica(&world, "blog", 1));
+        world.ok(add_blog_replica(&world));
     }
 }
 
