@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use fabric::ids::{MachineId, NodeId, VolumeId};
-use fabric::model::{EpochOrigin, VolumeRecord};
+use fabric::model::{EpochOrigin, VolumeRecord, VolumeRepair};
 use raft_store::state::State;
 
 use super::sites::volume_of_device;
@@ -39,6 +39,17 @@ pub(super) struct Writes {
 
 fn version_of(stored: &StoredVolume) -> Version {
     Version { epoch: stored.epoch, written_ms: stored.content % (1 << COUNTER_BITS) }
+}
+
+/// The other volumes that a requested repair of `volume` rolls back. The request leaves their records unchanged if they
+/// were already marked as lost.
+fn rolled_back_siblings<'a>(state: &'a State, volume: &VolumeRecord) -> Vec<&'a VolumeRecord> {
+    if volume.repair() != Some(VolumeRepair::FromCopy) {
+        return Vec::new();
+    }
+    let mut siblings = state.resume_plan(volume).rolled_back;
+    siblings.retain(|sibling| sibling.primary.is_some_and(|primary| primary.lost));
+    siblings
 }
 
 impl Writes {
@@ -77,8 +88,10 @@ impl Writes {
         {
             let of_tenant = state.volumes.values().filter(|volume| entry.tenant.as_ref() == Some(&volume.tenant));
             for volume in of_tenant.filter(|volume| volume.revision >= entry.index) {
-                let tracked = self.volumes.entry(volume.id).or_default();
-                tracked.log.exempt_epochs.insert(tracked.epoch);
+                for member in std::iter::once(volume).chain(rolled_back_siblings(state, volume)) {
+                    let tracked = self.volumes.entry(member.id).or_default();
+                    tracked.log.exempt_epochs.insert(tracked.epoch);
+                }
             }
         }
     }
