@@ -1,5 +1,6 @@
 //! Cluster time: a log entry's timestamp (its *stamp*, which never decreases) minus the current correction offset.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use fabric::model::{BackupPlan, ServiceRecord};
@@ -12,6 +13,8 @@ use crate::time::TOLERANCE_MS;
 
 /// Number of past corrections retained to convert older stamps to cluster time.
 const CORRECTIONS_MAX: usize = 32;
+/// From this feature level on, a correction keeps the order of unsettled primaries and the placements that use them.
+const ASSIGNMENT_ORDER_LEVEL: u32 = 6;
 
 impl State {
     /// Cluster time of the last entry, in Unix milliseconds. A correction can move it back.
@@ -45,9 +48,37 @@ impl State {
         Outcome::Done { revision: self.revision() }
     }
 
+    /// Maps the times of unsettled primaries and of their machines' placements to times in the same order, none of them
+    /// after `now_ms`. The order decides whether a machine's confirmation settles a volume, so clamping both to one
+    /// value could settle a volume that has no content yet.
+    fn rewound_assignment_times(&self, now_ms: u64) -> BTreeMap<u64, u64> {
+        let mut rewound = BTreeMap::new();
+        if self.settings.feature_level < ASSIGNMENT_ORDER_LEVEL {
+            return rewound;
+        }
+        let mut times = BTreeSet::new();
+        for volume in self.volumes.values() {
+            let Some(primary) = volume.primary.filter(|primary| !primary.settled) else { continue };
+            times.insert(primary.since_ms);
+            times.extend(self.users_of(volume).into_iter().filter_map(|user| Some(user.placement?.since_ms)));
+        }
+        let mut latest_ms = now_ms;
+        for old_ms in times.into_iter().rev() {
+            let new_ms = latest_ms.min(old_ms);
+            rewound.insert(old_ms, new_ms);
+            latest_ms = new_ms.saturating_sub(1);
+        }
+        rewound
+    }
+
     /// Adjusts the stored times that schedules and timeouts depend on. The creation times of tenants and services are
     /// not changed, because paths and credentials are derived from them.
     fn rewind(&mut self, rewind: Rewind) {
+        let assignments = self.rewound_assignment_times(rewind.now_ms);
+        let clamp_in_order = |since_ms: &mut u64| match assignments.get(&*since_ms) {
+            Some(new_ms) => *since_ms = *new_ms,
+            None => rewind.clamp_to_now(since_ms),
+        };
         update_all(&mut self.tokens, |token| rewind.shift_lifetime(&mut token.created_ms, &mut token.expires_ms));
         update_all(&mut self.api_tokens, |token| rewind.shift_lifetime(&mut token.created_ms, &mut token.expires_ms));
         update_all(&mut self.nodes, |node| node.absent_until_ms.iter_mut().for_each(|ms| rewind.shift_deadline(ms)));
@@ -60,13 +91,13 @@ impl State {
             rewind.clamp_to_now(&mut machine.created_ms);
             rewind.shift_deadline(&mut machine.not_before_ms);
             if let Some(placement) = &mut machine.placement {
-                rewind.clamp_to_now(&mut placement.since_ms);
+                clamp_in_order(&mut placement.since_ms);
                 placement.active_move.iter_mut().for_each(|moving| rewind.clamp_to_now(&mut moving.since_ms));
             }
         });
         update_all(&mut self.volumes, |volume| {
             rewind.clamp_to_now(&mut volume.created_ms);
-            volume.primary.iter_mut().for_each(|primary| rewind.clamp_to_now(&mut primary.since_ms));
+            volume.primary.iter_mut().for_each(|primary| clamp_in_order(&mut primary.since_ms));
             volume.backup.iter_mut().for_each(|plan| rewind.adjust_backup(plan));
         });
         update_all(&mut self.certificates, |certificate| {

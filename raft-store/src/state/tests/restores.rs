@@ -114,6 +114,23 @@ fn feature_level_5_keeps_old_copies_until_restore_finishes() {
 }
 
 #[test]
+fn a_confirmation_after_a_time_correction_does_not_finish_a_restore() {
+    let mut world = copied_volume_world(6);
+    let time_ms = world.at_ms;
+    world.at_ms += 7_200_000;
+    world.create(1, spec_with_mounts(&["data:/srv"]));
+    assert!(matches!(world.place(1, &[2]), PlaceResult::Placed { .. }));
+    world.ok(set_desired(1, Desired::Stopped));
+    world.at_ms += 1_000;
+    world.ok(restore());
+    world.ok(setting(SettingCommand::CorrectTime { time_ms }));
+    assert!(primary(&world).since_ms <= world.state.now_ms());
+    world.ok_from(2, Command::Confirm { machine: machine_id(1), epoch: 1 });
+    assert!(!primary(&world).settled);
+    assert_eq!(world.state.volumes[&DATA].copies.len(), 1);
+}
+
+#[test]
 fn a_copy_retains_a_deleted_volume_if_the_primary_cannot() {
     for (node, request, successor) in [
         (2, volume_command(VolumeCommand::Forget { volume: DATA }), None),
