@@ -131,12 +131,23 @@ struct Evidence {
     is_conclusive: bool,
     /// The end of a planned absence, which extends the lease.
     absent_until_ms: u64,
+    /// Whether the primary has a writer, and the leader has not confirmed that its lease has expired.
+    may_hold_lease: bool,
 }
 
 impl Evidence {
-    fn last_write_ms(self) -> u64 {
-        let lease_end_ms = (self.seen_ms + LEASE_TTL.as_millis() as u64).max(self.absent_until_ms);
-        if self.is_conclusive { lease_end_ms.min(self.now_ms) } else { self.now_ms }
+    /// `None` while the primary may still be writing, since later assessments reuse the first result.
+    fn last_write_ms(self) -> Option<u64> {
+        let ttl_ms = LEASE_TTL.as_millis() as u64;
+        let lease_end_ms = (self.seen_ms + ttl_ms).max(self.absent_until_ms);
+        if self.may_hold_lease && self.now_ms < lease_end_ms {
+            return None;
+        }
+        Some(match (self.is_conclusive, self.may_hold_lease) {
+            (true, _) => lease_end_ms.min(self.now_ms),
+            (false, true) => self.now_ms + ttl_ms,
+            (false, false) => self.now_ms,
+        })
     }
 }
 
@@ -164,12 +175,14 @@ pub(super) async fn last_write_ms(
             return Some(pending.until_ms);
         }
     }
+    let mut may_hold_lease = false;
     if has_writer && !primary.lost {
         // A node that reaches the leader only through a relay gets no verdict. The leader checks the takeover itself.
         let verdict = tokio::time::timeout(QUERY_TIMEOUT, ledger.check_lease(from, true)).await;
         if matches!(verdict, Ok(Ok(LeaseVerdict::Held { .. } | LeaseVerdict::Unknown))) {
             return None;
         }
+        may_hold_lease = primary.settled && !matches!(verdict, Ok(Ok(LeaseVerdict::Expired { .. })));
     }
     let status = ledger.status();
     let has_majority = 2 * status.voters.iter().filter_map(seen).count() > status.voters.len() + status.witnesses.len();
@@ -180,8 +193,9 @@ pub(super) async fn last_write_ms(
         seen_ms: ledger.time_of(responses.keys().filter_map(seen).map(|it| it.at_ms).max().unwrap_or(0)),
         is_conclusive: has_majority && is_covered && !is_waived,
         absent_until_ms: node.and_then(|node| node.absent_until_ms).filter(|_| has_writer).unwrap_or(0),
+        may_hold_lease,
     };
-    Some(evidence.last_write_ms())
+    evidence.last_write_ms()
 }
 
 #[cfg(test)]
@@ -190,10 +204,20 @@ mod tests {
 
     #[test]
     fn last_write_is_the_end_of_the_lease_unless_the_primary_may_have_run_unseen() {
-        let down = Evidence { now_ms: 900_000, seen_ms: 10_000, is_conclusive: true, absent_until_ms: 0 };
-        assert_eq!(down.last_write_ms(), 16_000);
-        assert_eq!(Evidence { now_ms: 12_000, ..down }.last_write_ms(), 12_000);
-        assert_eq!(Evidence { absent_until_ms: 70_000, ..down }.last_write_ms(), 70_000);
-        assert_eq!(Evidence { is_conclusive: false, ..down }.last_write_ms(), 900_000);
+        let down = Evidence { now_ms: 900_000, seen_ms: 10_000, is_conclusive: true, ..Evidence::default() };
+        assert_eq!(down.last_write_ms(), Some(16_000));
+        assert_eq!(Evidence { now_ms: 12_000, ..down }.last_write_ms(), Some(12_000));
+        assert_eq!(Evidence { absent_until_ms: 70_000, ..down }.last_write_ms(), Some(70_000));
+        assert_eq!(Evidence { is_conclusive: false, ..down }.last_write_ms(), Some(900_000));
+    }
+
+    #[test]
+    fn last_write_covers_the_whole_lease_without_a_verdict_from_the_leader() {
+        let down =
+            Evidence { now_ms: 20_000, seen_ms: 10_000, is_conclusive: true, absent_until_ms: 0, may_hold_lease: true };
+        assert_eq!(down.last_write_ms(), Some(16_000));
+        assert_eq!(Evidence { now_ms: 12_000, ..down }.last_write_ms(), None);
+        assert_eq!(Evidence { absent_until_ms: 70_000, ..down }.last_write_ms(), None);
+        assert_eq!(Evidence { is_conclusive: false, ..down }.last_write_ms(), Some(26_000));
     }
 }
