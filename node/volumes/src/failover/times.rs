@@ -166,12 +166,15 @@ pub(super) async fn last_write_ms(
         let is_waived = users.iter().any(|user| user.spec.options.history.lease_waiver.is_some());
         (!users.is_empty(), is_waived, state.nodes.get(&from).cloned())
     });
+    let absent_until_ms = node.as_ref().and_then(|node| node.absent_until_ms).filter(|_| has_writer).unwrap_or(0);
     if let Some(pending) = &volume.options.failover {
         // A primary that returns cancels the failover, unless it fails again first.
         let deadline_ms = pending.until_ms + LEASE_TTL.as_millis() as u64;
         let was_back =
             responses.keys().filter_map(seen).any(|it| it.saw_failure && ledger.time_of(it.at_ms) > deadline_ms);
-        if !was_back || !primary.settled || primary.lost {
+        // A voter that is cut off from the leader may have assessed the loss without seeing a planned absence.
+        let is_outdated = was_back || absent_until_ms > pending.until_ms;
+        if !is_outdated || !primary.settled || primary.lost {
             return Some(pending.until_ms);
         }
     }
@@ -192,7 +195,7 @@ pub(super) async fn last_write_ms(
         now_ms: if primary.settled { ledger.now_ms() } else { primary.since_ms },
         seen_ms: ledger.time_of(responses.keys().filter_map(seen).map(|it| it.at_ms).max().unwrap_or(0)),
         is_conclusive: has_majority && is_covered && !is_waived,
-        absent_until_ms: node.and_then(|node| node.absent_until_ms).filter(|_| has_writer).unwrap_or(0),
+        absent_until_ms,
         may_hold_lease,
     };
     evidence.last_write_ms()
