@@ -258,9 +258,11 @@ fn local_use_suspends_an_origin() {
     }
 }
 
-fn add_blog_replica(world: &World) -> Command {
+/// Tries to create the first replica of `blog`, and returns whether it exists.
+fn add_blog_replica(world: &mut World) -> bool {
     let step_count = world.state.service(&name("default"), &name("blog")).unwrap().step_count;
-    reconcile("blog", step_count, vec![ServiceStep::Add { number: 1, template: 1, node: None, run: 0 }])
+    world.ok(reconcile("blog", step_count, vec![ServiceStep::Add { number: 1, template: 1, node: None, run: 0 }]));
+    world.state.machine_by_name(&name("default"), &name("blog-1")).is_some()
 }
 
 #[test]
@@ -269,17 +271,17 @@ fn a_new_replica_does_not_mount_a_volume_that_was_created_locally_after_the_depl
         let mut world = upgraded(standby(0));
         assert_eq!(from_site(&mut world, deploy("blog", source)), None);
         world.ok(new_volume(volume, 2));
-        assert_eq!(world.err(add_blog_replica(&world)), codes::EXISTS);
+        assert!(!add_blog_replica(&mut world));
 
         let restart = || change_service("blog", ServiceChange::Restart { update_secrets: false });
         world.ok(create_db("own", volume));
         world.ok(restart());
-        assert_eq!(world.err(add_blog_replica(&world)), codes::EXISTS, "a local service uses the volume");
+        assert!(!add_blog_replica(&mut world), "a local service uses the volume");
         world.ok(remove_service("own"));
         assert_eq!(from_site(&mut world, restart()), None);
-        assert_eq!(world.err(add_blog_replica(&world)), codes::EXISTS, "only a local user can give it away");
+        assert!(!add_blog_replica(&mut world), "only a local user can give it away");
         world.ok(restart());
-        world.ok(add_blog_replica(&world));
+        assert!(add_blog_replica(&mut world));
     }
 }
 
