@@ -25,8 +25,9 @@ fn check_service(state: &State, service: &ServiceRecord) -> Option<String> {
     let members = service.members.iter().filter_map(|(id, member)| Some((member, state.machines.get(id)?)));
     // A replaced machine may finish its requests until the drain timeout.
     let is_draining = |since_ms| since_ms + service.spec.update.drain_ms > state.now_ms();
-    let members = members.filter(|(member, _)| !member.drain_start_ms.is_some_and(is_draining));
-    let members: Vec<_> = members.filter(|(_, machine)| machine.desired != Desired::Deleted).collect();
+    let (draining, members): (Vec<_>, Vec<_>) = members
+        .filter(|(_, machine)| machine.desired != Desired::Deleted)
+        .partition(|(member, _)| member.drain_start_ms.is_some_and(is_draining));
     let placement_times =
         members.iter().filter_map(|(_, machine)| machine.placement.map(|placement| placement.since_ms));
     let changed_ms = placement_times.chain([service.rollout.since_ms]).max().unwrap_or(0);
@@ -41,7 +42,11 @@ fn check_service(state: &State, service: &ServiceRecord) -> Option<String> {
     let is_done = matches!(state, RolloutState::Done | RolloutState::RolledBack);
     // A paused rollout may have machines of several templates.
     let is_converged = state == RolloutState::Paused || (is_done && outdated == 0);
-    (members.len() != wanted || !is_converged).then(|| {
+    // An update may have `parallelism` extra machines and as many draining ones. If draining machines fill both
+    // allowances, the next machine cannot be created until a drain ends.
+    let is_rolling = matches!(state, RolloutState::Running | RolloutState::RollingBack);
+    let awaits_drain = is_rolling && outdated > 0 && draining.len() >= 2 * service.spec.update.parallelism as usize;
+    (members.len() != wanted || !(is_converged || awaits_drain)).then(|| {
         let machines = members.len();
         format!("I9: service {name} is {state:?} with {machines} machines ({outdated} outdated), expected {wanted}")
     })
@@ -87,5 +92,26 @@ mod tests {
         let mut fewer = state(2, 60_000);
         fewer.machines = Default::default();
         assert!(check(&fewer)[0].contains("with 0 machines"));
+    }
+
+    #[test]
+    fn update_may_wait_only_while_draining_machines_fill_its_limit() {
+        let violations = |draining: u8, drain_start_ms: u64| {
+            let mut state = state(1, 60_000);
+            let mut service = state.services.values().next().unwrap().clone();
+            service.rollout.state = RolloutState::Running;
+            for n in 3..3 + draining {
+                let (id, drain_start_ms) = (MachineId([n; 16]), Some(drain_start_ms));
+                let member = ServiceMember { number: n.into(), template: 1, node: None, run_number: 0, drain_start_ms };
+                service.members.insert(id, member);
+                let record = state.machines.values().next().unwrap().clone();
+                state.machines.insert(id, record);
+            }
+            state.services.insert((service.tenant.clone(), service.name.clone()), service);
+            check(&state).len()
+        };
+        assert_eq!(violations(2, 51_000), 0);
+        assert_eq!(violations(1, 51_000), 1, "there is room for a new machine");
+        assert_eq!(violations(2, 40_000), 1, "the drains are overdue");
     }
 }
