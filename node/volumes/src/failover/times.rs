@@ -151,6 +151,12 @@ impl Evidence {
     }
 }
 
+/// The ledger stamp of the primary's last sync or failure. One after the end of a loss outdates its assessment.
+fn last_activity_ms(response: &TimesResponseV1) -> Option<u64> {
+    let failed_ms = response.last_seen.filter(|seen| seen.saw_failure).map(|seen| seen.at_ms);
+    failed_ms.max(response.synced_ms)
+}
+
 /// The last possible write to a volume on `from`, in cluster time. `None` while that node may still be writing.
 pub(super) async fn last_write_ms(
     manager: &VolumeManager,
@@ -169,9 +175,7 @@ pub(super) async fn last_write_ms(
     let absent_until_ms = node.as_ref().and_then(|node| node.absent_until_ms).filter(|_| has_writer).unwrap_or(0);
     if let Some(pending) = &volume.options.failover {
         // A primary that returns cancels the failover, unless it fails again first.
-        let deadline_ms = pending.until_ms + LEASE_TTL.as_millis() as u64;
-        let was_back =
-            responses.keys().filter_map(seen).any(|it| it.saw_failure && ledger.time_of(it.at_ms) > deadline_ms);
+        let was_back = responses.values().filter_map(last_activity_ms).any(|ms| ledger.time_of(ms) > pending.until_ms);
         // A voter that is cut off from the leader may have assessed the loss without seeing a planned absence.
         let is_outdated = was_back || absent_until_ms > pending.until_ms;
         if !is_outdated || !primary.settled || primary.lost {
@@ -204,6 +208,18 @@ pub(super) async fn last_write_ms(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn last_activity_is_the_later_of_a_sync_and_an_observed_failure() {
+        let activity_ms = |synced_ms, saw_failure| {
+            let last_seen = Some(LastSeenV1 { at_ms: 50, saw_failure });
+            last_activity_ms(&TimesResponseV1 { synced_ms, detached: None, last_seen })
+        };
+        assert_eq!(activity_ms(Some(40), true), Some(50));
+        assert_eq!(activity_ms(Some(60), true), Some(60));
+        assert_eq!(activity_ms(Some(40), false), Some(40));
+        assert_eq!(activity_ms(None, false), None);
+    }
 
     #[test]
     fn last_write_is_the_end_of_the_lease_unless_the_primary_may_have_run_unseen() {
