@@ -31,9 +31,14 @@ pub struct RunningDrains {
 impl RunningDrains {
     pub fn record(&mut self, host: HostId, drains: Vec<Drain>, now_us: u64) {
         if !drains.is_empty() {
-            self.last_seen_us = self.last_seen_us.max(now_us);
+            self.postpone_end(now_us);
         }
         self.running.insert(host, drains);
+    }
+
+    /// Gives the cluster time to converge after `now_us`.
+    pub fn postpone_end(&mut self, now_us: u64) {
+        self.last_seen_us = self.last_seen_us.max(now_us);
     }
 
     pub fn forget(&mut self, host: HostId) {

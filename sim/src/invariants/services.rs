@@ -21,13 +21,23 @@ pub fn check(state: &State, must_run: &dyn Fn(&Name) -> bool) -> Vec<String> {
         .collect()
 }
 
+/// Whether an update cannot continue until a drain time ends. It may have `parallelism` extra machines and as many
+/// draining ones, and superseded updates can fill both allowances. The run then continues, so that the update can finish.
+pub fn awaits_drain(state: &State) -> bool {
+    state.services.values().any(|service| {
+        let started = service.members.values().filter_map(|member| member.drain_start_ms);
+        let draining = started.filter(|since_ms| since_ms + service.spec.update.drain_ms > state.now_ms()).count();
+        matches!(service.rollout.state, RolloutState::Running | RolloutState::RollingBack)
+            && draining >= 2 * service.spec.update.parallelism as usize
+    })
+}
+
 fn check_service(state: &State, service: &ServiceRecord) -> Option<String> {
     let members = service.members.iter().filter_map(|(id, member)| Some((member, state.machines.get(id)?)));
     // A replaced machine may finish its requests until the drain timeout.
     let is_draining = |since_ms| since_ms + service.spec.update.drain_ms > state.now_ms();
-    let (draining, members): (Vec<_>, Vec<_>) = members
-        .filter(|(_, machine)| machine.desired != Desired::Deleted)
-        .partition(|(member, _)| member.drain_start_ms.is_some_and(is_draining));
+    let members = members.filter(|(member, _)| !member.drain_start_ms.is_some_and(is_draining));
+    let members: Vec<_> = members.filter(|(_, machine)| machine.desired != Desired::Deleted).collect();
     let placement_times =
         members.iter().filter_map(|(_, machine)| machine.placement.map(|placement| placement.since_ms));
     let changed_ms = placement_times.chain([service.rollout.since_ms]).max().unwrap_or(0);
@@ -42,11 +52,7 @@ fn check_service(state: &State, service: &ServiceRecord) -> Option<String> {
     let is_done = matches!(state, RolloutState::Done | RolloutState::RolledBack);
     // A paused rollout may have machines of several templates.
     let is_converged = state == RolloutState::Paused || (is_done && outdated == 0);
-    // An update may have `parallelism` extra machines and as many draining ones. If draining machines fill both
-    // allowances, the next machine cannot be created until a drain ends.
-    let is_rolling = matches!(state, RolloutState::Running | RolloutState::RollingBack);
-    let awaits_drain = is_rolling && outdated > 0 && draining.len() >= 2 * service.spec.update.parallelism as usize;
-    (members.len() != wanted || !(is_converged || awaits_drain)).then(|| {
+    (members.len() != wanted || !is_converged).then(|| {
         let machines = members.len();
         format!("I9: service {name} is {state:?} with {machines} machines ({outdated} outdated), expected {wanted}")
     })
@@ -95,8 +101,8 @@ mod tests {
     }
 
     #[test]
-    fn update_may_wait_only_while_draining_machines_fill_its_limit() {
-        let violations = |draining: u8, drain_start_ms: u64| {
+    fn update_awaits_a_drain_only_while_draining_machines_fill_its_limit() {
+        let waits = |draining: u8, drain_start_ms: u64| {
             let mut state = state(1, 60_000);
             let mut service = state.services.values().next().unwrap().clone();
             service.rollout.state = RolloutState::Running;
@@ -108,10 +114,10 @@ mod tests {
                 state.machines.insert(id, record);
             }
             state.services.insert((service.tenant.clone(), service.name.clone()), service);
-            check(&state).len()
+            awaits_drain(&state)
         };
-        assert_eq!(violations(2, 51_000), 0);
-        assert_eq!(violations(1, 51_000), 1, "there is room for a new machine");
-        assert_eq!(violations(2, 40_000), 1, "the drains are overdue");
+        assert!(waits(2, 51_000));
+        assert!(!waits(1, 51_000), "there is room for a new machine");
+        assert!(!waits(2, 40_000), "the drains are overdue");
     }
 }

@@ -16,6 +16,7 @@ use tokio::time::sleep;
 
 use crate::actor::{Boot, HostId};
 use crate::invariants::drains::{Drain, RunningDrains};
+use crate::invariants::services;
 use crate::software::handles::root_write;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -64,6 +65,9 @@ impl Drains {
             views.retain(|it| it.state == OperationState::Running && matches!(it.kind.as_str(), "drain" | "leave"));
             let drains = views.into_iter().map(|view| Drain { node: view.subject, phase: view.phase }).collect();
             self.running().record(boot.host, drains, boot.recorder.world_us());
+            if node.cluster().ledger().read(services::awaits_drain) {
+                self.running().postpone_end(boot.recorder.world_us());
+            }
             sleep(POLL_INTERVAL).await;
         }
     }
