@@ -17,6 +17,15 @@ pub fn mounted_volumes(cluster: &Cluster, record: &MachineRecord) -> Vec<(Volume
     cluster.ledger().read(|state| state.mounts_of(record).map(|(mount, volume)| (mount, volume.clone())).collect())
 }
 
+/// Whether a restore is replacing one of the machine's volumes on its node. A new clone is still in its first epoch.
+pub(crate) fn awaits_restore(state: &State, record: &MachineRecord) -> bool {
+    let Some(placement) = record.placement else { return false };
+    state.mounts_of(record).filter_map(|(_, volume)| volume.primary).any(|primary| {
+        let is_restore = primary.epoch > 1 && matches!(primary.origin, EpochOrigin::Volume(_));
+        is_restore && !primary.settled && primary.node == placement.node
+    })
+}
+
 /// Returns a wait reason if one of the machine's volumes is still being filled from another volume.
 pub fn volume_wait_reason(state: &State, record: &MachineRecord) -> Option<String> {
     let owner = record.placement?.node;

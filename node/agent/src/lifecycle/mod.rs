@@ -20,14 +20,14 @@ use fabric::compact::CompactCollect;
 use fabric::events::NewEvent;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::MachineRecord;
-use raft_store::state::Topic;
+use raft_store::state::{State, Topic};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use self::actions::{perform, wait_until_caught_up};
 use crate::agent::Agent;
-use crate::mounts::volume_wait_reason;
+use crate::mounts::{awaits_restore, volume_wait_reason};
 use crate::reconcile::{
     Action, Freshness, Inputs, LocalMachine, Phase, backoff, decide, local_machine, lost_machines, next_retry_in,
     waivers,
@@ -133,6 +133,15 @@ fn select(records: &BTreeMap<MachineId, MachineRecord>, keep: &dyn Fn(&MachineRe
     records.values().filter(|record| keep(record)).map(|record| record.id).collect()
 }
 
+/// The machines that wait for a volume to be filled, that wait for a restore, and that qualify for a lease waiver.
+fn classify(state: &State, records: &BTreeMap<MachineId, MachineRecord>) -> [BTreeSet<MachineId>; 3] {
+    [
+        select(records, &|record| volume_wait_reason(state, record).is_some()),
+        select(records, &|record| awaits_restore(state, record)),
+        select(records, &|record| state.qualifies_for_waiver(record)),
+    ]
+}
+
 /// The node's own topic does not cover machines that only have a disk here.
 fn topics(me: NodeId, records: &BTreeMap<MachineId, MachineRecord>) -> Vec<Topic> {
     let others = records.values().filter(|record| record.placement.is_none_or(|placement| placement.node != me));
@@ -175,10 +184,7 @@ impl Reconciler {
         let (boottime, now_ms) = (cluster.clock().boottime(), cluster.ledger().now_ms());
         self.report_damaged(&locals, &records);
         let (moved, space) = (self.moved_away(), agent.disk_space.borrow().clone());
-        let (filling, qualified) = cluster.ledger().read(|state| {
-            let filling = select(&records, &|record| volume_wait_reason(state, record).is_some());
-            (filling, select(&records, &|record| state.qualifies_for_waiver(record)))
-        });
+        let [filling, restoring, qualified] = cluster.ledger().read(|state| classify(state, &records));
         let mut inputs = Inputs {
             me: cluster.me(),
             records: &records,
@@ -187,6 +193,7 @@ impl Reconciler {
             known_absent: &self.absent,
             backing_off: &BTreeSet::new(),
             filling: &filling,
+            restoring: &restoring,
             moved_away: &moved,
             disk_space: &space,
             offered: agent.offered_capacity,

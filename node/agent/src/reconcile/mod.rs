@@ -84,6 +84,8 @@ pub(crate) struct Inputs<'a> {
     pub backing_off: &'a BTreeSet<MachineId>,
     /// Machines that must wait until one of their volumes is filled from another volume.
     pub filling: &'a BTreeSet<MachineId>,
+    /// The machines in `filling` that mount a volume whose content is being replaced by a restore.
+    pub restoring: &'a BTreeSet<MachineId>,
     /// Machines that this node has moved away, each with the epoch of the leftover local disk. The destination has that
     /// disk's data.
     pub moved_away: &'a BTreeSet<(MachineId, u64)>,
@@ -306,6 +308,10 @@ fn decide_with_disk(
         };
     }
     match local.phase {
+        // This node missed the stop before the restore, which cannot proceed while the old run uses the volume.
+        Phase::Up | Phase::Frozen if local.restarts < record.restarts && inputs.restoring.contains(&id) => {
+            Some(Action::Stop(id))
+        }
         Phase::Up | Phase::Frozen if local.restarts < record.restarts && !inputs.filling.contains(&id) => {
             Some(Action::Restart(id))
         }

@@ -40,6 +40,7 @@ fn inputs<'a>(
         known_absent: &NO_MACHINES,
         backing_off: waiting,
         filling: &NO_MACHINES,
+        restoring: &NO_MACHINES,
         moved_away: &NO_MOVES,
         freshness: Freshness::Current,
         disk_space: &DISK_SPACE,
@@ -163,6 +164,19 @@ fn machine_starts_only_after_its_volumes_are_filled() {
         assert_eq!(actions(record.clone(), local, &filling), []);
         assert_eq!(actions(record, local, &BTreeSet::new()), [action]);
     }
+}
+
+#[test]
+fn run_that_missed_its_stop_is_stopped_for_a_restore() {
+    let records = BTreeMap::from([(ID, MachineRecord { restarts: 1, ..record(Some(placement_on(ME, 1))) })]);
+    let (none, waiting) = (BTreeSet::new(), BTreeSet::from([ID]));
+    let actions = |phase| {
+        let locals = BTreeMap::from([(ID, local(1, phase))]);
+        decide(&Inputs { filling: &waiting, restoring: &waiting, ..inputs(&records, &locals, &none, true) })
+    };
+    assert_eq!(actions(Phase::Up), [Action::Stop(ID)]);
+    assert_eq!(actions(Phase::Frozen), [Action::Stop(ID)]);
+    assert_eq!(actions(Phase::Down), []);
 }
 
 #[test]
