@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use fabric::compact::CompactSort;
 use fabric::ids::{Digest, MachineId, NodeId, VolumeId};
-use fabric::model::{Desired, MachineRecord, MachineSpec, RaftRole, Resources, Role, VolumeRecord};
+use fabric::model::{Desired, EpochOrigin, MachineRecord, MachineSpec, RaftRole, Resources, Role, VolumeRecord};
 use fabric::rpc::{Kind, Peer, Refusal};
 use fabric::{membership, records, wire};
 use futures_util::future::BoxFuture;
@@ -37,6 +37,8 @@ const ATTEMPTS_MAX: usize = 3;
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a drain checks for volumes that pending machines need.
 const DEMAND_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a node may take to confirm a snapshot or clone that it finished before the source volume failed over.
+const STRANDED_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VolumeTargetsRequestV1 {
@@ -245,10 +247,31 @@ pub(crate) async fn find_targets(
     rank_targets_locally(cluster, volume, from)
 }
 
+/// Whether the volume is an unfinished snapshot or clone whose source has failed over to another node.
+fn is_stranded(state: &State, id: VolumeId) -> bool {
+    let primary_of = |id: VolumeId| state.volumes.get(&id).and_then(|volume| volume.primary);
+    let Some(primary) = primary_of(id).filter(|primary| primary.epoch == 1 && !primary.settled) else { return false };
+    let EpochOrigin::Volume(source) = primary.origin else { return false };
+    primary_of(source).is_some_and(|source| source.node != primary.node)
+}
+
+/// Waits until a volume has settled. Fails early if it has no source left to be filled from.
+async fn wait_movable(cluster: &Cluster, volume: &VolumeRecord) -> Result<(), Refusal> {
+    if !cluster.ledger().read(|state| is_stranded(state, volume.id)) {
+        return wait_settled(cluster, volume).await;
+    }
+    tokio::time::timeout(STRANDED_TIMEOUT, wait_settled(cluster, volume)).await.map_err(|_| {
+        let (tenant, name) = (&volume.tenant, &volume.name);
+        let noun = if volume.snapshot_of.is_some() { "snapshot" } else { "volume" };
+        let message = format!("{noun} {name} is incomplete: its source volume failed over before it was copied");
+        Refusal::new("volume", message).hint(format!("smartnode --tenant {tenant} {noun} delete {name}"))
+    })?
+}
+
 /// Moves a volume to the first node that can take it.
 async fn evacuate_one(manager: &Arc<VolumeManager>, volume: &VolumeRecord, node: NodeId) -> Result<NodeId, Refusal> {
     let cluster = &manager.cluster;
-    wait_settled(cluster, volume).await?;
+    wait_movable(cluster, volume).await?;
     let node = source_node(volume, node, |primary| is_alive(cluster, primary))?;
     let candidates = find_targets(cluster, volume, node).await?;
     let mut volume = volume.clone();
