@@ -48,6 +48,12 @@ pub(crate) struct MachineFacts {
     pub last_lines: Vec<String>,
 }
 
+/// The last line of output that is not a stack frame, since a stack trace follows its error. Otherwise the last line.
+fn last_message(lines: &[String]) -> Option<&str> {
+    let mut newest_first = lines.iter().rev().map(|line| line.trim()).filter(|line| !line.is_empty());
+    newest_first.clone().find(|line| !line.starts_with("at ")).or_else(|| newest_first.next())
+}
+
 /// A node's zone and eligibility for machines.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct NodeFacts {
@@ -229,7 +235,7 @@ impl Facts<'_> {
         }
         let name = &record.name;
         if let Some(reason) = condition.problem() {
-            let output = machine.facts.last_lines.iter().rev().map(|line| line.trim()).find(|line| !line.is_empty());
+            let output = last_message(&machine.facts.last_lines);
             let output = output.map_or_else(String::new, |line| format!("{}{line}", fabric::reason::OUTPUT_MARKER));
             return Some(format!("{name}: {reason}{output}"));
         }

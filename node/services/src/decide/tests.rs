@@ -580,3 +580,11 @@ fn a_replacement_above_the_quota_is_removed_after_15_minutes() {
     world.now_ms += 900 * SECOND;
     assert!(matches!(world.decide()[..], [ServiceStep::Remove { .. }, ServiceStep::FinishUpdate { failure: Some(_) }]));
 }
+
+#[test]
+fn failure_quotes_the_error_instead_of_its_stack_trace() {
+    let lines = ["starting", "Error: not today", "    at main (main.js:1:11)", ""].map(str::to_owned);
+    assert_eq!(last_message(&lines), Some("Error: not today"));
+    assert_eq!(last_message(&lines[2..]), Some("at main (main.js:1:11)"));
+    assert_eq!(last_message(&lines[3..]), None);
+}
