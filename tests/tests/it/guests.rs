@@ -23,6 +23,13 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(240);
 const READ_BOOT_ID: &str = "cat /proc/sys/kernel/random/boot_id";
 const GUEST_PAGE: &str = "hello from the guest\n";
 
+/// Waits until a guest has left the node `from` and runs again.
+fn wait_moved(cluster: &Cluster, name: &str, from: usize) {
+    let other_owner = || owner(&cluster.inspect(0, name)?).filter(|node| *node != from);
+    poll::within("the guest has moved", scaled(MOVE_TIMEOUT), other_owner);
+    cluster.wait_elsewhere(0, name, from);
+}
+
 fn shell(cluster: &Cluster, line: &str) {
     CommandOutput::from_output(&Command::new("sh").args(["-ec", line]).current_dir(cluster.path("")).output().unwrap())
         .ok();
@@ -272,10 +279,7 @@ fn a_virtual_machine_migrates_live_and_survives_host_loss() {
     cluster.run_ok(&format!("node drain n{}", first + 1));
     let snapshot = cluster.cli(0, &words("snapshot create db-disk meanwhile"));
     assert!(snapshot.code == 0 || snapshot.stderr.contains("mov"), "{snapshot:?}");
-    poll::within("the drain moves the guest", scaled(MOVE_TIMEOUT), || {
-        owner(&cluster.inspect(0, "db")?).filter(|node| *node != first)
-    });
-    cluster.wait_elsewhere(0, "db", first);
+    wait_moved(&cluster, "db", first);
     assert_eq!(cluster.exec_in_guest(0, "db", READ_BOOT_ID), boot_id);
     cluster.run_ok(&format!("node uncordon n{}", first + 1));
     let echo_log = cluster.echo_log();
