@@ -20,6 +20,7 @@ use crate::clock::HostClock;
 use crate::disk::{HostDisk, WriteLoss};
 use crate::entropy::SeededEntropy;
 use crate::invariants::migrated_disks::DestroyedCopy;
+use crate::invariants::takeovers::HeldLease;
 use crate::kernel::{Kernel, MachineCounts, RunningMachine};
 use crate::layers::FakeLayers;
 use crate::limits::QUANTUM_US;
@@ -351,10 +352,10 @@ impl Host {
         now_us < self.stale_until_us
     }
 
-    /// The machine's epoch, if it is running or frozen on this host under a valid lease.
-    pub fn leased_epoch(&self, machine: MachineId, now_us: u64) -> Option<u64> {
+    /// The machine's lease, if it is valid and the machine is running or frozen on this host.
+    pub fn held_lease(&self, machine: MachineId, now_us: u64) -> Option<HeldLease> {
         let clock = self.current.as_ref().map(|current| &current.clock).or(self.last_clock.as_ref())?;
-        self.kernel.leased_epoch(machine, clock.boottime_at(now_us))
+        self.kernel.held_lease(machine, clock.boottime_at(now_us))
     }
 
     /// The machines running at this time, excluding frozen ones.

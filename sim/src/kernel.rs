@@ -32,6 +32,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
 use self::guests::Stage;
+use crate::invariants::takeovers::HeldLease;
 use crate::power::PowerSupply;
 use crate::trace::Recorder;
 
@@ -269,11 +270,12 @@ impl Kernel {
         running.map(to_running).collect()
     }
 
-    /// The epoch of an exclusive machine, if it is up and its lease is still valid at `boottime`.
-    pub fn leased_epoch(&self, id: MachineId, boottime: Duration) -> Option<u64> {
+    /// The lease of an exclusive machine, if the machine is up and the lease is still valid at `boottime`.
+    pub fn held_lease(&self, id: MachineId, boottime: Duration) -> Option<HeldLease> {
         let machines = self.machines();
         let machine = machines.get(&id).filter(|machine| machine.up && machine.launch.spec.exclusive)?;
-        machine.deadline.filter(|deadline| *deadline > boottime).map(|_| machine.launch.epoch)
+        let lease = HeldLease { epoch: machine.launch.epoch, is_frozen_by_move: machine.frozen.by_request };
+        machine.deadline.is_some_and(|deadline| deadline > boottime).then_some(lease)
     }
 
     /// Time from `boottime` until the last lease of any machine expires.

@@ -251,7 +251,7 @@ impl World {
         }
         for takeover in takeovers {
             let checked = self.hosts.iter().filter(|host| !host.may_trust_stale_lease(now_us));
-            let held = checked.filter_map(|host| Some((host.id(), host.leased_epoch(takeover.machine, now_us)?)));
+            let held = checked.filter_map(|host| Some((host.id(), host.held_lease(takeover.machine, now_us)?)));
             if let Some(violation) = takeovers::check(takeover, held) {
                 self.env.trace.violation(now_us, &violation);
             }
