@@ -2,10 +2,14 @@
 //!
 //! Source: docs/planned-moves.md. An operation may finish with an error that names what could not move. For the two
 //! waits that need an operator, see [`crate::software::drains`].
+//!
+//! This module also decides when a run may end, so that the final checks do not see work that has only just become due.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::model::EVICTION_TTL_MS;
+use fabric::ids::MachineId;
+use fabric::model::{Desired, EVICTION_TTL_MS};
+use raft_store::state::State;
 
 use crate::ids::HostId;
 
@@ -13,6 +17,34 @@ use crate::ids::HostId;
 const FINISH_WITHIN_US: u64 = EVICTION_TTL_MS * 1_000 + 45_000_000;
 /// Time for the cluster to converge after the last drain: its node is uncordoned, or joins again.
 const CONVERGE_US: u64 = 11_000_000;
+/// Time for a healthy cluster to complete a [`MachineStep`], and for an update to monitor the new machine.
+const STEP_US: u64 = 3_000_000;
+
+/// Work on a machine that is due. A timer, such as a replica's drain time, can make it due just before a run's end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum MachineStep {
+    Start { machine: MachineId, epoch: u64 },
+    RemoveDrained(MachineId),
+    Delete(MachineId),
+}
+
+/// The steps that are due and not yet complete.
+pub fn due_steps(state: &State) -> Vec<MachineStep> {
+    let mut steps = Vec::new();
+    for record in state.machines.values() {
+        if record.desired == Desired::Deleted {
+            steps.push(MachineStep::Delete(record.id));
+        } else if record.desired == Desired::Running && record.placement.is_none_or(|placement| !placement.confirmed) {
+            steps.push(MachineStep::Start { machine: record.id, epoch: record.epoch });
+        }
+    }
+    for service in state.services.values() {
+        let has_elapsed = |since_ms: u64| since_ms + service.spec.update.drain_ms <= state.now_ms();
+        let drained = service.members.iter().filter(|(_, member)| member.drain_start_ms.is_some_and(has_elapsed));
+        steps.extend(drained.map(|(id, _)| MachineStep::RemoveDrained(*id)));
+    }
+    steps
+}
 
 /// A drain or leave in progress.
 #[derive(Debug, Clone)]
@@ -26,6 +58,9 @@ pub struct RunningDrains {
     /// By the host that runs the operation.
     running: BTreeMap<HostId, Vec<Drain>>,
     last_seen_us: u64,
+    seen_steps: BTreeSet<MachineStep>,
+    /// When the newest of `seen_steps` became due.
+    last_step_us: u64,
 }
 
 impl RunningDrains {
@@ -41,6 +76,15 @@ impl RunningDrains {
         self.last_seen_us = self.last_seen_us.max(now_us);
     }
 
+    /// Gives each step `STEP_US` from when it is first seen. A step that is stuck does not extend the run further.
+    pub fn record_steps(&mut self, steps: Vec<MachineStep>, now_us: u64) {
+        for step in steps {
+            if self.seen_steps.insert(step) {
+                self.last_step_us = self.last_step_us.max(now_us);
+            }
+        }
+    }
+
     pub fn forget(&mut self, host: HostId) {
         self.running.remove(&host);
     }
@@ -51,7 +95,8 @@ impl RunningDrains {
 
     /// The earliest time at which the run may end.
     pub fn end_us(&self, calm_us: u64) -> u64 {
-        self.last_seen_us.min(calm_us + FINISH_WITHIN_US) + CONVERGE_US
+        let end_us = (self.last_seen_us.min(calm_us + FINISH_WITHIN_US) + CONVERGE_US).max(self.last_step_us + STEP_US);
+        end_us.min(calm_us + FINISH_WITHIN_US + CONVERGE_US)
     }
 
     pub fn check(&self) -> Option<String> {
@@ -63,6 +108,19 @@ impl RunningDrains {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::invariants::fixtures::{machine, state};
+
+    #[test]
+    fn late_deletion_extends_the_run_once() {
+        let mut deleted = machine(1, 1);
+        deleted.desired = Desired::Deleted;
+        let steps = due_steps(&state([deleted, machine(2, 2)]));
+        assert_eq!(steps, [MachineStep::Delete(MachineId([1; 16]))]);
+        let mut drains = RunningDrains::default();
+        drains.record_steps(steps.clone(), 59_000_000);
+        drains.record_steps(steps, 61_000_000);
+        assert_eq!(drains.end_us(45_000_000), 59_000_000 + STEP_US);
+    }
 
     #[test]
     fn unfinished_drain_extends_the_run_up_to_a_limit_and_is_reported() {

@@ -24,6 +24,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::actor::{Boot, HostId};
 use crate::invariants::disruption_budget::BudgetChecker;
+use crate::invariants::drains::due_steps;
 use crate::software::budget::Budget;
 use crate::software::drains::Drains;
 use crate::software::handles::{has_stale_view, root_write};
@@ -75,13 +76,16 @@ impl Admins {
 
     /// Follows the drains that others start.
     pub async fn watch(&self, boot: &Boot, node: &Node) {
-        tokio::join!(self.drains.run(boot, node), self.check_budgets(boot, node));
+        tokio::join!(self.drains.run(boot, node), self.follow_ledger(boot, node));
     }
 
-    async fn check_budgets(&self, boot: &Boot, node: &Node) {
+    /// Records the machine steps that become due, and checks the disruption budgets.
+    async fn follow_ledger(&self, boot: &Boot, node: &Node) {
         let ledger = node.cluster().ledger();
         let mut changes = ledger.changed();
         while changes.changed().await.is_ok() {
+            let steps = ledger.read(due_steps);
+            self.drains.running().record_steps(steps, boot.recorder.world_us());
             if ledger.read(|state| state.services.values().any(|service| !service.options.evictions.is_empty())) {
                 self.roster.record_coverage("replica-evicted");
             }
