@@ -55,6 +55,11 @@ pub trait DataStore: Send + Sync {
     /// The store's content for messages, such as `images`.
     fn name(&self) -> &'static str;
 
+    /// False for records of the cluster's own operation, which even an unused cluster has.
+    fn holds_user_data(&self) -> bool {
+        true
+    }
+
     /// Lists the data that would be lost without `nodes`, which may be dead and may include this node. Works without a
     /// quorum, and changes nothing. Copies on other nodes that are down do not count.
     async fn last_copies(&self, nodes: &BTreeSet<NodeId>) -> Result<Vec<LastCopy>, Refusal>;

@@ -46,6 +46,10 @@ impl DataStore for Logs {
         "logs"
     }
 
+    fn holds_user_data(&self) -> bool {
+        false
+    }
+
     async fn last_copies(&self, nodes: &BTreeSet<NodeId>) -> Result<Vec<LastCopy>, Refusal> {
         let telemetry = upgrade(&self.0)?;
         if log_store(&telemetry).is_err() || !members(&telemetry.cluster).iter().any(|node| nodes.contains(node)) {
@@ -76,6 +80,10 @@ impl DataStore for Logs {
 impl DataStore for Audit {
     fn name(&self) -> &'static str {
         "audit logs"
+    }
+
+    fn holds_user_data(&self) -> bool {
+        false
     }
 
     async fn last_copies(&self, nodes: &BTreeSet<NodeId>) -> Result<Vec<LastCopy>, Refusal> {
@@ -110,6 +118,10 @@ impl DataStore for Usage {
         "usage records"
     }
 
+    fn holds_user_data(&self) -> bool {
+        false
+    }
+
     async fn last_copies(&self, nodes: &BTreeSet<NodeId>) -> Result<Vec<LastCopy>, Refusal> {
         let telemetry = upgrade(&self.0)?;
         let checks: Vec<_> = nodes.iter().map(|node| unreported_usage(&telemetry, *node)).collect();
@@ -127,6 +139,10 @@ impl DataStore for Usage {
 impl DataStore for SinkQueues {
     fn name(&self) -> &'static str {
         "sink queues"
+    }
+
+    fn holds_user_data(&self) -> bool {
+        false
     }
 
     /// A live node replicates its queues at once. One that is down may have queued messages alone, as in a partition.

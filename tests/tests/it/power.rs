@@ -107,9 +107,10 @@ fn last_node_leaving_stops_all_machines() {
     cluster.pack_image(0);
     let created = cluster.create_machine(0, "m", &[], IDLE);
     let id = created["id"].as_str().unwrap();
-    cluster.cli(0, &["leave"]).expect(2, &["confirmation", "--yes"]);
+    cluster.cli(0, &["leave", "--yes"]).expect(5, &["the only copy of image", "--force"]);
+    cluster.cli(0, &["leave", "--force"]).expect(2, &["confirmation", "--yes"]);
     assert_eq!(cluster.supervisor_hosts(id), [0_usize]);
-    cluster.cli(0, &["leave", "--yes"]).expect(0, &["destroyed the cluster"]);
+    cluster.cli(0, &["leave", "--force", "--yes"]).expect(0, &["destroyed the cluster"]);
     assert_eq!(cluster.wait_exit(0), 0);
     assert!(cluster.supervisor_hosts(id).is_empty(), "the machine is still running");
     assert!(cluster.lab.host(0).data_dir.join("machines").join(id).exists(), "the disk is preserved");

@@ -23,10 +23,37 @@ const REMOTE_TIMEOUT: Duration = Duration::from_secs(40);
 /// The longest that a node can delay its own forced removal.
 const FORCED_REMOTE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The last copies in one store.
+struct StoreLoss {
+    is_user_data: bool,
+    copies: Vec<LastCopy>,
+}
+
+fn merge(stores: Vec<StoreLoss>) -> DataLoss {
+    let mut loss = DataLoss::default();
+    for copy in stores.into_iter().flat_map(|store| store.copies) {
+        let list = if copy.is_certain { &mut loss.lost } else { &mut loss.possibly_lost };
+        list.push(copy.description);
+    }
+    loss
+}
+
+/// Fails if the last node has user data. That node is up, so an uncertain copy means that its store failed to respond.
+fn check_no_user_data(stores: &[StoreLoss]) -> Result<(), Refusal> {
+    let copies: Vec<&LastCopy> = stores.iter().filter(|it| it.is_user_data).flat_map(|it| &it.copies).collect();
+    if copies.is_empty() {
+        return Ok(());
+    }
+    let verb = if copies.iter().all(|copy| copy.is_certain) { "has" } else { "may have" };
+    let names: Vec<String> = copies.iter().map(|copy| copy.description.clone()).collect();
+    let message = format!("this is the last node and {verb} the only copy of {}", DataLoss::summarize(&names));
+    Err(Refusal::new(codes::LAST_COPY, message)
+        .hint("join another node first, or back up what you need and discard the data with `smartnode leave --force`"))
+}
+
 impl Cluster {
-    /// The data of all stores that would be lost without `nodes`.
-    pub async fn data_loss(&self, nodes: &BTreeSet<NodeId>) -> DataLoss {
-        let (stores, mut loss) = (self.data_stores().all(), DataLoss::default());
+    async fn losses_by_store(&self, nodes: &BTreeSet<NodeId>) -> Vec<StoreLoss> {
+        let (stores, mut losses) = (self.data_stores().all(), Vec::new());
         let mut queries = Vec::new();
         for store in &stores {
             queries.push(timeout(QUERY_TIMEOUT, store.last_copies(nodes)));
@@ -34,12 +61,27 @@ impl Cluster {
         let results = join_all(queries).await;
         for (store, result) in stores.iter().zip(results) {
             let unknown = || vec![LastCopy::possible(format!("some {}", store.name()))];
-            for copy in result.ok().and_then(Result::ok).unwrap_or_else(unknown) {
-                let list = if copy.is_certain { &mut loss.lost } else { &mut loss.possibly_lost };
-                list.push(copy.description);
-            }
+            let copies = result.ok().and_then(Result::ok).unwrap_or_else(unknown);
+            losses.push(StoreLoss { is_user_data: store.holds_user_data(), copies });
         }
-        loss
+        losses
+    }
+
+    /// The data of all stores that would be lost without `nodes`.
+    pub async fn data_loss(&self, nodes: &BTreeSet<NodeId>) -> DataLoss {
+        merge(self.losses_by_store(nodes).await)
+    }
+
+    /// The data that is lost when this node leaves as the last one.
+    ///
+    /// # Errors
+    /// `last-copy` if that includes user data, unless `force` is set.
+    pub async fn plan_dissolution(&self, force: bool) -> Result<DataLoss, Refusal> {
+        let stores = self.losses_by_store(&BTreeSet::from([self.me()])).await;
+        if !force {
+            check_no_user_data(&stores)?;
+        }
+        Ok(merge(stores))
     }
 
     async fn check_data_loss(&self, node: NodeId, force: bool) -> Result<DataLoss, Refusal> {
@@ -105,5 +147,28 @@ impl Cluster {
         let unnamed = result.failures.iter().filter(|failure| failure.cause.code != codes::LAST_COPY);
         loss.possibly_lost.extend(unnamed.map(|failure| format!("recent changes to {}", failure.store)));
         Ok((Some(result), loss))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn stores(user_data: Vec<LastCopy>) -> Vec<StoreLoss> {
+        let logs = StoreLoss { is_user_data: false, copies: vec![LastCopy::certain("logs")] };
+        vec![logs, StoreLoss { is_user_data: true, copies: user_data }]
+    }
+
+    #[test]
+    fn logs_are_named_but_do_not_block_the_last_node() {
+        assert!(check_no_user_data(&stores(Vec::new())).is_ok());
+        assert_eq!(merge(stores(Vec::new())).lost, ["logs"]);
+    }
+
+    #[test]
+    fn user_data_or_an_unreadable_store_blocks_the_last_node() {
+        let message = |copy: LastCopy| check_no_user_data(&stores(vec![copy])).unwrap_err().message;
+        assert_eq!(message(LastCopy::certain("image a/b")), "this is the last node and has the only copy of image a/b");
+        assert!(message(LastCopy::possible("some images")).ends_with("may have the only copy of some images"));
     }
 }

@@ -11,7 +11,6 @@ use raft_store::codes;
 use raft_store::command::{Command, NodePatch};
 use raft_store::state::KeyedMoveStatus;
 use smartnode_api_types::backend::*;
-use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{DataLoss, DrainNode, LeaveCluster, MachineMove, MoveMachine, VolumeMove};
 use smartnode_cluster::{IdempotentRequest, LAST_VOTER_HINT, Progress, find_node, local_root_only};
 use smartnode_volumes::Selection;
@@ -156,16 +155,8 @@ impl Migrator {
         write: &Write,
         LeaveCluster { purge, force }: LeaveCluster,
     ) -> Result<OperationView> {
-        let last = self.cluster.ledger().read(|state| state.describe_last_copies(self.cluster.me()));
-        if let Some(volumes) = last.filter(|_| !force) {
-            let message = format!("this is the last node and has the only copy of {volumes}");
-            return Err(Failure::new(codes::LAST_COPY, message).hint(
-                "back up the data first with `smartnode volume backup NAME --to PLACE`, or discard it with \
-                 `smartnode leave --force`",
-            ));
-        }
+        let loss = self.cluster.plan_dissolution(force).await?;
         let progress = self.requests.operations().begin("leave", None, self.cluster.name().as_str())?;
-        let loss = self.cluster.data_loss(&[self.cluster.me()].into()).await;
         let notes = if write.dry_run { forecast_notes(self.cluster.name(), &loss) } else { loss.describe() };
         notes.into_iter().for_each(|note| progress.add_note(note));
         let (id, view) = (progress.id(), progress.view());
