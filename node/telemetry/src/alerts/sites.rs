@@ -6,6 +6,7 @@ use raft_store::state::{PolicyRecord, State};
 use smartnode_api_types::types::AlertKind;
 
 use super::{Alert, Observed, tenant_command};
+use crate::outbox::alerts::AlertEvent;
 
 pub(super) const STANDBY_RETAINED: &str = "standby-retained";
 /// Links reconnect within seconds after a change of leader, so shorter outages raise no alert.
@@ -33,7 +34,31 @@ pub(super) fn retention_alerts(state: &State, observed: &Observed) -> Vec<Alert>
             hint: tenant_command(&volume.tenant, &format!("volume retained restore {id} --to {}-newer", volume.name)),
         })
     });
-    alerts.collect()
+    alerts.chain(observed.reported.open().filter_map(|open| unlisted_retention_alert(state, observed, open))).collect()
+}
+
+/// Keeps an alert open although no node lists its retained data. Only an acknowledgement closes it, since the data's
+/// node may be down, or a full disk may have evicted the data.
+fn unlisted_retention_alert(state: &State, observed: &Observed, open: &AlertEvent) -> Option<Alert> {
+    let key = &open.update.key;
+    let tenant = key.tenant.as_ref().filter(|_| key.code == STANDBY_RETAINED)?;
+    let volume = state.volume_by_name(tenant, &key.name.parse().ok()?)?;
+    if volume.deleted || observed.retained_checkpoints.contains_key(&volume.id) {
+        return None;
+    }
+    let data = match volume.primary.filter(|primary| observed.is_down(primary.node)) {
+        Some(primary) => format!("the retained data cannot be listed while {} is down", state.name_of(primary.node)),
+        None => "its node reports no retained data, which may have moved, expired, been deleted or been evicted".into(),
+    };
+    Some(Alert {
+        kind: AlertKind::Volume,
+        tenant: Some(tenant.clone()),
+        name: key.name.clone(),
+        code: STANDBY_RETAINED,
+        reason: format!("the standby may have had writes that its primary lacks; {data}"),
+        since_ms: Some(open.update.since_ms),
+        hint: tenant_command(tenant, "volume retained list"),
+    })
 }
 
 /// The alert for a lost volume that has a standby, which is usually newer than its backups.

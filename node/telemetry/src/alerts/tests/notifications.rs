@@ -56,6 +56,35 @@ fn dead_node_alert_stays_open_after_leader_change() {
 }
 
 #[test]
+fn standby_retained_stays_open_while_its_data_is_not_listed() {
+    let mut leader = Leader::new();
+    let (origin, since_ms) = (EpochOrigin::Empty, NOW - MINUTE);
+    let primary =
+        VolumePrimary { node: node(1), epoch: 1, origin, previous_node: None, settled: true, lost: false, since_ms };
+    let volume = fixtures::volume("data", Some(primary));
+    leader.observed.retained_checkpoints.insert(volume.id, (VolumeId([9; 16]), since_ms));
+    leader.ledger.volumes.insert(volume.id, volume);
+    leader.ledger.rebuild_index();
+    let reason = |leader: &Leader| {
+        let mut alerts = evaluate(&leader.ledger, &leader.observed, NOW).alerts;
+        alerts.retain(|alert| alert.code == "standby-retained");
+        assert_eq!(alerts.len(), 1, "{alerts:?}");
+        assert_eq!(alerts[0].since_ms, Some(since_ms), "an acknowledgement refers to this time");
+        alerts.remove(0).reason
+    };
+    assert!(leader.run(9).contains(&"+standby-retained".to_owned()));
+    assert!(reason(&leader).contains("they are in retained volume"));
+
+    leader.observed.retained_checkpoints.clear();
+    leader.view().liveness = Liveness::Down;
+    leader.run(60);
+    assert!(reason(&leader).ends_with("while n1 is down"));
+    leader.view().liveness = Liveness::Alive;
+    leader.run(60);
+    assert!(reason(&leader).ends_with("evicted"));
+}
+
+#[test]
 fn removed_node_is_not_called_healthy() {
     let mut leader = Leader::new();
     leader.view().liveness = Liveness::Down;
