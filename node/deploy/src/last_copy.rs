@@ -46,6 +46,10 @@ pub(crate) async fn maintain(deployer: Arc<Deployer>) {
                     tracing::debug!(%error, "failed to replicate the uploads of a deployment");
                 }
             }
+            // Slow copies can outlast the short retention on a full disk, so restart it again.
+            for (key, chunks) in deployer.needed_chunks() {
+                let _ = deployer.chunks_missing_on(deployer.cluster.me(), &key.tenant, &chunks).await;
+            }
             deployer.remove_expired_chunks().await;
         }
     };

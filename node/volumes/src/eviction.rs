@@ -1,17 +1,20 @@
 //! Chooses the retained data that a nearly full node deletes early.
 //!
 //! The volumes of a placement group are useful only together, so they are evicted together. Data that a user discarded
-//! goes before writes that a failover discarded, and the last good data of an existing volume stays.
+//! goes before writes that a failover discarded, and the last good data of an existing volume stays. Each last copy
+//! that is deleted is named.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::compact::CompactSort;
 use fabric::events::NewEvent;
 use fabric::ids::VolumeId;
+use smartnode_api_types::types::DataLoss;
 use smartnode_storage::volumes::RetainedContent;
 
+use crate::handover::retained::last_copy;
 use crate::manager::VolumeManager;
-use crate::retained::{self, DELETED, REPLACED, RESTORED};
+use crate::retained::{self, DELETED, LEFT_BEHIND, REPLACED, RESTORED};
 
 /// Maximum time between the retention of two volumes by one failover, restore or deletion.
 const SAME_EVENT_MS: u64 = 3_600_000;
@@ -22,6 +25,8 @@ struct Candidate {
     /// The other volumes of its placement group. `None` if unknown, as on a worker after a failover.
     siblings: Option<BTreeSet<VolumeId>>,
     is_protected: bool,
+    /// Whether a failover discarded writes of this epoch, and that is not acknowledged. False if unknown.
+    has_open_loss: bool,
 }
 
 impl Candidate {
@@ -29,6 +34,7 @@ impl Candidate {
         match self.content.retention.reason.as_str() {
             RESTORED | DELETED => 0,
             REPLACED => 1,
+            LEFT_BEHIND if self.has_open_loss => 3,
             _ => 2,
         }
     }
@@ -80,7 +86,23 @@ async fn candidate(manager: &VolumeManager, content: RetainedContent) -> Candida
     };
     let is_protected =
         retained::is_lost(manager, content.volume) || ledger.read(|state| retained::is_restore_source(state, id));
-    Candidate { content, siblings, is_protected }
+    let has_open_loss = ledger.read(|state| {
+        state.volumes.get(&content.volume).is_some_and(|it| it.open_losses().any(|loss| loss.epoch == content.epoch))
+    });
+    Candidate { content, siblings, is_protected, has_open_loss }
+}
+
+/// Reports deleted content and names its last copies. `None` if nothing was deleted.
+fn removal_event(node: &str, removed: &[&RetainedContent]) -> Option<NewEvent> {
+    let mut names: Vec<String> = removed.iter().copied().map(retained::name_of).collect();
+    names.compact_sort();
+    let (subject, noun) = (names.first()?.clone(), if names.len() == 1 { "volume" } else { "volumes" });
+    let names = names.join(", ");
+    let mut clauses =
+        vec![format!("retained data of {noun} {names} on {node} was deleted early because the disk is nearly full")];
+    let lost = removed.iter().copied().filter_map(last_copy).map(|copy| copy.description).collect();
+    clauses.extend(DataLoss { lost, ..DataLoss::default() }.describe());
+    Some(NewEvent { kind: "kept-volume-removed", subject, message: clauses.join("; "), data: vec![] })
 }
 
 /// Deletes one group. Returns the event to record, if anything was deleted.
@@ -89,20 +111,15 @@ pub(crate) async fn evict_next(manager: &VolumeManager) -> Option<NewEvent> {
     for content in manager.store.list_retained().await.ok()? {
         all.push(candidate(manager, content).await);
     }
-    let mut names = Vec::new();
+    let mut removed = Vec::new();
     for Candidate { content, .. } in next_group(&all)? {
         let name = retained::name_of(content);
         match manager.store.remove_retained(content.retention.id).await {
-            Ok(()) => names.push(name),
+            Ok(()) => removed.push(content),
             Err(error) => tracing::warn!(volume = name, %error, "failed to remove retained volume data"),
         }
     }
-    names.compact_sort();
-    let (subject, noun) = (names.first()?.clone(), if names.len() == 1 { "volume" } else { "volumes" });
-    let (names, node) = (names.join(", "), manager.cluster.name());
-    let message =
-        format!("retained data of {noun} {names} on {node} was deleted early because the disk is nearly full");
-    Some(NewEvent { kind: "kept-volume-removed", subject, message, data: vec![] })
+    removal_event(manager.cluster.name().as_str(), &removed)
 }
 
 #[cfg(test)]
@@ -110,7 +127,6 @@ mod tests {
     use smartnode_storage::volumes::RetentionInfo;
 
     use super::*;
-    use crate::retained::LEFT_BEHIND;
 
     fn entry(since_ms: u64, volume: u8, reason: &str, siblings: &[u8]) -> Candidate {
         let content = RetainedContent {
@@ -124,7 +140,7 @@ mod tests {
             created_host_ms: 0,
         };
         let siblings = Some(siblings.iter().map(|number| VolumeId([*number; 16])).collect());
-        Candidate { content, siblings, is_protected: false }
+        Candidate { content, siblings, is_protected: false, has_open_loss: false }
     }
 
     /// The retention times of each evicted group.
@@ -150,6 +166,22 @@ mod tests {
             entry(70, 4, DELETED, &[]),
         ];
         assert_eq!(evictions(all), [vec![70], vec![60], vec![1, 3], vec![2], vec![50, 51]]);
+    }
+
+    #[test]
+    fn writes_of_an_unacknowledged_failover_are_evicted_last() {
+        let open = Candidate { has_open_loss: true, ..entry(1, 1, LEFT_BEHIND, &[]) };
+        assert_eq!(evictions(vec![open, entry(2, 2, LEFT_BEHIND, &[])]), [[2], [1]]);
+    }
+
+    #[test]
+    fn an_evicted_last_copy_is_named() {
+        let message = |reason: &str| removal_event("n1", &[&entry(1, 1, reason, &[]).content]).unwrap().message;
+        let (lost, id) = (message(LEFT_BEHIND), VolumeId::default().short());
+        assert!(lost.contains(&format!("; lost the only copy of retained volume {id} (")), "{lost}");
+        assert!(lost.ends_with("left-behind)"), "{lost}");
+        assert!(!message(RESTORED).contains("only copy"), "the backup still has the data");
+        assert!(removal_event("n1", &[]).is_none());
     }
 
     #[test]

@@ -24,7 +24,7 @@ fn describe_loss(state: &State, observed: &Observed, loss: &VolumeLoss) -> Strin
         Some(id) => format!("the old data is in retained volume {}", id.short()),
         None if !state.nodes.contains_key(&loss.from) => format!("the old data was on {from}, which has been removed"),
         None if observed.is_down(loss.from) => format!("{from} will retain the old data when it returns"),
-        None => format!("{from} has reported no retained data"),
+        None => format!("{from} reports no retained data, which may have expired, been deleted or been evicted"),
     };
     format!("failover from {from} to {to} may have discarded {}; {data}", describe_span(loss.synced_ms, loss.until_ms))
 }

@@ -58,6 +58,11 @@ fn is_unique(content: &RetainedContent) -> bool {
     content.retention.reason != RESTORED
 }
 
+/// The loss if this content is deleted, whether with its node or to free disk space.
+pub(crate) fn last_copy(content: &RetainedContent) -> Option<LastCopy> {
+    is_unique(content).then(|| LastCopy::certain(describe(content)))
+}
+
 /// Destinations, best first. The volume's primary is preferred, since a restore needs both on one node.
 fn rank_targets(cluster: &Cluster, request: &RetainedTargetsRequestV1, from: NodeId) -> Vec<NodeId> {
     let alive = cluster.membership().active();
@@ -194,8 +199,7 @@ pub(crate) async fn list_on(manager: &VolumeManager, nodes: Vec<NodeId>) -> BTre
 /// The retained data on `nodes`. Of a dead node's, the ledger records only the writes that a failover discarded.
 pub(crate) async fn last_copies(manager: &VolumeManager, nodes: &BTreeSet<NodeId>) -> Vec<LastCopy> {
     let (ledger, listed) = (manager.cluster.ledger(), list_on(manager, Vec::from_iter(nodes.clone())).await);
-    let mut found: Vec<LastCopy> =
-        listed.values().flatten().filter(|it| is_unique(it)).map(|it| LastCopy::certain(describe(it))).collect();
+    let mut found: Vec<LastCopy> = listed.values().flatten().filter_map(last_copy).collect();
     if listed.len() == nodes.len() {
         return found;
     }
