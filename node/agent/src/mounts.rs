@@ -33,6 +33,9 @@ pub fn volume_wait_reason(state: &State, record: &MachineRecord) -> Option<Strin
         let primary = volume.primary.filter(|primary| !primary.settled && primary.node == owner)?;
         let EpochOrigin::Volume(source) = primary.origin else { return None };
         let source = state.volumes.get(&source).map_or_else(|| source.short(), |source| source.name.to_string());
-        Some(format!("waiting for volume {} to be populated from {source}", volume.name))
+        Some(match primary.lost && volume.copies.is_empty() {
+            true => format!("volume {} has no data: failed to populate it from {source}", volume.name),
+            false => format!("waiting for volume {} to be populated from {source}", volume.name),
+        })
     })
 }

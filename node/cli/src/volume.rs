@@ -422,6 +422,11 @@ async fn wait_ready(session: &mut Session, mut volume: Volume) -> Result<Volume,
             while !volume.ready {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 volume = session.client.get::<ItemResponse<Volume>>(&path).await?.item;
+                if volume.lost && !volume.ready {
+                    let problem = volume.problem.as_deref().unwrap_or("no node has its data");
+                    return Err(CliError::new(Exit::Failed, format!("volume {} failed: {problem}", volume.name))
+                        .hint(format!("smartnode volume inspect {}", volume.name)));
+                }
             }
             Ok::<_, CliError>(())
         };

@@ -22,7 +22,7 @@ use crate::fs_errors::FsckRestarts;
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
 use crate::settle::settle;
-use crate::{damage, deletion, group_snapshot, retained, sets};
+use crate::{damage, deletion, group_snapshot, retained, sets, unfinished_clones};
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
@@ -168,7 +168,10 @@ async fn fill_volume(manager: Arc<VolumeManager>, id: VolumeId) -> VolumeId {
         // have written to it.
         let begin = || manager.store.begin_epoch(id, primary.epoch, primary.origin, volume.size_bytes);
         if begin().await.is_err() {
-            if manager.cluster.ledger().read(|state| state.volumes.contains_key(&source)) {
+            if manager.cluster.ledger().read(|state| unfinished_clones::is_source_replaced(state, &volume)) {
+                report_fill_space(&manager, &volume, false);
+                unfinished_clones::keep_or_fail(&manager, &volume).await?;
+            } else if manager.cluster.ledger().read(|state| state.volumes.contains_key(&source)) {
                 let cloned = match primary.epoch {
                     1 => clone_content(&manager, id, source, primary.epoch).await,
                     _ => restore_snapshot(&manager, &volume, primary, source).await,

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use fabric::compact::CompactSort;
 use fabric::ids::{Digest, MachineId, NodeId, VolumeId};
-use fabric::model::{Desired, EpochOrigin, MachineRecord, MachineSpec, RaftRole, Resources, Role, VolumeRecord};
+use fabric::model::{Desired, MachineRecord, MachineSpec, RaftRole, Resources, Role, VolumeRecord};
 use fabric::rpc::{Kind, Peer, Refusal};
 use fabric::{membership, records, wire};
 use futures_util::future::BoxFuture;
@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use crate::copy_placement::HoldersResponseV1;
 use crate::manager::VolumeManager;
 use crate::volume_move::{move_volume, promote_copy, wait_settled};
-use crate::{handover, locality};
+use crate::{handover, locality, unfinished_clones};
 
 /// Requests destinations for a volume from a voter, since workers have no records of other nodes.
 pub(crate) const VOLUME_TARGETS: Kind = 325;
@@ -247,24 +247,21 @@ pub(crate) async fn find_targets(
     rank_targets_locally(cluster, volume, from)
 }
 
-/// Whether the volume is an unfinished snapshot or clone whose source has failed over to another node.
-fn is_stranded(state: &State, id: VolumeId) -> bool {
-    let primary_of = |id: VolumeId| state.volumes.get(&id).and_then(|volume| volume.primary);
-    let Some(primary) = primary_of(id).filter(|primary| primary.epoch == 1 && !primary.settled) else { return false };
-    let EpochOrigin::Volume(source) = primary.origin else { return false };
-    primary_of(source).is_some_and(|source| source.node != primary.node)
+/// Whether the volume is a snapshot or clone that has ended without data, so that nothing has to move.
+fn has_failed(state: &State, id: VolumeId) -> bool {
+    state.volumes.get(&id).is_some_and(unfinished_clones::has_failed)
 }
 
 /// Waits until a volume has settled. Fails early if it has no source left to be filled from.
 async fn wait_movable(cluster: &Cluster, volume: &VolumeRecord) -> Result<(), Refusal> {
-    if !cluster.ledger().read(|state| is_stranded(state, volume.id)) {
+    let Some(problem) = cluster.ledger().read(|state| unfinished_clones::problem(state, volume)) else {
         return wait_settled(cluster, volume).await;
-    }
+    };
     tokio::time::timeout(STRANDED_TIMEOUT, wait_settled(cluster, volume)).await.map_err(|_| {
         let (tenant, name) = (&volume.tenant, &volume.name);
         let noun = if volume.snapshot_of.is_some() { "snapshot" } else { "volume" };
-        let message = format!("{noun} {name} is incomplete: its source volume failed over before it was copied");
-        Refusal::new("volume", message).hint(format!("smartnode --tenant {tenant} {noun} delete {name}"))
+        Refusal::new("volume", format!("{noun} {name} is incomplete: {problem}"))
+            .hint(format!("smartnode --tenant {tenant} {noun} delete {name}"))
     })?
 }
 
@@ -342,6 +339,7 @@ async fn evacuate_all(
                     progress.report_volumes([VolumeMove { volume: name.to_string(), to, ..entry.clone() }]);
                 }
             }
+            Err(_) if cluster.ledger().read(|state| has_failed(state, volume.id)) => {}
             Err(refusal) => {
                 progress.report_volumes([VolumeMove { reason: Some(refusal.message.clone()), ..entry }]);
                 failed.push((format!("{}/{}", volume.tenant, volume.name), refusal));

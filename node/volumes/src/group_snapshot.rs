@@ -15,8 +15,8 @@ use smartnode_storage::volumes::pseudo_node_id;
 use crate::controller::{PIPE_BYTES, local_pipe};
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
-use crate::sets;
 use crate::settle::settle;
+use crate::{sets, unfinished_clones};
 
 /// The epoch of a new snapshot.
 const FIRST_EPOCH: u64 = 1;
@@ -75,6 +75,14 @@ async fn capture(manager: &VolumeManager, group: VolumeId, members: &[VolumeReco
     };
     if !wanted() {
         return Err(Refusal::new("cancelled", "the group snapshot changed while it was being created"));
+    }
+    let has_lost_source = cluster.ledger().read(|state| {
+        // A worker has no record of a volume that has left it.
+        let is_unknown = |it: &VolumeRecord| it.snapshot_of.is_some_and(|id| !state.volumes.contains_key(&id));
+        members.iter().any(|member| is_unknown(member) || unfinished_clones::is_source_replaced(state, member))
+    });
+    if has_lost_source {
+        return Err(unfinished_clones::fail(manager, members).await);
     }
     let (mut sources, mut receivers) = (Vec::new(), Vec::new());
     for member in members {

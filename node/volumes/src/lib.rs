@@ -14,6 +14,7 @@
 //! | a node is drained | move the volumes that no machine takes along | `evacuation`, `volume_move` |
 //! | it has standbys or retained data | move those too | `handover` |
 //! | a volume is deleted or fails over | retain its old content for seven days | `retained` |
+//! | it fails over during a snapshot or clone | keep that if it is complete, or else fail it | `unfinished_clones` |
 //! | a volume is backed up | send a point-in-time capture to an external target | `backup` |
 //! | a volume has a standby at another site | send it checkpoints; promote it | `sites` |
 //! | a client lists problems | report volumes with missing or stale copies | `degraded` |
@@ -60,6 +61,7 @@ mod status;
 mod stranded;
 mod sync_times;
 mod tasks;
+mod unfinished_clones;
 mod volume_move;
 
 pub use backup::schedule::backup_lineages;

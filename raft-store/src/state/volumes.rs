@@ -50,6 +50,8 @@ pub(super) const VOLUMES_MAX: usize = 120_000;
 const VOLUMES_MAX_LEVEL_4: usize = 20_000;
 /// From this feature level on, a machine's new volumes get as many copies as its root disk volume.
 const INHERITED_COPIES_LEVEL: u32 = 5;
+/// From this feature level on, a snapshot or clone that can no longer read its source does not pin it.
+const STRANDED_CLONES_LEVEL: u32 = 6;
 
 /// The nodes that store data of a volume: its primary, its previous primary and its copies.
 pub(super) fn holder_nodes(volume: &VolumeRecord) -> impl Iterator<Item = NodeId> + '_ {
@@ -197,8 +199,13 @@ impl State {
 
     /// Fails while the volume is the source of a clone or restore, which pins it to its node.
     fn check_not_clone_source(&self, volume: &VolumeRecord) -> Result<(), Refusal> {
-        let target = self.index.pending_clones.get(&volume.id).and_then(BTreeSet::first);
-        match target.and_then(|other| self.volumes.get(other)) {
+        let node = volume.primary.map(|primary| primary.node);
+        let is_stranded = |other: &VolumeRecord| {
+            self.settings.feature_level >= STRANDED_CLONES_LEVEL
+                && other.primary.is_some_and(|it| it.epoch == 1 && (it.lost || Some(it.node) != node))
+        };
+        let targets = self.index.pending_clones.get(&volume.id).into_iter().flatten();
+        match targets.filter_map(|other| self.volumes.get(other)).find(|other| !is_stranded(other)) {
             Some(other) => {
                 let message = reason!(CloneInProgress, other.name, volume.name);
                 let is_damaged = |volume: &VolumeRecord| volume.damage().is_some();

@@ -1,6 +1,6 @@
 //! Alerts for volumes with lost data, too few or stale copies, or late backups.
 
-use fabric::model::{VolumePrimary, VolumeRecord, backup_warning};
+use fabric::model::{EpochOrigin, VolumePrimary, VolumeRecord, backup_warning};
 use raft_store::state::State;
 use smartnode_api_types::types::AlertKind;
 
@@ -10,7 +10,9 @@ use super::{Alert, Observed, tenant_command};
 fn check_data_loss(state: &State, volume: &VolumeRecord, primary: VolumePrimary) -> Option<(&'static str, String)> {
     let node = state.name_of(primary.node);
     let is_removed = !state.nodes.contains_key(&primary.node);
+    let is_new_clone = primary.epoch == 1 && !primary.settled && matches!(primary.origin, EpochOrigin::Volume(_));
     let cause = match (primary.lost, is_removed) {
+        (true, _) if is_new_clone => format!("its source failed over or was replaced before {node} had copied it"),
         (true, _) => format!("data is missing from the disk of {node}"),
         (false, true) => format!("data was on {node}, which was removed from the cluster"),
         (false, false) => return None,

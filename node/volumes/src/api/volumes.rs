@@ -16,7 +16,7 @@ use super::{deletion_forecast, failover, repair};
 use crate::copy_lag::{self, find_shortfall};
 use crate::manager::VolumeManager;
 use crate::status::{self, VolumeStatus};
-use crate::{external, sizes};
+use crate::{external, sizes, unfinished_clones};
 
 /// The nodes that have a volume or a copy of it.
 fn nodes_of(volume: &VolumeRecord) -> impl Iterator<Item = NodeId> + '_ {
@@ -87,6 +87,7 @@ impl VolumeManager {
         let shortfall =
             primary.and_then(|report| find_shortfall(volume, (&report.copies, report.short_since_ms), now_ms, name_of));
         let problems = [
+            self.cluster.ledger().read(|state| unfinished_clones::problem(state, volume)),
             primary.and_then(|report| report.problem.clone()),
             shortfall.map(|shortfall| shortfall.message(now_ms, name_of)),
         ];

@@ -213,6 +213,24 @@ fn snapshot_is_created_on_the_primary_and_restored() {
 }
 
 #[test]
+fn unfinished_snapshot_does_not_pin_a_source_that_failed_over() {
+    let mut world = writer_world();
+    let report = report_copies(&world, &[3]);
+    world.ok_from(2, report);
+    world.ok(create_volume("before", Some("data"), 0));
+    world.takeover(1, 2, &[3], 1).unwrap();
+    world.ok_from(3, Command::Confirm { machine: machine_id(1), epoch: 2 });
+    let can_move = |world: &World| world.state.check_volume_migration(world.machine(1), node_id(1)).is_ok();
+    assert!(!can_move(&world), "older releases refuse the move");
+    world.ok(Command::SetFeatureLevel { level: 6 });
+    assert!(can_move(&world));
+    let before = volume(&world, "before").id;
+    assert!(!world.state.is_lost(volume(&world, "before")), "its node may have finished it");
+    world.ok_from(2, volume_command(VolumeCommand::Lost { volume: before, epoch: 1 }));
+    assert!(can_move(&world) && world.state.is_lost(volume(&world, "before")));
+}
+
+#[test]
 fn volume_quota_includes_copies() {
     let mut world = writer_world();
     let (limited, quota) = (name("limited"), Quota::default());
