@@ -1,7 +1,8 @@
 //! Invariant I33: after the faults stop, every drain and every leave finishes.
 //!
-//! Source: docs/planned-moves.md. An operation may finish with an error that names what could not move. For the two
-//! waits that need an operator, see [`crate::software::drains`].
+//! Source: docs/planned-moves.md. An operation may fail only for a cause that the manual documents. Faults cause other
+//! errors too, so [`crate::software::drains`] repeats such an operation once they have stopped, and that drain is
+//! checked. The same module handles the two waits that need an operator.
 //!
 //! This module also decides when a run may end, so that the final checks do not see work that has only just become due.
 
@@ -9,6 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::ids::MachineId;
 use fabric::model::{Desired, EVICTION_TTL_MS};
+use fabric::rpc::Refusal;
+use raft_store::codes;
 use raft_store::state::State;
 
 use crate::ids::HostId;
@@ -44,6 +47,26 @@ pub fn due_steps(state: &State) -> Vec<MachineStep> {
         steps.extend(drained.map(|(id, _)| MachineStep::RemoveDrained(*id)));
     }
     steps
+}
+
+/// The errors that need an operator, even in a healthy cluster.
+const DOCUMENTED_CODES: [&str; 6] = [
+    // No other node can take a machine or a volume (docs/errors.md).
+    codes::NO_NODE,
+    codes::CAPACITY,
+    // A machine is pinned (docs/planned-moves.md). The codes are for its volume and for the machine itself.
+    codes::PINNED,
+    "conflict",
+    // The node has the only good copy of a damaged volume (docs/volumes.md).
+    "damaged",
+    // A copy is missing or exceeds the maximum loss, or machines share a read-only volume (docs/volumes.md).
+    codes::IN_USE,
+];
+
+/// Checks the error of a drain of a live node in a healthy cluster.
+pub fn check_error(node: &str, error: &Refusal) -> Option<String> {
+    let (code, message) = (error.code.as_str(), &error.message);
+    (!DOCUMENTED_CODES.contains(&code)).then(|| format!("I33: the drain of {node} failed with {code}: {message}"))
 }
 
 /// A drain or leave in progress.
@@ -120,6 +143,13 @@ mod tests {
         drains.record_steps(steps.clone(), 59_000_000);
         drains.record_steps(steps, 61_000_000);
         assert_eq!(drains.end_us(45_000_000), 59_000_000 + STEP_US);
+    }
+
+    #[test]
+    fn only_documented_errors_are_accepted() {
+        let check = |code: &'static str| check_error("h2", &Refusal::new(code, "cause"));
+        assert_eq!(check("no-node"), None);
+        assert_eq!(check("timeout").unwrap(), "I33: the drain of h2 failed with timeout: cause");
     }
 
     #[test]

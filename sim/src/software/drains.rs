@@ -1,21 +1,23 @@
 //! Follows drains and leaves through the fault-free phase, for invariant I33.
 //!
 //! The administrator intervenes only where a dry run says that a drain waits for an operator: a replica that needs
-//! `--force` gets a forced drain, and a replica that no node can take cancels the drain.
+//! `--force` gets a forced drain, and a replica that no node can take cancels the drain. An operation that fails with an
+//! undocumented error is repeated once, since a fault may have caused the error.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use fabric::ids::OperationId;
 use fabric::model::NodeRecord;
 use raft_store::state::State;
-use smartnode_api_types::backend::{OperationState, Write};
+use smartnode_api_types::backend::{OperationState, OperationView, Write};
 use smartnode_api_types::types::{DrainNode, MachineMove};
 use smartnode_daemon::Node;
 use tokio::time::sleep;
 
 use crate::actor::{Boot, HostId};
-use crate::invariants::drains::{Drain, RunningDrains};
+use crate::invariants::drains::{Drain, RunningDrains, check_error};
 use crate::invariants::services;
 use crate::software::handles::root_write;
 
@@ -41,6 +43,51 @@ fn find_obstacle(state: &State, moves: &[MachineMove]) -> Option<Obstacle> {
     })
 }
 
+/// Whether a node is a live member. A host that has lost its disk stays down after the faults.
+fn is_alive(node: &Node, name: &str) -> bool {
+    let cluster = node.cluster();
+    let id = cluster.ledger().read(|state| state.nodes.values().find(|it| it.name.as_str() == name).map(|it| it.id));
+    id.is_some_and(|id| id == cluster.me() || cluster.membership().active().contains_key(&id))
+}
+
+/// The failed drains and leaves of one daemon.
+#[derive(Debug, Default)]
+struct Failures {
+    seen: BTreeSet<OperationId>,
+    /// The nodes whose drain is to be repeated.
+    due: BTreeSet<String>,
+    repeats: BTreeSet<OperationId>,
+}
+
+impl Failures {
+    fn record(&mut self, boot: &Boot, node: &Node, view: &OperationView) {
+        let Some(error) = &view.error else { return };
+        if view.state != OperationState::Failed || !self.seen.insert(view.id) {
+            return;
+        }
+        boot.recorder
+            .event(format_args!("{} of {} failed: {}: {}", view.kind, view.subject, error.code, error.message));
+        let Some(violation) = check_error(&view.subject, error) else { return };
+        if self.repeats.contains(&view.id) {
+            if is_alive(node, &view.subject) {
+                boot.recorder.violation(&violation);
+            }
+        } else if boot.recorder.world_us() >= boot.calm_us {
+            self.due.insert(view.subject.clone());
+        }
+    }
+
+    async fn repeat_due(&mut self, boot: &Boot, node: &Node) {
+        for name in std::mem::take(&mut self.due).into_iter().filter(|name| is_alive(node, name)) {
+            let backends = node.backends();
+            let started = backends.migration.drain(&root_write(&backends), &name, DrainNode::default()).await;
+            let started = started.map(|view| view.id).map_err(|it| it.refusal.code);
+            boot.recorder.event(format_args!("admin drain {name} again: {started:?}"));
+            self.repeats.extend(started.ok());
+        }
+    }
+}
+
 /// The drains of all hosts. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub struct Drains(Arc<Mutex<RunningDrains>>);
@@ -60,11 +107,21 @@ impl Drains {
     }
 
     async fn watch(&self, boot: &Boot, node: &Node) {
+        let mut failures = Failures::default();
         loop {
             let mut views = node.requests().operations().list();
-            views.retain(|it| it.state == OperationState::Running && matches!(it.kind.as_str(), "drain" | "leave"));
-            let drains = views.into_iter().map(|view| Drain { node: view.subject, phase: view.phase }).collect();
+            views.retain(|it| matches!(it.kind.as_str(), "drain" | "leave"));
+            for view in &views {
+                failures.record(boot, node, view);
+            }
+            views.retain(|it| it.state == OperationState::Running);
+            let running = views.into_iter().map(|view| Drain { node: view.subject, phase: view.phase });
+            let due = failures.due.iter().map(|name| Drain { node: name.clone(), phase: "failed".to_owned() });
+            let drains: Vec<Drain> = running.chain(due).collect();
             self.running().record(boot.host, drains, boot.recorder.world_us());
+            if boot.recorder.world_us() >= boot.calm_us + RECOVERY_US {
+                failures.repeat_due(boot, node).await;
+            }
             if node.cluster().ledger().read(services::awaits_drain) {
                 self.running().postpone_end(boot.recorder.world_us());
             }
