@@ -80,7 +80,8 @@ async fn assess(manager: &VolumeManager, volume: &VolumeRecord, candidates: &[No
         return Some(candidates.to_vec());
     }
     let from = cluster.ledger().read(|state| state.last_writer(volume))?;
-    let responses = times::query(manager, TimesRequestV1 { volume: volume.id, primary: from }, candidates).await;
+    let request = TimesRequestV1 { volume: volume.id, primary: from, now_ms: cluster.ledger().stamp_ms() };
+    let responses = times::query(manager, request, candidates).await;
     let synced = times::current_until_ms(manager, volume, candidates, &responses).await;
     let Some((&to, &synced_ms)) = synced.iter().max_by_key(|(_, at_ms)| **at_ms) else {
         // No machine can start on an incomplete copy, and the attempt reports it as lost.
@@ -111,7 +112,8 @@ pub(crate) async fn commit(
     let (cluster, pending) = (manager.cluster.clone(), volume.promoted_failover());
     let stored = manager.store.list_local().await?.remove(&volume.id).unwrap_or_default();
     let is_done = pending.map_or(stored.epoch == primary.epoch, |it| it.resumed_epoch == Some(primary.epoch));
-    let Some(synced_ms) = times::local_sync_ms(manager, volume.id, &stored).filter(|_| !is_done) else {
+    let lead_ms = manager.sync_times.measure_lead_ms(volume.id, cluster.ledger().stamp_ms());
+    let Some(synced_ms) = times::local_sync_ms(manager, volume.id, &stored, lead_ms).filter(|_| !is_done) else {
         return Ok(());
     };
     let detached = manager.sync_times.detached(volume.id, cluster.me(), primary.epoch.saturating_sub(1));

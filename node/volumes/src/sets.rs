@@ -15,10 +15,11 @@ use fabric::seams::random_bytes;
 use raft_store::state::State;
 use smartnode_storage::images::Pipe;
 use smartnode_storage::volumes::{SET_VOLUMES_MAX, SetMember, SetSync, Stamp, SyncResult, VolumeError};
+use tokio::time::Instant;
 
 use crate::manager::VolumeManager;
-use crate::sync_times::ConfirmedSyncV1;
 use crate::sync_times::detached::DetachedV1;
+use crate::sync_times::{ConfirmedSyncV1, clocks};
 
 /// From this feature level on, all nodes support the two-phase commit.
 const ATOMIC_LEVEL: u32 = 5;
@@ -122,6 +123,7 @@ pub(crate) async fn sync(
     }
     let (at_ms, members) =
         stamp_members(manager, members, &|volume| listed_copies(manager, volume).into_iter().collect());
+    let (began, synced_ms) = (Instant::now(), at_ms.min(confirmed_stamp_ms(manager)));
     let is_newly_listed = |member: &SetMember| {
         listed_copies(manager, member.volume)
             .iter()
@@ -134,9 +136,10 @@ pub(crate) async fn sync(
     let (results, mut syncs) = (manager.store.sync_set(&set).await?, Vec::new());
     for ((member, result), detached) in members.iter().zip(&results).zip(periods) {
         let (volume, epoch) = (member.volume, member.stamp.epoch);
-        syncs.extend(result.copies.iter().map(|&node| ConfirmedSyncV1 { volume, node, epoch, at_ms, detached }));
+        let confirmed = |&node: &NodeId| ConfirmedSyncV1 { volume, node, epoch, at_ms: synced_ms, detached };
+        syncs.extend(result.copies.iter().map(confirmed));
     }
-    manager.sync_times.confirm(&manager.cluster, syncs);
+    manager.sync_times.confirm(&manager.cluster, syncs, began.elapsed().as_millis() as u64);
     Ok((at_ms, results))
 }
 
@@ -195,7 +198,12 @@ pub(crate) fn max_pause(syncs: &[SyncResult]) -> std::time::Duration {
 
 pub(crate) fn new_stamp(manager: &VolumeManager, epoch: u64) -> Stamp {
     let nonce = u64::from_le_bytes(random_bytes(&*manager.cluster.seams().entropy));
-    Stamp { epoch, at_ms: manager.cluster.ledger().stamp_ms(), nonce }
+    let stamp = Stamp { epoch, at_ms: manager.cluster.ledger().stamp_ms(), nonce };
+    clocks::marked(stamp, confirmed_stamp_ms(manager))
+}
+
+fn confirmed_stamp_ms(manager: &VolumeManager) -> u64 {
+    manager.cluster.ledger().confirmed_stamp().as_millis() as u64
 }
 
 #[cfg(test)]

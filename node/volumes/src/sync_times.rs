@@ -4,6 +4,7 @@
 //! change too often for the ledger, and are saved in one local file. A crash can only make a loss seem larger.
 //! All times are ledger stamps.
 
+pub(crate) mod clocks;
 pub(crate) mod detached;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +17,9 @@ use fabric::rpc::Kind;
 use fabric::{records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::Cluster;
+use tokio::time::Instant;
 
+use self::clocks::SyncAge;
 use self::detached::DetachedV1;
 
 /// Confirms a sync to the node of a copy.
@@ -40,6 +43,8 @@ pub struct ConfirmedSyncV1 {
 pub struct ConfirmSyncV1 {
     /// At most one per member of a volume set.
     pub syncs: Vec<ConfirmedSyncV1>,
+    /// The time since the sync began, by the primary's monotonic clock.
+    pub duration_ms: u64,
 }
 
 /// An upper bound for when this node last saw another one alive.
@@ -63,6 +68,8 @@ records!(ConfirmSyncV1 = (900, 1), SyncTimesV1 = (901, 1));
 #[derive(Default)]
 struct Times {
     syncs: BTreeMap<(VolumeId, NodeId), ConfirmedSyncV1>,
+    /// For the local copies whose last confirmation this daemon has received.
+    ages: BTreeMap<VolumeId, SyncAge>,
     nodes: BTreeMap<NodeId, LastSeenV1>,
     active: BTreeSet<NodeId>,
 }
@@ -117,6 +124,20 @@ impl SyncTimes {
         }
     }
 
+    /// Records a confirmation for a local copy, and starts to measure its age.
+    pub(crate) fn receive(&self, sync: ConfirmedSyncV1, duration_ms: u64) {
+        self.record(sync);
+        let mut times = self.lock();
+        if times.syncs.get(&(sync.volume, sync.node)) == Some(&sync) {
+            times.ages.insert(sync.volume, SyncAge::new(sync.at_ms, duration_ms, Instant::now()));
+        }
+    }
+
+    /// How far the stamps of a local copy are ahead of a clock that reads `now_ms`.
+    pub(crate) fn measure_lead_ms(&self, volume: VolumeId, now_ms: u64) -> u64 {
+        self.lock().ages.get_mut(&volume).map_or(0, |age| age.measure_lead_ms(Instant::now(), now_ms))
+    }
+
     /// The last confirmed sync of a copy whose content is from `epoch`.
     pub(crate) fn synced_ms(&self, volume: VolumeId, node: NodeId, epoch: u64) -> Option<u64> {
         self.lock().syncs.get(&(volume, node)).filter(|sync| sync.epoch <= epoch).map(|sync| sync.at_ms)
@@ -128,14 +149,14 @@ impl SyncTimes {
     }
 
     /// Records completed syncs on the primary, and sends them to the copies' nodes in the background.
-    pub(crate) fn confirm(&self, cluster: &Cluster, syncs: Vec<ConfirmedSyncV1>) {
+    pub(crate) fn confirm(&self, cluster: &Cluster, syncs: Vec<ConfirmedSyncV1>, duration_ms: u64) {
         let mut by_node = BTreeMap::<NodeId, Vec<ConfirmedSyncV1>>::new();
         for sync in syncs {
             self.record(sync);
             by_node.entry(sync.node).or_default().push(sync);
         }
         for (node, syncs) in by_node.into_iter().filter(|_| is_enabled(cluster)) {
-            let (cluster, request) = (cluster.clone(), wire::encode(&ConfirmSyncV1 { syncs }));
+            let (cluster, request) = (cluster.clone(), wire::encode(&ConfirmSyncV1 { syncs, duration_ms }));
             fabric::task::spawn(async move {
                 if let Err(refusal) = cluster.call(node, CONFIRM_SYNC, request, CONFIRM_TIMEOUT).await {
                     tracing::debug!(node = %node.short(), reason = %refusal, "failed to confirm a volume sync");
@@ -165,6 +186,7 @@ impl SyncTimes {
     pub(crate) fn retain(&self, volumes: &BTreeSet<VolumeId>, nodes: &BTreeSet<NodeId>) {
         let mut times = self.lock();
         times.syncs.retain(|(volume, _), _| volumes.contains(volume));
+        times.ages.retain(|volume, _| volumes.contains(volume));
         times.nodes.retain(|node, _| nodes.contains(node));
     }
 }

@@ -351,6 +351,7 @@ impl State {
     pub(super) fn delete_machine(&mut self, id: MachineId) {
         self.settle_started(id);
         self.record_volume_peers(id);
+        self.record_unleased_writes(id);
         if let Some(machine) = self.unlink_machine(id) {
             self.bump_placement_revisions(machine.placement, None);
             self.leave_service(id);
@@ -360,6 +361,9 @@ impl State {
     /// Replaces and reindexes a machine's record. The placement must be the same.
     pub(super) fn replace_machine(&mut self, machine: MachineRecord) {
         let (id, used) = (machine.id, self.volumes_used_by(machine.id));
+        if machine.spec.options.history.lease_waiver.is_none() {
+            self.record_unleased_writes(id);
+        }
         self.unlink_machine(id);
         self.insert_machine(machine);
         self.count_volume_uses(id, used);

@@ -83,6 +83,9 @@ pub struct VolumeUses {
     pub count: u64,
     /// The ledger stamp at which the latest use began.
     pub since_stamp_ms: u64,
+    /// The ledger stamp at which a writer's lease waiver last ended. No lease bounds the writes before it.
+    #[serde(default)]
+    pub unleased_until_stamp_ms: u64,
 }
 
 impl VolumeUses {

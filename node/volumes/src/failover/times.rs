@@ -16,7 +16,7 @@ use smartnode_storage::volumes::{LocalVolume, SET_VOLUMES_MAX};
 use crate::manager::VolumeManager;
 use crate::status::QUERY_TIMEOUT;
 use crate::sync_times::detached::DetachedV1;
-use crate::sync_times::{CONFIRM_SYNC, ConfirmSyncV1, LastSeenV1};
+use crate::sync_times::{CONFIRM_SYNC, ConfirmSyncV1, LastSeenV1, clocks};
 
 /// Requests a copy's last confirmed sync, and when its primary was last seen.
 const FAILOVER_TIMES: Kind = 901;
@@ -25,6 +25,8 @@ const FAILOVER_TIMES: Kind = 901;
 pub struct TimesRequestV1 {
     pub volume: VolumeId,
     pub primary: NodeId,
+    /// The current stamp on the assessing node.
+    pub now_ms: u64,
 }
 
 /// The times are ledger stamps.
@@ -47,14 +49,14 @@ pub(crate) fn register(router: &mut Router, starting: &Starting<VolumeManager>) 
 
 async fn serve_confirm(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
     let manager = require_started(&starting)?;
-    let ConfirmSyncV1 { syncs } = decode_message(&body)?;
+    let ConfirmSyncV1 { syncs, duration_ms } = decode_message(&body)?;
     if syncs.len() > SET_VOLUMES_MAX {
         return Err(Refusal::new("limit", format!("a sync has at most {SET_VOLUMES_MAX} volumes")));
     }
     for sync in syncs {
         let primary = manager.cluster.ledger().read(|state| state.volumes.get(&sync.volume)?.primary);
         if sync.node == manager.cluster.me() && primary.is_some_and(|it| (it.node, it.epoch) == (peer.id, sync.epoch)) {
-            manager.sync_times.record(sync);
+            manager.sync_times.receive(sync, duration_ms);
         }
     }
     Ok(Vec::new())
@@ -67,15 +69,23 @@ async fn serve_times(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8
 }
 
 /// The last confirmed sync of the local copy, if it is complete. Without any record, it is as old as the volume.
-pub(super) fn local_sync_ms(manager: &VolumeManager, volume: VolumeId, stored: &LocalVolume) -> Option<u64> {
+/// `lead_ms` is how far the copy's stamps are ahead of the clock that ends the loss.
+pub(super) fn local_sync_ms(
+    manager: &VolumeManager,
+    volume: VolumeId,
+    stored: &LocalVolume,
+    lead_ms: u64,
+) -> Option<u64> {
     let confirmed = manager.sync_times.synced_ms(volume, manager.cluster.me(), stored.epoch);
     let created = || manager.cluster.ledger().read(|state| Some(state.volumes.get(&volume)?.created_ms));
-    confirmed.max(stored.stamp.map(|stamp| stamp.at_ms)).or_else(created).filter(|_| stored.epoch > 0)
+    let latest = confirmed.max(stored.stamp.and_then(clocks::confirmed_time_ms));
+    latest.map(|at_ms| at_ms.saturating_sub(lead_ms)).or_else(created).filter(|_| stored.epoch > 0)
 }
 
 async fn local_times(manager: &VolumeManager, request: TimesRequestV1) -> Result<TimesResponseV1, Refusal> {
+    let lead_ms = manager.sync_times.measure_lead_ms(request.volume, request.now_ms);
     let stored = manager.store.list_local().await?.remove(&request.volume).unwrap_or_default();
-    let synced_ms = local_sync_ms(manager, request.volume, &stored);
+    let synced_ms = local_sync_ms(manager, request.volume, &stored, lead_ms);
     let detached = manager.sync_times.detached(request.volume, manager.cluster.me(), stored.epoch);
     Ok(TimesResponseV1 { synced_ms, detached, last_seen: manager.sync_times.last_seen(request.primary) })
 }
@@ -125,8 +135,10 @@ pub(super) async fn current_until_ms(
 #[derive(Debug, Clone, Copy, Default)]
 struct Evidence {
     now_ms: u64,
-    /// The latest time at which any responding node saw the primary.
+    /// The latest time at which any responding node saw the primary, or a writer gave up its lease waiver.
     seen_ms: u64,
+    /// The latest sync, if a machine may have written after it.
+    synced_ms: Option<u64>,
     /// Whether the primary cannot have renewed its lease without being seen.
     is_conclusive: bool,
     /// The end of a planned absence, which extends the lease.
@@ -139,15 +151,18 @@ impl Evidence {
     /// `None` while the primary may still be writing, since later assessments reuse the first result.
     fn last_write_ms(self) -> Option<u64> {
         let ttl_ms = LEASE_TTL.as_millis() as u64;
-        let lease_end_ms = (self.seen_ms + ttl_ms).max(self.absent_until_ms);
+        let alive_ms = self.seen_ms.max(self.synced_ms.unwrap_or(0));
+        let lease_end_ms = alive_ms.saturating_add(ttl_ms).max(self.absent_until_ms);
         if self.may_hold_lease && self.now_ms < lease_end_ms {
             return None;
         }
-        Some(match (self.is_conclusive, self.may_hold_lease) {
+        let until_ms = match (self.is_conclusive, self.may_hold_lease) {
             (true, _) => lease_end_ms.min(self.now_ms),
             (false, true) => self.now_ms + ttl_ms,
             (false, false) => self.now_ms,
-        })
+        };
+        // A sync after the last write shows that the clocks disagree, and not that the copy has every write.
+        Some(self.synced_ms.filter(|ms| *ms >= until_ms).map_or(until_ms, |ms| ms.saturating_add(ttl_ms)))
     }
 }
 
@@ -168,16 +183,21 @@ pub(super) async fn last_write_ms(
     let seen = |node: &NodeId| responses.get(node)?.last_seen;
     let (has_writer, is_waived, node) = ledger.read(|state| {
         let mut users = state.users_of(volume);
-        users.retain(|user| user.placement.is_some_and(|at| at.node == from) && user.spec.options.writes_to(None));
+        users.retain(|user| {
+            let options = &user.spec.options;
+            let may_write = options.writes_to(None) || options.history.detached_volumes().contains(&volume.name);
+            may_write && user.placement.is_some_and(|at| at.node == from)
+        });
         let is_waived = users.iter().any(|user| user.spec.options.history.lease_waiver.is_some());
         (!users.is_empty(), is_waived, state.nodes.get(&from).cloned())
     });
     let absent_until_ms = node.as_ref().and_then(|node| node.absent_until_ms).filter(|_| has_writer).unwrap_or(0);
+    let unleased_until_ms = ledger.time_of(volume.options.uses.unleased_until_stamp_ms);
     if let Some(pending) = &volume.options.failover {
         // A primary that returns cancels the failover, unless it fails again first.
         let was_back = responses.values().filter_map(last_activity_ms).any(|ms| ledger.time_of(ms) > pending.until_ms);
         // A voter that is cut off from the leader may have assessed the loss without seeing a planned absence.
-        let is_outdated = was_back || absent_until_ms > pending.until_ms;
+        let is_outdated = was_back || absent_until_ms.max(unleased_until_ms) > pending.until_ms;
         if !is_outdated || !primary.settled || primary.lost {
             return Some(pending.until_ms);
         }
@@ -195,9 +215,12 @@ pub(super) async fn last_write_ms(
     let has_majority = 2 * status.voters.iter().filter_map(seen).count() > status.voters.len() + status.witnesses.len();
     // After a quorum recovery, a removed primary may have had a majority that includes none of today's voters.
     let is_covered = node.is_some() || responses.keys().filter_map(seen).any(|it| it.saw_failure);
+    let seen_ms = ledger.time_of(responses.keys().filter_map(seen).map(|it| it.at_ms).max().unwrap_or(0));
+    let synced_ms = responses.values().filter_map(|response| response.synced_ms).max();
     let evidence = Evidence {
         now_ms: if primary.settled { ledger.now_ms() } else { primary.since_ms },
-        seen_ms: ledger.time_of(responses.keys().filter_map(seen).map(|it| it.at_ms).max().unwrap_or(0)),
+        seen_ms: seen_ms.max(unleased_until_ms),
+        synced_ms: synced_ms.filter(|_| has_writer && primary.settled && !primary.lost).map(|ms| ledger.time_of(ms)),
         is_conclusive: has_majority && is_covered && !is_waived,
         absent_until_ms,
         may_hold_lease,
@@ -231,9 +254,21 @@ mod tests {
     }
 
     #[test]
+    fn last_write_follows_the_last_sync_even_if_the_clocks_disagree() {
+        let down = Evidence { now_ms: 20_000, seen_ms: 10_000, is_conclusive: true, ..Evidence::default() };
+        let until_ms = |synced_ms| Evidence { synced_ms: Some(synced_ms), ..down }.last_write_ms();
+        assert_eq!([9_000, 12_000, 19_000, 21_000].map(until_ms), [16_000, 18_000, 20_000, 27_000].map(Some));
+    }
+
+    #[test]
     fn last_write_covers_the_whole_lease_without_a_verdict_from_the_leader() {
-        let down =
-            Evidence { now_ms: 20_000, seen_ms: 10_000, is_conclusive: true, absent_until_ms: 0, may_hold_lease: true };
+        let down = Evidence {
+            now_ms: 20_000,
+            seen_ms: 10_000,
+            is_conclusive: true,
+            may_hold_lease: true,
+            ..Evidence::default()
+        };
         assert_eq!(down.last_write_ms(), Some(16_000));
         assert_eq!(Evidence { now_ms: 12_000, ..down }.last_write_ms(), None);
         assert_eq!(Evidence { absent_until_ms: 70_000, ..down }.last_write_ms(), None);

@@ -59,7 +59,7 @@ mod tests {
         let end_ms = |cluster_epoch, count| {
             let (mut state, mut volume) = (State::default(), fixtures::volume("data", None));
             let id = volume.id;
-            volume.options.uses = VolumeUses { count, since_stamp_ms: 70 };
+            volume.options.uses = VolumeUses { count, since_stamp_ms: 70, ..VolumeUses::default() };
             state.volumes.insert(id, volume);
             state.settings.epoch = cluster_epoch;
             DetachedV1 { cluster_epoch: 1, uses: 4 }.end_ms(&state, id)

@@ -42,9 +42,25 @@ impl State {
             }
             let mut volume = volume.clone();
             let count = volume.options.uses.count.wrapping_add(1);
-            volume.options.uses = VolumeUses { count, since_stamp_ms: self.settings.at_ms };
+            volume.options.uses = VolumeUses { count, since_stamp_ms: self.settings.at_ms, ..volume.options.uses };
             self.put_volume(volume);
             counted.push(used);
+        }
+    }
+
+    /// Records that a machine's lease waiver, if it has one, ends with this entry. Call this before removing it.
+    pub(in crate::state) fn record_unleased_writes(&mut self, id: MachineId) {
+        let applies = self.settings.feature_level >= MAX_LOSS_LEVEL;
+        let Some(machine) = self.machines.get(&id).filter(|_| applies) else { return };
+        let Some(waiver) = &machine.spec.options.history.lease_waiver else { return };
+        let mounted = self.mounts_of(machine).filter(|(mount, _)| !mount.read_only).map(|(_, volume)| volume);
+        let detached = waiver.detached.iter().filter_map(|name| self.volume_by_name(&machine.tenant, name));
+        // A copy that is requested later includes these writes.
+        let is_copied = |volume: &&VolumeRecord| volume.desired_copies > 0 || !volume.copies.is_empty();
+        let volumes: Vec<VolumeRecord> = mounted.chain(detached).filter(is_copied).cloned().collect();
+        for mut volume in volumes {
+            volume.options.uses.unleased_until_stamp_ms = self.settings.at_ms;
+            self.put_volume(volume);
         }
     }
 

@@ -127,6 +127,20 @@ fn detached_volume_stays_on_the_node_until_the_waiver_is_returned() {
 }
 
 #[test]
+fn detached_volume_records_the_end_of_the_waiver() {
+    let mut world = waived(pinned(with_volume("data")));
+    world.ok(Command::SetFeatureLevel { level: 6 });
+    add_copy(&mut world);
+    change(&mut world, pinned(with_volume("other")));
+    let until_ms = |world: &World| {
+        world.state.volume_by_name(&name("default"), &name("data")).unwrap().options.uses.unleased_until_stamp_ms
+    };
+    assert_eq!(until_ms(&world), 0);
+    world.ok_from(4, give_back(&world));
+    assert_eq!(until_ms(&world), world.state.settings.at_ms);
+}
+
+#[test]
 fn waiver_does_not_follow_a_machine_to_its_next_owner() {
     let mut moved = waived(with_volume("data"));
     moved.ok(move_begin(1, 1, 1, 2));
