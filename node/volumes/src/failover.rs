@@ -5,6 +5,7 @@
 //! while the primary, or the whole cluster, is down.
 
 mod monitor;
+mod split;
 mod times;
 
 use fabric::ids::NodeId;
@@ -58,8 +59,10 @@ pub(crate) async fn screen(
         let allowed = allowed.unwrap_or_default();
         candidates.retain(|node| allowed.contains(node) || has_latest(volume, *node));
         if candidates.is_empty() {
-            let blocked =
-                manager.cluster.ledger().read(|state| state.blocked_failover_reason(state.volumes.get(&volume.id)?));
+            let blocked = manager.cluster.ledger().read(|state| {
+                let current = state.volumes.get(&volume.id)?;
+                split::waiting_reason(state, current).or_else(|| state.blocked_failover_reason(current))
+            });
             return Err(blocked.unwrap_or_else(|| reason!(CopyAgeUnknown, volume.name)));
         }
     }
@@ -94,13 +97,9 @@ async fn assess(manager: &VolumeManager, volume: &VolumeRecord, candidates: &[No
         let command = FailoverCommand::Assess { volume: volume.id, epoch: primary.epoch, to, synced_ms, until_ms };
         cluster.submit(command.into()).await.ok()?;
     }
-    Some(
-        synced
-            .into_iter()
-            .filter(|(_, at_ms)| volume.allows_loss(until_ms.saturating_sub(*at_ms)))
-            .map(|it| it.0)
-            .collect(),
-    )
+    let is_split = cluster.ledger().read(|state| split::waiting_reason(state, volume).is_some());
+    let is_allowed = |loss_ms: u64| volume.allows_loss(loss_ms) && (loss_ms == 0 || !is_split);
+    Some(synced.into_iter().filter(|(_, at_ms)| is_allowed(until_ms.saturating_sub(*at_ms))).map(|it| it.0).collect())
 }
 
 /// Commits this node to its copy. The old primary can take the volume back until then, so no machine may start before.
