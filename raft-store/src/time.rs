@@ -12,6 +12,8 @@ pub(crate) const TIME_LEVEL: u32 = 5;
 pub(crate) const TOLERANCE_MS: u64 = 2_000;
 /// Maximum difference between two clocks that are considered to agree.
 const AGREEMENT_MS: u64 = 1_000;
+/// The longest time that a node's clock pauses for the leader's to catch up.
+const PAUSE_MAX_MS: u64 = 10_000;
 /// In a single-voter cluster, how long a wall clock jump must persist before cluster time follows it.
 const STEP_ACCEPT_DELAY: Duration = Duration::from_secs(60);
 
@@ -63,8 +65,8 @@ impl StepFilter {
 pub(crate) struct ClusterClock {
     stamp_ms: u64,
     observed_at: Duration,
-    /// Lower bound for readings: after adopting an earlier stamp from the leader, the clock pauses here instead of
-    /// going back.
+    /// Lower bound for readings: after adopting a slightly earlier stamp from the leader, the clock pauses here instead
+    /// of going back.
     floor_ms: u64,
 }
 
@@ -84,9 +86,14 @@ impl ClusterClock {
     }
 
     /// Adopts the leader's stamp, so that differences in clock rate do not accumulate.
+    ///
+    /// A clock that is far ahead goes back. It has followed a jump that an earlier leader never committed, so no
+    /// correction will arrive. [`Self::observe`] still keeps it from preceding an applied entry.
     pub(crate) fn adopt_leader_stamp(&mut self, stamp_ms: u64, boottime: Duration) {
-        let floor_ms = self.now(0, boottime);
-        if stamp_ms > floor_ms || floor_ms - stamp_ms > AGREEMENT_MS {
+        let own_ms = self.now(0, boottime);
+        let lead_ms = own_ms.saturating_sub(stamp_ms);
+        if stamp_ms > own_ms || lead_ms > AGREEMENT_MS {
+            let floor_ms = if lead_ms > PAUSE_MAX_MS { 0 } else { own_ms };
             *self = ClusterClock { stamp_ms, observed_at: boottime, floor_ms };
         }
     }
@@ -159,6 +166,24 @@ mod tests {
         assert_eq!(steps, [(true, 5), (false, 5), (false, 6), (true, 6)]);
         clock.adopt_leader_stamp(6 * HOUR_MS - 3_000, at(0));
         assert_eq!([1_000, 4_000].map(|ms| clock.now(0, at(ms))), [6 * HOUR_MS, 6 * HOUR_MS + 1_000]);
+    }
+
+    #[test]
+    fn uncommitted_jump_is_undone_by_the_next_leader() {
+        let mut clock = ClusterClock::default();
+        clock.observe(HOUR_MS, at(0));
+        clock.adopt_leader_stamp(3 * HOUR_MS, at(1_000));
+        clock.adopt_leader_stamp(HOUR_MS + 16_000, at(16_000));
+        assert_eq!(clock.now(0, at(17_000)), HOUR_MS + 17_000);
+    }
+
+    #[test]
+    fn committed_jump_outlasts_the_stamp_of_a_stale_leader() {
+        let mut clock = ClusterClock::default();
+        clock.observe(3 * HOUR_MS, at(0));
+        clock.adopt_leader_stamp(HOUR_MS, at(0));
+        clock.observe(3 * HOUR_MS, at(0));
+        assert_eq!(clock.now(0, at(1_000)), 3 * HOUR_MS + 1_000);
     }
 
     #[test]
