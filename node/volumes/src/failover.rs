@@ -1,7 +1,7 @@
 //! Keeps a failover within the maximum loss of its volumes. Every automatic promotion of a copy passes [`screen`].
 //!
-//! The loss ends at the primary's last possible write. A writer needs a lease, and a lease needs a majority of the
-//! voters, so that write was at most one lease after a majority last saw the primary. The loss therefore does not grow
+//! The loss ends at the primary's last possible write. A writer needs a lease, so that write was at most one lease
+//! after the voters last saw the primary, or a leader last renewed its lease unseen. The loss therefore does not grow
 //! while the primary, or the whole cluster, is down.
 
 mod monitor;

@@ -6,6 +6,7 @@
 
 pub(crate) mod clocks;
 pub(crate) mod detached;
+pub(crate) mod renewals;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -21,6 +22,7 @@ use tokio::time::Instant;
 
 use self::clocks::SyncAge;
 use self::detached::DetachedV1;
+use self::renewals::RenewalsV1;
 
 /// Confirms a sync to the node of a copy.
 pub(crate) const CONFIRM_SYNC: Kind = 900;
@@ -59,6 +61,7 @@ pub struct LastSeenV1 {
 struct SyncTimesV1 {
     syncs: Vec<ConfirmedSyncV1>,
     nodes: Vec<(NodeId, LastSeenV1)>,
+    renewals: Vec<(NodeId, RenewalsV1)>,
     /// Since when each local volume has had too few copies.
     shortages: Vec<(VolumeId, u64)>,
 }
@@ -71,6 +74,7 @@ struct Times {
     /// For the local copies whose last confirmation this daemon has received.
     ages: BTreeMap<VolumeId, SyncAge>,
     nodes: BTreeMap<NodeId, LastSeenV1>,
+    renewals: BTreeMap<NodeId, RenewalsV1>,
     active: BTreeSet<NodeId>,
 }
 
@@ -88,6 +92,7 @@ impl SyncTimes {
         let saved = bytes.and_then(|bytes| wire::decode::<SyncTimesV1>(&bytes).ok()).unwrap_or_default();
         let times = SyncTimes::default();
         times.lock().nodes.extend(saved.nodes);
+        times.lock().renewals.extend(saved.renewals);
         saved.syncs.into_iter().for_each(|sync| times.record(sync));
         (times, saved.shortages)
     }
@@ -96,7 +101,8 @@ impl SyncTimes {
         let saved = {
             let times = self.lock();
             let nodes = times.nodes.iter().map(|(node, seen)| (*node, *seen)).collect();
-            SyncTimesV1 { syncs: times.syncs.values().copied().collect(), nodes, shortages }
+            let renewals = times.renewals.iter().map(|(node, renewals)| (*node, *renewals)).collect();
+            SyncTimesV1 { syncs: times.syncs.values().copied().collect(), nodes, renewals, shortages }
         };
         if let Err(error) = cluster.seams().disk.write(SYNC_TIMES_FILE, &wire::encode(&saved)) {
             tracing::info!(%error, "failed to save the sync times of volume copies");
@@ -183,11 +189,25 @@ impl SyncTimes {
         self.lock().nodes.get(&node).copied()
     }
 
+    /// Returns whether a time has advanced.
+    fn record_renewals(&self, node: NodeId, new: RenewalsV1) -> bool {
+        let mut times = self.lock();
+        let known = times.renewals.entry(node).or_default();
+        let (observed_ms, assumed_ms) = (known.observed_ms.max(new.observed_ms), known.assumed_ms.max(new.assumed_ms));
+        let merged = RenewalsV1 { observed_ms, assumed_ms };
+        std::mem::replace(known, merged) != merged
+    }
+
+    pub(crate) fn renewals(&self, node: NodeId) -> RenewalsV1 {
+        self.lock().renewals.get(&node).copied().unwrap_or_default()
+    }
+
     pub(crate) fn retain(&self, volumes: &BTreeSet<VolumeId>, nodes: &BTreeSet<NodeId>) {
         let mut times = self.lock();
         times.syncs.retain(|(volume, _), _| volumes.contains(volume));
         times.ages.retain(|volume, _| volumes.contains(volume));
         times.nodes.retain(|node, _| nodes.contains(node));
+        times.renewals.retain(|node, _| nodes.contains(node));
     }
 }
 

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use crate::handover::retained::list_on;
 use crate::manager::VolumeManager;
 use crate::retained::LEFT_BEHIND;
+use crate::sync_times::renewals::{self, RenewalTracker};
 use crate::sync_times::{SAVE_INTERVAL, SyncTimes, is_enabled};
 
 const RETRY_DELAY_INITIAL: Duration = Duration::from_millis(500);
@@ -25,7 +26,7 @@ const RETAINED_SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs until shutdown.
 pub(crate) async fn run(manager: &VolumeManager) {
-    tokio::join!(track_times(manager), cancel_failovers(manager), locate_retained(manager));
+    tokio::join!(track_times(manager), track_renewals(manager), cancel_failovers(manager), locate_retained(manager));
 }
 
 async fn track_times(manager: &VolumeManager) {
@@ -52,6 +53,28 @@ async fn track_times(manager: &VolumeManager) {
                 due.as_mut().reset(soon);
             }
         }
+    }
+}
+
+/// Polls only while a node is down.
+async fn track_renewals(manager: &VolumeManager) {
+    let (cluster, mut tracker) = (&manager.cluster, RenewalTracker::default());
+    let mut members = cluster.membership().members();
+    let mut nodes = cluster.ledger().watch(&[Topic::Nodes, Topic::Settings]);
+    loop {
+        let Some(has_changed) = tracker.poll(cluster, &manager.sync_times).await else {
+            tokio::select! {
+                biased;
+                () = poll_delay(cluster, SAVE_INTERVAL) => {}
+                Ok(()) = members.changed() => {}
+                Ok(_) = nodes.changed() => {}
+            }
+            continue;
+        };
+        if has_changed {
+            save_times(manager);
+        }
+        tokio::time::sleep(renewals::POLL_INTERVAL).await;
     }
 }
 

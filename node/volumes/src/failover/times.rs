@@ -16,6 +16,7 @@ use smartnode_storage::volumes::{LocalVolume, SET_VOLUMES_MAX};
 use crate::manager::VolumeManager;
 use crate::status::QUERY_TIMEOUT;
 use crate::sync_times::detached::DetachedV1;
+use crate::sync_times::renewals::RenewalsV1;
 use crate::sync_times::{CONFIRM_SYNC, ConfirmSyncV1, LastSeenV1, clocks};
 
 /// Requests a copy's last confirmed sync, and when its primary was last seen.
@@ -36,6 +37,7 @@ pub struct TimesResponseV1 {
     pub synced_ms: Option<u64>,
     pub detached: Option<DetachedV1>,
     pub last_seen: Option<LastSeenV1>,
+    pub renewals: RenewalsV1,
 }
 
 records!(TimesRequestV1 = (902, 1), TimesResponseV1 = (903, 1));
@@ -87,7 +89,8 @@ async fn local_times(manager: &VolumeManager, request: TimesRequestV1) -> Result
     let stored = manager.store.list_local().await?.remove(&request.volume).unwrap_or_default();
     let synced_ms = local_sync_ms(manager, request.volume, &stored, lead_ms);
     let detached = manager.sync_times.detached(request.volume, manager.cluster.me(), stored.epoch);
-    Ok(TimesResponseV1 { synced_ms, detached, last_seen: manager.sync_times.last_seen(request.primary) })
+    let last_seen = manager.sync_times.last_seen(request.primary);
+    Ok(TimesResponseV1 { synced_ms, detached, last_seen, renewals: manager.sync_times.renewals(request.primary) })
 }
 
 /// Queries the live voters and `holders`, omitting those that do not respond.
@@ -135,7 +138,7 @@ pub(super) async fn current_until_ms(
 #[derive(Debug, Clone, Copy, Default)]
 struct Evidence {
     now_ms: u64,
-    /// The latest time at which any responding node saw the primary, or a writer gave up its lease waiver.
+    /// The latest time at which the primary was seen or may have renewed its lease, or a writer gave up its waiver.
     seen_ms: u64,
     /// The latest sync, if a machine may have written after it.
     synced_ms: Option<u64>,
@@ -166,10 +169,11 @@ impl Evidence {
     }
 }
 
-/// The ledger stamp of the primary's last sync or failure. One after the end of a loss outdates its assessment.
+/// The ledger stamp of the primary's last sync, failure or observed renewal. One after the end of a loss outdates its
+/// assessment.
 fn last_activity_ms(response: &TimesResponseV1) -> Option<u64> {
     let failed_ms = response.last_seen.filter(|seen| seen.saw_failure).map(|seen| seen.at_ms);
-    failed_ms.max(response.synced_ms)
+    failed_ms.max(response.synced_ms).max(Some(response.renewals.observed_ms).filter(|ms| *ms > 0))
 }
 
 /// The last possible write to a volume on `from`, in cluster time. `None` while that node may still be writing.
@@ -216,10 +220,11 @@ pub(super) async fn last_write_ms(
     // After a quorum recovery, a removed primary may have had a majority that includes none of today's voters.
     let is_covered = node.is_some() || responses.keys().filter_map(seen).any(|it| it.saw_failure);
     let seen_ms = ledger.time_of(responses.keys().filter_map(seen).map(|it| it.at_ms).max().unwrap_or(0));
+    let renewed_ms = responses.values().map(|response| response.renewals.latest_ms()).max().unwrap_or(0);
     let synced_ms = responses.values().filter_map(|response| response.synced_ms).max();
     let evidence = Evidence {
         now_ms: if primary.settled { ledger.now_ms() } else { primary.since_ms },
-        seen_ms: seen_ms.max(unleased_until_ms),
+        seen_ms: seen_ms.max(ledger.time_of(renewed_ms)).max(unleased_until_ms),
         synced_ms: synced_ms.filter(|_| has_writer && primary.settled && !primary.lost).map(|ms| ledger.time_of(ms)),
         is_conclusive: has_majority && is_covered && !is_waived,
         absent_until_ms,
@@ -236,12 +241,19 @@ mod tests {
     fn last_activity_is_the_later_of_a_sync_and_an_observed_failure() {
         let activity_ms = |synced_ms, saw_failure| {
             let last_seen = Some(LastSeenV1 { at_ms: 50, saw_failure });
-            last_activity_ms(&TimesResponseV1 { synced_ms, detached: None, last_seen })
+            last_activity_ms(&TimesResponseV1 { synced_ms, detached: None, last_seen, renewals: RenewalsV1::default() })
         };
         assert_eq!(activity_ms(Some(40), true), Some(50));
         assert_eq!(activity_ms(Some(60), true), Some(60));
         assert_eq!(activity_ms(Some(40), false), Some(40));
         assert_eq!(activity_ms(None, false), None);
+    }
+
+    #[test]
+    fn only_an_observed_renewal_counts_as_activity() {
+        let renewals = RenewalsV1 { observed_ms: 70, assumed_ms: 90 };
+        let response = TimesResponseV1 { synced_ms: Some(40), detached: None, last_seen: None, renewals };
+        assert_eq!(last_activity_ms(&response), Some(70));
     }
 
     #[test]
