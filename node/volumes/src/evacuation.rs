@@ -153,6 +153,13 @@ fn source_node(volume: &VolumeRecord, drained: NodeId, is_alive: impl Fn(NodeId)
     Ok(primary.node)
 }
 
+/// The node from which a volume leaves if its new primary cannot settle it, because that node is down or has lost the
+/// content. A live previous primary is preferred to the copy on `drained`, because it may have later writes.
+fn fallback_node(volume: &VolumeRecord, drained: NodeId, is_alive: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+    let primary = volume.primary.filter(|it| !it.settled && it.node != drained && (it.lost || !is_alive(it.node)))?;
+    Some(primary.previous_node.filter(|node| is_alive(*node)).unwrap_or(drained))
+}
+
 /// A machine without resources, so that the scheduler can place an unused volume.
 fn placeholder_machine(volume: &VolumeRecord) -> MachineRecord {
     let (id, image) = (MachineId(volume.id.0), volume.name.clone());
@@ -179,7 +186,10 @@ struct Affinity {
 }
 
 fn affinity_of(state: &State, volume: &VolumeRecord, from: NodeId) -> Affinity {
-    let primary = |volume: &VolumeRecord| volume.primary.map(|primary| primary.node).filter(|node| *node != from);
+    // If `from` has only a copy, the volumes that share the failed primary are promoted there too.
+    let own = volume.primary.map(|primary| primary.node);
+    let is_elsewhere = |node: &NodeId| *node != from && Some(*node) != own;
+    let primary = |volume: &VolumeRecord| volume.primary.map(|primary| primary.node).filter(is_elsewhere);
     let others = state.users_of(volume).into_iter().flat_map(|user| state.mounts_of(user));
     let required = others.filter(|(_, other)| other.id != volume.id).filter_map(|(_, other)| primary(other)).collect();
     let preferred = volume.snapshot_of.and_then(|id| primary(state.volumes.get(&id)?));
@@ -268,8 +278,11 @@ async fn wait_movable(cluster: &Cluster, volume: &VolumeRecord) -> Result<(), Re
 /// Moves a volume to the first node that can take it.
 async fn evacuate_one(manager: &Arc<VolumeManager>, volume: &VolumeRecord, node: NodeId) -> Result<NodeId, Refusal> {
     let cluster = &manager.cluster;
-    wait_movable(cluster, volume).await?;
-    let node = source_node(volume, node, |primary| is_alive(cluster, primary))?;
+    let fallback = fallback_node(volume, node, |other| is_alive(cluster, other));
+    if fallback.is_none() {
+        wait_movable(cluster, volume).await?;
+    }
+    let node = fallback.map_or_else(|| source_node(volume, node, |primary| is_alive(cluster, primary)), Ok)?;
     let candidates = find_targets(cluster, volume, node).await?;
     let mut volume = volume.clone();
     if volume.primary.is_some_and(|primary| primary.node != node) {
@@ -434,7 +447,8 @@ impl VolumeManager {
                 .collect()
         });
         let moves = remaining.iter().map(|volume| {
-            let found = source_node(volume, node, |primary| is_alive(cluster, primary))
+            let found = fallback_node(volume, node, |other| is_alive(cluster, other))
+                .map_or_else(|| source_node(volume, node, |primary| is_alive(cluster, primary)), Ok)
                 .and_then(|source| rank_targets_locally(cluster, volume, source));
             VolumeMove {
                 to: found.as_ref().ok().map(|nodes| cluster.node_name(nodes[0])),
@@ -443,5 +457,52 @@ impl VolumeManager {
             }
         });
         moves.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fabric::model::{EpochOrigin, VolumePrimary};
+    use smartnode_cluster::fixtures;
+
+    use super::*;
+
+    const PRIMARY: NodeId = NodeId([1; 32]);
+    const PREVIOUS: NodeId = NodeId([2; 32]);
+    const DRAINED: NodeId = NodeId([3; 32]);
+    const UNSETTLED: VolumePrimary = VolumePrimary {
+        node: PRIMARY,
+        epoch: 2,
+        origin: EpochOrigin::Epoch(1),
+        previous_node: Some(PREVIOUS),
+        settled: false,
+        lost: false,
+        since_ms: 0,
+    };
+
+    #[test]
+    fn drain_does_not_wait_for_a_primary_that_cannot_settle() {
+        let fallback = |primary: VolumePrimary, alive: &[NodeId]| {
+            fallback_node(&fixtures::volume("data", Some(primary)), DRAINED, |node| alive.contains(&node))
+        };
+        assert_eq!(fallback(UNSETTLED, &[PRIMARY, PREVIOUS]), None);
+        assert_eq!(fallback(UNSETTLED, &[PREVIOUS]), Some(PREVIOUS));
+        assert_eq!(fallback(UNSETTLED, &[]), Some(DRAINED));
+        assert_eq!(fallback(VolumePrimary { lost: true, ..UNSETTLED }, &[PRIMARY]), Some(DRAINED));
+        assert_eq!(fallback(VolumePrimary { node: DRAINED, ..UNSETTLED }, &[]), None);
+    }
+
+    #[test]
+    fn peer_on_the_same_failed_primary_is_no_destination() {
+        let preferred = |peer_node: NodeId| {
+            let mut data = fixtures::volume("data", Some(UNSETTLED));
+            let mut wal = fixtures::volume("wal", Some(VolumePrimary { node: peer_node, ..UNSETTLED }));
+            (data.options.written_with, wal.options.written_with) = (vec![wal.id], vec![data.id]);
+            let mut state = State::default();
+            state.volumes.insert(wal.id, wal);
+            affinity_of(&state, &data, DRAINED).preferred
+        };
+        assert_eq!(preferred(PRIMARY), None);
+        assert_eq!(preferred(PREVIOUS), Some(PREVIOUS));
     }
 }
