@@ -18,7 +18,7 @@ use futures_util::future::join_all;
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::{State, Topic};
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_cluster::wait_for_topics;
+use smartnode_cluster::{LEDGER_RETRY_DELAY, wait_for_topics};
 use smartnode_storage::volumes::{SyncResult, VolumeError};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -96,6 +96,11 @@ fn is_current(state: &State, set: &[MemberConfig], me: NodeId) -> bool {
 /// Syncs copies until shutdown.
 pub(crate) async fn run(manager: Arc<VolumeManager>) {
     let cluster = &manager.cluster;
+    // After a restart, the local replica may lack members of a set, or copies that this node has listed. A sync could
+    // then leave out a volume and advance the other copies beyond it.
+    while cluster.ledger().linearizable().await.is_err() {
+        tokio::time::sleep(LEDGER_RETRY_DELAY).await;
+    }
     let (mut ledger, mut tasks) =
         (cluster.ledger().watch(&[Topic::Node(cluster.me()), Topic::Settings]), JoinSet::new());
     let (mut busy, mut tracked) = (BTreeSet::new(), BTreeSet::new());
@@ -485,7 +490,9 @@ async fn publish_copies(
     replication.record_proposed(id, &copies);
     let settle =
         VolumeCommand::ReportCopies { volume: id, epoch: primary_epoch(volume), copies: copies.into_iter().collect() };
-    manager.cluster.submit(Command::Volume(Box::new(settle))).await?;
+    let index = manager.cluster.propose(Command::Volume(Box::new(settle))).await?.index;
+    // Until the local replica shows the new list, only the proposal makes syncs include these copies.
+    manager.cluster.ledger().wait_applied(index).await?;
     replication.clear_proposed(id);
     Ok(())
 }
