@@ -6,7 +6,7 @@
 //! node or its volumes settles them first, so that older data cannot replace them.
 
 use fabric::ids::{MachineId, NodeId};
-use fabric::model::{MachineRecord, VolumePrimary};
+use fabric::model::{EpochOrigin, MachineRecord, VolumePrimary, VolumeRecord};
 use fabric::rpc::Refusal;
 
 use super::{State, unsettled_move};
@@ -49,14 +49,26 @@ impl State {
     /// Settles the volumes of each machine that may have run in the placement group of `id`.
     pub(in crate::state) fn settle_started(&mut self, id: MachineId) {
         let Some(machine) = self.machines.get(&id) else { return };
-        // The repair of a damaged volume needs the older copies.
-        let awaits_repair =
-            |member: &MachineRecord| self.mounts_of(member).any(|(_, volume)| self.awaiting_repair(volume).is_some());
-        let members = self.group_members(machine).into_iter();
-        let started = members.filter(|member| may_have_run(member) && !awaits_repair(member));
+        let started = self.group_members(machine).into_iter().filter(|member| self.must_keep_writes(member));
         for member in started.map(|member| member.id).collect::<Vec<_>>() {
             self.settle_volumes(member);
         }
+    }
+
+    /// Whether a volume has moved or failed over, and [`Self::settle_started`] would drop its older copies. They are
+    /// still listed, but cannot replace the primary if its node fails.
+    pub(in crate::state) fn has_obsolete_copies(&self, volume: &VolumeRecord) -> bool {
+        let is_new = |primary: &VolumePrimary| !primary.settled && matches!(primary.origin, EpochOrigin::Epoch(_));
+        let Some(primary) = volume.primary.filter(is_new) else { return false };
+        self.users_of(volume).into_iter().any(|user| {
+            user.placement.is_some_and(|at| at.node == primary.node && primary.since_ms <= at.since_ms)
+                && self.must_keep_writes(user)
+        })
+    }
+
+    /// Whether the machine may have run, and no repair of a damaged volume needs the older copies.
+    fn must_keep_writes(&self, machine: &MachineRecord) -> bool {
+        may_have_run(machine) && self.mounts_of(machine).all(|(_, volume)| self.awaiting_repair(volume).is_none())
     }
 
     /// Whether a volume that the machine writes to has settled, which makes the data on a move's source obsolete.

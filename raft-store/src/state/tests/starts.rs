@@ -59,6 +59,16 @@ fn a_started_move_waits_for_its_destination() {
 }
 
 #[test]
+fn removing_the_destination_of_a_started_move_reports_the_volume_as_lost() {
+    let mut world = switched(&writer(), 1);
+    let lost = |world: &World| world.state.removal_impact(&[node_id(3)].into()).lost_volumes;
+    assert!(lost(&world).is_empty());
+    world.ok_from(3, starting(1, 2));
+    assert_eq!(holders(&world), [node_id(3)]);
+    assert!(lost(&world).iter().eq(["default/data"]));
+}
+
+#[test]
 fn a_failed_start_returns_to_the_source_unless_its_data_is_obsolete() {
     for (was_unreachable, owner) in [(false, 2), (true, 3)] {
         let mut world = switched(&writer(), 1);

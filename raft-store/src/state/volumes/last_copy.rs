@@ -50,9 +50,10 @@ impl State {
         let Some(primary) = volume.primary.filter(|_| has_content(volume)) else { return BTreeSet::new() };
         let is_superseded = volume.damage().is_some() && !self.secondary_nodes(volume).is_empty();
         let on_primary = Some(primary.node).filter(|_| !primary.lost && !is_superseded);
+        let has_usable_copies = !self.has_obsolete_copies(volume);
         on_primary
             .into_iter()
-            .chain(good_copies(volume, primary))
+            .chain(good_copies(volume, primary).filter(|_| has_usable_copies))
             .filter(|node| self.nodes.contains_key(node))
             .collect()
     }
