@@ -84,7 +84,11 @@ impl Drop for SetTransfer {
 impl SetTransfer {
     /// Adds the set members that stay on this node but have a copy on the destination, so that all copies there stay at
     /// the same instant.
-    async fn add_listed_members(&mut self) {
+    ///
+    /// # Errors
+    /// Fails if such a member has file system errors. Sending it would overwrite a good copy, and skipping it would leave
+    /// that copy behind the others.
+    async fn add_listed_members(&mut self) -> Result<(), SendError> {
         let (cluster, first) = (&self.manager.cluster, self.members[0].volume);
         let set: Vec<VolumeRecord> = cluster
             .ledger()
@@ -92,13 +96,18 @@ impl SetTransfer {
         for volume in set {
             let Some(primary) = volume.primary.filter(|primary| primary.settled && !primary.lost) else { continue };
             let stays = !self.members.iter().any(|member| member.volume == volume.id);
-            if stays
-                && sets::listed_copies(&self.manager, volume.id).contains(&self.to)
-                && self.manager.store.fs_error(volume.id).await.is_none()
-            {
-                self.members.push(Member { volume: volume.id, epoch: primary.epoch, nodes: vec![self.to] });
+            if !stays || !sets::listed_copies(&self.manager, volume.id).contains(&self.to) {
+                continue;
             }
+            if let Some(errors) = self.manager.store.fs_error(volume.id).await {
+                let (name, node) = (&volume.name, cluster.node_name(self.to));
+                let message = format!("cannot update the copy of volume {name} on {node}: {errors}");
+                let hint = format!("start a machine that uses volume {name} to check its file system, then retry");
+                return Err(send_error(Refusal::new("damaged", message).hint(hint)));
+            }
+            self.members.push(Member { volume: volume.id, epoch: primary.epoch, nodes: vec![self.to] });
         }
+        Ok(())
     }
 
     /// Runs one sync to the destination. Returns `None` if the destination reached a consistent checkpoint of all
@@ -189,7 +198,7 @@ impl SetTransfer {
 #[async_trait]
 impl LayerSender for SetTransfer {
     async fn sync(&mut self) -> Result<Duration, SendError> {
-        self.add_listed_members().await;
+        self.add_listed_members().await?;
         self.catch_up().await?;
         for index in 0..self.moving_count {
             self.verify_destination(self.members[index].volume).await?;
