@@ -91,5 +91,12 @@ pub(crate) fn has_stale_disk(observed: &[ObservedMachine], machine: MachineId, p
     observed.iter().any(|observed| observed.id == machine && observed.epoch < placement.epoch && !is_current(observed))
 }
 
+/// Whether this node has no disk for the placement: none at all, or only an outdated one that the next start would
+/// replace. A machine that was stopped before its first start on a node stays in this state.
+pub(crate) fn lacks_disk(observed: &[ObservedMachine], machine: MachineId, placement: &Placement) -> bool {
+    observed.iter().all(|observed| observed.id != machine)
+        || (placement.needs_new_disk && has_stale_disk(observed, machine, placement))
+}
+
 #[cfg(test)]
 mod tests;

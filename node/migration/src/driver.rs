@@ -20,7 +20,7 @@ use raft_store::command::{Command, Outcome};
 use raft_store::state::State;
 use rkyv::with::Skip;
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_agent::{MachineGuard, MarkerV1, Phase, local_machine};
+use smartnode_agent::{MachineGuard, MarkerV1, Phase, local_machine, quarantine_time};
 use smartnode_api_types::failure;
 use smartnode_api_types::types::MachineMove;
 use smartnode_cluster::{
@@ -30,7 +30,7 @@ use smartnode_cluster::{
 use smartnode_runtime::ObservedMachine;
 use tokio::io::AsyncWriteExt;
 
-use crate::decisions::{Verdict, has_stale_disk, stale_reservations, verdict, was_moved_away};
+use crate::decisions::{Verdict, has_stale_disk, lacks_disk, stale_reservations, verdict, was_moved_away};
 use crate::errors::{ABORTED_MESSAGE, RUNNING_TIMEOUT, not_running_yet, start_failure, unknown_outcome};
 use crate::group::{self, MoveGroup};
 use crate::migrator::Migrator;
@@ -340,6 +340,7 @@ async fn move_from_here(
         for marker in &group.markers {
             migrator.agent.lease().drop_waiver(marker.machine).await?;
         }
+        create_missing_disks(migrator, &group.machines).await?;
         let params = TransferParams { to, max_outage, begin_index: applied.index };
         let mut stopped = payload::send_all(migrator, &group, params, progress).await?;
         let exited = record_exits(migrator, &group).await?;
@@ -421,7 +422,12 @@ async fn prepare_source(migrator: &Migrator, machines: &[MachineRecord]) -> Resu
     let observed = migrator.agent.runtime().list().await?;
     for record in machines {
         let Some(placement) = record.placement else { continue };
-        if has_stale_disk(&observed, record.id, &placement) {
+        let is_missing = lacks_disk(&observed, record.id, &placement);
+        if is_missing && !placement.confirmed {
+            let message = format!("machine {} has not started on this node yet", record.name);
+            return Err(Refusal::new(codes::MOVING, message).hint("try again when the machine is running"));
+        }
+        if !is_missing && has_stale_disk(&observed, record.id, &placement) {
             let message = format!(
                 "machine {} has not started on this node yet, so this node has only an outdated version of its \
                      disk",
@@ -433,6 +439,25 @@ async fn prepare_source(migrator: &Migrator, machines: &[MachineRecord]) -> Resu
             migrator.agent.runtime().persist(record.id).await?;
             migrator.cluster.submit(Command::Confirm { machine: record.id, epoch: placement.epoch }).await?;
         }
+    }
+    Ok(())
+}
+
+/// Creates an empty disk for each machine that was stopped before its first start on this node, since the destination
+/// requires one. Call this after `MoveBegin`, which proves that the placements are current and await no moved disk.
+async fn create_missing_disks(migrator: &Migrator, machines: &[MachineRecord]) -> Result<(), Refusal> {
+    let runtime = migrator.agent.runtime();
+    let observed = runtime.list().await?;
+    for record in machines {
+        let Some(placement) = record.placement.filter(|at| lacks_disk(&observed, record.id, at)) else { continue };
+        // The machine does not run with this launch record, so it needs no lease.
+        let mut record = record.clone();
+        record.spec.exclusive = false;
+        let launch = migrator.agent.build_launch(&record, placement.epoch).await?;
+        if has_stale_disk(&observed, record.id, &placement) {
+            runtime.quarantine(record.id, quarantine_time(&migrator.cluster)).await?;
+        }
+        runtime.prepare(&launch).await?;
     }
     Ok(())
 }

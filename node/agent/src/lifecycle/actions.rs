@@ -171,7 +171,7 @@ pub(crate) async fn perform(
                 }
             }
             // Make the local disk durable first: the source of a move destroys its copy after the confirmation.
-            runtime.persist(machine).await?;
+            persist_disk(agent, machine).await?;
             submit(&agent.cluster, lock, Command::Confirm { machine, epoch }).await?;
             agent.migration()?.clear_markers(machine, epoch)?;
         }
@@ -202,6 +202,14 @@ pub(crate) async fn perform(
         }
     }
     Ok(false)
+}
+
+/// Syncs the machine's disk, if it has one. A machine that was stopped before its first start has none.
+async fn persist_disk(agent: &Agent, machine: MachineId) -> Result<(), RuntimeError> {
+    match agent.runtime.status(machine).await {
+        Err(RuntimeError::NotFound(_)) => Ok(()),
+        _ => agent.runtime.persist(machine).await,
+    }
 }
 
 async fn forget(agent: &Agent, lock: &MachineGuard, machine: MachineId, epoch: u64) -> Result<(), Refusal> {

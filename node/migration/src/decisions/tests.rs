@@ -83,6 +83,19 @@ fn disk_from_an_earlier_epoch_is_stale() {
 }
 
 #[test]
+fn machine_that_never_started_in_its_placement_lacks_a_disk() {
+    let id = MachineId([9; 16]);
+    let stopped = fixtures::observed(fixtures::status(id, MachineState::Stopped));
+    let copy = |epoch| ObservedMachine { image: Some(fabric::ids::Digest([7; 32])), epoch, ..stopped.clone() };
+    let moved = fixtures::placement_on(ME, 4);
+    let fresh = Placement { needs_new_disk: true, ..moved };
+    assert!(lacks_disk(&[], id, &moved) && lacks_disk(&[copy(3)], id, &fresh));
+    assert!(!lacks_disk(&[copy(4)], id, &fresh));
+    assert!(!lacks_disk(&[copy(3)], id, &moved), "the disk may have returned from a failed move");
+    assert!(!lacks_disk(&[ObservedMachine { image: None, ..copy(0) }], id, &fresh), "a damaged disk may be current");
+}
+
+#[test]
 fn reservation_with_a_marker_is_not_stale() {
     let marker = |number| MarkerV1 { machine: fabric::ids::MachineId([number; 16]), id: MOVE, epoch: 4 };
     assert_eq!(stale_reservations(vec![marker(1), marker(2)], &[marker(2)]), [marker(1)]);
