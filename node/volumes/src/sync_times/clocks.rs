@@ -1,7 +1,7 @@
 //! Keeps the start of a loss from being later than it was, whatever the clocks of the primary and the leader did.
 //!
 //! A sync is stamped by the primary, and the end of the loss by other nodes. Two rules make the times comparable. A
-//! stamp that relied on the primary's wall clock is no evidence. And a sync is at least as old as the copy's node has
+//! stamp that relied on the primary's wall clock is not trusted. Also, a sync is at least as old as the copy's node has
 //! measured with its monotonic clock, which matters if ledger stamps have fallen behind since.
 
 use smartnode_storage::volumes::Stamp;
