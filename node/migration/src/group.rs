@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use fabric::compact::CompactSort;
 use fabric::ids::MoveId;
-use fabric::model::{Desired, MachineRecord, Placement};
+use fabric::model::{Desired, EpochOrigin, MachineRecord, Placement};
 use fabric::rpc::Refusal;
 use raft_store::codes;
 use raft_store::state::{State, move_id_for};
-use smartnode_agent::{MachineGuard, MarkerV1};
+use smartnode_agent::{MachineGuard, MarkerV1, VOLUME_POPULATING};
 use smartnode_cluster::{Cluster, wait_for_ledger};
 use tokio::time::timeout;
 
@@ -18,6 +18,8 @@ use crate::migrator::Migrator;
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a move waits for machines that are being deleted and may still write to the volumes.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a move waits for a restore or clone to populate a volume.
+const POPULATE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Local machines that move together. Ledger commands name the first one.
 #[derive(Debug, Clone)]
@@ -47,6 +49,20 @@ fn is_shared_with_deleted(state: &State, record: &MachineRecord) -> bool {
     state.group_members(record).into_iter().skip(1).filter(on_same_node).any(|other| other.desired == Desired::Deleted)
 }
 
+/// Fails with `code` if a restore or clone still has to populate a volume of the group on the machine's node. Such a
+/// volume has no content to send.
+pub(crate) fn check_populated(state: &State, record: &MachineRecord, code: &str) -> Result<(), Refusal> {
+    let owner = record.placement.map(|placement| placement.node);
+    let mut mounts = state.group_members(record).into_iter().flat_map(|machine| state.mounts_of(machine));
+    let pending = mounts.find(|(_, volume)| {
+        let primary = volume.primary.filter(|primary| Some(primary.node) == owner && !primary.settled && !primary.lost);
+        primary.is_some_and(|primary| matches!(primary.origin, EpochOrigin::Volume(_)))
+    });
+    let Some((_, volume)) = pending else { return Ok(()) };
+    let hint = format!("try again when `smartnode volume inspect {}` shows that it is ready", volume.name);
+    Err(Refusal::new(code, format!("volume {} is still being populated", volume.name)).hint(hint))
+}
+
 /// All machines that move together with `record`, starting with `record` itself.
 pub(crate) fn members(cluster: &Cluster, record: &MachineRecord) -> Vec<MachineRecord> {
     cluster.ledger().read(|state| {
@@ -58,7 +74,7 @@ pub(crate) fn members(cluster: &Cluster, record: &MachineRecord) -> Vec<MachineR
 /// Locks a local machine and all that move with it, and returns them with `record` first.
 ///
 /// # Errors
-/// Fails if another move or a long action holds one of them.
+/// Fails if another move or a long action holds one of them, or if a volume is not populated in time.
 pub(crate) async fn lock_group(
     migrator: &Migrator,
     record: &MachineRecord,
@@ -66,6 +82,10 @@ pub(crate) async fn lock_group(
     let cluster = &migrator.cluster;
     // A timeout can be ignored: the ledger then rejects the move and gives the reason.
     let _ = timeout(DELETION_TIMEOUT, wait_for_ledger(cluster, |state| !is_shared_with_deleted(state, record))).await;
+    // Wait before locking, because a restore may first have to stop a machine.
+    let populated = |state: &State| check_populated(state, record, VOLUME_POPULATING);
+    let _ = timeout(POPULATE_TIMEOUT, wait_for_ledger(cluster, |state| populated(state).is_ok())).await;
+    cluster.ledger().read(populated)?;
     let mut machines = members(cluster, record);
     // Lock in a fixed order, so that two moves of one group cannot deadlock.
     machines.compact_sort_by_key(|machine| machine.id);
