@@ -5,7 +5,6 @@
 
 pub mod binaries;
 pub mod codes;
-pub mod compact;
 pub mod disk_image;
 pub mod events;
 pub mod extension;
@@ -22,9 +21,7 @@ pub mod reason;
 pub mod removal;
 pub mod rpc;
 pub mod seams;
-mod send_sync;
 pub mod shares;
-pub mod task;
 pub mod testing;
 pub mod timer_grid;
 pub mod token;

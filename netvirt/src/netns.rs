@@ -144,7 +144,7 @@ fn run_on_new_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io
         })
     };
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => fabric::task::block_in_place(run),
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(run),
         _ => run(),
     }
 }

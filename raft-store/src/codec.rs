@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use fabric::compact::CompactCollect;
 use fabric::ids::{Digest, NodeId};
 use fabric::records;
 use openraft::EntryPayload;
@@ -254,8 +253,7 @@ impl TryFrom<MembershipV1> for Membership {
     type Error = BadMembership;
     fn try_from(membership: MembershipV1) -> Result<Self, BadMembership> {
         let configs = membership.configs.into_iter().map(|set| set.into_iter().map(Member).collect()).collect();
-        let nodes: BTreeMap<Member, String> =
-            membership.nodes.into_iter().map(|(id, at)| (Member(id), at)).compact_collect();
+        let nodes: BTreeMap<Member, String> = membership.nodes.into_iter().map(|(id, at)| (Member(id), at)).collect();
         Membership::new(configs, nodes).map_err(|error| BadMembership(error.to_string()))
     }
 }

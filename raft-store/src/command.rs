@@ -484,7 +484,6 @@ pub enum CommandV1 {
         epoch: u64,
     },
 }
-fabric::declare_send_sync!(CommandV1);
 pub type Command = CommandV1;
 
 impl CommandV1 {

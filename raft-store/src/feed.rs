@@ -20,7 +20,6 @@ mod view_delta;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::compact::CompactCollect;
 use fabric::extension::{self, Extensible, ExtensionV1};
 use fabric::ids::{ClusterId, MachineId, NodeId, VolumeId};
 use fabric::model::{Desired, MachineRecord, Name, NodeRecord, PortKind, Publish, TenantBounds, Vni, VolumeRecord};
@@ -122,7 +121,7 @@ fn machines_for_node(state: &State, node: NodeId) -> impl Iterator<Item = &Machi
 }
 
 pub(crate) fn networks_for_node(state: &State, node: NodeId) -> BTreeSet<Vni> {
-    attached_networks(state, node).compact_collect()
+    attached_networks(state, node).collect()
 }
 
 /// May repeat a network.
@@ -132,15 +131,15 @@ fn attached_networks(state: &State, node: NodeId) -> impl Iterator<Item = Vni> {
 }
 
 fn bounds_for_node(state: &State, node: NodeId) -> BTreeMap<Name, TenantBounds> {
-    let tenants: BTreeSet<&Name> = machines_for_node(state, node).map(|machine| &machine.tenant).compact_collect();
-    tenants.into_iter().filter_map(|tenant| Some((tenant.clone(), state.bounds_of(tenant)?))).compact_collect()
+    let tenants: BTreeSet<&Name> = machines_for_node(state, node).map(|machine| &machine.tenant).collect();
+    tenants.into_iter().filter_map(|tenant| Some((tenant.clone(), state.bounds_of(tenant)?))).collect()
 }
 
 /// The volumes that are stored on `node` or mounted by its machines.
 fn volumes_for_node(state: &State, node: NodeId) -> Vec<VolumeRecord> {
     let used = machines_for_node(state, node).flat_map(|machine| state.mounts_of(machine)).map(|(_, volume)| volume);
     let all: BTreeMap<VolumeId, &VolumeRecord> =
-        used.chain(state.volumes_on(node)).map(|volume| (volume.id, volume)).compact_collect();
+        used.chain(state.volumes_on(node)).map(|volume| (volume.id, volume)).collect();
     all.into_values().cloned().collect()
 }
 
@@ -376,7 +375,7 @@ impl FeedView {
             port_owners,
             ingress_listeners,
             volumes,
-            bounds: bounds.into_iter().map(|bounds| (bounds.tenant.clone(), bounds)).compact_collect(),
+            bounds: bounds.into_iter().map(|bounds| (bounds.tenant.clone(), bounds)).collect(),
             members: head.members,
             roles,
             witnesses,
@@ -401,7 +400,7 @@ impl FeedView {
             ..Settings::default()
         };
         let mut records = State { settings, machines: previous.machines.clone(), ..State::default() };
-        let ids: BTreeSet<MachineId> = self.machines.iter().map(|machine| machine.id).compact_collect();
+        let ids: BTreeSet<MachineId> = self.machines.iter().map(|machine| machine.id).collect();
         previous.machines.keys().filter(|id| !ids.contains(*id)).for_each(|id| drop(records.machines.remove(id)));
         for machine in self.machines.iter().filter(|it| previous.machines.get(&it.id) != Some(*it)) {
             records.machines.insert(machine.id, machine.clone());

@@ -8,7 +8,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::NodeId;
 use fabric::model::Role;
 
@@ -124,7 +123,7 @@ struct Planner<'a> {
 
 impl<'a> Planner<'a> {
     fn new(membership: &'a Membership, nodes: &'a [Candidate], config: &'a Config) -> Self {
-        let nodes = nodes.iter().filter(|node| node.role == Role::Voter).map(|node| (node.id, node)).compact_collect();
+        let nodes = nodes.iter().filter(|node| node.role == Role::Voter).map(|node| (node.id, node)).collect();
         Planner { membership, nodes, config }
     }
 

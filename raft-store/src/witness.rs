@@ -9,7 +9,6 @@
 //! Witnesses are marked in the Raft membership, because a membership takes effect without waiting for entries to be
 //! applied.
 
-use fabric::compact::CompactSort;
 use fabric::ids::NodeId;
 use fabric::model::Role;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -63,7 +62,7 @@ pub(crate) fn skip_applied(append: &mut AppendV1, applied: u64) {
 impl Keys {
     pub(crate) fn from_state(state: &State) -> Self {
         let mut cas: Vec<_> = state.cas.values().filter_map(|ca| Some((ca.revision, ca.key_pkcs8.as_ref()?))).collect();
-        cas.compact_sort();
+        cas.sort();
         // Encrypt with the new key as soon as every voter has it, so that recent entries stay readable when the old key
         // is retired.
         if !state.nodes_pending_ca().any(|node| state.nodes[&node].role == Role::Voter) {

@@ -156,7 +156,7 @@ impl Gossip {
             last_broadcast: None,
             entropy: seams.entropy.clone(),
         };
-        crate::task::spawn(task.run());
+        tokio::spawn(task.run());
         let (publish, publish_supplement) = (Arc::new(publish), Arc::new(publish_supplement));
         Gossip { own_state_tx: publish, states, own_supplement_tx: publish_supplement, supplements, shared }
     }

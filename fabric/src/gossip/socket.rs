@@ -100,7 +100,7 @@ impl Shared {
             counters.bytes_out += bytes.len() as u64;
         });
         let link = self.link.clone();
-        crate::task::spawn(async move {
+        tokio::spawn(async move {
             if !delay.is_zero() {
                 tokio::time::sleep(delay).await;
             }

@@ -24,7 +24,6 @@ use super::quiet::QuietNodes;
 use super::round_trips::RoundTrips;
 use super::timing::*;
 use super::{Change, Counters, Member, State};
-use crate::compact::{CompactCollect, CompactSort};
 use crate::ids::NodeId;
 use crate::limits::NODES_MAX;
 
@@ -176,7 +175,7 @@ impl Core {
             next_reminder_at: Duration::ZERO,
             members: BTreeMap::new(),
             suspects: BTreeMap::new(),
-            address_book: peers.into_iter().filter(|(peer, _)| *peer != node).take(NODES_MAX).compact_collect(),
+            address_book: peers.into_iter().filter(|(peer, _)| *peer != node).take(NODES_MAX).collect(),
             health: Health::default(),
             round_trips: RoundTrips::default(),
             foca_config_inputs: (1, 0),
@@ -481,7 +480,7 @@ impl Core {
             member.state() == foca::State::Down && member.id().node != rejoined.node && self.is_peer(&member.id().node)
         };
         let mut dead: Vec<FocaMember<Identity>> = self.foca.iter_membership_state().filter(dead).cloned().collect();
-        dead.compact_sort_by_key(|member| std::cmp::Reverse(since(member)));
+        dead.sort_by_key(|member| std::cmp::Reverse(since(member)));
         dead.truncate(CATCH_UP_DEATHS_MAX);
         if !dead.is_empty() {
             self.send_updates(rejoined, Message::Gossip, &dead);

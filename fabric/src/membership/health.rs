@@ -9,7 +9,6 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::compact::CompactCollect;
 use crate::ids::NodeId;
 
 pub const MULTIPLIER_MAX: u8 = 8;
@@ -43,7 +42,7 @@ impl Health {
             self.probes.pop_front();
         }
         self.probes.push_back(failed);
-        let silent: BTreeSet<&NodeId> = self.probes.iter().flatten().compact_collect();
+        let silent: BTreeSet<&NodeId> = self.probes.iter().flatten().collect();
         let bad = std::mem::take(&mut self.degraded) || (failed.is_some() && silent.len() >= FAILED_MEMBERS_THRESHOLD);
         if bad {
             self.multiplier = (self.multiplier + 1).min(MULTIPLIER_MAX);

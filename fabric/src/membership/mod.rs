@@ -40,7 +40,6 @@ pub use self::core::{Core, Input, Now, Outgoing};
 pub use self::health::{Health, MULTIPLIER_MAX};
 pub use self::quiet::{Contact, QuietNode, QuietNodes};
 pub use self::timing::{PROBE_PERIOD, SUSPICION_TIMEOUT};
-use crate::compact::CompactCollect;
 use crate::events::{Events, NewEvent};
 use crate::ids::NodeId;
 use crate::seams::{Clock, Seams, random_bytes};
@@ -175,7 +174,7 @@ impl Membership {
             suspect_events,
             counters: shared_counters,
         };
-        crate::task::spawn(driver.run(inbox, incoming));
+        tokio::spawn(driver.run(inbox, incoming));
         Membership { commands, members, rejoins, counters }
     }
 
@@ -187,11 +186,7 @@ impl Membership {
     /// Alive and suspect members as of now.
     pub fn active(&self) -> BTreeMap<NodeId, SocketAddr> {
         let members = self.members.borrow();
-        members
-            .iter()
-            .filter(|(_, member)| member.is_active())
-            .map(|(node, member)| (*node, member.address))
-            .compact_collect()
+        members.iter().filter(|(_, member)| member.is_active()).map(|(node, member)| (*node, member.address)).collect()
     }
 
     /// Counts how often this node rejoined after being declared dead.

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use crate::compact::CompactSort;
 use crate::ids::NodeId;
 
 /// How this node keeps in touch with a peer.
@@ -34,7 +33,7 @@ pub struct QuietNode {
 
 impl QuietNodes {
     pub fn new(me: NodeId, mut nodes: Vec<QuietNode>) -> Self {
-        nodes.compact_sort_by_key(|it| it.node);
+        nodes.sort_by_key(|it| it.node);
         QuietNodes { me, nodes: nodes.into() }
     }
 

@@ -238,7 +238,6 @@ pub struct MachineRecordV1 {
     /// Ledger index of the last change.
     pub revision: u64,
 }
-crate::declare_send_sync!(MachineRecordV1);
 pub type MachineRecord = MachineRecordV1;
 
 impl MachineRecordV1 {

@@ -35,7 +35,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
             continue;
         };
         let shared = shared.clone();
-        crate::task::spawn(async move {
+        tokio::spawn(async move {
             match complete_handshake(&shared, incoming).await {
                 Some((connection, alpn)) => dispatch(shared, connection, alpn, permit).await,
                 None => {

@@ -138,7 +138,7 @@ impl Transport {
         if link.is_relayed() {
             let retry = self.shared.pool().retry_direct_if_due(to, Class::Data);
             if let Some((attempt, address)) = retry {
-                crate::task::spawn(dial::dial_directly(self.shared.clone(), to, Class::Data, attempt, address));
+                tokio::spawn(dial::dial_directly(self.shared.clone(), to, Class::Data, attempt, address));
             }
         }
         Ok(DataPath::new(link, &self.shared))

@@ -18,7 +18,6 @@ use super::pool::{Checkout, Pool};
 use super::protocols::{Alpn, Class};
 use super::shared::Shared;
 use super::{nat, serving};
-use crate::compact::CompactCollect;
 use crate::identity::{IdentityError, Trust, server_name};
 use crate::ids::NodeId;
 use crate::limits::{HANDSHAKE_TIMEOUT, RELAY_FALLBACK_DELAY, RELAY_FALLBACK_DELAY_NAT};
@@ -60,7 +59,7 @@ pub(super) async fn connect(
             Checkout::Unavailable(cause) => return Err(DialError::Unavailable { cause }),
             Checkout::Wait(attempt, status) => (attempt, status),
             Checkout::Dial(attempt, address, status) => {
-                crate::task::spawn(dial(shared.clone(), to, class, attempt, address));
+                tokio::spawn(dial(shared.clone(), to, class, attempt, address));
                 (attempt, status)
             }
         };
@@ -110,7 +109,7 @@ async fn connect_direct(
 ) -> Result<Connection, DialError> {
     let public = shared.nat().nodes.get(&to).map(|nat| nat.address);
     let observed = shared.pool().observed_address(to);
-    let candidates: BTreeSet<SocketAddr> = [advertised].into_iter().chain(observed).chain(public).compact_collect();
+    let candidates: BTreeSet<SocketAddr> = [advertised].into_iter().chain(observed).chain(public).collect();
     if candidates.len() == 1 && public.is_none() {
         return handshake(shared, to, Alpn::of(class), advertised).await;
     }
@@ -153,7 +152,7 @@ pub(super) fn install(shared: &Arc<Shared>, link: Link) {
             let involves_nat = shared.nat().involves_nat(shared.me.id, to);
             let next = involves_nat.then(|| shared.pool().start_direct_dial(to, class)).flatten();
             if let Some((attempt, address)) = next {
-                crate::task::spawn(dial_directly(shared.clone(), to, class, attempt, address));
+                tokio::spawn(dial_directly(shared.clone(), to, class, attempt, address));
             }
             if timeout(nat::retry_delay(tries), connection.closed()).await.is_ok() {
                 return;

@@ -167,7 +167,7 @@ fn ephemeral_endpoint(seams: &Seams, peer: SocketAddr, key: &NodeKey) -> Result<
 fn close_endpoint(endpoint: quinn::Endpoint) {
     endpoint.close(close_reason::CLOSE_SHUTDOWN, b"done");
     // Closing takes a few round trips, which the caller need not wait for.
-    crate::task::spawn(async move {
+    tokio::spawn(async move {
         let _ = timeout(Duration::from_secs(1), endpoint.wait_idle()).await;
     });
 }

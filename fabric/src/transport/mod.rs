@@ -66,7 +66,6 @@ use thiserror::Error;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::compact::CompactCollect;
 use crate::identity::{Credentials, IdentityError, SharedTrust};
 use crate::ids::NodeId;
 use crate::limits::*;
@@ -147,8 +146,6 @@ pub struct Transport {
     datagram_receiver: Arc<Mutex<Option<Datagrams>>>,
 }
 
-crate::declare_send_sync!(Transport);
-
 impl fmt::Debug for Transport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Transport({:?})", self.shared.me.id)
@@ -199,9 +196,9 @@ impl Transport {
             transfer_limit: Arc::default(),
             timer_grid: TimerGrid::starting_now(),
         });
-        crate::task::spawn(expiry::run(Arc::downgrade(&shared), shared.timer_grid));
-        crate::task::spawn(relay::run(Arc::downgrade(&shared), relay_queue));
-        crate::task::spawn(accept::run(shared.clone()));
+        tokio::spawn(expiry::run(Arc::downgrade(&shared), shared.timer_grid));
+        tokio::spawn(relay::run(Arc::downgrade(&shared), relay_queue));
+        tokio::spawn(accept::run(shared.clone()));
         Ok(Transport { shared, datagram_receiver: Arc::new(Mutex::new(Some(received))) })
     }
 
@@ -310,7 +307,7 @@ impl Transport {
             Checkout::Dial(attempt, address, _) => {
                 pool.queue_datagram(to, datagram);
                 drop(pool);
-                crate::task::spawn(dial::dial(self.shared.clone(), to, Class::Control, attempt, address));
+                tokio::spawn(dial::dial(self.shared.clone(), to, Class::Control, attempt, address));
             }
             Checkout::Unavailable(cause) => tracing::trace!(peer = ?to, cause, "dropped a datagram"),
         }
@@ -467,7 +464,7 @@ impl Transport {
     /// Round-trip times to the peers that are connected now.
     pub fn round_trips(&self) -> BTreeMap<NodeId, Duration> {
         let control = self.peers().into_iter().filter(|open| open.class == Class::Control);
-        control.map(|open| (open.peer.id, open.rtt)).compact_collect()
+        control.map(|open| (open.peer.id, open.rtt)).collect()
     }
 
     /// Closes all connections and waits briefly for peers to acknowledge.

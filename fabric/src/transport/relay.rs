@@ -97,6 +97,6 @@ fn direct_link(shared: &Arc<Shared>, to: NodeId) -> Option<Arc<Link>> {
         Checkout::Dial(attempt, address, _) => (attempt, address),
         _ => return None,
     };
-    crate::task::spawn(dial::dial_directly(shared.clone(), to, Class::Data, attempt, address));
+    tokio::spawn(dial::dial_directly(shared.clone(), to, Class::Data, attempt, address));
     None
 }

@@ -57,7 +57,7 @@ async fn serve(link: &Arc<Link>, shared: &Arc<Shared>) -> ConnectionError {
     tokio::pin!(keep_alive);
     let mut last_report = None;
     if let Some(credits) = link.credits.clone() {
-        crate::task::spawn(credits.send_grants());
+        tokio::spawn(credits.send_grants());
     }
     loop {
         // Yield periodically, so that a flooding peer cannot starve other tasks.
@@ -74,8 +74,8 @@ async fn serve(link: &Arc<Link>, shared: &Arc<Shared>) -> ConnectionError {
             stream = link.connection.accept_uni() => match stream {
                 Ok(recv) => {
                     match link.credits.clone() {
-                        Some(credits) => crate::task::spawn(credits.receive_grants(recv)),
-                        None => crate::task::spawn(inbound::receive_message(shared.clone(), link.clone(), recv)),
+                        Some(credits) => tokio::spawn(credits.receive_grants(recv)),
+                        None => tokio::spawn(inbound::receive_message(shared.clone(), link.clone(), recv)),
                     };
                 }
                 Err(reason) => return reason,
@@ -93,7 +93,7 @@ async fn serve(link: &Arc<Link>, shared: &Arc<Shared>) -> ConnectionError {
 async fn serve_data(link: &Arc<Link>, shared: &Shared) -> ConnectionError {
     // A separate task, so that its timer is not polled for every frame.
     let (monitored, grid) = (link.clone(), shared.timer_grid);
-    let keep_alive = crate::task::spawn(async move { monitored.keep_alive::<()>(grid).await });
+    let keep_alive = tokio::spawn(async move { monitored.keep_alive::<()>(grid).await });
     let reason = receive(link, shared).await;
     keep_alive.abort();
     shared.relay.close_channels(link.connection.stable_id());

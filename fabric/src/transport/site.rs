@@ -33,8 +33,6 @@ pub type SiteHandler = Arc<dyn Fn(SiteConnection) -> BoxFuture<()> + Send + Sync
 #[derive(Debug, Clone)]
 pub struct SiteConnection(Connection);
 
-crate::declare_send_sync!(SiteConnection);
-
 fn lost(error: &quinn::ConnectionError) -> io::Error {
     io::Error::new(io::ErrorKind::ConnectionAborted, close_reason::describe(error))
 }

@@ -47,8 +47,6 @@ pub struct Stream {
     pub writer: StreamWriter,
 }
 
-crate::declare_send_sync!(Stream);
-
 impl Stream {
     pub(super) fn new(
         send: SendStream,

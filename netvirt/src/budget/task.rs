@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use fabric::task::boxed;
 use nix::time::ClockId;
 use tokio::task::{JoinHandle, coop};
 use tokio::time::Instant;
@@ -41,12 +40,12 @@ struct Meter {
 /// Wraps a task's future. It uses the calling task's account until it calls [`Account::charge_task`].
 pub fn metered<T>(future: impl Future<Output = T> + Send + 'static) -> Metered<T> {
     let account = CURRENT.with_borrow(Clone::clone).unwrap_or_default();
-    Metered { future: boxed(future), meter: Meter { account, admission: None } }
+    Metered { future: Box::pin(future), meter: Meter { account, admission: None } }
 }
 
 /// Spawns a [`metered`] task.
 pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
-    fabric::task::spawn(metered(future))
+    tokio::spawn(metered(future))
 }
 
 impl<T> Future for Metered<T> {
@@ -70,7 +69,7 @@ impl Meter {
         }
         let account = self.account.clone();
         ready!(
-            self.admission.get_or_insert_with(|| boxed(async move { account.admit().await })).as_mut().poll(context)
+            self.admission.get_or_insert_with(|| Box::pin(async move { account.admit().await })).as_mut().poll(context)
         );
         self.admission = None;
         // A nested future must not forfeit the rest, or it would never make progress.

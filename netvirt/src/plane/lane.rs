@@ -188,7 +188,7 @@ fn get_or_create(plane: &Plane, to: NodeId) -> Lane {
     }
     let lane = Lane::new();
     lanes.insert(to, lane.clone());
-    fabric::task::spawn(run(plane.clone(), to, lane.clone()));
+    tokio::spawn(run(plane.clone(), to, lane.clone()));
     lane
 }
 

@@ -16,7 +16,6 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use fabric::binaries;
-use fabric::compact::CompactCollect;
 use fabric::ids::{Digest, NodeId};
 use fabric::model::{Subnet, Vni};
 use tokio::time::Instant;
@@ -56,7 +55,7 @@ pub fn host_subnets() -> Vec<Subnet> {
         };
         Some(Subnet::containing(ip(interface.address?)?, bits as u8))
     });
-    subnets.compact_collect::<BTreeSet<_>>().into_iter().collect()
+    subnets.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// Bridge name prefixes of Docker, podman, CNI, libvirt, LXC, LXD and Incus. They are exempt from smartnode's

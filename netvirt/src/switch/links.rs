@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsFd, AsRawFd};
 
-use fabric::compact::CompactCollect;
 use fabric::model::{Mac, Subnet};
 use futures_util::TryStreamExt;
 use rtnetlink::packet_route::AddressFamily;
@@ -74,7 +73,7 @@ impl Links {
         let opened = namespace.within(rtnetlink::new_connection).map_err(kernel_error("open a netlink socket"))?;
         let (connection, handle, _) = opened;
         let namespace = namespace.try_clone().map_err(kernel_error("open a network namespace"))?;
-        Ok(Links { handle, namespace, _connection: AbortOnDropHandle::new(fabric::task::spawn(connection)) })
+        Ok(Links { handle, namespace, _connection: AbortOnDropHandle::new(tokio::spawn(connection)) })
     }
 
     /// The index of the interface with this name, if there is one.
@@ -254,7 +253,7 @@ impl Links {
         let index = self.require_index(name).await?;
         let current = self.handle.address().get().set_link_index_filter(index).execute();
         let current: Vec<AddressMessage> = current.try_collect().await.map_err(netlink_error("list addresses"))?;
-        let mut missing: BTreeSet<IpAddr> = addresses.iter().copied().filter(is_family_supported).compact_collect();
+        let mut missing: BTreeSet<IpAddr> = addresses.iter().copied().filter(is_family_supported).collect();
         for message in current {
             let address = |it: &AddressAttribute| if let AddressAttribute::Address(ip) = it { Some(*ip) } else { None };
             let Some(address) = message.attributes.iter().find_map(address) else { continue };

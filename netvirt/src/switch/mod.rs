@@ -40,7 +40,6 @@ use std::process::Stdio;
 use std::sync::Arc;
 
 use fabric::binaries;
-use fabric::compact::CompactCollect;
 use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::model::Mac;
 use thiserror::Error;
@@ -384,7 +383,7 @@ impl Switch {
         let known = listing.ok().and_then(|listing| services::parse_marks(&listing)).unwrap_or_default();
         nft(&self.namespace, &services::rules(services)).await?;
         let addresses = services.iter().flat_map(|service| &service.addresses).copied();
-        let addresses = addresses.chain(resolver_of(&self.network)).compact_collect();
+        let addresses = addresses.chain(resolver_of(&self.network)).collect();
         self.links.set_host_addresses(BRIDGE, &addresses).await?;
         self.end_removed_flows(known, services);
         Ok(())
@@ -398,7 +397,7 @@ impl Switch {
             self.end_removed_flows(services::marks(old), new);
         }
         let [before, after]: [BTreeSet<IpAddr>; 2] =
-            [old, new].map(|services| services.iter().flat_map(|it| &it.addresses).copied().compact_collect());
+            [old, new].map(|services| services.iter().flat_map(|it| &it.addresses).copied().collect());
         for address in before.symmetric_difference(&after) {
             self.links.set_host_address(BRIDGE, *address, after.contains(address)).await?;
         }

@@ -14,7 +14,6 @@ use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::net::IpAddr;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::MachineId;
 
 use super::rules::format_set;
@@ -71,7 +70,7 @@ pub(super) fn mark(machine: MachineId) -> u32 {
 
 /// The marks of all machines of these services.
 pub(super) fn marks(services: &[Service]) -> BTreeSet<u32> {
-    services.iter().flat_map(|service| &service.machines).map(|machine| mark(machine.machine)).compact_collect()
+    services.iter().flat_map(|service| &service.machines).map(|machine| mark(machine.machine)).collect()
 }
 
 /// The rules for these services, which replace all earlier ones at once.
@@ -163,7 +162,7 @@ pub(super) fn parse_marks(listing: &[u8]) -> Option<BTreeSet<u32>> {
     let listing: serde_json::Value = serde_json::from_slice(listing).ok()?;
     let found = listing.get("nftables")?.as_array()?.iter().find_map(|item| item.get("set"))?;
     let marks = found.get("elem").and_then(|elements| elements.as_array()).into_iter().flatten();
-    Some(marks.filter_map(|mark| u32::try_from(mark.as_u64()?).ok()).compact_collect())
+    Some(marks.filter_map(|mark| u32::try_from(mark.as_u64()?).ok()).collect())
 }
 
 #[cfg(test)]

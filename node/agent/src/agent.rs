@@ -71,8 +71,6 @@ pub struct Agent {
     pub(crate) scaling_metrics: Readings,
 }
 
-fabric::declare_send_sync!(Agent);
-
 impl Agent {
     /// Creates the agent and takes an initial reading of the host's disk space.
     pub fn new(parts: AgentParts) -> Arc<Self> {

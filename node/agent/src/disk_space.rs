@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use fabric::compact::CompactCollect;
 use fabric::events::NewEvent;
 use fabric::human;
 use fabric::ids::MachineId;
@@ -160,7 +159,7 @@ impl DiskMonitor {
             let tenant = |id: &MachineId| state.machines.get(id).map(|record| record.tenant.clone());
             owned.extend(machines.iter().filter_map(|(id, bytes)| Some((tenant(id)?, Some(*id), *bytes))));
             let local = state.images.values().filter(|image| stored.contains(&image.digest));
-            let unique: BTreeMap<_, _> = local.map(|image| ((&image.tenant, image.digest), image)).compact_collect();
+            let unique: BTreeMap<_, _> = local.map(|image| ((&image.tenant, image.digest), image)).collect();
             let unique: Vec<_> = unique.into_values().collect();
             for images in unique.chunk_by(|one, other| one.tenant == other.tenant) {
                 // Stored layers are shared, but each image that a machine uses is unpacked in full.
@@ -199,7 +198,7 @@ impl DiskMonitor {
             }
         }
         let volumes = self.volume_bytes(&layers).await;
-        let totals = layers.iter().map(|(id, bytes)| (*id, bytes + volumes.get(id).unwrap_or(&0))).compact_collect();
+        let totals = layers.iter().map(|(id, bytes)| (*id, bytes + volumes.get(id).unwrap_or(&0))).collect();
         let mut tenants = self.usage_by_tenant(&totals);
         tenants
             .retain(|tenant_usage| !tenant_usage.machines.is_empty() || (has_reserve && tenant_usage.is_above_share()));

@@ -168,7 +168,7 @@ async fn move_to_disk(agent: &Agent, record: &MachineRecord, to: NodeId, parent:
 
 /// Restores a local quarantined disk to a local machine. Completes even if the caller is cancelled.
 async fn restore_local(agent: Arc<Agent>, request: RestoreRequestV1) -> Result<(), Refusal> {
-    let exchanged = fabric::task::spawn(async move { swap_disks(&agent, &request).await }).await;
+    let exchanged = tokio::spawn(async move { swap_disks(&agent, &request).await }).await;
     exchanged.unwrap_or_else(|error| {
         Err(Refusal::internal(format!("failed to replace the machine's disk with the quarantined disk: {error}")))
     })

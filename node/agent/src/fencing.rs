@@ -106,7 +106,7 @@ async fn fence_all(runtime: &Arc<dyn Runtime>, machines: Vec<MachineId>) {
     let mut fences = JoinSet::new();
     for machine in machines {
         let runtime = runtime.clone();
-        fences.spawn(fabric::task::boxed(async move {
+        fences.spawn(async move {
             match runtime.fence(machine).await {
                 Ok(false) => {}
                 Ok(true) => tracing::error!(
@@ -116,7 +116,7 @@ async fn fence_all(runtime: &Arc<dyn Runtime>, machines: Vec<MachineId>) {
                 ),
                 Err(error) => tracing::error!(machine = %machine.short(), reason = %error, "failed to ensure that a machine is stopped after its lease expired"),
             }
-        }));
+        });
     }
     while fences.join_next().await.is_some() {}
 }

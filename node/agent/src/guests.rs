@@ -4,7 +4,6 @@
 use std::task::Poll;
 use std::time::Duration;
 
-use fabric::compact::CompactSort;
 use fabric::model::{
     DISK_BYTES_LABEL, DISK_FORMAT_LABEL, GuestNic, Hypervisor, IN_VM_FLAG, INTERNAL_DOMAIN, ImageConfig, MTU,
     MachineRecord, MachineSpec, NicAddress, Probe, VolumeMount,
@@ -44,7 +43,7 @@ impl Agent {
 /// The volume mounts in guest disk order.
 fn ordered_mounts(spec: &MachineSpec) -> Vec<VolumeMount> {
     let mut mounts: Vec<VolumeMount> = spec.options.mounts().collect();
-    mounts.compact_sort_by_key(|mount| !mount.is_root_disk());
+    mounts.sort_by_key(|mount| !mount.is_root_disk());
     mounts
 }
 

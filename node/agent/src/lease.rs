@@ -179,7 +179,7 @@ impl Lease {
                 // Extend the deadlines in a separate task, so that a hung supervisor cannot delay the next renewal.
                 let lease = self.clone();
                 let revision = renewal.grant.revision;
-                fabric::task::spawn(async move {
+                tokio::spawn(async move {
                     // A replica that lags behind the grant cannot extend any deadline.
                     if *lease.cluster.ledger().changed().borrow() < revision {
                         lease.cluster.catch_up(revision).await;

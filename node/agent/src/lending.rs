@@ -12,7 +12,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fabric::compact::CompactCollect;
 use fabric::model::Name;
 use smartnode_runtime::{Pool, TenantCpuUsage};
 use tokio::time::Instant;
@@ -88,7 +87,7 @@ pub(crate) fn memory_caps(machines: &[MachineMemory], offered: u64) -> BTreeMap<
         let reserved = (all[0] - guaranteed).min(all[1] - used + offered / HEADROOM_DIVISOR);
         offered.saturating_sub(reserved).max(guaranteed)
     };
-    tenants.into_iter().map(|(tenant, own)| (tenant.clone(), cap(own))).compact_collect()
+    tenants.into_iter().map(|(tenant, own)| (tenant.clone(), cap(own))).collect()
 }
 
 #[cfg(test)]

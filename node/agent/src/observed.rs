@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fabric::compact::CompactCollect;
 use fabric::human;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Desired, MachineRecord, MachineState, MachineStatus, Name};
@@ -83,7 +82,7 @@ fn extras_for(cluster: &Cluster, machines: &[MachineId]) -> StatusExtras {
     cluster.ledger().read(|state| {
         let metric = |id: &MachineId| Some((*id, state.service_of(*id)?.spec.options.metric.clone()?));
         let leaving = machines.iter().filter(|id| state.is_machine_draining(**id)).copied().collect();
-        StatusExtras { metrics: machines.iter().filter_map(metric).compact_collect(), leaving }
+        StatusExtras { metrics: machines.iter().filter_map(metric).collect(), leaving }
     })
 }
 

@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::MachineId;
 use fabric::model::Name;
 use smartnode_cluster::{Cluster, sleep_or_shutdown};
@@ -141,7 +140,7 @@ fn oom_scores(running: &[ObservedMachine], offered: u64, memory_low: bool) -> BT
                     as u32
         }
     };
-    running.iter().map(|machine| (machine.id, score(machine))).compact_collect()
+    running.iter().map(|machine| (machine.id, score(machine))).collect()
 }
 
 /// The number of processes above which a cap counts as reached.

@@ -75,10 +75,10 @@ impl Readings {
             let key = (*machine, metric.clone());
             if cached.get(&key).is_none_or(|cached| cached.started_at.elapsed() >= METRICS_INTERVAL) {
                 let (task_key, reading) = (key.clone(), read(*machine, metric.clone()));
-                in_flight.spawn(fabric::task::boxed(async move {
+                in_flight.spawn(async move {
                     let reading = reading.await;
                     (task_key, Instant::now(), reading)
-                }));
+                });
                 let new = || LastReading { started_at: Instant::now(), value: None, error: ReadingError::Pending };
                 cached.entry(key.clone()).or_insert_with(new).started_at = Instant::now();
             }

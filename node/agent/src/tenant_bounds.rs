@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::compact::CompactCollect;
 use fabric::events::NewEvent;
 use fabric::human;
 use fabric::ids::MachineId;
@@ -73,7 +72,7 @@ fn disk_caps(cluster: &Cluster) -> BTreeMap<MachineId, u64> {
             by_tenant.entry(tenant).or_insert_with_key(|tenant| cluster.ledger().bounds_of(tenant)?.machine_disk_bytes);
         Some((machine, (*cap)?))
     });
-    capped.compact_collect()
+    capped.collect()
 }
 
 /// Blocks this node's machines while their tenant's budget is exhausted.

@@ -102,10 +102,10 @@ impl AdminPort {
             AdminPort { tcp: bound, socket: config.socket, stop: CancellationToken::new(), tasks: TaskTracker::new() };
         let server = Server { gate, stop: port.stop.clone(), tasks: port.tasks.clone() };
         if let Some(listener) = tcp {
-            port.tasks.spawn(fabric::task::boxed(server.clone().accept_tcp(listener, tls.map(LimitedAcceptor::new))));
+            port.tasks.spawn(server.clone().accept_tcp(listener, tls.map(LimitedAcceptor::new)));
         }
         if let Some(listener) = unix {
-            port.tasks.spawn(fabric::task::boxed(server.accept_unix(listener)));
+            port.tasks.spawn(server.accept_unix(listener));
         }
         Ok(port)
     }
@@ -239,7 +239,7 @@ impl Server {
             return;
         };
         let (server, acceptor, connections) = (self.clone(), tls.acceptor.clone(), tls.connections.clone());
-        self.tasks.spawn(fabric::task::boxed(async move {
+        self.tasks.spawn(async move {
             let handshake = tokio::select! {
                 biased;
                 () = server.stop.cancelled() => return,
@@ -258,7 +258,7 @@ impl Server {
                 Ok(Err(error)) => tracing::debug!(%error, "admin port TLS handshake failed"),
                 Err(_) => tracing::debug!("admin port TLS handshake timed out"),
             }
-        }));
+        });
     }
 
     /// Serves the connection if it has a slot, and closes it otherwise.
@@ -272,12 +272,12 @@ impl Server {
             return;
         };
         let (gate, stop) = (self.gate.clone(), self.stop.clone());
-        self.tasks.spawn(fabric::task::boxed(async move {
+        self.tasks.spawn(async move {
             let _slot = slot;
             gate.metrics.connections.inc();
             serve_connection(gate.clone(), stop, Box::new(stream), transport, None).await;
             gate.metrics.connections.dec();
-        }));
+        });
     }
 }
 

@@ -118,7 +118,7 @@ impl ServiceApi {
 
 /// Turns the request's connection into a byte stream to an exported service at another site.
 fn relay(request: Request<Incoming>, remote: crate::backend::Duplex) -> Response<Body> {
-    fabric::task::spawn(async move {
+    tokio::spawn(async move {
         let Ok(client) = hyper::upgrade::on(request).await else { return };
         let client: crate::backend::Duplex = Box::new(TokioIo::new(client));
         // Either end may close the connection at any time.

@@ -73,7 +73,7 @@ fn lost(site: &str, error: &dyn std::error::Error) -> Failure {
 /// Closes a connection when `revoked` completes.
 pub(crate) fn until(revoked: fabric::rpc::BoxFuture<()>, mut remote: Duplex) -> Duplex {
     let (outer, mut inner) = tokio::io::duplex(BUFFER_BYTES);
-    fabric::task::spawn(async move {
+    tokio::spawn(async move {
         tokio::select! {
             biased;
             () = revoked => {}
@@ -90,11 +90,11 @@ pub(crate) async fn forward(site: &str, stream: Duplex, mut request: Request<Bod
     request.headers_mut().insert(header::HOST, HeaderValue::from_static("localhost"));
     let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream));
     let (mut sender, connection) = handshake.await.map_err(|error| lost(site, &error))?;
-    fabric::task::spawn(connection.with_upgrades());
+    tokio::spawn(connection.with_upgrades());
     let mut response = sender.send_request(request).await.map_err(|error| lost(site, &error))?;
     if let Some(client) = client.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS) {
         let remote = hyper::upgrade::on(&mut response);
-        fabric::task::spawn(async move {
+        tokio::spawn(async move {
             let Ok((client, remote)) = tokio::try_join!(client, remote) else { return };
             // Either end may close the connection at any time.
             let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(remote)).await;

@@ -1,6 +1,5 @@
 //! Paginated lists of the admin API.
 
-use fabric::compact::CompactSort;
 use serde::de::DeserializeOwned;
 use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::limits::API_LIST_MAX;
@@ -26,7 +25,7 @@ pub(crate) async fn list_all<T: DeserializeOwned>(session: &mut Session, path: &
         all.unreachable.extend(page.unreachable);
         all.next_cursor = page.next_cursor;
     }
-    all.unreachable.compact_sort();
+    all.unreachable.sort();
     all.unreachable.dedup();
     Ok(all)
 }

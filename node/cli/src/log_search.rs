@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use clap::Args;
-use fabric::compact::CompactSort;
 use fabric::human;
 use smartnode_api_types::backend::Method;
 use smartnode_api_types::client::encode_segment;
@@ -44,7 +43,7 @@ pub(crate) async fn search(session: &mut Session, params: [(&str, Option<String>
             .collect()
     };
     let mut names: Vec<&str> = found.lines.iter().map(|line| &line.machine[..]).collect();
-    names.compact_sort();
+    names.sort();
     names.dedup();
     match session.global.output {
         Output::Table => output::try_print_coloured(&text()).map(drop)?,

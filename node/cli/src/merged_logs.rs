@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use fabric::compact::CompactSort;
 use serde_json::json;
 use smartnode_api_types::client::{Client, encode_segment};
 use smartnode_api_types::failure::{Class, Failure};
@@ -73,7 +72,7 @@ pub(crate) async fn print_logs(
         for name in machines(session).await? {
             if started.insert(name.clone()) {
                 let path = session.tenant_path(&format!("machines/{}/logs{query}", encode_segment(&name)));
-                readers.spawn(fabric::task::boxed(read_log(session.client.duplicate(), path, name, sender.clone())));
+                readers.spawn(read_log(session.client.duplicate(), path, name, sender.clone()));
             }
         }
         let next_discovery = tokio::time::sleep(DISCOVERY_INTERVAL);
@@ -110,7 +109,7 @@ pub(crate) async fn print_logs(
             break;
         }
     }
-    lines.compact_sort_by_key(|(_, line): &MachineLine| line.at_ms);
+    lines.sort_by_key(|(_, line): &MachineLine| line.at_ms);
     for line in &lines {
         if !print_line(format, selection.timestamps, line)? {
             return Ok(());

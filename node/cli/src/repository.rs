@@ -22,7 +22,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use fabric::compact::{CompactCollect, CompactSort};
 use fabric::human;
 use fabric::rpc::Refusal;
 use fabric::seams::real::{KernelClock, KernelEntropy};
@@ -306,7 +305,7 @@ async fn list_backups(
     };
     found.retain(is_wanted);
     // Backup ids sort in creation order even if a clock was wrong, unlike timestamps.
-    found.compact_sort_by(|a, b| a.backup.id.cmp(&b.backup.id));
+    found.sort_by(|a, b| a.backup.id.cmp(&b.backup.id));
     if found.is_empty() {
         return Err(CliError::new(Exit::NotFound, format!("no matching backups found in {}", args.from)));
     }
@@ -412,7 +411,7 @@ async fn one_per_repository(
     key: &BackupKey,
 ) -> Result<Vec<StoredBackup>, CliError> {
     let mut found = list_backups(global, args, (key, true)).await?;
-    found.compact_sort_by_key(StoredBackup::directory);
+    found.sort_by_key(StoredBackup::directory);
     found.dedup_by_key(|found| found.directory());
     Ok(found)
 }
@@ -497,7 +496,7 @@ fn select_backup(
         return Err(CliError::new(Exit::Usage, message).hint("select one with --volume NAME"));
     };
     let found: Vec<StoredBackup> = found.into_iter().filter(|found| found.backup.volume == wanted).collect();
-    let clusters: BTreeSet<&str> = found.iter().map(|found| found.backup.cluster.as_str()).compact_collect();
+    let clusters: BTreeSet<&str> = found.iter().map(|found| found.backup.cluster.as_str()).collect();
     if clusters.iter().filter(|cluster| !cluster.is_empty()).count() > 1 {
         let message = format!("found backups of volume {wanted} from several clusters");
         return Err(CliError::new(Exit::Usage, message)
@@ -529,7 +528,7 @@ fn filter_by_tenant(
         found.retain(|found| found.backup.tenant == tenant);
         return Ok(found);
     }
-    let owners: BTreeSet<&str> = found.iter().map(|found| found.backup.tenant.as_str()).compact_collect();
+    let owners: BTreeSet<&str> = found.iter().map(|found| found.backup.tenant.as_str()).collect();
     if is_explicit && owners.len() == 1 {
         return Ok(found);
     }

@@ -235,7 +235,7 @@ pub(crate) async fn run_forward(
         let mut client = session.client.duplicate();
         let path = format!("{path}?port={port}");
         let (quiet, fatal_sender) = (session.global.quiet, fatal_sender.clone());
-        fabric::task::spawn(async move {
+        tokio::spawn(async move {
             let _permit = permit;
             match client.upgrade(&path, &json!({})).await {
                 // Either side may close the connection at any time, so errors are ignored.

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
-use fabric::compact::CompactCollect;
 use fabric::human;
 use fabric::model::Bound;
 use serde_json::{Value, json};
@@ -120,7 +119,7 @@ impl LimitFlags {
         };
         let (ports, reach) = (self.ports.take().map(expand), self.reach.take().map(expand));
         UpdateTenant {
-            limits: self.limit.drain(..).compact_collect(),
+            limits: self.limit.drain(..).collect(),
             ports,
             reach,
             guarded: self.guarded,
@@ -137,7 +136,7 @@ impl LimitFlags {
             ("memory_bytes", self.memory.map(|max| json!(max.0))),
             ("volume_bytes", self.volumes.map(|max| json!(max.0))),
         ];
-        fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).compact_collect()
+        fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
     }
 }
 

@@ -5,7 +5,6 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::Args;
-use fabric::compact::{CompactCollect, CompactSort};
 use fabric::human;
 use serde::Serialize;
 use smartnode_api_types::failure::Failure;
@@ -110,8 +109,7 @@ fn compute_usage(machines: &[Machine], before: &BTreeMap<String, u64>, elapsed: 
         .filter(is_running)
         .map(|machine| MachineUsage::new(machine, before.get(&machine.id).copied(), elapsed))
         .collect();
-    usages
-        .compact_sort_by(|a, b| (b.cpu_millis, b.memory_bytes, &a.name).cmp(&(a.cpu_millis, a.memory_bytes, &b.name)));
+    usages.sort_by(|a, b| (b.cpu_millis, b.memory_bytes, &a.name).cmp(&(a.cpu_millis, a.memory_bytes, &b.name)));
     usages
 }
 
@@ -157,7 +155,7 @@ pub(crate) async fn print_usage(session: &mut Session, args: TopArgs) -> Result<
         let since = sampled_at.elapsed();
         sampled_at = Instant::now();
         let usage = compute_usage(&machines, &before, since);
-        before = machines.into_iter().map(|machine| (machine.id, machine.status.cpu_micros)).compact_collect();
+        before = machines.into_iter().map(|machine| (machine.id, machine.status.cpu_micros)).collect();
         if std::mem::take(&mut first) {
             if redraw_in_place {
                 output::try_write(anstream::stdout(), CLEAR_SCREEN)?;

@@ -99,10 +99,10 @@ async fn serve_tunnel(listener: TcpListener, node: Client) -> Result<()> {
         while tunnels.try_join_next().is_some() {}
         if tunnels.len() < CONNECTIONS_MAX {
             // Errors are ignored: the web page reports failed connections.
-            tunnels.spawn(fabric::task::boxed(async move {
+            tunnels.spawn(async move {
                 browser.set_nodelay(true)?;
                 tokio::io::copy_bidirectional(&mut browser, &mut node.open_tunnel().await?).await
-            }));
+            });
         }
     }
 }

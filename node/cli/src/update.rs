@@ -1,7 +1,6 @@
 //! `machine update`: converts flags to a spec patch, and reports which changes require a restart.
 
 use clap::Args;
-use fabric::compact::CompactCollect;
 use serde_json::{Value, json};
 use smartnode_api_types::backend::Method;
 use smartnode_api_types::client::encode_segment;
@@ -146,12 +145,7 @@ impl UpdateArgs {
         ];
         let named = fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
         let others = self.fields.into_iter().map(|(name, text)| (name, parse_json_or_string(&text)));
-        UpdateMachine {
-            labels: None,
-            spec: named.chain(others).compact_collect(),
-            pull: self.pull,
-            keep_disk: self.keep_disk,
-        }
+        UpdateMachine { labels: None, spec: named.chain(others).collect(), pull: self.pull, keep_disk: self.keep_disk }
     }
 }
 

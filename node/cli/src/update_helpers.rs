@@ -1,6 +1,5 @@
 //! Helpers for update commands: flag values that may be `none`, patch fields, and a summary of the change.
 
-use fabric::compact::CompactCollect;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 use smartnode_settings::units::{self, ParseValueError, Ports};
@@ -61,8 +60,7 @@ pub(crate) fn list_patch<T: Serialize>(items: Vec<OrNone<T>>) -> Option<Value> {
 /// A merge patch that sets and removes map entries.
 pub(crate) fn map_patch(set: Vec<(String, String)>, removed: Vec<String>) -> Option<Value> {
     let removed = removed.into_iter().map(|key| (key, Value::Null));
-    let all: Map<String, Value> =
-        removed.chain(set.into_iter().map(|(key, value)| (key, value.into()))).compact_collect();
+    let all: Map<String, Value> = removed.chain(set.into_iter().map(|(key, value)| (key, value.into()))).collect();
     (!all.is_empty()).then_some(Value::Object(all))
 }
 

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use fabric::compact::CompactSort;
 use fabric::ids::NodeId;
 use fabric::membership::Contact;
 use fabric::rpc::{Kind, Refusal, Rpc};
@@ -54,7 +53,7 @@ async fn measure_offset(cluster: &Cluster, node: NodeId) -> Option<i64> {
 }
 
 fn median(mut ahead: Vec<i64>) -> Option<i64> {
-    ahead.compact_sort();
+    ahead.sort();
     // With an even count, pick the middle value closer to zero: if this host agrees with half of its peers, together
     // they form a majority.
     let (upper, lower) = (*ahead.get(ahead.len() / 2)?, ahead[(ahead.len() - 1) / 2]);

@@ -5,7 +5,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::compact::{CompactCollect, CompactSort};
 use fabric::events::Events;
 use fabric::gossip::{Gossip, States};
 use fabric::identity::SharedTrust;
@@ -101,8 +100,6 @@ struct Inner {
     booting: watch::Sender<Option<BTreeSet<NodeId>>>,
     shutdown: CancellationToken,
 }
-
-fabric::declare_send_sync!(Cluster);
 
 /// Sleeps. Returns false if the node shuts down first.
 ///
@@ -312,7 +309,7 @@ impl Cluster {
         let alive = self.membership().active();
         let mut voters = self.ledger().status().voters;
         voters.retain(|voter| *voter != self.me());
-        voters.compact_sort_by_key(|voter| !alive.contains_key(voter));
+        voters.sort_by_key(|voter| !alive.contains_key(voter));
         for voter in voters {
             match self.transport().call(voter, kind, request.clone(), CALL_TIMEOUT).await {
                 Ok(response) => return rpc::decode_message(&response),
@@ -404,11 +401,11 @@ impl Cluster {
         let own = host_addresses.iter().copied().chain([self.advertise().current().ip()]);
         let gossiped = self.gossip_states();
         NodeAddresses {
-            trusted: recorded.into_iter().chain(active).chain(own).compact_collect(),
+            trusted: recorded.into_iter().chain(active).chain(own).collect(),
             gossiped: gossiped
                 .iter()
                 .map(|(node, state)| (*node, [&[state.address.ip()], &state.host_addresses[..]].concat()))
-                .compact_collect(),
+                .collect(),
         }
     }
 

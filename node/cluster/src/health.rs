@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::{MachineId, NodeId};
 
 use crate::cluster::Cluster;
@@ -17,7 +16,7 @@ pub struct Health {
 
 impl Health {
     pub fn of(cluster: &Cluster) -> Self {
-        let active = cluster.membership().active().into_keys().chain([cluster.me()]).compact_collect();
+        let active = cluster.membership().active().into_keys().chain([cluster.me()]).collect();
         let unready = cluster.gossip().supplements().unready().collect();
         Health { active, unready }
     }
@@ -32,6 +31,6 @@ impl Health {
         for (one, other) in [(self, before), (before, self)] {
             machines.extend(one.unready.iter().filter(|it| other.unready.binary_search(it).is_err()).map(|it| it.1));
         }
-        (self.active.symmetric_difference(&before.active).copied().compact_collect(), machines)
+        (self.active.symmetric_difference(&before.active).copied().collect(), machines)
     }
 }

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::compact::{CompactCollect, CompactSort};
 use fabric::ids::NodeId;
 use fabric::limits::{ANCHORS_MAX, RELAYED_REPORTED_MAX};
 use fabric::membership::{QuietNode, QuietNodes, State};
@@ -34,7 +33,7 @@ async fn add_anchor(
     let mut candidates: Vec<NodeId> =
         cluster.membership().active().into_keys().filter(|node| *node != cluster.me() && is_free(node)).collect();
     let voters = cluster.ledger().status().voters;
-    candidates.compact_sort_by_key(|node| (!voters.contains(node), node.0[0] ^ cluster.me().0[0]));
+    candidates.sort_by_key(|node| (!voters.contains(node), node.0[0] ^ cluster.me().0[0]));
     let Some(node) = candidates.get(attempt % candidates.len().max(1)) else { return };
     anchors.extend(
         cluster.transport().data_path(*node, CONNECT_TIMEOUT).await.ok().filter(|path| path.state().relay.is_none()),
@@ -44,8 +43,7 @@ async fn add_anchor(
 /// Peers that are only reachable through a relay, each with its relay.
 fn relayed_peers(cluster: &Cluster) -> Vec<(NodeId, NodeId)> {
     let open = cluster.transport().peers();
-    let mut relays: BTreeMap<NodeId, NodeId> =
-        open.iter().filter_map(|it| Some((it.peer.id, it.relay?))).compact_collect();
+    let mut relays: BTreeMap<NodeId, NodeId> = open.iter().filter_map(|it| Some((it.peer.id, it.relay?))).collect();
     open.iter().filter(|it| it.relay.is_none()).for_each(|direct| _ = relays.remove(&direct.peer.id));
     relays.into_iter().take(RELAYED_REPORTED_MAX).collect()
 }
@@ -85,7 +83,7 @@ pub(crate) async fn run(cluster: Cluster, host: Arc<dyn Host>) {
     for poll in 0_u64.. {
         let supplements = cluster.gossip().supplements();
         let others = supplements.behind_nat().filter(|(node, _)| *node != cluster.me());
-        let mut behind_nat: BTreeMap<NodeId, NatInfo> = others.map(|(node, it)| (node, it.clone())).compact_collect();
+        let mut behind_nat: BTreeMap<NodeId, NatInfo> = others.map(|(node, it)| (node, it.clone())).collect();
         // This node is behind NAT if peers observe an address that is not its own. Check all local addresses, since a
         // host may send from one that it does not advertise.
         let is_own = |ip| ip == cluster.advertise().current().ip() || host.addresses().contains(&ip);

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::NodeId;
 use fabric::model::NodeRecord;
 use raft_store::state::State;
@@ -45,5 +44,5 @@ pub fn owner_states(cluster: &Cluster) -> BTreeMap<NodeId, OwnerState> {
             _ => OwnerState::Away,
         }
     };
-    cluster.ledger().read(|state| state.nodes.keys().map(|node| (*node, classify(state, *node))).compact_collect())
+    cluster.ledger().read(|state| state.nodes.keys().map(|node| (*node, classify(state, *node))).collect())
 }

@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::compact::CompactSort;
 use fabric::ids::NodeId;
 use fabric::seams::Disk;
 use raft_store::ledger::Ledger;
@@ -22,7 +21,7 @@ fn admitted_peers(me: NodeId, ledger: &Ledger) -> Vec<(NodeId, SocketAddr)> {
         let others = state.nodes.values().filter(|record| record.id != me);
         others.filter_map(|record| Some((record.id, record.address.parse().ok()?))).collect()
     });
-    admitted.compact_sort_by_key(|(node, _)| (!voters.contains(node), *node));
+    admitted.sort_by_key(|(node, _)| (!voters.contains(node), *node));
     admitted.truncate(PEERS_MAX);
     admitted
 }

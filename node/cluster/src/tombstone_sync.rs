@@ -109,7 +109,7 @@ fn apply_tombstones(identity: &Identity, mut tombstones: Vec<fabric::model::Tomb
         tracing::info!(name: "removed", node = %node.short(), "disconnected a node that was removed from the cluster");
         cluster.transport().block_peer(node);
         let membership = cluster.membership().clone();
-        fabric::task::spawn(async move { membership.remove(node).await });
+        tokio::spawn(async move { membership.remove(node).await });
     }
 }
 

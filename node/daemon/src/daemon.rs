@@ -138,7 +138,7 @@ async fn serve(node: Node, proxy: Manager, port: PortConfig, options: &NodeOptio
     let agent = node.agent().clone();
     tracing::info!(node = %agent.cluster().name(), id = %agent.cluster().me().short(), address = %agent.cluster().advertise(), "ready");
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
-    fabric::task::spawn(heap::trim_periodically(agent.cluster().clone()));
+    tokio::spawn(heap::trim_periodically(agent.cluster().clone()));
     let (acme, trusted) = (options.acme.clone(), options.trusted_proxies.clone());
     let ingress = node.components.ingress.start(proxy.handle(), options.ingress, acme, trusted);
     let proxy = crate::proxy::start(proxy, &node.components, options);

@@ -4,7 +4,6 @@
 use std::path::Path;
 use std::{fs, io};
 
-use fabric::compact::CompactSort;
 use fabric::identity::{CERTIFICATE_FILE, KEY_FILE, TRUST_FILE};
 use fabric::ids::{MachineId, MoveId, VolumeId};
 use fabric::membership::BOOT_FILE;
@@ -115,7 +114,7 @@ pub(crate) fn purge(data_dir: &Path) -> Vec<String> {
 /// Sorts the ledger's database before its companion files. After an interrupted purge, the next start then finds no
 /// ledger, rather than one without its journal or id file.
 fn removal_order(mut names: Vec<String>) -> Vec<String> {
-    names.compact_sort_by_key(|name| ledger::FILES.iter().position(|file| file == name).unwrap_or(ledger::FILES.len()));
+    names.sort_by_key(|name| ledger::FILES.iter().position(|file| file == name).unwrap_or(ledger::FILES.len()));
     names
 }
 

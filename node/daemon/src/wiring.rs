@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use fabric::compact::CompactSort;
 use fabric::gossip::Gossip;
 use fabric::ids::NodeId;
 use fabric::membership::{Members, Membership};
@@ -114,7 +113,7 @@ impl GossipHints for LiveNodes {
             .filter(|state| active.contains_key(&state.node) && state.raft_role != RaftRole::Spare)
             .map(|state| (rank(state.raft_role), state.node))
             .collect();
-        nodes.compact_sort();
+        nodes.sort();
         let mut nodes: Vec<NodeId> = nodes.into_iter().map(|(_, node)| node).collect();
         // A node that has just joined has received no gossip yet, so fall back to all active members.
         if nodes.is_empty() {

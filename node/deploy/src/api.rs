@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::codes;
-use fabric::compact::CompactCollect;
 use fabric::ids::Digest;
 use fabric::model::Name;
 use raft_store::command::{DeploymentKey, DeploymentKind};
@@ -155,7 +154,7 @@ impl DeploymentBackend for Deployer {
         let mut all = project::services_by_project(&DeployJob { context: &ctx, timeout: DEPLOY_TIMEOUT }, None).await?;
         let projects: BTreeMap<String, Project> = self.cluster.ledger().read(|state| {
             let records = state.deployments_of(tenant).filter(|record| record.key.kind == DeploymentKind::Project);
-            let records: BTreeMap<&str, _> = records.map(|record| (record.key.name.as_str(), record)).compact_collect();
+            let records: BTreeMap<&str, _> = records.map(|record| (record.key.name.as_str(), record)).collect();
             records.keys().for_each(|name| _ = all.entry((*name).to_owned()).or_default());
             let entry = |(name, services): (String, _)| {
                 project_view(&name, services, records.get(name.as_str()).copied()).map(|project| (name, project))

@@ -27,8 +27,6 @@ pub struct Deployer {
     this: Weak<Deployer>,
 }
 
-fabric::declare_send_sync!(Deployer);
-
 impl Deployer {
     pub fn new(
         cluster: Cluster,

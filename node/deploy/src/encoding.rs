@@ -2,7 +2,6 @@
 
 use std::io::{Read, Write};
 
-use fabric::compact::CompactCollect;
 use flate2::Compression;
 use flate2::read::DeflateDecoder;
 use flate2::write::DeflateEncoder;
@@ -34,7 +33,7 @@ pub(crate) fn pack_manifest(manifest: &mut Manifest) -> Vec<u8> {
             return packed;
         }
         let fitting = manifest.len() * MANIFEST_BYTES_MAX / packed.len() * 19 / 20;
-        *manifest = std::mem::take(manifest).into_iter().take(fitting).compact_collect();
+        *manifest = std::mem::take(manifest).into_iter().take(fitting).collect();
     }
 }
 

@@ -159,7 +159,7 @@ impl Deployer {
             completed_steps: BTreeSet::new(),
             logins,
         };
-        fabric::task::spawn(self.to_arc().run_deployment(run, progress));
+        tokio::spawn(self.to_arc().run_deployment(run, progress));
         Ok(started)
     }
 
@@ -338,7 +338,7 @@ impl Deployer {
         });
         if let Some(run) = run {
             tracing::info!(name: "order-taken-over", operation = %request.id.short(), "took over a deployment from an unavailable node");
-            fabric::task::spawn(self.to_arc().run_deployment(run, progress));
+            tokio::spawn(self.to_arc().run_deployment(run, progress));
         }
         Ok(())
     }

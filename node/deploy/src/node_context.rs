@@ -7,7 +7,6 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use fabric::codes;
-use fabric::compact::CompactCollect;
 use fabric::ids::Digest;
 use fabric::model::{Name, ServiceSpec};
 use fabric::seams::random_bytes;
@@ -224,7 +223,7 @@ impl DeployContext for NodeDeployContext<'_> {
     fn volume_claims(&self) -> BTreeMap<String, Claims> {
         self.deployer.cluster.ledger().read(|state| {
             let claims = |id| state.volume_origins.get(&id).map(|origin| origin.claims.clone()).unwrap_or_default();
-            state.volumes_of(&self.tenant).map(|volume| (volume.name.to_string(), claims(volume.id))).compact_collect()
+            state.volumes_of(&self.tenant).map(|volume| (volume.name.to_string(), claims(volume.id))).collect()
         })
     }
 

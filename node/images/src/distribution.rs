@@ -210,7 +210,7 @@ pub(crate) async fn open_archive(service: &ImageService, digest: Digest) -> Resu
 /// for a complete archive.
 fn open_local_archive(images: Arc<dyn Images>, digest: Digest) -> Archive {
     let (writer, reader) = tokio::io::duplex(PIPE_BYTES);
-    let writing = fabric::task::spawn(async move { images.export(digest, None, Box::new(writer)).await });
+    let writing = tokio::spawn(async move { images.export(digest, None, Box::new(writer)).await });
     let end = stream::once(async move {
         match writing.await {
             Ok(Ok(())) => None,

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fabric::compact::CompactSort;
 use fabric::model::ImageRecord;
 use smartnode_storage::images::service::Reference;
 
@@ -45,7 +44,7 @@ pub(crate) fn candidates<'a>(used: &[&ImageRecord], unused: &[&'a ImageRecord], 
         let is_new = !is_superseded && now_ms < image.created_ms.saturating_add(GRACE_MS);
         found.push(Candidate { image, repository, is_new });
     }
-    found.compact_sort_by_key(|candidate| candidate.image.revision);
+    found.sort_by_key(|candidate| candidate.image.revision);
     found
 }
 
@@ -55,7 +54,7 @@ pub(crate) fn expired<'a>(
     unused_for: &mut dyn FnMut(&ImageRecord) -> Duration,
 ) -> Vec<&'a ImageRecord> {
     let mut by_last_use: Vec<_> = candidates.iter().map(|it| (unused_for(it.image), it)).collect();
-    by_last_use.compact_sort_by_key(|(age, it)| (*age, u64::MAX - it.image.revision));
+    by_last_use.sort_by_key(|(age, it)| (*age, u64::MAX - it.image.revision));
     let (mut counts, mut expired) = (BTreeMap::<String, u64>::new(), Vec::new());
     for (age, candidate) in by_last_use {
         let count = counts.entry(candidate.repository.clone()).or_default();

@@ -30,8 +30,6 @@ pub struct ImageService {
     pub(crate) store: Arc<dyn Images>,
 }
 
-fabric::declare_send_sync!(ImageService);
-
 impl ImageService {
     pub fn new(requests: Requests, host: Arc<dyn Host>, store: Arc<dyn Images>) -> Arc<Self> {
         Arc::new_cyclic(|this| ImageService {

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::Digest;
 use fabric::model::Name;
 use fabric::rpc::Peer;
@@ -26,7 +25,7 @@ async fn denied_images(cluster: &Cluster, peer: Peer) -> BTreeSet<Digest> {
             let tagged = state.images.values().map(|image| (image.tenant.clone(), image.digest));
             let needed =
                 state.machines_on(peer.id).chain(state.machines_reserved_on(peer.id)).map(|machine| machine.image);
-            (tagged.chain(state.machine_images().cloned()).compact_collect(), needed.collect())
+            (tagged.chain(state.machine_images().cloned()).collect(), needed.collect())
         });
         let is_restricted =
             |(tenant, _): &(Name, Digest)| cluster.ledger().bounds_of(tenant).is_some_and(|it| it.is_restricted);

@@ -1,7 +1,6 @@
 //! Admin API for domains and certificates.
 
 use async_trait::async_trait;
-use fabric::compact::CompactSort;
 use fabric::human::with_causes;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{self, Desired, Name};
@@ -78,8 +77,8 @@ fn domain_view(
     for service in state.services_at(host).into_iter().filter(|service| service.tenant == *tenant) {
         add_routes("service", &service.name, &service.spec.machine);
     }
-    routes.compact_sort_by(|a, b| (&a.path, &a.name).cmp(&(&b.path, &b.name)));
-    machines.compact_sort_by(|a, b| (&a.path, &a.machine).cmp(&(&b.path, &b.machine)));
+    routes.sort_by(|a, b| (&a.path, &a.name).cmp(&(&b.path, &b.name)));
+    machines.sort_by(|a, b| (&a.path, &a.machine).cmp(&(&b.path, &b.machine)));
     Domain {
         certificate: state.certificate_for(tenant, host).map(|it| certificate_view(state, tenant, &it.domain, now_ms)),
         unicode: model::unicode_host(host),
@@ -154,7 +153,7 @@ impl IngressBackend for Ingress {
             let mut domains = routed_hosts(state, tenant);
             domains.retain(|host| model::is_wildcard(host) && crate::acme::is_public(host));
             domains.extend(state.certificates.values().filter(|it| it.tenant == *tenant).map(|it| it.domain.clone()));
-            domains.compact_sort_by(Ord::cmp);
+            domains.sort_by(Ord::cmp);
             domains.dedup();
             let page = domains.iter().filter(|domain| query.is_after_cursor(domain)).take(query.limit + 1);
             page.map(|it| (it.clone(), certificate_view(state, tenant, it, now_ms))).collect::<Vec<_>>()

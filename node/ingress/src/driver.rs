@@ -5,7 +5,6 @@ use std::net::Ipv6Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::compact::CompactSort;
 use fabric::events::NewEvent;
 use fabric::human::with_causes;
 use fabric::ids::{Digest, MachineId};
@@ -61,7 +60,7 @@ impl Ingress {
         acme: Option<Acme>,
         trusted: Vec<Subnet>,
     ) -> Option<RunningIngress> {
-        fabric::task::spawn(record_ports(self.cluster.clone(), setting.0.into_iter().flatten().collect()));
+        tokio::spawn(record_ports(self.cluster.clone(), setting.0.into_iter().flatten().collect()));
         let _ = self.proxy.set(proxy.clone());
         let listener = |protocol, port: u16| ListenerV1 { protocol, address: (Ipv6Addr::UNSPECIFIED, port).into() };
         let listeners =
@@ -72,7 +71,7 @@ impl Ingress {
         let state = State { inputs: TableInputs { trusted, ..TableInputs::default() }, ..State::default() };
         let controller = Controller { ingress: self.clone(), proxy, http, https, state };
         let stop = CancellationToken::new();
-        let task = fabric::task::spawn(run(controller, acme, stop.clone()));
+        let task = tokio::spawn(run(controller, acme, stop.clone()));
         Some(RunningIngress { stop, task })
     }
 }
@@ -231,7 +230,7 @@ impl Controller {
             None => false,
         });
         let mut ready: Vec<MachineId> = ready.map(|route| route.machine).collect();
-        ready.compact_sort();
+        ready.sort();
         self.state.status_inputs = is_complete.then_some(inputs);
         Some(RouteStatus { ready, exposed_ports, payers: self.payers(view), https_port: None })
     }
@@ -250,7 +249,7 @@ impl Controller {
 
     fn payers(&self, view: &IngressView) -> Vec<(Name, Name)> {
         let mut tenants: Vec<&Name> = view.routes.iter().map(|route| &route.tenant).collect();
-        tenants.compact_sort();
+        tenants.sort();
         tenants.dedup();
         let bounds = |tenant| self.ingress.cluster.ledger().bounds_of(tenant).filter(|bounds| bounds.is_restricted);
         tenants.into_iter().filter_map(|tenant| Some((tenant.clone(), bounds(tenant)?.root))).collect()

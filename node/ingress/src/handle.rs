@@ -35,8 +35,6 @@ pub struct Ingress {
     pub(crate) site_routes: Mutex<BTreeMap<MachineId, SiteRoute>>,
 }
 
-fabric::declare_send_sync!(Ingress);
-
 impl Ingress {
     pub fn new(requests: Requests, tenancy: Arc<Tenancy>, agent: Arc<Agent>, scheduler: Arc<Scheduler>) -> Arc<Self> {
         Arc::new(Ingress {

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::Role;
 use fabric::rpc::{Kind, Peer, Refusal, Router, Rpc};
@@ -164,11 +163,11 @@ pub(crate) struct TableMeter {
 
 impl TableMeter {
     pub(crate) fn sample(&mut self, table: &Table) -> Rates {
-        let requests = table.targets().map(|it| (it.endpoint.machine, it.load.total_requests())).compact_collect();
+        let requests = table.targets().map(|it| (it.endpoint.machine, it.load.total_requests())).collect();
         // Count machines with open requests as in use: a WebSocket is a single request that may last for days.
         let busy = table.targets().filter(|it| it.load.in_flight() > 0).map(|it| (it.endpoint.machine, 1));
         let machines = sum_by_key(self.machines.sample(requests).into_iter().chain(busy));
-        let responses = table.hosts.iter().map(|(host, vhost)| (host.clone(), vhost.metrics.total())).compact_collect();
+        let responses = table.hosts.iter().map(|(host, vhost)| (host.clone(), vhost.metrics.total())).collect();
         Rates { has_data: true, machines, hosts: self.hosts.sample(responses) }
     }
 }

@@ -1,6 +1,5 @@
 //! Scale from zero: the first request to a service without machines starts one.
 
-use fabric::compact::CompactCollect;
 use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::limits::PLACE_CANDIDATES_MAX;
 use fabric::model::{Domain, MachineRecord, Name, RaftRole, RolloutState, ServiceRecord};
@@ -59,7 +58,7 @@ fn rank_nodes(machine: &MachineRecord, inventory: &Inventory) -> Vec<NodeId> {
         smartnode_scheduler::rank_nodes(machine.id, &machine.spec, inventory).unwrap_or_default()
     };
     let with_image = inventory.iter().filter(|(_, node)| node.has_image);
-    let with_image: Inventory = with_image.map(|(id, node)| (*id, node.clone())).compact_collect();
+    let with_image: Inventory = with_image.map(|(id, node)| (*id, node.clone())).collect();
     let mut ranked = plan(&with_image);
     ranked.extend(plan(inventory).into_iter().filter(|node| !with_image.contains_key(node)));
     ranked.truncate(PLACE_CANDIDATES_MAX);

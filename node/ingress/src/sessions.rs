@@ -4,7 +4,6 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use fabric::compact::CompactSort;
 use fabric::ids::TokenId;
 use fabric::model::Name;
 use fabric::rpc::Refusal;
@@ -143,7 +142,7 @@ impl CookieJar<'_> {
 
 /// Builds a user's session cookie. If not all groups fit, those named in one of the provider's grants take priority.
 fn session_cookie(provider: &Provider, mut person: OidcUser) -> Cookie {
-    person.groups.compact_sort_by_key(|group| !provider.grants.iter().any(|grant| grant.group == *group));
+    person.groups.sort_by_key(|group| !provider.grants.iter().any(|grant| grant.group == *group));
     let mut bytes = 0;
     person.groups.retain(|group| {
         bytes += group.len() + 3;

@@ -42,8 +42,6 @@ pub struct KvService {
     pub(crate) replica: Replica,
 }
 
-fabric::declare_send_sync!(KvService);
-
 impl KvService {
     pub fn new(cluster: Cluster, agent: &Agent) -> Arc<Self> {
         let replica = new_replica(&cluster, agent.watch_disk_space());

@@ -12,7 +12,6 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::MachineId;
 use fabric::model::{KV_SOCKET, Name};
 use raft_store::state::Topic;
@@ -42,7 +41,7 @@ fn stores_by_machine(service: &KvService) -> BTreeMap<MachineId, Store> {
             let name = machine.spec.options.kv.parse().ok()?;
             Some((machine.id, (machine.tenant.clone(), name)))
         });
-        named.compact_collect()
+        named.collect()
     })
 }
 
@@ -65,7 +64,7 @@ fn bind_socket(service: &Arc<KvService>, dir: &Path, store: Store) -> io::Result
     fs::set_permissions(dir, Permissions::from_mode(0o755))?;
     fs::set_permissions(&path, Permissions::from_mode(0o666))?;
     let inode = fs::metadata(&path)?.ino();
-    let serving = fabric::task::spawn(serve(listener, handler(service.clone(), store.clone())));
+    let serving = tokio::spawn(serve(listener, handler(service.clone(), store.clone())));
     Ok(Socket { store, path, inode, _serving: AbortOnDropHandle::new(serving) })
 }
 

@@ -60,10 +60,10 @@ pub async fn serve(listener: UnixListener, handler: KvHandler) {
         // The semaphore is never closed.
         let Ok(slot) = slots.clone().acquire_owned().await else { return };
         let (handler, at_capacity) = (handler.clone(), at_capacity.subscribe());
-        connections.spawn(fabric::task::boxed(async move {
+        connections.spawn(async move {
             let _slot = slot;
             handle_connection(stream, handler, at_capacity).await;
-        }));
+        });
     }
 }
 

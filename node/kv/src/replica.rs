@@ -104,7 +104,7 @@ fn run_blocking<T>(work: impl FnOnce() -> Result<T, redb::Error>) -> Result<T, S
         Err(_) => Err(StorageError::DamagedPage),
     };
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => fabric::task::block_in_place(work),
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
         _ => work(),
     }
 }

@@ -495,7 +495,7 @@ impl PendingMove {
         if let Err(failure) = self.migrator.cluster.submit(Command::MoveAbort { machine, id, from_epoch }).await {
             tracing::warn!(machine = %machine.short(), reason = %failure, "failed to release the capacity reserved for a machine move");
             let (migrator, markers) = (self.migrator.clone(), std::mem::take(&mut self.markers));
-            fabric::task::spawn(async move { await_verdict(&migrator, &markers).await });
+            tokio::spawn(async move { await_verdict(&migrator, &markers).await });
         }
     }
 
@@ -505,9 +505,9 @@ impl PendingMove {
         let (locks, markers) = (std::mem::take(&mut self.locks), std::mem::take(&mut self.markers));
         let migrator = self.migrator.clone();
         let verdict = decided.map(|(verdict, _)| verdict);
-        fabric::task::spawn(async move {
-            release_machines(&migrator, &markers, locks, decided.map(|(_, index)| index)).await
-        });
+        tokio::spawn(
+            async move { release_machines(&migrator, &markers, locks, decided.map(|(_, index)| index)).await },
+        );
         verdict
     }
 }
@@ -523,7 +523,7 @@ impl Drop for PendingMove {
             locks.clear();
         }
         match tokio::runtime::Handle::try_current() {
-            Ok(runtime) => drop(runtime.spawn(fabric::task::boxed(async move {
+            Ok(runtime) => drop(runtime.spawn(async move {
                 if locks.is_empty() {
                     remove_markers(&migrator, &markers);
                 }
@@ -531,7 +531,7 @@ impl Drop for PendingMove {
                 if !locks.is_empty() {
                     release_machines(&migrator, &markers, locks, decided.map(|(_, index)| index)).await;
                 }
-            }))),
+            })),
             Err(_) => locks.into_iter().for_each(MachineGuard::leak),
         }
     }
@@ -745,7 +745,7 @@ impl Migrator {
         for marker in markers {
             let Some(lock) = self.agent.locks().lock_for_move(marker.machine) else { continue };
             let migrator = self.clone();
-            fabric::task::spawn(async move {
+            tokio::spawn(async move {
                 let decided = await_verdict(&migrator, &[marker]).await;
                 tracing::info!(name: "move-resumed", machine = %marker.machine.short(), ?decided, "determined the result of a machine move that was interrupted by a restart");
                 release_machines(&migrator, &[marker], vec![lock], decided.map(|(_, index)| index)).await;

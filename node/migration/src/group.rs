@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use fabric::compact::CompactSort;
 use fabric::ids::MoveId;
 use fabric::model::{Desired, EpochOrigin, MachineRecord, Placement};
 use fabric::rpc::Refusal;
@@ -88,7 +87,7 @@ pub(crate) async fn lock_group(
     cluster.ledger().read(populated)?;
     let mut machines = members(cluster, record);
     // Lock in a fixed order, so that two moves of one group cannot deadlock.
-    machines.compact_sort_by_key(|machine| machine.id);
+    machines.sort_by_key(|machine| machine.id);
     let mut locks = Vec::new();
     for machine in &machines {
         let Some(guard) = migrator.agent.locks().wait_for_move_lock(machine.id, LOCK_TIMEOUT).await else {
@@ -97,7 +96,7 @@ pub(crate) async fn lock_group(
         };
         locks.push(guard);
     }
-    machines.compact_sort_by_key(|machine| machine.id != record.id);
+    machines.sort_by_key(|machine| machine.id != record.id);
     Ok((machines, locks))
 }
 

@@ -18,8 +18,6 @@ pub struct Migrator {
     this: Weak<Self>,
 }
 
-fabric::declare_send_sync!(Migrator);
-
 impl Migrator {
     pub fn new(
         requests: Requests,

@@ -68,7 +68,7 @@ impl Migrator {
     /// Spawns a task that undoes the node's own drain from a previous power-off. The task ends on success or when the
     /// node stops.
     pub fn spawn_undrain(&self) -> UndrainTask {
-        UndrainTask(AbortOnDropHandle::new(fabric::task::spawn(undrain_with_retries(self.cluster.clone()))))
+        UndrainTask(AbortOnDropHandle::new(tokio::spawn(undrain_with_retries(self.cluster.clone()))))
     }
 
     /// Stops the reconciler from changing local machines. If the daemon was started manually, a host shutdown signals

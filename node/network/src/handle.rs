@@ -52,8 +52,6 @@ pub struct Network {
     pub(crate) kernel_targets: watch::Sender<Vec<KernelTarget>>,
 }
 
-fabric::declare_send_sync!(Network);
-
 impl Network {
     pub fn new(NetworkParts { requests, tenancy, host, runtime, overlay }: NetworkParts) -> Arc<Self> {
         let cluster = requests.cluster().clone();

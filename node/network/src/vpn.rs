@@ -8,7 +8,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Mac, Vni};
 use netvirt::tap::Tap;
@@ -65,7 +64,7 @@ fn clients_of(state: &State, me: NodeId) -> BTreeMap<Key, VpnClient> {
         let (gateway, revision) = (*client.gateways.first()?, record.revision);
         Some((client.key, VpnClient { record: record.key.clone(), revision, id: client.id(), vni, gateway }))
     });
-    all.compact_collect()
+    all.collect()
 }
 
 /// A client whose active gateway is this node.
@@ -144,7 +143,7 @@ impl TunnelOutput {
             self.active.entry(*key).or_insert_with(|| {
                 let (tap_tx, port) = watch::channel(None);
                 let reader =
-                    fabric::task::spawn(read_port(self.overlay.clone(), (*key, client.clone()), tap_tx, queue.clone()));
+                    tokio::spawn(read_port(self.overlay.clone(), (*key, client.clone()), tap_tx, queue.clone()));
                 let (vni, mac) = (client.vni, Mac::for_interface(client.id, client.vni));
                 ActiveClient { vni, mac, port, _reader: AbortOnDropHandle::new(reader) }
             });
@@ -191,9 +190,7 @@ async fn serve(cluster: &Cluster, mut output: TunnelOutput, mut tunnels: Tunnels
                 return;
             }
             clients = cluster.ledger().read(|state| clients_of(state, cluster.me()));
-            tunnels.set_clients(
-                &clients.iter().map(|(key, client)| (*key, client.gateway == cluster.me())).compact_collect(),
-            );
+            tunnels.set_clients(&clients.iter().map(|(key, client)| (*key, client.gateway == cluster.me())).collect());
             output.reconcile(cluster.me(), &clients, &queue);
         }
         if clients.is_empty() {
@@ -208,7 +205,7 @@ async fn serve(cluster: &Cluster, mut output: TunnelOutput, mut tunnels: Tunnels
             let is_orphaned =
                 cluster.has_settled() && !alive.contains_key(&client.gateway) && tunnels.can_reach(key, now);
             if (is_orphaned || tunnels.has_recent_traffic(key, now)) && pending.insert(*key) {
-                takeovers.spawn(fabric::task::boxed(take_over(cluster.clone(), *key, client.clone())));
+                takeovers.spawn(take_over(cluster.clone(), *key, client.clone()));
             }
         }
     }

@@ -158,7 +158,7 @@ impl Manager {
         let fingerprint = Digest::of(format!("{binary:?} {arguments:?} {settings}").as_bytes()).short();
         let (launch, stop) = (Launch { fingerprint, arguments }, CancellationToken::new());
         let stopped = stop.clone();
-        let task = fabric::task::spawn(async move {
+        let task = tokio::spawn(async move {
             let mut relay = Relay::new(backend);
             stopped.run_until_cancelled(self.run(&launch, &mut relay)).await;
             drop(self);

@@ -123,7 +123,7 @@ impl Server {
     async fn run(self: &Arc<Self>, control: UnixListener) {
         while let Some(stream) = self.draining.run_until_cancelled(socket::accept(&control)).await {
             let server = self.clone();
-            fabric::task::spawn(async move { drop(server.respond(stream).await) });
+            tokio::spawn(async move { drop(server.respond(stream).await) });
         }
         drop(control);
         self.connections.tasks.close();

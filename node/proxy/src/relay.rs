@@ -54,7 +54,7 @@ impl Relay {
         if self.accept_task.is_none() {
             let _runtime = fabric::traffic_threads::enter();
             let listener = UnixListener::from_std(socket::bind(data_dir, RELAY_SOCKET)?)?;
-            let task = fabric::task::spawn(accept_loop(self.shared.clone(), listener));
+            let task = tokio::spawn(accept_loop(self.shared.clone(), listener));
             self.accept_task = Some(AbortOnDropHandle::new(task));
         }
         Ok(())

@@ -3,7 +3,6 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use fabric::compact::CompactSort;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::Name;
 use fabric::wire::{Readable, Serializer};
@@ -65,7 +64,7 @@ impl PortRoute {
         let has_dnat = |target: &PortTarget| if client.is_ipv4() { target.has_dnat_v4 } else { target.has_dnat_v6 };
         let rank = |it: &PortTarget| (!it.is_node_up, !it.is_ready, has_dnat(it) && is_forwardable(client));
         let mut targets = self.targets.clone();
-        targets.compact_sort_by_key(rank);
+        targets.sort_by_key(rank);
         for peers in targets.chunk_by_mut(|a, b| rank(a) == rank(b)) {
             peers.rotate_left(rotation % peers.len());
         }

@@ -35,8 +35,6 @@ pub struct ClusterBackups {
     kv: Replica,
 }
 
-fabric::declare_send_sync!(ClusterBackups);
-
 impl ClusterBackups {
     pub fn new(requests: Requests, images: Arc<ImageService>, kv: Replica) -> Arc<Self> {
         Arc::new(ClusterBackups { requests, images, kv })
@@ -83,7 +81,7 @@ pub(crate) async fn create(
     };
     let (frames, receiver) = mpsc::channel(FRAMES_BUFFERED);
     let (image_service, merge_store) = (backups.images.clone(), cluster.merge_store().clone());
-    fabric::task::spawn(async move {
+    tokio::spawn(async move {
         let out = FrameSink { frames, count: 0, hash: blake3::Hasher::new() };
         if write_backup(out, &header, &state, &image_service, &merge_store, kv).await.is_none() {
             tracing::warn!("client disconnected before the backup finished");

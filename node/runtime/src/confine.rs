@@ -11,7 +11,6 @@ pub(crate) mod identity;
 use std::collections::BTreeMap;
 use std::io;
 
-use fabric::compact::CompactCollect;
 use fabric::model::{MachineOptions, Ulimit, capability_bits};
 use nix::sys::prctl;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -188,7 +187,7 @@ fn seccomp_filters(capabilities: u64, is_restricted: bool) -> Result<Vec<BpfProg
         .flat_map(|(_, calls)| calls.iter().copied())
         .collect();
     let denied = DENIED_SYSCALLS.iter().filter(|call| !allowed.contains(call));
-    let mut rules: BTreeMap<i64, Vec<SeccompRule>> = denied.map(|call| (*call, vec![])).compact_collect();
+    let mut rules: BTreeMap<i64, Vec<SeccompRule>> = denied.map(|call| (*call, vec![])).collect();
     // TIOCSTI puts characters into the input of a terminal that another process reads.
     rules.insert(libc::SYS_ioctl, vec![arg_rule(1, SeccompCmpOp::Eq, libc::TIOCSTI)?]);
     let sockets = DENIED_SOCKETS.iter().map(|family| arg_rule(0, SeccompCmpOp::Eq, *family as u64));

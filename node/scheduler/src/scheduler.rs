@@ -37,8 +37,6 @@ pub struct Scheduler {
     locality: OnceLock<Weak<dyn VolumeLocality>>,
 }
 
-fabric::declare_send_sync!(Scheduler);
-
 impl Scheduler {
     pub fn new(cluster: impl ClusterView + 'static) -> Arc<Self> {
         Arc::new(Scheduler { cluster: Box::new(cluster), placement_lock: Mutex::default(), locality: OnceLock::new() })

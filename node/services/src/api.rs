@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use async_trait::async_trait;
-use fabric::compact::{CompactCollect, CompactSort};
 use fabric::ids::MachineId;
 use fabric::model::{
     Desired, MachineRecord, MachineStatus, Name, RolloutState, ServiceChange, ServiceRecord, ServiceSpec,
@@ -60,7 +59,7 @@ impl ServiceController {
         self.cluster.ledger().read(|state| {
             let templates = record.history.iter().map(|earlier| &earlier.machine).chain([&record.spec.machine]);
             let pinned = templates.filter_map(|spec| state.nodes.get(&spec.pinned?));
-            let nodes: BTreeMap<_, _> = pinned.map(|node| (node.id, node.name.clone())).compact_collect();
+            let nodes: BTreeMap<_, _> = pinned.map(|node| (node.id, node.name.clone())).collect();
             let machine = |id: &MachineId| {
                 let (machine, member) = (state.machines.get(id)?, record.members.get(id)?);
                 let status = statuses.get(id);
@@ -86,7 +85,7 @@ impl ServiceController {
                 })
             };
             let mut machines: Vec<ServiceMachine> = record.members.keys().filter_map(machine).collect();
-            machines.compact_sort_by(|a, b| (a.name.len(), &a.name).cmp(&(b.name.len(), &b.name)));
+            machines.sort_by(|a, b| (a.name.len(), &a.name).cmp(&(b.name.len(), &b.name)));
             let wanted = match (&record.spec.job, record.spec.every_node) {
                 _ if record.options.stopped => 0,
                 (Some(_), _) => record.runs.iter().filter(|run| run.ended_ms.is_none()).count() as u32,
@@ -240,7 +239,7 @@ fn addresses_of(state: &State, service: &ServiceRecord) -> BTreeMap<Name, Vec<Ip
         let network = state.network_by_name(&service.tenant, &attachment.network)?;
         Some((network.name.clone(), service.options.addresses.get(&network.vni)?.clone()))
     });
-    own.compact_collect()
+    own.collect()
 }
 
 /// Rejects a job with an invalid time zone, since it would never run.

@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::limits::SWEEP_INTERVAL;
 use fabric::model::{Desired, MachineRecord, MachineState, MachineStatus, RolloutState, ServiceRecord};
@@ -256,7 +255,7 @@ fn gather_work(
     };
     let is_due = due_ms.is_some_and(|due| due <= now_ms);
     let record = |id: &MachineId| Some((*id, state.machines.get(id)?.clone()));
-    let records: BTreeMap<_, _> = service.members.keys().filter_map(record).compact_collect();
+    let records: BTreeMap<_, _> = service.members.keys().filter_map(record).collect();
     let desired = match (&service.spec.job, service.spec.every_node) {
         // The number of a job's machines follows from its runs.
         (Some(_), _) => 0,
@@ -341,9 +340,8 @@ fn autoscale(
     let scaling = service.spec.effective_scaling()?;
     let elapsed = now.saturating_sub(usage.measured_at).as_micros() as u64;
     let ready = machines.values().filter(|machine| machine.condition == Condition::Ready);
-    let used: BTreeMap<MachineId, u64> = ready
-        .filter_map(|machine| Some((machine.record.id, statuses.get(&machine.record.id)?.cpu_micros)))
-        .compact_collect();
+    let used: BTreeMap<MachineId, u64> =
+        ready.filter_map(|machine| Some((machine.record.id, statuses.get(&machine.record.id)?.cpu_micros))).collect();
     // Only machines that existed at the last measurement and have not restarted since can be compared.
     let deltas = used.iter().filter_map(|(id, now)| now.checked_sub(*usage.cpu_micros.get(id)?));
     let (count, micros) = deltas.fold((0_u64, 0_u64), |(count, sum), used| (count + 1, sum.saturating_add(used)));
@@ -382,7 +380,7 @@ async fn enqueue(proposals: &mut JoinSet<()>, cluster: &Cluster, service: Servic
         return;
     }
     let is_update = service.members.values().any(|member| member.template != service.template);
-    proposals.spawn(fabric::task::boxed(propose(cluster.clone(), service, steps)));
+    proposals.spawn(propose(cluster.clone(), service, steps));
     let limit = if is_update { 1 } else { PROPOSALS_MAX };
     while proposals.len() >= limit {
         proposals.join_next().await;

@@ -42,8 +42,6 @@ pub struct ServiceController {
     pub(crate) api: OnceLock<Weak<dyn LocalApi>>,
 }
 
-fabric::declare_send_sync!(ServiceController);
-
 impl ServiceController {
     pub fn new(parts: ServiceControllerParts) -> Arc<Self> {
         let ServiceControllerParts { cluster, requests, agent, tenancy, network, rates } = parts;

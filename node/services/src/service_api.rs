@@ -5,7 +5,6 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use fabric::compact::CompactSort;
 use fabric::rpc::Kind;
 use fabric::transport::{Class, Stream, StreamRequest};
 use netvirt::proxy::{self, ProxyTimeouts};
@@ -47,7 +46,7 @@ async fn open_to_voter(cluster: &Cluster, tenant: &str) -> Option<Stream> {
     let alive = cluster.membership().active();
     let mut voters = cluster.ledger().status().voters;
     voters.retain(|voter| *voter != cluster.me());
-    voters.compact_sort_by_key(|voter| !alive.contains_key(voter));
+    voters.sort_by_key(|voter| !alive.contains_key(voter));
     for voter in voters {
         let opened =
             cluster.transport().open_stream(voter, Class::Session, SERVICE_API, tenant.into(), OPEN_TIMEOUT).await;
@@ -83,7 +82,7 @@ pub(crate) async fn run(controller: Arc<ServiceController>) {
             () = controller.cluster.shutdown().cancelled() => return,
             Some(_) = tasks.join_next() => {}
             next = incoming.recv() => match next {
-                Some(guest) => drop(tasks.spawn(fabric::task::boxed(handle_connection(controller.clone(), guest)))),
+                Some(guest) => drop(tasks.spawn(handle_connection(controller.clone(), guest))),
                 None => return,
             },
         }

@@ -64,7 +64,7 @@ impl Sites {
             let (duties, mut before) = (self.duties(), std::mem::take(&mut running));
             for duty in duties.iter().flatten() {
                 let task = before.remove(duty).filter(|task| !task.is_finished());
-                let start = || AbortOnDropHandle::new(fabric::task::spawn(self.perform(duty.clone())));
+                let start = || AbortOnDropHandle::new(tokio::spawn(self.perform(duty.clone())));
                 running.insert(duty.clone(), task.unwrap_or_else(start));
             }
             drop(before);

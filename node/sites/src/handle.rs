@@ -48,8 +48,6 @@ pub struct Sites {
     this: Weak<Sites>,
 }
 
-fabric::declare_send_sync!(Sites);
-
 pub(crate) fn link_key(site: &str) -> PolicyKey {
     PolicyKey::new(PolicyKind::SiteLink, None, site)
 }
@@ -100,7 +98,7 @@ impl Sites {
 
     /// Runs a task until the node stops.
     pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
-        fabric::task::spawn(self.cluster.shutdown().clone().run_until_cancelled_owned(fabric::task::boxed(work)));
+        tokio::spawn(self.cluster.shutdown().clone().run_until_cancelled_owned(work));
     }
 
     pub(crate) fn read<T>(&self, view: impl FnOnce(&State) -> T) -> T {

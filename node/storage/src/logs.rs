@@ -17,7 +17,6 @@ use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use fabric::compact::CompactSort;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::Name;
 use fabric::{records, wire};
@@ -447,7 +446,7 @@ impl LogStore {
         };
         let mut segments = self.segments(&query.tenant_dir);
         // Segments of different origins overlap in time.
-        segments.compact_sort_by_key(|segment| segment.modified_ms);
+        segments.sort_by_key(|segment| segment.modified_ms);
         for segment in segments.into_iter().rev() {
             let key = (query.tenant_dir.clone(), segment.id);
             if segment.modified_ms + SKEW_MS < newest.more_before_ms.unwrap_or(since_ms) {
@@ -512,9 +511,7 @@ impl LogStore {
             group.0 += segments.iter().map(|segment| segment.bytes).sum::<u64>();
             group.1.extend(segments.into_iter().map(|segment| (tenant_dir, segment)));
         }
-        remaining
-            .values_mut()
-            .for_each(|(_, segments)| segments.compact_sort_by_key(|(_, it)| std::cmp::Reverse(it.id)));
+        remaining.values_mut().for_each(|(_, segments)| segments.sort_by_key(|(_, it)| std::cmp::Reverse(it.id)));
         let mut sum: u64 = remaining.values().map(|(bytes, _)| bytes).sum();
         while let Some((bytes, segments)) =
             remaining.values_mut().max_by_key(|(bytes, _)| *bytes).filter(|_| sum > total_bytes_max)

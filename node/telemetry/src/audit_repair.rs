@@ -113,7 +113,7 @@ async fn serve(starting: Starting<Telemetry>, peer: Peer, body: Vec<u8>) -> Resu
         Message::Describe => Message::Coverage(local_coverage(&telemetry).await?),
         Message::Pull => {
             // A separate task, so that a cancelled request does not interrupt a merge.
-            let pulled = fabric::task::spawn(async move {
+            let pulled = tokio::spawn(async move {
                 let coverage = pull(&telemetry, peer.id).await?;
                 with_archive(&telemetry, AuditArchive::sync).await.map(|()| coverage)
             });

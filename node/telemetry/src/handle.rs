@@ -70,8 +70,6 @@ pub struct Telemetry {
     pub(crate) denials: Mutex<DenialLog>,
 }
 
-fabric::declare_send_sync!(Telemetry);
-
 impl Telemetry {
     /// Sets the API that executes requests received from message brokers. Call it before starting the tasks.
     pub fn bind_api(&self, api: Weak<dyn LocalApi>) {

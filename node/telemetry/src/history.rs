@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::compact::CompactCollect;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Name, SERVICE_LABEL};
 use fabric::rpc::{Kind, Peer, Refusal, Router};
@@ -61,7 +60,7 @@ pub(crate) async fn run_sampler(telemetry: Arc<Telemetry>, latest: watch::Sender
         tokio::time::sleep(Duration::from_millis(STEP_MS - cluster.now_ms() % STEP_MS)).await;
         let step = ((cluster.now_ms() + STEP_MS / 2) / STEP_MS).saturating_sub(1);
         let reading = Reading {
-            meters: runtime.meters().await.into_iter().compact_collect(),
+            meters: runtime.meters().await.into_iter().collect(),
             monotonic_ms: cluster.started_at().elapsed().as_millis() as u64,
             requests: ingress.rates().rates_at_node(cluster.me()),
         };

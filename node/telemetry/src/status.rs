@@ -1,7 +1,6 @@
 //! `status`, readiness and metrics.
 
 use async_trait::async_trait;
-use fabric::compact::{CompactCollect, CompactSort};
 use fabric::ids::NodeId;
 use fabric::model::{MachineState, Name, RaftRole};
 use fabric::transport::Class;
@@ -102,20 +101,16 @@ fn status_view(telemetry: &Telemetry) -> StatusView {
         .chain(&ledger.witnesses)
         .map(|voter| VoterView { name: name(*voter), alive: alive(*voter) })
         .collect();
-    voters.compact_sort_by(|a, b| a.name.cmp(&b.name));
+    voters.sort_by(|a, b| a.name.cmp(&b.name));
     let nat_view = |(node, nat): (_, &fabric::model::NatInfo)| smartnode_api_types::types::BehindNat {
         node: cluster.node_name(node),
         public_address: nat.address.to_string(),
         anchors: nat.anchors.iter().map(|anchor| cluster.node_name(*anchor)).collect(),
-        relayed: nat
-            .relayed
-            .iter()
-            .map(|(to, via)| (cluster.node_name(*to), cluster.node_name(*via)))
-            .compact_collect(),
+        relayed: nat.relayed.iter().map(|(to, via)| (cluster.node_name(*to), cluster.node_name(*via))).collect(),
     };
     let mut behind_nat: Vec<_> =
         cluster.gossip().supplements().behind_nat().filter(|(node, _)| alive(*node)).map(nat_view).collect();
-    behind_nat.compact_sort_by(|a, b| a.node.cmp(&b.node));
+    behind_nat.sort_by(|a, b| a.node.cmp(&b.node));
     StatusView {
         behind_nat,
         cluster: cluster.id(),

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use fabric::compact::CompactCollect;
 use fabric::model::Name;
 use fabric::shares::RateLimiter;
 use smartnode_api_types::limits::API_BURST_WINDOW;
@@ -28,8 +27,6 @@ pub struct Tenancy {
     pub(crate) oidc: Oidc,
 }
 
-fabric::declare_send_sync!(Tenancy);
-
 impl Tenancy {
     pub fn new(requests: Requests, host: Arc<dyn Host>, images: Arc<ImageService>) -> Arc<Self> {
         Arc::new(Tenancy {
@@ -45,6 +42,6 @@ impl Tenancy {
 
     pub fn addresses_of_nodes(&self) -> BTreeSet<IpAddr> {
         let nodes = self.cluster.node_addresses(&*self.host);
-        nodes.trusted.into_iter().chain(nodes.gossiped.into_values().flatten()).compact_collect()
+        nodes.trusted.into_iter().chain(nodes.gossiped.into_values().flatten()).collect()
     }
 }

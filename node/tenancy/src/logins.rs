@@ -4,7 +4,6 @@
 //! outage does not affect existing tokens.
 
 use async_trait::async_trait;
-use fabric::compact::CompactSort;
 use fabric::ids::TokenId;
 use fabric::model::{AccessRole, Name, Role};
 use fabric::seams::random_bytes;
@@ -77,7 +76,7 @@ impl Tenancy {
             state.api_tokens.values().filter(|it| user_id(it) == Some(user)).map(|it| (it.revision, it.id)).collect()
         });
         earlier.dedup_by_key(|(_, id)| record_id(*id, 0));
-        earlier.compact_sort();
+        earlier.sort();
         for (_, id) in earlier.into_iter().rev().skip(TOKENS_MAX - 1) {
             // Ignore errors: a concurrent login may already have revoked the token.
             let _ = self.revoke_api_token(write, id).await;

@@ -32,7 +32,7 @@ impl Qmp {
             }
         };
         let ((response_tx, responses), (event_tx, events)) = (mpsc::channel(16), watch::channel(()));
-        fabric::task::spawn(async move {
+        tokio::spawn(async move {
             let mut lines = BufReader::new(reader).lines();
             while let Ok(Some(line)) = lines.next_line().await {
                 match serde_json::from_str::<Value>(&line) {

@@ -1,7 +1,6 @@
 //! Generates cloud-init's NoCloud seed files. They are written as JSON, which is valid YAML and quotes user input
 //! safely. No IO.
 
-use fabric::compact::CompactCollect;
 use fabric::model::{GuestNic, Mac};
 use serde_json::{Map, Value, json};
 
@@ -15,7 +14,7 @@ pub(crate) fn files(plan: &Plan) -> [(&'static str, String); 3] {
         .iter()
         .enumerate()
         .map(|(number, entry)| (format!("eth{number}"), nic_config(entry, number)));
-    let network = json!({ "version": 2, "ethernets": nics.compact_collect::<Map<_, _>>() });
+    let network = json!({ "version": 2, "ethernets": nics.collect::<Map<_, _>>() });
     let user = if plan.cloud_init.is_empty() { "#cloud-config\n{}\n" } else { &plan.cloud_init };
     [("meta-data", meta.to_string()), ("network-config", network.to_string()), ("user-data", user.to_owned())]
 }

@@ -16,7 +16,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::compact::CompactSort;
 use fabric::ids::VolumeId;
 use fabric::model::{BackupPlan, EpochOrigin, VolumeRecord, check_backup};
 use fabric::rpc::{Refusal, Router};
@@ -105,7 +104,7 @@ pub(crate) fn group_of<'a>(state: &'a State, volume: &'a VolumeRecord) -> Vec<&'
         false => sets::members_of(state, volume),
     };
     group.retain(|other| other.id != volume.id && other.snapshot_of.is_none());
-    group.compact_sort_by(|a, b| a.name.cmp(&b.name));
+    group.sort_by(|a, b| a.name.cmp(&b.name));
     group.insert(0, volume);
     group
 }

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::NodeId;
 use fabric::model::{MachineRecord, RaftRole, VolumeRecord};
 use raft_store::state::{Purpose, State};
@@ -66,7 +65,7 @@ pub(crate) async fn run(manager: &Arc<VolumeManager>) {
         let moves: BTreeMap<_, _> = cluster.ledger().read(|state| {
             let waiting = state.unplaced().filter(|machine| has_several(machine));
             let moves = waiting.filter_map(|machine| next_move(state, machine, is_alive));
-            moves.map(|(volume, to)| (volume.id, (volume, to))).compact_collect()
+            moves.map(|(volume, to)| (volume.id, (volume, to))).collect()
         });
         let backoff = INTERVAL_MAX.min(2 * std::mem::replace(&mut interval, INTERVAL));
         for (volume, to) in moves.into_values() {

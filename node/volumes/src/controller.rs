@@ -121,7 +121,7 @@ pub(crate) async fn run(manager: Arc<VolumeManager>) {
         });
         for id in empty.into_iter().take(CONCURRENT_FILLS.saturating_sub(busy.len())) {
             busy.insert(id);
-            filling.spawn(fabric::task::boxed(fill_volume(manager.clone(), id)));
+            filling.spawn(fill_volume(manager.clone(), id));
         }
         // Poll while deleting: a deletion may be waiting for the primary, whose death causes no ledger change.
         let is_deleting = steps.iter().any(|step| matches!(step, Step::Remove(_)));

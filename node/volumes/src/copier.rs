@@ -125,7 +125,7 @@ pub(crate) async fn run(manager: Arc<VolumeManager>) {
             if !set.iter().any(|member| busy.contains(&member.volume)) {
                 busy.extend(set.iter().map(|member| member.volume));
                 tracked.extend(set.iter().map(|member| member.volume));
-                tasks.spawn(fabric::task::boxed(sync_set(manager.clone(), set)));
+                tasks.spawn(sync_set(manager.clone(), set));
             }
         }
         tokio::select! {

@@ -7,7 +7,6 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::compact::CompactCollect;
 use fabric::ids::{NodeId, VolumeId};
 use fabric::membership::State::Alive;
 use fabric::model::{MachineRecord, RaftRole, Role, VolumeRecord};
@@ -238,14 +237,12 @@ fn candidates(cluster: &Cluster, volumes: &[VolumeRecord], unfit: &BTreeSet<Node
     let now_ms = cluster.ledger().confirmed_time().as_millis() as u64;
     let nodes: Vec<NodeId> = cluster.ledger().read(|state| state.nodes.keys().copied().collect());
     let down: BTreeMap<NodeId, u64> =
-        nodes.into_iter().filter_map(|node| Some((node, downtime_ms(cluster, node)?))).compact_collect();
+        nodes.into_iter().filter_map(|node| Some((node, downtime_ms(cluster, node)?))).collect();
     cluster.ledger().read(|state| {
         let needed = state.settings.feature_level;
         let users: Vec<&MachineRecord> = volumes.iter().flat_map(|volume| state.users_of(volume)).collect();
-        let previous_nodes: BTreeSet<&str> = users
-            .iter()
-            .filter_map(|user| Some(user.spec.options.history.moves.last()?.from.as_str()))
-            .compact_collect();
+        let previous_nodes: BTreeSet<&str> =
+            users.iter().filter_map(|user| Some(user.spec.options.history.moves.last()?.from.as_str())).collect();
         let eligible = state.nodes.values().filter(|node| {
             let is_available = down
                 .get(&node.id)

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use fabric::compact::CompactSort;
 use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{EpochOrigin, MachineRecord, VOLUME_DAMAGE_LEVEL, VolumePrimary, VolumeRecord, VolumeRepair};
 use fabric::rpc::Refusal;
@@ -118,7 +117,7 @@ pub(crate) async fn verify_all(
     mut volumes: Vec<VolumeRecord>,
     is_failover: &(dyn Fn(VolumePrimary) -> bool + Sync),
 ) -> Result<(), Refusal> {
-    volumes.compact_sort_by_key(|volume| volume.id);
+    volumes.sort_by_key(|volume| volume.id);
     volumes.dedup_by_key(|volume| volume.id);
     join_all(volumes.iter().map(|volume| verify(manager, volume, is_failover))).await.into_iter().collect()
 }

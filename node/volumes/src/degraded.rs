@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::compact::CompactCollect;
 use fabric::ids::{NodeId, VolumeId};
 use fabric::model::VolumeRecord;
 use fabric::rpc::{Kind, Rpc};
@@ -88,7 +87,7 @@ impl VolumeManager {
             Some(decode_message::<VolumesResponseV2>(&response).ok()?.statuses)
         });
         let reports = join_all(responses).await.into_iter().flatten().flatten().chain(own);
-        let reports: BTreeMap<VolumeId, VolumeStatus> = reports.map(|report| (report.volume, report)).compact_collect();
+        let reports: BTreeMap<VolumeId, VolumeStatus> = reports.map(|report| (report.volume, report)).collect();
         let volumes: Vec<VolumeRecord> =
             cluster.ledger().read(|state| reports.keys().filter_map(|id| state.volumes.get(id).cloned()).collect());
         let now_ms = cluster.ledger().stamp_ms();
@@ -96,8 +95,7 @@ impl VolumeManager {
         let risk = |volume: &VolumeRecord| {
             Some((volume.id, find_failover_risk(volume, &reports.get(&volume.id)?.copies, now_ms)?))
         };
-        let at_risk =
-            volumes.iter().filter(|_| crate::sync_times::is_enabled(cluster)).filter_map(risk).compact_collect();
+        let at_risk = volumes.iter().filter(|_| crate::sync_times::is_enabled(cluster)).filter_map(risk).collect();
         let degraded = volumes.into_iter().filter_map(|volume| {
             let report = reports.get(&volume.id)?;
             let short = find_shortfall(&volume, (&report.copies, report.short_since_ms), now_ms, name_of);
@@ -105,6 +103,6 @@ impl VolumeManager {
             let message = message.into_iter().flatten().collect::<Vec<_>>().join("; ");
             (!message.is_empty()).then_some((volume.id, message))
         });
-        DegradedVolumes { problems: degraded.compact_collect(), at_risk }
+        DegradedVolumes { problems: degraded.collect(), at_risk }
     }
 }

@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::compact::CompactSort;
 use fabric::ids::{Digest, MachineId, NodeId, VolumeId};
 use fabric::model::{Desired, MachineRecord, MachineSpec, RaftRole, Resources, Role, VolumeRecord};
 use fabric::rpc::{Kind, Peer, Refusal};
@@ -227,8 +226,7 @@ fn rank_targets_locally(cluster: &Cluster, volume: &VolumeRecord, from: NodeId) 
                 .hint("smartnode node list")
         })?,
     };
-    ranked
-        .compact_sort_by_key(|node| (!good.contains(node), affinity.preferred != Some(*node), workers.contains(node)));
+    ranked.sort_by_key(|node| (!good.contains(node), affinity.preferred != Some(*node), workers.contains(node)));
     Ok(ranked)
 }
 

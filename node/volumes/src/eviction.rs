@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::compact::CompactSort;
 use fabric::events::NewEvent;
 use fabric::ids::VolumeId;
 use smartnode_api_types::types::DataLoss;
@@ -69,7 +68,7 @@ fn group_of<'a>(first: &'a Candidate, all: &'a [Candidate]) -> Vec<&'a Candidate
 
 fn next_group(all: &[Candidate]) -> Option<Vec<&Candidate>> {
     let mut order: Vec<&Candidate> = all.iter().filter(|it| !it.is_protected).collect();
-    order.compact_sort_by_key(|it| (it.rank(), it.content.retention.since_ms));
+    order.sort_by_key(|it| (it.rank(), it.content.retention.since_ms));
     order.into_iter().map(|first| group_of(first, all)).find(|group| group.iter().all(|it| !it.is_protected))
 }
 
@@ -95,7 +94,7 @@ async fn candidate(manager: &VolumeManager, content: RetainedContent) -> Candida
 /// Reports deleted content and names its last copies. `None` if nothing was deleted.
 fn removal_event(node: &str, removed: &[&RetainedContent]) -> Option<NewEvent> {
     let mut names: Vec<String> = removed.iter().copied().map(retained::name_of).collect();
-    names.compact_sort();
+    names.sort();
     let (subject, noun) = (names.first()?.clone(), if names.len() == 1 { "volume" } else { "volumes" });
     let names = names.join(", ");
     let mut clauses =

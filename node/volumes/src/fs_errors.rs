@@ -44,7 +44,7 @@ impl FsckRestarts {
         let Some(locks) = locks.collect::<Option<Vec<_>>>().filter(|locks| !locks.is_empty()) else { return };
         self.0.insert(volume.id, Instant::now());
         tracing::warn!(volume = %volume.name, "restarting machines to check the volume's file system");
-        fabric::task::spawn(async move {
+        tokio::spawn(async move {
             join_all(users.iter().map(|(id, ..)| runtime.stop(*id, STOP_GRACE))).await;
             drop(locks);
         });

@@ -4,7 +4,6 @@
 //! promoted snapshot therefore proves that the others hold the same instant. If none was promoted, all are received
 //! again.
 
-use fabric::compact::CompactSort;
 use fabric::ids::VolumeId;
 use fabric::model::{EpochOrigin, VolumeRecord};
 use fabric::rpc::Refusal;
@@ -57,7 +56,7 @@ pub(crate) async fn fill(manager: &VolumeManager, group: VolumeId) -> Result<boo
         volumes.promote_clone(member.id, FIRST_EPOCH).await?;
     }
     // Settle the first snapshot last, because clients treat it as the signal that the group is complete.
-    pending.compact_sort_by_key(|member| member.id == group);
+    pending.sort_by_key(|member| member.id == group);
     for member in pending {
         settle(manager, member.id, FIRST_EPOCH).await?;
     }

@@ -4,7 +4,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
-use fabric::compact::{CompactCollect, CompactSort};
 use fabric::human;
 use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{EpochOrigin, MachineRecord, MachineSpec, VolumeRecord};
@@ -105,8 +104,7 @@ impl VolumeLocality for VolumeManager {
                 continue;
             };
             // The primary may have returned since the candidates were chosen. Only an identical copy can replace it.
-            let queries =
-                candidates.iter().chain([&primary.node]).map(|node| (*node, vec![volume.id])).compact_collect();
+            let queries = candidates.iter().chain([&primary.node]).map(|node| (*node, vec![volume.id])).collect();
             let status = status::query_all(self, queries).await;
             candidates.retain(|node| {
                 failover::has_latest(&volume, *node) || is_same_checkpoint(&status, volume.id, (primary.node, *node))
@@ -127,7 +125,7 @@ impl VolumeLocality for VolumeManager {
             return candidates;
         }
         let mut queries: BTreeMap<NodeId, Vec<VolumeId>> =
-            candidates.iter().map(|node| (*node, lost.iter().copied().collect())).compact_collect();
+            candidates.iter().map(|node| (*node, lost.iter().copied().collect())).collect();
         let mut status = BTreeMap::new();
         for _ in 0..QUERY_ATTEMPTS {
             status.append(&mut status::query_all(self, queries.clone()).await);
@@ -138,7 +136,7 @@ impl VolumeLocality for VolumeManager {
         }
         sort_by_copy_age(&mut candidates, &status, lost.len());
         // Nodes where the machine failed to start come last, so that another node gets tried.
-        candidates.compact_sort_by_key(|node| record.spec.options.history.failure_recency(*node));
+        candidates.sort_by_key(|node| record.spec.options.history.failure_recency(*node));
         candidates
     }
 }
@@ -243,7 +241,7 @@ pub(crate) async fn newest_copy_node(
     volume: VolumeId,
     nodes: BTreeSet<NodeId>,
 ) -> Option<NodeId> {
-    let status = status::query_all(manager, nodes.iter().map(|node| (*node, vec![volume])).compact_collect()).await;
+    let status = status::query_all(manager, nodes.iter().map(|node| (*node, vec![volume])).collect()).await;
     if status.len() < nodes.len() {
         return None;
     }
@@ -260,7 +258,7 @@ fn sort_by_copy_age(candidates: &mut [NodeId], status: &BTreeMap<NodeId, Vec<Vol
         let volumes = status.get(node).filter(|volumes| volumes.len() >= needed)?;
         volumes.iter().map(age).min().filter(|(epoch, _)| *epoch > 0)
     };
-    candidates.compact_sort_by_key(|node| Reverse(oldest(node)));
+    candidates.sort_by_key(|node| Reverse(oldest(node)));
 }
 
 #[cfg(test)]

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::compact::CompactSort;
 use fabric::ids::{Digest, NodeId, VolumeId};
 use fabric::model::{MachineRecord, VolumeRecord};
 use fabric::rpc::Refusal;
@@ -76,7 +75,7 @@ impl Drop for SetTransfer {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         for volume in std::mem::take(&mut self.connected) {
             let (manager, to) = (self.manager.clone(), self.to);
-            runtime.spawn(fabric::task::boxed(async move { manager.store.disconnect_copy(volume, to).await }));
+            runtime.spawn(async move { manager.store.disconnect_copy(volume, to).await });
         }
     }
 }
@@ -251,7 +250,7 @@ impl VolumeManager {
         let used = machines.iter().flat_map(|record| mounted_volumes(&self.cluster, record));
         let mut volumes: Vec<VolumeRecord> = used.map(|(_, volume)| volume).collect();
         damage::retain_sendable(self, &mut volumes, to).await;
-        volumes.compact_sort_by_key(|volume| volume.id);
+        volumes.sort_by_key(|volume| volume.id);
         // A volume that is mounted twice is sent once.
         volumes.dedup_by_key(|volume| volume.id);
         let (cluster, mut by_set) = (&self.cluster, BTreeMap::<_, Vec<Member>>::new());

@@ -47,8 +47,6 @@ pub struct VolumeManager {
     this: Weak<Self>,
 }
 
-fabric::declare_send_sync!(VolumeManager);
-
 impl VolumeManager {
     pub fn new(requests: Requests, agent: Arc<Agent>, store: Arc<dyn Volumes>) -> Arc<Self> {
         let (replication, (sync_times, shortages)) = (ReplicationState::default(), SyncTimes::load(requests.cluster()));

@@ -1,6 +1,5 @@
 //! Prepares the volumes of a machine that starts here.
 
-use fabric::compact::CompactSort;
 use fabric::events::NewEvent;
 use fabric::ids::VolumeId;
 use fabric::model::{Desired, EpochOrigin, MachineRecord, MachineSpec, VolumeMount, VolumePrimary, VolumeRecord};
@@ -37,7 +36,7 @@ fn required_volumes(cluster: &Cluster, record: &MachineRecord) -> Result<Vec<(Vo
 pub(crate) async fn activate(manager: &VolumeManager, record: &MachineRecord) -> Result<(), Refusal> {
     let mut volumes = required_volumes(&manager.cluster, record)?;
     volumes.retain(|(_, volume)| volume.options.outside.is_none() && !volume.options.is_standby());
-    volumes.compact_sort_by_key(|(_, volume)| volume.id);
+    volumes.sort_by_key(|(_, volume)| volume.id);
     volumes.dedup_by_key(|(_, volume)| volume.id);
     let group: Vec<VolumeRecord> = manager.cluster.ledger().read(|state| {
         let mounts = state.group_members(record).into_iter().flat_map(|machine| state.mounts_of(machine));
@@ -140,7 +139,7 @@ pub(crate) async fn attach(
 ) -> Result<Vec<AttachedVolume>, Refusal> {
     let mut volumes = required_volumes(&manager.cluster, record)?;
     // Attach in a fixed order, so that machines that share several volumes cannot deadlock.
-    volumes.compact_sort_by_key(|(_, volume)| volume.id);
+    volumes.sort_by_key(|(_, volume)| volume.id);
     let (mut devices, mut guards) = (Vec::new(), Vec::<(VolumeId, AttachedVolume)>::new());
     for (mount, volume) in volumes {
         if let Some(source) = external::mount_source(manager, &volume).await? {

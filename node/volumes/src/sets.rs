@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::{MachineId, NodeId, VolumeId};
 use fabric::model::VolumeRecord;
 use fabric::rpc::Refusal;
@@ -32,8 +31,7 @@ pub(crate) fn members_of<'a>(state: &'a State, volume: &'a VolumeRecord) -> Vec<
     let group = state.users_of(volume).first().map(|user| state.group_members(user)).unwrap_or_default();
     let machines: BTreeSet<MachineId> = group.iter().map(|machine| machine.id).collect();
     let mounts = group.into_iter().flat_map(|machine| state.mounts_of(machine));
-    let mut members: BTreeMap<VolumeId, &VolumeRecord> =
-        mounts.map(|(_, member)| (member.id, member)).compact_collect();
+    let mut members: BTreeMap<VolumeId, &VolumeRecord> = mounts.map(|(_, member)| (member.id, member)).collect();
     members.retain(|_, member| {
         member.options.outside.is_none() && state.users_of(member).iter().all(|user| machines.contains(&user.id))
     });

@@ -74,7 +74,7 @@ impl Drop for SiteSender {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         for volume in std::mem::take(&mut self.volumes) {
             let (manager, copy) = (self.manager.clone(), self.copy);
-            runtime.spawn(fabric::task::boxed(async move { manager.store.disconnect_copy(volume, copy).await }));
+            runtime.spawn(async move { manager.store.disconnect_copy(volume, copy).await });
         }
     }
 }

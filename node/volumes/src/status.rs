@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::{NodeId, VolumeId};
 use fabric::rpc::{Kind, Refusal, Rpc};
 use fabric::{records, wire};
@@ -199,5 +198,5 @@ pub(crate) async fn query_all(
         volumes.truncate(VOLUMES_MAX);
         Some((node, query(cluster, node, volumes).await.ok()?))
     });
-    join_all(calls).await.into_iter().flatten().compact_collect()
+    join_all(calls).await.into_iter().flatten().collect()
 }

@@ -163,7 +163,7 @@ impl SyncTimes {
         }
         for (node, syncs) in by_node.into_iter().filter(|_| is_enabled(cluster)) {
             let (cluster, request) = (cluster.clone(), wire::encode(&ConfirmSyncV1 { syncs, duration_ms }));
-            fabric::task::spawn(async move {
+            tokio::spawn(async move {
                 if let Err(refusal) = cluster.call(node, CONFIRM_SYNC, request, CONFIRM_TIMEOUT).await {
                     tracing::debug!(node = %node.short(), reason = %refusal, "failed to confirm a volume sync");
                 }

@@ -207,7 +207,6 @@ impl AsyncRuntime for PacedRuntime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        let future = fabric::task::boxed(future);
         match LEDGER_CLOCK.try_with(Arc::clone) {
             Ok(pace) => Base::spawn(LEDGER_CLOCK.scope(pace, future)),
             Err(_) => Base::spawn(future),

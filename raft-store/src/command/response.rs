@@ -59,7 +59,6 @@ pub enum OutcomeV1 {
         epoch: u64,
     },
 }
-fabric::declare_send_sync!(OutcomeV1);
 pub type Outcome = OutcomeV1;
 
 /// A command's result, in the form that is stored and sent.

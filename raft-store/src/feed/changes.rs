@@ -1,6 +1,5 @@
 //! The keys that differ between two states. Computed once, and shared by the deltas of all nodes.
 
-use fabric::compact::CompactSort;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{MachineRecord, Name, Vni};
 
@@ -74,15 +73,15 @@ impl Changes {
                 changes.machines.extend(service.options.evictions.iter().map(|it| it.machine));
             }
         }
-        changes.machines.compact_sort();
+        changes.machines.sort();
         changes.machines.dedup();
-        changes.services.compact_sort();
+        changes.services.sort();
         changes.services.dedup();
         let mut interfaces = Vec::new();
         for machine in changes.machines_of(old).chain(changes.machines_of(new)) {
             interfaces.extend(machine.interfaces.iter().map(|interface| (interface.vni, machine.id)));
         }
-        interfaces.compact_sort();
+        interfaces.sort();
         interfaces.dedup();
         Changes { interfaces, ..changes }
     }

@@ -4,7 +4,6 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use fabric::compact::{CompactCollect, CompactSort};
 use fabric::model::{MachineRecord, ServiceRecord, wildcard_of};
 use fabric::records;
 use fabric::wire::{self, WireError};
@@ -99,11 +98,11 @@ fn route_groups<'a>(
                 }
             }
         }
-        logins.compact_sort();
+        logins.sort();
         logins.dedup();
         groups.push(RouteGroupV1 { key, routes, logins });
     }
-    groups.compact_sort_by(group_order);
+    groups.sort_by(group_order);
     groups
 }
 
@@ -145,7 +144,7 @@ impl IngressTable {
     pub(crate) fn to_view(&self, at: (u64, u64)) -> IngressView {
         let (routes, options) = group_options(self.groups.iter().flat_map(|group| &group.routes).cloned());
         let logins = self.groups.iter().flat_map(|group| &group.logins).map(|it| (it.0.clone(), it.1.clone()));
-        let logins = logins.compact_collect::<BTreeSet<_>>().into_iter().map(|(tenant, host)| LoginV1(tenant, host));
+        let logins = logins.collect::<BTreeSet<_>>().into_iter().map(|(tenant, host)| LoginV1(tenant, host));
         IngressView { at, routes, options, logins: logins.collect(), ..self.tls.clone() }
     }
 

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use fabric::compact::CompactSort;
 use fabric::ids::NodeId;
 use fabric::model::{NetworkRecord, Vni};
 
@@ -66,7 +65,7 @@ impl OverlayCursor {
             }
             view.machines.push(machine.clone());
         }
-        vnis.compact_sort();
+        vnis.sort();
         vnis.dedup();
         let update = self.finish(view, &vnis, changed, &|vni, only| match only {
             Some(only) => {

@@ -1,6 +1,5 @@
 //! Ownership of the cluster's host ports. Every node listens on every published port, so each needs the owner's limit.
 
-use fabric::compact::CompactSort;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Bound, MachineRecord, Name};
 use fabric::records;
@@ -52,7 +51,7 @@ pub(super) fn owners_of(state: &State, machines: &mut dyn Iterator<Item = &Machi
         owners[at].machines.push(machine.id);
     }
     for owner in &mut owners {
-        owner.machines.compact_sort();
+        owner.machines.sort();
         owner.machines.dedup();
     }
     owners
@@ -61,7 +60,7 @@ pub(super) fn owners_of(state: &State, machines: &mut dyn Iterator<Item = &Machi
 pub(super) fn ingress_listeners(state: &State) -> Vec<(NodeId, u16)> {
     let nodes = state.settings.extension.ingress_ports.iter().filter(|(node, _)| state.nodes.contains_key(*node));
     let mut listeners: Vec<_> = nodes.flat_map(|(node, ports)| ports.iter().map(|port| (*node, *port))).collect();
-    listeners.compact_sort();
+    listeners.sort();
     listeners.dedup();
     listeners
 }

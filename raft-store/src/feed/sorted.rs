@@ -2,8 +2,6 @@
 
 use std::cmp::Ordering;
 
-use fabric::compact::CompactSort;
-
 /// Compares the keys of two items.
 type Order<'a, T> = &'a dyn Fn(&T, &T) -> Ordering;
 
@@ -50,7 +48,7 @@ pub(super) fn patch<T>(list: &mut Vec<T>, start: usize, removed: &[T], added: Ve
     }
     if !appended.is_empty() {
         list.append(&mut appended);
-        list[start..].compact_sort_by(order);
+        list[start..].sort_by(order);
     }
 }
 

@@ -124,8 +124,6 @@ pub struct Ledger {
     inner: Arc<Inner>,
 }
 
-fabric::declare_send_sync!(Ledger);
-
 impl std::fmt::Debug for Ledger {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Ledger({:?})", self.inner.me)
@@ -402,7 +400,7 @@ impl Inner {
 
     /// Spawns a task that is aborted when the ledger stops.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks().spawn(fabric::task::boxed(task));
+        self.tasks().spawn(task);
     }
 
     /// Stops openraft. The shutdown runs in a detached task, because cancelling it midway would make pending requests
@@ -410,7 +408,7 @@ impl Inner {
     async fn stop_raft(&self) {
         self.feed.close();
         let raft = self.raft.clone();
-        let stopped = fabric::task::spawn(async move { raft.shutdown().await }).await;
+        let stopped = tokio::spawn(async move { raft.shutdown().await }).await;
         if let Err(error) = stopped.and_then(|stopped| stopped) {
             tracing::warn!(%error, "failed to stop the ledger cleanly");
         }

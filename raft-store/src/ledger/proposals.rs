@@ -58,7 +58,7 @@ impl Proposals {
         let mut batch = self.batch();
         batch.push((write, reply));
         if batch.len() == 1 {
-            fabric::task::spawn(self.clone().propose(raft.clone(), shared.clone()));
+            tokio::spawn(self.clone().propose(raft.clone(), shared.clone()));
         }
         response
     }

@@ -16,7 +16,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
 use std::time::Duration;
 
-use fabric::compact::CompactCollect;
 use fabric::identity::CaKey;
 use fabric::ids::NodeId;
 use fabric::model::{NodeRecord, Role, Tombstone};
@@ -299,13 +298,13 @@ impl Inner {
             let machine = self.shared.read();
             let nodes = &machine.state.nodes;
             let eligible = nodes.values().filter(|node| node.role == Role::Voter).map(|node| node.id);
-            (nodes.values().map(|node| (node.id, node.name.to_string())).compact_collect(), eligible.collect())
+            (nodes.values().map(|node| (node.id, node.name.to_string())).collect(), eligible.collect())
         };
         let gossiped = self.gossip.possible_replicas().into_iter().filter(|node| !names.contains_key(node));
         let mut targets: BTreeSet<NodeId> = eligible.union(&members).chain(&dead).copied().chain(gossiped).collect();
         targets.remove(&self.me);
         let probes = join_all(targets.into_iter().map(|node| self.probe(node, claims_rebuild))).await;
-        let probes = probes.into_iter().compact_collect();
+        let probes = probes.into_iter().collect();
         ReplicaSurvey {
             me: self.me,
             own_position: self.log_position(),

@@ -6,7 +6,6 @@ use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use fabric::compact::CompactSort;
 use fabric::ids::NodeId;
 use fabric::model::{RaftRole, Role};
 use openraft::Instant as _;
@@ -100,7 +99,7 @@ fn failure_tolerance(configs: &[BTreeSet<Member>], alive: &BTreeSet<NodeId>) -> 
 fn describe_tolerance(state: &State, voters: &[NodeId], alive: &BTreeSet<NodeId>) -> String {
     let name = |node: &NodeId| state.nodes.get(node).map_or_else(|| node.short(), |record| record.name.to_string());
     let mut named: Vec<(String, bool)> = voters.iter().map(|node| (name(node), alive.contains(node))).collect();
-    named.compact_sort();
+    named.sort();
     let eligible = state.nodes.values().filter(|record| record.role == Role::Voter).count();
     voters::tolerance(&named, eligible.max(voters.len())).message
 }

@@ -3,7 +3,6 @@
 //! Commands do not report their changes, so none can forget one. States share their unchanged tree nodes, which makes a
 //! comparison cost O(log n) per changed record. A topic may be reported without a change, but never the reverse.
 
-use fabric::compact::CompactSort;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Desired, MachineRecord, Name, NetworkRecord, ServiceRecord, Vni, VolumeRecord};
 
@@ -71,9 +70,9 @@ pub struct ChangedMembers {
 
 impl ChangedMembers {
     pub(crate) fn sorted(mut self) -> Self {
-        self.machines.compact_sort();
+        self.machines.sort();
         self.machines.dedup();
-        self.services.compact_sort();
+        self.services.sort();
         self.services.dedup();
         self
     }
@@ -158,7 +157,7 @@ impl State {
 }
 
 fn sort_topics(topics: &mut Vec<Topic>) {
-    topics.compact_sort();
+    topics.sort();
     topics.dedup();
 }
 

@@ -9,7 +9,6 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use fabric::compact::CompactCollect;
 use fabric::human::count;
 use fabric::ids::NodeId;
 use fabric::model::{Name, NetworkRecord, Subnet, check};
@@ -185,7 +184,7 @@ impl State {
         let members = self.index.members.get(&network.vni).unwrap_or(&empty);
         let (own, others): (Vec<_>, Vec<_>) =
             self.reserved_addresses(network).into_iter().partition(|(_, owner)| *owner == key);
-        let others: BTreeSet<IpAddr> = others.into_iter().map(|(address, _)| address).compact_collect();
+        let others: BTreeSet<IpAddr> = others.into_iter().map(|(address, _)| address).collect();
         for address in wanted {
             let is_unique_in_family = wanted.iter().filter(|other| other.is_ipv4() == address.is_ipv4()).count() == 1;
             if !is_unique_in_family || !network.subnets.iter().any(|subnet| subnet.is_assignable(*address)) {

@@ -14,7 +14,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use fabric::compact::CompactSort;
 use fabric::ids::{Digest, MachineId, NodeId, OperationId, VolumeId};
 use fabric::model::check::addresses_overlap;
 use fabric::model::{
@@ -459,7 +458,7 @@ impl State {
         for kind in [PortKind::Tcp, PortKind::Udp] {
             ids.extend(self.index.ports.get(&(kind, host_port)).into_iter().flatten().map(|(id, _)| *id));
         }
-        ids.compact_sort();
+        ids.sort();
         ids.dedup();
         ids.iter().filter_map(|id| self.machines.get(id)).collect()
     }

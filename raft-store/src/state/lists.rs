@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use fabric::compact::{CompactCollect, CompactSort};
 use fabric::ids::NodeId;
 use fabric::limits::NAME_BYTES_MAX;
 use fabric::model::{MachineRecord, Name, ServiceRecord, VolumeRecord};
@@ -71,7 +70,7 @@ impl State {
             return Box::new(names.filter_map(move |(_, id)| self.machines.get(id)));
         };
         matches.retain(|machine| machine.tenant == *tenant && machine.name.as_str() > after);
-        matches.compact_sort_by(|a, b| a.name.cmp(&b.name));
+        matches.sort_by(|a, b| a.name.cmp(&b.name));
         Box::new(matches.into_iter())
     }
 
@@ -110,6 +109,6 @@ impl State {
         // Both ranges may start with the cursor itself.
         let count = count.saturating_add(1);
         let hosts = running.take(count).chain(idle.take(count));
-        hosts.filter(|host| host.as_str() > after).cloned().compact_collect()
+        hosts.filter(|host| host.as_str() > after).cloned().collect()
     }
 }

@@ -206,8 +206,6 @@ pub struct State {
     pub(crate) index: index::Index,
 }
 
-fabric::declare_send_sync!(State);
-
 impl State {
     /// Applies one entry. The same state and entry produce the same state and response on every node.
     ///

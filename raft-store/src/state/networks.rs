@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use fabric::compact::CompactCollect;
 use fabric::human::count;
 use fabric::ids::MachineId;
 use fabric::limits::{NETWORKS_MAX, NETWORKS_PER_TENANT_MAX};
@@ -344,7 +343,7 @@ impl State {
                 .hint(reason!(ChooseLanAddress, name)));
         }
         let reserved: BTreeSet<IpAddr> =
-            self.reserved_addresses(network).into_iter().map(|(address, _)| address).compact_collect();
+            self.reserved_addresses(network).into_iter().map(|(address, _)| address).collect();
         for address in wanted.addresses.iter().copied().chain([IpAddr::V6(mac.link_local())]) {
             self.check_address_free(machine, network, members, address)?;
         }

@@ -9,7 +9,6 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use fabric::compact::CompactCollect;
 use fabric::model::{Desired, MachineOptions, MachineSpec, Name, SECRET_BYTES_MAX, SecretRef, ServiceRecord};
 use fabric::reason;
 use fabric::records;
@@ -162,7 +161,7 @@ impl State {
             .tagged_machines(tag)
             .filter(|it| it.tenant == *tenant)
             .flat_map(move |machine| referenced_versions(&machine.spec.options, name));
-        templates.chain(machines).compact_collect()
+        templates.chain(machines).collect()
     }
 
     pub(super) fn apply_secret(&mut self, command: &SecretCommand) -> Result<Outcome, Refusal> {
@@ -270,12 +269,8 @@ impl State {
     /// Removes old keys that no value uses any more.
     fn prune_secret_keys(&mut self) {
         let newest = self.secret_key_number();
-        let used: BTreeSet<u64> = self
-            .secrets
-            .values()
-            .flat_map(|secret| &secret.versions)
-            .map(|version| version.key_number)
-            .compact_collect();
+        let used: BTreeSet<u64> =
+            self.secrets.values().flat_map(|secret| &secret.versions).map(|version| version.key_number).collect();
         retain(&mut self.secret_keys, |number, _| *number == newest || used.contains(number));
     }
 }

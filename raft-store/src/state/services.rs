@@ -15,7 +15,6 @@ mod surge;
 
 use std::collections::BTreeSet;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::{MachineId, NodeId};
 use fabric::limits::NAME_BYTES_MAX;
 use fabric::model::{
@@ -97,7 +96,7 @@ impl State {
         let services =
             services.take_while(|((owner, _), _)| owner == tenant).map(|((_, name), _)| name).take_while(has_prefix);
         let number = |name: &Name| name.as_str().strip_prefix(own.as_str())?.strip_prefix('-')?.parse::<u32>().ok();
-        machines.chain(services).filter_map(number).compact_collect()
+        machines.chain(services).filter_map(number).collect()
     }
 
     /// Checks that no service has the name that a new machine wants.

@@ -6,7 +6,6 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-use fabric::compact::CompactSort;
 use fabric::ids::MachineId;
 use fabric::model::{MachineRecord, MachineSpec, Name, SERVICE_LABEL, SecretRef, ServiceRecord, wildcard_of};
 use imbl::OrdSet;
@@ -136,9 +135,9 @@ impl Tags {
                 Holder::Divider => {}
             }
         }
-        holders.machines.compact_sort();
+        holders.machines.sort();
         holders.machines.dedup();
-        holders.services.compact_sort();
+        holders.services.sort();
         holders.services.dedup();
         Some(holders)
     }

@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::compact::CompactCollect;
 use fabric::ids::NodeId;
 use fabric::model::{Bound, MachineSpec, Name, PortGrant, Publish, Quota, Subnet, TenantBounds};
 use fabric::reason;
@@ -127,11 +126,8 @@ impl State {
             let old_grants: Vec<PortGrant> = policy.ports.iter().chain(&policy.revoked_ports).copied().collect();
             let is_lost =
                 |port: &Publish| old_grants.iter().any(|it| it.covers(port)) && !ports.iter().any(|it| it.covers(port));
-            let lost: BTreeSet<PortGrant> = self
-                .ports_published_by(tenant)
-                .filter(is_lost)
-                .map(|port| PortGrant::for_port(&port))
-                .compact_collect();
+            let lost: BTreeSet<PortGrant> =
+                self.ports_published_by(tenant).filter(is_lost).map(|port| PortGrant::for_port(&port)).collect();
             (policy.ports, policy.revoked_ports) = (ports.clone(), lost.into_iter().take(RANGES_MAX).collect());
         }
         let outcome = self.update_quota(tenant, &change.quota, expected)?;
@@ -190,7 +186,7 @@ impl State {
             .filter(|(owner, spec)| spec.ports().next().is_some() && self.is_within(owner, &policy.tenant))
             .flat_map(|(_, spec)| spec.ports().map(|(_, port)| PortGrant::for_port(&port)))
             .filter(|port| policy.revoked_ports.contains(port))
-            .compact_collect()
+            .collect()
     }
 
     /// The ports that the tokens of a tenant may publish.

@@ -27,7 +27,6 @@ mod standbys;
 
 use std::collections::BTreeSet;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::{MachineId, NodeId, VolumeId};
 use fabric::model::{
     Desired, EpochOrigin, MachineRecord, MachineSpec, Name, Quota, QuotaExtension, VOLUME_BYTES_DEFAULT,
@@ -311,7 +310,7 @@ impl State {
 
     /// Creates any volumes that the machine mounts and that do not exist yet.
     pub(super) fn create_missing_volumes(&mut self, machine: MachineId, tenant: &Name, spec: &MachineSpec) {
-        let names: BTreeSet<Name> = spec.options.mounts().filter_map(|mount| mount.volume()).compact_collect();
+        let names: BTreeSet<Name> = spec.options.mounts().filter_map(|mount| mount.volume()).collect();
         for name in names {
             if self.volume_by_name(tenant, &name).is_some() {
                 continue;

@@ -394,7 +394,7 @@ impl Writer {
             }
             _ => {
                 let (wake, woken) = mpsc::channel(1);
-                fabric::task::spawn(self.run_as_task(woken));
+                tokio::spawn(self.run_as_task(woken));
                 WriterWaker::Task(wake)
             }
         }
@@ -459,7 +459,7 @@ impl Writer {
 /// it inline, which takes no simulated time.
 pub(crate) fn run_blocking<T>(blocking: impl FnOnce() -> T) -> T {
     match Handle::current().runtime_flavor() {
-        RuntimeFlavor::MultiThread => fabric::task::block_in_place(blocking),
+        RuntimeFlavor::MultiThread => tokio::task::block_in_place(blocking),
         _ => blocking(),
     }
 }

@@ -143,8 +143,6 @@ pub struct Watcher {
     receiver: watch::Receiver<()>,
 }
 
-fabric::declare_send_sync!(Watcher);
-
 impl Watcher {
     /// Waits for a change that no earlier call has returned. Safe to cancel.
     ///

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::compact::CompactCollect;
 use fabric::ids::NodeId;
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{Desired, MachineRecord, Name};
@@ -164,7 +163,7 @@ impl DiskBackend for Agent {
         let (found, unreachable) = self.find_disks(&read.caller).await;
         let matches_tenant = |disk: &Disk| tenant.is_none_or(|tenant| disk.tenant.as_deref() == Some(tenant.as_str()));
         let disks = found.iter().map(|found| self.disk_view(found)).filter(matches_tenant);
-        let sorted: BTreeMap<String, Disk> = disks.map(|disk| (disk.sort_key(), disk)).compact_collect();
+        let sorted: BTreeMap<String, Disk> = disks.map(|disk| (disk.sort_key(), disk)).collect();
         Ok(Page { unreachable, ..self.requests.paginate(query, sorted.into_iter()) })
     }
 

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::NodeId;
 use fabric::model::Name;
 use futures_util::future::join_all;
@@ -26,7 +25,7 @@ impl Agent {
         }
         let nodes: BTreeSet<NodeId> = orphans.iter().map(|orphan| orphan.node).collect();
         let requests = nodes.into_iter().map(|node| self.foreign_on_node(node, &orphans));
-        join_all(requests).await.into_iter().flatten().compact_collect()
+        join_all(requests).await.into_iter().flatten().collect()
     }
 
     async fn foreign_on_node(&self, node: NodeId, orphans: &[Orphan]) -> Vec<String> {

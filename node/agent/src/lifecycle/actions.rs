@@ -111,7 +111,7 @@ pub(crate) fn resume_giving_up(agent: &Agent) -> std::io::Result<()> {
     for marker in agent.markers.given_up.load()? {
         let Some(lock) = agent.locks.lock_for_move(marker.machine) else { continue };
         let agent = agent.shared();
-        fabric::task::spawn(async move {
+        tokio::spawn(async move {
             let (machine, epoch) = (marker.machine, marker.epoch);
             match is_confirmed_here(&agent.cluster, marker).await {
                 None => return lock.leak(),

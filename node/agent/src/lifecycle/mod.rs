@@ -16,7 +16,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::compact::CompactCollect;
 use fabric::events::NewEvent;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::MachineRecord;
@@ -235,7 +234,7 @@ impl Reconciler {
     /// markers cannot be read, so that those disks are quarantined instead of deleted.
     fn moved_away(&self) -> BTreeSet<(MachineId, u64)> {
         match self.agent.markers.done.load() {
-            Ok(markers) => markers.into_iter().map(|marker| (marker.machine, marker.epoch)).compact_collect(),
+            Ok(markers) => markers.into_iter().map(|marker| (marker.machine, marker.epoch)).collect(),
             Err(error) => {
                 tracing::warn!(%error, "failed to read the records of completed machine moves");
                 BTreeSet::new()
@@ -278,7 +277,7 @@ impl Reconciler {
         let (agent, done, record) = (self.agent.clone(), self.result_sender.clone(), records.get(&machine).cloned());
         let revision = record.as_ref().map(|record| record.revision);
         self.busy.insert(machine);
-        fabric::task::spawn(async move {
+        tokio::spawn(async move {
             tracing::debug!(machine = %machine.short(), ?action, "reconcile");
             let outcome = match perform(&agent, &lock, &action, record).await {
                 Ok(false) => ActionResult::Succeeded(machine),

@@ -49,7 +49,7 @@ async fn read_metric(agent: Arc<Agent>, machine: MachineId, metric: Metric) -> R
 /// Fetches the metrics page and sums the samples of `metric`.
 async fn scrape(stream: Box<dyn Duplex>, metric: &Metric) -> Result<u64, Box<dyn Error + Send + Sync>> {
     let (mut sender, connection) = http1::handshake::<_, Body>(TokioIo::new(stream)).await?;
-    let _driver = AbortOnDropHandle::new(fabric::task::spawn(connection));
+    let _driver = AbortOnDropHandle::new(tokio::spawn(connection));
     let request = Request::get(&metric.path).header(HOST, "localhost").header(ACCEPT, "text/plain;version=0.0.4");
     let response = sender.send_request(request.body(Body::empty())?).await?;
     if response.status() != StatusCode::OK {

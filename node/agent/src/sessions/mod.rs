@@ -217,7 +217,7 @@ pub(crate) async fn open(
     if owner == agent.cluster.me() {
         let opened = open_local(agent, machine, &request).await?;
         let (client, server) = tokio::io::duplex(PIPE_BYTES);
-        fabric::task::spawn(opened.relay(server));
+        tokio::spawn(opened.relay(server));
         return Ok(Box::new(client));
     }
     let (kind, header) = match request {

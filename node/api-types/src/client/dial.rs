@@ -91,7 +91,7 @@ async fn connect_direct(address: &Address) -> io::Result<Duplex> {
 
 async fn handshake(stream: Duplex) -> io::Result<SendRequest<Body>> {
     let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-    fabric::task::spawn(async move {
+    tokio::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
             tracing::debug!(%error, "admin port connection closed");
         }

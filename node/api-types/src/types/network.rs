@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use fabric::compact::CompactCollect;
 use fabric::model::firewall::{self, RuleError};
 use fabric::model::{self, Name, Subnet, check};
 use serde::{Deserialize, Serialize};
@@ -224,12 +223,7 @@ impl From<PathView> for NetworkPath {
 impl From<NetworkNodeView> for NetworkNode {
     fn from(view: NetworkNodeView) -> Self {
         let paths = view.paths.into_iter().map(Into::into).collect();
-        NetworkNode {
-            node: view.node,
-            drops: view.drops.into_iter().compact_collect(),
-            paths,
-            egress_problem: view.problem,
-        }
+        NetworkNode { node: view.node, drops: view.drops.into_iter().collect(), paths, egress_problem: view.problem }
     }
 }
 

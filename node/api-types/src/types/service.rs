@@ -5,7 +5,6 @@ mod policy;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::NodeId;
 use fabric::model::{self, Name, Schedule, ScheduleError};
 use serde::{Deserialize, Serialize};
@@ -254,7 +253,7 @@ impl UpdateService {
     /// Returns `spec` with the patch applied. Fails on unknown fields and wrong types.
     pub fn applied_to(&self, spec: &ServiceSpec) -> serde_json::Result<ServiceSpec> {
         let mut merged = serde_json::to_value(spec)?;
-        apply_merge_patch(&mut merged, &Value::Object(self.spec.clone().into_iter().compact_collect()));
+        apply_merge_patch(&mut merged, &Value::Object(self.spec.clone().into_iter().collect()));
         let mut spec: ServiceSpec = deserialize_value(merged)?;
         // Another spelling of the same route is not a change.
         spec.machine.domains = spec.machine.domains.into_iter().map(super::machine::normalize_domain).collect();

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use fabric::compact::CompactCollect;
 use fabric::model::{self, Limit};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -154,7 +153,7 @@ pub struct UpdateTenant {
 impl UpdateTenant {
     /// The limits that change. Fails on unknown fields and wrong types.
     pub fn changed_limits(&self) -> serde_json::Result<Vec<Limit>> {
-        let fields = Value::Object(self.quota.clone().into_iter().compact_collect());
+        let fields = Value::Object(self.quota.clone().into_iter().collect());
         let all = ["cpu_millis", "memory_bytes", "machines", "volume_bytes"]
             .into_iter()
             .zip(deserialize_value::<Quota>(fields)?.limits());

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::compact::CompactCollect;
 use fabric::model;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -59,7 +58,7 @@ impl UpdateMachine {
         if let Some(labels) = &self.labels {
             merged["labels"] = serde_json::to_value(labels)?;
         }
-        apply_merge_patch(&mut merged, &Value::Object(self.spec.clone().into_iter().compact_collect()));
+        apply_merge_patch(&mut merged, &Value::Object(self.spec.clone().into_iter().collect()));
         let mut spec: MachineSpec = deserialize_value(merged)?;
         spec.domains = spec.domains.into_iter().map(super::machine::normalize_domain).collect();
         Ok(spec)
@@ -88,7 +87,7 @@ pub fn create_merge_patch(old: &Value, new: &Value) -> Value {
     let changed = new.iter().filter(|(field, value)| old.get(*field) != Some(*value));
     let changed = changed
         .map(|(field, value)| (field.clone(), create_merge_patch(old.get(field).unwrap_or(&Value::Null), value)));
-    Value::Object(removed.chain(changed).compact_collect())
+    Value::Object(removed.chain(changed).collect())
 }
 
 /// Names of the fields that differ.

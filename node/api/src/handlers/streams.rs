@@ -283,7 +283,7 @@ pub(super) fn serve_upgraded<F>(
 ) where
     F: Future<Output = ()> + Send,
 {
-    fabric::task::spawn(async move {
+    tokio::spawn(async move {
         let _permit = permit;
         // An error only means that the client disconnected before the response.
         if let Ok(upgraded) = upgrade.await {

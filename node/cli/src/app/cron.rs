@@ -37,7 +37,7 @@ pub(crate) fn spawn_schedules(schedules: Vec<String>, triggers: &Triggers) -> mp
     let (due, receiver) = mpsc::channel(QUEUED_MAX);
     for schedule in schedules {
         let (due, cron) = (due.clone(), triggers.get(&schedule).unwrap_or(&schedule).clone());
-        fabric::task::spawn(async move {
+        tokio::spawn(async move {
             let job = cron_job(&schedule);
             let mut after = now_ms();
             while let Some(next) = next_run_ms(&job, after) {

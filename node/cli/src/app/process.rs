@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use fabric::compact::CompactCollect;
 use smartnode_api_types::types::APP_VARIABLE_PREFIX;
 use smartnode_compose::dotenv;
 use smartnode_platform::egress::policy::EgressPolicy;
@@ -108,7 +107,7 @@ pub(crate) fn entry_path(source: &SourceArgs, project: Option<&Project>) -> Path
 fn extract_variables(environment: impl Iterator<Item = (String, String)>) -> BTreeMap<String, String> {
     let strip_prefix =
         |(key, value): (String, String)| Some((key.strip_prefix(APP_VARIABLE_PREFIX)?.to_owned(), value));
-    environment.filter_map(strip_prefix).compact_collect()
+    environment.filter_map(strip_prefix).collect()
 }
 
 /// Reads the app's variables from this process's environment, plus the secrets in `folder`.

@@ -64,7 +64,7 @@ impl LocalStore {
             let store = store_name(&app, &binding);
             Box::pin(async move { shared.handle(store?.as_str(), request).await })
         });
-        let server = fabric::task::spawn(async move {
+        let server = tokio::spawn(async move {
             tokio::join!(replica.run(), serve(listener, handler));
         });
         Ok(LocalStore { temp_dir, database, _server: AbortOnDropHandle::new(server) })

@@ -11,7 +11,6 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use fabric::compact::CompactCollect;
 use serde::{Deserialize, Serialize};
 use smartnode_project::manifest::{Manifest, fingerprint};
 use smartnode_settings::config::text;
@@ -111,7 +110,7 @@ impl FolderScan {
     }
 
     pub(crate) fn manifest(&self) -> Manifest {
-        self.hashes.iter().map(|(path, hashed)| (path.clone(), hashed.fingerprint.clone())).compact_collect()
+        self.hashes.iter().map(|(path, hashed)| (path.clone(), hashed.fingerprint.clone())).collect()
     }
 
     /// Whether an empty folder's owner and mode look deliberate and should be applied to the volume. A folder that the
@@ -146,7 +145,7 @@ impl SyncState {
             let unchanged = current.hashes.get(path).filter(|_| current.files.get(path) == Some(state));
             (path.clone(), unchanged.map(|hashed| hashed.fingerprint.clone()).unwrap_or_default())
         };
-        self.files.iter().map(entry).compact_collect()
+        self.files.iter().map(entry).collect()
     }
 
     /// Whether a file's mode or owner has changed since the last upload.

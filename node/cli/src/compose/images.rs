@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use fabric::compact::CompactCollect;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{Image, RegistryLogin};
 use smartnode_compose::Project;
@@ -67,7 +66,7 @@ pub(crate) async fn restore_deleted_images(
 pub(crate) fn registry_logins(session: &Session, plan: &Plan) -> BTreeMap<String, RegistryLogin> {
     let pulled = plan.services.iter().filter(|service| plan.builds.iter().all(|build| build.service != service.key));
     let names: std::collections::BTreeSet<&String> = pulled.map(|service| &service.machine.image).collect();
-    names.into_iter().filter_map(|name| Some((name.clone(), login_for_image(session, name)?))).compact_collect()
+    names.into_iter().filter_map(|name| Some((name.clone(), login_for_image(session, name)?))).collect()
 }
 
 async fn get_image(session: &mut Session, name: &str) -> Result<Image> {

@@ -1,7 +1,6 @@
 //! Loads a command's project and locates its objects in the cluster.
 
 use clap::Args;
-use fabric::compact::{CompactCollect, CompactSort};
 use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::limits::API_LIST_MAX;
@@ -59,9 +58,7 @@ impl ProjectArgs {
             folder: self.project_directory.clone(),
             services: vec![],
             cwd: cwd.to_string_lossy().into_owned(),
-            environment: std::env::vars_os()
-                .filter_map(|(name, value)| Some((text(name)?, text(value)?)))
-                .compact_collect(),
+            environment: std::env::vars_os().filter_map(|(name, value)| Some((text(name)?, text(value)?))).collect(),
         })
     }
 
@@ -102,7 +99,7 @@ impl ProjectArgs {
 fn visible_diagnostics(quiet: bool, diagnostics: &[Diagnostic], min_level: Level) -> Vec<&Diagnostic> {
     let min_level = if quiet { Level::Refused } else { min_level };
     let mut shown: Vec<&Diagnostic> = diagnostics.iter().filter(|diagnostic| diagnostic.level >= min_level).collect();
-    shown.compact_sort_by_key(|diagnostic| diagnostic.level);
+    shown.sort_by_key(|diagnostic| diagnostic.level);
     shown
 }
 

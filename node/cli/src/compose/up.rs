@@ -2,7 +2,6 @@
 
 use clap::Args;
 use fabric::codes;
-use fabric::compact::CompactSort;
 use fabric::human::count;
 use serde::Serialize;
 use smartnode_api_types::backend::Method;
@@ -206,7 +205,7 @@ fn print_plan(session: &Session, plan: &Plan, cluster_plan: Option<&DeploymentPl
                 });
             }
         }
-        plan.volumes.compact_sort_by(|one, other| one.name.cmp(&other.name));
+        plan.volumes.sort_by(|one, other| one.name.cmp(&other.name));
         for service in &mut plan.services {
             if let Some(mounts) = cluster_plan.mounts.get(&service.name) {
                 service.machine.volumes.clone_from(mounts);

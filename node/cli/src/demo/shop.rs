@@ -8,7 +8,6 @@ use std::path::Path;
 use std::time::Instant;
 
 use ::fabric::model::{KV_SOCKET, NODE_SOCKETS_DIR};
-use fabric::compact::CompactCollect;
 use serde::Serialize;
 use serde_json::{Value, json};
 use smartnode_api_types::backend::Method;
@@ -230,7 +229,7 @@ async fn verify_orders(cluster: &DemoCluster, customers: &Customers, report: &mu
     let confirmed = customers.orders();
     let all_stored = async || {
         let response = customers.get(0, "/orders").ok()?;
-        let stored: BTreeSet<&str> = response.lines().compact_collect();
+        let stored: BTreeSet<&str> = response.lines().collect();
         confirmed.iter().all(|order| stored.contains(order.as_str())).then_some(())
     };
     cluster.wait_for("all confirmed orders to be readable", all_stored).await?;

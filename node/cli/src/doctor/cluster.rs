@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fabric::compact::CompactSort;
 use fabric::human;
 use smartnode_api_types::types::{Alert, AlertKind, Event, Liveness, Network, Node, RaftRole, Status};
 
@@ -216,7 +215,7 @@ pub(crate) fn check_networks(networks: &[Network]) -> Vec<Finding> {
         }
     }
     // Two nodes may share several networks, which then report the same problem.
-    findings.compact_sort_by(|a, b| a.message.cmp(&b.message));
+    findings.sort_by(|a, b| a.message.cmp(&b.message));
     findings.dedup_by(|a, b| a.message == b.message);
     findings
 }

@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::time::Duration;
 
-use fabric::compact::CompactSort;
 use fabric::human;
 use fabric::limits::CLOCK_SKEW_MAX;
 use netvirt::switch;
@@ -118,7 +117,7 @@ pub(crate) fn check_btrfs(buffered: usize) -> Finding {
 /// Checks the median fsync latency of the data directory's disk. Returns `None` if there are no samples.
 pub(crate) fn check_sync_latency(syncs: &[Duration], data_dir: &Path) -> Option<Finding> {
     let mut sorted = syncs.to_vec();
-    sorted.compact_sort();
+    sorted.sort();
     let median = *sorted.get(sorted.len() / 2)?;
     let message = format!("fsync in {} takes {}", data_dir.display(), human::duration(median));
     Some(match median {

@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use clap::Args;
-use fabric::compact::CompactSort;
 use serde_json::json;
 use smartnode_api_types::backend::Method;
 use smartnode_api_types::client::encode_segment;
@@ -102,9 +101,7 @@ fn plan_upgrade(mut all: Vec<Node>, args: &UpgradeArgs, status: &Status, is_loca
         return Err(CliError::new(Exit::Usage, format!("node {name:?} not found")).hint("smartnode node list"));
     }
     all.retain(|node| named.is_empty() || named.iter().any(|(name, _)| *name == node.name));
-    all.compact_sort_by_key(|node| {
-        (node.name == api_node, node.gossip.as_ref().is_some_and(|it| it.raft == RaftRole::Leader))
-    });
+    all.sort_by_key(|node| (node.name == api_node, node.gossip.as_ref().is_some_and(|it| it.raft == RaftRole::Leader)));
     let with_host = |node: Node| {
         let explicit = named.iter().find(|(name, _)| *name == node.name).and_then(|(_, host)| *host);
         if is_local && node.name == api_node && explicit.is_none() {

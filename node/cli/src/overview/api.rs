@@ -1,6 +1,5 @@
 //! API requests for the interactive `smartnode top` screen.
 
-use fabric::compact::CompactSort;
 use fabric::human;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -89,7 +88,7 @@ async fn load_machine_rows(session: &mut Session, screen: &mut Screen) -> Result
     let tenants = shown_tenants(session, screen).await?;
     let mut items = crate::top::list_machines(session, &tenants, &format!("limit={API_LIST_MAX}")).await?;
     let now_ms = output::now_ms();
-    items.compact_sort_by_key(|Machine { status, .. }| match status.state {
+    items.sort_by_key(|Machine { status, .. }| match status.state {
         MachineState::Running if status.health != Some(Health::Unhealthy) => 1,
         MachineState::Stopped | MachineState::Exited => 2,
         _ => 0,
@@ -132,7 +131,7 @@ pub(crate) async fn refresh(session: &mut Session, screen: &mut Screen) -> Resul
             let path = resource_path(session, screen.kind(), name);
             let log = session.client.get_text(&format!("{path}/logs?tail={LOG_LINES}")).await?;
             let mut lines: Vec<LogLine> = log.lines().flat_map(serde_json::from_str).collect();
-            lines.compact_sort_by_key(|line| line.at_ms);
+            lines.sort_by_key(|line| line.at_ms);
             let text = |line: LogLine| line.machine.map_or(String::new(), |name| name + "  ") + &line.text;
             screen.lines = lines.into_iter().map(text).collect();
         }

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::io::{self, IsTerminal};
 use std::time::Duration;
 
-use fabric::compact::CompactSort;
 use fabric::human;
 use fabric::ids::Digest;
 use fabric::seams::random_bytes;
@@ -74,7 +73,7 @@ pub(super) async fn run(session: &mut Session, args: &BackupSourceArgs, keep: us
     }
     let mut found = list_backups(&session.global, args, (&args.access.read_key()?, true)).await?;
     let series = |found: &StoredBackup| (found.directory(), found.backup.lineage.clone());
-    found.compact_sort_by_key(series);
+    found.sort_by_key(series);
     found.dedup_by_key(|found| series(found));
     if args.lineage.is_none() {
         skip_other_lineages(session, &mut found).await?;

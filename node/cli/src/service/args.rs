@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use fabric::compact::CompactCollect;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Number, Value, json};
 use smartnode_api_types::types::{Job, OnFailure, Scaling, UpdateOrder, UpdatePolicy, UpdateService};
@@ -198,7 +197,7 @@ impl UpdatePolicyArgs {
             ("ready_within_ms", self.update_ready_within.map(|time| millis(time).into())),
             ("drain_ms", self.update_drain.map(|time| millis(time).into())),
         ];
-        fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).compact_collect()
+        fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
     }
 
     /// Builds the full update policy, with defaults for omitted flags.
@@ -263,7 +262,7 @@ fn number_or_none<T: std::str::FromStr>(text: &str) -> Result<OrNone<T>, T::Err>
 
 /// A merge patch with the fields that have a value.
 fn given_fields<const N: usize>(fields: [(&str, Option<Value>); N]) -> Value {
-    Value::Object(fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).compact_collect())
+    Value::Object(fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect())
 }
 
 /// Parses `queue_length=100`.
@@ -425,9 +424,8 @@ impl UpdateServiceArgs {
             ("command", (!self.command.is_empty()).then(|| json!(self.command))),
         ];
         let named = machine.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
-        let machine: Map<String, Value> = named
-            .chain(self.fields.into_iter().map(|(name, text)| (name, parse_json_or_string(&text))))
-            .compact_collect();
+        let machine: Map<String, Value> =
+            named.chain(self.fields.into_iter().map(|(name, text)| (name, parse_json_or_string(&text)))).collect();
         let non_empty = |fields: Map<String, Value>| (!fields.is_empty()).then_some(Value::Object(fields));
         let fields = [
             ("machine", non_empty(machine)),
@@ -437,7 +435,7 @@ impl UpdateServiceArgs {
             ("update", non_empty(self.policy.to_patch())),
             ("job", self.schedule.map(|schedule| json!({ "schedule": (schedule != "none").then_some(schedule) }))),
         ];
-        let spec = fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).compact_collect();
+        let spec = fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect();
         UpdateService { spec, pull: self.pull }
     }
 }
@@ -491,10 +489,7 @@ impl ScaleArgs {
                 [("scaling", self.metric.to_patch((min, max), self.cpu, self.requests.as_ref()))].to_vec()
             }
         };
-        UpdateService {
-            spec: spec.into_iter().map(|(name, value)| (name.to_owned(), value)).compact_collect(),
-            pull: false,
-        }
+        UpdateService { spec: spec.into_iter().map(|(name, value)| (name.to_owned(), value)).collect(), pull: false }
     }
 }
 

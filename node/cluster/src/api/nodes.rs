@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::compact::CompactSort;
 use fabric::ids::{Digest, NodeId, TokenId};
 use fabric::limits::WRITE_TIMEOUT;
 use fabric::model::{Name, NodeRecord, Role};
@@ -51,7 +50,7 @@ impl Requests {
         });
         let supplements = self.cluster().gossip().supplements();
         let mut others: Vec<_> = voters.iter().filter(|node| active.contains_key(node)).collect();
-        others.compact_sort_by_key(|node| supplements.host(**node).is_some_and(|host| host.nat.is_some()));
+        others.sort_by_key(|node| supplements.host(**node).is_some_and(|host| host.nat.is_some()));
         let others = others.into_iter().map(|node| active[node]);
         let all = std::iter::once(self.cluster().advertise().current()).chain(others);
         all.take(JOIN_PEERS_MAX).map(|address| address.to_string()).collect()
@@ -176,7 +175,7 @@ impl ClusterBackend for Requests {
         self.prepare_read(read).await?;
         let mut records: Vec<_> = self.cluster().ledger().read(|state| state.nodes.values().cloned().collect());
         records.retain(|record: &NodeRecord| query.is_after_cursor(record.name.as_str()));
-        records.compact_sort_by(|a, b| a.name.cmp(&b.name));
+        records.sort_by(|a, b| a.name.cmp(&b.name));
         let labelled = records.into_iter().filter(|record| query.matches_labels(&record.labels));
         let ledger = self.cluster().ledger().status();
         let view = |record: NodeRecord| (record.name.to_string(), node_view(self.cluster(), &ledger, record));

@@ -1,6 +1,5 @@
 //! Finds nodes and builds their API views.
 
-use fabric::compact::CompactSort;
 use fabric::ids::NodeId;
 use fabric::model::{Name, NodeRecord, NodeState, RaftRole};
 use raft_store::ledger::LedgerStatus;
@@ -60,7 +59,7 @@ fn absence_limits_ms(cluster: &Cluster, node: NodeId) -> Vec<(String, u64)> {
     let mut limits: Vec<(String, u64)> = cluster.ledger().read(|state| {
         state.absence_limits_ms(node).map(|(volume, ms)| (format!("{}/{}", volume.tenant, volume.name), ms)).collect()
     });
-    limits.compact_sort_by_key(|(_, ms)| *ms);
+    limits.sort_by_key(|(_, ms)| *ms);
     limits.truncate(ABSENCE_LIMITS_MAX);
     limits
 }

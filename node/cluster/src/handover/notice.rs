@@ -41,7 +41,7 @@ pub(super) fn register(router: &mut Router, starting: Starting<Cluster>) {
         let mut pending = pending.lock().unwrap_or_else(PoisonError::into_inner);
         pending.retain(|_, guard| !guard.is_closed());
         pending.insert(node, guard);
-        fabric::task::spawn(async move {
+        tokio::spawn(async move {
             let name = cluster.node_name(node);
             let removed = wait_for_ledger(&cluster, move |state| state.tombstones.contains_key(&node));
             tokio::select! {

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::compact::CompactSort;
 use fabric::ids::NodeId;
 use fabric::model::Role;
 use fabric::rpc::{Kind, Refusal};
@@ -102,7 +101,7 @@ impl DepartingNode for Cluster {
             nodes.retain(|node| *node != self.me() && !state.tombstones.contains_key(node));
             // Without seals, any draining node may be about to leave.
             nodes.retain(|node| state.pending_role(*node).is_none() && (has_seals || !is_draining(node)));
-            nodes.compact_sort_by_key(is_draining);
+            nodes.sort_by_key(is_draining);
             nodes
         });
         Ok(self.staying_nodes(nodes).await)

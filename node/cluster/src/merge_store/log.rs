@@ -5,7 +5,6 @@
 
 use std::io;
 
-use fabric::compact::CompactSort;
 use fabric::records;
 use fabric::seams::{Disk, StorageBackend};
 use fabric::wire::{self, HEADER_BYTES, MAGIC};
@@ -155,7 +154,7 @@ impl Log {
             return (Vec::new(), self.index.sequence);
         }
         let mut changed: Vec<(&String, &Slot)> = self.index.slots.iter().filter(|it| it.1.sequence > after).collect();
-        changed.compact_sort_by_key(|(_, slot)| slot.sequence);
+        changed.sort_by_key(|(_, slot)| slot.sequence);
         let next = changed.get(limit).map_or(self.index.sequence, |(_, slot)| slot.sequence - 1);
         (changed.into_iter().take(limit).map(|(key, slot)| (key.clone(), slot.rank)).collect(), next)
     }

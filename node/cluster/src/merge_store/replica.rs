@@ -6,7 +6,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use fabric::codes;
-use fabric::compact::CompactSort;
 use fabric::ids::NodeId;
 use fabric::rpc::{Refusal, Rpc};
 use fabric::seams::Disk;
@@ -69,12 +68,10 @@ pub(super) struct Shared {
 #[derive(Clone)]
 pub struct MergeStore(pub(super) Arc<Shared>);
 
-fabric::declare_send_sync!(MergeStore);
-
 /// Runs disk I/O without stalling the other tasks of this thread.
 fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => fabric::task::block_in_place(work),
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
         _ => work(),
     }
 }
@@ -219,7 +216,7 @@ impl MergeStore {
     pub fn replicas(&self) -> Vec<NodeId> {
         let RaftGroup { voters: mut nodes, standbys, .. } = self.0.env.group();
         nodes.extend(standbys);
-        nodes.compact_sort();
+        nodes.sort();
         nodes
     }
 

@@ -34,8 +34,6 @@ pub struct Requests {
     write_limiter: Arc<RateLimiter<Name>>,
 }
 
-fabric::declare_send_sync!(Requests);
-
 impl Requests {
     pub fn new(cluster: Cluster) -> Self {
         let operations = Operations::new(cluster.me(), cluster.clock().clone(), cluster.seams().entropy.clone());

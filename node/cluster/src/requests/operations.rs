@@ -26,7 +26,7 @@ impl Requests {
         if write.dry_run {
             progress.succeed();
         } else {
-            fabric::task::spawn(work(progress));
+            tokio::spawn(work(progress));
         }
         Ok(view)
     }

@@ -43,7 +43,7 @@ pub(crate) fn port_config(
     custom: Option<Arc<CustomCertificate>>,
 ) -> PortConfig {
     if let Some(custom) = &custom {
-        fabric::task::spawn(reload(options.admin_tls.clone(), custom.clone()));
+        tokio::spawn(reload(options.admin_tls.clone(), custom.clone()));
     }
     PortConfig {
         socket: Some(options.admin_socket.clone()),

@@ -1,7 +1,6 @@
 //! Deploys an app version: packs its modules into an image, and runs that image as a service.
 
 use fabric::codes;
-use fabric::compact::CompactCollect;
 use fabric::human;
 use fabric::ids::Digest;
 use fabric::model::{DEFAULT_NETWORK, Domain, KV_SOCKET, NODE_SOCKETS_DIR};
@@ -360,10 +359,7 @@ impl Deploy {
         Ok(MachineSpec {
             command,
             engine: job.context.feature_level() >= DEPLOY_LEVEL,
-            env: env
-                .iter()
-                .map(|(key, value)| (format!("{APP_VARIABLE_PREFIX}{key}"), value.clone()))
-                .compact_collect(),
+            env: env.iter().map(|(key, value)| (format!("{APP_VARIABLE_PREFIX}{key}"), value.clone())).collect(),
             burst_memory_bytes: Some(memory.saturating_add(engine.as_ref().map_or(0, |_| EXTERNAL_ENGINE_BYTES))),
             publish: host_port.map(|host_port| Publish::new(host_port, APP_PORT)).into_iter().collect(),
             domains: domains.iter().map(|domain| with_app_port(domain)).collect(),

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 
 use fabric::codes;
-use fabric::compact::CompactCollect;
 use fabric::model::{self, SERVICE_LABEL};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -112,7 +111,7 @@ pub(crate) fn check_supported(app: &Service, adds_volume: bool) -> Result<()> {
 /// Returns the version that the main service should run, and each version's traffic share. Returns `None` if the
 /// percentages do not total 100 or a version is repeated.
 fn plan_shares(parts: &[AppTrafficShare], current: u32) -> Option<(u32, Vec<(u32, Share)>)> {
-    let numbers: BTreeSet<u32> = parts.iter().map(|part| part.version).compact_collect();
+    let numbers: BTreeSet<u32> = parts.iter().map(|part| part.version).collect();
     let sum: u32 = parts.iter().map(|part| u32::from(part.percent)).sum();
     if sum != 100 || numbers.len() != parts.len() {
         return None;

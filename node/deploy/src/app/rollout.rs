@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use fabric::compact::CompactCollect;
 use fabric::model::{self, PortGrant};
 use serde::Serialize;
 use serde_json::Value;
@@ -113,8 +112,7 @@ pub(crate) async fn create_service(
 /// then those from 8080 up.
 pub(crate) async fn find_free_port(job: &DeployJob<'_>) -> Result<u16> {
     let machines: Vec<Machine> = job.list(None).await?;
-    let used: BTreeSet<u16> =
-        machines.iter().flat_map(|it| &it.spec.publish).map(|port| port.host_port).compact_collect();
+    let used: BTreeSet<u16> = machines.iter().flat_map(|it| &it.spec.publish).map(|port| port.host_port).collect();
     let tenant = job.tenant().await?;
     let granted =
         tenant.policy.ports.iter().filter_map(|ports| ports.parse::<PortGrant>().ok()).filter(|it| it.ip.is_none());

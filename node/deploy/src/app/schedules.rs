@@ -1,7 +1,6 @@
 //! Cron schedules of apps. Each schedule is a cluster job, so every run happens on only one node. An app with a
 //! database has no such jobs: its single instance runs the `scheduled` handler.
 
-use fabric::compact::CompactCollect;
 use fabric::model::{SERVICE_LABEL, Schedule};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -46,10 +45,7 @@ fn schedule_of(machine: &MachineSpec) -> Option<&String> {
 /// The jobs of an app, each with its schedule.
 async fn list_jobs(job: &DeployJob<'_>, app: &str) -> Result<Vec<(String, Service)>> {
     let others = auxiliary_services(job, app).await?;
-    Ok(others
-        .into_iter()
-        .filter_map(|other| Some((schedule_of(&other.spec.machine)?.clone(), other)))
-        .compact_collect())
+    Ok(others.into_iter().filter_map(|other| Some((schedule_of(&other.spec.machine)?.clone(), other))).collect())
 }
 
 /// The schedules of an app, with or without a database.

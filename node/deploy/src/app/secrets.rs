@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use fabric::compact::CompactCollect;
 use fabric::model::SecretRef;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
@@ -35,7 +34,7 @@ pub(crate) fn names_by_key(machine: &MachineSpec) -> BTreeMap<String, String> {
         let key = path.strip_prefix(MOUNT_DIR)?.strip_prefix('/')?.split(':').next()?;
         Some((key.to_owned(), SecretRef::parse(text)?.name.to_string()))
     });
-    entries.compact_collect()
+    entries.collect()
 }
 
 pub(crate) async fn delete_if_unused(job: &DeployJob<'_>, name: &str) -> Result<()> {

@@ -1,7 +1,6 @@
 //! An app in the cluster: its service, and its versions, each of which is an image.
 
 use fabric::codes;
-use fabric::compact::CompactSort;
 use serde::Deserialize;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -113,7 +112,7 @@ pub(crate) async fn versions(job: &DeployJob<'_>, name: &str) -> Result<Vec<AppV
     let to_version =
         |image: Image| Some(AppVersion { number: parse_version(name, &image.name)?, created_ms: image.created_ms });
     let mut versions: Vec<AppVersion> = job.list(None).await?.into_iter().filter_map(to_version).collect();
-    versions.compact_sort_by_key(|version| version.number);
+    versions.sort_by_key(|version| version.number);
     Ok(versions)
 }
 

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use fabric::compact::CompactSort;
 use fabric::model::VolumeMount;
 use smartnode_api_types::types::Machine;
 use smartnode_compose::plan::{Plan, Volume};
@@ -23,7 +22,7 @@ pub(crate) fn split_folder_notes(plan: &Plan, machines: &[Machine], level: u32) 
     let mut folders: Vec<(&String, &Volume)> =
         folders.filter_map(|it| Some((it.folder.as_ref().or(it.filled_from.as_ref())?, it))).collect();
     // Sort outer folders first, then volumes with a writable mount. The first matching volume becomes the merge target.
-    folders.compact_sort_by_key(|(folder, it)| (folder.len(), find_root_mount(machines, &it.name, true).is_none()));
+    folders.sort_by_key(|(folder, it)| (folder.len(), find_root_mount(machines, &it.name, true).is_none()));
     let mut notes = BTreeSet::new();
     for (at, (folder, inner)) in folders.iter().enumerate() {
         let enclosing = folders[..at].iter().find_map(|(path, outer)| Some((relative_path(folder, path)?, outer)));

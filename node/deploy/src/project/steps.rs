@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use fabric::compact::CompactCollect;
 use fabric::model::SERVICE_LABEL;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -120,7 +119,7 @@ pub(crate) fn service_patch(current: &Value, desired: &DesiredService) -> Option
     let is_same = |field: &str| if field == "machine" { has_same_machines } else { has_same_rest };
     let fields = desired.spec.as_object()?.iter().filter(|(field, _)| !is_same(field));
     let changed: Map<String, Value> =
-        fields.map(|(field, value)| (field.clone(), create_merge_patch(&current[field], value))).compact_collect();
+        fields.map(|(field, value)| (field.clone(), create_merge_patch(&current[field], value))).collect();
     (!changed.is_empty()).then_some(Value::Object(changed))
 }
 

@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use fabric::compact::CompactCollect;
 use fabric::human;
 use fabric::model::{VolumeMount, round_volume_size};
 use smartnode_api_types::backend::Result;
@@ -24,7 +23,7 @@ use crate::context::DEPLOY_LEVEL;
 pub(crate) type Volumes = BTreeMap<String, Volume>;
 
 pub(crate) async fn list_volumes(job: &DeployJob<'_>) -> Result<Volumes> {
-    Ok(job.list::<Volume>(None).await?.into_iter().map(|volume| (volume.name.clone(), volume)).compact_collect())
+    Ok(job.list::<Volume>(None).await?.into_iter().map(|volume| (volume.name.clone(), volume)).collect())
 }
 
 /// Whether each machine of the service has its own volume for this mount.

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use fabric::codes;
-use fabric::compact::CompactCollect;
 use fabric::model::SERVICE_LABEL;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
@@ -150,8 +149,7 @@ impl Up {
             machine.spec.publish.iter().map(|port| (service.clone(), port.host_port)).collect::<Vec<_>>()
         };
         let published: Vec<(String, u16)> = machines.iter().flat_map(ports).collect();
-        let removed =
-            orphans.iter().filter(|_| options.remove_orphans).map(|orphan| orphan.name.as_str()).compact_collect();
+        let removed = orphans.iter().filter(|_| options.remove_orphans).map(|orphan| orphan.name.as_str()).collect();
         let freed_ports = hand_over_ports(&mut plan, &published, &removed);
         Ok(ProjectState { plan, images, pulled, before, orphans, machines, volumes, report, freed_ports })
     }
@@ -214,7 +212,7 @@ impl Up {
         }
         let folders = VolumeFiller { job: *job, plan: &plan, images: &images, existing: &volumes, machines: &machines }
             .planned_folders();
-        let mounts = plan.services.into_iter().map(|service| (service.name, service.machine.volumes)).compact_collect();
+        let mounts = plan.services.into_iter().map(|service| (service.name, service.machine.volumes)).collect();
         Ok(DeploymentPlan { changes, folders, mounts, losses, notes, ..DeploymentPlan::default() })
     }
 

@@ -136,7 +136,7 @@ impl Gateway {
     /// Wakes a service that is scaled to zero. Does not wait, since another machine may be able to serve this request.
     fn wake(&self, host: &str, path: &str) {
         let (upstreams, host, path) = (self.upstreams.clone(), host.to_owned(), path.to_owned());
-        fabric::task::spawn(async move { upstreams.wake(&host, &path).await });
+        tokio::spawn(async move { upstreams.wake(&host, &path).await });
     }
 
     /// Watches for machines to become ready, with at most one watch per machine across all requests. A watch is a
@@ -149,7 +149,7 @@ impl Gateway {
             let is_plain = target.options.protocol == BackendProtocol::Http;
             let (upstreams, pool, became_ready, endpoint) =
                 (self.upstreams.clone(), self.pool.clone(), self.became_ready.clone(), target.endpoint);
-            fabric::task::spawn(async move {
+            tokio::spawn(async move {
                 let Ok(stream) = upstreams.connect_when_ready(endpoint).await else { return };
                 if is_plain {
                     pool.put_stream(endpoint, stream);

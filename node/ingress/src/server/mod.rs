@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::compact::CompactSort;
 use fabric::ids::MachineId;
 use fabric::model::Name;
 use fabric::seams::Clock;
@@ -83,7 +82,7 @@ impl IngressServer {
             vhost.account = self.context.budgets.account(payer(status, &vhost.tenant));
         }
         *endpoints = table.endpoints().filter(|endpoint| is_reachable(endpoint.node)).collect();
-        endpoints.compact_sort();
+        endpoints.sort();
         self.tables.send_replace(Arc::new(table));
         self.prune(state);
     }
@@ -137,8 +136,8 @@ impl HttpServer for IngressServer {
         if self.proxy.get().is_none() {
             let proxy = Proxy::new(self.upstreams.clone(), self.tables.subscribe(), TrustedProxies(trusted));
             let _ = self.proxy.set(proxy.map_err(io::Error::other)?);
-            fabric::task::spawn(self.clone().maintain());
-            fabric::task::spawn(self.clone().report());
+            tokio::spawn(self.clone().maintain());
+            tokio::spawn(self.clone().report());
         }
         let machine = |route: &IngressRoute| RoutedMachine {
             id: route.machine,
@@ -146,7 +145,7 @@ impl HttpServer for IngressServer {
             payer: payer(&status, route.tenant.as_str()).cloned(),
         };
         let mut machines: Vec<RoutedMachine> = view.routes.iter().map(machine).collect();
-        machines.compact_sort_by_key(|machine| machine.id);
+        machines.sort_by_key(|machine| machine.id);
         self.upstreams.set_machines(machines);
         let mut state = lock(&self.state);
         (state.view, state.status) = (view, status);

@@ -38,7 +38,7 @@ fn forecast_notes(node: &Name, loss: &DataLoss) -> Vec<String> {
 impl Migrator {
     fn schedule_shutdown(&self) {
         let shutdown = self.cluster.shutdown().clone();
-        fabric::task::spawn(async move {
+        tokio::spawn(async move {
             tokio::time::sleep(SHUTDOWN_DELAY).await;
             shutdown.cancel();
         });
@@ -281,7 +281,7 @@ impl MigrationBackend for Migrator {
             return Ok(view);
         }
         let (migrator, write) = (self.to_arc(), write.clone());
-        fabric::task::spawn(async move {
+        tokio::spawn(async move {
             match migrator.drain_and_leave(&write, &params, drain_index, &progress).await {
                 Ok(()) => {
                     progress.succeed();
@@ -318,7 +318,7 @@ impl MigrationBackend for Migrator {
             }
         };
         let (view, migrator) = (progress.view(), self.to_arc());
-        fabric::task::spawn(async move {
+        tokio::spawn(async move {
             let drained =
                 drain::drain(&migrator, node.id, drain_index, Policy { options, wait_limit: None }, &progress).await;
             progress.finish(drained.map_err(|refusal| migrator.add_cordon_hint(node.id, refusal)));

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::compact::{CompactCollect, CompactSort};
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Desired, MachineRecord};
 use raft_store::state::{Purpose, State};
@@ -54,9 +53,7 @@ pub(super) async fn machine_loads(
 pub(super) fn pools(migrator: &Migrator, records: &[MachineRecord]) -> Vec<Inventory> {
     let representatives: BTreeMap<_, &MachineRecord> = migrator.cluster.ledger().read(|state| {
         let members = records.iter().filter(|record| is_in_pool(state, record));
-        members
-            .filter_map(|record| Some((state.dedicated_to(record.placement?.node).cloned(), record)))
-            .compact_collect()
+        members.filter_map(|record| Some((state.dedicated_to(record.placement?.node).cloned(), record))).collect()
     });
     let pool_of = |member: &MachineRecord| {
         // Only the tenant may select the nodes, not one machine's constraints or volumes.
@@ -93,7 +90,7 @@ pub(super) fn pending_machines(migrator: &Migrator, is_excluded: Exclusion<'_>) 
         }
         waiting
     });
-    waiting.compact_sort_by_key(|machine| machine.created_ms);
+    waiting.sort_by_key(|machine| machine.created_ms);
     let describe = |machine: &MachineRecord| {
         let nodes = inventory(&migrator.cluster, machine);
         if machine.placement.and_then(|at| nodes.get(&at.node)).is_some_and(|owner| owner.alive) {

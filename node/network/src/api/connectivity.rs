@@ -5,7 +5,6 @@ use std::net::{IpAddr, SocketAddr};
 use async_trait::async_trait;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use fabric::compact::CompactSort;
 use fabric::ids::NodeId;
 use fabric::model::{AccessRole, INTERNAL_DOMAIN, Name, NetworkRecord};
 use netvirt::vpn::public_key;
@@ -116,7 +115,7 @@ impl Network {
         }
         // Use the client's key as the tie-breaker, to spread clients over the gateways.
         let is_down = |node: &NodeId| *node != self.cluster.me() && !alive.contains_key(node);
-        eligible.compact_sort_by_key(|node| (is_down(node), !status.voters.contains(node), node.0[0] ^ key[0]));
+        eligible.sort_by_key(|node| (is_down(node), !status.voters.contains(node), node.0[0] ^ key[0]));
         eligible.truncate(GATEWAYS_MAX);
         Ok(eligible)
     }

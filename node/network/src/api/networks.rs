@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::compact::CompactSort;
 use fabric::ids::NodeId;
 use fabric::model::firewall::FirewallRule;
 use fabric::model::{MachineRecord, Name, NetworkRecord, Vni};
@@ -39,7 +38,7 @@ fn view_with_members(state: &State, record: NetworkRecord) -> NetworkView {
         node: machine.placement.and_then(|placement| Some(state.nodes.get(&placement.node)?.name.clone())),
     });
     let mut members: Vec<MemberView> = members.collect();
-    members.compact_sort_by(|a, b| a.machine.cmp(&b.machine));
+    members.sort_by(|a, b| a.machine.cmp(&b.machine));
     NetworkView { members, ..view_without_members(state, record) }
 }
 
@@ -72,7 +71,7 @@ impl Network {
                 None => unreachable.extend(name.parse()),
             }
         }
-        reports.compact_sort_by(|a, b| a.node.cmp(&b.node));
+        reports.sort_by(|a, b| a.node.cmp(&b.node));
         (reports, unreachable)
     }
 

@@ -10,7 +10,6 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::compact::CompactCollect;
 use fabric::ids::{MachineId, NodeId};
 use fabric::limits::NODES_MAX;
 use fabric::model::{DEFAULT_NETWORK, GATEWAY_PORT, GuestNic, Subnet, Vni};
@@ -206,7 +205,7 @@ impl Overlay {
             }
             reported.extend(now.gossiped);
             let wanted: BTreeSet<IpAddr> =
-                now.trusted.into_iter().chain(reported.values().flatten().copied()).compact_collect();
+                now.trusted.into_iter().chain(reported.values().flatten().copied()).collect();
             if blocked.as_ref().is_none_or(|(at, from)| *from != wanted || at.elapsed() > FIREWALL_INTERVAL) {
                 match self.0.switches.block_addresses(&wanted).await {
                     Ok(()) => blocked = Some((Instant::now(), wanted)),
@@ -259,7 +258,7 @@ impl Overlay {
         runtime: &dyn Runtime,
         remove_stale: bool,
     ) -> Vec<String> {
-        let networks: BTreeSet<Vni> = planned.iter().map(|it| it.plan.network.vni).compact_collect();
+        let networks: BTreeSet<Vni> = planned.iter().map(|it| it.plan.network.vni).collect();
         let mut open = self.0.networks.lock().await;
         let mut failures = Vec::new();
         if remove_stale {
@@ -308,7 +307,7 @@ impl Overlay {
             open.remove(&vni);
             let switch = self.0.switches.open(&wanted.network, &wanted.ports()).await?;
             let (task_switch, plane) = (switch.clone(), self.0.plane.clone());
-            let task = fabric::task::spawn(async move { task_switch.forward(plane, vni).await });
+            let task = tokio::spawn(async move { task_switch.forward(plane, vni).await });
             let wanted = NetworkPlan::empty(wanted.network.clone(), wanted.tenant.clone());
             let _forwarder = AbortOnDropHandle::new(task);
             open.insert(

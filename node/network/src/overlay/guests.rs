@@ -48,12 +48,7 @@ impl GuestListener {
     pub(crate) fn accept(&self, tenant: &str, listeners: Vec<TcpListener>) -> JoinSet<()> {
         let (mut accepting, permits) = (JoinSet::new(), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
         for listener in listeners {
-            accepting.spawn(fabric::task::boxed(accept(
-                listener,
-                tenant.to_owned(),
-                permits.clone(),
-                self.sender.clone(),
-            )));
+            accepting.spawn(accept(listener, tenant.to_owned(), permits.clone(), self.sender.clone()));
         }
         accepting
     }

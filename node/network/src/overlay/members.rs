@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 
-use fabric::compact::CompactSort;
 use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::model::{Labels, Name, NetworkRecord, SERVICE_LABEL};
 use netvirt::dns::TASKS_LABEL;
@@ -94,7 +93,7 @@ impl Members {
 
     /// Adds or replaces the members in `view`, and removes the other members of `changed`.
     pub(super) fn update(&mut self, mut view: NetworkView, changed: &ChangedMembers, conditions: &Conditions<'_>) {
-        view.neighbours.compact_sort_by_key(|it| it.machine);
+        view.neighbours.sort_by_key(|it| it.machine);
         for id in &changed.machines {
             if view.neighbours.binary_search_by_key(id, |it| it.machine).is_err() {
                 self.remove_machine(*id);
@@ -165,7 +164,7 @@ impl Members {
         }
         let mut outdated = std::mem::take(&mut self.outdated);
         outdated.extend(machines.iter().filter_map(|id| service_of(&self.machines.get(id)?.neighbour)));
-        outdated.compact_sort();
+        outdated.sort();
         outdated.dedup();
         outdated.iter().for_each(|name| self.choose_backends(name, conditions));
         let floating = self.extras.floating.iter();

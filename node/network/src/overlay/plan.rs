@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::firewall::{Peer, Tag};
 use fabric::model::{MTU, Mac, MachineRecord, Name, NetworkRecord, Subnet, Vni};
@@ -134,7 +133,7 @@ impl Planner {
     pub(super) fn plan(&mut self, me: NodeId, view: &FeedView, health: Health, now: Instant) -> Vec<PlannedNetwork> {
         let owned = |machine: &&MachineRecord| machine.placement.is_some_and(|placement| placement.node == me);
         let local: BTreeMap<MachineId, &MachineRecord> =
-            view.machines.iter().filter(owned).map(|machine| (machine.id, machine)).compact_collect();
+            view.machines.iter().filter(owned).map(|machine| (machine.id, machine)).collect();
         // A moving machine is down while it is attached at the destination, so open its networks in advance.
         let is_incoming =
             |it: &&MachineRecord| it.placement.and_then(|at| at.active_move).is_some_and(|to| to.to == me);

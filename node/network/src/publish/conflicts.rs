@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use fabric::compact::CompactSort;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{MachineRecord, Role};
 use fabric::rpc::{Kind, Peer, Refusal, Router, Rpc};
@@ -82,7 +81,7 @@ pub(crate) async fn check_cluster(network: &Network, record: &MachineRecord) -> 
     let owner = record.placement.map(|placement| placement.node);
     let mut others: Vec<NodeId> =
         cluster.membership().active().into_keys().filter(|node| *node != cluster.me()).collect();
-    others.compact_sort_by_key(|node| Some(*node) != owner);
+    others.sort_by_key(|node| Some(*node) != owner);
     // If ports are bound to the addresses of different nodes, no single node can open all of them.
     let mut addresses = record.spec.ports().filter_map(|(_, port)| port.ip);
     let first_address = addresses.next();

@@ -15,7 +15,6 @@ mod table;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-use fabric::compact::CompactCollect;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::PortKind;
 use raft_store::feed::PublishedPort;
@@ -44,7 +43,7 @@ pub(crate) fn port_routes(published: &[PublishedPort]) -> PortRoutes {
     let ip_of = |entry: &PublishedPort| entry.port.ip.filter(|ip| !ip.is_unspecified());
     let number = |entry: &PublishedPort| (entry.kind.host_protocol(), entry.port.host_port);
     let wildcard: BTreeSet<(PortKind, u16)> =
-        published.iter().filter(|entry| ip_of(entry).is_none()).map(number).compact_collect();
+        published.iter().filter(|entry| ip_of(entry).is_none()).map(number).collect();
     let mut routes = PortRoutes::new();
     for entry in published {
         let (kind, port) = number(entry);

@@ -1,6 +1,5 @@
 //! Builds the proxy's table of published ports. Pure.
 
-use fabric::compact::CompactSort;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{CONNECTIONS_DEFAULT, PortKind};
 use raft_store::feed::PortOwner;
@@ -20,7 +19,7 @@ pub(super) struct Balancing<'a> {
 pub(super) fn build(routes: &PortRoutes, owners: &[PortOwner], balancing: &Balancing<'_>) -> PortTable {
     let mut by_machine: Vec<(MachineId, &PortOwner)> =
         owners.iter().flat_map(|owner| owner.machines.iter().map(move |machine| (*machine, owner))).collect();
-    by_machine.compact_sort_by_key(|(machine, _)| *machine);
+    by_machine.sort_by_key(|(machine, _)| *machine);
     let owner_of = |target: &Target| by_machine.binary_search_by_key(&target.machine, |(machine, _)| *machine).ok();
     let route = |listen: ListenAddr, targets: &[Target]| {
         // A port's only machine is tried in any state, so its entry need not change.

@@ -5,7 +5,6 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use fabric::compact::CompactSort;
 use fabric::model::Resources;
 
 use super::pool::{Weights, cap_processes, raise_cap};
@@ -178,7 +177,7 @@ impl Group for V1Group {
 
     fn processes(&self) -> Vec<u32> {
         let mut pids: Vec<u32> = self.dirs.iter().flat_map(|dir| read_pids(&dir.join("cgroup.procs"))).collect();
-        pids.compact_sort();
+        pids.sort();
         pids.dedup();
         pids
     }

@@ -7,7 +7,6 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::OwnedFd;
 
-use fabric::compact::CompactSort;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
 
@@ -43,7 +42,7 @@ impl Destination {
         };
         let socket = socket.map_err(refused)?;
         let (near, far) = tokio::io::duplex(FRAME_BYTES_MAX);
-        fabric::task::spawn(async move {
+        tokio::spawn(async move {
             // Stop relaying when the machine exits. A client that only receives would never notice the exit, and its
             // socket would keep the machine's network namespace alive.
             let exited = async {
@@ -122,7 +121,7 @@ fn candidate_addresses(bound: &[IpAddr], preserved: Option<(SocketAddr, IpAddr)>
             IpAddr::V6(_) => plain.extend([v6, v4]),
         }
     }
-    plain.compact_sort_by_key(|ip| !ip.is_loopback());
+    plain.sort_by_key(|ip| !ip.is_loopback());
     by_client.chain(plain.into_iter().map(|ip| (ip, None))).collect()
 }
 

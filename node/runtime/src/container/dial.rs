@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use fabric::compact::CompactSort;
 use fabric::ids::MachineId;
 use fabric::model::PortKind;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -32,7 +31,7 @@ fn candidate_addresses(machine_ips: &[IpAddr], client: Option<SocketAddr>) -> Ve
     let loopback = [IpAddr::from(Ipv4Addr::LOCALHOST), IpAddr::from(Ipv6Addr::LOCALHOST)];
     let with_client = |ip: IpAddr| (ip, client.filter(|client| client.is_ipv4() == ip.is_ipv4()));
     let mut attempts: Vec<_> = loopback.into_iter().chain(machine_ips.iter().copied()).map(with_client).collect();
-    attempts.compact_sort_by_key(|(_, with_client)| with_client.is_none());
+    attempts.sort_by_key(|(_, with_client)| with_client.is_none());
     attempts
 }
 

@@ -103,7 +103,7 @@ impl MachineDialer {
         let (is_vm, guest_address) = (vm.is_some(), vm.and_then(|options| options.guest_address()));
         let (pid, fallback_ports, udp_rules) = (line.pid, self.fallback_ports.clone(), self.udp_rules.clone());
         let (updates, status) = watch::channel(LastStatus { line, up: true, was_killed: false });
-        fabric::task::spawn(async move {
+        tokio::spawn(async move {
             while let Some(line) = next_status(&mut feed).await.filter(|line| line.pid == pid) {
                 updates.send_modify(|status| status.line = line);
             }

@@ -229,7 +229,7 @@ impl Shared {
     /// Follows a supervisor's status lines until it exits, then records its final status.
     pub(crate) fn follow_status(self: &Arc<Self>, id: MachineId, mut feed: StatusFeed) {
         let shared = Arc::clone(self);
-        fabric::task::spawn(async move {
+        tokio::spawn(async move {
             loop {
                 while let Some(line) = feed.next_line().await {
                     if let Ok(line) = line.parse::<StatusLine>() {

@@ -46,7 +46,7 @@ pub(crate) fn spawn_piped(mut command: Command) -> io::Result<ExecStream> {
     let stdout = child.stdout.take().ok_or_else(missing)?;
     let stderr = child.stderr.take().ok_or_else(missing)?;
     let (mut exit_tx, exit) = oneshot::channel();
-    fabric::task::spawn(async move {
+    tokio::spawn(async move {
         tokio::select! {
             biased;
             status = child.wait() => {
@@ -109,7 +109,7 @@ pub(crate) fn start_copy(exe: &Path, process: Option<Process>, dir: &Path, files
 /// Waits in the background for the exit code of a child that may outlive its client, and even the daemon.
 fn wait_detached(mut child: Child) -> oneshot::Receiver<i32> {
     let (exit_tx, exit) = oneshot::channel();
-    fabric::task::spawn(async move {
+    tokio::spawn(async move {
         let _ = exit_tx.send(child.wait().await.ok().map_or(1, exit_code));
     });
     exit

@@ -50,6 +50,6 @@ fn start(exe: &Path, dir: &Path) -> io::Result<OwnedFd> {
     let mut child = command.stdin(Stdio::from(theirs)).stdout(Stdio::null()).spawn()?;
     // `command` owns the child's end of the socket, which must be closed in this process.
     drop(command);
-    fabric::task::spawn(async move { child.wait().await });
+    tokio::spawn(async move { child.wait().await });
     Ok(ours)
 }

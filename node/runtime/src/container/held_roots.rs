@@ -16,7 +16,7 @@ impl Shared {
     pub(crate) fn hold_root(self: &Arc<Self>, id: MachineId, root: OwnedFd) {
         close(self.roots.lock().unwrap_or_else(PoisonError::into_inner).insert(id, root));
         let shared = Arc::clone(self);
-        fabric::task::spawn(async move {
+        tokio::spawn(async move {
             tokio::time::sleep(HOLD_TIME).await;
             shared.release_root(id);
         });

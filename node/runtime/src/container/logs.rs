@@ -188,7 +188,7 @@ pub(crate) fn read(
         }
     };
     let (sender, receiver) = mpsc::channel(LOG_CHUNKS_QUEUED_MAX);
-    fabric::task::spawn(async move {
+    tokio::spawn(async move {
         let mut to =
             LogSender { channel: sender, selection, lines_to_skip: skipped, end: Position { file: 0, offset: 0 } };
         let _ = stream_log(&dir, status, old, current, &mut to).await;
@@ -201,7 +201,7 @@ pub(crate) fn lines(dir: PathBuf, query: LogQuery) -> io::Result<mpsc::Receiver<
     let tail = query.tail.map(|tail| u32::try_from(tail).unwrap_or(u32::MAX));
     let mut parts = read(dir, Selection { tail, follow: query.follow, ..Selection::default() }, None)?;
     let (sender, receiver) = mpsc::channel(LOG_LINES_QUEUED_MAX);
-    fabric::task::spawn(async move {
+    tokio::spawn(async move {
         loop {
             let part = tokio::select! {
                 biased;

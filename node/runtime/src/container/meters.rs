@@ -6,7 +6,6 @@ use std::io::Read;
 
 use crate::Meters;
 use crate::cgroup::Group;
-use fabric::compact::CompactSort;
 
 /// Maximum number of processes whose disk I/O is read, oldest first. The I/O of the others is added to their parents'
 /// counters when they exit.
@@ -17,7 +16,7 @@ const FILE_BYTES_MAX: u64 = 16 << 10;
 /// Reads the usage counters of the machine that runs in `group`.
 pub(crate) fn collect(group: &dyn Group, is_vm: bool) -> Meters {
     let (usage, mut processes) = (group.usage(), group.processes());
-    processes.compact_sort();
+    processes.sort();
     let read = |pid: &u32, name: &str| {
         let mut text = String::new();
         // The process may have exited.

@@ -9,7 +9,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use fabric::compact::CompactSort;
 use fabric::ids::{Digest, MachineId};
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 
@@ -62,7 +61,7 @@ impl Shared {
     /// See [`crate::Runtime::quarantined_disks`].
     pub(crate) fn quarantined_disks(&self) -> Vec<QuarantinedDisk> {
         let mut dirs = list_matching(&self.quarantine_dir(), |name| quarantined_since(name).is_some());
-        dirs.compact_sort();
+        dirs.sort();
         dirs.iter().filter_map(|dir| read_disk_info(dir)).take(LISTED_MAX).collect()
     }
 

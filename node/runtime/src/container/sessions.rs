@@ -77,7 +77,7 @@ impl ContainerRuntime {
             (tokio::io::duplex(OUTPUT_BUFFER_BYTES), tokio::io::duplex(OUTPUT_BUFFER_BYTES));
         let (mut exit_tx, exit) = oneshot::channel();
         let runtime = self.clone();
-        fabric::task::spawn(async move {
+        tokio::spawn(async move {
             tokio::select! {
                 biased;
                 () = exit_tx.closed() => {}

@@ -5,7 +5,6 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::OwnedFd;
 
-use fabric::compact::CompactSort;
 use fabric::model::{MachineOptions, TmpfsMount, VolumeMount};
 
 use super::{io_context, system_mounts, volumes};
@@ -45,7 +44,7 @@ pub(super) fn mount(options: &MachineOptions, volumes: &[(VolumeMount, OwnedFd)]
         let image_dir = io_context(path, File::open(path))?;
         all.push((io_context(path, fs::canonicalize(path))?, image_dir, entry));
     }
-    all.compact_sort_by(|(one, ..), (other, ..)| one.cmp(other));
+    all.sort_by(|(one, ..), (other, ..)| one.cmp(other));
     for (_, image_dir, entry) in all {
         let path = entry.path();
         io_context(path, fs::create_dir_all(path).map_err(explain_read_only))?;

@@ -19,7 +19,6 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fabric::compact::{CompactCollect, CompactSort};
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Capacity, MachineSpec};
 
@@ -72,7 +71,7 @@ impl ImbalanceTimer {
 /// The load of each eligible node.
 pub fn node_loads(inventory: &Inventory, machines: &[MachineLoad]) -> BTreeMap<NodeId, u64> {
     let layout = Layout::new(inventory, machines);
-    layout.nodes.iter().map(|(node, entry)| (*node, entry.load())).compact_collect()
+    layout.nodes.iter().map(|(node, entry)| (*node, entry.load())).collect()
 }
 
 /// Describes a machine that waits for capacity. `holders` are the nodes that can provide its volumes. `None` if moving
@@ -137,7 +136,7 @@ fn meet_constraints(layout: &mut Layout<'_>) {
 fn restore_spread(layout: &mut Layout<'_>) {
     let crowding = |machine: &MachineLoad| Reverse(layout.count_siblings(machine, machine.node));
     let mut replicas: Vec<_> = layout.machines.iter().map(crowding).zip(0..).filter(|(it, _)| it.0 > (0, 0)).collect();
-    replicas.compact_sort();
+    replicas.sort();
     loop {
         let before = layout.moves.len();
         for (_, index) in &replicas {
@@ -165,7 +164,7 @@ fn less_crowded_node(layout: &Layout<'_>, index: usize) -> Option<NodeId> {
 /// first. An exclusive machine moves only if no other machine on its node can.
 fn best_load_move(layout: &Layout<'_>, min_gap: u64) -> Option<(usize, NodeId)> {
     let mut fullest: Vec<_> = layout.nodes.iter().map(|(node, entry)| (Reverse(entry.load()), *node)).collect();
-    fullest.compact_sort();
+    fullest.sort();
     let emptiest = fullest.last()?.0.0;
     let sources = fullest.iter().take_while(|(Reverse(load), _)| load.saturating_sub(emptiest) > min_gap);
     sources.flat_map(|(_, from)| [(*from, false), (*from, true)]).find_map(|(from, exclusive)| {

@@ -11,7 +11,6 @@ pub(crate) mod preflight;
 
 use std::collections::BTreeMap;
 
-use fabric::compact::CompactSort;
 use fabric::human;
 use fabric::ids::{MachineId, NodeId};
 use fabric::limits::PLACE_CANDIDATES_MAX;
@@ -333,8 +332,8 @@ fn unschedulable_reasons(inventory: &Inventory) -> Reason {
             None => reasons.push(reason!(NodeUnreachable, name)),
         }
     }
-    reasons.compact_sort_by_key(Reason::to_string);
-    outside_pool.compact_sort_by_key(Reason::to_string);
+    reasons.sort_by_key(Reason::to_string);
+    outside_pool.sort_by_key(Reason::to_string);
     reasons.append(&mut outside_pool);
     match reasons.len() {
         0 => reason!(NoCandidates),
@@ -349,7 +348,7 @@ fn explain_mismatches(mismatches: &[&Mismatch]) -> Reason {
         return reason!(NoApprovedNode, mismatch.requirement);
     }
     let mut requirements: Vec<Reason> = mismatches.iter().map(|mismatch| mismatch.requirement.clone()).collect();
-    requirements.compact_sort_by_key(Reason::to_string);
+    requirements.sort_by_key(Reason::to_string);
     requirements.dedup();
     reason!(NoMatchingNode, Reason::list(requirements))
 }

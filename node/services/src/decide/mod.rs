@@ -19,7 +19,6 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use fabric::compact::CompactCollect;
 use fabric::human;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{
@@ -94,7 +93,7 @@ pub(crate) fn node_facts(state: &State, service: &ServiceRecord, now_ms: u64) ->
         let schedulable = state.is_service_node(service, node.id, Purpose::Placement { now_ms });
         NodeFacts { zone: node.zone.clone(), can_run_machines: keeps_machines, schedulable }
     };
-    state.nodes.iter().map(|(id, node)| (*id, facts_of(node))).compact_collect()
+    state.nodes.iter().map(|(id, node)| (*id, facts_of(node))).collect()
 }
 
 /// The desired machine count of an every-node service. An unschedulable node counts while it still has its machine.

@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::compact::CompactCollect;
 use fabric::ids::Digest;
 use fabric::wire::{self, HEADER_BYTES, WireError};
 
@@ -143,8 +142,7 @@ impl Store {
             Image::V1(manifest) => return Ok(manifest.chunks()),
             Image::V2(image) => image,
         };
-        let mut chunks: BTreeMap<Digest, usize> =
-            image.contents().flat_map(ContentV1::chunks_with_lengths).compact_collect();
+        let mut chunks: BTreeMap<Digest, usize> = image.contents().flat_map(ContentV1::chunks_with_lengths).collect();
         let mut visit = |page: Vec<LayerEntryV1>| chunks.extend(page.iter().flat_map(chunks_of));
         self.visit_tree_entries(image, &mut visit)?;
         for pages in image.layer_pages() {

@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::compact::CompactCollect;
 use fabric::ids::Digest;
 use fabric::limits::FRAME_BYTES_MAX;
 use fabric::wire;
@@ -81,9 +80,8 @@ impl Store {
             // A damaged image is skipped.
             let Ok(image) = self.read_image(&digest) else { continue };
             let image_layers = image.origin().into_iter().flat_map(|origin| &origin.layers);
-            let cached: BTreeMap<&str, &CachedLayerV1> = image_layers
-                .filter_map(|layer| Some((layer.digest.as_str(), layer.cached.as_ref()?)))
-                .compact_collect();
+            let cached: BTreeMap<&str, &CachedLayerV1> =
+                image_layers.filter_map(|layer| Some((layer.digest.as_str(), layer.cached.as_ref()?))).collect();
             for layer in layers.iter_mut().filter(|layer| layer.cached.is_none()) {
                 layer.cached = cached.get(layer.digest.as_str()).copied().cloned();
             }

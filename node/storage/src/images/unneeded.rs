@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use fabric::compact::CompactSort;
 use fabric::ids::Digest;
 
 /// Records when each image became unneeded. The resulting grace period protects an image that is still being packed,
@@ -33,7 +32,7 @@ impl UnneededImages {
             self.since.entry(*digest).or_insert(now);
         }
         let mut expired: Vec<_> = self.since.iter().filter(|(_, since)| **since + grace <= now).collect();
-        expired.compact_sort_by_key(|(digest, since)| (**since, **digest));
+        expired.sort_by_key(|(digest, since)| (**since, **digest));
         expired.into_iter().map(|(digest, _)| *digest).collect()
     }
 

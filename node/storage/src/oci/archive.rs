@@ -45,7 +45,7 @@ pub(crate) async fn import(
     progress: ProgressFn,
 ) -> Result<(Digest, Image), ImportError> {
     let ((feeder, feed), store) = (feed_channel(), store.clone());
-    let reader = fabric::task::spawn(blocking(move || import_blocking(&store, feed, &options)));
+    let reader = tokio::spawn(blocking(move || import_blocking(&store, feed, &options)));
     let mut bytes_done = 0;
     let input_result = loop {
         let mut chunk = vec![0; READ_BUFFER_BYTES];

@@ -42,7 +42,7 @@ pub(crate) async fn export(
     to: &mut (impl AsyncWrite + Unpin + ?Sized),
 ) -> Result<(), ExportError> {
     let ((feeder, mut feed), store) = (feed_channel(), store.clone());
-    let writer = fabric::task::spawn(blocking(move || write_archive(&store, &digest, name, feeder)));
+    let writer = tokio::spawn(blocking(move || write_archive(&store, &digest, name, feeder)));
     let sent = loop {
         match feed.next().await {
             Ok(Some(chunk)) => {

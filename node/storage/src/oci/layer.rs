@@ -4,7 +4,6 @@
 
 use std::io::{self, Read};
 
-use fabric::compact::CompactSort;
 use fabric::ids::Digest;
 use fabric::limits::CHUNK_BYTES;
 use thiserror::Error;
@@ -200,7 +199,7 @@ impl LayerReader<'_> {
         let allows_xattrs = matches!(kind, LayerKindV1::Dir | LayerKindV1::File { .. });
         let mut xattrs = member.xattrs;
         xattrs.retain(|(name, _)| allows_xattrs && is_allowed_xattr(name));
-        xattrs.compact_sort();
+        xattrs.sort();
         xattrs.dedup_by(|later, earlier| later.0 == earlier.0);
         let mode = if matches!(kind, LayerKindV1::Symlink { .. }) { 0o777 } else { member.mode };
         let (mtime_s, mtime_ns) = member.mtime;

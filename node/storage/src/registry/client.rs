@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use fabric::compact::CompactSort;
 use reqwest::header::{ACCEPT, CONTENT_RANGE, CONTENT_TYPE, HeaderMap, RANGE, RETRY_AFTER, WWW_AUTHENTICATE};
 use reqwest::{RequestBuilder, Response, StatusCode, Url, redirect};
 use serde::Deserialize;
@@ -198,7 +197,7 @@ impl RegistryClient {
         let mut challenges: Vec<Challenge> =
             headers.filter_map(|header| Challenge::parse(header.to_str().ok()?)).collect();
         // A token is preferred if the registry accepts either.
-        challenges.compact_sort_by_key(|challenge| *challenge == Challenge::Basic);
+        challenges.sort_by_key(|challenge| *challenge == Challenge::Basic);
         let auth = match challenges.into_iter().next() {
             Some(Challenge::Basic) if matches!(self.credentials, Credentials::Password { .. }) => Auth::Basic,
             Some(Challenge::Bearer { realm, service, scope }) => {

@@ -264,7 +264,7 @@ async fn read_layer(
     let digester =
         Digester::for_digest(&digest).ok_or_else(|| ImportError::Document(format!("unsupported digest {digest}")))?;
     let ((feeder, feed), mut session) = (feed_channel(), store.session());
-    let reader = fabric::task::spawn(blocking(move || {
+    let reader = tokio::spawn(blocking(move || {
         let mut loaded = layer::read(feed, digester, false, &mut session, &budget)?;
         loaded.save_to_cache(&mut session)?;
         session.commit()?;

@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use async_trait::async_trait;
-use fabric::compact::CompactSort;
 
 use super::store::{Object, ObjectStore, StoreError};
 use crate::stream::blocking;
@@ -73,7 +72,7 @@ fn list(root: &Path, folder: &str) -> io::Result<Vec<Object>> {
         let changed = meta.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
         objects.push(Object { name, bytes: meta.len(), modified_ms: changed.as_millis() as u64 });
     }
-    objects.compact_sort_by(|a, b| a.name.cmp(&b.name));
+    objects.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(objects)
 }
 

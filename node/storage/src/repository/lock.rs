@@ -133,7 +133,7 @@ impl Lock {
         };
         let record = LockRecord { by: holder.clone(), void: false };
         repository.write(&object, &record, &[]).await?;
-        let refresh_task = fabric::task::spawn(refresh_loop(repository.clone(), object.clone(), record.clone()));
+        let refresh_task = tokio::spawn(refresh_loop(repository.clone(), object.clone(), record.clone()));
         // Create the guard now, so that any early return releases the lock.
         let lock = Lock { repository: repository.clone(), object, record, refresh_task, released: false };
         let all = list_locks(repository).await?;
@@ -168,7 +168,7 @@ impl Drop for Lock {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         if !self.released {
             let (repository, object, record) = (self.repository.clone(), self.object.clone(), self.record.clone());
-            runtime.spawn(fabric::task::boxed(async move { remove_or_void(&repository, &object, &record).await }));
+            runtime.spawn(async move { remove_or_void(&repository, &object, &record).await });
         }
     }
 }

@@ -12,7 +12,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::compact::CompactCollect;
 use fabric::ids::Digest;
 
 use super::RepoError;
@@ -34,10 +33,10 @@ fn partition_unneeded(
 ) -> (BTreeMap<Digest, u64>, Vec<Digest>) {
     // Clamp to the current time, in case the clock was ahead when the timestamp was recorded.
     let since = |pack: Digest| (pack, unused_since.get(&pack).copied().unwrap_or(now_ms).min(now_ms));
-    let unneeded: BTreeMap<Digest, u64> = existing.filter(|pack| !needed.contains(pack)).map(since).compact_collect();
+    let unneeded: BTreeMap<Digest, u64> = existing.filter(|pack| !needed.contains(pack)).map(since).collect();
     let is_due = |since: u64| now_ms >= since.saturating_add(GRACE_MS);
     let due = unneeded.iter().filter(|(_, since)| is_due(**since)).map(|(pack, _)| *pack).collect();
-    (unneeded.into_iter().filter(|(_, since)| !is_due(*since)).compact_collect(), due)
+    (unneeded.into_iter().filter(|(_, since)| !is_due(*since)).collect(), due)
 }
 
 impl Repository {
@@ -203,7 +202,7 @@ impl BackupWriter {
         self.flush().await?;
 
         let existing: Vec<Digest> = self.repository.list_packs().await?.into_keys().collect();
-        let in_use = self.index.tables().into_iter().map(|(pack, _)| pack).compact_collect();
+        let in_use = self.index.tables().into_iter().map(|(pack, _)| pack).collect();
         let now_ms = self.repository.env.clock.wall().as_millis() as u64;
         let (dropped, due) = partition_unneeded(existing.into_iter(), &in_use, &self.index.dropped, now_ms);
         self.index.dropped = dropped;

@@ -83,7 +83,7 @@ impl Repository {
         let ends = needed.iter().map(|item| u64::from(item.extent.offset) + u64::from(item.extent.bytes));
         let part = needed.first().map_or(0, |first| u64::from(first.extent.offset))..ends.max().unwrap_or_default();
         let (store, object) = (self.store.clone(), self.pack_object_name(pack));
-        fabric::task::spawn(async move { store.get(&object, Some(part)).await })
+        tokio::spawn(async move { store.get(&object, Some(part)).await })
     }
 
     /// Reads blocks and passes them to `to`, each with its chunk numbers.

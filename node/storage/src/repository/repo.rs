@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use fabric::compact::{CompactCollect, CompactSort};
 use fabric::ids::{Digest, VolumeId};
 use fabric::seams::{Clock, Entropy};
 use futures_util::{StreamExt, stream};
@@ -250,7 +249,7 @@ impl Repository {
     /// Returns the readable backups, oldest first, and an error for each unreadable one.
     pub async fn list_backups(&self) -> Result<(Vec<Backup>, Vec<RepoError>), RepoError> {
         let mut objects = self.store.list(&self.object_name("backups")).await?;
-        objects.compact_sort_by(|a, b| a.name.cmp(&b.name));
+        objects.sort_by(|a, b| a.name.cmp(&b.name));
         let read = stream::iter(objects).map(|Object { name, .. }| async move {
             let (backup, _) = self.read::<Backup>(&name).await?;
             Ok::<_, RepoError>(Backup { id: id_of(&name).to_owned(), ..backup })
@@ -284,7 +283,7 @@ impl Repository {
     pub(super) async fn list_packs(&self) -> Result<BTreeMap<Digest, u64>, RepoError> {
         let objects = self.store.list(&self.object_name("packs")).await?;
         let pack = |object: Object| Some((id_of(&object.name).parse().ok()?, object.bytes));
-        Ok(objects.into_iter().filter_map(pack).compact_collect())
+        Ok(objects.into_iter().filter_map(pack).collect())
     }
 
     /// Returns those of `packs` that exist although the target does not list them.

@@ -7,12 +7,11 @@ use std::collections::BTreeSet;
 
 use super::RepoError;
 use super::repo::{Backup, Repository};
-use fabric::compact::CompactCollect;
 
 /// The ids of complete group backups. A group is complete if its last member's backup exists.
 async fn complete_groups(repository: &Repository, backups: &[Backup]) -> Result<BTreeSet<String>, RepoError> {
     let folders: BTreeSet<&String> =
-        backups.iter().filter_map(|backup| backup.group.as_ref()?.folders.last()).compact_collect();
+        backups.iter().filter_map(|backup| backup.group.as_ref()?.folders.last()).collect();
     let mut complete = BTreeSet::new();
     for folder in folders {
         let (stored, _) = repository.sibling(folder).list_backups().await?;

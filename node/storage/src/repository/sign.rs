@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use fabric::compact::CompactSort;
 use jiff::Timestamp;
 use md5::{Digest, Md5};
 use reqwest::Url;
@@ -52,7 +51,7 @@ impl UnsignedRequest<'_> {
     /// Returns the signed URL. `now` is the time since the Unix epoch.
     pub(crate) fn sign(&self, credentials: &S3Credentials, region: &str, now: Duration) -> Url {
         let mut query = self.query.clone();
-        query.compact_sort();
+        query.sort();
         rusty_s3::signing::sign(
             &Timestamp::from_second(now.as_secs() as i64).unwrap_or_default(),
             self.method,

@@ -6,7 +6,6 @@
 use std::io;
 use std::ops::Range;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::Digest;
 use fabric::seams::random_bytes;
 use tokio::task::JoinSet;
@@ -189,7 +188,7 @@ impl BackupWriter {
         self.append_index().await?;
         self.lock.check().await?;
         let names = content.chunks.iter().chain(content.patches.iter().map(|(_, name)| name));
-        let packs = names.filter_map(|name| Some(self.index.pack_digest(self.index.find(*name)?.0))).compact_collect();
+        let packs = names.filter_map(|name| Some(self.index.pack_digest(self.index.find(*name)?.0))).collect();
         if !self.repository.missing_packs(packs).await?.is_empty() {
             return Err(RepoError::BlocksDeleted);
         }

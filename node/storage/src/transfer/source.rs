@@ -190,7 +190,7 @@ impl<R: AsyncRead + Unpin + Send, W: AsyncWrite + Unpin + Send> Source<R, W> {
     ) -> Result<(), SendError> {
         let (tx, mut blocks) = mpsc::channel(READ_AHEAD);
         let (upper, manifest) = (self.upper.clone(), layer.clone());
-        let reader = fabric::task::spawn(blocking(move || read_ahead(&upper, &manifest, &missing, &tx)));
+        let reader = tokio::spawn(blocking(move || read_ahead(&upper, &manifest, &missing, &tx)));
         let mut bytes_done = 0;
         while let Some((entry, length, block)) = blocks.recv().await {
             let block: Option<Vec<u8>> = block?;

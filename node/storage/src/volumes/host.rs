@@ -11,7 +11,6 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
-use fabric::compact::CompactCollect;
 use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{EpochOrigin, VOLUME_DAMAGE_LEVEL, VolumeRecord};
 use fabric::rpc::Refusal;
@@ -192,7 +191,7 @@ impl HostVolumes {
         let open = || match Tracer::open(&self.name, &self.root, &self.dirs()) {
             Ok(tracer) => {
                 let tracer = Arc::new(Mutex::new(tracer));
-                fabric::task::spawn(poll_tracer(Arc::downgrade(&tracer)));
+                tokio::spawn(poll_tracer(Arc::downgrade(&tracer)));
                 Some(tracer)
             }
             Err(error) => {
@@ -282,7 +281,7 @@ impl HostVolumes {
     /// removal is delayed so that it does not slow down a machine that is about to start.
     fn schedule_cleanup(&self, volume: VolumeId, generation: u64) {
         let (live, dir) = (self.state(volume).live.clone(), self.dir(volume));
-        fabric::task::spawn(async move {
+        tokio::spawn(async move {
             tokio::time::sleep(CLEANUP_DELAY).await;
             let live = live.lock_owned().await;
             if live.received_generation == generation {
@@ -361,7 +360,7 @@ impl Volumes for HostVolumes {
                 None
             }
         };
-        Ok(blocking(move || dirs.into_iter().filter_map(status).compact_collect()).await?)
+        Ok(blocking(move || dirs.into_iter().filter_map(status).collect()).await?)
     }
 
     async fn begin_epoch(

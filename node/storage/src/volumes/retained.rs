@@ -15,7 +15,6 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use fabric::compact::CompactSort;
 use fabric::ids::VolumeId;
 use fabric::model::{Name, VolumeRecord};
 use fabric::{extension, records};
@@ -164,7 +163,7 @@ fn read_retained(dir: PathBuf) -> Option<RetainedContent> {
 /// Lists the retained content below `root`, oldest first.
 pub(crate) fn list(root: &Path) -> io::Result<Vec<RetainedContent>> {
     let mut all: Vec<RetainedContent> = list_dir(root)?.into_iter().filter_map(read_retained).collect();
-    all.compact_sort_by_key(|retained| (retained.retention.since_ms, retained.retention.id));
+    all.sort_by_key(|retained| (retained.retention.since_ms, retained.retention.id));
     all.truncate(LISTED_MAX);
     Ok(all)
 }

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::PoisonError;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::NodeId;
 use fabric::model::{MachineRecord, Name, NodeCondition, RaftRole, Role};
 use raft_store::state::State;
@@ -100,8 +99,7 @@ pub(crate) async fn collect(telemetry: &Telemetry) -> AlertSnapshot {
 pub(super) async fn collect_for(telemetry: &Telemetry, duty: Duty) -> AlertSnapshot {
     let cluster = &telemetry.cluster;
     let ids: Vec<NodeId> = cluster.ledger().read(|state| state.nodes.keys().copied().collect());
-    let nodes: BTreeMap<NodeId, NodeView> =
-        ids.into_iter().map(|node| (node, node_view(telemetry, node))).compact_collect();
+    let nodes: BTreeMap<NodeId, NodeView> = ids.into_iter().map(|node| (node, node_view(telemetry, node))).collect();
     let polled = cluster.ledger().read(|state| machines_to_poll(state, &nodes));
     let with_degraded = |(node, view): (&NodeId, &NodeView)| (!view.condition.volumes.is_empty()).then_some(*node);
     let degraded_primaries: BTreeSet<NodeId> = nodes.iter().filter_map(with_degraded).collect();
@@ -116,7 +114,7 @@ pub(super) async fn collect_for(telemetry: &Telemetry, duty: Duty) -> AlertSnaps
     // Read the ledger first: open alerts leave it only after they are in the outbox.
     let state = cluster.ledger().read(State::clone);
     let outbox = outbox_reads::summary(telemetry).await.unwrap_or_default();
-    let unresponsive = unreachable.iter().filter_map(|name| state.node_by_name(name)).map(|it| it.id).compact_collect();
+    let unresponsive = unreachable.iter().filter_map(|name| state.node_by_name(name)).map(|it| it.id).collect();
     let (reported, is_partitioned) = (outbox.reported.clone().with_ledger(&state), duty == Duty::Partition);
     let observed = Observed {
         nodes,

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::compact::CompactCollect;
 use fabric::identity::{Credentials, NodeKey};
 use fabric::ids::MachineId;
 use fabric::model::{MachineRecord, MachineState, MachineStatus, NodeCondition};
@@ -73,12 +72,12 @@ impl Telemetry {
                 && record.placement.is_some_and(|at| at.active_move.is_none() && unsettled_move(&at).is_none())
         };
         let wanted: BTreeMap<MachineId, u64> = cluster.ledger().read(|state| {
-            state.machines_on(cluster.me()).filter(is_settled).map(|record| (record.id, record.epoch)).compact_collect()
+            state.machines_on(cluster.me()).filter(is_settled).map(|record| (record.id, record.epoch)).collect()
         });
         let volumes = self.volumes.degraded_here().into_iter().collect();
         let statuses =
             self.agent.statuses_with_reasons(observed.iter().filter(|machine| wanted.contains_key(&machine.id)));
-        let statuses = statuses.into_iter().map(|status| (status.id, status)).compact_collect();
+        let statuses = statuses.into_iter().map(|status| (status.id, status)).collect();
         let now = cluster.clock().boottime();
         let mut machines = downtime.update((now, cluster.now_ms()), &wanted, &statuses);
         machines.extend(wanted.keys().filter(|machine| self.logs.has_lost_lines(**machine, now)));

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use fabric::compact::CompactCollect;
 use fabric::human;
 use fabric::ids::MachineId;
 use fabric::model::{Desired, Health, MachineRecord, MachineState, MachineStatus};
@@ -140,7 +139,7 @@ pub(crate) fn find_faults(
         }
     }
     let wanted = suspects.iter().filter_map(|id| state.machines.get(id)).filter(|record| should_run(record));
-    wanted.filter_map(|record| Some((record.id, find_fault(state, record, observed, now_ms)?))).compact_collect()
+    wanted.filter_map(|record| Some((record.id, find_fault(state, record, observed, now_ms)?))).collect()
 }
 
 pub(crate) fn alerts(state: &State, faults: BTreeMap<MachineId, Fault>) -> impl Iterator<Item = Alert> + '_ {

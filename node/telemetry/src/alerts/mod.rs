@@ -36,7 +36,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use fabric::compact::{CompactCollect, CompactSort};
 use fabric::ids::{MachineId, NodeId, VolumeId};
 use fabric::model::{MachineStatus, Name, NodeCondition, NodeState, RolloutState};
 use raft_store::command::AlertKey;
@@ -177,7 +176,7 @@ pub(crate) struct AlertReport {
 pub(crate) fn evaluate(state: &State, watchlist: &Watchlist, observed: &Observed, now_ms: u64) -> AlertReport {
     let mut faults = machines::find_faults(state, &watchlist.machines, observed, now_ms);
     let affected = faults.keys().filter_map(|id| state.service_of(*id)).map(|it| (it.tenant.clone(), it.name.clone()));
-    let service_keys: BTreeSet<_> = affected.chain(watchlist.services.iter().cloned()).compact_collect();
+    let service_keys: BTreeSet<_> = affected.chain(watchlist.services.iter().cloned()).collect();
     let services: Vec<_> = service_keys.iter().filter_map(|key| state.services.get(key)).collect();
     let volume_ids: BTreeSet<_> = watchlist
         .volumes
@@ -185,7 +184,7 @@ pub(crate) fn evaluate(state: &State, watchlist: &Watchlist, observed: &Observed
         .chain(observed.volumes.keys())
         .chain(observed.volumes_at_risk.keys())
         .copied()
-        .compact_collect();
+        .collect();
     let volumes: Vec<_> = volume_ids.iter().filter_map(|id| state.volumes.get(id)).collect();
     let mut machines = BTreeMap::new();
     for record in faults.keys().filter_map(|id| state.machines.get(id)) {
@@ -212,7 +211,7 @@ pub(crate) fn evaluate(state: &State, watchlist: &Watchlist, observed: &Observed
     alerts.extend(policies::alerts(state, &observed.outbox.statuses, now_ms));
     alerts.retain(|alert| !(alert.can_acknowledge(state) && policies::is_acknowledged(state, alert, now_ms)));
     let rank = |it: &Alert| (identity::severity(it.code), AlertKind::ALL.iter().position(|kind| *kind == it.kind));
-    alerts.compact_sort_by(|a, b| (rank(a), &a.tenant, &a.name, a.code).cmp(&(rank(b), &b.tenant, &b.name, b.code)));
+    alerts.sort_by(|a, b| (rank(a), &a.tenant, &a.name, a.code).cmp(&(rank(b), &b.tenant, &b.name, b.code)));
     AlertReport { alerts, machines }
 }
 

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fabric::compact::CompactCollect;
 use fabric::human;
 use fabric::ids::NodeId;
 use fabric::model::MachineRecord;
@@ -122,7 +121,7 @@ impl Transitions {
         alerts: &[Alert],
         now: (Duration, u64),
     ) -> Vec<AlertEvent> {
-        let present: BTreeMap<AlertKey, &Alert> = alerts.iter().map(|alert| (alert.key(), alert)).compact_collect();
+        let present: BTreeMap<AlertKey, &Alert> = alerts.iter().map(|alert| (alert.key(), alert)).collect();
         self.appeared.retain(|key, _| present.contains_key(key));
         self.disappeared.retain(|key, _| observed.reported.get(key).is_some() && !present.contains_key(key));
         self.resolved.retain(|_, at| now.0.saturating_sub(*at) < FLAP_WINDOW);

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::compact::{CompactCollect, CompactSort};
 use fabric::ids::NodeId;
 use fabric::model::Role;
 use fabric::rpc::Refusal;
@@ -68,7 +67,7 @@ impl Replicator<'_> {
     /// Tries the targets that already have pending segments first. Returns the last error.
     async fn run(&mut self, mut targets: Vec<NodeId>) -> Option<Refusal> {
         self.drop_finished();
-        targets.compact_sort_by_key(|node| !self.pending.iter().any(|it| self.catalog.bytes_on(*node, it.id) > 0));
+        targets.sort_by_key(|node| !self.pending.iter().any(|it| self.catalog.bytes_on(*node, it.id) > 0));
         let mut error = None;
         for node in targets {
             if self.pending.is_empty() {
@@ -111,12 +110,8 @@ async fn check_tenant(telemetry: &Telemetry, tenant_dir: &str, available: &[Node
     // A full disk fails this write, and must not prevent the repair.
     let published = if is_published { Ok(()) } else { inventory::publish(cluster, tenant_dir, me, &own).await };
     let now_ms = cluster.ledger().now_ms();
-    let adopted: BTreeSet<_> = own
-        .segments
-        .iter()
-        .filter(|it| catalog.must_adopt(me, it, available, now_ms))
-        .map(|it| it.id)
-        .compact_collect();
+    let adopted: BTreeSet<_> =
+        own.segments.iter().filter(|it| catalog.must_adopt(me, it, available, now_ms)).map(|it| it.id).collect();
     telemetry.logs.replication().adopted.insert(tenant_dir.to_owned(), adopted);
     if own.segments.is_empty() && published.is_ok() {
         let mut replication = telemetry.logs.replication();
@@ -186,7 +181,7 @@ fn check_intervals(telemetry: &Telemetry) -> BTreeMap<String, Duration> {
     let regular = CHECK_INTERVAL + replication.inventories.values().map(delay).sum::<Duration>();
     let grown =
         replication.grown.iter().map(|it| (it.clone(), replication.inventories.get(it).map_or(Duration::ZERO, delay)));
-    replication.inventories.keys().map(|it| (it.clone(), regular)).chain(grown).compact_collect()
+    replication.inventories.keys().map(|it| (it.clone(), regular)).chain(grown).collect()
 }
 
 /// Copies all segments to two successors if possible. Fails unless each is on at least one.

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::NodeId;
 use fabric::model::Name;
 use fabric::rpc::{Kind, Peer, Refusal, Router};
@@ -143,7 +142,7 @@ pub(crate) async fn run_pruner(telemetry: Arc<Telemetry>) {
             Retention { bytes, oldest_ms: now_ms.saturating_sub(for_ms), root_tenant: root_tenant(state, tenant_dir) }
         };
         let limits: BTreeMap<String, Retention> = cluster.ledger().read(|state| {
-            tenant_dirs.into_iter().map(|tenant_dir| (tenant_dir.clone(), limits(state, &tenant_dir))).compact_collect()
+            tenant_dirs.into_iter().map(|tenant_dir| (tenant_dir.clone(), limits(state, &tenant_dir))).collect()
         });
         let total_bytes = host.disk().map_or(TOTAL_BYTES_MAX, |disk| TOTAL_BYTES_MAX.min(disk.total_bytes / 20));
         let _ = blocking(move || store.prune(&limits, total_bytes)).await;

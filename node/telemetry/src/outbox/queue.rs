@@ -4,7 +4,6 @@
 //! therefore in order, except that both sides of a partition may use the same numbers. The store replicates a writer's
 //! items in order, so one number per writer describes how far a reader has come.
 
-use fabric::compact::CompactSort;
 use fabric::records;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{MergeStore, StoreEntry};
@@ -105,7 +104,7 @@ impl Queue {
             queue.end.advance(item.id);
             queue.items.push(item);
         }
-        queue.items.compact_sort_by_key(|item| item.id);
+        queue.items.sort_by_key(|item| item.id);
         queue
     }
 

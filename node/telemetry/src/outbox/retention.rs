@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use fabric::compact::CompactCollect;
 use fabric::rpc::Refusal;
 use raft_store::command::{PolicyKey, PolicyKind, Topic};
 use raft_store::state::{PolicyRecord, State};
@@ -46,7 +45,7 @@ impl Outbox {
         let (obsolete, missed) = self.obsolete_usage(state, &view);
         let mut floors = view.alerts.floors(excess, stamp_ms);
         floors.extend(view.usage.floors(obsolete, stamp_ms));
-        let sinks: BTreeSet<String> = state.policies_of(PolicyKind::Sink).map(|it| sink_prefix(it)).compact_collect();
+        let sinks: BTreeSet<String> = state.policies_of(PolicyKind::Sink).map(|it| sink_prefix(it)).collect();
         // A row with a later revision may belong to a sink that this ledger replica lacks.
         let orphans =
             view.statuses.0.iter().filter(|row| row.revision <= state.settings.index && !sinks.contains(&row.prefix));

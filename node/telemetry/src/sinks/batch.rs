@@ -1,6 +1,5 @@
 //! Reads the next messages for a sink, and orders those from the ledger and the outbox by ledger index.
 
-use fabric::compact::CompactSort;
 use raft_store::command::Topic;
 
 use super::messages::Recipient;
@@ -119,7 +118,7 @@ impl Reader<'_> {
     fn finish(mut self) -> Batch {
         let mut batch = Batch { has_more: self.complete_to < u64::MAX, ..Batch::default() };
         self.add_entry(self.complete_to.min(self.recipient.state.settings.index), Vec::new());
-        self.steps.compact_sort_by_key(|step| step.index);
+        self.steps.sort_by_key(|step| step.index);
         for step in self.steps.into_iter().take_while(|step| step.index <= self.complete_to) {
             batch.messages.extend(step.messages);
             batch.marks.push((batch.messages.len(), step.mark));

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::compact::CompactCollect;
 use fabric::human;
 use fabric::ids::{Digest, NodeId};
 use fabric::model::{Name, RaftRole};
@@ -68,8 +67,7 @@ impl Forwarder {
         let mut tenant_dirs = blocking(move || store.tenant_dirs()).await.ok()?;
         tenant_dirs.retain(|tenant_dir| self.tenant(tenant_dir).is_some());
         let store = self.store.clone();
-        let list =
-            move || -> Listing { tenant_dirs.iter().map(|it| (it.clone(), store.segments(it))).compact_collect() };
+        let list = move || -> Listing { tenant_dirs.iter().map(|it| (it.clone(), store.segments(it))).collect() };
         blocking(list).await.ok()
     }
 

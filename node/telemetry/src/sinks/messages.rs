@@ -1,6 +1,5 @@
 //! Builds sink messages from audit entries, alerts, usage records and logs. Performs no I/O.
 
-use fabric::compact::CompactCollect;
 use fabric::model::{HOUR_MS, Meter, Name, UsageRecord};
 use raft_store::command::{Sink, Topic};
 use raft_store::state::{AuditEntry, PolicyRecord, State};
@@ -61,7 +60,7 @@ fn from_usage(record: &UsageRecord) -> Message {
         tenant: Some(record.tenant.to_string()),
         subject: record.name.clone(),
         data: Value::Object(
-            counted.map(|(meter, amount)| (meter.as_str().to_owned(), json!(meter.quantity(amount)))).compact_collect(),
+            counted.map(|(meter, amount)| (meter.as_str().to_owned(), json!(meter.quantity(amount)))).collect(),
         ),
         ..Message::default()
     }

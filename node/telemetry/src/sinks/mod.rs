@@ -11,7 +11,6 @@ mod target;
 mod tests;
 
 use async_trait::async_trait;
-use fabric::compact::CompactSort;
 use fabric::ids::NodeId;
 use fabric::model::Name;
 use fabric::rpc::Refusal;
@@ -213,7 +212,7 @@ impl SinkBackend for Telemetry {
             let key = |sink: &Sink| format!("{}/{}", sink.tenant.as_deref().unwrap_or_default(), sink.name);
             own.filter_map(|record| status_view(state, &outbox, record)).map(|sink| (key(&sink), sink)).collect()
         });
-        all.compact_sort_by(|a, b| a.0.cmp(&b.0));
+        all.sort_by(|a, b| a.0.cmp(&b.0));
         Ok(self.requests.paginate(query, all.into_iter()))
     }
 

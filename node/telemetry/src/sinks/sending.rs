@@ -70,7 +70,7 @@ impl SinkTasks {
                 let progress = watch::Sender::new(Progress { revision: record.revision, ..Progress::default() });
                 (
                     progress.clone(),
-                    AbortOnDropHandle::new(fabric::task::spawn(work(telemetry.clone(), record.clone(), progress))),
+                    AbortOnDropHandle::new(tokio::spawn(work(telemetry.clone(), record.clone(), progress))),
                 )
             });
             self.0.insert(record.key.clone(), task);
@@ -232,7 +232,7 @@ pub(crate) async fn run(telemetry: Arc<Telemetry>) {
         let sinks: Vec<_> = cluster.ledger().read(|state| state.policies_of(PolicyKind::Sink).cloned().collect());
         let uses_outbox = duty != Duty::Off && cluster.ledger().read(State::uses_sink_store);
         if backlog_task.is_some() != (uses_outbox && !sinks.is_empty()) {
-            let start = || AbortOnDropHandle::new(fabric::task::spawn(keep_backlog(telemetry.clone())));
+            let start = || AbortOnDropHandle::new(tokio::spawn(keep_backlog(telemetry.clone())));
             backlog_task = backlog_task.is_none().then(start);
         }
         if duty == Duty::Off {

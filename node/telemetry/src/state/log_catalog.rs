@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use fabric::compact::CompactSort;
 use fabric::ids::NodeId;
 use fabric::records;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -117,7 +116,7 @@ impl Catalog {
         let (present, absent): (Vec<NodeId>, Vec<NodeId>) =
             self.0.keys().copied().partition(|node| nodes.contains(node));
         let mut longest: Vec<SegmentSummary> = absent.iter().flat_map(|node| &self.0[node].segments).copied().collect();
-        longest.compact_sort_by_key(|it| (it.id, std::cmp::Reverse(it.extent)));
+        longest.sort_by_key(|it| (it.id, std::cmp::Reverse(it.extent)));
         longest.dedup_by_key(|it| it.id);
         let check = |mut segment: SegmentSummary| {
             let best = present.iter().filter_map(|node| self.copy_on(*node, segment.id)).max_by_key(|it| it.extent);
@@ -133,7 +132,7 @@ impl Catalog {
 /// Combines missing segments into periods, oldest first.
 pub(crate) fn gaps(missing: &[Missing]) -> Vec<LogGap> {
     let (mut missing, mut gaps) = (missing.to_vec(), Vec::<LogGap>::new());
-    missing.compact_sort_by_key(|it| it.segment.first_ms);
+    missing.sort_by_key(|it| it.segment.first_ms);
     for Missing { segment: SegmentSummary { extent, first_ms, last_ms, .. }, remaining } in missing {
         let (lines, is_full) = (lines_after(extent, remaining), gaps.len() == GAPS_MAX);
         match gaps.last_mut() {

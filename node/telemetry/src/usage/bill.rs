@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::NodeId;
 use fabric::model::{Amounts, Meter, Name, add_amounts, format_month};
 use fabric::rpc::Refusal;
@@ -185,7 +184,7 @@ impl<'a> Bill<'a> {
                 .is_none_or(|root| saved.key.tenant.as_ref().is_some_and(|owner| self.state.is_within(owner, root)))
         };
         let priced = Meter::ALL.into_iter().zip(self.prices).filter(|(_, price)| *price > 0);
-        let price_micros = priced.map(|(meter, price)| (meter.as_str().to_owned(), price)).compact_collect();
+        let price_micros = priced.map(|(meter, price)| (meter.as_str().to_owned(), price)).collect();
         UsageReport {
             month: format_month(self.month),
             prices: prices(self.state, self.month)

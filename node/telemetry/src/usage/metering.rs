@@ -5,7 +5,6 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::compact::{CompactCollect, CompactSort};
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Amounts, BilledKind, MachineRecord, MachineState, Meter, RaftRole, SERVICE_LABEL, UsageRecord};
 use fabric::rpc::Refusal;
@@ -174,7 +173,7 @@ impl Telemetry {
         let (mut replicas, leader) = (store.live_peers(), cluster.ledger().status().leader);
         replicas.extend(store.is_replica().then(|| cluster.me()));
         // These two have seen every tenant that this node has seen.
-        replicas.compact_sort_by_key(|node| (*node != cluster.me(), Some(*node) != leader));
+        replicas.sort_by_key(|node| (*node != cluster.me(), Some(*node) != leader));
         for replica in replicas {
             match reporter.report(self, replica, saved).await {
                 Ok(()) => return,
@@ -278,7 +277,7 @@ async fn sample(telemetry: &Telemetry, mut readings: Readings, mut requests: Clo
             let volumes = telemetry.sample_volumes(&mut volume_meter).await;
             let mut meters = readings.borrow_and_update().clone();
             if request.is_some() {
-                meters = telemetry.runtime.meters().await.into_iter().compact_collect();
+                meters = telemetry.runtime.meters().await.into_iter().collect();
             }
             is_unsaved |= telemetry.count_usage(&listed, &meters, &volumes, elapsed_ms);
         }

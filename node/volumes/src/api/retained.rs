@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::compact::CompactCollect;
 use fabric::ids::{NodeId, VolumeId};
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{Name, VOLUME_SYNC_INTERVAL_MS, VolumeRecord, round_volume_size};
@@ -325,8 +324,7 @@ impl RetainedBackend for VolumeManager {
         let of_tenant =
             |retained: &RetainedVolume| tenant.is_none_or(|tenant| retained.tenant.as_deref() == Some(tenant.as_str()));
         let items = found.iter().map(|found| self.retained_view(found)).filter(of_tenant);
-        let sorted: BTreeMap<String, RetainedVolume> =
-            items.map(|retained| (retained.sort_key(), retained)).compact_collect();
+        let sorted: BTreeMap<String, RetainedVolume> = items.map(|retained| (retained.sort_key(), retained)).collect();
         Ok(Page { unreachable, ..self.requests.paginate(query, sorted.into_iter()) })
     }
 

@@ -6,7 +6,6 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use fabric::compact::CompactSort;
 use fabric::ids::NodeId;
 use fabric::model::VOLUME_COPIES_MAX;
 
@@ -37,7 +36,7 @@ pub(crate) fn publish_steps(members: &[MemberCopies], chosen: &[NodeId]) -> Vec<
     let (mut additions, mut removals) = (Vec::new(), Vec::new());
     for (index, member) in members.iter().enumerate() {
         let mut nodes: Vec<NodeId> = member.listed.union(&member.committed).copied().collect();
-        nodes.compact_sort_by_key(rank);
+        nodes.sort_by_key(rank);
         let (selected, surplus) = nodes.split_at(member.wanted.min(nodes.len()));
         if members.len() > 1 {
             let both = selected.iter().chain(surplus.iter().filter(|node| member.listed.contains(node)));

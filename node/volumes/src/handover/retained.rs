@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::compact::CompactSort;
 use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{Name, Role};
 use fabric::rpc::{Kind, Peer, Refusal};
@@ -76,7 +75,7 @@ fn rank_targets(cluster: &Cluster, request: &RetainedTargetsRequestV1, from: Nod
         let mut nodes: Vec<NodeId> = state.nodes.keys().copied().filter(|node| *node != from).collect();
         nodes.retain(|node| (*node == cluster.me() || alive.contains_key(node)) && suits(*node, required));
         // Start after the sender, so that a large cluster does not collect all retained data on a few nodes.
-        nodes.compact_sort_by_key(|node| (!suits(*node, Purpose::Failover), primary != Some(*node), *node < from));
+        nodes.sort_by_key(|node| (!suits(*node, Purpose::Failover), primary != Some(*node), *node < from));
         nodes.truncate(TARGETS_MAX);
         nodes
     })

@@ -123,7 +123,7 @@ pub(crate) async fn move_local(manager: &Arc<VolumeManager>, request: StandbyMov
     }
     // The syncs stay paused until the outcome is known, even if the caller gives up. A late commit would undo them.
     let (reply, result) = tokio::sync::oneshot::channel();
-    fabric::task::spawn(async move {
+    tokio::spawn(async move {
         let _held = (paused, pipe, lock);
         let command = Command::Volume(Box::new(VolumeCommand::SetPrimary { volume, epoch, to }));
         let _ = reply.send(cluster.submit(command).await.map(drop));

@@ -11,7 +11,6 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::Digest;
 use fabric::model::{Name, NetworkRecord, ServiceRecord, Subnet, Vni};
 
@@ -36,7 +35,7 @@ impl State {
     /// The services with addresses in a network, sorted by name.
     pub(crate) fn services_in(&self, network: Vni) -> impl Iterator<Item = &ServiceRecord> + '_ {
         let holders = self.index.members.get(&network).into_iter().flat_map(|members| members.services.values());
-        holders.compact_collect::<BTreeSet<_>>().into_iter().filter_map(|key| self.services.get(key))
+        holders.collect::<BTreeSet<_>>().into_iter().filter_map(|key| self.services.get(key))
     }
 
     /// Assigns a virtual address in each of the service's networks. Skips networks that are too full or where the user
@@ -74,7 +73,7 @@ impl State {
             .filter(|attachment| attachment.network == network.name)
             .flat_map(|attachment| &attachment.addresses);
         let reserved = self.reserved_addresses(network).into_iter().map(|(address, _)| address);
-        let chosen: BTreeSet<IpAddr> = chosen.copied().chain(reserved).compact_collect();
+        let chosen: BTreeSet<IpAddr> = chosen.copied().chain(reserved).collect();
         let free = |subnet: &Subnet| {
             let taken = members.services.range(subnet.base()..=subnet.last()).count() as u64;
             let has_space = taken < ADDRESSES_MAX.min(last_offset(subnet) / SUBNET_SHARE_DIVISOR + 1)

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeSet;
 
-use fabric::compact::CompactSort;
 use fabric::human::count;
 use fabric::ids::NodeId;
 use fabric::model::{EpochOrigin, NodeRecord, VolumePrimary, VolumeRecord};
@@ -33,7 +32,7 @@ fn has_content(volume: &VolumeRecord) -> bool {
 /// `volume default/a` or `volumes default/a, default/b and 3 more`.
 fn describe_volumes<'a>(volumes: impl Iterator<Item = &'a VolumeRecord>) -> Option<String> {
     let mut names: Vec<String> = volumes.map(|volume| format!("{}/{}", volume.tenant, volume.name)).collect();
-    names.compact_sort();
+    names.sort();
     let more = names.len().saturating_sub(LISTED_MAX);
     names.truncate(LISTED_MAX);
     match (&names[..], more) {

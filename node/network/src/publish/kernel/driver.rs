@@ -51,7 +51,7 @@ struct Reconciler {
 
 /// Runs until the node stops, and leaves all rules in place.
 pub(crate) async fn run(network: Arc<Network>) {
-    network.cluster.shutdown().run_until_cancelled(fabric::task::boxed(reconcile(network.clone()))).await;
+    network.cluster.shutdown().run_until_cancelled(reconcile(network.clone())).await;
 }
 
 async fn reconcile(network: Arc<Network>) {

@@ -4,7 +4,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::compact::CompactSort;
 use fabric::ids::MachineId;
 use fabric::model::{MachineRecord, PortKind, Publish, capability_bits};
 use netvirt::switch::{Flow, MachinePorts, SwitchError};
@@ -137,7 +136,7 @@ impl LocalMachine {
                 }
             })?;
         }
-        sockets.compact_sort_by_key(key);
+        sockets.sort_by_key(key);
         Ok(sockets)
     }
 
@@ -149,7 +148,7 @@ impl LocalMachine {
         let tcp_ports: Vec<u16> = self.machine_ports(PortKind::Tcp).collect();
         match &self.guest {
             Some(Guest::Unprobed) if !tcp_ports.is_empty() => {
-                let probe = fabric::task::spawn(wait_for_guest(runtime.clone(), self.id, tcp_ports));
+                let probe = tokio::spawn(wait_for_guest(runtime.clone(), self.id, tcp_ports));
                 self.guest = Some(Guest::Booting(AbortOnDropHandle::new(probe)));
             }
             Some(Guest::Booting(probe)) if probe.is_finished() => self.guest = Some(Guest::Booted),

@@ -2,7 +2,6 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use fabric::compact::CompactSort;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{CONNECTIONS_DEFAULT, EgressFilter, PortKind};
 use netvirt::switch::{ConnectionLimit, HostPort, PortTable, Reach};
@@ -49,7 +48,7 @@ pub struct Facts<'a> {
 pub fn plan(facts: &Facts<'_>) -> (PortTable, Vec<KernelTarget>) {
     let (mut ports, mut kernel_targets, mut reach) = (Vec::new(), Vec::new(), reachable_nodes(facts));
     let mut open = facts.open.to_vec();
-    open.compact_sort();
+    open.sort();
     for (listen, mut targets) in port_routes(&facts.view.published_ports) {
         let owns =
             |owner: &&PortOwner| targets.first().is_some_and(|it| owner.machines.binary_search(&it.machine).is_ok());
@@ -118,9 +117,9 @@ fn reachable_nodes(facts: &Facts<'_>) -> Reach {
         let ports = facts.view.ingress_listeners.iter().filter(|(other, _)| *other == node);
         reach.ingress.extend(ports.map(|(_, port)| SocketAddr::new(ip, *port)));
     }
-    reach.nodes.compact_sort();
+    reach.nodes.sort();
     reach.nodes.dedup();
-    reach.ingress.compact_sort();
+    reach.ingress.sort();
     reach.ingress.dedup();
     reach
 }

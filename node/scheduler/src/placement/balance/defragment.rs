@@ -6,7 +6,6 @@
 
 use std::cell::Cell;
 
-use fabric::compact::CompactSort;
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::Capacity;
 
@@ -38,7 +37,7 @@ pub(super) fn free_capacity_for(layout: &mut Layout<'_>, pending: &PendingMachin
     }
     let shortfall = |node: &NodeId| Some((layout.nodes.get(node)?.shortfall(needed), *node));
     let mut targets: Vec<_> = pending.nodes.iter().filter_map(shortfall).collect();
-    targets.compact_sort();
+    targets.sort();
     let mut search = Search { layout, effort: Cell::new(0), moves_max: start + MOVES_PER_MACHINE_MAX };
     let mut best = None;
     for depth in 0..=DEPTH_MAX {
@@ -116,7 +115,7 @@ impl Search<'_, '_> {
                 ranked.push((machine.exclusive, remaining, entry.share_of(machine.guaranteed), *index));
             }
         }
-        ranked.compact_sort();
+        ranked.sort();
         ranked.into_iter().map(|(.., index)| index).collect()
     }
 
@@ -132,7 +131,7 @@ impl Search<'_, '_> {
             let (shortfall, siblings) = (entry.shortfall(machine.guaranteed), layout.count_siblings(machine, *to));
             ranked.push((shortfall, *to == avoided, siblings, entry.share_of(entry.free), *to));
         }
-        ranked.compact_sort();
+        ranked.sort();
         ranked.into_iter().map(|(.., to)| to).collect()
     }
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::NodeId;
 use fabric::model::{Capacity, Name};
 
@@ -101,7 +100,7 @@ impl<'a> Layout<'a> {
         let entry = |node: &'a Candidate| {
             (node.id, NodeLoad { node, cpu_millis: 0, memory_bytes: 0, free: node.free, residents: Vec::new() })
         };
-        let nodes = inventory.values().filter(is_eligible).map(entry).compact_collect();
+        let nodes = inventory.values().filter(is_eligible).map(entry).collect();
         let mut layout =
             Layout { inventory, nodes, machines: machines.to_vec(), services: BTreeMap::new(), moves: Vec::new() };
         for (index, machine) in machines.iter().enumerate() {

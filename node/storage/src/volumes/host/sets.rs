@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 use std::sync::PoisonError;
 
-use fabric::compact::CompactCollect;
 use fabric::ids::VolumeId;
 use fabric::wire::{self, Record};
 use futures_util::future::select_all;
@@ -45,7 +44,7 @@ impl HostVolumes {
     /// Runs a sync with all members locked. Urgent work on any of them preempts it.
     pub(super) async fn send_set(&self, set: &SetSync<'_>) -> Result<Vec<SyncResult>, VolumeError> {
         let states: BTreeMap<_, _> =
-            set.members.iter().map(|member| (member.volume, self.state(member.volume))).compact_collect();
+            set.members.iter().map(|member| (member.volume, self.state(member.volume))).collect();
         if states.is_empty() {
             return Ok(Vec::new());
         }
@@ -137,7 +136,7 @@ impl HostVolumes {
             return Err(StreamError::TooLarge(decision.members.len() as u32).into());
         }
         let members: BTreeMap<VolumeId, Stamp> =
-            decision.members.iter().map(|member| (member.volume, member.stamp)).compact_collect();
+            decision.members.iter().map(|member| (member.volume, member.stamp)).collect();
         let (mut locked, mut dirs) = (Vec::new(), Vec::new());
         for (volume, stamp) in members {
             let state = self.states.lock().unwrap_or_else(PoisonError::into_inner).get(&volume).cloned();

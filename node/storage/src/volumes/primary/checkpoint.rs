@@ -77,7 +77,7 @@ impl<'a> Source<'a> {
     async fn save_stamp(&mut self) {
         let (dir, stamp) = (self.dir.clone(), self.member.stamp);
         let guard = self.live.device_lock.clone().lock_owned().await;
-        fabric::task::spawn(blocking(move || {
+        tokio::spawn(blocking(move || {
             let _guard = guard;
             dir.set_meta(VolumeMeta { epoch: stamp.epoch, stamp: Some(stamp) })
         }));

@@ -80,7 +80,7 @@ impl RemoteSource<'_> {
         if is_final && live.history.unchanged_checkpoint() == Some(stamp) {
             // The stamp lets the new primary send only its changes back.
             let (dir, guard) = (self.dir.clone(), live.device_lock.clone().lock_owned().await);
-            fabric::task::spawn(blocking(move || {
+            tokio::spawn(blocking(move || {
                 let _guard = guard;
                 dir.set_meta(VolumeMeta { epoch: stamp.epoch, stamp: Some(stamp) })
             }));

@@ -8,7 +8,6 @@ mod ring;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use fabric::compact::{CompactCollect, CompactSort};
 use fabric::ids::MachineId;
 use fabric::model::Name;
 use smartnode_runtime::Meters;
@@ -86,7 +85,7 @@ impl History {
         let mut inner = self.lock();
         let values = usage_between(&inner.last, &reading);
         let is_measured = |machine: &&MachineId| inner.last.meters.contains_key(machine);
-        inner.cpu_millis = reading.meters.keys().filter(is_measured).map(|id| (*id, values[id][0])).compact_collect();
+        inner.cpu_millis = reading.meters.keys().filter(is_measured).map(|id| (*id, values[id][0])).collect();
         let mut sums = BTreeMap::from([(Subject::All, [0; 5])]);
         for (machine, values) in values {
             for subject in groups(machine).into_iter().chain([Subject::All, Subject::Machine(machine)]) {
@@ -100,7 +99,7 @@ impl History {
         if rings.len() > SUBJECTS_MAX {
             // On a tie, evict machines before aggregates.
             let mut all: Vec<_> = rings.iter().map(|(it, ring)| (ring.newest().abs_diff(sample), it.clone())).collect();
-            all.compact_sort();
+            all.sort();
             all[SUBJECTS_MAX..].iter().for_each(|(_, subject)| drop(rings.remove(subject)));
         }
     }
