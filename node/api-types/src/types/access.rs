@@ -12,8 +12,7 @@ use crate::backend::NewApiToken;
 use crate::failure::Failure;
 
 /// The role of a member or token.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum AccessRole {
     /// Can view the tenant's resources.
@@ -58,8 +57,7 @@ impl From<AccessRole> for model::AccessRole {
 }
 
 /// A member of a tenant.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct TenantMember {
     /// Unique among the tenant's members.
     pub name: String,
@@ -72,8 +70,7 @@ pub struct TenantMember {
 }
 
 /// A request to add a member or change a member's role.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PutMember {
     /// The role of the member's tokens. Cannot be `operator` or `auditor`.
@@ -81,8 +78,7 @@ pub struct PutMember {
 }
 
 /// A request to create an API token. Set either `role` or `member`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateApiToken {
     /// The tenant that the token can access, including subtenants. Absent for `operator` and `auditor`.
@@ -151,8 +147,7 @@ impl CreateApiToken {
 }
 
 /// An API token, without its secret.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ApiToken {
     /// Token id.
     pub id: String,
@@ -182,9 +177,8 @@ pub struct ApiToken {
 }
 
 /// A new token. This is the only response that contains its secret.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[cfg_attr(feature = "openapi", schema(as = NewApiTokenAnswer))]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[schema(as = NewApiTokenAnswer)]
 pub struct NewApiTokenResponse {
     /// The token.
     pub token: String,
@@ -207,8 +201,7 @@ impl fmt::Debug for NewApiTokenResponse {
 }
 
 /// The caller of a request.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct WhoAmI {
     /// The caller's name in the audit log.
     pub subject: String,
@@ -231,8 +224,7 @@ pub struct WhoAmI {
 }
 
 /// A role that an SSO login holds.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LoginGrant {
     /// The role.
     pub role: AccessRole,
@@ -242,9 +234,8 @@ pub struct LoginGrant {
 }
 
 /// The result of a permission check.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[cfg_attr(feature = "openapi", schema(as = Verdict))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[schema(as = Verdict)]
 pub struct AccessDecision {
     /// Whether the action is allowed.
     pub allowed: bool,

@@ -27,8 +27,7 @@ pub fn is_app_command(command: &[String]) -> bool {
 }
 
 /// The code of an app.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AppCode {
     /// Name of the module whose default export handles requests.
@@ -41,8 +40,7 @@ pub struct AppCode {
 }
 
 /// Limits of an app and its requests.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct AppLimits {
     /// CPU time per request until the response starts.
@@ -64,8 +62,7 @@ impl Default for AppLimits {
 }
 
 /// The range of an app's instance count.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AppInstances {
     /// Minimum count. May be 0 only if the app has a domain.
@@ -75,8 +72,7 @@ pub struct AppInstances {
 }
 
 /// The JavaScript engine of an app.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AppEngine {
     /// `quickjs` (built in), `workerd`, `deno` or `bun`.
@@ -87,8 +83,7 @@ pub struct AppEngine {
 }
 
 /// The settings, bindings and files of a Workers project.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AppWorker {
     /// The name in the wrangler file, which can differ from the app's name.
@@ -106,8 +101,7 @@ pub struct AppWorker {
 }
 
 /// A request to install workerd.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct InstallAppEngine {
     /// The version, as numbers and dots.
@@ -120,8 +114,7 @@ pub struct InstallAppEngine {
 }
 
 /// An installed engine.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct InstalledAppEngine {
     /// `workerd`.
     pub name: String,
@@ -141,8 +134,7 @@ pub struct InstalledAppEngine {
 }
 
 /// The engines that are available to a tenant.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct AppEngines {
     /// The node's CPU architecture: `x86_64` or `aarch64`.
     pub architecture: String,
@@ -151,8 +143,7 @@ pub struct AppEngines {
 }
 
 /// A resource in an app's `env`, or a queue that the app consumes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct AppBinding {
     /// The name in `env`, or the name of a consumed queue.
     pub name: String,
@@ -167,8 +158,7 @@ pub struct AppBinding {
 }
 
 /// Runtime settings of an app. Omitted fields keep their current values, except an uploaded `engine`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct AppSettings {
     /// Variables available in `env`.
@@ -209,8 +199,7 @@ impl AppSettings {
 }
 
 /// A new version of an app.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PutApp {
     /// Source code.
@@ -229,8 +218,7 @@ pub struct PutApp {
 }
 
 /// A request to roll an app back.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RollBackApp {
     /// The target version. Defaults to the previous one.
@@ -239,10 +227,9 @@ pub struct RollBackApp {
 }
 
 /// One version's share of an app's traffic.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", schema(as = AppPart))]
+#[schema(as = AppPart)]
 pub struct AppTrafficShare {
     /// The version.
     pub version: u32,
@@ -251,8 +238,7 @@ pub struct AppTrafficShare {
 }
 
 /// The traffic split of an app.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AppTraffic {
     /// The versions to run. Percentages must total 100. All other versions are stopped.
@@ -260,8 +246,7 @@ pub struct AppTraffic {
 }
 
 /// All schedules of an app.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AppSchedules {
     /// Cron expressions, in UTC.
@@ -280,8 +265,7 @@ pub enum AppChange {
 }
 
 /// A machine of an app.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct AppInstance {
     /// Machine name.
     pub name: String,
@@ -296,8 +280,7 @@ pub struct AppInstance {
 }
 
 /// A version of an app.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct AppVersion {
     /// Version number, starting at 1.
     pub number: u32,
@@ -306,8 +289,7 @@ pub struct AppVersion {
 }
 
 /// A version that runs alongside the current one.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct AppPreview {
     /// Version number.
     pub version: u32,
@@ -321,8 +303,7 @@ pub struct AppPreview {
 }
 
 /// An app.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct App {
     /// App name.
     pub name: String,

@@ -10,8 +10,7 @@ use crate::backend::views::{self, OperationView, StatusView};
 use crate::failure::Failure;
 
 /// Version information of a node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Version {
     /// The smartnode version.
     pub version: String,
@@ -28,8 +27,7 @@ impl Version {
 }
 
 /// A voter.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Voter {
     /// Node name.
     pub name: String,
@@ -38,8 +36,7 @@ pub struct Voter {
 }
 
 /// Node counts by liveness.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct NodeCounts {
     /// Nodes that respond.
     pub alive: u32,
@@ -50,8 +47,7 @@ pub struct NodeCounts {
 }
 
 /// Machine counts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct MachineCounts {
     /// Machines in the ledger.
     pub total: u32,
@@ -64,10 +60,9 @@ pub struct MachineCounts {
 }
 
 /// The kind of resource that an alert concerns.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", schema(as = TroubleKind))]
+#[schema(as = TroubleKind)]
 pub enum AlertKind {
     /// A machine.
     Machine,
@@ -123,8 +118,7 @@ pub const INITIAL_PHASE: &str = "begun";
 pub const VOTERS_ALERT: &str = "voters";
 
 /// The urgency of an alert. It depends only on the alert's code.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Severity {
     /// Something is down, or data is lost.
@@ -144,8 +138,7 @@ impl Severity {
 }
 
 /// Identifies the alert of an event. The values are the same when it fires and when it resolves.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct AlertIdentity {
     /// Unique among active alerts, such as `node/n1:node-down`.
     pub key: String,
@@ -160,9 +153,8 @@ pub struct AlertIdentity {
 }
 
 /// An active alert.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[cfg_attr(feature = "openapi", schema(as = Trouble))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[schema(as = Trouble)]
 pub struct Alert {
     /// Unique among active alerts, such as `node/n1:node-down`. Events have the same key. Absent before version 0.5.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -207,8 +199,7 @@ pub struct AlertSummary {
 }
 
 /// A request to configure automatic balancing.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BalanceNodes {
     /// Balance after the load has been uneven for this many milliseconds. Absent disables it.
@@ -217,8 +208,7 @@ pub struct BalanceNodes {
 }
 
 /// The state of automatic balancing.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Balancing {
     /// Balancing starts after the load has been uneven for this many milliseconds.
     pub after_ms: u64,
@@ -228,8 +218,7 @@ pub struct Balancing {
 }
 
 /// The responding node and its view of the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Status {
     /// A summary of the cluster's fault tolerance, with a recommended action.
     pub summary: String,
@@ -376,8 +365,7 @@ fn legacy_alerts(all: &[Alert]) -> Vec<Alert> {
 }
 
 /// The state of an operation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum OperationState {
     /// In progress.
@@ -391,8 +379,7 @@ pub enum OperationState {
 }
 
 /// A long-running operation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Operation {
     /// Operation id.
     pub id: String,
@@ -496,8 +483,7 @@ impl Operation {
 }
 
 /// A request to stop the daemon.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct StopNode {
     /// Planned downtime. Leases are extended and failovers are delayed for this long.
@@ -516,8 +502,7 @@ impl Default for StopNode {
 }
 
 /// A request for this node to leave the cluster permanently.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LeaveCluster {
     /// Also delete the node's data.

@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 /// A request to create a VPN client. The private key stays with the caller.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateVpnClient {
     /// Client name, unique within the tenant.
@@ -27,8 +26,7 @@ pub struct CreateVpnClient {
 }
 
 /// A node that a VPN client connects to.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VpnGateway {
     /// Node name.
     pub node: String,
@@ -40,8 +38,7 @@ pub struct VpnGateway {
 }
 
 /// A VPN client, with everything that its configuration needs except the private key.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VpnClient {
     /// Client name.
     pub name: String,
@@ -68,8 +65,7 @@ pub struct VpnClient {
 }
 
 /// A request to create or update a floating address.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PutFloating {
     /// Name of its network.
@@ -82,9 +78,8 @@ pub struct PutFloating {
 }
 
 /// An address that points to the first running machine in a list.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[cfg_attr(feature = "openapi", schema(as = Floating))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[schema(as = Floating)]
 pub struct FloatingAddress {
     /// The name by which machines resolve the address.
     pub name: String,
@@ -95,8 +90,7 @@ pub struct FloatingAddress {
 }
 
 /// A request to set the networks that a network routes to.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SetRoutes {
     /// Destination networks, as `NETWORK` or `TENANT/NETWORK`. A route to another tenant's network works only if that
@@ -105,8 +99,7 @@ pub struct SetRoutes {
 }
 
 /// A route of a network.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct NetworkRoute {
     /// The other network, as `TENANT/NETWORK`.
     pub to: String,
@@ -115,8 +108,7 @@ pub struct NetworkRoute {
 }
 
 /// A network's external connectivity.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default)]
 pub struct NetworkReach {
     /// The host interface, if the network is attached to a LAN.

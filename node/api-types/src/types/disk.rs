@@ -4,8 +4,7 @@ use fabric::model;
 use serde::{Deserialize, Serialize};
 
 /// A machine's behaviour when its node fails.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum OnLoss {
     /// Restart on another node with a new disk.
@@ -40,8 +39,7 @@ impl From<model::OnLoss> for OnLoss {
 }
 
 /// A disk that a machine left on a dead node when it restarted with a new one.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LeftDisk {
     /// Name of that node, or its short id if it had already left the cluster.
     pub node: String,
@@ -56,8 +54,7 @@ impl From<model::AbandonedDisk> for LeftDisk {
 }
 
 /// A quarantined disk, whose machine was deleted or restarted without it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Disk {
     /// Disk id.
     pub id: String,
@@ -93,8 +90,7 @@ impl Disk {
 }
 
 /// A request to restore a quarantined disk.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreDisk {
     /// The target machine in the same tenant. Defaults to the disk's original machine.

@@ -3,8 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 /// Resource usage of machines: one average per step, oldest first, or null where no data exists.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct History {
     /// When the first step began, Unix milliseconds.
     pub from_ms: u64,

@@ -12,8 +12,7 @@ use crate::backend::ImageView;
 use crate::failure::Failure;
 
 /// A request to pack an image from files on the node's host.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateImage {
     /// Image name, unique within the tenant.
@@ -38,8 +37,7 @@ impl CreateImage {
 }
 
 /// Registry credentials for one request: user and password, an identity token, or none. They are never stored.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RegistryLogin {
     /// User name.
@@ -67,8 +65,7 @@ impl fmt::Debug for RegistryLogin {
 }
 
 /// A request to store a tenant's login for a registry.
-#[derive(Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SetRegistryLogin {
     /// User name, up to 256 bytes.
@@ -81,8 +78,7 @@ pub struct SetRegistryLogin {
 }
 
 /// A registry login that is stored in the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct StoredRegistryLogin {
     /// The registry's host and port, such as `ghcr.io`.
     pub registry: String,
@@ -93,8 +89,7 @@ pub struct StoredRegistryLogin {
 }
 
 /// A request to delete unused images.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct PruneImages {
     /// Also delete imported and built images, which may have no other copy.
@@ -104,8 +99,7 @@ pub struct PruneImages {
 }
 
 /// The result of deleting unused images.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PrunedImages {
     /// Names of the deleted images.
     pub images: Vec<String>,
@@ -118,8 +112,7 @@ pub struct PrunedImages {
 }
 
 /// A request to pull an image.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PullImage {
     /// Image reference, such as `nginx:1.27` or `ghcr.io/owner/app:2`. Defaults to the previously pulled reference.
@@ -134,8 +127,7 @@ pub struct PullImage {
 }
 
 /// A request to check a registry for a newer image.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CheckImage {
     /// Registry credentials.
@@ -144,8 +136,7 @@ pub struct CheckImage {
 }
 
 /// A request to copy an image to nodes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PrefetchImage {
     /// Node names or ids. Empty means all nodes that run machines.
@@ -154,8 +145,7 @@ pub struct PrefetchImage {
 }
 
 /// An image.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Image {
     /// Tenant name.
     pub tenant: String,
@@ -203,8 +193,7 @@ impl From<model::ImageRecord> for Image {
 }
 
 /// The runtime configuration of an image.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ImageConfig {
     /// Platform, such as `linux/amd64`.
     pub platform: String,
@@ -231,8 +220,7 @@ pub struct ImageConfig {
 }
 
 /// A layer of the source image.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct SourceLayer {
     /// Layer digest in the source.
     pub digest: String,
@@ -241,8 +229,7 @@ pub struct SourceLayer {
 }
 
 /// The source image, identified by its original digests.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ImageOrigin {
     /// The digest that the reference resolved to: an index for a multi-platform image.
     pub named: String,
@@ -257,8 +244,7 @@ pub struct ImageOrigin {
 }
 
 /// An image with its details.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct InspectedImage {
     /// The image.
     #[serde(flatten)]

@@ -3,8 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 /// A domain that routes to machines.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Domain {
     /// Domain name, without a path.
     pub domain: String,
@@ -31,8 +30,7 @@ pub struct Domain {
 }
 
 /// A route in the spec of a service or a standalone machine.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DomainRoute {
     /// Path prefix. Empty for the default route.
     pub path: String,
@@ -45,8 +43,7 @@ pub struct DomainRoute {
 }
 
 /// A machine that a domain routes to.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DomainMachine {
     /// Path prefix. Empty for the default route.
     pub path: String,
@@ -63,8 +60,7 @@ pub struct DomainMachine {
 }
 
 /// The certificate of a domain, without its key.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Certificate {
     /// The domain, or a wildcard such as `*.example.org`.
     pub domain: String,
@@ -91,8 +87,7 @@ pub struct Certificate {
 }
 
 /// A record to create at a DNS provider.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DnsRecord {
     /// Fully qualified name, with a final dot.
     pub name: String,
@@ -104,8 +99,7 @@ pub struct DnsRecord {
 }
 
 /// The zone in which ingress nodes answer ACME DNS-01 challenges.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AcmeDnsZone {
     /// An otherwise unused subdomain, such as `acme.example.org`.
@@ -122,10 +116,9 @@ pub struct AcmeDnsZone {
 }
 
 /// A request to upload a certificate.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", schema(as = GiveCertificate))]
+#[schema(as = GiveCertificate)]
 pub struct PutCertificate {
     /// The PEM certificate chain, leaf first.
     pub chain: String,

@@ -5,8 +5,7 @@ use serde_json::Value;
 use smartnode_kv::request::KeyV1;
 
 /// A key of a key-value store.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct StoredKey {
     /// The key.
     pub key: String,

@@ -3,8 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 /// A tenant's log retention.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LogRetention {
     /// Size limit on each of the two nodes that store the tenant's logs. 0 disables retention.
@@ -14,8 +13,7 @@ pub struct LogRetention {
 }
 
 /// A change of a tenant's log retention. An omitted field keeps the tenant's own value, or else the inherited one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateLogRetention {
     /// Size limit on each of the two nodes that store the tenant's logs. 0 disables retention.
@@ -27,9 +25,8 @@ pub struct UpdateLogRetention {
 }
 
 /// A matching log line.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[cfg_attr(feature = "openapi", schema(as = FoundLine))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[schema(as = FoundLine)]
 pub struct LogMatch {
     /// When it was printed.
     pub at_ms: u64,
@@ -42,9 +39,8 @@ pub struct LogMatch {
 }
 
 /// The newest lines that match a search.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[cfg_attr(feature = "openapi", schema(as = FoundLines))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[schema(as = FoundLines)]
 pub struct LogMatches {
     /// Oldest first.
     pub lines: Vec<LogMatch>,
@@ -63,8 +59,7 @@ pub struct LogMatches {
 }
 
 /// Stored lines that were lost with all nodes that had them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LogGap {
     /// The start of the period.
     pub first_ms: u64,

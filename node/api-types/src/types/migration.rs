@@ -14,8 +14,7 @@ pub const MAX_OUTAGE_MS: u64 = 3_600_000;
 pub const JOB_TIMEOUT_MS_MAX: u64 = 7 * 24 * 3_600_000;
 
 /// Options of a drain.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct DrainNode {
     /// Also move replicas whose disruption budget cannot be met, including a service's last ready replica.
@@ -43,8 +42,7 @@ impl DrainNode {
 }
 
 /// A request to move a machine.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MoveMachine {
     /// Name or id of the destination node. If absent, the scheduler chooses one.
@@ -76,8 +74,7 @@ impl MoveMachine {
 }
 
 /// A preflight check of a move.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct MoveCheck {
     /// One of `pinned`, `node`, `version`, `disk`, `room`, `image`, `path`, `volumes`.
     pub name: String,
@@ -88,8 +85,7 @@ pub struct MoveCheck {
 }
 
 /// A planned, running or completed machine move.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct MachineMove {
     /// Tenant of the machine.
     pub tenant: String,
@@ -121,8 +117,7 @@ pub struct MachineMove {
 }
 
 /// A planned or completed move of an unused volume.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VolumeMove {
     /// Tenant of the volume.
     pub tenant: String,
@@ -139,8 +134,7 @@ pub struct VolumeMove {
 }
 
 /// A completed machine move.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PastMove {
     /// Source node.
     pub from: String,

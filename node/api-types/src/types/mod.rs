@@ -79,8 +79,7 @@ use serde::{Deserialize, Serialize};
 use super::backend::views::{One, Page};
 
 /// One page of a list.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct List<T> {
     /// The items, sorted by name.
     pub items: Vec<T>,
@@ -111,9 +110,8 @@ impl<T> List<T> {
 }
 
 /// A single resource, with the age of its data.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[cfg_attr(feature = "openapi", schema(as = Answer))]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
+#[schema(as = Answer)]
 pub struct ItemResponse<T> {
     /// The resource.
     #[serde(flatten)]

@@ -12,8 +12,7 @@ use crate::backend::{HopView, MemberView, NetworkNodeView, NetworkView, NewNetwo
 use crate::failure::Failure;
 
 /// A machine's requested network attachment.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Attachment {
     /// Name of a network of the machine's tenant.
@@ -41,8 +40,7 @@ impl From<model::Attachment> for Attachment {
 }
 
 /// A machine's interface in a network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Interface {
     /// Name of the network.
     pub network: String,
@@ -53,8 +51,7 @@ pub struct Interface {
 }
 
 /// A service's virtual addresses in a network, which forward to its machines.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ServiceAddresses {
     /// Name of the network.
     pub network: String,
@@ -70,8 +67,7 @@ impl From<(Name, Vec<IpAddr>)> for ServiceAddresses {
 }
 
 /// Firewall rules. The first match decides; unmatched traffic is allowed.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Firewall {
     /// Rules such as `allow in tcp 80,443 from 10.0.0.0/24` or `deny out any to tag role=db`.
@@ -93,8 +89,7 @@ pub fn format_rules(rules: &[firewall::FirewallRule]) -> Vec<String> {
 }
 
 /// A request to create a network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateNetwork {
     /// Network name, unique within the tenant.
@@ -148,8 +143,7 @@ impl CreateNetwork {
 }
 
 /// A machine in a network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Member {
     /// Name of the machine.
     pub machine: String,
@@ -163,8 +157,7 @@ pub struct Member {
 }
 
 /// A network's status on one node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct NetworkNode {
     /// Node name.
     pub node: String,
@@ -179,8 +172,7 @@ pub struct NetworkNode {
 }
 
 /// The path from one node to another.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct NetworkPath {
     /// Name of the peer node.
     pub to: String,
@@ -228,8 +220,7 @@ impl From<NetworkNodeView> for NetworkNode {
 }
 
 /// One hop of a packet trace.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Hop {
     /// Where the hop is: a machine, a firewall, a network or a pair of nodes.
     pub at: String,
@@ -240,8 +231,7 @@ pub struct Hop {
 }
 
 /// The path that a packet would take.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Trace {
     /// Whether the packet reaches its destination.
     pub reaches: bool,
@@ -257,8 +247,7 @@ impl From<TraceView> for Trace {
 }
 
 /// A network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Network {
     /// Tenant name.
     pub tenant: String,

@@ -8,8 +8,7 @@ use serde_json::Value;
 use super::{Operation, RegistryLogin};
 
 /// A file of a project.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ProjectFile {
     /// File content.
@@ -23,8 +22,7 @@ pub struct ProjectFile {
 }
 
 /// A folder that services mount. It provides the initial content of a volume.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ProjectFolder {
     /// Digests of the uploaded chunks of the folder's tar archive, in order.
@@ -42,8 +40,7 @@ pub struct ProjectFolder {
 }
 
 /// A compose file and the files that it references.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ProjectSource {
     /// The project as printed by `smartnode config -o json`, or the text of a compose file. All services are included,
@@ -64,10 +61,9 @@ pub struct ProjectSource {
 }
 
 /// When an image is pulled from its registry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(feature = "openapi", schema(as = PullWhen))]
+#[schema(as = PullWhen)]
 pub enum ImagePullPolicy {
     /// Every time.
     Always,
@@ -78,8 +74,7 @@ pub enum ImagePullPolicy {
 }
 
 /// Options for deploying a project.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct UpOptions {
     /// Deploy only these services and their dependencies. Default: all.
@@ -110,8 +105,7 @@ pub struct UpOptions {
 }
 
 /// The desired state of a project.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PutProject {
     /// Source files.
@@ -132,8 +126,7 @@ pub struct PutProject {
 }
 
 /// A request to roll a project back.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RollBackProject {
     /// The target version. Defaults to the last successful version before the current one.
@@ -144,10 +137,9 @@ pub struct RollBackProject {
 }
 
 /// A request to take a project down.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", schema(as = EndProject))]
+#[schema(as = EndProject)]
 pub struct DownProject {
     /// Delete its volumes, too.
     pub volumes: bool,
@@ -197,8 +189,7 @@ impl LifecycleAction {
 }
 
 /// The planned action for one resource.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum PlannedAction {
     /// Leave unchanged.
@@ -214,8 +205,7 @@ pub enum PlannedAction {
 }
 
 /// One resource in a plan.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PlannedChange {
     /// `image`, `network`, `secret`, `service` or `volume`.
     pub kind: String,
@@ -236,8 +226,7 @@ impl PlannedChange {
 }
 
 /// A mounted folder in a plan, and the volume that stores it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PlannedFolder {
     /// Path of the folder.
     pub path: String,
@@ -261,8 +250,7 @@ pub struct PlannedFolder {
 }
 
 /// The result of a dry run on a project or an app.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default)]
 pub struct DeploymentPlan {
     /// The revision that the plan is based on. Send it as `If-Match` to fail on a concurrent change.
@@ -283,8 +271,7 @@ pub struct DeploymentPlan {
 }
 
 /// A service of a project.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ProjectService {
     /// Service name in the cluster.
     pub name: String,
@@ -298,8 +285,7 @@ pub struct ProjectService {
 }
 
 /// A version of a project.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ProjectVersion {
     /// Version number, starting at 1.
     pub number: u64,
@@ -312,8 +298,7 @@ pub struct ProjectVersion {
 }
 
 /// The compose file of a project version.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ProjectVersionFile {
     /// The resolved compose file.
     pub compose: Value,
@@ -325,8 +310,7 @@ pub struct ProjectVersionFile {
 }
 
 /// A project.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Project {
     /// Project name.
     pub name: String,
@@ -345,8 +329,7 @@ pub struct Project {
 }
 
 /// A list of hex-encoded blake3 chunk digests.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Chunks {
     /// The digests.

@@ -3,9 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 /// Volume data that a node retains for a limited time.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[cfg_attr(feature = "openapi", schema(as = KeptVolume))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[schema(as = KeptVolume)]
 pub struct RetainedVolume {
     /// Id of the retained data.
     pub id: String,
@@ -45,10 +44,9 @@ impl RetainedVolume {
 }
 
 /// A request to restore a retained volume.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", schema(as = RestoreKeptVolume))]
+#[schema(as = RestoreKeptVolume)]
 pub struct RestoreRetainedVolume {
     /// Name of a new volume to restore into. If absent, the data replaces the original volume's content, and the
     /// replaced content is retained.
@@ -57,8 +55,7 @@ pub struct RestoreRetainedVolume {
 }
 
 /// A request to adopt a former node's volumes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AdoptVolumes {
     /// The former node's data directory, on the responding node's host.
@@ -66,16 +63,14 @@ pub struct AdoptVolumes {
 }
 
 /// The result of adopting volumes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct AdoptedVolumes {
     /// Number of newly retained volumes.
     pub volumes: u32,
 }
 
 /// A request to move an unused volume to another node.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MoveVolume {
     /// Name or id of the destination node. If absent, the scheduler chooses one.

@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 /// One of a tenant's additional limits.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct TenantLimit {
     /// The limit for the tenant's tokens. Absent if unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -17,10 +16,9 @@ pub struct TenantLimit {
 }
 
 /// A tenant's grants and limits.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default)]
-#[cfg_attr(feature = "openapi", schema(as = Walls))]
+#[schema(as = Walls)]
 pub struct TenantPolicy {
     /// Whether the tenant is restricted: its limits also apply to operators, and its machines can reach only the
     /// private addresses in `reach`.
@@ -38,8 +36,7 @@ pub struct TenantPolicy {
 }
 
 /// How domain ownership was established.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum DomainProof {
     /// Granted by an operator, including all subdomains.
@@ -51,8 +48,7 @@ pub enum DomainProof {
 }
 
 /// A domain that a tenant owns.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct OwnedDomain {
     /// Domain name.
     pub name: String,
@@ -69,8 +65,7 @@ pub struct OwnedDomain {
 }
 
 /// A request to dedicate a node.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct DedicateNode {
     /// The only tenant whose machines the node runs. If absent, the node is shared by all tenants without dedicated
@@ -80,8 +75,7 @@ pub struct DedicateNode {
 }
 
 /// The result of changing a node's dedication.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default)]
 pub struct Dedication {
     /// The node's tenant. Absent for a shared node.

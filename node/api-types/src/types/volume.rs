@@ -23,8 +23,7 @@ pub(super) fn week() -> u32 {
 }
 
 /// A request to create a volume, snapshot or clone.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateVolume {
     /// Volume name: 1 to 63 characters from a-z, 0-9 and -, unique within the tenant.
@@ -69,8 +68,7 @@ pub struct CreateVolume {
 }
 
 /// A volume update. Omitted fields are unchanged.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateVolume {
     /// Required of the nodes that store copies, such as `zone==home` or `labels.disk!=hdd`. At most 16.
@@ -95,8 +93,7 @@ pub struct UpdateVolume {
 }
 
 /// A request to restore a volume from a snapshot.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreVolume {
     /// Name of the snapshot.
@@ -113,8 +110,7 @@ pub fn parse_max_loss(text: Option<&str>) -> Result<Option<model::MaxLoss>, Fail
 }
 
 /// A failover that is blocked or in progress.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VolumeFailover {
     /// The node with the latest writes.
     pub from: String,
@@ -132,8 +128,7 @@ pub struct VolumeFailover {
 }
 
 /// Writes that a failover may have discarded.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VolumeLoss {
     /// The old primary.
     pub from: String,
@@ -155,8 +150,7 @@ pub struct VolumeLoss {
 }
 
 /// A request to repair a damaged volume.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RepairVolume {
     /// Keep the damaged content and overwrite the copies with it, instead of resuming from a copy.
@@ -165,8 +159,7 @@ pub struct RepairVolume {
 }
 
 /// Damage to a volume's primary, and the effect of resuming from a copy.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VolumeDamage {
     /// A description of the damage.
     pub reason: String,
@@ -179,10 +172,9 @@ pub struct VolumeDamage {
 }
 
 /// A backup target and the credentials to write to it. The decryption key is not needed.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
-#[cfg_attr(feature = "openapi", schema(as = BackupPlace))]
+#[schema(as = BackupPlace)]
 pub struct BackupTarget {
     /// A directory on the volume's node, or `s3://BUCKET/PREFIX`.
     pub to: String,
@@ -217,8 +209,7 @@ impl fmt::Debug for BackupTarget {
 }
 
 /// A request to back up a volume now.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BackUpVolume {
     /// Back up all volumes of the placement group at one instant.
@@ -239,8 +230,7 @@ pub struct BackUpVolume {
 }
 
 /// A request to schedule backups, which the volume's node runs.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ScheduleBackups {
     /// Back up all volumes of the placement group at one instant.
@@ -265,8 +255,7 @@ pub struct ScheduleBackups {
 }
 
 /// The backup schedule of a volume or the cluster, and its latest result.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VolumeBackups {
     /// The backup target.
     pub to: String,
@@ -418,8 +407,7 @@ impl CreateVolume {
 pub const SNAPSHOT_IN_TRANSIT: &str = "snapshot-in-transit";
 
 /// The expected result of deleting a volume now.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct DeletionForecast {
     /// Whether the volume could be restored, because a reachable node would retain its content.
     pub restorable: bool,
@@ -428,8 +416,7 @@ pub struct DeletionForecast {
 }
 
 /// A copy of a volume on another node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VolumeCopy {
     /// Name of the node.
     pub node: String,
@@ -450,8 +437,7 @@ pub struct VolumeCopy {
 }
 
 /// A volume.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Volume {
     /// Tenant name.
     pub tenant: String,

@@ -5,8 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::BackupTarget;
 
 /// A backup of a volume.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VolumeBackup {
     /// Backup id. Ids sort chronologically.
     pub id: String,
@@ -22,8 +21,7 @@ pub struct VolumeBackup {
 }
 
 /// Changes to the backup schedule of a volume or the cluster. Omitted fields are unchanged.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateBackupSchedule {
     /// The backup target; setting it also resumes the schedule. Within the same bucket, an omitted endpoint, region or
@@ -54,8 +52,7 @@ pub struct UpdateBackupSchedule {
 }
 
 /// Identifies the backups of a cluster. A restored cluster keeps its id and starts a new lineage.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct BackupLineage {
     /// Cluster id.
     pub cluster: String,
@@ -64,8 +61,7 @@ pub struct BackupLineage {
 }
 
 /// A request to restore a backup. A group backup restores all of its volumes.
-#[derive(Clone, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreBackup {
     /// Backup id.
