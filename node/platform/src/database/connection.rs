@@ -10,6 +10,7 @@ use rusqlite::limits::Limit;
 use rusqlite::{Batch, Connection, OpenFlags, params_from_iter};
 
 use super::error::{DatabaseError, Result};
+use super::math;
 use super::rules::{Author, TEMPORARY_PRAGMAS, authorize, is_listed, line_of_token, may_be_several, starts_statement};
 use super::value::{Meta, SqlValue, Statement, StatementResult};
 use crate::limits::{QUERY_TIMEOUT, RESULT_BYTES_MAX, ROW_BYTES_MAX};
@@ -54,6 +55,7 @@ impl OpenDatabase {
         // Sync every commit, so that an acknowledged write survives a power cut.
         connection.execute_batch("PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;")?;
         connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, ROW_BYTES_MAX)?;
+        math::register(&connection)?;
         let state = CallbackState { deadline: Instant::now(), author: Author::App, has_temporary_pragmas: false };
         let state = Arc::new(Mutex::new(state));
         let shared = state.clone();

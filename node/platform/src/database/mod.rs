@@ -7,6 +7,7 @@
 mod connection;
 mod error;
 mod limit_clause;
+mod math;
 mod migrations;
 mod rules;
 mod set;
