@@ -11,7 +11,7 @@ use fabric::ids::MachineId;
 use fabric::limits::LEASE_TTL;
 use fabric::seams::Seams;
 use rand::RngExt;
-use tokio::runtime::{Builder, RngSeed, Runtime};
+use tokio::runtime::{Builder, Runtime};
 use tokio::time::{Instant, advance, sleep_until};
 
 use crate::actor::{Boot, Exit, ExitAction, FaultTrigger, HostId, Recorder, Software, TargetedFault};
@@ -162,7 +162,11 @@ impl Host {
         let mut ambient = Ambient::new(self.id.0, random::stream(env.seed, "ambient", &names));
         let runtime = run_simulated(&mut ambient, now_us, || {
             let mut builder = Builder::new_current_thread();
-            builder.enable_time().start_paused(true).rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()));
+            builder.enable_time().start_paused(true);
+            // Without this cfg, tokio seeds itself from the simulated entropy. Runs still repeat, but on other schedules
+            // than the recorded ones.
+            #[cfg(tokio_unstable)]
+            builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
             builder.build().expect("building a runtime without IO cannot fail")
         });
         let boot_origin = match &self.last_clock {

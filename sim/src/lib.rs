@@ -4,9 +4,6 @@
 //! Each run is a separate process (`smartnode-sim run --seed N`), because process-global state would leak from one run
 //! into the next.
 
-#[cfg(not(tokio_unstable))]
-compile_error!("the simulator requires --cfg tokio_unstable; unset RUSTFLAGS, which overrides .cargo/config.toml");
-
 pub mod actor;
 pub mod ambient;
 pub mod clock;

@@ -16,7 +16,12 @@ fn shipped_scenarios() -> Vec<PathBuf> {
 
 /// Checks every sixth scenario, starting at index `first`. The full set would exceed the time limit of one test.
 fn check_shard(first: usize) {
-    let check = if std::env::var_os("SMARTNODE_UPDATE_SNAPSHOTS").is_some() { "" } else { "--check" };
+    let check = match std::env::var_os("SMARTNODE_UPDATE_SNAPSHOTS") {
+        // The recordings depend on this cfg. An explicit seed checks a scenario's expectations without its recording.
+        _ if cfg!(not(tokio_unstable)) => "--seed 1",
+        Some(_) => "",
+        None => "--check",
+    };
     let scripts = shipped_scenarios().into_iter().skip(first).step_by(6);
     let commands: Vec<String> = scripts.map(|path| format!("scenario {} {check}", path.display())).collect();
     assert!(commands.len() >= 6, "{} scenarios", commands.len());
