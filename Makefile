@@ -11,8 +11,8 @@ help: ## list the targets
 
 demo: ## quick build, then a temporary three-node cluster: join, run, fail over (root; ROOTLESS=1 for a reduced demo)
 	$(call prepare,compiler $(call unless_rootless,demo))
-	./scripts/cargo-quick demo
-	target/debug/smartnode demo
+	cargo build --profile quick --locked -p smartnode --no-default-features
+	target/quick/smartnode demo
 
 demo-release: ## the demo with an optimized build
 	$(call prepare,compiler $(call unless_rootless,demo))
@@ -35,7 +35,7 @@ test-all: ## test, test-e2e and proofs, with the longest tests at full size (roo
 unit: ## unit tests of one package: P=package, ONLY=filter
 	$(if $(P),,$(error no package given; usage: make unit P=PACKAGE [ONLY=FILTER]))
 	@./scripts/setup compiler nextest
-	PATH="$$PWD/target/tools/nextest/bin:$$PATH" ./scripts/cargo-quick unit $(P) $(ONLY)
+	PATH="$$PWD/target/tools/nextest/bin:$$PATH" cargo nextest run --cargo-profile quick --locked --lib -p $(P) $(ONLY)
 
 lint: ## lint shell and JavaScript files
 	@./scripts/setup linters
@@ -44,8 +44,8 @@ lint: ## lint shell and JavaScript files
 check-arm64: ## cross-build for ARM64, and run that binary as a witness under qemu-user
 	@./scripts/setup arm64
 	./scripts/cargo-arm64 build --locked -p smartnode --bin smartnode
-	./scripts/cargo-quick demo
-	./scripts/test-witness target/debug/smartnode \
+	cargo build --profile quick --locked -p smartnode --no-default-features
+	./scripts/test-witness target/quick/smartnode \
 	  qemu-aarch64 -L /usr/aarch64-linux-gnu target/arm64/aarch64-unknown-linux-gnu/debug/smartnode
 
 proofs: ## long end-to-end tests with real databases, images and runtimes; ONLY=name for one (root)
@@ -68,8 +68,8 @@ chaos-vm: ## run the chaos test on three VMs with systemd and the package (root;
 	./scripts/chaos guests $(or $(FROM),1) $(or $(SEEDS),1) $(or $(SECONDS),120)
 
 soak: setup ## run random commands and faults on real nodes at two sites (root); MINUTES=n, FROM=n, BINARY=path, REPLAY=file
-	./scripts/cargo-quick all
-	PATH="$$PATH:/usr/sbin:/sbin" target/debug/soak \
+	cargo build --profile quick --locked --workspace --all-targets
+	PATH="$$PATH:/usr/sbin:/sbin" target/quick/soak \
 	  $(foreach name,BINARY FROM SEEDS MINUTES ROUNDS NODES TOPICS SHRINK REPLAY,$(if $($(name)),'$(name)=$($(name))'))
 
 test-api: ## check the API against its OpenAPI document with Schemathesis (root)
