@@ -17,6 +17,7 @@ use instant_acme::{
 };
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
+use smartnode_http_client::{Trust, build_client, read_body};
 use thiserror::Error;
 
 use crate::limits::{ACME_BYTES_MAX, ACME_TIMEOUT, ORDER_TIMEOUT};
@@ -74,16 +75,14 @@ struct AcmeHttpClient(reqwest::Client);
 
 impl AcmeHttpClient {
     fn new(directory: &str) -> Result<Box<Self>, AcmeError> {
-        // Installs the process-wide crypto provider. An error only means that one is already installed.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let client = reqwest::Client::builder().timeout(ACME_TIMEOUT);
         // A plain HTTP URL is used only for a local ACME server, so skip the proxy and the system CA certificates,
         // which may be missing.
-        let client = match directory.starts_with("http://") {
-            true => client.no_proxy().tls_certs_only(std::iter::empty()),
-            false => client,
-        };
-        Ok(Box::new(AcmeHttpClient(client.build().map_err(AcmeError::Trust)?)))
+        let is_local = directory.starts_with("http://");
+        let client = build_client(if is_local { Trust::Nothing } else { Trust::Host }, |builder| {
+            let builder = builder.timeout(ACME_TIMEOUT).redirect(reqwest::redirect::Policy::default());
+            if is_local { builder.no_proxy() } else { builder }
+        });
+        Ok(Box::new(AcmeHttpClient(client.map_err(AcmeError::Trust)?)))
     }
 }
 
@@ -101,13 +100,9 @@ impl HttpClient for AcmeHttpClient {
             let Ok(body) = collected;
             let request = reqwest::Request::try_from(Request::from_parts(parts, body.to_bytes())).map_err(failed)?;
             let mut reply = client.execute(request).await.map_err(failed)?;
-            let mut bytes = Vec::new();
-            while let Some(chunk) = reply.chunk().await.map_err(failed)? {
-                if bytes.len() + chunk.len() > ACME_BYTES_MAX {
-                    return Err(ClientError::Str("ACME response exceeds the size limit"));
-                }
-                bytes.extend_from_slice(&chunk);
-            }
+            let Some(bytes) = read_body(&mut reply, ACME_BYTES_MAX).await.map_err(failed)? else {
+                return Err(ClientError::Str("ACME response exceeds the size limit"));
+            };
             let mut response = Response::new(Full::new(Bytes::from(bytes)));
             *response.status_mut() = reply.status();
             response.headers_mut().extend(reply.headers().clone());

@@ -264,6 +264,7 @@ fn libraries_stay_inside_their_packages() {
         ),
         ("rquickjs", &["node/platform", "node/console"]),
         ("goblin", &["node/storage"]),
+        ("rusty_s3", &["node/http-client"]),
         ("granit_parser", &["node/compose"]),
         ("seccompiler", &["node/runtime"]),
     ];

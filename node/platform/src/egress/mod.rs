@@ -12,7 +12,8 @@ use std::sync::mpsc::Sender;
 use nix::net::if_::InterfaceFlags;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::header::*;
-use reqwest::{Client, Method, Response, StatusCode, redirect};
+use reqwest::{Client, Method, Response, StatusCode};
+use smartnode_http_client::Trust;
 use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, mpsc};
 use tokio::task::AbortHandle;
@@ -85,14 +86,9 @@ impl Resolve for FilteringResolver {
 /// A client that follows no redirects, and resolves names only to allowed addresses. Callers must check each URL with
 /// [`EgressPolicy::check`].
 pub fn build_client(policy: EgressPolicy) -> reqwest::Result<Client> {
-    // The TLS provider is process-wide. An existing one is left in place.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    let builder = || {
-        let builder = Client::builder().redirect(redirect::Policy::none()).no_proxy().connect_timeout(CONNECT_TIMEOUT);
-        builder.dns_resolver(Arc::new(FilteringResolver(policy)))
-    };
-    // If the host has no certificate authorities, plain HTTP must still work.
-    builder().build().or_else(|_| builder().tls_certs_only(std::iter::empty()).build())
+    smartnode_http_client::build_client(Trust::HostIfAny, |builder| {
+        builder.no_proxy().connect_timeout(CONNECT_TIMEOUT).dns_resolver(Arc::new(FilteringResolver(policy)))
+    })
 }
 
 /// Converts headers to the JavaScript engine's format: a flat list of alternating names and values. Each byte of a

@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use reqwest::{Client, redirect};
+use reqwest::Client;
+use smartnode_http_client::{Trust, build_client};
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::{Instant, sleep};
 
@@ -53,11 +54,8 @@ impl Store {
     }
 
     fn build_client(&self) -> Result<Client, CallError> {
-        // TLS is never used here, but the client needs a provider for it.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let builder = Client::builder().unix_socket(self.socket.clone()).redirect(redirect::Policy::none());
-        let builder = builder.tls_certs_only(std::iter::empty()).pool_idle_timeout(IDLE_TIMEOUT);
-        builder.build().map_err(CallError::Http)
+        build_client(Trust::Nothing, |builder| builder.unix_socket(self.socket.clone()).pool_idle_timeout(IDLE_TIMEOUT))
+            .map_err(CallError::Http)
     }
 
     /// Sends a request, retrying on connection failures. The caller holds the permit until it has read the response.

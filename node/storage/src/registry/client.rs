@@ -3,11 +3,10 @@
 //! Every response is limited in size and time; callers check digests and sizes. Credentials live only as long as the
 //! pull, so one tenant's login is never used for another.
 
-use std::time::Duration;
-
-use reqwest::header::{ACCEPT, CONTENT_RANGE, CONTENT_TYPE, HeaderMap, RANGE, RETRY_AFTER, WWW_AUTHENTICATE};
-use reqwest::{RequestBuilder, Response, StatusCode, Url, redirect};
+use reqwest::header::{ACCEPT, CONTENT_RANGE, CONTENT_TYPE, HeaderMap, RANGE, WWW_AUTHENTICATE};
+use reqwest::{ClientBuilder, RequestBuilder, Response, StatusCode, Url, redirect};
 use serde::Deserialize;
+use smartnode_http_client::{Trust, build_client_for, retry_after};
 use tokio::sync::Mutex;
 
 use super::challenge::{Challenge, may_redirect};
@@ -67,10 +66,6 @@ struct ErrorDetail {
     code: Option<String>,
 }
 
-fn is_localhost(host: &str) -> bool {
-    host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
-}
-
 fn registry_http_client(
     address: &Url,
     timeouts: &Timeouts,
@@ -84,7 +79,13 @@ fn registry_http_client(
             false => attempt.error("the registry redirected too many times or to a forbidden address"),
         }
     };
-    build_client(policy, address, timeouts, || redirect::Policy::custom(follow.clone()))
+    http_client_for(address, timeouts, |builder| {
+        let builder = builder.redirect(redirect::Policy::custom(follow.clone()));
+        match policy {
+            RegistryPolicy::Any => builder,
+            RegistryPolicy::Restricted(_) => builder.dns_resolver(policy.clone()),
+        }
+    })
 }
 
 /// Fetches a small text page from a tenant-supplied URL; `None` on any failure.
@@ -101,49 +102,17 @@ pub async fn fetch_page(address: &str, policy: &RegistryPolicy, bytes_max: usize
 pub(crate) fn http_client_for(
     address: &Url,
     timeouts: &Timeouts,
-    redirects: impl Fn() -> redirect::Policy,
+    configure: impl Fn(ClientBuilder) -> ClientBuilder,
 ) -> Result<reqwest::Client, reqwest::Error> {
-    build_client(&RegistryPolicy::Any, address, timeouts, redirects)
-}
-
-fn build_client(
-    policy: &RegistryPolicy,
-    address: &Url,
-    timeouts: &Timeouts,
-    redirects: impl Fn() -> redirect::Policy,
-) -> Result<reqwest::Client, reqwest::Error> {
-    // The TLS provider is process-wide; this fails harmlessly if one is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    let builder = || {
-        let builder = reqwest::Client::builder()
-            .user_agent(concat!("smartnode/", env!("CARGO_PKG_VERSION")))
-            .connect_timeout(timeouts.connect)
-            .read_timeout(timeouts.idle)
-            .redirect(redirects());
-        let builder = match policy {
-            RegistryPolicy::Any => builder,
-            RegistryPolicy::Restricted(_) => builder.dns_resolver(policy.clone()),
-        };
-        // Bypass the proxy for loopback addresses, which it cannot reach.
-        if address.host_str().is_some_and(is_localhost) { builder.no_proxy() } else { builder }
-    };
-    match builder().build() {
-        // Without certificate authorities, the host can still use plain HTTP.
-        Err(_) if address.scheme() == "http" => builder().tls_certs_only(std::iter::empty()).build(),
-        built => built,
-    }
+    let trust = if address.scheme() == "http" { Trust::HostIfAny } else { Trust::Host };
+    build_client_for(address.host_str().unwrap_or_default(), trust, |builder| {
+        configure(builder.connect_timeout(timeouts.connect).read_timeout(timeouts.idle))
+    })
 }
 
 /// Reads a response body of at most `max` bytes.
 async fn read_body(mut response: Response, max: usize) -> Result<Vec<u8>, RegistryError> {
-    let mut bytes = Vec::new();
-    while let Some(chunk) = response.chunk().await? {
-        if bytes.len() + chunk.len() > max {
-            return Err(RegistryError::TooLarge { max });
-        }
-        bytes.extend_from_slice(&chunk);
-    }
-    Ok(bytes)
+    smartnode_http_client::read_body(&mut response, max).await?.ok_or(RegistryError::TooLarge { max })
 }
 
 fn header_str(headers: &HeaderMap, name: impl reqwest::header::AsHeaderName) -> Option<&str> {
@@ -261,7 +230,7 @@ impl RegistryClient {
         if status.is_success() {
             return Ok(response);
         }
-        let wait = header_str(response.headers(), RETRY_AFTER).and_then(|text| text.trim().parse().ok());
+        let wait = retry_after(response.headers());
         // An oversized or unreadable error body is treated as empty.
         let body = read_body(response, RESPONSE_BYTES_MAX).await.unwrap_or_default();
         let message =
@@ -275,7 +244,7 @@ impl RegistryClient {
                 registry,
                 status: status.as_u16(),
                 message: message.map(|text| text.chars().take(300).collect()),
-                retry_after: wait.map(Duration::from_secs),
+                retry_after: wait,
             },
         })
     }

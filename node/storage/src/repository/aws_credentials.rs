@@ -9,7 +9,8 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::sign::S3Credentials;
+use smartnode_http_client::s3::S3Credentials;
+
 use super::store::StoreError;
 
 /// Returns the current user's credentials, if any.

@@ -1,7 +1,7 @@
 //! Backups in a bucket of an S3-compatible server.
 //!
-//! This is a minimal client with four request types: every object fits in one request, and no name needs escaping. Each
-//! object is sent with its checksum, since buckets with Object Lock require one.
+//! Every object fits in one request, and no name needs escaping. Each object is sent with its checksum, since buckets
+//! with Object Lock require one.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -10,13 +10,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use fabric::seams::Clock;
-use reqwest::header::{CONTENT_RANGE, RANGE, RETRY_AFTER};
-use reqwest::{Response, StatusCode, Url, redirect};
-use rusty_s3::Method;
+use reqwest::header::{CONTENT_RANGE, RANGE};
+use reqwest::{StatusCode, Url};
+use smartnode_http_client::s3::{BodyChecksum, Method, S3Client, S3Request, element_text};
+use smartnode_http_client::{read_body, retry_after};
 
-use super::listing::{self, Page, element_text};
-use super::sign::{BodyChecksum, S3Credentials, UnsignedRequest};
+use super::listing::{self, Page};
 use super::store::{ListError, Object, ObjectStore, StoreError};
 use super::target::StoreConfig;
 use crate::registry::{RetryClass, Timeouts, http_client_for};
@@ -43,25 +44,14 @@ const PROTECTION_KEYWORDS: [&str; 5] = ["lock", "retention", "retain", "immutabl
 
 /// A bucket, or the part of it below a prefix.
 pub(crate) struct Bucket {
-    http: reqwest::Client,
-    /// The URL of the bucket.
-    address: Url,
+    client: S3Client,
     name: String,
     /// Empty, or ending with a slash.
     prefix: String,
-    region: String,
-    credentials: S3Credentials,
     clock: Arc<dyn Clock>,
     timeouts: Timeouts,
     /// Set once the server has rejected SHA-256 checksums.
     use_md5: AtomicBool,
-}
-
-/// A request, which may be sent several times.
-struct Request<'a> {
-    head: UnsignedRequest<'a>,
-    range: Option<Range<u64>>,
-    body: &'a [u8],
 }
 
 /// Builds a bucket's URL. If the host name does not start with the bucket name (virtual-hosted style), the bucket name
@@ -124,43 +114,20 @@ impl Bucket {
             let hint = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
             StoreError::InvalidTarget(format!("no credentials found for bucket {name}; {hint}"))
         })?;
-        let http = http_client_for(&address, &timeouts, redirect::Policy::none).map_err(StoreError::Tls)?;
-        let use_md5 = AtomicBool::new(false);
-        Ok(Bucket { http, address, name, prefix, region, credentials: login, clock, timeouts, use_md5 })
+        let http = http_client_for(&address, &timeouts, |builder| builder).map_err(StoreError::Tls)?;
+        let client = S3Client { http, bucket: address, region, credentials: login };
+        Ok(Bucket { client, name, prefix, clock, timeouts, use_md5: AtomicBool::new(false) })
     }
 
-    fn url(&self, object: &str) -> Url {
-        let mut url = self.address.clone();
-        url.set_path(&format!("{}/{}{object}", self.address.path().trim_end_matches('/'), self.prefix));
-        url
+    fn key(&self, object: &str) -> String {
+        format!("{}{object}", self.prefix)
     }
 
-    /// Sends a request for an object. Returns `None` if the object does not exist.
-    async fn request(
-        &self,
-        method: Method,
-        object: &str,
-        range: Option<Range<u64>>,
-    ) -> Result<Option<Vec<u8>>, StoreError> {
-        self.send(Request { head: UnsignedRequest::new(method, self.url(object)), range, body: &[] }).await
-    }
-
-    async fn put_with_checksum(
-        &self,
-        object: &str,
-        body: &[u8],
-        sum: BodyChecksum,
-    ) -> Result<Option<Vec<u8>>, StoreError> {
-        let head =
-            UnsignedRequest { checksum: Some(sum.header(body)), ..UnsignedRequest::new(Method::Put, self.url(object)) };
-        self.send(Request { head, range: None, body }).await
-    }
-
-    /// Sends a request, retrying transient failures.
-    async fn send(&self, request: Request<'_>) -> Result<Option<Vec<u8>>, StoreError> {
+    /// Sends a request, retrying transient failures. Returns `None` if the object does not exist.
+    async fn send(&self, request: S3Request<'_>, part: Option<Range<u64>>) -> Result<Option<Vec<u8>>, StoreError> {
         let mut failures = 0;
         loop {
-            let (error, class) = match self.send_once(&request).await {
+            let (error, class) = match self.send_once(&request, part.as_ref()).await {
                 Ok(reply) => return Ok(reply),
                 Err(failure) => failure,
             };
@@ -171,24 +138,24 @@ impl Bucket {
         }
     }
 
-    async fn send_once(&self, request: &Request<'_>) -> Result<Option<Vec<u8>>, (StoreError, RetryClass)> {
-        let Request { head, range: part, body } = request;
-        let method = head.method.to_str().parse().expect("S3 uses standard HTTP methods");
-        let mut builder = self.http.request(method, head.sign(&self.credentials, &self.region, self.clock.wall()));
-        if let Some((name, value)) = &head.checksum {
-            builder = builder.header(*name, value);
-        }
+    async fn send_once(
+        &self,
+        request: &S3Request<'_>,
+        part: Option<&Range<u64>>,
+    ) -> Result<Option<Vec<u8>>, (StoreError, RetryClass)> {
+        let mut builder = self.client.sign(request, self.clock.wall());
         if let Some(part) = part {
             builder = builder.header(RANGE, format!("bytes={}-{}", part.start, part.end.saturating_sub(1)));
         }
-        if head.method == Method::Put {
-            builder = builder.body(body.to_vec());
-        }
-        let response = builder.send().await.map_err(|error| self.transport_error(error))?;
-        let (status, headers) = (response.status(), response.headers());
-        let wait = headers.get(RETRY_AFTER).and_then(|text| text.to_str().ok()?.trim().parse().ok());
-        let first = headers.get(CONTENT_RANGE).and_then(|text| range_start(text.to_str().ok()?));
-        let reply = self.read_body(response).await?;
+        let mut response = builder.send().await.map_err(|error| self.transport_error(error))?;
+        let (status, wait) = (response.status(), retry_after(response.headers()));
+        let first = response.headers().get(CONTENT_RANGE).and_then(|text| range_start(text.to_str().ok()?));
+        let reply = read_body(&mut response, RESPONSE_BYTES_MAX).await.map_err(|error| self.transport_error(error))?;
+        let Some(reply) = reply else {
+            let (bucket, message) =
+                (self.name.clone(), "response exceeds the size limit for backup objects".to_owned());
+            return Err((StoreError::Status { bucket, status: status.as_u16(), message }, RetryClass::Permanent));
+        };
         match (status, part) {
             (StatusCode::OK | StatusCode::PARTIAL_CONTENT, Some(part)) => {
                 // With status 200, some servers return the whole object, and others the range with its header.
@@ -197,9 +164,7 @@ impl Bucket {
                 Ok(part.start.checked_sub(first).and_then(|start| reply.get(start as usize..end)).map(<[u8]>::to_vec))
             }
             (status, _) if status.is_success() => Ok(Some(reply)),
-            (status, _) => {
-                self.handle_error(request, status, &String::from_utf8_lossy(&reply), wait.map(Duration::from_secs))
-            }
+            (status, _) => self.handle_error(request, status, &String::from_utf8_lossy(&reply), wait),
         }
     }
 
@@ -216,23 +181,10 @@ impl Bucket {
         (StoreError::Http { bucket: self.name.clone(), source }, class)
     }
 
-    async fn read_body(&self, mut response: Response) -> Result<Vec<u8>, (StoreError, RetryClass)> {
-        let mut bytes = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(|error| self.transport_error(error))? {
-            if bytes.len() + chunk.len() > RESPONSE_BYTES_MAX {
-                let message = "response exceeds the size limit for backup objects".to_owned();
-                let status = response.status().as_u16();
-                return Err((StoreError::Status { bucket: self.name.clone(), status, message }, RetryClass::Permanent));
-            }
-            bytes.extend_from_slice(&chunk);
-        }
-        Ok(bytes)
-    }
-
     /// Converts an error response to a result.
     fn handle_error(
         &self,
-        request: &Request<'_>,
+        request: &S3Request<'_>,
         status: StatusCode,
         reply: &str,
         wait: Option<Duration>,
@@ -247,12 +199,12 @@ impl Bucket {
         if message.is_empty() {
             message = "no error message".to_owned();
         }
-        if let Some(region) = element_text(reply, "Region").filter(|region| *region != self.region) {
+        if let Some(region) = element_text(reply, "Region").filter(|region| *region != self.client.region) {
             message = format!("{message} (the bucket is in region {region}; use --region {region})");
         }
         let (bucket, status) = (self.name.clone(), status.as_u16());
-        if request.head.method == Method::Delete && is_protected(status, code, &message) {
-            let name = request.head.url.path().trim_start_matches('/').to_owned();
+        if request.method == Method::Delete && is_protected(status, code, &message) {
+            let name = self.client.url(request).path().trim_start_matches('/').to_owned();
             return Err((StoreError::Protected { name, message }, RetryClass::Permanent));
         }
         Err(match status {
@@ -267,14 +219,15 @@ impl Bucket {
 
     /// Lists the objects and folders directly below a folder, whose name is empty or ends with a slash.
     async fn list_folder(&self, folder: &str) -> Result<Page, StoreError> {
-        let prefix = format!("{}{folder}", self.prefix);
+        let prefix = self.key(folder);
         let list_error = |reason| StoreError::List { bucket: self.name.clone(), reason };
         let (mut all, mut visited) = (Page::default(), BTreeSet::new());
         loop {
-            let query = listing::page_query(&prefix, all.next.as_ref());
-            let head = UnsignedRequest { query, ..UnsignedRequest::new(Method::Get, self.address.clone()) };
-            let request = Request { head, range: None, body: &[] };
-            let reply = self.send(request).await?.unwrap_or_default();
+            let query = listing::page_query(&prefix, all.next.as_ref()).into_iter().collect();
+            let reply = self
+                .send(S3Request { key: None, query, ..S3Request::new(Method::Get, "") }, None)
+                .await?
+                .unwrap_or_default();
             let page = listing::parse_page(&String::from_utf8_lossy(&reply), &prefix, self.prefix.len());
             let Page { objects, folders, next } = page.map_err(list_error)?;
             all.objects.extend(objects);
@@ -311,10 +264,12 @@ fn rejects_checksum(error: &StoreError) -> bool {
 impl ObjectStore for Bucket {
     async fn put(&self, name: &str, content: Vec<u8>) -> Result<(), StoreError> {
         let sum = if self.use_md5.load(Ordering::Relaxed) { BodyChecksum::Md5 } else { BodyChecksum::Sha256 };
-        let mut reply = self.put_with_checksum(name, &content, sum).await;
+        let (key, body) = (self.key(name), Bytes::from(content));
+        let request = |sum| S3Request { body: body.clone(), ..S3Request::new(Method::Put, &key) }.with_checksum(sum);
+        let mut reply = self.send(request(sum), None).await;
         if sum == BodyChecksum::Sha256 && reply.as_ref().is_err_and(rejects_checksum) {
             self.use_md5.store(true, Ordering::Relaxed);
-            reply = self.put_with_checksum(name, &content, BodyChecksum::Md5).await;
+            reply = self.send(request(BodyChecksum::Md5), None).await;
         }
         match reply? {
             Some(_) => Ok(()),
@@ -326,7 +281,7 @@ impl ObjectStore for Bucket {
     }
 
     async fn get(&self, name: &str, part: Option<Range<u64>>) -> Result<Option<Vec<u8>>, StoreError> {
-        self.request(Method::Get, name, part).await
+        self.send(S3Request::new(Method::Get, &self.key(name)), part).await
     }
 
     async fn list(&self, folder: &str) -> Result<Vec<Object>, StoreError> {
@@ -338,7 +293,7 @@ impl ObjectStore for Bucket {
     }
 
     async fn remove(&self, name: &str) -> Result<(), StoreError> {
-        self.request(Method::Delete, name, None).await.map(drop)
+        self.send(S3Request::new(Method::Delete, &self.key(name)), None).await.map(drop)
     }
 }
 

@@ -8,11 +8,9 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 use percent_encoding::percent_decode_str;
-use rusty_s3::actions::{ListObjectsV2, ListObjectsV2Response};
+use smartnode_http_client::s3::{ListObjectsV2Response, element_text, parse_listing};
 
 use super::store::{ListError, Object};
-
-const S3_NAMESPACE: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
 
 /// The position at which the next page of a listing starts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,12 +30,6 @@ pub(crate) struct Page {
     pub folders: BTreeSet<String>,
     /// `None` on the last page.
     pub next: Option<Continuation>,
-}
-
-/// The raw text of the first element with this name, for the fields that `rusty-s3` does not expose.
-pub(crate) fn element_text<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
-    let (_, rest) = xml.split_once(&format!("<{name}>"))?;
-    Some(rest.split_once(&format!("</{name}>"))?.0)
 }
 
 /// The query for a page of the objects and folders directly below a prefix.
@@ -62,14 +54,14 @@ fn parse_response(xml: &str) -> Result<(ListObjectsV2Response, Option<Continuati
     if is_v1 && !has("NextMarker") {
         return Err(ListError::NoContinuation);
     }
-    let mut xml = format!("<ListBucketResult xmlns=\"{S3_NAMESPACE}\">{content}</ListBucketResult>");
+    let mut xml = format!("<ListBucketResult>{content}</ListBucketResult>");
     if is_v1 {
         xml = xml
             .replace("<NextContinuationToken", "<Empty")
             .replace("</NextContinuationToken", "</Empty")
             .replace("NextMarker>", "NextContinuationToken>");
     }
-    let mut response = ListObjectsV2::parse_response(&xml).map_err(|_| ListError::Malformed)?;
+    let mut response = parse_listing(&xml).ok_or(ListError::Malformed)?;
     let next = response.next_continuation_token.take().map(|next| match (is_v1, response.encoding_type.as_deref()) {
         (false, _) => Continuation::Token(next),
         (true, Some("url")) => Continuation::Marker(percent_decode_str(&next).decode_utf8_lossy().into_owned()),

@@ -39,7 +39,6 @@ mod read;
 mod repo;
 mod retention;
 pub mod seal;
-mod sign;
 mod store;
 mod target;
 #[cfg(test)]
@@ -52,7 +51,7 @@ pub use keys::{BackupKey, KeyError, WriteKey};
 pub use lock::{LockEpoch, LockHolder};
 pub use read::VerifyReport;
 pub use repo::{Backup, BackupContent, BackupEnv, BackupGroup, CLUSTER_PREFIX, FORMAT, ORIGINAL_LINEAGE, Repository};
-pub use sign::S3Credentials;
+pub use smartnode_http_client::s3::S3Credentials;
 pub use store::{ListError, Object, ObjectStore, StoreError};
 pub use target::StoreConfig;
 pub use writer::BackupWriter;

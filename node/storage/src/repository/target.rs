@@ -4,10 +4,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use fabric::seams::Clock;
+use smartnode_http_client::s3::S3Credentials;
 
 use super::bucket::Bucket;
 use super::directory::Directory;
-use super::sign::S3Credentials;
 use super::store::{ObjectStore, StoreError};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

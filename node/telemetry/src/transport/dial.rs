@@ -4,7 +4,7 @@
 use std::io;
 use std::net::SocketAddr;
 
-use smartnode_tenancy::CONNECT_TIMEOUT;
+use smartnode_http_client::CONNECT_TIMEOUT;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use reqwest::header::{CONTENT_TYPE, RETRY_AFTER};
 use reqwest::{RequestBuilder, Response, StatusCode};
 use serde_json::Value;
-use smartnode_tenancy::{client_builder, read_body, root_cause};
+use smartnode_http_client::{Trust, build_client_for, read_body, root_cause};
 use tokio::time::Instant;
 use url::Url;
 
@@ -102,23 +102,24 @@ fn rejected_records(body: &[u8]) -> Option<(usize, String)> {
 /// Sends the messages, and counts those that were confirmed.
 pub(crate) async fn send(target: &Target, messages: &[Message], delivery: &mut Delivery) -> Result<(), HttpError> {
     let host = target.address.host();
-    let client = match target.host_filter {
+    let allowed = if target.host_filter.is_some() { Some(dial::resolve_allowed(target).await?) } else { None };
+    let client = build_client_for(host, Trust::Cached, |builder| match &allowed {
         // A proxy would resolve the name itself and bypass the host filter.
-        Some(_) => client_builder(host).no_proxy().resolve_to_addrs(host, &dial::resolve_allowed(target).await?),
-        None => client_builder(host),
-    };
-    let (client, url) = (client.timeout(SINK_TIMEOUT).build()?, endpoint(&target.address));
+        Some(addresses) => builder.timeout(SINK_TIMEOUT).no_proxy().resolve_to_addrs(host, addresses),
+        None => builder.timeout(SINK_TIMEOUT),
+    })?;
+    let url = endpoint(&target.address);
     let (started, mut batch_max) = (Instant::now(), messages.len());
     while delivery.done < messages.len() && (delivery.done == 0 || started.elapsed() < START_WINDOW) {
         let batch = &messages[delivery.done..messages.len().min(delivery.done + batch_max)];
         let (request, count) = build_request(client.post(url.clone()), target, batch);
-        let response = request.send().await?;
+        let mut response = request.send().await?;
         let status = response.status();
         match status {
             _ if status.is_success() => {
                 delivery.done += count;
-                let body =
-                    read_body(response, RESPONSE_BYTES_MAX).await.filter(|_| target.address.format == Format::Otlp);
+                let body = read_body(&mut response, RESPONSE_BYTES_MAX).await.ok().flatten();
+                let body = body.filter(|_| target.address.format == Format::Otlp);
                 if let Some((rejected, reason)) = body.as_deref().and_then(rejected_records) {
                     delivery.record_drop(rejected.min(count), reason);
                 }

@@ -6,12 +6,13 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::StatusCode;
 use reqwest::header::{ACCEPT, CONTENT_TYPE};
 use serde_json::Value;
+use smartnode_http_client::{Trust, build_client_for, is_localhost, read_body, root_cause};
 use tokio::sync::Semaphore;
 use url::{Url, form_urlencoded};
 
 use super::error::{InsecureUrl, LoginError, sanitize};
-use crate::http_client;
 
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Largest response body.
 const RESPONSE_BYTES_MAX: usize = 256 << 10;
 /// Maximum concurrent requests to the provider. Limited because unauthenticated clients can trigger them.
@@ -23,9 +24,8 @@ const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b
 
 /// Parses a provider URL, which must use TLS unless it is on loopback.
 pub(crate) fn parse_secure_url(text: &str) -> Result<Url, InsecureUrl> {
-    let is_safe = |url: &Url| {
-        url.scheme() == "https" || (url.scheme() == "http" && url.host_str().is_some_and(http_client::is_localhost))
-    };
+    let is_safe =
+        |url: &Url| url.scheme() == "https" || (url.scheme() == "http" && url.host_str().is_some_and(is_localhost));
     Url::parse(text).ok().filter(is_safe).ok_or(InsecureUrl)
 }
 
@@ -94,14 +94,24 @@ impl Default for Http {
     }
 }
 
+/// Describes why a request got no response.
+fn describe_error(error: reqwest::Error) -> String {
+    match error.is_timeout() {
+        true => "request timed out".to_owned(),
+        false => format!("connection failed ({})", root_cause(&error.without_url())),
+    }
+}
+
 impl Http {
     pub(crate) async fn send(&self, url: &str, request: Request<'_>) -> Result<Response, LoginError> {
         let slot = tokio::time::timeout(QUEUE_TIMEOUT, self.slots.acquire()).await;
         let _slot = slot.map_err(|_| LoginError::Unavailable("too many logins are in progress".to_owned()))?;
         let url = parse_secure_url(url)
             .map_err(|_| LoginError::Unavailable(format!("endpoint {} does not use HTTPS", sanitize(url))))?;
-        let unreachable = |error| LoginError::Unavailable(http_client::describe_error(error));
-        let client = http_client::client_builder(url.host_str().unwrap_or_default()).build().map_err(unreachable)?;
+        let unreachable = |error| LoginError::Unavailable(describe_error(error));
+        let host = url.host_str().unwrap_or_default();
+        let client =
+            build_client_for(host, Trust::Cached, |builder| builder.timeout(REQUEST_TIMEOUT)).map_err(unreachable)?;
         let request = match request {
             Request::Get => client.get(url),
             Request::GetWithToken(token) => client.get(url).bearer_auth(token),
@@ -122,9 +132,9 @@ impl Http {
                 post.body(form.extend_pairs(fields).finish())
             }
         };
-        let response = request.header(ACCEPT, "application/json").send().await.map_err(unreachable)?;
+        let mut response = request.header(ACCEPT, "application/json").send().await.map_err(unreachable)?;
         let status = response.status();
-        let body = http_client::read_body(response, RESPONSE_BYTES_MAX).await.unwrap_or_default();
+        let body = read_body(&mut response, RESPONSE_BYTES_MAX).await.ok().flatten().unwrap_or_default();
         Ok(Response { status, json: serde_json::from_slice(&body).unwrap_or_default() })
     }
 }

@@ -1,24 +1,21 @@
-//! Signs and sends S3 requests. The signature is in the query, so a URL must never appear in an error.
+//! Sends S3 requests with the timeouts and errors of R2. The signature is in the query, so a URL must never appear in an error.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::error::Error;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
-use hyper::header::CONTENT_LENGTH;
-use jiff::Timestamp;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use reqwest::{RequestBuilder, Response};
-use rusty_s3::Method;
+use reqwest::Response;
+use smartnode_http_client::root_cause;
+use smartnode_http_client::s3::{S3Client, S3Credentials, S3Request, element_text};
 use smartnode_platform::egress::build_client;
 use smartnode_platform::egress::policy::EgressPolicy;
 use tokio::sync::{OnceCell, mpsc};
 use tokio::time::{sleep, timeout};
 
+use crate::local_db::now_ms;
 use crate::r2::error::R2Error;
 use crate::r2::placement::S3Settings;
 use crate::r2::upload::Upload;
@@ -27,33 +24,9 @@ use crate::r2::upload::Upload;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pauses before the retries of an idempotent request.
 const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(500)];
-const SIGNATURE_LIFETIME_SECS: u64 = 15 * 60;
 const CHUNK_BYTES: usize = 256 << 10;
 const TEXT_BYTES_MAX: usize = 8 << 20;
 const MESSAGE_CHARS_MAX: usize = 300;
-const PATH_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.').remove(b'~');
-
-/// Headers by lowercase name.
-pub(super) type Headers = BTreeMap<String, String>;
-
-pub(super) struct S3Request<'a> {
-    method: Method,
-    /// Empty for the bucket itself.
-    key: &'a str,
-    pub query: BTreeMap<&'a str, &'a str>,
-    pub headers: Headers,
-    pub body: Bytes,
-}
-
-impl<'a> S3Request<'a> {
-    pub(super) fn new(method: Method, key: &'a str) -> Self {
-        S3Request { method, key, query: BTreeMap::new(), headers: Headers::new(), body: Bytes::new() }
-    }
-
-    fn is_idempotent(&self) -> bool {
-        self.method != Method::Post && !self.headers.keys().any(|name| name.starts_with("if-"))
-    }
-}
 
 /// URL parsers resolve dot segments, which would address another object or bucket.
 pub(super) fn check_key(key: &str) -> Result<(), R2Error> {
@@ -61,19 +34,11 @@ pub(super) fn check_key(key: &str) -> Result<(), R2Error> {
 }
 
 fn transport_error(error: reqwest::Error) -> R2Error {
-    let error = error.without_url();
-    let causes = std::iter::successors(Some(&error as &dyn Error), |error| (*error).source());
-    R2Error::S3Transport(causes.last().map(ToString::to_string).unwrap_or_default())
+    R2Error::S3Transport(root_cause(&error.without_url()))
 }
 
 fn timed_out() -> R2Error {
     R2Error::S3Transport(format!("no progress for {} s", IDLE_TIMEOUT.as_secs()))
-}
-
-/// The raw text of the first element with this name.
-pub(super) fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
-    let (_, rest) = xml.split_once(&format!("<{name}>"))?;
-    Some(rest.split_once(&format!("</{name}>"))?.0)
 }
 
 pub(super) async fn next_chunk(response: &mut Response) -> Result<Option<Bytes>, R2Error> {
@@ -93,7 +58,7 @@ pub(super) async fn read_text(mut response: Response) -> Result<String, R2Error>
 
 /// Converts an S3 error to the one that R2 would return.
 pub(super) fn status_error(status: u16, xml: &str) -> R2Error {
-    match (status, element(xml, "Code").unwrap_or_default()) {
+    match (status, element_text(xml, "Code").unwrap_or_default()) {
         (_, "NoSuchUpload") => R2Error::NoUpload,
         (_, "InvalidPart" | "InvalidPartOrder") => R2Error::InvalidPart,
         (_, "EntityTooSmall") => R2Error::PartTooSmall,
@@ -104,7 +69,7 @@ pub(super) fn status_error(status: u16, xml: &str) -> R2Error {
         (404, "" | "NoSuchKey") => R2Error::NoObject,
         (_, "") => R2Error::S3Status { status, message: "check the bucket's URL, region and credentials".to_owned() },
         (_, code) => {
-            let message = format!("{code}: {}", element(xml, "Message").unwrap_or_default());
+            let message = format!("{code}: {}", element_text(xml, "Message").unwrap_or_default());
             R2Error::S3Status { status, message: message.chars().take(MESSAGE_CHARS_MAX).collect() }
         }
     }
@@ -121,44 +86,36 @@ pub(super) struct Client {
     settings: S3Settings,
     policy: EgressPolicy,
     /// Built on first use, because loading the certificate authorities would delay the app's start.
-    http: OnceCell<reqwest::Client>,
+    s3: OnceCell<S3Client>,
 }
 
 impl Client {
     pub(super) fn new(settings: S3Settings, policy: EgressPolicy) -> Self {
-        Client { settings, policy, http: OnceCell::new() }
+        Client { settings, policy, s3: OnceCell::new() }
     }
 
-    async fn sign(&self, request: &S3Request<'_>, body_bytes: u64) -> Result<RequestBuilder, R2Error> {
-        check_key(request.key)?;
-        let http = self.http.get_or_try_init(|| async { build_client(self.policy) }).await.map_err(transport_error)?;
-        let S3Settings { url: bucket, region, access_key_id, secret_access_key } = &self.settings;
-        let mut url = bucket.clone();
-        let key = utf8_percent_encode(request.key, PATH_ESCAPES);
-        url.set_path(&format!("{}/{key}", bucket.path().trim_end_matches('/')));
-        let url = rusty_s3::signing::sign(
-            &Timestamp::now(),
-            request.method,
-            url,
-            access_key_id,
-            secret_access_key,
-            None,
-            region,
-            SIGNATURE_LIFETIME_SECS,
-            request.query.iter().map(|(name, value)| (*name, *value)),
-            request.headers.iter().map(|(name, value)| (name.as_str(), value.as_str())),
-        );
-        let mut builder = http.request(request.method.to_str().parse().expect("S3 uses standard HTTP methods"), url);
-        if matches!(request.method, Method::Put | Method::Post) {
-            builder = builder.header(CONTENT_LENGTH, body_bytes);
-        }
-        Ok(request.headers.iter().fold(builder, |builder, (name, value)| builder.header(name, value)))
+    /// Checks the request's key, and returns the client and the time with which to sign it.
+    async fn prepare(&self, request: &S3Request<'_>) -> Result<(&S3Client, Duration), R2Error> {
+        check_key(request.key.unwrap_or_default())?;
+        let build = || async {
+            let S3Settings { url, region, access_key_id, secret_access_key } = &self.settings;
+            let (access_key, secret_key) = (access_key_id.clone(), secret_access_key.clone());
+            let credentials = S3Credentials { access_key, secret_key, session_token: None };
+            build_client(self.policy).map(|http| S3Client {
+                http,
+                bucket: url.clone(),
+                region: region.clone(),
+                credentials,
+            })
+        };
+        let s3 = self.s3.get_or_try_init(build).await.map_err(transport_error)?;
+        Ok((s3, Duration::from_millis(now_ms() as u64)))
     }
 
     async fn send_once(&self, request: &S3Request<'_>) -> Result<Response, R2Error> {
-        let builder = self.sign(request, request.body.len() as u64).await?.body(request.body.clone());
-        check_status(timeout(IDLE_TIMEOUT, builder.send()).await.map_err(|_| timed_out())?.map_err(transport_error)?)
-            .await
+        let (s3, now) = self.prepare(request).await?;
+        let response = timeout(IDLE_TIMEOUT, s3.sign(request, now).send()).await.map_err(|_| timed_out())?;
+        check_status(response.map_err(transport_error)?).await
     }
 
     /// Returns a successful response. Idempotent requests are retried after transient failures.
@@ -181,7 +138,8 @@ impl Client {
         }
         let (sender, mut receiver) = mpsc::channel::<Result<Frame<Bytes>, Infallible>>(1);
         let body = reqwest::Body::wrap(StreamBody::new(stream::poll_fn(move |context| receiver.poll_recv(context))));
-        let response = self.sign(&request, upload.size).await?.body(body).send();
+        let (s3, now) = self.prepare(&request).await?;
+        let response = s3.sign_with_body(&request, body, upload.size, now).send();
         // On an error the body ends before its declared length, so the server stores nothing.
         let feed = async move {
             while !upload.is_finished() {

@@ -10,8 +10,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hyper::HeaderMap;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use smartnode_http_client::s3::Headers;
 
-use super::client::Headers;
 use crate::r2::error::R2Error;
 use crate::r2::object::{Checksums, Field, HttpFields, Object, StorageClass};
 use crate::r2::upload::MD5_KEY;

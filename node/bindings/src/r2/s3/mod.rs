@@ -10,11 +10,10 @@ use futures_util::stream;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use jiff::Timestamp;
-use rusty_s3::Method;
-use rusty_s3::actions::{CreateMultipartUpload, ListObjectsV2};
+use smartnode_http_client::s3::{Method, S3Request, XML_NAMESPACE, element_text, parse_listing, parse_upload_id};
 use smartnode_platform::egress::policy::EgressPolicy;
 
-use self::client::{Client, S3Request, check_key, element, next_chunk, read_text, status_error};
+use self::client::{Client, check_key, next_chunk, read_text, status_error};
 use super::call::Call;
 use super::error::R2Error;
 use super::limits::PAGE_BYTES_MAX;
@@ -27,14 +26,8 @@ use crate::local_db::now_ms;
 const CONCURRENCY: usize = 16;
 /// Entries per page with metadata, since each takes a request.
 const DETAILED_PAGE_MAX: usize = 48;
-const S3_NAMESPACE: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
 
 pub(super) struct S3Bucket(Client);
-
-/// `rusty-s3` accepts only documents in Amazon's namespace, which some servers omit.
-fn with_namespace(xml: &str, root: &str) -> String {
-    xml.replacen(&format!("<{root}>"), &format!("<{root} xmlns=\"{S3_NAMESPACE}\">"), 1)
-}
 
 /// For requests that create something, a bare 404 does not mean that the object is absent.
 fn missing_bucket(error: R2Error) -> R2Error {
@@ -168,8 +161,8 @@ impl S3Bucket {
         ]);
         request.query.retain(|_, value| !value.is_empty());
         let xml = read_text(self.0.send(&request).await.map_err(missing_bucket)?).await?;
-        let listing = ListObjectsV2::parse_response(&with_namespace(&xml, "ListBucketResult"))
-            .map_err(|_| R2Error::S3Response("not a ListObjectsV2 result; check that the URL names a bucket"))?;
+        let listing = parse_listing(&xml)
+            .ok_or(R2Error::S3Response("not a ListObjectsV2 result; check that the URL names a bucket"))?;
         let mut objects = Vec::new();
         for entry in &listing.contents {
             let etag = entry.etag.as_deref().unwrap_or_default().trim_matches('"');
@@ -206,8 +199,7 @@ impl S3Bucket {
         request.query.insert("uploads", "");
         request.headers = metadata::to_headers(&call.new_object()?);
         let xml = read_text(self.0.send(&request).await.map_err(missing_bucket)?).await?;
-        let created = CreateMultipartUpload::parse_response(&with_namespace(&xml, "InitiateMultipartUploadResult"));
-        Ok(created.map_err(|_| R2Error::S3Response("no upload id"))?.upload_id().to_owned())
+        parse_upload_id(&xml).ok_or(R2Error::S3Response("no upload id"))
     }
 
     /// Returns the part's etag.
@@ -226,10 +218,10 @@ impl S3Bucket {
         }
         let mut request = upload_request(Method::Post, call)?;
         request.body =
-            format!("<CompleteMultipartUpload xmlns=\"{S3_NAMESPACE}\">{parts}</CompleteMultipartUpload>").into();
+            format!("<CompleteMultipartUpload xmlns=\"{XML_NAMESPACE}\">{parts}</CompleteMultipartUpload>").into();
         let xml = read_text(self.0.send(&request).await.map_err(missing_bucket)?).await?;
         // S3 sends the status 200 before it knows the result.
-        if element(&xml, "Code").is_some() {
+        if element_text(&xml, "Code").is_some() {
             return Err(missing_bucket(status_error(500, &xml)));
         }
         if !xml.contains("CompleteMultipartUploadResult") {
