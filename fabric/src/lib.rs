@@ -28,3 +28,5 @@ pub mod token;
 pub mod traffic_threads;
 pub mod transport;
 pub mod wire;
+
+pub use smartnode_retry as retry;

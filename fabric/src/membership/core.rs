@@ -26,6 +26,7 @@ use super::timing::*;
 use super::{Change, Counters, Member, State};
 use crate::ids::NodeId;
 use crate::limits::NODES_MAX;
+use crate::retry::Backoff;
 
 /// Soft limit on pending timers. Beyond it, foca's `RemoveDown` timers are dropped; other timers are still scheduled.
 const TIMERS_MAX: usize = 1 << 16;
@@ -119,7 +120,7 @@ pub struct Core {
     timers: BTreeMap<(Duration, u64), Timer>,
     timer_sequence: u64,
     discovery_timer: (Duration, u64),
-    discovery_delay: Duration,
+    discovery_backoff: Backoff,
     discovery_count: u32,
     next_gossip_at: Option<Duration>,
     last_gossip_at: Duration,
@@ -168,7 +169,7 @@ impl Core {
             timers: BTreeMap::new(),
             timer_sequence: 0,
             discovery_timer: (now.elapsed, 0),
-            discovery_delay: DISCOVERY_DELAY_MIN,
+            discovery_backoff: Backoff::new(DISCOVERY_DELAY_MIN, DISCOVERY_DELAY_MAX),
             discovery_count: 0,
             next_gossip_at: None,
             last_gossip_at: Duration::ZERO,
@@ -578,7 +579,7 @@ impl Core {
 
     fn discover_now(&mut self, now: Now) {
         self.timers.remove(&self.discovery_timer);
-        self.discovery_delay = DISCOVERY_DELAY_MIN;
+        self.discovery_backoff.reset();
         self.discovery_timer = self.schedule_timer(now.elapsed, Timer::Discover);
     }
 
@@ -606,8 +607,10 @@ impl Core {
                 self.announce_to(node, address);
             }
         }
-        let pause = if alone { self.discovery_delay } else { DISCOVERY_DELAY_MAX };
-        self.discovery_delay = if alone { (pause * 2).min(DISCOVERY_DELAY_MAX) } else { DISCOVERY_DELAY_MIN };
+        let pause = if alone { self.discovery_backoff.advance() } else { DISCOVERY_DELAY_MAX };
+        if !alone {
+            self.discovery_backoff.reset();
+        }
         // Add up to 25 % jitter so that nodes that started together do not stay in lockstep.
         let jitter = pause.mul_f64(self.rng.random_range(0.0..0.25));
         self.discovery_timer = self.schedule_timer(now.elapsed + pause + jitter, Timer::Discover);

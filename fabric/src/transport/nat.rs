@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use crate::ids::NodeId;
 use crate::limits::DIRECT_RETRY_INTERVAL;
 use crate::model::{NatInfo, Role};
+use crate::retry::Backoff;
 use crate::rpc::Peer;
 
 /// First byte of a control datagram that carries the receiver's observed address. Older versions ignore it.
@@ -45,7 +46,7 @@ fn decode_observed(datagram: &[u8]) -> Option<SocketAddr> {
 
 /// The backoff after `tries` direct connection attempts.
 pub(super) fn retry_delay(tries: u32) -> Duration {
-    DIRECT_RETRY_INTERVAL.saturating_mul(1 << tries.min(16)).min(RETRY_DELAY_MAX)
+    Backoff::new(DIRECT_RETRY_INTERVAL, RETRY_DELAY_MAX).delay_at(tries)
 }
 
 #[derive(Debug, Default)]

@@ -11,6 +11,7 @@ use std::time::Duration;
 use fabric::events::{Events, NewEvent};
 use fabric::ids::MachineId;
 use fabric::model::{MachineState, MachineStatus};
+use fabric::retry::Backoff;
 use smartnode_cluster::Cluster;
 use smartnode_runtime::supervisor::describe_exit;
 use smartnode_runtime::{LogQuery, ObservedMachine, Runtime, restart_reason};
@@ -19,10 +20,8 @@ use tokio::time::{sleep, timeout};
 /// Delay between a status change and the next check. Shorter than the first restart delay, since a restart clears the
 /// exit reason.
 const DEBOUNCE: Duration = Duration::from_millis(50);
-/// Initial minimum interval between a machine's crash events. It doubles with each event.
-const BACKOFF_FIRST: Duration = Duration::from_secs(1);
-/// Upper limit for the interval between a machine's crash events.
-const BACKOFF_MAX: Duration = Duration::from_secs(600);
+/// Minimum interval between a machine's crash events. It doubles with each event.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(600));
 /// The event backoff is reset after this long without a crash.
 pub const STABLE_AFTER: Duration = Duration::from_secs(120);
 const LOG_READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -49,7 +48,8 @@ struct CrashRecord {
     last_crash: Duration,
     /// Events are suppressed until this time.
     quiet_until: Duration,
-    backoff: Duration,
+    /// Events since the machine was last stable.
+    events: u32,
 }
 
 #[derive(Debug, Default)]
@@ -110,15 +110,15 @@ impl CrashRecord {
     /// Counts crashes. Returns the number to report if an event is due.
     fn add_crashes(&mut self, now: Duration, count: u32) -> Option<u32> {
         if now.saturating_sub(self.last_crash) >= STABLE_AFTER {
-            (self.unreported, self.quiet_until, self.backoff) = (0, now, Duration::ZERO);
+            (self.unreported, self.quiet_until, self.events) = (0, now, 0);
         }
         self.unreported = self.unreported.saturating_add(count);
         self.last_crash = now;
         if now < self.quiet_until {
             return None;
         }
-        self.backoff = (self.backoff * 2).clamp(BACKOFF_FIRST, BACKOFF_MAX);
-        self.quiet_until = now + self.backoff;
+        self.quiet_until = now + BACKOFF.delay_at(self.events);
+        self.events = self.events.saturating_add(1);
         Some(std::mem::take(&mut self.unreported))
     }
 }

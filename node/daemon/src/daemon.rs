@@ -16,6 +16,7 @@ use fabric::human;
 use fabric::identity::{CERTIFICATE_FILE, IdentityError, KEY_FILE};
 use fabric::limits::ABSENCE_DEFAULT;
 use fabric::model::{Capacity, Pressure, Subnet};
+use fabric::retry::retry;
 use fabric::rpc::BoxFuture;
 use fabric::seams::{Clock, Disk, Seams, real};
 use fabric::token::JoinToken;
@@ -167,14 +168,10 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// because a child that it had just forked holds the lock until `exec`.
 async fn retry_while_busy<T>(acquire: impl Fn() -> Result<T, CliError>) -> Result<T, CliError> {
     let start = tokio::time::Instant::now();
-    loop {
-        match acquire() {
-            Err(result) if result.exit == Exit::Conflict && start.elapsed() < RELEASE_TIMEOUT => {
-                tokio::time::sleep(RELEASE_TIMEOUT / 20).await;
-            }
-            result => return result,
-        }
-    }
+    let delay = |error: &CliError, _| {
+        (error.exit == Exit::Conflict && start.elapsed() < RELEASE_TIMEOUT).then_some(RELEASE_TIMEOUT / 20)
+    };
+    retry(|| std::future::ready(acquire()), delay).await
 }
 
 /// Why a daemon stopped, other than by failing.

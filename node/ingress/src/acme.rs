@@ -12,6 +12,7 @@ use std::time::Duration;
 use fabric::codes;
 use fabric::human::with_causes;
 use fabric::model::{Name, is_wildcard};
+use fabric::retry::Backoff;
 use fabric::rpc::Refusal;
 use fabric::seams::random_bytes;
 use netvirt::dns::txt::has_cname;
@@ -48,7 +49,7 @@ const LIMIT_RETRY_DELAY: Duration = Duration::from_secs(1_800);
 
 /// Retry delay after this many consecutive failures.
 fn retry_delay(failures: u32) -> Duration {
-    BACK_OFF_MIN.saturating_mul(4_u32.saturating_pow(failures.min(8))).min(BACK_OFF_MAX)
+    Backoff::new(BACK_OFF_MIN, BACK_OFF_MAX).with_factor(4).delay_at(failures)
 }
 
 /// The cluster's account at the ACME server.

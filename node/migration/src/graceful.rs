@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::MachineRecord;
+use fabric::retry::Backoff;
 use fabric::rpc::Refusal;
 use futures_util::future::BoxFuture;
 use raft_store::codes;
@@ -25,8 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay after the first failed replacement, which doubles with each failure. The cause is often brief, such as a
 /// surplus replica that is about to be deleted.
-const REPLACEMENT_BACKOFF_MIN: Duration = Duration::from_secs(2);
-const REPLACEMENT_BACKOFF_MAX: Duration = Duration::from_secs(60);
+const REPLACEMENT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(60));
 /// A forced move with a wait limit stops waiting once the ledger has been unreachable for this long.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(15);
 const JOB_TIMEOUT_DEFAULT: Duration = Duration::from_secs(3600);
@@ -147,7 +147,7 @@ impl<'a> Pacer<'a> {
     /// Waits until the machine may move, and returns its slot. `None` if nothing is left to move.
     async fn prepare(&self, record: &MachineRecord, poll: &mut Poll) -> Result<Option<SemaphorePermit<'_>>, Refusal> {
         let (mut slot, mut failure) = (None, None::<(Instant, String)>);
-        let mut backoff = REPLACEMENT_BACKOFF_MIN;
+        let mut backoff = REPLACEMENT_BACKOFF;
         loop {
             if slot.is_none() {
                 slot = self.slots.acquire().await.ok();
@@ -166,10 +166,7 @@ impl<'a> Pacer<'a> {
                     slot = None;
                     self.report(record.id, Some(cause));
                 }
-                Status::Failed(cause) => {
-                    failure = Some((Instant::now() + backoff, cause));
-                    backoff = (backoff * 2).min(REPLACEMENT_BACKOFF_MAX);
-                }
+                Status::Failed(cause) => failure = Some((Instant::now() + backoff.advance(), cause)),
                 Status::Pending(cause) => self.report(record.id, Some(cause)),
                 Status::Settling => {}
                 Status::Replaced { name, node } => {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::ids::NodeId;
+use fabric::retry::Backoff;
 use fabric::rpc::{Kind, Peer, Refusal, Router};
 use fabric::{codes, records, wire};
 use futures_util::future::join_all;
@@ -225,7 +226,7 @@ pub(crate) async fn run(telemetry: Arc<Telemetry>) {
         attempts = if coverage.is_complete() { 0 } else { attempts + 1 };
         if attempts > 0 {
             coverage = complete(&telemetry, coverage, attempts).await;
-            due = Instant::now() + RETRY_DELAY_MAX.min(TICK * (1_u32 << attempts.min(16)));
+            due = Instant::now() + Backoff::new(TICK, RETRY_DELAY_MAX).delay_at(attempts as u32);
         }
         // The last span grows with each write, so its end is published only roughly.
         let end = coverage.spans.last().map(|span| span.last / PUBLISH_STEP);

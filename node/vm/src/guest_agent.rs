@@ -8,6 +8,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use fabric::retry::Backoff;
 use serde_json::{Value, json};
 
 use crate::qemu::{AGENT_SOCKET, VNC_SOCKET};
@@ -122,10 +123,9 @@ pub(crate) fn exec(args: &[String]) -> io::Result<i32> {
             return Ok(127);
         }
     };
-    let mut pause = Duration::from_millis(5);
+    let mut backoff = Backoff::new(Duration::from_millis(5), POLL_INTERVAL_MAX);
     loop {
-        std::thread::sleep(pause);
-        pause = (pause * 2).min(POLL_INTERVAL_MAX);
+        std::thread::sleep(backoff.advance());
         let status =
             GuestAgent::connect(COMMAND_TIMEOUT)?.call("guest-exec-status", &json!({ "pid": started["pid"] }))?;
         if status["exited"] == true {

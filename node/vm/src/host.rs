@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use fabric::binaries;
 use fabric::model::{Hypervisor, PROCESSOR_BYTES_MAX};
+use fabric::retry::Backoff;
 
 use crate::cpu;
 
@@ -87,7 +88,8 @@ pub fn probe() -> Probe {
 }
 
 /// Repeats the probe while it times out, storing each result in `latest`. Stops early if `latest` is dropped.
-fn probe_until_conclusive(latest: &Weak<Mutex<Option<Probe>>>, mut delay: Duration, mut probe: impl FnMut() -> Probe) {
+fn probe_until_conclusive(latest: &Weak<Mutex<Option<Probe>>>, delay: Duration, mut probe: impl FnMut() -> Probe) {
+    let mut backoff = Backoff::new(delay, RETRY_DELAY_MAX);
     while let Some(latest) = latest.upgrade() {
         let result = probe();
         let timed_out = result.timed_out;
@@ -95,8 +97,7 @@ fn probe_until_conclusive(latest: &Weak<Mutex<Option<Probe>>>, mut delay: Durati
         if !timed_out {
             return;
         }
-        std::thread::sleep(delay);
-        delay = (delay * 2).min(RETRY_DELAY_MAX);
+        std::thread::sleep(backoff.advance());
     }
 }
 

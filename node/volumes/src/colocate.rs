@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use fabric::ids::NodeId;
 use fabric::model::{MachineRecord, RaftRole, VolumeRecord};
+use fabric::retry::Backoff;
 use raft_store::state::{Purpose, State};
 use smartnode_cluster::{OwnerState, owner_states};
 
@@ -51,13 +52,13 @@ fn next_move(
 
 /// Moves volumes while this node is the leader, until it stops.
 pub(crate) async fn run(manager: &Arc<VolumeManager>) {
-    let (cluster, mut interval) = (&manager.cluster, INTERVAL);
+    let (cluster, mut backoff) = (&manager.cluster, Backoff::new(INTERVAL, INTERVAL_MAX));
     let has_several = |machine: &MachineRecord| machine.spec.options.volumes.len() > 1;
     loop {
-        tokio::time::sleep(interval).await;
+        tokio::time::sleep(backoff.advance()).await;
         let is_leader = cluster.ledger().status().role == RaftRole::Leader;
         if !is_leader || !cluster.ledger().read(|state| state.unplaced().any(has_several)) {
-            interval = INTERVAL;
+            backoff.reset();
             continue;
         }
         let nodes = owner_states(cluster);
@@ -67,12 +68,15 @@ pub(crate) async fn run(manager: &Arc<VolumeManager>) {
             let moves = waiting.filter_map(|machine| next_move(state, machine, is_alive));
             moves.map(|(volume, to)| (volume.id, (volume, to))).collect()
         });
-        let backoff = INTERVAL_MAX.min(2 * std::mem::replace(&mut interval, INTERVAL));
+        let mut has_failed = false;
         for (volume, to) in moves.into_values() {
             if let Err(refusal) = move_volume(manager, &volume, to).await {
                 tracing::warn!(volume = %volume.name, reason = %refusal, "failed to move a machine's volumes onto the same node");
-                interval = backoff;
+                has_failed = true;
             }
+        }
+        if !has_failed {
+            backoff.reset();
         }
     }
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use fabric::ids::{Digest, MachineId, NodeId, VolumeId};
 use fabric::model::{Desired, MachineRecord, MachineSpec, RaftRole, Resources, Role, VolumeRecord};
+use fabric::retry::Backoff;
 use fabric::rpc::{Kind, Peer, Refusal};
 use fabric::{membership, records, wire};
 use futures_util::future::BoxFuture;
@@ -427,10 +428,11 @@ impl VolumeManager {
         done: &'a CancellationToken,
     ) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let mut delay = DEMAND_POLL_INTERVAL;
-            while tokio::time::timeout(delay, done.cancelled()).await.is_err() {
-                let has_succeeded = evacuate_awaited(self, node, progress).await;
-                delay = if has_succeeded { DEMAND_POLL_INTERVAL } else { (delay * 2).min(POLL_INTERVAL) };
+            let mut backoff = Backoff::new(DEMAND_POLL_INTERVAL, POLL_INTERVAL);
+            while tokio::time::timeout(backoff.advance(), done.cancelled()).await.is_err() {
+                if evacuate_awaited(self, node, progress).await {
+                    backoff.reset();
+                }
             }
         })
     }

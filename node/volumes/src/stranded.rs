@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use fabric::retry::Backoff;
 use fabric::rpc::Refusal;
 use raft_store::state::Topic;
 
@@ -16,22 +17,19 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// Runs until shutdown.
 pub(crate) async fn run(manager: &Arc<VolumeManager>) {
-    let (mut ledger, mut pause) = (
-        manager.cluster.ledger().watch(&[
-            Topic::Node(manager.cluster.me()),
-            Topic::Nodes,
-            Topic::Tenants,
-            Topic::Settings,
-        ]),
-        RETRY_DELAY_INITIAL,
-    );
+    let mut ledger = manager.cluster.ledger().watch(&[
+        Topic::Node(manager.cluster.me()),
+        Topic::Nodes,
+        Topic::Tenants,
+        Topic::Settings,
+    ]);
+    let mut backoff = Backoff::new(RETRY_DELAY_INITIAL, RETRY_DELAY_MAX);
     loop {
         if let Err(refusal) = move_to_volumes(manager).await {
             tracing::warn!(reason = %refusal, "failed to move machines to the nodes that store their volumes");
-            back_off(manager, pause).await;
-            pause = RETRY_DELAY_MAX.min(2 * pause);
+            back_off(manager, backoff.advance()).await;
         } else if ledger.changed().await.is_ok() {
-            pause = RETRY_DELAY_INITIAL;
+            backoff.reset();
         } else {
             return;
         }

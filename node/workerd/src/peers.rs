@@ -13,10 +13,11 @@ use std::time::Duration;
 use nix::sys::socket::{setsockopt, sockopt};
 use smartnode_platform::engine::Log;
 use smartnode_platform::server::Listen;
+use smartnode_retry::retry;
 use thiserror::Error;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpStream, UnixStream, lookup_host};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::app::Peers;
 use crate::config::{Peer, Route, Target};
@@ -104,12 +105,12 @@ async fn dial(peers: &Peers, peer: &Peer) -> Result<Stream, DialError> {
 /// Connects one of workerd's connections to another app.
 pub(crate) async fn call(mut local: Stream, peers: Peers, peer: Peer, log: Log) {
     let deadline = Instant::now() + RETRY_PERIOD;
-    let error = loop {
-        match dial(&peers, &peer).await {
-            Ok(remote) => return relay(local, remote).await,
-            Err(error) if matches!(error, DialError::Rejected(_)) || Instant::now() >= deadline => break error,
-            Err(_) => sleep(RETRY_DELAY).await,
-        }
+    let delay = |error: &DialError, _| {
+        (!matches!(error, DialError::Rejected(_)) && Instant::now() < deadline).then_some(RETRY_DELAY)
+    };
+    let error = match retry(|| dial(&peers, &peer), delay).await {
+        Ok(remote) => return relay(local, remote).await,
+        Err(error) => error,
     };
     let message = format!("failed to call app {}: {error}", peer.app);
     log(true, &message);

@@ -15,7 +15,8 @@ use smartnode_bindings::r2::Buckets;
 use smartnode_bindings::{Body, text_response};
 use smartnode_platform::engine::Log;
 use smartnode_platform::limits::CACHE_MEMORY_DIVISOR;
-use tokio::time::{Instant, sleep};
+use smartnode_retry::retry;
+use tokio::time::Instant;
 
 use crate::app::{Bundle, Settings};
 use crate::config::{ROUTE_HEADER, Route};
@@ -42,13 +43,14 @@ async fn lock(data_dir: &Path) -> Result<File, Error> {
     let path = data_dir.join(LOCK_FILE);
     let file = fs::create_dir_all(data_dir).and_then(|()| File::create(&path)).map_err(Error::file(&path))?;
     let deadline = Instant::now() + LOCK_TIMEOUT;
-    loop {
-        match file.try_lock() {
-            Ok(()) => return Ok(file),
-            Err(TryLockError::WouldBlock) if Instant::now() < deadline => sleep(LOCK_RETRY_DELAY).await,
-            Err(TryLockError::WouldBlock) => return Err(Error::DataInUse(data_dir.to_owned())),
-            Err(TryLockError::Error(source)) => return Err(Error::File { path, source }),
-        }
+    let delay = |error: &TryLockError, _| {
+        (matches!(error, TryLockError::WouldBlock) && Instant::now() < deadline).then_some(LOCK_RETRY_DELAY)
+    };
+    let locked = retry(|| async { file.try_lock() }, delay).await;
+    match locked {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => Err(Error::DataInUse(data_dir.to_owned())),
+        Err(TryLockError::Error(source)) => Err(Error::File { path, source }),
     }
 }
 

@@ -23,7 +23,7 @@ use crate::process::{Launch, Ports, Process, RunDir};
 use crate::server::{Listener, never_closing};
 use crate::services::Services;
 use crate::upstream::{Running, Upstream};
-use crate::watchdog::Backoff;
+use crate::watchdog::Restarts;
 
 /// Time for requests to finish at shutdown. Shorter than a machine's stop timeout.
 const GRACE: Duration = Duration::from_secs(9);
@@ -144,7 +144,7 @@ async fn keep_running<'a>(
     ports: &watch::Sender<Option<Ports>>,
 ) -> Error {
     let Some(process) = process else { return pending().await };
-    let mut backoff = Backoff::default();
+    let mut backoff = Restarts::default();
     loop {
         let started = Instant::now();
         let exit = process.supervise().await;

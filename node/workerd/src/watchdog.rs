@@ -9,6 +9,7 @@ use std::fmt;
 use std::time::Duration;
 
 use smartnode_platform::limits::Limits;
+use smartnode_retry::Backoff;
 
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 /// The shortest time for which a process may be unresponsive without using its CPU allowance.
@@ -19,8 +20,7 @@ const START_CPU_MIN: Duration = Duration::from_secs(10);
 const MEMORY_OVERHEAD_BYTES: u64 = 128 << 20;
 /// After this uptime, a failure does not count as repeated.
 const STABLE_UPTIME: Duration = Duration::from_secs(10);
-const RESTART_DELAY_MIN: Duration = Duration::from_millis(100);
-const RESTART_DELAY_MAX: Duration = Duration::from_secs(2);
+const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Sample {
@@ -101,15 +101,17 @@ impl Watchdog {
 
 /// Delays restarts of a process that keeps failing.
 #[derive(Debug, Default)]
-pub(crate) struct Backoff {
-    next: Duration,
+pub(crate) struct Restarts {
+    /// Restarts since the process was last stable.
+    count: u32,
 }
 
-impl Backoff {
+impl Restarts {
+    /// The first restart is immediate.
     pub(crate) fn delay_after(&mut self, uptime: Duration) -> Duration {
-        let delay = if uptime >= STABLE_UPTIME { Duration::ZERO } else { self.next };
-        self.next = (delay * 2).clamp(RESTART_DELAY_MIN, RESTART_DELAY_MAX);
-        delay
+        let earlier = if uptime >= STABLE_UPTIME { 0 } else { self.count };
+        self.count = earlier.saturating_add(1);
+        earlier.checked_sub(1).map_or(Duration::ZERO, |step| RESTART_BACKOFF.delay_at(step))
     }
 }
 
@@ -158,7 +160,7 @@ mod tests {
 
     #[test]
     fn only_repeated_failures_delay_a_restart() {
-        let mut backoff = Backoff::default();
+        let mut backoff = Restarts::default();
         let delays =
             [1, 1, 1, 1, 1, 1, 1, 60, 1].map(|secs| backoff.delay_after(Duration::from_secs(secs)).as_millis());
         assert_eq!(delays, [0, 100, 200, 400, 800, 1600, 2000, 0, 100]);

@@ -12,6 +12,7 @@ mod server;
 mod source;
 mod view;
 
+use fabric::retry::Backoff;
 use futures_util::future::BoxFuture;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -300,7 +301,7 @@ impl Inner {
 /// Follows the feed of any reachable member while this node is a spare.
 pub(super) async fn follow_feed(inner: Weak<Inner>) {
     let mut choice = source::SourceChoice::default();
-    let mut pause = RETRY_MAX;
+    let mut backoff = Backoff::new(RETRY_MAX, RETRY_MAX * 8);
     loop {
         let Some(ledger) = inner.upgrade() else { return };
         ledger.maintain_history();
@@ -313,12 +314,11 @@ pub(super) async fn follow_feed(inner: Weak<Inner>) {
         drop(ledger);
         choice.record(succeeded);
         if succeeded {
-            pause = RETRY_MAX;
+            backoff.reset();
             // Coalesce bursts of changes.
             sleep(RETRY_MAX / 4).await;
         } else {
-            sleep(pause).await;
-            pause = (pause * 2).min(RETRY_MAX * 8);
+            sleep(backoff.advance()).await;
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Linearizable reads: the leader confirms that it still leads, then this node waits until it has applied the log up to
 //! the leader's index.
 
+use fabric::retry::Backoff;
 use futures_util::future::BoxFuture;
 use std::time::Duration;
 
@@ -44,7 +45,7 @@ impl Ledger {
 impl Inner {
     /// Gets the log index that must be applied before a linearizable read. Retries until `deadline`.
     pub(super) async fn read_index(&self, deadline: Instant) -> Result<u64, LedgerError> {
-        let mut pause = RETRY_MIN;
+        let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
         loop {
             let started = Instant::now();
             let found = timeout_at(deadline, self.try_read_index()).await;
@@ -52,14 +53,13 @@ impl Inner {
                 self.record_current(index, started);
                 return Ok(index);
             }
-            if Instant::now() + pause >= deadline {
+            if Instant::now() + backoff.delay() >= deadline {
                 return Err(match self.halt_reason() {
                     Some(reason) => LedgerError::Halted { reason },
                     None => self.unavailable_error(READ_TIMEOUT, false),
                 });
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(RETRY_MAX);
+            sleep(backoff.advance()).await;
         }
     }
 

@@ -3,6 +3,7 @@
 //! Every write carries an idempotency key, so it can be retried after a lost response. While requests to the leader are
 //! in flight, further writes queue up and share the next request, and thus one disk sync.
 
+use fabric::retry::Backoff;
 use futures_util::future::BoxFuture;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
@@ -82,7 +83,7 @@ impl Ledger {
 impl Inner {
     async fn write(self: &Arc<Self>, envelope: &mut Envelope) -> Result<Applied, LedgerError> {
         let deadline = Instant::now() + WRITE_TIMEOUT;
-        let (mut maybe_applied, mut pause) = (false, RETRY_MIN);
+        let (mut maybe_applied, mut backoff) = (false, Backoff::new(RETRY_MIN, RETRY_MAX));
         loop {
             let attempt = if self.is_leader() {
                 self.wait_for_clock().await;
@@ -101,7 +102,7 @@ impl Inner {
                     // Reset the backoff when there is a new leader to try. Otherwise keep backing off until the
                     // election ends.
                     if self.learn_leader(hint) {
-                        pause = RETRY_MIN;
+                        backoff.reset();
                     }
                 }
                 Err(AttemptError::OutcomeUnknown) => maybe_applied = true,
@@ -111,8 +112,7 @@ impl Inner {
             if now >= deadline {
                 return Err(self.deadline_error(maybe_applied));
             }
-            self.wait_for_leader_change(deadline.min(now + pause)).await;
-            pause = (pause * 2).min(RETRY_MAX);
+            self.wait_for_leader_change(deadline.min(now + backoff.advance())).await;
         }
     }
 

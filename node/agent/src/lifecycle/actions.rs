@@ -5,6 +5,7 @@ use std::time::Duration;
 use fabric::ids::{IdempotencyKey, MachineId, MoveId};
 use fabric::limits::LEASE_WAIVED_DEADLINE;
 use fabric::model::{Desired, MachineRecord};
+use fabric::retry::Backoff;
 use fabric::rpc::Refusal;
 use fabric::seams::random_bytes;
 use raft_store::command::{Actor, Command, Outcome};
@@ -304,8 +305,7 @@ async fn report_failure(
     if !stays_here && let Err(refusal) = agent.lease.drop_waiver(record.id).await {
         return refusal;
     }
-    let doubled = INITIAL_BACKOFF * 2u32.saturating_pow(record.failures.min(16));
-    let back_off_ms = doubled.min(BACKOFF_MAX).as_millis() as u64;
+    let back_off_ms = Backoff::new(INITIAL_BACKOFF, BACKOFF_MAX).delay_at(record.failures).as_millis() as u64;
     let reason = match fabric::reason::Code::NoExecutable.parameters_in(&failure.message).as_deref() {
         Some(&[executable]) => fabric::reason!(NoExecutable, executable),
         _ => with_node_name(&failure.message, agent.cluster.name().as_str()).into(),

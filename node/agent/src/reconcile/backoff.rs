@@ -7,9 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use fabric::ids::MachineId;
-use fabric::model::Restart;
-use smartnode_runtime::limits::BACKOFF_FIRST;
-use smartnode_runtime::restart_policy::{self, RestartDecision};
+use fabric::retry::Backoff;
+use smartnode_runtime::restart_policy;
 
 use super::LocalMachine;
 
@@ -21,7 +20,7 @@ pub(crate) struct Retry {
     /// Earliest time of the restart, on `CLOCK_BOOTTIME`.
     pub not_before: Duration,
     /// The delay to use if the supervisor is lost again.
-    next_wait: Duration,
+    backoff: Backoff,
     /// When the machine was restarted. `None` while it waits.
     started_at: Option<Duration>,
 }
@@ -42,22 +41,16 @@ pub(crate) fn update(
     });
     for id in lost {
         let existing = retries.get(id).copied();
-        let (attempt, uptime, wait) = match existing {
-            None => (0, Duration::ZERO, BACKOFF_FIRST),
-            Some(Retry { started_at: Some(since), attempt, next_wait, .. }) => {
-                (attempt, now.saturating_sub(since), next_wait)
+        let (attempt, uptime, mut backoff) = match existing {
+            None => (0, Duration::ZERO, restart_policy::BACKOFF),
+            Some(Retry { started_at: Some(since), attempt, backoff, .. }) => {
+                (attempt, now.saturating_sub(since), backoff)
             }
             // Already waiting.
             Some(_) => continue,
         };
-        // Only the delay is needed. `Restart::Always` is safe to assume, since `lost` excludes machines that must not
-        // restart.
-        let RestartDecision::Restart { wait, next_wait } =
-            restart_policy::after_exit(Restart::Always, 128 + 9, uptime, wait)
-        else {
-            continue;
-        };
-        retries.insert(*id, Retry { attempt: attempt + 1, not_before: now + wait, next_wait, started_at: None });
+        let wait = restart_policy::restart_delay(&mut backoff, uptime);
+        retries.insert(*id, Retry { attempt: attempt + 1, not_before: now + wait, backoff, started_at: None });
     }
 }
 

@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use fabric::ids::{Digest, NodeId, TokenId};
 use fabric::limits::WRITE_TIMEOUT;
 use fabric::model::{Name, NodeRecord, Role};
+use fabric::retry::retry;
 use fabric::rpc::Refusal;
 use fabric::seams::random_bytes;
 use fabric::token::JoinToken;
@@ -106,20 +107,18 @@ impl Requests {
         let tombstone = admission::sign_tombstone(self.cluster(), node).await?;
         let command = Command::RemoveNode { node, tombstone, force, expected_revision: write.if_revision };
         let deadline = Instant::now() + if node == self.cluster().me() { SUCCESSOR_TIMEOUT } else { WRITE_TIMEOUT };
-        loop {
-            match self.write(write, command.clone()).await {
-                Err(failure) if failure.refusal.code == codes::VOTES && Instant::now() < deadline => {
-                    tokio::time::sleep(REMOVE_RETRY_DELAY).await;
-                }
-                Err(mut failure) if failure.refusal.code == codes::LAST_VOTER => {
-                    failure.refusal.hint = Some(LAST_VOTER_HINT.to_owned());
-                    return Err(failure);
-                }
-                Err(failure) if [codes::IN_USE, codes::LAST_COPY].contains(&failure.refusal.code.as_str()) => {
-                    return Err(failure.hint(self.drain_hint(node)));
-                }
-                removed => return removed.map(drop),
+        let delay = |failure: &Failure, _| {
+            (failure.refusal.code == codes::VOTES && Instant::now() < deadline).then_some(REMOVE_RETRY_DELAY)
+        };
+        match retry(|| self.write(write, command.clone()), delay).await {
+            Err(mut failure) if failure.refusal.code == codes::LAST_VOTER => {
+                failure.refusal.hint = Some(LAST_VOTER_HINT.to_owned());
+                Err(failure)
             }
+            Err(failure) if [codes::IN_USE, codes::LAST_COPY].contains(&failure.refusal.code.as_str()) => {
+                Err(failure.hint(self.drain_hint(node)))
+            }
+            removed => removed.map(drop),
         }
     }
 }

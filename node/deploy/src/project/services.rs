@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use fabric::codes;
+use fabric::retry::Backoff;
 use serde_json::{Map, Value};
 use smartnode_api_types::LAST_LINES_MARKER;
 use smartnode_api_types::backend::Result;
@@ -27,7 +28,8 @@ use crate::context::DEPLOY_LEVEL;
 use crate::output::{FailedMachineLog, last_lines};
 
 /// Initial and maximum poll interval. The interval doubles after each poll.
-const POLL_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(300));
+const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), POLL_INTERVAL_MAX);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(300);
 /// How long to keep waiting on a stuck rollout. If the cluster can roll it back, it does so within this time.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of crashing machines whose output is shown.
@@ -283,7 +285,7 @@ impl<'a> ServiceReconciler<'a> {
                 Ok(changed) => break changed,
                 Err(failure) if self.is_temporary_port_conflict(&failure) && Instant::now() < deadline => {
                     self.job.context.set_phase(&failure.refusal.message);
-                    sleep(POLL_BACKOFF.1).await;
+                    sleep(POLL_INTERVAL_MAX).await;
                 }
                 Err(failure) => return Err(with_service_location(service, failure)),
             }
@@ -348,7 +350,7 @@ impl<'a> ServiceReconciler<'a> {
         let inspect_hint = format!("smartnode service inspect {name}");
         let (mut deadline, before) =
             (WaitDeadline::new(&service.machine.health, job.timeout, Instant::now()), self.rollout_before(service));
-        let (mut output, mut stuck_since, mut delay) = (FailedMachineLog::default(), None::<Instant>, POLL_BACKOFF.0);
+        let (mut output, mut stuck_since, mut backoff) = (FailedMachineLog::default(), None::<Instant>, POLL_BACKOFF);
         let failed =
             |output: &FailedMachineLog, failure| output.add_to(with_location(&["services", &service.key], "", failure));
         loop {
@@ -401,8 +403,7 @@ impl<'a> ServiceReconciler<'a> {
                 return Err(failed(&output, Failure::new("timeout", message).hint(hint)));
             }
             job.context.set_phase(&message);
-            sleep(delay).await;
-            delay = POLL_BACKOFF.1.min(2 * delay);
+            sleep(backoff.advance()).await;
         }
     }
 }

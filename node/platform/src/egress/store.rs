@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use reqwest::Client;
 use smartnode_http_client::{Trust, build_client};
+use smartnode_retry::retry;
 use tokio::sync::{OnceCell, Semaphore};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::error::CallError;
 use super::{CallResult, Request};
@@ -64,15 +65,11 @@ impl Store {
         let permit = self.permits.clone().acquire_owned().await.ok();
         let client = self.client.get_or_try_init(|| async { self.build_client() }).await?;
         let (request, started) = (Request::new(app_request)?, Instant::now());
-        loop {
-            match request.send(client).await {
-                Err(error)
-                    if (error.is_connect() || is_closed_early(&error)) && started.elapsed() < CONNECT_TIMEOUT =>
-                {
-                    sleep(RETRY_DELAY).await;
-                }
-                result => return result.map(|response| (response, permit)).map_err(CallError::Http),
-            }
-        }
+        let delay = |error: &reqwest::Error, _| {
+            ((error.is_connect() || is_closed_early(error)) && started.elapsed() < CONNECT_TIMEOUT)
+                .then_some(RETRY_DELAY)
+        };
+        let response = retry(|| request.send(client), delay).await.map_err(CallError::Http)?;
+        Ok((response, permit))
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use fabric::ids::MachineId;
 use fabric::model::{IN_VM_FLAG, MONITOR_SOCKET, SCREEN_COMMAND};
+use fabric::retry::retry;
 use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, UnixAddr};
 use tokio::net::UnixStream;
 use tokio::time::Instant;
@@ -100,13 +101,9 @@ impl ContainerRuntime {
             fd_passing::send(&fd, format!("{command}\n").as_bytes(), Some(passed.as_fd()))?;
             UnixStream::from_std(fd.into())
         };
-        loop {
-            match send() {
-                Ok(stream) => return Ok(Box::new(stream)),
-                Err(_) if started.elapsed() < CONTROL_TIMEOUT => tokio::time::sleep(RETRY_DELAY).await,
-                Err(error) => return Err(io_error("connect to the virtual machine monitor")(error)),
-            }
-        }
+        let delay = |_: &io::Error, _| (started.elapsed() < CONTROL_TIMEOUT).then_some(RETRY_DELAY);
+        let sent = retry(|| std::future::ready(send()), delay).await;
+        Ok(Box::new(sent.map_err(io_error("connect to the virtual machine monitor"))?))
     }
 
     /// See [`crate::Runtime::monitor`].

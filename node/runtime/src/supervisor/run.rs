@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use fabric::human;
 use fabric::model::{Init, MachineState, PastRun};
+use fabric::retry::Backoff;
 use nix::errno::Errno;
 use nix::fcntl::Flock;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -31,11 +32,11 @@ use super::net;
 use crate::FreezeReasons;
 use crate::cgroup::{self, Group, Host};
 use crate::lease::{self, FreezeState, LEASE_EXPIRED, LeaseAction};
-use crate::limits::{BACKOFF_FIRST, FREEZE_POLL_INTERVAL, FREEZE_TIMEOUT, KILL_TIMEOUT};
+use crate::limits::{FREEZE_POLL_INTERVAL, FREEZE_TIMEOUT, KILL_TIMEOUT};
 use crate::process::Process;
 use crate::protocol::{Request, StatusLine};
 use crate::record::{self, FINAL_STATUS, LAUNCH_FILE, LaunchRecord, PID_FILE, SOCKET, START_FILE, UNUSED_MARKER};
-use crate::restart_policy::{self, RestartDecision};
+use crate::restart_policy;
 use crate::{SecretFiles, restart_reason, rootfs, sys};
 
 /// Default grace period when the supervisor gets SIGTERM at host shutdown.
@@ -99,7 +100,7 @@ struct Supervisor {
     checks: Option<HealthChecker>,
     history: RunHistory,
     freeze: FreezeState,
-    backoff: Duration,
+    backoff: Backoff,
     restart_at: Duration,
     /// Kill deadline after a stop request.
     kill_at: Option<Duration>,
@@ -165,7 +166,7 @@ impl Supervisor {
             checks: HealthChecker::new(&launch.spec.options.health),
             history: RunHistory::load(unix_ms()),
             freeze: FreezeState::NotRequested,
-            backoff: BACKOFF_FIRST,
+            backoff: restart_policy::BACKOFF,
             restart_at: Duration::ZERO,
             kill_at: None,
             health_kill_at: None,
@@ -454,17 +455,17 @@ impl Supervisor {
         let uptime = now.saturating_sub(self.started_at);
         // A process stopped for being unhealthy has failed, whatever its exit code.
         let policy_code = if was_unhealthy { code.max(1) } else { code };
-        match restart_policy::after_exit(self.launch.spec.restart, policy_code, uptime, self.backoff) {
-            RestartDecision::Restart { wait, next_wait } => {
+        match restart_policy::should_restart(self.launch.spec.restart, policy_code) {
+            true => {
+                let wait = restart_policy::restart_delay(&mut self.backoff, uptime);
                 self.status.state = MachineState::Restarting;
                 let (attempt, delay) = (self.status.restarts.saturating_add(1), human::duration(wait));
                 self.status.reason = Some(restart_reason::with_attempt(&why, attempt, &format!("in {delay}")));
-                self.backoff = next_wait;
                 self.restart_at = now + wait;
             }
             // The machine was killed because of its lease and did not exit on its own.
-            RestartDecision::Stop if self.killed => self.status.state = MachineState::Failed,
-            RestartDecision::Stop => self.status.state = MachineState::Exited,
+            false if self.killed => self.status.state = MachineState::Failed,
+            false => self.status.state = MachineState::Exited,
         }
     }
 

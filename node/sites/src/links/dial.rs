@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::ids::{Digest, NodeId};
+use fabric::retry::Backoff;
 use fabric::seams::random_bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -72,7 +73,7 @@ impl Sites {
     }
 
     pub(crate) async fn dial_loop(self: Arc<Self>, site: String) {
-        let (mut delay, mut refused_since) = (RETRY_DELAY_MIN, None::<Instant>);
+        let (mut backoff, mut refused_since) = (Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX), None::<Instant>);
         loop {
             let start = Instant::now();
             let result = self.run_session(&site).await;
@@ -88,10 +89,10 @@ impl Sites {
                 Err(failure) => self.links.record_failure(&site, state_of(&failure), failure.refusal.message),
             }
             if start.elapsed() > RETRY_DELAY_MAX {
-                delay = RETRY_DELAY_MIN;
+                backoff.reset();
             }
+            let delay = backoff.advance();
             sleep(if is_refused { REFUSED_RETRY_DELAY } else { delay }).await;
-            delay = (delay * 2).min(RETRY_DELAY_MAX);
         }
     }
 

@@ -3,6 +3,9 @@
 //! Every response is limited in size and time; callers check digests and sizes. Credentials live only as long as the
 //! pull, so one tenant's login is never used for another.
 
+use std::time::Duration;
+
+use fabric::retry::retry;
 use reqwest::header::{ACCEPT, CONTENT_RANGE, CONTENT_TYPE, HeaderMap, RANGE, WWW_AUTHENTICATE};
 use reqwest::{ClientBuilder, RequestBuilder, Response, StatusCode, Url, redirect};
 use serde::Deserialize;
@@ -259,23 +262,13 @@ impl RegistryClient {
         &self,
         request: impl Fn() -> F,
     ) -> Result<T, RegistryError> {
-        let mut failures = 0;
-        loop {
-            match request().await {
-                Err(error) => {
-                    failures += 1;
-                    self.back_off(failures, error).await?;
-                }
-                done => return done,
-            }
-        }
+        retry(request, |error, failures| self.retry_delay(error, failures)).await
     }
 
-    async fn back_off(&self, failures: u32, error: RegistryError) -> Result<(), RegistryError> {
-        let Some(pause) = self.timeouts.backoff(failures, error.retry_class()) else { return Err(error) };
+    fn retry_delay(&self, error: &RegistryError, failures: u32) -> Option<Duration> {
+        let pause = self.timeouts.backoff(failures, error.retry_class())?;
         tracing::debug!(registry = self.reference.registry(), %error, ?pause, "retrying a registry request");
-        tokio::time::sleep(pause).await;
-        Ok(())
+        Some(pause)
     }
 
     /// Gets a manifest or index, by tag or digest.
@@ -336,7 +329,8 @@ impl RegistryClient {
             let before = done;
             if let Err(error) = self.resume_blob(&url, size, &mut done, to, on_progress).await {
                 failures = if done > before { 1 } else { failures + 1 };
-                self.back_off(failures, error).await?;
+                let pause = self.retry_delay(&error, failures).ok_or(error)?;
+                tokio::time::sleep(pause).await;
             }
         }
         Ok(())

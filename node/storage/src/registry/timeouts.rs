@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use fabric::retry::Backoff;
+
 /// Time-outs of a pull. Tests use shorter ones.
 #[derive(Debug, Clone, Copy)]
 pub struct Timeouts {
@@ -47,7 +49,7 @@ impl Timeouts {
     /// Returns the delay before the next attempt, or `None` to give up. `failures` counts consecutive failed attempts,
     /// including the latest.
     pub fn backoff(&self, failures: u32, class: RetryClass) -> Option<Duration> {
-        let exponential = self.initial_backoff * 2u32.saturating_pow(failures.saturating_sub(1));
+        let exponential = Backoff::new(self.initial_backoff, Duration::MAX).delay_at(failures.saturating_sub(1));
         match class {
             RetryClass::Unreachable if failures < CONNECT_TRIES_MAX => Some(exponential),
             RetryClass::Transient(retry_after) if failures < TRIES_MAX => {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use fabric::retry::retry;
 use fabric::seams::Clock;
 use reqwest::header::{CONTENT_RANGE, RANGE};
 use reqwest::{StatusCode, Url};
@@ -125,17 +126,12 @@ impl Bucket {
 
     /// Sends a request, retrying transient failures. Returns `None` if the object does not exist.
     async fn send(&self, request: S3Request<'_>, part: Option<Range<u64>>) -> Result<Option<Vec<u8>>, StoreError> {
-        let mut failures = 0;
-        loop {
-            let (error, class) = match self.send_once(&request, part.as_ref()).await {
-                Ok(reply) => return Ok(reply),
-                Err(failure) => failure,
-            };
-            failures += 1;
-            let Some(pause) = self.timeouts.backoff(failures, class) else { return Err(error) };
+        let delay = |(error, class): &(StoreError, RetryClass), failures: u32| {
+            let pause = self.timeouts.backoff(failures, *class)?;
             tracing::debug!(bucket = %self.name, %error, ?pause, "retrying an S3 request");
-            tokio::time::sleep(pause).await;
-        }
+            Some(pause)
+        };
+        retry(|| self.send_once(&request, part.as_ref()), delay).await.map_err(|(error, _)| error)
     }
 
     async fn send_once(

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::Name;
+use fabric::retry::Backoff;
 use raft_store::command::PolicyKey;
 use raft_store::state::PolicyRecord;
 use smartnode_api_types::backend::Result;
@@ -18,7 +19,7 @@ use crate::transport::formats::Message;
 use crate::transport::target::{HostFilter, Target};
 
 /// Initial and maximum retry delay. It doubles after each failure.
-const BACKOFF: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(60)];
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 /// Maximum messages per attempt.
 const BATCH_MAX: usize = 256;
 
@@ -94,18 +95,19 @@ pub(super) async fn deliver(
     messages: &[Message],
     mut report: impl FnMut(usize, &Delivery),
 ) {
-    let (mut done, mut backoff) = (0, BACKOFF[0]);
+    let (mut done, mut backoff) = (0, BACKOFF);
     while done < messages.len() {
         let batch = &messages[done..messages.len().min(done + BATCH_MAX)];
         // Send a `sink test` message in its own batch, so that a drop can be attributed to it.
         let length = batch.iter().position(Message::is_test).map_or(batch.len(), |at| at.max(1));
         let delivery = telemetry.send_to_sink(record, &batch[..length]).await;
         done += delivery.done;
-        backoff = if delivery.done > 0 { BACKOFF[0] } else { backoff };
+        if delivery.done > 0 {
+            backoff.reset();
+        }
         report(done, &delivery);
         if delivery.error.is_some() {
-            sleep(backoff.max(delivery.retry_after)).await;
-            backoff = BACKOFF[1].min(backoff * 2);
+            sleep(backoff.advance().max(delivery.retry_after)).await;
         }
     }
 }

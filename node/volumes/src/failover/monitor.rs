@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{RaftRole, VolumeLoss, VolumeRecord};
+use fabric::retry::Backoff;
 use raft_store::command::FailoverCommand;
 use raft_store::state::{State, Topic};
 use smartnode_cluster::{poll_delay, wait_for_topics};
@@ -111,7 +112,7 @@ fn cancellable(state: &State, me: NodeId) -> Vec<(VolumeId, u64)> {
 
 async fn cancel_failovers(manager: &VolumeManager) {
     let (cluster, me) = (&manager.cluster, manager.cluster.me());
-    let (topics, mut delay) = ([Topic::Node(me)], RETRY_DELAY_INITIAL);
+    let (topics, mut backoff) = ([Topic::Node(me)], Backoff::new(RETRY_DELAY_INITIAL, RETRY_DELAY_MAX));
     loop {
         wait_for_topics(cluster, &topics, |state| !cancellable(state, me).is_empty()).await;
         let pending = cluster.ledger().read(|state| cancellable(state, me));
@@ -136,10 +137,9 @@ async fn cancel_failovers(manager: &VolumeManager) {
         }
         tokio::time::sleep(RETRY_DELAY_INITIAL).await;
         let changed = wait_for_topics(cluster, &topics, |state| cancellable(state, me) != pending);
-        delay = match tokio::time::timeout(delay, changed).await {
-            Ok(()) => RETRY_DELAY_INITIAL,
-            Err(_) => RETRY_DELAY_MAX.min(2 * delay),
-        };
+        if tokio::time::timeout(backoff.advance(), changed).await.is_ok() {
+            backoff.reset();
+        }
     }
 }
 

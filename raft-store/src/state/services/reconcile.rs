@@ -6,12 +6,14 @@
 //! the log entry.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use fabric::human::count;
 use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::model::{Desired, JobRun, Name, OnFailure, RolloutState, ServiceMember, ServiceRecord};
 use fabric::reason;
 use fabric::reason::Reason;
+use fabric::retry::Backoff;
 use fabric::rpc::Refusal;
 
 use super::{ServiceKey, State, check_revision};
@@ -25,15 +27,14 @@ use crate::state::truncate;
 
 /// Maximum steps per log entry.
 const STEPS_MAX: usize = 128;
-/// Initial backoff after a failed machine creation or job run.
-const BACK_OFF_FIRST_MS: u64 = 1_000;
-const BACK_OFF_MAX_MS: u64 = 300_000;
+/// Backoff after a failed machine creation or job run.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
 /// Maximum lines of output stored per job run.
 const LINES_MAX: usize = 20;
 const LINE_BYTES_MAX: usize = 256;
 
 fn back_off_ms(failures: u32) -> u64 {
-    (BACK_OFF_FIRST_MS << failures.min(16)).min(BACK_OFF_MAX_MS)
+    BACKOFF.delay_at(failures).as_millis() as u64
 }
 
 fn new_member(step: &ServiceStep) -> Option<ServiceMember> {

@@ -12,6 +12,7 @@ use smartnode_http_client::root_cause;
 use smartnode_http_client::s3::{S3Client, S3Credentials, S3Request, element_text};
 use smartnode_platform::egress::build_client;
 use smartnode_platform::egress::policy::EgressPolicy;
+use smartnode_retry::retry;
 use tokio::sync::{OnceCell, mpsc};
 use tokio::time::{sleep, timeout};
 
@@ -120,15 +121,12 @@ impl Client {
 
     /// Returns a successful response. Idempotent requests are retried after transient failures.
     pub(super) async fn send(&self, request: &S3Request<'_>) -> Result<Response, R2Error> {
-        for pause in RETRY_PAUSES.into_iter().filter(|_| request.is_idempotent()) {
-            match self.send_once(request).await {
-                Err(R2Error::S3Transport(_) | R2Error::S3Status { status: 429 | 500 | 502..=504, .. }) => {
-                    sleep(pause).await;
-                }
-                result => return result,
-            }
-        }
-        self.send_once(request).await
+        let delay = |error: &R2Error, failures: u32| {
+            let is_transient =
+                matches!(error, R2Error::S3Transport(_) | R2Error::S3Status { status: 429 | 500 | 502..=504, .. });
+            RETRY_PAUSES.get(failures as usize - 1).copied().filter(|_| is_transient && request.is_idempotent())
+        };
+        retry(|| self.send_once(request), delay).await
     }
 
     /// Sends an upload as the request's body. Only an upload of one chunk can be retried.
