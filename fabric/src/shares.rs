@@ -4,6 +4,7 @@
 //! of the slots, and the next one half of the rest.
 
 use std::collections::BTreeMap;
+use std::ops::{Add, Sub};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -100,33 +101,68 @@ impl<K: Ord> Drop for Share<K> {
     }
 }
 
-/// A per-key rate limiter with a burst allowance (generic cell rate algorithm).
+/// The arithmetic of rate limits (generic cell rate algorithm). Work is charged as the time that it takes at the limited
+/// rate, and the bucket drains in real time. `T` is an instant, or the time since boot.
+#[derive(Debug, Clone, Copy)]
+pub struct LeakyBucket<T> {
+    empty_at: Option<T>,
+}
+
+impl<T> Default for LeakyBucket<T> {
+    fn default() -> Self {
+        LeakyBucket { empty_at: None }
+    }
+}
+
+impl<T: Copy + Ord + Add<Duration, Output = T> + Sub<Output = Duration>> LeakyBucket<T> {
+    /// The time until the bucket is empty.
+    pub fn level(&self, now: T) -> Duration {
+        self.empty_at.map_or(Duration::ZERO, |empty_at| empty_at.max(now) - now)
+    }
+
+    /// Adds work, and returns when the bucket will be empty. Idle time is not saved.
+    pub fn charge(&mut self, cost: Duration, now: T) -> T {
+        self.charge_with_slack(cost, now, Duration::ZERO)
+    }
+
+    /// Like [`Self::charge`], but idle time shorter than `slack` is saved, so that late timers do not lower the rate.
+    pub fn charge_with_slack(&mut self, cost: Duration, now: T, slack: Duration) -> T {
+        let start = self.empty_at.filter(|empty_at| *empty_at + slack > now).unwrap_or(now);
+        *self.empty_at.insert(start + cost)
+    }
+
+    /// Adds work unless the level is above `level_max`. Returns the earlier level if it did.
+    pub fn try_charge(&mut self, cost: Duration, now: T, level_max: Duration) -> Option<Duration> {
+        let level = self.level(now);
+        (level <= level_max).then(|| {
+            self.charge(cost, now);
+            level
+        })
+    }
+}
+
+/// A per-key rate limiter with a burst allowance.
 #[derive(Debug)]
 pub struct RateLimiter<K> {
     /// Burst size, expressed as time at the steady rate.
     burst: Duration,
     /// Requests that would wait longer than this are rejected.
     wait_max: Duration,
-    /// For each key, when all its reserved permits would have been used at the steady rate (the theoretical arrival
-    /// time).
-    busy_until: Mutex<BTreeMap<K, Instant>>,
+    buckets: Mutex<BTreeMap<K, LeakyBucket<Instant>>>,
 }
 
 impl<K: Ord + Clone> RateLimiter<K> {
     pub fn new(burst: Duration, wait_max: Duration) -> Self {
-        RateLimiter { burst, wait_max, busy_until: Mutex::default() }
+        RateLimiter { burst, wait_max, buckets: Mutex::default() }
     }
 
     /// Reserves a permit and returns the delay until it is valid, or `None` if that exceeds `wait_max`.
     pub fn reserve(&self, owner: &K, per_second: u64, now: Instant) -> Option<Duration> {
-        let mut busy_until = self.busy_until.lock().unwrap_or_else(PoisonError::into_inner);
-        busy_until.retain(|_, until| *until > now);
-        let until = busy_until.entry(owner.clone()).or_insert(now);
-        let wait = until.duration_since(now).saturating_sub(self.burst);
-        (wait <= self.wait_max).then(|| {
-            *until += Duration::from_nanos(1_000_000_000 / per_second.max(1));
-            wait
-        })
+        let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        buckets.retain(|_, bucket| !bucket.level(now).is_zero());
+        let cost = Duration::from_nanos(1_000_000_000 / per_second.max(1));
+        let level = buckets.entry(owner.clone()).or_default().try_charge(cost, now, self.burst + self.wait_max)?;
+        Some(level.saturating_sub(self.burst))
     }
 
     /// Waits for a permit. Returns false immediately if the delay would exceed `wait_max`.
@@ -147,6 +183,23 @@ mod tests {
 
     fn take_all(shares: &Arc<Shares<u8>>, owner: u8) -> Vec<Share<u8>> {
         std::iter::from_fn(|| shares.try_acquire(&owner)).collect()
+    }
+
+    #[test]
+    fn bucket_allows_a_burst_then_a_steady_rate() {
+        let (mut bucket, ms) = (LeakyBucket::<Duration>::default(), Duration::from_millis);
+        let mut passes = |now| (0..1_000).filter_map(|_| bucket.try_charge(ms(10), ms(now), ms(90))).count();
+        assert_eq!([50, 60, 75, 80].map(&mut passes), [10, 1, 1, 1]);
+        assert_eq!(passes(10_000), 10, "no more than a burst is kept");
+        assert_eq!(passes(9_000), 0, "time that goes back drains nothing");
+    }
+
+    #[test]
+    fn bucket_saves_only_idle_time_within_the_slack() {
+        let (mut bucket, ms) = (LeakyBucket::<Duration>::default(), Duration::from_millis);
+        let ends = [0, 0, 209, 310].map(|now| bucket.charge_with_slack(ms(100), ms(now), ms(10)).as_millis());
+        assert_eq!(ends, [100, 200, 300, 410]);
+        assert_eq!((bucket.charge(ms(100), ms(411)), bucket.level(ms(500))), (ms(511), ms(11)));
     }
 
     #[test]

@@ -458,7 +458,7 @@ impl Transport {
 
     /// Limits the total rate at which this node writes to [`Class::Bulk`] streams. Zero removes the limit.
     pub fn set_transfer_rate(&self, bytes_per_s: u64) {
-        self.shared.transfer_limit.set(bytes_per_s, Instant::now());
+        self.shared.transfer_limit.set(bytes_per_s);
     }
 
     /// Round-trip times to the peers that are connected now.

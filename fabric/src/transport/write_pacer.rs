@@ -12,6 +12,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use super::link::Link;
 use super::protocols::Class;
+use crate::shares::LeakyBucket;
 
 /// One write takes at most this long at the limited rate. An equal amount of unused time is saved for late timers.
 const TURN: Duration = Duration::from_millis(20);
@@ -26,7 +27,7 @@ const FAST_WRITE_BYTES: usize = 128 * 1024;
 #[derive(Debug)]
 struct Schedule {
     bytes_per_s: f64,
-    busy_until: Instant,
+    bucket: LeakyBucket<Instant>,
 }
 
 /// A limit on the total rate of a node's outgoing transfers. Unlimited by default.
@@ -39,8 +40,9 @@ impl RateLimit {
     }
 
     /// Zero removes the limit.
-    pub(super) fn set(&self, bytes_per_s: u64, now: Instant) {
-        *self.schedule() = (bytes_per_s > 0).then_some(Schedule { bytes_per_s: bytes_per_s as f64, busy_until: now });
+    pub(super) fn set(&self, bytes_per_s: u64) {
+        *self.schedule() =
+            (bytes_per_s > 0).then_some(Schedule { bytes_per_s: bytes_per_s as f64, bucket: LeakyBucket::default() });
     }
 
     fn turn_bytes(&self) -> Option<usize> {
@@ -51,8 +53,7 @@ impl RateLimit {
     fn charge(&self, bytes: usize, now: Instant) -> Duration {
         let Some(schedule) = &mut *self.schedule() else { return Duration::ZERO };
         let cost = Duration::from_secs_f64(bytes as f64 / schedule.bytes_per_s);
-        schedule.busy_until = schedule.busy_until.max(now) + cost;
-        schedule.busy_until.saturating_duration_since(now + TURN)
+        schedule.bucket.charge(cost, now).saturating_duration_since(now + TURN)
     }
 }
 
@@ -120,11 +121,11 @@ mod tests {
     #[test]
     fn writes_share_the_rate_and_idle_time_is_not_saved() {
         let (limit, start, second) = (RateLimit::default(), Instant::now(), Duration::from_secs(1));
-        limit.set(1_000, start);
+        limit.set(1_000);
         assert_eq!(limit.turn_bytes(), Some(20));
         assert_eq!([limit.charge(1_000, start), limit.charge(1_000, start)], [second - TURN, 2 * second - TURN]);
         assert_eq!(limit.charge(1_000, start + 60 * second), second - TURN);
-        limit.set(0, start);
+        limit.set(0);
         assert_eq!((limit.turn_bytes(), limit.charge(1 << 30, start)), (None, Duration::ZERO));
     }
 }

@@ -15,7 +15,6 @@ mod lane;
 mod loss;
 mod mss;
 mod receive;
-mod token_bucket;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -30,11 +29,11 @@ use fabric::ids::NodeId;
 use fabric::model::{Mac, Vni};
 use fabric::rpc::{BoxFuture, CallError};
 use fabric::seams::Clock;
+use fabric::shares::LeakyBucket;
 use fabric::transport::Transport;
 use fabric::transport::data::{DataPath, DataService, DatagramHandler, PathState};
 
 use self::lane::{Lane, Outgoing};
-use self::token_bucket::TokenBucket;
 use crate::directory::{Endpoint, EndpointError, Entries, Network, ROUTER_MAC, RoutedEndpoint};
 use crate::drops::{Drops, Reason};
 use crate::forward::{self, FrameOrigin, InboundAction, OutboundAction};
@@ -85,7 +84,7 @@ struct Port {
 
 struct Counts {
     drops: Mutex<Drops>,
-    broadcasts: Mutex<TokenBucket>,
+    broadcasts: Mutex<LeakyBucket<Duration>>,
 }
 
 impl Port {
@@ -93,9 +92,12 @@ impl Port {
         self.counts.drops.lock().unwrap_or_else(PoisonError::into_inner).count(reason);
     }
 
-    /// Takes a token from the broadcast rate limit.
+    /// Charges a frame to the broadcast rate limit.
     fn allow_broadcast(&self, now: Duration) -> bool {
-        self.counts.broadcasts.lock().unwrap_or_else(PoisonError::into_inner).take(now)
+        let (cost, now) =
+            (Duration::from_secs(1) / BROADCASTS_PER_SECOND, Duration::from_millis(now.as_millis() as u64));
+        let mut bucket = self.counts.broadcasts.lock().unwrap_or_else(PoisonError::into_inner);
+        bucket.try_charge(cost, now, cost * (BROADCAST_BURST - 1)).is_some()
     }
 
     /// Announces changed addresses to local machines, which would otherwise keep sending to the previous owner's MAC
@@ -301,8 +303,7 @@ impl Plane {
 
 impl Counts {
     fn new() -> Arc<Self> {
-        let broadcasts = Mutex::new(TokenBucket::new(BROADCASTS_PER_SECOND, BROADCAST_BURST));
-        Arc::new(Counts { drops: Mutex::default(), broadcasts })
+        Arc::new(Counts { drops: Mutex::default(), broadcasts: Mutex::default() })
     }
 }
 

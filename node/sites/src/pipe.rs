@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use fabric::shares::LeakyBucket;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::{Duplex, Result};
@@ -132,14 +133,13 @@ pub(crate) async fn splice(a: Pipe, b: Pipe) {
 
 /// A byte rate that all streams of a link share in one direction.
 #[derive(Debug, Default)]
-pub(crate) struct Budget(Mutex<Option<Instant>>);
+pub(crate) struct Budget(Mutex<LeakyBucket<Instant>>);
 
 impl Budget {
     /// Returns when the stream may continue.
     fn charge(&self, bytes: usize, bytes_per_s: u64) -> Instant {
-        let (mut busy_until, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
-        let start = busy_until.filter(|until| *until + TURN > now).unwrap_or(now);
-        *busy_until.insert(start + Duration::from_secs_f64(bytes as f64 / bytes_per_s as f64))
+        let cost = Duration::from_secs_f64(bytes as f64 / bytes_per_s as f64);
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).charge_with_slack(cost, Instant::now(), TURN)
     }
 }
 

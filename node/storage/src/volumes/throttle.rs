@@ -2,24 +2,24 @@
 
 use std::time::Duration;
 
+use fabric::shares::LeakyBucket;
+
 /// After each comparison, scrubbing pauses for this multiple of its duration, so it uses 0.5 % of the disk's time.
 const IDLE_FACTOR: u32 = 200;
 
 /// Paces scrubbing. All volumes and copies on a node share one throttle.
 #[derive(Debug, Default)]
-pub(crate) struct ScrubThrottle {
-    next_allowed_at: Duration,
-}
+pub(crate) struct ScrubThrottle(LeakyBucket<Duration>);
 
 impl ScrubThrottle {
     /// Whether another comparison may start. Times are since boot.
     pub(crate) fn is_due(&self, now: Duration) -> bool {
-        now >= self.next_allowed_at
+        self.0.level(now).is_zero()
     }
 
     /// Records that a comparison of this duration has ended.
     pub(crate) fn record(&mut self, spent: Duration, now: Duration) {
-        self.next_allowed_at = self.next_allowed_at.max(now) + spent * IDLE_FACTOR;
+        self.0.charge(spent * IDLE_FACTOR, now);
     }
 }
 
