@@ -101,8 +101,8 @@ impl<K: Ord> Drop for Share<K> {
     }
 }
 
-/// The arithmetic of rate limits (generic cell rate algorithm). Work is charged as the time that it takes at the limited
-/// rate, and the bucket drains in real time. `T` is an instant, or the time since boot.
+/// The arithmetic of rate limits (generic cell rate algorithm). Work is charged as the time that it takes at the
+/// limited rate, and the bucket drains in real time. `T` is an instant, or the time since boot.
 #[derive(Debug, Clone, Copy)]
 pub struct LeakyBucket<T> {
     empty_at: Option<T>,

@@ -1,4 +1,6 @@
-//! Sends S3 requests with the timeouts and errors of R2. The signature is in the query, so a URL must never appear in an error.
+//! Sends S3 requests with the timeouts and errors of R2.
+//!
+//! The signature is in the query, so a URL must never appear in an error.
 
 use std::convert::Infallible;
 use std::time::Duration;
