@@ -6,9 +6,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use reqwest::{Client, redirect};
+use reqwest::Client;
+use smartnode_http_client::{Trust, build_client};
+use smartnode_retry::retry;
 use tokio::sync::{OnceCell, Semaphore};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::error::CallError;
 use super::{CallResult, Request};
@@ -53,11 +55,8 @@ impl Store {
     }
 
     fn build_client(&self) -> Result<Client, CallError> {
-        // TLS is never used here, but the client needs a provider for it.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let builder = Client::builder().unix_socket(self.socket.clone()).redirect(redirect::Policy::none());
-        let builder = builder.tls_certs_only(std::iter::empty()).pool_idle_timeout(IDLE_TIMEOUT);
-        builder.build().map_err(CallError::Http)
+        build_client(Trust::Nothing, |builder| builder.unix_socket(self.socket.clone()).pool_idle_timeout(IDLE_TIMEOUT))
+            .map_err(CallError::Http)
     }
 
     /// Sends a request, retrying on connection failures. The caller holds the permit until it has read the response.
@@ -66,15 +65,11 @@ impl Store {
         let permit = self.permits.clone().acquire_owned().await.ok();
         let client = self.client.get_or_try_init(|| async { self.build_client() }).await?;
         let (request, started) = (Request::new(app_request)?, Instant::now());
-        loop {
-            match request.send(client).await {
-                Err(error)
-                    if (error.is_connect() || is_closed_early(&error)) && started.elapsed() < CONNECT_TIMEOUT =>
-                {
-                    sleep(RETRY_DELAY).await;
-                }
-                result => return result.map(|response| (response, permit)).map_err(CallError::Http),
-            }
-        }
+        let delay = |error: &reqwest::Error, _| {
+            ((error.is_connect() || is_closed_early(error)) && started.elapsed() < CONNECT_TIMEOUT)
+                .then_some(RETRY_DELAY)
+        };
+        let response = retry(|| request.send(client), delay).await.map_err(CallError::Http)?;
+        Ok((response, permit))
     }
 }
