@@ -1,6 +1,7 @@
 //! The ledger: the state on which all nodes must agree, replicated by Raft. openraft's types stay inside this package.
 //!
-//! These modules are pure (no clock, RNG or IO): [`command`], [`state`], [`snapshot`], [`lease`], [`voters`].
+//! These modules are pure (no clock, RNG or IO): [`command`], [`state`], [`policies`], [`snapshot`], [`lease`],
+//! [`voters`].
 //!
 //! The state is one Rust value in memory, so applying an entry is a pure function on maps and reads need no
 //! transaction. redb stores the log, the vote and snapshots, from which the state is rebuilt at startup.
@@ -27,6 +28,7 @@ pub mod ledger;
 pub mod limits;
 mod network;
 pub mod ownership;
+pub mod policies;
 pub mod snapshot;
 pub mod state;
 mod store;

@@ -3,7 +3,8 @@
 use fabric::model::Name;
 use fabric::rpc::{Kind, Peer, Refusal};
 use fabric::{codes, records, wire};
-use raft_store::command::{Policy, PolicyKey, PolicyKind};
+use raft_store::command::PolicyKey;
+use raft_store::policies::registries::{RegistryLogin, login_key, set_login};
 use raft_store::state::State;
 use raft_store::state::encryption::registry_label;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -31,10 +32,6 @@ pub struct RegistryPasswordV1 {
 }
 records!(RegistryPasswordV1 = (700, 1));
 
-fn login_key(tenant: &Name, registry: &str) -> PolicyKey {
-    PolicyKey::new(PolicyKind::RegistryLogin, Some(tenant), &registry.to_ascii_lowercase())
-}
-
 fn decrypt(state: &State, RegistryPasswordV1 { key, password }: &RegistryPasswordV1) -> Result<Vec<u8>, Refusal> {
     decrypt_policy(state, &registry_label(key), password)?.ok_or_else(|| {
         Refusal::internal(format!("failed to decrypt the stored login for {}", key.name))
@@ -57,14 +54,9 @@ pub(crate) async fn serve_password(
 /// A tenant's logins, sorted by registry.
 pub(crate) fn list(state: &State, tenant: &Name) -> Vec<(String, StoredRegistryLogin)> {
     let mut logins = Vec::new();
-    for record in state.policies_in(PolicyKind::RegistryLogin, Some(tenant)) {
-        if let Policy::RegistryLogin { user, plain_http, .. } = &record.policy {
-            let registry = record.key.name.clone();
-            logins.push((
-                registry.clone(),
-                StoredRegistryLogin { registry, user: user.clone(), plain_http: *plain_http },
-            ));
-        }
+    for login in state.registry_logins_of(tenant) {
+        let (registry, RegistryLogin { user, plain_http, .. }) = (login.key.name.clone(), login.value);
+        logins.push((registry.clone(), StoredRegistryLogin { registry, user, plain_http }));
     }
     logins
 }
@@ -81,7 +73,7 @@ impl ImageService {
             .ok_or_else(|| Failure::invalid("registry", registry, "HOST[:PORT], such as ghcr.io"))?;
         let key = login_key(tenant, reference.registry());
         let Some(SetRegistryLogin { user, password, plain_http }) = login else {
-            return self.requests.set_policy(write, key, None).await;
+            return self.requests.set_policy(write, set_login(key, None)).await;
         };
         if !(1..=USER_BYTES_MAX).contains(&user.len()) || user.contains(char::is_control) {
             return Err(Failure::invalid("user", format!("{user:?}"), "1 to 256 bytes without control characters"));
@@ -92,7 +84,7 @@ impl ImageService {
         let (label, entropy) = (registry_label(&key), &*self.cluster.seams().entropy);
         let sealed =
             self.cluster.ledger().read(|state| encrypt_policy(state, &label, password.into_bytes(), entropy))?;
-        self.requests.set_policy(write, key, Some(Policy::RegistryLogin { user, sealed, plain_http })).await
+        self.requests.set_policy(write, set_login(key, Some(RegistryLogin { user, sealed, plain_http }))).await
     }
 
     /// The credentials for a registry request: those that the client `sent`, or else the tenant's stored login.
@@ -103,8 +95,8 @@ impl ImageService {
         sent: Credentials,
     ) -> Result<Credentials, Refusal> {
         let (key, ledger) = (login_key(tenant, reference.registry()), self.cluster.ledger());
-        let stored = ledger.read(|state| state.policies.get(&key).map(|record| record.policy.clone()));
-        let (Credentials::Anonymous, Some(Policy::RegistryLogin { user, sealed, plain_http })) = (&sent, stored) else {
+        let stored = ledger.read(|state| state.registry_login(&key));
+        let (Credentials::Anonymous, Some(RegistryLogin { user, sealed, plain_http })) = (&sent, stored) else {
             return Ok(sent);
         };
         if reference.is_plain_http() && !plain_http {

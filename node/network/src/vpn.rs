@@ -13,7 +13,8 @@ use fabric::model::{Mac, Vni};
 use netvirt::tap::Tap;
 use netvirt::vpn::nic::{self, NicAction};
 use netvirt::vpn::{Key, PACKET_BYTES_MAX, TunnelAction, Tunnels};
-use raft_store::command::{Command, PolicyCommand, PolicyKey, PolicyKind};
+use raft_store::command::PolicyKey;
+use raft_store::policies::connectivity::set_gateway;
 use raft_store::state::{State, Topic};
 use smartnode_cluster::{Cluster, sleep_or_shutdown, wait_for_topics};
 use smartnode_secrets::derive_keys;
@@ -58,8 +59,8 @@ struct VpnClient {
 }
 
 fn clients_of(state: &State, me: NodeId) -> BTreeMap<Key, VpnClient> {
-    let all = state.policies_of(PolicyKind::Client).filter_map(|record| {
-        let client = record.client().filter(|client| client.gateways.contains(&me))?;
+    let all = state.vpn_clients().filter_map(|record| {
+        let client = Some(record.value).filter(|client| client.gateways.contains(&me))?;
         let vni = state.network_by_name(record.key.tenant.as_ref()?, &client.network)?.vni;
         let (gateway, revision) = (*client.gateways.first()?, record.revision);
         Some((client.key, VpnClient { record: record.key.clone(), revision, id: client.id(), vni, gateway }))
@@ -154,8 +155,7 @@ impl TunnelOutput {
 /// Proposes this node as a client's active gateway. Returns the client's key whether or not that succeeded; the caller
 /// reads the outcome from the ledger.
 async fn take_over(cluster: Cluster, key: Key, client: VpnClient) -> Key {
-    let command = PolicyCommand::SetGateway { client: client.record, revision: client.revision };
-    let _ = cluster.submit(Command::Policy(Box::new(command))).await;
+    let _ = cluster.submit(set_gateway(client.record, client.revision)).await;
     sleep(TICK).await;
     key
 }
@@ -233,11 +233,7 @@ fn open_gateway(cluster: &Cluster) -> Result<(UdpSocket, Tunnels), GatewayError>
 
 /// Runs the VPN gateway whenever a client lists this node as a gateway. Returns when the node stops.
 pub(crate) async fn run(cluster: Cluster, overlay: Overlay) {
-    let is_gateway = |state: &State| {
-        state
-            .policies_of(PolicyKind::Client)
-            .any(|it| it.client().is_some_and(|it| it.gateways.contains(&cluster.me())))
-    };
+    let is_gateway = |state: &State| state.vpn_clients().any(|it| it.value.gateways.contains(&cluster.me()));
     let serving = async {
         loop {
             wait_for_topics(&cluster, &[Topic::Policies], is_gateway).await;

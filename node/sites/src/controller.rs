@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::rpc::BoxFuture;
-use raft_store::command::{PolicyKey, PolicyKind};
+use raft_store::command::PolicyKey;
+use raft_store::policies::sites::link_key;
 use raft_store::state::Topic;
 use smartnode_api_types::types::SiteState;
 use smartnode_cluster::poll_delay;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::handle::{Sites, link_key};
+use crate::handle::Sites;
 
 /// Changes of leadership and liveness are polled for, and only while there are site records.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -28,11 +29,10 @@ enum Duty {
 impl Sites {
     /// This node's duties; `None` if the cluster has no site records.
     fn duties(&self) -> Option<Vec<Duty>> {
-        let keys = |kind| self.read(|state| state.policies_of(kind).map(|it| it.key.clone()).collect::<Vec<_>>());
         let linked: Vec<String> = self.read(|state| {
             state.site_links().filter(|(_, it)| it.cluster.is_some()).map(|(site, _)| site.to_owned()).collect()
         });
-        let groups = keys(PolicyKind::SiteGroup);
+        let groups: Vec<_> = self.read(|state| state.site_groups().map(|it| it.key.clone()).collect());
         if linked.is_empty() && groups.is_empty() {
             return None;
         }
@@ -43,7 +43,7 @@ impl Sites {
         if self.cluster.ledger().status().leader == Some(me) {
             duties.push(Duty::WatchLinks);
             duties.extend(groups.into_iter().map(Duty::Group));
-            duties.extend(keys(PolicyKind::SiteDeployment).into_iter().map(Duty::Deployment));
+            self.read(|state| duties.extend(state.site_deployments().map(|it| Duty::Deployment(it.key.clone()))));
         }
         Some(duties)
     }

@@ -4,7 +4,8 @@
 //! with the [`Granted`] that each handler takes, and that no other module can construct.
 
 use fabric::model::{AccessRole, Name};
-use raft_store::command::{PolicyKey, PolicyKind, SiteLink, TargetMode};
+use raft_store::command::{SiteLink, TargetMode};
+use raft_store::policies::sites::deployment_key;
 use raft_store::state::State;
 use smartnode_api_types::backend::{Caller, Result, Rights, SITE_SUBJECT_PREFIX, Write};
 use smartnode_api_types::failure::Failure;
@@ -118,8 +119,8 @@ pub(crate) fn require_member(state: &State, site: &str, tenant: &Name) -> Result
 
 /// An export is the tenant's own grant for one service.
 fn check_export(state: &State, site: &str, tenant: &Name, name: &Name, port: u16) -> Result<()> {
-    let key = PolicyKey::new(PolicyKind::SiteDeployment, Some(tenant), &format!("export/{name}"));
-    let export = state.policies.get(&key).and_then(|it| it.site_deployment()).filter(|it| it.ports.contains(&port));
+    let key = deployment_key(tenant, "export", name.as_str());
+    let export = state.site_deployment(&key).map(|it| it.value).filter(|it| it.ports.contains(&port));
     let mut targets = export.into_iter().flat_map(|export| &export.targets);
     match targets.any(|target| target.site.as_str() == site && target.mode == TargetMode::Export) {
         true => Ok(()),

@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
 use fabric::rpc::BoxFuture;
-use raft_store::command::{Command, PolicyCommand, PolicyKey, PolicyKind, PolicyStatus, SiteAction};
+use raft_store::command::{PolicyKey, PolicyStatus, SiteAction};
 use raft_store::limits::REASON_BYTES_MAX;
+use raft_store::policies::sites::site_command;
+use raft_store::policies::update_status;
 use raft_store::state::State;
 use smartnode_agent::Agent;
 use smartnode_api_types::backend::{LocalApi, Result, Write};
@@ -46,14 +48,6 @@ pub struct Sites {
     status_written_ms: Mutex<BTreeMap<PolicyKey, u64>>,
     api: OnceLock<Weak<dyn LocalApi>>,
     this: Weak<Sites>,
-}
-
-pub(crate) fn link_key(site: &str) -> PolicyKey {
-    PolicyKey::new(PolicyKind::SiteLink, None, site)
-}
-
-pub(crate) fn site_command(key: &PolicyKey, action: SiteAction) -> Command {
-    Command::Policy(Box::new(PolicyCommand::Site { key: key.clone(), action: Box::new(action) }))
 }
 
 /// Whether `new` should replace a problem's text that was stored `age_ms` ago.
@@ -128,22 +122,24 @@ impl Sites {
 
     /// Like [`Sites::set_problem`], with a watermark that selects the alert.
     pub(crate) async fn set_status(&self, key: &PolicyKey, problem: Option<String>, watermark: u64) {
-        let Some(record) = self.read(|state| state.policies.get(key).cloned()) else { return };
+        let stored =
+            self.read(|state| state.site_status(key).map(|it| (it.problem.cloned(), it.watermark, it.revision)));
+        let Some((old_problem, old_watermark, revision)) = stored else { return };
         let now_ms = self.cluster.ledger().now_ms();
         let written = || self.status_written_ms.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_changed = match (&record.problem, &problem) {
+        let is_changed = match (&old_problem, &problem) {
             (Some((old, since_ms)), Some(new)) => {
                 let written_ms = written().get(key).copied().unwrap_or(*since_ms);
                 is_update_due(old, new, now_ms.abs_diff(written_ms))
             }
             (old, new) => old.is_some() != new.is_some(),
         };
-        if is_changed || record.watermark != watermark {
+        if is_changed || old_watermark != watermark {
             written().retain(|_, at_ms| now_ms.abs_diff(*at_ms) < PROBLEM_UPDATE_INTERVAL_MS);
             written().insert(key.clone(), now_ms);
-            let status = PolicyStatus { key: key.clone(), revision: record.revision, watermark, problem };
+            let status = PolicyStatus { key: key.clone(), revision, watermark, problem };
             // A later pass of the caller repeats a failed write.
-            let _ = self.cluster.submit(Command::Policy(Box::new(PolicyCommand::UpdateStatus(vec![status])))).await;
+            let _ = self.cluster.submit(update_status(vec![status])).await;
         }
     }
 }

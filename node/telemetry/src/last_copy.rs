@@ -10,7 +10,6 @@ use fabric::ids::NodeId;
 use fabric::model::Role;
 use fabric::rpc::Refusal;
 use futures_util::future::join_all;
-use raft_store::command::PolicyKind;
 use smartnode_cluster::{DataStore, Departure, Handover, LastCopy};
 
 use crate::audit_repair;
@@ -150,7 +149,7 @@ impl DataStore for SinkQueues {
         let telemetry = upgrade(&self.0)?;
         let (cluster, alive) = (&telemetry.cluster, telemetry.cluster.membership().active());
         Ok(cluster.ledger().read(|state| {
-            let has_sinks = state.policies_of(PolicyKind::Sink).next().is_some();
+            let has_sinks = state.sinks().next().is_some();
             let down = nodes.iter().filter(|node| has_sinks && **node != cluster.me() && !alive.contains_key(*node));
             let voters = down.filter_map(|node| state.nodes.get(node)).filter(|node| node.role == Role::Voter);
             voters

@@ -7,7 +7,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use fabric::model::{DEFAULT_NETWORK, MachineSpec, Name, Subnet};
 use raft_store::codes;
-use raft_store::command::{Command, Outcome, PolicyCommand, PolicyKey, PolicyKind};
+use raft_store::command::{Command, Outcome};
+use raft_store::policies::connectivity::create_lan;
 use raft_store::state::State;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
@@ -127,9 +128,8 @@ impl Tenancy {
 
     /// Creates a network on a LAN. The ledger allows this only for operators.
     async fn attach_network(&self, write: &Write, tenant: &Name, new: &NewNetwork, interface: &str) -> Result<u64> {
-        let key = PolicyKey::new(PolicyKind::Lan, Some(tenant), new.name.as_str());
         let (interface, subnets, mtu) = (interface.to_owned(), new.subnets.clone(), new.mtu.unwrap_or(LAN_MTU));
-        self.requests.write_policy(write, PolicyCommand::Attach { key, interface, subnets, mtu }).await
+        self.requests.write_policy(write, create_lan(tenant, &new.name, interface, subnets, mtu)).await
     }
 
     /// Picks private subnets that are free according to this node's ledger replica, skipping those already `refused`.

@@ -3,7 +3,8 @@
 use fabric::codes;
 use fabric::model::{Attachment, Bound, MachineSpec, Name};
 use fabric::rpc::Refusal;
-use raft_store::command::{Policy, PolicyKey, PolicyKind};
+use raft_store::command::PolicyKey;
+use raft_store::policies::logins::{delete_login, require_login};
 use raft_store::state::{INHERITED_LOGIN_LEVEL, State};
 use smartnode_api_types::backend::{Caller, Result, Rights, Write};
 use smartnode_api_types::failure::Failure;
@@ -105,16 +106,15 @@ impl Tenancy {
     ) -> Result<()> {
         self.cluster.ledger().linearizable().await?;
         self.requests.check_tenant(tenant)?;
-        let mut state = self.cluster.ledger().read(State::clone);
-        let key = PolicyKey::new(PolicyKind::IngressLogin, Some(tenant), host);
+        let state = self.cluster.ledger().read(State::clone);
         if login == IngressLogin::Members {
             check_login(&state, &write.caller, tenant, host)?;
-            return self.requests.set_policy(write, key, Some(Policy::IngressLogin)).await;
+            return self.requests.set_policy(write, require_login(tenant, host)).await;
         }
         // Delete before checking. Otherwise, if two tenants require a login for this domain, each would block the
         // other's removal.
-        state.policies.remove(&key);
-        match self.requests.set_policy(write, key, None).await {
+        let state = state.without_domain_login(tenant, host);
+        match self.requests.set_policy(write, delete_login(tenant, host)).await {
             Err(failure) if failure.refusal.code != codes::NOT_FOUND => Err(failure),
             _ => check_no_login(&state, &write.caller, tenant, host),
         }

@@ -9,7 +9,8 @@ use fabric::model::{AccessRole, Name, Role};
 use fabric::seams::random_bytes;
 use fabric::token::api::ApiToken;
 use raft_store::codes;
-use raft_store::command::{AccessCommand, ApiTokenSpec, Grant, Policy, PolicyKey, PolicyKind, Provider};
+use raft_store::command::{AccessCommand, ApiTokenSpec, Grant, Provider};
+use raft_store::policies::logins::set_provider;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::redact::HIDDEN;
@@ -157,9 +158,8 @@ impl LoginBackend for Tenancy {
     }
 
     async fn set_sso(&self, write: &Write, sso: Option<Sso>) -> Result<()> {
-        let key = PolicyKey::new(PolicyKind::Provider, None, "");
         let Some(Sso { issuer, client_id, client_secret, scopes, groups_claim, grants }) = sso else {
-            return self.requests.set_policy(write, key, None).await;
+            return self.requests.set_policy(write, set_provider(None)).await;
         };
         oidc::parse_secure_url(&issuer).map_err(|rule| Failure::invalid("issuer", &issuer, rule.to_string()))?;
         let scopes = scopes.unwrap_or_else(|| "openid profile email".to_owned());
@@ -194,13 +194,8 @@ impl LoginBackend for Tenancy {
                 .read(|state| encrypt_policy(state, CLIENT_SECRET_LABEL, secret.into_bytes(), entropy))?,
         };
         let groups_claim = groups_claim.unwrap_or_else(|| "groups".to_owned());
-        self.requests
-            .set_policy(
-                write,
-                key,
-                Some(Policy::Provider(Provider { issuer, client_id, sealed, scopes, groups_claim, grants })),
-            )
-            .await
+        let provider = Provider { issuer, client_id, sealed, scopes, groups_claim, grants };
+        self.requests.set_policy(write, set_provider(Some(provider))).await
     }
 
     async fn begin_login(&self, BeginLogin { redirect_uri }: BeginLogin) -> Result<PendingLogin> {

@@ -13,7 +13,6 @@ use fabric::model::{EpochOrigin, VolumeLineage, VolumeRecord, VolumeSiteRole};
 use fabric::rpc::Refusal;
 use fabric::seams::random_bytes;
 use futures_util::future::{join_all, try_join_all};
-use raft_store::command::PolicyKind;
 use raft_store::state::{State, Topic};
 use smartnode_cluster::wait_for_topics;
 use smartnode_storage::images::Pipe;
@@ -243,8 +242,8 @@ impl VolumeManager {
     /// its promotion.
     pub async fn superseded_on(&self, nodes: BTreeSet<NodeId>) -> BTreeMap<VolumeId, (VolumeId, u64)> {
         let holders: BTreeSet<NodeId> = self.cluster.ledger().read(|state| {
-            let groups = state.policies_of(PolicyKind::SiteGroup);
-            let volumes = groups.filter_map(|it| Some(state.site_volumes(it.key.tenant.as_ref()?, it.site_group()?)));
+            let groups = state.site_groups();
+            let volumes = groups.filter_map(|it| Some(state.site_volumes(it.key.tenant.as_ref()?, it.value)));
             volumes.flatten().filter_map(|it| it.primary).map(|it| it.node).collect()
         });
         let query = |node: NodeId| async move {

@@ -1,6 +1,8 @@
 //! Commands for cluster and tenant policies: sinks, alert mutes, prices, budgets, log retention, the SSO provider,
 //! login-protected domains, VPN clients, floating addresses, network peering and LAN attachments. Also the status and
 //! usage reports that nodes send.
+//!
+//! These are the stored formats. Other packages build the commands and read the records through [`crate::policies`].
 
 use std::net::IpAddr;
 

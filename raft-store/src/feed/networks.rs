@@ -10,7 +10,7 @@ use fabric::wire::{self, Record, WireError};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::services::{self, NetworkService, NetworkServicesV1};
-use crate::command::{FloatingAddressV1, Policy, PolicyKind};
+use crate::command::{FloatingAddressV1, PolicyKind};
 use crate::state::{PolicyRecord, State};
 
 /// The feature level from which members send deltas.
@@ -149,10 +149,7 @@ impl NetworkView {
         let clients = state.policies_on_network(PolicyKind::Client, network);
         let clients: Vec<_> = clients.into_iter().filter_map(|record| vpn_client_neighbour(record)).collect();
         let floating =
-            state.policies_on_network(PolicyKind::Floating, network).into_iter().filter_map(|it| match &it.policy {
-                Policy::Floating(floating) => Some((it.key.name.clone(), floating.clone())),
-                _ => None,
-            });
+            state.floating_addresses_on(network).into_iter().map(|it| (it.key.name.clone(), it.value.clone()));
         NetworkView {
             client_count: if state.settings.feature_level >= DELTA_LEVEL { clients.len() } else { 0 },
             neighbours: clients,

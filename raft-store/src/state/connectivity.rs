@@ -49,7 +49,7 @@ fn subnets_overlap(one: &NetworkRecord, other: &NetworkRecord) -> bool {
 }
 
 impl PolicyRecord {
-    pub fn client(&self) -> Option<&VpnClient> {
+    pub(crate) fn client(&self) -> Option<&VpnClient> {
         if let Policy::Client(client) = &self.policy { Some(client) } else { None }
     }
 
@@ -65,7 +65,7 @@ impl PolicyRecord {
 
 impl State {
     /// The records of one kind that have addresses in a network.
-    pub fn policies_on_network(&self, kind: PolicyKind, network: &NetworkRecord) -> Vec<&Arc<PolicyRecord>> {
+    pub(crate) fn policies_on_network(&self, kind: PolicyKind, network: &NetworkRecord) -> Vec<&Arc<PolicyRecord>> {
         let mut all = self.policies_in(kind, Some(&network.tenant));
         all.retain(|record| record.attachment().is_some_and(|(name, _)| *name == network.name));
         all

@@ -15,8 +15,7 @@ use super::violation::{Invariant, Violation};
 use super::{State, retain, truncate};
 use crate::codes;
 use crate::command::{
-    Actor, Outcome, Policy, PolicyCommand, PolicyKey, PolicyKeyV1, PolicyKind, PolicyStatus, PolicyV1, Provider, Sink,
-    Topic,
+    Actor, Outcome, Policy, PolicyCommand, PolicyKey, PolicyKeyV1, PolicyKind, PolicyStatus, PolicyV1, Sink, Topic,
 };
 use crate::limits::REASON_BYTES_MAX;
 
@@ -50,12 +49,12 @@ pub type PolicyRecord = PolicyRecordV1;
 records!(PolicyRecordV1 = (576, 1));
 
 impl PolicyRecordV1 {
-    pub fn sink(&self) -> Option<&Sink> {
+    pub(crate) fn sink(&self) -> Option<&Sink> {
         if let Policy::Sink(sink) = &self.policy { Some(sink) } else { None }
     }
 
     /// Whether this is a sink for any of these topics.
-    pub fn subscribes(&self, topics: &[Topic]) -> bool {
+    pub(crate) fn subscribes(&self, topics: &[Topic]) -> bool {
         self.sink().is_some_and(|sink| sink.topics.iter().any(|topic| topics.contains(topic)))
     }
 }
@@ -94,28 +93,19 @@ pub(super) fn policy_not_found(key: &PolicyKey) -> Refusal {
 
 impl State {
     /// All policies of a kind: those of the cluster, then those of tenants.
-    pub fn policies_of(&self, kind: PolicyKind) -> impl Iterator<Item = &Arc<PolicyRecord>> + '_ {
+    pub(crate) fn policies_of(&self, kind: PolicyKind) -> impl Iterator<Item = &Arc<PolicyRecord>> + '_ {
         let from = self.policies.range(PolicyKey::new(kind, None, "")..);
         from.map(|(_, record)| record).take_while(move |record| record.key.kind == kind)
     }
 
     /// A tenant's policies of one kind, or the cluster-wide ones if `tenant` is `None`.
-    pub fn policies_in(&self, kind: PolicyKind, tenant: Option<&Name>) -> Vec<&Arc<PolicyRecord>> {
+    pub(crate) fn policies_in(&self, kind: PolicyKind, tenant: Option<&Name>) -> Vec<&Arc<PolicyRecord>> {
         let from = self.policies.range(PolicyKey::new(kind, tenant, "")..).map(|(_, record)| record);
         from.take_while(|record| record.key.kind == kind && record.key.tenant.as_ref() == tenant).collect()
     }
 
-    pub fn policy(&self, kind: PolicyKind, tenant: Option<&Name>, name: &str) -> Option<&Policy> {
+    pub(crate) fn policy(&self, kind: PolicyKind, tenant: Option<&Name>, name: &str) -> Option<&Policy> {
         self.policies.get(&PolicyKey::new(kind, tenant, name)).map(|record| &record.policy)
-    }
-
-    /// The SSO provider.
-    pub fn provider(&self) -> Option<&Provider> {
-        if let Policy::Provider(provider) = self.policy(PolicyKind::Provider, None, "")? {
-            Some(provider)
-        } else {
-            None
-        }
     }
 
     /// Whether the tenant or an ancestor has used up a budget that is configured to stop machines.

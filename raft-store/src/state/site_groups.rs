@@ -64,7 +64,7 @@ fn volume_role(group: &SiteGroup) -> VolumeSiteRole {
 
 impl State {
     /// The record of the group that includes a machine, a service or a replica.
-    pub fn site_group_of(&self, tenant: &Name, name: &Name) -> Option<&Arc<PolicyRecord>> {
+    pub(crate) fn site_group_of(&self, tenant: &Name, name: &Name) -> Option<&Arc<PolicyRecord>> {
         let machine = self.workload_name(tenant, name);
         let mut groups = self.policies_in(PolicyKind::SiteGroup, Some(tenant)).into_iter();
         groups.find(|record| record.site_group().is_some_and(|group| group.machines.contains(machine)))

@@ -16,15 +16,15 @@ pub const ROUTE_SITES_SEPARATOR: char = '\n';
 pub const ROUTE_SITE_ACTIVE: char = '+';
 
 impl PolicyRecord {
-    pub fn site_link(&self) -> Option<&SiteLink> {
+    pub(crate) fn site_link(&self) -> Option<&SiteLink> {
         if let Policy::SiteLink(link) = &self.policy { Some(link) } else { None }
     }
 
-    pub fn site_group(&self) -> Option<&SiteGroup> {
+    pub(crate) fn site_group(&self) -> Option<&SiteGroup> {
         if let Policy::SiteGroup(group) = &self.policy { Some(group) } else { None }
     }
 
-    pub fn site_deployment(&self) -> Option<&SiteDeployment> {
+    pub(crate) fn site_deployment(&self) -> Option<&SiteDeployment> {
         if let Policy::SiteDeployment(deployment) = &self.policy { Some(deployment) } else { None }
     }
 }

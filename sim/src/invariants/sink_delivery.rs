@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 
 use fabric::model::{Amounts, Meter};
-use raft_store::state::{PolicyRecord, State};
+use raft_store::policies::sinks::SinkRecord;
+use raft_store::state::State;
 use smartnode_telemetry::{Message, SinkProgress};
 
 /// Messages that a sink has received, by id.
@@ -21,7 +22,7 @@ pub fn record(received: &mut SinkMessages, message: &Message) -> Option<String> 
 }
 
 /// Reports audit entries and alerts that a sink is missing.
-pub fn check(state: &State, sink: &PolicyRecord, progress: &SinkProgress, received: &SinkMessages) -> Option<String> {
+pub fn check(state: &State, sink: &SinkRecord, progress: &SinkProgress, received: &SinkMessages) -> Option<String> {
     let indexes: Vec<u64> = received.values().filter_map(|message| message.data["index"].as_u64()).collect();
     let mut due = state.audit.iter().filter(|entry| (sink.revision + 1..=progress.index).contains(&entry.index));
     if let Some(entry) = due.find(|entry| !indexes.contains(&entry.index)) {

@@ -8,8 +8,9 @@ use fabric::model::{
     Attachment, MachineRecord, MachineSpec, Name, Publish, Quota, Resources, ServiceChange, ServiceSpec,
     ServiceSpecUpdate, UpdatePolicy,
 };
-use raft_store::command::{Command, FloatingAddress, Policy, PolicyCommand, PolicyKey, ServiceCommand, VpnClient};
+use raft_store::command::{Command, FloatingAddress, ServiceCommand, VpnClient};
 use raft_store::ledger::Ledger;
+use raft_store::policies::connectivity::{set_floating_address, set_vpn_client};
 use raft_store::state::State;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -80,7 +81,7 @@ pub fn next_command(ledger: &Ledger, rng: &mut StdRng) -> Command {
         return Command::CreateNetwork { name: tenant.clone(), tenant, subnets, mtu: None, firewall: vec![] };
     }
     if spec.is_some() && rng.random_bool(POLICY_CHANCE) {
-        return Command::Policy(Box::new(ledger.read(|state| toggle_policy(state, rng))));
+        return ledger.read(|state| toggle_policy(state, rng));
     }
     let request = |spec| Box::new(ServiceSpecUpdate { spec, pull: false });
     let action = match spec {
@@ -112,17 +113,18 @@ pub fn next_command(ledger: &Ledger, rng: &mut StdRng) -> Command {
 }
 
 /// Creates or deletes one of a few VPN clients and floating addresses.
-fn toggle_policy(state: &State, rng: &mut StdRng) -> PolicyCommand {
+fn toggle_policy(state: &State, rng: &mut StdRng) -> Command {
     let (number, network, addresses) = (rng.random_range(1..=4_u8), tenant(), Vec::new());
-    let policy = if number % 2 == 0 {
+    let name = format!("way{number}");
+    if number % 2 == 0 {
         let machines = state.machines.values().filter(|it| owns(it)).map(|it| it.name.clone()).take(2).collect();
-        Policy::Floating(FloatingAddress { network, addresses, machines })
+        let is_new = state.floating_address(&tenant(), &name).is_none();
+        set_floating_address(&tenant(), &name, is_new.then_some(FloatingAddress { network, addresses, machines }))
     } else {
         let (gateways, (labels, owner)) = (state.nodes.keys().copied().take(2).collect(), Default::default());
-        Policy::Client(VpnClient { network, key: [number; 32], addresses, labels, gateways, owner })
-    };
-    let key = PolicyKey::new(policy.kind(), Some(&tenant()), &format!("way{number}"));
-    if state.policies.contains_key(&key) { PolicyCommand::Delete(key) } else { PolicyCommand::Put { key, policy } }
+        let client = VpnClient { network, key: [number; 32], addresses, labels, gateways, owner };
+        set_vpn_client(&tenant(), &name, state.vpn_client(&tenant(), &name).is_none().then_some(client))
+    }
 }
 
 /// A spec with minimal resources, so that the service fits next to all other machines. It publishes a port, so old

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::model::Amounts;
-use raft_store::command::PolicyKind;
 use raft_store::state::State;
 use smartnode_api_types::backend::Write;
 use smartnode_api_types::types::{PutSink, Topic};
@@ -56,15 +55,15 @@ impl FakeSink {
     /// Records what the final check may expect from this node's replica. Returns whether its ledger has the sink.
     fn observe(&self, cluster: &Cluster, is_due: bool) -> bool {
         let (state, store, mut inner) = (cluster.ledger().read(State::clone), cluster.merge_store(), self.inner());
-        let sink = state.policies_of(PolicyKind::Sink).next();
+        let sink = state.sinks().next();
         if !inner.informed.contains(&cluster.me()) {
             inner.may_lack_usage |= billed_total(&state, store) != Amounts::default();
-            inner.informed.extend(sink.map(|_| cluster.me()));
+            inner.informed.extend(sink.as_ref().map(|_| cluster.me()));
         }
         let Some(sink) = sink else { return false };
         inner.first_revision.get_or_insert(sink.revision);
         if is_due {
-            inner.due_alerts.extend(sink_progress(&state, store, sink).queued_alerts);
+            inner.due_alerts.extend(sink_progress(&state, store, &sink).queued_alerts);
         }
         true
     }
@@ -96,9 +95,9 @@ impl FakeSink {
         if state.needs_sink_handover() {
             violations.push("the ledger still holds alerts or the backlog of sinks".to_owned());
         }
-        let Some(sink) = state.policies_of(PolicyKind::Sink).next() else { return violations };
-        let progress = sink_progress(&state, store, sink);
-        violations.extend(sink_delivery::check(&state, sink, &progress, &inner.received));
+        let Some(sink) = state.sinks().next() else { return violations };
+        let progress = sink_progress(&state, store, &sink);
+        violations.extend(sink_delivery::check(&state, &sink, &progress, &inner.received));
         if !inner.may_lack_usage && inner.first_revision == Some(sink.revision) && !progress.has_queued_usage {
             violations.extend(sink_delivery::check_usage(&billed_total(&state, store), &inner.received));
         }

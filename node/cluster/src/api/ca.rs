@@ -4,7 +4,7 @@ use async_trait::async_trait;
 use fabric::identity::{CaKey, Trust};
 use fabric::ids::{Digest, NodeId};
 use fabric::model::{MachineRecord, Name};
-use raft_store::command::{Ca, CaCommand, PolicyKind};
+use raft_store::command::{Ca, CaCommand, PolicyKey};
 use raft_store::state::{CaRecord, State};
 use smartnode_api_types::backend::{CaBackend, One, Read, Result, Write};
 use smartnode_api_types::failure::Failure;
@@ -31,10 +31,7 @@ fn services_with_old_tokens(state: &State, new: &CaRecord) -> Vec<String> {
 }
 
 fn retirement_impact(state: &State, new: &CaRecord, pending_nodes: &[String], now_ms: u64) -> Vec<CaImpact> {
-    let policies = |kind| -> Vec<String> {
-        let keys = state.policies_of(kind).map(|record| &record.key);
-        keys.map(|key| format!("{}/{}", key.tenant.as_ref().map_or("", Name::as_str), key.name)).collect()
-    };
+    let qualified = |key: &PolicyKey| format!("{}/{}", key.tenant.as_ref().map_or("", Name::as_str), key.name);
     let mut all = Vec::new();
     let mut add = |kind: &str, names: Option<Vec<String>>, message: &str, hint: &str| {
         if names.as_ref().is_none_or(|names| !names.is_empty()) {
@@ -57,13 +54,13 @@ fn retirement_impact(state: &State, new: &CaRecord, pending_nodes: &[String], no
     );
     add(
         "vpn-client",
-        Some(policies(PolicyKind::Client)),
+        Some(state.vpn_clients().map(|client| qualified(client.key)).collect()),
         "VPN clients are disconnected, because the gateway keys change",
         "afterwards, create the VPN clients again, or copy the new public keys from: smartnode vpn list -o json",
     );
     add(
         "domain-login",
-        Some(policies(PolicyKind::IngressLogin)),
+        Some(state.domain_logins().map(qualified).collect()),
         "Browser sessions older than the new CA are logged out",
         "ask users to log in again",
     );

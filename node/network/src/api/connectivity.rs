@@ -8,8 +8,9 @@ use base64::engine::general_purpose::STANDARD;
 use fabric::ids::NodeId;
 use fabric::model::{AccessRole, INTERNAL_DOMAIN, Name, NetworkRecord};
 use netvirt::vpn::public_key;
-use raft_store::command::{self, Policy, PolicyKey, PolicyKind};
-use raft_store::state::{GATEWAYS_MAX, PolicyRecord, State};
+use raft_store::command;
+use raft_store::policies::{Stored, connectivity};
+use raft_store::state::{GATEWAYS_MAX, State};
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{
@@ -31,13 +32,12 @@ fn parse_addresses(texts: &[String]) -> Result<Vec<IpAddr>> {
     texts.iter().map(|text| text.parse().map_err(|_| Failure::invalid("addresses", text, "an IP address"))).collect()
 }
 
-fn floating_view(record: &PolicyRecord) -> Option<FloatingAddress> {
-    let Policy::Floating(it) = &record.policy else { return None };
-    Some(FloatingAddress {
-        name: record.key.name.clone(),
-        addresses: to_strings(&it.addresses),
-        machines: to_strings(&it.machines),
-    })
+fn floating_view(Stored { key, value, .. }: Stored<'_, &command::FloatingAddress>) -> FloatingAddress {
+    FloatingAddress {
+        name: key.name.clone(),
+        addresses: to_strings(&value.addresses),
+        machines: to_strings(&value.machines),
+    }
 }
 
 /// A network's LAN attachment, routes, floating addresses and VPN clients.
@@ -49,20 +49,14 @@ pub(crate) fn network_connectivity(state: &State, network: &NetworkRecord) -> Ne
     NetworkReach {
         attached: state.lan_of(network).map(str::to_owned),
         routes: state.routes_of(network).iter().map(route).collect(),
-        floating: state
-            .policies_on_network(PolicyKind::Floating, network)
-            .into_iter()
-            .filter_map(|it| floating_view(it))
-            .collect(),
-        vpn_clients: to_strings(
-            state.policies_on_network(PolicyKind::Client, network).into_iter().map(|it| &it.key.name),
-        ),
+        floating: state.floating_addresses_on(network).into_iter().map(floating_view).collect(),
+        vpn_clients: to_strings(state.vpn_clients_on(network).into_iter().map(|it| &it.key.name)),
     }
 }
 
 /// A VPN client's view. Gateway keys are empty on a node without the CA key.
-fn client_view(state: &State, record: &PolicyRecord) -> Option<VpnClient> {
-    let (client, tenant) = (record.client()?, record.key.tenant.as_ref()?);
+fn client_view(state: &State, record: Stored<'_, &command::VpnClient>) -> Option<VpnClient> {
+    let (client, tenant) = (record.value, record.key.tenant.as_ref()?);
     let network = state.network_by_name(tenant, &client.network)?;
     let key = |of| private_key(state, of).map(|key| STANDARD.encode(public_key(key))).unwrap_or_default();
     let gateway = |node: &NodeId| {
@@ -124,16 +118,16 @@ impl Network {
     fn written_policy<T>(
         &self,
         write: &Write,
-        key: &PolicyKey,
-        show: impl Fn(&State, &PolicyRecord) -> Option<T>,
+        name: &Name,
+        show: impl FnOnce(&State) -> Option<T>,
         fallback: T,
     ) -> Result<T> {
         if write.dry_run {
             return Ok(fallback);
         }
-        let found = self.cluster.ledger().read(|state| show(state, state.policies.get(key)?));
+        let found = self.cluster.ledger().read(show);
         found.ok_or_else(|| {
-            Failure::new("not-ready", format!("{} was saved but has not been replicated to this node yet", key.name))
+            Failure::new("not-ready", format!("{name} was saved but has not been replicated to this node yet"))
         })
     }
 }
@@ -153,12 +147,11 @@ impl ConnectivityBackend for Network {
         let (network, addresses) = (parse_name("network", &new.network)?, parse_addresses(&new.addresses)?);
         let gateways = self.choose_gateways(&new.gateways, &key)?;
         let policy = command::VpnClient { network, key, addresses, labels: new.labels, gateways, owner: String::new() };
-        let record = PolicyKey::new(PolicyKind::Client, Some(tenant), name.as_str());
-        self.requests.set_policy(write, record.clone(), Some(Policy::Client(policy))).await?;
+        self.requests.set_policy(write, connectivity::set_vpn_client(tenant, name.as_str(), Some(policy))).await?;
         self.written_policy(
             write,
-            &record,
-            client_view,
+            &name,
+            |state| client_view(state, state.vpn_client(tenant, name.as_str())?),
             VpnClient { name: new.name, network: new.network, ..VpnClient::default() },
         )
     }
@@ -167,26 +160,23 @@ impl ConnectivityBackend for Network {
         self.requests.prepare_read(read).await?;
         self.requests.check_tenant(tenant)?;
         let all: Vec<VpnClient> = self.cluster.ledger().read(|state| {
-            let ahead = state
-                .policies_in(PolicyKind::Client, Some(tenant))
-                .into_iter()
-                .filter(|it| query.is_after_cursor(&it.key.name));
+            let ahead = state.vpn_clients_of(tenant).into_iter().filter(|it| query.is_after_cursor(&it.key.name));
             ahead.take(query.limit + 1).filter_map(|record| client_view(state, record)).collect()
         });
         Ok(self.requests.paginate(query, all.into_iter().map(|client| (client.name.clone(), client))))
     }
 
     async fn delete_vpn_client(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
-        let key = PolicyKey::new(PolicyKind::Client, Some(tenant), name.as_str());
         if write.caller.role == AccessRole::Member {
             self.cluster.ledger().linearizable().await.map_err(fabric::rpc::Refusal::from)?;
-            let owner = self.cluster.ledger().read(|state| Some(state.policies.get(&key)?.client()?.owner.clone()));
+            let owner =
+                self.cluster.ledger().read(|state| Some(state.vpn_client(tenant, name.as_str())?.value.owner.clone()));
             if let Some(owner) = owner.filter(|owner| *owner != write.caller.subject) {
                 return Err(Failure::denied(format!("VPN client {name} belongs to {owner}"))
                     .hint("ask a tenant admin to delete it"));
             }
         }
-        self.requests.set_policy(write, key, None).await
+        self.requests.set_policy(write, connectivity::set_vpn_client(tenant, name.as_str(), None)).await
     }
 
     async fn put_floating(
@@ -202,14 +192,20 @@ impl ConnectivityBackend for Network {
             addresses: parse_addresses(&new.addresses)?,
             machines,
         };
-        let key = PolicyKey::new(PolicyKind::Floating, Some(tenant), name.as_str());
-        self.requests.set_policy(write, key.clone(), Some(Policy::Floating(policy))).await?;
+        self.requests
+            .set_policy(write, connectivity::set_floating_address(tenant, name.as_str(), Some(policy)))
+            .await?;
         let requested = FloatingAddress { name: name.to_string(), addresses: new.addresses, machines: new.machines };
-        self.written_policy(write, &key, |_, record| floating_view(record), requested)
+        self.written_policy(
+            write,
+            name,
+            |state| state.floating_address(tenant, name.as_str()).map(floating_view),
+            requested,
+        )
     }
 
     async fn delete_floating(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
-        self.requests.set_policy(write, PolicyKey::new(PolicyKind::Floating, Some(tenant), name.as_str()), None).await
+        self.requests.set_policy(write, connectivity::set_floating_address(tenant, name.as_str(), None)).await
     }
 
     async fn set_routes(
@@ -219,13 +215,7 @@ impl ConnectivityBackend for Network {
         name: &Name,
         to: Vec<(Name, Name)>,
     ) -> Result<NetworkReach> {
-        self.requests
-            .set_policy(
-                write,
-                PolicyKey::new(PolicyKind::Routes, Some(tenant), name.as_str()),
-                Some(Policy::Routes(to)),
-            )
-            .await?;
+        self.requests.set_policy(write, connectivity::set_routes(tenant, name, to)).await?;
         let reach =
             self.cluster.ledger().read(|state| Some(network_connectivity(state, state.network_by_name(tenant, name)?)));
         reach.ok_or_else(|| Failure::not_found("network", name))

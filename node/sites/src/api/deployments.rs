@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use fabric::model::{AccessRole, Domain, Name};
-use raft_store::command::{Policy, PolicyKey, PolicyKind, SiteAction, SiteTarget, TargetMode};
+use raft_store::command::{SiteAction, SiteTarget, TargetMode};
+use raft_store::policies::sites::{deployment_key, route_key};
 use raft_store::state::State;
 use smartnode_api_types::backend::{Caller, Result, SiteDeploymentKey, Write};
 use smartnode_api_types::failure::Failure;
@@ -13,7 +14,7 @@ use smartnode_api_types::types::{
 };
 
 use crate::access::{check_outgoing, is_local_name, may_use, not_granted};
-use crate::deployments::plan::{Deployment, deployment_key, is_from_backup, lineage_id};
+use crate::deployments::plan::{Deployment, is_from_backup, lineage_id};
 use crate::handle::Sites;
 use crate::protocol::LinkStatus;
 use crate::traffic::EXPORT_PORTS_MAX;
@@ -172,7 +173,7 @@ fn view(state: &State, deployment: &Deployment, links: &BTreeMap<String, LinkSta
         });
     }
     let problem =
-        state.policies.get(&deployment.key).and_then(|record| record.problem.clone()).map(|(problem, _)| problem);
+        state.site_status(&deployment.key).and_then(|status| status.problem).map(|(problem, _)| problem.clone());
     let (shared_kv, ports) = (deployment.record.shares_kv, deployment.record.ports.clone());
     SiteDeployment { kind: deployment.kind, name: deployment.name.clone(), sites, shared_kv, ports, problem }
 }
@@ -215,7 +216,7 @@ impl Sites {
         self.cluster.ledger().linearizable().await?;
         let services = std::mem::take(&mut request.check);
         let mut deployment = self.read(|state| {
-            let mut deployment = Deployment::read(state, &deployment_key(tenant, kind, name))
+            let mut deployment = Deployment::read(state, &deployment_key(tenant, kind.as_str(), name))
                 .ok_or_else(|| Failure::not_found(kind.as_str(), name))?;
             // A dry run precedes the creation of a service, project or app.
             let may_be_missing = write.dry_run && kind != SiteDeploymentKind::Export;
@@ -241,9 +242,8 @@ impl Sites {
         {
             deployment.record.ports = self.default_ports(&deployment).await?;
         }
-        let policy = (!deployment.record.targets.is_empty())
-            .then(|| Policy::SiteDeployment(Box::new(deployment.record.clone())));
-        self.write(write, &deployment.key, SiteAction::Set { policy, revision: deployment.revision }).await?;
+        let action = SiteAction::set_deployment(deployment.record.clone(), deployment.revision);
+        self.write(write, &deployment.key, action).await?;
         self.deployment_views(&[deployment]).await.pop().ok_or_else(|| Failure::not_found(kind.as_str(), name))
     }
 
@@ -261,7 +261,7 @@ impl Sites {
         let parsed = Domain::parse(&domain.to_ascii_lowercase())
             .filter(|it| it.path.is_empty() && it.port.is_none() && it.options.is_empty());
         let host = parsed.ok_or_else(|| Failure::invalid("domain", domain, "a host name without a path or port"))?.host;
-        let key = PolicyKey::new(PolicyKind::SiteRoute, Some(tenant), &host);
+        let key = route_key(tenant, &host);
         self.cluster.ledger().linearizable().await?;
         let (others, revision) = self.read(|state| {
             if sites.first().is_none_or(|first| !is_local_name(state, first)) {
@@ -269,7 +269,7 @@ impl Sites {
             }
             let (others, revision) = (
                 other_sites(state, &write.caller, tenant, sites)?,
-                state.policies.get(&key).map_or(0, |it| it.revision),
+                state.site_status(&key).map_or(0, |it| it.revision),
             );
             let routes =
                 |domains: &[String]| domains.iter().filter_map(|text| Domain::parse(text)).any(|it| it.host == host);
@@ -282,8 +282,7 @@ impl Sites {
             Ok((others, revision))
         })?;
         let view = self.route_view(&others);
-        let policy = (!others.is_empty()).then_some(Policy::SiteRoute(others));
-        self.write(write, &key, SiteAction::Set { policy, revision }).await?;
+        self.write(write, &key, SiteAction::set_route(others, revision)).await?;
         Ok(view)
     }
 }

@@ -9,10 +9,10 @@ use fabric::limits::{TOKEN_TTL_MAX, WRITE_TIMEOUT};
 use fabric::model::{Name, Quota};
 use fabric::seams::random_bytes;
 use fabric::token::site::SiteToken;
-use raft_store::command::{
-    ClaimChange, Command, Policy, PolicyKind, SITE_SAFETY_LEVEL, SiteAction, SiteGrant, SiteLink,
-};
-use raft_store::state::{PolicyRecord, State};
+use raft_store::command::{ClaimChange, Command, SITE_SAFETY_LEVEL, SiteAction, SiteGrant, SiteLink};
+use raft_store::policies::Stored;
+use raft_store::policies::sites::link_key;
+use raft_store::state::State;
 use smartnode_api_types::backend::{Caller, Result, Rights, Write};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{
@@ -23,7 +23,7 @@ use smartnode_secrets::{derive_keys, require_ca_key};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::access::{calling_site, grant_view, may_use, parse_grant};
-use crate::handle::{Sites, link_key};
+use crate::handle::Sites;
 use crate::links::claims::link_in_use;
 use crate::links::dial::first_to_connect;
 use crate::links::handshake::{ADDRESSES_MAX, LINK_REVOKED, usable_addresses};
@@ -58,12 +58,12 @@ fn check_site_name(name: &Name) -> Result<()> {
 /// A link's record as `caller` may see it.
 fn view(
     state: &State,
-    record: &PolicyRecord,
+    record: Stored<'_, &SiteLink>,
     caller: &Caller,
     status: Option<&LinkStatus>,
     now_ms: u64,
 ) -> Option<Site> {
-    let link = record.site_link()?;
+    let link = record.value;
     let status = match (link.cluster, link.invite_expires_ms) {
         (None, Some(expires_ms)) if expires_ms > now_ms => LinkStatus::down(SiteState::Invited, None),
         (None, _) => LinkStatus::down(SiteState::Expired, None),
@@ -104,7 +104,7 @@ impl Sites {
         }
         let (statuses, now_ms) = (self.link_statuses().await, self.cluster.ledger().now_ms());
         self.read(|state| {
-            let records = state.policies_of(PolicyKind::SiteLink);
+            let records = state.stored_site_links();
             records.filter_map(|record| view(state, record, caller, statuses.get(&record.key.name), now_ms)).collect()
         })
     }
@@ -117,14 +117,13 @@ impl Sites {
     /// The link and its revision, or 0 if there is none.
     async fn current_link(&self, write: &Write, name: &Name) -> Result<(Option<SiteLink>, u64)> {
         self.cluster.ledger().linearizable().await?;
-        let record = self.read(|state| state.policies.get(&link_key(name.as_str())).cloned());
-        let revision = write.if_revision.or(record.as_ref().map(|record| record.revision)).unwrap_or(0);
-        Ok((record.and_then(|record| record.site_link().cloned()), revision))
+        let stored = self.read(|state| state.stored_site_link(name.as_str()).map(|it| (it.value.clone(), it.revision)));
+        let (link, revision) = stored.unzip();
+        Ok((link, write.if_revision.or(revision).unwrap_or(0)))
     }
 
     async fn put_link(&self, write: &Write, name: &Name, link: SiteLink, revision: u64) -> Result<()> {
-        let policy = Some(Policy::SiteLink(Box::new(link)));
-        self.write(write, &link_key(name.as_str()), SiteAction::Set { policy, revision }).await
+        self.write(write, &link_key(name.as_str()), SiteAction::set_link(Some(link), revision)).await
     }
 
     fn new_link(&self, id: TokenId, own_name: Name) -> SiteLink {
@@ -229,16 +228,10 @@ impl Sites {
         self.put_link(&Write { dry_run: true, idempotency: None, ..write.clone() }, name, trial.clone(), revision)
             .await?;
         if write.dry_run {
-            let record = PolicyRecord {
-                key: link_key(name.as_str()),
-                policy: Policy::SiteLink(Box::new(trial)),
-                set_by: None,
-                watermark: 0,
-                problem: None,
-                revision,
-            };
+            let key = link_key(name.as_str());
+            let record = Stored { key: &key, value: &trial, set_by: None, watermark: 0, problem: None, revision };
             return self
-                .read(|state| view(state, &record, &write.caller, None, 0))
+                .read(|state| view(state, record, &write.caller, None, 0))
                 .ok_or_else(|| Failure::not_found("site", name));
         }
         let redeem = Redeem { key: Digest(key), name: name.clone(), description: self.describe(&link.grant) };
@@ -333,12 +326,7 @@ impl Sites {
     pub(super) async fn unlink(&self, write: &Write, name: &Name, force: bool) -> Result<()> {
         let (link, revision) = self.current_link(write, name).await?;
         link.ok_or_else(|| Failure::not_found("site", name).hint("smartnode site list"))?;
-        let user = self.read(|state| {
-            let mut groups = state.policies_of(PolicyKind::SiteGroup);
-            groups
-                .find(|record| record.site_group().is_some_and(|group| group.site == *name))
-                .map(|record| record.key.clone())
-        });
+        let user = self.read(|state| state.site_groups().find(|it| it.value.site == *name).map(|it| it.key.clone()));
         if let Some((tenant, group)) = user.filter(|_| !force).and_then(|key| Some((key.tenant?, key.name))) {
             return Err(Failure::new(
                 codes::IN_USE,
@@ -348,7 +336,7 @@ impl Sites {
                 "smartnode standby delete {group} --tenant {tenant}, or unlink with --force to keep both copies"
             )));
         }
-        self.write(write, &link_key(name.as_str()), SiteAction::Set { policy: None, revision }).await?;
+        self.write(write, &link_key(name.as_str()), SiteAction::set_link(None, revision)).await?;
         self.enforce_links();
         Ok(())
     }

@@ -6,7 +6,7 @@ mod standbys;
 
 use async_trait::async_trait;
 use fabric::model::Name;
-use raft_store::command::PolicyKind;
+use raft_store::policies::sites::deployment_key;
 use smartnode_api_types::backend::{
     Caller, Duplex, One, OperationView, Page, Query, Read, Result, Rights, SiteBackend, SiteDeploymentKey, Write,
 };
@@ -17,7 +17,7 @@ use smartnode_api_types::types::{
 };
 
 use crate::access::{calling_site, check_outgoing, is_local_name, local_name};
-use crate::deployments::plan::{Deployment, deployment_key};
+use crate::deployments::plan::Deployment;
 use crate::groups::record::Group;
 use crate::handle::Sites;
 use crate::pipe;
@@ -93,8 +93,8 @@ impl SiteBackend for Sites {
         self.parts.requests.prepare_read(read).await?;
         self.parts.requests.check_tenant(tenant)?;
         let all: Vec<Deployment> = self.read(|state| {
-            let records = state.policies_in(PolicyKind::SiteDeployment, Some(tenant));
-            records.iter().filter_map(|record| Deployment::read(state, &record.key)).collect()
+            let records = state.site_deployments().filter(|it| it.key.tenant.as_ref() == Some(tenant));
+            records.filter_map(|record| Deployment::read(state, record.key)).collect()
         });
         let views = self.deployment_views(&all).await;
         Ok(self.parts.requests.paginate(query, all.into_iter().map(|it| it.key.name).zip(views)))
@@ -107,7 +107,7 @@ impl SiteBackend for Sites {
     ) -> Result<One<SiteDeployment>> {
         self.parts.requests.prepare_read(read).await?;
         let found = self
-            .read(|state| Deployment::read(state, &deployment_key(tenant, kind, name)))
+            .read(|state| Deployment::read(state, &deployment_key(tenant, kind.as_str(), name)))
             .filter(|it| it.revision > 0);
         let view = self.deployment_views(found.as_slice()).await.pop();
         Ok(self.parts.requests.single_item(view.ok_or_else(|| Failure::not_found("multi-site deployment", name))?))
@@ -141,8 +141,8 @@ impl SiteBackend for Sites {
         self.parts.requests.prepare_read(read).await?;
         self.parts.requests.check_tenant(tenant)?;
         let groups: Vec<Group> = self.read(|state| {
-            let records = state.policies_in(PolicyKind::SiteGroup, Some(tenant));
-            records.iter().filter_map(|record| Group::read(state, &record.key).ok()).collect()
+            let records = state.site_groups().filter(|it| it.key.tenant.as_ref() == Some(tenant));
+            records.filter_map(|record| Group::read(state, record.key).ok()).collect()
         });
         let mut views = Vec::new();
         for group in &groups {

@@ -7,6 +7,7 @@ use fabric::model::Name;
 use fabric::seams::random_bytes;
 use fabric::{codes, human};
 use raft_store::command::{GroupAlert, Phase, SiteAction};
+use raft_store::policies::sites::group_key;
 use raft_store::state::{State, Topic};
 use serde_json::Value;
 use smartnode_api_types::backend::{Method, OperationView, Result, Write};
@@ -16,7 +17,7 @@ use smartnode_cluster::{IdempotentRequest, Progress, wait_for_topics};
 
 use super::deployments::check_target;
 use crate::access::{is_local_name, local_name};
-use crate::groups::record::{Group, START_POLL_INTERVAL, START_TIMEOUT, group_key, is_running};
+use crate::groups::record::{Group, START_POLL_INTERVAL, START_TIMEOUT, is_running};
 use crate::handle::Sites;
 use crate::pipe::{self, Pipe, within};
 use crate::protocol::{Event, GroupRequest, Report};
@@ -96,7 +97,8 @@ impl Sites {
     /// The group with this name, or with a machine of this name.
     pub(super) fn find_group(&self, tenant: &Name, name: &Name) -> Result<Group> {
         self.read(|state| {
-            Group::read(state, &state.site_group_of(tenant, name).map_or(group_key(tenant, name), |it| it.key.clone()))
+            let key = state.site_group_containing(tenant, name).map_or(group_key(tenant, name), |it| it.key.clone());
+            Group::read(state, &key)
         })
     }
 
@@ -112,7 +114,7 @@ impl Sites {
             every_ms: group.record.interval_ms,
             age_ms: self.standby_age(group).await.map(|age| age.as_millis() as u64),
             lost_volume: self.lost_volume(group).map(|name| name.to_string()),
-            problem: self.read(|state| Some(state.policies.get(&group.key)?.problem.clone()?.0)),
+            problem: self.read(|state| Some(state.site_status(&group.key)?.problem?.0.clone())),
         }
     }
 
@@ -191,7 +193,7 @@ impl Sites {
 
     async fn wait_until_running(&self, group: &Group, write: &Write, progress: &Progress) -> Result<()> {
         progress.set_phase("verifying volumes", 100);
-        let problem = |state: &State| Some(state.policies.get(&group.key)?.problem.clone()?.0);
+        let problem = |state: &State| Some(state.site_status(&group.key)?.problem?.0.clone());
         let has_ended = |state: &State| {
             problem(state).is_some() || Group::read(state, &group.key).map_or(true, |it| it.phase() != Phase::Starting)
         };
@@ -284,10 +286,11 @@ impl Sites {
     }
 
     fn check_has_primary(&self, group: &Group) -> Result<()> {
-        let Some(record) = self.read(|state| state.policies.get(&group.key).cloned()) else { return Ok(()) };
-        match (GroupAlert::from_watermark(record.watermark), &record.problem) {
+        let status = self.read(|state| state.site_status(&group.key).map(|it| (it.watermark, it.problem.cloned())));
+        let Some((watermark, problem)) = status else { return Ok(()) };
+        match (GroupAlert::from_watermark(watermark), problem) {
             (alert @ (GroupAlert::PromoteHere | GroupAlert::PromotePeer), Some((problem, _))) => {
-                Err(conflict(problem.clone()).hint(group.promotion_hint(alert == GroupAlert::PromotePeer)))
+                Err(conflict(problem).hint(group.promotion_hint(alert == GroupAlert::PromotePeer)))
             }
             _ => Ok(()),
         }

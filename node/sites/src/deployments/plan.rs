@@ -2,9 +2,7 @@
 
 use fabric::ids::Digest;
 use fabric::model::{Desired, Name, ServiceRecord};
-use raft_store::command::{
-    DeploymentKey, DeploymentKind, PolicyKey, PolicyKind, SiteDeployment, SiteTarget, TargetMode,
-};
+use raft_store::command::{DeploymentKey, DeploymentKind, PolicyKey, SiteDeployment, SiteTarget, TargetMode};
 use raft_store::state::State;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -47,10 +45,6 @@ impl Version {
     }
 }
 
-pub(crate) fn deployment_key(tenant: &Name, kind: SiteDeploymentKind, name: &str) -> PolicyKey {
-    PolicyKey::new(PolicyKind::SiteDeployment, Some(tenant), &format!("{}/{name}", kind.as_str()))
-}
-
 /// The id that a restored cluster records for a target before it sends a version. `None` in any other cluster.
 pub(crate) fn lineage_id(state: &State, mode: TargetMode) -> Option<Digest> {
     let lineage = state.backup_lineage().filter(|_| matches!(mode, TargetMode::Copy | TargetMode::Overflow))?;
@@ -76,13 +70,13 @@ fn unplaced_replicas(state: &State, service: &ServiceRecord) -> u32 {
 
 impl Deployment {
     pub(crate) fn read(state: &State, key: &PolicyKey) -> Option<Self> {
-        let (record, (kind, name)) = (state.policies.get(key), key.name.split_once('/')?);
+        let (record, (kind, name)) = (state.site_deployment(key), key.name.split_once('/')?);
         Some(Deployment {
             key: key.clone(),
             tenant: key.tenant.clone()?,
             kind: SiteDeploymentKind::parse(kind)?,
             name: name.to_owned(),
-            record: record.and_then(|record| record.site_deployment()).cloned().unwrap_or_default(),
+            record: record.map(|record| record.value.clone()).unwrap_or_default(),
             revision: record.map_or(0, |record| record.revision),
         })
     }

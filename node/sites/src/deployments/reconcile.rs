@@ -8,7 +8,7 @@ use std::time::Duration;
 use fabric::limits::FRAME_BYTES_MAX;
 use fabric::model::Name;
 use fabric::rpc::{BoxFuture, Kind, Refusal};
-use raft_store::command::{Policy, PolicyKey, SiteAction, SiteTarget, TargetMode};
+use raft_store::command::{PolicyKey, SiteAction, SiteTarget, TargetMode};
 use raft_store::state::{State, Topic};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -123,9 +123,8 @@ impl Sites {
             false => record.targets[at] = result,
         }
         if record != before {
-            let policy = (!record.targets.is_empty()).then(|| Policy::SiteDeployment(Box::new(record)));
             // After a failed write, the next pass finds the site up to date and tries again.
-            let _ = self.submit(&key, SiteAction::Set { policy, revision }).await;
+            let _ = self.submit(&key, SiteAction::set_deployment(record, revision)).await;
         }
         has_failed
     }

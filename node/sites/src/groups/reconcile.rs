@@ -9,6 +9,7 @@ use fabric::model::Desired;
 use raft_store::command::{
     Command, GroupAlert, Ownership, Phase, PolicyKey, ServiceCommand, SiteAction, VolumeCommand,
 };
+use raft_store::policies::sites::group_key;
 use raft_store::state::{State, Topic};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
@@ -16,7 +17,7 @@ use smartnode_cluster::wait_for_topics;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::record::{Group, group_key};
+use super::record::Group;
 use super::status::{Facts, diagnose};
 use super::sync::{SentSpecs, TWO_PRIMARIES};
 use crate::grant::require_member;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use fabric::ids::{Digest, NodeId};
 use fabric::model::Name;
-use raft_store::command::{Phase, PolicyKey, PolicyKind, SITE_SAFETY_LEVEL, SiteGroup};
+use raft_store::command::{Phase, PolicyKey, SITE_SAFETY_LEVEL, SiteGroup};
 use raft_store::state::State;
 use serde_json::Value;
 use smartnode_api_types::backend::Result;
@@ -40,14 +40,10 @@ pub(crate) struct SyncStatus {
     pub spec_error: Option<String>,
 }
 
-pub(crate) fn group_key(tenant: &Name, name: &Name) -> PolicyKey {
-    PolicyKey::new(PolicyKind::SiteGroup, Some(tenant), name.as_str())
-}
-
 impl Group {
     pub(crate) fn read(state: &State, key: &PolicyKey) -> Result<Self> {
         let read = || {
-            let record = state.policies.get(key)?.site_group()?.clone();
+            let record = state.site_group(key)?.value.clone();
             let reference = GroupRef { tenant: key.tenant.clone()?, name: key.name.parse().ok()?, id: record.id };
             Some(Group { key: key.clone(), reference, record })
         };

@@ -9,6 +9,7 @@ use fabric::seams::random_bytes;
 use raft_store::command::{
     Ownership, Phase, SITE_SAFETY_LEVEL, SiteAction, StandbyOffer, StandbySettings, StandbyVolume,
 };
+use raft_store::policies::sites::group_key;
 use raft_store::state::Topic;
 use smartnode_api_types::backend::{Result, Write};
 use smartnode_api_types::failure::Failure;
@@ -17,7 +18,7 @@ use smartnode_cluster::wait_for_topics;
 use smartnode_scheduler::rank_nodes;
 use smartnode_volumes::Ancestry;
 
-use super::record::{Group, group_key};
+use super::record::Group;
 use crate::grant::Granted;
 use crate::handle::Sites;
 use crate::pipe::{truncate, within};

@@ -1,12 +1,13 @@
 //! Keeps two copies of one cluster from sharing a link. [`LinkClaims`] has the rule.
 
 use raft_store::command::{ClaimChange, SITE_SAFETY_LEVEL, SiteAction};
+use raft_store::policies::sites::link_key;
 use raft_store::state::LinkClaims;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::SiteState;
 
-use crate::handle::{Sites, link_key};
+use crate::handle::Sites;
 
 /// The other site has refused this cluster's claim.
 pub(crate) const LINK_IN_USE: &str = "link-in-use";

@@ -8,7 +8,8 @@ use fabric::codes;
 use fabric::ids::{Digest, TokenId};
 use fabric::limits::{HANDSHAKE_TIMEOUT, WRITE_TIMEOUT};
 use fabric::transport::SiteConnection;
-use raft_store::command::{Policy, SiteAction, SiteGrant, SiteLink};
+use raft_store::command::{SiteAction, SiteGrant, SiteLink};
+use raft_store::policies::sites::link_key;
 use raft_store::state::State;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -18,7 +19,7 @@ use tokio::time::timeout;
 use super::claims::link_in_use;
 use super::secrets::{End, LinkSecrets, is_valid_proof, proof, terms};
 use crate::access::{grant_view, parse_grant};
-use crate::handle::{Sites, link_key};
+use crate::handle::Sites;
 use crate::link_table::OpenConnection;
 use crate::pipe::{self, Pipe, within};
 use crate::protocol::{Description, Hello, Lane, Redeem, VERSIONS, Welcome};
@@ -166,11 +167,9 @@ impl Sites {
         self.cluster.ledger().linearizable().await?;
         let (entropy, now_ms) = (&*self.cluster.seams().entropy, self.cluster.ledger().now_ms());
         let (mut link, revision, secrets, sealed) = self.read(|state| {
-            let record = state
-                .policies
-                .get(&link_key(site))
-                .ok_or_else(|| Failure::new(LINK_REVOKED, "the invitation was removed"))?;
-            let link = record.site_link().ok_or_else(|| Failure::internal("not a link"))?;
+            let record =
+                state.stored_site_link(site).ok_or_else(|| Failure::new(LINK_REVOKED, "the invitation was removed"))?;
+            let link = record.value;
             let sealed = LinkSecrets { token: *token, key: Some(request.key.0) }.seal(state, site, entropy)?;
             Ok::<_, Failure>((link.clone(), record.revision, LinkSecrets::open(state, site, link)?, sealed))
         })?;
@@ -193,21 +192,19 @@ impl Sites {
             (name.clone(), Some(description.cluster), parse_grant(&description.grant)?);
         (link.sealed, link.invite_expires_ms) = (sealed, None);
         let own = self.describe(&link.grant);
-        self.submit(&link_key(site), SiteAction::Set { policy: Some(Policy::SiteLink(Box::new(link))), revision })
-            .await?;
+        self.submit(&link_key(site), SiteAction::set_link(Some(link), revision)).await?;
         self.reset_claims(site).await?;
         Ok(own)
     }
 
     /// Stores the peer's grant and addresses, if they have changed.
     pub(crate) async fn learn(&self, site: &str, description: &Description, observed: SocketAddr) -> Result<()> {
-        let Some(record) = self.read(|state| state.policies.get(&link_key(site)).cloned()) else { return Ok(()) };
-        let Some(link) = record.site_link() else { return Ok(()) };
-        let reported_addresses = usable_addresses(link, &description.addresses, observed);
+        let stored = self.read(|state| state.stored_site_link(site).map(|it| (it.value.clone(), it.revision)));
+        let Some((link, revision)) = stored else { return Ok(()) };
+        let reported_addresses = usable_addresses(&link, &description.addresses, observed);
         let changed = SiteLink { reported_addresses, peer_grant: parse_grant(&description.grant)?, ..link.clone() };
-        if changed != *link {
-            let policy = Some(Policy::SiteLink(Box::new(changed)));
-            self.submit(&record.key, SiteAction::Set { policy, revision: record.revision }).await?;
+        if changed != link {
+            self.submit(&link_key(site), SiteAction::set_link(Some(changed), revision)).await?;
         }
         Ok(())
     }

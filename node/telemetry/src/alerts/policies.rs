@@ -1,7 +1,7 @@
 //! Alerts for failing sinks and exhausted budgets, and the lookup of mutes and acknowledgements.
 
 use fabric::model::Name;
-use raft_store::command::{Policy, PolicyKey, PolicyKind};
+use raft_store::command::PolicyKey;
 use raft_store::limits::ALERT_NOTICE_LEVEL;
 use raft_store::state::State;
 use smartnode_api_types::types::AlertKind;
@@ -17,26 +17,34 @@ const SINK_FAILURE_GRACE_MS: u64 = 60_000;
 pub(crate) const ACKNOWLEDGED_PREFIX: &str = "acknowledged:";
 
 pub(crate) fn alerts(state: &State, statuses: &StatusTable, now_ms: u64) -> Vec<Alert> {
-    let all = state.policies_of(PolicyKind::Sink).chain(state.policies_of(PolicyKind::Budget));
-    let alerts = all.filter_map(|record| {
-        let error = match record.key.kind {
-            PolicyKind::Sink => statuses.status(state, record).current_error(),
-            _ => record.problem.clone(),
-        };
-        let ((reason, since_ms), tenant) = (error?, record.key.tenant.clone());
-        let (name, code, hint) = match record.key.kind {
-            PolicyKind::Sink if now_ms < since_ms + SINK_FAILURE_GRACE_MS => return None,
-            PolicyKind::Sink => {
-                (format!("sink {}", record.key.name), "sink-failing", format!("sink test {}", record.key.name))
-            }
-            _ if record.watermark >= 100 => ("budget".to_owned(), "budget-used-up", "usage".to_owned()),
-            _ => ("budget".to_owned(), "budget-nearly-used", "usage".to_owned()),
-        };
-        let kind = if tenant.is_some() { AlertKind::Tenant } else { AlertKind::Cluster };
-        let hint = tenant.as_ref().map_or_else(|| format!("smartnode {hint}"), |tenant| tenant_command(tenant, &hint));
-        Some(Alert { kind, tenant, name, code, reason, since_ms: Some(since_ms), hint })
+    let sinks = state.sinks().filter_map(|sink| {
+        let error = statuses.status(state, &sink).current_error();
+        let (reason, since_ms) = error.filter(|(_, since_ms)| now_ms >= since_ms + SINK_FAILURE_GRACE_MS)?;
+        let (name, command) = (format!("sink {}", sink.key.name), format!("sink test {}", sink.key.name));
+        Some(record_alert(&sink.key, name, "sink-failing", reason, Some(since_ms), &command))
     });
-    alerts.collect()
+    let budgets = state.budgets().filter_map(|budget| {
+        let (reason, since_ms) = budget.problem?.clone();
+        let code = if budget.watermark >= 100 { "budget-used-up" } else { "budget-nearly-used" };
+        Some(record_alert(budget.key, "budget".to_owned(), code, reason, Some(since_ms), "usage"))
+    });
+    sinks.chain(budgets).collect()
+}
+
+/// An alert for the owner of a record, which is a tenant or the cluster. `command` is suggested in the hint.
+pub(super) fn record_alert(
+    key: &PolicyKey,
+    name: String,
+    code: &'static str,
+    reason: String,
+    since_ms: Option<u64>,
+    command: &str,
+) -> Alert {
+    let (kind, hint) = match &key.tenant {
+        Some(tenant) => (AlertKind::Tenant, tenant_command(tenant, command)),
+        None => (AlertKind::Cluster, format!("smartnode {command}")),
+    };
+    Alert { kind, tenant: key.tenant.clone(), name, code, reason, since_ms, hint }
 }
 
 /// The active mutes that match an alert, each with its expiry and the tenant whose sinks it silences. An operator's
@@ -51,14 +59,11 @@ fn mutes<'a>(state: &'a State, alert: &Alert, now_ms: u64) -> Vec<(u64, Option<&
     for tenant in scopes {
         // An unqualified name refers to a resource of the mute's own tenant.
         for name in names.into_iter().chain((tenant == alert.tenant.as_ref()).then_some(short.as_str())) {
-            if let Some(record) = state.policies.get(&PolicyKey::new(PolicyKind::Mute, tenant, name))
-                && let Policy::Mute { until_ms, .. } = record.policy
-                && until_ms > now_ms
-            {
+            if let Some(mute) = state.mute(tenant, name).filter(|mute| mute.value.until_ms > now_ms) {
                 // Below this feature level, every recorded alert goes to all sinks, so a tenant's mute has to act like
                 // an operator's.
                 let has_audiences = state.settings.feature_level >= ALERT_NOTICE_LEVEL;
-                found.push((until_ms, record.set_by.as_ref().filter(|_| has_audiences)));
+                found.push((mute.value.until_ms, mute.set_by.filter(|_| has_audiences)));
             }
         }
     }
@@ -78,14 +83,15 @@ pub(crate) fn muting_tenant(state: &State, alert: &Alert, now_ms: u64) -> Option
     tenants.reduce(|a, b| if state.is_within(a, b) { b } else { a }).cloned()
 }
 
-/// The policy key and the reason that acknowledge this occurrence of an alert.
-pub(crate) fn acknowledgement(alert: &Alert) -> (PolicyKey, String) {
+/// The name and the reason of the mute that acknowledges this occurrence of an alert.
+pub(crate) fn acknowledgement(alert: &Alert) -> (String, String) {
     let name = format!("{ACKNOWLEDGED_PREFIX}{}", key_text(&alert.key()));
-    (PolicyKey::new(PolicyKind::Mute, alert.tenant.as_ref(), &name), alert.since_ms.unwrap_or(0).to_string())
+    (name, alert.since_ms.unwrap_or(0).to_string())
 }
 
 pub(crate) fn is_acknowledged(state: &State, alert: &Alert, now_ms: u64) -> bool {
-    let (key, occurrence) = acknowledgement(alert);
-    let policy = state.policies.get(&key).map(|record| &record.policy);
-    matches!(policy, Some(Policy::Mute { until_ms, reason }) if *until_ms > now_ms && *reason == occurrence)
+    let (name, occurrence) = acknowledgement(alert);
+    state
+        .mute(alert.tenant.as_ref(), &name)
+        .is_some_and(|it| it.value.until_ms > now_ms && it.value.reason == occurrence)
 }

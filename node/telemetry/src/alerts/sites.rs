@@ -1,10 +1,12 @@
 //! Alerts for unreachable sites, lagging standbys and failed rollouts.
 
 use fabric::model::VolumeRecord;
-use raft_store::command::{GroupAlert, Phase, Policy, PolicyKind, SiteGroup};
-use raft_store::state::{PolicyRecord, State};
+use raft_store::command::{GroupAlert, Phase, SiteDeployment, SiteGroup, SiteLink};
+use raft_store::policies::Stored;
+use raft_store::state::State;
 use smartnode_api_types::types::AlertKind;
 
+use super::policies::record_alert;
 use super::{Alert, Observed, tenant_command};
 use crate::outbox::alerts::AlertEvent;
 
@@ -13,12 +15,9 @@ pub(super) const STANDBY_RETAINED: &str = "standby-retained";
 const LINK_FAILURE_GRACE_MS: u64 = 60_000;
 
 pub(super) fn alerts(state: &State, now_ms: u64) -> Vec<Alert> {
-    let kinds = [PolicyKind::SiteLink, PolicyKind::SiteGroup, PolicyKind::SiteDeployment];
-    kinds
-        .into_iter()
-        .flat_map(|kind| state.policies_of(kind))
-        .filter_map(|record| alert(state, record, now_ms))
-        .collect()
+    let links = state.stored_site_links().filter_map(|link| link_alert(state, link, now_ms));
+    let groups = state.site_groups().filter_map(|group| group_alert(state, group));
+    links.chain(groups).chain(state.site_deployments().filter_map(deployment_alert)).collect()
 }
 
 pub(super) fn retention_alerts(state: &State, observed: &Observed) -> Vec<Alert> {
@@ -82,47 +81,43 @@ fn is_displaced_primary(state: &State, group: &SiteGroup) -> bool {
     claims.is_paused && !is_drill && group.ownership.phase == Phase::Primary
 }
 
-fn alert(state: &State, record: &PolicyRecord, now_ms: u64) -> Option<Alert> {
-    let (name, problem) = (&record.key.name, record.problem.clone());
-    let (mut reason, since_ms) = problem.unzip();
-    let (name, code, command) = match &record.policy {
-        Policy::SiteLink(_) if state.link_claims(name).is_paused => {
-            reason = Some("the link is paused, because another copy of this cluster may be running".to_owned());
-            (format!("site {name}"), "site-paused", format!("site resume {name}"))
-        }
-        Policy::SiteLink(_) if now_ms < since_ms? + LINK_FAILURE_GRACE_MS => return None,
-        Policy::SiteLink(_) => (format!("site {name}"), "site-unreachable", format!("site inspect {name}")),
-        Policy::SiteGroup(group) if is_displaced_primary(state, group) => {
+fn link_alert(state: &State, link: Stored<'_, &SiteLink>, now_ms: u64) -> Option<Alert> {
+    let (name, (reason, since_ms)) = (&link.key.name, link.problem.cloned().unzip());
+    let (code, reason, command) = if state.link_claims(name).is_paused {
+        let reason = "the link is paused, because another copy of this cluster may be running".to_owned();
+        ("site-paused", reason, format!("site resume {name}"))
+    } else if now_ms < since_ms? + LINK_FAILURE_GRACE_MS {
+        return None;
+    } else {
+        ("site-unreachable", reason?, format!("site inspect {name}"))
+    };
+    Some(record_alert(link.key, format!("site {name}"), code, reason, since_ms, &command))
+}
+
+fn group_alert(state: &State, group: Stored<'_, &SiteGroup>) -> Option<Alert> {
+    let (name, site, (mut reason, since_ms)) = (&group.key.name, &group.value.site, group.problem.cloned().unzip());
+    let (inspect, promote) = (format!("standby inspect {name}"), format!("standby promote {name} --force"));
+    let (code, command) = match GroupAlert::from_watermark(group.watermark) {
+        _ if is_displaced_primary(state, group.value) => {
             reason = Some(format!(
-                "site {} is linked to another copy of this cluster, and either may also run {name}; shut down one copy",
-                group.site
+                "site {site} is linked to another copy of this cluster, and either may also run {name}; shut down one copy"
             ));
-            (format!("standby {name}"), "two-primaries", format!("standby inspect {name}"))
+            ("two-primaries", inspect)
         }
-        Policy::SiteGroup(group) => {
-            let (inspect, promote) = (format!("standby inspect {name}"), format!("standby promote {name} --force"));
-            let (code, command) = match GroupAlert::from_watermark(record.watermark) {
-                GroupAlert::Behind => ("standby-behind", inspect),
-                GroupAlert::Lost => ("standby-lost", inspect),
-                GroupAlert::Outdated => ("standby-outdated", inspect),
-                GroupAlert::TwoPrimaries => ("two-primaries", "machine list --site all".to_owned()),
-                GroupAlert::PromoteHere => ("no-primary", promote),
-                GroupAlert::PromotePeer => ("no-primary", format!("{promote} --site {}", group.site)),
-            };
-            (format!("standby {name}"), code, command)
-        }
-        Policy::SiteDeployment(deployment) => {
-            let mut targets = deployment.targets.iter();
-            let failure = targets.find_map(|target| Some(format!("at {}: {}", target.site, target.error.as_ref()?)));
-            reason = failure.or(reason);
-            (format!("sites {name}"), "site-deployment-failed", "site deployments".to_owned())
-        }
-        _ => return None,
+        GroupAlert::Behind => ("standby-behind", inspect),
+        GroupAlert::Lost => ("standby-lost", inspect),
+        GroupAlert::Outdated => ("standby-outdated", inspect),
+        GroupAlert::TwoPrimaries => ("two-primaries", "machine list --site all".to_owned()),
+        GroupAlert::PromoteHere => ("no-primary", promote),
+        GroupAlert::PromotePeer => ("no-primary", format!("{promote} --site {site}")),
     };
-    let tenant = record.key.tenant.clone();
-    let (kind, hint) = match &tenant {
-        Some(tenant) => (AlertKind::Tenant, tenant_command(tenant, &command)),
-        None => (AlertKind::Cluster, format!("smartnode {command}")),
-    };
-    Some(Alert { kind, tenant, name, code, reason: reason?, since_ms, hint })
+    Some(record_alert(group.key, format!("standby {name}"), code, reason?, since_ms, &command))
+}
+
+fn deployment_alert(deployment: Stored<'_, &SiteDeployment>) -> Option<Alert> {
+    let (key, (problem, since_ms)) = (deployment.key, deployment.problem.cloned().unzip());
+    let mut targets = deployment.value.targets.iter();
+    let failure = targets.find_map(|target| Some(format!("at {}: {}", target.site, target.error.as_ref()?)));
+    let (name, reason) = (format!("sites {}", key.name), failure.or(problem)?);
+    Some(record_alert(key, name, "site-deployment-failed", reason, since_ms, "site deployments"))
 }

@@ -7,7 +7,7 @@ use fabric::extension;
 use fabric::ids::NodeId;
 use fabric::model::Name;
 use futures_util::future::join_all;
-use raft_store::command::{Policy, PolicyKey, PolicyKind};
+use raft_store::policies::log_retention::{self, Retention};
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{LogGap, LogMatch, LogMatches, LogRetention, UpdateLogRetention};
@@ -124,9 +124,9 @@ impl LogBackend for Telemetry {
         update: UpdateLogRetention,
     ) -> Result<LogRetention> {
         self.requests.prepare_read(&Read { caller: write.caller.clone(), linearizable: true }).await?;
-        let current = self.cluster.ledger().read(|state| match state.policy(PolicyKind::Logs, Some(tenant), "") {
-            Some(Policy::Logs { bytes, for_ms }) => (*bytes, *for_ms),
-            _ => effective_retention(state, tenant),
+        let current = self.cluster.ledger().read(|state| match state.log_retention(tenant) {
+            Some(own) => (own.bytes, own.for_ms),
+            None => effective_retention(state, tenant),
         });
         let (size_bytes, for_ms) = (update.size_bytes.unwrap_or(current.0), update.for_ms.unwrap_or(current.1));
         let max_bytes = if write.caller.rights == Rights::Operator { TOTAL_BYTES_MAX } else { SIZE_RANGE[1] };
@@ -140,13 +140,7 @@ impl LogBackend for Telemetry {
         if !(AGE_RANGE_MS[0]..=AGE_RANGE_MS[1]).contains(&for_ms) {
             return Err(Failure::invalid("for_ms", for_ms, "1 minute to 366 days"));
         }
-        self.requests
-            .set_policy(
-                write,
-                PolicyKey::new(PolicyKind::Logs, Some(tenant), ""),
-                Some(Policy::Logs { bytes: size_bytes, for_ms }),
-            )
-            .await?;
+        self.requests.set_policy(write, log_retention::set(tenant, Retention { bytes: size_bytes, for_ms })).await?;
         Ok(LogRetention { size_bytes, for_ms })
     }
 }

@@ -9,9 +9,10 @@ use fabric::ids::NodeId;
 use fabric::model::{Name, Role};
 use fabric::rpc::Refusal;
 use fabric::wire;
-use raft_store::command::{Policy, PolicyKind, Topic};
+use raft_store::command::Topic;
+use raft_store::policies::sinks::SinkRecord;
+use raft_store::state::State;
 use raft_store::state::encryption::sink_label;
-use raft_store::state::{PolicyRecord, State};
 use smartnode_cluster::{Cluster, STORE_VALUE_BYTES_MAX, StoreEntry};
 use smartnode_storage::logs::{LogStore, SegmentSummary, parse_tenant_dir};
 use smartnode_storage::stream::blocking;
@@ -33,12 +34,9 @@ pub(super) fn self_and_ancestors<'a>(state: &'a State, tenant: &'a Name) -> impl
 
 /// A tenant's log retention as `(bytes, milliseconds)`: the lowest limits set on the tenant or any ancestor.
 pub(crate) fn effective_retention(state: &State, tenant: &Name) -> (u64, u64) {
-    let limits = self_and_ancestors(state, tenant).filter_map(|tenant| {
-        match state.policy(PolicyKind::Logs, Some(tenant), "")? {
-            Policy::Logs { bytes, for_ms } => Some((*bytes, *for_ms)),
-            _ => None,
-        }
-    });
+    let limits = self_and_ancestors(state, tenant)
+        .filter_map(|tenant| state.log_retention(tenant))
+        .map(|it| (it.bytes, it.for_ms));
     limits.reduce(|a, b| (a.0.min(b.0), a.1.min(b.1))).unwrap_or(DEFAULT_RETENTION)
 }
 
@@ -56,19 +54,13 @@ pub(crate) fn tenant_of(state: &State, tenant_dir: &str) -> Option<Name> {
 }
 
 /// The owner of a directory, if the sink receives its logs.
-pub(crate) fn tenant_for_sink(state: &State, sink: &PolicyRecord, tenant_dir: &str) -> Option<Name> {
+pub(crate) fn tenant_for_sink(state: &State, sink: &SinkRecord, tenant_dir: &str) -> Option<Name> {
     let is_in_scope = |tenant: &Name| sink.key.tenant.as_ref().is_none_or(|root| state.is_within(tenant, root));
     tenant_of(state, tenant_dir).filter(|tenant| sink.subscribes(&[Topic::Logs]) && is_in_scope(tenant))
 }
 
-pub(super) fn sinks_of(cluster: &Cluster, tenant_dir: &str) -> Vec<Arc<PolicyRecord>> {
-    cluster.ledger().read(|state| {
-        state
-            .policies_of(PolicyKind::Sink)
-            .filter(|it| tenant_for_sink(state, it, tenant_dir).is_some())
-            .cloned()
-            .collect()
-    })
+pub(super) fn sinks_of(cluster: &Cluster, tenant_dir: &str) -> Vec<SinkRecord> {
+    cluster.ledger().read(|state| state.sinks().filter(|it| tenant_for_sink(state, it, tenant_dir).is_some()).collect())
 }
 
 /// The nodes with the voter role. Any of them may have been in Raft when lines were stored.
@@ -86,19 +78,19 @@ pub(super) fn storage_error(error: std::io::Error) -> Refusal {
 }
 
 /// The name of a sink's cursor file.
-pub(crate) fn cursor_name(sink: &PolicyRecord) -> String {
+pub(crate) fn cursor_name(sink: &SinkRecord) -> String {
     sink_label(&sink.key).replace([' ', '/'], ".")
 }
 
 /// Identifies a sink in inventories. The start index tells it from a deleted sink with the same name.
-pub(crate) fn sink_id(sink: &PolicyRecord) -> String {
+pub(crate) fn sink_id(sink: &SinkRecord) -> String {
     format!("{}:{:x}", cursor_name(sink), sink.watermark)
 }
 
 /// Accesses a sink's cursors, and loads them on first use.
 pub(crate) fn with_cursors<T>(
     telemetry: &Telemetry,
-    sink: &PolicyRecord,
+    sink: &SinkRecord,
     access: impl FnOnce(&mut SinkCursors) -> T,
 ) -> T {
     let load = |name: &String| SinkCursors {

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use fabric::rpc::Refusal;
-use raft_store::command::{PolicyKey, PolicyKind, Topic};
-use raft_store::state::{PolicyRecord, State};
+use raft_store::command::{PolicyKey, Topic};
+use raft_store::policies::sinks::SinkRecord;
+use raft_store::state::State;
 use smartnode_cluster::StoreEntry;
 
 use super::alerts::AlertEvent;
@@ -18,9 +19,9 @@ const USAGE_RECORDS_MAX: u64 = 50_000;
 const DELETED_SINK_TTL_MS: u64 = 600_000;
 
 /// The sinks that subscribe to any of `topics`, with their positions.
-fn subscribers<'a>(state: &'a State, view: &View, topics: &[Topic]) -> Vec<(&'a PolicyRecord, Position)> {
-    let sinks = state.policies_of(PolicyKind::Sink).filter(|record| record.subscribes(topics));
-    sinks.map(|record| (&**record, view.statuses.status(state, record).position)).collect()
+fn subscribers(state: &State, view: &View, topics: &[Topic]) -> Vec<(SinkRecord, Position)> {
+    let sinks = state.sinks().filter(|record| record.subscribes(topics));
+    sinks.map(|record| (record.clone(), view.statuses.status(state, &record).position)).collect()
 }
 
 impl Outbox {
@@ -45,7 +46,7 @@ impl Outbox {
         let (obsolete, missed) = self.obsolete_usage(state, &view);
         let mut floors = view.alerts.floors(excess, stamp_ms);
         floors.extend(view.usage.floors(obsolete, stamp_ms));
-        let sinks: BTreeSet<String> = state.policies_of(PolicyKind::Sink).map(|it| sink_prefix(it)).collect();
+        let sinks: BTreeSet<String> = state.sinks().map(|it| sink_prefix(&it)).collect();
         // A row with a later revision may belong to a sink that this ledger replica lacks.
         let orphans =
             view.statuses.0.iter().filter(|row| row.revision <= state.settings.index && !sinks.contains(&row.prefix));
@@ -54,8 +55,8 @@ impl Outbox {
             ..StoreEntry::floor(row.prefix.clone(), u64::MAX)
         }));
         self.put(&floors)?;
-        for sink in state.policies_of(PolicyKind::Sink) {
-            self.put(&view.statuses.refreshed(sink))?;
+        for sink in state.sinks() {
+            self.put(&view.statuses.refreshed(&sink))?;
         }
         Ok(missed)
     }

@@ -3,7 +3,8 @@
 
 use fabric::ids::{Digest, NodeId};
 use fabric::{records, wire};
-use raft_store::state::{PolicyRecord, State};
+use raft_store::policies::sinks::SinkRecord;
+use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::StoreEntry;
 
@@ -79,13 +80,13 @@ pub(crate) type StatusRow = StatusRowV1;
 records!(StatusRowV1 = (821, 1));
 
 /// The prefix of a sink's rows. The start index tells it from a deleted sink with the same name.
-pub(super) fn sink_prefix(record: &PolicyRecord) -> String {
+pub(super) fn sink_prefix(record: &SinkRecord) -> String {
     let tenant = record.key.tenant.as_ref().map_or("", |tenant| tenant.as_str());
     format!("{PREFIX}{tenant}:{}:{:x}/", record.key.name, record.watermark)
 }
 
-fn address_digest(record: &PolicyRecord) -> Digest {
-    record.sink().map_or_else(Digest::default, |sink| Digest::of(&sink.sealed))
+fn address_digest(record: &SinkRecord) -> Digest {
+    Digest::of(&record.sink().sealed)
 }
 
 impl StatusRowV1 {
@@ -98,7 +99,7 @@ impl StatusRowV1 {
     }
 
     /// The row without the parts that a replacement or test of the sink has reset.
-    fn valid_for(&self, record: &PolicyRecord) -> Self {
+    fn valid_for(&self, record: &SinkRecord) -> Self {
         let mut row = StatusRow { revision: record.revision, address: address_digest(record), ..self.clone() };
         if self.revision != row.revision {
             (row.status.error, row.status.log_error, row.status.test_error) = (None, None, None);
@@ -122,7 +123,7 @@ impl StatusTable {
 
     /// Updates the rows with drops after a sink has changed, so that a test and a CA rotation do not add up to a
     /// replacement. A concurrent write by a row's node has a higher version.
-    pub(super) fn refreshed(&self, record: &PolicyRecord) -> Vec<StoreEntry> {
+    pub(super) fn refreshed(&self, record: &SinkRecord) -> Vec<StoreEntry> {
         let mut entries = Vec::new();
         for row in self.rows(&sink_prefix(record)).iter().filter(|row| row.status.dropped > 0) {
             let current = row.valid_for(record);
@@ -134,7 +135,7 @@ impl StatusTable {
     }
 
     /// A node's row, or an empty one.
-    pub(crate) fn row_of(&self, record: &PolicyRecord, node: NodeId) -> StatusRow {
+    pub(crate) fn row_of(&self, record: &SinkRecord, node: NodeId) -> StatusRow {
         let (prefix, revision, address) = (sink_prefix(record), record.revision, address_digest(record));
         match self.rows(&prefix).iter().find(|row| row.node == node) {
             Some(row) => row.valid_for(record),
@@ -143,7 +144,7 @@ impl StatusTable {
     }
 
     /// Combines a sink's rows with its ledger record, which is all there is below feature level 5.
-    pub(crate) fn status(&self, state: &State, record: &PolicyRecord) -> SinkStatus {
+    pub(crate) fn status(&self, state: &State, record: &SinkRecord) -> SinkStatus {
         let mut all = SinkStatus { error: record.problem.clone(), ..SinkStatus::default() };
         all.position.index = record.watermark;
         for row in self.rows(&sink_prefix(record)) {

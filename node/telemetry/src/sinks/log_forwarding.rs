@@ -11,7 +11,7 @@ use fabric::human;
 use fabric::ids::{Digest, NodeId};
 use fabric::model::{Name, RaftRole};
 use fabric::rpc::Refusal;
-use raft_store::state::PolicyRecord;
+use raft_store::policies::sinks::SinkRecord;
 use smartnode_storage::logs::{LogStore, Segment, SegmentId};
 use smartnode_storage::stream::blocking;
 use tokio::sync::watch;
@@ -37,7 +37,7 @@ type Listing = BTreeMap<String, Vec<Segment>>;
 struct Forwarder {
     telemetry: Arc<Telemetry>,
     store: Arc<LogStore>,
-    record: Arc<PolicyRecord>,
+    record: SinkRecord,
     progress: watch::Sender<Progress>,
 }
 
@@ -205,7 +205,7 @@ impl Forwarder {
 }
 
 /// Forwards lines to one sink until the task is aborted.
-pub(super) async fn send_logs(telemetry: Arc<Telemetry>, record: Arc<PolicyRecord>, progress: watch::Sender<Progress>) {
+pub(super) async fn send_logs(telemetry: Arc<Telemetry>, record: SinkRecord, progress: watch::Sender<Progress>) {
     let Some(store) = telemetry.logs.store.get().cloned() else { return std::future::pending().await };
     let forwarder = Forwarder { telemetry, store, record, progress };
     let (mut save_at, mut checked) = (Instant::now(), Vec::new());

@@ -2,7 +2,8 @@
 
 use fabric::model::{HOUR_MS, Meter, Name, UsageRecord};
 use raft_store::command::{Sink, Topic};
-use raft_store::state::{AuditEntry, PolicyRecord, State};
+use raft_store::policies::sinks::SinkRecord;
+use raft_store::state::{AuditEntry, State};
 use serde_json::{Value, json};
 use smartnode_api_types::event_names::standard_name;
 use smartnode_api_types::redact::Redaction;
@@ -93,7 +94,7 @@ pub(crate) fn from_log<'a>(tenant: &'a Name, chunk: &'a LogChunkV1) -> impl Iter
 }
 
 /// Announces log lines that a sink will never receive.
-pub(super) fn log_gap(sink: &PolicyRecord, id: String, at_ms: u64, message: String) -> Message {
+pub(super) fn log_gap(sink: &SinkRecord, id: String, at_ms: u64, message: String) -> Message {
     let (kind, subject) = ("gap".to_owned(), sink.key.name.clone());
     from_event(id + "-gap", "alarm", Event { at_ms, kind, subject, message, ..Event::default() })
 }
@@ -101,7 +102,7 @@ pub(super) fn log_gap(sink: &PolicyRecord, id: String, at_ms: u64, message: Stri
 /// Selects and formats the messages for one sink.
 pub(super) struct Recipient<'a> {
     pub state: &'a State,
-    pub record: &'a PolicyRecord,
+    pub record: &'a SinkRecord,
     /// Applies to the sink's tenant.
     pub redaction: Option<&'a Redaction>,
 }
@@ -118,7 +119,7 @@ impl Recipient<'_> {
     }
 
     fn accepts(&self, topic: Topic, kind: &str) -> bool {
-        self.record.sink().is_some_and(|sink| sink.topics.contains(&topic) && accepts_kind(sink, kind))
+        self.record.subscribes(&[topic]) && accepts_kind(self.record.sink(), kind)
     }
 
     fn event_message(&self, id: String, event: Event, is_own_test: bool) -> Option<Message> {

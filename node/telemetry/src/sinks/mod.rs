@@ -15,8 +15,10 @@ use fabric::ids::NodeId;
 use fabric::model::Name;
 use fabric::rpc::Refusal;
 use fabric::seams::random_bytes;
-use raft_store::command::{self, Policy, PolicyCommand, PolicyKey, PolicyKind};
-use raft_store::state::{PolicyRecord, SINK_STORE_LEVEL, State};
+use raft_store::command::{self, PolicyKey};
+use raft_store::policies::mutes;
+use raft_store::policies::sinks::{self, SinkRecord};
+use raft_store::state::{SINK_STORE_LEVEL, State};
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{Alarm, Alarms, Mute, MuteAlarms, PutSink, Sink, SinkDrops, Topic};
@@ -71,7 +73,7 @@ pub(crate) fn enqueue_usage(
     batch: &UsageBatchV1,
 ) -> std::result::Result<(), Refusal> {
     let state = telemetry.cluster.ledger().read(State::clone);
-    let has_sink = state.policies_of(PolicyKind::Sink).any(|record| record.subscribes(&[command::Topic::Usage]));
+    let has_sink = state.sinks().any(|record| record.subscribes(&[command::Topic::Usage]));
     if has_sink { telemetry.outbox.append_usage(&state, node, previous, batch) } else { Ok(()) }
 }
 
@@ -89,7 +91,7 @@ pub struct SinkProgress {
 }
 
 /// The progress of a cluster sink that subscribes to alerts and usage.
-pub fn sink_progress(state: &State, store: &MergeStore, record: &PolicyRecord) -> SinkProgress {
+pub fn sink_progress(state: &State, store: &MergeStore, record: &SinkRecord) -> SinkProgress {
     let outbox = Outbox::new(store.clone(), 0);
     let view = outbox.view();
     let position = view.statuses.status(state, record).position;
@@ -110,17 +112,17 @@ pub fn sink_progress(state: &State, store: &MergeStore, record: &PolicyRecord) -
     progress
 }
 
-fn status_view(state: &State, outbox: &View, record: &PolicyRecord) -> Option<Sink> {
+fn status_view(state: &State, outbox: &View, record: &SinkRecord) -> Sink {
     let health = outbox.statuses.status(state, record);
     let drops = || SinkDrops { count: health.dropped, last_ms: health.dropped_ms, reason: health.drop_reason.clone() };
-    Some(Sink {
+    Sink {
         sent_to: health.position.index,
         error: health.current_error().map(|(reason, _)| reason),
         dropped: (health.dropped > 0).then(drops),
         test_error: health.test_error.clone(),
         revision: record.revision,
-        ..sink_view(&record.key, record.sink()?)
-    })
+        ..sink_view(&record.key, record.sink())
+    }
 }
 
 /// The error omits the value, since an address may contain a password.
@@ -194,7 +196,7 @@ impl Telemetry {
 
     async fn find_sink(&self, key: &PolicyKey) -> Option<Sink> {
         let outbox = outbox_reads::summary(self).await.unwrap_or_default();
-        self.cluster.ledger().read(|state| status_view(state, &outbox, state.policies.get(key)?))
+        self.cluster.ledger().read(|state| Some(status_view(state, &outbox, &state.sink(key)?)))
     }
 }
 
@@ -207,10 +209,9 @@ impl SinkBackend for Telemetry {
             || Failure::new("not-ready", "no voter returned the status of sinks").hint("smartnode status");
         let outbox = outbox_reads::summary(self).await.ok_or_else(unavailable)?;
         let mut all: Vec<(String, Sink)> = self.cluster.ledger().read(|state| {
-            let own =
-                state.policies_of(PolicyKind::Sink).filter(|it| tenant.is_none() || it.key.tenant.as_ref() == tenant);
+            let own = state.sinks().filter(|it| tenant.is_none() || it.key.tenant.as_ref() == tenant);
             let key = |sink: &Sink| format!("{}/{}", sink.tenant.as_deref().unwrap_or_default(), sink.name);
-            own.filter_map(|record| status_view(state, &outbox, record)).map(|sink| (key(&sink), sink)).collect()
+            own.map(|record| status_view(state, &outbox, &record)).map(|sink| (key(&sink), sink)).collect()
         });
         all.sort_by(|a, b| a.0.cmp(&b.0));
         Ok(self.requests.paginate(query, all.into_iter()))
@@ -226,10 +227,7 @@ impl SinkBackend for Telemetry {
             let refused = Failure::denied(format!("this tenant is not allowed to connect to {}", address.host()));
             return Err(refused.hint("use a public server, or ask an operator to allow egress to its network"));
         }
-        let (key, secret) = (
-            PolicyKey::new(PolicyKind::Sink, tenant, name.as_str()),
-            random_bytes::<32>(&*self.cluster.seams().entropy),
-        );
+        let (key, secret) = (sinks::key(tenant, name.as_str()), random_bytes::<32>(&*self.cluster.seams().entropy));
         let topics = if params.topics.is_empty() { vec![Topic::Alarms] } else { params.topics };
         let sink = command::Sink {
             display_url: address.redacted(),
@@ -242,18 +240,15 @@ impl SinkBackend for Telemetry {
         // Drop the idempotency key, so that a retry is executed again. Each request generates a new secret, and the
         // response must contain the one that is stored.
         let unkeyed = Write { idempotency: None, ..write.clone() };
-        let revision = self
-            .requests
-            .write_policy(&unkeyed, PolicyCommand::Put { key: key.clone(), policy: Policy::Sink(sink.clone()) })
-            .await?;
+        let revision = self.requests.write_policy(&unkeyed, sinks::set(key.clone(), Some(sink.clone()))).await?;
         let secret = (address.format == Format::CloudEvents && !write.dry_run).then(|| secret_text(&secret));
         let sent_to = self.find_sink(&key).await.map_or(revision, |stored| stored.sent_to);
         Ok(Sink { secret, revision, sent_to, ..sink_view(&key, &sink) })
     }
 
     async fn test_sink(&self, write: &Write, tenant: Option<&Name>, name: &Name) -> Result<Sink> {
-        let key = PolicyKey::new(PolicyKind::Sink, tenant, name.as_str());
-        let revision = self.requests.write_policy(write, PolicyCommand::Test(key.clone())).await?;
+        let key = sinks::key(tenant, name.as_str());
+        let revision = self.requests.write_policy(write, sinks::send_test(key.clone())).await?;
         Ok(Sink {
             revision,
             error: None,
@@ -263,7 +258,7 @@ impl SinkBackend for Telemetry {
     }
 
     async fn delete_sink(&self, write: &Write, tenant: Option<&Name>, name: &Name) -> Result<()> {
-        self.requests.set_policy(write, PolicyKey::new(PolicyKind::Sink, tenant, name.as_str()), None).await
+        self.requests.set_policy(write, sinks::set(sinks::key(tenant, name.as_str()), None)).await
     }
 
     async fn alarms(&self, read: &Read, tenant: Option<&Name>) -> Result<Alarms> {
@@ -284,17 +279,13 @@ impl SinkBackend for Telemetry {
                 muted_until_ms: muted_until(state, &it, reader, now_ms),
                 alert: it.into_api(state, reader),
             });
-            let mutes =
-                state.policies_of(PolicyKind::Mute).filter(|it| is_in_scope(state, it.key.tenant.as_ref(), tenant));
-            let mutes = mutes.filter_map(|record| match &record.policy {
-                Policy::Mute { until_ms, reason }
-                    if *until_ms > now_ms && !record.key.name.starts_with(ACKNOWLEDGED_PREFIX) =>
-                {
-                    let (target, tenant) =
-                        (record.key.name.clone(), record.key.tenant.as_ref().map(ToString::to_string));
-                    Some(Mute { what: target, tenant, until_ms: *until_ms, why: reason.clone() })
-                }
-                _ => None,
+            let mutes = state.mutes().filter(|it| is_in_scope(state, it.key.tenant.as_ref(), tenant));
+            let mutes = mutes.filter(|it| it.value.until_ms > now_ms && !it.key.name.starts_with(ACKNOWLEDGED_PREFIX));
+            let mutes = mutes.map(|it| Mute {
+                what: it.key.name.clone(),
+                tenant: it.key.tenant.as_ref().map(ToString::to_string),
+                until_ms: it.value.until_ms,
+                why: it.value.reason,
             });
             Alarms { items: items.collect(), count, resolving, mutes: mutes.take(10 * RESPONSE_ALARMS_MAX).collect() }
         }))
@@ -316,8 +307,10 @@ impl SinkBackend for Telemetry {
         if let Some(command) = alert.loss_acknowledgement(&state) {
             return self.requests.write(write, command).await.map(drop);
         }
-        let ((policy, reason), until_ms) = (acknowledgement(alert), self.cluster.ledger().now_ms() + MUTE_MS_MAX);
-        self.requests.set_policy(write, policy, Some(Policy::Mute { until_ms, reason })).await
+        let ((name, reason), until_ms) = (acknowledgement(alert), self.cluster.ledger().now_ms() + MUTE_MS_MAX);
+        self.requests
+            .set_policy(write, mutes::set(alert.tenant.as_ref(), &name, Some(mutes::Mute { until_ms, reason })))
+            .await
     }
 
     async fn mute(
@@ -334,7 +327,7 @@ impl SinkBackend for Telemetry {
         if for_ms > MUTE_MS_MAX {
             return Err(Failure::invalid("for_ms", for_ms, "at most 30 days"));
         }
-        let mute = (for_ms > 0).then(|| Policy::Mute { until_ms: self.cluster.ledger().now_ms() + for_ms, reason });
-        self.requests.set_policy(write, PolicyKey::new(PolicyKind::Mute, tenant, &target), mute).await
+        let mute = (for_ms > 0).then(|| mutes::Mute { until_ms: self.cluster.ledger().now_ms() + for_ms, reason });
+        self.requests.set_policy(write, mutes::set(tenant, &target, mute)).await
     }
 }

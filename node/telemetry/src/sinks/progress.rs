@@ -2,9 +2,11 @@
 //! below feature level 5.
 
 use fabric::ids::NodeId;
-use raft_store::command::{Command, PolicyCommand, PolicyKey, PolicyStatus};
+use raft_store::command::{PolicyKey, PolicyStatus};
 use raft_store::limits::REASON_BYTES_MAX;
-use raft_store::state::{PolicyRecord, State};
+use raft_store::policies::sinks::SinkRecord;
+use raft_store::policies::update_status;
+use raft_store::state::State;
 use smartnode_cluster::StoreEntry;
 use tokio::sync::watch;
 
@@ -59,7 +61,7 @@ impl Progress {
     }
 
     /// The cursor and error for the ledger, if they differ from those in `record`.
-    fn changed_status(&self, record: &PolicyRecord) -> Option<PolicyStatus> {
+    fn changed_status(&self, record: &SinkRecord) -> Option<PolicyStatus> {
         let (watermark, problem) =
             (self.position.index.max(record.watermark), self.error.clone().map(|(reason, _)| reason));
         let has_changed = watermark > record.watermark || problem.as_ref() != record.problem.as_ref().map(|it| &it.0);
@@ -77,7 +79,7 @@ pub(super) struct RowWriter<'a> {
 
 impl RowWriter<'_> {
     /// `None` if the outbox already reflects `progress`.
-    pub(super) fn entry(&self, record: &PolicyRecord, source: Source, progress: &Progress) -> Option<StoreEntry> {
+    pub(super) fn entry(&self, record: &SinkRecord, source: Source, progress: &Progress) -> Option<StoreEntry> {
         let saved = self.view.statuses.row_of(record, self.node);
         let mut own = saved.status.clone();
         if source == Source::Logs {
@@ -124,7 +126,7 @@ pub(crate) async fn save(
         let progress = task.borrow().clone();
         // Log tasks also run on spares, where comparing with the outbox would take an RPC.
         if source == Source::Cluster || progress.dropped > 0 || progress.saved_error.as_ref() != Some(&progress.error) {
-            let record = cluster.ledger().read(|state| state.policies.get(key).cloned());
+            let record = cluster.ledger().read(|state| state.sink(key));
             current.extend(record.filter(|it| it.revision == progress.revision).map(|it| (it, task, progress)));
         }
     }
@@ -142,7 +144,7 @@ pub(crate) async fn save(
     } else if source == Source::Cluster {
         let statuses: Vec<_> = current.iter().filter_map(|(record, _, it)| it.changed_status(record)).collect();
         for batch in statuses.chunks(BATCH_MAX) {
-            cluster.submit(Command::Policy(Box::new(PolicyCommand::UpdateStatus(batch.to_vec())))).await.ok()?;
+            cluster.submit(update_status(batch.to_vec())).await.ok()?;
         }
     }
     for (record, task, saved) in current {

@@ -8,8 +8,9 @@ use std::time::Duration;
 use fabric::human;
 use fabric::rpc::{BoxFuture, Refusal};
 use futures_util::future::join_all;
-use raft_store::command::{Command, PolicyCommand, PolicyKey, PolicyKind, Topic};
-use raft_store::state::{PolicyRecord, State};
+use raft_store::command::{PolicyKey, Topic};
+use raft_store::policies::sinks::{SinkRecord, hand_over};
+use raft_store::state::State;
 use smartnode_api_types::backend::{Caller, Rights};
 use smartnode_api_types::redact::Redaction;
 use smartnode_api_types::types::AlertKind;
@@ -43,7 +44,7 @@ const BACKLOG_INTERVAL: Duration = Duration::from_millis(50);
 /// Without sinks, the only work is to prune alert events and to finish an upgrade.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
-type TaskFn = fn(Arc<Telemetry>, Arc<PolicyRecord>, watch::Sender<Progress>) -> BoxFuture<()>;
+type TaskFn = fn(Arc<Telemetry>, SinkRecord, watch::Sender<Progress>) -> BoxFuture<()>;
 
 /// One task per sink.
 #[derive(Default)]
@@ -58,7 +59,7 @@ impl SinkTasks {
     fn reconcile<'a>(
         &mut self,
         telemetry: &Arc<Telemetry>,
-        wanted: impl Iterator<Item = &'a Arc<PolicyRecord>>,
+        wanted: impl Iterator<Item = &'a SinkRecord>,
         work: TaskFn,
     ) {
         let mut before = std::mem::take(&mut self.0);
@@ -79,31 +80,28 @@ impl SinkTasks {
 }
 
 /// Reads the next messages, after moving `position` past those that other nodes have delivered.
-fn read_batch(telemetry: &Telemetry, record: &PolicyRecord, position: &mut Position) -> Batch {
+fn read_batch(telemetry: &Telemetry, record: &SinkRecord, position: &mut Position) -> Batch {
     let reader = record.key.tenant.clone().map(|tenant| Caller::new(String::new(), Rights::Tenant(tenant)));
     let redaction = reader.and_then(|reader| Redaction::for_caller(&*telemetry.tenancy, &reader));
     let (state, view) = (telemetry.cluster.ledger().read(State::clone), telemetry.outbox.view());
     // Below feature level 5, the record changes with each saved cursor.
-    let Some(record) = state.policies.get(&record.key).filter(|it| it.revision == record.revision) else {
+    let Some(record) = state.sink(&record.key).filter(|it| it.revision == record.revision) else {
         return Batch::default();
     };
-    position.merge(&view.statuses.status(&state, record).position);
-    next_batch(&Recipient { state: &state, record, redaction: redaction.as_ref() }, &telemetry.outbox, &view, position)
+    position.merge(&view.statuses.status(&state, &record).position);
+    let recipient = Recipient { state: &state, record: &record, redaction: redaction.as_ref() };
+    next_batch(&recipient, &telemetry.outbox, &view, position)
 }
 
 /// Continues with the position and the error that the previous sender saved.
-fn start_sending(
-    telemetry: Arc<Telemetry>,
-    record: Arc<PolicyRecord>,
-    progress: watch::Sender<Progress>,
-) -> BoxFuture<()> {
+fn start_sending(telemetry: Arc<Telemetry>, record: SinkRecord, progress: watch::Sender<Progress>) -> BoxFuture<()> {
     let view = telemetry.outbox.view();
     let saved = telemetry.cluster.ledger().read(|state| view.statuses.status(state, &record));
     progress.send_modify(|progress| (progress.position, progress.error) = (saved.position, saved.error));
     Box::pin(send_messages(telemetry, record, progress))
 }
 
-async fn send_messages(telemetry: Arc<Telemetry>, record: Arc<PolicyRecord>, progress: watch::Sender<Progress>) {
+async fn send_messages(telemetry: Arc<Telemetry>, record: SinkRecord, progress: watch::Sender<Progress>) {
     let (ledger, store) = (telemetry.cluster.ledger(), telemetry.cluster.merge_store());
     let (mut ledger_changed, mut store_changed, mut position) =
         (ledger.changed(), store.changed(), Position::default());
@@ -153,7 +151,7 @@ async fn send_messages(telemetry: Arc<Telemetry>, record: Arc<PolicyRecord>, pro
     }
 }
 
-async fn consume_commands(telemetry: Arc<Telemetry>, record: Arc<PolicyRecord>, _: watch::Sender<Progress>) {
+async fn consume_commands(telemetry: Arc<Telemetry>, record: SinkRecord, _: watch::Sender<Progress>) {
     let mut last_reason = String::new();
     loop {
         let why = match telemetry.sink_target(&record) {
@@ -197,8 +195,7 @@ async fn maintain_outbox(telemetry: &Telemetry, duty: Duty, tasks: &SinkTasks) -
         if !cluster.merge_store().flush().await {
             return Err(Refusal::new("not-ready", "a majority of voters has not stored the backlog of sinks yet"));
         }
-        let command = PolicyCommand::HandOverSinks { copied_to: state.settings.index };
-        cluster.submit(Command::Policy(Box::new(command))).await?;
+        cluster.submit(hand_over(state.settings.index)).await?;
     }
     for (key, count) in outbox.prune(&state, cluster.ledger().stamp_ms())? {
         if let Some((progress, _)) = tasks.0.get(&key) {
@@ -211,7 +208,7 @@ async fn maintain_outbox(telemetry: &Telemetry, duty: Duty, tasks: &SinkTasks) -
 /// If the cluster has no sink, waits for one, up to [`IDLE_INTERVAL`].
 async fn wait_for_sinks(cluster: &Cluster) {
     let mut policies = cluster.ledger().watch(&[raft_store::state::Topic::Policies]);
-    if cluster.ledger().read(|state| state.policies_of(PolicyKind::Sink).next().is_none()) {
+    if cluster.ledger().read(|state| state.sinks().next().is_none()) {
         tokio::select! {
             biased;
             () = cluster.shutdown().cancelled() => {}
@@ -229,7 +226,7 @@ pub(crate) async fn run(telemetry: Arc<Telemetry>) {
     let mut backlog_task: Option<AbortOnDropHandle<()>> = None;
     while sleep_or_shutdown(cluster, POLL_INTERVAL).await {
         duty = duty.next(cluster).await;
-        let sinks: Vec<_> = cluster.ledger().read(|state| state.policies_of(PolicyKind::Sink).cloned().collect());
+        let sinks: Vec<_> = cluster.ledger().read(|state| state.sinks().collect());
         let uses_outbox = duty != Duty::Off && cluster.ledger().read(State::uses_sink_store);
         if backlog_task.is_some() != (uses_outbox && !sinks.is_empty()) {
             let start = || AbortOnDropHandle::new(tokio::spawn(keep_backlog(telemetry.clone())));
@@ -240,13 +237,12 @@ pub(crate) async fn run(telemetry: Arc<Telemetry>) {
             progress::save(&telemetry, Source::Cluster, &cluster_tasks.progress()).await;
         }
         cluster_tasks.reconcile(&telemetry, sinks.iter().filter(|_| duty != Duty::Off), start_sending);
-        let brokers = sinks.iter().filter(|it| duty == Duty::Leader && it.sink().is_some_and(|it| it.accepts_commands));
+        let brokers = sinks.iter().filter(|it| duty == Duty::Leader && it.sink().accepts_commands);
         command_tasks.reconcile(&telemetry, brokers, |a, b, c| Box::pin(consume_commands(a, b, c)));
         log_tasks.reconcile(&telemetry, sinks.iter().filter(|it| it.subscribes(&[Topic::Logs])), |a, b, c| {
             Box::pin(send_logs(a, b, c))
         });
-        let cursors: Vec<String> =
-            sinks.iter().filter(|it| it.subscribes(&[Topic::Logs])).map(|it| cursor_name(it)).collect();
+        let cursors: Vec<String> = sinks.iter().filter(|it| it.subscribes(&[Topic::Logs])).map(cursor_name).collect();
         if let Some(store) = telemetry.logs.store.get().filter(|_| last_cursors.as_ref() != Some(&cursors)) {
             store.retain_cursors(|name| !name.starts_with("sink.") || cursors.iter().any(|cursor| cursor == name));
             telemetry.logs.replication().sinks.retain(|name, _| cursors.contains(name));
@@ -298,8 +294,8 @@ pub(crate) async fn watch_leader(telemetry: Arc<Telemetry>) {
         };
         let (sinks, is_muted): (Vec<_>, _) = cluster.ledger().read(|state| {
             let sinks =
-                state.policies_in(PolicyKind::Sink, None).into_iter().filter(|it| it.subscribes(&[Topic::Alarms]));
-            (sinks.cloned().collect(), muted_until(state, &alert, None, now_ms).is_some())
+                state.sinks().take_while(|it| it.key.tenant.is_none()).filter(|it| it.subscribes(&[Topic::Alarms]));
+            (sinks.collect(), muted_until(state, &alert, None, now_ms).is_some())
         });
         notified.retain(|key, _| sinks.iter().any(|sink| sink.key == *key));
         retry_at_ms.retain(|_, at_ms| *at_ms > uptime_ms());
@@ -310,7 +306,7 @@ pub(crate) async fn watch_leader(telemetry: Arc<Telemetry>) {
             _ => None,
         });
         let (telemetry, alert) = (&telemetry, &alert);
-        let notify = |(sink, since_ms, is_firing): (&Arc<PolicyRecord>, u64, bool)| {
+        let notify = |(sink, since_ms, is_firing): (&SinkRecord, u64, bool)| {
             let (sink, message) =
                 (sink.clone(), leader_alert(&cluster.me().short(), alert, is_firing, (since_ms, now_ms)));
             async move { (sink.key.clone(), since_ms, telemetry.send_to_sink(&sink, &[message]).await) }

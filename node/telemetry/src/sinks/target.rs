@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use fabric::model::Name;
 use raft_store::command::PolicyKey;
-use raft_store::state::PolicyRecord;
+use raft_store::policies::sinks::SinkRecord;
 use smartnode_api_types::backend::Result;
 use smartnode_secrets::{decrypt_policy, encrypt_policy};
 use tokio::time::sleep;
@@ -24,8 +24,6 @@ const BATCH_MAX: usize = 256;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TargetError {
-    #[error("the record is not a sink")]
-    NotASink,
     #[error("failed to decrypt the sink's address; create the sink again")]
     Undecryptable,
     #[error("the sink's record is damaged; create the sink again")]
@@ -55,11 +53,11 @@ impl Telemetry {
     }
 
     /// Decrypts a sink's delivery target. A sink created by a tenant is limited to the hosts that the tenant may reach.
-    pub(super) fn sink_target(&self, record: &PolicyRecord) -> std::result::Result<Target, TargetError> {
+    pub(super) fn sink_target(&self, record: &SinkRecord) -> std::result::Result<Target, TargetError> {
         // A CA rotation encrypts the address again without a new revision, so a running task's record can be outdated.
-        let current = self.cluster.ledger().read(|state| state.policies.get(&record.key).cloned());
-        let record = current.as_deref().filter(|it| it.revision == record.revision).unwrap_or(record);
-        let sink = record.sink().ok_or(TargetError::NotASink)?;
+        let current = self.cluster.ledger().read(|state| state.sink(&record.key));
+        let record = current.as_ref().filter(|it| it.revision == record.revision).unwrap_or(record);
+        let sink = record.sink();
         let plain = self.cluster.ledger().read(|state| decrypt_policy(state, &sink_label(&record.key), &sink.sealed));
         let plain = plain.ok().flatten().ok_or(TargetError::Undecryptable)?;
         let (secret, address) = plain.split_at_checked(32).ok_or(TargetError::Damaged)?;
@@ -78,7 +76,7 @@ impl Telemetry {
     }
 
     /// Makes one delivery attempt.
-    pub(super) async fn send_to_sink(&self, record: &PolicyRecord, messages: &[Message]) -> Delivery {
+    pub(super) async fn send_to_sink(&self, record: &SinkRecord, messages: &[Message]) -> Delivery {
         match self.sink_target(record) {
             Ok(target) => self.sink_transport.send(&target, messages).await,
             Err(error) => Delivery { error: Some(error.to_string()), ..Delivery::default() },
@@ -90,7 +88,7 @@ impl Telemetry {
 /// so far and the attempt's outcome.
 pub(super) async fn deliver(
     telemetry: &Telemetry,
-    record: &PolicyRecord,
+    record: &SinkRecord,
     messages: &[Message],
     mut report: impl FnMut(usize, &Delivery),
 ) {

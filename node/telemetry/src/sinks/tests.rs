@@ -4,6 +4,7 @@ use fabric::ids::{Digest, NodeId};
 use fabric::limits::AUDIT_ENTRIES_MAX;
 use fabric::model::{BilledKind, UsageRecord};
 use raft_store::command::{AlertKey, AlertUpdate, Policy, PolicyKey, PolicyKind, Sink, Topic};
+use raft_store::policies::sinks::SinkRecord;
 use raft_store::state::{AlertRecord, AuditEntry, ClosedUsageV1, PolicyRecord, SINK_STORE_LEVEL, State};
 use smartnode_cluster::{MergeStore, StoreEntry, StoreNetwork};
 
@@ -63,8 +64,8 @@ fn voters() -> (StoreNetwork, [Voter; 2]) {
 }
 
 impl Voter {
-    fn sink(&self) -> &PolicyRecord {
-        &self.state.policies[&sink_key()]
+    fn sink(&self) -> SinkRecord {
+        self.state.sink(&sink_key()).unwrap()
     }
 
     fn sink_mut(&mut self) -> &mut PolicyRecord {
@@ -72,7 +73,7 @@ impl Voter {
     }
 
     fn status(&self) -> SinkStatus {
-        self.outbox.view().statuses.status(&self.state, self.sink())
+        self.outbox.view().statuses.status(&self.state, &self.sink())
     }
 
     /// Adds an audit entry whose subject is its index.
@@ -106,14 +107,14 @@ impl Voter {
     fn save(&self, source: Source, progress: &Progress) {
         let view = self.outbox.view();
         let writer = RowWriter { state: &self.state, view: &view, node: self.node, now_ms: 0 };
-        self.store.put(writer.entry(self.sink(), source, progress).as_slice()).unwrap();
+        self.store.put(writer.entry(&self.sink(), source, progress).as_slice()).unwrap();
     }
 
     /// Delivers up to `limit` messages from the saved position, and saves the new one.
     fn deliver(&self, limit: usize) -> Vec<Message> {
         let (mut position, mut sent) = (self.status().position, Vec::new());
-        let (recipient, view) =
-            (Recipient { state: &self.state, record: self.sink(), redaction: None }, self.outbox.view());
+        let sink = self.sink();
+        let (recipient, view) = (Recipient { state: &self.state, record: &sink, redaction: None }, self.outbox.view());
         loop {
             let batch = next_batch(&recipient, &self.outbox, &view, &position);
             let done = batch.messages.len().min(limit - sent.len());

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use fabric::ids::NodeId;
 use fabric::model::{Amounts, Meter, Name, add_amounts, format_month};
 use fabric::rpc::Refusal;
-use raft_store::command::{Policy, PolicyKind, PolicyStatus};
+use raft_store::command::PolicyStatus;
+use raft_store::policies::billing;
 use raft_store::state::{BillKey, BillLineV1, OVERFLOW_NAME, STORE_LEVEL, State, TENANT_LINES_MAX};
 use smartnode_api_types::types::{Budget, Prices, UsageLine, UsageReport, format_money};
 use smartnode_cluster::MergeStore;
@@ -15,15 +16,6 @@ use crate::state::usage::UsageBatchV1;
 
 /// Budget percentages at which an alert fires.
 const THRESHOLDS: [u64; 2] = [100, 80];
-
-/// The currency and prices in effect for a month.
-pub(crate) fn prices(state: &State, month: u32) -> Option<(&String, &Amounts)> {
-    let month = format_month(month);
-    match &state.policies_of(PolicyKind::Prices).take_while(|list| list.key.name <= month).last()?.policy {
-        Policy::Prices { currency, micros } => Some((currency, micros)),
-        _ => None,
-    }
-}
 
 /// The usage of a month.
 pub(crate) struct Bill<'a> {
@@ -37,7 +29,7 @@ pub(crate) struct Bill<'a> {
 impl<'a> Bill<'a> {
     /// An empty bill for `tenant` and its descendants, or for all tenants if `None`.
     pub(crate) fn new(state: &'a State, month: u32, tenant: Option<&'a Name>) -> Self {
-        let prices = prices(state, month).map(|(_, micros)| *micros).unwrap_or_default();
+        let prices = state.prices_in(month).map(|it| it.micros).unwrap_or_default();
         Bill { state, month, tenant, lines: BTreeMap::new(), prices }
     }
 
@@ -116,11 +108,9 @@ impl<'a> Bill<'a> {
 
     fn budgets(&self) -> impl Iterator<Item = (PolicyStatus, Budget)> + '_ {
         let spent = self.cost_by_tenant();
-        self.state.policies_of(PolicyKind::Budget).filter_map(move |record| {
-            let (Policy::Budget { micros, stops_machines: stops }, Some(tenant)) = (&record.policy, &record.key.tenant)
-            else {
-                return None;
-            };
+        self.state.budgets().filter_map(move |record| {
+            let (tenant, billing::Budget { micros, stops_machines: stop }) =
+                (record.key.tenant.as_ref()?, record.value);
             let cost_micros = spent.get(tenant).copied().unwrap_or(0);
             let status = PolicyStatus {
                 key: record.key.clone(),
@@ -128,7 +118,7 @@ impl<'a> Bill<'a> {
                 watermark: record.watermark,
                 problem: None,
             };
-            Some((status, Budget { tenant: tenant.to_string(), budget_micros: *micros, cost_micros, stop: *stops }))
+            Some((status, Budget { tenant: tenant.to_string(), budget_micros: micros, cost_micros, stop }))
         })
     }
 
@@ -138,12 +128,12 @@ impl<'a> Bill<'a> {
     /// Unless the usage data `is_complete`, a threshold is lowered only when a new month has started. With `refresh`,
     /// also returns budgets whose alert shows an outdated amount.
     pub(crate) fn threshold_changes(&self, is_complete: bool, refresh: bool) -> Vec<PolicyStatus> {
-        let currency = prices(self.state, self.month).map_or("", |(currency, _)| currency);
+        let currency = self.state.prices_in(self.month).map(|it| it.currency).unwrap_or_default();
         let changes = self.budgets().filter_map(|(saved, Budget { budget_micros, cost_micros, stop, .. })| {
             let has_passed =
                 |threshold: &u64| u128::from(cost_micros) * 100 >= u128::from(budget_micros) * u128::from(*threshold);
             let threshold = THRESHOLDS.into_iter().find(has_passed).unwrap_or(0);
-            let problem = self.state.policies.get(&saved.key)?.problem.as_ref();
+            let problem = self.state.budget(saved.key.tenant.as_ref()?)?.problem;
             let since_ms = problem.map_or(0, |(_, since_ms)| *since_ms);
             let may_lower = is_complete || fabric::model::month_of(since_ms) != self.month;
             let stopped = if stop && threshold >= 100 {
@@ -187,8 +177,7 @@ impl<'a> Bill<'a> {
         let price_micros = priced.map(|(meter, price)| (meter.as_str().to_owned(), price)).collect();
         UsageReport {
             month: format_month(self.month),
-            prices: prices(self.state, self.month)
-                .map(|(currency, _)| Prices { currency: currency.clone(), price_micros }),
+            prices: self.state.prices_in(self.month).map(|it| Prices { currency: it.currency, price_micros }),
             cost_micros: lines.iter().map(|line| line.cost_micros).fold(0, u64::saturating_add),
             lines,
             budgets: self.budgets().filter(|(saved, _)| is_wanted(saved)).map(|(_, budget)| budget).collect(),

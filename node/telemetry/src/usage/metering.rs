@@ -9,7 +9,7 @@ use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Amounts, BilledKind, MachineRecord, MachineState, Meter, RaftRole, SERVICE_LABEL, UsageRecord};
 use fabric::rpc::Refusal;
 use fabric::wire;
-use raft_store::command::{Command, PolicyCommand};
+use raft_store::policies::billing;
 use smartnode_cluster::{STORE_LEVEL, decode_message};
 use smartnode_runtime::{INCOMING_EPOCH, Meters, ObservedMachine};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -165,7 +165,7 @@ impl Telemetry {
             if level < USAGE_LEVEL || self.meter().progress.counted > 0 {
                 return;
             }
-            match cluster.submit(Command::Policy(Box::new(PolicyCommand::Usage { batch, records }))).await {
+            match cluster.submit(billing::report_usage(batch, records)).await {
                 Err(refusal) if refusal.code != fabric::codes::INVALID => return,
                 _ => drop(self.meter().closed.pop_front()),
             }

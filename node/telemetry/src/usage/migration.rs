@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use fabric::model::{RaftRole, Role};
 use fabric::seams::random_bytes;
-use raft_store::command::{Command, PolicyCommand};
+use raft_store::policies::billing;
 use raft_store::state::{STORE_LEVEL, State};
 use smartnode_cluster::sleep_or_shutdown;
 
@@ -38,7 +38,7 @@ pub(crate) async fn run(telemetry: Arc<Telemetry>) {
         }
         if let Some(export) = exported
             && store.flush().await
-            && cluster.submit(Command::Policy(Box::new(PolicyCommand::ReleaseUsage { export }))).await.is_ok()
+            && cluster.submit(billing::release_usage(export)).await.is_ok()
         {
             tracing::info!("moved usage totals from the ledger to {}", smartnode_cluster::STORE_FILE);
         }

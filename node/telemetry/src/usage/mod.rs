@@ -22,11 +22,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::ids::NodeId;
-use fabric::model::{Amounts, Meter, Name, RaftRole, format_month, month_of};
+use fabric::model::{Amounts, Meter, Name, RaftRole, month_of};
 use fabric::rpc::{Kind, Peer, Refusal, Router};
 use fabric::{records, wire};
 use futures_util::future::join_all;
-use raft_store::command::{Command, Policy, PolicyCommand, PolicyKey, PolicyKind};
+use raft_store::policies::{billing, update_status};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::backend::{Liveness, Read, Result, UsageBackend, Write};
@@ -124,7 +124,7 @@ pub(crate) async fn watch_budgets(telemetry: Arc<Telemetry>) {
     let mut passes = 0_u64;
     while sleep_or_shutdown(cluster, BUDGET_INTERVAL).await {
         passes += 1;
-        let has_budgets = cluster.ledger().read(|state| state.policies_of(PolicyKind::Budget).next().is_some());
+        let has_budgets = cluster.ledger().read(|state| state.budgets().next().is_some());
         if !has_budgets || cluster.ledger().status().role != RaftRole::Leader {
             continue;
         }
@@ -135,7 +135,7 @@ pub(crate) async fn watch_budgets(telemetry: Arc<Telemetry>) {
         let Ok(is_current) = bill.load(cluster.merge_store(), &unsent, now_ms).await else { continue };
         let changes = bill.threshold_changes(is_complete && is_current, passes.is_multiple_of(REFRESH_PASSES));
         for batch in changes.chunks(128) {
-            let _ = cluster.submit(Command::Policy(Box::new(PolicyCommand::UpdateStatus(batch.to_vec())))).await;
+            let _ = cluster.submit(update_status(batch.to_vec())).await;
         }
     }
 }
@@ -183,17 +183,14 @@ impl UsageBackend for Telemetry {
         }
         let month = from.unwrap_or_else(|| month_of(self.cluster.ledger().now_ms()));
         let changes_currency = self.cluster.ledger().read(|state| {
-            let is_other =
-                |it: &Policy| matches!(it, Policy::Prices { currency: expected, .. } if expected != currency);
-            let has_budgets = state.policies_of(PolicyKind::Budget).next().is_some();
-            has_budgets && state.policies_of(PolicyKind::Prices).last().is_some_and(|list| is_other(&list.policy))
+            state.budgets().next().is_some() && state.latest_prices().is_some_and(|list| list.currency != *currency)
         });
         if changes_currency {
             return Err(Failure::new("in-use", "cannot change the currency while budgets exist")
                 .hint("delete the budgets first; to list them: smartnode usage"));
         }
-        let key = PolicyKey::new(PolicyKind::Prices, None, &format_month(month));
-        self.requests.set_policy(write, key, Some(Policy::Prices { currency: currency.clone(), micros })).await
+        let prices = billing::Prices { currency: currency.clone(), micros };
+        self.requests.set_policy(write, billing::set_prices(month, prices)).await
     }
 
     async fn set_budget(&self, write: &Write, tenant: &Name, budget: Option<SetBudget>) -> Result<()> {
@@ -206,12 +203,12 @@ impl UsageBackend for Telemetry {
                 ));
             }
             self.requests.prepare_read(&Read { caller: write.caller.clone(), linearizable: true }).await?;
-            if self.cluster.ledger().read(|state| state.policies_of(PolicyKind::Prices).next().is_none()) {
+            if self.cluster.ledger().read(|state| state.latest_prices().is_none()) {
                 return Err(Failure::new("conflict", "cannot set a budget: the cluster has no price list")
                     .hint("an operator must first run: smartnode price set"));
             }
         }
-        let budget = budget.map(|budget| Policy::Budget { micros: budget.budget_micros, stops_machines: budget.stop });
-        self.requests.set_policy(write, PolicyKey::new(PolicyKind::Budget, Some(tenant), ""), budget).await
+        let budget = budget.map(|budget| billing::Budget { micros: budget.budget_micros, stops_machines: budget.stop });
+        self.requests.set_policy(write, billing::set_budget(tenant, budget)).await
     }
 }

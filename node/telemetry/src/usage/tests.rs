@@ -7,7 +7,8 @@ use async_trait::async_trait;
 use fabric::ids::NodeId;
 use fabric::model::{Amounts, BilledKind, HOUR_MS, Quota, UsageRecord, add_amounts, month_of};
 use fabric::rpc::Refusal;
-use raft_store::command::{Actor, Command, Envelope, PolicyCommand};
+use raft_store::command::{Actor, Command, Envelope};
+use raft_store::policies::billing;
 use raft_store::state::{BillKey, BillLineV1, EntryContext, STORE_LEVEL, State, USAGE_MONTHS_MAX};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -261,7 +262,7 @@ async fn lines_of_release_0_4_count_once_at_every_step_of_their_migration() {
     }
     world.delete_tenant("shop");
     for export in [8, 9] {
-        world.apply(Command::Policy(Box::new(PolicyCommand::ReleaseUsage { export })));
+        world.apply(billing::release_usage(export));
         assert_eq!(world.summary().await, ["acme shop/web 1", "old (deleted) web 1"]);
     }
     world.send(&node, batch(3, "shop", world.now_ms)).await;

@@ -2,9 +2,8 @@
 
 use fabric::human::count;
 use fabric::model::{Desired, Name, TenantRecord};
-use raft_store::command::{
-    AccessCommand, Command, DeployAction, DeployCommand, PolicyCommand, PolicyKind, ServiceCommand, VolumeCommand,
-};
+use raft_store::command::{AccessCommand, Command, DeployAction, DeployCommand, ServiceCommand, VolumeCommand};
+use raft_store::policies::connectivity::set_vpn_client;
 use raft_store::state::State;
 
 /// Maximum names per line of the preview.
@@ -90,10 +89,8 @@ fn stage_commands(state: &State, stage: Stage, record: &TenantRecord) -> Vec<Com
             for token in state.api_tokens.values().filter(|token| token.tenant.as_ref() == Some(owner)) {
                 commands.push(Command::Access(Box::new(AccessCommand::RevokeToken { id: token.id })));
             }
-            for key in state.policies.keys() {
-                if key.kind == PolicyKind::Client && key.tenant.as_ref() == Some(owner) {
-                    commands.push(Command::Policy(Box::new(PolicyCommand::Delete(key.clone()))));
-                }
+            for client in state.vpn_clients_of(owner) {
+                commands.push(set_vpn_client(owner, &client.key.name, None));
             }
             for deployment in state.deployments_of(owner) {
                 let Some(request) = deployment.running() else { continue };

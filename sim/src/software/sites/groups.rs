@@ -32,7 +32,7 @@ impl GroupView {
             machine: machine.map(|machine| machine.id),
             volumes: volumes.iter().map(|volume| volume.id).collect(),
             node: volumes.first().and_then(|volume| Some(volume.primary?.node)),
-            record: state.site_group_of(&name(SHARED_TENANT), &name(group)).and_then(|it| it.site_group()).cloned(),
+            record: state.site_group_containing(&name(SHARED_TENANT), &name(group)).map(|it| it.value.clone()),
         }
     }
 

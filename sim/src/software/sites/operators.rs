@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::Desired;
-use raft_store::command::{Actor, Command, Phase, PolicyKind};
+use raft_store::command::{Actor, Command, Phase};
 use raft_store::ledger::Ledger;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -121,7 +121,7 @@ impl<'a> Client<'a> {
             return Some(Request::Invite(peer));
         }
         observer.state(Site::Fra)?.require_site(site.name()).ok()?;
-        if state.policies_of(PolicyKind::SiteDeployment).next().is_none() {
+        if state.site_deployments().next().is_none() {
             return Some(Request::Deploy(SERVICE));
         }
         let has_standby = observer.group(DATABASE).checkpoint(Site::Fra).is_some();
@@ -171,9 +171,7 @@ impl<'a> Client<'a> {
         view.machine?;
         observer.state(site)?.require_site(site.peer().name()).ok()?;
         Some(match (rng.random_range(0..10), site) {
-            (0, Site::Ams) if observer.state(site)?.policies_of(PolicyKind::SiteDeployment).count() == 1 => {
-                Request::Deploy(COLLIDING)
-            }
+            (0, Site::Ams) if observer.state(site)?.site_deployments().count() == 1 => Request::Deploy(COLLIDING),
             (0..2, Site::Ams) => Request::Command(setup::update_service(rng.random())),
             (2, Site::Ams) => {
                 observer.state(site)?.require_site(Site::Lon.name()).ok()?;

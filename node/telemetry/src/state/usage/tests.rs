@@ -1,6 +1,7 @@
 use fabric::ids::NodeId;
 use fabric::model::{NodeRecord, Quota, Role, TenantRecord, month_of};
-use raft_store::command::{Actor, Command, Envelope, PolicyCommand};
+use raft_store::command::{Actor, Envelope};
+use raft_store::policies::billing;
 use raft_store::state::{CaRecord, EntryContext, State};
 
 use super::*;
@@ -65,8 +66,7 @@ pub(crate) fn ledger() -> State {
 }
 
 pub(crate) fn apply_batch(state: &mut State, node: usize, UsageBatchV1(batch, records): UsageBatchV1, at_ms: u64) {
-    let (actor, command) =
-        (Actor::system(NodeId([node as u8; 32])), Command::Policy(Box::new(PolicyCommand::Usage { batch, records })));
+    let (actor, command) = (Actor::system(NodeId([node as u8; 32])), billing::report_usage(batch, records));
     let entry = EntryContext { index: state.settings.index + 1, term: 1, at_ms };
     state.apply(entry, &Envelope { actor, idempotency: None, at_ms, command }).unwrap();
 }
