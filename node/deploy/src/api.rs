@@ -237,7 +237,7 @@ impl DeploymentBackend for Deployer {
         tenant: &Name,
         request: InstallAppEngine,
     ) -> Result<InstalledAppEngine> {
-        self.install_engine(write, &NodeDeployContext::new(self, &write.caller, tenant, None)?, request).await
+        self.install_engine(write, tenant, &NodeDeployContext::new(self, &write.caller, tenant, None)?, request).await
     }
 
     async fn missing_chunks(&self, tenant: &Name, chunks: Vec<Digest>) -> Result<Vec<Digest>> {

@@ -48,7 +48,7 @@ pub(crate) struct ActiveEngine {
 
 /// The node functions available to a deployment, scoped to one caller and one tenant.
 #[async_trait]
-pub(crate) trait DeployContext: Send + Sync {
+pub(crate) trait DeployContext: DeployImages + DeployVolumes {
     fn tenant(&self) -> &Name;
     fn feature_level(&self) -> u32;
     fn node_count(&self) -> usize;
@@ -64,14 +64,37 @@ pub(crate) trait DeployContext: Send + Sync {
     fn note(&self, message: String);
     /// Sets the operation's current phase.
     fn set_phase(&self, message: &str);
+    /// The current time, in Unix milliseconds.
+    fn now_ms(&self) -> u64;
+}
+
+/// Stores chunks, and packs, reads and deletes images.
+#[async_trait]
+pub(crate) trait DeployImages: Send + Sync {
     /// The cluster name for a registry image. Fails if the reference is invalid.
     fn pulled_image_name(&self, reference: &str) -> Result<String>;
     /// Stores content as chunks on this node and one other.
     async fn store_chunks(&self, content: Vec<u8>) -> Result<Vec<Digest>>;
-    /// Reads content written by [`DeployContext::store_chunks`].
+    /// Reads content written by [`DeployImages::store_chunks`].
     async fn read_chunks(&self, chunks: &[Digest]) -> Result<Vec<u8>>;
-    /// The current time, in Unix milliseconds.
-    fn now_ms(&self) -> u64;
+    /// Creates an image from files. With `with_binary`, also adds the node's binary and returns its path.
+    async fn pack_image(&self, image: &str, files: &[ImageFile], with_binary: bool) -> Result<Option<String>>;
+    /// Creates an image whose engine counts once towards the tenant's limit. Requires [`WORKERS_LEVEL`].
+    async fn pack_app_image(&self, image: &str, content: &AppImage) -> Result<()>;
+    /// The digest and variables of a packed image. `None` if there is no such image, or if it is unavailable and has no
+    /// engine.
+    async fn image_variables(&self, image: &str) -> Result<Option<(Digest, Vec<(String, String)>)>>;
+    async fn read_image_file(&self, file: &BorrowedFile) -> Result<Vec<u8>>;
+    fn active_engine(&self) -> Option<ActiveEngine>;
+    /// Creates an image from the host's `/bin/sleep`.
+    async fn pack_sleep_image(&self, image: &str) -> Result<()>;
+    /// Deletes an image that a deployment created, regardless of the caller's role.
+    async fn delete_image(&self, image: &str) -> Result<()>;
+}
+
+/// Records the origin of a project's volumes, and fills them with files.
+#[async_trait]
+pub(crate) trait DeployVolumes: Send + Sync {
     /// The claims on each of the tenant's volumes, by volume name. A claim records which project uses a volume, and for
     /// which Compose volume or folder.
     fn volume_claims(&self) -> BTreeMap<String, Claims>;
@@ -87,17 +110,4 @@ pub(crate) trait DeployContext: Send + Sync {
     async fn unpack_archive(&self, machine: &str, path: &str, archive: &[Digest]) -> Result<()>;
     /// Deletes files in a running machine.
     async fn remove_files(&self, machine: &str, paths: &[String]) -> Result<()>;
-    /// Creates an image from files. With `with_binary`, also adds the node's binary and returns its path.
-    async fn pack_image(&self, image: &str, files: &[ImageFile], with_binary: bool) -> Result<Option<String>>;
-    /// Creates an image whose engine counts once towards the tenant's limit. Requires [`WORKERS_LEVEL`].
-    async fn pack_app_image(&self, image: &str, content: &AppImage) -> Result<()>;
-    /// The digest and variables of a packed image. `None` if there is no such image, or if it is unavailable and has no
-    /// engine.
-    async fn image_variables(&self, image: &str) -> Result<Option<(Digest, Vec<(String, String)>)>>;
-    async fn read_image_file(&self, file: &BorrowedFile) -> Result<Vec<u8>>;
-    fn active_engine(&self) -> Option<ActiveEngine>;
-    /// Creates an image from the host's `/bin/sleep`.
-    async fn pack_sleep_image(&self, image: &str) -> Result<()>;
-    /// Deletes an image that a deployment created, regardless of the caller's role.
-    async fn delete_image(&self, image: &str) -> Result<()>;
 }

@@ -13,7 +13,7 @@ use smartnode_api_types::types::{
     AppEngines, InstallAppEngine, InstalledAppEngine, SHARED_ENGINES_TENANT, parse_chunks,
 };
 
-use crate::context::{ActiveEngine, AppImage, DeployContext, ImageFile, WORKERS_LEVEL};
+use crate::context::{ActiveEngine, AppImage, DeployImages, ImageFile, WORKERS_LEVEL};
 use crate::deployer::Deployer;
 
 pub(crate) const WORKERD: &str = "workerd";
@@ -121,10 +121,10 @@ impl Deployer {
     pub(crate) async fn install_engine(
         &self,
         write: &Write,
-        context: &dyn DeployContext,
+        tenant: &Name,
+        context: &dyn DeployImages,
         request: InstallAppEngine,
     ) -> Result<InstalledAppEngine> {
-        let tenant = context.tenant();
         validate(&request)?;
         let read = Read { caller: write.caller.clone(), linearizable: true };
         let before = self.list_engines(&read, tenant).await?;
@@ -142,7 +142,7 @@ impl Deployer {
             return Ok(InstalledAppEngine { name: WORKERD.to_owned(), version, integrity, ..Default::default() });
         }
         // The ledger ignores an identical image, but installing it again must make it the most recent engine.
-        let installed_at = ("SMARTNODE_ENGINE_INSTALLED_MS".to_owned(), context.now_ms().to_string());
+        let installed_at = ("SMARTNODE_ENGINE_INSTALLED_MS".to_owned(), self.cluster.ledger().now_ms().to_string());
         let env = integrity.map(|it| (INTEGRITY_VARIABLE.to_owned(), it)).into_iter().chain([installed_at]).collect();
         let files = vec![ImageFile { path: WORKERD_PATH.to_owned(), mode: 0o755, chunks }];
         context.pack_app_image(&image_name(&version), &AppImage { files, borrowed: Vec::new(), env }).await?;

@@ -1,0 +1,100 @@
+//! The volume claims and uploads of a deployment.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use async_trait::async_trait;
+use fabric::ids::Digest;
+use raft_store::command::OriginChange;
+use smartnode_api_types::backend::*;
+use smartnode_api_types::frames::{ExecFrame, FRAME_PAYLOAD_BYTES_MAX};
+use smartnode_api_types::types::parse_name;
+use smartnode_project::Claims;
+
+use super::{NodeDeployContext, wait_for_exit};
+use crate::context::{DeployContext, DeployVolumes};
+
+/// Maximum number of paths per `rm` command.
+const REMOVE_BATCH: usize = 32;
+/// Bytes of a manifest in one ledger entry.
+const MANIFEST_PART_BYTES: usize = 200 << 10;
+
+#[async_trait]
+impl DeployVolumes for NodeDeployContext<'_> {
+    fn volume_claims(&self) -> BTreeMap<String, Claims> {
+        self.deployer.cluster.ledger().read(|state| {
+            let claims = |id| state.volume_origins.get(&id).map(|origin| origin.claims.clone()).unwrap_or_default();
+            state.volumes_of(&self.tenant).map(|volume| (volume.name.to_string(), claims(volume.id))).collect()
+        })
+    }
+
+    fn mounting_machine_labels(&self, volume: &str, label: &str) -> BTreeSet<String> {
+        self.deployer.cluster.ledger().read(|state| {
+            let volume = volume.parse().ok().and_then(|name| state.volume_by_name(&self.tenant, &name));
+            let users = volume.into_iter().flat_map(|volume| state.users_of(volume));
+            users.filter_map(|machine| machine.spec.labels.get(label).cloned()).collect()
+        })
+    }
+
+    async fn set_claim(&self, volume: &str, project: &str, sources: &BTreeSet<String>) -> Result<()> {
+        let sources = sources.iter().cloned().collect();
+        self.set_origin(volume, OriginChange::Claim { project: project.to_owned(), sources }).await
+    }
+
+    fn manifest(&self, volume: &str) -> Vec<u8> {
+        let origin = self.deployer.cluster.ledger().read(|state| {
+            state.volume_origins.get(&state.volume_by_name(&self.tenant, &volume.parse().ok()?)?.id).cloned()
+        });
+        origin.map(|origin| origin.manifest.clone()).unwrap_or_default()
+    }
+
+    async fn set_manifest(&self, volume: &str, packed: &[u8]) -> Result<()> {
+        for offset in (0..packed.len().max(1)).step_by(MANIFEST_PART_BYTES) {
+            let bytes = packed[offset..packed.len().min(offset + MANIFEST_PART_BYTES)].to_vec();
+            let part = OriginChange::Manifest { offset: offset as u32, total_bytes: packed.len() as u32, bytes };
+            self.set_origin(volume, part).await?;
+        }
+        Ok(())
+    }
+
+    async fn unpack_archive(&self, machine: &str, path: &str, archive: &[Digest]) -> Result<()> {
+        let query =
+            CopyQuery { path: path.to_owned(), upload: true, follow_symlink: false, unpack: false, keep_owners: true };
+        let stream = self
+            .deployer
+            .agent
+            .copy(&self.authorize_session()?, &self.tenant, &parse_name("machine", machine)?, query)
+            .await?;
+        let (mut reader, mut writer) = tokio::io::split(stream);
+        let sending = async {
+            for (done, digest) in archive.iter().enumerate() {
+                self.set_phase(&format!("copying files to machine {machine} ({}%)", 100 * done / archive.len()));
+                for part in
+                    self.deployer.read_or_fetch_chunk(&self.tenant, *digest).await?.chunks(FRAME_PAYLOAD_BYTES_MAX)
+                {
+                    if ExecFrame::Stdin(part.to_vec()).write(&mut writer).await.is_err() {
+                        // Stop sending, and let `wait_for_exit` report the cause.
+                        return std::future::pending().await;
+                    }
+                }
+            }
+            let _ = ExecFrame::Stdin(Vec::new()).write(&mut writer).await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            result = wait_for_exit(&mut reader) => result,
+            failed = sending => failed,
+        }
+    }
+
+    async fn remove_files(&self, machine: &str, paths: &[String]) -> Result<()> {
+        for part in paths.chunks(REMOVE_BATCH) {
+            let argv = ["/bin/rm", "-f", "--"].map(str::to_owned).into_iter().chain(part.iter().cloned()).collect();
+            let exec = smartnode_api_types::types::Exec { argv, user: "0".into(), ..Default::default() }.validate()?;
+            let name = parse_name("machine", machine)?;
+            wait_for_exit(&mut self.deployer.agent.exec(&self.authorize_session()?, &self.tenant, &name, exec).await?)
+                .await?;
+        }
+        Ok(())
+    }
+}
