@@ -1,4 +1,4 @@
-//! A fake [`Runtime`] whose machines are plain records.
+//! A fake [`smartnode_runtime::Runtime`] whose machines are plain records.
 //!
 //! As with the real runtime, machines outlive the daemon: they and their lease deadlines belong to the host
 //! ([`Kernel`]), and each new daemon reaches them through a [`FakeRuntime`]. A power cut stops machines and keeps their
@@ -14,7 +14,6 @@
 //! Processes are not simulated. A machine runs until it is stopped, and exec is unsupported.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -24,9 +23,12 @@ use fabric::ids::{Digest, MachineId, MoveId};
 use fabric::limits::LEASE_FREEZE_MARGIN;
 use fabric::model::{MachineSpec, MachineState, MachineStatus};
 use fabric::seams::Clock;
+use smartnode_runtime::traits::{
+    MachineConnections, MachineResources, MachineSessions, MachineStates, MachineTelemetry,
+};
 use smartnode_runtime::{
-    DualTimestamp, Duplex, ExecStream, FreezeReasons, Launch, Limits, LogLine, LogQuery, Meters, Monitor,
-    ObservedMachine, QuarantinedDisk, Runtime, RuntimeError,
+    DualTimestamp, Duplex, ExecStream, FreezeReasons, Launch, Limits, LogLine, LogQuery, Meters, ObservedMachine,
+    QuarantinedDisk, RuntimeError,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
@@ -36,10 +38,11 @@ use crate::invariants::takeovers::HeldLease;
 use crate::power::PowerSupply;
 use crate::trace::Recorder;
 
+mod disks;
 mod guests;
+mod leases;
+mod lifecycle;
 
-const START_LATENCY: Duration = Duration::from_millis(30);
-const STOP_LATENCY: Duration = Duration::from_millis(20);
 /// Timeout for a supervisor's response, as in the real runtime.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after which a supervisor that hangs is killed together with its machine, as in the real runtime.
@@ -550,143 +553,22 @@ fn down_error(id: MachineId) -> RuntimeError {
 }
 
 #[async_trait]
-impl Runtime for FakeRuntime {
+impl MachineStates for FakeRuntime {
     async fn list(&self) -> Result<Vec<ObservedMachine>, RuntimeError> {
         self.with_machines(|machines| Ok(machines.values().map(Machine::observed).collect()))
     }
 
-    async fn meters(&self) -> Vec<(MachineId, Meters)> {
-        let to_meters = |machine: &Machine| (machine.launch.id, Meters { memory_bytes: 1 << 20, ..Meters::default() });
-        self.with_machines(|machines| Ok(machines.values().filter(|machine| machine.up).map(to_meters).collect()))
-            .unwrap_or_default()
+    fn watch(&self) -> watch::Receiver<u64> {
+        self.changed.subscribe()
     }
 
-    async fn prepare(&self, launch: &Launch) -> Result<(), RuntimeError> {
-        let id = launch.id;
-        self.with_machines(|machines| {
-            if machines.get(&id).is_some_and(|machine| machine.up) {
-                let hint = "stop it first".to_owned();
-                return Err(RuntimeError::State { id, state: "up".to_owned(), hint });
-            }
-            let (launch, deadline) = (launch.clone(), launch.lease_deadline);
-            self.kernel.update_counts(|counts| counts.runs += 1);
-            let empty = DiskContent { created_epoch: launch.epoch, writes: 0 };
-            let fresh = Machine {
-                disk: machines.get(&id).map_or(empty, |machine| machine.disk),
-                stage: Stage::of(&launch),
-                run_id: self.kernel.counts().runs,
-                launch,
-                up: false,
-                frozen: FreezeReasons::default(),
-                deadline,
-                started_ms: None,
-                reason: None,
-                supervisor_lost: false,
-                queued_commands: Vec::new(),
-            };
-            machines.insert(id, fresh);
-            Ok(())
-        })?;
-        self.notify();
-        Ok(())
+    async fn status(&self, id: MachineId) -> Result<MachineStatus, RuntimeError> {
+        self.with_machine(id, |machine| Ok(machine.status()))
     }
+}
 
-    async fn start(&self, launch: &Launch) -> Result<(), RuntimeError> {
-        let id = launch.id;
-        let running_epoch = self.with_machines(|machines| {
-            let up = machines.get(&id).filter(|machine| machine.up);
-            Ok(up.map(|machine| machine.launch.epoch))
-        })?;
-        match running_epoch {
-            Some(epoch) if epoch == launch.epoch => return Ok(()),
-            Some(epoch) => {
-                let (state, hint) = (format!("up at epoch {epoch}"), "stop it first".to_owned());
-                return Err(RuntimeError::State { id, state, hint });
-            }
-            None => self.prepare(launch).await?,
-        }
-        sleep(START_LATENCY).await;
-        if self.kernel.take_start_failure() {
-            self.kernel.update_counts(|counts| counts.failed_starts += 1);
-            self.trace(id, "failed to start");
-            let reason = "failed to start the process (simulated)".to_owned();
-            return Err(RuntimeError::Start { id, reason });
-        }
-        let started_ms = self.clock.wall().as_millis() as u64;
-        self.with_machine(id, |machine| {
-            (machine.up, machine.started_ms) = (true, Some(started_ms));
-            Ok(())
-        })?;
-        self.trace(id, format_args!("started in epoch {}", launch.epoch));
-        self.notify();
-        Ok(())
-    }
-
-    async fn monitor(&self, id: MachineId, command: &str) -> Result<Monitor, RuntimeError> {
-        self.open_monitor(id, command)
-    }
-
-    async fn resume(&self, launch: &Launch, command: Option<&str>) -> Result<Option<Box<dyn Duplex>>, RuntimeError> {
-        self.resume_guest(launch, command)
-    }
-
-    async fn stop(&self, id: MachineId, grace: Duration) -> Result<(), RuntimeError> {
-        self.wait_for_supervisor(grace + KILL_TIMEOUT).await;
-        sleep(STOP_LATENCY).await;
-        self.with_machine(id, |machine| {
-            if machine.up {
-                machine.terminate("stopped");
-            }
-            Ok(())
-        })?;
-        self.trace(id, "stopped");
-        self.notify();
-        Ok(())
-    }
-
-    async fn destroy(&self, id: MachineId) -> Result<(), RuntimeError> {
-        // A VM has no persistent state outside its volumes, so no data is destroyed.
-        if let Some(machine) = self.remove_machine(id).await?.filter(|machine| !machine.launch.spec.options.is_vm()) {
-            let mut destroyed = self.kernel.destroyed.lock().unwrap_or_else(PoisonError::into_inner);
-            destroyed.push((id, machine.launch.epoch));
-        }
-        self.trace(id, "destroyed");
-        Ok(())
-    }
-
-    async fn quarantine(&self, id: MachineId, now: DualTimestamp) -> Result<(), RuntimeError> {
-        let taken = self.remove_machine(id).await?;
-        self.kernel
-            .quarantined()
-            .extend(taken.map(|machine| QuarantineEntry::with_id(machine.launch, machine.disk, now)));
-        self.trace(id, "quarantined");
-        Ok(())
-    }
-
-    async fn quarantined_disks(&self) -> Result<Vec<QuarantinedDisk>, RuntimeError> {
-        self.with_machines(|_| Ok(self.kernel.quarantined().iter().map(|(id, disk)| disk.info(id)).collect()))
-    }
-
-    async fn restore_disk(&self, disk: &str, launch: &Launch, now: DualTimestamp) -> Result<(), RuntimeError> {
-        let id = launch.id;
-        self.prepare(launch).await?;
-        self.with_machine(id, |machine| {
-            let mut quarantined = self.kernel.quarantined();
-            let restored = quarantined.remove(disk).ok_or_else(|| RuntimeError::NoDisk(disk.to_owned()))?;
-            let replaced = std::mem::replace(&mut machine.disk, restored.disk);
-            quarantined.extend([QuarantineEntry::with_id(launch.clone(), replaced, now)]);
-            Ok(())
-        })?;
-        self.trace(id, "restored from a quarantined disk");
-        self.notify();
-        Ok(())
-    }
-
-    async fn delete_disk(&self, disk: &str) -> Result<(), RuntimeError> {
-        let removed = self.with_machines(|_| Ok(self.kernel.quarantined().remove(disk)))?;
-        removed.map(drop).ok_or_else(|| RuntimeError::NoDisk(disk.to_owned()))
-    }
-
+#[async_trait]
+impl MachineResources for FakeRuntime {
     async fn resize(&self, id: MachineId, limits: Limits) -> Result<(), RuntimeError> {
         self.with_started(id, |machine| {
             let spec = &mut machine.launch.spec;
@@ -695,76 +577,33 @@ impl Runtime for FakeRuntime {
         self.trace(id, "resized");
         Ok(())
     }
+}
 
-    async fn freeze(&self, id: MachineId) -> Result<(), RuntimeError> {
-        self.trace(id, "frozen on request");
-        self.call_supervisor(id, SupervisorCommand::Freeze, "freeze").await.map(drop)
-    }
-
-    async fn thaw(&self, id: MachineId) -> Result<(), RuntimeError> {
-        self.trace(id, "thawed on request");
-        self.call_supervisor(id, SupervisorCommand::Thaw, "thaw").await.map(drop)
-    }
-
-    async fn renew(&self, id: MachineId, deadline: Duration, thaw: bool) -> Result<(), RuntimeError> {
-        if self.call_supervisor(id, SupervisorCommand::Renew { deadline, thaw }, "renew").await? {
-            self.kernel.update_counts(|counts| counts.thawed += 1);
-            self.trace(id, "thawed after lease renewal");
-        }
-        Ok(())
-    }
-
-    async fn shorten_lease(&self, id: MachineId, deadline: Duration) -> Result<(), RuntimeError> {
-        self.call_supervisor(id, SupervisorCommand::Shorten(deadline), "shorten").await.map(drop)
-    }
-
-    async fn fence(&self, id: MachineId) -> Result<bool, RuntimeError> {
-        let killed = self.with_machine(id, |machine| {
-            let runs = machine.is_running();
-            if runs {
-                machine.terminate("its supervisor was killed");
-                machine.supervisor_lost = true;
-            }
-            Ok(runs)
-        })?;
-        if killed {
-            self.kernel.update_counts(|counts| counts.fenced += 1);
-            self.trace(id, "fenced");
-            self.notify();
-        }
-        Ok(killed)
-    }
-
-    async fn status(&self, id: MachineId) -> Result<MachineStatus, RuntimeError> {
-        self.with_machine(id, |machine| Ok(machine.status()))
-    }
-
+#[async_trait]
+impl MachineSessions for FakeRuntime {
     async fn exec(&self, _: MachineId, _: &[String]) -> Result<ExecStream, RuntimeError> {
         Err(RuntimeError::Unsupported("simulated machines do not support exec".to_owned()))
+    }
+}
+
+#[async_trait]
+impl MachineTelemetry for FakeRuntime {
+    async fn meters(&self) -> Vec<(MachineId, Meters)> {
+        let to_meters = |machine: &Machine| (machine.launch.id, Meters { memory_bytes: 1 << 20, ..Meters::default() });
+        self.with_machines(|machines| Ok(machines.values().filter(|machine| machine.up).map(to_meters).collect()))
+            .unwrap_or_default()
     }
 
     async fn logs(&self, id: MachineId, _: LogQuery) -> Result<mpsc::Receiver<LogLine>, RuntimeError> {
         self.with_machine(id, |_| Ok(mpsc::channel(1).1))
     }
+}
 
+#[async_trait]
+impl MachineConnections for FakeRuntime {
     async fn connect(&self, id: MachineId, port: u16) -> Result<Box<dyn Duplex>, RuntimeError> {
         let source = std::io::ErrorKind::ConnectionRefused.into();
         self.with_machine(id, |_| Err(RuntimeError::Connect { id, port, source }))
-    }
-
-    fn writable_layer(&self, id: MachineId) -> PathBuf {
-        PathBuf::from(format!("simulated/{id}"))
-    }
-
-    fn watch(&self) -> watch::Receiver<u64> {
-        self.changed.subscribe()
-    }
-
-    async fn sweep(&self, now: DualTimestamp, keep: Duration) -> Result<(), RuntimeError> {
-        self.with_machines(|_| {
-            self.kernel.quarantined().retain(|_, disk| !now.has_elapsed(disk.since, keep));
-            Ok(())
-        })
     }
 }
 

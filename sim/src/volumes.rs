@@ -10,15 +10,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::ids::{NodeId, VolumeId};
-use fabric::model::{EpochOrigin, VolumeRecord};
+use fabric::model::VolumeRecord;
 use raft_store::state::State;
 use smartnode_storage::images::Pipe;
-use smartnode_storage::stream::{IDLE_TIMEOUT, finish, read_record};
-use smartnode_storage::transfer::SpaceCheck;
-use smartnode_storage::volumes::{
-    AttachedVolume, ContentId, CopyHelloV1, LocalVolume, RetainedContent, RetentionInfo, ScrubResult, SetSync, Stamp,
-    SyncResult, VolumeError, VolumeIdentity, Volumes,
-};
+use smartnode_storage::volumes::traits::VolumeInventory;
+use smartnode_storage::volumes::{LocalVolume, RetainedContent, RetentionInfo, Stamp, VolumeError};
 
 use crate::invariants::volumes::VolumeContents;
 use crate::kernel::FakeRuntime;
@@ -27,6 +23,9 @@ use crate::trace::Recorder;
 mod database;
 mod handover;
 mod integrity;
+mod lifecycle;
+mod replication;
+mod retention;
 mod sets;
 mod sites;
 mod writes;
@@ -34,8 +33,6 @@ mod writes;
 pub use sites::LastWrite;
 
 const SYNC_DURATION: Duration = Duration::from_millis(20);
-/// As in the real store.
-const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a copy waits for the next sync.
 const SYNC_WAIT_MAX: Duration = Duration::from_secs(900);
 /// The low bits of a content value identify the last write. The high bits are the content id, assigned at creation.
@@ -220,7 +217,7 @@ impl FakeVolumes {
 }
 
 #[async_trait]
-impl Volumes for FakeVolumes {
+impl VolumeInventory for FakeVolumes {
     async fn list_local(&self) -> Result<BTreeMap<VolumeId, LocalVolume>, VolumeError> {
         let disk = self.store.lock().disks.get(&self.me).cloned().unwrap_or_default();
         let to_local = |volume| {
@@ -228,105 +225,6 @@ impl Volumes for FakeVolumes {
             LocalVolume { epoch: stored.epoch, stamp: stored.stamp, bytes: 1, ..LocalVolume::default() }
         };
         Ok(disk.into_keys().map(|volume| (volume, to_local(volume))).collect())
-    }
-
-    async fn begin_epoch(&self, volume: VolumeId, epoch: u64, origin: EpochOrigin, _: u64) -> Result<(), VolumeError> {
-        let mut stored = self.stored(volume);
-        match origin {
-            _ if stored.epoch == epoch => return Ok(()),
-            EpochOrigin::Empty if (1..epoch).contains(&stored.epoch) => stored.epoch = epoch,
-            EpochOrigin::Empty => {
-                let content_id = {
-                    let mut all = self.store.lock();
-                    all.last_content_id += 1;
-                    all.last_content_id
-                };
-                stored = StoredVolume { epoch, stamp: None, content: content_id << COUNTER_BITS, damage: None };
-            }
-            EpochOrigin::Epoch(before) if (before..epoch).contains(&stored.epoch) => {
-                stored.epoch = epoch;
-                self.store.lock().content_checker.pin(volume, stored.content_id());
-            }
-            _ => return Err(VolumeError::WrongEpoch { epoch, local: stored.epoch }),
-        }
-        self.save(volume, stored);
-        Ok(())
-    }
-
-    async fn attach(&self, volume: VolumeId, _: bool) -> Result<AttachedVolume, VolumeError> {
-        self.check_intact(volume)?;
-        let stored = self.stored(volume);
-        let violation = self.store.lock().content_checker.check_attach(volume, stored.content_id());
-        violation.into_iter().for_each(|violation| self.recorder.violation(&violation));
-        Ok(self.attach_device(volume))
-    }
-
-    async fn connect_copy(&self, volume: VolumeId, node: NodeId, mut copy: Pipe) -> Result<(), VolumeError> {
-        let _hello: CopyHelloV1 = read_record(&mut copy.reader, IDLE_TIMEOUT).await?;
-        self.copies.lock().await.insert((volume, node), copy);
-        Ok(())
-    }
-
-    async fn sync_set(&self, set: &SetSync<'_>) -> Result<Vec<SyncResult>, VolumeError> {
-        self.send_set(set, &set.members.iter().map(|member| member.volume).collect::<Vec<_>>()).await
-    }
-
-    async fn sync_remote(&self, set: &SetSync<'_>, remote_ids: &[VolumeId]) -> Result<Vec<SyncResult>, VolumeError> {
-        self.send_set(set, remote_ids).await
-    }
-
-    async fn scrub(&self, volume: VolumeId) -> Result<ScrubResult, VolumeError> {
-        let copies = self.copies.lock().await;
-        let mut all = self.store.lock();
-        let mut result = ScrubResult::default();
-        for (_, node) in copies.keys().filter(|(of, _)| *of == volume) {
-            let stored = all.disks.get(node).and_then(|disk| disk.get(&volume));
-            if stored.is_some_and(|stored| stored.damage == Some(Damage::Corrupted)) {
-                result.damaged.insert(*node, 1);
-                all.record_coverage("copies-compared");
-            }
-        }
-        Ok(result)
-    }
-
-    async fn verify(&self, volume: VolumeId, _: u64) -> Result<(), VolumeError> {
-        self.verify_copy(volume)
-    }
-
-    async fn damage(&self, volume: VolumeId) -> Option<smartnode_storage::volumes::Damage> {
-        self.known_damage(volume)
-    }
-
-    async fn wait_unmounted(&self, volume: VolumeId) {
-        let deadline = tokio::time::Instant::now() + UNMOUNT_TIMEOUT;
-        while self.is_device_in_use(volume) && tokio::time::Instant::now() < deadline {
-            tokio::time::sleep(SYNC_DURATION).await;
-        }
-    }
-
-    async fn disconnect_copy(&self, volume: VolumeId, node: NodeId) {
-        let removed = self.copies.lock().await.remove(&(volume, node));
-        if let Some(mut pipe) = removed {
-            let _ = finish(&mut pipe.writer).await;
-        }
-    }
-
-    async fn receive(&self, volume: VolumeId, primary: Pipe, free_space: SpaceCheck<'_>) -> Result<(), VolumeError> {
-        self.check_unmounted(volume)?;
-        self.receive_member(volume, primary, free_space).await
-    }
-
-    async fn promote_clone(&self, volume: VolumeId, epoch: u64) -> Result<(), VolumeError> {
-        self.save(volume, StoredVolume { epoch, stamp: None, ..self.stored(volume) });
-        Ok(())
-    }
-
-    async fn grow(&self, _: VolumeId, _: u64) -> Result<(), VolumeError> {
-        Ok(())
-    }
-
-    async fn save_identity(&self, _: VolumeId, _: VolumeIdentity) -> Result<(), VolumeError> {
-        Ok(())
     }
 
     async fn list_retained(&self) -> Result<Vec<RetainedContent>, VolumeError> {
@@ -345,68 +243,5 @@ impl Volumes for FakeVolumes {
             }
         };
         Ok(retained.into_values().map(to_info).collect())
-    }
-
-    async fn retain(&self, volume: VolumeId, retention: RetentionInfo, copied: bool) -> Result<bool, VolumeError> {
-        let stored = self.stored(volume);
-        if copied && (stored.epoch == 0 || stored.stamp.is_some()) {
-            return Ok(false);
-        }
-        self.check_unmounted(volume)?;
-        let mut all = self.store.lock();
-        all.disks.entry(self.me).or_default().remove(&volume);
-        if stored.epoch > 0 {
-            all.retained.entry(self.me).or_default().insert(retention.id, RetainedEntry { volume, stored, retention });
-        }
-        Ok(stored.epoch > 0)
-    }
-
-    async fn retain_checkpoint(&self, id: VolumeId, info: RetentionInfo, has_space: bool) -> Result<bool, VolumeError> {
-        self.retain_duplicate(id, info, has_space)
-    }
-
-    async fn restore(
-        &self,
-        retained: VolumeId,
-        (volume, epoch): (VolumeId, u64),
-        retention: RetentionInfo,
-    ) -> Result<(), VolumeError> {
-        let taken = self.store.lock().retained.entry(self.me).or_default().remove(&retained);
-        let stored = taken.ok_or(VolumeError::NotRetained)?.stored;
-        self.retain(volume, retention, false).await?;
-        self.save(volume, StoredVolume { epoch, stamp: None, ..stored });
-        self.store.lock().content_checker.pin(volume, stored.content_id());
-        Ok(())
-    }
-
-    async fn send_content(&self, content: ContentId, pipe: &mut Pipe) -> Result<(), VolumeError> {
-        self.send_stored(content, pipe).await
-    }
-
-    async fn receive_content(
-        &self,
-        content: ContentId,
-        _: VolumeId,
-        pipe: &mut Pipe,
-        space: SpaceCheck<'_>,
-    ) -> Result<(), VolumeError> {
-        self.receive_stored(content, pipe, space).await
-    }
-
-    async fn remove_retained(&self, retained: VolumeId) -> Result<(), VolumeError> {
-        let mut all = self.store.lock();
-        let removed = all.retained.entry(self.me).or_default().remove(&retained).ok_or(VolumeError::NotRetained)?;
-        if !all.retained.values().any(|other| other.contains_key(&retained)) {
-            all.evicted.push(removed);
-        }
-        Ok(())
-    }
-
-    async fn remove(&self, volume: VolumeId) -> Result<(), VolumeError> {
-        self.check_unmounted(volume)?;
-        if let Some(disk) = self.store.lock().disks.get_mut(&self.me) {
-            disk.remove(&volume);
-        }
-        Ok(())
     }
 }

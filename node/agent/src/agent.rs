@@ -9,9 +9,10 @@ use fabric::rpc::Refusal;
 use smartnode_cluster::{Cluster, DiskSpaceState, Host, IncomingBytes, Requests, offered_capacity};
 use smartnode_images::ImageService;
 use smartnode_runtime::Runtime;
+use smartnode_runtime::traits::MachineStates;
 use smartnode_scheduler::Scheduler;
 use smartnode_storage::transfer::Layers;
-use smartnode_storage::volumes::Volumes;
+use smartnode_storage::volumes::traits::VolumeInventory;
 use smartnode_tenancy::Tenancy;
 use tokio::sync::watch;
 
@@ -32,7 +33,7 @@ pub struct AgentParts {
     pub host: Arc<dyn Host>,
     pub runtime: Arc<dyn Runtime>,
     pub layers: Arc<dyn Layers>,
-    pub volume_store: Arc<dyn Volumes>,
+    pub volume_store: Arc<dyn VolumeInventory>,
 }
 
 /// Runs the machines that the ledger assigns to this node.
@@ -49,7 +50,7 @@ pub struct Agent {
     pub(crate) host: Arc<dyn Host>,
     pub(crate) runtime: Arc<dyn Runtime>,
     pub(crate) layers: Arc<dyn Layers>,
-    pub(crate) volume_store: Arc<dyn Volumes>,
+    pub(crate) volume_store: Arc<dyn VolumeInventory>,
     /// The resources that the host offers to machines.
     pub(crate) offered_capacity: Capacity,
     /// The node's lease, which it must hold to run exclusive machines.
@@ -131,6 +132,10 @@ impl Agent {
         &self.runtime
     }
 
+    pub fn machine_states(&self) -> &dyn MachineStates {
+        &*self.runtime
+    }
+
     pub fn tunnel_budgets(&self) -> &Arc<netvirt::budget::Budgets> {
         &self.tunnel_budgets
     }
@@ -139,7 +144,7 @@ impl Agent {
         &self.layers
     }
 
-    pub fn volume_store(&self) -> &Arc<dyn Volumes> {
+    pub fn volume_store(&self) -> &Arc<dyn VolumeInventory> {
         &self.volume_store
     }
 

@@ -13,7 +13,8 @@ use fabric::ids::MachineId;
 use fabric::model::{MachineState, MachineStatus};
 use smartnode_cluster::Cluster;
 use smartnode_runtime::supervisor::describe_exit;
-use smartnode_runtime::{LogQuery, ObservedMachine, Runtime, restart_reason};
+use smartnode_runtime::traits::MachineTelemetry;
+use smartnode_runtime::{LogQuery, ObservedMachine, restart_reason};
 use tokio::time::{sleep, timeout};
 
 /// Delay between a status change and the next check. Shorter than the first restart delay, since a restart clears the
@@ -124,7 +125,7 @@ impl CrashRecord {
 }
 
 /// Records crash events until the node stops.
-pub(crate) async fn watch(cluster: Cluster, runtime: Arc<dyn Runtime>, events: Events) {
+pub(crate) async fn watch(cluster: Cluster, runtime: Arc<dyn MachineTelemetry>, events: Events) {
     let (mut machines, mut crashes) = (runtime.watch(), CrashTracker::default());
     loop {
         if let Ok(observed) = runtime.list().await {
@@ -141,7 +142,7 @@ pub(crate) async fn watch(cluster: Cluster, runtime: Arc<dyn Runtime>, events: E
     }
 }
 
-async fn report_crash(cluster: &Cluster, runtime: &dyn Runtime, events: &Events, crash: Crash) {
+async fn report_crash(cluster: &Cluster, runtime: &dyn MachineTelemetry, events: &Events, crash: Crash) {
     let names = cluster.ledger().read(|state| {
         let record = state.machines.get(&crash.machine)?;
         Some((record.tenant.to_string(), record.name.to_string()))
@@ -160,7 +161,7 @@ async fn report_crash(cluster: &Cluster, runtime: &dyn Runtime, events: &Events,
     events.record(NewEvent { kind: "machine-crashed", subject: name, message, data });
 }
 
-async fn last_log_line(runtime: &dyn Runtime, machine: MachineId) -> Option<String> {
+async fn last_log_line(runtime: &dyn MachineTelemetry, machine: MachineId) -> Option<String> {
     let read = async {
         let mut lines = runtime.logs(machine, LogQuery { tail: Some(1), follow: false }).await.ok()?;
         lines.recv().await

@@ -17,7 +17,8 @@ use fabric::ids::MachineId;
 use fabric::limits::LEASE_TTL;
 use fabric::seams::Clock;
 use smartnode_cluster::Cluster;
-use smartnode_runtime::{ObservedMachine, Runtime};
+use smartnode_runtime::ObservedMachine;
+use smartnode_runtime::traits::MachineLeases;
 use tokio::task::JoinSet;
 
 use super::lease::Lease;
@@ -63,7 +64,7 @@ fn decide(machines: &[ObservedMachine], now: Duration) -> FencePlan {
 }
 
 /// Fences exclusive machines whose lease deadline is about to expire. Runs until the future is dropped.
-pub(crate) async fn run(runtime: Arc<dyn Runtime>, clock: Arc<dyn Clock>) {
+pub(crate) async fn run(runtime: Arc<dyn MachineLeases>, clock: Arc<dyn Clock>) {
     let mut changed = runtime.watch();
     loop {
         let next = match runtime.list().await {
@@ -102,7 +103,7 @@ pub(crate) async fn freeze_on_revival(cluster: Cluster, lease: Lease) {
 }
 
 /// Fences all machines at once, so that none waits for another.
-async fn fence_all(runtime: &Arc<dyn Runtime>, machines: Vec<MachineId>) {
+async fn fence_all(runtime: &Arc<dyn MachineLeases>, machines: Vec<MachineId>) {
     let mut fences = JoinSet::new();
     for machine in machines {
         let runtime = runtime.clone();

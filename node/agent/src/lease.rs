@@ -24,7 +24,8 @@ use raft_store::command::Command;
 use raft_store::lease::LeaseHolder;
 use raft_store::state::Topic;
 use smartnode_cluster::Cluster;
-use smartnode_runtime::{ObservedMachine, Runtime};
+use smartnode_runtime::ObservedMachine;
+use smartnode_runtime::traits::MachineLeases;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -43,7 +44,7 @@ const RETURN_MARGIN: Duration = LEASE_FREEZE_MARGIN.saturating_mul(2);
 #[derive(Clone)]
 pub struct Lease {
     cluster: Cluster,
-    runtime: Arc<dyn Runtime>,
+    runtime: Arc<dyn MachineLeases>,
     holder: watch::Sender<LeaseHolder>,
     absence: Arc<Mutex<Absence>>,
     pub(crate) waivers: Arc<HeldWaivers>,
@@ -60,7 +61,7 @@ struct Absence {
 
 impl Lease {
     /// Starts without a lease.
-    pub fn new(cluster: Cluster, runtime: Arc<dyn Runtime>) -> Self {
+    pub fn new(cluster: Cluster, runtime: Arc<dyn MachineLeases>) -> Self {
         let waivers = Arc::new(HeldWaivers::load(cluster.seams().disk.clone()));
         Lease { cluster, runtime, holder: watch::Sender::default(), absence: Arc::default(), waivers }
     }

@@ -34,6 +34,7 @@ use smartnode_proxy::{Manager, ProxyHandle};
 use smartnode_runtime::Runtime;
 use smartnode_runtime::absent::NoMachines;
 use smartnode_runtime::container::{ContainerConfig, ContainerRuntime};
+use smartnode_runtime::traits::MachineLifecycle;
 use smartnode_settings::VERSION;
 use smartnode_settings::cluster_file::{ClusterFile, DataDirError};
 use smartnode_settings::config::{CA_FILE, NodeOptions, StartMode};
@@ -192,7 +193,7 @@ enum StopReason {
 
 /// Stops the machines of a node that is no longer a member, since no daemon would ever stop them on this host. They
 /// start elsewhere unless the cluster was dissolved. Their disks are kept.
-async fn stop_all_machines(runtime: &dyn Runtime) {
+async fn stop_all_machines(runtime: &dyn MachineLifecycle) {
     let observed = runtime.list().await.unwrap_or_default();
     let stops = observed.iter().filter(|machine| machine.is_up()).map(|machine| async {
         if let Err(error) = runtime.stop(machine.id, SHUTDOWN_GRACE).await {

@@ -25,7 +25,7 @@ pub(crate) async fn run(agent: Arc<Agent>, telemetry: Arc<Telemetry>) {
     let (mut last, mut polls, mut gossiped) = (None, 0_usize, Sample::default());
     let mut downtime = DowntimeTracker::default();
     loop {
-        let observed = agent.runtime().list().await.unwrap_or_default();
+        let observed = agent.machine_states().list().await.unwrap_or_default();
         telemetry.check_local(&observed, &mut downtime);
         let mut current = node_state(cluster, &agent, &observed);
         polls += 1;

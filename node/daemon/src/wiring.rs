@@ -150,7 +150,7 @@ pub(crate) async fn notify_changes(agent: Arc<Agent>, changes: watch::Sender<u64
         ]),
         agent.cluster().membership().members(),
     );
-    let (mut operations, mut runtime) = (agent.requests().operations().watch(), agent.runtime().watch());
+    let (mut operations, mut runtime) = (agent.requests().operations().watch(), agent.machine_states().watch());
     loop {
         let changed = tokio::select! {
             biased;

@@ -179,7 +179,7 @@ impl Controller {
                 break;
             }
         }
-        let mut machines = self.ingress.agent.runtime().watch();
+        let mut machines = self.ingress.agent.machine_states().watch();
         loop {
             let view = config.borrow_and_update().clone();
             self.ingress.set_site_routes(&view);
@@ -200,7 +200,7 @@ impl Controller {
     /// Returns `None`, without visiting the routes, if nothing has changed.
     async fn route_status(&mut self, view: &Arc<IngressView>) -> Option<RouteStatus> {
         // Gossip lacks this node's own machines just after a restart.
-        let local = self.ingress.agent.runtime().list().await.unwrap_or_default();
+        let local = self.ingress.agent.machine_states().list().await.unwrap_or_default();
         let me = self.ingress.cluster.me();
         let inputs = StatusInputs {
             health: if view.routes.is_empty() { Health::default() } else { Health::of(&self.ingress.cluster) },

@@ -17,7 +17,7 @@ use smartnode_cluster::{Cluster, Starting, decode_message, require_started};
 use smartnode_kv::namespace::is_namespace_of;
 use smartnode_kv::request::{KvRequestV1, KvResponseV1};
 use smartnode_kv::{NOT_READY, Replica};
-use smartnode_runtime::Runtime;
+use smartnode_runtime::traits::MachineConnections;
 
 use crate::replica::{new_replica, store_id, sum_by_tenant};
 
@@ -38,7 +38,7 @@ records!(StoreRequestV1 = (508, 1));
 /// Serves the key-value stores to machines, API clients and other nodes.
 pub struct KvService {
     pub(crate) cluster: Cluster,
-    pub(crate) runtime: Arc<dyn Runtime>,
+    pub(crate) runtime: Arc<dyn MachineConnections>,
     pub(crate) replica: Replica,
 }
 

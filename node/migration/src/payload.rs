@@ -22,7 +22,8 @@ use futures_util::future::{join_all, try_join_all};
 use raft_store::state::State;
 use smartnode_agent::MarkerV1;
 use smartnode_cluster::{Cluster, LAYER_STREAM, Progress, wait_for_ledger};
-use smartnode_runtime::{Runtime, RuntimeError};
+use smartnode_runtime::RuntimeError;
+use smartnode_runtime::traits::MachineLifecycle;
 use smartnode_storage::transfer::limits::READY_TIMEOUT;
 use smartnode_storage::transfer::{self, LayerSender, ProgressCallback};
 use tokio::sync::watch;
@@ -331,7 +332,7 @@ fn progress_callback(progress: &Progress) -> ProgressCallback {
 
 /// Stops the machine even if its ledger record says that it is not running. That record was read before the machine was
 /// locked and may be outdated.
-async fn stop_machine(runtime: &dyn Runtime, machine: MachineId) -> Result<(), Refusal> {
+async fn stop_machine(runtime: &dyn MachineLifecycle, machine: MachineId) -> Result<(), Refusal> {
     match runtime.stop(machine, STOP_GRACE).await {
         Err(RuntimeError::NotFound(_)) => Ok(()),
         stopped => Ok(stopped?),

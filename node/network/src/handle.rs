@@ -7,7 +7,7 @@ use std::sync::Arc;
 use fabric::ids::MachineId;
 use fabric::model::PortKind;
 use smartnode_cluster::{Cluster, Host, Requests};
-use smartnode_runtime::Runtime;
+use smartnode_runtime::traits::MachineConnections;
 use smartnode_tenancy::Tenancy;
 use tokio::sync::{mpsc, watch};
 
@@ -30,7 +30,7 @@ pub struct NetworkParts {
     pub requests: Requests,
     pub tenancy: Arc<Tenancy>,
     pub host: Arc<dyn Host>,
-    pub runtime: Arc<dyn Runtime>,
+    pub runtime: Arc<dyn MachineConnections>,
     /// Created before the node starts, because the runtime and the transport need it.
     pub overlay: Overlay,
 }
@@ -41,7 +41,7 @@ pub struct Network {
     pub(crate) requests: Requests,
     pub(crate) tenancy: Arc<Tenancy>,
     pub(crate) host: Arc<dyn Host>,
-    pub(crate) runtime: Arc<dyn Runtime>,
+    pub(crate) runtime: Arc<dyn MachineConnections>,
     pub(crate) overlay: Overlay,
     pub(crate) port_errors: watch::Sender<BTreeMap<MachineId, String>>,
     /// The published ports that are bound, or are about to be. Valid once `port_progress` has an index.

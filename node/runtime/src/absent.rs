@@ -11,9 +11,10 @@ use fabric::model::MachineStatus;
 use tokio::sync::{mpsc, watch};
 
 use super::session::{Request, Session};
+use super::traits::*;
 use super::{
     AttachError, DualTimestamp, Duplex, Launch, Limits, LogLine, LogQuery, MachineNetworks, ObservedMachine,
-    QuarantinedDisk, Runtime, RuntimeError,
+    QuarantinedDisk, RuntimeError,
 };
 
 #[derive(Debug)]
@@ -34,10 +35,25 @@ impl NoMachines {
 }
 
 #[async_trait]
-impl Runtime for NoMachines {
+impl MachineStates for NoMachines {
     async fn list(&self) -> Result<Vec<ObservedMachine>, RuntimeError> {
         Ok(Vec::new())
     }
+    fn watch(&self) -> watch::Receiver<u64> {
+        self.changed.subscribe()
+    }
+    async fn status(&self, _: MachineId) -> Result<MachineStatus, RuntimeError> {
+        // The machine's disk may still be on this host. Return an error, since "not found" would let the machine start
+        // elsewhere without its disk.
+        self.unsupported()
+    }
+    fn unsupported_reason(&self) -> Option<&str> {
+        Some(&self.reason)
+    }
+}
+
+#[async_trait]
+impl MachineLifecycle for NoMachines {
     async fn prepare(&self, _: &Launch) -> Result<(), RuntimeError> {
         self.unsupported()
     }
@@ -50,21 +66,10 @@ impl Runtime for NoMachines {
     async fn destroy(&self, _: MachineId) -> Result<(), RuntimeError> {
         Ok(())
     }
-    async fn quarantine(&self, id: MachineId, _: DualTimestamp) -> Result<(), RuntimeError> {
-        Err(RuntimeError::NotFound(id))
-    }
-    async fn quarantined_disks(&self) -> Result<Vec<QuarantinedDisk>, RuntimeError> {
-        Ok(Vec::new())
-    }
-    async fn restore_disk(&self, _: &str, _: &Launch, _: DualTimestamp) -> Result<(), RuntimeError> {
-        self.unsupported()
-    }
-    async fn delete_disk(&self, disk: &str) -> Result<(), RuntimeError> {
-        Err(RuntimeError::NoDisk(disk.to_owned()))
-    }
-    async fn resize(&self, id: MachineId, _: Limits) -> Result<(), RuntimeError> {
-        Err(RuntimeError::NotFound(id))
-    }
+}
+
+#[async_trait]
+impl MachineLeases for NoMachines {
     async fn freeze(&self, id: MachineId) -> Result<(), RuntimeError> {
         Err(RuntimeError::NotFound(id))
     }
@@ -80,33 +85,59 @@ impl Runtime for NoMachines {
     async fn fence(&self, id: MachineId) -> Result<bool, RuntimeError> {
         Err(RuntimeError::NotFound(id))
     }
-    async fn status(&self, _: MachineId) -> Result<MachineStatus, RuntimeError> {
-        // The machine's disk may still be on this host. Return an error, since "not found" would let the machine start
-        // elsewhere without its disk.
-        self.unsupported()
-    }
-    async fn open_session(&self, _: MachineId, _: &Request) -> Result<Session, RuntimeError> {
-        self.unsupported()
-    }
-    async fn logs(&self, id: MachineId, _: LogQuery) -> Result<mpsc::Receiver<LogLine>, RuntimeError> {
-        Err(RuntimeError::NotFound(id))
-    }
-    async fn connect(&self, _: MachineId, _: u16) -> Result<Box<dyn Duplex>, RuntimeError> {
-        self.unsupported()
-    }
+}
+
+#[async_trait]
+impl MachineDisks for NoMachines {
     fn writable_layer(&self, _: MachineId) -> PathBuf {
         PathBuf::new()
     }
-    fn watch(&self) -> watch::Receiver<u64> {
-        self.changed.subscribe()
+    async fn quarantine(&self, id: MachineId, _: DualTimestamp) -> Result<(), RuntimeError> {
+        Err(RuntimeError::NotFound(id))
+    }
+    async fn quarantined_disks(&self) -> Result<Vec<QuarantinedDisk>, RuntimeError> {
+        Ok(Vec::new())
+    }
+    async fn restore_disk(&self, _: &str, _: &Launch, _: DualTimestamp) -> Result<(), RuntimeError> {
+        self.unsupported()
+    }
+    async fn delete_disk(&self, disk: &str) -> Result<(), RuntimeError> {
+        Err(RuntimeError::NoDisk(disk.to_owned()))
     }
     async fn sweep(&self, _: DualTimestamp, _: Duration) -> Result<(), RuntimeError> {
         Ok(())
     }
-    fn unsupported_reason(&self) -> Option<&str> {
-        Some(&self.reason)
+}
+
+#[async_trait]
+impl MachineResources for NoMachines {
+    async fn resize(&self, id: MachineId, _: Limits) -> Result<(), RuntimeError> {
+        Err(RuntimeError::NotFound(id))
     }
 }
+
+#[async_trait]
+impl MachineSessions for NoMachines {
+    async fn open_session(&self, _: MachineId, _: &Request) -> Result<Session, RuntimeError> {
+        self.unsupported()
+    }
+}
+
+#[async_trait]
+impl MachineTelemetry for NoMachines {
+    async fn logs(&self, id: MachineId, _: LogQuery) -> Result<mpsc::Receiver<LogLine>, RuntimeError> {
+        Err(RuntimeError::NotFound(id))
+    }
+}
+
+#[async_trait]
+impl MachineConnections for NoMachines {
+    async fn connect(&self, _: MachineId, _: u16) -> Result<Box<dyn Duplex>, RuntimeError> {
+        self.unsupported()
+    }
+}
+
+impl LiveMigration for NoMachines {}
 
 /// The network stub for a host without networks.
 #[derive(Debug)]

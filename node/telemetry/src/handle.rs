@@ -10,7 +10,7 @@ use smartnode_images::ImageService;
 use smartnode_ingress::Ingress;
 use smartnode_kv_service::KvService;
 use smartnode_migration::Migrator;
-use smartnode_runtime::Runtime;
+use smartnode_runtime::traits::MachineTelemetry;
 use smartnode_tenancy::Tenancy;
 use smartnode_volumes::VolumeManager;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -29,7 +29,7 @@ pub struct TelemetryParts {
     pub cluster: Cluster,
     pub requests: Requests,
     pub host: Arc<dyn Host>,
-    pub runtime: Arc<dyn Runtime>,
+    pub runtime: Arc<dyn MachineTelemetry>,
     pub agent: Arc<Agent>,
     pub volumes: Arc<VolumeManager>,
     pub migrator: Arc<Migrator>,
@@ -45,7 +45,7 @@ pub struct Telemetry {
     pub(crate) cluster: Cluster,
     pub(crate) requests: Requests,
     pub(crate) host: Arc<dyn Host>,
-    pub(crate) runtime: Arc<dyn Runtime>,
+    pub(crate) runtime: Arc<dyn MachineTelemetry>,
     pub(crate) agent: Arc<Agent>,
     pub(crate) volumes: Arc<VolumeManager>,
     pub(crate) migrator: Arc<Migrator>,

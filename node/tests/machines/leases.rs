@@ -7,7 +7,8 @@ use fabric::limits::{LEASE_FREEZE_MARGIN, LEASE_KILL_MARGIN};
 use fabric::model::MachineState;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use smartnode_runtime::{Launch, ObservedMachine, Runtime, RuntimeError};
+use smartnode_runtime::traits::*;
+use smartnode_runtime::{Launch, ObservedMachine, RuntimeError};
 
 use crate::world::{World, boottime, wait_until};
 

@@ -5,7 +5,8 @@ use std::time::Duration;
 use fabric::model::{MachineState, PortKind, Restart};
 use fabric::testing;
 use smartnode_runtime::session::{CopySpec, Request};
-use smartnode_runtime::{Launch, LogQuery, LogSource, Runtime, RuntimeError};
+use smartnode_runtime::traits::*;
+use smartnode_runtime::{Launch, LogQuery, LogSource, RuntimeError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 

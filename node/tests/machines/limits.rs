@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fabric::model::{MachineState, Restart};
-use smartnode_runtime::Runtime;
+use smartnode_runtime::traits::*;
 
 use crate::world::{World, wait_until};
 

@@ -4,7 +4,8 @@ use std::fs;
 
 use fabric::ids::MachineId;
 use fabric::model::{MachineState, Resources, Restart};
-use smartnode_runtime::{Limits, Runtime, RuntimeError};
+use smartnode_runtime::traits::*;
+use smartnode_runtime::{Limits, RuntimeError};
 
 use crate::world::{World, wait_until};
 

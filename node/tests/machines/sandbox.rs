@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use fabric::model::{HealthCheck, ImageConfig, Init, MachineState, Restart};
 use fabric::testing;
-use smartnode_runtime::{Launch, Runtime, SecretFiles};
+use smartnode_runtime::traits::*;
+use smartnode_runtime::{Launch, SecretFiles};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 

@@ -5,7 +5,8 @@ use std::time::Duration;
 use fabric::model::{MachineState, Restart};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use smartnode_runtime::{Runtime, RuntimeError};
+use smartnode_runtime::RuntimeError;
+use smartnode_runtime::traits::*;
 
 use crate::world::{NOW, World, wait_until};
 

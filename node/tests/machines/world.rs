@@ -13,7 +13,8 @@ use fabric::model::{ImageConfig, MachineSpec, MachineState, MachineStatus, Resta
 use fabric::testing;
 use smartnode_runtime::absent::NoNetworks;
 use smartnode_runtime::container::{ContainerConfig, ContainerRuntime, machine_dir};
-use smartnode_runtime::{DualTimestamp, Launch, LogLine, LogQuery, Runtime, SecretFiles};
+use smartnode_runtime::traits::*;
+use smartnode_runtime::{DualTimestamp, Launch, LogLine, LogQuery, SecretFiles};
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -1,7 +1,7 @@
 //! Typed records, accessors and commands for the subjects that share the `policies` table.
 //!
-//! [`Policy`] is a released format that holds unrelated kinds of records. Only this package matches on it. Other packages
-//! use the module of their subject.
+//! [`Policy`] is a released format that holds unrelated kinds of records. Only this package matches on it. Other
+//! packages use the module of their subject.
 
 pub mod billing;
 pub mod connectivity;

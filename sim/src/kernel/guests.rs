@@ -8,7 +8,9 @@
 use std::io;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use fabric::ids::MachineId;
+use smartnode_runtime::traits::LiveMigration;
 use smartnode_runtime::{Duplex, FreezeReasons, INCOMING_EPOCH, Launch, Monitor, RuntimeError};
 use smartnode_vm::plan::{self, GuestLayout, Plan};
 use smartnode_vm::protocol;
@@ -98,8 +100,9 @@ impl Drop for Connection {
     }
 }
 
-impl FakeRuntime {
-    pub(super) fn open_monitor(&self, id: MachineId, command: &str) -> Result<Monitor, RuntimeError> {
+#[async_trait]
+impl LiveMigration for FakeRuntime {
+    async fn monitor(&self, id: MachineId, command: &str) -> Result<Monitor, RuntimeError> {
         let (run, plan) = self.with_started(id, |machine| (machine.run_id, read_plan(&machine.launch)))?;
         let hardware = plan.ok_or_else(|| down_error(id))?.hardware;
         let connection = Connection { kernel: self.kernel.clone(), id, run_id: run };
@@ -116,11 +119,7 @@ impl FakeRuntime {
         Ok(Monitor { control: Box::new(control), memory: Box::new(memory) })
     }
 
-    pub(super) fn resume_guest(
-        &self,
-        launch: &Launch,
-        command: Option<&str>,
-    ) -> Result<Option<Box<dyn Duplex>>, RuntimeError> {
+    async fn resume(&self, launch: &Launch, command: Option<&str>) -> Result<Option<Box<dyn Duplex>>, RuntimeError> {
         let id = launch.id;
         if command.is_some() && self.kernel.take_start_failure() {
             return Err(RuntimeError::Start { id, reason: "failed to resume the guest (simulated)".to_owned() });

@@ -1,9 +1,11 @@
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use fabric::ids::Digest;
 use fabric::limits::LEASE_TTL;
 use fabric::model::{ImageConfig, MachineSpec};
 use smartnode_runtime::SecretFiles;
+use smartnode_runtime::traits::{MachineDisks, MachineLeases, MachineLifecycle};
 
 use super::*;
 use crate::power::PowerSwitch;

@@ -1,7 +1,9 @@
-//! Rejects operations on damaged or mounted volumes, as the real store does.
+//! Detects damage, and rejects operations on damaged or mounted volumes, as the real store does.
 
+use async_trait::async_trait;
 use fabric::ids::VolumeId;
-use smartnode_storage::volumes::{self, VolumeError};
+use smartnode_storage::volumes::traits::VolumeIntegrity;
+use smartnode_storage::volumes::{self, ScrubResult, VolumeError};
 
 use super::{Damage, FakeVolumes};
 
@@ -30,5 +32,30 @@ impl FakeVolumes {
 
     pub(super) fn check_unmounted(&self, volume: VolumeId) -> Result<(), VolumeError> {
         if self.is_device_in_use(volume) { Err(VolumeError::InUse) } else { Ok(()) }
+    }
+}
+
+#[async_trait]
+impl VolumeIntegrity for FakeVolumes {
+    async fn scrub(&self, volume: VolumeId) -> Result<ScrubResult, VolumeError> {
+        let copies = self.copies.lock().await;
+        let mut all = self.store.lock();
+        let mut result = ScrubResult::default();
+        for (_, node) in copies.keys().filter(|(of, _)| *of == volume) {
+            let stored = all.disks.get(node).and_then(|disk| disk.get(&volume));
+            if stored.is_some_and(|stored| stored.damage == Some(Damage::Corrupted)) {
+                result.damaged.insert(*node, 1);
+                all.record_coverage("copies-compared");
+            }
+        }
+        Ok(result)
+    }
+
+    async fn verify(&self, volume: VolumeId, _: u64) -> Result<(), VolumeError> {
+        self.verify_copy(volume)
+    }
+
+    async fn damage(&self, volume: VolumeId) -> Option<volumes::Damage> {
+        self.known_damage(volume)
     }
 }

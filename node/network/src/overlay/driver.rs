@@ -22,7 +22,8 @@ use netvirt::tap::Tap;
 use raft_store::feed::{FeedView, OverlayCursor};
 use raft_store::state::Topic;
 use smartnode_cluster::{Cluster, Health, NetworkPathV1, NetworkResponseV1, NodeAddresses, poll_delay};
-use smartnode_runtime::{AttachError, MachineNetworks, Runtime};
+use smartnode_runtime::traits::MachineConnections;
+use smartnode_runtime::{AttachError, MachineNetworks};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -187,7 +188,7 @@ impl Overlay {
     pub(crate) async fn run(
         self,
         cluster: Cluster,
-        runtime: Arc<dyn Runtime>,
+        runtime: Arc<dyn MachineConnections>,
         mut nodes: impl FnMut() -> NodeAddresses,
     ) {
         let own_topics = [Topic::Node(self.0.me), Topic::Nodes, Topic::Tenants, Topic::Ports];
@@ -255,7 +256,7 @@ impl Overlay {
         &self,
         view: Arc<FeedView>,
         planned: Vec<PlannedNetwork>,
-        runtime: &dyn Runtime,
+        runtime: &dyn MachineConnections,
         remove_stale: bool,
     ) -> Vec<String> {
         let networks: BTreeSet<Vni> = planned.iter().map(|it| it.plan.network.vni).collect();
@@ -429,7 +430,7 @@ impl OpenNetwork {
         &mut self,
         vni: Vni,
         view: &FeedView,
-        runtime: &dyn Runtime,
+        runtime: &dyn MachineConnections,
     ) -> Result<(), NetworkError> {
         if self.checked_at.is_some_and(|at| at.elapsed() < CHECK_INTERVAL) {
             return Ok(());

@@ -132,7 +132,7 @@ impl Host {
         Some(used)
     }
 
-    /// See [`crate::Runtime::limit_pool`].
+    /// See [`crate::traits::MachineResources::limit_pool`].
     pub fn cap_and_measure_pool(&self, prefix: &str, memory_bytes: u64) -> Option<Pool> {
         let [memory, pids, cpu, times] = self.pool_dirs(prefix);
         let count = |group: &Path| read_number(&group.join("pids.current"));
@@ -201,8 +201,8 @@ impl Host {
         }
     }
 
-    /// See [`crate::Runtime::set_burst_limits`]. Errors are ignored, since a group may have been removed along with its
-    /// last machine.
+    /// See [`crate::traits::MachineResources::set_burst_limits`]. Errors are ignored, since a group may have been
+    /// removed along with its last machine.
     pub fn apply_burst_limits(&self, prefix: &str, limits: &BurstLimits) {
         let [memory, _, cpu, _] = self.pool_dirs(prefix);
         let _ = self.weights().update_pool(&cpu, limits.cpu_millis);

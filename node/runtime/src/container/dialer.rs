@@ -39,7 +39,7 @@ impl MachineDialer {
         Arc::new(MachineDialer { data, ..MachineDialer::default() })
     }
 
-    /// See [`Runtime::connect_client`](crate::Runtime::connect_client).
+    /// See [`crate::traits::MachineConnections::connect_client`].
     pub fn connect(
         self: &Arc<Self>,
         id: MachineId,

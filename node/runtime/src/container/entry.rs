@@ -385,7 +385,7 @@ impl Shared {
         self.group(id).kill();
     }
 
-    /// See [`crate::Runtime::fence`].
+    /// See [`crate::traits::MachineLeases::fence`].
     pub(crate) fn fence(&self, id: MachineId) -> Result<bool, RuntimeError> {
         let LastStatus { line, up, .. } = self.last_status(id)?;
         let held = line.frozen.by_lease || line.frozen.by_request;

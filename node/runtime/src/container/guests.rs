@@ -5,6 +5,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use fabric::ids::MachineId;
 use fabric::model::{IN_VM_FLAG, MONITOR_SOCKET, SCREEN_COMMAND};
 use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, UnixAddr};
@@ -17,6 +18,7 @@ use crate::limits::CONTROL_TIMEOUT;
 use crate::protocol::Request;
 use crate::record::START_FILE;
 use crate::session::{self, CopySpec, ExecSpec};
+use crate::traits::LiveMigration;
 use crate::{Duplex, Launch, Monitor, RuntimeError, fd_passing};
 
 const RETRY_DELAY: Duration = Duration::from_millis(10);
@@ -108,21 +110,18 @@ impl ContainerRuntime {
             }
         }
     }
+}
 
-    /// See [`crate::Runtime::monitor`].
-    pub(super) async fn open_monitor(&self, id: MachineId, command: &str) -> Result<Monitor, RuntimeError> {
+#[async_trait]
+impl LiveMigration for ContainerRuntime {
+    async fn monitor(&self, id: MachineId, command: &str) -> Result<Monitor, RuntimeError> {
         self.running_process(id).await?;
         let pair = UnixStream::pair().and_then(|(ours, theirs)| Ok((ours, theirs.into_std()?)));
         let (memory, theirs) = pair.map_err(io_error("create a socket for the memory transfer"))?;
         Ok(Monitor { control: self.send_monitor_command(id, command, theirs.into()).await?, memory: Box::new(memory) })
     }
 
-    /// See [`crate::Runtime::resume`].
-    pub(super) async fn reload(
-        &self,
-        launch: &Launch,
-        command: Option<&str>,
-    ) -> Result<Option<Box<dyn Duplex>>, RuntimeError> {
+    async fn resume(&self, launch: &Launch, command: Option<&str>) -> Result<Option<Box<dyn Duplex>>, RuntimeError> {
         let (id, dir) = (launch.id, self.shared.dir(launch.id));
         let namespace = self.open_netns(id).await?;
         // Connect the network first: a daemon that finds the new launch record assumes that the guest is running.

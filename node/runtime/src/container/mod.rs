@@ -11,23 +11,27 @@ mod datagrams;
 mod dial;
 mod dialer;
 mod disk_usage;
+mod disks;
 mod entry;
 mod exec;
 mod fork_server;
 mod guests;
 mod held_roots;
+mod leases;
+mod lifecycle;
 mod logs;
 mod meters;
+mod ports;
 mod quarantine;
 mod reply_routing;
 mod resize;
 mod sessions;
 mod sweep;
+mod telemetry;
 mod usage_cache;
 
 use std::fs;
 use std::io;
-use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -36,9 +40,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::ids::{MachineId, NodeId};
-use fabric::model::{Init, MachineState, MachineStatus, PastRun, PortKind};
+use fabric::model::{Init, MachineState, MachineStatus, PastRun};
 use tokio::net::UnixStream;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 pub use self::dialer::MachineDialer;
@@ -47,17 +51,11 @@ use self::fork_server::ForkServer;
 use super::cgroup::Host;
 use super::governor::Governor;
 use super::limits::{CONTROL_TIMEOUT, GRACE_MAX, KILL_TIMEOUT, START_TIMEOUT};
-use super::log::{LogChunk, Selection};
 use super::process::Process;
 use super::protocol::{Request, StatusLine};
-use super::record::{
-    self, FINAL_STATUS, LAUNCH_FILE, LaunchRecord, SOCKETS, START_FILE, STDERR_FILE, UNUSED_MARKER, UPPER, WORK,
-};
-use super::session::{self, Session};
-use super::{
-    DualTimestamp, Duplex, INCOMING_EPOCH, Launch, Limits, LogLine, LogQuery, MachineNetworks, Meters, Monitor,
-    ObservedMachine, QuarantinedDisk, Runtime, RuntimeError, SecretFiles, kernel_tables,
-};
+use super::record::{self, FINAL_STATUS, LAUNCH_FILE, LaunchRecord, SOCKETS, STDERR_FILE, UNUSED_MARKER, UPPER, WORK};
+use super::traits::MachineStates;
+use super::{INCOMING_EPOCH, Launch, MachineNetworks, ObservedMachine, RuntimeError, SecretFiles, kernel_tables};
 
 #[derive(Debug, Clone)]
 pub struct ContainerConfig {
@@ -89,7 +87,8 @@ pub(crate) fn io_error(what: impl Into<String>) -> impl FnOnce(io::Error) -> Run
 }
 
 impl ContainerRuntime {
-    /// Opens the machines of a data directory. Nothing is started or stopped; [`Runtime::list`] finds what runs.
+    /// Opens the machines of a data directory. Nothing is started or stopped; [`MachineStates::list`] finds what
+    /// runs.
     ///
     /// # Errors
     /// [`RuntimeError::Unsupported`] names what the host lacks.
@@ -328,238 +327,14 @@ impl ContainerRuntime {
 }
 
 #[async_trait]
-impl Runtime for ContainerRuntime {
+impl MachineStates for ContainerRuntime {
     async fn list(&self) -> Result<Vec<ObservedMachine>, RuntimeError> {
         self.shared.adopt().await?;
         Ok(self.shared.observe_all())
     }
 
-    async fn prepare(&self, launch: &Launch) -> Result<(), RuntimeError> {
-        self.shared.adopt().await?;
-        if self.shared.last_status(launch.id).is_ok_and(|status| status.up) {
-            return Err(self.shared.wrong_state_error(launch.id, "stop the machine first"));
-        }
-        // Write on a blocking thread, so that the machine's other preparations can wait for the disk concurrently.
-        let (runtime, launch) = (self.clone(), launch.clone());
-        let write = move || runtime.write_stopped(&runtime.shared.dir(launch.id), &launch);
-        let written = tokio::task::spawn_blocking(write).await;
-        let (record, stopped) = written.map_err(io::Error::other).map_err(io_error("prepare a machine"))??;
-        self.shared.insert(record, stopped, false);
-        Ok(())
-    }
-
-    async fn monitor(&self, id: MachineId, command: &str) -> Result<Monitor, RuntimeError> {
-        self.open_monitor(id, command).await
-    }
-
-    async fn resume(&self, launch: &Launch, command: Option<&str>) -> Result<Option<Box<dyn Duplex>>, RuntimeError> {
-        self.reload(launch, command).await
-    }
-
-    async fn prepare_incoming(&self, id: MachineId) {
-        self.fork_server.prestart(&self.exe, &self.shared.dir(id));
-    }
-
-    async fn persist(&self, id: MachineId) -> Result<(), RuntimeError> {
-        let (dir, parent) = (self.shared.dir(id), self.shared.machines_dir());
-        let sync = move || -> io::Result<()> {
-            record::flush_if_new(&dir)?;
-            [dir, parent].iter().try_for_each(|dir| fs::File::open(dir)?.sync_all())
-        };
-        let synced = tokio::task::spawn_blocking(sync).await.unwrap_or_else(|error| Err(io::Error::other(error)));
-        synced.map_err(io_error(format!("sync the directory of machine {id:?}")))
-    }
-
-    async fn start(&self, launch: &Launch) -> Result<(), RuntimeError> {
-        let id = launch.id;
-        self.shared.adopt().await?;
-        self.wait_if_exiting(id).await?;
-        let mut updates = match self.shared.watch(id) {
-            Ok(updates) if updates.borrow().up => {
-                if self.shared.epoch(id) != Some(launch.epoch) {
-                    return Err(self.shared.wrong_state_error(id, "stop the other instance of this machine first"));
-                }
-                updates
-            }
-            _ => {
-                self.shared.release_root(id);
-                // A crash may have left frozen processes in the machine's control group, and a process that joins a
-                // frozen group is frozen, too.
-                let dir = self.shared.dir(id);
-                let is_new = !dir.join(UPPER).exists();
-                // `reap` would search all groups for a machine that has no directory.
-                let was_here = dir.exists();
-                if was_here {
-                    self.shared.reap(id).await?;
-                }
-                let record = self.write_launch(&dir, launch, is_new)?;
-                if !was_here {
-                    self.shared.reap_group(&record.group_name()).await?;
-                }
-                let started = fs::write(dir.join(START_FILE), fabric::extension::encode(&record));
-                started.map_err(io_error(format!("prepare {}", dir.display())))?;
-                let status = self.spawn(record, &launch.secrets).await?;
-                if !launch.spec.networks.is_empty()
-                    && let Err(error) = self.attach_networks(launch, status.clone()).await
-                {
-                    self.shut_down(id, libc::SIGKILL, Duration::ZERO).await?;
-                    return Err(error);
-                }
-                status
-            }
-        };
-        let settled = |status: &entry::LastStatus| !status.up || status.line.state != MachineState::Preparing;
-        let waited = timeout(START_TIMEOUT, updates.wait_for(settled)).await;
-        let Ok(settled) = waited else {
-            // Do not report a timeout if the machine's pid 1 may still be copying image files into a new volume. The
-            // machine would be stopped, and every retry would start the copy over.
-            let is_populating = launch.spec.options.writes_to(None) && self.shared.last_status(id)?.line.pid.is_some();
-            return if is_populating {
-                Ok(())
-            } else {
-                Err(RuntimeError::Timeout { id, what: "start", after: START_TIMEOUT })
-            };
-        };
-        let line = settled.map_err(|_| RuntimeError::NotFound(id))?.line.clone();
-        match line.state {
-            MachineState::Failed if line.lease_expired => Err(RuntimeError::LeaseExpired(id)),
-            MachineState::Failed | MachineState::Preparing => {
-                let reason = line.reason.unwrap_or_else(|| "supervisor exited without reporting a reason".into());
-                Err(RuntimeError::Start { id, reason })
-            }
-            _ => Ok(()),
-        }
-    }
-
-    async fn stop(&self, id: MachineId, grace: Duration) -> Result<(), RuntimeError> {
-        self.shared.adopt().await?;
-        let (signal, own_grace) = self.shared.stop_settings(id);
-        // A zero grace period means an immediate stop, and overrides the machine's own.
-        let grace = if grace.is_zero() { grace } else { own_grace.unwrap_or(grace) };
-        self.shut_down(id, signal, grace).await
-    }
-
-    async fn destroy(&self, id: MachineId) -> Result<(), RuntimeError> {
-        match self.shut_down(id, libc::SIGKILL, Duration::ZERO).await {
-            Ok(()) | Err(RuntimeError::NotFound(_)) => {}
-            Err(error) => return Err(error),
-        }
-        self.shared.release_root(id);
-        self.shared.reap(id).await?;
-        let trash = self.shared.move_to_trash(id)?;
-        self.shared.forget(id);
-        // The machine is destroyed as soon as its directory is renamed. The kernel may still be releasing its mounts,
-        // which prevents the removal of the directory; then the next sweep removes it.
-        if let Some(trash) = trash
-            && let Err(error) = sweep::remove_tree(trash).await
-        {
-            tracing::warn!(machine = %id, %error, "failed to remove a deleted machine's files; retrying at the next garbage collection");
-        }
-        Ok(())
-    }
-
-    async fn quarantine(&self, id: MachineId, now: DualTimestamp) -> Result<(), RuntimeError> {
-        match self.shut_down(id, libc::SIGKILL, Duration::ZERO).await {
-            Ok(()) => {}
-            Err(RuntimeError::NotFound(_)) => return Ok(()),
-            Err(error) => return Err(error),
-        }
-        if record::is_unused(&self.shared.dir(id)) || self.shared.vm_monitor(id).is_some() {
-            // Nothing is worth quarantining here. An unused disk is empty, and each failed start would add another. A
-            // virtual machine keeps its data in volumes.
-            return self.destroy(id).await;
-        }
-        self.shared.release_root(id);
-        self.shared.reap(id).await?;
-        self.shared.move_to_quarantine(id, now)?;
-        self.shared.forget(id);
-        Ok(())
-    }
-
-    async fn quarantined_disks(&self) -> Result<Vec<QuarantinedDisk>, RuntimeError> {
-        Ok(self.shared.quarantined_disks())
-    }
-
-    async fn restore_disk(&self, disk: &str, launch: &Launch, now: DualTimestamp) -> Result<(), RuntimeError> {
-        let id = launch.id;
-        self.shared.adopt().await?;
-        if self.shared.last_status(id).is_ok_and(|status| status.up) {
-            return Err(self.shared.wrong_state_error(id, "stop the machine first"));
-        }
-        self.shared.release_root(id);
-        self.shared.reap(id).await?;
-        let restored = self.shared.quarantined_dir(disk)?;
-        // Make all changes while the disk is in quarantine, since it belongs to the machine as soon as it is moved into
-        // place.
-        let (record, stopped) = self.write_stopped(&restored, launch)?;
-        self.shared.shift_layer_owners(&restored, record.uid_base()).await?;
-        self.shared.swap_in_disk(id, &restored, now)?;
-        self.shared.insert(record, stopped, false);
-        self.shared.sync_dirs()
-    }
-
-    async fn delete_disk(&self, disk: &str) -> Result<(), RuntimeError> {
-        self.shared.discard_disk(&self.shared.quarantined_dir(disk)?)
-    }
-
-    async fn resize(&self, id: MachineId, limits: Limits) -> Result<(), RuntimeError> {
-        self.set_limits(id, limits).await
-    }
-
-    fn limit_pool(&self, memory_bytes: u64) -> Option<crate::Pool> {
-        let pool = self.shared.host.cap_and_measure_pool(&self.shared.prefix, memory_bytes);
-        self.governor.reconcile(&self.exe, pool.as_ref().is_some_and(|pool| !pool.tenants.is_empty()));
-        pool
-    }
-
-    fn tenant_throttles(&self) -> Vec<crate::TenantThrottle> {
-        self.governor.report()
-    }
-
-    fn load_source(&self) -> Option<fabric::shares::LoadSource> {
-        crate::cgroup::load_source(&self.shared.prefix)
-    }
-
-    fn set_burst_limits(&self, limits: &crate::BurstLimits) {
-        self.shared.host.apply_burst_limits(&self.shared.prefix, limits);
-    }
-
-    fn process_count(&self, id: MachineId) -> u64 {
-        self.shared.host.process_count(&self.shared.prefix, &self.shared.group_name(id))
-    }
-
-    async fn set_oom_score(&self, id: MachineId, score: u32) -> Result<(), RuntimeError> {
-        self.write_oom_score(id, score)
-    }
-
-    async fn freeze(&self, id: MachineId) -> Result<(), RuntimeError> {
-        self.call(id, Request::Freeze, "freeze", CONTROL_TIMEOUT).await?;
-        self.wait_for_status(id, |line| line.frozen.by_request).await;
-        Ok(())
-    }
-
-    async fn thaw(&self, id: MachineId) -> Result<(), RuntimeError> {
-        self.call(id, Request::Thaw, "thaw", CONTROL_TIMEOUT).await?;
-        self.wait_for_status(id, |line| !line.frozen.by_request).await;
-        Ok(())
-    }
-
-    async fn renew(&self, id: MachineId, deadline: Duration, thaw: bool) -> Result<(), RuntimeError> {
-        self.shared.expect_thaw(id, deadline);
-        self.call(id, Request::Renew { deadline, thaw }, "renew", CONTROL_TIMEOUT).await?;
-        self.shared.set_deadline(id, |held| held.max(deadline));
-        Ok(())
-    }
-
-    async fn shorten_lease(&self, id: MachineId, deadline: Duration) -> Result<(), RuntimeError> {
-        self.call(id, Request::Shorten { deadline }, "shorten", CONTROL_TIMEOUT).await?;
-        self.shared.set_deadline(id, |held| held.min(deadline));
-        Ok(())
-    }
-
-    async fn fence(&self, id: MachineId) -> Result<bool, RuntimeError> {
-        self.shared.adopt().await?;
-        self.shared.fence(id)
+    fn watch(&self) -> watch::Receiver<u64> {
+        self.shared.changed.subscribe()
     }
 
     async fn status(&self, id: MachineId) -> Result<MachineStatus, RuntimeError> {
@@ -567,102 +342,8 @@ impl Runtime for ContainerRuntime {
         self.shared.status(id)
     }
 
-    async fn meters(&self) -> Vec<(MachineId, Meters)> {
-        let (shared, up) = (self.shared.clone(), self.shared.supervised_ids());
-        if up.is_empty() {
-            return Vec::new();
-        }
-        let read = move |name: String| {
-            name.parse().ok().map(|id| (id, meters::collect(&*shared.group(id), shared.vm_monitor(id).is_some())))
-        };
-        tokio::task::spawn_blocking(move || up.into_iter().filter_map(read).collect()).await.unwrap_or_default()
-    }
-
     async fn past_runs(&self, id: MachineId) -> Vec<PastRun> {
         self.shared.past_runs(id)
-    }
-
-    async fn open_session(&self, id: MachineId, request: &session::Request) -> Result<Session, RuntimeError> {
-        self.begin_session(id, request).await
-    }
-
-    async fn read_log(&self, id: MachineId, selection: Selection) -> Result<mpsc::Receiver<LogChunk>, RuntimeError> {
-        self.shared.adopt().await?;
-        let status = self.shared.watch(id)?;
-        let read = logs::read(self.shared.dir(id), selection, Some(status));
-        read.map_err(io_error(format!("read the log of machine {id:?}")))
-    }
-
-    fn log_discarded_to(&self, id: MachineId) -> Option<crate::log::Position> {
-        logs::discarded_to(&self.shared.dir(id))
-    }
-
-    async fn import_log(&self, id: MachineId, from: &str, parts: mpsc::Receiver<LogChunk>) -> Result<(), RuntimeError> {
-        let imported = logs::import(&self.shared.dir(id), from, parts).await;
-        imported.map_err(io_error(format!("import the log of machine {id:?} from {from}")))
-    }
-
-    async fn logs(&self, id: MachineId, query: LogQuery) -> Result<mpsc::Receiver<LogLine>, RuntimeError> {
-        self.shared.adopt().await?;
-        self.shared.last_status(id)?;
-        logs::lines(self.shared.dir(id), query).map_err(io_error(format!("read the log of machine {id:?}")))
-    }
-
-    async fn connect(&self, id: MachineId, port: u16) -> Result<Box<dyn Duplex>, RuntimeError> {
-        self.connect_client(id, PortKind::Tcp, port, None).await
-    }
-
-    async fn connect_udp(&self, id: MachineId, port: u16) -> Result<Box<dyn Duplex>, RuntimeError> {
-        self.connect_client(id, PortKind::Udp, port, None).await
-    }
-
-    async fn connect_client(
-        &self,
-        id: MachineId,
-        kind: PortKind,
-        port: u16,
-        client: Option<SocketAddr>,
-    ) -> Result<Box<dyn Duplex>, RuntimeError> {
-        self.running_process(id).await?;
-        let machine = self.dialer.find(id).await.map_err(|source| RuntimeError::Connect { id, port, source })?;
-        machine.connect(kind, port, client).await
-    }
-
-    async fn is_in_use(&self, id: MachineId) -> Option<bool> {
-        // Unknown for a VM, whose connections are visible only to the guest kernel.
-        let pid = self.shared.last_status(id).ok()?.line.pid.filter(|_| self.shared.vm_monitor(id).is_none())?;
-        connections::has_open_clients(pid).ok()
-    }
-
-    async fn network_namespace(&self, id: MachineId) -> Option<OwnedFd> {
-        self.call(id, Request::Network, "network", CONTROL_TIMEOUT).await.ok().flatten()
-    }
-
-    fn writable_layer(&self, id: MachineId) -> PathBuf {
-        self.shared.dir(id).join(UPPER)
-    }
-
-    fn socket_dir(&self, id: MachineId) -> Option<PathBuf> {
-        Some(self.shared.dir(id).join(SOCKETS)).filter(|dir| dir.is_dir())
-    }
-
-    async fn layer_bytes(&self, id: MachineId) -> Result<u64, RuntimeError> {
-        let (upper, group) = (self.writable_layer(id), self.shared.group(id));
-        let count =
-            move || Ok(disk_usage::tree_bytes(&upper)?.saturating_add(disk_usage::unlinked_bytes(&group.processes())));
-        let counted = tokio::task::spawn_blocking(count).await;
-        let counted = counted.unwrap_or_else(|panic| Err(io::Error::other(panic)));
-        counted.map_err(io_error(format!("measure the disk of machine {id:?}")))
-    }
-
-    fn watch(&self) -> watch::Receiver<u64> {
-        self.shared.changed.subscribe()
-    }
-
-    async fn sweep(&self, now: DualTimestamp, keep: Duration) -> Result<(), RuntimeError> {
-        // Adopt the previous daemon's machines first, so that they are not swept as leftovers.
-        self.shared.adopt().await?;
-        self.shared.sweep(now, keep).await
     }
 }
 

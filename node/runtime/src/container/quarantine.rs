@@ -58,7 +58,7 @@ async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + 
 }
 
 impl Shared {
-    /// See [`crate::Runtime::quarantined_disks`].
+    /// See [`crate::traits::MachineDisks::quarantined_disks`].
     pub(crate) fn quarantined_disks(&self) -> Vec<QuarantinedDisk> {
         let mut dirs = list_matching(&self.quarantine_dir(), |name| quarantined_since(name).is_some());
         dirs.sort();

@@ -1,4 +1,4 @@
-//! Changes a running machine's limits and OOM score.
+//! Changes a running machine's limits and OOM score, and the limits of all machines together.
 //!
 //! The cgroup is updated first, then the launch record. If the daemon is interrupted in between, the record still has
 //! the old limits, so the reconciler sees that it differs from the ledger and applies the new limits again.
@@ -11,6 +11,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
+use async_trait::async_trait;
 use fabric::ids::MachineId;
 use fabric::model::Resources;
 
@@ -21,11 +22,12 @@ use crate::cgroup::Group;
 use crate::limits::CONTROL_TIMEOUT;
 use crate::protocol::Request;
 use crate::record::{self, LAUNCH_FILE, LaunchRecord};
+use crate::traits::MachineResources;
 use crate::{Limits, RuntimeError};
 
-impl ContainerRuntime {
-    /// See [`crate::Runtime::resize`].
-    pub(super) async fn set_limits(&self, id: MachineId, limits: Limits) -> Result<(), RuntimeError> {
+#[async_trait]
+impl MachineResources for ContainerRuntime {
+    async fn resize(&self, id: MachineId, limits: Limits) -> Result<(), RuntimeError> {
         self.shared.adopt().await?;
         if !self.shared.last_status(id)?.up {
             return Err(self.shared.wrong_state_error(id, "start the machine to apply the new limits"));
@@ -52,8 +54,7 @@ impl ContainerRuntime {
         Ok(())
     }
 
-    /// See [`crate::Runtime::set_oom_score`].
-    pub(super) fn write_oom_score(&self, id: MachineId, score: u32) -> Result<(), RuntimeError> {
+    async fn set_oom_score(&self, id: MachineId, score: u32) -> Result<(), RuntimeError> {
         let group = self.shared.group(id);
         for pid in group.processes() {
             match fs::write(format!("/proc/{pid}/oom_score_adj"), score.to_string()) {
@@ -64,6 +65,24 @@ impl ContainerRuntime {
             }
         }
         Ok(())
+    }
+
+    fn limit_pool(&self, memory_bytes: u64) -> Option<crate::Pool> {
+        let pool = self.shared.host.cap_and_measure_pool(&self.shared.prefix, memory_bytes);
+        self.governor.reconcile(&self.exe, pool.as_ref().is_some_and(|pool| !pool.tenants.is_empty()));
+        pool
+    }
+
+    fn set_burst_limits(&self, limits: &crate::BurstLimits) {
+        self.shared.host.apply_burst_limits(&self.shared.prefix, limits);
+    }
+
+    fn load_source(&self) -> Option<fabric::shares::LoadSource> {
+        crate::cgroup::load_source(&self.shared.prefix)
+    }
+
+    fn process_count(&self, id: MachineId) -> u64 {
+        self.shared.host.process_count(&self.shared.prefix, &self.shared.group_name(id))
     }
 }
 

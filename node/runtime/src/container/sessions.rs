@@ -4,6 +4,7 @@ use std::io::{self, IsTerminal};
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use fabric::ids::MachineId;
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncWrite, AsyncWriteExt, DuplexStream};
@@ -16,6 +17,7 @@ use crate::limits::{CONTROL_TIMEOUT, OUTPUT_BUFFER_BYTES};
 use crate::protocol::Request;
 use crate::session::{self, PtyMaster, Session, Terminal};
 use crate::sys::async_fd;
+use crate::traits::MachineSessions;
 use crate::{ExecStream, RuntimeError, fd_passing};
 
 /// How long to wait for the machine to exit after its console closes. If it keeps running, only its log writer has
@@ -23,47 +25,6 @@ use crate::{ExecStream, RuntimeError, fd_passing};
 const EXIT_WAIT: Duration = Duration::from_secs(1);
 
 impl ContainerRuntime {
-    /// See [`crate::Runtime::open_session`].
-    pub(super) async fn begin_session(
-        &self,
-        id: MachineId,
-        request: &session::Request,
-    ) -> Result<Session, RuntimeError> {
-        let dir = self.shared.dir(id);
-        self.shared.adopt().await?;
-        let guest_request =
-            self.shared.vm_monitor(id).map(|monitor| guests::translate_request(id, monitor, request)).transpose()?;
-        match guest_request.as_ref().unwrap_or(request) {
-            session::Request::Exec(program) => {
-                let process = self.running_process(id).await?;
-                let opened = match program.terminal {
-                    Some(_) => exec::start_in_terminal(&self.exe, process, &dir, program).await,
-                    None => exec::start(&self.exe, process, &dir, program).map(|started| Session {
-                        process: started,
-                        terminal: None,
-                        has_input: program.stdin,
-                    }),
-                };
-                opened.map_err(io_error("run the command in the machine"))
-            }
-            session::Request::CopyFiles(files) => {
-                let process = match self.shared.last_status(id)?.up {
-                    true => Some(self.running_process(id).await.map_err(|error| match error {
-                        RuntimeError::State { id, state, .. } => RuntimeError::State {
-                            id,
-                            state,
-                            hint: "stop the machine first, or try again when it is running".into(),
-                        },
-                        error => error,
-                    })?),
-                    false => None,
-                };
-                exec::start_copy(&self.exe, process, &dir, files).map_err(io_error("copy files"))
-            }
-            session::Request::Console => self.open_console(id).await,
-        }
-    }
-
     async fn open_console(&self, id: MachineId) -> Result<Session, RuntimeError> {
         let socket = self.console_socket(id).await?;
         let open = || -> io::Result<_> {
@@ -115,6 +76,45 @@ impl ContainerRuntime {
             socket = reopened;
         }
         self.shared.last_status(id).ok().and_then(|status| status.line.exit_code).unwrap_or(0)
+    }
+}
+
+#[async_trait]
+impl MachineSessions for ContainerRuntime {
+    async fn open_session(&self, id: MachineId, request: &session::Request) -> Result<Session, RuntimeError> {
+        let dir = self.shared.dir(id);
+        self.shared.adopt().await?;
+        let guest_request =
+            self.shared.vm_monitor(id).map(|monitor| guests::translate_request(id, monitor, request)).transpose()?;
+        match guest_request.as_ref().unwrap_or(request) {
+            session::Request::Exec(program) => {
+                let process = self.running_process(id).await?;
+                let opened = match program.terminal {
+                    Some(_) => exec::start_in_terminal(&self.exe, process, &dir, program).await,
+                    None => exec::start(&self.exe, process, &dir, program).map(|started| Session {
+                        process: started,
+                        terminal: None,
+                        has_input: program.stdin,
+                    }),
+                };
+                opened.map_err(io_error("run the command in the machine"))
+            }
+            session::Request::CopyFiles(files) => {
+                let process = match self.shared.last_status(id)?.up {
+                    true => Some(self.running_process(id).await.map_err(|error| match error {
+                        RuntimeError::State { id, state, .. } => RuntimeError::State {
+                            id,
+                            state,
+                            hint: "stop the machine first, or try again when it is running".into(),
+                        },
+                        error => error,
+                    })?),
+                    false => None,
+                };
+                exec::start_copy(&self.exe, process, &dir, files).map_err(io_error("copy files"))
+            }
+            session::Request::Console => self.open_console(id).await,
+        }
     }
 }
 

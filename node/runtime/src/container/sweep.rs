@@ -71,7 +71,7 @@ impl Shared {
         rename(dir, &self.machines_dir().join(format!("{TRASH_PREFIX}{name}"))).map(drop)
     }
 
-    /// See `Runtime::sweep`.
+    /// See `crate::traits::MachineDisks::sweep`.
     pub(crate) async fn sweep(&self, now: DualTimestamp, retention: Duration) -> Result<(), RuntimeError> {
         let mut outcome = Ok(());
         let mut record = |what: &str, name: String, result: Result<(), RuntimeError>| match result {

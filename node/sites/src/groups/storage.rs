@@ -35,7 +35,7 @@ impl Sites {
     async fn wait_stopped(&self, local: &LocalGroup, index: u64) -> Result<()> {
         self.catch_up(index).await?;
         let agent = &self.parts.agent;
-        let (mut changes, mut releases) = (agent.runtime().watch(), agent.locks().watch_releases());
+        let (mut changes, mut releases) = (agent.machine_states().watch(), agent.locks().watch_releases());
         loop {
             // A start that was decided earlier holds the machine's lock, and later decisions see the stop.
             let guards: Vec<_> =
@@ -45,7 +45,7 @@ impl Sites {
             drop(guards);
             releases.mark_unchanged();
             if is_locked {
-                let observed = agent.runtime().list().await.map_err(fabric::rpc::Refusal::from)?;
+                let observed = agent.machine_states().list().await.map_err(fabric::rpc::Refusal::from)?;
                 if !observed.iter().any(|machine| local.machines.contains(&machine.id) && machine.is_up()) {
                     return Ok(());
                 }

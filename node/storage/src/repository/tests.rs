@@ -22,9 +22,10 @@ use super::directory::Directory;
 use super::*;
 use crate::images::Pipe;
 use crate::stream::{IDLE_TIMEOUT, flush, read_record, write_block, write_record};
+use crate::volumes::traits::*;
 use crate::volumes::{
     BLOCK, BlockRunV1, CHUNK_BLOCKS, CommitAckV1, CommitV1, CompareRequestV1, CompareResponseV1, CopyHelloV1,
-    HostVolumes, Stamp, Volumes, digest, superblock,
+    HostVolumes, Stamp, digest, superblock,
 };
 
 const VOLUME: VolumeId = VolumeId([7; 16]);

@@ -247,7 +247,8 @@ pub(super) fn install(root: &Path, received: &VolumeDir, content: ContentId) -> 
 #[cfg(test)]
 mod tests {
     use super::super::messages::{Stamp, VolumeMeta};
-    use super::super::{HostVolumes, Volumes, superblock};
+    use super::super::traits::*;
+    use super::super::{HostVolumes, superblock};
     use super::*;
 
     const STAMP: Option<Stamp> = Some(Stamp { epoch: 3, at_ms: 5, nonce: 7 });

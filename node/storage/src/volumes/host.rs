@@ -1,46 +1,41 @@
-//! Implements [`Volumes`] with image files on this host.
+//! Implements [`super::Volumes`] with image files on this host.
 #![expect(clippy::disallowed_methods, reason = "volume files are not simulated")]
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use fabric::ids::{NodeId, VolumeId};
-use fabric::model::{EpochOrigin, VOLUME_DAMAGE_LEVEL, VolumeRecord};
-use fabric::rpc::Refusal;
+use fabric::model::EpochOrigin;
 use tokio::sync::{OwnedMutexGuard, watch};
 
 use super::changes::{SharedTracer, lock_tracer};
-use super::damage::{self, Damage};
+use super::damage;
 use super::device::Device;
 use super::dir::{DIRTY, IMAGE, VolumeDir};
 use super::freeze::thaw;
-use super::incoming::{IncomingCopy, recover, replay};
+use super::incoming::{recover, replay};
 use super::journal;
-use super::messages::*;
 use super::primary::LiveVolume;
-use super::scrub::{CopyCheck, ScrubProgress, ScrubResult};
+use super::scrub::ScrubProgress;
 use super::throttle::ScrubThrottle;
 use super::trace::Tracer;
-use super::{
-    AttachedVolume, ContentId, LocalVolume, RetainedContent, RetentionInfo, SyncResult, VolumeError, VolumeIdentity,
-    Volumes, boottime, folder, fsck, handover, page_cache, retained,
-};
-use crate::images::Pipe;
-use crate::stream::{self, blocking, read_frame, write_record};
-use crate::transfer::SpaceCheck;
+use super::traits::VolumeInventory;
+use super::{LocalVolume, RetainedContent, VolumeError, fsck, retained};
+use crate::stream::blocking;
 
 mod integrity;
+mod lifecycle;
 mod receiving;
+mod replication;
+mod retention;
 mod sets;
-
-use receiving::ReceivingCopy;
 
 /// Timeout for a message from the primary, which may be busy with other copies.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(900);
@@ -48,9 +43,6 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(900);
 const TRACE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Status message for a file system with repairable errors.
 const FS_ERRORS_MESSAGE: &str = "file system errors detected; restart the machine to run a check";
-/// The kernel does not report unmounts, so they are polled for.
-const UNMOUNT_POLL_INTERVAL: Duration = Duration::from_millis(1);
-const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before the leftovers of a finished sync are removed.
 const CLEANUP_DELAY: Duration = Duration::from_secs(5);
 
@@ -350,7 +342,7 @@ impl HostVolumes {
 }
 
 #[async_trait]
-impl Volumes for HostVolumes {
+impl VolumeInventory for HostVolumes {
     async fn list_local(&self) -> Result<BTreeMap<VolumeId, LocalVolume>, VolumeError> {
         let dirs: Vec<_> = self.volume_ids()?.into_iter().map(|volume| (volume, self.dir(volume))).collect();
         let status = |(volume, dir): (VolumeId, VolumeDir)| match local_status(&dir) {
@@ -363,398 +355,14 @@ impl Volumes for HostVolumes {
         Ok(blocking(move || dirs.into_iter().filter_map(status).collect()).await?)
     }
 
-    async fn begin_epoch(
-        &self,
-        volume: VolumeId,
-        epoch: u64,
-        origin: EpochOrigin,
-        size: u64,
-    ) -> Result<(), VolumeError> {
-        self.start_epoch(volume, (epoch, origin, size), false).await
-    }
-
-    async fn begin_epoch_in_use(
-        &self,
-        volume: VolumeId,
-        epoch: u64,
-        origin: EpochOrigin,
-        size: u64,
-    ) -> Result<(), VolumeError> {
-        self.start_epoch(volume, (epoch, origin, size), true).await
-    }
-
-    async fn attach(&self, volume: VolumeId, has_copies: bool) -> Result<AttachedVolume, VolumeError> {
-        let (tracer, can_verify) = (has_copies.then(|| self.get_or_open_tracer()), self.handles_damage());
-        let attached = self.with_volume(volume, move |dir, live| {
-            if let Some(tracer) = &tracer {
-                let log = fs::File::open(dir.file(DIRTY));
-                integrity::start_tracing(dir, live, tracer.as_ref(), can_verify)?;
-                // Flush the dirty log. Otherwise, after a disk failure and remount, it could still show the volume as
-                // unused.
-                log.iter().try_for_each(fs::File::sync_data)?;
-            } else if live.watch.is_none() {
-                dir.remove(DIRTY)?;
-            }
-            live.unwritten = None;
-            let (device, meta) = (live.open_device(dir)?, dir.meta()?);
-            if meta.stamp.is_some() {
-                dir.set_meta(VolumeMeta { stamp: None, ..meta })?;
-            }
-            Ok(device)
-        });
-        let (device, live) = attached.await?;
-        // Keep this mount open: the machine's own mount then reuses it instead of loading the file system again.
-        let root = self.mount(volume, &device).await?;
-        let repairs = self.state(volume).repairs.lock().unwrap_or_else(PoisonError::into_inner).take();
-        Ok(AttachedVolume { device: device.path.clone(), repairs, guard: Box::new((root, live)) })
-    }
-
-    async fn connect_copy(&self, volume: VolumeId, node: NodeId, copy: Pipe) -> Result<(), VolumeError> {
-        let (state, tracer, can_verify) = (self.state(volume), self.get_or_open_tracer(), self.handles_damage());
-        let live = state.live.clone().lock_owned().await;
-        self.check_undamaged(volume).await?;
-        let watched = self.run_locked(volume, live, move |dir, live| {
-            Ok(integrity::start_tracing(dir, live, tracer.as_ref(), can_verify)?)
-        });
-        let ((), mut live) = watched.await?;
-        let mut joined = live.connect_copy(node, copy, &mut state.preempt.subscribe()).await;
-        if joined.is_ok() {
-            joined = self.verify_primary(volume, &mut live, node).await;
-        }
-        if joined.is_err() {
-            // Releases the device, which was opened only for this copy.
-            drop(live.disconnect_copy(node));
-        }
-        joined
-    }
-
-    async fn sync_set(&self, set: &super::SetSync<'_>) -> Result<Vec<SyncResult>, VolumeError> {
-        self.send_set(set).await
-    }
-
-    async fn sync_remote(&self, set: &super::SetSync<'_>, ids: &[VolumeId]) -> Result<Vec<SyncResult>, VolumeError> {
-        self.send_to_site(set, ids).await
-    }
-
-    async fn scrub(&self, volume: VolumeId) -> Result<ScrubResult, VolumeError> {
-        let state = self.state(volume);
-        let mut progress = state.scrub_progress.lock().await;
-        let throttle = || self.throttle.lock().unwrap_or_else(PoisonError::into_inner);
-        if !progress.values().any(ScrubProgress::is_urgent) && !throttle().is_due(boottime()) {
-            return Ok(ScrubResult::default());
-        }
-        let mut live = state.live.clone().lock_owned().await;
-        let started = boottime();
-        let result = live.scrub_batch(&mut progress, self.handles_damage(), &mut state.preempt.subscribe()).await;
-        let now = boottime();
-        throttle().record(now.saturating_sub(started), now);
-        let result = result?;
-        if result.primary_damaged_bytes > 0 && self.handles_damage() {
-            self.mark_corrupt(volume, result.primary_damaged_bytes).await?;
-        }
-        Ok(result)
-    }
-
-    async fn check_copy(&self, volume: VolumeId, node: NodeId, first_chunk: u64) -> Result<CopyCheck, VolumeError> {
-        if !self.handles_damage() {
-            return Ok(CopyCheck::Finished);
-        }
-        let state = self.state(volume);
-        if super::is_remote(&node) {
-            return super::scrub::check_remote_copy(&state.live, node, first_chunk).await;
-        }
-        let mut live = state.live.lock().await;
-        live.check_copy(node, first_chunk, &mut state.preempt.subscribe()).await
-    }
-
-    fn set_feature_level(&self, level: u32) {
-        self.handles_damage.store(level >= VOLUME_DAMAGE_LEVEL, Ordering::Relaxed);
-    }
-
-    async fn verify(&self, volume: VolumeId, epoch: u64) -> Result<(), VolumeError> {
-        self.verify_copy(volume, epoch).await
-    }
-
-    async fn damage(&self, volume: VolumeId) -> Option<Damage> {
-        self.find_damage(volume).await.ok()?
-    }
-
-    async fn accept_damage(&self, volume: VolumeId) -> Result<(), VolumeError> {
-        let accepted = self.with_volume(volume, move |dir, live| {
-            live.close();
-            Ok(damage::clear(dir)?)
-        });
-        accepted.await.map(drop)
-    }
-
-    async fn fs_error(&self, volume: VolumeId) -> Option<String> {
-        let dir = self.dir(volume);
-        let problem = blocking(move || {
-            let (_, found) = dir.read_superblock().ok()?;
-            match found {
-                Some(found) if found.has_errors => Some(FS_ERRORS_MESSAGE.to_owned()),
-                // Ignore a bad checksum while the volume is mounted, since the kernel may be writing the superblock.
-                Some(found) if !found.is_checksum_ok && !is_in_use(&dir).ok()? => Some(FS_ERRORS_MESSAGE.to_owned()),
-                Some(_) => dir.describe_truncation(),
-                None => Some("no file system found in the volume file".to_owned()),
-            }
-        });
-        problem.await.ok()?
-    }
-
-    async fn wait_applied(&self, volume: VolumeId, node: NodeId) {
-        let state = self.state(volume);
-        let mut live = state.live.lock().await;
-        live.wait_applied(node, &mut state.preempt.subscribe()).await;
-    }
-
-    async fn unsent_bytes(&self, volume: VolumeId) -> Result<u64, VolumeError> {
-        self.state(volume).live.clone().lock_owned().await.unsent_bytes().await
-    }
-
-    async fn drop_cache(&self, volume: VolumeId) {
-        let live = self.state(volume).live.clone().lock_owned().await;
-        let dropped = self.run_locked(volume, live, |_, live| {
-            if let Some(device) = live.device.as_ref().filter(|device| device.is_mounted()) {
-                page_cache::drop_large_files(device.mount_root()?.as_fd());
-            }
-            Ok(())
-        });
-        if let Err(error) = dropped.await {
-            tracing::debug!(volume = %volume.short(), %error, "failed to drop a volume's page cache");
-        }
-    }
-
-    async fn wait_unmounted(&self, volume: VolumeId) {
-        let Some(device) = self.state(volume).live.clone().lock_owned().await.device.clone() else { return };
-        let unmounted = async {
-            while matches!(device.open_exclusive(), Ok(None)) {
-                tokio::time::sleep(UNMOUNT_POLL_INTERVAL).await;
-            }
-        };
-        if tokio::time::timeout(UNMOUNT_TIMEOUT, unmounted).await.is_err() {
-            tracing::warn!(volume = %volume.short(), "volume is still mounted after its machine stopped");
-        }
-    }
-
-    async fn demote_to_copy(&self, volume: VolumeId, stamp: Stamp) -> Result<(), VolumeError> {
-        let saved = self.with_volume(volume, move |dir, _| match dir.meta()?.epoch == stamp.epoch {
-            true => Ok(dir.set_meta(VolumeMeta { epoch: stamp.epoch, stamp: Some(stamp) })?),
-            false => Ok(()),
-        });
-        saved.await.map(drop)
-    }
-
-    async fn disconnect_copy(&self, volume: VolumeId, node: NodeId) {
-        let pipe = self.state(volume).live.clone().lock_owned().await.disconnect_copy(node);
-        if let Some(mut pipe) = pipe {
-            let _ = stream::finish(&mut pipe.writer).await;
-        }
-    }
-
-    async fn receive(&self, volume: VolumeId, mut primary: Pipe, space: SpaceCheck<'_>) -> Result<(), VolumeError> {
-        let opened = self.with_volume(volume, move |dir, live| {
-            if is_in_use(dir)? {
-                return Err(VolumeError::InUse);
-            }
-            live.close();
-            live.received_generation = live.generation;
-            Ok((IncomingCopy::open(dir.clone())?, live.generation))
-        });
-        let ((copy, generation), live) = opened.await?;
-        drop(live);
-        write_record(&mut primary.writer, &CopyHelloV1 { stamp: copy.stamp() }).await?;
-        stream::flush(&mut primary.writer).await?;
-        let mut receiving =
-            ReceivingCopy { copy, generation, live: self.state(volume).live.clone(), throttle: self.throttle.clone() };
-        while let Some(frame) = read_frame(&mut primary.reader, SYNC_TIMEOUT).await? {
-            receiving = match self.dispatch(receiving, &frame, &mut primary, &mut *space).await {
-                Err(error) if error.is_disk_full() => {
-                    // Send the reason to the primary even if freeing the space fails.
-                    let _ = self.discard_partial_copy(volume, generation).await;
-                    write_record(&mut primary.writer, &Refusal::from(&error)).await?;
-                    stream::finish(&mut primary.writer).await?;
-                    return Err(error);
-                }
-                result => result?,
-            };
-        }
-        drop(receiving);
-        self.schedule_cleanup(volume, generation);
-        Ok(())
-    }
-
-    async fn complete_copy(&self, volume: VolumeId) -> Result<(), VolumeError> {
-        let completed = self.with_volume(volume, move |dir, live| {
-            live.close();
-            Ok(replay(dir)?)
-        });
-        completed.await.map(drop)
-    }
-
-    async fn promote_clone(&self, volume: VolumeId, epoch: u64) -> Result<(), VolumeError> {
-        let promoted = self.with_volume(volume, move |dir, live| {
-            live.close();
-            Ok(dir.set_meta(VolumeMeta { epoch, stamp: None })?)
-        });
-        promoted.await.map(drop)
-    }
-
-    async fn grow(&self, volume: VolumeId, size: u64) -> Result<(), VolumeError> {
-        let grown = self.with_volume(volume, move |dir, live| {
-            let is_large_enough = dir.has_size(size)?;
-            if !is_large_enough && !is_in_use(dir)? {
-                live.close();
-            }
-            Ok(is_large_enough)
-        });
-        let (is_large_enough, live) = grown.await?;
-        if !is_large_enough {
-            self.try_grow(volume, size).await;
-        }
-        drop(live);
-        Ok(())
-    }
-
-    async fn quarantine(&self, volume: VolumeId) -> Result<(), VolumeError> {
-        let quarantined = self.with_volume(volume, move |dir, live| {
-            if is_in_use(dir)? {
-                return Err(VolumeError::InUse);
-            }
-            live.close();
-            Ok(dir.quarantine()?)
-        });
-        quarantined.await.map(drop)
-    }
-
-    async fn prune_quarantined(&self, before_ms: u64) {
-        let dirs = self.dirs();
-        let pruned = blocking(move || dirs.iter().try_for_each(|dir| dir.prune_quarantined(before_ms))).await;
-        if let Err(error) | Ok(Err(error)) = pruned {
-            tracing::warn!(%error, "failed to remove a quarantined file system");
-        }
-    }
-
-    async fn size(&self, volume: VolumeId) -> Option<u64> {
-        let dir = self.dir(volume);
-        blocking(move || dir.size()).await.ok()?.ok()?
-    }
-
-    async fn remove(&self, volume: VolumeId) -> Result<(), VolumeError> {
-        let removed = self.with_volume(volume, move |dir, live| {
-            if is_in_use(dir)? {
-                return Err(VolumeError::InUse);
-            }
-            live.close();
-            match fs::remove_dir_all(&dir.0) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
-                _ => Ok(()),
-            }
-        });
-        removed.await.map(drop)
-    }
-
-    async fn save_identity(&self, volume: VolumeId, identity: VolumeIdentity) -> Result<(), VolumeError> {
-        let saved = self.with_volume(volume, move |dir, _| Ok(retained::save_identity(dir, &identity)?));
-        saved.await.map(drop)
-    }
-
-    async fn save_record(&self, record: VolumeRecord) -> Result<(), VolumeError> {
-        self.with_volume(record.id, move |dir, _| Ok(retained::save_record(dir, &record)?)).await.map(drop)
-    }
-
-    async fn retained_record(&self, id: VolumeId) -> Option<VolumeRecord> {
-        let root = self.root.clone();
-        blocking(move || retained::saved_record(&root, id)).await.ok()?
-    }
-
     async fn list_retained(&self) -> Result<Vec<RetainedContent>, VolumeError> {
         let root = self.root.clone();
         Ok(blocking(move || retained::list(&root)).await??)
     }
 
-    async fn retain(&self, volume: VolumeId, retention: RetentionInfo, for_copy: bool) -> Result<bool, VolumeError> {
-        let retained = self.with_volume(volume, move |dir, live| {
-            // Content that other nodes also have need not be retained; the incoming copy updates it in place.
-            if for_copy && !dir.has_unsynced_writes()? {
-                return Ok(false);
-            }
-            if is_in_use(dir)? {
-                return Err(VolumeError::InUse);
-            }
-            live.close();
-            let is_retained = retained::retain(dir, volume, &retention)?;
-            if is_retained
-                && for_copy
-                && let Err(error) = retained::seed_copy(dir, volume, retention.id)
-            {
-                tracing::debug!(volume = %volume.short(), %error, "failed to reuse retained data for a new volume copy; starting a full sync");
-            }
-            Ok(is_retained)
-        });
-        retained.await.map(|(is_retained, _)| is_retained)
-    }
-
-    async fn retain_checkpoint(&self, id: VolumeId, info: RetentionInfo, has_space: bool) -> Result<bool, VolumeError> {
-        Ok(self.with_volume(id, move |dir, _| retained::checkpoint::retain(dir, id, &info, has_space)).await?.0)
-    }
-
-    async fn restore(
-        &self,
-        id: VolumeId,
-        target: (VolumeId, u64),
-        retention: RetentionInfo,
-    ) -> Result<(), VolumeError> {
-        let restored = self.with_volume(target.0, move |dir, live| {
-            if is_in_use(dir)? {
-                return Err(VolumeError::InUse);
-            }
-            live.close();
-            retained::restore(id, dir, target, &retention)
-        });
-        restored.await.map(drop)
-    }
-
-    async fn remove_retained(&self, id: VolumeId) -> Result<(), VolumeError> {
-        let root = self.root.clone();
-        blocking(move || retained::remove(&root, id)).await?
-    }
-
-    async fn send_content(&self, content: ContentId, pipe: &mut Pipe) -> Result<(), VolumeError> {
-        handover::send(&self.root, content, pipe).await
-    }
-
-    async fn receive_content(
-        &self,
-        content: ContentId,
-        staging: VolumeId,
-        pipe: &mut Pipe,
-        space: SpaceCheck<'_>,
-    ) -> Result<(), VolumeError> {
-        let (root, received) = (self.root.clone(), VolumeDir(self.dir(staging).file("received")));
-        let mut result = handover::receive(&received, pipe, space).await;
-        if result.is_ok() {
-            let locked = content.retained.map_or(content.volume, |_| staging);
-            let installed = self.with_volume(locked, move |dir, live| {
-                if is_in_use(dir)? {
-                    return Err(VolumeError::InUse);
-                }
-                live.close();
-                Ok(handover::install(&root, &received, content)?)
-            });
-            result = installed.await.map(drop);
-        }
-        result.and(self.remove(staging).await)?;
-        handover::send_done(pipe).await
-    }
-
-    async fn adopt(&self, data_dir: PathBuf, retention: RetentionInfo) -> Result<usize, VolumeError> {
-        let root = self.root.clone();
-        blocking(move || retained::adopt(&root, &data_dir, &retention)).await?
-    }
-
-    async fn resolve_folder(&self, path: &str) -> Result<String, Refusal> {
-        folder::validate(path, &self.node_paths).await
+    async fn size(&self, volume: VolumeId) -> Option<u64> {
+        let dir = self.dir(volume);
+        blocking(move || dir.size()).await.ok()?.ok()?
     }
 
     fn image_path(&self, volume: VolumeId) -> Option<PathBuf> {
@@ -769,6 +377,7 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
+    use crate::volumes::traits::VolumeLifecycle;
 
     #[tokio::test]
     async fn operations_wait_for_a_cancelled_sync_to_finish() {

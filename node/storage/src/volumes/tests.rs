@@ -7,13 +7,17 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use fabric::ids::VolumeId;
+use fabric::model::EpochOrigin;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 use tokio::time::timeout;
 
 use super::dir::IMAGE;
 use super::image::Image;
+use super::traits::*;
 use super::*;
+use crate::images::Pipe;
 
 mod btrfs;
 

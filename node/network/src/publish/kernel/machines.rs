@@ -7,7 +7,7 @@ use std::time::Duration;
 use fabric::ids::MachineId;
 use fabric::model::{MachineRecord, PortKind, Publish, capability_bits};
 use netvirt::switch::{Flow, MachinePorts, SwitchError};
-use smartnode_runtime::Runtime;
+use smartnode_runtime::traits::MachineConnections;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -94,7 +94,7 @@ impl LocalMachine {
     pub(super) async fn refresh(
         &mut self,
         record: &MachineRecord,
-        runtime: &Arc<dyn Runtime>,
+        runtime: &Arc<dyn MachineConnections>,
     ) -> Result<(), SwitchError> {
         self.published = forwardable_ports(record);
         self.backends.clear();
@@ -144,7 +144,7 @@ impl LocalMachine {
         self.published.iter().filter(move |(other, _)| *other == kind).map(|(_, port)| port.machine_port)
     }
 
-    fn guest_sockets(&mut self, runtime: &Arc<dyn Runtime>) -> Vec<Socket> {
+    fn guest_sockets(&mut self, runtime: &Arc<dyn MachineConnections>) -> Vec<Socket> {
         let tcp_ports: Vec<u16> = self.machine_ports(PortKind::Tcp).collect();
         match &self.guest {
             Some(Guest::Unprobed) if !tcp_ports.is_empty() => {
@@ -175,7 +175,7 @@ impl LocalMachine {
     }
 }
 
-async fn wait_for_guest(runtime: Arc<dyn Runtime>, machine: MachineId, ports: Vec<u16>) {
+async fn wait_for_guest(runtime: Arc<dyn MachineConnections>, machine: MachineId, ports: Vec<u16>) {
     for port in ports.into_iter().cycle() {
         if runtime.connect(machine, port).await.is_ok() {
             return;

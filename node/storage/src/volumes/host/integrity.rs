@@ -4,10 +4,12 @@ use std::io;
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
+use async_trait::async_trait;
 use fabric::ids::{NodeId, VolumeId};
+use fabric::model::VOLUME_DAMAGE_LEVEL;
 
 use super::receiving::{REQUEST_CHUNKS_MAX, ReceivingCopy};
-use super::{HostVolumes, image_mtime, is_in_use};
+use super::{FS_ERRORS_MESSAGE, HostVolumes, image_mtime, is_in_use};
 use crate::images::Pipe;
 use crate::stream::{self, StreamError, blocking, write_record};
 use crate::volumes::changes::SharedTracer;
@@ -15,7 +17,9 @@ use crate::volumes::checksums::CheckChunksV1;
 use crate::volumes::dir::{UNVERIFIED, VolumeDir};
 use crate::volumes::incoming::replay;
 use crate::volumes::primary::LiveVolume;
-use crate::volumes::{Damage, VolumeError, damage, is_real_node};
+use crate::volumes::scrub::{CopyCheck, ScrubProgress, ScrubResult, check_remote_copy};
+use crate::volumes::traits::VolumeIntegrity;
+use crate::volumes::{Damage, VolumeError, boottime, damage, is_real_node, is_remote};
 
 #[cfg(test)]
 mod tests;
@@ -106,6 +110,75 @@ impl HostVolumes {
         self.check_undamaged(volume).await?;
         let dir = self.dir(volume);
         Ok(blocking(move || if is_in_use(&dir)? { Ok(()) } else { damage::forget_checkpoint(&dir) }).await??)
+    }
+}
+
+#[async_trait]
+impl VolumeIntegrity for HostVolumes {
+    fn set_feature_level(&self, level: u32) {
+        self.handles_damage.store(level >= VOLUME_DAMAGE_LEVEL, Ordering::Relaxed);
+    }
+
+    async fn check_copy(&self, volume: VolumeId, node: NodeId, first_chunk: u64) -> Result<CopyCheck, VolumeError> {
+        if !self.handles_damage() {
+            return Ok(CopyCheck::Finished);
+        }
+        let state = self.state(volume);
+        if is_remote(&node) {
+            return check_remote_copy(&state.live, node, first_chunk).await;
+        }
+        let mut live = state.live.lock().await;
+        live.check_copy(node, first_chunk, &mut state.preempt.subscribe()).await
+    }
+
+    async fn scrub(&self, volume: VolumeId) -> Result<ScrubResult, VolumeError> {
+        let state = self.state(volume);
+        let mut progress = state.scrub_progress.lock().await;
+        let throttle = || self.throttle.lock().unwrap_or_else(PoisonError::into_inner);
+        if !progress.values().any(ScrubProgress::is_urgent) && !throttle().is_due(boottime()) {
+            return Ok(ScrubResult::default());
+        }
+        let mut live = state.live.clone().lock_owned().await;
+        let started = boottime();
+        let result = live.scrub_batch(&mut progress, self.handles_damage(), &mut state.preempt.subscribe()).await;
+        let now = boottime();
+        throttle().record(now.saturating_sub(started), now);
+        let result = result?;
+        if result.primary_damaged_bytes > 0 && self.handles_damage() {
+            self.mark_corrupt(volume, result.primary_damaged_bytes).await?;
+        }
+        Ok(result)
+    }
+
+    async fn verify(&self, volume: VolumeId, epoch: u64) -> Result<(), VolumeError> {
+        self.verify_copy(volume, epoch).await
+    }
+
+    async fn damage(&self, volume: VolumeId) -> Option<Damage> {
+        self.find_damage(volume).await.ok()?
+    }
+
+    async fn accept_damage(&self, volume: VolumeId) -> Result<(), VolumeError> {
+        let accepted = self.with_volume(volume, move |dir, live| {
+            live.close();
+            Ok(damage::clear(dir)?)
+        });
+        accepted.await.map(drop)
+    }
+
+    async fn fs_error(&self, volume: VolumeId) -> Option<String> {
+        let dir = self.dir(volume);
+        let problem = blocking(move || {
+            let (_, found) = dir.read_superblock().ok()?;
+            match found {
+                Some(found) if found.has_errors => Some(FS_ERRORS_MESSAGE.to_owned()),
+                // Ignore a bad checksum while the volume is mounted, since the kernel may be writing the superblock.
+                Some(found) if !found.is_checksum_ok && !is_in_use(&dir).ok()? => Some(FS_ERRORS_MESSAGE.to_owned()),
+                Some(_) => dir.describe_truncation(),
+                None => Some("no file system found in the volume file".to_owned()),
+            }
+        });
+        problem.await.ok()?
     }
 }
 

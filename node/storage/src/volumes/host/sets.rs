@@ -10,7 +10,8 @@ use fabric::wire::{self, Record};
 use futures_util::future::select_all;
 use tokio::sync::watch;
 
-use super::{HostVolumes, ReceivingCopy, SYNC_TIMEOUT};
+use super::receiving::ReceivingCopy;
+use super::{HostVolumes, SYNC_TIMEOUT};
 use crate::images::Pipe;
 use crate::stream::{self, StreamError, blocking, read_record, write_record};
 use crate::transfer::SpaceCheck;

@@ -7,9 +7,10 @@ use fabric::model::{EpochOrigin, VOLUME_DAMAGE_LEVEL};
 use rustix::fs::{Mode, OFlags, openat};
 
 use super::*;
+use crate::volumes::Stamp;
 use crate::volumes::device::Device;
 use crate::volumes::dir::IMAGE;
-use crate::volumes::{Stamp, Volumes};
+use crate::volumes::traits::*;
 
 const VOLUME: VolumeId = VolumeId([7; 16]);
 const COPY: NodeId = NodeId([2; 32]);

@@ -11,7 +11,8 @@ use super::*;
 use crate::stream::{IDLE_TIMEOUT, write_block};
 use crate::volumes::dir::IMAGE;
 use crate::volumes::messages::{BlockRunV1, CommitV1, CopyHelloV1, PreparedV1};
-use crate::volumes::{BLOCK, Image, PendingCommit, Volumes, commit_set, superblock};
+use crate::volumes::traits::*;
+use crate::volumes::{BLOCK, Image, PendingCommit, commit_set, superblock};
 
 const MEMBERS: [VolumeId; 2] = [VolumeId([1; 16]), VolumeId([2; 16])];
 const SIZE: u64 = 1 << 20;

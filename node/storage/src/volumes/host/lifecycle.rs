@@ -1,0 +1,162 @@
+//! Creates, attaches, grows and removes volume images.
+
+use std::os::fd::AsFd;
+use std::sync::PoisonError;
+use std::time::Duration;
+use std::{fs, io};
+
+use async_trait::async_trait;
+use fabric::ids::VolumeId;
+use fabric::model::EpochOrigin;
+use fabric::rpc::Refusal;
+
+use super::{HostVolumes, integrity, is_in_use};
+use crate::stream::blocking;
+use crate::volumes::dir::DIRTY;
+use crate::volumes::messages::VolumeMeta;
+use crate::volumes::traits::VolumeLifecycle;
+use crate::volumes::{AttachedVolume, VolumeError, VolumeIdentity, folder, page_cache, retained};
+
+/// The kernel does not report unmounts, so they are polled for.
+const UNMOUNT_POLL_INTERVAL: Duration = Duration::from_millis(1);
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[async_trait]
+impl VolumeLifecycle for HostVolumes {
+    async fn begin_epoch(
+        &self,
+        volume: VolumeId,
+        epoch: u64,
+        origin: EpochOrigin,
+        size: u64,
+    ) -> Result<(), VolumeError> {
+        self.start_epoch(volume, (epoch, origin, size), false).await
+    }
+
+    async fn begin_epoch_in_use(
+        &self,
+        volume: VolumeId,
+        epoch: u64,
+        origin: EpochOrigin,
+        size: u64,
+    ) -> Result<(), VolumeError> {
+        self.start_epoch(volume, (epoch, origin, size), true).await
+    }
+
+    async fn attach(&self, volume: VolumeId, has_copies: bool) -> Result<AttachedVolume, VolumeError> {
+        let (tracer, can_verify) = (has_copies.then(|| self.get_or_open_tracer()), self.handles_damage());
+        let attached = self.with_volume(volume, move |dir, live| {
+            if let Some(tracer) = &tracer {
+                let log = fs::File::open(dir.file(DIRTY));
+                integrity::start_tracing(dir, live, tracer.as_ref(), can_verify)?;
+                // Flush the dirty log. Otherwise, after a disk failure and remount, it could still show the volume as
+                // unused.
+                log.iter().try_for_each(fs::File::sync_data)?;
+            } else if live.watch.is_none() {
+                dir.remove(DIRTY)?;
+            }
+            live.unwritten = None;
+            let (device, meta) = (live.open_device(dir)?, dir.meta()?);
+            if meta.stamp.is_some() {
+                dir.set_meta(VolumeMeta { stamp: None, ..meta })?;
+            }
+            Ok(device)
+        });
+        let (device, live) = attached.await?;
+        // Keep this mount open: the machine's own mount then reuses it instead of loading the file system again.
+        let root = self.mount(volume, &device).await?;
+        let repairs = self.state(volume).repairs.lock().unwrap_or_else(PoisonError::into_inner).take();
+        Ok(AttachedVolume { device: device.path.clone(), repairs, guard: Box::new((root, live)) })
+    }
+
+    async fn drop_cache(&self, volume: VolumeId) {
+        let live = self.state(volume).live.clone().lock_owned().await;
+        let dropped = self.run_locked(volume, live, |_, live| {
+            if let Some(device) = live.device.as_ref().filter(|device| device.is_mounted()) {
+                page_cache::drop_large_files(device.mount_root()?.as_fd());
+            }
+            Ok(())
+        });
+        if let Err(error) = dropped.await {
+            tracing::debug!(volume = %volume.short(), %error, "failed to drop a volume's page cache");
+        }
+    }
+
+    async fn wait_unmounted(&self, volume: VolumeId) {
+        let Some(device) = self.state(volume).live.clone().lock_owned().await.device.clone() else { return };
+        let unmounted = async {
+            while matches!(device.open_exclusive(), Ok(None)) {
+                tokio::time::sleep(UNMOUNT_POLL_INTERVAL).await;
+            }
+        };
+        if tokio::time::timeout(UNMOUNT_TIMEOUT, unmounted).await.is_err() {
+            tracing::warn!(volume = %volume.short(), "volume is still mounted after its machine stopped");
+        }
+    }
+
+    async fn promote_clone(&self, volume: VolumeId, epoch: u64) -> Result<(), VolumeError> {
+        let promoted = self.with_volume(volume, move |dir, live| {
+            live.close();
+            Ok(dir.set_meta(VolumeMeta { epoch, stamp: None })?)
+        });
+        promoted.await.map(drop)
+    }
+
+    async fn grow(&self, volume: VolumeId, size: u64) -> Result<(), VolumeError> {
+        let grown = self.with_volume(volume, move |dir, live| {
+            let is_large_enough = dir.has_size(size)?;
+            if !is_large_enough && !is_in_use(dir)? {
+                live.close();
+            }
+            Ok(is_large_enough)
+        });
+        let (is_large_enough, live) = grown.await?;
+        if !is_large_enough {
+            self.try_grow(volume, size).await;
+        }
+        drop(live);
+        Ok(())
+    }
+
+    async fn save_identity(&self, volume: VolumeId, identity: VolumeIdentity) -> Result<(), VolumeError> {
+        let saved = self.with_volume(volume, move |dir, _| Ok(retained::save_identity(dir, &identity)?));
+        saved.await.map(drop)
+    }
+
+    async fn quarantine(&self, volume: VolumeId) -> Result<(), VolumeError> {
+        let quarantined = self.with_volume(volume, move |dir, live| {
+            if is_in_use(dir)? {
+                return Err(VolumeError::InUse);
+            }
+            live.close();
+            Ok(dir.quarantine()?)
+        });
+        quarantined.await.map(drop)
+    }
+
+    async fn prune_quarantined(&self, before_ms: u64) {
+        let dirs = self.dirs();
+        let pruned = blocking(move || dirs.iter().try_for_each(|dir| dir.prune_quarantined(before_ms))).await;
+        if let Err(error) | Ok(Err(error)) = pruned {
+            tracing::warn!(%error, "failed to remove a quarantined file system");
+        }
+    }
+
+    async fn remove(&self, volume: VolumeId) -> Result<(), VolumeError> {
+        let removed = self.with_volume(volume, move |dir, live| {
+            if is_in_use(dir)? {
+                return Err(VolumeError::InUse);
+            }
+            live.close();
+            match fs::remove_dir_all(&dir.0) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
+                _ => Ok(()),
+            }
+        });
+        removed.await.map(drop)
+    }
+
+    async fn resolve_folder(&self, path: &str) -> Result<String, Refusal> {
+        folder::validate(path, &self.node_paths).await
+    }
+}

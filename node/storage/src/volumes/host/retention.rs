@@ -1,0 +1,107 @@
+//! Retains, restores and hands over volume images.
+
+use std::path::PathBuf;
+
+use async_trait::async_trait;
+use fabric::ids::VolumeId;
+use fabric::model::VolumeRecord;
+
+use super::{HostVolumes, is_in_use};
+use crate::images::Pipe;
+use crate::stream::blocking;
+use crate::transfer::SpaceCheck;
+use crate::volumes::dir::VolumeDir;
+use crate::volumes::traits::{VolumeLifecycle, VolumeRetention};
+use crate::volumes::{ContentId, RetentionInfo, VolumeError, handover, retained};
+
+#[async_trait]
+impl VolumeRetention for HostVolumes {
+    async fn save_record(&self, record: VolumeRecord) -> Result<(), VolumeError> {
+        self.with_volume(record.id, move |dir, _| Ok(retained::save_record(dir, &record)?)).await.map(drop)
+    }
+
+    async fn retained_record(&self, id: VolumeId) -> Option<VolumeRecord> {
+        let root = self.root.clone();
+        blocking(move || retained::saved_record(&root, id)).await.ok()?
+    }
+
+    async fn retain(&self, volume: VolumeId, retention: RetentionInfo, for_copy: bool) -> Result<bool, VolumeError> {
+        let retained = self.with_volume(volume, move |dir, live| {
+            // Content that other nodes also have need not be retained; the incoming copy updates it in place.
+            if for_copy && !dir.has_unsynced_writes()? {
+                return Ok(false);
+            }
+            if is_in_use(dir)? {
+                return Err(VolumeError::InUse);
+            }
+            live.close();
+            let is_retained = retained::retain(dir, volume, &retention)?;
+            if is_retained
+                && for_copy
+                && let Err(error) = retained::seed_copy(dir, volume, retention.id)
+            {
+                tracing::debug!(volume = %volume.short(), %error, "failed to reuse retained data for a new volume copy; starting a full sync");
+            }
+            Ok(is_retained)
+        });
+        retained.await.map(|(is_retained, _)| is_retained)
+    }
+
+    async fn retain_checkpoint(&self, id: VolumeId, info: RetentionInfo, has_space: bool) -> Result<bool, VolumeError> {
+        Ok(self.with_volume(id, move |dir, _| retained::checkpoint::retain(dir, id, &info, has_space)).await?.0)
+    }
+
+    async fn restore(
+        &self,
+        id: VolumeId,
+        target: (VolumeId, u64),
+        retention: RetentionInfo,
+    ) -> Result<(), VolumeError> {
+        let restored = self.with_volume(target.0, move |dir, live| {
+            if is_in_use(dir)? {
+                return Err(VolumeError::InUse);
+            }
+            live.close();
+            retained::restore(id, dir, target, &retention)
+        });
+        restored.await.map(drop)
+    }
+
+    async fn remove_retained(&self, id: VolumeId) -> Result<(), VolumeError> {
+        let root = self.root.clone();
+        blocking(move || retained::remove(&root, id)).await?
+    }
+
+    async fn send_content(&self, content: ContentId, pipe: &mut Pipe) -> Result<(), VolumeError> {
+        handover::send(&self.root, content, pipe).await
+    }
+
+    async fn receive_content(
+        &self,
+        content: ContentId,
+        staging: VolumeId,
+        pipe: &mut Pipe,
+        space: SpaceCheck<'_>,
+    ) -> Result<(), VolumeError> {
+        let (root, received) = (self.root.clone(), VolumeDir(self.dir(staging).file("received")));
+        let mut result = handover::receive(&received, pipe, space).await;
+        if result.is_ok() {
+            let locked = content.retained.map_or(content.volume, |_| staging);
+            let installed = self.with_volume(locked, move |dir, live| {
+                if is_in_use(dir)? {
+                    return Err(VolumeError::InUse);
+                }
+                live.close();
+                Ok(handover::install(&root, &received, content)?)
+            });
+            result = installed.await.map(drop);
+        }
+        result.and(self.remove(staging).await)?;
+        handover::send_done(pipe).await
+    }
+
+    async fn adopt(&self, data_dir: PathBuf, retention: RetentionInfo) -> Result<usize, VolumeError> {
+        let root = self.root.clone();
+        blocking(move || retained::adopt(&root, &data_dir, &retention)).await?
+    }
+}
