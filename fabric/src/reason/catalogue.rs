@@ -3,9 +3,12 @@
 //! `{0}` is the first parameter, and `{0?}` quotes it. A template may omit parameters. Templates can be reworded freely,
 //! except in the last section. The ledger stores a code's name and parameters, so changing those, or using a new code,
 //! needs a feature level.
+//!
+//! `{0:node}`, `{0:capacity}` and `{0:tenant}` declare the types that [`super::private`] hides from tenants. A second
+//! template, after `=>`, gives tenants a wording that reads better than the first with its values hidden.
 
 macro_rules! catalogue {
-    ($($code:ident $template:literal)+) => {
+    ($($code:ident $template:literal $(=> $for_tenants:literal)?)+) => {
         /// Identifies a rejection, a hint, a status reason or a part of one.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Code {
@@ -18,6 +21,8 @@ macro_rules! catalogue {
 
         /// One line of `NAME TEMPLATE` per code, in order. A single string needs no relocations.
         pub(super) const TEMPLATES: &str = concat!($(stringify!($code), " ", $template, "\n"),+);
+
+        pub(super) const TENANT_TEMPLATES: &[(Code, &str)] = &[$($((Code::$code, $for_tenants),)?)+];
     };
 }
 
@@ -185,7 +190,7 @@ catalogue! {
     IsNotInCluster "is not in the cluster"
     NamedNodeState "node {0} {1}"
     ListNodes "list nodes: smartnode node list"
-    CapacityInUse "the new capacity is less than the {0} already guaranteed to machines on node {1}"
+    CapacityInUse "the new capacity is less than the {0:capacity} already guaranteed to machines on node {1:node}"
     DrainFirst "move its machines first: smartnode node drain NODE"
     AbsenceRange "invalid planned downtime: expected a duration of at most {0} s"
     TombstoneMismatch "the signed record of the node removal does not match the node being removed"
@@ -211,7 +216,7 @@ catalogue! {
     CreateJoinToken "create a new token on a cluster node: smartnode token create"
 
     // Tenants, quotas and policies
-    AcmeShare "tenant {0} has used its share of ACME orders: {1} of {2} in 3 hours"
+    AcmeShare "tenant {0:tenant} has used its share of ACME orders: {1} of {2} in 3 hours"
     SsoProviderNoun "single sign-on provider"
     DomainLoginNoun "domain login policy"
     RetentionNoun "log retention policy"
@@ -224,14 +229,14 @@ catalogue! {
     DeleteOneFirst "delete one first"
     SinkLimit "the cluster has reached its limit of {0} sinks"
     PolicyTooLarge "the {0} exceeds the limit of {1} KiB"
-    TenantLimit "quota exceeded for tenant {0}: {1} of {2} {3}"
+    TenantLimit "quota exceeded for tenant {0:tenant}: {1} of {2} {3}"
     RaiseLimit "reduce the tenant's usage, or ask an operator to run: smartnode tenant update NAME --limit {0}=N"
-    TenantShare "tenant {0} would exceed its share of the cluster's {1}: {2} of {3}"
+    TenantShare "tenant {0:tenant} would exceed its share of the cluster's {1}: {2} of {3}"
     DeleteOrContactOperator "delete unused resources of this kind, or contact an operator"
     LedgerFull "the ledger is full{0}: only deletions are accepted"
     DeleteUnusedResources "delete unused resources"
     RemoveMember "remove a member first: smartnode member remove NAME"
-    TenantAccessLimit "too many {0} in tenant {1} and its sub-tenants: {2} of {3}"
+    TenantAccessLimit "too many {0} in tenant {1:tenant} and its sub-tenants: {2} of {3}"
     PrivilegedWorkload "only operators can create or change machines with devices or added capabilities"
     OmitPrivileges "remove devices and cap_add, or ask an operator"
     InvalidTenantPolicy "invalid {0}: expected {1}"
@@ -260,11 +265,11 @@ catalogue! {
     DeleteTenantResources "delete the tenant's resources first, or add --cascade to delete them with the tenant"
     DeleteTenantVolumes "add --cascade, or delete the volumes first: smartnode volume delete NAME"
     TenantOwnsResources "tenant {0} still owns {1}, {2}, {3} and {4}"
-    QuotaBelowUsage "tenant {0} already uses more than the new quota: {1}"
+    QuotaBelowUsage "tenant {0:tenant} already uses more than the new quota: {1}"
     DeleteOrAllowMore "delete machines first, or set a higher quota"
     ReduceMachineUsage "delete machines, request fewer resources, or ask an operator to raise the quota"
     ReduceVolumeUsage "delete volumes, reduce the size or copies, or ask an operator to raise the quota"
-    QuotaExceeded "quota exceeded for tenant {0}: {1}"
+    QuotaExceeded "quota exceeded for tenant {0:tenant}: {1}"
     PolicyNotFound "{0} {1} not found"
     PolicyNotSet "no {0} is configured"
 
@@ -333,7 +338,7 @@ catalogue! {
     NetworkNotFound "network {1} not found in tenant {0}"
     ListNetworks "list networks: smartnode network list"
     NetworkExists "network {1} already exists in tenant {0}"
-    NetworkLimit "network limit reached: tenant {0} has {1}"
+    NetworkLimit "network limit reached: tenant {0:tenant} has {1}"
     DeleteNetworks "delete unused networks; the limit is {0} per tenant and {1} per cluster"
     SubnetOverlap "subnet {0} overlaps {1}"
     ChooseSubnet "choose another subnet within 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16 or fd00::/8"
@@ -378,7 +383,8 @@ catalogue! {
     ListImages "list images: smartnode image list"
     PinElsewhere "cannot pin machine {0} to {1}: the machine is on another node or is moving"
     MoveBeforePinning "move the machine first: smartnode machine move {0} --to {1}"
-    NoCapacityToGrow "machine {0} needs another {1} on {2}, where only {3} is free"
+    NoCapacityToGrow "machine {0} needs another {1} on {2:node}, where only {3:capacity} is free"
+        => "machine {0} needs another {1} on {2}, which is nearly full"
     MoveToLargerNode "move the machine to a node with more capacity first: smartnode machine move {0}"
     MachineNotFound "machine {0} not found"
     ListMachines "list machines: smartnode machine list"
@@ -405,8 +411,10 @@ catalogue! {
     StartBackoff "machine {0} will be retried in {1} ms"
     NoNode "no node can run the machine"
     CheckNodes "check the nodes: smartnode node list"
-    NoCapacity "insufficient capacity: needs {0}; the freest node {1} has {2}"
-    NoGroupCapacity "insufficient capacity: needs {0} for {1}; the freest node {2} has {3}"
+    NoCapacity "insufficient capacity: needs {0}; the freest node {1:node} has {2:capacity}"
+        => "insufficient capacity: needs {0}"
+    NoGroupCapacity "insufficient capacity: needs {0} for {1}; the freest node {2:node} has {3:capacity}"
+        => "insufficient capacity: needs {0} for {1}"
     AddCapacity "request fewer resources, delete machines or add a node"
     NodeState "{0} {1}"
     IsNotPinnedNode "is not the node that the machine is pinned to"
@@ -440,7 +448,8 @@ catalogue! {
     ThatNodeRemoved "the node was removed from the cluster"
     ThatNodeUnreachable "the node is unreachable"
     ThatNodeState "the node {0}"
-    ThatNodeFull "the node has only {0} and {1} free of the {2} and {3} required"
+    ThatNodeFull "the node has only {0:capacity} and {1:capacity} free of the {2} and {3} required"
+        => "the node has insufficient capacity"
     NodeOutdated "{0} runs an outdated smartnode version and must be upgraded"
     NodeDiskFull "the disk of {0} is nearly full"
     NodeUnreachable "{0} is unreachable"
@@ -458,11 +467,14 @@ catalogue! {
     HasNoCpu "has too little free CPU"
     HasNoMemory "has too little free memory"
     PinnedNodeUnfit "pinned to {0}: {1}"
-    NoSchedulableNode "no node takes new machines: {0}"
-    NoRuntime "no node that takes new machines has a working runtime; run smartnode doctor on {0}"
+    NoSchedulableNode "no node takes new machines: {0:capacity}"
+        => "no node is available for new machines"
+    NoRuntime "no node that takes new machines has a working runtime; run smartnode doctor on {0:node}"
+        => "no node is available for new machines"
     NoSingleNode "no single node has both {0} and {1} free"
     NodeDead "the machine's node is down"
-    DestinationFull "{0} has only {1} free of the {2} required"
+    DestinationFull "{0:node} has only {1:capacity} free of the {2} required"
+        => "{0} has insufficient capacity"
 
     // Services, secrets and deployments
     OperationFenced "the operation has finished or was taken over by another node"
@@ -650,6 +662,13 @@ catalogue! {
     PromoteStandby "to run it here: smartnode standby promote {0}"
     DeployToSites "to run the service at other sites: smartnode service update {0} --sites local,SITE"
 
+    // Only sent as text, so that nodes without these codes can read them
+    NoSpaceOnNode "not enough disk space for {0} on this node, where only {1:capacity} is available"
+        => "not enough disk space for {0} on this node, which is nearly full"
+    NoSpaceOnDestination "not enough space for the disk layer ({0} more) on the destination, where only \
+        {1:capacity} is available"
+        => "not enough space for the disk layer ({0} more) on the destination, which is nearly full"
+
     // Combinations
     List "{0}, {1}"
     Both "{0} and {1}"
@@ -708,7 +727,10 @@ catalogue! {
     SupervisorKilled "stopped because its supervisor process was killed"
     NoExecutable "executable {0} not found in the image"
     DestinationStartFailed "move rolled back because the machine failed to start on the destination: {0}"
-    DiskFullStopped "disk full: stopped as the node's largest disk user ({0} free); starts when space is freed"
-    DiskFullNotStarted "disk full: not started ({0} free); starts when space is freed"
-    LargestDiskUser "largest disk user on {0}, where only {1} of {2} is free"
+    DiskFullStopped "disk full: stopped as the node's largest disk user ({0:capacity} free); starts when space is freed"
+        => "disk full: stopped; starts when space is freed"
+    DiskFullNotStarted "disk full: not started ({0:capacity} free); starts when space is freed"
+        => "disk full: not started; starts when space is freed"
+    LargestDiskUser "largest disk user on {0:node}, where only {1:capacity} of {2:capacity} is free"
+        => "largest disk user on {0}, which is nearly full"
 }

@@ -8,6 +8,7 @@
 //! delimiters are control characters and are replaced in text, so text cannot forge a reason.
 
 mod catalogue;
+mod private;
 #[cfg(test)]
 mod tests;
 
@@ -15,6 +16,8 @@ use std::fmt::{self, Display, Write};
 use std::sync::LazyLock;
 
 pub use catalogue::Code;
+use private::Kind;
+pub use private::{Argument, HIDDEN, NodeCapacity, push_hidden_node, render_for_tenant};
 
 /// The feature level from which the ledger stores encoded reasons.
 pub const CODES_LEVEL: u32 = 5;
@@ -43,13 +46,14 @@ const REWORDED: &[Code] = {
     ]
 };
 
-/// Builds a [`Reason`](crate::reason::Reason) from a code and its parameters: other reasons, or values to display.
+/// Builds a [`Reason`](crate::reason::Reason) from a code and its parameters: other reasons, capacities, or values to
+/// display.
 #[macro_export]
 macro_rules! reason {
     ($code:ident $(, $parameter:expr)* $(,)?) => {{
         #[allow(unused_imports)]
         use $crate::reason::Parameter as _;
-        $crate::reason::Reason::Coded($crate::reason::Code::$code, vec![$($parameter.to_parameter()),*])
+        $crate::reason::Code::$code.with_arguments(vec![$($crate::reason::Argument::from($parameter.to_parameter())),*])
     }};
 }
 
@@ -83,6 +87,7 @@ static ENTRIES: LazyLock<Vec<Entry>> = LazyLock::new(|| {
 struct Placeholder {
     index: usize,
     is_quoted: bool,
+    kind: Kind,
 }
 
 /// Splits a template into its leading text, and each placeholder with the text after it.
@@ -91,20 +96,27 @@ fn split_template(template: &str) -> (&str, impl Iterator<Item = (Placeholder, &
     let head = parts.next().unwrap_or_default();
     let placeholders = parts.filter_map(|part| {
         let (name, text) = part.split_once('}')?;
-        Some((Placeholder { index: name.trim_end_matches('?').parse().ok()?, is_quoted: name.ends_with('?') }, text))
+        let (name, kind) = name.split_once(':').unwrap_or((name, ""));
+        let index = name.trim_end_matches('?').parse().ok()?;
+        Some((Placeholder { index, is_quoted: name.ends_with('?'), kind: Kind::parse(kind)? }, text))
     });
     (head, placeholders)
 }
 
 /// The parameters with which `template` produces `text`.
 fn capture<'a>(template: &str, text: &'a str) -> Option<Vec<&'a str>> {
+    capture_prefix(template, text).and_then(|(parameters, rest)| rest.is_empty().then_some(parameters))
+}
+
+/// The parameters with which `template` produces the start of `text`, and the remaining text.
+fn capture_prefix<'a>(template: &str, text: &'a str) -> Option<(Vec<&'a str>, &'a str)> {
     let (head, placeholders) = split_template(template);
     let (mut rest, mut parameters) = (text.strip_prefix(head)?, Vec::new());
     for (Placeholder { index, .. }, after) in placeholders {
         parameters.resize(parameters.len().max(index + 1), "");
         (parameters[index], rest) = if after.is_empty() { (rest, "") } else { rest.split_once(after)? };
     }
-    rest.is_empty().then_some(parameters)
+    Some((parameters, rest))
 }
 
 impl Code {
@@ -185,7 +197,7 @@ impl Reason {
         let template = if level < CODES_LEVEL { code.entry().released } else { code.entry().template };
         let (head, placeholders) = split_template(template);
         let mut text = head.to_owned();
-        for (Placeholder { index, is_quoted }, after) in placeholders {
+        for (Placeholder { index, is_quoted, .. }, after) in placeholders {
             let value = values.get(index).map_or("", String::as_str);
             let has_quotes = value.starts_with(['"', '[']) && !value.contains(char::is_control);
             let _ = if is_quoted && !has_quotes { write!(text, "{value:?}") } else { text.write_str(value) };

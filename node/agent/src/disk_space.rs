@@ -9,6 +9,7 @@ use fabric::events::NewEvent;
 use fabric::human;
 use fabric::ids::MachineId;
 use fabric::model::{MachineRecord, Name};
+use fabric::reason::NodeCapacity;
 use smartnode_cluster::{
     DiskAction, DiskSample, Host, TenantDiskUsage, decide_disk_action, is_disk_full, machine_to_stop_for_space,
     worst_disk_offender,
@@ -221,7 +222,7 @@ impl DiskMonitor {
         self.agent.disk_space.send_modify(|state| {
             state.stopped.insert(machine);
         });
-        let (free, total) = (human::bytes(disk.free_bytes), human::bytes(disk.total_bytes));
+        let (free, total) = (NodeCapacity::bytes(disk.free_bytes), NodeCapacity::bytes(disk.total_bytes));
         let reason = fabric::reason!(LargestDiskUser, self.agent.cluster.name(), free, total).to_string();
         self.agent.cluster.events().record(NewEvent {
             kind: "machine-disk-full",

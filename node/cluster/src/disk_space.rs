@@ -19,9 +19,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
-use fabric::human;
 use fabric::ids::MachineId;
 use fabric::model::{Capacity, NodeState};
+use fabric::reason::NodeCapacity;
 use fabric::rpc::Refusal;
 use smartnode_storage::space::{DiskSpace, watermarks};
 
@@ -191,7 +191,7 @@ pub fn worst_disk_offender(tenants: &[TenantDiskUsage]) -> Option<&TenantDiskUsa
 
 /// The user-facing reason why a machine is down.
 pub fn disk_full_message(free: u64, was_stopped: bool) -> String {
-    let free = human::bytes(free);
+    let free = NodeCapacity::bytes(free);
     match was_stopped {
         true => fabric::reason!(DiskFullStopped, free).to_string(),
         false => fabric::reason!(DiskFullNotStarted, free).to_string(),

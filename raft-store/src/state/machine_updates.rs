@@ -9,6 +9,7 @@
 use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Desired, MachineHistory, MachineOptions, MachineRecord, MachineSpec, Placement, Resources, check};
 use fabric::reason;
+use fabric::reason::NodeCapacity;
 use fabric::rpc::Refusal;
 
 use super::index::reserved_nodes;
@@ -126,7 +127,7 @@ impl State {
             } else {
                 continue;
             };
-            let (name, owner) = (&machine.name, self.name_of(node));
+            let (name, owner, left) = (&machine.name, self.name_of(node), NodeCapacity::formatted(left));
             return Err(Refusal::new(codes::CAPACITY, reason!(NoCapacityToGrow, name, more, owner, left))
                 .field(field, more)
                 .hint(reason!(MoveToLargerNode, name)));

@@ -14,7 +14,7 @@ use fabric::ids::{MachineId, NodeId};
 use fabric::limits::{PLACE_BATCH_MAX, PLACE_CANDIDATES_MAX};
 use fabric::model::{Desired, MachineRecord, NodeRecord, Placement, PreviousOwnerV1 as Previous};
 use fabric::reason;
-use fabric::reason::{CODES_LEVEL, Reason};
+use fabric::reason::{CODES_LEVEL, NodeCapacity, Reason};
 use fabric::rpc::Refusal;
 
 use super::cluster::millis;
@@ -243,6 +243,7 @@ impl State {
         } else {
             ("cpu", units::cores(needs.0), units::cores(cpu_millis))
         };
+        let has = NodeCapacity::formatted(has);
         let message = match group.describe() {
             None => reason!(NoCapacity, need, name, has),
             Some(machines) => reason!(NoGroupCapacity, need, machines, name, has),

@@ -16,7 +16,7 @@ use fabric::ids::{MachineId, NodeId};
 use fabric::limits::PLACE_CANDIDATES_MAX;
 use fabric::model::{Capacity, Hypervisor, MachineSpec, Name, Pressure};
 use fabric::reason;
-use fabric::reason::Reason;
+use fabric::reason::{NodeCapacity, Reason};
 use raft_store::state::{Ineligible, Mismatch};
 use thiserror::Error;
 
@@ -126,14 +126,14 @@ pub enum ScheduleError {
         need: String,
         /// The node with most free memory.
         node: Name,
-        have: String,
+        have: NodeCapacity,
     },
     /// No node has the CPU.
     Cpu {
         need: String,
         /// The node with most free CPU.
         node: Name,
-        have: String,
+        have: NodeCapacity,
     },
     /// No node has enough of a resource for a whole placement group.
     Shared {
@@ -143,7 +143,7 @@ pub enum ScheduleError {
         machines: String,
         /// The node with most of the resource free.
         node: Name,
-        have: String,
+        have: NodeCapacity,
     },
     /// Each resource is free on some node, but not all on one.
     NoSingleNode { cpu: String, memory: String },
@@ -260,8 +260,8 @@ pub fn rejection_reason(node: &Candidate, spec: &MachineSpec) -> Option<Reason> 
     } else if !fits(node, spec) {
         Some(reason!(
             ThatNodeFull,
-            human::cpu(node.free.cpu_millis.into()),
-            human::bytes(node.free.memory_bytes),
+            NodeCapacity::cpu(node.free.cpu_millis.into()),
+            NodeCapacity::bytes(node.free.memory_bytes),
             human::cpu(spec.resources.cpu_millis.into()),
             human::bytes(spec.resources.memory_bytes)
         ))
@@ -385,10 +385,14 @@ fn explain_no_fit(spec: &MachineSpec, inventory: &Inventory) -> ScheduleError {
         ScheduleError::Memory {
             need: memory,
             node: most_memory.name.clone(),
-            have: human::bytes(most_memory.free.memory_bytes),
+            have: NodeCapacity::bytes(most_memory.free.memory_bytes),
         }
     } else if most_cpu.free.cpu_millis < spec.resources.cpu_millis {
-        ScheduleError::Cpu { need: cpu, node: most_cpu.name.clone(), have: human::cpu(most_cpu.free.cpu_millis.into()) }
+        ScheduleError::Cpu {
+            need: cpu,
+            node: most_cpu.name.clone(),
+            have: NodeCapacity::cpu(most_cpu.free.cpu_millis.into()),
+        }
     } else {
         ScheduleError::NoSingleNode { cpu, memory }
     }

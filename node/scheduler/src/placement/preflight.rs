@@ -3,7 +3,7 @@
 use fabric::human;
 use fabric::model::MachineSpec;
 use fabric::reason;
-use fabric::reason::Reason;
+use fabric::reason::{NodeCapacity, Reason};
 
 use super::{Candidate, ImageFit, fits, image::too_large_message};
 
@@ -26,7 +26,7 @@ pub fn preflight_checks(spec: &MachineSpec, node: &Candidate, image_bytes: Optio
     let name = &node.name;
     let describe = |cpu: u32, memory: u64| format!("{} and {}", human::cpu(cpu.into()), human::bytes(memory));
     let (free, needed) = (
-        describe(node.free.cpu_millis, node.free.memory_bytes),
+        NodeCapacity::formatted(describe(node.free.cpu_millis, node.free.memory_bytes)),
         describe(spec.resources.cpu_millis, spec.resources.memory_bytes),
     );
     let image = match (node.has_image, image_bytes) {

@@ -15,6 +15,7 @@ use async_trait::async_trait;
 use fabric::human::{self, with_causes};
 use fabric::ids::{Digest, NodeId};
 use fabric::model::Name;
+use fabric::reason::NodeCapacity;
 use fabric::rpc::{Kind, Refusal};
 use fabric::shares::Shares;
 use fabric::transport::{Class, Stream, Transport};
@@ -461,12 +462,9 @@ pub const DISK_FULL: &str = "disk-full";
 fn image_error(error: &(dyn std::error::Error + 'static)) -> Refusal {
     let mut causes = std::iter::successors(Some(error), |error| error.source());
     if let Some(StoreError::NoSpace { needed, spare }) = causes.find_map(|error| error.downcast_ref()) {
-        let (needed, spare) = (human::bytes(*needed), human::bytes(*spare));
-        return Refusal::new(
-            DISK_FULL,
-            format!("not enough disk space for the image ({needed}) on this node, where only {spare} is available"),
-        )
-        .hint("delete unused images, volumes or machines on the node");
+        let (needed, spare) = (format!("the image ({})", human::bytes(*needed)), NodeCapacity::bytes(*spare));
+        return Refusal::new(DISK_FULL, fabric::reason!(NoSpaceOnNode, needed, spare).to_string())
+            .hint("delete unused images, volumes or machines on the node");
     }
     Refusal::new("image", with_causes(error))
         .hint("create an image from binaries on this host: smartnode image from-host NAME PATH...")

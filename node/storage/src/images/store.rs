@@ -18,6 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use fabric::human;
 use fabric::ids::Digest;
 use fabric::limits::{CHUNK_BYTES, FRAME_BYTES_MAX};
+use fabric::reason::NodeCapacity;
 use fabric::removal::remove_tree;
 use fabric::wire::WireError;
 use thiserror::Error;
@@ -39,7 +40,7 @@ pub enum StoreError {
     #[error("failed to access {path:?} in the image store")]
     Io { path: PathBuf, source: io::Error },
     /// Writing this much would leave the host too little space.
-    #[error("not enough disk space for {} on this node, where only {} is available", human::bytes(*.needed), human::bytes(*.spare))]
+    #[error("{}", fabric::reason!(NoSpaceOnNode, human::bytes(*.needed), NodeCapacity::bytes(*.spare)))]
     NoSpace {
         needed: u64,
         /// Bytes that may be written.

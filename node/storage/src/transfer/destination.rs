@@ -5,6 +5,7 @@ use std::path::Path;
 
 use fabric::human;
 use fabric::ids::{Digest, MachineId, MoveId};
+use fabric::reason::NodeCapacity;
 use fabric::rpc::Refusal;
 use fabric::wire::{self, Record, WireError};
 use thiserror::Error;
@@ -30,7 +31,7 @@ pub enum ReceiveError {
     #[error("failed to store the disk layer")]
     Staging(#[from] StagingError),
     /// The layer would leave the node too little disk space.
-    #[error("not enough space for the disk layer ({} more) on the destination, where only {} is available", human::bytes(*.needed), human::bytes(*.available))]
+    #[error("{}", fabric::reason!(NoSpaceOnDestination, human::bytes(*.needed), NodeCapacity::bytes(*.available)))]
     NoSpace {
         /// Bytes of content still to receive.
         needed: u64,
