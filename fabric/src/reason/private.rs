@@ -36,8 +36,8 @@ impl Kind {
     }
 }
 
-/// An amount of CPU, memory or disk space that a node has. It does not implement `Display`, so it reaches a message only
-/// through a `{N:capacity}` parameter.
+/// An amount of CPU, memory or disk space that a node has. It does not implement `Display`, so it reaches a message
+/// only through a `{N:capacity}` parameter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeCapacity(String);
 

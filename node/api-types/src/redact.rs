@@ -1,21 +1,24 @@
 //! Response redaction. Tenants must not see nodes or the resources of parent tenants. Auditors must not see user data
-//! such as environment values, files and process output. Handlers build the full response for every caller, and only
-//! this module removes data.
+//! such as environment values, files and process output. Handlers build the full response for every caller.
 //!
-//! Names are replaced rather than removed, so that responses keep their shape.
+//! - A field that identifies nodes is a `NodeName` or a `NodeList`, which hides itself when serialized for a tenant.
+//! - A reason hides the parameters that its template declares private; see [`render_for_tenant`].
+//! - Every message loses the names, ids and addresses of known nodes, whatever its wording and its field.
+
+mod legacy_text;
 
 use std::collections::BTreeSet;
 
 use fabric::model::{AccessRole, Name};
-use fabric::reason::OUTPUT_MARKER;
+pub use fabric::reason::HIDDEN;
+use fabric::reason::{OUTPUT_MARKER, push_hidden_node, render_for_tenant};
 use serde_json::Value;
 
+use self::legacy_text::is_word_char;
 use super::backend::{AuthBackend, Caller, HiddenNames, Rights};
 use super::failure::Failure;
 use super::types::{Event, Problem};
 
-/// Placeholder for a redacted name.
-pub const HIDDEN: &str = "-";
 /// Replaces an error about a parent tenant, which would reveal other tenants' usage.
 const PARENT_QUOTA_MESSAGE: &str = "a parent tenant's quota or limit would be exceeded";
 /// The actor of events that the cluster itself causes.
@@ -26,43 +29,25 @@ const OPERATOR: &str = "an operator";
 /// Released text: must not change. Marks the start of quoted process output in an operation's notes and errors.
 pub const LAST_LINES_MARKER: &str = "The last lines of ";
 
-/// Fields with human-readable text.
-const TEXT_FIELDS: [&str; 13] = [
-    "at", "detail", "failure", "hint", "message", "phase", "problem", "reason", "title", "trouble", "value", "waiting",
-    "what",
+/// Fields that always hold a message, even a single word.
+const TEXT_FIELDS: [&str; 14] = [
+    "at", "detail", "failure", "hint", "message", "notes", "phase", "problem", "reason", "title", "trouble", "value",
+    "waiting", "what",
 ];
 
-/// (marker, replacement) pairs. The marker and all text after it are replaced, since they reveal node counts or free
-/// capacity.
-///
-/// Released text: the markers must not change, because nodes of version 0.4 both write and redact them. The tests below
-/// check that the messages in `fabric::reason` still contain them.
-const CAPACITY_MARKERS: [(&str, &str); 9] = [
-    (", the freest node", ", but no node has enough capacity"),
-    ("; the freest node", ""),
-    ("no node takes new machines", "no node is available for new machines"),
-    ("no node that takes new machines", "no node is available for new machines"),
-    (", where only", ", which is nearly full"),
-    (" more guaranteed, its node ", " more, but its node is nearly full"),
-    ("disk full: stopped", "disk full: stopped; starts when space is freed"),
-    ("disk full: not started", "disk full: not started; starts when space is freed"),
-    (AFTER_FIGURES_MARKER, " insufficient capacity"),
+/// Fields whose keys and values come from users, and are returned as they are.
+const USER_MAPS: [&str; 10] =
+    ["compose", "copied", "env", "files", "labels", "metadata", "mounts", "secrets", "sysctls", "variables"];
+
+/// Fields with strings that must stay exact, most of them from users or their programs. For tenants, any other string
+/// with a space is a message.
+#[rustfmt::skip]
+const VERBATIM_FIELDS: &[&str] = &[
+    "after", "before", "cloud_init", "cmd", "command", "constraints", "devices", "domains", "entrypoint", "firewall",
+    "group", "health_check", "host_path", "hosts", "key", "last_lines", "login", "made_by", "name", "next_cursor",
+    "nfs", "options", "path", "pem", "preferences", "project", "rules", "schedule", "schedules", "ssh_keys", "subject",
+    "test", "text", "tmpfs", "to", "unset_env", "used_by", "user", "user_id", "volumes", "why", "workdir",
 ];
-/// The only marker that comes after the numbers to hide, as in "has only 1 CPU and 2 GiB free of the".
-const AFTER_FIGURES_MARKER: &str = " free of the ";
-
-/// Removes node counts and capacity figures from a message.
-fn strip_capacity(text: &str) -> String {
-    let first =
-        CAPACITY_MARKERS.into_iter().filter_map(|(mark, replacement)| Some((text.find(mark)?, replacement))).min();
-    let Some((at, replacement)) = first else { return text.to_owned() };
-
-    let at = text[..at]
-        .rfind(" has ")
-        .filter(|_| text[at..].starts_with(AFTER_FIGURES_MARKER))
-        .map_or(at, |has| has + " has".len());
-    format!("{}{replacement}", &text[..at])
-}
 
 /// Kinds of tenant resources, as they appear in messages.
 const RESOURCE_KINDS: [&str; 7] = ["image", "machine", "member", "network", "secret", "service", "volume"];
@@ -111,7 +96,7 @@ impl Redaction {
         }
     }
 
-    /// Redacts a JSON response in place.
+    /// Redacts the messages and user data of a JSON response in place.
     pub fn redact_value(&self, value: &mut Value) {
         match value {
             Value::Array(items) => items.iter_mut().for_each(|item| self.redact_value(item)),
@@ -131,18 +116,19 @@ impl Redaction {
                 contents.values_mut().for_each(|content| *content = HIDDEN.into());
             }
             ("last_lines", Value::Array(lines)) if self.hides_user_data => lines.clear(),
-            ("notes", Value::Array(notes)) => notes.iter_mut().for_each(|note| self.redact_field("message", note)),
             ("cloud_init" | "compose", value) if self.hides_user_data => *value = HIDDEN.into(),
-            // Skip these maps: their keys are user-defined and must not be mistaken for field names.
-            ("compose" | "env" | "files" | "labels" | "secrets" | "sysctls", Value::Object(_)) => {}
-            (key, Value::String(text)) if TEXT_FIELDS.contains(&key) => *text = self.redact_text(text),
-            (_, value) if self.hides_user_data => self.redact_value(value),
-            ("nodes" | "unreachable", Value::Array(names)) => names.clear(),
-            ("node" | "node_id" | "moving_to" | "via", Value::String(name)) => HIDDEN.clone_into(name),
-            ("made_by", Value::String(name)) if self.is_foreign(name.as_str()) => OPERATOR.clone_into(name),
-            ("from" | "to", Value::String(name)) if self.nodes.contains(name.as_str()) => HIDDEN.clone_into(name),
+            (key, _) if USER_MAPS.contains(&key) => {}
+            (key, Value::Array(items)) => items.iter_mut().for_each(|item| self.redact_field(key, item)),
+            ("made_by", Value::String(name)) if !self.hides_user_data && self.is_foreign(name.as_str()) => {
+                OPERATOR.clone_into(name);
+            }
+            (key, Value::String(text)) if self.is_message(key, text.as_str()) => *text = self.redact_text(text),
             (_, value) => self.redact_value(value),
         }
+    }
+
+    fn is_message(&self, key: &str, text: &str) -> bool {
+        TEXT_FIELDS.contains(&key) || (!self.hides_user_data && text.contains(' ') && !VERBATIM_FIELDS.contains(&key))
     }
 
     /// Whether a credential belongs to an operator or a parent tenant.
@@ -176,25 +162,23 @@ impl Redaction {
             let cut = [OUTPUT_MARKER, LAST_LINES_MARKER].into_iter().filter_map(|mark| text.find(mark)).min();
             return text[..cut.unwrap_or(text.len())].trim_end().to_owned();
         }
-        let is_word_char = |c: char| c.is_alphanumeric() || matches!(c, '-' | '.' | ':' | '_');
-        let (text, mut out) = (strip_capacity(text), String::with_capacity(text.len()));
+        let is_ancestor = |word: &str| self.ancestors.iter().any(|name| name.as_str() == word);
+        match render_for_tenant(text, &is_ancestor).map(|text| legacy_text::strip_capacity(&text)) {
+            Some(text) if !legacy_text::named_tenants(&text).any(is_ancestor) => self.hide_known_nodes(&text),
+            _ => PARENT_QUOTA_MESSAGE.to_owned(),
+        }
+    }
+
+    /// Replaces the names, ids and addresses of the cluster's nodes, in any wording.
+    fn hide_known_nodes(&self, text: &str) -> String {
+        let mut out = String::with_capacity(text.len());
         for segment in text.split_inclusive(|c| !is_word_char(c)) {
             let word = segment.trim_end_matches(|c| !is_word_char(c) || matches!(c, '.' | ':'));
-            let rest = &segment[word.len()..];
-            if out.ends_with("tenant ") && self.ancestors.iter().any(|name| name.as_str() == word) {
-                return PARENT_QUOTA_MESSAGE.to_owned();
-            }
-            match self.nodes.contains(word) {
-                false => out.push_str(segment),
-                true if precedes_resource_name(&out) => out.push_str(segment),
-                true if out.ends_with("node ") => {
-                    out.pop();
-                    out.push_str(rest);
-                }
-                true => {
-                    out.push_str("a node");
-                    out.push_str(rest);
-                }
+            if self.nodes.contains(word) && !precedes_resource_name(&out) {
+                push_hidden_node(&mut out);
+                out.push_str(&segment[word.len()..]);
+            } else {
+                out.push_str(segment);
             }
         }
         out
@@ -204,10 +188,11 @@ impl Redaction {
 #[cfg(test)]
 mod tests {
     use fabric::reason;
-    use fabric::reason::{CODES_LEVEL, Code, Reason};
+    use fabric::reason::{CODES_LEVEL, Code, NodeCapacity, Reason};
     use serde_json::json;
 
     use super::*;
+    use crate::types::{NodeList, NodeName, with_nodes_hidden};
 
     fn for_tenant() -> Redaction {
         let nodes = ["n1", "n2", "10.0.0.2:7420"].map(str::to_owned).into();
@@ -285,10 +270,13 @@ mod tests {
 
     #[test]
     fn response_keeps_its_shape_and_user_data() {
-        let mut response = json!({
-            "name": "n1", "placement": { "node": "n1", "epoch": 2 }, "unreachable": ["n2"], "waiting": "n2 is full",
-            "spec": { "env": { "node": "n1" }, "labels": { "to": "n2" } }, "moves": [{ "from": "n1", "to": "n2" }],
-            "from": ["10.0.0.0/8"], "made_by": "root@n1",
+        let (n1, n2, down) = (NodeName::from("n1"), NodeName::from("n2"), NodeList::from(vec!["n2"]));
+        let mut response = with_nodes_hidden(|| {
+            json!({
+                "name": "n1", "placement": { "node": n1, "epoch": 2 }, "unreachable": down, "waiting": "n2 is full",
+                "spec": { "env": { "node": "n1" }, "labels": { "to": "n2" } }, "moves": [{ "from": n1, "to": n2 }],
+                "from": ["10.0.0.0/8"], "made_by": "root@n1",
+            })
         });
         for_tenant().redact_value(&mut response);
         let expected = json!({
@@ -309,6 +297,30 @@ mod tests {
         let mut refusal = json!({ "code": "quota", "detail": "the quota of tenant corp is exceeded", "value": "12" });
         for_tenant().redact_value(&mut refusal);
         assert_eq!(refusal, json!({ "code": "quota", "detail": PARENT_QUOTA_MESSAGE }));
+    }
+
+    #[test]
+    fn message_in_a_new_field_is_redacted_but_user_text_is_not() {
+        let full = reason!(NoSpaceOnNode, "1 GiB", NodeCapacity::bytes(777)).to_string();
+        let user_text = json!({ "command": ["ping n1"], "variables": { "reason": "ask n1" } });
+        let mut response = json!({ "advice": "n2 lags behind 10.0.0.2:7420", "caveats": [full], "spec": user_text });
+        for_tenant().redact_value(&mut response);
+        let caveat = "not enough disk space for 1 GiB on this node, which is nearly full";
+        assert_eq!(response, json!({ "advice": "a node lags behind a node", "caveats": [caveat], "spec": user_text }));
+    }
+
+    #[test]
+    fn tenant_wordings_agree_with_the_legacy_phrases() {
+        use Code::*;
+        let capacity = [NoCapacity, NoGroupCapacity, NoCapacityToGrow, ThatNodeFull, DestinationFull, LargestDiskUser];
+        let others =
+            [NoSchedulableNode, NoRuntime, DiskFullStopped, DiskFullNotStarted, NoSpaceOnNode, NoSpaceOnDestination];
+        for code in capacity.into_iter().chain(others) {
+            let text = format!("cannot start: {}", Reason::Coded(code, vec!["n1".into(); 4]));
+            let by_type = render_for_tenant(&text, &|_| false).unwrap();
+            let by_phrase = legacy_text::strip_capacity(&text);
+            assert_eq!(for_tenant().hide_known_nodes(&by_type), for_tenant().hide_known_nodes(&by_phrase));
+        }
     }
 
     #[test]

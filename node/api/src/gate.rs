@@ -37,7 +37,7 @@ use super::redact::Redaction;
 use super::sessions::{self, CODE_PREFIX, Credential, SESSION_PATH, Sessions};
 use crate::backends::Backends;
 use crate::limits::*;
-use crate::respond::{ApiError, PROBLEM_JSON};
+use crate::respond::{ApiError, PROBLEM_JSON, render_for};
 use crate::time_budget;
 
 use crate::shared::{ApiState, HandlerState};
@@ -213,7 +213,7 @@ impl Gate {
                 let (router, auth, caller) = (router.clone(), auth.clone(), own.clone());
                 request.extensions_mut().insert(caller.clone());
                 Box::pin(async move {
-                    let Ok(response) = router.oneshot(request).await;
+                    let Ok(response) = render_for(Some(&caller), router.oneshot(request)).await;
                     Ok(redact_response(&*auth, &caller, response).await)
                 })
             };
@@ -461,7 +461,7 @@ impl Gate {
     ) -> Result<Response<Body>, Failure> {
         let (method, uri) = (request.method().clone(), request.uri().clone());
         let caller = caller.filter(|_| uri.path() != OPENAPI_PATH);
-        match tokio::time::timeout(timeout, self.router.clone().oneshot(request)).await {
+        match tokio::time::timeout(timeout, render_for(caller, self.router.clone().oneshot(request))).await {
             Ok(Ok(response)) => Ok(match caller {
                 Some(caller) => redact_response(&*self.backends.auth, caller, response).await,
                 None => response,

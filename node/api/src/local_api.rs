@@ -17,6 +17,7 @@ use super::handlers::{ApiState, HandlerState};
 use super::types::Problem;
 use crate::backends::Backends;
 use crate::limits::CLIENT_RESPONSE_BYTES_MAX;
+use crate::respond::render_for;
 
 /// Implements [`LocalApi`]. Backends must hold only weak references to this server, since it owns them.
 pub struct LocalServer {
@@ -70,7 +71,7 @@ impl LocalApi for LocalServer {
         let request = key.iter().fold(request, |request, key| request.header(IDEMPOTENCY_KEY, *key));
         let request =
             request.body(Body::from(body)).map_err(|error| Failure::malformed("path", path, error.to_string()))?;
-        let Ok(response) = self.router().oneshot(request).await;
+        let Ok(response) = render_for(Some(caller), self.router().oneshot(request)).await;
         let (head, body) = redact_response(&*self.backends.auth, caller, response).await.into_parts();
         let body = axum::body::to_bytes(body, CLIENT_RESPONSE_BYTES_MAX).await;
         let body =

@@ -4,10 +4,11 @@ use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
+use tokio::task::futures::TaskLocalFuture;
 
-use super::backend::DeployOutcome;
+use super::backend::{Caller, DeployOutcome, Rights};
 use super::failure::{Class, Failure};
-use super::types::{Operation, Problem};
+use super::types::{Operation, Problem, with_nodes_hidden};
 
 /// The content type of a problem.
 pub(crate) const PROBLEM_JSON: &str = "application/problem+json";
@@ -17,6 +18,15 @@ pub(crate) const PROBLEM_JSON: &str = "application/problem+json";
 pub(crate) struct ErrorCode(pub String);
 
 pub(crate) type ApiResult<T> = Result<T, ApiError>;
+
+tokio::task_local! {
+    static SEES_NODES: bool;
+}
+
+/// Runs a handler, and renders its JSON response for `caller`. A response that is built elsewhere hides nodes.
+pub(crate) fn render_for<F: Future>(caller: Option<&Caller>, handler: F) -> TaskLocalFuture<bool, F> {
+    SEES_NODES.scope(caller.is_some_and(|caller| !matches!(caller.rights, Rights::Tenant(_))), handler)
+}
 
 /// A JSON response. `axum::Json` is slower, because it starts with a small buffer and writes through `BufMut`.
 pub(crate) struct Json<T>(pub T);
@@ -31,7 +41,9 @@ type Serializer<'a> = &'a dyn Fn(&mut Vec<u8>) -> serde_json::Result<()>;
 
 fn json_response(status: StatusCode, revision: Option<u64>, serialize: Serializer<'_>) -> Response {
     let mut buffer = Vec::with_capacity(1024);
-    if let Err(error) = serialize(&mut buffer) {
+    let sees_nodes = SEES_NODES.try_with(|sees_nodes| *sees_nodes).unwrap_or(false);
+    let result = if sees_nodes { serialize(&mut buffer) } else { with_nodes_hidden(|| serialize(&mut buffer)) };
+    if let Err(error) = result {
         return (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response();
     }
     let mut response = Response::new(Body::from(buffer));
@@ -117,6 +129,22 @@ impl IntoResponse for DeployResponse {
         match self.0 {
             DeployOutcome::Planned(plan) => WithEtag::ok(plan.revision, plan).into_response(),
             DeployOutcome::Started(operation) => Accepted((*operation).into()).into_response(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::NodeName;
+
+    #[tokio::test]
+    async fn node_name_is_rendered_for_the_caller() {
+        let operator = Caller::new(String::new(), Rights::Operator);
+        let tenant = Caller::new(String::new(), Rights::Tenant("acme".parse().unwrap()));
+        for (caller, expected) in [(Some(&operator), "\"n1\""), (Some(&tenant), "\"-\""), (None, "\"-\"")] {
+            let response = render_for(caller, async { Json(NodeName::from("n1")).into_response() }).await;
+            assert_eq!(axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap(), expected);
         }
     }
 }

@@ -28,7 +28,7 @@ use super::handlers::{ApiState, HandlerState, service};
 use super::types::UpdateService;
 use crate::backends::Backends;
 use crate::limits::*;
-use crate::respond::ApiError;
+use crate::respond::{ApiError, render_for};
 use crate::time_budget;
 
 /// Spec fields that a service may change on itself.
@@ -107,7 +107,7 @@ impl ServiceApi {
         };
         parts.extensions.insert(caller.clone());
         let request_line = format!("{} {}", parts.method, parts.uri.path());
-        let response = pin!(self.router.clone().oneshot(Request::from_parts(parts, body)));
+        let response = pin!(render_for(Some(&caller), self.router.clone().oneshot(Request::from_parts(parts, body))));
         match timeout(API_REQUEST_TIMEOUT, account.measure(response)).await {
             Ok(Ok(response)) => Ok(redact_response(&*self.backends.auth, &caller, response).await),
             Ok(Err(never)) => match never {},

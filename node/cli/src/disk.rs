@@ -81,7 +81,7 @@ impl Row for Disk {
             self.id.clone(),
             if self.exists { self.machine.clone() } else { format!("{} (deleted)", self.machine) },
             self.tenant.clone().unwrap_or_else(|| "-".into()),
-            self.node.clone(),
+            self.node.to_string(),
             self.size_bytes.map_or_else(|| "-".into(), human::bytes),
             human::age(now_ms, self.since_ms),
             human::duration(left),

@@ -292,10 +292,10 @@ mod tests {
             revision: 1,
             reference: Some("docker.io/library/nginx:1.27".into()),
             update_available: Some(true),
-            nodes: vec!["n1".into(), "n2".into()],
+            nodes: vec!["n1".to_owned(), "n2".to_owned()].into(),
         };
         assert_eq!(image.cells(0)[1..4], ["nginx:1.27 (update available)", "1 MiB", "n1, n2"]);
-        (image.reference, image.update_available, image.nodes) = (None, None, vec![]);
+        (image.reference, image.update_available, image.nodes) = (None, None, Default::default());
         assert_eq!(image.cells(0)[1..4], ["-", "1 MiB", "-"]);
     }
 }

@@ -109,7 +109,7 @@ pub(crate) async fn run(global: &Global, command: ContextCommand) -> Result<()> 
                 fallbacks: context.fallbacks,
                 tenant: context.tenant,
             });
-            let (items, unreachable) = (rows.collect(), Vec::new());
+            let (items, unreachable) = (rows.collect(), Default::default());
             output::print_list(
                 global.output,
                 &List { items, next_cursor: None, staleness_ms: 0, unreachable, partial: false },

@@ -174,7 +174,7 @@ impl Row for Machine {
         vec![
             self.name.clone(),
             state,
-            self.placement.as_ref().map_or_else(|| "-".into(), |placement| placement.node.clone()),
+            self.placement.as_ref().map_or_else(|| "-".into(), |placement| placement.node.to_string()),
             self.image_reference.as_deref().map_or_else(|| self.spec.image.clone(), image::short_reference),
             human::cpu(self.spec.cpu_millis.into()),
             human::bytes(self.spec.memory_bytes),

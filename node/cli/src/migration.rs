@@ -165,13 +165,13 @@ fn describe_plan(planned: &MachineMove) -> String {
 fn plan_table(moves: &[MachineMove], volumes: &[VolumeMove]) -> String {
     let row = |planned: &MachineMove| {
         let name = format!("{}/{}", planned.tenant, planned.machine);
-        let to = planned.to.clone().unwrap_or_else(|| "-".into());
-        vec![name, planned.from.clone(), to, planned.reason.clone().unwrap_or_default()]
+        let to = planned.to.as_deref().unwrap_or("-").to_owned();
+        vec![name, planned.from.to_string(), to, planned.reason.clone().unwrap_or_default()]
     };
     let volume_row = |planned: &VolumeMove| {
         let name = format!("{}/{}", planned.tenant, planned.volume);
-        let (to, why) = (planned.to.clone().unwrap_or_else(|| "-".into()), planned.reason.as_deref());
-        vec![name, planned.from.clone(), to, why.map_or("volume".into(), |why| format!("volume: {why}"))]
+        let (to, why) = (planned.to.as_deref().unwrap_or("-").to_owned(), planned.reason.as_deref());
+        vec![name, planned.from.to_string(), to, why.map_or("volume".into(), |why| format!("volume: {why}"))]
     };
     let rows: Vec<_> = moves.iter().map(row).chain(volumes.iter().map(volume_row)).collect();
     output::format_table(&["machine", "from", "to", "note"], &rows)
@@ -188,7 +188,7 @@ mod tests {
             tenant: "default".into(),
             machine: "db".into(),
             from: "n1".into(),
-            to: to.map(str::to_owned),
+            to: to.map(Into::into),
             ..MachineMove::default()
         }
     }

@@ -395,7 +395,7 @@ pub(crate) async fn run_backups(session: &mut Session, command: BackupsCommand) 
                 .collect();
             output::print_list(
                 global.output,
-                &List { items, next_cursor: None, staleness_ms: 0, unreachable: Vec::new(), partial: false },
+                &List { items, next_cursor: None, staleness_ms: 0, unreachable: Default::default(), partial: false },
             )
         }
         BackupsCommand::Verify(args) => verify(global, &args).await,

@@ -101,7 +101,7 @@ impl Row for RetainedVolume {
             self.id.clone(),
             self.volume.clone(),
             self.tenant.clone().unwrap_or_else(|| "-".into()),
-            self.node.clone(),
+            self.node.to_string(),
             human::bytes(self.used_bytes),
             human::age(now_ms, self.as_of_ms),
             describe_reason(&self.reason).to_owned(),

@@ -75,7 +75,7 @@ impl MachineUsage {
         let elapsed_micros = elapsed.as_micros().max(1);
         MachineUsage {
             name: machine.name.clone(),
-            node: machine.placement.as_ref().map_or_else(String::new, |placement| placement.node.clone()),
+            node: machine.placement.as_ref().map_or_else(String::new, |placement| placement.node.to_string()),
             cpu_millis: used.map(|used| (u128::from(used) * 1000 / elapsed_micros) as u64),
             guaranteed_cpu_millis: machine.spec.cpu_millis,
             burst_cpu_millis: machine.spec.burst_cpu_millis,

@@ -363,7 +363,7 @@ impl Row for Volume {
             (true, _) => format!("{node} (lost)"),
             _ if self.failover.as_ref().is_some_and(|it| it.blocked) => format!("{node} (failover blocked)"),
             _ if self.damage.is_some() => format!("{node} (damaged)"),
-            (_, true) => node.clone(),
+            (_, true) => node.to_string(),
             _ if self.failover.is_some() => format!("{node} (failing over)"),
             (_, false) => format!("{node} (comes)"),
         });

@@ -67,7 +67,7 @@ fn domain_view(
         let ready = machine.desired == Desired::Running && owner.is_some_and(|node| is_ready(&(node, machine.id)));
         let node = owner.and_then(|node| Some(state.nodes.get(&node)?.name.to_string()));
         for route in routes_of(&machine.spec) {
-            let (machine, node) = (machine.name.to_string(), node.clone());
+            let (machine, node) = (machine.name.to_string(), node.clone().map(Into::into));
             machines.push(DomainMachine { path: route.path, machine, node, port: route.port, ready });
         }
         if machine.desired != Desired::Deleted && state.service_of(machine.id).is_none() {

@@ -291,11 +291,12 @@ pub(crate) async fn dry_run(
         checks.push(to_api(PreflightCheck { name: "volumes", passed: true, message }));
     }
     let missing = image_bytes.filter(|_| candidate.is_some_and(|node| !node.has_image));
-    let others =
-        companions.iter().map(|other| MachineMove { to: Some(to.clone()), ..describe_move(other, from.clone()) });
+    let others = companions
+        .iter()
+        .map(|other| MachineMove { to: Some(to.as_str().into()), ..describe_move(other, from.clone()) });
     let others: Vec<MachineMove> = others.collect();
     let first = MachineMove {
-        to: Some(to),
+        to: Some(to.into()),
         transfer_bytes: disk_bytes.map(|disk| disk.saturating_add(missing.unwrap_or(0))),
         predicted_outage_ms: Some(forecast.total_ms()),
         checks,
@@ -344,7 +345,12 @@ fn to_api(PreflightCheck { name, passed, message }: PreflightCheck) -> MoveCheck
 
 /// A [`MachineMove`] with only the machine and source node filled in.
 pub(crate) fn describe_move(record: &MachineRecord, from: String) -> MachineMove {
-    MachineMove { tenant: record.tenant.to_string(), machine: record.name.to_string(), from, ..MachineMove::default() }
+    MachineMove {
+        tenant: record.tenant.to_string(),
+        machine: record.name.to_string(),
+        from: from.into(),
+        ..MachineMove::default()
+    }
 }
 
 #[cfg(test)]

@@ -117,7 +117,7 @@ pub(crate) async fn execute(
     let (cluster, key) = (&migrator.cluster, params.key);
     let (from, to) = (cluster.node_name(placement.node), cluster.node_name(params.to));
     let describe = |record: &MachineRecord| MachineMove {
-        to: Some(to.clone()),
+        to: Some(to.as_str().into()),
         ..destination::describe_move(record, from.clone())
     };
     progress.report_moves(group::members(cluster, record).iter().map(describe));

@@ -175,7 +175,7 @@ impl<'a> Pacer<'a> {
                 Status::Replaced { name, node } => {
                     let cluster = &self.migrator.cluster;
                     let entry = destination::describe_move(record, cluster.node_name(poll.request.from));
-                    let to = Some(cluster.node_name(node));
+                    let to = Some(cluster.node_name(node).into());
                     self.progress.report_moves([MachineMove { to, replaced_by: Some(name), ..entry }]);
                 }
             }

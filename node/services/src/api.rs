@@ -75,7 +75,7 @@ impl ServiceController {
                 };
                 Some(ServiceMachine {
                     name: machine.name.to_string(),
-                    node: node_name,
+                    node: node_name.map(Into::into),
                     state,
                     ready: condition == Condition::Ready,
                     template: member.template,

@@ -163,7 +163,7 @@ impl HistoryBackend for Telemetry {
             network_bytes_per_second: series(3),
             requests_per_second: series(4).into_iter().map(|rate| Some(rate? as f64 / 1_000.0)).collect(),
             partial: !unreachable.is_empty(),
-            unreachable,
+            unreachable: unreachable.into(),
         })
     }
 }

@@ -33,7 +33,8 @@ impl TenantPolicyBackend for Tenancy {
                 ports: to_strings(state.granted_ports(tenant)),
                 reach: to_strings(bounds.iter().flat_map(|bounds| &bounds.allowed_ranges)),
                 require_dedicated: state.requires_dedicated(tenant),
-                nodes: to_strings(policy.dedicated_nodes.iter().filter_map(|node| Some(&state.nodes.get(node)?.name))),
+                nodes: to_strings(policy.dedicated_nodes.iter().filter_map(|node| Some(&state.nodes.get(node)?.name)))
+                    .into(),
             }
         })
     }

@@ -100,7 +100,7 @@ async fn evacuate_awaited(manager: &Arc<VolumeManager>, node: NodeId, progress: 
     for volume in awaited.iter().take_while(|_| !progress.cancelled.is_cancelled()) {
         match evacuate_one(manager, volume, node).await {
             Ok(to) => {
-                let to = Some(cluster.node_name(to));
+                let to = Some(cluster.node_name(to).into());
                 progress.report_volumes([VolumeMove { to, ..describe_move(cluster, volume, node) }]);
                 // The machine's next volume must follow this one.
                 if cluster.ledger().linearizable().await.is_err() {
@@ -117,7 +117,7 @@ fn describe_move(cluster: &Cluster, volume: &VolumeRecord, from: NodeId) -> Volu
     VolumeMove {
         tenant: volume.tenant.to_string(),
         volume: volume.name.to_string(),
-        from: cluster.node_name(from),
+        from: cluster.node_name(from).into(),
         to: None,
         reason: None,
     }
@@ -346,7 +346,7 @@ async fn evacuate_all(
                 for name in group.unwrap_or_else(|| vec![volume.name.clone()]) {
                     // A standby's volumes move together, even one whose own attempt failed.
                     failed.retain(|(other, _)| *other != format!("{}/{name}", volume.tenant));
-                    let to = Some(cluster.node_name(to));
+                    let to = Some(cluster.node_name(to).into());
                     progress.report_volumes([VolumeMove { volume: name.to_string(), to, ..entry.clone() }]);
                 }
             }
@@ -449,7 +449,7 @@ impl VolumeManager {
                 .map_or_else(|| source_node(volume, node, |primary| is_alive(cluster, primary)), Ok)
                 .and_then(|source| rank_targets_locally(cluster, volume, source));
             VolumeMove {
-                to: found.as_ref().ok().map(|nodes| cluster.node_name(nodes[0])),
+                to: found.as_ref().ok().map(|nodes| cluster.node_name(nodes[0]).into()),
                 reason: found.err().map(|refusal| refusal.message),
                 ..describe_move(cluster, volume, node)
             }

@@ -98,7 +98,7 @@ impl Agent {
             exists,
             tenant: self.tenant_of(disk).map(|tenant| tenant.to_string()),
             image: disk.launch.as_ref().map(|(.., image)| image.to_string()),
-            node: self.cluster.node_name(*node),
+            node: self.cluster.node_name(*node).into(),
             size_bytes: disk.bytes,
             since_ms: self.cluster.ledger().time_of(disk.since_ms),
             until_ms: self.cluster.ledger().time_of(disk.since_ms) + QUARANTINE.as_millis() as u64,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Attachment, SetSecret};
+use super::{Attachment, NodeName, SetSecret};
 
 /// The label that marks services as apps.
 pub const APP_LABEL: &str = "app";
@@ -271,7 +271,8 @@ pub struct AppInstance {
     pub name: String,
     /// Node name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub node: Option<String>,
+    #[schema(value_type = Option<String>)]
+    pub node: Option<NodeName>,
     /// Whether the machine is ready.
     pub ready: bool,
     /// Why the machine is not ready.

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::NodeName;
+
 /// A request to create a VPN client. The private key stays with the caller.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -29,7 +31,8 @@ pub struct CreateVpnClient {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VpnGateway {
     /// Node name.
-    pub node: String,
+    #[schema(value_type = String)]
+    pub node: NodeName,
     /// `ip:port` of its WireGuard socket.
     pub endpoint: String,
     /// This gateway's own public key. Configure it as a WireGuard peer without allowed IPs, to keep a path open for

@@ -3,6 +3,8 @@
 use fabric::model;
 use serde::{Deserialize, Serialize};
 
+use super::NodeName;
+
 /// A machine's behaviour when its node fails.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "kebab-case")]
@@ -42,14 +44,15 @@ impl From<model::OnLoss> for OnLoss {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct LeftDisk {
     /// Name of that node, or its short id if it had already left the cluster.
-    pub node: String,
+    #[schema(value_type = String)]
+    pub node: NodeName,
     /// When the machine got its new disk.
     pub since_ms: u64,
 }
 
 impl From<model::AbandonedDisk> for LeftDisk {
     fn from(left: model::AbandonedDisk) -> Self {
-        LeftDisk { node: left.node, since_ms: left.since_ms }
+        LeftDisk { node: left.node.into(), since_ms: left.since_ms }
     }
 }
 
@@ -71,7 +74,8 @@ pub struct Disk {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
     /// Name of the node that stores the disk.
-    pub node: String,
+    #[schema(value_type = String)]
+    pub node: NodeName,
     /// Disk usage. Absent until measured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_bytes: Option<u64>,

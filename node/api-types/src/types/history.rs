@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::NodeList;
+
 /// Resource usage of machines: one average per step, oldest first, or null where no data exists.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct History {
@@ -22,5 +24,6 @@ pub struct History {
     /// Whether data is missing because some nodes did not respond.
     pub partial: bool,
     /// Names of the nodes that did not respond, if the caller may see them.
-    pub unreachable: Vec<String>,
+    #[schema(value_type = Vec<String>)]
+    pub unreachable: NodeList,
 }

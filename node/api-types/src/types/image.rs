@@ -7,7 +7,7 @@ use fabric::limits::IMAGE_PATHS_MAX;
 use fabric::model;
 use serde::{Deserialize, Serialize};
 
-use super::parse_name;
+use super::{NodeList, parse_name};
 use crate::backend::ImageView;
 use crate::failure::Failure;
 
@@ -167,7 +167,8 @@ pub struct Image {
     pub update_available: Option<bool>,
     /// Names of the nodes that have a copy.
     #[serde(default)]
-    pub nodes: Vec<String>,
+    #[schema(value_type = Vec<String>)]
+    pub nodes: NodeList,
 }
 
 impl From<ImageView> for Image {
@@ -181,7 +182,7 @@ impl From<ImageView> for Image {
             revision: record.revision,
             reference: Some(record.source.reference).filter(|reference| !reference.is_empty()),
             update_available: None,
-            nodes,
+            nodes: nodes.into(),
         }
     }
 }

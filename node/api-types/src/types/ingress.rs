@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::NodeName;
+
 /// A domain that routes to machines.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Domain {
@@ -51,7 +53,8 @@ pub struct DomainMachine {
     pub machine: String,
     /// The machine's node. Absent while unscheduled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub node: Option<String>,
+    #[schema(value_type = Option<String>)]
+    pub node: Option<NodeName>,
     /// Target port. Absent for the port that the image exposes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,

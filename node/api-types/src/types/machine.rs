@@ -9,7 +9,7 @@ use fabric::human;
 use fabric::model::{self, PortKind, check};
 use serde::{Deserialize, Serialize};
 
-use super::{Attachment, Interface, LeftDisk, OnLoss, PastMove, format_rules, parse_name, parse_rules};
+use super::{Attachment, Interface, LeftDisk, NodeName, OnLoss, PastMove, format_rules, parse_name, parse_rules};
 use crate::backend::views::{MachineView, NewMachine};
 use crate::failure::Failure;
 
@@ -166,7 +166,8 @@ pub struct MachineSpec {
     pub restart: Restart,
     /// Name or id of the node to which the machine is pinned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub node: Option<String>,
+    #[schema(value_type = Option<String>)]
+    pub node: Option<NodeName>,
     /// Attached networks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<Attachment>,
@@ -445,9 +446,11 @@ fn check_caps(resources: &model::Resources) -> Result<(), Failure> {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Placement {
     /// Name of the owning node, or its id if the name is not known here.
-    pub node: String,
+    #[schema(value_type = String)]
+    pub node: NodeName,
     /// Id of the owner.
-    pub node_id: String,
+    #[schema(value_type = String)]
+    pub node_id: NodeName,
     /// Increases with every change of owner.
     pub epoch: u64,
     /// When this placement started.
@@ -458,7 +461,8 @@ pub struct Placement {
     pub fresh: bool,
     /// Name or id of the destination of a move in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub moving_to: Option<String>,
+    #[schema(value_type = Option<String>)]
+    pub moving_to: Option<NodeName>,
 }
 
 /// A machine's status, as reported by its node.
@@ -640,7 +644,7 @@ pub(super) fn spec_from_model(spec: model::MachineSpec, pinned: Option<String>) 
         labels: spec.labels,
         exclusive: spec.exclusive,
         restart: spec.restart.into(),
-        node: spec.pinned.map(|id| pinned.unwrap_or_else(|| id.to_string())),
+        node: spec.pinned.map(|id| pinned.unwrap_or_else(|| id.to_string()).into()),
         networks: spec.networks.into_iter().map(Into::into).collect(),
         firewall: format_rules(&spec.firewall),
         ..MachineSpec::with_options(spec.image.to_string(), spec.options)
@@ -691,13 +695,13 @@ impl From<MachineView> for Machine {
         let owner = view.node.map(|name| name.to_string());
         let placed = record.placement.is_some();
         let placement = record.placement.map(|placement| Placement {
-            node: owner.unwrap_or_else(|| placement.node.to_string()),
-            node_id: placement.node.to_string(),
+            node: owner.unwrap_or_else(|| placement.node.to_string()).into(),
+            node_id: placement.node.to_string().into(),
             epoch: placement.epoch,
             since_ms: placement.since_ms,
             confirmed: placement.confirmed,
             fresh: placement.needs_new_disk,
-            moving_to: placement.active_move.map(|moving| moving_to.unwrap_or_else(|| moving.to.to_string())),
+            moving_to: placement.active_move.map(|moving| moving_to.unwrap_or_else(|| moving.to.to_string()).into()),
         });
         // Report an abandoned disk only once the machine has advanced to a later epoch.
         let left = record.spec.options.history.left_disk.clone().filter(|left| left.epoch < record.epoch);

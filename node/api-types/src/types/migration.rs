@@ -5,6 +5,7 @@ use std::time::Duration;
 use fabric::model;
 use serde::{Deserialize, Serialize};
 
+use super::NodeName;
 use crate::failure::Failure;
 
 /// Upper bound for `max_outage_ms`.
@@ -92,10 +93,12 @@ pub struct MachineMove {
     /// Machine name.
     pub machine: String,
     /// Source node.
-    pub from: String,
+    #[schema(value_type = String)]
+    pub from: NodeName,
     /// Destination node. Absent if no node fits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub to: Option<String>,
+    #[schema(value_type = Option<String>)]
+    pub to: Option<NodeName>,
     /// The new replica on the destination, if the machine was replaced instead of moved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaced_by: Option<String>,
@@ -124,10 +127,12 @@ pub struct VolumeMove {
     /// Volume name.
     pub volume: String,
     /// Source node.
-    pub from: String,
+    #[schema(value_type = String)]
+    pub from: NodeName,
     /// Destination node. Absent if the volume does not move.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub to: Option<String>,
+    #[schema(value_type = Option<String>)]
+    pub to: Option<NodeName>,
     /// Why the volume does not move.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
@@ -137,9 +142,11 @@ pub struct VolumeMove {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PastMove {
     /// Source node.
-    pub from: String,
+    #[schema(value_type = String)]
+    pub from: NodeName,
     /// Destination node.
-    pub to: String,
+    #[schema(value_type = String)]
+    pub to: NodeName,
     /// Time of the move.
     pub at_ms: u64,
     /// Downtime from stop to start. Absent if the machine was not running or the downtime could not be measured.
@@ -149,7 +156,7 @@ pub struct PastMove {
 
 impl From<model::PastMove> for PastMove {
     fn from(past: model::PastMove) -> Self {
-        PastMove { from: past.from, to: past.to, at_ms: past.at_ms, outage_ms: past.outage_ms }
+        PastMove { from: past.from.into(), to: past.to.into(), at_ms: past.at_ms, outage_ms: past.outage_ms }
     }
 }
 

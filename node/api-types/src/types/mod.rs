@@ -21,6 +21,7 @@ mod machine;
 mod migration;
 mod network;
 mod node;
+mod node_name;
 mod problem;
 mod project;
 mod recovery;
@@ -56,6 +57,7 @@ pub use machine::*;
 pub use migration::*;
 pub use network::*;
 pub use node::*;
+pub use node_name::*;
 pub use problem::*;
 pub use project::*;
 pub use recovery::*;
@@ -89,7 +91,8 @@ pub struct List<T> {
     /// Maximum age of this data.
     pub staleness_ms: u64,
     /// Names of nodes that did not report their status.
-    pub unreachable: Vec<String>,
+    #[schema(value_type = Vec<String>)]
+    pub unreachable: NodeList,
     /// The responding node is a worker, which has only its own data, so items may be missing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub partial: bool,
@@ -119,7 +122,8 @@ pub struct ItemResponse<T> {
     /// Maximum age of this data.
     pub staleness_ms: u64,
     /// Names of nodes that did not report their status.
-    pub unreachable: Vec<String>,
+    #[schema(value_type = Vec<String>)]
+    pub unreachable: NodeList,
 }
 
 impl<T> ItemResponse<T> {

@@ -7,7 +7,7 @@ use fabric::model::firewall::{self, RuleError};
 use fabric::model::{self, Name, Subnet, check};
 use serde::{Deserialize, Serialize};
 
-use super::{NetworkReach, parse_name};
+use super::{NetworkReach, NodeList, NodeName, parse_name};
 use crate::backend::{HopView, MemberView, NetworkNodeView, NetworkView, NewNetwork, PathView, TraceView};
 use crate::failure::Failure;
 
@@ -153,14 +153,16 @@ pub struct Member {
     pub addresses: Vec<String>,
     /// The machine's node. Absent while unscheduled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub node: Option<String>,
+    #[schema(value_type = Option<String>)]
+    pub node: Option<NodeName>,
 }
 
 /// A network's status on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct NetworkNode {
     /// Node name.
-    pub node: String,
+    #[schema(value_type = String)]
+    pub node: NodeName,
     /// Dropped frames from machines on this node, by reason.
     pub drops: BTreeMap<String, u64>,
     /// Paths to the network's other nodes.
@@ -175,13 +177,15 @@ pub struct NetworkNode {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct NetworkPath {
     /// Name of the peer node.
-    pub to: String,
+    #[schema(value_type = String)]
+    pub to: NodeName,
     /// `direct`, `relayed`, or `unused` if there was no recent traffic.
     #[serde(rename = "way")]
     pub kind: String,
     /// Name of the node that relays.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub via: Option<String>,
+    #[schema(value_type = Option<String>)]
+    pub via: Option<NodeName>,
     /// Round-trip time, microseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rtt_us: Option<u64>,
@@ -201,9 +205,9 @@ impl From<PathView> for NetworkPath {
             (Some(_), _) => "relayed",
         };
         NetworkPath {
-            to: view.to,
+            to: view.to.into(),
             kind: kind.into(),
-            via: view.via,
+            via: view.via.map(Into::into),
             rtt_us: view.rtt.map(|rtt| rtt.as_micros() as u64),
             mtu: view.mtu,
             packets: view.sent,
@@ -215,7 +219,12 @@ impl From<PathView> for NetworkPath {
 impl From<NetworkNodeView> for NetworkNode {
     fn from(view: NetworkNodeView) -> Self {
         let paths = view.paths.into_iter().map(Into::into).collect();
-        NetworkNode { node: view.node, drops: view.drops.into_iter().collect(), paths, egress_problem: view.problem }
+        NetworkNode {
+            node: view.node.into(),
+            drops: view.drops.into_iter().collect(),
+            paths,
+            egress_problem: view.problem,
+        }
     }
 }
 
@@ -266,7 +275,8 @@ pub struct Network {
     pub members: Vec<Member>,
     /// Status on each node that has attached machines. Omitted in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub nodes: Vec<NetworkNode>,
+    #[schema(value_type = Vec<NetworkNode>)]
+    pub nodes: NodeList<NetworkNode>,
     /// Routes, floating addresses, VPN clients or LAN attachment, if any.
     #[serde(default, skip_serializing_if = "NetworkReach::is_empty")]
     pub reach: NetworkReach,
@@ -282,7 +292,7 @@ impl From<MemberView> for Member {
             machine: view.machine.to_string(),
             mac: view.mac.to_string(),
             addresses: view.addresses.iter().map(ToString::to_string).collect(),
-            node: view.node.map(|node| node.to_string()),
+            node: view.node.map(|node| node.as_str().into()),
         }
     }
 }

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::NodeName;
+
 /// Volume data that a node retains for a limited time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[schema(as = KeptVolume)]
@@ -18,7 +20,8 @@ pub struct RetainedVolume {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
     /// Name of the node that stores the data.
-    pub node: String,
+    #[schema(value_type = String)]
+    pub node: NodeName,
     /// Why the data is retained: `deleted` (the volume was deleted), `left-behind` (it failed over to a copy on another
     /// node), `replaced` (its content was replaced), `adopted` (from a former node's data directory), `restored` (from
     /// a backup), `standby` (a standby that was ahead of its primary).

@@ -12,7 +12,9 @@ use serde_json::{Map, Number, Value};
 
 use super::machine::spec_from_model;
 use super::update::{apply_merge_patch, changed_fields};
-use super::{CreateMachine, Desired, Health, MachineSpec, MachineState, Restart, ServiceAddresses, parse_name};
+use super::{
+    CreateMachine, Desired, Health, MachineSpec, MachineState, NodeName, Restart, ServiceAddresses, parse_name,
+};
 use crate::failure::Failure;
 use crate::json::deserialize_value;
 
@@ -353,7 +355,8 @@ pub struct ServiceMachine {
     pub name: String,
     /// The machine's node. Absent while unscheduled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub node: Option<String>,
+    #[schema(value_type = Option<String>)]
+    pub node: Option<NodeName>,
     /// Observed state.
     pub state: MachineState,
     /// Whether the machine passes its health check or, without one, has been running for a short time.

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::NodeList;
+
 /// One of a tenant's additional limits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct TenantLimit {
@@ -30,7 +32,8 @@ pub struct TenantPolicy {
     /// Private subnets that the tenant may reach.
     pub reach: Vec<String>,
     /// The nodes dedicated to the tenant.
-    pub nodes: Vec<String>,
+    #[schema(value_type = Vec<String>)]
+    pub nodes: NodeList,
     /// Whether the tenant's machines stay pending while it has no dedicated node.
     pub require_dedicated: bool,
 }

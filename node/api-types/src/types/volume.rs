@@ -6,7 +6,7 @@ use fabric::ids::NodeId;
 use fabric::model::{self, BackupPlan, ExternalSource, Name, VOLUME_BYTES_DEFAULT, VOLUME_SYNC_INTERVAL_MS};
 use serde::{Deserialize, Serialize};
 
-use super::parse_name;
+use super::{NodeName, parse_name};
 use crate::failure::Failure;
 
 fn size_bytes() -> u64 {
@@ -113,9 +113,11 @@ pub fn parse_max_loss(text: Option<&str>) -> Result<Option<model::MaxLoss>, Fail
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VolumeFailover {
     /// The node with the latest writes.
-    pub from: String,
+    #[schema(value_type = String)]
+    pub from: NodeName,
     /// The node with the best usable copy.
-    pub to: String,
+    #[schema(value_type = String)]
+    pub to: NodeName,
     /// Time of that copy's last confirmed sync.
     pub synced_ms: u64,
     /// Time of the last possible write on the old primary.
@@ -131,9 +133,11 @@ pub struct VolumeFailover {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VolumeLoss {
     /// The old primary.
-    pub from: String,
+    #[schema(value_type = String)]
+    pub from: NodeName,
     /// The new primary.
-    pub to: String,
+    #[schema(value_type = String)]
+    pub to: NodeName,
     /// Time of the copy's last confirmed sync. No earlier write was lost.
     pub synced_ms: u64,
     /// Time of the last possible write on the old primary.
@@ -419,7 +423,8 @@ pub struct DeletionForecast {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VolumeCopy {
     /// Name of the node.
-    pub node: String,
+    #[schema(value_type = String)]
+    pub node: NodeName,
     /// Time of the last complete sync. Absent before the first sync, or if not reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub as_of_ms: Option<u64>,
@@ -464,7 +469,8 @@ pub struct Volume {
     pub used_bytes: Option<u64>,
     /// The primary node. Absent until a machine has used the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub node: Option<String>,
+    #[schema(value_type = Option<String>)]
+    pub node: Option<NodeName>,
     /// Whether the content is available, rather than still being transferred.
     pub ready: bool,
     /// Whether the content is lost: no node has it any more.

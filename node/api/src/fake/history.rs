@@ -16,7 +16,7 @@ impl HistoryBackend for Fake {
             network_bytes_per_second: row(),
             requests_per_second: vec![Some(0.5), None, Some(2.0)],
             partial: false,
-            unreachable: Vec::new(),
+            unreachable: Default::default(),
         })
     }
 }

@@ -41,7 +41,11 @@ impl MigrationBackend for Fake {
     ) -> Result<OperationView> {
         request.max_outage()?;
         self.write_machine(write, machine, |_| ())?;
-        let to = MachineMove { machine: machine.to_string(), to: request.to.clone(), ..MachineMove::default() };
+        let to = MachineMove {
+            machine: machine.to_string(),
+            to: request.to.clone().map(Into::into),
+            ..MachineMove::default()
+        };
         let view = OperationView { moves: vec![to], ..Self::operation_view("move", machine.as_str()) };
         self.state.lock().unwrap().operation = Some(view.clone());
         Ok(view)

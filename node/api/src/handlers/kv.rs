@@ -69,7 +69,7 @@ pub(crate) async fn list(
         return Err(Failure::internal("unexpected response to a list request").into());
     };
     let items = page.keys.into_iter().map(Into::into).collect();
-    Ok(Json(List { items, next_cursor: page.next, staleness_ms: 0, unreachable: Vec::new(), partial: false }))
+    Ok(Json(List { items, next_cursor: page.next, staleness_ms: 0, unreachable: Default::default(), partial: false }))
 }
 
 /// Get the value of a key.

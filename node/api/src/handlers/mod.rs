@@ -42,6 +42,7 @@ use crate::extract::Params;
 use crate::rights;
 use crate::shared::{ACCESS_REVOKED, ResourcePath, StreamSlot};
 pub(crate) use crate::shared::{ApiState, HandlerState, RemoteAddress};
+use crate::types::NodeName;
 
 #[cfg(test)]
 #[derive(Debug, utoipa::IntoParams)]
@@ -64,7 +65,11 @@ impl ApiState {
 }
 
 /// Resolves the node name in a spec to its id, if the caller may choose nodes.
-async fn resolve_node(cluster: &dyn ClusterBackend, caller: &Caller, node: Option<&String>) -> Result<Option<NodeId>> {
+async fn resolve_node(
+    cluster: &dyn ClusterBackend,
+    caller: &Caller,
+    node: Option<&NodeName>,
+) -> Result<Option<NodeId>> {
     let Some(node) = node else { return Ok(None) };
     rights::check_node_choice(caller, true)?;
     let read = Read { caller: caller.clone(), linearizable: false };

@@ -75,7 +75,7 @@ async fn list_pages_have_no_gaps() {
     let (mut names, mut cursor) = (vec![], String::new());
     loop {
         let page: List<Machine> = root.get(&format!("{MACHINES}?limit=3{cursor}")).await.unwrap();
-        assert!(page.items.len() <= 3 && page.staleness_ms == 4 && page.unreachable == ["n3"]);
+        assert!(page.items.len() <= 3 && page.staleness_ms == 4 && *page.unreachable == ["n3"]);
         names.extend(page.items.into_iter().map(|machine| machine.name));
         match page.next_cursor {
             Some(next) => cursor = format!("&cursor={next}"),

@@ -230,7 +230,8 @@ pub(crate) async fn run(session: &mut Session, command: EngineCommand) -> Result
         EngineCommand::Install(args) => install(session, &args).await,
         EngineCommand::List => {
             let items = fetch(session).await?.items;
-            let list = List { items, next_cursor: None, staleness_ms: 0, unreachable: Vec::new(), partial: false };
+            let list =
+                List { items, next_cursor: None, staleness_ms: 0, unreachable: Default::default(), partial: false };
             output::print_list(session.global.output, &list)
         }
     }

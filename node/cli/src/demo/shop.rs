@@ -207,8 +207,8 @@ async fn kill_node(cluster: &mut DemoCluster, customers: &Customers, report: &mu
     let mut client = cluster.client(0);
     let restored = async || {
         let service: ItemResponse<Service> = client.get(SERVICE_PATH).await.ok()?;
-        let elsewhere = |node: &Option<String>| node.as_ref().is_some_and(|node| *node != name);
-        let ready = service.item.machines.iter().filter(|machine| machine.ready && elsewhere(&machine.node));
+        let elsewhere = |node: Option<&str>| node.is_some_and(|node| node != name);
+        let ready = service.item.machines.iter().filter(|machine| machine.ready && elsewhere(machine.node.as_deref()));
         (ready.count() >= MACHINES).then_some(())
     };
     cluster.wait_for("three machines on the other nodes", restored).await?;

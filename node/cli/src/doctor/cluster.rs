@@ -187,10 +187,10 @@ pub(crate) fn reduced_mtus(networks: &[Network], node: &str) -> Vec<(String, u32
     const FULL_DATAGRAM_BYTES: u32 = 1_400;
     /// A connection that falls back to its minimum packet size proves nothing below this MTU.
     const FALLBACK_MTU: u32 = 1_280;
-    let own = networks.iter().flat_map(|network| &network.nodes).filter(|it| it.node == node);
+    let own = networks.iter().flat_map(|network| network.nodes.iter()).filter(|it| it.node == node);
     let direct = own.flat_map(|it| &it.paths).filter(|path| path.via.is_none());
     let reduced = direct.filter(|path| (1..FULL_DATAGRAM_BYTES).contains(&path.mtu));
-    reduced.map(|path| (path.to.clone(), (path.mtu + OVERHEAD_BYTES).max(FALLBACK_MTU))).collect()
+    reduced.map(|path| (path.to.to_string(), (path.mtu + OVERHEAD_BYTES).max(FALLBACK_MTU))).collect()
 }
 
 /// Network problems: machines without internet access, and nodes that reach each other only through a relay.
@@ -198,7 +198,7 @@ pub(crate) fn check_networks(networks: &[Network]) -> Vec<Finding> {
     let mut findings: Vec<Finding> = vec![];
     for network in networks {
         let inspect = format!("smartnode --tenant {} network inspect {}", network.tenant, network.name);
-        for node in &network.nodes {
+        for node in network.nodes.iter() {
             let relayed = node.paths.iter().filter_map(|path| {
                 let via = path.via.as_ref()?;
                 let message = format!(

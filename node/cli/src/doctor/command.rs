@@ -72,7 +72,7 @@ pub(crate) async fn run(global: &Global) -> Result<u8, CliError> {
     let is_healthy = items.iter().all(|finding| finding.result != Level::Problem);
     output::print_list(
         global.output,
-        &List { items, next_cursor: None, staleness_ms: 0, unreachable: vec![], partial: false },
+        &List { items, next_cursor: None, staleness_ms: 0, unreachable: Default::default(), partial: false },
     )?;
     Ok(if is_healthy { 0 } else { Exit::Failed as u8 })
 }

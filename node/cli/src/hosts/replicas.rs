@@ -36,7 +36,7 @@ pub(super) async fn move_away(session: &mut Session, node: &Node) -> Result<Vec<
         let path = format!("/v1/tenants/{}/services", encode_segment(&tenant.name));
         let services = list_all::<Service>(session, &path, &query).await?.items;
         for service in services.iter().filter(|service| service.spec.job.is_none() && !service.stopped) {
-            let local = service.machines.iter().filter(|it| it.node.as_ref() == Some(&node.name));
+            let local = service.machines.iter().filter(|it| it.node.as_deref() == Some(node.name.as_str()));
             for replica in local.filter(|replica| !replica.leaving) {
                 moved.extend(move_replica(session, &tenant.name, &replica.name).await?);
             }

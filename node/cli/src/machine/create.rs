@@ -163,7 +163,7 @@ pub(crate) async fn build_spec(
         labels: args.labels.into_iter().collect(),
         exclusive: args.exclusive,
         restart: args.restart,
-        node: args.node,
+        node: args.node.map(Into::into),
         networks,
         firewall: args.firewall,
         workdir: args.workdir.unwrap_or_default(),

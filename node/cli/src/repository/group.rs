@@ -94,6 +94,6 @@ pub(super) async fn restore(
     for volume in &mut items {
         *volume = wait_for_volume(session, volume.clone(), &copies_complete).await?;
     }
-    let list = List { items, next_cursor: None, staleness_ms: 0, unreachable: Vec::new(), partial: false };
+    let list = List { items, next_cursor: None, staleness_ms: 0, unreachable: Default::default(), partial: false };
     output::print_list(session.global.output, &list)
 }

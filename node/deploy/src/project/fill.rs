@@ -274,7 +274,7 @@ impl VolumeFiller<'_> {
             volumes: mounts.to_vec(),
             labels,
             health: HealthCheck { test: vec!["NONE".to_owned()], ..HealthCheck::default() },
-            node,
+            node: node.map(Into::into),
             ..MachineSpec::with_image(&image.name)
         };
         job.context.set_phase(&format!("populating volume {volume}"));
@@ -307,7 +307,7 @@ impl VolumeFiller<'_> {
         for mount in users.iter().flat_map(|service| &service.machine.volumes) {
             // Query again, since the previous volume may have just been placed.
             match self.job.find::<Volume>(mount_source(mount)).await {
-                Ok(Some(Volume { node: Some(node), .. })) if node != HIDDEN => return Ok(Some(node)),
+                Ok(Some(Volume { node: Some(node), .. })) if node != HIDDEN => return Ok(Some(node.to_string())),
                 Err(failure) if failure.refusal.code != codes::INVALID => return Err(failure),
                 _ => {}
             }

@@ -120,7 +120,7 @@ impl Migrator {
                 Err(refusal) => (None, Some(refusal.message)),
             };
             let planned = |record: &MachineRecord| MachineMove {
-                to: to.clone(),
+                to: to.clone().map(Into::into),
                 reason: reason.clone(),
                 ..destination::describe_move(record, from.clone())
             };
@@ -341,7 +341,7 @@ impl MigrationBackend for Migrator {
         let name = |node: &NodeId| self.cluster.node_name(*node);
         if write.dry_run {
             let planned = plan.moves.iter().map(|Eviction { record, from, to }| MachineMove {
-                to: to.as_ref().map(name),
+                to: to.as_ref().map(|to| name(to).into()),
                 ..destination::describe_move(record, name(from))
             });
             return self.requests.dry_run_operation(
@@ -412,7 +412,7 @@ impl MigrationBackend for Migrator {
         let mut view = self.start_move_operation((write, request), record, action)?;
         if view.moves.is_empty() {
             // Include the destination in the response, for clients that do not wait for the operation.
-            view.moves.push(MachineMove { to: Some(self.cluster.node_name(to)), ..planned });
+            view.moves.push(MachineMove { to: Some(self.cluster.node_name(to).into()), ..planned });
         }
         Ok(view)
     }

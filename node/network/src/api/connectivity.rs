@@ -68,7 +68,7 @@ fn client_view(state: &State, record: &PolicyRecord) -> Option<VpnClient> {
     let gateway = |node: &NodeId| {
         let address: SocketAddr = state.nodes.get(node)?.address.parse().ok()?;
         Some(VpnGateway {
-            node: state.name_of(*node),
+            node: state.name_of(*node).into(),
             endpoint: gateway_address(address).to_string(),
             public_key: key(Some(*node)),
         })

@@ -37,8 +37,8 @@ pub(super) fn is_bounded(state: &State, volume: &VolumeRecord) -> bool {
 pub(super) fn pending_view(state: &State, volume: &VolumeRecord) -> Option<VolumeFailover> {
     let pending = state.pending_failover(volume)?;
     Some(VolumeFailover {
-        from: state.name_of(pending.from),
-        to: state.name_of(pending.to),
+        from: state.name_of(pending.from).into(),
+        to: state.name_of(pending.to).into(),
         synced_ms: pending.synced_ms,
         until_ms: pending.until_ms,
         blocked: volume.blocked_failover().is_some(),
@@ -48,8 +48,8 @@ pub(super) fn pending_view(state: &State, volume: &VolumeRecord) -> Option<Volum
 
 pub(super) fn loss_views(state: &State, volume: &VolumeRecord) -> Vec<VolumeLoss> {
     let views = volume.options.losses.iter().map(|loss| VolumeLoss {
-        from: state.name_of(loss.from),
-        to: state.name_of(loss.to),
+        from: state.name_of(loss.from).into(),
+        to: state.name_of(loss.to).into(),
         synced_ms: loss.synced_ms,
         until_ms: loss.until_ms,
         at_ms: loss.at_ms,

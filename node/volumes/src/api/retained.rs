@@ -121,7 +121,7 @@ impl VolumeManager {
             volume_id: retained.volume.to_string(),
             exists: self.cluster.ledger().read(exists),
             tenant: owner.map(|(tenant, _)| tenant.to_string()),
-            node: self.cluster.node_name(*node),
+            node: self.cluster.node_name(*node).into(),
             reason: retained.retention.reason.clone(),
             as_of_ms: self.cluster.ledger().time_of(retained.as_of_ms),
             size_bytes: retained.size_bytes,

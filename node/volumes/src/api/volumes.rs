@@ -39,7 +39,7 @@ fn copy_views(volume: &VolumeRecord, reports: &NodeReports, name_of: impl Fn(Nod
     let copy = |node: NodeId| {
         let tracked = from_primary.iter().find(|copy| copy.node == node);
         VolumeCopy {
-            node: name_of(node),
+            node: name_of(node).into(),
             as_of_ms: tracked.and_then(|copy| copy.at_ms).or_else(|| report_of(node)?.synced_ms(node)),
             behind_bytes: tracked.map_or(0, |copy| copy.behind_bytes),
             pause_us: tracked.map_or(0, |copy| copy.pause_us),
@@ -113,7 +113,11 @@ impl VolumeManager {
             used_bytes: primary.map(|report| report.bytes),
             host_path: host.map(|(_, path)| path),
             nfs,
-            node: volume.primary.map(|primary| primary.node).or(host_node).map(|node| self.cluster.node_name(node)),
+            node: volume
+                .primary
+                .map(|primary| primary.node)
+                .or(host_node)
+                .map(|node| self.cluster.node_name(node).into()),
             ready: volume.primary.is_none_or(|primary| primary.settled),
             lost: self.cluster.ledger().read(|state| state.is_lost(volume)),
             damage: self.cluster.ledger().read(|state| repair::damage_view(state, volume)),
@@ -379,7 +383,7 @@ mod tests {
         };
         let summary = |reports: NodeReports| {
             let copies = copy_views(&volume, &reports, |node| node.0[0].to_string());
-            copies.into_iter().map(|copy| (copy.node, copy.as_of_ms, copy.complete)).collect::<Vec<_>>()
+            copies.into_iter().map(|copy| (copy.node.to_string(), copy.as_of_ms, copy.complete)).collect::<Vec<_>>()
         };
         let syncing =
             CopyStatus { node: node(3), at_ms: None, behind_bytes: 9, pause_us: 0, pause_bytes: 0, lag: None };
