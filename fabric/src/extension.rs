@@ -8,7 +8,7 @@
 //!   exactly, so older versions can read them and a node can be downgraded.
 //! - The encoding is canonical across versions: keys are sorted and defaults are omitted.
 //!
-//! `docs/adding.md` shows how to add a field.
+//! `docs/development/extending.md` shows how to add a field.
 
 mod nested;
 

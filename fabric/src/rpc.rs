@@ -20,8 +20,8 @@ use crate::model::Role;
 use crate::reason::Reason;
 use crate::records;
 
-/// The numeric type of a request. Numbers are never reused; docs/numbers.md lists the assigned ones and the next free
-/// one.
+/// The numeric type of a request. Numbers are never reused; docs/development/numbers.md lists the assigned ones and the
+/// next free one.
 pub type Kind = u16;
 
 /// An error response: the peer received the request and did not execute it.

@@ -68,7 +68,7 @@ pub enum WireError {
 pub type Serializer<'a> = HighSerializer<AlignedVec, ArenaHandle<'a>, rancor::Error>;
 
 /// A type that can be encoded as a frame. Its `(TYPE, VERSION)` must be unique in the project and never reused.
-/// docs/numbers.md lists the assigned numbers and the next free one.
+/// docs/development/numbers.md lists the assigned numbers and the next free one.
 pub trait Record: Archive + for<'a> Serialize<Serializer<'a>> {
     const TYPE: u16;
     const VERSION: u16;

@@ -2,7 +2,7 @@
 //!
 //! Stamps never decrease. They advance with the monotonic clock, and jump forward only to a time that a majority of the
 //! voters' wall clocks has reached. If a majority is behind the stamps, a correction entry sets an offset. Cluster time
-//! is the stamp minus that offset. See `docs/time.md`.
+//! is the stamp minus that offset. See `docs/operations/troubleshooting.md`.
 
 use std::time::Duration;
 

@@ -39,8 +39,8 @@ pub(crate) fn bench_live_moves(log: &ProgressLog) -> Result<Vec<Row>> {
         log.info(&format!("{:?} ms, {:?} ms for the client", reported.ours.last(), observed.ours.last()));
     }
     reported.add_note(
-        "The guest is emulated, has 256 MiB of memory and writes to disk 10 times per second. The target is QEMU's \
-         30 ms downtime limit plus 100 ms",
+        "The guest is emulated, has 256 MiB of memory and writes to disk 10 times per second. QEMU's downtime \
+         limit is 30 ms",
     );
     observed.add_note(
         "A third node sends one byte every 10 ms over a single TCP connection, which survived all migrations. Delays \

@@ -2,7 +2,7 @@
 //!
 //! `cargo bench --bench fabric [-- ROW...] [--record]`. Progress goes to stderr, the table to stdout, raw samples to
 //! `target/bench/<row>.json`. `--record` updates the measured rows in `tests/benches/results.json` and regenerates
-//! docs/figures.md from it, after each benchmark. A missed goal is reported, but the exit code stays 0. A row that
+//! the manual's figures from it, after each benchmark. A missed goal is reported, but the exit code stays 0. A row that
 //! cannot be measured is an error. `--check [BINARY]` runs `make bench-check` instead.
 #![expect(clippy::disallowed_methods, clippy::print_stdout, reason = "measures real processes and prints a table")]
 
@@ -127,8 +127,6 @@ const BENCHMARKS: &[(&str, Benchmark)] = &[
 const COMMIT_VAR: &str = "SMARTNODE_BENCH_COMMIT";
 /// Path of the committed results in the repository.
 const RESULTS_PATH: &str = "tests/benches/results.json";
-/// The documentation page generated from the results.
-const FIGURES_PATH: &str = "docs/figures.md";
 
 fn main() -> ExitCode {
     smartnode_tests::enable_benchmark_mode();
@@ -264,10 +262,12 @@ fn record_results(rows: Vec<Row<Summary>>) -> Result<()> {
     let mut json = serde_json::to_string_pretty(&results)?;
     json.push('\n');
     std::fs::write(root.join(RESULTS_PATH), json)?;
-    let page = root.join(FIGURES_PATH);
-    let text = report::replace_section(&std::fs::read_to_string(&page)?, &results)
-        .context("benchmark section markers not found in docs/figures.md")?;
-    std::fs::write(page, text)?;
-    eprintln!("wrote {RESULTS_PATH} and {FIGURES_PATH}");
+    for page in report::PAGES {
+        let path = root.join(page.path);
+        let text = report::replace_section(page, &std::fs::read_to_string(&path)?, &results)
+            .with_context(|| format!("benchmark section markers not found in {}", page.path))?;
+        std::fs::write(path, text)?;
+    }
+    eprintln!("wrote {RESULTS_PATH} and the figures in docs/reference");
     Ok(())
 }

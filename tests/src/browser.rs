@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::{Cluster, poll};
 
-/// If this variable is set, [`Browser::screenshot`] writes to `docs/console/`.
+/// If this variable is set, [`Browser::screenshot`] writes to `docs/screenshots/`.
 const SCREENSHOTS_VAR: &str = "SMARTNODE_WRITE_SCREENS";
 /// A directory for the screenshots of [`Browser::check_layouts`].
 const LAYOUTS_VAR: &str = "SMARTNODE_LAYOUT_SCREENS";
@@ -259,12 +259,12 @@ impl Browser {
         }
     }
 
-    /// Writes a screenshot for docs/console.md, if enabled.
+    /// Writes a screenshot for docs/guides/console.md, if enabled.
     pub fn screenshot(&self, name: &str) {
         if std::env::var_os(SCREENSHOTS_VAR).is_some() {
             let capture = self.call("Page.captureScreenshot", json!({ "format": "webp", "quality": 80 }));
             let bytes = base64::engine::general_purpose::STANDARD.decode(capture["data"].as_str().expect("a picture"));
-            let path = crate::project::root().join(format!("docs/console/{name}.webp"));
+            let path = crate::project::root().join(format!("docs/screenshots/{name}.webp"));
             std::fs::write(path, bytes.expect("base64")).expect("a file");
         }
     }

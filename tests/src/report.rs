@@ -1,11 +1,11 @@
 //! Formats benchmark results, without IO. A "peer" is another system that is measured for comparison. `make bench`
-//! prints the results, and a test checks that the generated section of docs/figures.md matches the committed ones.
+//! prints the results, and a test checks that the generated sections of the manual match the committed ones.
 
 use std::fmt::Write;
 
 use serde::{Deserialize, Serialize};
 
-/// Start of the generated section of docs/figures.md.
+/// Start of the generated section of a [`Page`].
 pub const BEGIN_MARKER: &str = "<!-- benchmarks: written by `make bench RECORD=1` -->";
 /// End of that section.
 pub const END_MARKER: &str = "<!-- end of benchmarks -->";
@@ -289,9 +289,24 @@ impl Results {
     }
 }
 
-const COLUMNS: [&str; 6] = ["measurement", "smartnode", "target", "compared with", "command", "commit"];
+const COLUMNS: [&str; 5] = ["measurement", "smartnode", "compared with", "command", "commit"];
 
-/// Ids of the rows in the opening table of docs/figures.md. The second table has all other rows.
+/// A page of the manual with a generated table of results.
+#[derive(Debug, Clone, Copy)]
+pub struct Page {
+    /// The path in the repository.
+    pub path: &'static str,
+    /// Whether the page has the headline rows, or all others.
+    has_headlines: bool,
+}
+
+/// The figures page and its appendix.
+pub const PAGES: [Page; 2] = [
+    Page { path: "docs/reference/figures.md", has_headlines: true },
+    Page { path: "docs/reference/benchmarks.md", has_headlines: false },
+];
+
+/// Ids of the rows on the figures page.
 const HEADLINES: [&str; 13] = [
     "join",
     "death",
@@ -325,18 +340,16 @@ pub fn render_text(rows: &[Row<Summary>]) -> String {
     text
 }
 
-/// The generated section of docs/figures.md, including its markers.
-pub fn render_section(results: &Results) -> String {
+/// The generated section of a page, including its markers.
+fn render_section(page: Page, results: &Results) -> String {
     if results.rows.is_empty() {
         return format!("{BEGIN_MARKER}\n\nNo run is recorded yet.\n\n{END_MARKER}\n");
     }
-    let mut text = format!("{BEGIN_MARKER}\n\nHost: {}, unless a [note](#notes) names another.\n", results.host);
+    let rows: Vec<_> = results.rows.iter().filter(|row| HEADLINES.contains(&&*row.id) == page.has_headlines).collect();
     let mut notes = Vec::new();
-    let (headlines, others): (Vec<_>, Vec<_>) = results.rows.iter().partition(|row| HEADLINES.contains(&&*row.id));
-    for (title, rows) in [("Headline results", headlines), ("Other results", others)] {
-        let _ = write!(text, "\n## {title}\n\n{}", render_table(&rows, &mut notes));
-    }
-    text += "\n## Notes\n\n";
+    let table = render_table(&rows, &mut notes);
+    let host = format!("Host: {}, unless a [note](#method) names another.", results.host);
+    let mut text = format!("{BEGIN_MARKER}\n\n## Results\n\n{host}\n\n{table}\n## Method\n\n");
     for (at, note) in notes.iter().enumerate() {
         let _ = writeln!(text, "{}. {note}", at + 1);
     }
@@ -344,14 +357,14 @@ pub fn render_section(results: &Results) -> String {
     text
 }
 
-/// Renders a Markdown table, and appends its new footnotes to `notes`.
+/// Renders a Markdown table without the goals, and appends its new footnotes to `notes`.
 fn render_table(rows: &[&Row<Summary>], notes: &mut Vec<String>) -> String {
     let line = |cells: &[String]| format!("| {} |\n", cells.join(" | "));
     let mut text = line(&COLUMNS.map(str::to_owned));
     text += &line(&COLUMNS.map(|_| "---".to_owned()));
     for row in rows {
-        let mut cells = row.cells().map(|cell| cell.replace('|', "\\|"));
-        cells[4] = format!("`{}`", cells[4]);
+        let [what, ours, _, peers, command, commit] = row.cells().map(|cell| cell.replace('|', "\\|"));
+        let mut cells = [what, ours, peers, format!("`{command}`"), commit];
         for note in &row.notes {
             if !notes.contains(note) {
                 notes.push(note.clone());
@@ -364,11 +377,11 @@ fn render_table(rows: &[&Row<Summary>], notes: &mut Vec<String>) -> String {
     text
 }
 
-/// Replaces the generated section of a page. Returns `None` if it has no markers.
-pub fn replace_section(page: &str, results: &Results) -> Option<String> {
-    let (before, rest) = page.split_once(BEGIN_MARKER)?;
+/// Replaces the generated section in the text of a page. Returns `None` if it has no markers.
+pub fn replace_section(page: Page, text: &str, results: &Results) -> Option<String> {
+    let (before, rest) = text.split_once(BEGIN_MARKER)?;
     let (_, after) = rest.split_once(END_MARKER)?;
-    Some(format!("{before}{}{}", render_section(results), after.strip_prefix('\n').unwrap_or(after)))
+    Some(format!("{before}{}{}", render_section(page, results), after.strip_prefix('\n').unwrap_or(after)))
 }
 
 #[cfg(test)]
@@ -455,12 +468,13 @@ mod tests {
     }
 
     #[test]
-    fn headline_rows_come_first_and_are_not_repeated() {
+    fn each_row_is_on_one_page_without_its_goals() {
         let rows = vec![Row::new("drain", "drain a node", "ms", &[]).summary(), row().summary()];
-        let text = render_section(&Results { host: "a host".into(), rows });
-        let (headlines, others) = text.split_once("## Other results").unwrap();
-        assert!(headlines.contains("join a node") && !headlines.contains("drain a node"), "{text}");
-        assert!(others.contains("drain a node") && !others.contains("join a node"), "{text}");
+        let results = Results { host: "a host".into(), rows };
+        let [headlines, others] = PAGES.map(|page| render_section(page, &results));
+        assert!(headlines.contains("join a node") && !headlines.contains("drain a node"), "{headlines}");
+        assert!(others.contains("drain a node") && !others.contains("join a node"), "{others}");
+        assert!(!headlines.contains("missed"), "{headlines}");
     }
 
     #[test]
@@ -469,12 +483,12 @@ mod tests {
         noted.add_note("one | two");
         let results = Results { host: "a host".into(), rows: vec![noted.summary()] };
         let page = format!("before\n\n{BEGIN_MARKER}\nold\n{END_MARKER}\nafter\n");
-        let once = replace_section(&page, &results).unwrap();
+        let once = replace_section(PAGES[0], &page, &results).unwrap();
         assert!(once.starts_with("before\n\n") && once.ends_with("\nafter\n") && !once.contains("old"), "{once}");
         assert!(once.contains("| join a node [1] | median 20 ms") && once.contains("1. one | two"), "{once}");
         assert!(once.contains("| `make bench ROW=join` | 0123abcd |"), "{once}");
-        assert_eq!(replace_section(&once, &results).unwrap(), once);
-        assert_eq!(replace_section("no marks", &results), None);
+        assert_eq!(replace_section(PAGES[0], &once, &results).unwrap(), once);
+        assert_eq!(replace_section(PAGES[0], "no marks", &results), None);
         let json = serde_json::to_string(&results).unwrap();
         assert_eq!(serde_json::from_str::<Results>(&json).unwrap(), results);
     }

@@ -1,4 +1,4 @@
-//! Generates docs/errors.md from the meanings in `error_codes.tsv` and the mapping in [`Class`].
+//! Generates docs/reference/errors.md from the meanings in `error_codes.tsv` and the mapping in [`Class`].
 #![expect(clippy::disallowed_methods, reason = "this test compares a checked-in file")]
 
 use crate::failure::Class;
@@ -8,7 +8,7 @@ const INTRODUCTION: &str = "# Error codes
 <!-- Generated from node/api-types/src/error_codes.tsv. To update: SMARTNODE_UPDATE_SNAPSHOTS=1 make test -->
 
 Every [API error](api.md) has a stable `code`, which determines its HTTP status and the command's
-[exit code](reference.md#exit-codes). Match on the code: the wording of `detail` and `hint` may change.
+[exit code](../guides/cli.md#exit-codes). Match on the code: the wording of `detail` and `hint` may change.
 ";
 
 /// A line of the catalogue is `CODE<tab>MEANING`, or `## TITLE<tab>INTRODUCTION` for a new section.
@@ -27,10 +27,10 @@ fn render() -> String {
 
 #[test]
 fn error_reference_is_current() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/errors.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/errors.md");
     if std::env::var_os("SMARTNODE_UPDATE_SNAPSHOTS").is_some() {
         std::fs::write(path, render()).unwrap();
     }
     let is_current = std::fs::read_to_string(path).is_ok_and(|page| page == render());
-    assert!(is_current, "docs/errors.md is outdated; rerun with SMARTNODE_UPDATE_SNAPSHOTS=1");
+    assert!(is_current, "docs/reference/errors.md is outdated; rerun with SMARTNODE_UPDATE_SNAPSHOTS=1");
 }

@@ -1,6 +1,6 @@
 //! Restrictions on a machine's processes: capabilities, system calls, resource limits. Applied just before exec.
 //!
-//! `docs/security.md` lists every restriction, and `node/tests/machines/inside.rs` checks them.
+//! `docs/operations/security.md` lists every restriction, and `node/tests/machines/inside.rs` checks them.
 //!
 //! Set-user-ID files work by default, since images rely on `sudo` and `su`. They grant privileges only within the
 //! machine's user namespace, and `--security-opt no-new-privileges` disables them.

@@ -1,4 +1,5 @@
-//! Checks from inside a machine what its processes can and cannot access. `docs/security.md` lists the restrictions.
+//! Checks from inside a machine what its processes can and cannot access. `docs/operations/security.md` lists the
+//! restrictions.
 
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;

@@ -2,7 +2,7 @@
 //! labels, even across leader changes. While a node is reported down, none of its other alerts resolves.
 //! This holds until two nodes report alerts without reaching each other.
 //!
-//! Source: docs/reference.md, "Alerts".
+//! Source: docs/operations/monitoring.md, "Alerts".
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! Invariant I9, for machine updates: once faults stop, each running machine has the options in its ledger record,
 //! regardless of how or through which node it was changed.
 //!
-//! Source: docs/machines.md.
+//! Source: docs/guides/machines.md.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! Invariant I24: billed usage is never lost, and reaches every voter after faults stop. `sink_delivery` checks that
 //! none is billed twice.
 //!
-//! Source: docs/usage.md.
+//! Source: docs/operations/tenants.md.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,8 @@
 //! Invariant I13: one wrong wall clock does not shift cluster time, and cluster time recovers once all clocks are
 //! correct.
 //!
-//! Source: docs/time.md. Neither rule applies to a cluster with a single voter, or below the feature level at which
-//! voters compare clocks.
+//! Source: docs/operations/troubleshooting.md. Neither rule applies to a cluster with a single voter, or below the
+//! feature level at which voters compare clocks.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,8 @@
 //! Invariant I9, for projects: a deployment writes each service at most once, and never after it has finished. Every
 //! deployment finishes, and a successful one leaves all services at the deployed version.
 //!
-//! Source: docs/compose.md. Only deployments write to the project's services, so the audit log shows what each one did.
+//! Source: docs/guides/compose.md. Only deployments write to the project's services, so the audit log shows what each
+//! one did.
 
 use std::collections::BTreeSet;
 

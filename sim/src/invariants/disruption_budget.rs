@@ -1,7 +1,7 @@
 //! Invariant I17: unless forced, planned moves stop no more replicas of a service than its disruption budget allows,
 //! and never all of them.
 //!
-//! Source: docs/planned-moves.md. A manual move ignores the budget.
+//! Source: docs/operations/maintenance.md. A manual move ignores the budget.
 
 use std::collections::BTreeSet;
 

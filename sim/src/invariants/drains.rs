@@ -1,8 +1,8 @@
 //! Invariant I33: after the faults stop, every drain and every leave finishes.
 //!
-//! Source: docs/planned-moves.md. An operation may fail only for a cause that the manual documents. Faults cause other
-//! errors too, so [`crate::software::drains`] repeats such an operation once they have stopped, and that drain is
-//! checked. The same module handles the two waits that need an operator.
+//! Source: docs/operations/maintenance.md. An operation may fail only for a cause that the manual documents. Faults
+//! cause other errors too, so [`crate::software::drains`] repeats such an operation once they have stopped, and that
+//! drain is checked. The same module handles the two waits that need an operator.
 //!
 //! This module also decides when a run may end, so that the final checks do not see work that has only just become due.
 
@@ -51,15 +51,15 @@ pub fn due_steps(state: &State) -> Vec<MachineStep> {
 
 /// The errors that need an operator, even in a healthy cluster.
 const DOCUMENTED_CODES: [&str; 6] = [
-    // No other node can take a machine or a volume (docs/errors.md).
+    // No other node can take a machine or a volume (docs/reference/errors.md).
     codes::NO_NODE,
     codes::CAPACITY,
-    // A machine is pinned (docs/planned-moves.md). The codes are for its volume and for the machine itself.
+    // A machine is pinned (docs/operations/maintenance.md). The codes are for its volume and for the machine itself.
     codes::PINNED,
     "conflict",
-    // The node has the only good copy of a damaged volume (docs/volumes.md).
+    // The node has the only good copy of a damaged volume (docs/guides/volumes.md).
     "damaged",
-    // A copy is missing or exceeds the maximum loss, or machines share a read-only volume (docs/volumes.md).
+    // A copy is missing or exceeds the maximum loss, or machines share a read-only volume (docs/guides/volumes.md).
     codes::IN_USE,
 ];
 

@@ -1,7 +1,7 @@
 //! Invariant I25: the view that a node outside Raft has built from deltas equals the whole view of the ledger at the
 //! same position.
 //!
-//! Source: docs/feed.md.
+//! Source: docs/development/extending.md.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,10 @@
 //! Invariant I12: the last good copy of a volume is destroyed only by a command that targets it, even when copies are
 //! corrupted or a restore is running.
 //!
-//! Source: docs/volumes.md. A copy is good if the ledger lists it and its content on the simulated disk is intact. It
-//! counts as destroyed when it is overwritten, deleted or no longer listed. A restore targets only the primary's
-//! content. Removed nodes are covered by [`super::last_copies`]. Injected corruption always leaves one good copy.
+//! Source: docs/guides/volumes.md. A copy is good if the ledger lists it and its content on the simulated disk is
+//! intact. It counts as destroyed when it is overwritten, deleted or no longer listed. A restore targets only the
+//! primary's content. Removed nodes are covered by [`super::last_copies`]. Injected corruption always leaves one good
+//! copy.
 
 use std::collections::BTreeSet;
 

@@ -1,6 +1,6 @@
 //! Invariant I35: a key-value write that a leaving node has acknowledged stays on another node, unless a disk fails.
 //!
-//! Source: docs/last-copy.md.
+//! Source: docs/operations/nodes.md.
 
 use std::collections::{BTreeMap, BTreeSet};
 

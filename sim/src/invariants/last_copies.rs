@@ -1,8 +1,8 @@
 //! Invariant: the last good content of a volume is destroyed only by a command that targets the volume, never by a
 //! leaving node or an incoming copy.
 //!
-//! Source: docs/volumes.md and docs/operating.md. Disk loss is not checked here. Simulated volume content is a single
-//! number: the upper bits are a creation id, and the lower bits identify the last write.
+//! Source: docs/guides/volumes.md and docs/operations/nodes.md. Disk loss is not checked here. Simulated volume content
+//! is a single number: the upper bits are a creation id, and the lower bits identify the last write.
 
 use fabric::ids::{NodeId, VolumeId};
 use raft_store::state::State;

@@ -1,8 +1,8 @@
 //! Invariant I32: an acknowledged write stays in its volume, unless an operator requested a rollback, or the ledger
 //! reports the loss and it is within the volume's maximum.
 //!
-//! Source: docs/volumes.md. A write is identified by its simulated time, so the loss is measured without the clocks of
-//! the hosts.
+//! Source: docs/guides/volumes.md. A write is identified by its simulated time, so the loss is measured without the
+//! clocks of the hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;

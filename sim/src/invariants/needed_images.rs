@@ -1,6 +1,7 @@
 //! Invariant I19: pruning never removes the image of a machine, or of a version that a service can roll back to.
 //!
-//! Source: docs/images.md. Each version of the simulated project has its own tag, so a removed image stays missing.
+//! Source: docs/guides/images.md. Each version of the simulated project has its own tag, so a removed image stays
+//! missing.
 
 use raft_store::state::State;
 

@@ -1,8 +1,8 @@
 //! Invariant: a machine with `--on-loss wait` only ever runs on its original disk, unless an operator has abandoned
 //! that disk.
 //!
-//! Source: docs/machines.md. A disk is identified by the epoch in which it was created. A move preserves this epoch,
-//! while a start on a new disk has a later one. The original disk is the first one on which the machine was seen
+//! Source: docs/guides/machines.md. A disk is identified by the epoch in which it was created. A move preserves this
+//! epoch, while a start on a new disk has a later one. The original disk is the first one on which the machine was seen
 //! running.
 
 use std::collections::{BTreeMap, BTreeSet};

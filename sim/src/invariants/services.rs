@@ -1,8 +1,8 @@
 //! Invariant I9, for services: once faults stop, each service has as many machines as requested, all from its current
 //! template.
 //!
-//! Source: docs/services.md. `machines_once` checks that these machines run. The maximum machine count is not checked
-//! here, because the ledger enforces it whenever a machine is created.
+//! Source: docs/guides/services.md. `machines_once` checks that these machines run. The maximum machine count is not
+//! checked here, because the ledger enforces it whenever a machine is created.
 
 use fabric::model::{Desired, EVICTION_TTL_MS, Name, RolloutState, ServiceRecord};
 use raft_store::state::State;

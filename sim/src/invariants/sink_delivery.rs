@@ -1,7 +1,7 @@
 //! Invariant: a sink has received every audit entry and alert up to its position, and every usage record that was
 //! billed. Duplicate deliveries are identical.
 //!
-//! Source: docs/sinks.md and docs/usage.md.
+//! Source: docs/operations/monitoring.md and docs/operations/tenants.md.
 
 use std::collections::BTreeMap;
 

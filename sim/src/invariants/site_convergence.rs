@@ -1,7 +1,7 @@
 //! Invariant I31: after the faults stop, each group has one running primary and a current standby, a multi-site service
 //! runs the same version everywhere, and the writes that lost to a forced promotion are retained.
 //!
-//! A nearly full node may delete retained data early (docs/volumes.md).
+//! A nearly full node may delete retained data early (docs/guides/volumes.md).
 
 use raft_store::command::{Phase, SiteGroup};
 

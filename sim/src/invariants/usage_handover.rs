@@ -1,7 +1,7 @@
 //! Invariant I36: a node that leaves has reported all machine time that it metered. `bills` checks that reported usage
 //! is never lost.
 //!
-//! Source: docs/usage.md.
+//! Source: docs/operations/tenants.md.
 
 use smartnode_daemon::Node;
 

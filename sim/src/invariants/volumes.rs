@@ -1,8 +1,8 @@
 //! Invariant I6, for volumes: once a machine or a copy relies on a volume's data, that data is never replaced by an
 //! empty volume, wherever the machine runs.
 //!
-//! Source: docs/volumes.md. The data is identified by a content id, which is assigned at creation and preserved by
-//! copies and moves. Concurrent writers are ruled out by I1, since a writer runs under its node's lease.
+//! Source: docs/guides/volumes.md. The data is identified by a content id, which is assigned at creation and preserved
+//! by copies and moves. Concurrent writers are ruled out by I1, since a writer runs under its node's lease.
 
 use std::collections::{BTreeMap, BTreeSet};
 

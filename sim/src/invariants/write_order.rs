@@ -1,7 +1,7 @@
 //! Invariant I11: write order across the volumes of a placement group survives every failover, move and group restore.
 //!
-//! Source: docs/volumes.md. In each step, a simulated database writes a new sequence number to all its volumes. A power
-//! cut therefore leaves the same number on all of them, and the database must never find different ones.
+//! Source: docs/guides/volumes.md. In each step, a simulated database writes a new sequence number to all its volumes.
+//! A power cut therefore leaves the same number on all of them, and the database must never find different ones.
 
 /// Describes the violation if a running machine finds these sequence numbers on its volumes.
 pub fn check(sequences: &[u64]) -> Option<String> {

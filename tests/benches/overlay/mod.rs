@@ -271,7 +271,7 @@ fn metric_rows(own: &Samples, others: &AllSamples) -> Vec<Row> {
     figures.into_iter().map(row).collect()
 }
 
-/// Result rows that have goals: ratios to the best other encrypted tunnel, and the latency added to the bare link.
+/// Result rows that have goals: ratios to the best other encrypted tunnel, and the latency added to the bare veth.
 fn ratio_rows(own: &Samples, others: &AllSamples) -> Vec<Row> {
     let samples = |names: &[&str]| -> Vec<&Samples> {
         others.iter().filter(|(name, _)| names.contains(name)).filter_map(|(_, it)| it.as_ref().ok()).collect()
@@ -293,7 +293,7 @@ fn ratio_rows(own: &Samples, others: &AllSamples) -> Vec<Row> {
     let small =
         by_round(&own.small_packet_rate, &samples(&[peers::NEBULA]), |it| &it.small_packet_rate, f64::max, ratio);
     let added = |of: &Samples| by_round(&of.rtt_us, &raw, |it| &it.rtt_us, f64::min, difference);
-    let echo = "Round-trip time that the overlay adds to the bare link";
+    let echo = "Round-trip time that the overlay adds to the bare veth";
     let mut rows = vec![
         row(
             "overlay-tcp-ratio",

@@ -1,4 +1,4 @@
-//! Baselines for the overlay: the bare link, a kernel tunnel, and other projects' overlay daemons.
+//! Baselines for the overlay: the bare veth, a kernel tunnel, and other projects' overlay daemons.
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -10,7 +10,7 @@ use crate::nodes::until;
 use crate::peers::{Process, run, run_with_stdin};
 
 /// Name of the baseline without any tunnel.
-pub(crate) const BARE_LINK: &str = "bare link";
+pub(crate) const BARE_LINK: &str = "bare veth";
 /// The overlay closest to ours: a certificate-based mesh with one daemon per host.
 pub(crate) const NEBULA: &str = "nebula 1.6.1";
 /// Overlays that encrypt in user space, as smartnode does.

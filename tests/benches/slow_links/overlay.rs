@@ -59,7 +59,7 @@ pub(crate) fn bench(log: &ProgressLog, name: &str, link: Conditions) -> Result<V
         let algorithm = std::fs::read_to_string("/proc/sys/net/ipv4/tcp_congestion_control")?;
         rate.add_note(format!(
             "One sample of {SECONDS} s per direction, after slow start. Data that waited for a retransmission can lift a \
-             sample above the link's rate. TCP uses {}",
+             sample above the path's rate. TCP uses {}",
             algorithm.trim()
         ));
         rows.extend([rate, ratio]);

@@ -1,4 +1,5 @@
-//! `soak [NAME=VALUE]...`: runs the soak test, with its output in `target/soak`. docs/soak.md lists the settings.
+//! `soak [NAME=VALUE]...`: runs the soak test, with its output in `target/soak`. docs/development/testing.md lists the
+//! settings.
 #![expect(clippy::disallowed_methods, clippy::print_stdout, reason = "writes and prints a report")]
 
 use std::collections::{BTreeMap, BTreeSet};

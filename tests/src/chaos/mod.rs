@@ -1,6 +1,6 @@
 //! Chaos testing on real processes: a seed determines a fault schedule, while clients write, move, scale, update and
 //! read. Afterwards the cluster must converge and its guarantees must have held. Run with `make chaos`; see
-//! docs/simulator.md.
+//! docs/development/simulator.md.
 
 mod checks;
 mod clients;

@@ -1,5 +1,5 @@
 //! The soak test: random commands and faults on real daemons at two sites, checked by oracles. Run with `make soak`; see
-//! docs/soak.md.
+//! docs/development/testing.md.
 #![expect(clippy::disallowed_methods, reason = "has a budget of real time")]
 
 mod actions;

@@ -38,7 +38,7 @@ impl FromStr for Target {
     }
 }
 
-/// An effect of a command that exits with 0. docs/soak.md describes each.
+/// An effect of a command that exits with 0. docs/development/testing.md describes each.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Clause {
     Has(Target),

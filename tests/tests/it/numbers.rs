@@ -1,5 +1,5 @@
-//! Checks that docs/numbers.md lists the wire numbers of all RPC messages and record types, and that no number is used
-//! twice.
+//! Checks that docs/development/numbers.md lists the wire numbers of all RPC messages and record types, and that no
+//! number is used twice.
 #![expect(clippy::disallowed_methods, reason = "reads and writes a page of the documentation")]
 
 use std::collections::BTreeSet;
@@ -8,7 +8,7 @@ use std::fs;
 use smartnode_tests::project::{packages, root};
 use smartnode_tests::tokenizer::parse_modules;
 
-const DOC_PATH: &str = "docs/numbers.md";
+const DOC_PATH: &str = "docs/development/numbers.md";
 /// If this variable is set, the test rewrites the tables of the page.
 const UPDATE_VAR: &str = "SMARTNODE_WRITE_NUMBERS";
 /// Start of the generated part of the page.

@@ -36,13 +36,13 @@ fn start_tinyproxy(cluster: &Cluster) -> Process {
     start_server(cluster, "tinyproxy", "-d -c", configuration, 3128)
 }
 
-/// Starts nginx with the configuration from docs/remote-access.md at `/lab` and `/`, and with an unreachable upstream
+/// Starts nginx with the configuration from docs/guides/cli.md at `/lab` and `/`, and with an unreachable upstream
 /// at `/dead`.
 fn start_nginx(cluster: &Cluster) -> Process {
     let issued = rcgen::generate_simple_self_signed(["10.77.0.1".to_owned()]).unwrap();
     fs::write(cluster.path("cert.pem"), issued.cert.pem()).unwrap();
     fs::write(cluster.path("key.pem"), issued.signing_key.serialize_pem()).unwrap();
-    let page = fs::read_to_string(smartnode_tests::project::root().join("docs/remote-access.md")).unwrap();
+    let page = fs::read_to_string(smartnode_tests::project::root().join("docs/guides/cli.md")).unwrap();
     let lab = page.split("```").find_map(|block| block.strip_prefix("nginx")).unwrap();
     let (root, dead) = (lab.replace("/lab/", "/"), lab.replace("/lab/", "/dead/").replace("7421", "7429"));
     let configuration = format!(

@@ -1,5 +1,5 @@
-//! Checks that docs/reference.md and docs/errors.md list every event, metric and error code in the sources, and no
-//! obsolete ones.
+//! Checks that the manual lists every event, metric and error code in the sources, and no obsolete ones, and that its
+//! table of contents and links are complete.
 //!
 //! Names are found by the surrounding source text, such as `Refusal::new("` before an error code. A name that is
 //! constructed in another way is not found, and is wrongly reported as obsolete if the docs list it.
@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::path::{Path, PathBuf};
 
 use smartnode_tests::project::{self, root};
 
@@ -50,9 +51,9 @@ fn names_in(sources: &Sources, (prefix, before, after): (&str, &str, &str)) -> N
     found
 }
 
-/// Parses the table rows in one section of docs/reference.md. Returns each row as (names in the first cell, all cells).
+/// Parses the table rows in one section of the reference. Returns each row as (names in the first cell, all cells).
 fn table_rows(section: &str) -> Vec<(Vec<String>, Vec<String>)> {
-    let page = fs::read_to_string(root().join("docs/reference.md")).unwrap();
+    let page = fs::read_to_string(root().join("docs/reference/telemetry.md")).unwrap();
     let (_, rest) = page.split_once(&format!("\n## {section}\n")).expect("the page has the section");
     let lines = rest.split("\n## ").next().unwrap_or_default().lines().filter(|line| line.starts_with("| `"));
     lines
@@ -166,4 +167,58 @@ fn reference_lists_every_error_code() {
     }
     let catalogue = fs::read_to_string(root().join("node/api-types/src/error_codes.tsv")).unwrap();
     assert_same_names(&codes, &names_between(&catalogue, "\n", "\t"));
+}
+
+/// The Markdown files below a directory.
+fn pages_below(directory: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+    let files = paths.flat_map(|path| if path.is_dir() { pages_below(&path) } else { vec![path] });
+    files.filter(|path| path.extension().is_some_and(|extension| extension == "md")).collect()
+}
+
+/// The text of a page without its code blocks.
+fn read_prose(page: &Path) -> String {
+    fs::read_to_string(page).unwrap().split("```").step_by(2).collect()
+}
+
+/// The targets of a page's links, except URLs.
+fn link_targets(page: &Path) -> Vec<String> {
+    let prose = read_prose(page);
+    let targets = prose.split("](").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0));
+    targets.filter(|target| !target.contains("://")).map(str::to_owned).collect()
+}
+
+/// The anchors that GitHub and mdBook derive from a page's headings.
+fn anchors(page: &Path) -> Names {
+    let is_dropped = |c: char| !c.is_alphanumeric() && !" -_".contains(c);
+    let to_anchor = |heading: &str| heading.replace(is_dropped, "").trim().to_lowercase().replace(' ', "-");
+    read_prose(page).lines().filter(|line| line.starts_with('#')).map(to_anchor).collect()
+}
+
+#[test]
+fn table_of_contents_lists_every_page() {
+    let docs = root().join("docs");
+    let summary = docs.join("SUMMARY.md");
+    let listed: BTreeSet<PathBuf> = link_targets(&summary).iter().map(|target| docs.join(target)).collect();
+    let pages: BTreeSet<PathBuf> = pages_below(&docs).into_iter().filter(|page| *page != summary).collect();
+    let differences: Vec<_> = pages.symmetric_difference(&listed).collect();
+    assert!(differences.is_empty(), "only in docs/ or only in SUMMARY.md: {differences:?}");
+}
+
+#[test]
+fn links_in_the_manual_resolve() {
+    let mut pages = pages_below(&root().join("docs"));
+    pages.extend(["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md"].map(|name| root().join(name)));
+    let mut errors = Vec::new();
+    for page in &pages {
+        for target in link_targets(page) {
+            let (file, anchor) = target.split_once('#').unwrap_or((target.as_str(), ""));
+            let path = if file.is_empty() { page.clone() } else { page.with_file_name(file) };
+            let is_found = path.exists() && (anchor.is_empty() || anchors(&path).contains(anchor));
+            if !is_found {
+                errors.push(format!("{}: {target} not found", page.display()));
+            }
+        }
+    }
+    assert!(errors.is_empty(), "\n{}\n", errors.join("\n"));
 }

@@ -10,7 +10,7 @@ use smartnode_tests::soak::{Soak, coverage_errors, parse_list};
 /// Reads the commands from the reference, which another test compares with the parser.
 #[test]
 fn every_command_is_drawn_or_exempt() {
-    let reference = fs::read_to_string(root().join("docs/commands.md")).unwrap();
+    let reference = fs::read_to_string(root().join("docs/reference/commands.md")).unwrap();
     let usages = reference.lines().filter_map(|line| line.strip_prefix("`Usage: smartnode "));
     let is_name = |word: &&str| word.starts_with(char::is_lowercase);
     let name = |usage: &str| usage.split([' ', '`']).take_while(is_name).collect::<Vec<_>>().join(" ");

@@ -292,7 +292,7 @@ fn architecture_stays_short() {
 #[test]
 fn source_paths_in_contributor_docs_exist() {
     let mut errors = Vec::new();
-    for page in ["ARCHITECTURE.md", "CONTRIBUTING.md", "docs/adding.md"] {
+    for page in ["ARCHITECTURE.md", "CONTRIBUTING.md", "docs/development/extending.md"] {
         let text = fs::read_to_string(root().join(page)).unwrap();
         let paths = text.split('`').skip(1).step_by(2).filter(|code| code.contains("/src/"));
         errors.extend(paths.filter(|path| !root().join(path).exists()).map(|path| format!("{page}: {path} not found")));
@@ -321,23 +321,25 @@ fn architecture_exclusions_hold() {
     assert_no_errors(errors);
 }
 
-/// If this environment variable is set, the test below regenerates the benchmark tables in docs/figures.md from the
+/// If this environment variable is set, the test below regenerates the benchmark tables in the manual from the
 /// committed results.
 const UPDATE_VAR: &str = "SMARTNODE_WRITE_FIGURES";
 
 #[test]
 fn figures_page_matches_committed_results() {
-    let page = fs::read_to_string(root().join("docs/figures.md")).unwrap();
     let results = fs::read_to_string(root().join("tests/benches/results.json")).unwrap();
     let results: smartnode_tests::report::Results = serde_json::from_str(&results).unwrap();
     for row in &results.rows {
         let is_hash = row.commit.len() >= 7 && row.commit.bytes().all(|byte| byte.is_ascii_hexdigit());
         assert!(is_hash, "row {} has the invalid commit {:?}", row.id, row.commit);
     }
-    let generated =
-        smartnode_tests::report::replace_section(&page, &results).expect("the page has the marks of its section");
-    if std::env::var_os(UPDATE_VAR).is_some() {
-        return fs::write(root().join("docs/figures.md"), generated).unwrap();
+    for page in smartnode_tests::report::PAGES {
+        let text = fs::read_to_string(root().join(page.path)).unwrap();
+        let generated = smartnode_tests::report::replace_section(page, &text, &results).expect("the page has markers");
+        if std::env::var_os(UPDATE_VAR).is_some() {
+            fs::write(root().join(page.path), generated).unwrap();
+        } else {
+            assert!(generated == text, "{} differs from results.json: rerun with {UPDATE_VAR}=1", page.path);
+        }
     }
-    assert!(generated == page, "the figures are not those of results.json: make bench RECORD=1 writes both");
 }

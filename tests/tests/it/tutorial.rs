@@ -1,4 +1,4 @@
-//! Runs the commands and files of docs/tutorial.md on three test hosts.
+//! Runs the commands and files of docs/guides/tutorial.md on three test hosts.
 //!
 //! The hosts have no internet access and no systemd. The ACME test server Pebble replaces Let's Encrypt, a local
 //! registry with this host's PostgreSQL replaces Docker Hub, and shell functions replace `apt` and `systemctl`.
@@ -211,7 +211,7 @@ impl Drop for Environment {
 #[ignore = "needs root, namespaces, PostgreSQL and Pebble"]
 fn tutorial_application_serves_https_and_survives_host_loss() {
     assert!(postgres::is_installed(), "PostgreSQL 15 is not installed: run scripts/setup tutorial");
-    let mut page = fs::read_to_string(project::root().join("docs/tutorial.md")).unwrap();
+    let mut page = fs::read_to_string(project::root().join("docs/guides/tutorial.md")).unwrap();
     for (public, local) in SUBSTITUTIONS {
         assert!(page.contains(public), "the tutorial no longer contains {public}");
         page = page.replace(public, local);

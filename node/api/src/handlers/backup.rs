@@ -42,7 +42,7 @@ pub(crate) async fn recover(
 }
 
 /// Download everything needed to restore the cluster, including the CA's private key. The body consists of framed
-/// records, described in `docs/recovery.md`. The last record marks the backup as complete.
+/// records, described in `docs/operations/backups.md`. The last record marks the backup as complete.
 #[cfg_attr(test, utoipa::path(post, path = "/v1/backup", tag = "cluster", request_body = schema::CreateBackup,
     responses((status = 200, description = "`application/octet-stream`"), (status = 403, body = schema::Problem),
         (status = 409, description = "This node has no complete copy of the ledger", body = schema::Problem))))]

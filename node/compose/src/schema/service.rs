@@ -340,9 +340,9 @@ mod tests {
 
     #[test]
     fn the_manual_names_every_key_of_a_service() {
-        let manual = include_str!("../../../../docs/compose.md");
+        let manual = include_str!("../../../../docs/guides/compose.md");
         let missing: Vec<&str> =
             SERVICE.iter().map(|key| key.0).filter(|key| !manual.contains(&format!("`{key}`"))).collect();
-        assert!(missing.is_empty(), "docs/compose.md lacks {missing:?}");
+        assert!(missing.is_empty(), "docs/guides/compose.md lacks {missing:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! The zero-data-loss example in docs/volumes.md: PostgreSQL with its own replication.
+//! The zero-data-loss example in docs/guides/volumes.md: PostgreSQL with its own replication.
 #![expect(clippy::disallowed_methods, reason = "reads a page, and writes a compose file")]
 
 use std::path::Path;
@@ -8,9 +8,9 @@ use smartnode_tests::{Cluster, poll};
 
 use super::programs;
 
-/// Extracts the example compose file from docs/volumes.md.
+/// Extracts the example compose file from docs/guides/volumes.md.
 fn example_compose_file() -> String {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/volumes.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/volumes.md");
     let page = std::fs::read_to_string(page).expect("the page");
     let (_, section) = page.split_once("## Zero data loss").expect("its section");
     let (_, file) = section.split_once("```yaml\n").expect("its example");

@@ -219,6 +219,7 @@ fn examples_parse_without_placeholders() {
 fn commands_in_the_docs_parse() {
     let mut pages = files(&root().join("docs"));
     pages.retain(|path| path.extension().is_some_and(|extension| extension == "md"));
+    assert!(pages.len() > 30, "found only {} pages", pages.len());
     pages.push(root().join("README.md"));
     assert_commands_parse(&pages, markdown_commands);
 }

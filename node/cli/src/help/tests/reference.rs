@@ -1,4 +1,4 @@
-//! Generates docs/commands.md, and checks that command and flag names from earlier releases still work.
+//! Generates docs/reference/commands.md, and checks that command and flag names from earlier releases still work.
 
 use clap::error::ErrorKind;
 use clap::{Arg, Command};
@@ -36,7 +36,7 @@ const INTRODUCTION: &str = "\
 <!-- Generated from the parser. To update: SMARTNODE_UPDATE_SNAPSHOTS=1 cargo test -p smartnode-cli help:: -->
 
 `smartnode COMMAND --help` shows the same text in a terminal. See also the [global options](#global-options), the
-[former names](#former-names) of commands and options, and the [exit codes](reference.md#exit-codes).
+[former names](#former-names) of commands and options, and the [exit codes](../guides/cli.md#exit-codes).
 
 You can omit the words `machine`, `image`, `node` and `service`; they are tried in this order. For example,
 `smartnode rm web` runs `smartnode machine delete web`.
@@ -115,7 +115,7 @@ fn command_reference_matches_the_parser() {
     }
     page += FORMER_NAMES_INTRODUCTION;
     page.extend(FORMER_NAMES.map(|(line, name, former)| format!("| `{former}` | `{name}` | `smartnode {line}` |\n")));
-    assert_snapshot("docs/commands.md", &page);
+    assert_snapshot("docs/reference/commands.md", &page);
 }
 
 #[test]
