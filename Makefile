@@ -1,6 +1,6 @@
 # Two commands do all their own set-up on a fresh Debian 12 with Rust: `make demo` and `make test`.
 
-.PHONY: help demo demo-release test test-e2e unit lint check-arm64 test-all proofs test-console test-api test-guests chaos chaos-vm soak bench bench-check bench-overlay peers build package test-package sim swarm mutants fuzz fmt setup tools browser clients virtual clean
+.PHONY: help demo demo-release test test-e2e unit lint check-arm64 test-all proofs test-console test-api test-guests chaos chaos-vm soak bench bench-check bench-overlay peers build package test-package sim swarm mutants fuzz docs fmt setup tools browser clients virtual clean
 
 # Checks the host, then installs the given groups of scripts/setup.
 prepare = @./scripts/preflight $@ $(1) && ./scripts/setup $(1)
@@ -76,7 +76,7 @@ test-api: ## check the API against its OpenAPI document with Schemathesis (root)
 	@./scripts/setup packages api
 	./scripts/test-api
 
-bench: ## benchmark against etcd, serf, LXD and podman; ROW=name for one row, RECORD=1 writes docs/figures.md
+bench: ## benchmark against etcd, serf, LXD and podman; ROW=name for one row, RECORD=1 updates the manual's figures
 	@./scripts/setup packages peers browser virtual releases
 	./scripts/build
 	cargo build --profile swarm --locked -p smartnode-sim
@@ -87,7 +87,7 @@ bench-check: ## fail if a headline figure is over 15% worse than in the previous
 	./scripts/build
 	cargo bench --locked -p smartnode-tests --bench fabric -- --check $(abspath $(BASELINE))
 
-bench-overlay: ## benchmark overlay networks against other tunnels; RECORD=1 writes docs/figures.md
+bench-overlay: ## benchmark overlay networks against other tunnels; RECORD=1 updates the manual's figures
 	@./scripts/setup packages tunnels
 	cargo bench --locked -p smartnode-tests --bench fabric -- overlay overlay-echo $(if $(RECORD),--record)
 
@@ -117,6 +117,10 @@ mutants: ## check that the simulator detects each bug in sim/mutants; ONLY=name 
 fuzz: ## fuzz the parsers under a memory cap; SECONDS=n per target, ONLY=name for one
 	@./scripts/setup fuzz
 	./scripts/fuzz $(or $(SECONDS),60) $(ONLY)
+
+docs: ## build the manual as a searchable site in target/manual
+	@./scripts/setup mdbook
+	target/tools/mdbook/bin/mdbook build docs
 
 fmt: ## format the sources
 	cargo fmt --all
