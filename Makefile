@@ -1,6 +1,6 @@
 # Two commands do all their own set-up on a fresh Debian 12 with Rust: `make demo` and `make test`.
 
-.PHONY: help demo demo-release test test-e2e unit lint check-arm64 test-all proofs test-console test-api test-guests chaos chaos-vm soak bench bench-check bench-overlay peers build package test-package sim swarm mutants fuzz fmt setup tools browser clients virtual clean
+.PHONY: help demo demo-release test test-e2e unit lint check-arm64 test-all proofs test-console test-api test-guests chaos chaos-vm soak bench bench-check bench-overlay peers build package release audit test-package sim swarm mutants fuzz fmt setup tools browser clients virtual clean
 
 # Checks the host, then installs the given groups of scripts/setup.
 prepare = @./scripts/preflight $@ $(1) && ./scripts/setup $(1)
@@ -37,7 +37,7 @@ unit: ## unit tests of one package: P=package, ONLY=filter
 	@./scripts/setup compiler nextest
 	PATH="$$PWD/target/tools/nextest/bin:$$PATH" ./scripts/cargo-quick unit $(P) $(ONLY)
 
-lint: ## lint shell and JavaScript files
+lint: ## lint shell, JavaScript and workflow files
 	@./scripts/setup linters
 	./scripts/lint
 
@@ -99,6 +99,13 @@ package: ## build the Debian package in target/
 	@./scripts/setup package
 	./scripts/build
 	./scripts/package
+
+release: package ## write archives, Debian packages, debug symbols, licences and checksums to target/artifacts
+	./scripts/release
+
+audit: ## check the dependencies for security advisories, licences and bans (downloads the RustSec database)
+	@./scripts/setup tools
+	PATH="$$PWD/target/tools/deny/bin:$$PATH" cargo deny --locked check
 
 test-package: package ## install, upgrade and remove the package on a minimal Debian 12 (root; downloads about 100 MB)
 	@./scripts/setup bare

@@ -4,7 +4,7 @@
 //! and no code of an npm package runs. The sources, in order:
 //!
 //! 1. the folder in `SMARTNODE_NPM_TARBALLS`, which disables downloads;
-//! 2. `target/npm`, which keeps each verified tarball for other profiles and for the licences in `scripts/package`;
+//! 2. `target/npm`, which keeps each verified tarball for other profiles and for `scripts/licenses`;
 //! 3. `npm pack` if npm is installed, so that its mirrors and credentials apply; otherwise the registry, directly.
 #![expect(clippy::disallowed_methods, clippy::print_stdout, reason = "runs in build scripts")]
 
