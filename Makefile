@@ -1,6 +1,6 @@
 # Two commands do all their own set-up on a fresh Debian 12 with Rust: `make demo` and `make test`.
 
-.PHONY: help demo demo-release test test-e2e unit lint check-arm64 test-all proofs test-console test-api test-guests chaos chaos-vm soak bench bench-check bench-overlay peers build package test-package sim swarm mutants fuzz docs fmt setup tools browser clients virtual clean
+.PHONY: help demo demo-release test test-e2e unit lint lint-workflows check-arm64 test-all proofs test-console test-api test-guests chaos chaos-vm soak bench bench-check bench-overlay peers build package release audit test-package sim swarm mutants fuzz docs fmt setup tools browser clients virtual clean
 
 # Checks the host, then installs the given groups of scripts/setup.
 prepare = @./scripts/preflight $@ $(1) && ./scripts/setup $(1)
@@ -40,6 +40,10 @@ unit: ## unit tests of one package: P=package, ONLY=filter
 lint: ## lint shell and JavaScript files
 	@./scripts/setup linters
 	./scripts/lint
+
+lint-workflows: ## check the GitHub Actions workflow; needs actionlint, or micromamba to install it
+	@./scripts/setup actionlint
+	PATH="$$PWD/target/tools/actionlint/bin:$$PATH" actionlint .github/workflows/*.yml
 
 check-arm64: ## cross-build for ARM64, and run that binary as a witness under qemu-user
 	@./scripts/setup arm64
@@ -99,6 +103,13 @@ package: ## build the Debian package in target/
 	@./scripts/setup package
 	./scripts/build
 	./scripts/package
+
+release: package ## write archives, Debian packages, debug symbols, licences and checksums to target/artifacts
+	./scripts/release
+
+audit: ## check the dependencies for security advisories, licences and bans (downloads the RustSec database)
+	@./scripts/setup tools
+	PATH="$$PWD/target/tools/deny/bin:$$PATH" cargo deny --locked check
 
 test-package: package ## install, upgrade and remove the package on a minimal Debian 12 (root; downloads about 100 MB)
 	@./scripts/setup bare

@@ -1,5 +1,6 @@
 //! Runs the target that `SMARTNODE_FUZZ_TARGET` names under libFuzzer. One binary for all targets saves link time.
 #![no_main]
+#![expect(clippy::disallowed_methods, reason = "`fuzz_target!` can write its input to a file")]
 
 use std::sync::LazyLock;
 

@@ -2,7 +2,6 @@
 //!
 //! An engine is a thousand times larger than most apps. Its chunks are stored once anyway. It also counts once towards
 //! a tenant's limit, and unpacked images hard-link it, so that they share disk space and the page cache.
-#![expect(clippy::disallowed_methods, reason = "image files are not simulated")]
 
 use std::fs;
 use std::path::PathBuf;
@@ -50,6 +49,7 @@ impl Store {
 }
 
 #[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "image files are not simulated")]
 mod tests {
     use std::os::unix::fs::MetadataExt;
 
