@@ -67,6 +67,27 @@ fn repair_moves_the_whole_group_to_its_copies() {
 }
 
 #[test]
+fn repair_resets_the_start_backoff() {
+    for (level, accept_damage, expected) in
+        [(6, false, (1, false)), (6, true, (1, false)), (5, false, (4, false)), (5, true, (4, true))]
+    {
+        let mut world = database_world(level, &["data", "wal"]);
+        report_damage(&mut world, true);
+        for _ in 0..4 {
+            let (machine, reason) = (machine_id(1), String::from("damaged"));
+            world.ok_from(2, Command::Failed { machine, epoch: 1, reason, back_off_ms: 60_000, keep_on_node: true });
+        }
+        world.ok(repair(accept_damage, 3));
+        if !accept_damage {
+            world.ok(move_begin(1, 1, 1, 3));
+            world.ok_from(2, move_switch(1, 1, 1));
+        }
+        let machine = world.machine(1);
+        assert_eq!((machine.failures, machine.not_before_ms > 0), expected, "level {level}, accept {accept_damage}");
+    }
+}
+
+#[test]
 fn a_delayed_settlement_keeps_the_last_good_copy() {
     let mut world = database_world(6, &["data", "wal"]);
     send_report(&mut world, 2, "data", |volume, epoch| VolumeCommand::Settle { volume, epoch });

@@ -19,6 +19,8 @@ use crate::limits::REASON_BYTES_MAX;
 
 /// From this feature level on, the copies that a repair needs cannot be removed.
 const REPAIR_COPIES_LEVEL: u32 = 6;
+/// From this feature level on, failed starts on a damaged volume do not lengthen the backoff after its repair.
+const BACKOFF_RESET_LEVEL: u32 = 6;
 
 /// The effect of resuming a volume from a copy.
 #[derive(Debug, Default)]
@@ -128,6 +130,20 @@ impl State {
         for id in delayed.map(|user| user.id).collect::<Vec<_>>() {
             self.change_machine(id, |machine| machine.not_before_ms = 0);
         }
+        self.reset_start_backoffs(volume);
+    }
+
+    /// Ends the start backoff of a volume's machines, and makes the next one short. One failure stays on record, so that
+    /// its reason and alert remain until the machine runs.
+    fn reset_start_backoffs(&mut self, volume: &VolumeRecord) {
+        if self.settings.feature_level < BACKOFF_RESET_LEVEL {
+            return;
+        }
+        let users = self.users_of(volume).into_iter();
+        let delayed = users.filter(|user| user.failures > 1 || user.not_before_ms > self.now_ms());
+        for id in delayed.map(|user| user.id).collect::<Vec<_>>() {
+            self.change_machine(id, |machine| (machine.failures, machine.not_before_ms) = (machine.failures.min(1), 0));
+        }
     }
 
     /// Stores each record that has changed. Returns the revision of the first volume in the list.
@@ -184,6 +200,10 @@ impl State {
         } else {
             self.prepare_resume_from_copy(&volume, to)?
         };
+        // The machines of a volume that is still lost cannot start until they have moved to its copy.
+        for usable in changed.iter().filter(|member| member.primary.is_some_and(|primary| !primary.lost)) {
+            self.reset_start_backoffs(usable);
+        }
         Ok(self.put_changed_volumes(changed))
     }
 
