@@ -160,6 +160,16 @@ fn fallback_node(volume: &VolumeRecord, drained: NodeId, is_alive: impl Fn(NodeI
     Some(primary.previous_node.filter(|node| is_alive(*node)).unwrap_or(drained))
 }
 
+/// Fails on a worker that is not the volume's primary. Promoting a copy can discard writes, so only a voter may do it.
+/// A demoted node keeps its copies until the primary has replaced them.
+fn check_may_evacuate(volume: &VolumeRecord, role: Role, me: NodeId, my_name: &str) -> Result<(), Refusal> {
+    if role != Role::Worker || volume.primary.is_none_or(|primary| primary.node == me) {
+        return Ok(());
+    }
+    Err(Refusal::new(codes::IN_USE, "this worker has the only available copy, and only a voter can promote it")
+        .hint(format!("run `smartnode node drain {my_name}` on a voter")))
+}
+
 /// A machine without resources, so that the scheduler can place an unused volume.
 fn placeholder_machine(volume: &VolumeRecord) -> MachineRecord {
     let (id, image) = (MachineId(volume.id.0), volume.name.clone());
@@ -283,6 +293,7 @@ async fn evacuate_one(manager: &Arc<VolumeManager>, volume: &VolumeRecord, node:
         wait_movable(cluster, volume).await?;
     }
     let node = fallback.map_or_else(|| source_node(volume, node, |primary| is_alive(cluster, primary)), Ok)?;
+    check_may_evacuate(volume, cluster.role(), cluster.me(), cluster.name().as_str())?;
     let candidates = find_targets(cluster, volume, node).await?;
     let mut volume = volume.clone();
     if volume.primary.is_some_and(|primary| primary.node != node) {
@@ -490,6 +501,16 @@ mod tests {
         assert_eq!(fallback(UNSETTLED, &[]), Some(DRAINED));
         assert_eq!(fallback(VolumePrimary { lost: true, ..UNSETTLED }, &[PRIMARY]), Some(DRAINED));
         assert_eq!(fallback(VolumePrimary { node: DRAINED, ..UNSETTLED }, &[]), None);
+    }
+
+    #[test]
+    fn worker_evacuates_only_volumes_whose_primary_it_is() {
+        let volume = fixtures::volume("data", Some(VolumePrimary { settled: true, ..UNSETTLED }));
+        assert!(check_may_evacuate(&volume, Role::Worker, PRIMARY, "n1").is_ok());
+        assert!(check_may_evacuate(&volume, Role::Voter, DRAINED, "n3").is_ok());
+        let refusal = check_may_evacuate(&volume, Role::Worker, DRAINED, "n3").unwrap_err();
+        assert_eq!(refusal.code.as_str(), codes::IN_USE);
+        assert_eq!(refusal.hint.as_deref(), Some("run `smartnode node drain n3` on a voter"));
     }
 
     #[test]
