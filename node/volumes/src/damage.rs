@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use fabric::compact::CompactSort;
 use fabric::ids::{NodeId, VolumeId};
-use fabric::model::{EpochOrigin, MachineRecord, VOLUME_DAMAGE_LEVEL, VolumePrimary, VolumeRecord, VolumeRepair};
+use fabric::model::{EpochOrigin, MachineRecord, Role, VOLUME_DAMAGE_LEVEL, VolumePrimary, VolumeRecord, VolumeRepair};
 use fabric::rpc::Refusal;
 use futures_util::future::join_all;
 use raft_store::command::{Command, VolumeCommand};
+use raft_store::state::State;
 use smartnode_agent::VOLUME_LOST;
 use smartnode_storage::volumes::{Damage, VolumeError};
 
@@ -126,10 +127,21 @@ pub(crate) async fn verify_all(
 /// Like [`verify_all`], for the group of a volume that settles without a machine start.
 pub(crate) async fn verify_group(manager: &VolumeManager, volume: &VolumeRecord) -> Result<(), Refusal> {
     let cluster = &manager.cluster;
-    let group =
-        cluster.ledger().read(|state| state.sibling_volumes(volume).into_iter().chain([volume]).cloned().collect());
+    let group = cluster.ledger().read(|state| possible_group(state, cluster.me(), volume));
     // The ledger does not distinguish a move from a failover here, and a failed primary may already be back.
     verify_all(manager, group, &|_| true).await
+}
+
+/// A volume and the others that may belong to its placement group. A worker's view has no unscheduled machines, but the
+/// ledger marks all volumes of a group as lost together.
+fn possible_group(state: &State, me: NodeId, volume: &VolumeRecord) -> Vec<VolumeRecord> {
+    let is_lost = |it: &VolumeRecord| !it.deleted && it.primary.is_some_and(|primary| primary.lost);
+    let is_worker = state.nodes.get(&me).is_some_and(|node| node.role == Role::Worker);
+    let mut group = state.sibling_volumes(volume);
+    if is_worker && is_lost(volume) && state.users_of(volume).is_empty() {
+        group.extend(state.volumes_on(me).filter(|other| other.tenant == volume.tenant && is_lost(other)));
+    }
+    group.into_iter().chain([volume]).cloned().collect()
 }
 
 async fn verify(

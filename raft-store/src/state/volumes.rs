@@ -576,6 +576,7 @@ impl State {
         if volume.primary.is_some_and(|primary| primary.settled) {
             return Ok(Outcome::Done { revision: volume.revision });
         }
+        self.check_siblings_intact(volume)?;
         self.record_copies(actor, (id, epoch), &[])
     }
 

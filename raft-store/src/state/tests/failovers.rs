@@ -125,6 +125,36 @@ fn volumes_return_after_their_machines_failed_to_start_on_the_copy() {
     assert_eq!(VOLUMES.map(|it| volume(&world, it).primary.unwrap().node), [node_id(2); 2]);
 }
 
+/// The group has failed over to node 3, where the copy of `wal` is corrupt.
+fn promoted_with_damage() -> World {
+    let mut world = assessed(9_000);
+    world.takeover(1, 2, &[3], 1).unwrap();
+    let (volume, reason) = (volume(&world, "wal").id, Some("corrupt blocks".to_owned()));
+    let report = VolumeCommand::Damaged { volume, epoch: 2, reason, is_mountable: true };
+    world.ok_from(3, Command::Volume(Box::new(report)));
+    world
+}
+
+#[test]
+fn promoted_copy_does_not_settle_while_a_sibling_is_damaged() {
+    let mut world = promoted_with_damage();
+    let settle = VolumeCommand::Settle { volume: volume(&world, "data").id, epoch: 2 };
+    assert_eq!(world.err_from(3, Command::Volume(Box::new(settle))), codes::LAST_COPY);
+    assert!(world.state.secondary_nodes(volume(&world, "data")).contains(&node_id(2)));
+}
+
+#[test]
+fn promoted_copy_reports_its_loss_after_an_abandoned_repair() {
+    let mut world = promoted_with_damage();
+    for accept_damage in [false, true] {
+        let (tenant, name, to) = (name("default"), name("wal"), Some(node_id(2)));
+        let repair = VolumeCommand::Repair { tenant, name, accept_damage, to, expected_revision: None };
+        world.ok(Command::Volume(Box::new(repair)));
+    }
+    world.ok_from(3, Command::Confirm { machine: machine_id(1), epoch: 2 });
+    assert_eq!(VOLUMES.map(|it| volume(&world, it).open_losses().count()), [1; 2]);
+}
+
 #[test]
 fn removed_copy_is_no_longer_offered() {
     let mut world = assessed(90_000);

@@ -7,7 +7,9 @@
 use std::collections::BTreeSet;
 
 use fabric::ids::{NodeId, VolumeId};
-use fabric::model::{Name, VOLUME_DAMAGE_LEVEL, VolumeDamage, VolumePrimary, VolumeRecord, VolumeRepair};
+use fabric::model::{
+    EpochOrigin, Name, PendingFailover, VOLUME_DAMAGE_LEVEL, VolumeDamage, VolumePrimary, VolumeRecord, VolumeRepair,
+};
 use fabric::reason;
 use fabric::rpc::Refusal;
 
@@ -76,6 +78,19 @@ impl State {
             return Ok(());
         }
         let Some(damaged) = self.awaiting_repair(volume) else { return Ok(()) };
+        let message = reason!(CopiesNeeded, volume.name, damaged.name);
+        Err(volume_error(codes::LAST_COPY, &volume.name, message).hint(reason!(RepairVolume, damaged.name)))
+    }
+
+    /// Refuses to settle a moved or promoted volume while a sibling is damaged. Settling drops the older copies, to
+    /// which the group must be able to return together. A worker cannot check this: it sees no unscheduled machines.
+    pub(super) fn check_siblings_intact(&self, volume: &VolumeRecord) -> Result<(), Refusal> {
+        let is_continued = volume.primary.is_some_and(|primary| matches!(primary.origin, EpochOrigin::Epoch(_)));
+        if !is_continued || self.secondary_nodes(volume).is_empty() {
+            return Ok(());
+        }
+        let damaged = self.sibling_volumes(volume).into_iter().find(|sibling| sibling.damage().is_some());
+        let Some(damaged) = damaged else { return Ok(()) };
         let message = reason!(CopiesNeeded, volume.name, damaged.name);
         Err(volume_error(codes::LAST_COPY, &volume.name, message).hint(reason!(RepairVolume, damaged.name)))
     }
@@ -226,8 +241,12 @@ impl State {
             return Err(volume_error(codes::NO_NODE, name, reason!(NoReachableCopy, name)).hint(reason!(RecoverVolume)));
         };
         let mut volumes = self.group_marked_lost(volume);
-        // A requested rollback replaces the automatic failover, which may be blocked.
-        volumes.iter_mut().for_each(|volume| volume.options.failover = None);
+        // A requested rollback replaces the assessment, which may block the failover. A copy that is already promoted
+        // may still settle, so its loss stays on record.
+        for volume in &mut volumes {
+            let promoted = volume.promoted_failover();
+            volume.options.failover = promoted.map(|it| Box::new(PendingFailover { assessed_epoch: 0, ..it }));
+        }
         volumes.iter().try_for_each(|volume| self.check_not_clone_source(volume))?;
         let Some(holder) = volumes.iter().find_map(|volume| self.pinning_machine(volume)) else {
             for volume in &mut volumes {
