@@ -7,59 +7,154 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::tokenizer::{Module, Path, child_path, parse_modules};
+use proc_macro2::{TokenStream, TokenTree};
+use syn::visit::{self, Visit};
+use syn::{Item, ItemUse, UseTree, Visibility};
+
+use crate::modules::{Module, Path, child_path, parse_modules};
 
 /// Imported names, keyed by (importing file, defining file).
-pub type Imports<'a> = BTreeMap<(&'a str, &'a str), BTreeSet<&'a str>>;
+pub type Imports<'a> = BTreeMap<(&'a str, &'a str), BTreeSet<String>>;
 
 /// Keywords that are followed by the name that they define.
 const ITEM_KEYWORDS: [&str; 7] = ["fn", "struct", "enum", "trait", "type", "const", "static"];
 
 /// A reference to an item, in a `use` or an inline path.
-struct PathRef<'a> {
-    module: Path<'a>,
-    file: &'a str,
+struct PathRef {
     /// The referenced path, starting at the package root. Paths into other packages are not recognized, and are
-    /// resolved as if relative to `module`.
-    path: Path<'a>,
+    /// resolved as if relative to the referring module.
+    path: Path,
     /// The item's local name. `None` for a path outside a `use`.
-    alias: Option<&'a str>,
+    alias: Option<String>,
     is_reexport: bool,
+}
+
+/// The names that a module defines, and the items that it mentions in a `use` or by a path that starts with `crate`,
+/// `self` or `super`.
+struct Names<'a> {
+    module: Path,
+    file: &'a str,
+    defined: Vec<String>,
+    path_refs: Vec<PathRef>,
+}
+
+impl<'a> Names<'a> {
+    fn of(Module { path, file, items }: Module<'a>) -> Self {
+        let mut names = Names { module: path, file, defined: Vec::new(), path_refs: Vec::new() };
+        for item in &items {
+            names.defined.extend(defined_name(item).map(ToString::to_string));
+            names.visit_item(item);
+        }
+        names
+    }
+
+    fn add_use(&mut self, prefix: &[String], tree: &UseTree, is_reexport: bool) {
+        let (name, alias) = match tree {
+            UseTree::Path(step) => return self.add_use(&child_path(prefix, &step.ident), &step.tree, is_reexport),
+            UseTree::Group(group) => {
+                return group.items.iter().for_each(|tree| self.add_use(prefix, tree, is_reexport));
+            }
+            UseTree::Name(leaf) => (leaf.ident.to_string(), None),
+            UseTree::Rename(leaf) => (leaf.ident.to_string(), Some(leaf.rename.to_string())),
+            UseTree::Glob(_) => ("*".to_owned(), None),
+        };
+        let path = absolute_path(&self.module, &child_path(prefix, &name));
+        self.path_refs.push(PathRef { alias: alias.or_else(|| path.last().cloned()), path, is_reexport });
+    }
+
+    fn add_inline(&mut self, path: &[String]) {
+        if path.len() > 1 && matches!(path[0].as_str(), "crate" | "self" | "super") {
+            self.path_refs.push(PathRef { path: absolute_path(&self.module, path), alias: None, is_reexport: false });
+        }
+    }
+}
+
+impl Visit<'_> for Names<'_> {
+    fn visit_item_use(&mut self, item: &ItemUse) {
+        self.add_use(&[], &item.tree, !matches!(item.vis, Visibility::Inherited));
+    }
+
+    /// The path in a visibility such as `pub(in crate::x)` is not an import.
+    fn visit_visibility(&mut self, _: &Visibility) {}
+
+    fn visit_path(&mut self, path: &syn::Path) {
+        self.add_inline(&path.segments.iter().map(|segment| segment.ident.to_string()).collect::<Path>());
+        visit::visit_path(self, path);
+    }
+
+    /// Finds paths and definitions in macros and attributes, which syn does not parse.
+    fn visit_token_stream(&mut self, stream: &TokenStream) {
+        let (mut path, mut colons) = (Path::new(), 0);
+        for token in stream.clone() {
+            match token {
+                TokenTree::Punct(mark) if mark.as_char() == ':' => {
+                    colons += 1;
+                    continue;
+                }
+                TokenTree::Ident(name) if colons == 2 => path.push(name.to_string()),
+                TokenTree::Ident(name) => {
+                    if path.last().is_some_and(|word| ITEM_KEYWORDS.contains(&word.as_str())) {
+                        self.defined.push(name.to_string());
+                    }
+                    self.add_inline(&std::mem::replace(&mut path, vec![name.to_string()]));
+                }
+                TokenTree::Group(group) => self.visit_token_stream(&group.stream()),
+                _ => self.add_inline(&std::mem::take(&mut path)),
+            }
+            colons = 0;
+        }
+        self.add_inline(&path);
+    }
+}
+
+fn defined_name(item: &Item) -> Option<&syn::Ident> {
+    match item {
+        Item::Const(item) => Some(&item.ident),
+        Item::Enum(item) => Some(&item.ident),
+        Item::Fn(item) => Some(&item.sig.ident),
+        Item::Static(item) => Some(&item.ident),
+        Item::Struct(item) => Some(&item.ident),
+        Item::Trait(item) => Some(&item.ident),
+        Item::Type(item) => Some(&item.ident),
+        _ => None,
+    }
 }
 
 /// Finds the imports between a package's files. `files` maps paths in `src` to file contents; `root` is `lib.rs` or
 /// `main.rs`.
 pub fn find_imports<'a>(files: &'a BTreeMap<String, String>, root: &str) -> Imports<'a> {
-    let modules = parse_modules(files, root);
-    let path_refs: Vec<PathRef> = modules.iter().flat_map(find_path_refs).collect();
-    let defined_in = resolve_origins(&modules, &path_refs);
+    let modules: Vec<Names> = parse_modules(files, root).into_iter().map(Names::of).collect();
+    let defined_in = resolve_origins(&modules);
     let mut found = Imports::new();
-    for mention in path_refs.iter().filter(|mention| !mention.is_reexport) {
-        let origin = (0..=mention.path.len()).rev().find_map(|length| defined_in.get(&mention.path[..length]).copied());
-        if let Some(origin) = origin.filter(|origin| *origin != mention.file) {
-            found.entry((mention.file, origin)).or_default().extend(mention.path.last());
+    for Names { file, path_refs, .. } in &modules {
+        for PathRef { path, .. } in path_refs.iter().filter(|mention| !mention.is_reexport) {
+            let origin = (0..=path.len()).rev().find_map(|length| defined_in.get(&path[..length]).copied());
+            if let Some(origin) = origin.filter(|origin| origin != file) {
+                found.entry((file, origin)).or_default().extend(path.last().cloned());
+            }
         }
     }
     found
 }
 
 /// The file that defines each module and each name in a module, including names that a module imports.
-fn resolve_origins<'a>(modules: &[Module<'a>], path_refs: &[PathRef<'a>]) -> BTreeMap<Path<'a>, &'a str> {
-    let mut origins: BTreeMap<Path, &str> = modules.iter().map(|module| (module.path.clone(), module.file)).collect();
-    for module in modules {
-        for pair in module.tokens.windows(2).filter(|pair| ITEM_KEYWORDS.contains(&pair[0])) {
-            origins.entry(child_path(&module.path, pair[1])).or_insert(module.file);
+fn resolve_origins<'a>(modules: &[Names<'a>]) -> BTreeMap<Path, &'a str> {
+    let mut origins: BTreeMap<Path, &str> = modules.iter().map(|names| (names.module.clone(), names.file)).collect();
+    for Names { module, file, defined, .. } in modules {
+        for name in defined {
+            origins.entry(child_path(module, name)).or_insert(file);
         }
     }
     // Imports can chain, so repeat until no new name is resolved.
     loop {
         let count = origins.len();
-        for PathRef { module, path, alias, .. } in path_refs {
+        let path_refs = modules.iter().flat_map(|names| names.path_refs.iter().map(|it| (&names.module, it)));
+        for (module, PathRef { path, alias, .. }) in path_refs {
             let imported: Vec<(Path, &str)> = match (alias, path.split_last()) {
-                (Some("*"), Some((_, parent))) => {
+                (Some(alias), Some((_, parent))) if alias == "*" => {
                     let inside =
                         origins.iter().filter(|(path, _)| path.starts_with(parent) && path.len() == parent.len() + 1);
-                    inside.map(|(path, origin)| (child_path(module, path[parent.len()]), *origin)).collect()
+                    inside.map(|(path, origin)| (child_path(module, &path[parent.len()]), *origin)).collect()
                 }
                 (Some(alias), _) => {
                     origins.get(path).map(|origin| (child_path(module, alias), *origin)).into_iter().collect()
@@ -76,82 +171,17 @@ fn resolve_origins<'a>(modules: &[Module<'a>], path_refs: &[PathRef<'a>]) -> BTr
     }
 }
 
-/// The items that a module mentions in a `use`, or by a path that starts with `crate`, `self` or `super`.
-fn find_path_refs<'a>(module: &Module<'a>) -> Vec<PathRef<'a>> {
-    let mut found = Vec::new();
-    let mut rest = &module.tokens[..];
-    let mut is_reexport = false;
-    while !rest.is_empty() {
-        let len_through = |end: &str| rest.iter().position(|token| *token == end).map_or(rest.len(), |at| at + 1);
-        let mut mention = |path: &[&'a str], alias| {
-            let (file, path) = (module.file, absolute_path(&module.path, path));
-            found.push(PathRef { module: module.path.clone(), file, path, alias, is_reexport });
-        };
-        let length = match rest {
-            // The path in a visibility such as `pub(in crate::x)` is not an import.
-            ["pub", "(", ..] => len_through(")"),
-            ["use", first, ..] if *first != "<" => {
-                for (path, alias) in flatten_use_tree(&rest[1..len_through(";")]) {
-                    mention(&path, Some(alias));
-                }
-                len_through(";")
-            }
-            ["crate" | "self" | "super", "::", ..] => {
-                let mut path = vec![rest[0]];
-                while let ["::", name, ..] = &rest[2 * path.len() - 1..]
-                    && name.starts_with(|c: char| c.is_alphabetic() || c == '_')
-                {
-                    path.push(name);
-                }
-                mention(&path, None);
-                2 * path.len() - 1
-            }
-            _ => 1,
-        };
-        is_reexport = rest[0] == "pub";
-        rest = &rest[length..];
-    }
-    found
-}
-
-/// Flattens a `use` tree, including its final `;`, into (path, local name) pairs.
-fn flatten_use_tree<'a>(tree: &[&'a str]) -> Vec<(Path<'a>, &'a str)> {
-    let mut found = Vec::new();
-    let mut path: Path = Vec::new();
-    // Length of the path before each open brace.
-    let mut groups = vec![0];
-    for token in tree {
-        match *token {
-            "::" => {}
-            "{" => groups.push(path.len()),
-            "," | "}" | ";" => {
-                let is_leaf = groups.last().is_some_and(|before| path.len() > *before);
-                if let Some(alias) = path.iter().rfind(|name| **name != "self").filter(|_| is_leaf) {
-                    let end = path.iter().position(|name| *name == "as").unwrap_or(path.len());
-                    found.push((path[..end].to_vec(), *alias));
-                }
-                if *token == "}" {
-                    groups.pop();
-                }
-                path.truncate(groups.last().copied().unwrap_or_default());
-            }
-            name => path.push(name),
-        }
-    }
-    found
-}
-
 /// Resolves a path written in `module` to a path from the package root.
-fn absolute_path<'a>(module: &[&'a str], path: &[&'a str]) -> Path<'a> {
+fn absolute_path(module: &[String], path: &[String]) -> Path {
     let mut found = module.to_vec();
     for step in path {
-        match *step {
+        match step.as_str() {
             "crate" => found.clear(),
             "self" => {}
             "super" => {
                 found.pop();
             }
-            name => found.push(name),
+            _ => found.push(step.clone()),
         }
     }
     found
@@ -164,7 +194,7 @@ pub fn group_by_module<'a>(imports: &Imports<'a>) -> Imports<'a> {
     for (&(file, origin), names) in imports {
         let edge = (module(file), module(origin));
         if edge.0 != edge.1 && !["lib", "main"].contains(&edge.0) {
-            found.entry(edge).or_default().extend(names);
+            found.entry(edge).or_default().extend(names.iter().cloned());
         }
     }
     found
@@ -223,7 +253,7 @@ mod tests {
     fn render(texts: &[(&str, &str)]) -> Vec<String> {
         let files = files(texts);
         let imports = find_imports(&files, "lib.rs");
-        let names = |names: &BTreeSet<&str>| names.iter().copied().collect::<Vec<_>>().join(" ");
+        let names = |names: &BTreeSet<String>| names.iter().cloned().collect::<Vec<_>>().join(" ");
         imports.iter().map(|((file, from), imported)| format!("{file} < {from}: {}", names(imported))).collect()
     }
 

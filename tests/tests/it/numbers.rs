@@ -5,8 +5,11 @@
 use std::collections::BTreeSet;
 use std::fs;
 
+use smartnode_tests::modules::parse_modules;
 use smartnode_tests::project::{packages, root};
-use smartnode_tests::tokenizer::parse_modules;
+use syn::parse::ParseStream;
+use syn::visit::Visit;
+use syn::{Expr, ExprLit, Ident, ItemConst, Lit, LitInt, Macro, Token, Type};
 
 const DOC_PATH: &str = "docs/numbers.md";
 /// If this variable is set, the test rewrites the tables of the page.
@@ -30,38 +33,66 @@ struct NumberedType {
     package: String,
 }
 
+/// Collects the numbers that packages declare.
+#[derive(Default)]
+struct Declarations {
+    package: String,
+    kinds: Vec<NumberedType>,
+    types: Vec<NumberedType>,
+}
+
+impl Declarations {
+    /// Parses one argument of `records!`: `Name = (number, version)`.
+    fn parse_record(&self, input: ParseStream<'_>) -> syn::Result<NumberedType> {
+        let name = input.parse::<Ident>()?.to_string();
+        input.parse::<Token![=]>()?;
+        let pair;
+        syn::parenthesized!(pair in input);
+        let number = pair.parse::<LitInt>()?.base10_parse()?;
+        pair.parse::<Token![,]>()?;
+        let version = pair.parse::<LitInt>()?.base10_parse()?;
+        input.parse::<Option<Token![,]>>()?;
+        Ok(NumberedType { number, version, name, package: self.package.clone() })
+    }
+}
+
+impl Visit<'_> for Declarations {
+    fn visit_item_const(&mut self, item: &ItemConst) {
+        if matches!(&*item.ty, Type::Path(declared) if declared.path.is_ident("Kind"))
+            && let Expr::Lit(ExprLit { lit: Lit::Int(number), .. }) = &*item.expr
+        {
+            let (number, name) = (number.base10_parse().unwrap(), item.ident.to_string());
+            self.kinds.push(NumberedType { number, version: 1, name, package: self.package.clone() });
+        }
+    }
+
+    fn visit_macro(&mut self, call: &Macro) {
+        if call.path.segments.last().is_some_and(|name| name.ident == "records") {
+            let parse = |input: ParseStream<'_>| -> syn::Result<Vec<_>> {
+                std::iter::from_fn(|| (!input.is_empty()).then(|| self.parse_record(input))).collect()
+            };
+            let records = call.parse_body_with(parse).expect("records!(Name = (number, version), ...)");
+            self.types.extend(records);
+        }
+    }
+}
+
 /// All message kinds and record types in the sources, sorted.
 fn scan_sources() -> (Vec<NumberedType>, Vec<NumberedType>) {
-    let (mut kinds, mut types) = (Vec::new(), Vec::new());
+    let mut found = Declarations::default();
     for (package, files) in packages() {
         // Messages of the simulator and of tests never reach a real node.
         if package == "sim" || package == "tests" {
             continue;
         }
-        let numbered = |name: &str, number: &str, version: &str| NumberedType {
-            number: number.parse().expect("a number without separators"),
-            version: version.parse().expect("a number without separators"),
-            name: name.to_owned(),
-            package: package.clone(),
-        };
-        for module in parse_modules(&files, "lib.rs") {
-            kinds.extend(module.tokens.windows(6).filter_map(|tokens| match tokens {
-                ["const", name, ":", "Kind", "=", number] if *number != "Kind" => Some(numbered(name, number, "1")),
-                _ => None,
-            }));
-            for statement in module.tokens.split(|token| *token == ";") {
-                let declared = statement.windows(2).position(|tokens| matches!(tokens, ["records", "!"]));
-                let declared = &statement[declared.unwrap_or(statement.len())..];
-                types.extend(declared.windows(7).filter_map(|tokens| match tokens {
-                    [name, "=", "(", number, ",", version, ")"] => Some(numbered(name, number, version)),
-                    _ => None,
-                }));
-            }
+        found.package = package;
+        for item in parse_modules(&files, "lib.rs").iter().flat_map(|module| &module.items) {
+            found.visit_item(item);
         }
     }
-    kinds.sort();
-    types.sort();
-    (kinds, types)
+    found.kinds.sort();
+    found.types.sort();
+    (found.kinds, found.types)
 }
 
 /// Parses one table of the page. Returns its next free number and the numbers that it lists.
