@@ -1,10 +1,18 @@
 //! Parses JSON with comments and trailing commas, and records each value's position. Pure.
 
-use serde_json::Value;
+use jsonc_parser::ast::Value;
+use jsonc_parser::common::{Range, Ranged};
+use jsonc_parser::errors::{ParseError, ParseErrorKind};
+use jsonc_parser::tokens::Token;
+use jsonc_parser::{CollectOptions, ParseOptions, Scanner, ScannerOptions, parse_to_ast};
 
 use crate::tree::{Content, Node};
 
 const DEPTH_MAX: usize = 64;
+const TOO_DEEP: &str = "values are nested too deeply";
+const INVALID_STRING: &str = "invalid string";
+const EXPECTED_KEY: &str = "expected a key in double quotes, or '}'";
+const EXPECTED_VALUE: &str = "expected a value";
 
 #[derive(Debug)]
 pub(crate) struct SyntaxError {
@@ -12,102 +20,73 @@ pub(crate) struct SyntaxError {
     pub(crate) message: &'static str,
 }
 
-struct Parser<'a> {
-    text: &'a str,
-    offset: usize,
-}
-
 pub(crate) fn parse(text: &str) -> Result<Node, SyntaxError> {
-    let mut parser = Parser { text, offset: 0 };
-    let root = parser.value(0)?;
-    if parser.skip_space()?.is_empty() { Ok(root) } else { Err(parser.error("expected the end of the file")) }
+    // The other extensions of JSON concern strings and numbers, and `to_node` rejects them.
+    let options = ParseOptions {
+        allow_loose_object_property_names: false,
+        allow_missing_commas: false,
+        allow_single_quoted_strings: false,
+        ..ParseOptions::default()
+    };
+    let parsed = parse_to_ast(text, &CollectOptions::default(), &options).map_err(|error| explain(text, &error))?;
+    to_node(text, &parsed.value.ok_or(SyntaxError { offset: text.len(), message: EXPECTED_VALUE })?, 0)
 }
 
-/// The length of the string, number or keyword that starts a text.
-fn scalar_length(text: &str) -> usize {
-    if !text.starts_with('"') {
-        return text.find(|c: char| !c.is_ascii_alphanumeric() && !"+-.".contains(c)).unwrap_or(text.len());
-    }
-    let mut is_escaped = false;
-    for (at, byte) in text.bytes().enumerate().skip(1) {
-        if byte == b'"' && !is_escaped {
-            return at + 1;
-        }
-        is_escaped = byte == b'\\' && !is_escaped;
-    }
-    text.len()
+fn scalar<T: serde::de::DeserializeOwned>(text: &str, range: Range) -> Result<T, SyntaxError> {
+    let token = &text[range.start..range.end];
+    let message = if token.starts_with('"') { INVALID_STRING } else { EXPECTED_VALUE };
+    serde_json::from_str(token).map_err(|_| SyntaxError { offset: range.start, message })
 }
 
-impl<'a> Parser<'a> {
-    fn error(&self, message: &'static str) -> SyntaxError {
-        SyntaxError { offset: self.offset, message }
-    }
-
-    /// Skips white space and comments, and returns the remaining text.
-    fn skip_space(&mut self) -> Result<&'a str, SyntaxError> {
-        loop {
-            let rest = self.text[self.offset..].trim_start();
-            self.offset = self.text.len() - rest.len();
-            if rest.starts_with("//") {
-                self.offset += rest.find(['\n', '\r']).unwrap_or(rest.len());
-            } else if let Some(comment) = rest.strip_prefix("/*") {
-                self.offset += 4 + comment.find("*/").ok_or_else(|| self.error("unterminated comment"))?;
-            } else {
-                return Ok(rest);
-            }
+fn to_node(text: &str, value: &Value<'_>, depth: usize) -> Result<Node, SyntaxError> {
+    let child = |value| to_node(text, value, depth + 1);
+    let content = match value {
+        _ if depth > DEPTH_MAX => return Err(SyntaxError { offset: value.start(), message: TOO_DEEP }),
+        Value::Object(object) => {
+            let entries = object.properties.iter().map(|it| Ok((scalar(text, it.name.range())?, child(&it.value)?)));
+            Content::Table(entries.collect::<Result<_, _>>()?)
         }
-    }
+        Value::Array(array) => Content::List(array.elements.iter().map(child).collect::<Result<_, _>>()?),
+        _ => Content::Scalar(scalar(text, value.range())?),
+    };
+    Ok(Node { offset: value.start(), content })
+}
 
-    fn accept(&mut self, token: char) -> Result<bool, SyntaxError> {
-        let is_next = self.skip_space()?.starts_with(token);
-        self.offset += usize::from(is_next);
-        Ok(is_next)
-    }
-
-    fn scalar(&mut self) -> Result<Value, SyntaxError> {
-        let rest = self.skip_space()?;
-        let token = &rest[..scalar_length(rest)];
-        let message = if rest.starts_with('"') { "invalid string" } else { "expected a value" };
-        let value = serde_json::from_str(token).map_err(|_| self.error(message))?;
-        self.offset += token.len();
-        Ok(value)
-    }
-
-    fn key(&mut self) -> Result<String, SyntaxError> {
-        if !self.skip_space()?.starts_with('"') {
-            return Err(self.error("expected a key in double quotes, or '}'"));
+/// Finds the offending token and what was expected there. The parser reports only what it found.
+fn explain(text: &str, error: &ParseError) -> SyntaxError {
+    let valid_bytes = match error.kind() {
+        ParseErrorKind::UnterminatedArray | ParseErrorKind::UnterminatedObject => text.len(),
+        _ => error.range().start,
+    };
+    let mut scanner = Scanner::new(text, &ScannerOptions::default());
+    let (mut open, mut expected) = (Vec::new(), EXPECTED_VALUE);
+    while let Ok(Some(token)) = scanner.scan() {
+        let range = Range { start: scanner.token_start(), end: scanner.token_end() };
+        match token {
+            Token::CommentLine(_) | Token::CommentBlock(_) => continue,
+            _ if range.end > valid_bytes => break,
+            Token::CloseBrace | Token::CloseBracket => drop(open.pop()),
+            _ if expected == EXPECTED_VALUE && open.len() > DEPTH_MAX => {
+                return SyntaxError { offset: range.start, message: TOO_DEEP };
+            }
+            Token::String(_) | Token::Number(_) if scalar::<serde_json::Value>(text, range).is_err() => break,
+            Token::OpenBrace | Token::OpenBracket => open.push(token.clone()),
+            _ => {}
         }
-        let key = self.scalar()?.as_str().unwrap_or_default().to_owned();
-        if self.accept(':')? { Ok(key) } else { Err(self.error("expected ':'")) }
-    }
-
-    /// Consumes the comma after an item, which the last item can omit.
-    fn separator(&mut self, close: char, message: &'static str) -> Result<(), SyntaxError> {
-        if self.accept(',')? || self.skip_space()?.starts_with(close) { Ok(()) } else { Err(self.error(message)) }
-    }
-
-    fn value(&mut self, depth: usize) -> Result<Node, SyntaxError> {
-        self.skip_space()?;
-        let offset = self.offset;
-        let content = if depth > DEPTH_MAX {
-            return Err(self.error("values are nested too deeply"));
-        } else if self.accept('{')? {
-            let mut entries = Vec::new();
-            while !self.accept('}')? {
-                entries.push((self.key()?, self.value(depth + 1)?));
-                self.separator('}', "expected ',' or '}'")?;
-            }
-            Content::Table(entries)
-        } else if self.accept('[')? {
-            let mut items = Vec::new();
-            while !self.accept(']')? {
-                items.push(self.value(depth + 1)?);
-                self.separator(']', "expected ',' or ']'")?;
-            }
-            Content::List(items)
-        } else {
-            Content::Scalar(self.scalar()?)
+        expected = match (token, open.last()) {
+            (Token::OpenBrace | Token::Comma, Some(Token::OpenBrace)) => EXPECTED_KEY,
+            (Token::OpenBracket | Token::Comma | Token::Colon, _) => EXPECTED_VALUE,
+            (Token::String(_), _) if expected == EXPECTED_KEY => "expected ':'",
+            (_, Some(Token::OpenBrace)) => "expected ',' or '}'",
+            (_, Some(_)) => "expected ',' or ']'",
+            (_, None) => "expected the end of the file",
         };
-        Ok(Node { offset, content })
     }
+    let offset = scanner.token_start();
+    let message = match &text.as_bytes()[offset..] {
+        [b'/', b'*', ..] => "unterminated comment",
+        [b'"', ..] if matches!(expected, EXPECTED_KEY | EXPECTED_VALUE) => INVALID_STRING,
+        _ => expected,
+    };
+    SyntaxError { offset, message }
 }
