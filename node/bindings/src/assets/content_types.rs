@@ -1,62 +1,34 @@
-//! Content types by file extension. A complete registry would add more to the binary than all of this module.
+//! Content types by file extension.
 
 /// `None` lets the browser detect the type, as on Cloudflare.
-pub(super) fn content_type(name: &str) -> Option<&'static str> {
-    Some(match name.rsplit_once('.')?.1.to_ascii_lowercase().as_str() {
-        "html" | "htm" => "text/html; charset=utf-8",
-        "css" => "text/css; charset=utf-8",
-        "js" | "mjs" | "cjs" => "text/javascript; charset=utf-8",
-        "txt" | "text" | "log" => "text/plain; charset=utf-8",
-        "md" => "text/markdown; charset=utf-8",
-        "csv" => "text/csv; charset=utf-8",
-        "ics" => "text/calendar; charset=utf-8",
-        "vtt" => "text/vtt; charset=utf-8",
-        "yaml" | "yml" => "text/yaml; charset=utf-8",
-        "json" | "map" => "application/json",
-        "jsonld" => "application/ld+json",
-        "geojson" => "application/geo+json",
-        "webmanifest" => "application/manifest+json",
+pub(super) fn content_type(name: &str) -> Option<String> {
+    let essence = match name.rsplit_once('.')?.1.to_ascii_lowercase().as_str() {
+        // For these, mime_guess has no type, or an obsolete or less specific one.
+        "mjs" | "cjs" => "text/javascript",
+        "yaml" | "yml" => "text/yaml",
+        "map" => "application/json",
         "xml" | "xsl" => "application/xml",
-        "xhtml" => "application/xhtml+xml",
-        "rss" => "application/rss+xml",
-        "atom" => "application/atom+xml",
-        "wasm" => "application/wasm",
-        "pdf" => "application/pdf",
-        "epub" => "application/epub+zip",
-        "zip" => "application/zip",
-        "gz" => "application/gzip",
-        "tar" => "application/x-tar",
-        "bin" | "exe" | "dmg" | "deb" | "iso" => "application/octet-stream",
         "m3u8" => "application/vnd.apple.mpegurl",
-        "mpd" => "application/dash+xml",
-        "svg" => "image/svg+xml",
-        "png" => "image/png",
-        "apng" => "image/apng",
-        "jpg" | "jpeg" => "image/jpeg",
-        "gif" => "image/gif",
-        "webp" => "image/webp",
-        "avif" => "image/avif",
-        "jxl" => "image/jxl",
-        "bmp" => "image/bmp",
-        "tif" | "tiff" => "image/tiff",
         "ico" => "image/vnd.microsoft.icon",
         "woff" => "font/woff",
-        "woff2" => "font/woff2",
-        "ttf" => "font/ttf",
         "otf" => "font/otf",
-        "mp3" => "audio/mpeg",
         "m4a" => "audio/mp4",
-        "aac" => "audio/aac",
-        "flac" => "audio/flac",
-        "ogg" | "oga" | "opus" => "audio/ogg",
-        "wav" => "audio/wav",
-        "mp4" | "m4v" => "video/mp4",
-        "webm" => "video/webm",
-        "ogv" => "video/ogg",
-        "mov" => "video/quicktime",
+        "m4v" => "video/mp4",
         "ts" => "video/mp2t",
-        "gltf" => "model/gltf+json",
-        "glb" => "model/gltf-binary",
-        _ => return None,
-    })
+        extension => mime_guess::from_ext(extension).first_raw()?,
+    };
+    Some(if essence.starts_with("text/") { format!("{essence}; charset=utf-8") } else { essence.to_owned() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_has_a_charset_and_unknown_extensions_have_no_type() {
+        assert_eq!(content_type("/a.b/INDEX.HTML").as_deref(), Some("text/html; charset=utf-8"));
+        assert_eq!(content_type("/a.cjs").as_deref(), Some("text/javascript; charset=utf-8"));
+        assert_eq!(content_type("/a.wasm").as_deref(), Some("application/wasm"));
+        assert_eq!(["/html", "/a.html/b", "/a.", "/a.unknown"].map(content_type), [None, None, None, None]);
+    }
 }

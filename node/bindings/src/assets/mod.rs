@@ -123,7 +123,7 @@ impl Files {
         headers.insert(ETAG, HeaderValue::try_from(format!("\"{}\"", asset.etag)).map_err(io::Error::other)?);
         headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
         if let Some(content_type) = content_types::content_type(name) {
-            headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+            headers.insert(CONTENT_TYPE, HeaderValue::try_from(content_type).map_err(io::Error::other)?);
         }
         // `public` would let a shared cache store the response to an authenticated request.
         if !request.headers.contains_key(AUTHORIZATION) {
