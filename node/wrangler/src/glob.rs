@@ -1,4 +1,7 @@
 //! Glob patterns, and ignore files in the syntax of `.gitignore`. Pure.
+//!
+//! The globset and ignore crates match bytes instead of characters, and expand braces. With them, the rules
+//! `entw?rfe` and `b[äa]r` would not match `entwürfe` and `bär`, and those files would be published.
 
 /// Matches a sequence against a pattern, in which a star matches any run of items. Backtracks only to the last star,
 /// so the time is at most quadratic.
@@ -141,6 +144,8 @@ mod tests {
             ("a/**", "a", false),
             ("a/**/z", "a/z", true),
             ("v[0-9_]?", "v1ü", true),
+            ("b[äa]r", "bär", true),
+            ("{a,b}.txt", "{a,b}.txt", true),
             ("v[!0-9]", "v1", false),
             (r"\[id\].js", "[id].js", true),
             ("*a*a*a*a*a*a*a*a*a*b", &"a".repeat(200), false),

@@ -1,4 +1,8 @@
 //! Cron schedules: `MINUTE HOUR DAY MONTH WEEKDAY`. The caller handles time zones and queries one day at a time.
+//!
+//! Stored schedules must give the same times on every version, which rules out the croner crate. It runs
+//! `0 0 */2 * mon` on odd days and also on Mondays, omits Sunday from the weekdays `1/2`, and accepts syntax that older
+//! nodes reject, such as `L`, `?` and `sat-sun`.
 
 use std::ops::RangeInclusive;
 use std::str::FromStr;
@@ -183,6 +187,9 @@ mod tests {
         assert!(workdays.matches_day(1, 31, 1) && !workdays.matches_day(1, 31, 0) && !workdays.matches_day(1, 31, 6));
         let either = schedule("0 0 13 * 5");
         assert!(either.matches_day(2, 13, 1) && either.matches_day(2, 14, 5) && !either.matches_day(2, 14, 6));
+        let both = schedule("0 0 */2 * mon");
+        assert!(both.matches_day(1, 5, 1) && !both.matches_day(1, 12, 1) && !both.matches_day(1, 7, 3));
+        assert!(schedule("0 0 * * 1/2").matches_day(3, 1, 0));
         let sunday = schedule("0 0 * * 7");
         assert!(sunday.matches_day(3, 1, 0) && !sunday.matches_day(3, 1, 6));
         let summer = schedule("0 0 1 JUN-aug *");
@@ -203,6 +210,8 @@ mod tests {
             ("*/0 3 * * *", "minute"),
             ("5-1 3 * * *", "minute"),
             ("0 3 * * mo", "weekday"),
+            ("0 3 * * sat-sun", "weekday"),
+            ("0 3 L * *", "day of the month"),
         ] {
             let error = text.parse::<Schedule>().unwrap_err();
             assert!(error.to_string().contains(&format!("invalid {what} ")), "{text:?}: {error}");

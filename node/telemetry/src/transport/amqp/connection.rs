@@ -1,7 +1,8 @@
 //! An AMQP connection with one channel and no background task.
 //!
 //! RabbitMQ explains a refused login or a resource alarm only to clients that announce the matching capabilities. The
-//! amqprs crate cannot announce them, which is why this client exists.
+//! amqprs crate cannot announce them. The lapin crate can, but it buffers a message of any size, and closes the
+//! connection at a message id that is not UTF-8. The broker would redeliver that request, which would block its queue.
 
 use std::time::Duration;
 
