@@ -19,8 +19,8 @@ macro_rules! catalogue {
             pub const ALL: &[Code] = &[$(Code::$code),+];
         }
 
-        /// One line of `NAME TEMPLATE` per code, in order. A single string needs no relocations.
-        pub(super) const TEMPLATES: &str = concat!($(stringify!($code), " ", $template, "\n"),+);
+        /// The name and template of each code, in order.
+        pub(super) const TEMPLATES: &[(&str, &str)] = &[$((stringify!($code), $template)),+];
 
         pub(super) const TENANT_TEMPLATES: &[(Code, &str)] = &[$($((Code::$code, $for_tenants),)?)+];
     };

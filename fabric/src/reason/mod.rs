@@ -75,13 +75,12 @@ struct Entry {
 
 /// Indexed by code. Both sources list the codes in the same order; later codes have no 0.4 wording.
 static ENTRIES: LazyLock<Vec<Entry>> = LazyLock::new(|| {
-    let rows = |text: &'static str| text.lines().filter_map(|line| line.split_once(' '));
-    let mut released = rows(include_str!("wording-0.4.txt")).peekable();
+    let mut released = include_str!("wording-0.4.txt").lines().filter_map(|line| line.split_once(' ')).peekable();
     let entry = |(name, template)| {
         let released = released.next_if(|row| row.0 == name).map_or(template, |row| row.1);
         Entry { name, template, released }
     };
-    rows(catalogue::TEMPLATES).map(entry).collect()
+    catalogue::TEMPLATES.iter().copied().map(entry).collect()
 });
 
 struct Placeholder {
