@@ -26,7 +26,7 @@ impl Holding {
             return None;
         }
         if role != Role::Voter {
-            // A worker has no records of other nodes, so `holders` omits them.
+            // A worker has no records of other nodes, so `holders` omits another node's primary.
             holders.extend(volume.copies.iter().filter(|copy| copy.epoch == primary.epoch).map(|copy| copy.node));
             holders.extend((!primary.lost && volume.damage().is_none()).then_some(primary.node));
         }

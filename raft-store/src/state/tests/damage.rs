@@ -1,4 +1,5 @@
 use super::*;
+use crate::feed::FeedView;
 
 fn volume<'a>(world: &'a World, volume_name: &str) -> &'a VolumeRecord {
     world.state.volume_by_name(&name("default"), &name(volume_name)).unwrap()
@@ -84,6 +85,20 @@ fn repair_resets_the_start_backoff() {
         }
         let machine = world.machine(1);
         assert_eq!((machine.failures, machine.not_before_ms > 0), expected, "level {level}, accept {accept_damage}");
+    }
+}
+
+#[test]
+fn a_worker_counts_copies_on_nodes_that_its_view_omits() {
+    for (copied, is_manual) in [(&["data", "wal"][..], false), (&["data"][..], true)] {
+        let mut world = database_world(6, copied);
+        report_damage(&mut world, false);
+        let mut view = FeedView::from_state(&world.state, node_id(2), (1, 99), vec![]);
+        view.node.as_mut().unwrap().role = Role::Worker;
+        let (on_worker, data) = (view.to_state(&Default::default()), volume(&world, "data"));
+        assert_eq!(on_worker.resume_plan(data).nodes, [node_id(3)].into());
+        assert_eq!(on_worker.nodes_with_good_copy(data), [node_id(3)].into());
+        assert_eq!(on_worker.needs_manual_repair(data), is_manual);
     }
 }
 

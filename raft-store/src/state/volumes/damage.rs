@@ -39,7 +39,7 @@ impl State {
     /// The nodes other than the primary that have a good copy.
     pub fn secondary_nodes(&self, volume: &VolumeRecord) -> BTreeSet<NodeId> {
         let Some(primary) = volume.primary else { return BTreeSet::new() };
-        good_copies(volume, primary).filter(|node| *node != primary.node && self.nodes.contains_key(node)).collect()
+        good_copies(volume, primary).filter(|node| *node != primary.node && self.is_holder_admitted(*node)).collect()
     }
 
     /// The other volumes of the placement group: those with the same primary, and the rest.

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use fabric::compact::CompactSort;
 use fabric::human::count;
 use fabric::ids::NodeId;
-use fabric::model::{EpochOrigin, NodeRecord, VolumePrimary, VolumeRecord};
+use fabric::model::{EpochOrigin, NodeRecord, Role, VolumePrimary, VolumeRecord};
 use fabric::reason;
 use fabric::reason::Reason;
 use fabric::rpc::Refusal;
@@ -45,6 +45,13 @@ fn describe_volumes<'a>(volumes: impl Iterator<Item = &'a VolumeRecord>) -> Opti
 }
 
 impl State {
+    /// Whether the node of a listed copy is still in the cluster. A worker's view has only the worker's own node record,
+    /// so it relies on the ledger to delist the copies of removed nodes. A full ledger always has a voter.
+    pub(super) fn is_holder_admitted(&self, node: NodeId) -> bool {
+        self.nodes.contains_key(&node)
+            || (self.nodes.len() == 1 && self.nodes.values().all(|it| it.role == Role::Worker))
+    }
+
     /// The cluster nodes with a good copy of a volume, including its primary. Empty if it has no content.
     pub fn nodes_with_good_copy(&self, volume: &VolumeRecord) -> BTreeSet<NodeId> {
         let Some(primary) = volume.primary.filter(|_| has_content(volume)) else { return BTreeSet::new() };
@@ -52,9 +59,10 @@ impl State {
         let on_primary = Some(primary.node).filter(|_| !primary.lost && !is_superseded);
         let has_usable_copies = !self.has_obsolete_copies(volume);
         on_primary
-            .into_iter()
-            .chain(good_copies(volume, primary).filter(|_| has_usable_copies))
+            // A removed primary stays in the record, so a worker cannot count on another node's primary.
             .filter(|node| self.nodes.contains_key(node))
+            .into_iter()
+            .chain(good_copies(volume, primary).filter(|node| has_usable_copies && self.is_holder_admitted(*node)))
             .collect()
     }
 
