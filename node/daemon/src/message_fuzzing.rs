@@ -86,7 +86,7 @@ fn decode_as_all_types(body: &[u8]) {
     );
     feed!(CopyRequestV1, VolumesRequestV1, VolumesResponseV1, HoldersRequestV1, HoldersResponseV1);
     feed!(RetainedTargetsRequestV1, RetainedTransferV1, StandbyContentV1, StandbyMoveV1, StandbyVolumesV1);
-    feed!(SizeRequestV1, SizeResponseV1);
+    feed!(SizeRequestV1, SizeResponseV1, UnusedCopyRequestV1, UnusedCopyResponseV1);
     feed!(HistoryRequestV1, HistoryResponseV1, AuditMessageV1, LogCopyMessageV1);
     feed!(DenialsRequestV1, DenialsResponseV1, OutboxRequestV1, OutboxResponseV1);
     feed!(FolderRequestV1, FolderResponseV1, ConfirmSyncV1, TimesRequestV1, TimesResponseV1);

@@ -386,7 +386,11 @@ async fn sweep(
         return;
     }
     for id in old {
-        // The previous removal may have been slow, so check again.
+        if let Err(refusal) = retained::retain_on_worker(manager, id).await {
+            tracing::warn!(volume = %id.short(), reason = %refusal, "failed to retain an unused volume copy; keeping it");
+            continue;
+        }
+        // The voter's response or the previous removal may have been slow, so check again.
         if assigned().contains(&id) || retained::is_lost(manager, id) {
             continue;
         }

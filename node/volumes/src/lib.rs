@@ -89,6 +89,7 @@ pub mod messages {
     pub use crate::handover::retained::{RetainedTargetsRequestV1, RetainedTransferV1};
     pub use crate::handover::standbys::{StandbyContentV1, StandbyMoveV1, StandbyVolumesV1};
     pub use crate::retained::{ListRetainedResponseV1, RemoveRetainedRequestV1, RetainedRecordRequestV1};
+    pub use crate::retained::{UnusedCopyRequestV1, UnusedCopyResponseV1};
     pub use crate::sizes::{SizeRequestV1, SizeResponseV1};
     pub use crate::status::{VolumesRequestV1, VolumesRequestV2, VolumesResponseV1, VolumesResponseV2};
     pub use crate::sync_times::ConfirmSyncV1;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use fabric::ids::{Digest, NodeId, VolumeId};
 use fabric::limits::CALL_TIMEOUT;
-use fabric::model::{EpochOrigin, VolumeRecord};
+use fabric::model::{EpochOrigin, Role, VolumeRecord};
 use fabric::rpc::{Kind, Peer, Refusal, Router};
 use fabric::seams::random_bytes;
 use fabric::{extension, records, wire};
@@ -31,6 +31,8 @@ pub(crate) const LIST_RETAINED: Kind = 326;
 pub(crate) const REMOVE_RETAINED: Kind = 327;
 /// Requests the record saved with retained content. The response is that record, or empty.
 pub(crate) const RETAINED_RECORD: Kind = 387;
+/// Asks a voter whether to retain a copy that is no longer assigned to the calling worker.
+const CHECK_UNUSED_COPY: Kind = 967;
 
 /// A ledger replica older than this may have missed a failover, and is refreshed before checking for orphaned content.
 const LEDGER_AGE_MAX: Duration = Duration::from_secs(2);
@@ -64,6 +66,21 @@ pub struct RetainedRecordRequestV1 {
     pub retained: VolumeId,
 }
 
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UnusedCopyRequestV1 {
+    pub volume: VolumeId,
+    /// The epoch of the copy's checkpoint.
+    pub epoch: u64,
+    /// The cluster time of the copy's checkpoint.
+    pub at_ms: u64,
+}
+
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UnusedCopyResponseV1 {
+    pub is_needed: bool,
+}
+
+records!(UnusedCopyRequestV1 = (963, 1), UnusedCopyResponseV1 = (964, 1));
 records!(ListRetainedResponseV1 = (536, 1), RemoveRetainedRequestV1 = (537, 1), RetainedRecordRequestV1 = (611, 1));
 
 /// Registers the RPC handlers for retained content.
@@ -74,6 +91,21 @@ pub(crate) fn register(router: &mut Router, starting: &Starting<VolumeManager>) 
     router.on(REMOVE_RETAINED, move |peer, body| serve_remove(handle.clone(), peer, body));
     let handle = starting.clone();
     router.on(RETAINED_RECORD, move |peer, body| serve_record(handle.clone(), peer, body));
+    let handle = starting.clone();
+    router.on(CHECK_UNUSED_COPY, move |_, body| serve_unused_copy(handle.clone(), body));
+}
+
+async fn serve_unused_copy(starting: Starting<VolumeManager>, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    let manager = require_started(&starting)?;
+    let request: UnusedCopyRequestV1 = decode_message(&body)?;
+    let ledger = manager.cluster.ledger();
+    if manager.cluster.role() == Role::Worker || ledger.linearizable().await.is_err() {
+        return Err(Refusal::new("not-ready", "this node has no current ledger replica"));
+    }
+    let has_newer_writes = |volume: &VolumeRecord| is_discarded(volume, request.epoch, request.at_ms);
+    let is_needed = is_lost(&manager, request.volume)
+        || ledger.read(|state| state.volumes.get(&request.volume).is_some_and(has_newer_writes));
+    Ok(wire::encode(&UnusedCopyResponseV1 { is_needed }))
 }
 
 async fn serve_record(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
@@ -208,6 +240,33 @@ pub(crate) fn is_lost(manager: &VolumeManager, id: VolumeId) -> bool {
         let Some(volume) = state.volumes.get(&id).filter(|volume| !volume.deleted) else { return false };
         state.is_lost(volume) || (volume.damage().is_some() && state.secondary_nodes(volume).is_empty())
     })
+}
+
+/// Retains an unused copy on a worker, unless a voter confirms that it is not needed. A worker's view omits the volume,
+/// so [`retain_orphans`] cannot tell whether the volume is lost or has discarded the copy's writes.
+///
+/// # Errors
+/// After an error the copy must not be removed.
+pub(crate) async fn retain_on_worker(manager: &VolumeManager, id: VolumeId) -> Result<(), Refusal> {
+    let (cluster, ledger) = (&manager.cluster, manager.cluster.ledger());
+    if cluster.role() != Role::Worker || ledger.read(|state| state.volumes.contains_key(&id)) {
+        return Ok(());
+    }
+    let Some(stored) = manager.store.list_local().await?.remove(&id).filter(|it| it.epoch > 0) else { return Ok(()) };
+    if let Some(stamp) = stored.stamp {
+        let request = UnusedCopyRequestV1 { volume: id, epoch: stamp.epoch, at_ms: ledger.time_of(stamp.at_ms) };
+        // Voters of version 0.5 reject this request, so the copy is retained.
+        let response = cluster.call_voters::<UnusedCopyResponseV1>(CHECK_UNUSED_COPY, wire::encode(&request)).await;
+        if response.is_ok_and(|it| !it.is_needed) {
+            return Ok(());
+        }
+    }
+    if !assigned_volumes(manager).contains(&id)
+        && manager.store.retain(id, new_retention(manager, LEFT_BEHIND), false).await?
+    {
+        tracing::info!(volume = %id.short(), "retained an unused volume copy because it may be the last one");
+    }
+    Ok(())
 }
 
 /// Retains content that is no longer assigned to this node and exists nowhere else: the last writes of a former primary,
