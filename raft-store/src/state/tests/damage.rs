@@ -188,6 +188,21 @@ fn partly_copied_group_resumes_only_on_request() {
 }
 
 #[test]
+fn partly_copied_group_cannot_move_to_its_copy_without_a_request() {
+    let lost_world = |level, copied: &[&str]| {
+        let mut world = database_world(level, copied);
+        report_loss(&mut world, 2, true);
+        world
+    };
+    let mut world = lost_world(6, &["data"]);
+    assert_eq!(world.err(move_begin(1, 1, 1, 3)), codes::IN_USE);
+    world.ok(repair(false, 3));
+    world.ok(move_begin(1, 1, 1, 3));
+    lost_world(6, &["data", "wal"]).ok(move_begin(1, 1, 1, 3));
+    lost_world(5, &["data"]).ok(move_begin(1, 1, 1, 3));
+}
+
+#[test]
 fn group_split_across_nodes_resumes_only_on_request() {
     let mut world = database_world(5, &["data", "wal"]);
     assert!(!world.state.needs_manual_repair(volume(&world, "data")));

@@ -14,6 +14,9 @@ use super::good_copies;
 use crate::codes;
 use crate::command::{Command, Outcome, VolumeCommand};
 
+/// From this feature level on, the ledger refuses a move that would roll back part of a group without a repair request.
+const REPAIR_REQUEST_LEVEL: u32 = 6;
+
 impl State {
     /// Records the primary's report that it no longer has the content.
     pub(super) fn record_content_loss(&mut self, actor: NodeId, id: VolumeId, epoch: u64) -> Result<Outcome, Refusal> {
@@ -51,11 +54,26 @@ impl State {
             return Err(Refusal::new(codes::IN_USE, reason).field("machine", &machine.name));
         }
         if group.can_provide(volume, to) {
-            return Ok(());
+            return self.check_repair_requested(machine, volume);
         }
         let (to, name) = (self.name_of(to), &volume.name);
         let message = reason!(DestinationWithoutCopy, to, name);
         Err(Refusal::new(codes::IN_USE, message).field("machine", &machine.name).hint(reason!(InspectVolume, name)))
+    }
+
+    /// Refuses to resume a lost volume from a copy while its group waits for a repair request. A worker cannot check
+    /// this: it sees no unscheduled machines, and so misses the volumes that only they write.
+    fn check_repair_requested(&self, machine: &MachineRecord, volume: &VolumeRecord) -> Result<(), Refusal> {
+        if self.settings.feature_level < REPAIR_REQUEST_LEVEL || !self.needs_manual_repair(volume) {
+            return Ok(());
+        }
+        let mut group = std::iter::once(volume).chain(self.sibling_volumes(volume));
+        if group.any(|member| member.repair() == Some(VolumeRepair::FromCopy)) {
+            return Ok(());
+        }
+        let message = reason!(VolumeDamaged, volume.name);
+        let refusal = Refusal::new(codes::IN_USE, message).field("machine", &machine.name);
+        Err(refusal.hint(reason!(ResumeFromCopy, volume.name)))
     }
 
     /// The machines that must leave `node` because it no longer has their volumes: the content was lost, or moved away
