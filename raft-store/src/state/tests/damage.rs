@@ -1,4 +1,5 @@
 use super::*;
+use crate::feed::FeedView;
 
 fn volume<'a>(world: &'a World, volume_name: &str) -> &'a VolumeRecord {
     world.state.volume_by_name(&name("default"), &name(volume_name)).unwrap()
@@ -88,6 +89,20 @@ fn repair_resets_the_start_backoff() {
 }
 
 #[test]
+fn a_worker_counts_copies_on_nodes_that_its_view_omits() {
+    for (copied, is_manual) in [(&["data", "wal"][..], false), (&["data"][..], true)] {
+        let mut world = database_world(6, copied);
+        report_damage(&mut world, false);
+        let mut view = FeedView::from_state(&world.state, node_id(2), (1, 99), vec![]);
+        view.node.as_mut().unwrap().role = Role::Worker;
+        let (on_worker, data) = (view.to_state(&Default::default()), volume(&world, "data"));
+        assert_eq!(on_worker.resume_plan(data).nodes, [node_id(3)].into());
+        assert_eq!(on_worker.nodes_with_good_copy(data), [node_id(3)].into());
+        assert_eq!(on_worker.needs_manual_repair(data), is_manual);
+    }
+}
+
+#[test]
 fn a_delayed_settlement_keeps_the_last_good_copy() {
     let mut world = database_world(6, &["data", "wal"]);
     send_report(&mut world, 2, "data", |volume, epoch| VolumeCommand::Settle { volume, epoch });
@@ -170,6 +185,21 @@ fn partly_copied_group_resumes_only_on_request() {
     assert_eq!(world.state.stranded_machines(node_id(2)).count(), 0);
     world.ok(repair(false, 3));
     assert_eq!(world.state.stranded_machines(node_id(2)).count(), 1);
+}
+
+#[test]
+fn partly_copied_group_cannot_move_to_its_copy_without_a_request() {
+    let lost_world = |level, copied: &[&str]| {
+        let mut world = database_world(level, copied);
+        report_loss(&mut world, 2, true);
+        world
+    };
+    let mut world = lost_world(6, &["data"]);
+    assert_eq!(world.err(move_begin(1, 1, 1, 3)), codes::IN_USE);
+    world.ok(repair(false, 3));
+    world.ok(move_begin(1, 1, 1, 3));
+    lost_world(6, &["data", "wal"]).ok(move_begin(1, 1, 1, 3));
+    lost_world(5, &["data"]).ok(move_begin(1, 1, 1, 3));
 }
 
 #[test]
