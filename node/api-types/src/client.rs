@@ -1,10 +1,12 @@
-//! The typed client of the admin API, for the command line, `demo` and tests.
+//! The client of the admin API. `calls` sends declared operations. The methods that take a path are for tests, which
+//! also send invalid requests.
 //!
 //! One connection is kept, and reopened when it breaks. A read whose response was lost is repeated once, at any address. A write
 //! is repeated once with its idempotency key, and only at the same address.
 
 mod address;
 mod body;
+mod calls;
 mod cluster_cas;
 mod dial;
 mod failover;
@@ -39,6 +41,7 @@ use crate::limits::{API_IMPORT_TIMEOUT, CLIENT_LINE_BYTES_MAX, CLIENT_RESPONSE_B
 pub use self::address::{ADMIN_PORT, Address, AddressError};
 pub use self::failover::merge_failures;
 pub use self::trust::fetch_pinned_ca;
+pub use crate::ops::encode_segment;
 pub use body::Body;
 
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -285,12 +288,16 @@ impl Client {
     /// Upgrades the connection to a two-way byte stream.
     pub async fn upgrade<B: Serialize>(&mut self, path: &str, body: &B) -> Result<TokioIo<Upgraded>, Failure> {
         let json = serde_json::to_vec(body).map_err(|error| Failure::internal(error.to_string()))?;
+        self.upgrade_with(path, json.into()).await
+    }
+
+    async fn upgrade_with(&mut self, path: &str, body: Bytes) -> Result<TokioIo<Upgraded>, Failure> {
         let headers = vec![
             (CONTENT_TYPE, HeaderValue::from_static("application/json")),
             (CONNECTION, HeaderValue::from_static("upgrade")),
             (UPGRADE, HeaderValue::from_static(UPGRADE_PROTOCOL)),
         ];
-        let request = ClientRequest { method: Method::POST, path: path.into(), body: json.into(), headers };
+        let request = ClientRequest { method: Method::POST, path: path.into(), body, headers };
         let response = self.request_with_timeout(self.timeout, request).await?;
         self.connection = None;
         if response.status().as_u16() != 101 {
@@ -510,18 +517,6 @@ impl ResponseStream {
         }
         Ok(None)
     }
-}
-
-/// Percent-encodes a URL path segment.
-pub fn encode_segment(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => out.push(byte as char),
-            _ => out.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    out
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Request extractors: read and write options, pagination and the body. Invalid input is rejected with the offending
 //! value.
 
+use std::marker::PhantomData;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -14,10 +15,6 @@ use fabric::json;
 use fabric::model::MachineState;
 use fabric::rpc::Refusal;
 use serde::de::DeserializeOwned;
-#[cfg(test)]
-use utoipa::IntoParams;
-#[cfg(test)]
-use utoipa::openapi::path::{Parameter, ParameterIn};
 
 use super::backend::{Caller, Query, Read, Write};
 use super::failure::Failure;
@@ -25,24 +22,25 @@ use super::rights::roles;
 use crate::client::IDEMPOTENCY_KEY;
 use crate::json::{SerdeMessage, truncated_message, without_position};
 use crate::limits::*;
-use crate::openapi;
+use crate::operations;
+use crate::ops::{self, Accepts, Key, LongPoll};
 use crate::respond::{ApiError, ApiResult};
 use crate::shared::ApiState;
 
 /// Query parameters in the order of the URL.
-pub(crate) struct Params(Vec<(String, String)>);
+struct RawParams(Vec<(String, String)>);
 
-impl Params {
+impl RawParams {
     fn from_parts(parts: &Parts) -> Result<Self, Failure> {
         if parts.uri.query().is_none() {
-            return Ok(Params(Vec::new()));
+            return Ok(RawParams(Vec::new()));
         }
         let Ok(UrlQuery(pairs)) = UrlQuery::<Vec<(String, String)>>::try_from_uri(&parts.uri) else {
             return Err(Failure::invalid("query", parts.uri.query().unwrap_or(""), "URL-encoded key=value pairs"));
         };
         let route = parts.extensions.get::<MatchedPath>().filter(|_| !pairs.is_empty());
-        let Some(route) = route else { return Ok(Params(pairs)) };
-        let allowed = openapi::query_parameters(&parts.method, openapi::documented_route(route.as_str()));
+        let Some(route) = route else { return Ok(RawParams(pairs)) };
+        let allowed = operations::query_parameters(&parts.method, route.as_str());
         for (index, (key, value)) in pairs.iter().enumerate() {
             if !allowed.contains(&key.as_str()) {
                 let message = format!("unknown query parameter {key:?}");
@@ -58,20 +56,19 @@ impl Params {
                 return Err(Refusal::new("invalid", message).field(key, value).into());
             }
         }
-        Ok(Params(pairs))
+        Ok(RawParams(pairs))
     }
 
     fn raw_value(&self, key: &str) -> Option<&str> {
         self.0.iter().find(|(name, _)| name == key).map(|(_, value)| value.as_str())
     }
 
-    /// Parses the value of `key`. `rule` describes the valid values for the error message.
-    pub(crate) fn get<T: FromStr>(&self, key: &str, rule: &str) -> Result<Option<T>, Failure> {
+    fn get<T: FromStr>(&self, key: &str, rule: &str) -> Result<Option<T>, Failure> {
         self.raw_value(key).map(|text| text.parse().map_err(|_| Failure::invalid(key, text, rule))).transpose()
     }
 
-    /// Parses a boolean, or returns `default` if absent. Case-insensitive, since Python clients send `True`.
-    pub(crate) fn flag(&self, key: &str, default: bool) -> Result<bool, Failure> {
+    /// Case-insensitive, since Python clients send `True`.
+    fn flag(&self, key: &str, default: bool) -> Result<bool, Failure> {
         match self.raw_value(key) {
             Some(text) if text.eq_ignore_ascii_case("true") => Ok(true),
             Some(text) if text.eq_ignore_ascii_case("false") => Ok(false),
@@ -81,10 +78,57 @@ impl Params {
     }
 }
 
-impl FromRequestParts<ApiState> for Params {
+/// The query of a request for the operation `O`. Only parameters that `O` declares can be read.
+pub(crate) struct Params<O>(RawParams, PhantomData<fn() -> O>);
+
+impl<O> Params<O> {
+    /// Parses the value of `key`. `rule` describes the valid values for the error message.
+    pub(crate) fn get<T: FromStr>(&self, key: impl DeclaredBy<O>, rule: &str) -> Result<Option<T>, Failure> {
+        self.0.get(key.name(), rule)
+    }
+
+    /// Parses a boolean, or returns `default` if absent.
+    pub(crate) fn flag<P>(&self, key: Key<P, bool>, default: bool) -> Result<bool, Failure>
+    where
+        O: Accepts<P>,
+    {
+        self.0.flag(key.name, default)
+    }
+
+    /// How long an operation waits for each service.
+    pub(crate) fn deploy_timeout(&self) -> Result<Duration, Failure>
+    where
+        O: Accepts<ops::DeployOptions>,
+    {
+        let requested = self.get(ops::DeployOptions::TIMEOUT_MS, "milliseconds")?;
+        Ok(requested.map_or(DEPLOY_TIMEOUT, Duration::from_millis).min(DEPLOY_TIMEOUT_MAX))
+    }
+
+    /// The long-polling timeout.
+    pub(crate) fn wait_timeout(&self) -> Result<Duration, Failure>
+    where
+        O: LongPoll,
+    {
+        let requested = self.0.get(ops::WaitOptions::TIMEOUT_MS.name, "milliseconds")?;
+        Ok(requested.map_or(API_WAIT_MAX, Duration::from_millis).min(API_WAIT_MAX))
+    }
+}
+
+/// A query parameter of the operation `O`.
+pub(crate) trait DeclaredBy<O> {
+    fn name(&self) -> &'static str;
+}
+
+impl<O: Accepts<P>, P, T> DeclaredBy<O> for Key<P, T> {
+    fn name(&self) -> &'static str {
+        self.name
+    }
+}
+
+impl<O> FromRequestParts<ApiState> for Params<O> {
     type Rejection = ApiError;
     async fn from_request_parts(parts: &mut Parts, _: &ApiState) -> ApiResult<Self> {
-        Ok(Params::from_parts(parts)?)
+        Ok(Params(RawParams::from_parts(parts)?, PhantomData))
     }
 }
 
@@ -94,65 +138,19 @@ fn authorized_caller(parts: &Parts) -> Result<Caller, Failure> {
     let caller = parts.extensions.get::<Caller>().cloned();
     let caller = caller.ok_or_else(|| Failure::new("unauthenticated", "authentication required"))?;
     let route = parts.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str);
-    roles::check_operation(&caller, &parts.method, openapi::documented_route(route))?;
+    roles::check_operation(&caller, &parts.method, route)?;
     Ok(caller)
-}
-
-/// Read options.
-#[cfg(test)]
-#[derive(Debug, IntoParams)]
-#[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
-pub(crate) struct ReadParams {
-    /// `linearizable`: the response reflects every write acknowledged before this request.
-    consistency: Option<String>,
 }
 
 impl FromRequestParts<ApiState> for Read {
     type Rejection = ApiError;
     async fn from_request_parts(parts: &mut Parts, _: &ApiState) -> ApiResult<Self> {
-        let linearizable = match Params::from_parts(parts)?.raw_value("consistency") {
+        let linearizable = match RawParams::from_parts(parts)?.raw_value("consistency") {
             None | Some("stale") => false,
             Some("linearizable") => true,
             Some(other) => return Err(Failure::invalid("consistency", other, "linearizable or stale").into()),
         };
         Ok(Read { caller: authorized_caller(parts)?, linearizable })
-    }
-}
-
-#[cfg(test)]
-#[derive(Debug, IntoParams)]
-#[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
-struct DryRun {
-    /// Validate the request and return its result, but change nothing.
-    dry_run: Option<bool>,
-}
-
-#[cfg(test)]
-#[derive(Debug, IntoParams)]
-#[into_params(parameter_in = Header)]
-#[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
-struct WriteHeaders {
-    /// A request with a previously used key is not executed again; it returns the original result.
-    #[param(rename = "Idempotency-Key")]
-    idempotency_key: Option<String>,
-    /// The ETag that the object must still have.
-    #[param(rename = "If-Match")]
-    if_match: Option<String>,
-}
-
-/// Write options.
-#[cfg(test)]
-#[derive(Debug)]
-pub(crate) struct WriteParams;
-
-#[cfg(test)]
-impl IntoParams for WriteParams {
-    fn into_params(_: impl Fn() -> Option<ParameterIn>) -> Vec<Parameter> {
-        let mut all = DryRun::into_params(|| Some(ParameterIn::Query));
-        all.extend(WriteHeaders::into_params(|| Some(ParameterIn::Header)));
-        all
     }
 }
 
@@ -191,27 +189,9 @@ impl FromRequestParts<ApiState> for Write {
             caller: authorized_caller(parts)?,
             idempotency: idempotency_key(parts)?,
             if_revision: parse_if_match(&parts.headers)?,
-            dry_run: Params::from_parts(parts)?.flag("dry_run", false)?,
+            dry_run: RawParams::from_parts(parts)?.flag("dry_run", false)?,
         })
     }
-}
-
-/// Pagination and filters.
-#[cfg(test)]
-#[derive(Debug, IntoParams)]
-#[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
-pub(crate) struct ListParams {
-    /// At most this many items, 1 to 1000.
-    limit: Option<u32>,
-    /// The `next_cursor` of the previous page.
-    cursor: Option<String>,
-    /// `key=value` or `key`. If repeated, all must match.
-    label: Option<Vec<String>>,
-    /// Observed state (machines only).
-    state: Option<String>,
-    /// Name or id of the owner (machines only).
-    node: Option<String>,
 }
 
 fn parse_state(text: &str) -> Result<MachineState, Failure> {
@@ -227,7 +207,7 @@ fn parse_state(text: &str) -> Result<MachineState, Failure> {
 impl FromRequestParts<ApiState> for Query {
     type Rejection = ApiError;
     async fn from_request_parts(parts: &mut Parts, _: &ApiState) -> ApiResult<Self> {
-        let params = Params::from_parts(parts)?;
+        let params = RawParams::from_parts(parts)?;
         let rule = format!("1 to {API_LIST_MAX}");
         let limit = params.get("limit", &rule)?.unwrap_or(API_LIST_DEFAULT);
         if !(1..=API_LIST_MAX).contains(&limit) {
@@ -256,46 +236,6 @@ fn parse_label_filter(text: &str) -> (String, Option<String>) {
     match text.split_once('=') {
         Some((key, value)) => (key.to_owned(), Some(value.to_owned())),
         None => (text.to_owned(), None),
-    }
-}
-
-/// Long-polling options.
-#[cfg(test)]
-#[derive(Debug, IntoParams)]
-#[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
-pub(crate) struct WaitParams {
-    /// The state to wait for: `running`, `ready` (stays up or passes its health check), `stopped` or `gone` for
-    /// machines, `done` for operations.
-    wait: Option<String>,
-    /// Maximum wait in milliseconds, up to 25000. After that the response is 504 and the client may retry.
-    timeout_ms: Option<u64>,
-}
-
-/// Parameters of requests that start an operation on a project or an app.
-#[cfg(test)]
-#[derive(Debug, IntoParams)]
-#[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
-pub(crate) struct DeployTimeoutParams {
-    /// Maximum wait for each service in milliseconds, up to one day. Default: 60000, plus the time that a deployed
-    /// project's health checks and stop timeouts allow.
-    timeout_ms: Option<u64>,
-}
-
-impl Params {
-    /// How long an operation waits for each service.
-    pub(crate) fn deploy_timeout(&self) -> Result<Duration, Failure> {
-        let requested = self.get("timeout_ms", "milliseconds")?;
-        Ok(requested
-            .map_or(crate::limits::DEPLOY_TIMEOUT, Duration::from_millis)
-            .min(crate::limits::DEPLOY_TIMEOUT_MAX))
-    }
-
-    /// The long-polling timeout.
-    pub(crate) fn wait_timeout(&self) -> Result<Duration, Failure> {
-        let requested = self.get("timeout_ms", "milliseconds")?.map_or(API_WAIT_MAX, Duration::from_millis);
-        Ok(requested.min(API_WAIT_MAX))
     }
 }
 
@@ -443,8 +383,8 @@ mod tests {
         #[test]
         fn arbitrary_queries_and_headers_do_not_panic(query in "[a-z%=&0-9]{0,60}", header in prop::collection::vec(any::<u8>(), 0..20)) {
             if let Some(parts) = request_parts(&format!("/v1/nodes?{query}"), &header) {
-                let params = Params::from_parts(&parts);
-                let _ = params.map(|params| (params.wait_timeout().is_ok(), params.flag("follow", true).is_ok()));
+                let params = RawParams::from_parts(&parts).map(|raw| Params::<ops::GetStatus>(raw, PhantomData));
+                let _ = params.map(|params| (params.wait_timeout().is_ok(), params.0.flag("follow", true).is_ok()));
                 let _ = (parse_if_match(&parts.headers), idempotency_key(&parts));
             }
         }

@@ -37,6 +37,7 @@ use super::redact::Redaction;
 use super::sessions::{self, CODE_PREFIX, Credential, SESSION_PATH, Sessions};
 use crate::backends::Backends;
 use crate::limits::*;
+use crate::operations;
 use crate::respond::{ApiError, PROBLEM_JSON};
 use crate::time_budget;
 
@@ -45,8 +46,6 @@ use crate::site_proxy;
 use crate::types::ALL_SITES;
 use fabric::rpc::BoxFuture;
 
-/// Paths that need no token.
-pub(crate) const PUBLIC_PATHS: [&str; 5] = ["/healthz", "/readyz", "/v1/login", "/v1/login/begin", "/v1/login/finish"];
 /// Path of the OpenAPI document, which is the same for all callers.
 pub(crate) const OPENAPI_PATH: &str = "/v1/openapi.json";
 
@@ -71,7 +70,7 @@ enum RequestKind {
 
 impl RequestKind {
     fn classify(parts: &Parts) -> Self {
-        if parts.method == Method::GET && !PUBLIC_PATHS.contains(&parts.uri.path()) {
+        if parts.method == Method::GET && !operations::is_public(parts.uri.path()) {
             return RequestKind::Standard;
         }
         // The segments after `/v1/tenants/NAME`.
@@ -82,7 +81,7 @@ impl RequestKind {
             _ => false,
         };
         match parts.uri.path().rsplit('/').next() {
-            _ if PUBLIC_PATHS.contains(&parts.uri.path()) => RequestKind::Public,
+            _ if operations::is_public(parts.uri.path()) => RequestKind::Public,
             _ if is_bulk => RequestKind::Bulk,
             Some("images") if parts.method == Method::POST => RequestKind::PackImage,
             Some("archives" | "content") if parts.method == Method::POST => RequestKind::Import,
@@ -403,7 +402,7 @@ impl Gate {
         self.check_host_and_origin(transport, request.headers())?;
         reject_token_in_url(request.uri())?;
         let site = site_proxy::strip_site(request.uri_mut()).filter(|site| !self.backends.site.is_local_site(site));
-        let (page, is_public) = (self.serve_page(&request), PUBLIC_PATHS.contains(&request.uri().path()));
+        let (page, is_public) = (self.serve_page(&request), operations::is_public(request.uri().path()));
         if (site.is_some() || transport == Transport::Site)
             && (is_public || request.uri().path().starts_with(SESSION_PATH))
         {

@@ -1,6 +1,6 @@
 //! The admin API server: HTTP and JSON under `/v1`, on a Unix socket and a TCP port.
 //!
-//! A request passes through `port` (connections), `gate` (authentication, limits and redaction), `routes` and a
+//! A request passes through `port` (connections), `gate` (authentication, limits and redaction), `router` and a
 //! function in `handlers`, which checks `rights` and calls one of the [`Backends`]. This crate never accesses the
 //! ledger, gossip or machines directly, and makes no cluster decisions, so its tests need no cluster.
 //!
@@ -18,15 +18,15 @@ mod gate;
 mod handlers;
 mod local_api;
 mod metrics;
-mod openapi;
 #[cfg(test)]
 mod openapi_generator;
+mod operations;
 mod port;
 mod request_tenant;
 mod respond;
 mod rights;
+mod route;
 mod router;
-mod routes;
 mod service_api;
 mod sessions;
 mod shared;
@@ -36,9 +36,7 @@ mod tests;
 mod time_budget;
 mod waiting;
 
-#[cfg(test)]
-use smartnode_api_schemas::types as schema;
-use smartnode_api_types::{backend, client, failure, frames, json, limits, redact, types};
+use smartnode_api_types::{backend, client, failure, frames, json, limits, ops, redact, types};
 
 pub use backends::Backends;
 pub use gate::PageHandler;

@@ -1,7 +1,5 @@
-//! Adds to the OpenAPI document what handler annotations omit: the error responses common to all routes, and the bounds
-//! of parameters and fields, so that generated clients can validate input.
-//!
-//! A route accepts only the query parameters that the document lists for it.
+//! Generates the OpenAPI document from the declarations. Adds the error responses common to all operations, and the
+//! bounds of parameters and fields, so that generated clients can validate input.
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
@@ -13,12 +11,11 @@ use fabric::model::{
 };
 use serde_json::{Value, json};
 use smartnode_kv::limits::{KEY_BYTES_MAX, METADATA_BYTES_MAX, TTL_MIN};
-use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
-use utoipa::openapi::{Info, License, OpenApi, SecurityRequirement};
 
-use super::gate::PUBLIC_PATHS;
 use super::respond::PROBLEM_JSON;
 use crate::limits::{API_LABEL_FILTERS_MAX, API_LIST_MAX, IDEMPOTENCY_KEY_BYTES_MAX, REFERENCE_BYTES_MAX};
+use crate::operations::is_public;
+use crate::ops;
 use crate::types::MAX_OUTAGE_MS;
 
 /// Status, name and description of the errors that a route may return without declaring them.
@@ -35,30 +32,32 @@ const COMMON_ERRORS: [(&str, &str, &str); 7] = [
 /// The OpenAPI 3.1 document, generated from the code.
 pub(crate) fn openapi() -> &'static Value {
     static DOCUMENT: OnceLock<Value> = OnceLock::new();
-    DOCUMENT.get_or_init(|| complete_document(&base_document()))
+    DOCUMENT.get_or_init(|| complete_document(base_document()))
 }
 
-/// The document generated from the handler annotations alone.
-fn base_document() -> OpenApi {
-    let mut api = crate::routes::annotations();
-    let mut info = Info::new("smartnode", "v1");
-    info.description = Some(
-        "The smartnode admin API. Any node serves requests for the whole cluster. Errors are RFC 9457 problem \
-         documents."
-            .into(),
-    );
-    let mut license = License::new("MIT OR Apache-2.0");
-    license.identifier = Some("MIT OR Apache-2.0".into());
-    info.license = Some(license);
-    api.info = info;
-    let bearer = SecurityScheme::Http(HttpBuilder::new().scheme(HttpAuthScheme::Bearer).build());
-    api.components.get_or_insert_default().add_security_scheme("token", bearer);
-    api.security = Some(vec![SecurityRequirement::new("token", Vec::<String>::new())]);
-    api
+/// The document generated from the declarations alone.
+fn base_document() -> Value {
+    let (mut schemas, mut paths) = (ops::content::Schemas::new(), json!({}));
+    for description in ops::describe_all(&mut schemas) {
+        let spec = description.spec;
+        paths[spec.path][spec.method.to_lowercase()] = description.into_json();
+    }
+    json!({
+        "openapi": "3.1.0",
+        "info": {
+            "title": "smartnode",
+            "version": "v1",
+            "description": "The smartnode admin API. Any node serves requests for the whole cluster. Errors are RFC 9457 \
+                            problem documents.",
+            "license": { "name": "MIT OR Apache-2.0", "identifier": "MIT OR Apache-2.0" },
+        },
+        "paths": paths,
+        "components": { "schemas": schemas, "securitySchemes": { "token": { "type": "http", "scheme": "bearer" } } },
+        "security": [{ "token": [] }],
+    })
 }
 
-fn complete_document(api: &OpenApi) -> Value {
-    let mut document = serde_json::to_value(api).unwrap_or_default();
+fn complete_document(mut document: Value) -> Value {
     for (field, rule) in all_field_bounds() {
         if let Some(schema) =
             document.pointer_mut(&format!("/components/schemas/{}", field.replace('.', "/properties/")))
@@ -104,7 +103,7 @@ fn merge(into: &mut Value, patch: Value) {
 
 /// Adds security settings, parameter bounds and common error responses to one operation.
 fn complete_operation(path: &str, method: &str, operation: &mut Value) {
-    let is_public = PUBLIC_PATHS.contains(&path);
+    let is_public = is_public(path);
     if is_public {
         operation["security"] = json!([]);
     }
@@ -112,13 +111,7 @@ fn complete_operation(path: &str, method: &str, operation: &mut Value) {
     let mut parameter_names = BTreeSet::new();
     for parameter in parameters.into_iter().flatten() {
         let name = parameter["name"].as_str().unwrap_or_default().to_owned();
-        let schema = &mut parameter["schema"];
-        // Remove `null` from the type of optional parameters. They can be omitted, but URLs and headers cannot express
-        // null.
-        if let Some(kind) = schema["type"].get(0).cloned() {
-            schema["type"] = kind;
-        }
-        merge(schema, parameter_bounds(path, &name));
+        merge(&mut parameter["schema"], parameter_bounds(path, &name));
         parameter_names.insert(name);
     }
     let has_input = !parameter_names.is_empty() || operation.get("requestBody").is_some();
@@ -182,6 +175,8 @@ fn parameter_bounds(path: &str, name: &str) -> Value {
         "id" if path.starts_with("/v1/operations") => json!({ "pattern": "^[0-9a-fA-F]{32}$" }),
         "month" => json!({ "pattern": "^(19[7-9][0-9]|[2-8][0-9]{3})-(0[1-9]|1[0-2])$" }),
         "limit" => json!({ "minimum": 1, "maximum": API_LIST_MAX }),
+        "lines" => json!({ "minimum": 1, "maximum": 10_000 }),
+        "last" => json!({ "minimum": 1, "maximum": 2_000 }),
         "label" => json!({ "maxItems": API_LABEL_FILTERS_MAX }),
         "key" => json!({ "minLength": 1, "maxLength": KEY_BYTES_MAX }),
         "cursor" | "prefix" if path.contains("/kv/") => json!({ "maxLength": KEY_BYTES_MAX }),
@@ -409,7 +404,7 @@ mod tests {
     use axum::http::Method;
 
     use super::*;
-    use crate::openapi::query_parameters;
+    use crate::operations::query_parameters;
     use crate::types::CreateMachine;
 
     #[test]
@@ -426,7 +421,7 @@ mod tests {
             for (method, operation) in methods.as_object().unwrap() {
                 let responses = operation["responses"].as_object().unwrap();
                 assert!(responses.contains_key("default"), "{method} {path}");
-                assert_eq!(responses.contains_key("401"), !PUBLIC_PATHS.contains(&path.as_str()), "{method} {path}");
+                assert_eq!(responses.contains_key("401"), !is_public(path), "{method} {path}");
                 for (status, response) in responses.iter().filter(|(status, _)| status.starts_with(['4', '5'])) {
                     let mut kinds = response["content"].as_object().into_iter().flat_map(|content| content.keys());
                     assert!(kinds.all(|kind| kind == PROBLEM_JSON), "{method} {path} {status}");

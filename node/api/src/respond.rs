@@ -95,6 +95,15 @@ impl<T: Serialize> IntoResponse for WithEtag<T> {
     }
 }
 
+/// A response, or 204 if there is none.
+pub(crate) struct OrNoContent<R>(pub Option<R>);
+
+impl<R: IntoResponse> IntoResponse for OrNoContent<R> {
+    fn into_response(self) -> Response {
+        self.0.map_or_else(|| StatusCode::NO_CONTENT.into_response(), R::into_response)
+    }
+}
+
 /// A 202 response with the operation and its URL in `Location`.
 pub(crate) struct Accepted(pub Operation);
 

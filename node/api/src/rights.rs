@@ -1,12 +1,11 @@
 //! Authorization at the admin port, in two steps. Before every handler, [`roles::check_operation`] checks the caller's
-//! role against the permissions in [`table`]. The handler then checks resource ownership with the functions below. The
-//! ledger's leader checks the tenant of each command again.
+//! role against the operation's declared permission. The handler then checks resource ownership with the functions
+//! below. The ledger's leader checks the tenant of each command again.
 //!
 //! Other tenants' resources are reported as not found.
 
 pub(crate) mod hints;
 pub(crate) mod roles;
-mod table;
 
 use fabric::model::{MachineOptions, Name};
 

@@ -11,10 +11,59 @@ use fabric::rpc::Refusal;
 
 use super::failure::{Class, Failure};
 use super::gate::OPENAPI_PATH;
-use super::handlers::ApiState;
-use super::openapi::openapi_json;
-use super::routes::route_table;
+use super::handlers::{
+    ApiState, access, apps, backup, ca, chunks, cluster, connectivity, disks, history, images, ingress, kv, lifecycle,
+    logins, logs, machines, networks, nodes, projects, retained, secrets, service, sessions, sinks, sites, streams,
+    tenant_policy, tenants, terminals, usage, volume_backups, volumes,
+};
 use crate::respond::ApiError;
+use crate::route::Route;
+
+/// All operations with their handlers.
+pub(crate) fn all_routes() -> impl Iterator<Item = Route> {
+    [
+        access::routes(),
+        apps::routes(),
+        backup::routes(),
+        ca::routes(),
+        chunks::routes(),
+        cluster::routes(),
+        connectivity::routes(),
+        disks::routes(),
+        history::routes(),
+        images::routes(),
+        ingress::routes(),
+        kv::routes(),
+        lifecycle::routes(),
+        logins::routes(),
+        logs::routes(),
+        machines::routes(),
+        networks::routes(),
+        nodes::routes(),
+        projects::routes(),
+        retained::routes(),
+        secrets::routes(),
+        service::routes(),
+        sessions::routes(),
+        sinks::routes(),
+        sites::routes(),
+        streams::routes(),
+        tenant_policy::routes(),
+        tenants::routes(),
+        terminals::routes(),
+        usage::routes(),
+        volume_backups::routes(),
+        volumes::routes(),
+    ]
+    .into_iter()
+    .flatten()
+}
+
+/// The checked-in OpenAPI document. A test verifies that it matches the declarations.
+pub(crate) fn openapi_json() -> String {
+    let compressed: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/openapi.json.gz"));
+    std::io::read_to_string(flate2::bufread::GzDecoder::new(compressed)).expect("the build script compressed text")
+}
 
 async fn serve_openapi() -> impl IntoResponse {
     static TEXT: LazyLock<String> = LazyLock::new(openapi_json);
@@ -37,7 +86,11 @@ async fn no_such_method(request: Request) -> ApiError {
 pub(crate) fn router(shared: ApiState) -> Router {
     static ROUTES: OnceLock<Router<ApiState>> = OnceLock::new();
     let routes = ROUTES.get_or_init(|| {
-        route_table()
+        let add = |router: Router<ApiState>, Route { spec, handler }| {
+            spec.paths().fold(router, |router, path| router.route(path, handler.clone()))
+        };
+        all_routes()
+            .fold(Router::new(), add)
             .route(OPENAPI_PATH, get(serve_openapi))
             .method_not_allowed_fallback(no_such_method)
             .fallback(no_such_path)

@@ -152,6 +152,12 @@ pub enum SiteDeploymentKind {
     Export,
 }
 
+impl std::fmt::Display for SiteDeploymentKind {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(self.as_str())
+    }
+}
+
 impl SiteDeploymentKind {
     pub fn as_str(self) -> &'static str {
         match self {

@@ -8,22 +8,29 @@ use fabric::model::Name;
 use super::{ApiState, RemoteAddress, ResourcePath};
 use crate::backend::{IssuedApiToken, Query, Read, Rights, Write};
 use crate::extract::{JsonBody, Params, PathParams};
-#[cfg(test)]
-use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::{Class, Failure};
+use crate::ops;
 use crate::respond::{ApiResult, Json, WithEtag};
 use crate::rights::{self, roles};
-#[cfg(test)]
-use crate::schema;
+use crate::route::{Route, bind};
 use crate::types::{
     AccessDecision, ApiToken, CreateApiToken, List, NewApiTokenResponse, PutMember, TenantMember, WhoAmI, parse_name,
 };
 
-/// List a tenant's members, sorted by name.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/members", tag = "access",
-    params(ListParams, ReadParams, ("tenant" = String, Path)),
-    responses((status = 200, body = schema::List<schema::TenantMember>))))]
-pub(crate) async fn list_members(
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        bind(ops::ListMembers, list_members),
+        bind(ops::PutMember, put_member),
+        bind(ops::RemoveMember, remove_member),
+        bind(ops::ListApiTokens, list_tokens),
+        bind(ops::CreateApiToken, create_token),
+        bind(ops::RevokeApiToken, revoke_token),
+        bind(ops::WhoAmI, who_am_i),
+        bind(ops::CanI, can_i),
+    ]
+}
+
+async fn list_members(
     State(shared): State<ApiState>,
     read: Read,
     query: Query,
@@ -34,12 +41,7 @@ pub(crate) async fn list_members(
     Ok(Json(List::from_page(page, |member| member.name.clone())))
 }
 
-/// Add a member to a tenant or change a member's role. The new role applies to the member's tokens immediately.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/members/{name}", tag = "access",
-    request_body = schema::PutMember,
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = schema::TenantMember))))]
-pub(crate) async fn put_member(
+async fn put_member(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -50,11 +52,7 @@ pub(crate) async fn put_member(
     Ok(WithEtag::ok(member.revision, member))
 }
 
-/// Remove a member and revoke all of the member's tokens.
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/members/{name}", tag = "access",
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 204, description = "Removed"))))]
-pub(crate) async fn remove_member(
+async fn remove_member(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -64,17 +62,13 @@ pub(crate) async fn remove_member(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// List API tokens: those of one tenant, or all that the caller may see.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/api-tokens", tag = "access",
-    params(ListParams, ReadParams, ("tenant" = Option<String>, Query, description = "Filter by tenant")),
-    responses((status = 200, body = schema::List<schema::ApiToken>))))]
-pub(crate) async fn list_tokens(
+async fn list_tokens(
     State(shared): State<ApiState>,
     read: Read,
     query: Query,
-    params: Params,
+    params: Params<ops::ListApiTokens>,
 ) -> ApiResult<Json<List<ApiToken>>> {
-    let tenant = params.get::<Name>("tenant", "a tenant name")?;
+    let tenant = params.get::<Name>(ops::ListApiTokensQuery::TENANT, "a tenant name")?;
     match &tenant {
         Some(tenant) => rights::check_tenant(&*shared.backends.auth, &read.caller, tenant)?,
         None => rights::require_operator_or_tenant(&read.caller)?,
@@ -83,12 +77,7 @@ pub(crate) async fn list_tokens(
     Ok(Json(List::from_page(page, |token| token.id.clone())))
 }
 
-/// Create an API token. Its secret appears only in this response. A repeated `Idempotency-Key` is rejected and creates
-/// no second token.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/api-tokens", tag = "access", request_body = schema::CreateApiToken,
-    params(WriteParams),
-    responses((status = 201, body = schema::NewApiTokenResponse))))]
-pub(crate) async fn create_token(
+async fn create_token(
     State(shared): State<ApiState>,
     write: Write,
     JsonBody(token): JsonBody<CreateApiToken>,
@@ -113,11 +102,7 @@ fn token_response(created: IssuedApiToken, remote: Option<&RemoteAddress>) -> Ne
     NewApiTokenResponse { token, id: view.id, expires_ms: view.expires_ms, fingerprint, login }
 }
 
-/// Revoke an API token and close the streams opened with it.
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/api-tokens/{id}", tag = "access", params(WriteParams, ("id" = String,
-    Path)),
-    responses((status = 204, description = "Revoked"))))]
-pub(crate) async fn revoke_token(
+async fn revoke_token(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(id): PathParams<String>,
@@ -131,10 +116,7 @@ pub(crate) async fn revoke_token(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Show the caller's role, tenant and token.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/whoami", tag = "access",
-    responses((status = 200, body = schema::WhoAmI))))]
-pub(crate) async fn who_am_i(State(shared): State<ApiState>, read: Read) -> ApiResult<Json<WhoAmI>> {
+async fn who_am_i(State(shared): State<ApiState>, read: Read) -> ApiResult<Json<WhoAmI>> {
     let token = match read.caller.token {
         Some(id) => Some(shared.backends.access.api_token(&read, id).await?.item),
         None => None,
@@ -149,23 +131,17 @@ pub(crate) async fn who_am_i(State(shared): State<ApiState>, read: Read) -> ApiR
     Ok(Json(WhoAmI { subject: read.caller.subject, role, tenant, token, user_id, grants }))
 }
 
-/// Check whether the caller may perform an action, without performing it.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/whoami/can", tag = "access",
-    params(("verb" = String, Query, description = "Action, such as `see`, `update` or `exec`"),
-        ("resource" = String, Query, description = "Resource kind with an optional name, such as `machine` or `machine/web`"),
-        ("tenant" = Option<String>, Query, description = "Tenant that owns the resource")),
-    responses((status = 200, body = schema::AccessDecision))))]
-pub(crate) async fn can_i(
+async fn can_i(
     State(shared): State<ApiState>,
     read: Read,
-    params: Params,
+    params: Params<ops::CanI>,
 ) -> ApiResult<Json<AccessDecision>> {
-    let verb = params.get::<String>("verb", "a verb")?.unwrap_or_default();
-    let resource = params.get::<String>("resource", "a resource kind")?.unwrap_or_default();
+    let verb = params.get::<String>(ops::CanIQuery::VERB, "a verb")?.unwrap_or_default();
+    let resource = params.get::<String>(ops::CanIQuery::RESOURCE, "a resource kind")?.unwrap_or_default();
     let (kind, name) = resource.split_once('/').map_or((&*resource, None), |(kind, name)| (kind, Some(name)));
     let (verb, kind) = roles::normalize(&verb, kind);
     let name = name.map(|name| parse_name(kind, name)).transpose()?;
-    let tenant = params.get::<Name>("tenant", "a tenant name")?;
+    let tenant = params.get::<Name>(ops::CanIQuery::TENANT, "a tenant name")?;
     let decision = roles::check_permission(&read.caller, verb, kind).and_then(|()| match (&tenant, &name) {
         (Some(tenant), name) => {
             rights::check_tenant(&*shared.backends.auth, &read.caller, tenant)?;

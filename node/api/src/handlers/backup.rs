@@ -4,7 +4,6 @@ use std::convert::Infallible;
 
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
@@ -12,24 +11,27 @@ use futures_util::StreamExt;
 use super::{ApiState, StreamSlot};
 use crate::backend::{Read, Write};
 use crate::extract::JsonBody;
-#[cfg(test)]
-use crate::extract::WriteParams;
 use crate::failure::Failure;
-use crate::respond::{ApiResult, Json};
+use crate::ops;
+use crate::respond::{ApiResult, Json, OrNoContent};
 use crate::rights;
-#[cfg(test)]
-use crate::schema;
+use crate::route::{Route, bind};
 use crate::types::{
     BackUpCluster, BackupLineage, CreateBackup, RecoverLedger, Recovery, UpdateBackupSchedule, VolumeBackups,
 };
 
-/// Recover from this node's copy of the ledger after a majority of voters is permanently lost. Machines keep running.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/self/recover", tag = "cluster", request_body = schema::RecoverLedger,
-    params(WriteParams),
-    responses((status = 200, body = schema::Recovery), (status = 403, body = schema::Problem),
-        (status = 404, body = schema::Problem),
-        (status = 409, description = "A quorum may still exist, or recovery must run on another node", body = schema::Problem))))]
-pub(crate) async fn recover(
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        bind(ops::RecoverLedger, recover),
+        bind(ops::BackUpCluster, backup),
+        bind(ops::SetClusterSchedule, set_schedule),
+        bind(ops::GetClusterSchedule, get_schedule),
+        bind(ops::UpdateClusterSchedule, update_schedule),
+        bind(ops::GetLineage, lineage),
+    ]
+}
+
+async fn recover(
     State(shared): State<ApiState>,
     write: Write,
     JsonBody(request): JsonBody<RecoverLedger>,
@@ -41,12 +43,7 @@ pub(crate) async fn recover(
     Ok(Json(shared.backends.recovery.recover(&write, &request.dead).await?))
 }
 
-/// Download everything needed to restore the cluster, including the CA's private key. The body consists of framed
-/// records, described in `docs/recovery.md`. The last record marks the backup as complete.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/backup", tag = "cluster", request_body = schema::CreateBackup,
-    responses((status = 200, description = "`application/octet-stream`"), (status = 403, body = schema::Problem),
-        (status = 409, description = "This node has no complete copy of the ledger", body = schema::Problem))))]
-pub(crate) async fn backup(
+async fn backup(
     State(shared): State<ApiState>,
     read: Read,
     JsonBody(request): JsonBody<CreateBackup>,
@@ -61,31 +58,16 @@ pub(crate) async fn backup(
     Ok(([(CONTENT_TYPE, "application/octet-stream")], body).into_response())
 }
 
-/// Set or remove the cluster backup schedule. Operators only.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/backup", tag = "cluster",
-    operation_id = "schedule", request_body = schema::BackUpCluster,
-    params(WriteParams),
-    responses((status = 200, body = schema::VolumeBackups),
-        (status = 204, description = "Schedule removed"),
-        (status = 403, body = schema::Problem))))]
-pub(crate) async fn set_schedule(
+async fn set_schedule(
     State(shared): State<ApiState>,
     write: Write,
     JsonBody(request): JsonBody<BackUpCluster>,
-) -> ApiResult<Response> {
+) -> ApiResult<OrNoContent<Json<VolumeBackups>>> {
     rights::require_operator(&write.caller)?;
-    Ok(match shared.backends.recovery.schedule_backups(&write, request).await? {
-        Some(schedule) => Json(schedule).into_response(),
-        None => StatusCode::NO_CONTENT.into_response(),
-    })
+    Ok(OrNoContent(shared.backends.recovery.schedule_backups(&write, request).await?.map(Json)))
 }
 
-/// Get the cluster backup schedule and its latest result. Operators only.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/backup", tag = "cluster",
-    operation_id = "scheduled",
-    responses((status = 200, body = schema::VolumeBackups), (status = 403, body = schema::Problem),
-        (status = 404, description = "No schedule is configured", body = schema::Problem))))]
-pub(crate) async fn get_schedule(State(shared): State<ApiState>, read: Read) -> ApiResult<Json<VolumeBackups>> {
+async fn get_schedule(State(shared): State<ApiState>, read: Read) -> ApiResult<Json<VolumeBackups>> {
     rights::require_operator(&read.caller)?;
     let schedule = shared.backends.recovery.backup_schedule().await?;
     Ok(schedule.map(Json).ok_or_else(no_schedule)?)
@@ -96,11 +78,7 @@ fn no_schedule() -> Failure {
         .hint("smartnode backup --to s3://BUCKET/PREFIX --every 1d")
 }
 
-/// Change or resume the cluster backup schedule. Operators only.
-#[cfg_attr(test, utoipa::path(patch, path = "/v1/backup", tag = "cluster",
-    request_body = schema::UpdateBackupSchedule, params(WriteParams),
-    responses((status = 200, body = schema::VolumeBackups))))]
-pub(crate) async fn update_schedule(
+async fn update_schedule(
     State(shared): State<ApiState>,
     write: Write,
     JsonBody(update): JsonBody<UpdateBackupSchedule>,
@@ -115,10 +93,7 @@ pub(crate) async fn update_schedule(
     Ok(schedule.map(Json).ok_or_else(no_schedule)?)
 }
 
-/// Get the lineage of this cluster's backups. Operators only.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/backup/lineage", tag = "cluster",
-    responses((status = 200, body = schema::BackupLineage))))]
-pub(crate) async fn lineage(State(shared): State<ApiState>, read: Read) -> ApiResult<Json<BackupLineage>> {
+async fn lineage(State(shared): State<ApiState>, read: Read) -> ApiResult<Json<BackupLineage>> {
     rights::require_operator(&read.caller)?;
     Ok(Json(shared.backends.recovery.backup_lineage(&read).await?))
 }

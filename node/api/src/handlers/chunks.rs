@@ -7,21 +7,19 @@ use fabric::ids::Digest;
 
 use super::{ApiState, ResourcePath};
 use crate::backend::{ImportImage, Write};
-#[cfg(test)]
-use crate::extract::WriteParams;
 use crate::extract::{BulkBody, PathParams, too_large};
 use crate::failure::Failure;
 use crate::limits::UPLOAD_CHUNK_BYTES_MAX;
+use crate::ops;
 use crate::respond::{ApiResult, Json, WithEtag};
-#[cfg(test)]
-use crate::schema;
+use crate::route::{Route, bind};
 use crate::types::{Chunks, Image, parse_chunks};
 
-/// List which of the given chunks are missing on this node. Those that are present have their expiry reset to one day.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/chunks", tag = "chunks",
-    operation_id = "missing", request_body = schema::Chunks,
-    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = schema::Chunks))))]
-pub(crate) async fn list_missing(
+pub(crate) fn routes() -> Vec<Route> {
+    vec![bind(ops::ListMissingChunks, list_missing), bind(ops::PutChunk, put), bind(ops::ImportImageChunks, import)]
+}
+
+async fn list_missing(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(tenant): PathParams<String>,
@@ -32,12 +30,7 @@ pub(crate) async fn list_missing(
     Ok(Json(Chunks { chunks: missing.iter().map(ToString::to_string).collect() }))
 }
 
-/// Upload a chunk of at most 2 MiB under its blake3 digest.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/chunks/{digest}", tag = "chunks",
-    request_body(content = String, content_type = "application/octet-stream"),
-    params(WriteParams, ("tenant" = String, Path), ("digest" = String, Path)),
-    responses((status = 204, description = "The chunk was stored; it expires one day after its last use"))))]
-pub(crate) async fn put(
+async fn put(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -56,12 +49,7 @@ pub(crate) async fn put(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Create an image from an archive that was uploaded as chunks.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/images/{name}/import", tag = "images",
-    request_body = schema::Chunks,
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 201, body = schema::Image))))]
-pub(crate) async fn import(
+async fn import(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,

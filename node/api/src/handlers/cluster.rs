@@ -1,44 +1,53 @@
 //! Endpoints for health probes, version, status, metrics, stopping or removing this node, join tokens and operations.
 
 use axum::extract::State;
+use axum::http::HeaderName;
 use axum::http::header::CONTENT_TYPE;
-use axum::response::IntoResponse;
 use fabric::ids::{OperationId, TokenId};
 use fabric::limits::{ABSENCE_MAX, OPERATIONS_MAX};
 
 use super::ApiState;
 use crate::backend::{Caller, OperationView, Query, Read, Result, Rights, Write};
 use crate::extract::{JsonBody, Params, PathParams};
-#[cfg(test)]
-use crate::extract::{ListParams, ReadParams, WaitParams, WriteParams};
 use crate::failure::Failure;
+use crate::ops;
 use crate::respond::{Accepted, ApiResult, Json};
-#[cfg(test)]
-use crate::schema;
+use crate::route::{Route, bind};
 use crate::types::*;
 use crate::waiting::{self, Waiter};
 use crate::{metrics, rights};
 
-/// Check that the daemon responds. Needs no token.
-#[cfg_attr(test, utoipa::path(get, path = "/healthz", tag = "health", responses((status = 200,
-    description = "The daemon is responding", body = str))))]
-pub(crate) async fn healthz() -> &'static str {
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        bind(ops::CheckHealth, healthz),
+        bind(ops::CheckReady, readyz),
+        bind(ops::GetMetrics, metrics_text),
+        bind(ops::GetVersion, version),
+        bind(ops::GetStatus, status),
+        bind(ops::StopNode, stop),
+        bind(ops::LeaveCluster, leave),
+        bind(ops::ListJoinTokens, list_tokens),
+        bind(ops::CreateJoinToken, create_token),
+        bind(ops::RevokeJoinToken, revoke_token),
+        bind(ops::ListOperations, list_operations),
+        bind(ops::GetOperation, operation),
+        bind(ops::CancelOperation, cancel_operation),
+    ]
+}
+
+async fn healthz() -> &'static str {
     "ok\n"
 }
 
-/// Check that the node has joined and can serve requests. Needs no token.
-#[cfg_attr(test, utoipa::path(get, path = "/readyz", tag = "health", responses(
-    (status = 200, description = "Ready", body = str),
-    (status = 503, description = "Not ready; the body gives the reason", body = schema::Problem))))]
-pub(crate) async fn readyz(State(shared): State<ApiState>) -> ApiResult<&'static str> {
+async fn readyz(State(shared): State<ApiState>) -> ApiResult<&'static str> {
     shared.backends.status.ready().await?;
     Ok("ready\n")
 }
 
-/// Get metrics in the OpenMetrics text format.
-#[cfg_attr(test, utoipa::path(get, path = "/metrics", tag = "health", responses(
-    (status = 200, description = "OpenMetrics", body = str, content_type = "application/openmetrics-text"))))]
-pub(crate) async fn metrics_text(State(shared): State<ApiState>, read: Read) -> ApiResult<impl IntoResponse> {
+async fn metrics_text(
+    State(shared): State<ApiState>,
+    read: Read,
+) -> ApiResult<([(HeaderName, &'static str); 1], String)> {
     rights::check_cluster_read(&read.caller)?;
     let mut node_metrics = shared.backends.status.metrics().await?;
     shared.backends.budgets.encode_metrics(&mut node_metrics);
@@ -46,25 +55,15 @@ pub(crate) async fn metrics_text(State(shared): State<ApiState>, read: Read) -> 
     Ok(([(CONTENT_TYPE, metrics::OPENMETRICS)], text))
 }
 
-/// Get the version of the running binary.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/version", tag = "cluster",
-    responses((status = 200, body = schema::Version))))]
-pub(crate) async fn version(_: Params) -> Json<Version> {
+async fn version(_: Params<ops::GetVersion>) -> Json<Version> {
     Json(Version::current())
 }
 
-/// Get this node's status and its view of the cluster.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/status", tag = "cluster",
-    params(ReadParams,
-        ("wait_tolerance" = Option<u32>, Query, description = "Wait until the cluster tolerates this many voter failures"),
-        ("wait_healthy" = Option<bool>, Query, description = "Wait until no alert is active; same as `wait_well`"),
-        ("wait_well" = Option<bool>, Query, description = "Wait until no alerts are active"),
-        ("timeout_ms" = Option<u64>, Query, description = "Maximum wait in milliseconds, up to 25000")),
-    responses((status = 200, body = schema::Status), (status = 504, description = "Timed out before the condition was met", body = schema::Problem))))]
-pub(crate) async fn status(State(shared): State<ApiState>, read: Read, params: Params) -> ApiResult<Json<Status>> {
+async fn status(State(shared): State<ApiState>, read: Read, params: Params<ops::GetStatus>) -> ApiResult<Json<Status>> {
     let backends = &shared.backends;
-    let tolerance = params.get::<u32>("wait_tolerance", "a number of voters")?;
-    let wait_healthy = params.flag("wait_healthy", params.flag("wait_well", false)?)?;
+    let tolerance = params.get::<u32>(ops::GetStatusQuery::WAIT_TOLERANCE, "a number of voters")?;
+    let wait_healthy =
+        params.flag(ops::GetStatusQuery::WAIT_HEALTHY, params.flag(ops::GetStatusQuery::WAIT_WELL, false)?)?;
     let mut waiter = Waiter::new(backends, params.wait_timeout()?);
     loop {
         let status = Status::from(backends.status.status(&read).await?);
@@ -79,11 +78,7 @@ pub(crate) async fn status(State(shared): State<ApiState>, read: Read, params: P
     }
 }
 
-/// Stop this node's daemon. Its machines keep running.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/self/stop", tag = "cluster", request_body = schema::StopNode,
-    params(WriteParams),
-    responses((status = 202, description = "The daemon is stopping"))))]
-pub(crate) async fn stop(
+async fn stop(
     State(shared): State<ApiState>,
     write: Write,
     JsonBody(stop): JsonBody<StopNode>,
@@ -98,11 +93,7 @@ pub(crate) async fn stop(
     Ok(axum::http::StatusCode::ACCEPTED)
 }
 
-/// Remove this node from the cluster permanently.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/self/leave", tag = "cluster", request_body = schema::LeaveCluster,
-    params(WriteParams),
-    responses((status = 202, body = schema::Operation))))]
-pub(crate) async fn leave(
+async fn leave(
     State(shared): State<ApiState>,
     write: Write,
     JsonBody(leave): JsonBody<LeaveCluster>,
@@ -111,25 +102,13 @@ pub(crate) async fn leave(
     Ok(Accepted(shared.backends.migration.leave(&write, leave).await?.into()))
 }
 
-/// List valid join tokens.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tokens", tag = "tokens", params(ListParams, ReadParams),
-    responses((status = 200, body = schema::List<schema::Token>))))]
-pub(crate) async fn list_tokens(
-    State(shared): State<ApiState>,
-    read: Read,
-    query: Query,
-) -> ApiResult<Json<List<Token>>> {
+async fn list_tokens(State(shared): State<ApiState>, read: Read, query: Query) -> ApiResult<Json<List<Token>>> {
     rights::require_operator(&read.caller)?;
     let page = shared.backends.cluster.list_tokens(&read, &query).await?;
     Ok(Json(List::from_page(page, |token| token.id.to_string())))
 }
 
-/// Create a join token. Its secret appears only in this response. A repeated `Idempotency-Key` is rejected and creates
-/// no second token.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tokens", tag = "tokens", request_body = schema::CreateToken,
-    params(WriteParams),
-    responses((status = 201, body = schema::NewTokenResponse))))]
-pub(crate) async fn create_token(
+async fn create_token(
     State(shared): State<ApiState>,
     write: Write,
     JsonBody(token): JsonBody<CreateToken>,
@@ -140,11 +119,7 @@ pub(crate) async fn create_token(
     Ok((status, Json(created.into())))
 }
 
-/// Revoke a join token.
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/tokens/{id}", tag = "tokens", params(WriteParams, ("id" = String,
-    Path)),
-    responses((status = 204, description = "Revoked"))))]
-pub(crate) async fn revoke_token(
+async fn revoke_token(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(id): PathParams<String>,
@@ -170,14 +145,7 @@ fn check_visible(shared: &ApiState, caller: &Caller, view: &OperationView) -> Re
     }
 }
 
-/// List this node's operations.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/operations", tag = "operations", params(ListParams),
-    responses((status = 200, body = schema::List<schema::Operation>))))]
-pub(crate) async fn list_operations(
-    State(shared): State<ApiState>,
-    read: Read,
-    query: Query,
-) -> ApiResult<Json<List<Operation>>> {
+async fn list_operations(State(shared): State<ApiState>, read: Read, query: Query) -> ApiResult<Json<List<Operation>>> {
     // Fetch all operations, so that pagination applies after filtering by permission.
     let all = Query { limit: OPERATIONS_MAX, ..query.clone() };
     let mut page = shared.backends.operation.list_operations(&all).await?;
@@ -187,19 +155,15 @@ pub(crate) async fn list_operations(
     Ok(Json(List::from_page(page, |view| view.id.to_string())))
 }
 
-/// Get an operation. With `wait=done`, wait until it has finished.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/operations/{id}", tag = "operations", params(WaitParams, ("id" = String,
-    Path)),
-    responses((status = 200, body = schema::Operation))))]
-pub(crate) async fn operation(
+async fn operation(
     State(shared): State<ApiState>,
     read: Read,
-    params: Params,
+    params: Params<ops::GetOperation>,
     PathParams(id): PathParams<String>,
 ) -> ApiResult<Json<Operation>> {
     let id = parse_operation_id(&id)?;
     let backends = &shared.backends;
-    let wait = match params.get::<String>("wait", "done")?.as_deref() {
+    let wait = match params.get::<String>(ops::WaitOptions::WAIT, "done")?.as_deref() {
         None => false,
         Some("done") => true,
         Some(other) => return Err(Failure::invalid("wait", other, "done").into()),
@@ -215,11 +179,7 @@ pub(crate) async fn operation(
     }
 }
 
-/// Request cancellation of an operation.
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/operations/{id}", tag = "operations", params(WriteParams,
-    ("id" = String, Path)),
-    responses((status = 202, body = schema::Operation))))]
-pub(crate) async fn cancel_operation(
+async fn cancel_operation(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(id): PathParams<String>,

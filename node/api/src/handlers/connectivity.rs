@@ -6,21 +6,26 @@ use axum::http::StatusCode;
 use super::{ApiState, ResourcePath};
 use crate::backend::{Query, Read, Result, Write};
 use crate::extract::{JsonBody, PathParams};
-#[cfg(test)]
-use crate::extract::{ListParams, ReadParams, WriteParams};
+use crate::ops;
 use crate::respond::{ApiResult, Json};
 use crate::rights;
-#[cfg(test)]
-use crate::schema;
+use crate::route::{Route, bind};
 use crate::types::{
     CreateVpnClient, FloatingAddress, List, NetworkReach, PutFloating, SetRoutes, VpnClient, parse_name,
 };
 
-/// List a tenant's VPN clients, sorted by name.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/vpn-clients", tag = "networks",
-    params(ListParams, ReadParams, ("tenant" = String, Path)),
-    responses((status = 200, body = schema::List<schema::VpnClient>))))]
-pub(crate) async fn list_clients(
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        bind(ops::ListVpnClients, list_clients),
+        bind(ops::CreateVpnClient, create_client),
+        bind(ops::DeleteVpnClient, delete_client),
+        bind(ops::PutFloating, put_floating),
+        bind(ops::DeleteFloating, delete_floating),
+        bind(ops::SetRoutes, set_routes),
+    ]
+}
+
+async fn list_clients(
     State(shared): State<ApiState>,
     read: Read,
     query: Query,
@@ -31,11 +36,7 @@ pub(crate) async fn list_clients(
     Ok(Json(List::from_page(page, |client| client.name.clone())))
 }
 
-/// Give a laptop or phone access to a network through WireGuard.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/vpn-clients", tag = "networks",
-    request_body = schema::CreateVpnClient,
-    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = schema::VpnClient))))]
-pub(crate) async fn create_client(
+async fn create_client(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(tenant): PathParams<String>,
@@ -46,11 +47,7 @@ pub(crate) async fn create_client(
     Ok(Json(shared.backends.connectivity.create_vpn_client(&write, &tenant, client).await?))
 }
 
-/// Revoke a VPN client. Callers with the `member` role can revoke only clients that they created.
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/vpn-clients/{name}", tag = "networks",
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 204,
-    description = "Deleted"))))]
-pub(crate) async fn delete_client(
+async fn delete_client(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -60,12 +57,7 @@ pub(crate) async fn delete_client(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Create a floating address or change its machines. To list floating addresses, get their network.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/floating/{name}", tag = "networks",
-    request_body = schema::PutFloating,
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 200,
-    body = schema::FloatingAddress))))]
-pub(crate) async fn put_floating(
+async fn put_floating(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -75,11 +67,7 @@ pub(crate) async fn put_floating(
     Ok(Json(shared.backends.connectivity.put_floating(&write, &tenant, &name, floating).await?))
 }
 
-/// Delete a floating address.
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/floating/{name}", tag = "networks",
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 204,
-    description = "Deleted"))))]
-pub(crate) async fn delete_floating(
+async fn delete_floating(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -89,12 +77,7 @@ pub(crate) async fn delete_floating(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Replace the routes of a network.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/networks/{name}/routes", tag = "networks",
-    request_body = schema::SetRoutes,
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)), responses((status = 200,
-    body = schema::NetworkReach))))]
-pub(crate) async fn set_routes(
+async fn set_routes(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,

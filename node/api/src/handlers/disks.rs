@@ -8,37 +8,36 @@ use fabric::model::Name;
 use super::{ApiState, ResourcePath};
 use crate::backend::{Query, Read, Write};
 use crate::extract::{JsonBody, Params, PathParams};
-#[cfg(test)]
-use crate::extract::{ListParams, ReadParams, WriteParams};
+use crate::ops;
 use crate::respond::{Accepted, ApiResult, Json, WithEtag};
 use crate::rights;
-#[cfg(test)]
-use crate::schema;
+use crate::route::{Route, bind};
+
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        bind(ops::ListDisks, list),
+        bind(ops::RestoreDisk, restore),
+        bind(ops::DeleteDisk, delete),
+        bind(ops::AbandonDisk, abandon),
+    ]
+}
 #[cfg(test)]
 use crate::types::Operation;
 use crate::types::{Disk, List, Machine, RestoreDisk, parse_name};
 
-/// List quarantined disks, sorted by tenant and machine.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/disks", tag = "disks",
-    params(ListParams, ReadParams, ("tenant" = Option<String>, Query, description = "Filter by tenant")),
-    responses((status = 200, body = schema::List<schema::Disk>))))]
-pub(crate) async fn list(
+async fn list(
     State(shared): State<ApiState>,
     read: Read,
     query: Query,
-    params: Params,
+    params: Params<ops::ListDisks>,
 ) -> ApiResult<Json<List<Disk>>> {
     rights::require_operator_or_tenant(&read.caller)?;
-    let tenant = params.get::<Name>("tenant", "a tenant name")?;
+    let tenant = params.get::<Name>(ops::ListDisksQuery::TENANT, "a tenant name")?;
     let page = shared.backends.disk.list_disks(&read, &query, tenant.as_ref()).await?;
     Ok(Json(List::from_page(page, Disk::sort_key)))
 }
 
-/// Restore a quarantined disk to a machine. The machine's current disk is quarantined in its place.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/disks/{id}/restore", tag = "disks", request_body = schema::RestoreDisk,
-    params(WriteParams, ("id" = String, Path)),
-    responses((status = 202, body = schema::Operation))))]
-pub(crate) async fn restore(
+async fn restore(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(id): PathParams<String>,
@@ -49,11 +48,7 @@ pub(crate) async fn restore(
     Ok(Accepted(shared.backends.disk.restore_disk(&write, &id, to.as_ref()).await?.into()))
 }
 
-/// Delete a quarantined disk.
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/disks/{id}", tag = "disks", params(WriteParams, ("id" = String,
-    Path)),
-    responses((status = 204, description = "Deleted"))))]
-pub(crate) async fn delete(
+async fn delete(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(id): PathParams<String>,
@@ -63,11 +58,7 @@ pub(crate) async fn delete(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Abandon the disk that a machine is waiting for, and start the machine on another node.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/abandon-disk", tag = "disks",
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = schema::Machine))))]
-pub(crate) async fn abandon(
+async fn abandon(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,

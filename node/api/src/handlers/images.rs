@@ -22,17 +22,33 @@ use tokio_util::io::StreamReader;
 use super::{ACCESS_REVOKED, ApiState, ResourcePath, StreamSlot};
 use crate::backend::{Archive, ImportImage, Query, Read, Result, Write};
 use crate::extract::{JsonBody, Params, PathParams};
-#[cfg(test)]
-use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::Failure;
+use crate::ops;
 use crate::respond::{Accepted, ApiResult, Json, WithEtag};
 use crate::rights;
-#[cfg(test)]
-use crate::schema;
+use crate::route::{Route, bind};
 use crate::types::{
     CheckImage, CreateImage, Image, InspectedImage, ItemResponse, List, PrefetchImage, PruneImages, PrunedImages,
     PullImage, SetRegistryLogin, StoredRegistryLogin, parse_name,
 };
+
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        bind(ops::ListImages, list),
+        bind(ops::CreateImage, create),
+        bind(ops::GetImage, inspect),
+        bind(ops::DeleteImage, delete),
+        bind(ops::PruneImages, prune),
+        bind(ops::ListRegistryLogins, list_logins),
+        bind(ops::SetRegistryLogin, set_login),
+        bind(ops::DeleteRegistryLogin, delete_login),
+        bind(ops::PullImage, pull),
+        bind(ops::CheckImage, check),
+        bind(ops::PrefetchImage, prefetch),
+        bind(ops::ExportImage, export),
+        bind(ops::ImportImage, import),
+    ]
+}
 
 const ARCHIVE_BYTES_MAX: u64 = 256 << 30;
 /// An upload is aborted if the client sends nothing for this long.
@@ -43,31 +59,20 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Archive chunks buffered ahead of the reader.
 const BUFFERED_CHUNKS: usize = 16;
 
-/// List a tenant's images, sorted by name.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/images", tag = "images",
-    params(ListParams, ReadParams, ("tenant" = String, Path),
-        ("reference" = Option<String>, Query,
-    description = "Filter by image name or registry reference, such as `nginx:1.27`")),
-    responses((status = 200, body = schema::List<schema::Image>))))]
-pub(crate) async fn list(
+async fn list(
     State(shared): State<ApiState>,
     read: Read,
     query: Query,
-    params: Params,
+    params: Params<ops::ListImages>,
     PathParams(tenant): PathParams<String>,
 ) -> ApiResult<Json<List<Image>>> {
     let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
-    let reference = params.get::<String>("reference", "an image name")?;
+    let reference = params.get::<String>(ops::ListImagesQuery::REFERENCE, "an image name")?;
     let page = shared.backends.image.list_images(&read, &tenant, &query, reference.as_deref()).await?;
     Ok(Json(List::from_page(page, |view| view.record.name.to_string())))
 }
 
-/// Pack files from this node's host into an image. Operators only, since it reads host files.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/images", tag = "images",
-    request_body = schema::CreateImage,
-    params(WriteParams, ("tenant" = String, Path)),
-    responses((status = 201, body = schema::Image))))]
-pub(crate) async fn create(
+async fn create(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(tenant): PathParams<String>,
@@ -100,11 +105,7 @@ fn with_node_name(mut failure: Failure, node: &Name) -> Failure {
     failure
 }
 
-/// Get an image with its configuration, its origin and the nodes that have it.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/images/{name}", tag = "images",
-    params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = schema::ItemResponse<schema::InspectedImage>))))]
-pub(crate) async fn inspect(
+async fn inspect(
     State(shared): State<ApiState>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
@@ -114,11 +115,7 @@ pub(crate) async fn inspect(
     Ok(WithEtag::ok(one.item.image.revision, ItemResponse::from_one(one)))
 }
 
-/// Delete an image that no machine uses.
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/images/{name}", tag = "images",
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 204, description = "Deleted"))))]
-pub(crate) async fn delete(
+async fn delete(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -128,12 +125,7 @@ pub(crate) async fn delete(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Delete the images that no machine, running deployment or rollback version uses.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/prune-images", tag = "images",
-    request_body = schema::PruneImages,
-    params(WriteParams, ("tenant" = String, Path)),
-    responses((status = 200, body = schema::PrunedImages))))]
-pub(crate) async fn prune(
+async fn prune(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(tenant): PathParams<String>,
@@ -143,11 +135,7 @@ pub(crate) async fn prune(
     Ok(Json(shared.backends.image.prune_images(&write, &tenant, request).await?))
 }
 
-/// List a tenant's registry logins, sorted by registry. Passwords are not included.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/registries", tag = "images",
-    params(ListParams, ReadParams, ("tenant" = String, Path)),
-    responses((status = 200, body = schema::List<schema::StoredRegistryLogin>))))]
-pub(crate) async fn list_logins(
+async fn list_logins(
     State(shared): State<ApiState>,
     read: Read,
     query: Query,
@@ -158,12 +146,7 @@ pub(crate) async fn list_logins(
     Ok(Json(List::from_page(page, |login| login.registry.clone())))
 }
 
-/// Store a registry login. The tenant's pulls use it unless they include credentials.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/registries/{registry}", tag = "images",
-    request_body = schema::SetRegistryLogin,
-    params(WriteParams, ("tenant" = String, Path), ("registry" = String, Path)),
-    responses((status = 204, description = "Stored"))))]
-pub(crate) async fn set_login(
+async fn set_login(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -174,11 +157,7 @@ pub(crate) async fn set_login(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Delete a stored registry login.
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/registries/{registry}", tag = "images",
-    params(WriteParams, ("tenant" = String, Path), ("registry" = String, Path)),
-    responses((status = 204, description = "Deleted"))))]
-pub(crate) async fn delete_login(
+async fn delete_login(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -188,15 +167,7 @@ pub(crate) async fn delete_login(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Pull an image from its registry and store it under this name.
-///
-/// Only the responding node contacts the registry. Other nodes fetch the image from that node. An unchanged image is
-/// not pulled again. Credentials are used for this pull only. Without any, the tenant's stored login is used.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/images/{name}/pull", tag = "images",
-    request_body = schema::PullImage,
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = schema::Operation))))]
-pub(crate) async fn pull(
+async fn pull(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -206,12 +177,7 @@ pub(crate) async fn pull(
     Ok(Accepted(shared.backends.image.pull_image(&write, &tenant, &name, pull).await?.into()))
 }
 
-/// Check the registry for a newer version of an image. The result is in `update_available`.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/images/{name}/check", tag = "images",
-    request_body = schema::CheckImage,
-    params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = schema::Image))))]
-pub(crate) async fn check(
+async fn check(
     State(shared): State<ApiState>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
@@ -221,12 +187,7 @@ pub(crate) async fn check(
     Ok(Json(shared.backends.image.check_image(&read, &tenant, &name, check.login).await?))
 }
 
-/// Copy an image to nodes before a machine needs it there.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/images/{name}/prefetch", tag = "images",
-    request_body = schema::PrefetchImage,
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = schema::Operation))))]
-pub(crate) async fn prefetch(
+async fn prefetch(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -237,11 +198,7 @@ pub(crate) async fn prefetch(
     Ok(Accepted(shared.backends.image.prefetch_image(&write, &tenant, &name, request.nodes).await?.into()))
 }
 
-/// Export an image as a tar archive in OCI layout, which Docker, podman and skopeo can load.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/images/{name}/archive", tag = "images",
-    params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, description = "`application/x-tar`. An aborted response means that the archive is incomplete"))))]
-pub(crate) async fn export(
+async fn export(
     State(shared): State<ApiState>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
@@ -269,28 +226,22 @@ pub(super) fn stream_while_authorized(
     })
 }
 
-/// Create an image from a tar archive in OCI layout or `docker save` format, optionally compressed with gzip or zstd.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/archives", tag = "images",
-    request_body(content = String, content_type = "application/octet-stream", description = "The archive"),
-    params(WriteParams, ("tenant" = String, Path),
-        ("name" = Option<String>, Query,
-    description = "Name of the new image. Default: derived from its name in the archive"),
-        ("image" = Option<String>, Query, description = "Image to import, if the archive contains several"),
-        ("platform" = Option<String>, Query, description = "Platform, such as `linux/arm64`. Default: the node's platform")),
-    responses((status = 201, body = schema::Image))))]
-pub(crate) async fn import(
+async fn import(
     State(shared): State<ApiState>,
     write: Write,
-    params: Params,
+    params: Params<ops::ImportImage>,
     PathParams(tenant): PathParams<String>,
     body: Body,
 ) -> ApiResult<WithEtag<Image>> {
     let tenant = shared.authorize_tenant(&write.caller, &tenant)?;
-    let name = params.get::<String>("name", "a name")?.map(|name| parse_name("name", &name)).transpose()?;
+    let name = params
+        .get::<String>(ops::ImportImageQuery::NAME, "a name")?
+        .map(|name| parse_name("name", &name))
+        .transpose()?;
     let import = ImportImage {
         name,
-        image: params.get("image", "an image name in the archive")?,
-        platform: params.get("platform", "a platform")?,
+        image: params.get(ops::ImportImageQuery::IMAGE, "an image name in the archive")?,
+        platform: params.get(ops::ImportImageQuery::PLATFORM, "a platform")?,
     };
     let slot = shared.stream_slot(&write.caller)?;
     let consume =

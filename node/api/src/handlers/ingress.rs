@@ -6,19 +6,26 @@ use axum::http::StatusCode;
 use super::{ApiState, ResourcePath};
 use crate::backend::{Query, Read, Write};
 use crate::extract::{JsonBody, PathParams};
-#[cfg(test)]
-use crate::extract::{ListParams, ReadParams, WriteParams};
+use crate::ops;
 use crate::respond::{ApiResult, Json, WithEtag};
 use crate::rights;
-#[cfg(test)]
-use crate::schema;
+use crate::route::{Route, bind};
 use crate::types::{AcmeDnsZone, Certificate, Domain, List, PutCertificate};
 
-/// List the domains that route to a tenant's machines, sorted by name.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/domains", tag = "domains",
-    params(ListParams, ReadParams, ("tenant" = String, Path)),
-    responses((status = 200, body = schema::List<schema::Domain>))))]
-pub(crate) async fn list(
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        bind(ops::ListDomains, list),
+        bind(ops::ListCertificates, list_certificates),
+        bind(ops::PutCertificate, put_certificate),
+        bind(ops::DeleteCertificate, delete_certificate),
+        bind(ops::GetCertificate, get_certificate),
+        bind(ops::GetAcmeDns, get_acme_dns),
+        bind(ops::SetAcmeDns, set_acme_dns),
+        bind(ops::DeleteAcmeDns, delete_acme_dns),
+    ]
+}
+
+async fn list(
     State(shared): State<ApiState>,
     read: Read,
     query: Query,
@@ -29,11 +36,7 @@ pub(crate) async fn list(
     Ok(Json(List::from_page(page, |domain| domain.domain.clone())))
 }
 
-/// List a tenant's certificates, sorted by domain. Private keys are not included.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/certificates", tag = "domains",
-    params(ListParams, ReadParams, ("tenant" = String, Path)),
-    responses((status = 200, body = schema::List<schema::Certificate>))))]
-pub(crate) async fn list_certificates(
+async fn list_certificates(
     State(shared): State<ApiState>,
     read: Read,
     query: Query,
@@ -44,12 +47,7 @@ pub(crate) async fn list_certificates(
     Ok(Json(List::from_page(page, |certificate| certificate.domain.clone())))
 }
 
-/// Upload a certificate for a domain. The ingress then stops ordering certificates for that domain.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/certificates/{domain}", tag = "domains",
-    operation_id = "give_certificate",
-    request_body = schema::PutCertificate, params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)),
-    responses((status = 200, body = schema::Certificate))))]
-pub(crate) async fn put_certificate(
+async fn put_certificate(
     State(shared): State<ApiState>,
     write: Write,
     PathParams((tenant, domain)): PathParams<ResourcePath>,
@@ -60,11 +58,7 @@ pub(crate) async fn put_certificate(
     Ok(WithEtag::ok(certificate.revision, certificate))
 }
 
-/// Delete the certificate of a domain.
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/certificates/{domain}", tag = "domains",
-    params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)),
-    responses((status = 204, description = "Deleted"))))]
-pub(crate) async fn delete_certificate(
+async fn delete_certificate(
     State(shared): State<ApiState>,
     write: Write,
     PathParams((tenant, domain)): PathParams<ResourcePath>,
@@ -74,11 +68,7 @@ pub(crate) async fn delete_certificate(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Get the certificate that serves a domain, or the reason why it is pending.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/certificates/{domain}", tag = "domains",
-    params(ReadParams, ("tenant" = String, Path), ("domain" = String, Path)),
-    responses((status = 200, body = schema::Certificate))))]
-pub(crate) async fn get_certificate(
+async fn get_certificate(
     State(shared): State<ApiState>,
     read: Read,
     PathParams((tenant, domain)): PathParams<ResourcePath>,
@@ -88,18 +78,12 @@ pub(crate) async fn get_certificate(
     Ok(WithEtag::ok(certificate.revision, certificate))
 }
 
-/// Get the zone for DNS validation of certificates, with the records that delegate it.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/acme-dns", tag = "domains", params(ReadParams),
-    responses((status = 200, body = schema::AcmeDnsZone))))]
-pub(crate) async fn get_acme_dns(State(shared): State<ApiState>, read: Read) -> ApiResult<Json<AcmeDnsZone>> {
+async fn get_acme_dns(State(shared): State<ApiState>, read: Read) -> ApiResult<Json<AcmeDnsZone>> {
     rights::require_operator(&read.caller)?;
     Ok(Json(shared.backends.ingress.acme_dns(&read).await?))
 }
 
-/// Set the zone for DNS validation. All ingress nodes then answer DNS queries for it. Operators only.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/acme-dns", tag = "domains", request_body = schema::AcmeDnsZone,
-    params(WriteParams), responses((status = 200, body = schema::AcmeDnsZone))))]
-pub(crate) async fn set_acme_dns(
+async fn set_acme_dns(
     State(shared): State<ApiState>,
     write: Write,
     JsonBody(zone): JsonBody<AcmeDnsZone>,
@@ -108,10 +92,7 @@ pub(crate) async fn set_acme_dns(
     Ok(Json(shared.backends.ingress.set_acme_dns(&write, zone).await?))
 }
 
-/// Disable DNS validation. Wildcard certificates are no longer renewed. Operators only.
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/acme-dns", tag = "domains", params(WriteParams),
-    responses((status = 204, description = "Disabled"))))]
-pub(crate) async fn delete_acme_dns(State(shared): State<ApiState>, write: Write) -> ApiResult<StatusCode> {
+async fn delete_acme_dns(State(shared): State<ApiState>, write: Write) -> ApiResult<StatusCode> {
     rights::require_operator(&write.caller)?;
     shared.backends.ingress.delete_acme_dns(&write).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -12,10 +12,14 @@ use super::{ApiState, ResourcePath};
 use crate::backend::{Caller, Read, Result, Write};
 use crate::extract::{Params, PathParams};
 use crate::failure::Failure;
+use crate::ops;
 use crate::respond::{ApiResult, Json};
-#[cfg(test)]
-use crate::schema;
+use crate::route::{Route, bind};
 use crate::types::{List, StoredKey};
+
+pub(crate) fn routes() -> Vec<Route> {
+    vec![bind(ops::ListKeys, list), bind(ops::GetKey, get), bind(ops::PutKey, put), bind(ops::DeleteKey, delete)]
+}
 
 async fn store_request(
     shared: &ApiState,
@@ -43,27 +47,16 @@ async fn write_to_store(
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn key_param(params: &Params) -> Result<String> {
-    Ok(params.get("key", "a key")?.unwrap_or_default())
-}
-
-/// List the keys of a key-value store in order.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/kv/{name}", tag = "kv",
-    params(("tenant" = String, Path), ("name" = String, Path, description = "Store name, which is the app name"),
-        ("prefix" = Option<String>, Query, description = "Filter by key prefix"),
-        ("limit" = Option<u32>, Query, description = "Maximum number of items, 1 to 1000"),
-        ("cursor" = Option<String>, Query, description = "`next_cursor` from the previous page")),
-    responses((status = 200, body = schema::List<schema::StoredKey>))))]
-pub(crate) async fn list(
+async fn list(
     State(shared): State<ApiState>,
     read: Read,
-    params: Params,
+    params: Params<ops::ListKeys>,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<Json<List<StoredKey>>> {
     let request = KvRequestV1::List {
-        prefix: params.get("prefix", "a string")?.unwrap_or_default(),
-        after: params.get("cursor", "a cursor")?,
-        limit: params.get("limit", "1 to 1000")?.unwrap_or(LIST_MAX),
+        prefix: params.get(ops::ListKeysQuery::PREFIX, "a string")?.unwrap_or_default(),
+        after: params.get(ops::ListKeysQuery::CURSOR, "a cursor")?,
+        limit: params.get(ops::ListKeysQuery::LIMIT, "1 to 1000")?.unwrap_or(LIST_MAX),
     };
     let KvResponseV1::Page(page) = store_request(&shared, &read.caller, path, request).await? else {
         return Err(Failure::internal("unexpected response to a list request").into());
@@ -72,17 +65,14 @@ pub(crate) async fn list(
     Ok(Json(List { items, next_cursor: page.next, staleness_ms: 0, unreachable: Vec::new(), partial: false }))
 }
 
-/// Get the value of a key.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/kv/{name}/value", tag = "kv",
-    params(("tenant" = String, Path), ("name" = String, Path), ("key" = String, Query, description = "The key")),
-    responses((status = 200, description = "`application/octet-stream`"))))]
-pub(crate) async fn get(
+async fn get(
     State(shared): State<ApiState>,
     read: Read,
-    params: Params,
+    params: Params<ops::GetKey>,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<Response> {
-    let (key, list_hint) = (key_param(&params)?, format!("smartnode app kv list {}", path.1));
+    let key: String = params.get(ops::GetKeyQuery::KEY, "a key")?.unwrap_or_default();
+    let list_hint = format!("smartnode app kv list {}", path.1);
     match store_request(&shared, &read.caller, path, KvRequestV1::Get { key: key.clone() }).await? {
         KvResponseV1::Value(Some(value)) => {
             Ok(([(CONTENT_TYPE, "application/octet-stream")], value.bytes).into_response())
@@ -92,44 +82,27 @@ pub(crate) async fn get(
     }
 }
 
-/// Write a value. The last writer wins.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/kv/{name}/value", tag = "kv",
-    request_body(content = String, content_type = "application/octet-stream", description = "The value, at most 1 MiB"),
-    params(("tenant" = String, Path), ("name" = String, Path), ("key" = String, Query, description = "The key"),
-        ("ttl" = Option<u64>, Query, description = "Time to live in seconds"),
-        ("metadata" = Option<String>, Query, description = "JSON metadata to store with the value"),
-        ("dry_run" = Option<bool>, Query, description = "Validate the request without changing anything")),
-    responses((status = 204, description = "Written"))))]
-pub(crate) async fn put(
+async fn put(
     State(shared): State<ApiState>,
     write: Write,
-    params: Params,
+    params: Params<ops::PutKey>,
     PathParams(path): PathParams<ResourcePath>,
     body: Bytes,
 ) -> ApiResult<StatusCode> {
-    let expiry = params.get("ttl", "seconds")?.map(ExpiryV1::After);
-    let metadata = params.get("metadata", "JSON")?;
-    Ok(write_to_store(
-        &shared,
-        &write,
-        path,
-        KvRequestV1::Put { key: key_param(&params)?, value: body.into(), metadata, expiry },
-    )
-    .await?)
+    let expiry = params.get(ops::PutKeyQuery::TTL, "seconds")?.map(ExpiryV1::After);
+    let metadata = params.get(ops::PutKeyQuery::METADATA, "JSON")?;
+    let key = params.get(ops::PutKeyQuery::KEY, "a key")?.unwrap_or_default();
+    Ok(write_to_store(&shared, &write, path, KvRequestV1::Put { key, value: body.into(), metadata, expiry }).await?)
 }
 
-/// Delete a key if it exists.
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/kv/{name}/value", tag = "kv",
-    params(("tenant" = String, Path), ("name" = String, Path), ("key" = String, Query, description = "The key"),
-        ("dry_run" = Option<bool>, Query, description = "Validate the request without changing anything")),
-    responses((status = 204, description = "Deleted"))))]
-pub(crate) async fn delete(
+async fn delete(
     State(shared): State<ApiState>,
     write: Write,
-    params: Params,
+    params: Params<ops::DeleteKey>,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<StatusCode> {
-    Ok(write_to_store(&shared, &write, path, KvRequestV1::Delete { key: key_param(&params)? }).await?)
+    let key = params.get(ops::DeleteKeyQuery::KEY, "a key")?.unwrap_or_default();
+    Ok(write_to_store(&shared, &write, path, KvRequestV1::Delete { key }).await?)
 }
 
 #[cfg(test)]

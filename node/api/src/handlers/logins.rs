@@ -8,16 +8,26 @@ use fabric::model::Domain;
 use super::{ApiState, ResourcePath};
 use crate::backend::{Read, Result, Write};
 use crate::extract::{JsonBody, PathParams};
-#[cfg(test)]
-use crate::extract::{ReadParams, WriteParams};
 use crate::failure::Failure;
+use crate::ops;
 use crate::respond::{ApiResult, Json};
 use crate::rights;
-#[cfg(test)]
-use crate::schema;
+use crate::route::{Route, bind};
 use crate::types::{
     BeginLogin, FinishLogin, LOOPBACK_REDIRECT, LoginMethods, LoginResult, PendingLogin, SetIngressLogin, Sso,
 };
+
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        bind(ops::GetLoginMethods, methods),
+        bind(ops::BeginLogin, begin),
+        bind(ops::FinishLogin, finish),
+        bind(ops::GetSso, get_sso),
+        bind(ops::SetSso, set_sso),
+        bind(ops::DeleteSso, delete_sso),
+        bind(ops::SetIngressLogin, set_ingress_login),
+    ]
+}
 
 /// Allows redirects only to the CLI's loopback listener and to the request's `Origin`, which `Gate` has verified to be
 /// this admin port. Otherwise a tenant could read an authorization code sent to one of its domains and exchange it for
@@ -35,18 +45,11 @@ fn check_redirect_uri(headers: &HeaderMap, redirect_uri: Option<&String>) -> Res
     }
 }
 
-/// List the available login methods.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/login", tag = "logins",
-    operation_id = "ways", responses((status = 200, body = schema::LoginMethods))))]
-pub(crate) async fn methods(State(shared): State<ApiState>) -> Json<LoginMethods> {
+async fn methods(State(shared): State<ApiState>) -> Json<LoginMethods> {
     Json(LoginMethods { sso: shared.backends.login.has_sso() })
 }
 
-/// Start a login with the identity provider.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/login/begin", tag = "logins", request_body = schema::BeginLogin,
-    responses((status = 200, body = schema::PendingLogin), (status = 404, description = "No identity provider is configured",
-    body = schema::Problem))))]
-pub(crate) async fn begin(
+async fn begin(
     State(shared): State<ApiState>,
     headers: HeaderMap,
     JsonBody(request): JsonBody<BeginLogin>,
@@ -55,11 +58,7 @@ pub(crate) async fn begin(
     Ok(Json(shared.backends.login.begin_login(request).await?))
 }
 
-/// Finish a login. Any voter can handle this request, not only the one that started the login.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/login/finish", tag = "logins", request_body = schema::FinishLogin,
-    responses((status = 200, body = schema::LoginResult), (status = 404, description = "No identity provider is configured",
-    body = schema::Problem))))]
-pub(crate) async fn finish(
+async fn finish(
     State(shared): State<ApiState>,
     headers: HeaderMap,
     JsonBody(request): JsonBody<FinishLogin>,
@@ -68,44 +67,22 @@ pub(crate) async fn finish(
     Ok(Json(shared.backends.login.finish_login(request).await?))
 }
 
-/// Get the identity provider.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/sso", tag = "logins",
-    operation_id = "sso", params(ReadParams),
-    responses((status = 200, body = schema::Sso), (status = 404, description = "No identity provider is configured",
-    body = schema::Problem))))]
-pub(crate) async fn get_sso(State(shared): State<ApiState>, read: Read) -> ApiResult<Json<Sso>> {
+async fn get_sso(State(shared): State<ApiState>, read: Read) -> ApiResult<Json<Sso>> {
     rights::require_operator(&read.caller)?;
     Ok(Json(shared.backends.login.sso(&read).await?))
 }
 
-/// Set the identity provider. The node first fetches the provider's OpenID configuration. Operators only.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/sso", tag = "logins", request_body = schema::Sso, params(WriteParams),
-    responses((status = 204, description = "Set"))))]
-pub(crate) async fn set_sso(
-    State(shared): State<ApiState>,
-    write: Write,
-    JsonBody(sso): JsonBody<Sso>,
-) -> ApiResult<StatusCode> {
+async fn set_sso(State(shared): State<ApiState>, write: Write, JsonBody(sso): JsonBody<Sso>) -> ApiResult<StatusCode> {
     rights::require_operator(&write.caller)?;
     Ok(shared.backends.login.set_sso(&write, Some(sso)).await.map(|()| StatusCode::NO_CONTENT)?)
 }
 
-/// Delete the identity provider. Tokens from past logins stay valid. Operators only.
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/sso", tag = "logins", params(WriteParams),
-    responses((status = 204, description = "Deleted"), (status = 404, description = "No identity provider is configured",
-    body = schema::Problem))))]
-pub(crate) async fn delete_sso(State(shared): State<ApiState>, write: Write) -> ApiResult<StatusCode> {
+async fn delete_sso(State(shared): State<ApiState>, write: Write) -> ApiResult<StatusCode> {
     rights::require_operator(&write.caller)?;
     Ok(shared.backends.login.set_sso(&write, None).await.map(|()| StatusCode::NO_CONTENT)?)
 }
 
-/// Set who may access a domain through the ingress. The domain does not have to be in use yet.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/domains/{domain}/login", tag = "domains",
-    operation_id = "set_door",
-    request_body = schema::SetIngressLogin,
-    params(WriteParams, ("tenant" = String, Path), ("domain" = String, Path)), responses((status = 200,
-    body = schema::SetIngressLogin))))]
-pub(crate) async fn set_ingress_login(
+async fn set_ingress_login(
     State(shared): State<ApiState>,
     write: Write,
     PathParams((tenant, domain)): PathParams<ResourcePath>,

@@ -2,31 +2,40 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
+
 use fabric::model;
 
 use super::{ApiState, ResourcePath, resolve_node, update};
 use crate::backend::{MachineView, Query, Read, Result, Write};
 use crate::extract::{JsonBody, Params, PathParams};
-#[cfg(test)]
-use crate::extract::{ListParams, ReadParams, WaitParams, WriteParams};
 use crate::failure::Failure;
-use crate::respond::{Accepted, ApiResult, Json, WithEtag};
+use crate::ops;
+use crate::respond::{Accepted, ApiResult, Json, OrNoContent, WithEtag};
 use crate::rights;
-#[cfg(test)]
-use crate::schema;
+use crate::route::{Route, bind};
 use crate::types::*;
 use crate::waiting::{self, AwaitedState, Waiter};
+
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        bind(ops::ListMachines, list),
+        bind(ops::CreateMachine, create),
+        bind(ops::GetMachine, inspect),
+        bind(ops::UpdateMachine, update),
+        bind(ops::DeleteMachine, delete),
+        bind(ops::StartMachine, start),
+        bind(ops::StopMachine, stop),
+        bind(ops::RestartMachine, restart),
+        bind(ops::MoveMachine, move_machine),
+        bind(ops::CancelMove, cancel_move),
+    ]
+}
 
 fn machine_response(view: MachineView) -> WithEtag<Machine> {
     WithEtag::ok(view.record.revision, view.into())
 }
 
-/// List a tenant's machines, sorted by name.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines", tag = "machines",
-    params(ListParams, ReadParams, ("tenant" = String, Path)),
-    responses((status = 200, body = schema::List<schema::Machine>))))]
-pub(crate) async fn list(
+async fn list(
     State(shared): State<ApiState>,
     read: Read,
     query: Query,
@@ -38,12 +47,7 @@ pub(crate) async fn list(
     Ok(Json(List::from_page(page, |view| view.record.name.to_string())))
 }
 
-/// Create and schedule a machine.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines", tag = "machines",
-    request_body = schema::CreateMachine,
-    params(WriteParams, ("tenant" = String, Path)),
-    responses((status = 201, body = schema::Machine))))]
-pub(crate) async fn create(
+async fn create(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(tenant): PathParams<String>,
@@ -61,32 +65,25 @@ pub(crate) async fn create(
     Ok(WithEtag::created(write.dry_run, view.record.revision, view.into()))
 }
 
-/// Get a machine. With `wait`, wait until it reaches that state (204 for `gone`).
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}", tag = "machines",
-    params(ReadParams, WaitParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = schema::ItemResponse<schema::Machine>),
-        (status = 204, description = "The machine was deleted (`wait=gone`)"),
-        (status = 409, description = "The requested state cannot be reached without intervention", body = schema::Problem),
-        (status = 504, description = "Timed out before the condition was met", body = schema::Problem))))]
-pub(crate) async fn inspect(
+async fn inspect(
     State(shared): State<ApiState>,
     read: Read,
-    params: Params,
+    params: Params<ops::GetMachine>,
     PathParams(path): PathParams<ResourcePath>,
-) -> ApiResult<Response> {
+) -> ApiResult<OrNoContent<WithEtag<ItemResponse<Machine>>>> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "machine", &path)?;
     let backends = &shared.backends;
     let respond = |one: crate::backend::One<MachineView>| {
-        WithEtag::ok(one.item.record.revision, ItemResponse::<Machine>::from_one(one)).into_response()
+        OrNoContent(Some(WithEtag::ok(one.item.record.revision, ItemResponse::from_one(one))))
     };
-    let Some(awaited) = params.get::<AwaitedState>("wait", "ready, running, stopped or gone")? else {
+    let Some(awaited) = params.get::<AwaitedState>(ops::WaitOptions::WAIT, "ready, running, stopped or gone")? else {
         return Ok(respond(backends.machine.machine(&read, &tenant, &name).await?));
     };
     let mut waiter = Waiter::new(backends, params.wait_timeout()?);
     loop {
         let result = backends.machine.machine(&read, &tenant, &name).await;
         if awaited == AwaitedState::Gone && waiting::is_gone(&result) {
-            return Ok(StatusCode::NO_CONTENT.into_response());
+            return Ok(OrNoContent(None));
         }
         let mut one = result?;
         match waiting::machine_wait_reason(awaited, &one)? {
@@ -109,15 +106,7 @@ pub(crate) async fn inspect(
     }
 }
 
-/// Update a machine in place.
-///
-/// The response lists the changes that apply immediately and those that restart the machine. With `dry_run`, nothing is
-/// changed.
-#[cfg_attr(test, utoipa::path(patch, path = "/v1/tenants/{tenant}/machines/{name}", tag = "machines",
-    request_body = schema::UpdateMachine,
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = schema::UpdatedMachine))))]
-pub(crate) async fn update(
+async fn update(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -144,11 +133,7 @@ async fn set_desired(
     shared.backends.machine.set_desired(&write, &tenant, &name, desired).await
 }
 
-/// Delete a machine and its disk.
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/machines/{name}", tag = "machines",
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, description = "Deletion started", body = schema::Machine))))]
-pub(crate) async fn delete(
+async fn delete(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -157,11 +142,7 @@ pub(crate) async fn delete(
     Ok(WithEtag { status: StatusCode::ACCEPTED, revision: view.record.revision, body: view.into() })
 }
 
-/// Start a machine.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/start", tag = "machines",
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = schema::Machine))))]
-pub(crate) async fn start(
+async fn start(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -169,29 +150,20 @@ pub(crate) async fn start(
     Ok(machine_response(set_desired(shared, write, path, model::Desired::Running).await?))
 }
 
-/// Stop a machine and keep its disk.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/stop", tag = "machines",
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path),
-        ("force" = Option<bool>, Query, description = "Kill or power off the machine, even during a shutdown")),
-    responses((status = 200, body = schema::Machine))))]
-pub(crate) async fn stop(
+async fn stop(
     State(shared): State<ApiState>,
     write: Write,
-    params: Params,
+    params: Params<ops::StopMachine>,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<WithEtag<Machine>> {
-    if params.flag("force", false)? {
+    if params.flag(ops::StopMachineQuery::FORCE, false)? {
         let (tenant, name) = shared.authorize_resource(&write.caller, "machine", &path)?;
         return Ok(machine_response(shared.backends.machine.force_stop(&write, &tenant, &name).await?));
     }
     Ok(machine_response(set_desired(shared, write, path, model::Desired::Stopped).await?))
 }
 
-/// Restart a machine.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/restart", tag = "machines",
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = schema::Machine))))]
-pub(crate) async fn restart(
+async fn restart(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -200,19 +172,7 @@ pub(crate) async fn restart(
     Ok(machine_response(shared.backends.machine.restart(&write, &tenant, &name).await?))
 }
 
-/// Move a machine to another node or site.
-///
-/// The machine keeps running while its disk is synced, and stops only for the final sync. In a dry run, `moves`
-/// contains the preflight checks, the transfer size and the expected downtime. If the move cannot start, the error
-/// lists all reasons.
-///
-/// Repeating a request with the same `Idempotency-Key` on any node never starts a second move, even after the first has
-/// finished. The response is the original operation or, if that has expired, a new operation that tracks the same move.
-/// If the original request failed before the move started, it is executed again.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/move", tag = "machines",
-    request_body = schema::MoveMachine, params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = schema::Operation))))]
-pub(crate) async fn move_machine(
+async fn move_machine(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -233,14 +193,7 @@ pub(crate) async fn move_machine(
     Ok(Accepted(view.into()))
 }
 
-/// Cancel a machine's move, regardless of which node started it.
-///
-/// The machine stays on its current node, and is restarted there if it was already stopped for the move. Fails once the
-/// destination owns the machine.
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/machines/{name}/move", tag = "machines",
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = schema::Machine))))]
-pub(crate) async fn cancel_move(
+async fn cancel_move(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,

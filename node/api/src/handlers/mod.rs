@@ -1,4 +1,5 @@
-//! HTTP handlers. Each parses a request, checks permissions, calls the backend and builds the response.
+//! HTTP handlers. Each parses a request, checks permissions, calls the backend and builds the response. The
+//! declarations in [`crate::ops`] describe their behaviour.
 
 pub(crate) mod access;
 pub(crate) mod apps;
@@ -39,23 +40,15 @@ use fabric::model::Name;
 
 use crate::backend::{Caller, ClusterBackend, Read, Result, Rights};
 use crate::extract::Params;
+use crate::ops::{Accepts, TenantScope};
 use crate::rights;
 use crate::shared::{ACCESS_REVOKED, ResourcePath, StreamSlot};
 pub(crate) use crate::shared::{ApiState, HandlerState, RemoteAddress};
 
-#[cfg(test)]
-#[derive(Debug, utoipa::IntoParams)]
-#[into_params(parameter_in = Query)]
-#[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
-struct TenantScope {
-    /// The tenant. Defaults to the caller's tenant, or to the whole cluster for operators.
-    tenant: Option<String>,
-}
-
 impl ApiState {
     /// Resolves and authorizes the `tenant` query parameter. `None` means the whole cluster.
-    fn tenant_scope(&self, caller: &Caller, params: &Params) -> Result<Option<Name>> {
-        match (params.get::<String>("tenant", "a name")?, &caller.rights) {
+    fn tenant_scope(&self, caller: &Caller, params: &Params<impl Accepts<TenantScope>>) -> Result<Option<Name>> {
+        match (params.get::<String>(TenantScope::TENANT, "a name")?, &caller.rights) {
             (Some(tenant), _) => self.authorize_tenant(caller, &tenant).map(Some),
             (None, Rights::Tenant(own)) => Ok(Some(own.clone())),
             (None, _) => rights::require_operator(caller).map(|()| None),

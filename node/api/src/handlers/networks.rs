@@ -7,21 +7,25 @@ use fabric::model::firewall::Protocol;
 use super::{ApiState, ResourcePath};
 use crate::backend::{Query, Read, TraceProbe, Write};
 use crate::extract::{JsonBody, Params, PathParams};
-#[cfg(test)]
-use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::Failure;
+use crate::ops;
 use crate::respond::{ApiResult, Json, WithEtag};
-#[cfg(test)]
-use crate::schema;
+use crate::route::{Route, bind};
 use crate::types::{CreateNetwork, Firewall, ItemResponse, List, Machine, Network, Trace, parse_rules};
 
-/// List a tenant's networks, sorted by name.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/networks", tag = "networks",
-    params(ListParams, ReadParams, ("tenant" = String, Path),
-        ("members" = Option<bool>, Query,
-            description = "`false` leaves the member lists empty.")),
-    responses((status = 200, body = schema::List<schema::Network>))))]
-pub(crate) async fn list(
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        bind(ops::ListNetworks, list),
+        bind(ops::CreateNetwork, create),
+        bind(ops::GetNetwork, inspect),
+        bind(ops::TraceMachine, trace),
+        bind(ops::DeleteNetwork, delete),
+        bind(ops::SetNetworkFirewall, set_firewall),
+        bind(ops::SetMachineFirewall, set_machine_firewall),
+    ]
+}
+
+async fn list(
     State(shared): State<ApiState>,
     read: Read,
     query: Query,
@@ -32,12 +36,7 @@ pub(crate) async fn list(
     Ok(Json(List::from_page(page, |view| view.record.name.to_string())))
 }
 
-/// Create a network.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/networks", tag = "networks",
-    request_body = schema::CreateNetwork,
-    params(WriteParams, ("tenant" = String, Path)),
-    responses((status = 201, body = schema::Network))))]
-pub(crate) async fn create(
+async fn create(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(tenant): PathParams<String>,
@@ -48,11 +47,7 @@ pub(crate) async fn create(
     Ok(WithEtag::created(write.dry_run, view.record.revision, view.into()))
 }
 
-/// Get a network and its machines.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/networks/{name}", tag = "networks",
-    params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = schema::ItemResponse<schema::Network>))))]
-pub(crate) async fn inspect(
+async fn inspect(
     State(shared): State<ApiState>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
@@ -62,29 +57,22 @@ pub(crate) async fn inspect(
     Ok(WithEtag::ok(one.item.record.revision, ItemResponse::from_one(one)))
 }
 
-/// Trace the path that a packet from a machine would take.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}/trace", tag = "networks",
-    params(ReadParams, ("tenant" = String, Path), ("name" = String, Path),
-        ("to" = String, Query, description = "Destination machine name or IP address"),
-        ("protocol" = Option<String>, Query, description = "`tcp`, `udp` or `icmp` (default)"),
-        ("port" = Option<u16>, Query, description = "Destination port")),
-    responses((status = 200, body = schema::Trace))))]
-pub(crate) async fn trace(
+async fn trace(
     State(shared): State<ApiState>,
     read: Read,
-    params: Params,
+    params: Params<ops::TraceMachine>,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<Json<Trace>> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "machine", &path)?;
-    let to: String = params.get("to", "a machine or an address")?.unwrap_or_default();
+    let to: String = params.get(ops::TraceMachineQuery::TO, "a machine or an address")?.unwrap_or_default();
     let rule = "tcp, udp or icmp";
-    let protocol = match params.get::<String>("protocol", rule)?.as_deref() {
+    let protocol = match params.get::<String>(ops::TraceMachineQuery::PROTOCOL, rule)?.as_deref() {
         Some("tcp") => Protocol::Tcp,
         Some("udp") => Protocol::Udp,
         Some("icmp") | None => Protocol::Icmp,
         Some(other) => return Err(Failure::invalid("protocol", other, rule).into()),
     };
-    let port = params.get::<u16>("port", "1 to 65535")?;
+    let port = params.get::<u16>(ops::TraceMachineQuery::PORT, "1 to 65535")?;
     if port.is_some() == (protocol == Protocol::Icmp) {
         return Err(
             Failure::invalid("port", port.unwrap_or_default(), "a port for tcp and udp, and none for icmp").into()
@@ -93,11 +81,7 @@ pub(crate) async fn trace(
     Ok(Json(shared.backends.network.trace(&read, &tenant, &name, &to, TraceProbe { protocol, port }).await?.into()))
 }
 
-/// Delete a network that has no machines.
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/networks/{name}", tag = "networks",
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 204, description = "Deleted"))))]
-pub(crate) async fn delete(
+async fn delete(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -107,13 +91,7 @@ pub(crate) async fn delete(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Replace a network's firewall rules.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/networks/{name}/firewall", tag = "networks",
-    operation_id = "guard",
-    request_body = schema::Firewall,
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = schema::Network))))]
-pub(crate) async fn set_firewall(
+async fn set_firewall(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -125,13 +103,7 @@ pub(crate) async fn set_firewall(
     Ok(WithEtag::ok(view.record.revision, view.into()))
 }
 
-/// Replace a machine's firewall rules.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/machines/{name}/firewall", tag = "networks",
-    operation_id = "guard_machine",
-    request_body = schema::Firewall,
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = schema::Machine))))]
-pub(crate) async fn set_machine_firewall(
+async fn set_machine_firewall(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,

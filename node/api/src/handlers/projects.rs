@@ -7,18 +7,25 @@ use axum::response::Response;
 use super::{ApiState, ResourcePath};
 use crate::backend::{DeployOutcome, Query, Read, Result, Write};
 use crate::extract::{BulkBody, JsonBody, Params, PathParams};
-#[cfg(test)]
-use crate::extract::{DeployTimeoutParams, ListParams, ReadParams, WriteParams};
+use crate::ops;
 use crate::respond::{ApiResult, DeployResponse, Json, WithEtag};
-#[cfg(test)]
-use crate::schema;
+use crate::route::{Route, bind};
 use crate::types::*;
 
-/// List a tenant's projects, sorted by name.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/projects", tag = "projects",
-    params(ListParams, ReadParams, ("tenant" = String, Path)),
-    responses((status = 200, body = schema::List<schema::Project>))))]
-pub(crate) async fn list(
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        bind(ops::ListProjects, list),
+        bind(ops::GetProject, inspect),
+        bind(ops::GetProjectVersion, version_file),
+        bind(ops::PutProject, put),
+        bind(ops::RollBackProject, roll_back),
+        bind(ops::DownProject, down),
+        bind(ops::DeleteProject, delete),
+        bind(ops::GetProjectLogs, logs),
+    ]
+}
+
+async fn list(
     State(shared): State<ApiState>,
     read: Read,
     query: Query,
@@ -29,11 +36,7 @@ pub(crate) async fn list(
     Ok(Json(List::from_page(page, |project| project.name.clone())))
 }
 
-/// Get a project with its resolved compose file.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/projects/{name}", tag = "projects",
-    params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = schema::ItemResponse<schema::Project>))))]
-pub(crate) async fn inspect(
+async fn inspect(
     State(shared): State<ApiState>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
@@ -43,11 +46,7 @@ pub(crate) async fn inspect(
     Ok(WithEtag::ok(one.item.revision, ItemResponse::from_one(one)))
 }
 
-/// Get the compose file and the variables of a project version.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/projects/{name}/versions/{version}", tag = "projects",
-    params(ReadParams, ("tenant" = String, Path), ("name" = String, Path), ("version" = u64, Path)),
-    responses((status = 200, body = schema::ProjectVersionFile))))]
-pub(crate) async fn version_file(
+async fn version_file(
     State(shared): State<ApiState>,
     read: Read,
     PathParams((tenant, name, version)): PathParams<(String, String, String)>,
@@ -60,11 +59,11 @@ pub(crate) async fn version_file(
 pub(super) async fn change_project(
     shared: ApiState,
     write: Write,
-    params: Params,
+    params: Params<impl ops::Accepts<ops::DeployOptions>>,
     path: ResourcePath,
     mut change: ProjectChange,
 ) -> Result<DeployOutcome> {
-    let has_default_timeout = params.get::<u64>("timeout_ms", "milliseconds")?.is_none();
+    let has_default_timeout = params.get::<u64>(ops::DeployOptions::TIMEOUT_MS, "milliseconds")?.is_none();
     match &mut change {
         ProjectChange::Up(request) => request.options.has_default_timeout = has_default_timeout,
         ProjectChange::Lifecycle { extends_waits, .. } => *extends_waits = has_default_timeout,
@@ -75,84 +74,49 @@ pub(super) async fn change_project(
     shared.backends.deployment.change_project(&write, (&tenant, &path.1), change, params.deploy_timeout()?).await
 }
 
-/// Create or update a project from a compose file.
-///
-/// Once the request is validated, the operation continues even if the responding node fails. Any running operation of
-/// the project is cancelled.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/projects/{name}", tag = "projects",
-    request_body = schema::PutProject,
-    params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = schema::Operation),
-        (status = 200, description = "Dry run result", body = schema::DeploymentPlan))))]
-pub(crate) async fn put(
+async fn put(
     State(shared): State<ApiState>,
     write: Write,
-    params: Params,
+    params: Params<ops::PutProject>,
     PathParams(path): PathParams<ResourcePath>,
     BulkBody(request): BulkBody<PutProject>,
 ) -> ApiResult<DeployResponse> {
     Ok(DeployResponse(change_project(shared, write, params, path, ProjectChange::Up(Box::new(request))).await?))
 }
 
-/// Roll a project back to an earlier version. Volumes keep their content.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/projects/{name}/rollback", tag = "projects",
-    request_body = schema::RollBackProject,
-    params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = schema::Operation),
-        (status = 200, description = "Dry run result", body = schema::DeploymentPlan))))]
-pub(crate) async fn roll_back(
+async fn roll_back(
     State(shared): State<ApiState>,
     write: Write,
-    params: Params,
+    params: Params<ops::RollBackProject>,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<RollBackProject>,
 ) -> ApiResult<DeployResponse> {
     Ok(DeployResponse(change_project(shared, write, params, path, ProjectChange::RollBack(request)).await?))
 }
 
-/// Take a project down, optionally deleting its volumes.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/projects/{name}/down", tag = "projects",
-    request_body = schema::DownProject,
-    params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = schema::Operation),
-        (status = 200, description = "Dry run result", body = schema::DeploymentPlan))))]
-pub(crate) async fn down(
+async fn down(
     State(shared): State<ApiState>,
     write: Write,
-    params: Params,
+    params: Params<ops::DownProject>,
     PathParams(path): PathParams<ResourcePath>,
     BulkBody(request): BulkBody<DownProject>,
 ) -> ApiResult<DeployResponse> {
     Ok(DeployResponse(change_project(shared, write, params, path, ProjectChange::Down(request)).await?))
 }
 
-/// Take a project down and keep its volumes.
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/projects/{name}", tag = "projects",
-    params(WriteParams, DeployTimeoutParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = schema::Operation),
-        (status = 200, description = "Dry run result", body = schema::DeploymentPlan))))]
-pub(crate) async fn delete(
+async fn delete(
     State(shared): State<ApiState>,
     write: Write,
-    params: Params,
+    params: Params<ops::DeleteProject>,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<DeployResponse> {
     Ok(DeployResponse(change_project(shared, write, params, path, ProjectChange::Down(DownProject::default())).await?))
 }
 
-/// Stream the logs of a project's current machines as JSON lines.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/projects/{name}/logs", tag = "projects",
-    params(ReadParams, ("tenant" = String, Path), ("name" = String, Path),
-        ("tail" = Option<u64>, Query, description = "Number of most recent lines per machine. Default: all"),
-        ("since" = Option<String>, Query, description = "Start time: a duration before now such as `10m`, a timestamp, or Unix seconds"),
-        ("until" = Option<String>, Query, description = "End time (exclusive), in the same format as `since`"),
-        ("follow" = Option<bool>, Query, description = "Keep streaming new lines")),
-    responses((status = 200, description = "One JSON object per line", body = schema::LogLine,
-        content_type = "application/x-ndjson"))))]
-pub(crate) async fn logs(
+async fn logs(
     State(shared): State<ApiState>,
     read: Read,
-    params: Params,
+    params: Params<ops::GetProjectLogs>,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<Response> {
     Ok(super::streams::logs_by_label(&shared, &read, &params, &path, "project").await?)

@@ -8,39 +8,37 @@ use fabric::model::Name;
 use super::{ApiState, ResourcePath};
 use crate::backend::{Query, Read, Write};
 use crate::extract::{JsonBody, Params, PathParams};
-#[cfg(test)]
-use crate::extract::{ListParams, ReadParams, WriteParams};
+use crate::ops;
 use crate::respond::{Accepted, ApiResult, Json};
 use crate::rights;
-#[cfg(test)]
-use crate::schema;
+use crate::route::{Route, bind};
+
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        bind(ops::ListRetainedVolumes, list),
+        bind(ops::AdoptVolumes, adopt),
+        bind(ops::RestoreRetainedVolume, restore),
+        bind(ops::DeleteRetainedVolume, delete),
+        bind(ops::MoveVolume, move_volume),
+    ]
+}
 #[cfg(test)]
 use crate::types::Operation;
 use crate::types::{AdoptVolumes, AdoptedVolumes, List, MoveVolume, RestoreRetainedVolume, RetainedVolume, parse_name};
 
-/// List retained volumes, such as deleted ones, sorted by tenant and volume.
-///
-/// All operations under this path are also served under `/v1/retained-volumes`.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/kept-volumes", tag = "volumes",
-    params(ListParams, ReadParams, ("tenant" = Option<String>, Query, description = "Filter by tenant")),
-    responses((status = 200, body = schema::List<schema::RetainedVolume>))))]
-pub(crate) async fn list(
+async fn list(
     State(shared): State<ApiState>,
     read: Read,
     query: Query,
-    params: Params,
+    params: Params<ops::ListRetainedVolumes>,
 ) -> ApiResult<Json<List<RetainedVolume>>> {
     rights::require_operator_or_tenant(&read.caller)?;
-    let tenant = params.get::<Name>("tenant", "a tenant name")?;
+    let tenant = params.get::<Name>(ops::ListRetainedVolumesQuery::TENANT, "a tenant name")?;
     let page = shared.backends.retained.list_retained(&read, &query, tenant.as_ref()).await?;
     Ok(Json(List::from_page(page, RetainedVolume::sort_key)))
 }
 
-/// Import volumes from a former node's data directory on this host. They become retained volumes. Operators only.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/kept-volumes", tag = "volumes", request_body = schema::AdoptVolumes,
-    params(WriteParams),
-    responses((status = 200, body = schema::AdoptedVolumes))))]
-pub(crate) async fn adopt(
+async fn adopt(
     State(shared): State<ApiState>,
     write: Write,
     JsonBody(request): JsonBody<AdoptVolumes>,
@@ -50,12 +48,7 @@ pub(crate) async fn adopt(
     Ok(Json(AdoptedVolumes { volumes }))
 }
 
-/// Restore retained data to an existing or new volume. The volume's current data is retained in its place.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/kept-volumes/{id}/restore", tag = "volumes",
-    request_body = schema::RestoreRetainedVolume,
-    params(WriteParams, ("id" = String, Path)),
-    responses((status = 202, body = schema::Operation))))]
-pub(crate) async fn restore(
+async fn restore(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(id): PathParams<String>,
@@ -66,11 +59,7 @@ pub(crate) async fn restore(
     Ok(Accepted(shared.backends.retained.restore_retained(&write, &id, to.as_ref()).await?.into()))
 }
 
-/// Delete a retained volume.
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/kept-volumes/{id}", tag = "volumes", params(WriteParams,
-    ("id" = String, Path)),
-    responses((status = 204, description = "Deleted"))))]
-pub(crate) async fn delete(
+async fn delete(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(id): PathParams<String>,
@@ -80,12 +69,7 @@ pub(crate) async fn delete(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Move an unused volume to another node. A volume in use moves with its machine.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes/{name}/move", tag = "volumes",
-    request_body = schema::MoveVolume,
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = schema::Operation))))]
-pub(crate) async fn move_volume(
+async fn move_volume(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,

@@ -6,19 +6,23 @@ use axum::http::StatusCode;
 use super::{ApiState, ResourcePath};
 use crate::backend::{Query, Read, Write};
 use crate::extract::{JsonBody, PathParams};
-#[cfg(test)]
-use crate::extract::{ListParams, ReadParams, WriteParams};
+use crate::ops;
 use crate::respond::{ApiResult, Json, WithEtag};
 use crate::rights;
-#[cfg(test)]
-use crate::schema;
+use crate::route::{Route, bind};
 use crate::types::{ItemResponse, List, RotatedSecrets, Secret, SetSecret};
 
-/// List a tenant's secrets, sorted by name. Values are not included.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/secrets", tag = "secrets",
-    params(ListParams, ReadParams, ("tenant" = String, Path)),
-    responses((status = 200, body = schema::List<schema::Secret>))))]
-pub(crate) async fn list(
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        bind(ops::ListSecrets, list),
+        bind(ops::GetSecret, inspect),
+        bind(ops::SetSecret, set),
+        bind(ops::DeleteSecret, delete),
+        bind(ops::RotateSecrets, rotate),
+    ]
+}
+
+async fn list(
     State(shared): State<ApiState>,
     read: Read,
     query: Query,
@@ -29,11 +33,7 @@ pub(crate) async fn list(
     Ok(Json(List::from_page(page, |secret| secret.name.clone())))
 }
 
-/// Get a secret without its value.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/secrets/{name}", tag = "secrets",
-    params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = schema::ItemResponse<schema::Secret>))))]
-pub(crate) async fn inspect(
+async fn inspect(
     State(shared): State<ApiState>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
@@ -43,14 +43,7 @@ pub(crate) async fn inspect(
     Ok(WithEtag::ok(one.item.revision, ItemResponse::from_one(one)))
 }
 
-/// Set a secret's value, creating the secret if needed.
-///
-/// Machines keep the value that they were created with. To apply the new value, set the secret in their spec again.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/secrets/{name}", tag = "secrets",
-    request_body = schema::SetSecret,
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = schema::Secret))))]
-pub(crate) async fn set(
+async fn set(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -61,11 +54,7 @@ pub(crate) async fn set(
     Ok(WithEtag::ok(secret.revision, secret))
 }
 
-/// Delete a secret that nothing uses.
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/secrets/{name}", tag = "secrets",
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 204, description = "Deleted"))))]
-pub(crate) async fn delete(
+async fn delete(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -75,10 +64,7 @@ pub(crate) async fn delete(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Encrypt all secrets of the cluster with a new key. Operators only.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/secrets/rotate", tag = "secrets", params(WriteParams),
-    responses((status = 200, body = schema::RotatedSecrets))))]
-pub(crate) async fn rotate(State(shared): State<ApiState>, write: Write) -> ApiResult<Json<RotatedSecrets>> {
+async fn rotate(State(shared): State<ApiState>, write: Write) -> ApiResult<Json<RotatedSecrets>> {
     rights::require_operator(&write.caller)?;
     Ok(Json(shared.backends.secret.rotate_secrets(&write).await?))
 }

@@ -2,30 +2,36 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
+
 use fabric::model::{self, Name, ServiceChange, ServiceSpecUpdate};
 
 use super::{ApiState, ResourcePath, resolve_node, update};
 use crate::backend::{Query, Read, Result, Write};
 use crate::backends::Backends;
 use crate::extract::{JsonBody, Params, PathParams, invalid_json};
-#[cfg(test)]
-use crate::extract::{ListParams, ReadParams, WaitParams, WriteParams};
 use crate::failure::Failure;
+use crate::ops;
 use crate::respond::{ApiResult, Json, WithEtag};
 use crate::rights;
-#[cfg(test)]
-use crate::schema;
+use crate::route::{Route, bind};
 use crate::types::*;
 use crate::waiting::{Waiter, check_service_ports};
 
-/// List a tenant's services, sorted by name.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/services", tag = "services",
-    params(ListParams, ReadParams, ("tenant" = String, Path),
-        ("steady" = Option<bool>, Query,
-            description = "`false` skips idle jobs, and started services without a rollout.")),
-    responses((status = 200, body = schema::List<schema::Service>))))]
-pub(crate) async fn list(
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        bind(ops::ListServices, list),
+        bind(ops::CreateService, create),
+        bind(ops::GetService, inspect),
+        bind(ops::UpdateService, update),
+        bind(ops::RollBackService, roll_back),
+        bind(ops::ResumeService, resume),
+        bind(ops::RotateServiceToken, rotate_token),
+        bind(ops::RunService, run),
+        bind(ops::DeleteService, delete),
+    ]
+}
+
+async fn list(
     State(shared): State<ApiState>,
     read: Read,
     query: Query,
@@ -36,14 +42,7 @@ pub(crate) async fn list(
     Ok(Json(List::from_page(page, |view| view.record.name.to_string())))
 }
 
-/// Create a service or a job.
-///
-/// Its machines are created in the background and kept at the requested count.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/services", tag = "services",
-    request_body = schema::CreateService,
-    params(WriteParams, ("tenant" = String, Path)),
-    responses((status = 201, body = schema::Service))))]
-pub(crate) async fn create(
+async fn create(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(tenant): PathParams<String>,
@@ -58,23 +57,15 @@ pub(crate) async fn create(
     Ok(WithEtag::created(write.dry_run, view.record.revision, view.into()))
 }
 
-/// Get a service. With `wait=ready`, wait until all its machines match the spec or its job has run.
-///
-/// With `wait=stopped`, wait until all its machines have stopped.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/services/{name}", tag = "services",
-    params(ReadParams, WaitParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = schema::ItemResponse<schema::Service>),
-        (status = 409, description = "The requested state cannot be reached without intervention", body = schema::Problem),
-        (status = 504, description = "Timed out before the condition was met", body = schema::Problem))))]
 pub(crate) async fn inspect(
     State(shared): State<ApiState>,
     read: Read,
-    params: Params,
+    params: Params<ops::GetService>,
     PathParams(path): PathParams<ResourcePath>,
-) -> ApiResult<Response> {
+) -> ApiResult<WithEtag<ItemResponse<Service>>> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "service", &path)?;
     let backends = &shared.backends;
-    let wait: Option<String> = params.get("wait", "ready or stopped")?;
+    let wait: Option<String> = params.get(ops::WaitOptions::WAIT, "ready or stopped")?;
     if let Some(other) = wait.as_ref().filter(|wait| *wait != "ready" && *wait != "stopped") {
         return Err(Failure::invalid("wait", other, "ready or stopped").into());
     }
@@ -92,7 +83,7 @@ pub(crate) async fn inspect(
             check_service_ports(backends, &read, &tenant, &response.item).await?;
         }
         match pending {
-            None => return Ok(WithEtag::ok(revision, response).into_response()),
+            None => return Ok(WithEtag::ok(revision, response)),
             Some(reason) => waiter.wait(&reason).await?,
         }
     }
@@ -146,14 +137,6 @@ pub(crate) fn pending_reason(service: &Service) -> Result<Option<String>> {
     }
 }
 
-/// Update a service.
-///
-/// The response lists the changes that apply immediately and those that replace its machines. With `dry_run`, nothing
-/// is changed.
-#[cfg_attr(test, utoipa::path(patch, path = "/v1/tenants/{tenant}/services/{name}", tag = "services",
-    request_body = schema::UpdateService,
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = schema::UpdatedService))))]
 pub(crate) async fn update(
     State(shared): State<ApiState>,
     write: Write,
@@ -207,11 +190,7 @@ pub(super) async fn change_service(
     Ok(WithEtag::ok(view.record.revision, view.into()))
 }
 
-/// Roll a service back to an earlier machine template.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/services/{name}/rollback", tag = "services",
-    request_body = schema::RollBackService, params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = schema::Service))))]
-pub(crate) async fn roll_back(
+async fn roll_back(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -248,11 +227,7 @@ async fn try_roll_back(
     Ok(WithEtag::ok(after.record.revision, after.into()))
 }
 
-/// Resume a paused update.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/services/{name}/resume", tag = "services",
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = schema::Service))))]
-pub(crate) async fn resume(
+async fn resume(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -260,13 +235,7 @@ pub(crate) async fn resume(
     Ok(change_service(shared, write, path, ServiceChange::Resume).await?)
 }
 
-/// Revoke the token of a service and issue a new one.
-///
-/// A rolling update replaces the machines, which read the token when they start.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/services/{name}/rotate-token", tag = "services",
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = schema::Service))))]
-pub(crate) async fn rotate_token(
+async fn rotate_token(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -274,11 +243,7 @@ pub(crate) async fn rotate_token(
     Ok(change_service(shared, write, path, ServiceChange::RotateToken).await?)
 }
 
-/// Run a job once, now.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/services/{name}/run", tag = "services",
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = schema::Service))))]
-pub(crate) async fn run(
+async fn run(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -286,11 +251,7 @@ pub(crate) async fn run(
     Ok(change_service(shared, write, path, ServiceChange::Run).await?)
 }
 
-/// Delete a service and its machines.
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/services/{name}", tag = "services",
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 204, description = "Deleted; its machines are deleted in the background"))))]
-pub(crate) async fn delete(
+async fn delete(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,

@@ -2,19 +2,23 @@
 
 use axum::Extension;
 use axum::extract::State;
+use axum::http::HeaderName;
 use axum::http::header::{CACHE_CONTROL, ORIGIN, SET_COOKIE};
 use axum::http::{HeaderMap, StatusCode};
-use axum::response::{IntoResponse, Response};
 
 use super::ApiState;
 use crate::backend::{Caller, Read, Result, Rights};
 use crate::failure::Failure;
 use crate::limits::{SESSION_CODE_TTL, SESSION_TTL};
+use crate::ops;
 use crate::respond::{ApiResult, Json};
-#[cfg(test)]
-use crate::schema;
+use crate::route::{Route, bind};
 use crate::sessions::Credential;
 use crate::types::{NewSession, SessionCode};
+
+pub(crate) fn routes() -> Vec<Route> {
+    vec![bind(ops::CreateSessionCode, create_code), bind(ops::BeginSession, begin), bind(ops::EndSession, end)]
+}
 
 /// Workers do not serve the console: root on a worker could modify the page and impersonate anyone who logs in.
 pub(crate) fn no_console_on_worker() -> Failure {
@@ -36,11 +40,7 @@ fn session_holder_key(shared: &ApiState, caller: &Caller) -> Result<String> {
     }
 }
 
-/// Create a one-time code that starts a browser session with the caller's permissions.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/session/codes", tag = "sessions",
-    operation_id = "make_code", responses((status = 200,
-    body = schema::SessionCode))))]
-pub(crate) async fn create_code(
+async fn create_code(
     State(shared): State<ApiState>,
     read: Read,
     Extension(credential): Extension<Credential>,
@@ -50,26 +50,19 @@ pub(crate) async fn create_code(
     Ok(Json(SessionCode { code, ttl_ms: SESSION_CODE_TTL.as_millis() as u64, address }))
 }
 
-/// Start a session with the token or code in `Authorization`. Later requests to this node need the session's cookie and
-/// key.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/session", tag = "sessions", responses((status = 200,
-    body = schema::NewSession))))]
-pub(crate) async fn begin(
+async fn begin(
     State(shared): State<ApiState>,
     read: Read,
     Extension(credential): Extension<Credential>,
     headers: HeaderMap,
-) -> ApiResult<Response> {
+) -> ApiResult<([(HeaderName, String); 2], Json<NewSession>)> {
     // Take the scheme from `Origin` rather than from this connection, since a proxy may have terminated TLS.
     let is_https = headers.get(ORIGIN).is_some_and(|origin| origin.as_bytes().starts_with(b"https:"));
     let (key, cookie) = shared.sessions.begin(credential, session_holder_key(&shared, &read.caller)?, is_https);
     let session = NewSession { key, ttl_ms: SESSION_TTL.as_millis() as u64 };
-    Ok(([(SET_COOKIE, cookie.as_str()), (CACHE_CONTROL, "no-store")], Json(session)).into_response())
+    Ok(([(SET_COOKIE, cookie), (CACHE_CONTROL, "no-store".to_owned())], Json(session)))
 }
 
-/// End the current session, and close its streams and terminals.
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/session", tag = "sessions", responses((status = 204,
-    description = "Ended"))))]
-pub(crate) async fn end(State(shared): State<ApiState>, read: Read) -> Response {
-    (StatusCode::NO_CONTENT, [(SET_COOKIE, shared.sessions.end(read.caller.session))]).into_response()
+async fn end(State(shared): State<ApiState>, read: Read) -> ([(HeaderName, String); 1], StatusCode) {
+    ([(SET_COOKIE, shared.sessions.end(read.caller.session))], StatusCode::NO_CONTENT)
 }

@@ -4,39 +4,40 @@ use axum::extract::State;
 use axum::http::StatusCode;
 
 use super::ApiState;
-#[cfg(test)]
-use super::TenantScope;
 use crate::backend::{Query, Read, Write};
 use crate::extract::{JsonBody, Params, PathParams};
-#[cfg(test)]
-use crate::extract::{ListParams, ReadParams, WriteParams};
+use crate::ops;
 use crate::respond::{ApiResult, Json};
-#[cfg(test)]
-use crate::schema;
+use crate::route::{Route, bind};
 use crate::types::{AcknowledgeAlert, Alarms, List, MuteAlarms, PutSink, Sink, parse_name};
 
-/// List sinks without their secrets. Operators also see the sinks of all tenants.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/sinks", tag = "sinks", params(ListParams, ReadParams, TenantScope),
-    responses((status = 200, body = schema::List<schema::Sink>))))]
-pub(crate) async fn list(
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        bind(ops::ListSinks, list),
+        bind(ops::PutSink, put),
+        bind(ops::TestSink, test),
+        bind(ops::DeleteSink, delete),
+        bind(ops::ListAlerts, alarms),
+        bind(ops::MuteAlerts, mute),
+        bind(ops::AcknowledgeAlert, acknowledge),
+    ]
+}
+
+async fn list(
     State(shared): State<ApiState>,
     read: Read,
     query: Query,
-    params: Params,
+    params: Params<ops::ListSinks>,
 ) -> ApiResult<Json<List<Sink>>> {
     let tenant = shared.tenant_scope(&read.caller, &params)?;
     let page = shared.backends.sink.list_sinks(&read, tenant.as_ref(), &query).await?;
     Ok(Json(List::from_page(page, |sink| format!("{}/{}", sink.tenant.as_deref().unwrap_or_default(), sink.name))))
 }
 
-/// Create or replace a sink. A new sink receives only future events. A replaced sink keeps its delivery position and
-/// gets a new secret.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/sinks/{name}", tag = "sinks", request_body = schema::PutSink,
-    params(WriteParams, TenantScope, ("name" = String, Path)), responses((status = 200, body = schema::Sink))))]
-pub(crate) async fn put(
+async fn put(
     State(shared): State<ApiState>,
     write: Write,
-    params: Params,
+    params: Params<ops::PutSink>,
     PathParams(name): PathParams<String>,
     JsonBody(sink): JsonBody<PutSink>,
 ) -> ApiResult<Json<Sink>> {
@@ -44,27 +45,20 @@ pub(crate) async fn put(
     Ok(Json(shared.backends.sink.put_sink(&write, tenant.as_ref(), &name, sink).await?))
 }
 
-/// Send a test message to a sink. The message has been processed once the sink's `sent_to` reaches the `revision` in
-/// this response. If it was dropped, `test_error` has the reason.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/sinks/{name}/test", tag = "sinks",
-    params(WriteParams, TenantScope, ("name" = String, Path)), responses((status = 200, body = schema::Sink))))]
-pub(crate) async fn test(
+async fn test(
     State(shared): State<ApiState>,
     write: Write,
-    params: Params,
+    params: Params<ops::TestSink>,
     PathParams(name): PathParams<String>,
 ) -> ApiResult<Json<Sink>> {
     let (tenant, name) = (shared.tenant_scope(&write.caller, &params)?, parse_name("sink", &name)?);
     Ok(Json(shared.backends.sink.test_sink(&write, tenant.as_ref(), &name).await?))
 }
 
-/// Delete a sink.
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/sinks/{name}", tag = "sinks",
-    params(WriteParams, TenantScope, ("name" = String, Path)), responses((status = 204, description = "Deleted"))))]
-pub(crate) async fn delete(
+async fn delete(
     State(shared): State<ApiState>,
     write: Write,
-    params: Params,
+    params: Params<ops::DeleteSink>,
     PathParams(name): PathParams<String>,
 ) -> ApiResult<StatusCode> {
     let (tenant, name) = (shared.tenant_scope(&write.caller, &params)?, parse_name("sink", &name)?);
@@ -72,25 +66,19 @@ pub(crate) async fn delete(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// List active alarms and mutes.
-///
-/// Also served at `/v1/alerts`.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/alarms", tag = "sinks", params(ReadParams, TenantScope),
-    responses((status = 200, body = schema::Alarms))))]
-pub(crate) async fn alarms(State(shared): State<ApiState>, read: Read, params: Params) -> ApiResult<Json<Alarms>> {
+async fn alarms(
+    State(shared): State<ApiState>,
+    read: Read,
+    params: Params<ops::ListAlerts>,
+) -> ApiResult<Json<Alarms>> {
     let tenant = shared.tenant_scope(&read.caller, &params)?;
     Ok(Json(shared.backends.sink.alarms(&read, tenant.as_ref()).await?))
 }
 
-/// Mute new alarms for a period, or unmute them.
-///
-/// Also served at `/v1/alerts/mute`.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/alarms/mute", tag = "sinks", request_body = schema::MuteAlarms,
-    params(WriteParams, TenantScope), responses((status = 204, description = "Done"))))]
-pub(crate) async fn mute(
+async fn mute(
     State(shared): State<ApiState>,
     write: Write,
-    params: Params,
+    params: Params<ops::MuteAlerts>,
     JsonBody(mute): JsonBody<MuteAlarms>,
 ) -> ApiResult<StatusCode> {
     let tenant = shared.tenant_scope(&write.caller, &params)?;
@@ -98,14 +86,10 @@ pub(crate) async fn mute(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Close an alert about a rolled-back update or a failed job run. The next failure raises it again.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/alerts/acknowledge", tag = "sinks",
-    request_body = schema::AcknowledgeAlert,
-    params(WriteParams, TenantScope), responses((status = 204, description = "Acknowledged"))))]
-pub(crate) async fn acknowledge(
+async fn acknowledge(
     State(shared): State<ApiState>,
     write: Write,
-    params: Params,
+    params: Params<ops::AcknowledgeAlert>,
     JsonBody(alert): JsonBody<AcknowledgeAlert>,
 ) -> ApiResult<StatusCode> {
     let tenant = shared.tenant_scope(&write.caller, &params)?;

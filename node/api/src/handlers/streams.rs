@@ -26,65 +26,55 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_util::io::InspectWriter;
-#[cfg(test)]
-use utoipa::IntoParams;
 
 use super::{ApiState, ResourcePath, StreamSlot};
 use crate::backend::{Caller, ClusterBackend, Duplex, EventView, LogQuery, Read, Result, Rights};
 use crate::backends::Backends;
-#[cfg(test)]
-use crate::extract::ReadParams;
 use crate::extract::{JsonBody, Params, PathParams};
 use crate::failure::Failure;
 use crate::frames::UPGRADE_PROTOCOL;
 use crate::limits::MERGED_LOG_MACHINES_MAX;
 use crate::limits::{FORWARD_DRAIN_TIMEOUT, FORWARD_POLL_INTERVAL};
+use crate::ops;
 use crate::redact::{self, Redaction};
 use crate::respond::ApiResult;
 use crate::rights;
-#[cfg(test)]
-use crate::schema;
+use crate::route::{Route, bind};
 use crate::shared::access_revoked;
 use crate::types::{CopyFiles, Event, Exec, LogLine, TimeArg};
 
-#[cfg(test)]
-#[derive(Debug, IntoParams)]
-#[into_params(parameter_in = Header)]
-#[allow(dead_code, reason = "describes parameters in the OpenAPI document")]
-struct UpgradeParams {
-    /// Required: `smartnode-stream`, with `Connection: upgrade`.
-    #[param(rename = "Upgrade")]
-    upgrade: Option<String>,
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        bind(ops::StreamEvents, events),
+        bind(ops::GetMachineLogs, logs),
+        bind(ops::GetServiceLogs, service_logs),
+        bind(ops::Exec, exec),
+        bind(ops::OpenConsole, console),
+        bind(ops::CopyFiles, copy),
+        bind(ops::ForwardPort, forward),
+    ]
 }
 
-/// Stream server-sent events: stored events after the cursor, then new ones.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/events", tag = "events",
-    params(("since" = Option<String>, Query, description = "Return only events after this cursor"),
-        ("recent" = Option<u32>, Query,
-            description = "Without a cursor, start with this many recent entries from the cluster's audit log and this node's \
-                 events"),
-        ("follow" = Option<bool>, Query, description = "Keep streaming new events. Default: true"),
-        ("tenant" = Option<String>, Query, description = "Filter by tenant, including its subtenants"),
-        ("Last-Event-ID" = Option<String>, Header, description = "Equivalent to `since`; sent by browsers when they reconnect")),
-    responses(
-        (status = 200, description = "Server-sent events, each with an `Event` as its data", body = schema::Event,
-        content_type = "text/event-stream"),
-        (status = 410, description = "The cursor has expired", body = schema::Problem))))]
-pub(crate) async fn events(
+async fn events(
     State(shared): State<ApiState>,
     read: Read,
-    params: Params,
+    params: Params<ops::StreamEvents>,
     headers: HeaderMap,
 ) -> ApiResult<Sse<impl Stream<Item = std::result::Result<SseEvent, Infallible>>>> {
     let StreamSlot { permit, revoked } = shared.event_stream_slot(&read.caller)?;
     let last_id = headers.get("last-event-id").map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
-    let since = last_id.or(params.get::<String>("since", "a cursor")?).filter(|cursor| !cursor.is_empty());
-    let tenant_filter = params.get::<Name>("tenant", "a tenant name")?;
+    let since = last_id
+        .or(params.get::<String>(ops::StreamEventsQuery::SINCE, "a cursor")?)
+        .filter(|cursor| !cursor.is_empty());
+    let tenant_filter = params.get::<Name>(ops::StreamEventsQuery::TENANT, "a tenant name")?;
     if let Some(tenant) = &tenant_filter {
         rights::check_tenant(&*shared.backends.auth, &read.caller, tenant)?;
     }
-    let recent = params.get::<u32>("recent", "a number of events")?.map_or(usize::MAX, |recent| recent as usize);
-    let events = shared.backends.event.events(since, recent, params.flag("follow", true)?).await?;
+    let recent = params
+        .get::<u32>(ops::StreamEventsQuery::RECENT, "a number of events")?
+        .map_or(usize::MAX, |recent| recent as usize);
+    let events =
+        shared.backends.event.events(since, recent, params.flag(ops::StreamEventsQuery::FOLLOW, true)?).await?;
     let backends = shared.backends.clone();
     let caller = read.caller;
     let is_within = |backends: &Backends, tenant: &Option<Name>, root: &Name| {
@@ -142,21 +132,10 @@ fn with_node_name(cluster: &dyn ClusterBackend, mut event: Event) -> Event {
     event
 }
 
-/// Stream a machine's log, one JSON `LogLine` per line. If the stream is cut off, the last line is a `Problem`.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}/logs", tag = "machines",
-    params(ReadParams, ("tenant" = String, Path), ("name" = String, Path),
-        ("tail" = Option<u64>, Query, description = "Number of most recent lines. Default: all"),
-        ("since" = Option<String>, Query,
-            description = "Start time: a duration before now such as `10m`, a timestamp, or Unix seconds"),
-        ("until" = Option<String>, Query, description = "End time (exclusive), in the same format as `since`"),
-        ("follow" = Option<bool>, Query,
-            description = "Keep streaming new lines, across restarts and moves, until the machine is stopped")),
-    responses((status = 200, description = "One JSON object per line", body = schema::LogLine,
-        content_type = "application/x-ndjson"))))]
-pub(crate) async fn logs(
+async fn logs(
     State(shared): State<ApiState>,
     read: Read,
-    params: Params,
+    params: Params<ops::GetMachineLogs>,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<Response> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "machine", &path)?;
@@ -165,19 +144,10 @@ pub(crate) async fn logs(
     Ok(log_response(&shared, &read, lines.map(|line| line.map(LogLine::from)).boxed(), slot))
 }
 
-/// Stream the logs of a service's current machines, interleaved in arrival order.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/services/{name}/logs", tag = "services",
-    params(ReadParams, ("tenant" = String, Path), ("name" = String, Path),
-        ("tail" = Option<u64>, Query, description = "Number of most recent lines per machine. Default: all"),
-        ("since" = Option<String>, Query, description = "Start time: a duration before now such as `10m`, a timestamp, or Unix seconds"),
-        ("until" = Option<String>, Query, description = "End time (exclusive), in the same format as `since`"),
-        ("follow" = Option<bool>, Query, description = "Keep streaming new lines")),
-    responses((status = 200, description = "One JSON object per line", body = schema::LogLine,
-        content_type = "application/x-ndjson"))))]
-pub(crate) async fn service_logs(
+async fn service_logs(
     State(shared): State<ApiState>,
     read: Read,
-    params: Params,
+    params: Params<ops::GetServiceLogs>,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<Response> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "service", &path)?;
@@ -189,7 +159,7 @@ pub(crate) async fn service_logs(
 pub(super) async fn logs_by_label(
     shared: &ApiState,
     read: &Read,
-    params: &Params,
+    params: &Params<impl ops::Accepts<ops::LogsQuery>>,
     path: &ResourcePath,
     key: &str,
 ) -> Result<Response> {
@@ -214,17 +184,17 @@ pub(super) async fn logs_by_label(
     Ok(log_response(shared, read, stream::select_all(logs).boxed(), slot))
 }
 
-fn parse_log_query(params: &Params) -> Result<LogQuery> {
+fn parse_log_query(params: &Params<impl ops::Accepts<ops::LogsQuery>>) -> Result<LogQuery> {
     let now_ms = u64::try_from(KernelClock.wall().as_millis()).unwrap_or(u64::MAX);
-    let time = |key| -> Result<Option<u64>> {
+    let time = |key: ops::Key<ops::LogsQuery, &str>| -> Result<Option<u64>> {
         let time = params.get::<TimeArg>(key, "a duration such as 10m, or a time such as 2026-01-31T12:00:00Z")?;
         Ok(time.map(|time| time.to_unix_ms(now_ms)))
     };
     Ok(LogQuery {
-        tail: params.get("tail", "a number of lines")?,
-        follow: params.flag("follow", false)?,
-        since_ms: time("since")?,
-        until_ms: time("until")?,
+        tail: params.get(ops::LogsQuery::TAIL, "a number of lines")?,
+        follow: params.flag(ops::LogsQuery::FOLLOW, false)?,
+        since_ms: time(ops::LogsQuery::SINCE)?,
+        until_ms: time(ops::LogsQuery::UNTIL)?,
     })
 }
 
@@ -379,23 +349,7 @@ async fn wait_for_hangup(client: OwnedFd, progressed: &AtomicBool) {
     }
 }
 
-/// Run a command in a machine.
-///
-/// Upgrades to `smartnode-stream`. Each frame has a kind byte, a four-byte big-endian length, and a payload of at most
-/// 64 KiB. The kinds are:
-///
-/// - 0: stdin (empty for EOF)
-/// - 1: stdout (empty as a keep-alive)
-/// - 2: stderr
-/// - 3: exit code (four bytes)
-/// - 4: error message, if the command could not run
-/// - 5: terminal size (rows and columns, two bytes each)
-/// - 6: detach from the terminal and leave the process running
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/exec", tag = "machines",
-    request_body = schema::Exec,
-    params(ReadParams, UpgradeParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 101, description = "Upgraded to a frame stream"))))]
-pub(crate) async fn exec(
+async fn exec(
     State(shared): State<ApiState>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
@@ -409,12 +363,7 @@ pub(crate) async fn exec(
     Ok(switch_protocols(upgrade, slot, |upgraded| relay_session(upgraded, machine)))
 }
 
-/// Attach to the machine's main process to receive its new output and, if its stdin is open, send input. Upgrades to
-/// `smartnode-stream` with the same frames as `exec`. The first frame has kind 7 if the process has a terminal.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/console", tag = "machines",
-    params(ReadParams, UpgradeParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 101, description = "Upgraded to a frame stream"))))]
-pub(crate) async fn console(
+async fn console(
     State(shared): State<ApiState>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
@@ -427,14 +376,7 @@ pub(crate) async fn console(
     Ok(switch_protocols(upgrade, slot, |upgraded| relay_session(upgraded, machine)))
 }
 
-/// Copy files from or to a machine. This needs no tools in the machine and works while it is stopped. Upgrades to
-/// `smartnode-stream` with the frames of `exec`: a tar archive is sent as stdout or stdin, and a non-zero exit code
-/// comes with the reason on stderr.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/copy", tag = "machines",
-    request_body = schema::CopyFiles,
-    params(ReadParams, UpgradeParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 101, description = "Upgraded to a frame stream"))))]
-pub(crate) async fn copy(
+async fn copy(
     State(shared): State<ApiState>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
@@ -448,21 +390,16 @@ pub(crate) async fn copy(
     Ok(switch_protocols(upgrade, slot, |upgraded| relay_session(upgraded, machine)))
 }
 
-/// Connect to a TCP port of a machine. Upgrades to `smartnode-stream`, which carries the bytes of the connection.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/machines/{name}/forward", tag = "machines",
-    params(ReadParams, UpgradeParams, ("tenant" = String, Path), ("name" = String, Path),
-        ("port" = u16, Query, description = "TCP port of the machine")),
-    responses((status = 101, description = "Upgraded to a byte stream"))))]
-pub(crate) async fn forward(
+async fn forward(
     State(shared): State<ApiState>,
     read: Read,
-    params: Params,
+    params: Params<ops::ForwardPort>,
     PathParams(path): PathParams<ResourcePath>,
     mut request: Request,
 ) -> ApiResult<Response> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "machine", &path)?;
     let upgrade = take_upgrade(&mut request)?;
-    let port = params.get::<u16>("port", "1 to 65535")?.filter(|port| *port > 0);
+    let port = params.get::<u16>(ops::ForwardPortQuery::PORT, "1 to 65535")?.filter(|port| *port > 0);
     let port = port.ok_or_else(|| Failure::invalid("port", "absent", "1 to 65535"))?;
     let slot = shared.stream_slot(&read.caller)?;
     let machine = shared.backends.stream.connect(&read, &tenant, &name, port).await?;

@@ -7,13 +7,22 @@ use fabric::model::TenantRecord;
 use super::ApiState;
 use crate::backend::{Query, Read, TenantPolicyChange, Write};
 use crate::extract::{JsonBody, PathParams, invalid_json};
-#[cfg(test)]
-use crate::extract::{ListParams, ReadParams, WriteParams};
+use crate::ops;
 use crate::respond::{Accepted, ApiResult, Json, WithEtag};
 use crate::rights;
-#[cfg(test)]
-use crate::schema;
+use crate::route::{Route, bind};
 use crate::types::{CreateTenant, ItemResponse, List, Tenant, UpdateTenant, parse_name};
+
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        bind(ops::ListTenants, list),
+        bind(ops::GetTenant, inspect),
+        bind(ops::CreateTenant, create),
+        bind(ops::UpdateTenant, update),
+        bind(ops::PurgeTenant, purge),
+        bind(ops::DeleteTenant, delete),
+    ]
+}
 
 fn tenant_view(shared: &ApiState, record: TenantRecord) -> Tenant {
     Tenant {
@@ -23,10 +32,7 @@ fn tenant_view(shared: &ApiState, record: TenantRecord) -> Tenant {
     }
 }
 
-/// List the tenants that the caller may access, sorted by name.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants", tag = "tenants", params(ListParams, ReadParams),
-    responses((status = 200, body = schema::List<schema::Tenant>))))]
-pub(crate) async fn list(State(shared): State<ApiState>, read: Read, query: Query) -> ApiResult<Json<List<Tenant>>> {
+async fn list(State(shared): State<ApiState>, read: Read, query: Query) -> ApiResult<Json<List<Tenant>>> {
     rights::require_operator_or_tenant(&read.caller)?;
     let page = shared.backends.tenant.list_tenants(&read, &query).await?;
     let items = page.items.iter().map(|record| tenant_view(&shared, record.clone())).collect();
@@ -34,11 +40,7 @@ pub(crate) async fn list(State(shared): State<ApiState>, read: Read, query: Quer
     Ok(Json(list))
 }
 
-/// Get a tenant.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}", tag = "tenants", params(ReadParams,
-    ("tenant" = String, Path)),
-    responses((status = 200, body = schema::ItemResponse<schema::Tenant>))))]
-pub(crate) async fn inspect(
+async fn inspect(
     State(shared): State<ApiState>,
     read: Read,
     PathParams(tenant): PathParams<String>,
@@ -51,11 +53,7 @@ pub(crate) async fn inspect(
     Ok(WithEtag::ok(response.item.revision, response))
 }
 
-/// Create a tenant.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants", tag = "tenants", request_body = schema::CreateTenant,
-    params(WriteParams),
-    responses((status = 201, body = schema::Tenant))))]
-pub(crate) async fn create(
+async fn create(
     State(shared): State<ApiState>,
     write: Write,
     JsonBody(tenant): JsonBody<CreateTenant>,
@@ -85,11 +83,7 @@ pub(crate) async fn create(
     Ok(WithEtag::created(write.dry_run, record.revision, tenant_view(&shared, record)))
 }
 
-/// Change a tenant's limits, granted ports or reachable subnets. Existing resources that exceed them keep running.
-#[cfg_attr(test, utoipa::path(patch, path = "/v1/tenants/{tenant}", tag = "tenants",
-    request_body = schema::UpdateTenant,
-    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = schema::Tenant))))]
-pub(crate) async fn update(
+async fn update(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(tenant): PathParams<String>,
@@ -108,12 +102,7 @@ pub(crate) async fn update(
     Ok(WithEtag::ok(record.revision, tenant_view(&shared, record)))
 }
 
-/// Delete a tenant with its subtenants and all their resources. The response's `notes` list them, also in a dry run.
-/// Repeat the request to resume an interrupted deletion.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/purge", tag = "tenants", params(WriteParams,
-    ("tenant" = String, Path)),
-    responses((status = 202, body = schema::Operation))))]
-pub(crate) async fn purge(
+async fn purge(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(tenant): PathParams<String>,
@@ -122,11 +111,7 @@ pub(crate) async fn purge(
     Ok(Accepted(shared.backends.tenant.purge_tenant(&write, &tenant).await?.into()))
 }
 
-/// Delete an empty tenant.
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}", tag = "tenants", params(WriteParams,
-    ("tenant" = String, Path)),
-    responses((status = 204, description = "Deleted"))))]
-pub(crate) async fn delete(
+async fn delete(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(tenant): PathParams<String>,

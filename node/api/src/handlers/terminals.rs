@@ -17,15 +17,19 @@ use tokio_tungstenite::tungstenite::protocol::{Message, Role, WebSocketConfig};
 use super::streams::serve_upgraded;
 use super::{ApiState, ResourcePath, StreamSlot};
 use crate::backend::{Duplex, Read, Result};
-#[cfg(test)]
-use crate::extract::ReadParams;
 use crate::extract::{Params, PathParams};
 use crate::failure::Failure;
 use crate::frames::UPGRADE_PROTOCOL;
 use crate::frames::{ExecFrame, FRAME_PAYLOAD_BYTES_MAX};
+use crate::ops;
 use crate::redact::{self, Redaction};
 use crate::respond::ApiResult;
+use crate::route::{Route, bind};
 use crate::types::{Exec, Window};
+
+pub(crate) fn routes() -> Vec<Route> {
+    vec![bind(ops::ExecByWebsocket, exec_by_websocket), bind(ops::OpenConsoleByWebsocket, console_by_websocket)]
+}
 
 /// A message holds one frame, including its header.
 const MESSAGE_BYTES_MAX: usize = FRAME_PAYLOAD_BYTES_MAX + 5;
@@ -101,28 +105,25 @@ fn switch_protocols(
     (StatusCode::SWITCHING_PROTOCOLS, protocols, [(SEC_WEBSOCKET_ACCEPT, accept)]).into_response()
 }
 
-/// Run a command with a terminal in a machine, over a WebSocket with the protocol `smartnode-stream`. Each binary
-/// message is one frame of `POST .../exec`.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}/exec", tag = "machines",
-    params(ReadParams, ("tenant" = String, Path), ("name" = String, Path),
-        ("program" = Option<String>, Query, description = "Command to run. Default: `/bin/sh`"),
-        ("rows" = Option<u16>, Query, description = "Terminal height in rows"),
-        ("columns" = Option<u16>, Query, description = "Terminal width in columns")),
-    responses((status = 101, description = "Upgraded to a WebSocket"))))]
-pub(crate) async fn exec_by_websocket(
+async fn exec_by_websocket(
     State(shared): State<ApiState>,
     read: Read,
-    params: Params,
+    params: Params<ops::ExecByWebsocket>,
     PathParams(path): PathParams<ResourcePath>,
     mut request: Request,
 ) -> ApiResult<Response> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "machine", &path)?;
     let size = |key, default| params.get::<u16>(key, "0 to 65535").map(|size| size.unwrap_or(default));
     let exec = Exec {
-        argv: vec![params.get("program", "a command")?.unwrap_or_else(|| "/bin/sh".to_owned())],
+        argv: vec![
+            params.get(ops::ExecByWebsocketQuery::PROGRAM, "a command")?.unwrap_or_else(|| "/bin/sh".to_owned()),
+        ],
         stdin: true,
         env: [("TERM".to_owned(), "xterm-256color".to_owned())].into(),
-        terminal: Some(Window { rows: size("rows", 24)?, columns: size("columns", 80)? }),
+        terminal: Some(Window {
+            rows: size(ops::ExecByWebsocketQuery::ROWS, 24)?,
+            columns: size(ops::ExecByWebsocketQuery::COLUMNS, 80)?,
+        }),
         ..Exec::default()
     };
     let (upgrade, exec, slot) =
@@ -131,11 +132,7 @@ pub(crate) async fn exec_by_websocket(
     Ok(switch_protocols((&shared, &read), upgrade, slot, machine))
 }
 
-/// Attach to the machine's main process over a WebSocket, as in `GET .../exec`.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/machines/{name}/console", tag = "machines",
-    params(ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 101, description = "Upgraded to a WebSocket"))))]
-pub(crate) async fn console_by_websocket(
+async fn console_by_websocket(
     State(shared): State<ApiState>,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,

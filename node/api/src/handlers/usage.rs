@@ -5,44 +5,43 @@ use axum::http::StatusCode;
 use fabric::model::parse_month;
 
 use super::ApiState;
-#[cfg(test)]
-use super::TenantScope;
 use crate::backend::{Read, Result, Write};
 use crate::extract::{JsonBody, Params, PathParams};
-#[cfg(test)]
-use crate::extract::{ReadParams, WriteParams};
 use crate::failure::Failure;
+use crate::ops;
 use crate::respond::{ApiResult, Json};
 use crate::rights;
-#[cfg(test)]
-use crate::schema;
+use crate::route::{Route, bind};
 use crate::types::{Prices, SetBudget, UsageReport};
 
-fn month_param(params: &Params) -> Result<Option<u32>> {
-    const RULE: &str = "a month, such as 2026-12";
-    let parse = |text: String| parse_month(&text).ok_or_else(|| Failure::invalid("month", text, RULE));
-    params.get("month", RULE)?.map(parse).transpose()
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        bind(ops::GetUsage, report),
+        bind(ops::SetPrices, set_prices),
+        bind(ops::SetBudget, set_budget),
+        bind(ops::DeleteBudget, delete_budget),
+    ]
 }
 
-/// Get tenants' usage and cost for a month.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/usage", tag = "usage",
-    params(ReadParams, TenantScope, ("month" = Option<String>, Query,
-    description = "Month, such as `2026-12`. Default: the current month")),
-    responses((status = 200, body = schema::UsageReport))))]
-pub(crate) async fn report(State(shared): State<ApiState>, read: Read, params: Params) -> ApiResult<Json<UsageReport>> {
+fn month_param(params: &Params<impl ops::Accepts<ops::MonthQuery>>) -> Result<Option<u32>> {
+    const RULE: &str = "a month, such as 2026-12";
+    let parse = |text: String| parse_month(&text).ok_or_else(|| Failure::invalid("month", text, RULE));
+    params.get(ops::MonthQuery::MONTH, RULE)?.map(parse).transpose()
+}
+
+async fn report(
+    State(shared): State<ApiState>,
+    read: Read,
+    params: Params<ops::GetUsage>,
+) -> ApiResult<Json<UsageReport>> {
     let tenant = shared.tenant_scope(&read.caller, &params)?;
     Ok(Json(shared.backends.usage.usage(&read, tenant.as_ref(), month_param(&params)?).await?))
 }
 
-/// Set the prices that apply starting in the given month. Operators only.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/prices", tag = "usage", request_body = schema::Prices,
-    params(WriteParams, ("month" = Option<String>, Query,
-    description = "Month, such as `2026-12`. Default: the current month")),
-    responses((status = 200, body = schema::Prices))))]
-pub(crate) async fn set_prices(
+async fn set_prices(
     State(shared): State<ApiState>,
     write: Write,
-    params: Params,
+    params: Params<ops::SetPrices>,
     JsonBody(prices): JsonBody<Prices>,
 ) -> ApiResult<Json<Prices>> {
     rights::require_operator(&write.caller)?;
@@ -50,11 +49,7 @@ pub(crate) async fn set_prices(
     Ok(Json(prices))
 }
 
-/// Set a tenant's budget. A tenant cannot change a budget set by a parent tenant or an operator.
-#[cfg_attr(test, utoipa::path(put, path = "/v1/tenants/{tenant}/budget", tag = "usage",
-    request_body = schema::SetBudget,
-    params(WriteParams, ("tenant" = String, Path)), responses((status = 200, body = schema::SetBudget))))]
-pub(crate) async fn set_budget(
+async fn set_budget(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(tenant): PathParams<String>,
@@ -68,10 +63,7 @@ pub(crate) async fn set_budget(
     Ok(Json(budget))
 }
 
-/// Delete a tenant's budget.
-#[cfg_attr(test, utoipa::path(delete, path = "/v1/tenants/{tenant}/budget", tag = "usage",
-    params(WriteParams, ("tenant" = String, Path)), responses((status = 204, description = "Deleted"))))]
-pub(crate) async fn delete_budget(
+async fn delete_budget(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(tenant): PathParams<String>,

@@ -7,20 +7,23 @@ use super::update::retry_on_conflict;
 use super::{ApiState, ResourcePath};
 use crate::backend::{Query, Read, Write};
 use crate::extract::{JsonBody, PathParams};
-#[cfg(test)]
-use crate::extract::{ListParams, ReadParams, WriteParams};
 use crate::failure::Failure;
+use crate::ops;
 use crate::respond::{Accepted, ApiResult, Json, WithEtag};
 use crate::rights;
-#[cfg(test)]
-use crate::schema;
+use crate::route::{Route, bind};
 use crate::types::{List, RestoreBackup, UpdateBackupSchedule, Volume, VolumeBackup};
 
-/// List the backups in the target of a volume's schedule, oldest first.
-#[cfg_attr(test, utoipa::path(get, path = "/v1/tenants/{tenant}/volumes/{name}/backups", tag = "volumes",
-    params(ListParams, ReadParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = schema::List<schema::VolumeBackup>))))]
-pub(crate) async fn list_backups(
+pub(crate) fn routes() -> Vec<Route> {
+    vec![
+        bind(ops::ListVolumeBackups, list_backups),
+        bind(ops::CreateVolumeBackup, create_backup),
+        bind(ops::RestoreVolumeBackup, restore_backup),
+        bind(ops::UpdateVolumeSchedule, update_schedule),
+    ]
+}
+
+async fn list_backups(
     State(shared): State<ApiState>,
     read: Read,
     query: Query,
@@ -32,11 +35,7 @@ pub(crate) async fn list_backups(
     Ok(Json(List::from_page(page, |backup| backup.id.clone())))
 }
 
-/// Back up a volume now, with the target, commands and retention of its schedule.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes/{name}/backups", tag = "volumes",
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = schema::Operation))))]
-pub(crate) async fn create_backup(
+async fn create_backup(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -45,12 +44,7 @@ pub(crate) async fn create_backup(
     Ok(Accepted(shared.backends.backup.create_backup(&write, (&tenant, &name)).await?.into()))
 }
 
-/// Restore a backup from the target of a volume's schedule.
-#[cfg_attr(test, utoipa::path(post, path = "/v1/tenants/{tenant}/volumes/{name}/backups/restore", tag = "volumes",
-    request_body = schema::RestoreBackup,
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 202, body = schema::Operation))))]
-pub(crate) async fn restore_backup(
+async fn restore_backup(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
@@ -60,12 +54,7 @@ pub(crate) async fn restore_backup(
     Ok(Accepted(shared.backends.backup.restore_backup(&write, (&tenant, &name), request).await?.into()))
 }
 
-/// Change or resume a volume's backup schedule. Operators only.
-#[cfg_attr(test, utoipa::path(patch, path = "/v1/tenants/{tenant}/volumes/{name}/schedule", tag = "volumes",
-    request_body = schema::UpdateBackupSchedule,
-    params(WriteParams, ("tenant" = String, Path), ("name" = String, Path)),
-    responses((status = 200, body = schema::Volume))))]
-pub(crate) async fn update_schedule(
+async fn update_schedule(
     State(shared): State<ApiState>,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,

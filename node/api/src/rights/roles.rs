@@ -1,30 +1,24 @@
-//! Checks a caller's role against the permission table. Does no I/O.
-
-use std::collections::BTreeMap;
-use std::sync::OnceLock;
+//! Checks a caller's role against the declared permissions. Does no I/O.
 
 use axum::http::Method;
 use fabric::model::AccessRole;
 
-use super::table::{RULES, Rule, SERVICE_SCOPED_OPERATIONS};
 use crate::backend::{Caller, Rights, SITE_SUBJECT_PREFIX};
 use crate::failure::Failure;
+use crate::operations;
+use crate::ops::{self, Permission};
 
-/// The rule for an operation, and whether service-scoped tokens may use it.
-fn find_rule(method: &Method, path: &str) -> Option<(&'static Rule, bool)> {
-    static BY_OPERATION: OnceLock<BTreeMap<&'static str, (&'static Rule, bool)>> = OnceLock::new();
-    let rules = BY_OPERATION.get_or_init(|| {
-        let entries = |rule: &'static Rule| {
-            rule.operations.iter().map(move |it| (*it, (rule, SERVICE_SCOPED_OPERATIONS.contains(it))))
-        };
-        RULES.iter().flat_map(entries).collect()
-    });
-    let method = if *method == Method::HEAD { "GET" } else { method.as_str() };
-    rules.get(format!("{method} {path}").as_str()).copied()
+/// The permissions of all operations. Those with the same verb and kind are adjacent.
+fn permissions() -> impl Iterator<Item = &'static Permission> {
+    ops::all().filter_map(|spec| spec.permission.as_ref())
+}
+
+fn allows(rule: &Permission, caller: &Caller) -> bool {
+    rule.roles.contains(&caller.role) && (rule.allows_scoped || caller.services.is_empty())
 }
 
 /// The `denied` error for a role, with a hint that lists sufficient roles.
-fn role_denied(caller: &Caller, rule: Option<&Rule>) -> Failure {
+fn role_denied(caller: &Caller, rule: Option<&Permission>) -> Failure {
     let action = rule.map_or_else(
         || "permission for this request".to_owned(),
         |rule| format!("the `{}` permission for {} resources", rule.verb.replace("see", "view"), rule.kind),
@@ -54,14 +48,11 @@ pub(crate) fn check_operation(caller: &Caller, method: &Method, path: &str) -> R
     if caller.role == AccessRole::Operator {
         return Ok(());
     }
-    let found = find_rule(method, path);
-    let allowed = found.is_some_and(|(rule, allows_scoped)| {
-        rule.roles.contains(&caller.role) && (allows_scoped || caller.services.is_empty())
-    });
-    if allowed { Ok(()) } else { Err(role_denied(caller, found.map(|(rule, _)| rule))) }
+    let rule = operations::find(method, path).and_then(|spec| spec.permission.as_ref());
+    if rule.is_some_and(|rule| allows(rule, caller)) { Ok(()) } else { Err(role_denied(caller, rule)) }
 }
 
-/// Maps synonyms and plurals, such as `list services`, to the table's verb and kind.
+/// Maps synonyms and plurals, such as `list services`, to the declared verb and kind.
 pub(crate) fn normalize<'a>(verb: &'a str, kind: &'a str) -> (&'a str, &'a str) {
     let verb = match verb {
         "get" | "inspect" | "list" | "read" | "view" => "see",
@@ -70,7 +61,7 @@ pub(crate) fn normalize<'a>(verb: &'a str, kind: &'a str) -> (&'a str, &'a str) 
         "shell" => "exec",
         other => other,
     };
-    let is_known = |kind: &str| RULES.iter().any(|rule| rule.kind == kind);
+    let is_known = |kind: &str| permissions().any(|rule| rule.kind == kind);
     (verb, kind.strip_suffix('s').filter(|singular| is_known(singular)).unwrap_or(kind))
 }
 
@@ -79,24 +70,21 @@ pub(crate) fn normalize<'a>(verb: &'a str, kind: &'a str) -> (&'a str, &'a str) 
 /// # Errors
 /// `denied` with the reason, or `invalid` for an unknown verb or kind.
 pub(crate) fn check_permission(caller: &Caller, verb: &str, kind: &str) -> Result<(), Failure> {
-    let kind_rules: Vec<&Rule> = RULES.iter().filter(|rule| rule.kind == kind).collect();
+    let kind_rules: Vec<&Permission> = permissions().filter(|rule| rule.kind == kind).collect();
     if kind_rules.is_empty() {
-        let mut kinds: Vec<&str> = RULES.iter().map(|rule| rule.kind).collect();
+        let mut kinds: Vec<&str> = permissions().map(|rule| rule.kind).collect();
         kinds.dedup();
         return Err(Failure::invalid("resource", kind, format!("one of {}", kinds.join(", "))));
     }
     let Some(rule) = kind_rules.iter().find(|rule| rule.verb == verb) else {
-        let verbs: Vec<&str> = kind_rules.iter().map(|rule| rule.verb).collect();
+        let mut verbs: Vec<&str> = kind_rules.iter().map(|rule| rule.verb).collect();
+        verbs.dedup();
         return Err(Failure::invalid("verb", verb, format!("one of {} for {kind} resources", verbs.join(", "))));
     };
     let is_allowed = match caller.rights {
         Rights::Node(_) => verb == "see" && matches!(kind, "node" | "cluster"),
         _ if caller.role == AccessRole::Operator => true,
-        _ => {
-            let is_in_scope =
-                rule.operations.iter().any(|it| caller.services.is_empty() || SERVICE_SCOPED_OPERATIONS.contains(it));
-            is_in_scope && rule.roles.contains(&caller.role)
-        }
+        _ => kind_rules.iter().any(|rule| rule.verb == verb && allows(rule, caller)),
     };
     if is_allowed { Ok(()) } else { Err(role_denied(caller, Some(*rule))) }
 }

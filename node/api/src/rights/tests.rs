@@ -1,32 +1,32 @@
 //! Checks every role against every API operation.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use axum::http::Method;
 use fabric::model::AccessRole;
 use serde_json::Value;
 
 use super::roles;
-use super::table::{RULES, SERVICE_SCOPED_OPERATIONS};
 use crate::backend::{Caller, Rights};
 use crate::failure::Class;
 use crate::fake::TestServer;
-use crate::gate::PUBLIC_PATHS;
+use crate::operations::is_public;
+use crate::ops;
 
 /// Method and path of every operation in the OpenAPI document that needs a token.
 fn documented_operations() -> BTreeSet<String> {
     let mut all = BTreeSet::new();
     for (path, methods) in crate::openapi_generator::openapi()["paths"].as_object().unwrap() {
-        for method in methods.as_object().unwrap().keys().filter(|_| !PUBLIC_PATHS.contains(&path.as_str())) {
+        for method in methods.as_object().unwrap().keys().filter(|_| !is_public(path)) {
             all.insert(format!("{} {path}", method.to_uppercase()));
         }
     }
     all
 }
 
-fn allowed_operations(role: AccessRole) -> BTreeSet<&'static str> {
-    let rules = RULES.iter().filter(|rule| rule.roles.contains(&role));
-    rules.flat_map(|rule| rule.operations).copied().collect()
+fn allowed_operations(role: AccessRole) -> BTreeSet<String> {
+    let allowed = ops::all().filter(|spec| spec.permission.as_ref().is_some_and(|rule| rule.roles.contains(&role)));
+    allowed.map(|spec| format!("{} {}", spec.method, spec.path)).collect()
 }
 
 fn caller(role: AccessRole) -> Caller {
@@ -36,16 +36,10 @@ fn caller(role: AccessRole) -> Caller {
 
 #[test]
 fn every_operation_has_one_rule() {
-    let mut rule_counts = BTreeMap::new();
-    for operation in RULES.iter().flat_map(|rule| rule.operations) {
-        *rule_counts.entry((*operation).to_owned()).or_insert(0) += 1;
-    }
-    let (with_one_rule, documented) = (rule_counts.iter().filter(|(_, count)| **count == 1), documented_operations());
-    let with_one_rule: BTreeSet<String> = with_one_rule.map(|(operation, _)| operation.clone()).collect();
-    let missing: Vec<_> = documented.difference(&with_one_rule).collect();
-    assert!(missing.is_empty(), "name in rights/table.rs, once, who may do this: {missing:?}");
-    assert_eq!(rule_counts.len(), documented.len(), "{:?}", with_one_rule.difference(&documented).collect::<Vec<_>>());
-    assert!(SERVICE_SCOPED_OPERATIONS.iter().all(|operation| documented.contains(*operation)));
+    let with_rule = ops::all().filter(|spec| spec.permission.is_some());
+    let mut with_rule: Vec<String> = with_rule.map(|spec| format!("{} {}", spec.method, spec.path)).collect();
+    with_rule.sort();
+    assert_eq!(with_rule, Vec::from_iter(documented_operations()));
 }
 
 #[test]
@@ -57,7 +51,7 @@ fn each_tenant_role_includes_the_role_below() {
     }
     // These two roles only read.
     for role in [AccessRole::Viewer, AccessRole::Auditor] {
-        let reads = |operation: &&str| operation.starts_with("GET ") || operation.contains(" /v1/session");
+        let reads = |operation: &String| operation.starts_with("GET ") || operation.contains(" /v1/session");
         assert!(allowed_operations(role).iter().all(reads), "{role}");
     }
     let auditor = allowed_operations(AccessRole::Auditor);

@@ -2,7 +2,7 @@
 #![expect(clippy::disallowed_methods, reason = "compares with a file of the source tree")]
 
 use crate::fake::TestServer;
-use crate::openapi::openapi_json;
+use crate::router::openapi_json;
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../openapi.v1.json");
 /// Set this variable to regenerate the file.

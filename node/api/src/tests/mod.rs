@@ -1,5 +1,6 @@
 //! Client-level tests of the admin port: a fake node behind a real Unix socket and TCP port.
 
+mod calls;
 mod documents;
 mod hostile;
 mod images;

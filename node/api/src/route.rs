@@ -1,0 +1,108 @@
+//! Binds handlers to declared operations. [`bind`] compiles only if the handler's path, query, request and response
+//! types are those of the declaration.
+
+use axum::body::{Body, Bytes};
+use axum::extract::{Extension, Request, State};
+use axum::handler::Handler;
+use axum::http::{HeaderMap, Method, StatusCode};
+use axum::response::{Response, Sse};
+use axum::routing::{MethodRouter, on};
+
+use crate::backend::{Query, Read, Write};
+use crate::extract::{BulkBody, JsonBody, Params, PathParams};
+use crate::ops::content::{self, Binary, Download, Empty, Events, JsonContent, Lines, OpenMetrics, Text, Upgrade};
+use crate::ops::{Accepts, DryRun, ListOptions, Operation, Spec};
+use crate::respond::{Accepted, ApiResult, DeployResponse, Json, OrNoContent, WithEtag};
+use crate::shared::ApiState;
+use crate::types;
+
+/// An operation with its handler.
+pub(crate) struct Route {
+    pub spec: &'static Spec,
+    pub handler: MethodRouter<ApiState>,
+}
+
+pub(crate) fn bind<O, H, Args, T>(_: O, handler: H) -> Route
+where
+    O: Operation,
+    H: Implements<O, Args> + Handler<T, ApiState>,
+    T: 'static,
+{
+    let method = O::SPEC.method.parse::<Method>().ok().and_then(|method| method.try_into().ok());
+    Route { spec: O::SPEC, handler: on(method.expect("operations use standard methods"), handler) }
+}
+
+/// A handler with the arguments `Args` that matches the operation `O`.
+pub(crate) trait Implements<O, Args> {}
+
+/// An argument that a handler of `O` may take, and that does not read the body.
+#[diagnostic::on_unimplemented(message = "the declaration of `{O}` does not allow the argument `{Self}`")]
+pub(crate) trait Argument<O> {}
+
+/// The last argument of a handler of `O`, which reads the request body `C`, if there is one.
+#[diagnostic::on_unimplemented(message = "`{O}` declares the request `{C}`, but its handler takes `{Self}`")]
+pub(crate) trait LastArgument<O, C> {}
+
+/// A handler's result that produces the response body `C`.
+#[diagnostic::on_unimplemented(message = "the operation declares the response `{C}`, but its handler returns `{Self}`")]
+pub(crate) trait Produces<C> {}
+
+impl<O: Operation<Request = Empty>, H: FnOnce() -> F, F: Future<Output: Produces<O::Response>>> Implements<O, ()>
+    for H
+{
+}
+
+macro_rules! implements {
+    ($($argument:ident),*) => {
+        impl<O, H, F, $($argument,)* Last> Implements<O, ($($argument,)* Last,)> for H
+        where
+            O: Operation,
+            H: FnOnce($($argument,)* Last) -> F,
+            F: Future<Output: Produces<O::Response>>,
+            $($argument: Argument<O>,)*
+            Last: LastArgument<O, O::Request>,
+        {
+        }
+    };
+}
+
+implements!();
+implements!(A);
+implements!(A, B);
+implements!(A, B, C);
+implements!(A, B, C, D);
+
+impl<O> Argument<O> for State<ApiState> {}
+impl<O, T> Argument<O> for Extension<T> {}
+impl<O> Argument<O> for HeaderMap {}
+impl<O> Argument<O> for Read {}
+impl<O: DryRun> Argument<O> for Write {}
+impl<O: Accepts<ListOptions>> Argument<O> for Query {}
+impl<O> Argument<O> for Params<O> {}
+impl<O: Operation<Path = T>, T> Argument<O> for PathParams<T> {}
+
+impl<O, A: Argument<O>> LastArgument<O, Empty> for A {}
+impl<O, T> LastArgument<O, content::Json<T>> for JsonBody<T> {}
+impl<O, T> LastArgument<O, content::OptionalJson<T>> for JsonBody<Option<T>> {}
+impl<O, T> LastArgument<O, content::Json<T>> for BulkBody<T> {}
+impl<O> LastArgument<O, Binary> for Body {}
+impl<O> LastArgument<O, Binary> for Bytes {}
+// An upgrade needs the whole request, so its handler parses the body itself.
+impl<O: Operation<Response = Upgrade>> Argument<O> for Request {}
+impl<O: Operation<Response = Upgrade>, T> LastArgument<O, content::Json<T>> for Request {}
+
+impl<C, R: Produces<C>> Produces<C> for ApiResult<R> {}
+impl<C, R: Produces<C>> Produces<C> for OrNoContent<R> {}
+// The first element sets the status or headers.
+impl<C, Head, R: Produces<C>> Produces<C> for (Head, R) {}
+impl<C: JsonContent<Value = T>, T> Produces<C> for Json<T> {}
+impl<C: JsonContent<Value = T>, T> Produces<C> for WithEtag<T> {}
+impl Produces<content::Json<types::Operation>> for Accepted {}
+impl Produces<content::Json<types::Operation>> for DeployResponse {}
+impl Produces<Empty> for StatusCode {}
+impl Produces<Text> for &'static str {}
+impl Produces<OpenMetrics> for String {}
+impl<T, S> Produces<Events<T>> for Sse<S> {}
+impl<T> Produces<Lines<T>> for Response {}
+impl Produces<Download> for Response {}
+impl Produces<Upgrade> for Response {}
