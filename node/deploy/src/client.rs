@@ -1,4 +1,4 @@
-//! The typed admin API client of a deployment. Paths and HTTP methods appear only here.
+//! The typed admin API client of a deployment.
 
 use std::time::Duration;
 
@@ -6,10 +6,9 @@ use bytes::Bytes;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use smartnode_api_types::backend::{Method, Result};
-use smartnode_api_types::client::encode_segment;
+use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure, wait_reason};
-use smartnode_api_types::limits::API_LIST_MAX;
+use smartnode_api_types::ops::{self, Any, Call, JsonOperation, ListOptions, LongPoll, Paginated};
 use smartnode_api_types::types::{
     CreateMachine, CreateNetwork, CreateService, CreateVolume, Domain, Image, InspectedImage, ItemResponse,
     LifecycleAction, List, LogLine, Machine, Network, Operation, Project, PullImage, Secret, ServiceChanges, SetSecret,
@@ -32,7 +31,6 @@ pub(crate) struct DeployJob<'a> {
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Kind {
-    Domain,
     Image,
     Machine,
     Network,
@@ -45,7 +43,6 @@ pub(crate) enum Kind {
 impl Kind {
     pub(crate) fn as_str(self) -> &'static str {
         match self {
-            Kind::Domain => "domain",
             Kind::Image => "image",
             Kind::Machine => "machine",
             Kind::Network => "network",
@@ -53,6 +50,43 @@ impl Kind {
             Kind::Secret => "secret",
             Kind::Service => "service",
             Kind::Volume => "volume",
+        }
+    }
+
+    fn get(self, tenant: &str, name: &str) -> Call<Any> {
+        match self {
+            Kind::Image => ops::GetImage::at(tenant, name).erase(),
+            Kind::Machine => ops::GetMachine::at(tenant, name).erase(),
+            Kind::Network => ops::GetNetwork::at(tenant, name).erase(),
+            Kind::Project => ops::GetProject::at(tenant, name).erase(),
+            Kind::Secret => ops::GetSecret::at(tenant, name).erase(),
+            Kind::Service => ops::GetService::at(tenant, name).erase(),
+            Kind::Volume => ops::GetVolume::at(tenant, name).erase(),
+        }
+    }
+
+    fn list(self, tenant: &str) -> Call<Any<ListOptions>> {
+        match self {
+            Kind::Image => ops::ListImages::at(tenant).accepting(),
+            Kind::Machine => ops::ListMachines::at(tenant).accepting(),
+            // No deployment reads a network's members, which may be all of the tenant's machines.
+            Kind::Network => ops::ListNetworks::at(tenant).with(ops::ListNetworksQuery::MEMBERS, false).accepting(),
+            Kind::Project => ops::ListProjects::at(tenant).accepting(),
+            Kind::Secret => ops::ListSecrets::at(tenant).accepting(),
+            Kind::Service => ops::ListServices::at(tenant).accepting(),
+            Kind::Volume => ops::ListVolumes::at(tenant).accepting(),
+        }
+    }
+
+    fn delete(self, tenant: &str, name: &str) -> Call<Any> {
+        match self {
+            Kind::Image => ops::DeleteImage::at(tenant, name).erase(),
+            Kind::Machine => ops::DeleteMachine::at(tenant, name).erase(),
+            Kind::Network => ops::DeleteNetwork::at(tenant, name).erase(),
+            Kind::Project => ops::DeleteProject::at(tenant, name).erase(),
+            Kind::Secret => ops::DeleteSecret::at(tenant, name).erase(),
+            Kind::Service => ops::DeleteService::at(tenant, name).erase(),
+            Kind::Volume => ops::DeleteVolume::at(tenant, name).erase(),
         }
     }
 }
@@ -71,7 +105,7 @@ macro_rules! resources {
 }
 
 resources!(
-    Domain => Domain, Image => Image, InspectedImage => Image, Machine => Machine, Network => Network,
+    Image => Image, InspectedImage => Image, Machine => Machine, Network => Network,
     Project => Project, Secret => Secret, Volume => Volume
 );
 
@@ -98,9 +132,6 @@ struct ServiceWriteResponse {
     changes: ServiceChanges,
 }
 
-#[derive(Serialize)]
-struct EmptyBody {}
-
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
     let body = if body.is_empty() { b"null" } else { body };
     serde_json::from_slice(body).map_err(|error| Failure::internal(format!("failed to parse API response: {error}")))
@@ -118,17 +149,13 @@ pub(crate) fn not_found_as_none<T>(result: Result<T>) -> Result<Option<T>> {
     }
 }
 
-fn with_dry_run(path: String, dry_run: bool) -> String {
-    if dry_run { path + "?dry_run=true" } else { path }
-}
-
 impl DeployJob<'_> {
     pub(crate) fn note(&self, message: impl Into<String>) {
         self.context.note(message.into());
     }
 
     pub(crate) async fn inspect<T: Resource>(&self, name: &str) -> Result<T> {
-        Ok(self.get::<ItemResponse<T>>(&self.item_path(T::KIND, name)).await?.item)
+        Ok(self.call_as::<ItemResponse<T>>(T::KIND.get(self.tenant_name(), name)).await?.item)
     }
 
     /// Gets a resource, or `None` if it does not exist.
@@ -137,70 +164,77 @@ impl DeployJob<'_> {
     }
 
     pub(crate) async fn exists(&self, kind: Kind, name: &str) -> Result<bool> {
-        Ok(not_found_as_none(self.get::<IgnoredAny>(&self.item_path(kind, name)).await)?.is_some())
+        Ok(not_found_as_none(self.call_only(kind.get(self.tenant_name(), name)).await)?.is_some())
     }
 
     /// Lists all resources of a kind, optionally filtered by label.
     pub(crate) async fn list<T: Resource>(&self, label: Option<&str>) -> Result<Vec<T>> {
-        let label = label.map(|label| format!("&label={}", encode_segment(label))).unwrap_or_default();
-        // No deployment reads a network's members, which may be all of the tenant's machines.
-        let members = if matches!(T::KIND, Kind::Network) { "&members=false" } else { "" };
-        let first = format!("{}?limit={API_LIST_MAX}{label}{members}", self.list_path(T::KIND));
-        let (mut items, mut path) = (Vec::new(), first.clone());
+        self.list_all(T::KIND.list(self.tenant_name()).full_page().with_each(ListOptions::LABEL, label)).await
+    }
+
+    pub(crate) async fn domains(&self) -> Result<Vec<Domain>> {
+        self.list_all(ops::ListDomains::at(self.tenant_name()).full_page()).await
+    }
+
+    async fn list_all<T: DeserializeOwned>(&self, first: Call<impl Paginated>) -> Result<Vec<T>> {
+        let (mut items, mut call) = (Vec::new(), first.clone());
         loop {
-            let page: List<T> = self.get(&path).await?;
+            let page: List<T> = self.call_as(call).await?;
             items.extend(page.items);
             let Some(cursor) = page.next_cursor else { return Ok(items) };
-            path = format!("{first}&cursor={}", encode_segment(&cursor));
+            call = first.clone().after(&cursor);
         }
     }
 
     /// Deletes a resource. Returns false if it did not exist.
     pub(crate) async fn delete(&self, kind: Kind, name: &str) -> Result<bool> {
-        Ok(not_found_as_none(self.write(Method::DELETE, &self.item_path(kind, name), &EmptyBody {}).await)?.is_some())
+        Ok(not_found_as_none(self.call_only(kind.delete(self.tenant_name(), name)).await)?.is_some())
     }
 
     pub(crate) async fn tenant(&self) -> Result<Tenant> {
-        Ok(self.get::<ItemResponse<Tenant>>(&format!("/v1/tenants/{}", self.context.tenant())).await?.item)
+        Ok(self.call(ops::GetTenant::at(self.tenant_name())).await?.item)
     }
 
     /// The images with this name or registry reference.
     pub(crate) async fn images_by_reference(&self, reference: &str) -> Result<Vec<Image>> {
-        let path = format!("{}?reference={}", self.list_path(Kind::Image), encode_segment(reference));
-        Ok(self.get::<List<Image>>(&path).await?.items)
+        Ok(self
+            .call(ops::ListImages::at(self.tenant_name()).with(ops::ListImagesQuery::REFERENCE, reference))
+            .await?
+            .items)
     }
 
     pub(crate) async fn pull_image(&self, name: &str, request: &PullImage) -> Result<Operation> {
-        self.send(Method::POST, &(self.item_path(Kind::Image, name) + "/pull"), request).await
+        self.call(ops::PullImage::at(self.tenant_name(), name).body(request)).await
     }
 
     /// Waits briefly for an operation to finish, and returns its current state.
     pub(crate) async fn poll_operation(&self, operation: &Operation) -> Result<Operation> {
-        let path = format!("/v1/operations/{}", operation.id);
-        match self.get(&format!("{path}?wait=done&timeout_ms=200")).await {
-            Err(failure) if failure.class == Class::Timeout => self.get(&path).await,
+        let get = ops::GetOperation::at(&operation.id);
+        match self.call(get.clone().wait("done").timeout(Duration::from_millis(200))).await {
+            Err(failure) if failure.class == Class::Timeout => self.call(get).await,
             result => result,
         }
     }
 
     pub(crate) async fn create_network(&self, request: &CreateNetwork, dry_run: bool) -> Result<Network> {
-        self.send(Method::POST, &with_dry_run(self.list_path(Kind::Network), dry_run), request).await
+        self.call(ops::CreateNetwork::at(self.tenant_name()).dry_run(dry_run).body(request)).await
     }
 
     pub(crate) async fn set_secret(&self, name: &str, request: &SetSecret, dry_run: bool) -> Result<Secret> {
-        self.send(Method::PUT, &format!("{}?dry_run={dry_run}", self.item_path(Kind::Secret, name)), request).await
+        self.call(ops::SetSecret::at(self.tenant_name(), name).with(ops::WriteOptions::DRY_RUN, dry_run).body(request))
+            .await
     }
 
     pub(crate) async fn create_volume(&self, request: &CreateVolume) -> Result<Volume> {
-        self.send(Method::POST, &self.list_path(Kind::Volume), request).await
+        self.call(ops::CreateVolume::at(self.tenant_name()).body(request)).await
     }
 
     pub(crate) async fn update_volume(&self, name: &str, request: &UpdateVolume) -> Result<Volume> {
-        self.send(Method::PATCH, &self.item_path(Kind::Volume, name), request).await
+        self.call(ops::UpdateVolume::at(self.tenant_name(), name).body(request)).await
     }
 
     pub(crate) async fn create_service(&self, request: &CreateService) -> Result<()> {
-        self.write(Method::POST, &self.list_path(Kind::Service), request).await
+        self.call_only(ops::CreateService::at(self.tenant_name()).body(request)).await
     }
 
     pub(crate) async fn write_service(
@@ -209,93 +243,94 @@ impl DeployJob<'_> {
         request: &ServiceWrite,
         dry_run: bool,
     ) -> Result<ServiceChanges> {
-        let (method, path) = match request {
-            ServiceWrite::Create { .. } => (Method::POST, self.list_path(Kind::Service)),
-            ServiceWrite::Update { .. } => (Method::PATCH, self.item_path(Kind::Service, name)),
-            ServiceWrite::Resume {} => (Method::POST, self.item_path(Kind::Service, name) + "/resume"),
+        let tenant = self.tenant_name();
+        let call: Call<Any<ops::WriteOptions>> = match request {
+            ServiceWrite::Create { .. } => ops::CreateService::at(tenant).partial_body(request).accepting(),
+            ServiceWrite::Update { .. } => ops::UpdateService::at(tenant, name).partial_body(request).accepting(),
+            ServiceWrite::Resume {} => ops::ResumeService::at(tenant, name).accepting(),
         };
-        Ok(self.send::<ServiceWriteResponse>(method, &with_dry_run(path, dry_run), request).await?.changes)
+        Ok(self.call_as::<ServiceWriteResponse>(call.dry_run(dry_run)).await?.changes)
     }
 
     pub(crate) async fn switch_service(&self, name: &str, action: LifecycleAction, dry_run: bool) -> Result<()> {
-        let path = format!("{}/{}", self.item_path(Kind::Service, name), action.verb());
-        self.write(Method::POST, &with_dry_run(path, dry_run), &EmptyBody {}).await
+        let call: Call<Any<ops::WriteOptions>> = match action {
+            LifecycleAction::Start => ops::StartService::at(self.tenant_name(), name).accepting(),
+            LifecycleAction::Stop => ops::StopService::at(self.tenant_name(), name).accepting(),
+            LifecycleAction::Restart => ops::RestartService::at(self.tenant_name(), name).accepting(),
+        };
+        self.call_only(call.dry_run(dry_run)).await
     }
 
     pub(crate) async fn wait_stopped(&self, service: &str) -> Result<()> {
-        self.wait_for(&(self.item_path(Kind::Service, service) + "?wait=stopped")).await
+        self.wait_for(ops::GetService::at(self.tenant_name(), service).wait("stopped")).await
     }
 
     pub(crate) async fn wait_ready(&self, service: &str) -> Result<()> {
-        self.wait_for(&(self.item_path(Kind::Service, service) + "?wait=ready")).await
+        self.wait_for(ops::GetService::at(self.tenant_name(), service).wait("ready")).await
     }
 
     pub(crate) async fn create_machine(&self, request: &CreateMachine) -> Result<()> {
-        self.write(Method::POST, &self.list_path(Kind::Machine), request).await
+        self.call_only(ops::CreateMachine::at(self.tenant_name()).body(request)).await
     }
 
     pub(crate) async fn set_machine_image(&self, name: &str, image: &str) -> Result<()> {
         let request = UpdateMachine { spec: [("image".to_owned(), image.into())].into(), ..UpdateMachine::default() };
-        self.write(Method::PATCH, &self.item_path(Kind::Machine, name), &request).await
+        self.call_only(ops::UpdateMachine::at(self.tenant_name(), name).body(&request)).await
     }
 
     pub(crate) async fn start_machine(&self, name: &str) -> Result<()> {
-        self.write(Method::POST, &(self.item_path(Kind::Machine, name) + "/start"), &EmptyBody {}).await
+        self.call_only(ops::StartMachine::at(self.tenant_name(), name)).await
     }
 
     pub(crate) async fn restart_machine(&self, name: &str) -> Result<()> {
-        self.write(Method::POST, &(self.item_path(Kind::Machine, name) + "/restart"), &EmptyBody {}).await
+        self.call_only(ops::RestartMachine::at(self.tenant_name(), name)).await
     }
 
     pub(crate) async fn tail_log(&self, machine: &str, lines: u64) -> Result<Vec<LogLine>> {
-        let path = format!("{}/logs?tail={lines}", self.item_path(Kind::Machine, machine));
-        let log = self.context.request(Method::GET, &path, Bytes::new()).await?;
+        let log =
+            self.send(ops::GetMachineLogs::at(self.tenant_name(), machine).with(ops::LogsQuery::TAIL, lines)).await?;
         Ok(log.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok()).collect())
     }
 
     pub(crate) async fn wait_running(&self, machine: &str) -> Result<()> {
-        self.wait_for(&(self.item_path(Kind::Machine, machine) + "?wait=running")).await
+        self.wait_for(ops::GetMachine::at(self.tenant_name(), machine).wait("running")).await
     }
 
     pub(crate) async fn check_machine_ready(&self, machine: &str) -> Result<()> {
-        self.get::<IgnoredAny>(&(self.item_path(Kind::Machine, machine) + "?wait=ready&timeout_ms=0")).await.map(drop)
+        self.call_only(ops::GetMachine::at(self.tenant_name(), machine).wait("ready").timeout(Duration::ZERO)).await
     }
 
     /// Waits until a machine that was deleted is gone.
     pub(crate) async fn wait_gone(&self, machine: &str) -> Result<()> {
-        self.wait_for(&(self.item_path(Kind::Machine, machine) + "?wait=gone")).await
+        self.wait_for(ops::GetMachine::at(self.tenant_name(), machine).wait("gone")).await
     }
 
-    fn list_path(&self, kind: Kind) -> String {
-        format!("/v1/tenants/{}/{}s", self.context.tenant(), kind.as_str())
+    fn tenant_name(&self) -> &str {
+        self.context.tenant().as_str()
     }
 
-    fn item_path(&self, kind: Kind, name: &str) -> String {
-        format!("{}/{}", self.list_path(kind), encode_segment(name))
+    async fn send<O>(&self, call: Call<O>) -> Result<Bytes> {
+        self.context.request(call.method(), call.target(), call.http_body()).await
     }
 
-    async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        parse(&self.context.request(Method::GET, path, Bytes::new()).await?)
+    async fn call<O: JsonOperation>(&self, call: Call<O>) -> Result<O::Output> {
+        self.call_as(call).await
     }
 
-    async fn send<T: DeserializeOwned>(&self, method: Method, path: &str, body: &impl Serialize) -> Result<T> {
-        let body = serde_json::to_vec(body).map_err(|error| Failure::internal(error.to_string()))?;
-        parse(&self.context.request(method, path, body.into()).await?)
+    async fn call_as<T: DeserializeOwned>(&self, call: Call<impl Sized>) -> Result<T> {
+        parse(&self.send(call).await?)
     }
 
-    async fn write(&self, method: Method, path: &str, body: &impl Serialize) -> Result<()> {
-        self.send::<IgnoredAny>(method, path, body).await.map(drop)
+    async fn call_only<O>(&self, call: Call<O>) -> Result<()> {
+        self.call_as::<IgnoredAny>(call).await.map(drop)
     }
 
     /// Repeats a long poll until it succeeds or the timeout expires.
-    async fn wait_for(&self, path: &str) -> Result<()> {
+    async fn wait_for(&self, call: Call<impl LongPoll>) -> Result<()> {
         let deadline = Instant::now() + self.timeout;
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
-            match self
-                .get::<IgnoredAny>(&format!("{path}&timeout_ms={}", remaining.min(LONG_POLL_TIMEOUT).as_millis()))
-                .await
-            {
+            match self.call_only(call.clone().timeout(remaining.min(LONG_POLL_TIMEOUT))).await {
                 Err(mut failure) if failure.class == Class::Timeout => {
                     let reason = wait_reason(&failure.refusal.message);
                     if !remaining.is_zero() {
@@ -306,7 +341,7 @@ impl DeployJob<'_> {
                         format!("timed out after {}: {reason}", fabric::human::duration(self.timeout));
                     return Err(failure);
                 }
-                result => return result.map(drop),
+                result => return result,
             }
         }
     }

@@ -9,8 +9,10 @@ use fabric::ids::Digest;
 use fabric::model::{Name, SecretRef};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
-use smartnode_api_types::backend::{Caller, Method, Result, Rights};
+use smartnode_api_types::backend::{Caller, Result, Rights};
 use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::ops::content::JsonContent;
+use smartnode_api_types::ops::{self, Accepts, Any, Call};
 use smartnode_api_types::types::{MachineSpec, SetSecret, parse_name};
 use smartnode_storage::stream::{IDLE_TIMEOUT, StreamError, check_not_refused, read_frame};
 
@@ -70,21 +72,26 @@ pub(crate) fn found<T>(result: Result<T>) -> Result<Option<T>> {
 }
 
 impl Remote<'_> {
-    /// `path` follows `/v1/tenants/TENANT/`.
-    pub(crate) async fn call(&self, method: Method, path: &str, body: Value) -> Result<Value> {
-        let request =
-            Request::Call { tenant: self.tenant.clone(), method: method.to_string(), path: path.to_owned(), body };
+    /// Sends a request for one of the tenant's resources. The response is untyped, since the site's version may differ.
+    pub(crate) async fn call<O>(&self, call: Call<O>) -> Result<Value> {
+        let path = call.target_in_tenant().ok_or_else(|| Failure::internal("the request names no tenant"))?.to_owned();
+        let body = call.given_body().and_then(|body| serde_json::from_slice(body).ok()).unwrap_or(Value::Null);
+        let request = Request::Call { tenant: self.tenant.clone(), method: call.method().to_string(), path, body };
         self.sites.call(self.site, &request).await
     }
 
-    pub(crate) async fn find(&self, path: &str) -> Result<Option<Value>> {
-        found(self.call(Method::GET, &format!("{path}?consistency=linearizable"), Value::Null).await)
+    pub(crate) async fn find(&self, get: Call<impl Accepts<ops::ReadOptions>>) -> Result<Option<Value>> {
+        found(self.call(get.linearizable()).await)
+    }
+
+    /// Starts a call for a resource of the tenant, such as `remote.at(ops::GetService::at, name)`.
+    pub(crate) fn at<C>(&self, operation: impl FnOnce(&str, &str) -> C, name: &Name) -> C {
+        operation(self.tenant.as_str(), name.as_str())
     }
 
     /// Reads a resource of the same tenant at this site.
-    pub(crate) async fn read_local<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        let caller = Caller::new("sites", Rights::Operator);
-        from_json(self.sites.call_api(&caller, self.tenant, Method::GET, path, &Value::Null).await?)
+    pub(crate) async fn read_local<T: DeserializeOwned>(&self, get: Call<impl Sized>) -> Result<T> {
+        from_json(self.sites.call_api(&Caller::new("sites", Rights::Operator), get).await?)
     }
 
     /// Sends the image, secrets and networks that a spec refers to, and adapts the spec to the site.
@@ -125,15 +132,16 @@ impl Remote<'_> {
     /// Creates a machine or service, or changes it to `spec`. `existing` is its current state at the site.
     pub(crate) async fn put(
         &self,
-        (kind, name): (&str, &Name),
+        create: Call<impl Sized, impl JsonContent>,
+        update: Call<impl Sized, impl JsonContent>,
         existing: Option<&Value>,
         new: Value,
         image: Digest,
     ) -> Result<()> {
-        let Some(existing) = existing else { return self.call(Method::POST, kind, new).await.map(drop) };
+        let Some(existing) = existing else { return self.call(create.partial_body(&new)).await.map(drop) };
         let (patch, pull) = (merge_patch(&existing["spec"], &new["spec"]), existing["image_digest"] != json!(image));
         if pull || patch != json!({}) {
-            self.call(Method::PATCH, &format!("{kind}/{name}"), json!({ "spec": patch, "pull": pull })).await?;
+            self.call(update.partial_body(&json!({ "spec": patch, "pull": pull }))).await?;
         }
         Ok(())
     }
@@ -148,18 +156,21 @@ impl Remote<'_> {
     /// A new workload is refused if the name belongs to an unrelated resource, unless an alias exists already. An
     /// existing one must keep receiving updates.
     async fn store(&self, content: Content<'_>, names: &[Name], is_new: bool) -> Result<String> {
-        let collection = if matches!(content, Content::Image(_)) { "images" } else { "secrets" };
         let mut refused: Option<Failure> = None;
         for (index, name) in names.iter().enumerate() {
-            let path = format!("{collection}/{name}");
+            let get: Call<Any<ops::ReadOptions>> = match content {
+                Content::Image(_) => self.at(ops::GetImage::at, name).accepting(),
+                Content::Secret(_) => self.at(ops::GetSecret::at, name).accepting(),
+            };
             let is_unrelated = index == 1 && refused.as_ref().is_some_and(|it| it.refusal.code == codes::EXISTS);
-            if is_new && is_unrelated && self.find(&path).await?.is_none() {
+            if is_new && is_unrelated && self.find(get).await?.is_none() {
                 break;
             }
             let stored = match content {
                 Content::Image(digest) => self.send_image(name, digest).await.map(|()| name.to_string()),
                 Content::Secret(value) => {
-                    let stored = self.call(Method::PUT, &path, to_json(&SetSecret::from_bytes(value.to_vec()))).await;
+                    let set = self.at(ops::SetSecret::at, name).body(&SetSecret::from_bytes(value.to_vec()));
+                    let stored = self.call(set).await;
                     stored.map(|it| SecretRef { name: name.clone(), version: it["version"].as_u64() }.to_string())
                 }
             };
@@ -172,7 +183,7 @@ impl Remote<'_> {
     }
 
     async fn send_image(&self, name: &Name, digest: Digest) -> Result<()> {
-        if self.find(&format!("images/{name}")).await?.is_some_and(|image| image["digest"] == json!(digest)) {
+        if self.find(self.at(ops::GetImage::at, name)).await?.is_some_and(|image| image["digest"] == json!(digest)) {
             return Ok(());
         }
         let images = &self.sites.parts.images;
@@ -217,9 +228,9 @@ impl Remote<'_> {
 
     /// Creates a network with the same firewall. An existing one is not changed, since other machines may use it.
     async fn ensure_network(&self, name: &Name) -> Result<()> {
-        let local: Value = self.read_local(&format!("networks/{name}")).await?;
+        let local: Value = self.read_local(self.at(ops::GetNetwork::at, name)).await?;
         let has_rules = local["firewall"].as_array().is_some_and(|rules| !rules.is_empty());
-        if let Some(existing) = self.find(&format!("networks/{name}")).await? {
+        if let Some(existing) = self.find(self.at(ops::GetNetwork::at, name)).await? {
             if has_rules && existing["firewall"] != local["firewall"] {
                 let message = format!("network {name} has different firewall rules at site {}", self.site);
                 return Err(Failure::new("conflict", message)
@@ -228,12 +239,12 @@ impl Remote<'_> {
             return Ok(());
         }
         let same = json!({ "name": name, "subnets": local["subnets"], "firewall": local["firewall"] });
-        match self.call(Method::POST, "networks", same).await {
+        let create = ops::CreateNetwork::at(self.tenant.as_str());
+        match self.call(create.clone().partial_body(&same)).await {
             // The subnets may be taken there.
-            Err(failure) if failure.class == Class::Conflict || failure.class == Class::Invalid => self
-                .call(Method::POST, "networks", json!({ "name": name, "firewall": local["firewall"] }))
-                .await
-                .map(drop),
+            Err(failure) if failure.class == Class::Conflict || failure.class == Class::Invalid => {
+                self.call(create.partial_body(&json!({ "name": name, "firewall": local["firewall"] }))).await.map(drop)
+            }
             created => created.map(drop),
         }
     }

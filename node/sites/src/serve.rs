@@ -10,6 +10,7 @@ use raft_store::command::SITE_ORIGIN_LABEL;
 use serde_json::Value;
 use smartnode_api_types::backend::{Caller, Method, Result, Write};
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::ops::{self, Call};
 use smartnode_api_types::redact::Redaction;
 use smartnode_api_types::types::APP_LABEL;
 use tokio::io::AsyncWriteExt;
@@ -117,7 +118,9 @@ impl Sites {
             Request::Call { method, path, body, .. } => {
                 self.check_current()?;
                 let method = method.parse().map_err(|_| Failure::invalid("method", &method, "an HTTP method"))?;
-                Continuation::Reply(self.call_api(caller, tenant, method, &path, &body).await?)
+                let body = if body.is_null() { Vec::new() } else { pipe::encode(&body) };
+                let target = ops::tenant_target(tenant.as_str(), &path);
+                Continuation::Reply(self.request_api(caller, method, &target, body).await?)
             }
             Request::Image { name, digest, .. } => {
                 Continuation::Image(Box::new(granted.write()), tenant.clone(), name, digest)
@@ -184,19 +187,15 @@ impl Sites {
         Ok(self.describe(&self.read(|state| state.require_site(site).map(|link| link.grant.clone()))?))
     }
 
-    /// Sends a request to this site's admin API. `path` follows `/v1/tenants/TENANT/`.
-    pub(crate) async fn call_api(
-        &self,
-        caller: &Caller,
-        tenant: &Name,
-        method: Method,
-        path: &str,
-        body: &Value,
-    ) -> Result<Value> {
-        let (path, body) =
-            (format!("/v1/tenants/{tenant}/{path}"), if body.is_null() { Vec::new() } else { pipe::encode(body) });
+    /// Sends a request to this site's admin API.
+    pub(crate) async fn call_api<O>(&self, caller: &Caller, call: Call<O>) -> Result<Value> {
+        let body = call.given_body().map(|body| body.to_vec()).unwrap_or_default();
+        self.request_api(caller, call.method(), call.target(), body).await
+    }
+
+    async fn request_api(&self, caller: &Caller, method: Method, target: &str, body: Vec<u8>) -> Result<Value> {
         let api = self.api()?;
-        let response = api.request(caller, method, &path, body.into(), None);
+        let response = api.request(caller, method, target, body.into(), None);
         let response = within(smartnode_api_types::limits::API_REQUEST_TIMEOUT, "the admin API", response).await?;
         Ok(serde_json::from_slice(&response).unwrap_or_default())
     }

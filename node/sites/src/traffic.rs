@@ -13,8 +13,9 @@ use raft_store::command::Command;
 use raft_store::state::State;
 use serde_json::{Value, json};
 use smartnode_agent::EXPOSED_PORT;
-use smartnode_api_types::backend::{Duplex, Method, Result};
+use smartnode_api_types::backend::{Duplex, Result};
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::ops;
 use smartnode_cluster::{CONNECT_STREAM, ConnectRequestV1, Health};
 use smartnode_ingress::SiteRoute;
 use smartnode_storage::images::pack::UploadedFile;
@@ -145,25 +146,26 @@ impl Sites {
         (export, alias): (&Name, &Name),
         ports: &[u16],
     ) -> Result<()> {
-        let (site, tenant, caller) = (granted.site(), granted.tenant(), granted.caller());
+        let (site, tenant, caller) = (granted.site(), granted.tenant().as_str(), granted.caller());
         if ports.len() > EXPORT_PORTS_MAX {
             return Err(Failure::invalid("ports", ports.len(), format!("at most {EXPORT_PORTS_MAX} ports")));
         }
-        let (path, labels) = (format!("services/{alias}"), json!({ SITE_LABEL: site, EXPORT_LABEL: export }));
-        let existing = found(
-            self.call_api(caller, tenant, Method::GET, &format!("{path}?consistency=linearizable"), &Value::Null).await,
-        )?;
+        let labels = json!({ SITE_LABEL: site, EXPORT_LABEL: export });
+        let existing = found(self.call_api(caller, ops::GetService::at(tenant, alias.as_str()).linearizable()).await)?;
         let machine = existing.as_ref().map(|service| &service["spec"]["machine"]);
         let is_ours =
             |machine: &Value| [SITE_LABEL, EXPORT_LABEL].iter().all(|key| machine["labels"][key] == labels[key]);
         let command: Vec<String> =
             ["site-proxy".to_owned()].into_iter().chain(ports.iter().map(u16::to_string)).collect();
-        let (method, path, body) = match machine {
-            Some(machine) if is_ours(machine) && ports.is_empty() => (Method::DELETE, path, Value::Null),
+        let call = match machine {
+            Some(machine) if is_ours(machine) && ports.is_empty() => {
+                ops::DeleteService::at(tenant, alias.as_str()).erase()
+            }
             _ if ports.is_empty() => return Ok(()),
             Some(machine) if is_ours(machine) => {
                 let patch = merge_patch(&json!({ "command": machine["command"] }), &json!({ "command": command }));
-                (Method::PATCH, path, json!({ "spec": { "machine": patch } }))
+                let body = json!({ "spec": { "machine": patch } });
+                ops::UpdateService::at(tenant, alias.as_str()).partial_body(&body).erase()
             }
             Some(_) => {
                 return Err(Failure::new(codes::EXISTS, format!("service {alias} already exists"))
@@ -175,14 +177,11 @@ impl Sites {
                     "image": PROXY_IMAGE, "engine": true, "api": true, "command": command, "labels": labels,
                     "networks": [{ "network": "default" }], "cpu_millis": 10, "memory_bytes": 16 << 20,
                 });
-                (
-                    Method::POST,
-                    "services".to_owned(),
-                    json!({ "name": alias, "spec": { "machine": machine, "replicas": 2 } }),
-                )
+                let body = json!({ "name": alias, "spec": { "machine": machine, "replicas": 2 } });
+                ops::CreateService::at(tenant).partial_body(&body).erase()
             }
         };
-        self.call_api(caller, tenant, method, &path, &body).await.map(drop)
+        self.call_api(caller, call).await.map(drop)
     }
 
     async fn put_proxy_image(&self, granted: &Granted) -> Result<()> {

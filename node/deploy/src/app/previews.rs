@@ -93,7 +93,7 @@ async fn requires_login(job: &DeployJob<'_>, app: &Service) -> Result<bool> {
     if !machine.publish.is_empty() {
         return Ok(false);
     }
-    let routes: Vec<Domain> = job.list(None).await?;
+    let routes: Vec<Domain> = job.domains().await?;
     let mut domains = machine.domains.iter().filter_map(|text| model::Domain::parse(text));
     Ok(domains.any(|domain| routes.iter().any(|route| route.login && route.domain == domain.host)))
 }

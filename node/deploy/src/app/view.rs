@@ -15,7 +15,7 @@ async fn https_hosts(job: &DeployJob<'_>, services: &[Service]) -> Result<Vec<St
     if services.iter().all(|service| service.spec.machine.domains.is_empty()) {
         return Ok(Vec::new());
     }
-    let mut domains: Vec<types::Domain> = job.list(None).await?;
+    let mut domains: Vec<types::Domain> = job.domains().await?;
     domains.retain(|domain| domain.certificate.as_ref().is_some_and(|it| it.until_ms.is_some()));
     Ok(domains.into_iter().map(|domain| domain.domain).collect())
 }

@@ -8,8 +8,7 @@ use fabric::seams::random_bytes;
 use fabric::{codes, human};
 use raft_store::command::{GroupAlert, Phase, SiteAction};
 use raft_store::state::{State, Topic};
-use serde_json::Value;
-use smartnode_api_types::backend::{Method, OperationView, Result, Write};
+use smartnode_api_types::backend::{OperationView, Result, Write};
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::types::{PromoteStandby, PutStandby, SiteState, Standby};
 use smartnode_cluster::{IdempotentRequest, Progress, wait_for_topics};
@@ -207,11 +206,9 @@ impl Sites {
         }
         progress.set_phase("starting", 900);
         for machine in &now.record.running {
-            let path = self.read(|state| now.running_path(state, machine));
+            let call = self.read(|state| now.running_call(state, machine));
             let started = async {
-                while !is_running(
-                    &self.call_api(&write.caller, group.tenant(), Method::GET, &path, &Value::Null).await?,
-                ) {
+                while !is_running(&self.call_api(&write.caller, call.clone()).await?) {
                     tokio::time::sleep(START_POLL_INTERVAL).await;
                 }
                 Ok(())

@@ -5,10 +5,10 @@ use std::time::Duration;
 use fabric::codes;
 use fabric::model::Name;
 use raft_store::command::{SITE_ORIGIN_LABEL as ORIGIN_LABEL, SiteTarget, TargetMode};
-use serde_json::{Value, json};
-use smartnode_api_types::backend::{Method, Result};
-use smartnode_api_types::client::encode_segment;
+use serde_json::json;
+use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure, wait_reason};
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{Service, SiteDeploymentKind, parse_name};
 use tokio::time::Instant;
 
@@ -25,7 +25,7 @@ impl Remote<'_> {
     async fn ensure_volume(&self, name: &Name) -> Result<()> {
         let local = self.sites.read(|state| state.volume_by_name(self.tenant, name).cloned());
         let Some(local) = local else { return Ok(()) };
-        if self.find(&format!("volumes/{name}")).await?.is_some() {
+        if self.find(self.at(ops::GetVolume::at, name)).await?.is_some() {
             return Ok(());
         }
         let create = |copies| {
@@ -37,7 +37,7 @@ impl Remote<'_> {
         };
         let mut copies = local.desired_copies;
         loop {
-            match self.call(Method::POST, "volumes", create(copies)).await {
+            match self.call(ops::CreateVolume::at(self.tenant.as_str()).partial_body(&create(copies))).await {
                 // The site may have fewer nodes.
                 Err(failure) if failure.refusal.code == codes::CAPACITY && copies > 0 => copies -= 1,
                 created => return created.map(drop),
@@ -46,9 +46,9 @@ impl Remote<'_> {
     }
 
     async fn put_service(&self, name: &Name, origin: &str, replicas: Option<u32>) -> Result<()> {
-        let path = format!("services/{name}");
-        let Service { mut spec, image_digest, stopped, .. } = self.read_local(&path).await?;
-        let existing = self.find(&path).await?;
+        let get = self.at(ops::GetService::at, name);
+        let Service { mut spec, image_digest, stopped, .. } = self.read_local(get.clone()).await?;
+        let existing = self.find(get).await?;
         if existing.as_ref().is_some_and(|it| it["spec"]["machine"]["labels"][ORIGIN_LABEL] != origin) {
             return Err(service_exists(name, origin));
         }
@@ -62,21 +62,24 @@ impl Remote<'_> {
             (spec.replicas, spec.scaling) = (replicas, None);
         }
         let is_job = spec.job.is_some();
-        self.put(("services", name), existing.as_ref(), json!({ "name": name, "spec": spec }), image).await?;
+        let (create, update) = (ops::CreateService::at(self.tenant.as_str()), self.at(ops::UpdateService::at, name));
+        self.put(create, update, existing.as_ref(), json!({ "name": name, "spec": spec }), image).await?;
         if existing.is_some_and(|it| it["stopped"] == true) != stopped {
-            self.call(Method::POST, &format!("{path}/{}", if stopped { "stop" } else { "start" }), Value::Null).await?;
+            match stopped {
+                true => self.call(self.at(ops::StopService::at, name)).await?,
+                false => self.call(self.at(ops::StartService::at, name)).await?,
+            };
         }
         // An overflow site must follow the local count even if it is full itself.
         if stopped || replicas.is_some() { Ok(()) } else { self.wait_ready(name, is_job).await }
     }
 
     async fn wait_ready(&self, name: &Name, is_job: bool) -> Result<()> {
-        let (path, deadline) = (
-            format!("services/{name}?wait=ready&timeout_ms=20000&consistency=linearizable"),
-            Instant::now() + READY_TIMEOUT,
-        );
+        let wait =
+            self.at(ops::GetService::at, name).wait("ready").with(ops::WaitOptions::TIMEOUT_MS, 20_000).linearizable();
+        let deadline = Instant::now() + READY_TIMEOUT;
         loop {
-            match self.call(Method::GET, &path, Value::Null).await {
+            match self.call(wait.clone()).await {
                 Err(failure) if failure.class == Class::Timeout && Instant::now() < deadline => {}
                 Err(failure) if failure.class == Class::Timeout => {
                     let (what, reason) =
@@ -93,21 +96,21 @@ impl Remote<'_> {
 
     /// Deletes the services that came from this deployment and are no longer part of it. Their volumes stay.
     async fn remove_others(&self, deployment: &Deployment, origin: &str, kept: &[Name]) -> Result<()> {
-        let mut path = format!("services?limit=1000&consistency=linearizable&label={ORIGIN_LABEL}%3D{origin}");
-        if let Some(label) = deployment.label() {
-            path.push_str(&format!("&label={label}%3D{}", encode_segment(&deployment.name)));
-        }
         let listed = match deployment.label() {
-            Some(_) => {
-                self.call(Method::GET, &path, Value::Null).await?["items"].as_array().cloned().unwrap_or_default()
+            Some(label) => {
+                let labels = [format!("{ORIGIN_LABEL}={origin}"), format!("{label}={}", deployment.name)];
+                let list = ops::ListServices::at(self.tenant.as_str()).full_page().linearizable().labels(&labels);
+                self.call(list).await?["items"].as_array().cloned().unwrap_or_default()
             }
-            None if kept.is_empty() => Vec::from_iter(self.find(&format!("services/{}", deployment.name)).await?),
+            None if kept.is_empty() => {
+                Vec::from_iter(self.find(ops::GetService::at(self.tenant.as_str(), &deployment.name)).await?)
+            }
             None => Vec::new(),
         };
         for service in listed.iter().filter(|it| it["spec"]["machine"]["labels"][ORIGIN_LABEL] == origin) {
             let name = parse_name("name", service["name"].as_str().unwrap_or_default())?;
             if !kept.contains(&name) {
-                found(self.call(Method::DELETE, &format!("services/{name}"), Value::Null).await)?;
+                found(self.call(self.at(ops::DeleteService::at, &name)).await)?;
             }
         }
         Ok(())

@@ -9,6 +9,7 @@ use raft_store::state::State;
 use serde_json::Value;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::ops::{self, Any, Call};
 use smartnode_cluster::StoreEntry;
 
 use crate::handle::Sites;
@@ -123,11 +124,16 @@ impl Group {
         Digest::of(text.as_bytes())
     }
 
-    /// The API path that shows whether one of the group's machines or services runs. For a machine, it waits.
-    pub(crate) fn running_path(&self, state: &State, name: &Name) -> String {
+    /// The request that shows whether one of the group's machines or services runs. For a machine, it waits.
+    pub(crate) fn running_call(&self, state: &State, name: &Name) -> Call<Any> {
+        let tenant = self.tenant().as_str();
         match state.service(self.tenant(), name) {
-            Some(_) => format!("services/{name}?consistency=linearizable"),
-            None => format!("machines/{name}?wait=running&timeout_ms=20000&consistency=linearizable"),
+            Some(_) => ops::GetService::at(tenant, name.as_str()).linearizable().erase(),
+            None => ops::GetMachine::at(tenant, name.as_str())
+                .wait("running")
+                .with(ops::WaitOptions::TIMEOUT_MS, 20_000)
+                .linearizable()
+                .erase(),
         }
     }
 

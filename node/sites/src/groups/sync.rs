@@ -5,9 +5,10 @@ use std::time::Duration;
 use fabric::ids::{Digest, NodeId};
 use fabric::model::Name;
 use raft_store::command::{Phase, SiteAction};
-use serde_json::{Value, json};
-use smartnode_api_types::backend::{Method, Result};
+use serde_json::json;
+use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{Machine, Service};
 use tokio::time::Instant;
 
@@ -80,12 +81,13 @@ fn two_primaries(group: &Group, cause: &str) -> Failure {
 impl Remote<'_> {
     /// The other site keeps the service stopped, since its name is in the standby's group.
     async fn send_standby_service(&self, name: &Name) -> Result<()> {
-        let path = format!("services/{name}");
-        let Service { mut spec, image_digest, .. } = self.read_local(&path).await?;
+        let get = self.at(ops::GetService::at, name);
+        let Service { mut spec, image_digest, .. } = self.read_local(get.clone()).await?;
         let image = image_digest.parse().map_err(|_| Failure::internal("invalid image digest"))?;
-        let existing = self.find(&path).await?;
+        let existing = self.find(get).await?;
         self.prepare_spec(&mut spec.machine, image, existing.as_ref()).await?;
-        self.put(("services", name), existing.as_ref(), json!({ "name": name, "spec": spec }), image).await
+        let (create, update) = (ops::CreateService::at(self.tenant.as_str()), self.at(ops::UpdateService::at, name));
+        self.put(create, update, existing.as_ref(), json!({ "name": name, "spec": spec }), image).await
     }
 }
 
@@ -126,9 +128,12 @@ impl Sites {
         }
         let remote = Remote { sites: self, site: group.site(), tenant: group.tenant() };
         for name in self.read(|state| state.running_workloads(group.tenant(), &group.record)) {
-            let runs = match remote.find(&format!("services/{name}")).await? {
+            let runs = match remote.find(remote.at(ops::GetService::at, &name)).await? {
                 Some(service) => service["stopped"] != true,
-                None => remote.find(&format!("machines/{name}")).await?.is_some_and(|it| it["desired"] == "running"),
+                None => remote
+                    .find(remote.at(ops::GetMachine::at, &name))
+                    .await?
+                    .is_some_and(|it| it["desired"] == "running"),
             };
             if runs {
                 return Err(two_primaries(group, "both accept writes, and nothing is synced; stop one of them"));
@@ -157,8 +162,8 @@ impl Sites {
         let removed: Vec<Name> =
             self.call(group.site(), &group.request(GroupRequest::Offer { offer, may_create })).await?;
         for name in removed {
-            found(remote.call(Method::DELETE, &format!("services/{name}"), Value::Null).await)?;
-            found(remote.call(Method::DELETE, &format!("machines/{name}"), Value::Null).await)?;
+            found(remote.call(remote.at(ops::DeleteService::at, &name)).await)?;
+            found(remote.call(remote.at(ops::DeleteMachine::at, &name)).await)?;
         }
         Ok((version, machines))
     }
@@ -170,13 +175,15 @@ impl Sites {
                 remote.send_standby_service(name).await?;
                 continue;
             }
-            let path = format!("machines/{name}");
-            let Machine { mut spec, image_digest, .. } = remote.read_local(&path).await?;
+            let get = remote.at(ops::GetMachine::at, name);
+            let Machine { mut spec, image_digest, .. } = remote.read_local(get.clone()).await?;
             let image = image_digest.parse().map_err(|_| Failure::internal("invalid image digest"))?;
-            let existing = remote.find(&path).await?;
+            let existing = remote.find(get).await?;
             remote.prepare_spec(&mut spec, image, existing.as_ref()).await?;
             let new = json!({ "name": name, "spec": spec, "desired": "stopped" });
-            remote.put(("machines", name), existing.as_ref(), new, image).await?;
+            let (create, update) =
+                (ops::CreateMachine::at(remote.tenant.as_str()), remote.at(ops::UpdateMachine::at, name));
+            remote.put(create, update, existing.as_ref(), new, image).await?;
         }
         Ok(())
     }

@@ -9,8 +9,7 @@ use fabric::codes;
 use fabric::ids::Digest;
 use raft_store::command::{Phase, SiteAction};
 use raft_store::state::{State, Topic};
-use serde_json::Value;
-use smartnode_api_types::backend::{Method, Result};
+use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_cluster::wait_for_topics;
 use tokio::time::{Instant, sleep, timeout};
@@ -114,9 +113,9 @@ impl Sites {
             }
             let remote = Remote { sites: self, site, tenant: released.tenant() };
             for machine in &released.record.running {
-                let path = self.read(|state| released.running_path(state, machine));
+                let call = self.read(|state| released.running_call(state, machine));
                 loop {
-                    match remote.call(Method::GET, &path, Value::Null).await {
+                    match remote.call(call.clone()).await {
                         Ok(response) if is_running(&response) => break,
                         Ok(_) => sleep(START_POLL_INTERVAL).await,
                         Err(failure) if is_transient(&failure) => sleep(RETRY_DELAY).await,
