@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use fabric::human;
-use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{ItemResponse, Node, Status};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::Node;
 
 use super::node::format_volumes;
 use super::session::Session;
@@ -13,9 +13,8 @@ use super::session::Session;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 async fn own_node(session: &mut Session) -> Option<Node> {
-    let status: Status = session.client.get("/v1/status").await.ok()?;
-    let path = format!("/v1/nodes/{}", encode_segment(&status.node));
-    Some(session.client.get::<ItemResponse<Node>>(&path).await.ok()?.item)
+    let status = session.client.call(ops::GetStatus::at()).await.ok()?;
+    Some(session.client.call(ops::GetNode::at(&status.node)).await.ok()?.item)
 }
 
 pub(crate) async fn warn_of_blocked_failovers(session: &mut Session, absence: Duration) {

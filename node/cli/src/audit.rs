@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use fabric::human;
 use fabric::ids::Digest;
-use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::limits::DENIALS_DEFAULT;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{DeniedRequest, List};
 use smartnode_backup::audit::VerifiedChain;
 use smartnode_settings::error::{CliError, Exit, Result};
@@ -97,11 +97,12 @@ fn denied_row(entry: &DeniedRequest) -> Vec<String> {
 }
 
 async fn list_denied(global: &Global, node: Option<String>, caller: Option<String>, last: usize) -> Result<()> {
-    let mut path = format!("/v1/audit/denied?last={last}");
-    path.extend(node.map(|node| format!("&node={}", encode_segment(&node))));
-    path.extend(caller.map(|caller| format!("&caller={}", encode_segment(&caller))));
+    let call = ops::ListDeniedRequests::at()
+        .with(ops::ListDeniedRequestsQuery::LAST, u32::try_from(last).unwrap_or(u32::MAX))
+        .with_each(ops::ListDeniedRequestsQuery::NODE, node.as_deref())
+        .with_each(ops::ListDeniedRequestsQuery::CALLER, caller.as_deref());
     let mut session = Session::new(global.clone())?;
-    let list: List<DeniedRequest> = session.client.get(&path).await?;
+    let list: List<DeniedRequest> = session.client.call(call).await?;
     let callers: Vec<String> = list.items.iter().map(|entry| entry.caller.escape_default().to_string()).collect();
     output::print_object(global.output, &list, &callers.join("\n"), || {
         let rows: Vec<_> = list.items.iter().map(denied_row).collect();
@@ -124,7 +125,7 @@ pub(crate) async fn run(global: &Global, command: AuditCommand) -> Result<()> {
         return list_denied(global, node, caller, last).await;
     }
     let AuditCommand::Verify { file, has } = command else {
-        let mut lines = Session::new(global.clone())?.client.get_stream("/v1/audit", None).await?;
+        let mut lines = Session::new(global.clone())?.client.call_stream(ops::ExportAudit::at()).await?;
         output::mark_stdout_used();
         while let Some(line) = lines.next().await? {
             let line = String::from_utf8_lossy(&line) + "\n";

@@ -14,6 +14,7 @@ use age::{DecryptError, Decryptor, Encryptor, Identity, IdentityFile, Recipient,
 use clap::Args;
 use fabric::human;
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::CreateBackup;
 use smartnode_backup as backup;
 use smartnode_backup::BackupScanner;
@@ -121,7 +122,7 @@ async fn download_backup<W: Write>(
 ) -> Result<(W, BackupScanner), CliError> {
     let progress = Progress::new(session.global.quiet);
     progress.update("downloading the backup");
-    let mut response = session.client.download("/v1/backup", request).await?;
+    let mut response = session.client.call_stream(ops::BackUpCluster::at().body(request)).await?;
     let (mut encrypted, mut summary) = (encryptor.wrap_output(out)?, BackupScanner::default());
     while let Some(chunk) = response.next_chunk().await? {
         summary.push(&chunk)?;

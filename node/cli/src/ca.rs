@@ -5,8 +5,8 @@ use std::time::Duration;
 use clap::Subcommand;
 use fabric::human;
 use serde_json::json;
-use smartnode_api_types::backend::Method;
 use smartnode_api_types::failure::Class;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::CaStatus;
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::time::{Instant, sleep};
@@ -15,8 +15,6 @@ use super::output;
 use super::progress::Progress;
 use super::session::Session;
 
-const STATUS_PATH: &str = "/v1/ca";
-const LINEARIZABLE_STATUS_PATH: &str = "/v1/ca?consistency=linearizable";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Subcommand)]
@@ -87,7 +85,7 @@ async fn wait_for_nodes(session: &mut Session, mut status: CaStatus, skip_offlin
         }
         printer.update(&format!("nodes: {}", progress_text(&status)));
         sleep(POLL_INTERVAL).await;
-        match session.client.get(LINEARIZABLE_STATUS_PATH).await {
+        match session.client.call_as(ops::GetCa::at().linearizable()).await {
             Ok(current) => status = current,
             Err(failure) if matches!(failure.class, Class::Timeout | Class::Unreachable) => {}
             Err(failure) => return Err(failure.into()),
@@ -97,14 +95,14 @@ async fn wait_for_nodes(session: &mut Session, mut status: CaStatus, skip_offlin
 }
 
 async fn retire(session: &mut Session, force: bool) -> Result<CaStatus> {
-    let before: CaStatus = session.client.get(LINEARIZABLE_STATUS_PATH).await?;
+    let before: CaStatus = session.client.call_as(ops::GetCa::at().linearizable()).await?;
     if before.previous.is_some() {
         session.explain_and_confirm(&impact_text(&before), "Retire the old CA")?;
     }
     // Send the fingerprint that the user confirmed, so that a concurrent rotation cannot cause a different CA to be
     // retired.
     let request = json!({ "fingerprint": before.previous.unwrap_or(before.fingerprint), "force": force });
-    let retired: CaStatus = session.write(Method::POST, "/v1/ca/retire", &request).await?;
+    let retired = session.write(ops::RetireCa::at().partial_body(&request)).await?;
     let status = CaStatus { impact: retired.impact.clone(), ..wait_for_nodes(session, retired, force).await? };
     if !session.global.dry_run {
         session.info(
@@ -128,15 +126,15 @@ pub(crate) async fn run(session: &mut Session, command: CaCommand) -> Result<()>
             return output::print_text(
                 session.global.output,
                 "pem",
-                &session.client.get::<CaStatus>(STATUS_PATH).await?.pem,
+                &session.client.call_as::<CaStatus>(ops::GetCa::at()).await?.pem,
             );
         }
-        CaCommand::Status { pem: false } => session.client.get(STATUS_PATH).await?,
+        CaCommand::Status { pem: false } => session.client.call_as(ops::GetCa::at()).await?,
         CaCommand::Rotate => {
-            let started = session.write(Method::POST, "/v1/ca/rotate", &json!({})).await?;
+            let started = session.write(ops::RotateCa::at()).await?;
             let waited = wait_for_nodes(session, started, false).await;
             // Open a new connection: the saved client context picks up the new CA during the TLS handshake.
-            let _ = session.client.duplicate().get::<CaStatus>(STATUS_PATH).await;
+            let _ = session.client.duplicate().call_as::<CaStatus>(ops::GetCa::at()).await;
             waited?
         }
         CaCommand::Retire { force } => retire(session, force).await?,

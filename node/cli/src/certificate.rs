@@ -7,19 +7,15 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use fabric::human;
 use fabric::model::{is_wildcard, unicode_host};
-use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{AcmeDnsZone, Certificate, DnsRecord, PutCertificate};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::flags::{ListArgs, Output};
-use super::lists::{list_all, list_query};
+use super::flags::Output;
+use super::lists::list_all;
 use super::output::{self, Row};
 use super::session::Session;
-
-const ZONE_PATH: &str = "/v1/acme-dns";
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -139,14 +135,14 @@ fn describe_zone(zone: &AcmeDnsZone) -> String {
 
 async fn configure_dns(session: &mut Session, DnsArgs { zone, nameserver, port }: DnsArgs) -> Result<()> {
     let zone: AcmeDnsZone = match zone {
-        None => session.client.get(ZONE_PATH).await?,
+        None => session.client.call(ops::GetAcmeDns::at()).await?,
         Some(zone) if zone == "off" => {
             session.confirm("Disable DNS validation, and stop renewing wildcard certificates")?;
-            session.write_no_response(Method::DELETE, ZONE_PATH, &json!({})).await?;
+            session.write_no_response(ops::DeleteAcmeDns::at()).await?;
             return session.report_done("DNS validation disabled");
         }
         Some(zone) => {
-            let current = match session.client.get::<AcmeDnsZone>(ZONE_PATH).await.map_err(CliError::from) {
+            let current = match session.client.call(ops::GetAcmeDns::at()).await.map_err(CliError::from) {
                 Err(error) if error.exit == Exit::NotFound => None,
                 current => Some(current?),
             };
@@ -154,23 +150,24 @@ async fn configure_dns(session: &mut Session, DnsArgs { zone, nameserver, port }
             // The default name follows the zone.
             let chosen = current.and_then(|it| it.nameserver.filter(|name| *name != format!("ns-{}", it.zone)));
             let nameserver = nameserver.or(chosen);
-            session.write(Method::PUT, ZONE_PATH, &AcmeDnsZone { zone, nameserver, port, records: vec![] }).await?
+            session.write(ops::SetAcmeDns::at().body(&AcmeDnsZone { zone, nameserver, port, records: vec![] })).await?
         }
     };
     output::print_object(session.global.output, &zone, &zone.zone, || describe_zone(&zone))
 }
 
 pub(crate) async fn run(session: &mut Session, command: CertificateCommand) -> Result<()> {
-    let (output, list_path) = (session.global.output, session.tenant_path("certificates"));
-    let path = |domain: &str| format!("{list_path}/{}", encode_segment(&domain.to_ascii_lowercase()));
+    let output = session.global.output;
     match command {
         CertificateCommand::Add(AddCertificateArgs { domain, cert, key }) => {
             let body = PutCertificate { chain: read_pem_file(&cert)?, key: read_pem_file(&key)? };
-            let added: Certificate = session.write(Method::PUT, &path(&domain), &body).await?;
+            let added = session
+                .write(ops::PutCertificate::at(session.tenant(), &domain.to_ascii_lowercase()).body(&body))
+                .await?;
             output::print_object(output, &added, &added.domain, || format!("{}\n", added.domain))
         }
         CertificateCommand::List => {
-            let all = list_all::<Certificate>(session, &list_path, &list_query(&ListArgs::default())).await?;
+            let all = list_all(session, ops::ListCertificates::at(session.tenant()).full_page()).await?;
             output::print_list(output, &all)?;
             if let Some(pending) = all.items.iter().find(|it| it.pending.is_some() && output == Output::Table) {
                 session.info(&format!("hint: for details, run: smartnode certificate inspect '{}'", pending.domain));
@@ -178,12 +175,15 @@ pub(crate) async fn run(session: &mut Session, command: CertificateCommand) -> R
             Ok(())
         }
         CertificateCommand::Inspect { domain } => {
-            let found: Certificate = session.client.get(&path(&domain)).await?;
+            let found =
+                session.client.call(ops::GetCertificate::at(session.tenant(), &domain.to_ascii_lowercase())).await?;
             output::print_object(output, &found, &found.domain, || describe_certificate(&found, output::now_ms()))
         }
         CertificateCommand::Delete { domain } => {
             session.confirm(&format!("Delete the certificate for {domain}"))?;
-            session.write_no_response(Method::DELETE, &path(&domain), &json!({})).await?;
+            session
+                .write_no_response(ops::DeleteCertificate::at(session.tenant(), &domain.to_ascii_lowercase()))
+                .await?;
             session.report_done(&format!("certificate for {domain} deleted"))
         }
         CertificateCommand::Dns(args) => configure_dns(session, args).await,

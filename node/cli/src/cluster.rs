@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use clap::Args;
 use fabric::human;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::failure::Class;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::*;
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
@@ -58,13 +57,14 @@ pub(crate) fn version(output: Output) -> Result<()> {
 }
 
 pub(crate) async fn status(session: &mut Session, args: StatusArgs) -> Result<()> {
-    let tolerance = args.wait_tolerance.map(|wanted| format!("wait_tolerance={wanted}"));
-    let healthy = (args.check && session.global.wait).then(|| "wait_well=true".to_owned());
-    let waits: Vec<String> = tolerance.into_iter().chain(healthy).collect();
-    let status: Status = match waits.as_slice() {
-        [] => session.client.get("/v1/status").await?,
-        waits => {
-            let response = session.wait_for(&format!("/v1/status?{}", waits.join("&")), "smartnode status").await?;
+    let healthy = (args.check && session.global.wait).then_some(true);
+    let status: Status = match (args.wait_tolerance, healthy) {
+        (None, None) => session.client.call(ops::GetStatus::at()).await?,
+        (tolerance, healthy) => {
+            let call = ops::GetStatus::at()
+                .with_each(ops::GetStatusQuery::WAIT_TOLERANCE, tolerance)
+                .with_each(ops::GetStatusQuery::WAIT_WELL, healthy);
+            let response = session.wait_for(call, "smartnode status").await?;
             response.ok_or_else(|| CliError::new(Exit::Failed, "the node returned an empty response"))?
         }
     };
@@ -191,7 +191,7 @@ async fn wait_for_daemon_exit(session: &mut Session, process: Option<DaemonProce
         let mut client = session.client.duplicate();
         client.timeout = Duration::from_secs(1);
         let has_exited = process.is_none_or(DaemonProcess::has_exited);
-        match client.get_text("/healthz").await {
+        match client.call_text(ops::CheckHealth::at()).await {
             // A closed port is not enough: another daemon can use the data directory only after this process has
             // exited.
             Err(failure) if failure.class == Class::Unreachable && has_exited && session.daemon_has_exited() => {
@@ -210,7 +210,7 @@ async fn wait_for_daemon_exit(session: &mut Session, process: Option<DaemonProce
 pub(crate) async fn stop(session: &mut Session, args: StopArgs) -> Result<()> {
     let process = session.daemon_process().await;
     let body = StopNode { absence_ms: args.absence.as_millis() as u64 };
-    session.write_no_response(Method::POST, "/v1/self/stop", &body).await?;
+    session.write_no_response(ops::StopNode::at().body(&body)).await?;
     if session.global.dry_run {
         return session.report_done("the daemon would stop; its machines would keep running");
     }
@@ -305,15 +305,15 @@ async fn forecast_leave(
         let note = || format!("{} has the only copy of {}", status.node, format_volumes(volumes));
         return Ok(Vec::from_iter((!volumes.is_empty()).then(note)));
     }
-    let plan: Operation = session.client.duplicate().send(Method::POST, "/v1/self/leave?dry_run=true", body).await?;
+    let plan = session.client.duplicate().call(ops::LeaveCluster::at().dry_run(true).body(body)).await?;
     Ok(plan.notes)
 }
 
 pub(crate) async fn leave(session: &mut Session, args: LeaveArgs) -> Result<()> {
-    let status: Status = session.client.get("/v1/status").await?;
+    let status = session.client.call(ops::GetStatus::at()).await?;
     let is_last = is_last_node(&status);
     let version_warning = check_leave_version(&status, args.force)?;
-    let node: ItemResponse<Node> = session.client.get(&format!("/v1/nodes/{}", encode_segment(&status.node))).await?;
+    let node = session.client.call(ops::GetNode::at(&status.node)).await?;
     crate::node::warn_of_removal(session, &node.item);
     let last_copies = node.item.last_copies;
     if is_last || args.force || status.feature_level < crate::retained_volumes::HANDOVER_LEVEL {
@@ -327,7 +327,7 @@ pub(crate) async fn leave(session: &mut Session, args: LeaveArgs) -> Result<()> 
     warnings.iter().for_each(|warning| session.info(&format!("warning: {warning}")));
     session.confirm(&leave_prompt(is_last, status.machines.total, &last_copies, &args))?;
     let process = session.daemon_process().await;
-    let operation: Operation = session.write(Method::POST, "/v1/self/leave", &body).await?;
+    let operation = session.write(ops::LeaveCluster::at().body(&body)).await?;
     if session.global.dry_run {
         if !is_last && !args.force && status.role == Role::Voter {
             crate::dry_run::check_drain(session, &node.item.id, Default::default()).await?;

@@ -2,6 +2,7 @@
 
 use fabric::token::api::ApiToken;
 use smartnode_api_types::failure::Class;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::WhoAmI;
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -40,7 +41,7 @@ async fn is_renewal(global: &Global, name: &str, login: &Login, me: &WhoAmI) -> 
         _ => is_same_address,
     };
     is_same_cluster
-        && match old.client.get::<WhoAmI>("/v1/whoami").await {
+        && match old.client.call(ops::WhoAmI::at()).await {
             Ok(previous) => is_same_identity(&previous, me),
             Err(failure) => failure.class == Class::Unauthenticated && old.global.tenant == login.tenant,
         }

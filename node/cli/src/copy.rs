@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use fabric::human;
 use smartnode_api_types::backend::Duplex;
-use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::frames::ExecFrame;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::CopyFiles;
 use smartnode_runtime::files::{CopyStats, Tree, UnpackOptions, pack_filtered, unpack};
 use smartnode_settings::error::{CliError, Exit, Result};
@@ -92,8 +92,11 @@ pub(crate) async fn run(session: &mut Session, args: CopyArgs) -> Result<()> {
 }
 
 async fn open_copy_stream(session: &mut Session, name: &str, files: &CopyFiles) -> Result<Duplex> {
-    let path = session.tenant_path(&format!("machines/{}/copy", encode_segment(name)));
-    let stream = session.client.upgrade(&path, files).await.map_err(explain_old_node)?;
+    let stream = session
+        .client
+        .call_upgrade(ops::CopyFiles::at(session.tenant(), name).body(files))
+        .await
+        .map_err(explain_old_node)?;
     Ok(Box::new(stream))
 }
 

@@ -15,6 +15,7 @@ use fabric::rpc::BoxFuture;
 use futures_util::future::LocalBoxFuture;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use smartnode_api_types::client::{Address, Client};
+use smartnode_api_types::ops;
 use smartnode_api_types::types::Status;
 use smartnode_backup::Backup;
 use smartnode_settings::config::{LOG_FILE, LogFormat, NodeArgs, NodeOptions, RESTARTED_ENV, StartMode, text};
@@ -279,8 +280,8 @@ async fn wait_ready(
         }
         let mut client = Client::new(Address::Unix(socket.clone()), local_token(&options.data_dir));
         client.timeout = Duration::from_secs(2);
-        match client.get_text("/readyz").await {
-            Ok(_) => match client.get("/v1/status").await {
+        match client.call_text(ops::CheckReady::at()).await {
+            Ok(_) => match client.call(ops::GetStatus::at()).await {
                 Ok(status) => return Ok(status),
                 Err(failure) => progress.update(&failure.refusal.message),
             },

@@ -17,7 +17,8 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde::Serialize;
 use serde_json::{Value, json};
-use smartnode_api_types::client::{Client, encode_segment};
+use smartnode_api_types::client::Client;
+use smartnode_api_types::ops;
 use smartnode_settings::config::{CONFIG_FILE, DATA_DIR, LOG_FILE, LOG_FILE_OLD};
 use smartnode_settings::error::{CliError, Exit};
 
@@ -35,15 +36,6 @@ const BUNDLE_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of tenants whose resources are included.
 const TENANTS_MAX: usize = 50;
 
-/// Cluster-wide API requests, as (file name, path).
-const CLUSTER_REQUESTS: [(&str, &str); 5] = [
-    ("version.json", "/v1/version"),
-    ("status.json", "/v1/status"),
-    ("nodes.json", "/v1/nodes?limit=1000"),
-    ("operations.json", "/v1/operations?limit=1000"),
-    ("tenants.json", "/v1/tenants?limit=1000"),
-];
-const TENANT_RESOURCES: [&str; 3] = ["machines", "networks", "images"];
 const HOST_INFO_COMMANDS: [&str; 9] = [
     "uname -a",
     "cat /proc/meminfo /proc/loadavg /proc/pressure/cpu /proc/pressure/io /proc/pressure/memory",
@@ -166,22 +158,26 @@ async fn collect_bundle(global: &Global) -> Bundle {
 
 /// Queries the daemon and returns the responses by file name.
 async fn query_daemon(client: &mut Client, missing: &mut Vec<String>) -> Vec<(String, Value)> {
-    let mut requests: Vec<(String, String)> =
-        CLUSTER_REQUESTS.map(|(file, path)| (file.to_owned(), path.to_owned())).into();
-    let tenants = client.get::<Value>("/v1/tenants?limit=1000").await.unwrap_or_default();
+    let mut requests = vec![
+        ("version.json".to_owned(), ops::GetVersion::at().erase()),
+        ("status.json".to_owned(), ops::GetStatus::at().erase()),
+        ("nodes.json".to_owned(), ops::ListNodes::at().full_page().erase()),
+        ("operations.json".to_owned(), ops::ListOperations::at().full_page().erase()),
+        ("tenants.json".to_owned(), ops::ListTenants::at().full_page().erase()),
+    ];
+    let tenants = client.call_as::<Value>(ops::ListTenants::at().full_page()).await.unwrap_or_default();
     let tenants = tenants["items"].as_array().into_iter().flatten().filter_map(|tenant| tenant["name"].as_str());
     for tenant in tenants.take(TENANTS_MAX) {
-        let file = |resource: &str| {
-            (
-                format!("tenants/{tenant}/{resource}.json"),
-                format!("/v1/tenants/{}/{resource}?limit=1000", encode_segment(tenant)),
-            )
-        };
-        requests.extend(TENANT_RESOURCES.map(file));
+        let file = |resource: &str| format!("tenants/{tenant}/{resource}.json");
+        requests.extend([
+            (file("machines"), ops::ListMachines::at(tenant).full_page().erase()),
+            (file("networks"), ops::ListNetworks::at(tenant).full_page().erase()),
+            (file("images"), ops::ListImages::at(tenant).full_page().erase()),
+        ]);
     }
     let mut responses = vec![];
-    for (file, path) in requests {
-        match client.get::<Value>(&path).await {
+    for (file, call) in requests {
+        match client.call_as::<Value>(call).await {
             Ok(response) => responses.push((file, response)),
             Err(failure) => missing.push(format!("{file}: {}", failure.refusal.message)),
         }

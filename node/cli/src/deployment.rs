@@ -3,15 +3,22 @@
 
 use std::collections::BTreeSet;
 
-use serde::Serialize;
-use smartnode_api_types::backend::Method;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::limits::API_BULK_TIMEOUT;
+use smartnode_api_types::ops::{self, Accepts, Call, DryRun, JsonOperation};
 use smartnode_api_types::types::{DeploymentPlan, INITIAL_PHASE, Operation, OperationState};
 use smartnode_settings::error::{CliError, Exit};
 
 use super::progress::Progress;
 use super::session::Session;
+
+/// An API operation that starts a deployment, or returns its plan in a dry run.
+pub(crate) trait DeployOperation:
+    JsonOperation<Output = Operation> + DryRun + Accepts<ops::DeployOptions>
+{
+}
+
+impl<O: JsonOperation<Output = Operation> + DryRun + Accepts<ops::DeployOptions>> DeployOperation for O {}
 
 /// An operation failed, or the client stopped following it before it finished.
 #[derive(Debug)]
@@ -44,30 +51,24 @@ pub(crate) fn explain_old_node(failure: Failure) -> Failure {
 }
 
 /// Sends a request as a dry run and returns its plan.
-pub(crate) async fn fetch_plan(
-    session: &Session,
-    method: Method,
-    path: &str,
-    body: &impl Serialize,
-) -> Result<DeploymentPlan, Failure> {
-    session.client.duplicate().send(method, &format!("{path}?dry_run=true"), body).await.map_err(explain_old_node)
+pub(crate) async fn fetch_plan(session: &Session, call: Call<impl DeployOperation>) -> Result<DeploymentPlan, Failure> {
+    session.client.duplicate().call_as(call.dry_run(true)).await.map_err(explain_old_node)
 }
 
 /// Starts an operation and prints its progress messages until it finishes. If waiting is interrupted, the error
 /// suggests `status_command`.
 pub(crate) async fn execute(
     session: &mut Session,
-    (method, path): (Method, &str),
-    body: &impl Serialize,
+    call: Call<impl DeployOperation>,
     status_command: &str,
 ) -> Result<Operation, OperationError> {
-    let path = match session.global.default_timeout == Some(session.global.timeout) {
+    let call = match session.global.default_timeout == Some(session.global.timeout) {
         // The cluster's default also allows for health checks.
-        true => path.to_owned(),
-        false => format!("{path}?timeout_ms={}", session.global.timeout.as_millis()),
+        true => call,
+        false => call.with(ops::DeployOptions::TIMEOUT_MS, session.global.timeout.as_millis() as u64),
     };
     let saved_timeout = std::mem::replace(&mut session.client.timeout, API_BULK_TIMEOUT);
-    let started = session.client.send::<_, Operation>(method, &path, body).await;
+    let started = session.client.call(call).await;
     session.client.timeout = saved_timeout;
     let started = started.map_err(|failure| OperationError::Failed(explain_old_node(failure)))?;
     let result = tokio::select! {
@@ -90,7 +91,7 @@ pub(crate) async fn execute(
 }
 
 async fn follow(session: &mut Session, mut operation: Operation) -> Result<Operation, Failure> {
-    let path = format!("/v1/operations/{}", operation.id);
+    let get = ops::GetOperation::at(&operation.id);
     // A node that resumes an operation repeats its progress messages (`notes`), so print each one only once.
     let (mut shown, progress) = (BTreeSet::new(), Progress::new(session.global.quiet));
     loop {
@@ -103,8 +104,8 @@ async fn follow(session: &mut Session, mut operation: Operation) -> Result<Opera
         if operation.phase != INITIAL_PHASE {
             progress.update(&operation.phase);
         }
-        operation = match session.client.get(&format!("{path}?wait=done&timeout_ms=200")).await {
-            Err(failure) if failure.class == Class::Timeout => session.client.get(&path).await?,
+        operation = match session.client.call(get.clone().wait("done").with(ops::WaitOptions::TIMEOUT_MS, 200)).await {
+            Err(failure) if failure.class == Class::Timeout => session.client.call(get.clone()).await?,
             next => next?,
         };
     }

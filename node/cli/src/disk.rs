@@ -2,10 +2,8 @@
 
 use clap::Subcommand;
 use fabric::human;
-use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{Desired, Disk, Machine, MachineState, OnLoss, Operation, RestoreDisk};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{Desired, Disk, Machine, MachineState, OnLoss, RestoreDisk};
 use smartnode_settings::error::CliError;
 
 use super::flags::Output;
@@ -94,22 +92,18 @@ pub(crate) async fn run(session: &mut Session, command: DiskCommand) -> Result<(
     match command {
         DiskCommand::List => list(session).await,
         DiskCommand::Restore { id, to } => {
-            let path = format!("/v1/disks/{}/restore", encode_segment(&id));
-            let operation: Operation = session.write(Method::POST, &path, &RestoreDisk { to }).await?;
+            let operation = session.write(ops::RestoreDisk::at(&id).body(&RestoreDisk { to })).await?;
             let operation = if session.should_wait() { session.follow_operation(operation).await? } else { operation };
             output::print_object(output, &operation, &operation.id, || format!("{}\n", operation.id))
         }
         DiskCommand::Delete { id } => {
             session.confirm(&format!("Delete disk {id}"))?;
-            session
-                .write_no_response(Method::DELETE, &format!("/v1/disks/{}", encode_segment(&id)), &json!({}))
-                .await?;
+            session.write_no_response(ops::DeleteDisk::at(&id)).await?;
             session.report_done(&format!("disk {id} deleted"))
         }
         DiskCommand::Abandon { machine } => {
             session.confirm(&format!("Start machine {machine} with a new disk, without the data on its old one"))?;
-            let path = session.tenant_path(&format!("machines/{}/abandon-disk", encode_segment(&machine)));
-            let mut machine: Machine = session.write(Method::POST, &path, &json!({})).await?;
+            let mut machine = session.write(ops::AbandonDisk::at(session.tenant(), &machine)).await?;
             if session.should_wait() && machine.desired == Desired::Running {
                 machine = wait_for_machine(session, &machine.name, "running").await?.unwrap_or(machine);
             }
@@ -120,11 +114,9 @@ pub(crate) async fn run(session: &mut Session, command: DiskCommand) -> Result<(
 
 async fn list(session: &mut Session) -> Result<(), CliError> {
     let output = session.global.output;
-    let mut query = format!("limit={}", smartnode_api_types::limits::API_LIST_MAX);
-    if let Some(tenant) = &session.global.tenant {
-        query.push_str(&format!("&tenant={}", encode_segment(tenant)));
-    }
-    let mut disks = list_all::<Disk>(session, "/v1/disks", &query).await?;
+    let call =
+        ops::ListDisks::at().full_page().with_each(ops::ListDisksQuery::TENANT, session.global.tenant.as_deref());
+    let mut disks = list_all(session, call).await?;
     if matches!(output, Output::Table | Output::Name) && !disks.unreachable.is_empty() {
         // The generic warning for lists is about machines, so print a specific one.
         let unreachable = std::mem::take(&mut disks.unreachable);

@@ -1,6 +1,7 @@
 //! Runs each command, and refuses `--dry-run` and `--idempotency-key` for commands that do not support them.
 
 use clap::CommandFactory;
+use smartnode_api_types::ops;
 use smartnode_api_types::types;
 use smartnode_settings::error::{CliError, Exit};
 
@@ -186,27 +187,30 @@ pub(crate) fn block_on<T>(work: impl Future<Output = Result<T, CliError>>) -> Re
 
 async fn list_at_all_sites(session: &mut Session, command: Command) -> Result<(), CliError> {
     use site::all::print;
-    let query = super::lists::list_query;
-    let plain = &query(&Default::default());
+    let tenant = &session.tenant().to_owned();
     match command {
-        Command::Machine(MachineCommand::List(args)) => {
-            print::<types::Machine>(session, "machines", &args.query()).await
+        Command::Machine(MachineCommand::List(args)) => print(session, args.to_call(tenant)).await,
+        Command::Ps(args) if args.services.is_empty() => {
+            print(session, ops::ListMachines::at(tenant).full_page()).await
         }
-        Command::Ps(args) if args.services.is_empty() => print::<types::Machine>(session, "machines", plain).await,
         Command::Service(service::ServiceCommand::List(args)) => {
-            print::<types::Service>(session, "services", &query(&args)).await
+            print(session, ops::ListServices::at(tenant).full_page().labels(&args.labels)).await
         }
-        Command::App(app::AppCommand::List(args)) => print::<types::App>(session, "apps", &query(&args)).await,
-        Command::Projects(args) if args.is_list() => print::<types::Project>(session, "projects", plain).await,
+        Command::App(app::AppCommand::List(args)) => {
+            print(session, ops::ListApps::at(tenant).full_page().labels(&args.labels)).await
+        }
+        Command::Projects(args) if args.is_list() => print(session, ops::ListProjects::at(tenant).full_page()).await,
         Command::Image(image::ImageCommand::List { check: false, .. }) => {
-            print::<types::Image>(session, "images", plain).await
+            print(session, ops::ListImages::at(tenant).full_page()).await
         }
-        Command::Volume(volume::VolumeCommand::List) => print::<types::Volume>(session, "volumes", plain).await,
-        Command::Network(NetworkCommand::List(_)) => print::<types::Network>(session, "networks", plain).await,
-        Command::Secret(secret::SecretCommand::List) => print::<types::Secret>(session, "secrets", plain).await,
-        Command::Ingress(ingress::IngressCommand::List) => print::<types::Domain>(session, "domains", plain).await,
+        Command::Volume(volume::VolumeCommand::List) => print(session, ops::ListVolumes::at(tenant).full_page()).await,
+        Command::Network(NetworkCommand::List(_)) => print(session, ops::ListNetworks::at(tenant).full_page()).await,
+        Command::Secret(secret::SecretCommand::List) => print(session, ops::ListSecrets::at(tenant).full_page()).await,
+        Command::Ingress(ingress::IngressCommand::List) => {
+            print(session, ops::ListDomains::at(tenant).full_page()).await
+        }
         Command::Standby(site::standbys::StandbyCommand::List) => {
-            print::<types::Standby>(session, "standbys", plain).await
+            print(session, ops::ListStandbys::at(tenant).full_page()).await
         }
         _ => Err(site::all::not_a_list()),
     }

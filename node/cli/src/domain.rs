@@ -2,14 +2,12 @@
 
 use clap::Subcommand;
 use fabric::human;
-use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{DomainProof, OwnedDomain};
 use smartnode_settings::error::Result;
 
-use super::flags::{ListArgs, PlainListArgs};
-use super::lists::{list_all, list_query};
+use super::flags::PlainListArgs;
+use super::lists::list_all;
 use super::output::{self, Row};
 use super::session::Session;
 
@@ -65,21 +63,20 @@ impl Row for OwnedDomain {
 }
 
 pub(crate) async fn run(session: &mut Session, command: DomainCommand) -> Result<()> {
-    let (output, path) = (session.global.output, session.tenant_path("owned-domains"));
+    let output = session.global.output;
     match command {
         DomainCommand::Add { name } => {
-            let domain: OwnedDomain =
-                session.write(Method::PUT, &format!("{path}/{}", encode_segment(&name)), &json!({})).await?;
+            let domain = session.write(ops::ClaimDomain::at(session.tenant(), &name)).await?;
             output::print_object(output, &domain, &domain.name, || format!("{}\n", domain.name))
         }
         DomainCommand::List(_) => output::print_list(
             output,
-            &list_all::<OwnedDomain>(session, &path, &list_query(&ListArgs::default())).await?,
+            &list_all(session, ops::ListOwnedDomains::at(session.tenant()).full_page()).await?,
         ),
         DomainCommand::Route { name, sites } => super::site::deployments::route(session, &name, sites).await,
         DomainCommand::Remove { name } => {
             session.confirm(&format!("Release domain {name}"))?;
-            session.write_no_response(Method::DELETE, &format!("{path}/{}", encode_segment(&name)), &json!({})).await?;
+            session.write_no_response(ops::ReleaseDomain::at(session.tenant(), &name)).await?;
             session.report_done(&format!("domain {name} released"))
         }
     }

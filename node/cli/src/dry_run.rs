@@ -2,10 +2,9 @@
 
 use std::path::Path;
 
-use serde_json::{Value, json};
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
+use serde_json::json;
 use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::ops::{self, Call, DryRun};
 use smartnode_api_types::types::{DrainNode, MachineSpec, Operation};
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -13,15 +12,15 @@ use super::files::{AtomicFile, file_error};
 use super::session::Session;
 
 /// Sends a write request as a dry run, without the command's idempotency key.
-pub(crate) async fn check(session: &Session, method: Method, path: &str, body: &Value) -> Result<(), Failure> {
-    session.client.duplicate().send_only(method, &format!("{path}?dry_run=true"), body).await
+pub(crate) async fn check(session: &Session, call: Call<impl DryRun>) -> Result<(), Failure> {
+    session.client.duplicate().call_only(call.dry_run(true)).await
 }
 
 /// Whether this is a dry run that fails only for lack of an image that the real run would pull.
-pub(crate) async fn lacks_only_image(session: &Session, method: Method, path: &str, body: &Value) -> bool {
+pub(crate) async fn lacks_only_image(session: &Session, call: Call<impl DryRun>) -> bool {
     let is_missing =
         |failure: Failure| failure.class == Class::NotFound && failure.refusal.field.as_deref() == Some("image");
-    let lacks_image = session.global.dry_run && check(session, method, path, body).await.is_err_and(is_missing);
+    let lacks_image = session.global.dry_run && check(session, call).await.is_err_and(is_missing);
     if lacks_image {
         session.info("dry run: the image was not checked, because it is not pulled yet");
     }
@@ -32,7 +31,7 @@ pub(crate) async fn lacks_only_image(session: &Session, method: Method, path: &s
 /// rules differ between machines and services, so only the real request can validate them.
 pub(crate) async fn validate_spec(session: &Session, name: &str, spec: &MachineSpec) -> Result<()> {
     let body = json!({ "name": name, "spec": spec });
-    match check(session, Method::POST, &session.tenant_path("machines"), &body).await {
+    match check(session, ops::CreateMachine::at(session.tenant()).partial_body(&body)).await {
         Err(failure)
             if failure.class == Class::Invalid
                 && !matches!(failure.refusal.field.as_deref(), Some("name" | "volumes")) =>
@@ -55,8 +54,7 @@ pub(crate) fn check_moves(plan: &Operation) -> Result<()> {
 
 /// Fails if a drain of the node would fail.
 pub(crate) async fn check_drain(session: &Session, node: &str, options: DrainNode) -> Result<()> {
-    let path = format!("/v1/nodes/{}/drain?dry_run=true", encode_segment(node));
-    check_moves(&session.client.duplicate().send(Method::POST, &path, &json!(options)).await?)
+    check_moves(&session.client.duplicate().call(ops::DrainNode::at(node).dry_run(true).body(&Some(options))).await?)
 }
 
 /// Fails if a file exists already or cannot be created.

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
-use smartnode_api_types::client::{Client, encode_segment};
+use smartnode_api_types::client::Client;
 use smartnode_api_types::hints::{self, Options};
-use smartnode_api_types::types::{AccessDecision, ItemResponse, Machine};
+use smartnode_api_types::ops;
 use smartnode_settings::error::{CliError, Exit};
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -66,8 +66,8 @@ pub(crate) async fn restrict_text(client: &Client, hint: &str) -> String {
     let (mut client, mut denied) = (client.duplicate(), Vec::new());
     client.timeout = CHECK_TIMEOUT;
     for (verb, kind) in hints::permissions(hint).into_iter().take(PERMISSION_CHECKS_MAX) {
-        let path = format!("/v1/whoami/can?verb={}&resource={}", encode_segment(verb), encode_segment(kind));
-        if client.get::<AccessDecision>(&path).await.is_ok_and(|decision| !decision.allowed) {
+        let call = ops::CanI::at().with(ops::CanIQuery::VERB, verb).with(ops::CanIQuery::RESOURCE, kind);
+        if client.call(call).await.is_ok_and(|decision| !decision.allowed) {
             denied.push((verb, kind));
         }
     }
@@ -79,8 +79,7 @@ pub(crate) async fn suggest_volumes(client: &Client, tenant: &str, name: &str, e
     if error.exit != Exit::NotFound {
         return error;
     }
-    let path = format!("/v1/tenants/{}/machines/{}", encode_segment(tenant), encode_segment(name));
-    let Ok(machine) = client.duplicate().get::<ItemResponse<Machine>>(&path).await else { return error };
+    let Ok(machine) = client.duplicate().call(ops::GetMachine::at(tenant, name)).await else { return error };
     let volumes: Vec<&str> = machine.item.spec.volumes.iter().filter_map(|it| it.split([':', '/']).next()).collect();
     error.hint(match volumes.is_empty() {
         true => format!("{name} is a machine and has no volumes"),

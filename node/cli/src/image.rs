@@ -14,25 +14,20 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use fabric::human;
-use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::limits::API_PACK_TIMEOUT;
-use smartnode_api_types::types::{
-    CheckImage, CreateImage, Image, InspectedImage, ItemResponse, Operation, PrefetchImage, RegistryLogin,
-    StoredRegistryLogin,
-};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{CheckImage, CreateImage, Image, PrefetchImage, RegistryLogin};
 use smartnode_settings::error::Result;
 use smartnode_settings::units;
 use smartnode_storage::registry::Reference;
 
 pub(crate) use self::archive::import;
 pub(crate) use self::login::login_for_image;
-use self::lookup::image_path;
+use self::lookup::resolve_name;
 pub(crate) use self::lookup::{find, short_reference};
 pub(crate) use self::pull::{PullPolicy, ensure_image, pull_again};
-use super::flags::{ListArgs, PlainListArgs};
-use super::lists::{list_all, list_query};
+use super::flags::PlainListArgs;
+use super::lists::list_all;
 use super::output::{self, Row};
 use super::progress::Progress;
 use super::session::Session;
@@ -178,48 +173,50 @@ pub(crate) async fn run(session: &mut Session, command: ImageCommand) -> Result<
             }
         }
         ImageCommand::Import { file, name, image, platform } => {
-            let queries = [("name", name), ("image", image), ("platform", platform)];
-            let queries = queries.into_iter().filter_map(|(key, value)| Some((key, value?)));
-            let image = archive::import(session, &file, queries.collect()).await?;
+            let call = ops::ImportImage::at(session.tenant())
+                .with_each(ops::ImportImageQuery::NAME, name.as_deref())
+                .with_each(ops::ImportImageQuery::IMAGE, image.as_deref())
+                .with_each(ops::ImportImageQuery::PLATFORM, platform.as_deref());
+            let image = archive::import(session, &file, call).await?;
             print_image(session, &image)
         }
         ImageCommand::FromHost { name, paths } => create_from_host(session, name, paths).await,
         ImageCommand::Export { name, file } => {
-            let path = image_path(session, &name, "/archive").await?;
-            archive::export(session, &path, &file).await
+            let resolved = resolve_name(session, &name).await?;
+            archive::export(session, &resolved, &file).await
         }
         ImageCommand::List { check, .. } => {
-            let path = session.tenant_path("images");
-            let mut images = list_all::<Image>(session, &path, &list_query(&ListArgs::default())).await?;
+            let mut images = list_all(session, ops::ListImages::at(session.tenant()).full_page()).await?;
             if check {
                 check_updates(session, &mut images.items).await;
             }
             output::print_list(session.global.output, &images)
         }
         ImageCommand::Inspect { name } => {
-            let path = image_path(session, &name, "").await?;
-            let image: ItemResponse<InspectedImage> = session.client.get(&path).await?;
+            let resolved = resolve_name(session, &name).await?;
+            let image = session.client.call(ops::GetImage::at(session.tenant(), &resolved)).await?;
             output::print_details(session.global.output, &image, &image.item.image.name)
         }
         ImageCommand::Prefetch { name, nodes } => {
-            let path = image_path(session, &name, "/prefetch").await?;
-            let operation: Operation = session.write(Method::POST, &path, &PrefetchImage { nodes }).await?;
+            let resolved = resolve_name(session, &name).await?;
+            let operation = session
+                .write(ops::PrefetchImage::at(session.tenant(), &resolved).body(&PrefetchImage { nodes }))
+                .await?;
             if !session.global.dry_run {
                 session.follow_or_cancel(operation).await?;
             }
             session.report_done(&format!("image {name} prefetched"))
         }
         ImageCommand::Delete { name } => {
-            let path = image_path(session, &name, "").await?;
+            let resolved = resolve_name(session, &name).await?;
             session.confirm(&format!("Delete image {name} from tenant {}", session.global.tenant()))?;
-            session.write_no_response(Method::DELETE, &path, &json!({})).await?;
+            session.write_no_response(ops::DeleteImage::at(session.tenant(), &resolved)).await?;
             session.report_done(&format!("image {name} deleted"))
         }
         ImageCommand::Login(args) => login::login(session, args).await,
         ImageCommand::Prune { all, min_age } => prune::run(session, all, min_age).await,
         ImageCommand::Logins => {
-            let path = session.tenant_path("registries");
-            let logins = list_all::<StoredRegistryLogin>(session, &path, &list_query(&ListArgs::default())).await?;
+            let logins = list_all(session, ops::ListRegistryLogins::at(session.tenant()).full_page()).await?;
             output::print_list(session.global.output, &logins)
         }
         ImageCommand::Logout { registry, cluster: true } => login::logout_cluster(session, &registry).await,
@@ -232,9 +229,9 @@ async fn create_from_host(session: &mut Session, name: String, paths: Vec<String
     let progress = Progress::new(session.global.quiet);
     let verb = if session.global.dry_run { "checking" } else { "packing" };
     progress.update(&format!("{verb} {}", paths.join(", ")));
-    let path = session.tenant_path("images");
     session.client.timeout = API_PACK_TIMEOUT;
-    let image: Image = session.write(Method::POST, &path, &CreateImage { name, from_host: paths }).await?;
+    let image =
+        session.write(ops::CreateImage::at(session.tenant()).body(&CreateImage { name, from_host: paths })).await?;
     drop(progress);
     print_image(session, &image)
 }
@@ -264,9 +261,8 @@ async fn check_updates(session: &mut Session, images: &mut [Image]) {
         let login = logins
             .entry(reference.registry().to_owned())
             .or_insert_with(|| login::login_for_reference(session, &reference));
-        let path = session.tenant_path(&format!("images/{}/check", encode_segment(&image.name)));
         let body = CheckImage { login: login.clone() };
-        match session.client.send::<_, Image>(Method::POST, &path, &body).await {
+        match session.client.call(ops::CheckImage::at(session.tenant(), &image.name).body(&body)).await {
             Ok(checked) => image.update_available = checked.update_available,
             Err(failure) => session.info(&format!(
                 "failed to check {} for updates: {}",

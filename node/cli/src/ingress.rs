@@ -1,14 +1,12 @@
 //! The `ingress` commands.
 
 use clap::Subcommand;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{Domain, DomainMachine, DomainRoute, IngressLogin, SetIngressLogin};
 use smartnode_settings::error::CliError;
 
 use super::certificate::{format_host, format_validity};
-use super::flags::ListArgs;
-use super::lists::{list_all, list_query};
+use super::lists::list_all;
 use super::output::{self, Row};
 use super::session::Session;
 
@@ -84,14 +82,12 @@ pub(crate) async fn run(session: &mut Session, command: IngressCommand) -> Resul
         } else {
             (IngressLogin::Members, "now requires a member login")
         };
-        let path = session.tenant_path(&format!("domains/{}/login", encode_segment(&domain)));
-        session.write::<_, SetIngressLogin>(Method::PUT, &path, &SetIngressLogin { login }).await?;
+        session.write(ops::SetIngressLogin::at(session.tenant(), &domain).body(&SetIngressLogin { login })).await?;
         return session.report_done(&format!("{domain} {outcome}"));
     }
-    let path = session.tenant_path("domains");
     output::print_list(
         session.global.output,
-        &list_all::<Domain>(session, &path, &list_query(&ListArgs::default())).await?,
+        &list_all(session, ops::ListDomains::at(session.tenant()).full_page()).await?,
     )
 }
 

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use clap::Args;
 use fabric::human;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{LogMatches, LogRetention, UpdateLogRetention};
+use smartnode_api_types::ops::{self, Call};
+use smartnode_api_types::types::{LogRetention, UpdateLogRetention};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 
@@ -29,11 +28,9 @@ fn parse_size(text: &str) -> Result<u64, units::ParseValueError> {
     if text == "0" { Ok(0) } else { units::parse_size(text) }
 }
 
-/// Runs `logs --search`. `params` are the query parameters; those without a value are omitted.
-pub(crate) async fn search(session: &mut Session, params: [(&str, Option<String>); 6]) -> Result<()> {
-    let query: Vec<String> =
-        params.into_iter().filter_map(|(key, value)| Some(format!("{key}={}", encode_segment(&value?)))).collect();
-    let found: LogMatches = session.client.get(&format!("{}?{}", session.tenant_path("logs"), query.join("&"))).await?;
+/// Runs `logs --search`.
+pub(crate) async fn search(session: &mut Session, call: Call<ops::SearchLogs>) -> Result<()> {
+    let found = session.client.call(call).await?;
     let width = found.lines.iter().map(|line| line.machine.len()).max().unwrap_or(0);
     let text = || -> String {
         found
@@ -71,15 +68,18 @@ pub(crate) async fn search(session: &mut Session, params: [(&str, Option<String>
 }
 
 pub(crate) async fn run_retention(session: &mut Session, RetentionArgs { size, length }: RetentionArgs) -> Result<()> {
-    let path = session.tenant_path("log-retention");
-    let mut policy: LogRetention = session.client.get(&path).await?;
+    let mut policy = session.client.call(ops::GetLogRetention::at(session.tenant())).await?;
     if size.is_some() || length.is_some() {
         let update = UpdateLogRetention { size_bytes: size, for_ms: length.map(|length| length.as_millis() as u64) };
-        policy = match session.write(Method::PUT, &path, &update).await {
+        policy = match session.write(ops::SetLogRetention::at(session.tenant()).body(&update)).await {
             // Nodes before 0.6 require both fields.
             Err(error) if error.exit == Exit::Usage && (size.is_none() || length.is_none()) => {
                 let (size_bytes, for_ms) = (size.unwrap_or(policy.size_bytes), update.for_ms.unwrap_or(policy.for_ms));
-                session.write(Method::PUT, &path, &LogRetention { size_bytes, for_ms }).await?
+                session
+                    .write(
+                        ops::SetLogRetention::at(session.tenant()).partial_body(&LogRetention { size_bytes, for_ms }),
+                    )
+                    .await?
             }
             result => result?,
         };

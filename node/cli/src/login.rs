@@ -6,7 +6,8 @@ use clap::{Args, Subcommand};
 use fabric::ids::Digest;
 use serde::Serialize;
 use smartnode_api_types::client::Address;
-use smartnode_api_types::types::{List, WhoAmI};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::List;
 use smartnode_settings::config::{is_member, text};
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -188,7 +189,7 @@ async fn login(global: &Global, LoginArgs { urls, name, fingerprint, sso, sso_fl
     }
     let mut client = client(Some(token.clone()))?;
     client.tenant.clone_from(&global.tenant);
-    let me: WhoAmI = client.get("/v1/whoami").await?;
+    let me = client.call(ops::WhoAmI::at()).await?;
     let tenant = global.tenant.clone().or_else(|| me.tenant.clone());
     let (directory, ca) = (directory()?, endpoints.ca.map(|ca| ca.to_pem()));
     let mut fallbacks: Vec<String> = endpoints.addresses.iter().map(Address::to_string).collect();

@@ -6,10 +6,8 @@ pub(crate) mod guest;
 
 use clap::{Args, Subcommand};
 use fabric::human;
-use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{Desired, Firewall, ItemResponse, Machine, MachineSpec, MachineState};
+use smartnode_api_types::ops::{self, Call, DryRun, JsonOperation};
+use smartnode_api_types::types::{Desired, Firewall, Machine, MachineSpec, MachineState};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 
@@ -17,7 +15,7 @@ use self::create::CreateArgs;
 use super::arg_error::ArgError;
 use super::copy::{self, CopyArgs};
 use super::flags::ListArgs;
-use super::lists::{list_all, list_query};
+use super::lists::list_all;
 use super::migration::{self, MoveArgs};
 use super::output::{self, Row};
 use super::session::Session;
@@ -218,10 +216,6 @@ fn format_burst_limits(spec: &MachineSpec) -> String {
     if caps.is_empty() { "-".into() } else { caps.join(", ") }
 }
 
-fn machine_path(session: &Session, name: &str, suffix: &str) -> String {
-    session.tenant_path(&format!("machines/{}{suffix}", encode_segment(name)))
-}
-
 /// Returns the exit code, which for `exec` is the remote command's.
 pub(crate) async fn run(session: &mut Session, command: MachineCommand) -> Result<u8> {
     match command {
@@ -231,7 +225,7 @@ pub(crate) async fn run(session: &mut Session, command: MachineCommand) -> Resul
         }
         MachineCommand::List(args) => list(session, args).await,
         MachineCommand::Inspect(args) => {
-            let machine: ItemResponse<Machine> = session.client.get(&machine_path(session, &args.name, "")).await?;
+            let machine = session.client.call(ops::GetMachine::at(session.tenant(), &args.name)).await?;
             output::print_details(session.global.output, &machine, &machine.item.name)
         }
         MachineCommand::Update(args) => update::run(session, *args).await,
@@ -243,35 +237,26 @@ pub(crate) async fn run(session: &mut Session, command: MachineCommand) -> Resul
         }
         MachineCommand::Restart(args) => apply_all(session, &args.names, MachineAction::Restart).await,
         MachineCommand::Delete(args) => delete(session, &args).await,
-        MachineCommand::Exec(args) => {
-            let path = machine_path(session, &args.name, "/exec");
-            return terminal::exec(session, &path, args).await;
-        }
-        MachineCommand::Console(args) => {
-            let path = machine_path(session, &args.name, "/console");
-            terminal::console(session, &path).await
-        }
+        MachineCommand::Exec(args) => return terminal::exec(session, args).await,
+        MachineCommand::Console(args) => terminal::console(session, &args.name).await,
         MachineCommand::Cp(args) => {
             let result = copy::run(session, args).await;
             terminal::check_revocation(session, result).await
         }
-        MachineCommand::Logs(args) => {
-            let path = machine_path(session, &args.name, "/logs");
-            streams::run_logs(session, &path, args).await
-        }
+        MachineCommand::Logs(args) => streams::run_logs(session, args).await,
         MachineCommand::Forward { name, ports } => {
             // Fail now if the machine does not exist, instead of at the first forwarded connection.
-            let _: ItemResponse<Machine> = session.client.get(&machine_path(session, &name, "")).await?;
-            streams::run_forward(session, &machine_path(session, &name, "/forward"), &name, ports).await
+            session.client.call(ops::GetMachine::at(session.tenant(), &name)).await?;
+            streams::run_forward(session, &name, ports).await
         }
         MachineCommand::Firewall { name, rules, clear: false } if rules.is_empty() => {
-            let machine: ItemResponse<Machine> = session.client.get(&machine_path(session, &name, "")).await?;
+            let machine = session.client.call(ops::GetMachine::at(session.tenant(), &name)).await?;
             let rules = &machine.item.spec.firewall;
             output::print_object(session.global.output, rules, &machine.item.name, || output::join_lines(rules))
         }
         MachineCommand::Firewall { name, rules, .. } => {
-            let path = machine_path(session, &name, "/firewall");
-            let machine: Machine = session.write(Method::PUT, &path, &Firewall { rules }).await?;
+            let machine =
+                session.write(ops::SetMachineFirewall::at(session.tenant(), &name).body(&Firewall { rules })).await?;
             print_machine(session, &machine)
         }
         MachineCommand::Move(args) => migration::run(session, args).await,
@@ -284,17 +269,16 @@ fn print_machine(session: &Session, machine: &Machine) -> Result<()> {
 }
 
 impl MachineListArgs {
-    pub(crate) fn query(&self) -> String {
-        let mut query = list_query(&self.list);
-        query.extend(self.state.map(|state| format!("&state={}", format!("{state:?}").to_lowercase())));
-        query.extend(self.node.as_ref().map(|node| format!("&node={}", encode_segment(node))));
-        query
+    pub(crate) fn to_call(&self, tenant: &str) -> Call<ops::ListMachines> {
+        let state = self.state.map(|state| format!("{state:?}").to_lowercase());
+        let call = ops::ListMachines::at(tenant).full_page().labels(&self.list.labels);
+        call.with_each(ops::ListOptions::STATE, state.as_deref())
+            .with_each(ops::ListOptions::NODE, self.node.as_deref())
     }
 }
 
 pub(crate) async fn list(session: &mut Session, args: MachineListArgs) -> Result<()> {
-    let (path, query) = (session.tenant_path("machines"), args.query());
-    output::print_list(session.global.output, &list_all::<Machine>(session, &path, &query).await?)
+    output::print_list(session.global.output, &list_all(session, args.to_call(session.tenant())).await?)
 }
 
 /// Actions that can apply to several machines.
@@ -338,17 +322,22 @@ async fn apply_all(session: &mut Session, names: &[String], verb: MachineAction)
 
 async fn apply(session: &mut Session, name: &str, verb: MachineAction) -> Result<Machine> {
     match verb {
-        MachineAction::Start => set_desired_state(session, name, "/start", "running").await,
-        MachineAction::Stop => set_desired_state(session, name, "/stop", "stopped").await,
+        MachineAction::Start => {
+            set_desired_state(session, name, ops::StartMachine::at(session.tenant(), name), "running").await
+        }
+        MachineAction::Stop => {
+            set_desired_state(session, name, ops::StopMachine::at(session.tenant(), name), "stopped").await
+        }
         MachineAction::Kill => {
-            let path = machine_path(session, name, "/stop?force=true");
-            let machine: Machine = session.write(Method::POST, &path, &json!({})).await?;
+            let machine = session
+                .write(ops::StopMachine::at(session.tenant(), name).with(ops::StopMachineQuery::FORCE, true))
+                .await?;
             let stopped = if session.should_wait() { wait_for_machine(session, name, "stopped").await? } else { None };
             Ok(stopped.unwrap_or(machine))
         }
         MachineAction::Restart => restart(session, name).await,
         MachineAction::Delete => {
-            let machine: Machine = session.write(Method::DELETE, &machine_path(session, name, ""), &json!({})).await?;
+            let machine = session.write(ops::DeleteMachine::at(session.tenant(), name)).await?;
             if session.should_wait() {
                 allow_for_shutdown(session, &machine.spec);
                 wait_for_machine(session, name, "gone").await?;
@@ -358,8 +347,13 @@ async fn apply(session: &mut Session, name: &str, verb: MachineAction) -> Result
     }
 }
 
-async fn set_desired_state(session: &mut Session, name: &str, suffix: &str, target_state: &str) -> Result<Machine> {
-    let machine: Machine = session.write(Method::POST, &machine_path(session, name, suffix), &json!({})).await?;
+async fn set_desired_state(
+    session: &mut Session,
+    name: &str,
+    call: Call<impl DryRun + JsonOperation<Output = Machine>>,
+    target_state: &str,
+) -> Result<Machine> {
+    let machine: Machine = session.write(call).await?;
     match session.should_wait() {
         true if machine.desired == Desired::Stopped => wait_for_stop(session, machine).await,
         true => Ok(wait_for_machine(session, name, target_state).await?.unwrap_or(machine)),
@@ -368,8 +362,8 @@ async fn set_desired_state(session: &mut Session, name: &str, suffix: &str, targ
 }
 
 async fn restart(session: &mut Session, name: &str) -> Result<Machine> {
-    let before: ItemResponse<Machine> = session.client.get(&machine_path(session, name, "")).await?;
-    let machine: Machine = session.write(Method::POST, &machine_path(session, name, "/restart"), &json!({})).await?;
+    let before = session.client.call(ops::GetMachine::at(session.tenant(), name)).await?;
+    let machine = session.write(ops::RestartMachine::at(session.tenant(), name)).await?;
     if session.should_wait() { wait_for_restart(session, &before.item).await } else { Ok(machine) }
 }
 
@@ -387,7 +381,7 @@ async fn delete(session: &mut Session, args: &DeleteArgs) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::Value;
+    use serde_json::{Value, json};
 
     use super::*;
 

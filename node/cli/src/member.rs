@@ -3,14 +3,12 @@
 use clap::{Args, Subcommand};
 use fabric::human;
 use fabric::model::AccessRole;
-use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{AccessDecision, PutMember, TenantMember, WhoAmI};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{PutMember, TenantMember, WhoAmI};
 use smartnode_settings::error::{Exit, Result};
 
-use super::flags::{ListArgs, PlainListArgs};
-use super::lists::{list_all, list_query};
+use super::flags::PlainListArgs;
+use super::lists::list_all;
 use super::output::{self, Row};
 use super::session::Session;
 
@@ -56,36 +54,30 @@ impl Row for TenantMember {
     }
 }
 
-fn member_path(name: &str) -> String {
-    format!("members/{}", encode_segment(name))
-}
-
 pub(crate) async fn run(session: &mut Session, command: MemberCommand) -> Result<()> {
     let output = session.global.output;
     match command {
         MemberCommand::Add { name, role } => {
-            let (path, body) = (session.tenant_path(&member_path(&name)), PutMember { role: role.into() });
-            let member: TenantMember = session.write(Method::PUT, &path, &body).await?;
+            let body = PutMember { role: role.into() };
+            let member = session.write(ops::PutMember::at(session.tenant(), &name).body(&body)).await?;
             if !session.global.dry_run {
                 session.info(&format!("create a token for {name} with: smartnode token create --api --member {name}"));
             }
             output::print_object(output, &member, &member.name, || format!("{}\n", member.name))
         }
         MemberCommand::List(_) => {
-            let (path, query) = (session.tenant_path("members"), list_query(&ListArgs::default()));
-            output::print_list(output, &list_all::<TenantMember>(session, &path, &query).await?)
+            output::print_list(output, &list_all(session, ops::ListMembers::at(session.tenant()).full_page()).await?)
         }
         MemberCommand::Remove { name } => {
             session.confirm(&format!("Remove member {name} and revoke all their tokens"))?;
-            let path = session.tenant_path(&member_path(&name));
-            session.write_no_response(Method::DELETE, &path, &json!({})).await?;
+            session.write_no_response(ops::RemoveMember::at(session.tenant(), &name)).await?;
             session.report_done(&format!("member {name} removed"))
         }
     }
 }
 
 pub(crate) async fn whoami(session: &mut Session) -> Result<()> {
-    let me: WhoAmI = session.client.get("/v1/whoami").await?;
+    let me = session.client.call(ops::WhoAmI::at()).await?;
     output::print_object(session.global.output, &me, &me.subject, || format!("{}\n", describe_caller(&me)))
 }
 
@@ -103,10 +95,11 @@ pub(crate) fn describe_caller(me: &WhoAmI) -> String {
 
 /// Runs `can-i`. The exit code is 0 only if the action is allowed.
 pub(crate) async fn can_i(session: &mut Session, CanIArgs { verb, resource }: CanIArgs) -> Result<u8> {
-    let tenant =
-        session.global.tenant.as_ref().map_or_else(String::new, |tenant| format!("&tenant={}", encode_segment(tenant)));
-    let path = format!("/v1/whoami/can?verb={}&resource={}{tenant}", encode_segment(&verb), encode_segment(&resource));
-    let verdict: AccessDecision = session.client.get(&path).await?;
+    let call = ops::CanI::at()
+        .with(ops::CanIQuery::VERB, &verb)
+        .with(ops::CanIQuery::RESOURCE, &resource)
+        .with_each(ops::CanIQuery::TENANT, session.global.tenant.as_deref());
+    let verdict = session.client.call(call).await?;
     output::print_object(
         session.global.output,
         &verdict,

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::json;
-use smartnode_api_types::client::{Client, encode_segment};
+use smartnode_api_types::client::Client;
 use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::ops::{self, Call};
 use smartnode_api_types::types::{LogLine, Problem};
 use smartnode_settings::error::{CliError, Result};
 use tokio::sync::mpsc;
@@ -47,12 +48,12 @@ pub(crate) struct LogSelection {
 }
 
 impl LogSelection {
-    fn query(&self) -> String {
-        let tail = self.tail.map(|lines| lines.to_string());
-        let conditions = [("tail", &tail), ("since", &self.since), ("until", &self.until)];
-        let conditions =
-            conditions.iter().filter_map(|(key, value)| Some(format!("&{key}={}", encode_segment(value.as_ref()?))));
-        format!("?follow={}{}", self.follow, conditions.collect::<String>())
+    fn to_call(&self, tenant: &str, machine: &str) -> Call<ops::GetMachineLogs> {
+        ops::GetMachineLogs::at(tenant, machine)
+            .with(ops::LogsQuery::FOLLOW, self.follow)
+            .with_each(ops::LogsQuery::TAIL, self.tail)
+            .with_each(ops::LogsQuery::SINCE, self.since.as_deref())
+            .with_each(ops::LogsQuery::UNTIL, self.until.as_deref())
     }
 }
 
@@ -66,13 +67,13 @@ pub(crate) async fn print_logs(
 ) -> Result<()> {
     let (sender, mut receiver) = mpsc::channel::<MachineLine>(QUEUED_LINES_MAX);
     let (mut readers, mut started, mut lines) = (JoinSet::new(), BTreeSet::new(), vec![]);
-    let (format, query) = (session.global.output, selection.query());
+    let format = session.global.output;
     let (mut unreadable, mut errors) = (BTreeSet::new(), Vec::<CliError>::new());
     loop {
         for name in machines(session).await? {
             if started.insert(name.clone()) {
-                let path = session.tenant_path(&format!("machines/{}/logs{query}", encode_segment(&name)));
-                readers.spawn(read_log(session.client.duplicate(), path, name, sender.clone()));
+                let call = selection.to_call(session.tenant(), &name);
+                readers.spawn(read_log(session.client.duplicate(), call, name, sender.clone()));
             }
         }
         let next_discovery = tokio::time::sleep(DISCOVERY_INTERVAL);
@@ -122,11 +123,11 @@ pub(crate) async fn print_logs(
 
 async fn read_log(
     mut client: Client,
-    path: String,
+    call: Call<ops::GetMachineLogs>,
     machine: String,
     sender: mpsc::Sender<MachineLine>,
 ) -> std::result::Result<(), ReadError> {
-    let mut lines = match client.get_stream(&path, None).await {
+    let mut lines = match client.call_stream(call).await {
         Ok(lines) => lines,
         Err(failure) => return Err(ReadError::Open { machine, failure }),
     };

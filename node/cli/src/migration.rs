@@ -4,10 +4,8 @@ use std::time::Duration;
 
 use clap::Args;
 use fabric::human;
-use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{DrainNode, Machine, MachineMove, MoveMachine, Operation, OperationState, VolumeMove};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{DrainNode, MachineMove, MoveMachine, Operation, OperationState, VolumeMove};
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::units;
 
@@ -72,19 +70,18 @@ pub struct MoveArgs {
 }
 
 pub(crate) async fn run(session: &mut Session, args: MoveArgs) -> Result<(), CliError> {
-    let path = session.tenant_path(&format!("machines/{}/move", encode_segment(&args.name)));
     let site = session.client.site.take();
     if args.cancel && site.is_some() {
         return Err(CliError::new(Exit::Usage, "--cancel applies only to moves within a site")
             .hint("to cancel a move between sites, delete its standby: smartnode standby delete NAME"));
     }
     if args.cancel {
-        let machine: Machine = session.write(Method::DELETE, &path, &json!({})).await?;
+        let machine = session.write(ops::CancelMove::at(session.tenant(), &args.name)).await?;
         return output::print_object(session.global.output, &machine, &machine.name, || format!("{}\n", machine.name));
     }
     let max_outage_ms = args.max_outage.map(|limit| limit.as_millis() as u64);
     let body = MoveMachine { to: args.to, max_outage_ms, graceful: args.graceful, site };
-    let operation: Operation = session.write(Method::POST, &path, &body).await?;
+    let operation = session.write(ops::MoveMachine::at(session.tenant(), &args.name).body(&body)).await?;
     if body.site.is_some() {
         return super::site::standbys::follow(session, operation).await;
     }
@@ -98,16 +95,15 @@ pub(crate) fn extend_timeout(session: &mut Session, job_timeout_ms: Option<u64>)
 
 /// `node drain`.
 pub(crate) async fn drain(session: &mut Session, args: DrainArgs) -> Result<(), CliError> {
-    let (path, options) =
-        (format!("/v1/nodes/{}/drain", encode_segment(&args.node)), args.budget.options(args.keep_pinned));
-    let operation: Operation = session.write(Method::POST, &path, &json!(options)).await?;
+    let options = args.budget.options(args.keep_pinned);
+    let operation = session.write(ops::DrainNode::at(&args.node).body(&Some(options))).await?;
     extend_timeout(session, options.job_timeout_ms);
     follow_and_print(session, operation).await
 }
 
 /// `node balance`.
 pub(crate) async fn balance(session: &mut Session) -> Result<(), CliError> {
-    let operation: Operation = session.write(Method::POST, "/v1/balance", &json!({})).await?;
+    let operation = session.write(ops::Balance::at()).await?;
     extend_timeout(session, None);
     follow_and_print(session, operation).await
 }

@@ -2,16 +2,12 @@
 
 use clap::{Args, Subcommand};
 use fabric::human;
-use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{
-    CreateNetwork, Firewall, FloatingAddress, ItemResponse, Network, NetworkReach, PutFloating, SetRoutes, Trace,
-};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{CreateNetwork, Firewall, Network, NetworkReach, PutFloating, SetRoutes};
 use smartnode_settings::error::{CliError, Exit};
 
-use super::flags::{ListArgs, PlainListArgs};
-use super::lists::{list_all, list_query};
+use super::flags::PlainListArgs;
+use super::lists::list_all;
 use super::output::{self, Row};
 use super::session::Session;
 use crate::arg_error::ArgError;
@@ -148,38 +144,34 @@ impl Row for Network {
 
 pub(crate) async fn run(session: &mut Session, command: NetworkCommand) -> Result<(), CliError> {
     let output = session.global.output;
-    let path = |session: &Session, name: &str| session.tenant_path(&format!("networks/{}", encode_segment(name)));
     match command {
         NetworkCommand::Create(CreateNetworkArgs { name, subnets, mtu, firewall, attach }) => {
             let body = CreateNetwork { name, subnets, ipv6: false, mtu: mtu.0, firewall, attach };
-            let network: Network = session.write(Method::POST, &session.tenant_path("networks"), &body).await?;
+            let network = session.write(ops::CreateNetwork::at(session.tenant()).body(&body)).await?;
             output::print_object(output, &network, &network.name, || format!("{}\n", network.name))
         }
         NetworkCommand::List(_) => {
-            let path = session.tenant_path("networks");
-            output::print_list(output, &list_all::<Network>(session, &path, &list_query(&ListArgs::default())).await?)
+            output::print_list(output, &list_all(session, ops::ListNetworks::at(session.tenant()).full_page()).await?)
         }
         NetworkCommand::Inspect { name } => {
-            let network: ItemResponse<Network> = session.client.get(&path(session, &name)).await?;
+            let network = session.client.call(ops::GetNetwork::at(session.tenant(), &name)).await?;
             output::print_details(output, &network, &network.item.name)
         }
         NetworkCommand::Trace(args) => trace(session, &args).await,
         NetworkCommand::Firewall { name, rules, clear: false } if rules.is_empty() => {
-            let network: ItemResponse<Network> = session.client.get(&path(session, &name)).await?;
+            let network = session.client.call(ops::GetNetwork::at(session.tenant(), &name)).await?;
             let rules = &network.item.firewall;
             output::print_object(output, rules, &network.item.name, || output::join_lines(rules))
         }
         NetworkCommand::Firewall { name, rules, .. } => {
-            let path = format!("{}/firewall", path(session, &name));
-            let network: Network = session.write(Method::PUT, &path, &Firewall { rules }).await?;
+            let network =
+                session.write(ops::SetNetworkFirewall::at(session.tenant(), &name).body(&Firewall { rules })).await?;
             output::print_object(output, &network, &network.name, || format!("{}\n", network.name))
         }
         NetworkCommand::Routes { name, to, clear } => {
             let reach = match to.is_empty() && !clear {
-                true => session.client.get::<ItemResponse<Network>>(&path(session, &name)).await?.item.reach,
-                false => {
-                    session.write(Method::PUT, &format!("{}/routes", path(session, &name)), &SetRoutes { to }).await?
-                }
+                true => session.client.call(ops::GetNetwork::at(session.tenant(), &name)).await?.item.reach,
+                false => session.write(ops::SetRoutes::at(session.tenant(), &name).body(&SetRoutes { to })).await?,
             };
             output::print_object(output, &reach.routes, &name, || routes_text(&reach))
         }
@@ -188,24 +180,17 @@ pub(crate) async fn run(session: &mut Session, command: NetworkCommand) -> Resul
                 Some(network) => network,
                 None => network_of_floating(session, &name).await?,
             };
-            let path = session.tenant_path(&format!("floating/{}", encode_segment(&name)));
-            let floating: FloatingAddress =
-                session.write(Method::PUT, &path, &PutFloating { network, machines, addresses }).await?;
+            let body = PutFloating { network, machines, addresses };
+            let floating = session.write(ops::PutFloating::at(session.tenant(), &name).body(&body)).await?;
             output::print_object(output, &floating, &name, || output::join_lines(&floating.addresses))
         }
         NetworkCommand::Unfloat { name } => {
-            session
-                .write_no_response(
-                    Method::DELETE,
-                    &session.tenant_path(&format!("floating/{}", encode_segment(&name))),
-                    &json!({}),
-                )
-                .await?;
+            session.write_no_response(ops::DeleteFloating::at(session.tenant(), &name)).await?;
             session.report_done(&format!("floating address {name} deleted"))
         }
         NetworkCommand::Delete { name } => {
             session.confirm(&format!("Delete network {name} from tenant {}", session.global.tenant()))?;
-            session.write_no_response(Method::DELETE, &path(session, &name), &json!({})).await?;
+            session.write_no_response(ops::DeleteNetwork::at(session.tenant(), &name)).await?;
             session.report_done(&format!("network {name} deleted"))
         }
     }
@@ -213,8 +198,7 @@ pub(crate) async fn run(session: &mut Session, command: NetworkCommand) -> Resul
 
 /// The network of a floating address; the default network for a new one.
 async fn network_of_floating(session: &mut Session, name: &str) -> Result<String, CliError> {
-    let path = session.tenant_path("networks");
-    let networks = list_all::<Network>(session, &path, &list_query(&ListArgs::default())).await?.items;
+    let networks = list_all(session, ops::ListNetworks::at(session.tenant()).full_page()).await?.items;
     let current = networks.into_iter().find(|network| network.reach.floating.iter().any(|it| it.name == name));
     Ok(current.map_or_else(|| fabric::model::DEFAULT_NETWORK.to_owned(), |network| network.name))
 }
@@ -229,13 +213,11 @@ fn routes_text(reach: &NetworkReach) -> String {
 
 /// Traces a packet. Fails if the packet would not arrive, so that scripts can use the exit code.
 async fn trace(session: &mut Session, args: &TraceArgs) -> Result<(), CliError> {
-    let protocol_query = match (args.tcp, args.udp) {
-        (Some(port), _) => format!("&protocol=tcp&port={port}"),
-        (_, Some(port)) => format!("&protocol=udp&port={port}"),
-        _ => String::new(),
-    };
-    let path = format!("machines/{}/trace?to={}{protocol_query}", encode_segment(&args.from), encode_segment(&args.to));
-    let trace: Trace = session.client.get(&session.tenant_path(&path)).await?;
+    let mut call = ops::TraceMachine::at(session.tenant(), &args.from).with(ops::TraceMachineQuery::TO, &args.to);
+    if let Some((protocol, port)) = args.tcp.map(|port| ("tcp", port)).or(args.udp.map(|port| ("udp", port))) {
+        call = call.with(ops::TraceMachineQuery::PROTOCOL, protocol).with(ops::TraceMachineQuery::PORT, port);
+    }
+    let trace = session.client.call(call).await?;
     output::print_object(session.global.output, &trace, if trace.reaches { "reaches" } else { "ends" }, || {
         let row = |hop: &smartnode_api_types::types::Hop| {
             vec![if hop.passes { "passed" } else { "dropped" }.to_owned(), hop.at.clone(), hop.what.clone()]

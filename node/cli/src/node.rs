@@ -4,17 +4,13 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use fabric::human;
-use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{
-    BalanceNodes, DataLoss, DedicateNode, Dedication, ItemResponse, Node, Operation, Pressure, Role, UpdateNode,
-};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{BalanceNodes, DataLoss, DedicateNode, Node, Pressure, Role, UpdateNode};
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::units;
 
 use super::flags::ListArgs;
-use super::lists::{list_all, list_query};
+use super::lists::list_all;
 use super::migration;
 use super::output::{self, Row};
 use super::session::Session;
@@ -103,8 +99,7 @@ async fn dedicate(session: &mut Session, node: &str, clear: bool) -> Result<(), 
             ));
         }
     };
-    let dedication: Dedication =
-        session.write(Method::PUT, &node_path(node, "/tenant"), &DedicateNode { tenant }).await?;
+    let dedication = session.write(ops::DedicateNode::at(node).body(&DedicateNode { tenant })).await?;
     dedication.warnings.iter().for_each(|warning| session.info(&format!("warning: {warning}")));
     session.report_done(&message)
 }
@@ -143,7 +138,7 @@ async fn update(session: &mut Session, args: UpdateArgs) -> Result<(), CliError>
             CliError::new(Exit::Usage, "nothing to update").hint("add --zone, --label, --remove-label or --approve")
         );
     }
-    let node: ItemResponse<Node> = session.write(Method::PATCH, &node_path(&args.node, ""), &body).await?;
+    let node = session.write(ops::UpdateNode::at(&args.node).body(&body)).await?;
     if args.approve && !session.global.dry_run {
         let labels: Vec<_> = node.item.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
         session.info(&format!("approved zone {:?} and labels [{}]", node.item.zone, labels.join(", ")));
@@ -272,19 +267,14 @@ fn format_pressure(stats: Pressure) -> String {
     }
 }
 
-fn node_path(node: &str, suffix: &str) -> String {
-    format!("/v1/nodes/{}{suffix}", encode_segment(node))
-}
-
 pub(crate) async fn run(session: &mut Session, command: NodeCommand) -> Result<(), CliError> {
     let output = session.global.output;
-    let empty_body = json!({});
     match command {
         NodeCommand::List(args) => {
-            output::print_list(output, &list_all::<Node>(session, "/v1/nodes", &list_query(&args)).await?)
+            output::print_list(output, &list_all(session, ops::ListNodes::at().full_page().labels(&args.labels)).await?)
         }
         NodeCommand::Inspect(args) => {
-            let node: ItemResponse<Node> = session.client.get(&node_path(&args.node, "")).await?;
+            let node = session.client.call(ops::GetNode::at(&args.node)).await?;
             output::print_details(output, &node, &node.item.name)
         }
         NodeCommand::Add(args) => super::hosts::add(session, args).await,
@@ -292,27 +282,24 @@ pub(crate) async fn run(session: &mut Session, command: NodeCommand) -> Result<(
         NodeCommand::Promote(args) => super::node_role::set_role(session, &args.node, Role::Voter).await,
         NodeCommand::Demote(args) => super::node_role::set_role(session, &args.node, Role::Worker).await,
         NodeCommand::Cordon(args) => {
-            let node: ItemResponse<Node> =
-                session.write(Method::POST, &node_path(&args.node, "/cordon"), &empty_body).await?;
+            let node = session.write(ops::CordonNode::at(&args.node)).await?;
             output::print_object(output, &node, &node.item.name, || format!("{}\n", node.item.name))
         }
         NodeCommand::Uncordon(args) => {
-            let node: ItemResponse<Node> =
-                session.write(Method::POST, &node_path(&args.node, "/uncordon"), &empty_body).await?;
+            let node = session.write(ops::UncordonNode::at(&args.node)).await?;
             output::print_object(output, &node, &node.item.name, || format!("{}\n", node.item.name))
         }
         NodeCommand::Drain(args) => migration::drain(session, args).await,
         NodeCommand::Update(args) => update(session, args).await,
         NodeCommand::Relocate { node } => {
-            let query = node.map(|node| format!("?node={}", encode_segment(&node))).unwrap_or_default();
-            let operation: Operation =
-                session.write(Method::POST, &format!("/v1/relocate{query}"), &empty_body).await?;
+            let operation =
+                session.write(ops::Relocate::at().with_each(ops::RelocateQuery::NODE, node.as_deref())).await?;
             migration::follow_and_print(session, operation).await
         }
         NodeCommand::Dedicate { node, end } => dedicate(session, &node, end).await,
         NodeCommand::Balance(BalanceArgs { auto: None }) => migration::balance(session).await,
         NodeCommand::Balance(BalanceArgs { auto: Some(wanted) }) => {
-            let set: BalanceNodes = session.write(Method::PUT, "/v1/balance", &wanted).await?;
+            let set = session.write(ops::SetAutoBalance::at().body(&wanted)).await?;
             let after = set.after_ms.map(|after_ms| human::duration(Duration::from_millis(after_ms)));
             session.report_done(&match after {
                 Some(after) => format!("automatic balancing enabled; it starts after {after} of imbalance"),
@@ -326,14 +313,13 @@ pub(crate) async fn run(session: &mut Session, command: NodeCommand) -> Result<(
 async fn remove(session: &mut Session, node: &str, force: bool) -> Result<(), CliError> {
     // A worker cannot look up other nodes. Ignore that here: the removal request will report that a worker may
     // not remove nodes.
-    let lookup = session.client.get::<ItemResponse<Node>>(&node_path(node, "")).await;
+    let lookup = session.client.call(ops::GetNode::at(node)).await;
     lookup.iter().for_each(|lookup| warn_of_removal(session, &lookup.item));
     let volumes = lookup.map(|lookup| lookup.item.last_copies).unwrap_or_default();
-    let (path, body) = (node_path(node, &format!("?force={force}")), json!({}));
-    let report_path = format!("{path}&report=true");
+    let remove = ops::RemoveNode::at(node).with(ops::RemoveNodeQuery::FORCE, force);
+    let remove_and_report = remove.clone().with(ops::RemoveNodeQuery::REPORT, true);
     // Nodes up to version 0.5 reject `report`, and name only volumes. The removal itself repeats any other error.
-    let plan: Option<DataLoss> =
-        session.client.send(Method::DELETE, &format!("{report_path}&dry_run=true"), &body).await.ok();
+    let plan: Option<DataLoss> = session.client.call(remove_and_report.clone().dry_run(true)).await.ok();
     let has_report = plan.is_some();
     if !has_report {
         crate::retained_volumes::warn_before_removal(session, node).await;
@@ -351,8 +337,8 @@ async fn remove(session: &mut Session, node: &str, force: bool) -> Result<(), Cl
     let consequence = if loss.lost.is_empty() { "" } else { " and lose the data that only it has" };
     session.confirm(&format!("Permanently remove node {node}{consequence}"))?;
     match has_report {
-        true => loss = session.write(Method::DELETE, &report_path, &body).await?,
-        false => session.write_no_response(Method::DELETE, &path, &body).await?,
+        true => loss = session.write(remove_and_report).await?,
+        false => session.write_no_response(remove).await?,
     }
     session.report_done(&[vec![format!("node {node} removed")], loss.describe()].concat().join("; "))
 }

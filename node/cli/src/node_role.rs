@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::failure::Class;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{ItemResponse, Node, Role};
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::time::{Instant, sleep};
@@ -20,21 +19,20 @@ const DEMOTION_IMPACT: &str = "The node erases its CA key, ledger replica, key-v
      to tolerate a failure.";
 
 pub(crate) async fn set_role(session: &mut Session, node: &str, role: Role) -> Result<()> {
-    let path = format!("/v1/nodes/{}", encode_segment(node));
-    let before: ItemResponse<Node> = session.client.get(&path).await?;
+    let before = session.client.call(ops::GetNode::at(node)).await?;
     let (name, is_demotion) = (&before.item.name, role == Role::Worker && before.item.role == Role::Voter);
     if is_demotion {
         session.explain_and_confirm(DEMOTION_IMPACT, &format!("Demote {name}"))?;
     }
     let noun = if role == Role::Voter { "voter" } else { "worker" };
-    let mut current = session.write(Method::PUT, &format!("{path}/role"), &json!({ "role": noun })).await?;
+    let mut current = session.write(ops::SetNodeRole::at(node).partial_body(&json!({ "role": noun }))).await?;
     if is_demotion && !session.global.dry_run {
         session.info(&format!(
             "hint: the disks and backups of {name} may still contain the CA key; replace it from a voter: \
              smartnode ca rotate"
         ));
     }
-    wait_for_restart(session, &path, &mut current).await?;
+    wait_for_restart(session, node, &mut current).await?;
     let state = match &current.item {
         _ if session.global.dry_run => "would be",
         node if node.changing_role => "is becoming",
@@ -45,7 +43,7 @@ pub(crate) async fn set_role(session: &mut Session, node: &str, role: Role) -> R
 }
 
 /// With `--wait`, waits until the node runs in its new role.
-async fn wait_for_restart(session: &mut Session, path: &str, current: &mut ItemResponse<Node>) -> Result<()> {
+async fn wait_for_restart(session: &mut Session, node: &str, current: &mut ItemResponse<Node>) -> Result<()> {
     let (printer, deadline) = (Progress::new(session.global.quiet), Instant::now() + session.global.timeout);
     while session.should_wait() && current.item.changing_role {
         let waiting = format!("waiting for {} to restart in its new role", current.item.name);
@@ -55,7 +53,7 @@ async fn wait_for_restart(session: &mut Session, path: &str, current: &mut ItemR
         }
         printer.update(&waiting);
         sleep(POLL_INTERVAL).await;
-        match session.client.get(&format!("{path}?consistency=linearizable")).await {
+        match session.client.call(ops::GetNode::at(node).linearizable()).await {
             Ok(node) => *current = node,
             // This client may be connected to the restarting node.
             Err(failure) if matches!(failure.class, Class::Timeout | Class::Unreachable | Class::Busy) => {}

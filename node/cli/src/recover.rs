@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use fabric::human;
-use smartnode_api_types::backend::Method;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{RecoverLedger, Recovery};
 use smartnode_settings::error::{CliError, Exit};
 
@@ -32,9 +32,9 @@ pub(crate) async fn run(session: &mut Session, args: RecoverArgs) -> Result<(), 
         )
         .hint("restart the voters if possible; otherwise add --quorum-lost"));
     }
-    let (path, output) = ("/v1/self/recover", session.global.output);
+    let output = session.global.output;
     let body = RecoverLedger { dead: args.dead };
-    let plan: Recovery = session.client.send(Method::POST, &format!("{path}?dry_run=true"), &body).await?;
+    let plan = session.client.call(ops::RecoverLedger::at().dry_run(true).body(&body)).await?;
     let summary = plan_text(&plan, output::now_ms());
     if session.global.dry_run {
         return output::print_object(output, &plan, &plan.epoch.to_string(), || summary + "\n");
@@ -42,7 +42,7 @@ pub(crate) async fn run(session: &mut Session, args: RecoverArgs) -> Result<(), 
     session.explain_and_confirm(&summary, &format!("Recover the cluster without {}", plan.dead.join(", ")))?;
     let progress = Progress::new(session.global.quiet);
     progress.update("rebuilding the ledger");
-    let recovery: Recovery = session.client.send(Method::POST, path, &body).await?;
+    let recovery = session.client.call(ops::RecoverLedger::at().body(&body)).await?;
     drop(progress);
     output::print_object(output, &recovery, &recovery.epoch.to_string(), || {
         format!(

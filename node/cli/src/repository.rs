@@ -28,11 +28,11 @@ use fabric::seams::real::{KernelClock, KernelEntropy};
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::json;
-use smartnode_api_types::backend::Method;
 use smartnode_api_types::client::Body;
-use smartnode_api_types::client::encode_segment;
+use smartnode_api_types::ops::content::Binary;
+use smartnode_api_types::ops::{self, Call};
 use smartnode_api_types::types::{
-    BackUpVolume, BackupLineage, BackupTarget, List, Operation, Standby, TimeArg, UpdateBackupSchedule, Volume,
+    BackUpVolume, BackupLineage, BackupTarget, List, Standby, TimeArg, UpdateBackupSchedule, Volume,
 };
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit};
@@ -237,10 +237,9 @@ fn shell_argv(command: String) -> Vec<String> {
 pub(crate) async fn back_up(session: &mut Session, args: BackupArgs) -> Result<(), CliError> {
     let BackupArgs { name, to, schedule: flags, before, after, group, access } = args;
     let (before, after, keep) = (before.map(shell_argv), after.map(shell_argv), flags.keep);
-    let path = session.tenant_path(&format!("volumes/{}", encode_segment(&name)));
     if flags.selects_schedule() {
         let update = UpdateBackupSchedule { before, after, group, ..flags.to_update(to.as_deref(), &access)? };
-        return schedule::run_for_volume(session, &path, &flags, update).await;
+        return schedule::run_for_volume(session, &name, &flags, update).await;
     }
     if to.is_none() && keep.is_none() && before.is_none() && after.is_none() && group.is_none() {
         return scheduled::create(session, &name).await;
@@ -249,9 +248,8 @@ pub(crate) async fn back_up(session: &mut Session, args: BackupArgs) -> Result<(
     let (before, after, group) = (before.unwrap_or_default(), after.unwrap_or_default(), group.unwrap_or_default());
     let (target, key) = (access.store_config(&to)?, access.read_key()?);
     let target = to_node_target(target, &key);
-    let operation: Operation = session
-        .write(Method::POST, &format!("{path}/backup"), &BackUpVolume { place: target, keep, before, after, group })
-        .await?;
+    let body = BackUpVolume { place: target, keep, before, after, group };
+    let operation = session.write(ops::BackUpVolume::at(session.tenant(), &name).body(&body)).await?;
     if session.global.dry_run {
         return Ok(());
     }
@@ -577,9 +575,8 @@ pub(crate) async fn restore(session: &mut Session, args: RestoreArgs) -> Result<
 
 /// Warns that the restored data will replace that of the volume's standby. Asks only on a terminal.
 async fn confirm_despite_standby(session: &mut Session, volume: &str) -> Result<(), CliError> {
-    let path = session.tenant_path("standbys");
     // Older nodes lack the route, and a token may allow only the restore.
-    let Ok(standbys) = session.client.get::<List<Standby>>(&path).await else { return Ok(()) };
+    let Ok(standbys) = session.client.call(ops::ListStandbys::at(session.tenant())).await else { return Ok(()) };
     let found = standbys.items.iter().find(|it| it.role != "standby" && it.volumes.iter().any(|name| name == volume));
     let Some(Standby { name, site, .. }) = found else { return Ok(()) };
     output::print_diagnostic(&format!(
@@ -589,9 +586,15 @@ async fn confirm_despite_standby(session: &mut Session, volume: &str) -> Result<
     if std::io::stdin().is_terminal() { session.confirm("Restore the backup anyway") } else { Ok(()) }
 }
 
-fn content_path(session: &Session, backup: &Backup, name: &str, copies: &copies::CopyArgs) -> String {
-    let path = session.tenant_path(&format!("volumes/{}/content", encode_segment(name)));
-    format!("{path}?size_bytes={}&copies={}", backup.size_bytes, copies.initial_count())
+fn import_call(
+    session: &Session,
+    backup: &Backup,
+    name: &str,
+    copies: &copies::CopyArgs,
+) -> Call<ops::ImportVolume, Binary> {
+    ops::ImportVolume::at(session.tenant(), name)
+        .with(ops::ImportVolumeQuery::SIZE_BYTES, backup.size_bytes)
+        .with(ops::ImportVolumeQuery::COPIES, copies.initial_count())
 }
 
 /// Creates the volume `name` from a backup. Returns none in a dry run.
@@ -605,9 +608,9 @@ async fn restore_volume(
     let StoredBackup { repository, backup } = stored;
     let age = human::age(output::now_ms(), backup.made_ms);
     session.info(&format!("restoring {} from a backup created {age}", backup.volume));
-    let path = content_path(session, backup, name, copies);
+    let call = import_call(session, backup, name, copies);
     if session.global.dry_run {
-        session.client.upload::<Volume>(&format!("{path}&dry_run=true"), Body::empty()).await?;
+        session.client.call_upload(call.dry_run(true), Body::empty()).await?;
         session.info("dry run: the backup exists; nothing was changed");
         return Ok(None);
     }
@@ -619,7 +622,7 @@ async fn restore_volume(
         let mut writer = writer;
         repository.send(key, backup, &mut writer, &on_progress).await
     };
-    let uploading = session.client.upload::<Volume>(&path, Body::from_stream(ReaderStream::new(reader)));
+    let uploading = session.client.call_upload(call, Body::from_stream(ReaderStream::new(reader)));
     let both = async { tokio::join!(sending, uploading) };
     let volume = match with_progress(session.global.quiet, "restoring", &permille, both).await {
         // A rejection by the node also breaks the stream. In that case, report the node's error.

@@ -5,12 +5,8 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use fabric::human;
-use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{
-    AdoptVolumes, AdoptedVolumes, List, MoveVolume, Node, Operation, RestoreRetainedVolume, RetainedVolume,
-};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{AdoptVolumes, MoveVolume, RestoreRetainedVolume, RetainedVolume};
 use smartnode_settings::error::CliError;
 
 use super::flags::Output;
@@ -79,7 +75,7 @@ fn describe_reason(code: &str) -> &str {
 /// Warns about the retained data of a node that may not hand it over. Prints nothing if the node is unreachable,
 /// since its data could not be restored anyway.
 pub(crate) async fn warn_before_removal(session: &mut Session, node: &str) {
-    let Ok(retained) = list_all::<RetainedVolume>(session, "/v1/kept-volumes", "").await else { return };
+    let Ok(retained) = list_all(session, ops::ListRetainedVolumes::at()).await else { return };
     for retained in retained.items.iter().filter(|retained| retained.node == node) {
         let RetainedVolume { id, volume, reason, .. } = retained;
         session.info(&format!(
@@ -119,8 +115,8 @@ pub(crate) async fn run(session: &mut Session, command: RetainedCommand) -> Resu
                 None => format!("Restore retained volume {id} to its original volume"),
             };
             session.confirm(&question)?;
-            let path = format!("/v1/kept-volumes/{}/restore", encode_segment(&id));
-            let operation: Operation = session.write(Method::POST, &path, &RestoreRetainedVolume { to }).await?;
+            let operation =
+                session.write(ops::RestoreRetainedVolume::at(&id).body(&RestoreRetainedVolume { to })).await?;
             if session.global.dry_run {
                 return Ok(());
             }
@@ -135,15 +131,13 @@ pub(crate) async fn run(session: &mut Session, command: RetainedCommand) -> Resu
         }
         RetainedCommand::Delete { id } => {
             session.confirm(&format!("Permanently delete retained volume {id}"))?;
-            session
-                .write_no_response(Method::DELETE, &format!("/v1/kept-volumes/{}", encode_segment(&id)), &json!({}))
-                .await?;
+            session.write_no_response(ops::DeleteRetainedVolume::at(&id)).await?;
             session.report_done(&format!("retained volume {id} deleted"))
         }
         RetainedCommand::Adopt { directory } => {
             let directory = std::path::absolute(&directory).unwrap_or(directory).display().to_string();
             let body = AdoptVolumes { directory };
-            let adopted: AdoptedVolumes = session.write(Method::POST, "/v1/kept-volumes", &body).await?;
+            let adopted = session.write(ops::AdoptVolumes::at().body(&body)).await?;
             let volumes = human::count(adopted.volumes as usize, "volume");
             session
                 .report_done(&format!("adopted {volumes} from {}; see: smartnode volume retained list", body.directory))
@@ -163,15 +157,14 @@ fn explain_missing_node(name: &str, version: Option<&str>) -> String {
 
 async fn list(session: &mut Session) -> Result<(), CliError> {
     let output = session.global.output;
-    let mut query = format!("limit={}", smartnode_api_types::limits::API_LIST_MAX);
-    if let Some(tenant) = &session.global.tenant {
-        query.push_str(&format!("&tenant={}", encode_segment(tenant)));
-    }
-    let mut retained: List<RetainedVolume> = list_all(session, "/v1/kept-volumes", &query).await?;
+    let call = ops::ListRetainedVolumes::at()
+        .full_page()
+        .with_each(ops::ListRetainedVolumesQuery::TENANT, session.global.tenant.as_deref());
+    let mut retained = list_all(session, call).await?;
     if matches!(output, Output::Table | Output::Name) && !retained.unreachable.is_empty() {
         // The generic warning for lists is about machines, so print a specific one.
         let unreachable = std::mem::take(&mut retained.unreachable);
-        let nodes = list_all::<Node>(session, "/v1/nodes", "").await.map(|list| list.items).unwrap_or_default();
+        let nodes = list_all(session, ops::ListNodes::at()).await.map(|list| list.items).unwrap_or_default();
         for name in unreachable {
             let gossip = nodes.iter().find(|node| node.name == name).and_then(|node| node.gossip.as_ref());
             session.info(&explain_missing_node(&name, gossip.map(|gossip| gossip.version.as_str())));
@@ -181,8 +174,7 @@ async fn list(session: &mut Session) -> Result<(), CliError> {
 }
 
 pub(crate) async fn move_volume(session: &mut Session, name: &str, to: Option<String>) -> Result<(), CliError> {
-    let path = session.tenant_path(&format!("volumes/{}/move", encode_segment(name)));
-    let operation: Operation = session.write(Method::POST, &path, &MoveVolume { to }).await?;
+    let operation = session.write(ops::MoveVolume::at(session.tenant(), name).body(&MoveVolume { to })).await?;
     let operation = if session.should_wait() { session.follow_operation(operation).await? } else { operation };
     output::print_object(session.global.output, &operation, &operation.id, || format!("{}\n", operation.id))
 }

@@ -9,13 +9,11 @@ use clap::{Args, Subcommand};
 use fabric::human;
 use fabric::model::{Name, SECRET_BYTES_MAX, SecretRef, default_secret_mount};
 use serde_json::{Value, json};
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{ItemResponse, RotatedSecrets, Secret, SetSecret};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{RotatedSecrets, Secret, SetSecret};
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::flags::ListArgs;
-use super::lists::{list_all, list_query};
+use super::lists::list_all;
 use super::output::{self, Row};
 use super::session::Session;
 use crate::arg_error::ArgError;
@@ -153,28 +151,23 @@ async fn versioned_ref(session: &mut Session, arg: &SecretArg) -> Result<Option<
     Ok(exists.then(|| SecretRef { name: name.clone(), version: Some(secret.version) }.to_string()))
 }
 
-fn secret_path(session: &Session, name: &str) -> String {
-    session.tenant_path(&format!("secrets/{}", encode_segment(name)))
-}
-
 pub(crate) async fn get(session: &mut Session, name: &str) -> Result<Secret> {
-    Ok(session.client.get::<ItemResponse<Secret>>(&secret_path(session, name)).await?.item)
+    Ok(session.client.call(ops::GetSecret::at(session.tenant(), name)).await?.item)
 }
 
 pub(crate) async fn set(session: &mut Session, name: &str, value: &SetSecret) -> Result<Secret> {
-    session.write(Method::PUT, &secret_path(session, name), value).await
+    session.write(ops::SetSecret::at(session.tenant(), name).body(value)).await
 }
 
 pub(crate) async fn delete(session: &mut Session, name: &str) -> Result<()> {
-    let deleted = session.write_no_response(Method::DELETE, &secret_path(session, name), &json!({})).await;
+    let deleted = session.write_no_response(ops::DeleteSecret::at(session.tenant(), name)).await;
     // The node's hint is to create the missing secret.
     deleted.map_err(|error| if error.exit == Exit::NotFound { error.hint("smartnode secret list") } else { error })
 }
 
 /// All secrets of the tenant.
 pub(crate) async fn list(session: &mut Session) -> Result<smartnode_api_types::types::List<Secret>> {
-    let path = session.tenant_path("secrets");
-    list_all::<Secret>(session, &path, &list_query(&ListArgs::default())).await
+    list_all(session, ops::ListSecrets::at(session.tenant()).full_page()).await
 }
 
 /// The content of a file, or of standard input.
@@ -216,7 +209,7 @@ pub(crate) async fn run(session: &mut Session, command: SecretCommand) -> Result
         }
         SecretCommand::List => output::print_list(output, &list(session).await?),
         SecretCommand::Inspect { name } => {
-            let secret: ItemResponse<Secret> = session.client.get(&secret_path(session, &name)).await?;
+            let secret = session.client.call(ops::GetSecret::at(session.tenant(), &name)).await?;
             output::print_details(output, &secret, &name)
         }
         SecretCommand::Delete { name } => {
@@ -225,7 +218,7 @@ pub(crate) async fn run(session: &mut Session, command: SecretCommand) -> Result
             session.report_done(&format!("secret {name} deleted"))
         }
         SecretCommand::Rotate => {
-            let rotated: RotatedSecrets = session.write(Method::POST, "/v1/secrets/rotate", &json!({})).await?;
+            let rotated = session.write(ops::RotateSecrets::at()).await?;
             let RotatedSecrets { key, values } = rotated;
             let text = || format!("re-encrypted all {values} secret values with key {key}\n");
             output::print_object(output, &rotated, &key.to_string(), text)

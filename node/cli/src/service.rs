@@ -6,8 +6,7 @@ mod logs;
 
 use fabric::human;
 use serde_json::{Value, json};
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
+use smartnode_api_types::ops::{self, Call, DryRun, JsonOperation};
 use smartnode_api_types::types::SiteDeploymentKind;
 use smartnode_api_types::types::{
     CreateService, ItemResponse, LifecycleAction, MachineSpec, RollBackService, RolloutState, Service, ServiceChanges,
@@ -19,7 +18,7 @@ pub(crate) use self::args::ServiceCommand;
 use self::args::{CreateServiceArgs, ScaleArgs, UpdateServiceArgs};
 use super::dry_run::lacks_only_image;
 use super::image::{self, PullPolicy};
-use super::lists::{list_all, list_query};
+use super::lists::list_all;
 use super::machine;
 use super::machine::create::CreateArgs;
 use super::output::{self, Row};
@@ -98,37 +97,42 @@ fn describe_state(service: &Service, now_ms: u64) -> String {
     }
 }
 
-fn service_path(session: &Session, name: &str, suffix: &str) -> String {
-    session.tenant_path(&format!("services/{}{suffix}", encode_segment(name)))
-}
-
 pub(crate) async fn run(session: &mut Session, command: ServiceCommand) -> Result<()> {
     match command {
         ServiceCommand::Create(args) => create(session, *args).await,
-        ServiceCommand::List(args) => {
-            let path = session.tenant_path("services");
-            output::print_list(session.global.output, &list_all::<Service>(session, &path, &list_query(&args)).await?)
-        }
+        ServiceCommand::List(args) => output::print_list(
+            session.global.output,
+            &list_all(session, ops::ListServices::at(session.tenant()).full_page().labels(&args.labels)).await?,
+        ),
         ServiceCommand::Inspect { name } => {
             let name = name.unwrap_or_default();
-            let service: ItemResponse<Service> = session.client.get(&service_path(session, &name, "")).await?;
+            let service = session.client.call(ops::GetService::at(session.tenant(), &name)).await?;
             output::print_details(session.global.output, &service, &service.item.name)
         }
         ServiceCommand::Update(args) => update(session, *args).await,
         ServiceCommand::Scale(args) => scale(session, &args).await,
         ServiceCommand::Restart { names, keep_secrets } => {
-            lifecycle::run(session, &names, LifecycleAction::Restart, keep_secrets.then_some("keep_secrets")).await
+            let restart = |tenant: &str, name: &str| {
+                ops::RestartService::at(tenant, name)
+                    .with_each(ops::RestartServiceQuery::KEEP_SECRETS, keep_secrets.then_some(true))
+            };
+            lifecycle::run(session, &names, LifecycleAction::Restart, restart).await
         }
         ServiceCommand::Stop { names, force } => {
-            lifecycle::run(session, &names, LifecycleAction::Stop, force.then_some("force")).await
+            let stop = |tenant: &str, name: &str| {
+                ops::StopService::at(tenant, name).with_each(ops::StopServiceQuery::FORCE, force.then_some(true))
+            };
+            lifecycle::run(session, &names, LifecycleAction::Stop, stop).await
         }
-        ServiceCommand::Start { names } => lifecycle::run(session, &names, LifecycleAction::Start, None).await,
+        ServiceCommand::Start { names } => {
+            lifecycle::run(session, &names, LifecycleAction::Start, ops::StartService::at).await
+        }
         ServiceCommand::Rollback { name, to } => {
-            post_action(session, &name, "/rollback", &json!(RollBackService { to })).await
+            post_action(session, ops::RollBackService::at(session.tenant(), &name).body(&RollBackService { to })).await
         }
-        ServiceCommand::Resume { name } => post_action(session, &name, "/resume", &json!({})).await,
+        ServiceCommand::Resume { name } => post_action(session, ops::ResumeService::at(session.tenant(), &name)).await,
         ServiceCommand::RotateToken { name } => rotate_token(session, &name).await,
-        ServiceCommand::Run { name } => post_action(session, &name, "/run", &json!({})).await,
+        ServiceCommand::Run { name } => post_action(session, ops::RunService::at(session.tenant(), &name)).await,
         ServiceCommand::Delete { names, force } => delete(session, &names, force).await,
         ServiceCommand::Logs(args) => logs::run(session, args).await,
         ServiceCommand::Export(args) => deployments::export(session, args).await,
@@ -179,12 +183,11 @@ async fn create(session: &mut Session, args: CreateServiceArgs) -> Result<()> {
     if rollout.has_changes() {
         rollout.check_names(session, vec![service_names(&name, &spec.machine)]).await?;
     }
-    let collection = session.tenant_path("services");
     let body = CreateService { name, spec };
-    if lacks_only_image(session, Method::POST, &collection, &json!(body)).await {
+    if lacks_only_image(session, ops::CreateService::at(session.tenant()).body(&body)).await {
         return session.report_done(&format!("service {} would be created", body.name));
     }
-    let created: Service = session.write(Method::POST, &collection, &body).await?;
+    let created = session.write(ops::CreateService::at(session.tenant()).body(&body)).await?;
     check_blocked(session, &created)?;
     // With --overflow, the local machines may never all be placed.
     rollout.finish(session, false).await?;
@@ -217,26 +220,24 @@ async fn fetch_image(session: &mut Session, name: &str, body: &mut UpdateService
         let policy = if body.pull { PullPolicy::Always } else { PullPolicy::Missing };
         *wanted = image::ensure_image(session, wanted, policy).await?;
     } else if body.pull {
-        let ItemResponse { item, .. } =
-            session.client.get::<ItemResponse<Service>>(&service_path(session, name, "")).await?;
+        let ItemResponse { item, .. } = session.client.call(ops::GetService::at(session.tenant(), name)).await?;
         image::pull_again(session, &item.spec.machine.image, item.image_reference.as_deref()).await?;
     }
     Ok(())
 }
 
 async fn patch_service(session: &mut Session, name: &str, mut body: UpdateService) -> Result<()> {
-    let path = service_path(session, name, "");
     if let Some(Value::Object(scaling)) = body.spec.get_mut("scaling")
         && !scaling.contains_key("cpu_percent")
-        && session.client.get::<ItemResponse<Service>>(&path).await?.item.spec.scaling.is_none()
+        && session.client.call(ops::GetService::at(session.tenant(), name)).await?.item.spec.scaling.is_none()
     {
         scaling.insert("cpu_percent".to_owned(), args::DEFAULT_CPU_PERCENT.into());
     }
-    if lacks_only_image(session, Method::PATCH, &path, &json!(body)).await {
+    if lacks_only_image(session, ops::UpdateService::at(session.tenant(), name).body(&body)).await {
         return session.report_done(&format!("service {name} would be updated"));
     }
     let notes = new_volume_notes(session, body.spec.get("machine").and_then(|machine| machine.get("volumes"))).await;
-    let updated: UpdatedService = session.write(Method::PATCH, &path, &body).await?;
+    let updated = session.write(ops::UpdateService::at(session.tenant(), name).body(&body)).await?;
     notes.iter().for_each(|note| session.info(note));
     session.info(&describe_changes(name, &updated.changes, session.global.dry_run));
     let UpdatedService { service, changes } = updated;
@@ -254,7 +255,7 @@ async fn patch_service(session: &mut Session, name: &str, mut body: UpdateServic
 
 /// Checks that the service exists, and that its updated spec collides with nothing at its other sites.
 async fn check_site_names(session: &mut Session, rollout: &Rollout, name: &str, body: &UpdateService) -> Result<()> {
-    let service: ItemResponse<Service> = session.client.get(&service_path(session, name, "")).await?;
+    let service = session.client.call(ops::GetService::at(session.tenant(), name)).await?;
     // The update itself reports an invalid patch.
     let Ok(spec) = body.applied_to(&service.item.spec) else { return Ok(()) };
     let mut names = service_names(name, &spec.machine);
@@ -280,12 +281,12 @@ async fn update(session: &mut Session, mut args: UpdateServiceArgs) -> Result<()
     }
     fetch_image(session, &name, &mut body).await?;
     if !volumes.is_empty() {
-        let service: ItemResponse<Service> = session.client.get(&service_path(session, &name, "")).await?;
+        let service = session.client.call(ops::GetService::at(session.tenant(), &name)).await?;
         let mounts = json!(volumes.apply_to(service.item.spec.machine.volumes)?);
         body.spec.entry("machine".to_owned()).or_insert_with(|| json!({}))["volumes"] = mounts;
     }
     if secrets != SecretFlags::default() {
-        let service: ItemResponse<Service> = session.client.get(&service_path(session, &name, "")).await?;
+        let service = session.client.call(ops::GetService::at(session.tenant(), &name)).await?;
         if let Some(secrets) = secrets.build_patch(session, &service.item.spec.machine.secrets).await? {
             body.spec.entry("machine".to_owned()).or_insert_with(|| json!({}))["secrets"] = secrets;
         }
@@ -311,15 +312,14 @@ async fn scale(session: &mut Session, args: &ScaleArgs) -> Result<()> {
     Ok(())
 }
 
-async fn post_action(session: &mut Session, name: &str, verb: &str, body: &Value) -> Result<()> {
-    let service: Service = session.write(Method::POST, &service_path(session, name, verb), body).await?;
+async fn post_action(session: &mut Session, call: Call<impl DryRun + JsonOperation<Output = Service>>) -> Result<()> {
+    let service: Service = session.write(call).await?;
     let service = wait_if_requested(session, service).await?;
     print_service(session, &service)
 }
 
 async fn rotate_token(session: &mut Session, name: &str) -> Result<()> {
-    let service: Service =
-        session.write(Method::POST, &service_path(session, name, "/rotate-token"), &json!({})).await?;
+    let service = session.write(ops::RotateServiceToken::at(session.tenant(), name)).await?;
     let (next, needs_rollout) = match service.rollout.state {
         _ if service.spec.job.is_some() => ("the job gets the new token on its next run", false),
         RolloutState::Paused => {
@@ -346,13 +346,13 @@ async fn delete(session: &mut Session, names: &[String], force: bool) -> Result<
         session.confirm(&format!("Delete {which} from tenant {tenant}, including {whose} machines and disks"))?;
     }
     for name in names {
-        let before: ItemResponse<Service> = session.client.get(&service_path(session, name, "")).await?;
-        session.write_no_response(Method::DELETE, &service_path(session, name, ""), &json!({})).await?;
+        let before = session.client.call(ops::GetService::at(session.tenant(), name)).await?;
+        session.write_no_response(ops::DeleteService::at(session.tenant(), name)).await?;
         if session.should_wait() {
             allow_for_shutdown(session, &before.item.spec.machine);
             for machine in &before.item.machines {
-                let gone = session.tenant_path(&format!("machines/{}?wait=gone", encode_segment(&machine.name)));
-                session.wait_for::<Value>(&gone, "smartnode machine list").await?;
+                let gone = ops::GetMachine::at(session.tenant(), &machine.name).wait("gone");
+                session.wait_for::<Value>(gone, "smartnode machine list").await?;
             }
         }
         session.report_done(&format!("service {name} deleted"))?;

@@ -6,12 +6,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use fabric::identity::Trust;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::{Address, Client, encode_segment};
+use smartnode_api_types::client::{Address, Client};
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::limits::API_WAIT_MAX;
+use smartnode_api_types::ops::{self, Call, DryRun, JsonOperation, LongPoll};
 use smartnode_api_types::types::{Operation, OperationState};
 use smartnode_settings::config::{CA_FILE, LOCK_FILE, text};
 use smartnode_settings::error::{CliError, Exit};
@@ -189,7 +188,7 @@ impl Session {
     pub async fn is_reachable(&self) -> bool {
         let mut client = self.client.duplicate();
         client.timeout = Duration::from_secs(1);
-        client.get_text("/healthz").await.is_ok()
+        client.call_text(ops::CheckHealth::at()).await.is_ok()
     }
 
     /// Returns the data directory's path, followed by the names of the files that remain in it. Empty if no files
@@ -211,44 +210,23 @@ impl Session {
         }
     }
 
-    /// The API path of one of the tenant's objects.
-    pub fn tenant_path(&self, rest: &str) -> String {
-        format!("/v1/tenants/{}/{rest}", encode_segment(self.global.tenant()))
+    /// The tenant that the command acts on.
+    pub fn tenant(&self) -> &str {
+        self.global.tenant()
     }
 
     /// Sends a write request. With `--dry-run`, the node only validates it.
-    pub async fn write<B: Serialize, T: DeserializeOwned>(
-        &mut self,
-        method: Method,
-        path: &str,
-        body: &B,
-    ) -> Result<T, CliError> {
-        let path = self.with_dry_run(path);
-        let response = self.client.send(method, &path, body).await?;
+    pub async fn write<O: JsonOperation + DryRun>(&mut self, call: Call<O>) -> Result<O::Output, CliError> {
+        let response = self.client.call(call.dry_run(self.global.dry_run)).await?;
         self.report_dry_run();
         Ok(response)
     }
 
     /// Like [`Session::write`], but discards the response body.
-    pub async fn write_no_response<B: Serialize>(
-        &mut self,
-        method: Method,
-        path: &str,
-        body: &B,
-    ) -> Result<(), CliError> {
-        let path = self.with_dry_run(path);
-        self.client.send_only(method, &path, body).await?;
+    pub async fn write_no_response(&mut self, call: Call<impl DryRun>) -> Result<(), CliError> {
+        self.client.call_only(call.dry_run(self.global.dry_run)).await?;
         self.report_dry_run();
         Ok(())
-    }
-
-    /// Appends `dry_run=true` to `path` if this is a dry run.
-    pub fn with_dry_run(&self, path: &str) -> String {
-        match (self.global.dry_run, path.contains('?')) {
-            (false, _) => path.to_owned(),
-            (true, false) => format!("{path}?dry_run=true"),
-            (true, true) => format!("{path}&dry_run=true"),
-        }
     }
 
     /// Whether to wait for the result: never in a dry run.
@@ -276,32 +254,31 @@ impl Session {
         super::stdin::confirm(question)
     }
 
-    /// Long-polls `path` until it succeeds or `--timeout` expires. `path` must not include `timeout_ms`. Returns `None`
+    /// Repeats `call` until it succeeds or `--timeout` expires. `call` must not have a timeout. Returns `None`
     /// if the wait was for a deletion and the resource is gone. `status_command` is suggested after an interrupt.
     ///
     /// # Errors
     /// Returns API errors unchanged. A timeout error includes the node's last reported reason for waiting.
     pub async fn wait_for<T: DeserializeOwned>(
         &mut self,
-        path: &str,
+        call: Call<impl LongPoll>,
         status_command: &str,
     ) -> Result<Option<T>, CliError> {
         tokio::select! {
             biased;
             interrupted = wait_for_interrupt(status_command) => Err(interrupted),
-            waited = self.long_poll(path) => waited,
+            waited = self.long_poll(call) => waited,
         }
     }
 
-    async fn long_poll<T: DeserializeOwned>(&mut self, path: &str) -> Result<Option<T>, CliError> {
+    async fn long_poll<T: DeserializeOwned>(&mut self, call: Call<impl LongPoll>) -> Result<Option<T>, CliError> {
         let progress = Progress::new(self.global.quiet);
         let deadline = tokio::time::Instant::now() + self.global.timeout;
         // Keep each poll short, because progress is updated only when a poll returns.
         let step = API_WAIT_MAX.min(Duration::from_secs(1));
         loop {
             let remaining = deadline.saturating_duration_since(tokio::time::Instant::now());
-            let timeout = remaining.min(step).as_millis();
-            match self.client.get_optional(&format!("{path}&timeout_ms={timeout}")).await {
+            match self.client.call_optional(call.clone().timeout(remaining.min(step))).await {
                 Err(failure) if failure.class == Class::Timeout && !remaining.is_zero() => {
                     progress.update(&failure.refusal.message);
                 }
@@ -338,7 +315,7 @@ impl Session {
     /// Waits for an operation to finish. Unlike [`Session::follow_operation`], this has no timeout, and Ctrl-C cancels
     /// the operation.
     pub async fn follow_or_cancel(&mut self, operation: Operation) -> Result<Operation, CliError> {
-        let path = format!("/v1/operations/{}", operation.id);
+        let cancel = ops::CancelOperation::at(&operation.id);
         let message = format!("interrupted; {} of {} cancelled", operation.kind, operation.subject);
         tokio::select! {
             biased;
@@ -346,7 +323,7 @@ impl Session {
             followed = self.poll_operation(operation, None) => return followed,
         }
         // Best effort: the node may no longer be reachable.
-        let _ = self.client.duplicate().send_only(Method::DELETE, &path, &serde_json::json!({})).await;
+        let _ = self.client.duplicate().call_only(cancel).await;
         Err(CliError::new(Exit::Interrupted, message))
     }
 
@@ -365,12 +342,10 @@ impl Session {
                 return Err(CliError::new(Exit::Timeout, message)
                     .hint("the operation continues in the background; use --timeout 10m to wait longer"));
             }
-            let path = format!("/v1/operations/{}?wait=done&timeout_ms=200", current.id);
-            current = match self.client.get(&path).await {
+            let get = ops::GetOperation::at(&current.id);
+            current = match self.client.call(get.clone().wait("done").with(ops::WaitOptions::TIMEOUT_MS, 200)).await {
                 Ok(operation) => operation,
-                Err(failure) if failure.class == Class::Timeout => {
-                    self.client.get(&format!("/v1/operations/{}", current.id)).await?
-                }
+                Err(failure) if failure.class == Class::Timeout => self.client.call(get).await?,
                 Err(failure) => return Err(failure.into()),
             };
         }

@@ -6,8 +6,7 @@ use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use fabric::human;
 use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
+use smartnode_api_types::ops::{self, Accepts, Call};
 use smartnode_api_types::types::{Alarms, MuteAlarms, PutSink, Sink, Topic};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
@@ -135,24 +134,19 @@ impl Row for Sink {
     }
 }
 
-/// The query parameter for `--tenant`, if set.
-pub(crate) fn tenant_query(session: &Session) -> String {
-    session.global.tenant.as_deref().map(|tenant| format!("tenant={}", encode_segment(tenant))).unwrap_or_default()
-}
-
-fn api_path(session: &Session, path: &str) -> String {
-    format!("/v1/{path}?{}", tenant_query(session)).trim_end_matches('?').to_owned()
+/// Limits a request to the tenant that the user selected, if any.
+pub(crate) fn scoped<O: Accepts<ops::TenantScope>>(session: &Session, call: Call<O>) -> Call<O> {
+    call.with_each(ops::TenantScope::TENANT, session.global.tenant.as_deref())
 }
 
 async fn send_test(session: &mut Session, name: &str) -> Result<()> {
-    let path = api_path(session, &format!("sinks/{}/test", encode_segment(name)));
-    let tested: Sink = session.write(Method::POST, &path, &json!({})).await?;
-    let (deadline, query) = (Instant::now() + session.global.timeout, tenant_query(session));
+    let tested = session.write(scoped(session, ops::TestSink::at(name))).await?;
+    let deadline = Instant::now() + session.global.timeout;
     let failed = |reason: String| {
         CliError::new(Exit::Failed, format!("test of sink {name} failed: {}", reason.replace('\n', " ")))
     };
     while !session.global.dry_run {
-        let all = list_all::<Sink>(session, "/v1/sinks", &query).await?.items;
+        let all = list_all(session, scoped(session, ops::ListSinks::at())).await?.items;
         match all
             .into_iter()
             .find(|it| (&it.name, &it.tenant) == (&tested.name, &tested.tenant) && it.revision >= tested.revision)
@@ -175,18 +169,17 @@ async fn send_test(session: &mut Session, name: &str) -> Result<()> {
 }
 
 /// Completes the flags with the settings of the existing sink, if there is one.
-async fn build_request(session: &mut Session, path: &str, args: CreateSinkArgs) -> Result<PutSink> {
+async fn build_request(session: &mut Session, args: CreateSinkArgs) -> Result<PutSink> {
     let CreateSinkArgs { name, address, format, topics, kinds, commands, replace } = args;
     let address = if address == "-" { read_url()? } else { address };
     let mut request = PutSink { address, format, topics, kinds, commands: commands.unwrap_or_default() };
-    let query = tenant_query(session);
-    let mut sinks = if replace { vec![] } else { list_all::<Sink>(session, "/v1/sinks", &query).await?.items };
+    let mut sinks =
+        if replace { vec![] } else { list_all(session, scoped(session, ops::ListSinks::at())).await?.items };
     sinks.retain(|sink| sink.name == name);
     if !sinks.is_empty() {
         // A dry run shows the sink's tenant, and the format that its address implies.
-        let probe = format!("{path}{}dry_run=true", if path.contains('?') { '&' } else { '?' });
-        let new: Sink =
-            session.client.duplicate().send(Method::PUT, &probe, &json!({ "address": request.address })).await?;
+        let probe = ops::PutSink::at(&name).partial_body(&json!({ "address": request.address }));
+        let new = session.client.duplicate().call(scoped(session, probe).dry_run(true)).await?;
         if let Some(current) = sinks.into_iter().find(|sink| sink.tenant == new.tenant) {
             let keeps_format =
                 current.target.starts_with("http") && (new.format == "cloudevents" || new.target == current.target);
@@ -211,9 +204,9 @@ pub(crate) async fn run(session: &mut Session, command: SinkCommand) -> Result<(
     match command {
         SinkCommand::Create(args) => {
             let name = args.name.clone();
-            let path = api_path(session, &format!("sinks/{}", encode_segment(&name)));
-            let body = build_request(session, &path, args).await?;
-            let sink: Sink = session.write(Method::PUT, &path, &body).await?;
+            let call = ops::PutSink::at(&name);
+            let body = build_request(session, args).await?;
+            let sink: Sink = session.write(scoped(session, call.body(&body))).await?;
             if !session.global.dry_run {
                 let secret = if sink.secret.is_some() {
                     "save this request signing secret, which is shown only once; "
@@ -227,19 +220,12 @@ pub(crate) async fn run(session: &mut Session, command: SinkCommand) -> Result<(
             })
         }
         SinkCommand::List => {
-            let query = tenant_query(session);
-            output::print_list(output, &list_all::<Sink>(session, "/v1/sinks", &query).await?)
+            output::print_list(output, &list_all(session, scoped(session, ops::ListSinks::at())).await?)
         }
         SinkCommand::Test { name } => send_test(session, &name).await,
         SinkCommand::Delete { name } => {
             session.confirm(&format!("Delete sink {name}"))?;
-            session
-                .write_no_response(
-                    Method::DELETE,
-                    &api_path(session, &format!("sinks/{}", encode_segment(&name))),
-                    &json!({}),
-                )
-                .await?;
+            session.write_no_response(scoped(session, ops::DeleteSink::at(&name))).await?;
             session.report_done(&format!("sink {name} deleted"))
         }
     }
@@ -283,19 +269,19 @@ fn alerts_table(Alarms { items, count, mutes, resolving }: &Alarms) -> String {
 pub(crate) async fn run_alert(session: &mut Session, command: AlertCommand) -> Result<()> {
     let (what, length, why) = match command {
         AlertCommand::List => {
-            let alarms: Alarms = session.client.get(&api_path(session, "alarms")).await?;
+            let alarms: Alarms = session.client.call(scoped(session, ops::ListAlerts::at())).await?;
             let names: Vec<String> =
                 alarms.items.iter().map(|it| format!("{}/{}", it.alert.kind.as_str(), it.alert.name)).collect();
             return output::print_object(session.global.output, &alarms, &names.join("\n"), || alerts_table(&alarms));
         }
         AlertCommand::Ack { key } => {
-            let path = api_path(session, "alerts/acknowledge");
-            session.write_no_response(Method::POST, &path, &json!({ "key": key })).await?;
+            let call = ops::AcknowledgeAlert::at().partial_body(&json!({ "key": key }));
+            session.write_no_response(scoped(session, call)).await?;
             return session.report_done(&format!("alert {key} acknowledged"));
         }
         AlertCommand::Mute { what, length, why: Some(why) } => (what, length, why),
         AlertCommand::Mute { what, length, why: None } => {
-            let alarms: Alarms = session.client.get(&api_path(session, "alarms")).await?;
+            let alarms: Alarms = session.client.call(scoped(session, ops::ListAlerts::at())).await?;
             let current =
                 alarms.mutes.into_iter().find(|mute| mute.what == what && mute.tenant == session.global.tenant);
             (what, length, current.map(|mute| mute.why).unwrap_or_default())
@@ -308,6 +294,6 @@ pub(crate) async fn run_alert(session: &mut Session, command: AlertCommand) -> R
         format!("{what} muted for {}", human::duration(length))
     };
     let body = MuteAlarms { what, for_ms: length.as_millis() as u64, why };
-    session.write_no_response(Method::POST, &api_path(session, "alarms/mute"), &body).await?;
+    session.write_no_response(scoped(session, ops::MuteAlerts::at().body(&body))).await?;
     session.report_done(&message)
 }

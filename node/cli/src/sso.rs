@@ -7,9 +7,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use fabric::model::AccessRole;
-use serde_json::json;
-use smartnode_api_types::backend::Method;
 use smartnode_api_types::failure::Class;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{Grant, Sso};
 use smartnode_settings::config::text;
 use smartnode_settings::error::Result;
@@ -76,7 +75,7 @@ fn parse_grant(text: &str) -> Result<Grant, ArgError> {
 }
 
 async fn set_provider(session: &mut Session, args: SetSsoArgs) -> Result<()> {
-    let current: Sso = match session.client.get("/v1/sso").await {
+    let current = match session.client.call(ops::GetSso::at()).await {
         Err(failure) if failure.class == Class::NotFound => Sso::default(),
         current => current?,
     };
@@ -99,7 +98,7 @@ async fn set_provider(session: &mut Session, args: SetSsoArgs) -> Result<()> {
         groups_claim: args.groups_claim.or(current.groups_claim.filter(|_| keeps("groups-claim"))),
         grants: if args.grants.is_empty() && keeps("grants") { current.grants } else { args.grants },
     };
-    session.write_no_response(Method::PUT, "/v1/sso", &sso).await?;
+    session.write_no_response(ops::SetSso::at().body(&sso)).await?;
     session.report_done(if sso.grants.is_empty() {
         "SSO configured, but no user can log in until you map groups to roles with --grant"
     } else {
@@ -111,12 +110,12 @@ pub(crate) async fn run(session: &mut Session, command: SsoCommand) -> Result<()
     match command {
         SsoCommand::Set(args) => set_provider(session, args).await,
         SsoCommand::Show => {
-            let sso: Sso = session.client.get("/v1/sso").await?;
+            let sso = session.client.call(ops::GetSso::at()).await?;
             output::print_details(session.global.output, &sso, &sso.issuer)
         }
         SsoCommand::Delete => {
             session.confirm("Delete the identity provider")?;
-            session.write_no_response(Method::DELETE, "/v1/sso", &json!({})).await?;
+            session.write_no_response(ops::DeleteSso::at()).await?;
             session.report_done("identity provider deleted; logins now require a token")
         }
     }

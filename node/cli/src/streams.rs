@@ -6,8 +6,9 @@ use clap::Args;
 use fabric::ids::NodeId;
 use netvirt::proxy::{self, ProxyTimeouts};
 use serde_json::json;
-use smartnode_api_types::client::{Client, encode_segment};
+use smartnode_api_types::client::Client;
 use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::ops::{self, Call};
 use smartnode_api_types::types::{Event, LogLine, Problem, TimeArg};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::limits::FORWARDS_MAX;
@@ -92,11 +93,12 @@ enum StreamEnd {
 /// `events`. With `--follow` it reconnects after a lost connection, and continues after the last event.
 pub(crate) async fn run_events(session: &mut Session, args: EventsArgs) -> Result<()> {
     let mut cursor = args.since;
-    let tenant = session.global.tenant.as_deref().map(|tenant| format!("&tenant={}", encode_segment(tenant)));
-    let path = format!("/v1/events?follow={}{}", args.follow, tenant.unwrap_or_default());
+    let call = ops::StreamEvents::at()
+        .with(ops::StreamEventsQuery::FOLLOW, args.follow)
+        .with_each(ops::StreamEventsQuery::TENANT, session.global.tenant.as_deref());
     let mut lost_since: Option<tokio::time::Instant> = None;
     loop {
-        let failure = match read_events(session, &path, &mut cursor, &mut lost_since).await? {
+        let failure = match read_events(session, call.clone(), &mut cursor, &mut lost_since).await? {
             StreamEnd::PipeClosed => return Ok(()),
             // Revoking the token also ends the stream without an error, so check that the token is still valid.
             StreamEnd::Complete if !args.follow => return check_token(session).await,
@@ -122,11 +124,11 @@ pub(crate) async fn run_events(session: &mut Session, args: EventsArgs) -> Resul
 /// Prints the events from one connection until it closes, and advances `cursor`.
 async fn read_events(
     session: &mut Session,
-    path: &str,
+    call: Call<ops::StreamEvents>,
     cursor: &mut Option<String>,
     lost_since: &mut Option<tokio::time::Instant>,
 ) -> Result<StreamEnd> {
-    let mut lines = match session.client.get_stream(path, cursor.as_deref()).await {
+    let mut lines = match session.client.call_events(call, cursor.as_deref()).await {
         Ok(lines) => lines,
         Err(failure) => return Ok(StreamEnd::Broken(failure)),
     };
@@ -145,17 +147,13 @@ async fn read_events(
     }
 }
 
-pub(crate) async fn run_logs(session: &mut Session, path: &str, args: LogsArgs) -> Result<()> {
-    let tail = args.tail.map(|lines| ("tail", lines.to_string()));
-    let bounds = [("since", args.since), ("until", args.until)].map(|(key, time)| Some((key, time?)));
-    let params: String = bounds
-        .into_iter()
-        .chain([tail])
-        .flatten()
-        .map(|(key, value)| format!("&{key}={}", encode_segment(&value)))
-        .collect();
-    let path = format!("{path}?follow={}{params}", args.follow);
-    match print_log(&mut session.client, &path, session.global.output, args.timestamps).await {
+pub(crate) async fn run_logs(session: &mut Session, args: LogsArgs) -> Result<()> {
+    let call = ops::GetMachineLogs::at(session.tenant(), &args.name)
+        .with(ops::LogsQuery::FOLLOW, args.follow)
+        .with_each(ops::LogsQuery::SINCE, args.since.as_deref())
+        .with_each(ops::LogsQuery::UNTIL, args.until.as_deref())
+        .with_each(ops::LogsQuery::TAIL, args.tail);
+    match print_log(&mut session.client, call, session.global.output, args.timestamps).await {
         Err(error) if session.is_reachable().await => Err(suggest_stored_log(error, &args.name)),
         result => result,
     }
@@ -172,8 +170,13 @@ pub(crate) fn suggest_stored_log(error: CliError, machine: &str) -> CliError {
 }
 
 /// Prints a log until it ends. The machine's stderr goes to this process's stderr.
-pub(crate) async fn print_log(client: &mut Client, path: &str, output: Output, timestamps: bool) -> Result<()> {
-    let mut lines = client.get_stream(path, None).await?;
+pub(crate) async fn print_log(
+    client: &mut Client,
+    call: Call<ops::GetMachineLogs>,
+    output: Output,
+    timestamps: bool,
+) -> Result<()> {
+    let mut lines = client.call_stream(call).await?;
     // For stdout and stderr, whether the last chunk ended in the middle of a line. Very long lines arrive in several
     // chunks.
     let mut mid_line = [false; 2];
@@ -206,12 +209,7 @@ pub(crate) async fn print_log(client: &mut Client, path: &str, output: Output, t
 }
 
 /// `machine forward`. Runs until it is interrupted or the caller loses access.
-pub(crate) async fn run_forward(
-    session: &mut Session,
-    path: &str,
-    name: &str,
-    (local, port): (u16, u16),
-) -> Result<()> {
+pub(crate) async fn run_forward(session: &mut Session, name: &str, (local, port): (u16, u16)) -> Result<()> {
     let listener = TcpListener::bind((std::net::Ipv4Addr::LOCALHOST, local)).await.map_err(|error| {
         CliError::new(Exit::Conflict, format!("failed to listen on 127.0.0.1:{local}: {error}"))
             .hint(format!("use any free port: smartnode machine forward {name} 0:{port}"))
@@ -233,11 +231,11 @@ pub(crate) async fn run_forward(
         let _ = stream.set_nodelay(true);
         let Ok(permit) = permits.clone().try_acquire_owned() else { continue };
         let mut client = session.client.duplicate();
-        let path = format!("{path}?port={port}");
+        let call = ops::ForwardPort::at(session.tenant(), name).with(ops::ForwardPortQuery::PORT, port);
         let (quiet, fatal_sender) = (session.global.quiet, fatal_sender.clone());
         tokio::spawn(async move {
             let _permit = permit;
-            match client.upgrade(&path, &json!({})).await {
+            match client.call_upgrade(call).await {
                 // Either side may close the connection at any time, so errors are ignored.
                 Ok(tunnel) => drop(proxy::copy_bidirectional(stream, tunnel, ProxyTimeouts::DEFAULT).await),
                 Err(failure) if matches!(failure.class, Class::Unauthenticated | Class::Denied) => {

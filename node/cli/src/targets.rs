@@ -3,8 +3,8 @@
 //! The exact name of a command's own kind of resource always wins. A name that matches nothing is passed on unchanged,
 //! so that the command reports it.
 
-use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{ItemResponse, MachineState, Service};
+use smartnode_api_types::ops::{self, Call};
+use smartnode_api_types::types::{MachineState, Service};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::compose::{exists, find_service};
@@ -24,7 +24,7 @@ pub(crate) async fn run_service(session: &mut Session, mut command: ServiceComma
         _ => Vec::new(),
     };
     for name in names {
-        if let Some(service) = resolve(session, "services", name).await? {
+        if let Some(service) = resolve(session, ops::GetService::at, name).await? {
             *name = service;
         }
     }
@@ -45,7 +45,7 @@ pub(crate) async fn run_machine(session: &mut Session, mut command: MachineComma
     };
     let mut names = Vec::new();
     for name in std::mem::take(machines) {
-        match resolve(session, "machines", &name).await? {
+        match resolve(session, ops::GetMachine::at, &name).await? {
             Some(service) => names.push(service),
             None => machines.push(name),
         }
@@ -76,14 +76,14 @@ pub(crate) async fn run_standby(session: &mut Session, mut command: StandbyComma
 /// Replaces a name from a compose file by that of its service at this site, whatever `--site` says.
 async fn resolve_locally(session: &mut Session, name: &mut String) -> Result<()> {
     let site = session.client.site.take();
-    let service = resolve(session, "machines", name).await;
+    let service = resolve(session, ops::GetMachine::at, name).await;
     session.client.site = site;
     service.map(|service| service.into_iter().for_each(|service| *name = service))
 }
 
-/// The service that `name` refers to, unless `collection` has an item with exactly that name.
-async fn resolve(session: &mut Session, collection: &str, name: &str) -> Result<Option<String>> {
-    if exists(session, collection, name).await? { Ok(None) } else { find_service(session, name).await }
+/// The service that `name` refers to, unless `get` finds a resource with exactly that name.
+async fn resolve<O>(session: &mut Session, get: fn(&str, &str) -> Call<O>, name: &str) -> Result<Option<String>> {
+    if exists(session, get(session.tenant(), name)).await? { Ok(None) } else { find_service(session, name).await }
 }
 
 /// Tries the name as a machine first, which costs no extra request in the common case.
@@ -92,9 +92,8 @@ async fn exec(session: &mut Session, args: &ExecArgs) -> Result<u8> {
         Err(error) if error.exit == Exit::NotFound || args.name.parse::<fabric::model::Name>().is_err() => error,
         result => return result,
     };
-    let Some(service) = resolve(session, "machines", &args.name).await? else { return Err(error) };
-    let path = session.tenant_path(&format!("services/{}", encode_segment(&service)));
-    let name = pick_machine(&session.client.get::<ItemResponse<Service>>(&path).await?.item)?;
+    let Some(service) = resolve(session, ops::GetMachine::at, &args.name).await? else { return Err(error) };
+    let name = pick_machine(&session.client.call(ops::GetService::at(session.tenant(), &service)).await?.item)?;
     machine::run(session, MachineCommand::Exec(ExecArgs { name, ..args.clone() })).await
 }
 

@@ -6,13 +6,12 @@ use clap::{Args, Subcommand};
 use fabric::human;
 use fabric::model::Bound;
 use serde_json::{Value, json};
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{ItemResponse, Operation, Tenant, UpdateTenant};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{Tenant, UpdateTenant};
 use smartnode_settings::error::{CliError, Exit};
 
-use super::flags::{ListArgs, PlainListArgs};
-use super::lists::{list_all, list_query};
+use super::flags::PlainListArgs;
+use super::lists::list_all;
 use super::output::{self, Row};
 use super::session::Session;
 use super::update_helpers::{OrNone, cores_or_none, or_none, size_or_none};
@@ -195,15 +194,10 @@ fn over_quota_warning(tenant: &Tenant) -> Option<String> {
     })
 }
 
-fn tenant_api_path(name: &str) -> String {
-    format!("/v1/tenants/{}", encode_segment(name))
-}
-
 async fn delete_with_resources(session: &mut Session, name: &str) -> Result<(), CliError> {
-    let (path, body) = (format!("{}/purge", tenant_api_path(name)), json!({}));
     // A repeated request with an idempotency key must reach the node even if the tenant is already gone.
     if session.global.dry_run || !session.global.yes || session.global.idempotency_key.is_none() {
-        let preview: Operation = session.client.send(Method::POST, &format!("{path}?dry_run=true"), &body).await?;
+        let preview = session.client.call(ops::PurgeTenant::at(name).dry_run(true)).await?;
         let text = format!("deleting tenant {name} also deletes:\n  {}", preview.notes.join("\n  "));
         if session.global.dry_run {
             session.report_dry_run();
@@ -211,7 +205,7 @@ async fn delete_with_resources(session: &mut Session, name: &str) -> Result<(), 
         }
         session.explain_and_confirm(&text, &format!("Delete tenant {name} and all its resources"))?;
     }
-    let operation: Operation = session.write(Method::POST, &path, &body).await?;
+    let operation = session.write(ops::PurgeTenant::at(name)).await?;
     session.follow_operation(operation).await?;
     session.report_done(&format!("tenant {name} deleted"))
 }
@@ -222,7 +216,7 @@ pub(crate) async fn run(session: &mut Session, command: TenantCommand) -> Result
         TenantCommand::Create { name, parent, limits } => {
             let mut body = json!(limits.into_update());
             (body["name"], body["parent"]) = (json!(name), json!(parent));
-            let tenant: Tenant = session.write(Method::POST, "/v1/tenants", &body).await?;
+            let tenant = session.write(ops::CreateTenant::at().partial_body(&body)).await?;
             output::print_object(output, &tenant, &tenant.name, || format!("{}\n", tenant.name))
         }
         TenantCommand::Update { name, require_dedicated, limits } => {
@@ -230,23 +224,22 @@ pub(crate) async fn run(session: &mut Session, command: TenantCommand) -> Result
             if body == UpdateTenant::default() {
                 return Err(CliError::new(Exit::Usage, "nothing to update").hint("smartnode tenant update --help"));
             }
-            let tenant: Tenant = session.write(Method::PATCH, &tenant_api_path(&name), &body).await?;
+            let tenant = session.write(ops::UpdateTenant::at(&name).body(&body)).await?;
             over_quota_warning(&tenant).iter().for_each(|warning| session.info(warning));
             output::print_object(output, &tenant, &tenant.name, || format!("{}\n", tenant.name))
         }
         TenantCommand::List(_) => {
-            let query = list_query(&ListArgs::default());
-            output::print_list(output, &list_all::<Tenant>(session, "/v1/tenants", &query).await?)
+            output::print_list(output, &list_all(session, ops::ListTenants::at().full_page()).await?)
         }
         TenantCommand::Inspect { name } => {
-            let tenant: ItemResponse<Tenant> = session.client.get(&tenant_api_path(&name)).await?;
+            let tenant = session.client.call(ops::GetTenant::at(&name)).await?;
             output::print_details(output, &tenant, &name)
         }
         TenantCommand::Delete { name, cascade: true } => delete_with_resources(session, &name).await,
         TenantCommand::Delete { name, cascade: false } => {
             session.confirm(&format!("Delete tenant {name}"))?;
             session
-                .write_no_response(Method::DELETE, &tenant_api_path(&name), &json!({}))
+                .write_no_response(ops::DeleteTenant::at(&name))
                 .await
                 .map_err(|error| crate::hints::for_tenant(error, &name))?;
             session.report_done(&format!("tenant {name} deleted"))

@@ -1,11 +1,9 @@
 //! The tenants that a command covers when `--tenant` is not given.
 
-use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{Tenant, WhoAmI};
+use smartnode_api_types::ops;
 use smartnode_settings::error::Result;
 
-use crate::flags::ListArgs;
-use crate::lists::{list_all, list_query};
+use crate::lists::list_all;
 use crate::session::Session;
 
 /// Makes the token's own tenant the default.
@@ -13,7 +11,7 @@ pub(crate) async fn use_token_tenant(session: &mut Session) -> Result<()> {
     if session.global.tenant.is_none() && session.has_api_token {
         // The token belongs to this site, whichever site the command is for.
         let site = session.client.site.take();
-        session.global.default_tenant = session.client.get::<WhoAmI>("/v1/whoami").await?.tenant;
+        session.global.default_tenant = session.client.call(ops::WhoAmI::at()).await?.tenant;
         session.client.site = site;
     }
     Ok(())
@@ -24,7 +22,7 @@ pub(crate) async fn listed_tenants(session: &mut Session, kind: &str) -> Result<
     if session.global.tenant.is_some() || session.global.default_tenant.is_some() || kind == "node" {
         return Ok(vec![session.global.tenant().to_owned()]);
     }
-    let all = list_all::<Tenant>(session, "/v1/tenants", &list_query(&ListArgs::default())).await?.items;
+    let all = list_all(session, ops::ListTenants::at().full_page()).await?.items;
     Ok(all.into_iter().filter(|it| kind != "machine" || it.used.machines > 0).map(|it| it.name).collect())
 }
 
@@ -36,8 +34,4 @@ pub(crate) fn qualified_name(session: &Session, tenant: &str, name: &str) -> Str
 /// Splits a [`qualified_name`] into tenant and name.
 pub(crate) fn split_name<'a>(session: &'a Session, name: &'a str) -> (&'a str, &'a str) {
     name.split_once('/').unwrap_or((session.global.tenant(), name))
-}
-
-pub(crate) fn collection_path(tenant: &str, kind: &str) -> String {
-    if kind == "node" { "/v1/nodes".to_owned() } else { format!("/v1/tenants/{}/{kind}s", encode_segment(tenant)) }
 }

@@ -11,6 +11,7 @@ use clap::Args;
 use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::frames::ExecFrame;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{Exec, Window};
 use smartnode_runtime::terminal::{self, window_size};
 use smartnode_settings::error::{CliError, Exit, Result};
@@ -57,7 +58,7 @@ pub struct ExecArgs {
 }
 
 /// `machine exec`: forwards stdin, stdout and stderr, and returns the command's exit code.
-pub(crate) async fn exec(session: &mut Session, path: &str, args: ExecArgs) -> Result<u8> {
+pub(crate) async fn exec(session: &mut Session, args: ExecArgs) -> Result<u8> {
     // Allocate a TTY only if stdin is a terminal. A remote process on a TTY would not see the EOF of piped input, and
     // would hang.
     let has_terminal = args.tty && io::stdin().is_terminal();
@@ -77,7 +78,11 @@ pub(crate) async fn exec(session: &mut Session, path: &str, args: ExecArgs) -> R
         terminal: has_terminal
             .then(|| current_window().unwrap_or_else(|| to_api_window(terminal::WindowSize::default()))),
     };
-    let stream = session.client.upgrade(path, &body).await.map_err(explain_old_node)?;
+    let stream = session
+        .client
+        .call_upgrade(ops::Exec::at(session.tenant(), &args.name).body(&body))
+        .await
+        .map_err(explain_old_node)?;
     let raw_mode = if has_terminal { RawMode::enable() } else { None };
     let result = relay(stream, raw_mode, has_terminal).await;
     let exit_code = check_revocation(session, result).await?;
@@ -105,8 +110,9 @@ pub(crate) fn explain_old_node(failure: Failure) -> CliError {
 }
 
 /// `machine console`: attaches to the input and output of the machine's main process.
-pub(crate) async fn console(session: &mut Session, path: &str) -> Result<()> {
-    let mut stream = session.client.upgrade(path, &serde_json::json!({})).await.map_err(explain_old_node)?;
+pub(crate) async fn console(session: &mut Session, name: &str) -> Result<()> {
+    let mut stream =
+        session.client.call_upgrade(ops::OpenConsole::at(session.tenant(), name)).await.map_err(explain_old_node)?;
     let first = timeout(HEARTBEAT_TIMEOUT, ExecFrame::read(&mut stream))
         .await
         .map_err(|_| heartbeat_lost())?
@@ -150,7 +156,7 @@ pub(crate) async fn check_revocation<T>(session: &Session, result: Result<T>) ->
 pub(crate) async fn check_token(session: &Session) -> Result<()> {
     let mut client = session.client.duplicate();
     client.timeout = TOKEN_CHECK_TIMEOUT;
-    match client.get_text("/v1/whoami").await {
+    match client.call_text(ops::WhoAmI::at()).await {
         Err(failure) if failure.class == Class::Unauthenticated => Err(failure.into()),
         _ => Ok(()),
     }

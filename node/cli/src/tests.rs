@@ -702,11 +702,10 @@ async fn exec_returns_the_remote_exit_code() {
     // The fake command's exit code is its argument count. It exits immediately without a terminal, and otherwise at
     // EOF.
     assert_eq!(run(&server, "machine exec none -- true").await.unwrap_err().exit, Exit::NotFound);
-    let path = "/v1/tenants/acme/machines/web/exec";
-    let mut session = Session::new(parse("status").unwrap().global).unwrap();
+    let mut session = Session::new(parse("--tenant acme status").unwrap().global).unwrap();
     session.client = server.root_client();
     let Command::Machine(MachineCommand::Exec(args)) = parse("exec web a b c").unwrap().command else { panic!("exec") };
-    assert_eq!(super::terminal::exec(&mut session, path, args).await.unwrap(), 3);
+    assert_eq!(super::terminal::exec(&mut session, args).await.unwrap(), 3);
 }
 
 #[test]

@@ -5,17 +5,13 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use fabric::human;
 use fabric::model;
-use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{
-    ApiToken, CreateApiToken, CreateToken, NewApiTokenResponse, NewTokenResponse, Role, Token,
-};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{ApiToken, CreateApiToken, CreateToken, Role, Token};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 
-use super::flags::{ListArgs, Output, PlainListArgs};
-use super::lists::{list_all, list_query};
+use super::flags::{Output, PlainListArgs};
+use super::lists::list_all;
 use super::output::{self, Row};
 use super::session::Session;
 use crate::arg_error::ArgError;
@@ -217,7 +213,7 @@ pub(crate) async fn run(session: &mut Session, command: TokenCommand) -> Result<
 
 async fn create_join_token(session: &mut Session, request: &CreateToken) -> Result<()> {
     let output = session.global.output;
-    let created: NewTokenResponse = session.write(Method::POST, "/v1/tokens", request).await?;
+    let created = session.write(ops::CreateJoinToken::at().body(request)).await?;
     if session.global.dry_run && output == Output::Table {
         return Ok(());
     }
@@ -230,7 +226,7 @@ async fn create_join_token(session: &mut Session, request: &CreateToken) -> Resu
 async fn create_api_token(session: &mut Session, args: CreateArgs) -> Result<()> {
     let output = session.global.output;
     let request = args.api_request(session.global.tenant())?;
-    let created: NewApiTokenResponse = session.write(Method::POST, "/v1/api-tokens", &request).await?;
+    let created = session.write(ops::CreateApiToken::at().body(&request)).await?;
     if session.global.dry_run && output == Output::Table {
         return Ok(());
     }
@@ -248,11 +244,11 @@ async fn create_api_token(session: &mut Session, args: CreateArgs) -> Result<()>
 /// Table output lists both kinds of token. For compatibility, machine-readable output lists only join tokens, or only
 /// API tokens with `--api`.
 async fn list(session: &mut Session, is_api: bool) -> Result<()> {
-    let (output, query) = (session.global.output, list_query(&ListArgs::default()));
+    let output = session.global.output;
     let is_table = output == Output::Table;
     let mut printed_join_tokens = false;
     if !is_api {
-        match list_all::<Token>(session, "/v1/tokens", &query).await {
+        match list_all(session, ops::ListJoinTokens::at().full_page()).await {
             // Continue: a tenant admin cannot list join tokens, but can list the tenant's API tokens.
             Err(error) if error.exit == Exit::Denied && is_table => {}
             tokens => {
@@ -264,9 +260,9 @@ async fn list(session: &mut Session, is_api: bool) -> Result<()> {
     if !is_api && !is_table {
         return Ok(());
     }
-    let tenant = session.global.tenant.as_ref().filter(|_| session.global.tenant_is_typed);
-    let tenant_query = tenant.map_or_else(String::new, |tenant| format!("&tenant={}", encode_segment(tenant)));
-    match list_all::<ApiToken>(session, "/v1/api-tokens", &format!("{query}{tenant_query}")).await {
+    let tenant = session.global.tenant.as_deref().filter(|_| session.global.tenant_is_typed);
+    let call = ops::ListApiTokens::at().full_page().with_each(ops::ListApiTokensQuery::TENANT, tenant);
+    match list_all(session, call).await {
         Ok(tokens) if printed_join_tokens && tokens.items.is_empty() => Ok(()),
         // Ignore the error if join tokens were already printed, since older nodes do not support API tokens.
         Err(_) if printed_join_tokens => Ok(()),
@@ -288,7 +284,7 @@ async fn resolve_id(session: &mut Session, text: String) -> Result<String> {
     if fabric::token::contains_token(&text) {
         return Err(usage_error("expected a token ID or name, got a secret token", "smartnode token list"));
     }
-    let mut tokens = list_all::<ApiToken>(session, "/v1/api-tokens", &list_query(&ListArgs::default())).await?.items;
+    let mut tokens = list_all(session, ops::ListApiTokens::at().full_page()).await?.items;
     tokens.retain(|token| {
         token.name.as_ref().or(token.member.as_ref()) == Some(&text)
             && (session.global.tenant.is_none() || token.tenant == session.global.tenant)
@@ -305,13 +301,12 @@ async fn resolve_id(session: &mut Session, text: String) -> Result<String> {
 
 /// Revokes an API token or a join token. Tries both, since the ID does not show which kind it is.
 async fn revoke(session: &mut Session, id: &str) -> Result<()> {
-    let path = |kind: &str| format!("/v1/{kind}/{}", encode_segment(id));
-    let revoked = session.write_no_response(Method::DELETE, &path("api-tokens"), &json!({})).await;
+    let revoked = session.write_no_response(ops::RevokeApiToken::at(id)).await;
     if let Err(missing) = revoked {
         if missing.exit != Exit::NotFound {
             return Err(missing);
         }
-        let revoked = session.write_no_response(Method::DELETE, &path("tokens"), &json!({})).await;
+        let revoked = session.write_no_response(ops::RevokeJoinToken::at(id)).await;
         revoked.map_err(|error| if error.exit == Exit::Denied { missing } else { error })?;
     }
     session.report_done(&format!("token {id} revoked"))

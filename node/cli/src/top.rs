@@ -8,16 +8,17 @@ use clap::Args;
 use fabric::human;
 use serde::Serialize;
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{Machine, MachineState};
 use smartnode_settings::error::CliError;
 use smartnode_settings::units;
 use tokio::time::Instant;
 
 use super::flags::{ListArgs, Output};
-use super::lists::{list_all, list_query};
+use super::lists::list_all;
 use super::output;
 use super::session::Session;
-use super::tenant_scope::{collection_path, listed_tenants, qualified_name};
+use super::tenant_scope::{listed_tenants, qualified_name};
 
 /// Moves the cursor to the upper left corner.
 const CURSOR_HOME: &str = "\u{1b}[H";
@@ -117,11 +118,11 @@ fn compute_usage(machines: &[Machine], before: &BTreeMap<String, u64>, elapsed: 
 pub(crate) async fn list_machines(
     session: &mut Session,
     tenants: &[String],
-    query: &str,
+    labels: &[String],
 ) -> Result<Vec<Machine>, CliError> {
     let mut all = Vec::new();
     for tenant in tenants {
-        for mut machine in list_all::<Machine>(session, &collection_path(tenant, "machine"), query).await?.items {
+        for mut machine in list_all(session, ops::ListMachines::at(tenant).full_page().labels(labels)).await?.items {
             machine.name = qualified_name(session, tenant, &machine.name);
             all.push(machine);
         }
@@ -140,12 +141,11 @@ pub(crate) async fn print_usage(session: &mut Session, args: TopArgs) -> Result<
     if let Some(since) = args.since {
         return super::usage_history::run(session, &args.names, since).await;
     }
-    let query = list_query(&args.list);
     let redraw_in_place = !args.once && session.global.output == Output::Table && std::io::stdout().is_terminal();
     let (mut before, mut sampled_at, mut first) = (BTreeMap::new(), Instant::now(), true);
     loop {
         let tenants = listed_tenants(session, "machine").await?;
-        let mut machines = list_machines(session, &tenants, &query).await?;
+        let mut machines = list_machines(session, &tenants, &args.list.labels).await?;
         let is_missing = |name: &&String| machines.iter().all(|machine| machine.name != **name);
         let check_names = first && args.list.labels.is_empty();
         if let Some(missing) = args.names.iter().find(is_missing).filter(|_| check_names) {

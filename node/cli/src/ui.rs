@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use smartnode_api_types::backend::Method;
 use smartnode_api_types::client::{Address, Client, encode_segment};
 use smartnode_api_types::failure::Class;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::SessionCode;
 use smartnode_settings::config::CA_FILE;
 use smartnode_settings::error::{CliError, Exit, Result};
@@ -108,7 +108,7 @@ async fn serve_tunnel(listener: TcpListener, node: Client) -> Result<()> {
 }
 
 pub(crate) async fn run(session: &mut Session, args: UiArgs) -> Result<()> {
-    let issued = session.client.send(Method::POST, "/v1/session/codes", &serde_json::json!({})).await;
+    let issued = session.client.call(ops::CreateSessionCode::at()).await;
     let issued: SessionCode = issued.map_err(|failure| match failure.class {
         Class::NotFound => CliError::new(Exit::Conflict, "the console requires smartnode 0.4 or later on the node")
             .hint("upgrade the node, or select another with --admin"),

@@ -2,11 +2,8 @@
 
 use clap::Args;
 use serde_json::{Value, json};
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{
-    Attachment, Changes, Desired, ItemResponse, Machine, OnLoss, Restart, UpdateMachine, UpdatedMachine,
-};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{Attachment, Changes, Desired, ItemResponse, Machine, OnLoss, Restart, UpdateMachine};
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::units::{self, ParseValueError, Ports};
 
@@ -157,12 +154,12 @@ fn describe_changes(name: &str, changes: &Changes, dry_run: bool) -> String {
 
 /// Pulls the image named in the update if necessary. If the update names no image but `pull` is set, pulls the
 /// machine's current image again.
-async fn fetch_image(session: &mut Session, path: &str, body: &mut UpdateMachine) -> Result<(), CliError> {
+async fn fetch_image(session: &mut Session, name: &str, body: &mut UpdateMachine) -> Result<(), CliError> {
     if let Some(Value::String(wanted)) = body.spec.get_mut("image") {
         let policy = if body.pull { PullPolicy::Always } else { PullPolicy::Missing };
         *wanted = image::ensure_image(session, wanted, policy).await?;
     } else if body.pull {
-        let machine: ItemResponse<Machine> = session.client.get(path).await?;
+        let machine = session.client.call(ops::GetMachine::at(session.tenant(), name)).await?;
         image::pull_again(session, &machine.item.spec.image, machine.item.image_reference.as_deref()).await?;
     }
     Ok(())
@@ -171,29 +168,29 @@ async fn fetch_image(session: &mut Session, path: &str, body: &mut UpdateMachine
 pub(crate) async fn run(session: &mut Session, mut args: UpdateArgs) -> Result<(), CliError> {
     let (name, secrets) = (args.name.clone(), std::mem::take(&mut args.secrets));
     let volumes = std::mem::take(&mut args.volumes);
-    let (path, mut body) = (session.tenant_path(&format!("machines/{}", encode_segment(&name))), args.into_request());
+    let mut body = args.into_request();
     if body == UpdateMachine::default() && secrets == SecretFlags::default() && volumes.is_empty() {
         return Err(CliError::new(Exit::Usage, "nothing to update").hint("smartnode machine update --help"));
     }
-    fetch_image(session, &path, &mut body).await?;
+    fetch_image(session, &name, &mut body).await?;
     if !volumes.is_empty() {
-        let machine: ItemResponse<Machine> = session.client.get(&path).await?;
+        let machine = session.client.call(ops::GetMachine::at(session.tenant(), &name)).await?;
         body.spec.insert("volumes".to_owned(), json!(volumes.apply_to(machine.item.spec.volumes)?));
     }
     if secrets != SecretFlags::default() {
-        let machine: ItemResponse<Machine> = session.client.get(&path).await?;
+        let machine = session.client.call(ops::GetMachine::at(session.tenant(), &name)).await?;
         let change = secrets.build_patch(session, &machine.item.spec.secrets).await?;
         body.spec.extend(change.map(|change| ("secrets".to_owned(), change)));
     }
-    if lacks_only_image(session, Method::PATCH, &path, &json!(body)).await {
+    if lacks_only_image(session, ops::UpdateMachine::at(session.tenant(), &name).body(&body)).await {
         return session.report_done(&format!("machine {name} would be updated"));
     }
     let before: Option<ItemResponse<Machine>> = match session.should_wait() {
-        true => Some(session.client.get(&path).await?),
+        true => Some(session.client.call(ops::GetMachine::at(session.tenant(), &name)).await?),
         false => None,
     };
     let notes = new_volume_notes(session, body.spec.get("volumes")).await;
-    let mut updated: UpdatedMachine = session.write(Method::PATCH, &path, &body).await?;
+    let mut updated = session.write(ops::UpdateMachine::at(session.tenant(), &name).body(&body)).await?;
     notes.iter().for_each(|note| session.info(note));
     session.info(&describe_changes(&name, &updated.changes, session.global.dry_run));
     if !body.pull

@@ -8,8 +8,8 @@ use std::io::{self, Read};
 use fabric::human;
 use fabric::ids::Digest;
 use fastcdc::v2020::StreamCDC;
-use smartnode_api_types::backend::Method;
 use smartnode_api_types::limits::{API_BULK_TIMEOUT, UPLOAD_CHUNK_BYTES_MAX};
+use smartnode_api_types::ops;
 use smartnode_api_types::types::Chunks;
 use smartnode_settings::error::Result;
 use tokio::sync::mpsc;
@@ -34,18 +34,18 @@ pub(crate) async fn upload(session: &Session, label: &str, content: impl Read + 
     });
     let (mut client, progress) = (session.client.duplicate(), Progress::new(session.global.quiet));
     client.timeout = API_BULK_TIMEOUT;
-    let (path, mut digests, mut next) = (session.tenant_path("chunks"), Vec::new(), Vec::new());
+    let (mut digests, mut next) = (Vec::new(), Vec::new());
     let (mut sent, mut reused) = (0, 0);
     while chunks.recv_many(&mut next, BATCH_SIZE).await > 0 {
         let batch: Vec<(String, Vec<u8>)> = next.drain(..).collect::<io::Result<_>>()?;
         let request = Chunks { chunks: batch.iter().map(|(digest, _)| digest.clone()).collect() };
-        let mut missing: Chunks = client.send(Method::POST, &path, &request).await?;
+        let mut missing = client.call(ops::ListMissingChunks::at(session.tenant()).body(&request)).await?;
         for (digest, content) in batch {
             let is_missing = missing.chunks.contains(&digest);
             *if is_missing { &mut sent } else { &mut reused } += content.len() as u64;
             if is_missing {
                 missing.chunks.retain(|other| *other != digest);
-                client.send_bytes(Method::PUT, &format!("{path}/{digest}"), content).await?;
+                client.call_only(ops::PutChunk::at(session.tenant(), &digest).bytes(content)).await?;
             }
         }
         digests.extend(request.chunks);

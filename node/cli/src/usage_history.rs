@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fabric::human;
-use smartnode_api_types::client::encode_segment;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::History;
 use smartnode_settings::error::Result;
 
@@ -47,16 +47,18 @@ fn rows(name: &str, history: &History) -> Vec<Vec<String>> {
 
 /// Prints the history of these machines, or the tenant's total if `names` is empty.
 pub(crate) async fn run(session: &mut Session, names: &[String], since: Duration) -> Result<()> {
-    let mut targets: Vec<_> =
-        names.iter().map(|name| (name.clone(), format!("machines/{}/", encode_segment(name)))).collect();
+    let for_machine = |name: &String| {
+        (name.clone(), ops::GetMachineHistory::at(session.tenant(), name).accepting::<ops::HistoryOptions>())
+    };
+    let mut targets: Vec<_> = names.iter().map(for_machine).collect();
     if targets.is_empty() {
-        targets.push((session.global.tenant().to_owned(), String::new()));
+        targets.push((session.tenant().to_owned(), ops::GetTenantHistory::at(session.tenant()).accepting()));
     }
     let mut all = BTreeMap::<String, History>::new();
-    for (name, path) in targets {
+    for (name, call) in targets {
         // The API accepts at most six digits. Clamping loses nothing, since nodes keep only a week of history.
-        let path = session.tenant_path(&format!("{path}history?since={}s", since.as_secs().min(999_999)));
-        let history: History = session.client.get(&path).await?;
+        let since = format!("{}s", since.as_secs().min(999_999));
+        let history: History = session.client.call_as(call.with(ops::HistoryOptions::SINCE, &since)).await?;
         if history.partial {
             session.info(&format!("warning: the history of {name} is incomplete, since some nodes did not respond"));
         }

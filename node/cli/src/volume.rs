@@ -11,9 +11,8 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use fabric::human;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{CreateVolume, ItemResponse, List, MachineSpec, UpdateVolume, Volume};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{CreateVolume, MachineSpec, UpdateVolume, Volume};
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::units;
 
@@ -259,8 +258,8 @@ impl DiskFlags {
     }
 
     async fn ensure_volume(&self, session: &mut Session, name: &str, size: Option<u64>) -> Result<Volume, CliError> {
-        let (path, every_ms) = (volume_path(session, name), self.every.map(millis));
-        match session.client.get::<ItemResponse<Volume>>(&path).await.map_err(CliError::from) {
+        let every_ms = self.every.map(millis);
+        match session.client.call(ops::GetVolume::at(session.tenant(), name)).await.map_err(CliError::from) {
             Err(error) if error.exit == Exit::NotFound => {
                 let new = CreateVolume::named(name.to_owned());
                 let new = CreateVolume {
@@ -270,7 +269,7 @@ impl DiskFlags {
                     size_bytes: size.unwrap_or(new.size_bytes),
                     ..new
                 };
-                session.write(Method::POST, &session.tenant_path("volumes"), &new).await
+                session.write(ops::CreateVolume::at(session.tenant()).body(&new)).await
             }
             Err(error) => Err(error),
             Ok(existing) => {
@@ -285,7 +284,7 @@ impl DiskFlags {
                     size_bytes: self.size,
                     ..UpdateVolume::default()
                 };
-                session.write(Method::PATCH, &path, &update).await
+                session.write(ops::UpdateVolume::at(session.tenant(), name).body(&update)).await
             }
         }
     }
@@ -297,7 +296,7 @@ pub(crate) async fn warn_missing_copies(session: &mut Session, mounts: &[String]
         return;
     }
     for (name, _) in mounts.iter().filter_map(|mount| mount.split_once(':')) {
-        let Ok(volume) = session.client.get::<ItemResponse<Volume>>(&volume_path(session, name)).await else {
+        let Ok(volume) = session.client.call(ops::GetVolume::at(session.tenant(), name)).await else {
             continue;
         };
         if volume.item.copies_wanted == 0 && external_location(&volume.item).is_none() {
@@ -380,16 +379,12 @@ impl Row for Volume {
     }
 }
 
-fn volume_path(session: &Session, name: &str) -> String {
-    session.tenant_path(&format!("volumes/{}", encode_segment(name)))
-}
-
 /// Creates a volume. With `--wait`, waits until its content is complete.
 ///
 /// Always waits for a clone or snapshot, because an incomplete one still picks up new writes to the source. A snapshot
 /// taken before an upgrade could otherwise contain the upgrade's writes.
 async fn create(session: &mut Session, body: CreateVolume) -> Result<(), CliError> {
-    let created: Volume = match (session.write(Method::POST, &session.tenant_path("volumes"), &body).await, &body.of) {
+    let created = match (session.write(ops::CreateVolume::at(session.tenant()).body(&body)).await, &body.of) {
         (Err(error), Some(source)) => {
             return Err(crate::hints::suggest_volumes(&session.client, session.global.tenant(), source, error).await);
         }
@@ -402,7 +397,7 @@ async fn create(session: &mut Session, body: CreateVolume) -> Result<(), CliErro
     session.global.wait |= body.of.is_some();
     if session.should_wait() {
         for member in created.snapshot_group.iter().filter(|member| **member != created.name) {
-            let member = session.client.get::<ItemResponse<Volume>>(&volume_path(session, member)).await?.item;
+            let member = session.client.call(ops::GetVolume::at(session.tenant(), member)).await?.item;
             wait_ready(session, member).await?;
         }
     }
@@ -415,13 +410,12 @@ async fn wait_and_print(session: &mut Session, volume: Volume) -> Result<(), Cli
 }
 
 async fn wait_ready(session: &mut Session, mut volume: Volume) -> Result<Volume, CliError> {
-    let path = volume_path(session, &volume.name);
     if session.should_wait() {
         let timeout = session.global.timeout;
         let wait = async {
             while !volume.ready {
                 tokio::time::sleep(POLL_INTERVAL).await;
-                volume = session.client.get::<ItemResponse<Volume>>(&path).await?.item;
+                volume = session.client.call(ops::GetVolume::at(session.tenant(), &volume.name)).await?.item;
                 if volume.lost && !volume.ready {
                     let problem = volume.problem.as_deref().unwrap_or("no node has its data");
                     return Err(CliError::new(Exit::Failed, format!("volume {} failed: {problem}", volume.name))
@@ -446,7 +440,7 @@ async fn patch_volume(
     update: UpdateVolume,
     goal: VolumeGoal<'_>,
 ) -> Result<(), CliError> {
-    let volume: Volume = session.write(Method::PATCH, &volume_path(session, name), &update).await?;
+    let volume = session.write(ops::UpdateVolume::at(session.tenant(), name).body(&update)).await?;
     volume.max_loss_warning().into_iter().for_each(|warning| session.info(&warning));
     let volume = wait_for_volume(session, volume, goal).await?;
     pending_resize_note(&volume).into_iter().for_each(|message| session.info(&message));
@@ -475,9 +469,7 @@ fn pending_resize_note(volume: &Volume) -> Option<String> {
 }
 
 async fn list(session: &mut Session, snapshots_only: bool) -> Result<(), CliError> {
-    let query = format!("limit={}", smartnode_api_types::limits::API_LIST_MAX);
-    let path = session.tenant_path("volumes");
-    let mut volumes: List<Volume> = list_all(session, &path, &query).await?;
+    let mut volumes = list_all(session, ops::ListVolumes::at(session.tenant()).full_page()).await?;
     volumes.items.retain(|volume| !snapshots_only || volume.snapshot_of.is_some());
     output::print_list(session.global.output, &volumes)
 }
@@ -502,7 +494,7 @@ pub(crate) async fn run(session: &mut Session, command: VolumeCommand) -> Result
         VolumeCommand::AcceptLoss { name } => failover::accept_loss(session, &name).await,
         VolumeCommand::List => list(session, false).await,
         VolumeCommand::Inspect { name } => {
-            let volume: ItemResponse<Volume> = session.client.get(&volume_path(session, &name)).await?;
+            let volume = session.client.call(ops::GetVolume::at(session.tenant(), &name)).await?;
             output::print_details(session.global.output, &volume, &volume.item.name)
         }
         VolumeCommand::Grow { name, size } => {

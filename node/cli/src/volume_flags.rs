@@ -4,6 +4,7 @@ use clap::Args;
 use fabric::model::VolumeMount;
 use serde_json::Value;
 use smartnode_api_types::failure::Class;
+use smartnode_api_types::ops;
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 
@@ -56,7 +57,7 @@ pub(crate) async fn new_volume_notes(session: &mut Session, mounts: Option<&Valu
             continue;
         };
         let Some(name) = mount.volume() else { continue };
-        let found = session.client.get::<Value>(&session.tenant_path(&format!("volumes/{name}"))).await;
+        let found = session.client.call_as::<Value>(ops::GetVolume::at(session.tenant(), name.as_str())).await;
         if found.is_err_and(|failure| failure.class == Class::NotFound) {
             notes.push(format!("volume {source} does not exist; {verb} an empty one for {}", mount.path));
         }

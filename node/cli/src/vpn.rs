@@ -11,14 +11,13 @@ use fabric::seams::real::KernelEntropy;
 use qrcode::render::unicode::Dense1x2;
 use qrcode::{EcLevel, QrCode};
 use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{CreateVpnClient, VpnClient};
 use smartnode_settings::error::Result;
 use smartnode_settings::units;
 
-use super::flags::{ListArgs, PlainListArgs};
-use super::lists::{list_all, list_query};
+use super::flags::PlainListArgs;
+use super::lists::list_all;
 use super::output::{self, Row};
 use super::session::Session;
 use crate::arg_error::ArgError;
@@ -137,7 +136,7 @@ async fn create(session: &mut Session, args: CreateArgs) -> Result<()> {
         labels: args.labels.into_iter().collect(),
         gateways: args.gateways.iter().map(|(node, _)| node.clone()).collect(),
     };
-    let mut client: VpnClient = session.write(Method::POST, &session.tenant_path("vpn-clients"), &request).await?;
+    let mut client = session.write(ops::CreateVpnClient::at(session.tenant()).body(&request)).await?;
     if session.global.dry_run {
         return session.report_done("");
     }
@@ -168,15 +167,14 @@ async fn create(session: &mut Session, args: CreateArgs) -> Result<()> {
 }
 
 pub(crate) async fn run(session: &mut Session, command: VpnCommand) -> Result<()> {
-    let path = session.tenant_path("vpn-clients");
     match command {
         VpnCommand::Create(args) => create(session, args).await,
         VpnCommand::List(_) => output::print_list(
             session.global.output,
-            &list_all::<VpnClient>(session, &path, &list_query(&ListArgs::default())).await?,
+            &list_all(session, ops::ListVpnClients::at(session.tenant()).full_page()).await?,
         ),
         VpnCommand::Delete { name } => {
-            session.write_no_response(Method::DELETE, &format!("{path}/{}", encode_segment(&name)), &json!({})).await?;
+            session.write_no_response(ops::DeleteVpnClient::at(session.tenant(), &name)).await?;
             session.report_done(&format!("VPN client {name} revoked"))
         }
     }

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
-use smartnode_api_types::client::{Client, encode_segment};
+use smartnode_api_types::client::Client;
 use smartnode_api_types::limits::VM_STOP_TIMEOUT_MS;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{
-    ItemResponse, LogLine, Machine, MachineSpec, MachineState, Rollout, Service, ServiceMachine, Volume,
+    ItemResponse, LogLine, Machine, MachineSpec, MachineState, Rollout, ServiceMachine, Volume,
 };
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::time::{Instant, sleep};
@@ -59,10 +60,9 @@ pub(crate) async fn wait_for_volume(session: &mut Session, volume: Volume, goal:
     if !session.should_wait() {
         return Ok(volume);
     }
-    let (path, poller) =
-        (session.tenant_path(&format!("volumes/{}", encode_segment(&volume.name))), Poller::new(session));
+    let poller = Poller::new(session);
     loop {
-        let volume = session.client.get::<ItemResponse<Volume>>(&path).await?.item;
+        let volume = session.client.call(ops::GetVolume::at(session.tenant(), &volume.name)).await?.item;
         match goal(&volume)? {
             Some(state) => poller.pause(&state).await?,
             None => return Ok(volume),
@@ -108,12 +108,14 @@ pub(crate) async fn wait_for_machine(session: &mut Session, name: &str, target_s
 
 /// Like [`wait_for_machine`], but prints no warning if the machine is unhealthy.
 async fn wait_quietly(session: &mut Session, name: &str, wanted: &str) -> Result<Option<Machine>> {
-    let path = session.tenant_path(&format!("machines/{}", encode_segment(name)));
     let wanted = if wanted == "running" { "ready" } else { wanted };
     let next = format!("smartnode machine inspect {name}");
-    match session.wait_for::<ItemResponse<Machine>>(&format!("{path}?wait={wanted}"), &next).await {
+    match session
+        .wait_for::<ItemResponse<Machine>>(ops::GetMachine::at(session.tenant(), name).wait(wanted), &next)
+        .await
+    {
         Err(error) if wanted == "ready" && error.exit == Exit::Conflict => {
-            Err(append_log_tail(session, &path, error).await)
+            Err(append_log_tail(session, name, error).await)
         }
         waited => Ok(waited?.map(|response| response.item)),
     }
@@ -130,18 +132,20 @@ pub(crate) fn warn_if_unhealthy(session: &Session, machine: &Machine) {
 }
 
 /// Adds the last lines of the machine's log to an error.
-async fn append_log_tail(session: &mut Session, path: &str, mut error: CliError) -> CliError {
+async fn append_log_tail(session: &mut Session, name: &str, mut error: CliError) -> CliError {
     error.exit = Exit::Failed;
-    let last = fetch_log_tail(&mut session.client, path).await;
+    let last = fetch_log_tail(&mut session.client, session.global.tenant(), name).await;
     if !last.is_empty() {
         error.cause.push_str(&format!("\n\nThe last lines of its log:{last}"));
     }
     error
 }
 
-/// The last log lines of the machine at `path`, indented; empty if there are none.
-pub(crate) async fn fetch_log_tail(client: &mut Client, path: &str) -> String {
-    let Ok(mut lines) = client.get_stream(&format!("{path}/logs?tail={LOG_TAIL_LINES}"), None).await else {
+/// The last log lines of a machine, indented; empty if there are none.
+pub(crate) async fn fetch_log_tail(client: &mut Client, tenant: &str, name: &str) -> String {
+    let Ok(mut lines) =
+        client.call_stream(ops::GetMachineLogs::at(tenant, name).with(ops::LogsQuery::TAIL, LOG_TAIL_LINES)).await
+    else {
         return String::new();
     };
     let mut last = String::new();
@@ -162,29 +166,29 @@ pub(crate) struct FailedMachineLog {
 }
 
 impl FailedMachineLog {
-    /// Saves the last log lines of a failing machine created by the update. `path` is the API path of the tenant's
-    /// machines, and `template` is the service's current template number.
+    /// Saves the last log lines of a failing machine created by the update. `template` is the service's current
+    /// template number.
     pub(crate) async fn capture(
         &mut self,
         client: &mut Client,
-        path: &str,
+        tenant: &str,
         (rollout, template): (&Rollout, u64),
         machines: &[ServiceMachine],
     ) {
         let Some(machine) = machines.iter().find(|machine| machine.is_failing_update(rollout, template)) else {
             return;
         };
-        let lines = fetch_log_tail(client, &format!("{path}/{}", encode_segment(&machine.name))).await;
+        let lines = fetch_log_tail(client, tenant, &machine.name).await;
         if !lines.is_empty() {
             self.captured = Some((machine.name.clone(), lines));
         }
     }
 
-    /// Sleeps, then captures the output of a failing machine of the service at `path`.
-    async fn poll(&mut self, client: &mut Client, path: &str, machines: &str) {
+    /// Sleeps, then captures the output of a failing machine of the service.
+    async fn poll(&mut self, client: &mut Client, tenant: &str, service: &str) {
         sleep(SERVICE_POLL_INTERVAL).await;
-        if let Ok(ItemResponse { item, .. }) = client.get::<ItemResponse<Service>>(path).await {
-            self.capture(client, machines, (&item.rollout, item.template), &item.machines).await;
+        if let Ok(ItemResponse { item, .. }) = client.call(ops::GetService::at(tenant, service)).await {
+            self.capture(client, tenant, (&item.rollout, item.template), &item.machines).await;
         }
     }
 
@@ -206,17 +210,15 @@ pub(crate) async fn wait_for_service<T: DeserializeOwned>(
     name: &str,
     status_command: &str,
 ) -> Result<Option<T>> {
-    let (path, machines) =
-        (session.tenant_path(&format!("services/{}", encode_segment(name))), session.tenant_path("machines"));
+    let tenant = session.tenant().to_owned();
     let (mut client, mut output) = (session.client.duplicate(), FailedMachineLog::default());
-    let ready = format!("{path}?wait=ready");
-    let waiting = session.wait_for::<T>(&ready, status_command);
+    let waiting = session.wait_for::<T>(ops::GetService::at(&tenant, name).wait("ready"), status_command);
     tokio::pin!(waiting);
     let waited = loop {
         tokio::select! {
             biased;
             waited = &mut waiting => break waited,
-            () = output.poll(&mut client, &path, &machines) => {}
+            () = output.poll(&mut client, &tenant, name) => {}
         }
     };
     waited.map_err(|error| output.append_to_error(error))

@@ -1,13 +1,11 @@
 //! Submits app changes to the cluster.
 
 use fabric::codes;
-use serde::Serialize;
-use smartnode_api_types::backend::Method;
+use smartnode_api_types::ops::Call;
 use smartnode_api_types::types::{DeploymentPlan, Operation};
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::view::app_path;
-use crate::deployment::{self, OperationError};
+use crate::deployment::{self, DeployOperation, OperationError};
 use crate::session::Session;
 
 /// API validation errors on these fields exit with the usage error code.
@@ -25,29 +23,22 @@ fn to_error(error: OperationError) -> CliError {
     }
 }
 
-/// Validates a request to the app's path plus `suffix`, and changes nothing.
-pub(crate) async fn check_change(
-    session: &Session,
-    name: &str,
-    (method, suffix): (Method, &str),
-    body: &impl Serialize,
-) -> Result<DeploymentPlan> {
-    let path = format!("{}{suffix}", app_path(session, name));
-    deployment::fetch_plan(session, method, &path, body).await.map_err(|it| to_error(OperationError::Failed(it)))
+/// Validates a change to an app, and changes nothing.
+pub(crate) async fn check_change(session: &Session, call: Call<impl DeployOperation>) -> Result<DeploymentPlan> {
+    deployment::fetch_plan(session, call).await.map_err(|it| to_error(OperationError::Failed(it)))
 }
 
-/// Sends a request to the app's path plus `suffix` and waits for the operation. Returns `None` for a dry run.
+/// Sends a change to the app `name` and waits for the operation. Returns `None` for a dry run.
 pub(crate) async fn submit_change(
     session: &mut Session,
     name: &str,
-    (method, suffix): (Method, &str),
-    body: &impl Serialize,
+    call: Call<impl DeployOperation>,
 ) -> Result<Option<Operation>> {
     if session.global.dry_run {
-        check_change(session, name, (method, suffix), body).await?.notes.iter().for_each(|note| session.info(note));
+        check_change(session, call).await?.notes.iter().for_each(|note| session.info(note));
         session.report_dry_run();
         return Ok(None);
     }
-    let (path, status) = (format!("{}{suffix}", app_path(session, name)), format!("smartnode app inspect {name}"));
-    deployment::execute(session, (method, &path), body, &status).await.map(Some).map_err(to_error)
+    let status = format!("smartnode app inspect {name}");
+    deployment::execute(session, call, &status).await.map(Some).map_err(to_error)
 }

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use fabric::model::{Name, Schedule};
-use smartnode_api_types::backend::Method;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{
     APP_MANIFEST_BYTES_MAX, App, AppEngine, AppInstances, AppLimits, AppSettings, AppWorker, PutApp, PutSiteDeployment,
     SiteDeploymentKind,
@@ -163,7 +163,7 @@ async fn migrate(session: &mut Session, app: &App, request: &PutApp, build: &Bui
         return Ok(());
     }
     // A migration cannot be undone, so the cluster validates the version first.
-    check_change(session, &app.name, (Method::PUT, ""), request).await?;
+    check_change(session, ops::PutApp::at(session.tenant(), &app.name).body(request)).await?;
     let migrated = db::migrate_running(session, &app.name, &build.manifest, &Blobs::open(out)?).await;
     migrated.map_err(|error| match choice::is_plain(app) {
         true => error.hint("if the app created its tables itself, use CREATE TABLE IF NOT EXISTS in the migrations"),
@@ -196,7 +196,10 @@ pub(crate) async fn run(session: &mut Session, args: DeployArgs) -> Result<()> {
         }
     }
     drop(out);
-    let Some(operation) = submit_change(session, name, (Method::PUT, ""), &request).await? else { return Ok(()) };
+    let Some(operation) = submit_change(session, name, ops::PutApp::at(session.tenant(), name).body(&request)).await?
+    else {
+        return Ok(());
+    };
     let app = get_app_with_urls(session, name).await?;
     if !request.preview {
         rollout.finish(session, true).await?;

@@ -8,12 +8,10 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use fabric::{codes, human};
 use serde_json::json;
-use smartnode_api_types::backend::Method;
 use smartnode_api_types::failure::Class;
 use smartnode_api_types::limits::API_BULK_TIMEOUT;
-use smartnode_api_types::types::{
-    AppEngines, InstallAppEngine, InstalledAppEngine, ItemResponse, List, SHARED_ENGINES_TENANT, Tenant,
-};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{AppEngines, InstallAppEngine, InstalledAppEngine, List, SHARED_ENGINES_TENANT};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -103,13 +101,13 @@ impl Package {
         // A separate client has no idempotency key, which belongs to the command's main request.
         let mut client = session.client.duplicate();
         client.timeout = API_BULK_TIMEOUT;
-        Ok(client.send(Method::PUT, &session.tenant_path("app-engines/workerd"), &request).await?)
+        Ok(client.call(ops::InstallAppEngine::at(session.tenant()).body(&request)).await?)
     }
 }
 
 /// The tenant's engines. Fails with [`Exit::Conflict`] if the cluster is too old for Workers projects.
 pub(crate) async fn fetch(session: &mut Session) -> Result<AppEngines> {
-    match session.client.get(&session.tenant_path("app-engines")).await {
+    match session.client.call(ops::ListAppEngines::at(session.tenant())).await {
         Err(failure) if ["no-such-path", codes::FEATURE_LEVEL].contains(&failure.refusal.code.as_str()) => {
             Err(CliError::new(Exit::Conflict, "workerd requires all nodes to run smartnode 0.5 or later")
                 .hint("find the nodes to upgrade: smartnode node list"))
@@ -189,17 +187,17 @@ fn open_file(path: &Path, args: &InstallArgs, pinned: Release, dry_run: bool) ->
 async fn ensure_shared_tenant(session: &mut Session) -> Result<()> {
     let operators_only = || CliError::new(Exit::Denied, "only operators can install an engine for all tenants");
     let mut client = session.client.duplicate();
-    match client.get::<serde_json::Value>("/v1/status").await {
+    match client.call_as::<serde_json::Value>(ops::GetStatus::at()).await {
         Err(failure) if failure.class == Class::Denied => return Err(operators_only().hint("omit --all-tenants")),
         status => status?,
     };
-    match client.get::<ItemResponse<Tenant>>(&format!("/v1/tenants/{SHARED_ENGINES_TENANT}")).await {
+    match client.call(ops::GetTenant::at(SHARED_ENGINES_TENANT)).await {
         Ok(found) if found.item.parent.is_none() => Ok(()),
         Ok(_) => Err(CliError::new(Exit::Conflict, format!("a subtenant uses the name {SHARED_ENGINES_TENANT}"))
             .hint(format!("smartnode tenant inspect {SHARED_ENGINES_TENANT}"))),
         Err(failure) if failure.class == Class::NotFound => {
             let request = json!({ "name": SHARED_ENGINES_TENANT });
-            Ok(client.send_only(Method::POST, &session.with_dry_run("/v1/tenants"), &request).await?)
+            Ok(client.call_only(ops::CreateTenant::at().dry_run(session.global.dry_run).partial_body(&request)).await?)
         }
         Err(failure) => Err(failure.into()),
     }

@@ -12,8 +12,8 @@ use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
 use fabric::human;
 use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
+use smartnode_api_types::ops::content::Binary;
+use smartnode_api_types::ops::{self, Call};
 use smartnode_api_types::types::StoredKey;
 use smartnode_kv::limits::{LIST_MAX, VALUE_BYTES_MAX};
 use smartnode_kv::namespace::{DEFAULT_BINDING, store_name};
@@ -154,26 +154,35 @@ impl Row for StoredKey {
     }
 }
 
-fn store_path(session: &Session, store: &str) -> String {
-    session.tenant_path(&format!("kv/{}", encode_segment(store)))
+fn list_keys(session: &Session, store: &str) -> Call<ops::ListKeys> {
+    ops::ListKeys::at(session.tenant(), store).with(ops::ListKeysQuery::LIMIT, LIST_MAX)
 }
 
-fn key_path(session: &Session, store: &str, key: &str) -> String {
-    format!("{}/value?key={}", store_path(session, store), encode_segment(key))
+fn put_key(
+    session: &Session,
+    (store, key): (&str, &str),
+    ttl_secs: Option<u64>,
+    metadata: Option<&str>,
+) -> Call<ops::PutKey, Binary> {
+    let call = ops::PutKey::at(session.tenant(), store).with(ops::PutKeyQuery::KEY, key);
+    call.with_each(ops::PutKeyQuery::TTL, ttl_secs).with_each(ops::PutKeyQuery::METADATA, metadata)
+}
+
+fn delete_key(session: &Session, store: &str, key: &str) -> Call<ops::DeleteKey> {
+    ops::DeleteKey::at(session.tenant(), store).with(ops::DeleteKeyQuery::KEY, key)
 }
 
 pub(crate) async fn run(session: &mut Session, command: KvCommand) -> Result<()> {
     match command {
         KvCommand::List { store, prefix } => {
             namespaces::check(session, &store).await?;
-            let query = format!("limit={LIST_MAX}&prefix={}", encode_segment(&prefix));
-            let path = store_path(session, &store.name()?);
-            output::print_list(session.global.output, &list_all::<StoredKey>(session, &path, &query).await?)
+            let call = list_keys(session, &store.name()?).with(ops::ListKeysQuery::PREFIX, &prefix);
+            output::print_list(session.global.output, &list_all(session, call).await?)
         }
         KvCommand::Get { store, key } => {
             namespaces::check(session, &store).await?;
-            let path = key_path(session, &store.name()?, &key);
-            let value = session.client.get_bytes(&path).await?;
+            let call = ops::GetKey::at(session.tenant(), &store.name()?).with(ops::GetKeyQuery::KEY, &key);
+            let value = session.client.call_bytes(call).await?;
             print_value(session.global.output, &key, &value)
         }
         KvCommand::Put(args) => put(session, args).await,
@@ -198,10 +207,9 @@ async fn put(session: &mut Session, args: PutArgs) -> Result<()> {
         let message = format!("the value exceeds the limit of {}", human::bytes(VALUE_BYTES_MAX as u64));
         return Err(CliError::new(Exit::Usage, message));
     }
-    let ttl = args.ttl.map(|ttl| format!("&ttl={}", ttl.as_secs())).unwrap_or_default();
-    let metadata = args.metadata.map(|json| format!("&metadata={}", encode_segment(&json))).unwrap_or_default();
-    let path = session.with_dry_run(&format!("{}{ttl}{metadata}", key_path(session, &args.store.name()?, &args.key)));
-    session.client.send_bytes(Method::PUT, &path, value).await?;
+    let ttl_secs = args.ttl.map(|ttl| ttl.as_secs());
+    let call = put_key(session, (&args.store.name()?, &args.key), ttl_secs, args.metadata.as_deref());
+    session.client.call_only(call.dry_run(session.global.dry_run).bytes(value)).await?;
     session.report_done(&format!("{}: key {} set", args.store, args.key))
 }
 
@@ -209,14 +217,13 @@ async fn delete(session: &mut Session, store: &StoreArgs, mut keys: Vec<String>,
     namespaces::check(session, store).await?;
     let name = store.name()?;
     if let Some(prefix) = prefix {
-        let query = format!("limit={LIST_MAX}&prefix={}", encode_segment(&prefix));
-        let found = list_all::<StoredKey>(session, &store_path(session, &name), &query).await?;
+        let call = list_keys(session, &name).with(ops::ListKeysQuery::PREFIX, &prefix);
+        let found = list_all(session, call).await?;
         keys = found.items.into_iter().map(|key| key.key).collect();
         session.confirm(&format!("Delete {} from {store}", human::count(keys.len(), "key")))?;
     }
     for key in &keys {
-        let path = key_path(session, &name, key);
-        session.write_no_response(Method::DELETE, &path, &json!({})).await?;
+        session.write_no_response(delete_key(session, &name, key)).await?;
     }
     session.report_done(&format!("deleted {} from {store}", human::count(keys.len(), "key")))
 }

@@ -22,9 +22,7 @@ mod view;
 mod watch;
 mod workerd;
 
-use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{AppTraffic, AppTrafficShare, RollBackApp, SetSecret};
 use smartnode_settings::error::Result;
 
@@ -87,7 +85,8 @@ pub(crate) async fn run(session: &mut Session, command: AppCommand) -> Result<()
 }
 
 async fn roll_back(session: &mut Session, name: &str, to: Option<u32>) -> Result<()> {
-    let operation = submit_change(session, name, (Method::POST, "/rollback"), &RollBackApp { to }).await?;
+    let operation =
+        submit_change(session, name, ops::RollBackApp::at(session.tenant(), name).body(&RollBackApp { to })).await?;
     let version = operation
         .and_then(|operation| operation.version)
         .map_or("an earlier version".into(), |it| format!("version {it}"));
@@ -96,19 +95,18 @@ async fn roll_back(session: &mut Session, name: &str, to: Option<u32>) -> Result
 
 async fn split_traffic(session: &mut Session, name: &str, shares: &[(u32, u8)]) -> Result<()> {
     let parts = shares.iter().map(|&(version, percent)| AppTrafficShare { version, percent }).collect();
-    submit_change(session, name, (Method::PUT, "/traffic"), &AppTraffic { parts }).await?;
+    submit_change(session, name, ops::SetAppTraffic::at(session.tenant(), name).body(&AppTraffic { parts })).await?;
     let parts: Vec<String> =
         shares.iter().map(|(version, percent)| format!("{percent}% to version {version}")).collect();
     session.report_done(&format!("traffic for {name}: {}", parts.join(", ")))
 }
 
 async fn run_secrets(session: &mut Session, command: SecretsCommand) -> Result<()> {
-    let path = |key: &str| format!("/secrets/{}", encode_segment(key));
     match command {
         SecretsCommand::Set { app, key } => {
             view::get_app(session, &app).await?;
             let value = SetSecret { value: read_secret(&format!("Value of {key}"))?, hex: false };
-            submit_change(session, &app, (Method::PUT, &path(&key)), &value).await?;
+            submit_change(session, &app, ops::SetAppSecret::at(session.tenant(), &app, &key).body(&value)).await?;
             session.report_done(&format!("secret {key} set for app {app}"))
         }
         SecretsCommand::List { app } => {
@@ -116,7 +114,7 @@ async fn run_secrets(session: &mut Session, command: SecretsCommand) -> Result<(
             output::print_object(session.global.output, &names, &names.join("\n"), || output::join_lines(&names))
         }
         SecretsCommand::Delete { app, key } => {
-            submit_change(session, &app, (Method::DELETE, &path(&key)), &json!({})).await?;
+            submit_change(session, &app, ops::DeleteAppSecret::at(session.tenant(), &app, &key)).await?;
             session.report_done(&format!("secret {key} deleted from app {app}"))
         }
     }
@@ -125,7 +123,7 @@ async fn run_secrets(session: &mut Session, command: SecretsCommand) -> Result<(
 async fn delete(session: &mut Session, name: &str) -> Result<()> {
     let app = view::get_app(session, name).await?;
     session.confirm(&format!("Delete app {name} and all its versions from tenant {}", session.global.tenant()))?;
-    if submit_change(session, name, (Method::DELETE, ""), &json!({})).await?.is_none() {
+    if submit_change(session, name, ops::DeleteApp::at(session.tenant(), name)).await?.is_none() {
         return Ok(());
     }
     if let Some(volume) = &app.volume {

@@ -2,13 +2,14 @@
 
 use clap::Args;
 use fabric::human;
-use smartnode_api_types::client::{Address, encode_segment};
-use smartnode_api_types::types::{APP_LABEL, App, ItemResponse, Machine, Status};
+use smartnode_api_types::client::Address;
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{APP_LABEL, App};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use crate::deployment::explain_old_node;
 use crate::flags::ListArgs;
-use crate::lists::{list_all, list_query};
+use crate::lists::list_all;
 use crate::merged_logs::{LogSelection, print_logs};
 use crate::output::{self, Row};
 use crate::session::Session;
@@ -63,7 +64,7 @@ async fn node_host(session: &mut Session) -> Result<String> {
     if let address @ Address::Tls(_) = session.client.address() {
         return Ok(address.host().to_owned());
     }
-    match session.client.get::<Status>("/v1/status").await {
+    match session.client.call(ops::GetStatus::at()).await {
         // Tenants may not read the status. A connection without TLS is local, so the node runs on this host.
         Err(failure) if failure.class == smartnode_api_types::failure::Class::Denied => Ok("localhost".to_owned()),
         status => Ok(host_part(&status?.address).to_owned()),
@@ -80,14 +81,9 @@ fn with_urls(mut app: App, host: &str) -> App {
     app
 }
 
-/// The path of an app in the API.
-pub(crate) fn app_path(session: &Session, name: &str) -> String {
-    session.tenant_path(&format!("apps/{}", encode_segment(name)))
-}
-
 /// Fetches an app, or fails with `not found`.
 pub(crate) async fn get_app(session: &mut Session, name: &str) -> Result<App> {
-    Ok(session.client.get::<ItemResponse<App>>(&app_path(session, name)).await.map_err(explain_old_node)?.item)
+    Ok(session.client.call(ops::GetApp::at(session.tenant(), name)).await.map_err(explain_old_node)?.item)
 }
 
 /// Fetches an app and fills in its URLs.
@@ -97,8 +93,7 @@ pub(crate) async fn get_app_with_urls(session: &mut Session, name: &str) -> Resu
 }
 
 pub(crate) async fn list(session: &mut Session, args: &ListArgs) -> Result<()> {
-    let path = session.tenant_path("apps");
-    let mut apps = list_all::<App>(session, &path, &list_query(args)).await?;
+    let mut apps = list_all(session, ops::ListApps::at(session.tenant()).full_page().labels(&args.labels)).await?;
     let host = node_host(session).await?;
     apps.items = apps.items.into_iter().map(|app| with_urls(app, &host)).collect();
     output::print_list(session.global.output, &apps)
@@ -107,10 +102,10 @@ pub(crate) async fn list(session: &mut Session, args: &ListArgs) -> Result<()> {
 /// `app logs`: the merged output of all machines of an app, of its schedules and of its previews.
 pub(crate) async fn logs(session: &mut Session, AppLogsArgs { name, follow, tail }: AppLogsArgs) -> Result<()> {
     get_app(session, &name).await?;
-    let query = list_query(&ListArgs { labels: vec![format!("{APP_LABEL}={name}")] });
+    let labels = [format!("{APP_LABEL}={name}")];
     let machines = async |session: &mut Session| -> Result<Vec<String>> {
-        let path = session.tenant_path("machines");
-        let machines = list_all::<Machine>(session, &path, &query).await?.items;
+        let machines =
+            list_all(session, ops::ListMachines::at(session.tenant()).full_page().labels(&labels)).await?.items;
         if machines.is_empty() && !follow {
             return Err(CliError::new(Exit::NotFound, format!("app {name} has no running instances"))
                 .hint(format!("wait for the next instance: smartnode app logs {name} --follow")));

@@ -15,8 +15,8 @@ use fabric::rpc::Refusal;
 use fabric::seams::random_bytes;
 use fabric::seams::real::KernelEntropy;
 use futures_util::stream;
-use smartnode_api_types::backend::Method;
 use smartnode_api_types::failure::Class;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{BackUpCluster, CreateBackup, TimeArg, UpdateBackupSchedule, VolumeBackups};
 use smartnode_backup::targets::{BackupOptions, store_backup};
 use smartnode_settings::error::{CliError, Exit};
@@ -65,7 +65,7 @@ pub(crate) struct RestoreTargetArgs {
 /// Creates a backup now, or changes the cluster's backup schedule.
 pub(crate) async fn run(session: &mut Session, images: Option<bool>, args: BackupTargetArgs) -> Result<(), CliError> {
     if args.flags.removes_schedule() {
-        session.write_no_response(Method::PUT, "/v1/backup", &serde_json::json!({})).await?;
+        session.write_no_response(ops::SetClusterSchedule::at().partial_body(&serde_json::json!({}))).await?;
         return session.report_done("scheduled cluster backups disabled");
     }
     if args.flags.selects_schedule() {
@@ -85,7 +85,7 @@ async fn run_schedule(
     args: &BackupTargetArgs,
     update: UpdateBackupSchedule,
 ) -> Result<(), CliError> {
-    let current = match session.client.get::<VolumeBackups>("/v1/backup").await {
+    let current = match session.client.call(ops::GetClusterSchedule::at()).await {
         current if update == UpdateBackupSchedule::default() => return schedule::print(session, &current?),
         Err(failure) if failure.class == Class::NotFound => None,
         current => Some(current?),
@@ -102,7 +102,7 @@ async fn run_schedule(
         }
     }
     let mut saved: VolumeBackups = if args.flags.merges(current.as_ref(), &update)? {
-        session.write(Method::PATCH, "/v1/backup", &update).await?
+        session.write(ops::UpdateClusterSchedule::at().body(&update)).await?
     } else {
         let request = BackUpCluster {
             place: update.place,
@@ -110,13 +110,13 @@ async fn run_schedule(
             keep: update.keep.unwrap_or(repository::DEFAULT_KEEP),
             images: update.images.unwrap_or_default(),
         };
-        session.write(Method::PUT, "/v1/backup", &request).await?
+        session.write(ops::SetClusterSchedule::at().body(&request)).await?
     };
     if session.should_wait() && !saved.paused {
         let (first, poller) = (FirstBackupWait::new(&saved), Poller::new(session));
         while let Some(state) = first.pending(&saved)? {
             poller.pause(&state).await?;
-            saved = session.client.get("/v1/backup").await?;
+            saved = session.client.call(ops::GetClusterSchedule::at()).await?;
         }
         if let Some(to) = args.to.as_ref().filter(|_| !first.is_due()) {
             session.info(EXTRA_BACKUP_NOTE);
@@ -148,7 +148,7 @@ async fn back_up_now(
     let store = target.open(env.clock.clone()).map_err(repository_error)?;
     let progress = Progress::new(session.global.quiet);
     progress.update("backing up the cluster");
-    let response = session.client.download("/v1/backup", &CreateBackup { images }).await?;
+    let response = session.client.call_stream(ops::BackUpCluster::at().body(&CreateBackup { images })).await?;
     let chunks = stream::unfold(response, |mut response| async move {
         let chunk = response.next_chunk().await.map_err(CliError::from).transpose()?;
         Some((chunk.map(|chunk| chunk.to_vec()), response))

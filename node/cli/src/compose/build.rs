@@ -7,9 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use fabric::binaries;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{Chunks, Image};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::Chunks;
 use smartnode_compose::plan::{BUILDERS, Build};
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::process::Command;
@@ -100,10 +99,10 @@ pub(crate) async fn build(session: &mut Session, build: &Build) -> Result<()> {
             format!("{name} failed to save the image for service {}", build.service),
         ));
     }
-    let (path, mut client) =
-        (session.tenant_path(&format!("images/{}/import", encode_segment(&build.image))), session.client.duplicate());
+    let mut client = session.client.duplicate();
     client.timeout = smartnode_api_types::limits::API_PACK_TIMEOUT;
-    let image: Image = client.send(Method::POST, &path, &Chunks { chunks }).await?;
+    let image =
+        client.call(ops::ImportImageChunks::at(session.tenant(), &build.image).body(&Chunks { chunks })).await?;
     session.info(&format!("image {} built", image.name));
     Ok(())
 }

@@ -1,12 +1,12 @@
 //! `down`: deletes a project. Volumes are only deleted on request.
 
 use clap::Args;
-use smartnode_api_types::backend::Method;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::DownProject;
 use smartnode_settings::error::Result;
 
 use super::local_files::LocalFiles;
-use super::project::{ProjectArgs, bundle_source, project_path};
+use super::project::{ProjectArgs, bundle_source};
 use super::up::{longest_stop_timeout_ms, print_changes};
 use crate::deployment;
 use crate::session::Session;
@@ -29,19 +29,19 @@ pub(crate) async fn down(session: &mut Session, args: DownArgs) -> Result<()> {
     session.global.allow_for_shutdown(plan.as_ref().and_then(longest_stop_timeout_ms));
     let request =
         DownProject { volumes: args.volumes, source: project.and_then(|project| bundle_source(&project).ok()) };
-    let path = format!("{}/down", project_path(session, &name));
+    let call = ops::DownProject::at(session.tenant(), &name).body(&request);
     if session.global.dry_run {
-        print_changes(session, &deployment::fetch_plan(session, Method::POST, &path, &request).await?);
+        print_changes(session, &deployment::fetch_plan(session, call).await?);
     } else {
         if args.volumes && !session.global.yes {
-            let changes = deployment::fetch_plan(session, Method::POST, &path, &request).await?.changes.into_iter();
+            let changes = deployment::fetch_plan(session, call.clone()).await?.changes.into_iter();
             let volumes: Vec<String> =
                 changes.filter(|change| change.kind == "volume").map(|change| change.name).collect();
             if !volumes.is_empty() {
                 session.confirm(&format!("Delete volumes {} and all their data", volumes.join(", ")))?;
             }
         }
-        deployment::execute(session, (Method::POST, &path), &request, "smartnode projects").await?;
+        deployment::execute(session, call, "smartnode projects").await?;
     }
     session.report_done(&format!("project {name} is down"))
 }

@@ -5,14 +5,15 @@ use std::collections::BTreeSet;
 use clap::Args;
 use serde::Deserialize;
 use serde_json::Value;
-use smartnode_api_types::types::{Image, Network, internal_firewall};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{Network, internal_firewall};
 use smartnode_compose::export::{self as file, RunningService};
 use smartnode_compose::plan;
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::project::project_query;
+use super::project::project_label;
 use crate::image::short_reference;
-use crate::lists::list_all;
+use crate::lists::{list_all, list_all_as};
 use crate::output;
 use crate::session::Session;
 
@@ -40,19 +41,17 @@ struct MachineRef {
 
 /// `export`: writes all services, and the machines that belong to no service.
 pub(crate) async fn export(session: &mut Session, args: ExportArgs) -> Result<()> {
-    let query = match &args.project_name {
-        Some(name) => project_query(name),
-        None => format!("limit={}", smartnode_api_types::limits::API_LIST_MAX),
-    };
-    let path = session.tenant_path("services");
-    let services = list_all::<Resource>(session, &path, &query).await?.items;
-    let path = session.tenant_path("machines");
-    let machines = list_all::<Resource>(session, &path, &query).await?.items;
-    let path = session.tenant_path("images");
-    let all = format!("limit={}", smartnode_api_types::limits::API_LIST_MAX);
-    let images = list_all::<Image>(session, &path, &all).await?.items;
-    let path = session.tenant_path("networks");
-    let networks = list_all::<Network>(session, &path, &all).await?.items;
+    let labels = Vec::from_iter(args.project_name.as_deref().map(project_label));
+    let services =
+        list_all_as::<Resource>(session, ops::ListServices::at(session.tenant()).full_page().labels(&labels))
+            .await?
+            .items;
+    let machines =
+        list_all_as::<Resource>(session, ops::ListMachines::at(session.tenant()).full_page().labels(&labels))
+            .await?
+            .items;
+    let images = list_all(session, ops::ListImages::at(session.tenant()).full_page()).await?.items;
+    let networks = list_all(session, ops::ListNetworks::at(session.tenant()).full_page()).await?.items;
     let in_service: BTreeSet<&String> =
         services.iter().flat_map(|service| &service.machines).map(|machine| &machine.name).collect();
     let standalone = machines.iter().filter(|machine| !in_service.contains(&machine.name));

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use clap::ValueEnum;
 use fabric::human;
-use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{ItemResponse, PlannedFolder, ProjectFolder, Volume};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{ItemResponse, PlannedFolder, ProjectFolder};
 use smartnode_compose::files::{FileKind, Files};
 use smartnode_compose::plan::Plan;
 use smartnode_project::manifest::{Changes, Manifest};
@@ -165,8 +165,9 @@ impl FolderUploads {
     /// Saves the local sync states. They are optional, so errors are ignored.
     pub(crate) async fn save_states(self, session: &mut Session) {
         for (volume, state) in self.pending_states {
-            let path = session.tenant_path(&format!("volumes/{}", encode_segment(&volume)));
-            if let Ok(ItemResponse { item, .. }) = session.client.get::<ItemResponse<Volume>>(&path).await {
+            if let Ok(ItemResponse { item, .. }) =
+                session.client.call(ops::GetVolume::at(session.tenant(), &volume)).await
+            {
                 let _ = state.write(&item.id);
             }
         }

@@ -1,13 +1,12 @@
 //! `projects stop`, `start` and `restart`.
 
 use clap::{Args, Subcommand};
-use serde_json::json;
-use smartnode_api_types::backend::Method;
+use smartnode_api_types::ops::{self, Call};
 use smartnode_api_types::types::LifecycleAction;
 use smartnode_settings::error::Result;
 
-use super::project::{ProjectArgs, project_path};
-use crate::deployment;
+use super::project::ProjectArgs;
+use crate::deployment::{self, DeployOperation};
 use crate::session::Session;
 
 #[derive(Debug, Subcommand)]
@@ -38,13 +37,21 @@ pub(super) async fn run(session: &mut Session, command: LifecycleCommand) -> Res
         Some(name) => name,
         None => ProjectArgs::default().resolve()?.0,
     };
-    let (path, body) = (format!("{}/{}", project_path(session, &name), action.verb()), json!({}));
+    match action {
+        LifecycleAction::Start => apply(session, action, ops::StartProject::at(session.tenant(), &name)).await?,
+        LifecycleAction::Stop => apply(session, action, ops::StopProject::at(session.tenant(), &name)).await?,
+        LifecycleAction::Restart => apply(session, action, ops::RestartProject::at(session.tenant(), &name)).await?,
+    }
+    session.report_done(&format!("project {name} {}", action.participle()))
+}
+
+async fn apply(session: &mut Session, action: LifecycleAction, call: Call<impl DeployOperation>) -> Result<()> {
     if session.global.dry_run {
-        for change in deployment::fetch_plan(session, Method::POST, &path, &body).await?.changes {
+        for change in deployment::fetch_plan(session, call).await?.changes {
             session.info(&format!("service {} would be {}", change.name, action.participle()));
         }
     } else {
-        deployment::execute(session, (Method::POST, &path), &body, "smartnode projects").await?;
+        deployment::execute(session, call, "smartnode projects").await?;
     }
-    session.report_done(&format!("project {name} {}", action.participle()))
+    Ok(())
 }

@@ -2,13 +2,12 @@
 
 use clap::Args;
 use fabric::human;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{ItemResponse, OperationState, Project};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::lifecycle::{self, LifecycleCommand};
-use super::project::project_path;
-use crate::flags::ListArgs;
-use crate::lists::{list_all, list_query};
+use crate::lists::list_all;
 use crate::output::{self, Row};
 use crate::session::Session;
 
@@ -63,11 +62,9 @@ pub(crate) async fn projects(session: &mut Session, args: ProjectsArgs) -> Resul
         return lifecycle::run(session, command).await;
     }
     if let Some(name) = args.name {
-        let ItemResponse { item, .. } =
-            session.client.get::<ItemResponse<Project>>(&project_path(session, &name)).await?;
+        let ItemResponse { item, .. } = session.client.call(ops::GetProject::at(session.tenant(), &name)).await?;
         return output::print_details(session.global.output, &item, &name);
     }
-    let path = session.tenant_path("projects");
-    let all = list_all::<Project>(session, &path, &list_query(&ListArgs::default())).await?;
+    let all = list_all(session, ops::ListProjects::at(session.tenant()).full_page()).await?;
     output::print_list(session.global.output, &all)
 }

@@ -2,12 +2,12 @@
 
 use clap::Args;
 use serde_json::Value;
-use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::failure::Class;
-use smartnode_api_types::types::{ItemResponse, Machine, Service};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::Machine;
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::project::{ProjectArgs, belongs_to, project_query};
+use super::project::{ProjectArgs, belongs_to, project_label};
 use super::service_names::{exists, find_service};
 use crate::lists::list_all;
 use crate::log_search::search;
@@ -58,26 +58,20 @@ pub(crate) async fn logs(session: &mut Session, args: LogsArgs) -> Result<()> {
                 "--search accepts at most one name; omit it to search all machines",
             ));
         }
-        let (name, lines) = (names.into_iter().next(), tail.map(|lines| lines.to_string()));
-        return search(
-            session,
-            [
-                ("search", Some(text)),
-                ("name", name),
-                ("since", since),
-                ("until", until),
-                ("lines", lines),
-                ("before", before),
-            ],
-        )
-        .await;
+        let call = ops::SearchLogs::at(session.tenant())
+            .with(ops::SearchLogsQuery::SEARCH, &text)
+            .with_each(ops::SearchLogsQuery::NAME, names.first().map(String::as_str))
+            .with_each(ops::SearchLogsQuery::SINCE, since.as_deref())
+            .with_each(ops::SearchLogsQuery::UNTIL, until.as_deref())
+            .with_each(ops::SearchLogsQuery::LINES, tail.map(|lines| u32::try_from(lines).unwrap_or(u32::MAX)))
+            .with_each(ops::SearchLogsQuery::BEFORE, before.as_deref());
+        return search(session, call).await;
     }
     let project =
         ProjectArgs { files: args.files.clone(), project_name: args.project_name.clone(), ..ProjectArgs::default() };
     let mut not_found = None;
     if let [name] = &args.names[..] {
-        let path = session.tenant_path(&format!("machines/{}", encode_segment(name)));
-        match session.client.get::<Value>(&path).await {
+        match session.client.call_as::<Value>(ops::GetMachine::at(session.tenant(), name)).await {
             Err(failure) if matches!(failure.class, Class::NotFound | Class::Invalid) => {
                 not_found = Some(CliError::from(failure))
             }
@@ -85,7 +79,7 @@ pub(crate) async fn logs(session: &mut Session, args: LogsArgs) -> Result<()> {
                 found?;
                 let LogsArgs { follow, tail, since, until, timestamps, .. } = args;
                 let of_machine = OfMachine { name: name.clone(), follow, tail, since, until, timestamps };
-                return streams::run_logs(session, &format!("{path}/logs"), of_machine).await;
+                return streams::run_logs(session, of_machine).await;
             }
         }
     }
@@ -114,7 +108,9 @@ async fn find_sources(session: &mut Session, names: &[String]) -> Result<Option<
     for name in names {
         match find_service(session, name).await? {
             Some(service) => sources.services.push(service),
-            None if exists(session, "machines", name).await? => sources.machines.push(name.clone()),
+            None if exists(session, ops::GetMachine::at(session.tenant(), name)).await? => {
+                sources.machines.push(name.clone())
+            }
             None => return Ok(None),
         }
     }
@@ -126,8 +122,7 @@ async fn merged_logs(session: &mut Session, sources: LogSources, args: LogsArgs)
     let machines = async |session: &mut Session| -> Result<Vec<String>> {
         let mut machines = sources.machines.clone();
         for name in &sources.services {
-            let path = session.tenant_path(&format!("services/{}", encode_segment(name)));
-            match session.client.get::<ItemResponse<Service>>(&path).await {
+            match session.client.call(ops::GetService::at(session.tenant(), name)).await {
                 // `--follow` continues across `down` and `up`.
                 Err(failure) if failure.class == Class::NotFound => {}
                 service => machines.extend(service?.item.machines.into_iter().map(|machine| machine.name)),
@@ -146,8 +141,10 @@ async fn service_logs(
 ) -> Result<()> {
     let LogsArgs { names, follow, tail, since, until, timestamps, .. } = args;
     let machines = async |session: &mut Session| -> Result<Vec<String>> {
-        let path = session.tenant_path("machines");
-        let machines = list_all::<Machine>(session, &path, &project_query(project)).await?.items;
+        let machines =
+            list_all(session, ops::ListMachines::at(session.tenant()).full_page().labels(&[project_label(project)]))
+                .await?
+                .items;
         let is_selected = |machine: &Machine| names.is_empty() || names.iter().any(|name| belongs_to(machine, name));
         let selected: Vec<String> = machines.into_iter().filter(is_selected).map(|machine| machine.name).collect();
         // If the name matches no service either, report the earlier "machine not found" error.

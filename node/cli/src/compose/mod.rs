@@ -18,7 +18,7 @@ mod service_names;
 mod up;
 
 use clap::Args;
-use smartnode_api_types::types::Machine;
+use smartnode_api_types::ops;
 use smartnode_compose::Level;
 use smartnode_compose::plan::{names, plan};
 use smartnode_settings::error::Result;
@@ -28,7 +28,7 @@ pub(crate) use self::export::{ExportArgs, export};
 pub(crate) use self::list::{ProjectsArgs, projects};
 use self::local_files::LocalFiles;
 pub(crate) use self::logs::{LogsArgs, logs};
-use self::project::{ProjectArgs, belongs_to, print_diagnostics, project_query};
+use self::project::{ProjectArgs, belongs_to, print_diagnostics, project_label};
 pub(crate) use self::service_names::{exists, find_service};
 pub(crate) use self::up::{UpArgs, up};
 use super::flags::{Global, Output};
@@ -105,8 +105,8 @@ pub(crate) async fn ps(session: &mut Session, args: PsArgs) -> Result<()> {
         return machine::list(session, MachineListArgs::default()).await;
     }
     let (name, _) = args.project.resolve()?;
-    let path = session.tenant_path("machines");
-    let mut machines = list_all::<Machine>(session, &path, &project_query(&name)).await?;
+    let mut machines =
+        list_all(session, ops::ListMachines::at(session.tenant()).full_page().labels(&[project_label(&name)])).await?;
     machines
         .items
         .retain(|machine| args.services.is_empty() || args.services.iter().any(|service| belongs_to(machine, service)));

@@ -1,9 +1,7 @@
 //! Loads a command's project and locates its objects in the cluster.
 
 use clap::Args;
-use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::limits::API_LIST_MAX;
 use smartnode_api_types::types::{Machine, MachineSpec, ProjectSource};
 use smartnode_compose::bundle::FileBundle;
 use smartnode_compose::{ComposeError, Diagnostic, Level, LoadOptions, Project};
@@ -12,7 +10,6 @@ use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::local_files::LocalFiles;
 use crate::output;
-use crate::session::Session;
 
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct ProjectArgs {
@@ -125,14 +122,9 @@ pub(crate) fn has_alias(spec: &MachineSpec, service: &str) -> bool {
     aliases.is_some_and(|aliases| aliases.split(',').any(|alias| alias.eq_ignore_ascii_case(service)))
 }
 
-/// The list query that selects a project's objects.
-pub(crate) fn project_query(name: &str) -> String {
-    format!("limit={API_LIST_MAX}&label={}", encode_segment(&format!("{PROJECT_LABEL}={name}")))
-}
-
-/// The path of a project in the API.
-pub(crate) fn project_path(session: &Session, name: &str) -> String {
-    session.tenant_path(&format!("projects/{}", encode_segment(name)))
+/// The label filter that selects a project's resources.
+pub(crate) fn project_label(name: &str) -> String {
+    format!("{PROJECT_LABEL}={name}")
 }
 
 /// Packs the resolved project and the files it needs for the API.

@@ -1,23 +1,20 @@
 //! Finds a service by its cluster name, its key in a compose file or its `container_name`.
 
 use serde_json::Value;
-use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::failure::Class;
-use smartnode_api_types::limits::API_LIST_MAX;
-use smartnode_api_types::types::Service;
+use smartnode_api_types::ops::{self, Call};
 use smartnode_compose::plan::names::sanitize;
 use smartnode_settings::ALIASES_LABEL;
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::local_files::LocalFiles;
-use super::project::{ProjectArgs, has_alias, project_query};
+use super::project::{ProjectArgs, has_alias, project_label};
 use crate::lists::list_all;
 use crate::session::Session;
 
-/// Whether `collection`, such as `machines`, has an item with this name that the caller can see.
-pub(crate) async fn exists(session: &mut Session, collection: &str, name: &str) -> Result<bool> {
-    let path = session.tenant_path(&format!("{collection}/{}", encode_segment(name)));
-    match session.client.get::<Value>(&path).await {
+/// Whether the resource that `get` requests exists, and the caller can see it.
+pub(crate) async fn exists(session: &mut Session, get: Call<impl Sized>) -> Result<bool> {
+    match session.client.call_as::<Value>(get).await {
         Ok(_) => Ok(true),
         // A name from a compose file may contain characters that are invalid in the cluster.
         Err(failure) if matches!(failure.class, Class::NotFound | Class::Invalid) => Ok(false),
@@ -33,18 +30,18 @@ pub(crate) async fn find_service(session: &mut Session, name: &str) -> Result<Op
     let project = is_in_project.then(|| args.load(&[]).map(|project| project.name));
     if let Some(Ok(project)) = &project {
         let full_name = sanitize(&format!("{project}-{name}"));
-        match find_alias(session, &project_query(project), name, &full_name).await {
+        match find_alias(session, &project_label(project), name, &full_name).await {
             Ok(None) => {}
             // A token that is limited to specific services cannot list them.
             Err(error) if error.exit == Exit::Denied => {
-                if exists(session, "services", &full_name).await? {
+                if exists(session, ops::GetService::at(session.tenant(), &full_name)).await? {
                     return Ok(Some(full_name));
                 }
             }
             found => return found,
         }
     }
-    if exists(session, "services", name).await? {
+    if exists(session, ops::GetService::at(session.tenant(), name)).await? {
         return Ok(Some(name.to_owned()));
     }
     match project {
@@ -53,17 +50,18 @@ pub(crate) async fn find_service(session: &mut Session, name: &str) -> Result<Op
             session.info(&format!("warning: failed to look up {name} in the compose file: {}", error.cause));
             Ok(None)
         }
-        None => match find_alias(session, &format!("limit={API_LIST_MAX}&label={ALIASES_LABEL}"), name, name).await {
+        None => match find_alias(session, ALIASES_LABEL, name, name).await {
             Err(error) if error.exit == Exit::Denied => Ok(None),
             found => found,
         },
     }
 }
 
-/// Among the services that `query` selects, the one named `preferred`, or else the only one that has the alias.
-async fn find_alias(session: &mut Session, query: &str, alias: &str, preferred: &str) -> Result<Option<String>> {
-    let (path, mut names) = (session.tenant_path("services"), Vec::new());
-    for service in list_all::<Service>(session, &path, query).await?.items {
+/// Among the services that `label` selects, the one named `preferred`, or else the only one that has the alias.
+async fn find_alias(session: &mut Session, label: &str, alias: &str, preferred: &str) -> Result<Option<String>> {
+    let mut names = Vec::new();
+    for service in list_all(session, ops::ListServices::at(session.tenant()).full_page().labels(&[label])).await?.items
+    {
         if service.name == preferred {
             return Ok(Some(service.name));
         }

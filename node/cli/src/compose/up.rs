@@ -4,8 +4,9 @@ use clap::Args;
 use fabric::codes;
 use fabric::human::count;
 use serde::Serialize;
-use smartnode_api_types::backend::Method;
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::ops::content::Json;
+use smartnode_api_types::ops::{self, Call};
 use smartnode_api_types::types::SiteDeploymentKind;
 use smartnode_api_types::types::{
     DeploymentPlan, ImagePullPolicy, PlannedAction, PutProject, RollBackProject, ServiceNames, UpOptions,
@@ -18,8 +19,8 @@ use smartnode_settings::error::{CliError, Exit, Result};
 use super::folder_sync::{FolderUploads, SyncMode, check_nested};
 use super::images::{ensure_built_images, registry_logins, restore_deleted_images};
 use super::local_files::LocalFiles;
-use super::project::{ProjectArgs, bundle_source, locate_failure, print_diagnostics, project_path, usage_error};
-use crate::deployment::{self, OperationError};
+use super::project::{ProjectArgs, bundle_source, locate_failure, print_diagnostics, usage_error};
+use crate::deployment::{self, DeployOperation, OperationError};
 use crate::image::PullPolicy;
 use crate::output;
 use crate::session::Session;
@@ -90,7 +91,7 @@ pub(crate) async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
     let options = UpOptions { left_out: project.disabled_services.keys().cloned().collect(), ..args.options(session) };
     let mut request = PutProject { source: bundle_source(&project)?, options, ..PutProject::default() };
     args.project.attach_original(&project, &mut request.source);
-    let path = project_path(session, &project.name);
+    let put = ops::PutProject::at(session.tenant(), &project.name);
     let rollout = Rollout::check(session, (SiteDeploymentKind::Project, &project.name), args.sites.request()).await?;
     if rollout.has_changes() {
         // Images and secrets get their content only during the deployment.
@@ -102,13 +103,13 @@ pub(crate) async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
         rollout.check_names(session, names.collect()).await?;
     }
     if session.global.dry_run {
-        return dry_run(session, (&project, &plan), &path, request, &args).await;
+        return dry_run(session, (&project, &plan), request, &args).await;
     }
     request.images = ensure_built_images(session, &project, &plan, (args.pull, args.build)).await?;
     restore_deleted_images(session, (&project, &plan), (args.pull, args.build), &mut request.images).await?;
     let mut uploads = FolderUploads::default();
     if plan.volumes.iter().any(|volume| volume.folder.is_some() || volume.filled_from.is_some()) {
-        let planned = deployment::fetch_plan(session, Method::PUT, &path, &request)
+        let planned = deployment::fetch_plan(session, put.clone().body(&request))
             .await
             .map_err(|failure| locate_failure(&project, failure))?;
         check_nested(&plan, &planned.folders)?;
@@ -118,7 +119,7 @@ pub(crate) async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
     }
     request.logins = registry_logins(session, &plan);
     let accept = |request: &mut PutProject| request.options.accept_loss = true;
-    execute_with_confirmation(session, (Method::PUT, &path), (request, accept), &project.name, Some(&project)).await?;
+    execute_with_confirmation(session, put, (request, accept), &project.name, Some(&project)).await?;
     uploads.save_states(session).await;
     rollout.finish(session, true).await?;
     let names: Vec<String> = plan.services.iter().map(|service| service.name.clone()).collect();
@@ -128,13 +129,13 @@ pub(crate) async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
 /// Submits a request and waits for it. If it would lose data, asks for confirmation, applies `accept` and resubmits.
 async fn execute_with_confirmation<B: Serialize>(
     session: &mut Session,
-    (method, path): (Method, &str),
+    call: Call<impl DeployOperation, Json<B>>,
     (mut body, accept): (B, fn(&mut B)),
     name: &str,
     project: Option<&Project>,
 ) -> Result<()> {
     let status_command = format!("smartnode projects {name}");
-    let mut result = deployment::execute(session, (method.clone(), path), &body, &status_command).await;
+    let mut result = deployment::execute(session, call.clone().body(&body), &status_command).await;
     if let Err(OperationError::Failed(Failure { refusal, .. })) = &result
         && refusal.code == codes::LOSS
     {
@@ -144,7 +145,7 @@ async fn execute_with_confirmation<B: Serialize>(
             refusal.value.as_deref().unwrap_or("them")
         ))?;
         accept(&mut body);
-        result = deployment::execute(session, (method, path), &body, &status_command).await;
+        result = deployment::execute(session, call.body(&body), &status_command).await;
     }
     match (result, project) {
         (Err(OperationError::Failed(failure)), Some(project)) => Err(locate_failure(project, failure)),
@@ -160,14 +161,14 @@ pub(super) fn longest_stop_timeout_ms(plan: &Plan) -> Option<u64> {
 async fn dry_run(
     session: &mut Session,
     (project, plan): (&Project, &Plan),
-    path: &str,
     mut request: PutProject,
     args: &UpArgs,
 ) -> Result<()> {
     let check = async {
         request.images = ensure_built_images(session, project, plan, (args.pull, args.build)).await?;
         request.options.assume_built = request.images.len() < plan.builds.len();
-        match deployment::fetch_plan(session, Method::PUT, path, &request).await {
+        match deployment::fetch_plan(session, ops::PutProject::at(session.tenant(), &project.name).body(&request)).await
+        {
             Err(failure) if request.options.assume_built && failure.refusal.code == "unknown-field" => {
                 session.info(
                     "warning: skipped the remaining checks: on nodes older than version 0.5, these checks require \
@@ -234,13 +235,13 @@ pub(crate) fn print_changes(session: &Session, plan: &DeploymentPlan) {
 
 async fn roll_back(session: &mut Session, args: &UpArgs, to: Option<u64>) -> Result<()> {
     let (name, _) = args.project.resolve()?;
-    let (path, request) =
-        (format!("{}/rollback", project_path(session, &name)), RollBackProject { to, options: args.options(session) });
+    let (call, request) =
+        (ops::RollBackProject::at(session.tenant(), &name), RollBackProject { to, options: args.options(session) });
     if session.global.dry_run {
-        print_changes(session, &deployment::fetch_plan(session, Method::POST, &path, &request).await?);
+        print_changes(session, &deployment::fetch_plan(session, call.body(&request)).await?);
     } else {
         let accept = |request: &mut RollBackProject| request.options.accept_loss = true;
-        execute_with_confirmation(session, (Method::POST, &path), (request, accept), &name, None).await?;
+        execute_with_confirmation(session, call, (request, accept), &name, None).await?;
     }
     let version = to.map_or("an earlier version".to_owned(), |number| format!("version {number}"));
     session.report_done(&format!("rolled {name} back to {version}"))

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use smartnode_api_types::client::{Address, Client};
 use smartnode_api_types::failure::{Class, Failure};
-use smartnode_api_types::types::{List, Liveness, Node, Operation, OperationState, Status};
+use smartnode_api_types::ops::{self, Call, LongPoll};
+use smartnode_api_types::types::{Liveness, Node, Operation, OperationState, Status};
 use smartnode_lab::{Lab, LabError};
 use smartnode_settings::error::{CliError, Exit};
 
@@ -16,7 +17,7 @@ pub(crate) const NODES: usize = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the node holds a long-poll request.
-const LONG_POLL_MS: u64 = 2_000;
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Log lines shown when a daemon fails to start.
 const LOG_LINES: usize = 12;
 
@@ -114,7 +115,7 @@ impl DemoCluster {
                 );
                 return Err(CliError::new(Exit::Failed, message));
             }
-            if self.client(index).get_text("/readyz").await.is_ok() {
+            if self.client(index).call_text(ops::CheckReady::at()).await.is_ok() {
                 return Ok(());
             }
             if Instant::now() >= deadline {
@@ -147,7 +148,7 @@ impl DemoCluster {
             let mut client = self.client(*index);
             let description = format!("{} to report the new state of {name}", self.node_name(*index));
             self.wait_for(&description, async || {
-                let nodes: List<Node> = client.get("/v1/nodes").await.ok()?;
+                let nodes = client.call(ops::ListNodes::at()).await.ok()?;
                 nodes.items.iter().any(|node| node.name == name && is_expected(node)).then_some(())
             })
             .await?;
@@ -158,8 +159,8 @@ impl DemoCluster {
     /// Waits until the cluster tolerates the loss of any single node.
     pub(crate) async fn wait_fault_tolerant(&self, index: usize) -> Result<Status, CliError> {
         let mut client = self.client(index);
-        let path = format!("/v1/status?wait_tolerance=1&timeout_ms={LONG_POLL_MS}");
-        self.wait_for("the cluster to become fault tolerant", async || client.get(&path).await.ok()).await
+        let call = ops::GetStatus::at().with(ops::GetStatusQuery::WAIT_TOLERANCE, 1).timeout(LONG_POLL_TIMEOUT);
+        self.wait_for("the cluster to become fault tolerant", async || client.call(call.clone()).await.ok()).await
     }
 
     /// Repeats a long-poll request until the node reports that the state is reached. Retries on timeouts and connection
@@ -167,12 +168,12 @@ impl DemoCluster {
     pub(crate) async fn long_poll<T: serde::de::DeserializeOwned>(
         &self,
         index: usize,
-        path: &str,
+        call: Call<impl LongPoll>,
     ) -> Result<T, CliError> {
         let mut client = self.client(index);
-        let path = format!("{path}&timeout_ms={LONG_POLL_MS}");
+        let call = call.timeout(LONG_POLL_TIMEOUT);
         let result: Result<T, Failure> = self
-            .wait_for(&path, async || match client.get::<T>(&path).await {
+            .wait_for(call.target(), async || match client.call_as::<T>(call.clone()).await {
                 Err(failure) if matches!(failure.class, Class::Timeout | Class::Unreachable) => None,
                 response => Some(response),
             })
@@ -182,8 +183,7 @@ impl DemoCluster {
 
     /// Waits until an operation finishes. Returns an error if the operation failed.
     pub(crate) async fn wait_for_operation(&self, index: usize, operation: &Operation) -> Result<(), CliError> {
-        let path = format!("/v1/operations/{}?wait=done", operation.id);
-        let finished: Operation = self.long_poll(index, &path).await?;
+        let finished: Operation = self.long_poll(index, ops::GetOperation::at(&operation.id).wait("done")).await?;
         match (finished.state, finished.error) {
             (OperationState::Done, _) => Ok(()),
             (_, Some(problem)) => Err(Failure::from(problem).into()),

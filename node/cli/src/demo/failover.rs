@@ -5,8 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use serde_json::json;
-use smartnode_api_types::backend::Method;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::*;
 use smartnode_lab::external_client::{self, ExternalClient};
 use smartnode_lab::{Isolation, counter};
@@ -22,8 +21,6 @@ pub(crate) const MACHINE: &str = "counter";
 pub(crate) const PORT: u16 = 8080;
 /// The file in which the machine stores its request count.
 const COUNT_FILE: &str = "/data/count";
-/// Path of the machine in the API.
-pub(crate) const MACHINE_PATH: &str = "/v1/tenants/demo/machines/counter";
 const RESPONSE_BYTES_MAX: u64 = 4096;
 /// Timeout for a request that a node forwards to the machine.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,7 +38,7 @@ pub(crate) async fn run(cluster: &mut DemoCluster, binary: &Path, skipped: Vec<S
     let mut report = Report { isolation: isolation.into(), nodes: NODES, left_out: skipped, ..Report::default() };
     bootstrap(cluster, &mut report).await?;
     let tenant = CreateTenant { name: TENANT.into(), ..Default::default() };
-    let _: Tenant = cluster.client(1).send(Method::POST, "/v1/tenants", &tenant).await?;
+    cluster.client(1).call(ops::CreateTenant::at().body(&tenant)).await?;
     cluster.progress.print("created tenant demo through n2: any node accepts any request");
     if with_machines {
         start_machine(cluster, binary, &mut report).await?;
@@ -52,7 +49,7 @@ pub(crate) async fn run(cluster: &mut DemoCluster, binary: &Path, skipped: Vec<S
         restart_node(cluster, owner, &mut report).await?;
         move_machine(cluster, &prober, new_owner, owner, &mut report).await?;
     } else {
-        let status: Status = cluster.client(0).get("/v1/status").await?;
+        let status = cluster.client(0).call(ops::GetStatus::at()).await?;
         let leader = status.leader.as_deref().unwrap_or("n1");
         let victim = cluster.node_index(leader)?;
         cluster.progress.print(&format!("killing the leader, {leader}"));
@@ -72,7 +69,7 @@ pub(crate) async fn bootstrap(cluster: &mut DemoCluster, report: &mut Report) ->
     report.init_ms = elapsed_ms(started);
     cluster.progress.print(&format!("n1 created the cluster ({} ms)", report.init_ms));
     let token = CreateToken { role: Role::Voter, ttl_ms: 600_000, uses: NODES as u32 - 1 };
-    let token: NewTokenResponse = cluster.client(0).send(Method::POST, "/v1/tokens", &token).await?;
+    let token = cluster.client(0).call(ops::CreateJoinToken::at().body(&token)).await?;
     let peer = format!("{}:{}", cluster.lab.host(0).address, smartnode_settings::config::FABRIC_PORT);
     let mut joined = Instant::now();
     for index in 1..NODES {
@@ -99,10 +96,9 @@ pub(crate) async fn pack_counter(cluster: &DemoCluster, binary: &Path) -> Result
     };
     let started = Instant::now();
     let image = CreateImage { name: MACHINE.into(), from_host: vec![command[0].to_owned()] };
-    let path = format!("/v1/tenants/{TENANT}/images");
     let mut client = cluster.client(0);
     client.timeout = cluster.timeout;
-    let image: Image = client.send(Method::POST, &path, &image).await?;
+    let image = client.call(ops::CreateImage::at(TENANT).body(&image)).await?;
     let size = ::fabric::human::bytes(image.size_bytes);
     cluster.progress.print(&format!("packed image counter from this host: {size} ({} ms)", elapsed_ms(started)));
 
@@ -119,9 +115,9 @@ async fn start_machine(cluster: &mut DemoCluster, binary: &Path, report: &mut Re
     report.image_ms = Some(elapsed_ms(started));
     let body = CreateMachine { name: MACHINE.into(), spec, desired: Desired::Running };
     let started = Instant::now();
-    let path = format!("/v1/tenants/{TENANT}/machines");
-    let _: Machine = cluster.client(1).send(Method::POST, &path, &body).await?;
-    let created: ItemResponse<Machine> = cluster.long_poll(1, &format!("{MACHINE_PATH}?wait=running")).await?;
+    cluster.client(1).call(ops::CreateMachine::at(TENANT).body(&body)).await?;
+    let created: ItemResponse<Machine> =
+        cluster.long_poll(1, ops::GetMachine::at(TENANT, MACHINE).wait("running")).await?;
     report.machine_start_ms = Some(elapsed_ms(started));
     let owner = created.item.placement.map(|placement| placement.node).unwrap_or_default();
     cluster.progress.print(&format!("machine counter is running on {owner} ({} ms)", elapsed_ms(started)));
@@ -130,7 +126,7 @@ async fn start_machine(cluster: &mut DemoCluster, binary: &Path, report: &mut Re
 
 /// The index of the node that owns the machine, according to the node `observer`.
 async fn find_owner(cluster: &DemoCluster, observer: usize) -> Result<usize> {
-    let response: ItemResponse<Machine> = cluster.client(observer).get(MACHINE_PATH).await?;
+    let response = cluster.client(observer).call(ops::GetMachine::at(TENANT, MACHINE)).await?;
     let placement = response.item.placement;
     let placement = placement.ok_or_else(|| CliError::new(Exit::Failed, "the machine is not scheduled on any node"))?;
     cluster.node_index(&placement.node)
@@ -167,7 +163,8 @@ async fn check_serving(cluster: &DemoCluster, prober: &ExternalClient) -> Result
 async fn read_count_via(cluster: &DemoCluster, index: usize) -> Result<u64> {
     let mut client = cluster.client(index);
     let read = async {
-        let mut stream = client.upgrade(&format!("{MACHINE_PATH}/forward?port={PORT}"), &json!({})).await?;
+        let mut stream =
+            client.call_upgrade(ops::ForwardPort::at(TENANT, MACHINE).with(ops::ForwardPortQuery::PORT, PORT)).await?;
         stream.write_all(external_client::REQUEST).await?;
         let mut text = String::new();
         stream.take(RESPONSE_BYTES_MAX).read_to_string(&mut text).await?;
@@ -194,7 +191,7 @@ async fn kill_node(cluster: &mut DemoCluster, victim: usize, report: &mut Report
         let tenant = CreateTenant { name: "after".into(), ..Default::default() };
         let mut client = cluster.client(survivors[0]);
         // A write may have succeeded even though its response was lost. The retry then gets a conflict.
-        let write = async || match client.send::<_, Tenant>(Method::POST, "/v1/tenants", &tenant).await {
+        let write = async || match client.call(ops::CreateTenant::at().body(&tenant)).await {
             Ok(_) => Some(()),
             Err(failure) => (failure.class == smartnode_api_types::failure::Class::Conflict).then_some(()),
         };
@@ -262,8 +259,7 @@ async fn move_machine(
     cluster.progress.print(&format!("moving the machine from {from_name} to {to_name}"));
     let started = Instant::now();
     let request = MoveMachine { to: Some(to_name.clone()), ..MoveMachine::default() };
-    let operation: Operation =
-        cluster.client(from).send(Method::POST, &format!("{MACHINE_PATH}/move"), &request).await?;
+    let operation = cluster.client(from).call(ops::MoveMachine::at(TENANT, MACHINE).body(&request)).await?;
     cluster.wait_for_operation(from, &operation).await?;
     report.move_ms = Some(elapsed_ms(started));
     let moved = Instant::now();

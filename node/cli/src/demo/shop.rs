@@ -10,8 +10,8 @@ use std::time::Instant;
 use ::fabric::model::{KV_SOCKET, NODE_SOCKETS_DIR};
 use serde::Serialize;
 use serde_json::{Value, json};
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::types::{CreateImage, CreateTenant, Image, ItemResponse, RolloutState, Service, Tenant};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{CreateImage, CreateTenant, RolloutState};
 use smartnode_lab::customers::{Customers, RequestStats};
 use smartnode_platform::program::Program;
 use smartnode_settings::error::{CliError, Exit, Result};
@@ -23,8 +23,6 @@ use super::report::{Report, format_ms};
 const SOURCE: &str = include_str!("shop.js");
 /// Name of the shop's service and image.
 const NAME: &str = "shop";
-/// Path of the service in the API.
-const SERVICE_PATH: &str = "/v1/tenants/demo/services/shop";
 /// The shop's listening port, which is also its published port on the nodes.
 const PORT: u16 = 8080;
 /// Number of machines after scaling.
@@ -91,7 +89,7 @@ pub(crate) async fn run(cluster: &mut DemoCluster, binary: &Path, skipped: Vec<S
     }
     bootstrap(cluster, &mut Report::default()).await?;
     let tenant = CreateTenant { name: TENANT.into(), ..Default::default() };
-    let _: Tenant = cluster.client(0).send(Method::POST, "/v1/tenants", &tenant).await?;
+    cluster.client(0).call(ops::CreateTenant::at().body(&tenant)).await?;
     let mut report = ShopReport { nodes: NODES, ..ShopReport::default() };
     deploy(cluster, binary, &mut report).await?;
     let nodes = cluster.lab.hosts().iter().map(|host| SocketAddr::new(host.address, PORT)).collect();
@@ -118,7 +116,7 @@ async fn deploy(cluster: &DemoCluster, binary: &Path, report: &mut ShopReport) -
     let image = CreateImage { name: NAME.into(), from_host: vec![binary.clone(), file.clone()] };
     let mut client = cluster.client(0);
     client.timeout = cluster.timeout;
-    let _: Image = client.send(Method::POST, &format!("/v1/tenants/{TENANT}/images"), &image).await?;
+    client.call(ops::CreateImage::at(TENANT).body(&image)).await?;
     let machine = json!({
         "image": NAME,
         "command": server_command(&binary, &file),
@@ -129,8 +127,8 @@ async fn deploy(cluster: &DemoCluster, binary: &Path, report: &mut ShopReport) -
     });
     let update = json!({ "monitor_ms": 1_000, "drain_ms": 2_000 });
     let body = json!({ "name": NAME, "spec": { "machine": machine, "replicas": 1, "update": update } });
-    let _: Service = cluster.client(1).send(Method::POST, &format!("/v1/tenants/{TENANT}/services"), &body).await?;
-    let _: Value = cluster.long_poll(1, &format!("{SERVICE_PATH}?wait=ready")).await?;
+    cluster.client(1).call(ops::CreateService::at(TENANT).partial_body(&body)).await?;
+    let _: Value = cluster.long_poll(1, ops::GetService::at(TENANT, NAME).wait("ready")).await?;
     report.deploy_ms = elapsed_ms(started);
     cluster.progress.print(&format!("deployed the shop ({} ms)", report.deploy_ms));
     Ok(())
@@ -153,8 +151,9 @@ async fn wait_for_response(cluster: &DemoCluster, customers: &Customers, expecte
 /// Changes the service, waits until all machines are ready, and returns the duration in milliseconds.
 async fn patch_service(cluster: &DemoCluster, spec: &Value) -> Result<u64> {
     let started = Instant::now();
-    let _: Value = cluster.client(0).send(Method::PATCH, SERVICE_PATH, &json!({ "spec": spec })).await?;
-    let _: Value = cluster.long_poll(0, &format!("{SERVICE_PATH}?wait=ready")).await?;
+    let _: Value =
+        cluster.client(0).call_as(ops::UpdateService::at(TENANT, NAME).partial_body(&json!({ "spec": spec }))).await?;
+    let _: Value = cluster.long_poll(0, ops::GetService::at(TENANT, NAME).wait("ready")).await?;
     Ok(elapsed_ms(started))
 }
 
@@ -180,7 +179,7 @@ async fn roll_back(cluster: &DemoCluster, binary: &Path, customers: &Customers, 
     let Err(error) = result else {
         return Err(CliError::new(Exit::Failed, "a broken release was reported as healthy"));
     };
-    let service: ItemResponse<Service> = cluster.client(0).get(SERVICE_PATH).await?;
+    let service = cluster.client(0).call(ops::GetService::at(TENANT, NAME)).await?;
     if service.item.rollout.state != RolloutState::RolledBack {
         return Err(error);
     }
@@ -206,7 +205,7 @@ async fn kill_node(cluster: &mut DemoCluster, customers: &Customers, report: &mu
     cluster.lab.kill_host(victim);
     let mut client = cluster.client(0);
     let restored = async || {
-        let service: ItemResponse<Service> = client.get(SERVICE_PATH).await.ok()?;
+        let service = client.call(ops::GetService::at(TENANT, NAME)).await.ok()?;
         let elsewhere = |node: &Option<String>| node.as_ref().is_some_and(|node| *node != name);
         let ready = service.item.machines.iter().filter(|machine| machine.ready && elsewhere(&machine.node));
         (ready.count() >= MACHINES).then_some(())

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use serde_json::json;
-use smartnode_api_types::backend::Method;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::*;
 use smartnode_lab::external_client::{CounterResponse, ExternalClient};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::cluster::{DemoCluster, lab_error};
-use super::failover::{MACHINE, MACHINE_PATH, PORT, TENANT, elapsed_ms, pack_counter};
+use super::failover::{MACHINE, PORT, TENANT, elapsed_ms, pack_counter};
 use super::report::format_ms;
 
 /// The sites' names, by the index of their only node.
@@ -22,7 +22,6 @@ const FRA: usize = 0;
 const AMS: usize = 1;
 const VOLUME: &str = "data";
 const VOLUME_BYTES: u64 = 64 << 20;
-const STANDBY_PATH: &str = "/v1/tenants/demo/standbys/counter";
 const SYNC_INTERVAL_MS: u64 = 1_000;
 
 /// The results of one run. Durations are in milliseconds.
@@ -96,7 +95,7 @@ async fn start_sites(cluster: &mut DemoCluster) -> Result<()> {
         cluster.start(index, &["init"]).await?;
         // Requests from another site have only the tenant's rights, so the tenant needs the port.
         let tenant = CreateTenant { name: TENANT.into(), ports: Some(vec![PORT.to_string()]), ..Default::default() };
-        let _: Tenant = cluster.client(index).send(Method::POST, "/v1/tenants", &tenant).await?;
+        cluster.client(index).call(ops::CreateTenant::at().body(&tenant)).await?;
         let (node, took) = (cluster.node_name(index), elapsed_ms(started));
         cluster.progress.print(&format!("{node} created site {site}, a cluster of its own ({took} ms)"));
     }
@@ -107,13 +106,13 @@ async fn link_sites(cluster: &DemoCluster, report: &mut SitesReport) -> Result<(
     let started = Instant::now();
     let grant = SiteGrant { tenants: vec![TENANT.into()], volumes: true, ..SiteGrant::default() };
     let invite = InviteSite { grant: Some(grant), ..InviteSite::default() };
-    let invitation: SiteInvitation = cluster.client(AMS).send(Method::POST, "/v1/sites/fra/invite", &invite).await?;
+    let invitation = cluster.client(AMS).call(ops::InviteSite::at("fra").body(&invite)).await?;
     let link = LinkSite { token: invitation.token, mutual: true, ..LinkSite::default() };
-    let _: Site = cluster.client(FRA).send(Method::POST, "/v1/sites/ams/link", &link).await?;
+    cluster.client(FRA).call(ops::LinkSite::at("ams").body(&link)).await?;
     for (observer, peer) in [(FRA, AMS), (AMS, FRA)] {
-        let (mut client, path) = (cluster.client(observer), format!("/v1/sites/{}", SITES[peer]));
+        let mut client = cluster.client(observer);
         let is_connected = async || {
-            let site = client.get::<ItemResponse<Site>>(&path).await.ok()?.item;
+            let site = client.call(ops::GetSite::at(SITES[peer])).await.ok()?.item;
             (site.state == SiteState::Connected && site.remote_grant.volumes).then_some(())
         };
         cluster.wait_for(&format!("{} to connect to {}", SITES[observer], SITES[peer]), is_connected).await?;
@@ -129,10 +128,10 @@ async fn start_machine(cluster: &DemoCluster, binary: &Path) -> Result<()> {
     spec.volumes = vec![format!("{VOLUME}:/data")];
     let (started, mut client) = (Instant::now(), cluster.client(FRA));
     let volume = json!({ "name": VOLUME, "size_bytes": VOLUME_BYTES });
-    let _: Volume = client.send(Method::POST, &format!("/v1/tenants/{TENANT}/volumes"), &volume).await?;
+    client.call(ops::CreateVolume::at(TENANT).partial_body(&volume)).await?;
     let machine = CreateMachine { name: MACHINE.into(), spec, desired: Desired::Running };
-    let _: Machine = client.send(Method::POST, &format!("/v1/tenants/{TENANT}/machines"), &machine).await?;
-    let _: ItemResponse<Machine> = cluster.long_poll(FRA, &format!("{MACHINE_PATH}?wait=running")).await?;
+    client.call(ops::CreateMachine::at(TENANT).body(&machine)).await?;
+    let _: ItemResponse<Machine> = cluster.long_poll(FRA, ops::GetMachine::at(TENANT, MACHINE).wait("running")).await?;
     cluster.progress.print(&format!("machine counter is running at fra with a volume ({} ms)", elapsed_ms(started)));
     Ok(())
 }
@@ -160,7 +159,7 @@ async fn move_machine(cluster: &DemoCluster, clients: &Clients, report: &mut Sit
     cluster.progress.print("moving the machine from fra to ams");
     let started = Instant::now();
     let request = MoveMachine { site: Some(SITES[AMS].into()), ..MoveMachine::default() };
-    let operation = cluster.client(FRA).send(Method::POST, &format!("{MACHINE_PATH}/move"), &request).await?;
+    let operation = cluster.client(FRA).call(ops::MoveMachine::at(TENANT, MACHINE).body(&request)).await?;
     cluster.wait_for_operation(FRA, &operation).await?;
     report.move_ms = elapsed_ms(started);
     let (last, first) = wait_for_handover(cluster, clients, (FRA, AMS), started).await?;
@@ -180,7 +179,7 @@ async fn move_machine(cluster: &DemoCluster, clients: &Clients, report: &mut Sit
 async fn create_standby(cluster: &DemoCluster, report: &mut SitesReport) -> Result<()> {
     let (started, mut client) = (Instant::now(), cluster.client(AMS));
     let request = PutStandby { site: SITES[FRA].into(), every_ms: Some(SYNC_INTERVAL_MS) };
-    let operation = client.send(Method::PUT, STANDBY_PATH, &request).await?;
+    let operation = client.call(ops::PutStandby::at(TENANT, MACHINE).body(&request)).await?;
     cluster.wait_for_operation(AMS, &operation).await?;
     report.standby_ms = elapsed_ms(started);
     cluster.progress.print(&format!("fra has a standby that is synced every second ({} ms)", report.standby_ms));
@@ -194,13 +193,13 @@ async fn lose_site(cluster: &mut DemoCluster, clients: &Clients, report: &mut Si
     cluster.progress.print("killing site ams: its daemon, supervisor and machine");
     cluster.lab.kill_host(AMS);
     let mut client = cluster.client(FRA);
-    let age = async || client.get::<ItemResponse<Standby>>(STANDBY_PATH).await.ok()?.item.age_ms;
+    let age = async || client.call(ops::GetStandby::at(TENANT, MACHINE)).await.ok()?.item.age_ms;
     report.standby_age_ms = cluster.wait_for("fra to report the age of its standby", age).await?;
     cluster.progress.print(&format!("the standby at fra is at most {} ms old", report.standby_age_ms));
     cluster.progress.print("forcing a promotion: fra cannot distinguish a lost site from a partition");
     let started = Instant::now();
     let request = PromoteStandby { force: true, ..PromoteStandby::default() };
-    let operation = client.send(Method::POST, &format!("{STANDBY_PATH}/promote"), &request).await?;
+    let operation = client.call(ops::PromoteStandby::at(TENANT, MACHINE).body(&request)).await?;
     cluster.wait_for_operation(FRA, &operation).await?;
     let (last, first) = wait_for_handover(cluster, clients, (AMS, FRA), started).await?;
     report.promote_ms = (first.received_at - started).as_millis() as u64;

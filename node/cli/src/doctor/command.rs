@@ -9,9 +9,10 @@ use std::time::Duration;
 use fabric::seams::Clock;
 use fabric::seams::real::KernelClock;
 use serde::de::DeserializeOwned;
-use smartnode_api_types::client::{Client, encode_segment};
+use smartnode_api_types::client::Client;
 use smartnode_api_types::failure::{Class, Failure};
-use smartnode_api_types::types::{Event, ItemResponse, List, Liveness, Network, Node, Status, Tenant};
+use smartnode_api_types::ops::{self, Call, JsonOperation};
+use smartnode_api_types::types::{Event, List, Liveness, Network, Node, Tenant};
 use smartnode_runtime::preflight::clock_is_synced;
 use smartnode_settings::config::{ADMIN_PORT, DATA_DIR, FABRIC_PORT, LOCK_FILE, NodeArgs, NodeOptions};
 use smartnode_settings::error::{CliError, Exit};
@@ -157,17 +158,17 @@ fn host_findings(global: &Global, data_dir: &Path, daemon: &DaemonState, info: &
 
 async fn query_daemon(client: &mut Client, data_dir: &Path) -> (DaemonState, ClusterInfo) {
     client.timeout = REQUEST_TIMEOUT;
-    let status: Status = match client.get("/v1/status").await {
+    let status = match client.call(ops::GetStatus::at()).await {
         Ok(status) => status,
         Err(failure) => return (classify_failure(&failure, data_dir), ClusterInfo::default()),
     };
     let info = ClusterInfo {
-        nodes: fetch_items(client, "/v1/nodes?limit=1000").await,
+        nodes: fetch_items(client, ops::ListNodes::at().full_page()).await,
         networks: fetch_networks(client).await,
-        tenants: fetch_items(client, "/v1/tenants?limit=1000").await,
-        tokens: fetch_items(client, "/v1/api-tokens?limit=1000").await,
+        tenants: fetch_items(client, ops::ListTenants::at().full_page()).await,
+        tokens: fetch_items(client, ops::ListApiTokens::at().full_page()).await,
         events: fetch_events(client).await,
-        metrics: client.get_text("/metrics").await.unwrap_or_default(),
+        metrics: client.call_text(ops::GetMetrics::at()).await.unwrap_or_default(),
     };
     (DaemonState::Running(Box::new(status)), info)
 }
@@ -186,21 +187,22 @@ fn classify_failure(failure: &Failure, data_dir: &Path) -> DaemonState {
 }
 
 /// Fetches the first page of a list. Returns no items if the request fails.
-async fn fetch_items<T: DeserializeOwned>(client: &mut Client, path: &str) -> Vec<T> {
-    client.get::<List<T>>(path).await.map(|list| list.items).unwrap_or_default()
+async fn fetch_items<T>(client: &mut Client, call: Call<impl JsonOperation<Output = List<T>>>) -> Vec<T> {
+    client.call(call).await.map(|list| list.items).unwrap_or_default()
 }
 
 /// Fetches up to [`NETWORKS_MAX`] networks across all tenants, including each network's per-node status.
 async fn fetch_networks(client: &mut Client) -> Vec<Network> {
     let mut all = vec![];
-    for tenant in fetch_items::<Tenant>(client, "/v1/tenants?limit=1000").await {
-        let path = format!("/v1/tenants/{}/networks", encode_segment(&tenant.name));
+    for tenant in fetch_items(client, ops::ListTenants::at().full_page()).await {
         let remaining = NETWORKS_MAX - all.len();
         for network in
-            fetch_items::<Network>(client, &format!("{path}?limit={NETWORKS_MAX}")).await.into_iter().take(remaining)
+            fetch_items(client, ops::ListNetworks::at(&tenant.name).with(ops::ListOptions::LIMIT, NETWORKS_MAX as u32))
+                .await
+                .into_iter()
+                .take(remaining)
         {
-            let result =
-                client.get::<ItemResponse<Network>>(&format!("{path}/{}", encode_segment(&network.name))).await;
+            let result = client.call(ops::GetNetwork::at(&tenant.name, &network.name)).await;
             all.extend(result.ok().map(|response| response.item));
         }
         if all.len() >= NETWORKS_MAX {
@@ -214,7 +216,10 @@ async fn fetch_networks(client: &mut Client) -> Vec<Network> {
 pub(crate) async fn fetch_events<T: DeserializeOwned>(client: &Client) -> Vec<T> {
     let mut events = vec![];
     let read = async {
-        let mut lines = client.duplicate().get_stream("/v1/events?follow=false", None).await?;
+        let mut lines = client
+            .duplicate()
+            .call_events(ops::StreamEvents::at().with(ops::StreamEventsQuery::FOLLOW, false), None)
+            .await?;
         while let Some(event) = lines.next_event().await? {
             events.push(event);
         }

@@ -2,9 +2,8 @@
 
 use clap::Args;
 use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{CreateToken, NewTokenResponse, Role};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{CreateToken, Role};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::install::{APT_FUNCTION, InstallArgs};
@@ -57,7 +56,7 @@ pub(crate) async fn add(session: &mut Session, args: AddArgs) -> Result<()> {
     let (ssh, request) =
         (args.installer.ssh(args.host.clone()), CreateToken { role: args.role, ttl_ms: TOKEN_TTL_MS, uses: 1 });
     // Check that the user may create join tokens before installing anything.
-    session.client.send_only(Method::POST, "/v1/tokens?dry_run=true", &request).await?;
+    session.client.call_only(ops::CreateJoinToken::at().dry_run(true).body(&request)).await?;
     ssh.run("run preflight checks", CHECK_NOT_MEMBER, Input::Text(""))?;
     if session.global.dry_run {
         session.info(&format!("dry run: {} is reachable and is not yet a node; nothing was changed", args.host));
@@ -68,7 +67,7 @@ pub(crate) async fn add(session: &mut Session, args: AddArgs) -> Result<()> {
     if args.role != Role::Witness {
         ssh.run("install nftables and e2fsprogs", &format!("{APT_FUNCTION}\n{INSTALL_DEPENDENCIES}"), Input::Text(""))?;
     }
-    let token: NewTokenResponse = session.client.send(Method::POST, "/v1/tokens", &request).await?;
+    let token = session.client.call(ops::CreateJoinToken::at().body(&request)).await?;
     let peers = token.join.split(' ').skip(2).take_while(|word| *word != "--token");
     let label = format!("--label={SSH_LABEL}={}", args.host);
     let join_args: Vec<String> =
@@ -76,10 +75,7 @@ pub(crate) async fn add(session: &mut Session, args: AddArgs) -> Result<()> {
     let script = format!("smartnode join {} --token - --detach\n{ENABLE_UNIT}", join_args.join(" "));
     let joined = ssh.run("join the cluster", &script, Input::Text(&format!("{}\n", token.token)));
     // Revoke the token, which is still valid if the join failed.
-    let _ = session
-        .client
-        .send_only(Method::DELETE, &format!("/v1/tokens/{}", encode_segment(&token.id)), &json!({}))
-        .await;
+    let _ = session.client.call_only(ops::RevokeJoinToken::at(&token.id)).await;
     joined?.lines().for_each(|line| session.info(&line.replace(char::is_control, " ")));
     let name = ssh.run("read the node name", "smartnode status --quiet -o name", Input::Text(""))?;
     let name: fabric::model::Name =

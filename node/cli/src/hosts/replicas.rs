@@ -2,22 +2,16 @@
 //! this leaves jobs, other machines and replicas that cannot move without downtime running where they are.
 
 use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::failure::Class;
-use smartnode_api_types::types::{Node, Operation, Role, Service, Status, Tenant};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{Node, Operation, Role, Status};
 use smartnode_settings::error::Result;
 
-use crate::flags::ListArgs;
-use crate::lists::{list_all, list_query};
+use crate::lists::list_all;
 use crate::session::Session;
 
 /// The feature level from which moves respect disruption budgets.
 const EVICTION_LEVEL: u32 = 5;
-
-pub(super) fn move_path(tenant: &str, machine: &str) -> String {
-    format!("/v1/tenants/{}/machines/{}/move", encode_segment(tenant), encode_segment(machine))
-}
 
 /// Why this client cannot move replicas within their disruption budgets.
 pub(super) fn unsupported_reason(status: &Status) -> Option<&'static str> {
@@ -31,10 +25,9 @@ pub(super) fn unsupported_reason(status: &Status) -> Option<&'static str> {
 /// Moves the node's replicas, one at a time, and warns of those that stay. Returns the moved machines or their
 /// replacements as `tenant/name`. A dry run only prints the warnings.
 pub(super) async fn move_away(session: &mut Session, node: &Node) -> Result<Vec<String>> {
-    let (query, mut moved) = (list_query(&ListArgs::default()), Vec::new());
-    for tenant in list_all::<Tenant>(session, "/v1/tenants", &query).await?.items {
-        let path = format!("/v1/tenants/{}/services", encode_segment(&tenant.name));
-        let services = list_all::<Service>(session, &path, &query).await?.items;
+    let mut moved = Vec::new();
+    for tenant in list_all(session, ops::ListTenants::at().full_page()).await?.items {
+        let services = list_all(session, ops::ListServices::at(&tenant.name).full_page()).await?.items;
         for service in services.iter().filter(|service| service.spec.job.is_none() && !service.stopped) {
             let local = service.machines.iter().filter(|it| it.node.as_ref() == Some(&node.name));
             for replica in local.filter(|replica| !replica.leaving) {
@@ -46,8 +39,8 @@ pub(super) async fn move_away(session: &mut Session, node: &Node) -> Result<Vec<
 }
 
 async fn move_replica(session: &mut Session, tenant: &str, name: &str) -> Result<Option<String>> {
-    let path = session.with_dry_run(&move_path(tenant, name));
-    let operation: Operation = match session.client.send(Method::POST, &path, &json!({ "graceful": true })).await {
+    let call = ops::MoveMachine::at(tenant, name).dry_run(session.global.dry_run);
+    let operation: Operation = match session.client.call(call.partial_body(&json!({ "graceful": true }))).await {
         Ok(_) if session.global.dry_run => return Ok(None),
         Ok(operation) => operation,
         Err(failure) if failure.class == Class::NotFound => return Ok(None),

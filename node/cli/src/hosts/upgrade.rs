@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::failure::Class;
-use smartnode_api_types::types::{DrainNode, ItemResponse, Liveness, Node, Operation, RaftRole, Role, Status};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{DrainNode, Liveness, Node, Operation, RaftRole, Role, Status};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 use tokio::time::{Instant, sleep};
@@ -17,8 +16,7 @@ use super::add::SSH_LABEL;
 use super::install::{APT_FUNCTION, InstallArgs};
 use super::replicas;
 use super::ssh::{Input, Ssh, parse_destination};
-use crate::flags::ListArgs;
-use crate::lists::{list_all, list_query};
+use crate::lists::list_all;
 use crate::migration::{BudgetArgs, extend_timeout};
 use crate::session::Session;
 
@@ -128,14 +126,13 @@ fn plan_upgrade(mut all: Vec<Node>, args: &UpgradeArgs, status: &Status, is_loca
 /// rejoined with its new version.
 async fn find_blocker(session: &mut Session, expected: Option<(&Node, &str)>) -> Result<Option<String>> {
     if let Some((node, version)) = expected {
-        let current: ItemResponse<Node> =
-            session.client.get(&format!("/v1/nodes/{}", encode_segment(&node.id))).await?;
+        let current = session.client.call(ops::GetNode::at(&node.id)).await?;
         let has_version = current.item.gossip.is_some_and(|it| it.version == version);
         if current.item.liveness != Liveness::Alive || current.item.absent_until_ms.is_some() || !has_version {
             return Ok(Some(format!("{} has not rejoined with version {version}", node.name)));
         }
     }
-    Ok(crate::cluster::upgrade_blocker(session.client.get("/v1/status").await?))
+    Ok(crate::cluster::upgrade_blocker(session.client.call(ops::GetStatus::at()).await?))
 }
 
 async fn wait_healthy(session: &mut Session, expected: Option<(&Node, &str)>, timeout: Duration) -> Result<()> {
@@ -157,8 +154,7 @@ async fn wait_healthy(session: &mut Session, expected: Option<(&Node, &str)>, ti
 
 /// Drains a node and returns the moved machines as `tenant/name`.
 async fn drain(session: &mut Session, node: &Node, options: DrainNode) -> Result<Vec<String>> {
-    let path = format!("/v1/nodes/{}/drain", encode_segment(&node.id));
-    let operation: Operation = session.client.send(Method::POST, &path, &json!(options)).await?;
+    let operation = session.client.call(ops::DrainNode::at(&node.id).body(&Some(options))).await?;
     let Operation { moves, notes, .. } = session.follow_operation(operation).await?;
     notes.iter().for_each(|note| session.info(note));
     let moved = moves.into_iter().filter(|it| it.to.is_some());
@@ -168,12 +164,11 @@ async fn drain(session: &mut Session, node: &Node, options: DrainNode) -> Result
 /// Moves machines back to their node. A machine that cannot move keeps running where it is.
 async fn move_back(session: &mut Session, node: &Node, machines: &[String]) {
     for (tenant, name) in machines.iter().filter_map(|machine| machine.split_once('/')) {
-        let path = replicas::move_path(tenant, name);
         let body = json!({ "to": node.name, "graceful": true });
-        let started = match session.client.send(Method::POST, &path, &body).await {
+        let started = match session.client.call(ops::MoveMachine::at(tenant, name).partial_body(&body)).await {
             // Version 0.4 has no graceful moves.
             Err(failure) if failure.class == Class::Invalid => {
-                session.client.send(Method::POST, &path, &json!({ "to": node.name })).await
+                session.client.call(ops::MoveMachine::at(tenant, name).partial_body(&json!({ "to": node.name }))).await
             }
             started => started,
         };
@@ -187,16 +182,10 @@ async fn move_back(session: &mut Session, node: &Node, machines: &[String]) {
 
 /// Moves a node's machines back and restores its cordon state.
 async fn undrain(session: &mut Session, node: &Node, machines: &[String]) -> Result<()> {
-    session
-        .client
-        .send_only(Method::POST, &format!("/v1/nodes/{}/uncordon", encode_segment(&node.id)), &json!({}))
-        .await?;
+    session.client.call_only(ops::UncordonNode::at(&node.id)).await?;
     move_back(session, node, machines).await;
     if node.cordoned {
-        session
-            .client
-            .send_only(Method::POST, &format!("/v1/nodes/{}/cordon", encode_segment(&node.id)), &json!({}))
-            .await?;
+        session.client.call_only(ops::CordonNode::at(&node.id)).await?;
     }
     Ok(())
 }
@@ -264,8 +253,8 @@ pub(crate) async fn upgrade(session: &mut Session, mut args: UpgradeArgs) -> Res
             .hint("add --drain"));
     }
     extend_timeout(session, args.budget.options(true).job_timeout_ms);
-    let status: Status = session.client.get("/v1/status").await?;
-    let all = list_all::<Node>(session, "/v1/nodes", &list_query(&ListArgs::default())).await?.items;
+    let status = session.client.call(ops::GetStatus::at()).await?;
+    let all = list_all(session, ops::ListNodes::at().full_page()).await?.items;
     let hosts = plan_upgrade(all, &args, &status, session.is_local())?;
     if let Some(cause) = replicas::unsupported_reason(&status).filter(|_| !args.in_place) {
         args.in_place = true;

@@ -15,7 +15,8 @@ use fabric::human;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use smartnode_api_types::client::Body;
-use smartnode_api_types::client::encode_segment;
+use smartnode_api_types::ops::content::Binary;
+use smartnode_api_types::ops::{self, Call};
 use smartnode_api_types::types::Image;
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_storage::{TOO_LARGE, TOO_LARGE_HINT, is_too_large};
@@ -56,19 +57,16 @@ fn open_archive(file: &str) -> Result<BoxStream<'static, io::Result<Bytes>>> {
     Ok(stream::iter(chunks).boxed())
 }
 
-/// Runs `image import`. `params` are query parameters that select the image in the archive and set its new name.
-pub(crate) async fn import(session: &mut Session, file: &str, params: Vec<(&str, String)>) -> Result<Image> {
-    let params: Vec<String> = params.iter().map(|(key, value)| format!("{key}={}", encode_segment(value))).collect();
-    let path = session.tenant_path("archives");
-    let path = if params.is_empty() { path } else { format!("{path}?{}", params.join("&")) };
-    let path = session.with_dry_run(&path);
+/// Runs `image import`. The query of `call` selects the image in the archive and sets its new name.
+pub(crate) async fn import(session: &mut Session, file: &str, call: Call<ops::ImportImage, Binary>) -> Result<Image> {
+    let call = call.dry_run(session.global.dry_run);
     let sent = Arc::new(AtomicU64::new(0));
     let sent_counter = sent.clone();
     let body = open_archive(file)?.inspect_ok(move |chunk| {
         sent_counter.fetch_add(chunk.len() as u64, Ordering::Relaxed);
     });
     let progress = Progress::new(session.global.quiet);
-    let mut upload = pin!(session.client.upload::<Image>(&path, Body::from_stream(body)));
+    let mut upload = pin!(session.client.call_upload(call, Body::from_stream(body)));
     loop {
         progress.update(&format!("importing {file}: {}", human::bytes(sent.load(Ordering::Relaxed))));
         if let Ok(imported) = tokio::time::timeout(PROGRESS_INTERVAL, &mut upload).await {
@@ -77,8 +75,8 @@ pub(crate) async fn import(session: &mut Session, file: &str, params: Vec<(&str,
     }
 }
 
-/// `image export`. Downloads the archive from the API path `path` into `file`.
-pub(crate) async fn export(session: &mut Session, path: &str, file: &str) -> Result<()> {
+/// `image export`. Downloads the image's archive into `file`.
+pub(crate) async fn export(session: &mut Session, name: &str, file: &str) -> Result<()> {
     if session.global.dry_run {
         if file != "-" {
             AtomicFile::create(Path::new(file), 0o600)?;
@@ -92,7 +90,7 @@ pub(crate) async fn export(session: &mut Session, path: &str, file: &str) -> Res
                 .hint("specify a file, or use a pipe: smartnode image export NAME - | docker load"));
         }
         crate::output::mark_stdout_used();
-        return download(session, path, file, &mut io::stdout().lock()).await;
+        return download(session, name, file, &mut io::stdout().lock()).await;
     }
     let (atomic, mut handle) = AtomicFile::create(Path::new(file), 0o666)?;
     tokio::select! {
@@ -100,16 +98,16 @@ pub(crate) async fn export(session: &mut Session, path: &str, file: &str) -> Res
         Ok(()) = tokio::signal::ctrl_c() => {
             return Err(CliError::new(Exit::Interrupted, format!("interrupted; {file} was not written")));
         }
-        received = download(session, path, file, &mut handle) => received?,
+        received = download(session, name, file, &mut handle) => received?,
     }
     atomic.commit(&handle)?;
     session.report_done(&format!("exported the image to {file}"))
 }
 
 /// Streams an archive into `to`.
-async fn download(session: &mut Session, path: &str, file: &str, to: &mut impl Write) -> Result<()> {
+async fn download(session: &mut Session, name: &str, file: &str, to: &mut impl Write) -> Result<()> {
     let progress = Progress::new(session.global.quiet);
-    let mut response = session.client.get_stream(path, None).await?;
+    let mut response = session.client.call_stream(ops::ExportImage::at(session.tenant(), name)).await?;
     let mut received = 0;
     while let Some(chunk) = response.next_chunk().await? {
         to.write_all(&chunk)?;

@@ -5,8 +5,7 @@ use std::io::{self, IsTerminal, Write};
 use clap::Args;
 use fabric::human::with_causes;
 use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{RegistryLogin, StoredRegistryLogin};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_storage::registry::{self, Credentials, ImportError, Reference, RegistryError, credentials};
@@ -42,10 +41,6 @@ impl Row for StoredRegistryLogin {
     fn cells(&self, _: u64) -> Vec<String> {
         vec![self.registry.clone(), self.user.clone(), if self.plain_http { "optional" } else { "required" }.to_owned()]
     }
-}
-
-fn login_path(session: &Session, registry: &str) -> String {
-    session.tenant_path(&format!("registries/{}", encode_segment(registry)))
 }
 
 /// Loads the user's credentials for an image's registry. If they cannot be read, warns and continues anonymously, since
@@ -121,7 +116,7 @@ pub(crate) async fn login(session: &mut Session, args: LoginArgs) -> Result<()> 
     }
     if args.cluster {
         let body = json!({ "user": user, "password": password, "plain_http": reference.is_plain_http() });
-        session.write_no_response(Method::PUT, &login_path(session, registry), &body).await?;
+        session.write_no_response(ops::SetRegistryLogin::at(session.tenant(), registry).partial_body(&body)).await?;
         return session.report_done(&format!("stored the login for {registry} in tenant {}", session.global.tenant()));
     }
     if session.global.dry_run {
@@ -139,7 +134,7 @@ pub(crate) async fn login(session: &mut Session, args: LoginArgs) -> Result<()> 
 pub(crate) async fn logout_cluster(session: &mut Session, registry: &str) -> Result<()> {
     let reference = parse_registry(registry)?;
     let registry = reference.registry();
-    session.write_no_response(Method::DELETE, &login_path(session, registry), &json!({})).await?;
+    session.write_no_response(ops::DeleteRegistryLogin::at(session.tenant(), registry)).await?;
     session.report_done(&format!("removed the login for {registry} from tenant {}", session.global.tenant()))
 }
 

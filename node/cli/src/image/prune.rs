@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fabric::human;
-use smartnode_api_types::backend::Method;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{PruneImages, PrunedImages};
 use smartnode_settings::error::Result;
 
@@ -12,16 +12,15 @@ use crate::session::Session;
 
 pub(super) async fn run(session: &mut Session, all: bool, min_age: Option<Duration>) -> Result<()> {
     let min_age_ms = min_age.map(|age| age.as_millis() as u64);
-    let (path, request) = (session.tenant_path("prune-images"), PruneImages { all, min_age_ms });
-    let preview = format!("{path}?dry_run=true");
-    let mut pruned: PrunedImages = session.client.send(Method::POST, &preview, &request).await?;
+    let request = PruneImages { all, min_age_ms };
+    let mut pruned = session.client.call(ops::PruneImages::at(session.tenant()).dry_run(true).body(&request)).await?;
     if !session.global.dry_run && !pruned.images.is_empty() {
         let (tenant, names) = (session.global.tenant(), pruned.images.join(", "));
         let warning = if all { " (imported and built images cannot be pulled again)" } else { "" };
         session.confirm(&format!("Delete {names} from tenant {tenant}{warning}"))?;
         pruned = PrunedImages { more: true, ..PrunedImages::default() };
         while pruned.more {
-            let batch: PrunedImages = session.client.send(Method::POST, &path, &request).await?;
+            let batch = session.client.call(ops::PruneImages::at(session.tenant()).body(&request)).await?;
             pruned.images.extend(batch.images);
             pruned.recent = batch.recent;
             (pruned.freed_bytes, pruned.more) = (pruned.freed_bytes + batch.freed_bytes, batch.more);

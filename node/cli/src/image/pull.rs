@@ -1,9 +1,8 @@
 //! Finds images in the cluster by registry reference, or pulls them.
 
 use clap::ValueEnum;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{Image, Operation, PullImage};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_storage::registry::Reference;
@@ -51,11 +50,10 @@ pub(crate) async fn run(
 async fn pull(session: &mut Session, name: &str, reference: &Reference, platform: Option<String>) -> Result<()> {
     let login = login::login_for_reference(session, reference);
     let body = PullImage { reference: Some(reference.to_string()), platform, login };
-    let path = session.tenant_path(&format!("images/{}/pull", encode_segment(name)));
     // Reserve the idempotency key for the request that follows the pull. The pull itself is safe to repeat without a
     // key.
     let key = session.client.idempotency_key.take();
-    let started: Result<Operation> = session.write(Method::POST, &path, &body).await;
+    let started: Result<Operation> = session.write(ops::PullImage::at(session.tenant(), name).body(&body)).await;
     let pulled = match started {
         Ok(operation) if !session.global.dry_run => session.follow_or_cancel(operation).await.map(drop),
         started => started.map(drop),
@@ -86,9 +84,8 @@ pub(crate) async fn ensure_image(session: &mut Session, text: &str, policy: Pull
         }
     };
     if session.global.dry_run {
-        let path = session.tenant_path(&format!("images/{}/pull", encode_segment(&name)));
         let body = serde_json::json!({ "reference": reference.to_string() });
-        crate::dry_run::check(session, Method::POST, &path, &body).await?;
+        crate::dry_run::check(session, ops::PullImage::at(session.tenant(), &name).partial_body(&body)).await?;
         session.info(&format!("image {} would be pulled", reference.short_name()));
         return Ok(name);
     }

@@ -4,12 +4,9 @@ use std::path::PathBuf;
 
 use clap::Args;
 use fabric::model::{DEFAULT_NETWORK, Hypervisor, VOLUME_BYTES_DEFAULT};
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::failure::Class;
-use smartnode_api_types::types::{
-    Attachment, CreateMachine, Desired, ItemResponse, Machine, MachineSpec, Node, OnLoss, Restart,
-};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{Attachment, CreateMachine, Desired, Machine, MachineSpec, OnLoss, Restart};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units::{self, Ports};
@@ -189,15 +186,14 @@ pub(crate) async fn create(
     let copies = args.disk.copies();
     let Some(spec) = build_spec(session, (&name, image), args, command).await? else { return Ok(()) };
     let body = CreateMachine { name, spec, desired: Desired::Running };
-    let collection = session.tenant_path("machines");
-    if crate::dry_run::lacks_only_image(session, Method::POST, &collection, &serde_json::json!(body)).await {
+    if crate::dry_run::lacks_only_image(session, ops::CreateMachine::at(session.tenant()).body(&body)).await {
         return session.report_done(&format!("machine {} would be created", body.name));
     }
-    let mut created: Result<Machine> = session.write(Method::POST, &collection, &body).await;
+    let mut created: Result<Machine> = session.write(ops::CreateMachine::at(session.tenant()).body(&body)).await;
     if created.as_ref().is_err_and(|error| error.exit == Exit::Conflict)
         && wait_for_free_name(session, &body.name).await?
     {
-        created = session.write(Method::POST, &collection, &body).await;
+        created = session.write(ops::CreateMachine::at(session.tenant()).body(&body)).await;
     }
     let created = created?;
     if !created.spec.kind.is_default() && created.spec.restart == Restart::Always && !session.global.dry_run {
@@ -223,11 +219,7 @@ pub(crate) async fn create(
     if let Some(placement) = created.placement.as_ref().filter(|_| !created.spec.kind.is_default()) {
         // Warn if the VM's node lacks KVM. Best effort, since tenant users lack permission to read nodes. The machine's
         // log has the same warning.
-        let node = session
-            .client
-            .get::<ItemResponse<Node>>(&format!("/v1/nodes/{}", encode_segment(&placement.node)))
-            .await
-            .ok();
+        let node = session.client.call(ops::GetNode::at(&placement.node)).await.ok();
         if node.and_then(|node| node.item.gossip?.hypervisor).is_some_and(|it| !Hypervisor::describes_kvm(&it)) {
             session.info(&format!(
                 "warning: {} has no KVM, so machine {} uses slow CPU emulation",
@@ -245,8 +237,7 @@ async fn wait_for_free_name(session: &mut Session, name: &str) -> Result<bool> {
     if session.global.dry_run || session.global.idempotency_key.is_some() {
         return Ok(false);
     }
-    let path = session.tenant_path(&format!("machines/{}", encode_segment(name)));
-    match session.client.get::<ItemResponse<Machine>>(&path).await {
+    match session.client.call(ops::GetMachine::at(session.tenant(), name)).await {
         Ok(former) if former.item.desired == Desired::Deleted => {
             wait_for_machine(session, name, "gone").await.map(|_| true)
         }

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use clap::{Args, ValueEnum};
 use fabric::human;
 use fabric::model::{DISK_BYTES_LABEL, DISK_FORMAT_LABEL, MachineOptions, Name};
-use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{InspectedImage, ItemResponse, MachineKind, MachineSpec};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{MachineKind, MachineSpec};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -132,7 +132,9 @@ pub(crate) async fn resolve_disk_image(session: &mut Session, text: &str) -> Res
         }
         // Reserve the idempotency key for the later request that creates the machine.
         let key = session.client.idempotency_key.take();
-        let imported = image::import(session, text, vec![("name", image_name(Path::new(text)))]).await;
+        let call =
+            ops::ImportImage::at(session.tenant()).with(ops::ImportImageQuery::NAME, &image_name(Path::new(text)));
+        let imported = image::import(session, text, call).await;
         session.client.idempotency_key = key;
         imported?.name
     } else {
@@ -140,8 +142,7 @@ pub(crate) async fn resolve_disk_image(session: &mut Session, text: &str) -> Res
             || CliError::new(Exit::NotFound, format!("file or image {text} not found")).hint("smartnode image list");
         image::find(session, text).await?.ok_or_else(missing)?.name
     };
-    let path = session.tenant_path(&format!("images/{}", encode_segment(&name)));
-    let labels = session.client.get::<ItemResponse<InspectedImage>>(&path).await?.item.config.labels;
+    let labels = session.client.call(ops::GetImage::at(session.tenant(), &name)).await?.item.config.labels;
     if !labels.contains_key(DISK_FORMAT_LABEL) {
         let message = format!("{text} is not a disk image: expected qcow2, raw, VMDK, VHDX, OVA or ISO");
         return Err(CliError::new(Exit::Usage, message));
@@ -154,8 +155,7 @@ pub(crate) async fn resolve_disk_image(session: &mut Session, text: &str) -> Res
 /// Warns about volumes backed by a host directory or an NFS export, since a VM cannot mount directories.
 pub(crate) async fn warn_about_folders(session: &mut Session, mounts: &[String]) {
     for (name, _) in mounts.iter().filter_map(|mount| mount.split_once(':')) {
-        let path = session.tenant_path(&format!("volumes/{}", encode_segment(name)));
-        let Ok(volume) = session.client.get::<ItemResponse<smartnode_api_types::types::Volume>>(&path).await else {
+        let Ok(volume) = session.client.call(ops::GetVolume::at(session.tenant(), name)).await else {
             continue;
         };
         if let Some(folder) = volume.item.host_path.or(volume.item.nfs) {

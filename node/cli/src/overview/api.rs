@@ -3,31 +3,44 @@
 use fabric::human;
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::failure::Class;
-use smartnode_api_types::limits::API_LIST_MAX;
-use smartnode_api_types::types::{
-    Alarms, Alert, Health, LogLine, Machine, MachineState, Network, Node, Project, Service, Status, Volume,
-};
+use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::ops::{self, Any, Call, JsonOperation, Paginated};
+use smartnode_api_types::types::{Alarms, Alert, Health, List, LogLine, Machine, MachineState, Status};
 use smartnode_settings::error::Result;
 
 use super::screen::{Change, Screen, TextView};
 use crate::lists::list_all;
 use crate::output::{self, Row};
 use crate::session::Session;
-use crate::tenant_scope::{collection_path, listed_tenants, qualified_name, split_name};
+use crate::tenant_scope::{listed_tenants, qualified_name, split_name};
 
 /// Maximum tenants in a list. Each costs one request per refresh.
 const TENANTS_MAX: usize = 100;
-const LOG_LINES: usize = 1_000;
+const LOG_LINES: u64 = 1_000;
 /// Maximum number of alerts shown above a list.
 const ALERTS_MAX: usize = 4;
 const MACHINE_COLUMNS: &[&str] = &["name", "node", "cpu", "of", "memory", "of", "restarts", "state"];
 
-fn resource_path(session: &Session, kind: &str, name: &str) -> String {
+fn get_resource(session: &Session, kind: &str, name: &str) -> Call<Any> {
     let (tenant, name) = split_name(session, name);
-    format!("{}/{}", collection_path(tenant, kind), encode_segment(name))
+    match kind {
+        "machine" => ops::GetMachine::at(tenant, name).erase(),
+        "service" => ops::GetService::at(tenant, name).erase(),
+        "node" => ops::GetNode::at(name).erase(),
+        "volume" => ops::GetVolume::at(tenant, name).erase(),
+        "project" => ops::GetProject::at(tenant, name).erase(),
+        _ => ops::GetNetwork::at(tenant, name).erase(),
+    }
+}
+
+/// Requests the last lines of a project's or machine's log.
+fn get_log(session: &Session, kind: &str, name: &str) -> Call<Any> {
+    let (tenant, name) = split_name(session, name);
+    let call = match kind {
+        "project" => ops::GetProjectLogs::at(tenant, name).accepting::<ops::LogsQuery>(),
+        _ => ops::GetMachineLogs::at(tenant, name).accepting(),
+    };
+    call.with(ops::LogsQuery::TAIL, LOG_LINES).erase()
 }
 
 fn alert_line(alert: &Alert) -> String {
@@ -38,7 +51,7 @@ fn alert_line(alert: &Alert) -> String {
 /// The header for a caller who may not read the cluster's status.
 async fn tenant_header(session: &mut Session) -> Vec<String> {
     let title = format!("tenant {}", session.global.tenant());
-    let Ok(Alarms { items, count, .. }) = session.client.get("/v1/alarms").await else { return vec![title] };
+    let Ok(Alarms { items, count, .. }) = session.client.call(ops::ListAlerts::at()).await else { return vec![title] };
     let lines = items.iter().take(ALERTS_MAX).map(|it| alert_line(&it.alert));
     [format!("{title}; active alerts: {count}")].into_iter().chain(lines).collect()
 }
@@ -70,10 +83,14 @@ async fn shown_tenants(session: &mut Session, screen: &mut Screen) -> Result<Vec
     Ok(tenants)
 }
 
-async fn load_rows<T: Row + DeserializeOwned>(session: &mut Session, screen: &mut Screen) -> Result<()> {
-    let (query, mut rows) = (format!("limit={API_LIST_MAX}"), Vec::new());
+async fn load_rows<T: Row + DeserializeOwned, O: Paginated + JsonOperation<Output = List<T>>>(
+    session: &mut Session,
+    screen: &mut Screen,
+    list: fn(&str) -> Call<O>,
+) -> Result<()> {
+    let mut rows = Vec::new();
     for tenant in shown_tenants(session, screen).await? {
-        for item in list_all::<T>(session, &collection_path(&tenant, screen.kind()), &query).await?.items {
+        for item in list_all(session, list(&tenant).full_page()).await?.items {
             let mut cells = item.cells(output::now_ms());
             cells[0] = qualified_name(session, &tenant, &cells[0]);
             rows.push((qualified_name(session, &tenant, &item.name()), cells));
@@ -86,7 +103,7 @@ async fn load_rows<T: Row + DeserializeOwned>(session: &mut Session, screen: &mu
 /// Lists the machines, unhealthy ones first.
 async fn load_machine_rows(session: &mut Session, screen: &mut Screen) -> Result<()> {
     let tenants = shown_tenants(session, screen).await?;
-    let mut items = crate::top::list_machines(session, &tenants, &format!("limit={API_LIST_MAX}")).await?;
+    let mut items = crate::top::list_machines(session, &tenants, &[]).await?;
     let now_ms = output::now_ms();
     items.sort_by_key(|Machine { status, .. }| match status.state {
         MachineState::Running if status.health != Some(Health::Unhealthy) => 1,
@@ -115,7 +132,7 @@ async fn load_machine_rows(session: &mut Session, screen: &mut Screen) -> Result
 
 /// Reloads the data on the screen.
 pub(crate) async fn refresh(session: &mut Session, screen: &mut Screen) -> Result<()> {
-    screen.header = match session.client.get::<Status>("/v1/status").await {
+    screen.header = match session.client.call(ops::GetStatus::at()).await {
         Ok(status) => header_lines(&status),
         Err(failure) if failure.class == Class::Denied => tenant_header(session).await,
         Err(failure) => return Err(failure.into()),
@@ -123,34 +140,40 @@ pub(crate) async fn refresh(session: &mut Session, screen: &mut Screen) -> Resul
     match (&screen.text_view, screen.kind()) {
         (Some(TextView::Help), _) => {}
         (Some(TextView::Description(name)), _) => {
-            let path = resource_path(session, screen.kind(), name);
-            let described = session.client.get_text(&path).await?;
+            let described = session.client.call_text(get_resource(session, screen.kind(), name)).await?;
             screen.lines = output::describe(&described)?;
         }
         (Some(TextView::Log(name)), _) => {
-            let path = resource_path(session, screen.kind(), name);
-            let log = session.client.get_text(&format!("{path}/logs?tail={LOG_LINES}")).await?;
+            let log = session.client.call_text(get_log(session, screen.kind(), name)).await?;
             let mut lines: Vec<LogLine> = log.lines().flat_map(serde_json::from_str).collect();
             lines.sort_by_key(|line| line.at_ms);
             let text = |line: LogLine| line.machine.map_or(String::new(), |name| name + "  ") + &line.text;
             screen.lines = lines.into_iter().map(text).collect();
         }
         (None, "machine") => load_machine_rows(session, screen).await?,
-        (None, "service") => load_rows::<Service>(session, screen).await?,
-        (None, "node") => load_rows::<Node>(session, screen).await?,
-        (None, "volume") => load_rows::<Volume>(session, screen).await?,
-        (None, "project") => load_rows::<Project>(session, screen).await?,
-        (None, _) => load_rows::<Network>(session, screen).await?,
+        (None, "service") => load_rows(session, screen, ops::ListServices::at).await?,
+        (None, "node") => load_rows(session, screen, |_| ops::ListNodes::at()).await?,
+        (None, "volume") => load_rows(session, screen, ops::ListVolumes::at).await?,
+        (None, "project") => load_rows(session, screen, ops::ListProjects::at).await?,
+        (None, _) => load_rows(session, screen, ops::ListNetworks::at).await?,
     }
     Ok(())
 }
 
 pub(crate) async fn apply_change(session: &mut Session, change: &Change) -> Result<()> {
-    let resource = resource_path(session, change.kind, &change.name);
-    let (method, path, body) = match change.verb {
-        "delete" => (Method::DELETE, resource, json!({})),
-        "scale" => (Method::PATCH, resource, json!({ "spec": { "replicas": change.replicas, "scaling": null } })),
-        verb => (Method::POST, format!("{resource}/{verb}"), json!({})),
+    let (tenant, name) = split_name(session, &change.name);
+    let call = match (change.kind, change.verb) {
+        ("machine", "restart") => ops::RestartMachine::at(tenant, name).erase(),
+        ("machine", "delete") => ops::DeleteMachine::at(tenant, name).erase(),
+        ("service", "delete") => ops::DeleteService::at(tenant, name).erase(),
+        ("service", "scale") => {
+            let body = json!({ "spec": { "replicas": change.replicas, "scaling": null } });
+            ops::UpdateService::at(tenant, name).partial_body(&body).erase()
+        }
+        ("node", "drain") => ops::DrainNode::at(name).partial_body(&json!({})).erase(),
+        ("node", "cordon") => ops::CordonNode::at(name).erase(),
+        ("node", "uncordon") => ops::UncordonNode::at(name).erase(),
+        (kind, verb) => return Err(Failure::internal(format!("cannot {verb} a {kind}")).into()),
     };
-    Ok(session.client.send_only(method, &path, &body).await?)
+    Ok(session.client.call_only(call).await?)
 }

@@ -1,9 +1,7 @@
 //! The copies of a restored volume. Backups do not store these settings, since zones and labels differ between clusters.
 
 use clap::Args;
-use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{UpdateVolume, Volume};
 use smartnode_settings::error::{CliError, Result};
 
@@ -42,8 +40,8 @@ impl CopyArgs {
         };
         // The upload has used the key.
         session.client.idempotency_key = None;
-        let path = session.tenant_path(&format!("volumes/{}", encode_segment(&volume.name)));
-        session.client.send(Method::PATCH, &path, &json!(update)).await.map_err(|failure| {
+        let call = ops::UpdateVolume::at(session.tenant(), &volume.name).body(&update);
+        session.client.call(call).await.map_err(|failure| {
             CliError::from(failure).hint(format!(
                 "the data is restored; pass the constraints to `smartnode volume copies {} {}`",
                 volume.name, self.copies

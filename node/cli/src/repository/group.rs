@@ -5,11 +5,11 @@ use std::sync::Arc;
 use fabric::human;
 use jiff::Timestamp;
 use smartnode_api_types::client::Body;
-use smartnode_api_types::types::{List, Volume};
+use smartnode_api_types::types::List;
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_storage::repository::BackupKey;
 
-use super::{StoredBackup, content_path, repository_error, restore_volume};
+use super::{StoredBackup, import_call, repository_error, restore_volume};
 use crate::output;
 use crate::session::Session;
 use crate::waiting::{copies_complete, wait_for_volume};
@@ -62,8 +62,8 @@ pub(super) async fn restore(
     // An idempotency key covers one request, and this command sends several.
     session.client.idempotency_key = None;
     for member in &members {
-        let path = content_path(session, &member.backup, &target_name(member), copies);
-        session.client.upload::<Volume>(&format!("{path}&dry_run=true"), Body::empty()).await?;
+        let call = import_call(session, &member.backup, &target_name(member), copies);
+        session.client.call_upload(call.dry_run(true), Body::empty()).await?;
     }
     let mut items = Vec::new();
     for (index, member) in members.iter().enumerate() {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use fabric::human;
 use smartnode_api_types::failure::Class;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::BackupLineage;
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_storage::repository::Backup;
@@ -13,7 +14,7 @@ use crate::session::Session;
 
 /// `None` for a node before version 0.6.
 pub(super) async fn of_cluster(session: &mut Session) -> Result<Option<BackupLineage>> {
-    match session.client.get("/v1/backup/lineage").await {
+    match session.client.call(ops::GetLineage::at()).await {
         Err(failure) if failure.class == Class::NotFound => Ok(None),
         lineage => Ok(Some(lineage?)),
     }

@@ -6,10 +6,9 @@ use std::time::Duration;
 use clap::Args;
 use fabric::human;
 use serde_json::json;
-use smartnode_api_types::backend::Method;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{
-    BackUpVolume, BackupTarget, ItemResponse, Operation, ScheduleBackups, Tenant, UpdateBackupSchedule, Volume,
-    VolumeBackups,
+    BackUpVolume, BackupTarget, Operation, ScheduleBackups, UpdateBackupSchedule, Volume, VolumeBackups,
 };
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -17,8 +16,7 @@ use super::{
     BackupInterval, DAY_MS, DEFAULT_KEEP, EXTRA_BACKUP_NOTE, FirstBackupWait, RepositoryAccessArgs, parse_interval,
     to_node_target,
 };
-use crate::flags::ListArgs;
-use crate::lists::{list_all, list_query};
+use crate::lists::list_all;
 use crate::output;
 use crate::session::Session;
 use crate::waiting::wait_for_volume;
@@ -118,19 +116,19 @@ pub(crate) fn describe(schedule: &VolumeBackups) -> String {
 /// Shows, changes or removes the schedule of the volume at `path`.
 pub(super) async fn run_for_volume(
     session: &mut Session,
-    path: &str,
+    name: &str,
     flags: &ScheduleFlags,
     update: UpdateBackupSchedule,
 ) -> Result<()> {
     let volume: Volume = if flags.removes_schedule() {
-        session.write(Method::POST, &format!("{path}/schedule"), &json!({})).await?
+        session.write(ops::SetVolumeSchedule::at(session.tenant(), name).partial_body(&json!({}))).await?
     } else if update == UpdateBackupSchedule::default() {
-        let Volume { name, backups, .. } = session.client.get::<ItemResponse<Volume>>(path).await?.item;
+        let Volume { name, backups, .. } = session.client.call(ops::GetVolume::at(session.tenant(), name)).await?.item;
         let schedule =
             backups.ok_or_else(|| CliError::new(Exit::NotFound, format!("volume {name} has no backup schedule")))?;
         return print(session, &schedule);
     } else {
-        save(session, path, flags, update).await?
+        save(session, name, flags, update).await?
     };
     output::print_object(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
 }
@@ -141,15 +139,13 @@ pub(crate) fn print(session: &Session, schedule: &VolumeBackups) -> Result<()> {
 
 async fn save(
     session: &mut Session,
-    path: &str,
+    name: &str,
     flags: &ScheduleFlags,
     update: UpdateBackupSchedule,
 ) -> Result<Volume> {
-    let latest = format!("{path}?consistency=linearizable");
-    let current = session.client.get::<ItemResponse<Volume>>(&latest).await?.item.backups;
-    let schedule_path = format!("{path}/schedule");
+    let current = session.client.call(ops::GetVolume::at(session.tenant(), name).linearizable()).await?.item.backups;
     let volume: Volume = if flags.merges(current.as_ref(), &update)? {
-        let volume: Volume = session.write(Method::PATCH, &schedule_path, &update).await?;
+        let volume = session.write(ops::UpdateVolumeSchedule::at(session.tenant(), name).body(&update)).await?;
         volume.backups.iter().for_each(|saved| session.info(&describe(saved)));
         volume
     } else {
@@ -161,7 +157,7 @@ async fn save(
             after: update.after.clone().unwrap_or_default(),
             group: update.group.unwrap_or_default(),
         };
-        session.write(Method::POST, &schedule_path, &request).await?
+        session.write(ops::SetVolumeSchedule::at(session.tenant(), name).body(&request)).await?
     };
     let Some(saved) = volume.backups.clone().filter(|saved| session.should_wait() && !saved.paused) else {
         return Ok(volume);
@@ -175,7 +171,7 @@ async fn save(
     };
     let volume = wait_for_volume(session, volume, &goal).await?;
     if !first.is_due() {
-        test_settings(session, path, saved, update).await?;
+        test_settings(session, name, saved, update).await?;
     }
     Ok(volume)
 }
@@ -183,12 +179,12 @@ async fn save(
 /// Creates an extra backup, if the update changed a setting that can make backups fail.
 async fn test_settings(
     session: &mut Session,
-    path: &str,
+    name: &str,
     saved: VolumeBackups,
     update: UpdateBackupSchedule,
 ) -> Result<()> {
     let UpdateBackupSchedule { place, before, after, group, .. } = update;
-    let (route, body) = match place {
+    let call = match place {
         None if before.is_none() && after.is_none() && group.is_none() => return Ok(()),
         Some(place) if place.access_key.is_some() || !place.to.starts_with("s3://") => {
             let endpoint = saved.endpoint.or(place.endpoint).filter(|endpoint| !endpoint.is_empty());
@@ -200,28 +196,28 @@ async fn test_settings(
                 after: after.unwrap_or(saved.after),
                 group: group.unwrap_or(saved.group),
             };
-            ("backup", json!(extra))
+            ops::BackUpVolume::at(session.tenant(), name).body(&extra).accepting::<ops::WriteOptions>()
         }
         // Only the cluster has the credentials.
-        _ => ("backups", json!({})),
+        _ => ops::CreateVolumeBackup::at(session.tenant(), name).accepting(),
     };
     session.info(EXTRA_BACKUP_NOTE);
     // The idempotency key belongs to the request that saved the schedule.
     session.client.idempotency_key = None;
-    let operation: Operation = session.write(Method::POST, &format!("{path}/{route}"), &body).await?;
+    let operation: Operation = session.client.call_as(call.dry_run(session.global.dry_run)).await?;
+    session.report_dry_run();
     session.follow_or_cancel(operation).await.map(drop)
 }
 
 /// Resumes the paused schedules of all tenants' volumes, and returns their number.
 pub(crate) async fn resume_volumes(session: &mut Session) -> Result<usize> {
-    let (query, mut count) = (list_query(&ListArgs::default()), 0);
-    for tenant in list_all::<Tenant>(session, "/v1/tenants", &query).await?.items {
-        let path = format!("/v1/tenants/{}/volumes", tenant.name);
-        for volume in list_all::<Volume>(session, &path, &query).await?.items {
+    let mut count = 0;
+    for tenant in list_all(session, ops::ListTenants::at().full_page()).await?.items {
+        for volume in list_all(session, ops::ListVolumes::at(&tenant.name).full_page()).await?.items {
             if volume.backups.is_some_and(|schedule| schedule.paused) {
-                let path = session.with_dry_run(&format!("{path}/{}/schedule", volume.name));
+                let call = ops::UpdateVolumeSchedule::at(&tenant.name, &volume.name).dry_run(session.global.dry_run);
                 // A separate client has no idempotency key, which covers only one request.
-                session.client.duplicate().send_only(Method::PATCH, &path, &json!({ "resume": true })).await?;
+                session.client.duplicate().call_only(call.partial_body(&json!({ "resume": true }))).await?;
                 count += 1;
             }
         }

@@ -4,15 +4,13 @@ use std::path::PathBuf;
 
 use clap::Args;
 use fabric::human;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
+use smartnode_api_types::ops::{self, Call, DryRun, JsonOperation};
 use smartnode_api_types::types::{Operation, VolumeBackup};
 use smartnode_settings::config::text;
 use smartnode_settings::error::Result;
 
 use super::read_key_file;
-use crate::flags::ListArgs;
-use crate::lists::{list_all, list_query};
+use crate::lists::list_all;
 use crate::output::{self, Row};
 use crate::session::Session;
 use crate::volume::resync;
@@ -47,12 +45,12 @@ impl Row for VolumeBackup {
     }
 }
 
-fn backups_path(session: &Session, name: &str) -> String {
-    session.tenant_path(&format!("volumes/{}/backups", encode_segment(name)))
-}
-
-async fn run_operation(session: &mut Session, path: &str, body: serde_json::Value, done: &str) -> Result<()> {
-    let operation: Operation = session.write(Method::POST, path, &body).await?;
+async fn run_operation(
+    session: &mut Session,
+    call: Call<impl DryRun + JsonOperation<Output = Operation>>,
+    done: &str,
+) -> Result<()> {
+    let operation: Operation = session.write(call).await?;
     if session.global.dry_run {
         return Ok(());
     }
@@ -62,25 +60,24 @@ async fn run_operation(session: &mut Session, path: &str, body: serde_json::Valu
 }
 
 pub(crate) async fn list(session: &mut Session, name: &str) -> Result<()> {
-    let path = backups_path(session, name);
-    let all = list_all::<VolumeBackup>(session, &path, &list_query(&ListArgs::default())).await?;
+    let all = list_all(session, ops::ListVolumeBackups::at(session.tenant(), name).full_page()).await?;
     output::print_list(session.global.output, &all)
 }
 
 pub(super) async fn create(session: &mut Session, name: &str) -> Result<()> {
-    let path = backups_path(session, name);
-    run_operation(session, &path, serde_json::json!({}), &format!("backed up volume {name}")).await
+    run_operation(session, ops::CreateVolumeBackup::at(session.tenant(), name), &format!("backed up volume {name}"))
+        .await
 }
 
 pub(crate) async fn restore(session: &mut Session, args: RestoreBackupArgs) -> Result<()> {
     let RestoreBackupArgs { name, backup, key, to } = args;
-    let path = format!("{}/restore", backups_path(session, &name));
+    let call = ops::RestoreVolumeBackup::at(session.tenant(), &name);
     let body = serde_json::json!({ "backup": backup, "key": read_key_file(&key)?, "to": to });
     if to.is_none() && !session.global.dry_run {
         session.confirm(&format!("Replace the data of volume {name}, and of the volumes backed up with it"))?;
     }
     let (tenant, restored) = (session.global.tenant().to_owned(), to.unwrap_or(name));
-    run_operation(session, &path, body, &format!("restored volume {restored}")).await?;
+    run_operation(session, call.partial_body(&body), &format!("restored volume {restored}")).await?;
     resync::wait_or_warn_by_name(session, &tenant, &restored).await;
     Ok(())
 }

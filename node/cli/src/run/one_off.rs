@@ -6,13 +6,11 @@ use std::path::Path;
 use clap::Args;
 use fabric::model::{SERVICE_LABEL, VolumeMount};
 use serde_json::{Value, json};
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::{Client, encode_segment};
+use smartnode_api_types::client::Client;
 use smartnode_api_types::failure::Class;
 use smartnode_api_types::limits::API_WAIT_MAX;
-use smartnode_api_types::types::{
-    Attachment, HealthCheck, ItemResponse, Machine, MachineSpec, OnLoss, Restart, Service,
-};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{Attachment, HealthCheck, ItemResponse, Machine, MachineSpec, OnLoss, Restart};
 use smartnode_settings::ALIASES_LABEL;
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -54,7 +52,7 @@ pub(crate) async fn run(
     let spec =
         one_off_spec(machine, &overrides, has_networks).map_err(|error| CliError::from_error(Exit::Failed, &error))?;
     let body = json!({ "name": name, "spec": spec });
-    session.write_no_response(Method::POST, &session.tenant_path("machines"), &body).await?;
+    session.write_no_response(ops::CreateMachine::at(session.tenant()).partial_body(&body)).await?;
     if detach && session.should_wait() {
         crate::waiting::wait_for_machine(session, name, "running").await?;
     }
@@ -71,8 +69,7 @@ async fn service_template(session: &mut Session, service: &str) -> Result<Machin
     let project_name = compose::service_name(service);
     let planned = project_name.as_ref().ok().cloned().flatten();
     for name in planned.iter().map(String::as_str).chain([service]) {
-        let path = session.tenant_path(&format!("services/{}", encode_segment(name)));
-        match session.client.get::<ItemResponse<Service>>(&path).await {
+        match session.client.call(ops::GetService::at(session.tenant(), name)).await {
             // A name from a compose file may contain characters that are invalid in the cluster.
             Err(failure) if matches!(failure.class, Class::NotFound | Class::Invalid) => {}
             found => return Ok(found?.item.spec.machine),
@@ -141,11 +138,10 @@ fn shared_volumes(volumes: Vec<String>) -> Vec<String> {
 /// Streams the command's output. Deletes the machine when the command exits or the user interrupts it.
 async fn run_attached(session: &mut Session, name: &str) -> Result<u8> {
     output::mark_stdout_used();
-    let path = session.tenant_path(&format!("machines/{}", encode_segment(name)));
     let result = tokio::select! {
         biased;
         () = termination_signal() => Err(CliError::new(Exit::Interrupted, format!("interrupted; machine {name} deleted"))),
-        result = follow_until_exit(session, name, &path) => result,
+        result = follow_until_exit(session, name) => result,
     };
     if result.as_ref().is_err_and(|error| error.exit == Exit::Unreachable) {
         return result.map_err(|error| {
@@ -153,7 +149,7 @@ async fn run_attached(session: &mut Session, name: &str) -> Result<u8> {
         });
     }
     // Use a new connection, since the interrupted request may still occupy the current one.
-    if let Err(failure) = session.client.duplicate().send_only(Method::DELETE, &path, &json!({})).await {
+    if let Err(failure) = session.client.duplicate().call_only(ops::DeleteMachine::at(session.tenant(), name)).await {
         output::print_error(
             &CliError::from(failure).hint(format!("smartnode machine delete {name}")),
             session.global.quiet,
@@ -163,29 +159,31 @@ async fn run_attached(session: &mut Session, name: &str) -> Result<u8> {
 }
 
 /// Streams the command's output and returns its exit code.
-async fn follow_until_exit(session: &mut Session, name: &str, path: &str) -> Result<u8> {
+async fn follow_until_exit(session: &mut Session, name: &str) -> Result<u8> {
     let status_command = format!("smartnode machine inspect {name}");
-    if let Err(error) =
-        session.wait_for::<ItemResponse<Machine>>(&format!("{path}?wait=running"), &status_command).await
+    if let Err(error) = session
+        .wait_for::<ItemResponse<Machine>>(ops::GetMachine::at(session.tenant(), name).wait("running"), &status_command)
+        .await
     {
         // The wait also fails if a short command has already exited. Only a missing exit code means that the machine
         // failed to start.
-        let current: Option<ItemResponse<Machine>> = session.client.get(path).await.ok();
+        let current: Option<ItemResponse<Machine>> =
+            session.client.call(ops::GetMachine::at(session.tenant(), name)).await.ok();
         if current.is_none_or(|current| current.item.status.exit_code.is_none()) {
             return Err(error);
         }
     }
     let (mut reader, mut watcher) = (session.client.duplicate(), session.client.duplicate());
-    let log = format!("{path}/logs?follow=true");
+    let log = ops::GetMachineLogs::at(session.tenant(), name).with(ops::LogsQuery::FOLLOW, true);
     let printing = async {
         // The exit code is still available if the log fails.
-        let printed = print_log(&mut reader, &log, session.global.output, false).await;
+        let printed = print_log(&mut reader, log, session.global.output, false).await;
         if let Err(error) = &printed {
             output::print_error(error, session.global.quiet);
         }
         Ok::<bool, CliError>(printed.is_err())
     };
-    let (is_cut, machine) = tokio::try_join!(printing, wait_for_exit(&mut watcher, path))?;
+    let (is_cut, machine) = tokio::try_join!(printing, wait_for_exit(&mut watcher, session.tenant(), name))?;
     let code = machine.status.exit_code.and_then(|code| u8::try_from(code).ok());
     if is_cut && code == Some(0) {
         return Err(CliError::new(Exit::Failed, "the command succeeded, but its output was cut off")
@@ -195,15 +193,15 @@ async fn follow_until_exit(session: &mut Session, name: &str, path: &str) -> Res
 }
 
 /// Waits for the process to exit, then stops the machine, which ends its log stream.
-async fn wait_for_exit(client: &mut Client, path: &str) -> Result<Machine> {
-    let wait_path = format!("{path}?wait=stopped&timeout_ms={}", API_WAIT_MAX.as_millis());
+async fn wait_for_exit(client: &mut Client, tenant: &str, name: &str) -> Result<Machine> {
+    let wait = ops::GetMachine::at(tenant, name).wait("stopped").timeout(API_WAIT_MAX);
     let exited: ItemResponse<Machine> = loop {
-        match client.get(&wait_path).await {
+        match client.call(wait.clone()).await {
             Err(failure) if failure.class == Class::Timeout => {}
             response => break response?,
         }
     };
-    client.send_only(Method::POST, &format!("{path}/stop"), &json!({})).await?;
+    client.call_only(ops::StopMachine::at(tenant, name)).await?;
     Ok(exited.item)
 }
 

@@ -1,26 +1,24 @@
 //! `service restart`, `stop` and `start`.
 
-use serde_json::json;
-use smartnode_api_types::backend::Method;
+use smartnode_api_types::ops::{self, Call, DryRun, JsonOperation};
 use smartnode_api_types::types::{ItemResponse, LifecycleAction, Service};
 use smartnode_settings::error::Result;
 
-use super::{print_service, service_path, wait_if_requested};
+use super::{print_service, wait_if_requested};
 use crate::output;
 use crate::session::Session;
 use crate::waiting::allow_for_shutdown;
 
-/// Applies an action to each service in turn, until one fails. `flag` is a query parameter to set.
-pub(super) async fn run(
+/// Applies an action to each service in turn, until one fails. `call` takes the tenant and the service name.
+pub(super) async fn run<O: DryRun + JsonOperation<Output = Service>>(
     session: &mut Session,
     names: &[String],
     action: LifecycleAction,
-    flag: Option<&str>,
+    call: impl Fn(&str, &str) -> Call<O>,
 ) -> Result<()> {
-    let suffix = format!("/{}{}", action.verb(), flag.map(|flag| format!("?{flag}=true")).unwrap_or_default());
     let mut done = Vec::new();
     for name in names {
-        let service: Service = session.write(Method::POST, &service_path(session, name, &suffix), &json!({})).await?;
+        let service: Service = session.write(call(session.tenant(), name)).await?;
         if action == LifecycleAction::Restart && !session.global.dry_run {
             let secrets: Vec<&str> = service.spec.machine.secrets.values().map(String::as_str).collect();
             let with = if secrets.is_empty() { "" } else { " with secrets " };
@@ -42,8 +40,8 @@ async fn wait_until_stopped(session: &mut Session, service: Service) -> Result<S
         return Ok(service);
     }
     allow_for_shutdown(session, &service.spec.machine);
-    let path = service_path(session, &service.name, "?wait=stopped");
     let status_command = format!("smartnode service inspect {}", service.name);
-    let response = session.wait_for::<ItemResponse<Service>>(&path, &status_command).await?;
+    let stopped = ops::GetService::at(session.tenant(), &service.name).wait("stopped");
+    let response = session.wait_for::<ItemResponse<Service>>(stopped, &status_command).await?;
     Ok(response.map_or(service, |response| response.item))
 }

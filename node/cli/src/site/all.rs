@@ -1,7 +1,8 @@
 //! `--site all`: one list from all sites.
 
 use serde::de::DeserializeOwned;
-use smartnode_api_types::types::AllSitesList;
+use smartnode_api_types::ops::{Call, JsonOperation};
+use smartnode_api_types::types::{AllSitesList, List};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use crate::flags::Output;
@@ -9,8 +10,11 @@ use crate::output::{self, Row};
 use crate::session::Session;
 
 /// Prints one of the tenant's collections with a site column, and names the sites that did not respond.
-pub(crate) async fn print<T: Row + DeserializeOwned>(session: &mut Session, kind: &str, query: &str) -> Result<()> {
-    let list: AllSitesList = session.client.get(&session.tenant_path(&format!("{kind}?{query}"))).await?;
+pub(crate) async fn print<T: Row + DeserializeOwned>(
+    session: &mut Session,
+    call: Call<impl JsonOperation<Output = List<T>>>,
+) -> Result<()> {
+    let list: AllSitesList = session.client.call_as(call).await?;
     let (mut rows, mut names, now_ms) = (Vec::new(), Vec::new(), output::now_ms());
     let mut missing = list.missing_sites.clone();
     for item in &list.items {

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use clap::Args;
 use fabric::codes;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
+use smartnode_api_types::ops::content::Json;
+use smartnode_api_types::ops::{self, Call};
 use smartnode_api_types::types::{
-    DomainSites, ItemResponse, MachineSpec, PutSiteDeployment, ServiceNames, SiteDeployment, SiteDeploymentKind,
-    SiteTarget, SiteTargetState,
+    DomainSites, MachineSpec, PutSiteDeployment, ServiceNames, SiteDeployment, SiteDeploymentKind, SiteTarget,
+    SiteTargetState,
 };
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::time::{Instant, sleep};
@@ -99,7 +99,8 @@ pub(crate) fn service_names(name: &str, spec: &MachineSpec) -> ServiceNames {
 
 /// The other sites' part of a command that deploys something.
 pub(crate) struct Rollout {
-    path: String,
+    get: Call<ops::GetSiteDeployment>,
+    put: Call<ops::PutSiteDeployment, Json<PutSiteDeployment>>,
     request: PutSiteDeployment,
 }
 
@@ -110,8 +111,8 @@ impl Rollout {
         (kind, name): (SiteDeploymentKind, &str),
         request: PutSiteDeployment,
     ) -> Result<Self> {
-        let path = session.tenant_path(&format!("site-deployments/{}/{}", kind.as_str(), encode_segment(name)));
-        let rollout = Rollout { path, request };
+        let get = ops::GetSiteDeployment::at(session.tenant(), kind, name);
+        let rollout = Rollout { get, put: ops::PutSiteDeployment::at(session.tenant(), kind, name), request };
         if rollout.has_changes() {
             rollout.put(session, true).await?;
         }
@@ -129,10 +130,9 @@ impl Rollout {
 
     /// Fails if the names of these services collide at another site.
     pub(crate) async fn check_names(&self, session: &Session, check: Vec<ServiceNames>) -> Result<()> {
-        let (path, request) =
-            (format!("{}?dry_run=true", self.path), PutSiteDeployment { check, ..self.request.clone() });
-        let checked = session.client.duplicate().send(Method::PUT, &path, &request).await;
-        match checked.map(|_: SiteDeployment| ()) {
+        let request = PutSiteDeployment { check, ..self.request.clone() };
+        let checked = session.client.duplicate().call(self.put.clone().dry_run(true).body(&request)).await;
+        match checked {
             Err(failure) if [codes::EXISTS, codes::IN_USE].contains(&failure.refusal.code.as_str()) => {
                 Err(failure.into())
             }
@@ -147,8 +147,8 @@ impl Rollout {
 
     async fn put(&self, session: &Session, dry_run: bool) -> Result<SiteDeployment> {
         // A separate client has no idempotency key, which belongs to the command's main request.
-        let path = format!("{}?dry_run={dry_run}", self.path);
-        Ok(session.client.duplicate().send(Method::PUT, &path, &self.request).await?)
+        let call = self.put.clone().with(ops::WriteOptions::DRY_RUN, dry_run);
+        Ok(session.client.duplicate().call(call.body(&self.request)).await?)
     }
 
     /// Applies the request after the local change. If `follows`, waits for every site that is reachable; with
@@ -191,7 +191,7 @@ impl Rollout {
     }
 
     async fn fetch(&self, session: &mut Session) -> Result<Vec<SiteTarget>> {
-        match session.client.get::<ItemResponse<SiteDeployment>>(&self.path).await.map_err(CliError::from) {
+        match session.client.call(self.get.clone()).await.map_err(CliError::from) {
             Err(error) if error.exit == Exit::NotFound => Ok(Vec::new()),
             response => Ok(response?.item.sites),
         }
@@ -219,10 +219,9 @@ pub(crate) async fn unexport(session: &mut Session, name: &str) -> Result<()> {
 
 /// `domain route`.
 pub(crate) async fn route(session: &mut Session, host: &str, sites: Vec<String>) -> Result<()> {
-    let path = session.tenant_path(&format!("domains/{}/sites", encode_segment(host)));
     let route: DomainSites = match sites.is_empty() {
-        true => session.client.get(&path).await?,
-        false => session.write(Method::PUT, &path, &DomainSites { sites }).await?,
+        true => session.client.call(ops::GetDomainSites::at(session.tenant(), host)).await?,
+        false => session.write(ops::SetDomainSites::at(session.tenant(), host).body(&DomainSites { sites })).await?,
     };
     crate::output::print_object(session.global.output, &route, host, || format!("{}\n", route.sites.join(",")))
 }

@@ -5,18 +5,13 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use fabric::human;
 use fabric::model::AccessRole;
-use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{
-    InviteSite, ItemResponse, LinkSite, List, Site, SiteDeployment, SiteGrant, SiteInvitation, SiteState, UpdateSite,
-};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{InviteSite, LinkSite, Site, SiteGrant, SiteState, UpdateSite};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 
-use crate::flags::ListArgs;
-use crate::lists::{list_all, list_query};
+use crate::lists::list_all;
 use crate::output::{self, Row};
 use crate::session::Session;
 use crate::stdin::read_pasted;
@@ -129,7 +124,7 @@ impl GrantArgs {
 
     /// The grant for an invitation or link, which may renew an existing one.
     async fn grant_for(&self, session: &mut Session, name: &str) -> Result<Option<SiteGrant>> {
-        match session.client.get::<ItemResponse<Site>>(&site_path(name)).await.map_err(CliError::from) {
+        match session.client.call(ops::GetSite::at(name)).await.map_err(CliError::from) {
             Ok(site) if !site.item.grant.tenants.is_empty() => return Ok(self.apply(session, site.item.grant)),
             Err(error) if error.exit != Exit::NotFound => return Err(error),
             _ => {}
@@ -164,12 +159,8 @@ impl Row for Site {
     }
 }
 
-fn site_path(name: &str) -> String {
-    format!("/v1/sites/{}", encode_segment(name))
-}
-
 pub(crate) async fn run(session: &mut Session, command: SiteCommand) -> Result<()> {
-    let (output, query) = (session.global.output, list_query(&ListArgs::default()));
+    let output = session.global.output;
     // Here `--tenant` is part of a grant, and does not select the caller's tenant.
     if matches!(command, SiteCommand::Invite { .. } | SiteCommand::Link { .. } | SiteCommand::Update { .. }) {
         session.client.tenant = None;
@@ -183,47 +174,46 @@ pub(crate) async fn run(session: &mut Session, command: SiteCommand) -> Result<(
         SiteCommand::Link { name, token, mutual, grant, addresses } => {
             let token = if token.trim() == "-" { read_pasted()? } else { text::clean_pasted(&token) };
             let request = LinkSite { token, mutual, grant: grant.grant_for(session, &name).await?, addresses };
-            let site = session.write(Method::POST, &format!("{}/link", site_path(&name)), &request).await?;
+            let site = session.write(ops::LinkSite::at(&name).body(&request)).await?;
             print_site(session, &site)
         }
-        SiteCommand::List => output::print_list(output, &session.client.get::<List<Site>>("/v1/sites").await?),
+        SiteCommand::List => output::print_list(output, &session.client.call(ops::ListSites::at()).await?),
         SiteCommand::Inspect { name } => {
-            let site: ItemResponse<Site> = session.client.get(&site_path(&name)).await?;
+            let site = session.client.call(ops::GetSite::at(&name)).await?;
             output::print_details(output, &site, &name)
         }
         SiteCommand::Update { name, grant, addresses } => {
-            let site: ItemResponse<Site> = session.client.get(&site_path(&name)).await?;
+            let site = session.client.call(ops::GetSite::at(&name)).await?;
             let addresses = Some(addresses).filter(|addresses| !addresses.is_empty());
             let request = UpdateSite { grant: grant.apply(session, site.item.grant), addresses, resume: false };
             if request == UpdateSite::default() {
                 return Err(CliError::new(Exit::Usage, "nothing to update").hint("smartnode site update --help"));
             }
-            let site = session.write(Method::PATCH, &site_path(&name), &request).await?;
+            let site = session.write(ops::UpdateSite::at(&name).body(&request)).await?;
             print_site(session, &site)
         }
         SiteCommand::Resume { name } => resume(session, name).await,
         SiteCommand::Unlink { name, force } => {
             session.confirm(&format!("Unlink site {name}"))?;
-            let path = format!("{}?force={force}", site_path(&name));
-            session.write_no_response(Method::DELETE, &path, &json!({})).await?;
+            session.write_no_response(ops::UnlinkSite::at(&name).with(ops::UnlinkSiteQuery::FORCE, force)).await?;
             session.report_done(&format!("site {name} unlinked; no workloads or data were deleted"))
         }
-        SiteCommand::Deployments => {
-            let path = session.tenant_path("site-deployments");
-            output::print_list(output, &list_all::<SiteDeployment>(session, &path, &query).await?)
-        }
+        SiteCommand::Deployments => output::print_list(
+            output,
+            &list_all(session, ops::ListSiteDeployments::at(session.tenant()).full_page()).await?,
+        ),
     }
 }
 
 async fn resume(session: &mut Session, name: Option<String>) -> Result<()> {
     let sites = match name {
-        Some(name) => vec![session.client.get::<ItemResponse<Site>>(&site_path(&name)).await?.item],
-        None => session.client.get::<List<Site>>("/v1/sites").await?.items,
+        Some(name) => vec![session.client.call(ops::GetSite::at(&name)).await?.item],
+        None => session.client.call(ops::ListSites::at()).await?.items,
     };
     let paused: Vec<Site> = sites.into_iter().filter(|site| site.state == SiteState::Paused).collect();
     let request = UpdateSite { resume: true, ..UpdateSite::default() };
     for Site { name, .. } in &paused {
-        let site: Site = session.write(Method::PATCH, &site_path(name), &request).await?;
+        let site = session.write(ops::UpdateSite::at(name).body(&request)).await?;
         if site.state != SiteState::Connected && !session.global.dry_run {
             session.info(&format!("site {name} is not connected yet; see: smartnode site inspect {name}"));
         }
@@ -232,8 +222,7 @@ async fn resume(session: &mut Session, name: Option<String>) -> Result<()> {
 }
 
 async fn invite(session: &mut Session, name: &str, request: &InviteSite) -> Result<()> {
-    let path = format!("{}/invite", site_path(name));
-    let invitation: SiteInvitation = session.write(Method::POST, &path, request).await?;
+    let invitation = session.write(ops::InviteSite::at(name).body(request)).await?;
     if session.global.dry_run {
         return Ok(());
     }

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use smartnode_api_types::client::{Address, Client};
+use smartnode_api_types::ops::ServiceUrl;
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::signal::unix::{SignalKind, signal};
@@ -18,33 +19,33 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 pub(crate) async fn serve(ports: Vec<u16>) -> Result<()> {
     let url = std::env::var("SMARTNODE_SERVICE").unwrap_or_default();
-    let parsed = url.split_once("/v1/").and_then(|(node, path)| Some((node.parse::<Address>().ok()?, path)));
-    let (address, path) = parsed.ok_or_else(|| CliError::new(Exit::Usage, "site-proxy runs only as a service"))?;
+    let parsed = ServiceUrl::parse(&url).and_then(|service| Some((service.node.parse::<Address>().ok()?, service)));
+    let (address, service) = parsed.ok_or_else(|| CliError::new(Exit::Usage, "site-proxy runs only as a service"))?;
     let client = Client::new(address, Some(read_token_file(Path::new(TOKEN_FILE))?));
     for port in ports {
         let listener = match TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).await {
             Ok(listener) => listener,
             Err(_) => TcpListener::bind(("0.0.0.0", port)).await?,
         };
-        tokio::spawn(accept(listener, client.duplicate(), format!("/v1/{path}/import/{port}")));
+        tokio::spawn(accept(listener, client.duplicate(), service.clone(), port));
     }
     // The first process of a container ignores signals that it does not handle.
     signal(SignalKind::terminate())?.recv().await;
     Ok(())
 }
 
-async fn accept(listener: TcpListener, client: Client, path: String) {
+async fn accept(listener: TcpListener, client: Client, service: ServiceUrl, port: u16) {
     loop {
         match listener.accept().await {
-            Ok((local, _)) => drop(tokio::spawn(relay(local, client.duplicate(), path.clone()))),
+            Ok((local, _)) => drop(tokio::spawn(relay(local, client.duplicate(), service.clone(), port))),
             Err(_) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
         }
     }
 }
 
-async fn relay(mut local: TcpStream, mut client: Client, path: String) {
+async fn relay(mut local: TcpStream, mut client: Client, service: ServiceUrl, port: u16) {
     let _ = local.set_nodelay(true);
-    match client.upgrade(&path, &serde_json::json!({})).await {
+    match client.connect_import(&service, port).await {
         // Either end may close the connection at any time.
         Ok(mut remote) => drop(tokio::io::copy_bidirectional(&mut local, &mut remote).await),
         Err(failure) => print_diagnostic(&format!("failed to connect to the export: {}", failure.refusal.message)),

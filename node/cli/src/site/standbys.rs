@@ -4,15 +4,12 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use fabric::human;
-use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{ItemResponse, Operation, PromoteStandby, PutStandby, Standby};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 
-use crate::flags::ListArgs;
-use crate::lists::{list_all, list_query};
+use crate::lists::list_all;
 
 use crate::output::{self, Row};
 use crate::session::Session;
@@ -84,12 +81,8 @@ impl Row for Standby {
     }
 }
 
-fn standby_path(session: &Session, name: &str) -> String {
-    session.tenant_path(&format!("standbys/{}", encode_segment(name)))
-}
-
 async fn fetch(session: &mut Session, name: &str) -> Result<ItemResponse<Standby>> {
-    Ok(session.client.get(&standby_path(session, name)).await?)
+    Ok(session.client.call(ops::GetStandby::at(session.tenant(), name)).await?)
 }
 
 pub(crate) async fn run(session: &mut Session, command: StandbyCommand) -> Result<()> {
@@ -98,13 +91,13 @@ pub(crate) async fn run(session: &mut Session, command: StandbyCommand) -> Resul
             let missing = || CliError::new(Exit::Usage, "the standby's site is required").hint("add --site NAME");
             let site = session.client.site.take().ok_or_else(missing)?;
             let request = PutStandby { site, every_ms: every.map(|every| every.as_millis() as u64) };
-            let operation = session.write(Method::PUT, &standby_path(session, &name), &request).await?;
+            let operation = session.write(ops::PutStandby::at(session.tenant(), &name).body(&request)).await?;
             follow(session, operation).await
         }
-        StandbyCommand::List => {
-            let (path, query) = (session.tenant_path("standbys"), list_query(&ListArgs::default()));
-            output::print_list(session.global.output, &list_all::<Standby>(session, &path, &query).await?)
-        }
+        StandbyCommand::List => output::print_list(
+            session.global.output,
+            &list_all(session, ops::ListStandbys::at(session.tenant()).full_page()).await?,
+        ),
         StandbyCommand::Inspect { name } => {
             output::print_details(session.global.output, &fetch(session, &name).await?, &name)
         }
@@ -114,8 +107,9 @@ pub(crate) async fn run(session: &mut Session, command: StandbyCommand) -> Resul
             if force {
                 confirm_forced_promotion(session, &name).await?;
             }
-            let path = format!("{}/promote", standby_path(session, &name));
-            let operation = session.write(Method::POST, &path, &PromoteStandby { site, force }).await?;
+            let operation = session
+                .write(ops::PromoteStandby::at(session.tenant(), &name).body(&PromoteStandby { site, force }))
+                .await?;
             follow(session, operation).await
         }
         StandbyCommand::Delete { name, force } => {
@@ -126,8 +120,11 @@ pub(crate) async fn run(session: &mut Session, command: StandbyCommand) -> Resul
                 Some(problem) => session.explain_and_confirm(&format!("{name}: {problem}"), &question)?,
                 None => session.confirm(&question)?,
             }
-            let path = format!("{}?force={force}", standby_path(session, &name));
-            session.write_no_response(Method::DELETE, &path, &json!({})).await?;
+            session
+                .write_no_response(
+                    ops::DeleteStandby::at(session.tenant(), &name).with(ops::DeleteStandbyQuery::FORCE, force),
+                )
+                .await?;
             session.report_done(&format!("standby of {name} deleted"))
         }
     }

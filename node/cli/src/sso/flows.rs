@@ -10,9 +10,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use clap::ValueEnum;
-use smartnode_api_types::backend::Method;
 use smartnode_api_types::client::Client;
 use smartnode_api_types::failure::Class;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{
     BeginLogin, FinishLogin, LOOPBACK_ADDRESS, LOOPBACK_REDIRECT, LoginResult, PendingLogin,
 };
@@ -46,7 +46,7 @@ fn print_stderr(line: &str) {
 }
 
 async fn start_login(client: &mut Client, redirect_uri: Option<String>) -> Result<PendingLogin> {
-    Ok(client.send(Method::POST, "/v1/login/begin", &BeginLogin { redirect_uri }).await?)
+    Ok(client.call(ops::BeginLogin::at().body(&BeginLogin { redirect_uri })).await?)
 }
 
 async fn start_browser_login(client: &mut Client) -> Result<BrowserLogin> {
@@ -112,7 +112,7 @@ async fn poll_device(
     loop {
         sleep(interval).await;
         *last_error = None;
-        match client.send(Method::POST, "/v1/login/finish", &request).await {
+        match client.call(ops::FinishLogin::at().body(&request)).await {
             Ok(LoginResult { token: Some(token), .. }) => return Ok(token),
             Ok(LoginResult { slow_down, .. }) => interval += SLOW_DOWN_INCREMENT * u32::from(slow_down),
             Err(failure) if matches!(failure.class, Class::Unreachable | Class::Busy) => {
@@ -147,7 +147,7 @@ async fn finish_in_browser(
     };
     let request =
         FinishLogin { verifier: login.verifier, code, redirect_uri: Some(LOOPBACK_REDIRECT.to_owned()), tenant };
-    let LoginResult { token, .. } = client.send(Method::POST, "/v1/login/finish", &request).await?;
+    let LoginResult { token, .. } = client.call(ops::FinishLogin::at().body(&request)).await?;
     token.ok_or_else(|| CliError::new(Exit::Denied, "the provider did not complete the login"))
 }
 

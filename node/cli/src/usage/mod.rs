@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use fabric::model::{Meter, format_month, month_of, parse_month};
 use fabric::prices;
 use serde_json::json;
-use smartnode_api_types::backend::Method;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{Prices, SetBudget, UsageReport, format_money};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
@@ -17,7 +17,7 @@ use super::files::file_error;
 use super::flags::Output;
 use super::output;
 use super::session::Session;
-use super::sink::tenant_query;
+use super::sink::scoped;
 use crate::arg_error::ArgError;
 
 const FILE_BYTES_MAX: u64 = 64 << 10;
@@ -87,9 +87,8 @@ fn parse_month_arg(text: &str) -> Result<String, ArgError> {
 }
 
 async fn fetch_report(session: &mut Session, month: Option<String>) -> Result<UsageReport> {
-    let query: Vec<String> =
-        month.map(|month| format!("month={month}")).into_iter().chain([tenant_query(session)]).collect();
-    Ok(session.client.get(format!("/v1/usage?{}", query.join("&")).trim_end_matches(['?', '&'])).await?)
+    let call = ops::GetUsage::at().with_each(ops::MonthQuery::MONTH, month.as_deref());
+    Ok(session.client.call(scoped(session, call)).await?)
 }
 
 pub(crate) async fn run(session: &mut Session, args: UsageArgs) -> Result<()> {
@@ -145,15 +144,14 @@ pub(crate) async fn run_price(session: &mut Session, command: PriceCommand) -> R
             if !replace && file.is_none() {
                 keep_other_prices(&mut list, fetch_report(session, from.clone()).await?.prices.unwrap_or_default())?;
             }
-            let path = from.map_or_else(|| "/v1/prices".to_owned(), |month| format!("/v1/prices?month={month}"));
-            session.write(Method::PUT, &path, &list).await?
+            session.write(ops::SetPrices::at().with_each(ops::MonthQuery::MONTH, from.as_deref()).body(&list)).await?
         }
     };
     output::print_object(session.global.output, &prices, &prices.currency, || price_table(&prices))
 }
 
 pub(crate) async fn run_budget(session: &mut Session, command: BudgetCommand) -> Result<()> {
-    let (path, tenant) = (session.tenant_path("budget"), session.global.tenant().to_owned());
+    let tenant = session.global.tenant().to_owned();
     match command {
         BudgetCommand::Set { amount: (budget_micros, given_currency), stop } => {
             let report = fetch_report(session, None).await?;
@@ -168,7 +166,7 @@ pub(crate) async fn run_budget(session: &mut Session, command: BudgetCommand) ->
             }
             let stop =
                 stop.unwrap_or_else(|| report.budgets.iter().any(|budget| budget.tenant == tenant && budget.stop));
-            session.write::<_, SetBudget>(Method::PUT, &path, &SetBudget { budget_micros, stop }).await?;
+            session.write(ops::SetBudget::at(session.tenant()).body(&SetBudget { budget_micros, stop })).await?;
             session.report_done(&format!(
                 "budget of tenant {tenant} set to {} {currency} per month",
                 format_money(budget_micros)
@@ -182,7 +180,7 @@ pub(crate) async fn run_budget(session: &mut Session, command: BudgetCommand) ->
             })
         }
         BudgetCommand::Delete => {
-            session.write_no_response(Method::DELETE, &path, &json!({})).await?;
+            session.write_no_response(ops::DeleteBudget::at(session.tenant())).await?;
             session.report_done(&format!("budget of tenant {tenant} deleted"))
         }
     }

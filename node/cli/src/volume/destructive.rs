@@ -2,14 +2,12 @@
 //! `--yes` or `--dry-run`.
 
 use fabric::human;
-use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::limits::API_LIST_MAX;
-use smartnode_api_types::types::{ItemResponse, List, RestoreVolume, SNAPSHOT_IN_TRANSIT, Volume};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{RestoreVolume, SNAPSHOT_IN_TRANSIT, Volume};
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::time::Instant;
 
-use super::{external_location, resync, volume_path, wait_ready};
+use super::{external_location, resync, wait_ready};
 use crate::lists::list_all;
 use crate::output;
 use crate::session::Session;
@@ -40,9 +38,8 @@ fn deletion_impact(volume: &Volume, snapshots: &[&str], now_ms: u64) -> String {
 }
 
 async fn fetch_deletion_impact(session: &mut Session, name: &str) -> Result<String> {
-    let volume: ItemResponse<Volume> = session.client.get(&volume_path(session, name)).await?;
-    let all: List<Volume> =
-        list_all(session, &session.tenant_path("volumes"), &format!("limit={API_LIST_MAX}")).await?;
+    let volume = session.client.call(ops::GetVolume::at(session.tenant(), name)).await?;
+    let all = list_all(session, ops::ListVolumes::at(session.tenant()).full_page()).await?;
     let snapshots = all.items.iter().filter(|other| other.snapshot_of.as_deref() == Some(name));
     let snapshots: Vec<&str> = snapshots.map(|snapshot| snapshot.name.as_str()).collect();
     Ok(deletion_impact(&volume.item, &snapshots, output::now_ms()))
@@ -58,13 +55,13 @@ pub(crate) async fn delete(session: &mut Session, kind: &str, name: &str) -> Res
         Err(_) if session.global.yes => {}
         Err(error) => return Err(error),
     }
-    session.write_no_response(Method::DELETE, &volume_path(session, name), &json!({})).await?;
+    session.write_no_response(ops::DeleteVolume::at(session.tenant(), name)).await?;
     session.report_done(&format!("{kind} {name} deleted"))
 }
 
 /// Replaces a volume's content with one of its snapshots.
 pub(crate) async fn restore_snapshot(session: &mut Session, name: &str, group: Option<bool>) -> Result<()> {
-    let snapshot = session.client.get::<ItemResponse<Volume>>(&volume_path(session, name)).await?.item;
+    let snapshot = session.client.call(ops::GetVolume::at(session.tenant(), name)).await?.item;
     let Some(volume) = snapshot.snapshot_of else {
         return Err(CliError::new(Exit::Failed, format!("{name} is not a snapshot")).hint("smartnode snapshot list"));
     };
@@ -80,13 +77,12 @@ pub(crate) async fn restore_snapshot(session: &mut Session, name: &str, group: O
 
 /// Starts a restore. If the snapshot is still being transferred to the volume's node, retries until `--timeout`.
 pub(crate) async fn request_restore(session: &mut Session, volume: &str, body: &RestoreVolume) -> Result<Volume> {
-    let path = format!("{}/restore", volume_path(session, volume));
     if session.global.dry_run {
-        return session.write(Method::POST, &path, body).await;
+        return session.write(ops::RestoreVolume::at(session.tenant(), volume).body(body)).await;
     }
     let started = Instant::now();
     loop {
-        match session.client.send(Method::POST, &path, body).await {
+        match session.client.call(ops::RestoreVolume::at(session.tenant(), volume).body(body)).await {
             Err(failure) if failure.refusal.code == SNAPSHOT_IN_TRANSIT => {
                 if started.elapsed() >= session.global.timeout {
                     return Err(CliError { exit: Exit::Timeout, ..failure.into() });
@@ -116,6 +112,8 @@ pub(crate) async fn wait_restored(session: &mut Session, started: Volume) -> Res
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]

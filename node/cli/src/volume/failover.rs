@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use fabric::human;
 use fabric::model::MaxLoss;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::types::{ItemResponse, Volume};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::Volume;
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::units::{self, ParseValueError};
 
-use super::{millis, volume_path};
+use super::millis;
 use crate::output;
 use crate::session::Session;
 use crate::waiting::wait_for_volume;
@@ -35,8 +35,7 @@ fn failover_complete(volume: &Volume, from: Option<&str>) -> Result<Option<Strin
 }
 
 pub(super) async fn accept_loss(session: &mut Session, name: &str) -> Result<(), CliError> {
-    let path = volume_path(session, name);
-    let volume = session.client.get::<ItemResponse<Volume>>(&path).await?.item;
+    let volume = session.client.call(ops::GetVolume::at(session.tenant(), name)).await?.item;
     if let Some(failover) = volume.failover.as_ref().filter(|failover| failover.blocked) {
         let loss_ms = failover.until_ms.saturating_sub(failover.synced_ms);
         let loss = human::duration(Duration::from_secs(loss_ms.div_ceil(1000)));
@@ -46,7 +45,7 @@ pub(super) async fn accept_loss(session: &mut Session, name: &str) -> Result<(),
     }
     let from = volume.node;
     session.confirm(&format!("Accept the loss of writes to volume {name}"))?;
-    let volume: Volume = session.write(Method::POST, &format!("{path}/accept-loss"), &serde_json::json!({})).await?;
+    let volume = session.write(ops::AcceptVolumeLoss::at(session.tenant(), name)).await?;
     let volume = wait_for_volume(session, volume, &|volume| failover_complete(volume, from.as_deref())).await?;
     output::print_object(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
 }

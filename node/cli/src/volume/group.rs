@@ -1,18 +1,16 @@
 //! `snapshot restore --group` and `snapshot delete --group`.
 
 use fabric::human;
-use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::types::{ItemResponse, RestoreVolume, Volume};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{RestoreVolume, Volume};
 use smartnode_settings::error::{CliError, Exit};
 
 use super::destructive::{RETENTION_NOTE, request_restore, wait_restored};
-use super::volume_path;
 use crate::output;
 use crate::session::Session;
 
 async fn get_volume(session: &mut Session, name: &str) -> Result<Volume, CliError> {
-    Ok(session.client.get::<ItemResponse<Volume>>(&volume_path(session, name)).await?.item)
+    Ok(session.client.call(ops::GetVolume::at(session.tenant(), name)).await?.item)
 }
 
 async fn get_group_snapshot(session: &mut Session, name: &str) -> Result<Volume, CliError> {
@@ -51,9 +49,9 @@ pub(crate) async fn delete(session: &mut Session, name: &str) -> Result<(), CliE
     // request, so use it for that last deletion.
     let key = session.client.idempotency_key.take();
     for member in members.iter().filter(|member| *member != name) {
-        session.write_no_response(Method::DELETE, &volume_path(session, member), &json!({})).await?;
+        session.write_no_response(ops::DeleteVolume::at(session.tenant(), member)).await?;
     }
     session.client.idempotency_key = key;
-    session.write_no_response(Method::DELETE, &volume_path(session, name), &json!({})).await?;
+    session.write_no_response(ops::DeleteVolume::at(session.tenant(), name)).await?;
     session.report_done(&format!("snapshots {} deleted", members.join(", ")))
 }

@@ -1,11 +1,11 @@
 //! `volume repair`: rolls a damaged volume back to a good copy, or accepts the damage.
 
 use fabric::human;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::types::{ItemResponse, RepairVolume, Volume, VolumeDamage};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{RepairVolume, Volume, VolumeDamage};
 use smartnode_settings::error::{CliError, Exit};
 
-use super::{POLL_INTERVAL, volume_path};
+use super::POLL_INTERVAL;
 use crate::output;
 use crate::session::Session;
 
@@ -26,8 +26,7 @@ fn describe_rollback(volume: &Volume, damage: &VolumeDamage, now_ms: u64) -> Str
 
 /// Prints the consequences of a repair, starts it, and waits for it.
 pub(super) async fn run(session: &mut Session, name: &str, accept_damage: bool) -> Result<(), CliError> {
-    let path = volume_path(session, name);
-    let volume = session.client.get::<ItemResponse<Volume>>(&path).await?.item;
+    let volume = session.client.call(ops::GetVolume::at(session.tenant(), name)).await?.item;
     let impact = match &volume.damage {
         Some(_) if accept_damage => Some(format!("The damaged content of {name} will overwrite its good copies.")),
         damage => damage.as_ref().map(|damage| describe_rollback(&volume, damage, output::now_ms())),
@@ -35,12 +34,12 @@ pub(super) async fn run(session: &mut Session, name: &str, accept_damage: bool) 
     impact.iter().for_each(|impact| session.info(impact));
     session.confirm(&format!("Repair volume {name}"))?;
     let request = RepairVolume { accept_damage };
-    let mut volume: Volume = session.write(Method::POST, &format!("{path}/repair"), &request).await?;
+    let mut volume = session.write(ops::RepairVolume::at(session.tenant(), name).body(&request)).await?;
     let timeout = session.global.timeout;
     let repaired = async {
         while !session.global.dry_run && (volume.damage.is_some() || !volume.ready) {
             tokio::time::sleep(POLL_INTERVAL).await;
-            volume = session.client.get::<ItemResponse<Volume>>(&path).await?.item;
+            volume = session.client.call(ops::GetVolume::at(session.tenant(), name)).await?.item;
         }
         Ok::<_, CliError>(())
     };

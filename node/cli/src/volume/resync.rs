@@ -1,7 +1,7 @@
 //! The copies of a restored volume. They have its former data, so the volume cannot fail over until they sync again.
 
-use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::{ItemResponse, Volume};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::Volume;
 
 use crate::output;
 use crate::session::Session;
@@ -34,6 +34,5 @@ pub(crate) async fn wait_or_warn_by_name(session: &mut Session, tenant: &str, na
 }
 
 async fn fetch(session: &mut Session, tenant: &str, name: &str) -> Option<Volume> {
-    let path = format!("/v1/tenants/{}/volumes/{}", encode_segment(tenant), encode_segment(name));
-    session.client.get::<ItemResponse<Volume>>(&path).await.ok().map(|response| response.item)
+    session.client.call(ops::GetVolume::at(tenant, name)).await.ok().map(|response| response.item)
 }

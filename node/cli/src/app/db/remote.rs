@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use smartnode_api_types::client::encode_segment;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::frames::ExecFrame;
-use smartnode_api_types::types::{Exec, ItemResponse, Machine};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::Exec;
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_storage::images::service::OWN_BINARY_LINK;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -24,7 +24,7 @@ const COMMAND_NOT_FOUND: i32 = 127;
 
 /// The instance that has an app's databases.
 pub(super) struct Instance {
-    path: String,
+    machine: String,
     argv: Vec<String>,
 }
 
@@ -41,22 +41,24 @@ impl Instance {
             return Err(CliError::new(Exit::Conflict, format!("app {app} has no ready instance"))
                 .hint(format!("show its state: smartnode app inspect {app}")));
         };
-        let path = session.tenant_path(&format!("machines/{}", encode_segment(&instance.name)));
-        let command = session.client.get::<ItemResponse<Machine>>(&path).await?.item.spec.command;
+        let command =
+            session.client.call(ops::GetMachine::at(session.tenant(), &instance.name)).await?.item.spec.command;
         let (Some(data_dir), Some(bundle_dir)) = (directory_of(&command, "--db"), directory_of(&command, "--packed"))
         else {
             return Err(CliError::new(Exit::NotFound, format!("app {app} has no database"))
                 .hint(format!("add one: smartnode app deploy --name {app} --db")));
         };
         let argv = [OWN_BINARY_LINK, "app", "db", "serve", &data_dir, &bundle_dir].map(str::to_owned).into();
-        Ok(Instance { path: format!("{path}/exec"), argv })
+        Ok(Instance { machine: instance.name.clone(), argv })
     }
 
     pub(super) async fn send(self, session: &mut Session, request: &Request) -> Result<Outcome> {
         let request = serde_json::to_vec(request).map_err(app_error)?;
         let (user, workdir) = Default::default();
         let exec = Exec { argv: self.argv, stdin: true, env: Default::default(), user, workdir, terminal: None };
-        let (from, to) = tokio::io::split(session.client.upgrade(&self.path, &exec).await?);
+        let (from, to) = tokio::io::split(
+            session.client.call_upgrade(ops::Exec::at(session.tenant(), &self.machine).body(&exec)).await?,
+        );
         let response = tokio::select! {
             biased;
             response = receive(from) => response,

@@ -1,10 +1,11 @@
 //! Relates an app's key-value stores to its bindings. The node accepts any store name, and stores outlive their app.
 
-use smartnode_api_types::types::{App, List, StoredKey};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::App;
 use smartnode_kv::namespace::DEFAULT_BINDING;
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::{StoreArgs, store_path};
+use super::StoreArgs;
 use crate::app::view::get_app;
 use crate::session::Session;
 
@@ -15,8 +16,10 @@ pub(super) fn bound(app: &App) -> Vec<&str> {
 }
 
 async fn has_keys(session: &mut Session, store: &StoreArgs) -> Result<bool> {
-    let path = format!("{}?limit=1", store_path(session, &store.name()?));
-    let page: List<StoredKey> = session.client.get(&path).await?;
+    let page = session
+        .client
+        .call(ops::ListKeys::at(session.tenant(), &store.name()?).with(ops::ListKeysQuery::LIMIT, 1))
+        .await?;
     Ok(!page.items.is_empty() || page.next_cursor.is_some())
 }
 

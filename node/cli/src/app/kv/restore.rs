@@ -5,17 +5,14 @@ use std::collections::BTreeSet;
 use fabric::human;
 use fabric::limits::NAME_BYTES_MAX;
 use futures_util::future::try_join_all;
-use serde_json::json;
-use smartnode_api_types::backend::Method;
-use smartnode_api_types::client::encode_segment;
-use smartnode_api_types::types::StoredKey;
+use smartnode_api_types::ops::{self, Call};
 use smartnode_backup as backup;
 use smartnode_backup::BackupPart;
-use smartnode_kv::limits::{LIST_MAX, TTL_MIN};
+use smartnode_kv::limits::TTL_MIN;
 use smartnode_kv::{PushV1, parse_store_id};
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use super::{RestoreArgs, StoreArgs, key_path, namespaces, store_path};
+use super::{RestoreArgs, StoreArgs, delete_key, list_keys, namespaces, put_key};
 use crate::app::view::get_app;
 use crate::lists::list_all;
 use crate::output;
@@ -27,10 +24,7 @@ use crate::session::Session;
 const CONCURRENCY: usize = 32;
 
 /// A request that writes one key.
-struct KeyWrite {
-    path: String,
-    value: Vec<u8>,
-}
+type KeyWrite = Call<ops::PutKey>;
 
 /// Builds the requests that write the entries of `part` to `store`, and adds their names to `keys`. Skips keys that have
 /// expired since the backup.
@@ -39,10 +33,7 @@ fn key_writes(session: &Session, store: &str, part: PushV1, now_ms: u64, keys: &
     for entry in part.entries {
         let (Some(value), true) = (entry.value, entry.head.is_live(now_ms)) else { continue };
         let ttl_secs = entry.head.expires_ms.map(|at_ms| (at_ms.saturating_sub(now_ms) / 1_000).max(TTL_MIN.as_secs()));
-        let ttl = ttl_secs.map(|seconds| format!("&ttl={seconds}")).unwrap_or_default();
-        let metadata =
-            entry.head.metadata.map(|json| format!("&metadata={}", encode_segment(&json))).unwrap_or_default();
-        writes.push(KeyWrite { path: format!("{}{ttl}{metadata}", key_path(session, store, &entry.key)), value });
+        writes.push(put_key(session, (store, &entry.key), ttl_secs, entry.head.metadata.as_deref()).bytes(value));
         keys.insert(entry.key);
     }
     writes
@@ -83,8 +74,7 @@ pub(crate) async fn run(session: &mut Session, args: RestoreArgs) -> Result<()> 
     if !stores.contains(&of) {
         return Err(CliError::new(Exit::NotFound, missing).hint(suggest_stores(&stores, &bound)));
     }
-    let current =
-        list_all::<StoredKey>(session, &store_path(session, &name), &format!("limit={LIST_MAX}")).await?.items;
+    let current = list_all(session, list_keys(session, &name)).await?.items;
     if !current.is_empty() && !replace {
         let message = format!("{store} already has {}", human::count(current.len(), "key"));
         return Err(CliError::new(Exit::Conflict, message).hint("pass --replace to overwrite the existing keys"));
@@ -98,7 +88,7 @@ pub(crate) async fn run(session: &mut Session, args: RestoreArgs) -> Result<()> 
     }
     let keys = restore_keys(session, (&name, &of), &mut *source.open_reader()?).await?;
     for key in current.iter().map(|key| &key.key).filter(|key| !keys.contains(*key)) {
-        session.write_no_response(Method::DELETE, &key_path(session, &name, key), &json!({})).await?;
+        session.write_no_response(delete_key(session, &name, key)).await?;
     }
     session.report_done(&format!("restored {} to {store}", human::count(keys.len(), "key")))
 }
@@ -123,8 +113,8 @@ async fn restore_keys(
     let writes = &writes;
     let lanes = (0..CONCURRENCY).map(|lane| async move {
         let mut client = session.client.duplicate();
-        for KeyWrite { path, value } in writes.iter().skip(lane).step_by(CONCURRENCY) {
-            client.send_bytes(Method::PUT, path, value.clone()).await?;
+        for write in writes.iter().skip(lane).step_by(CONCURRENCY) {
+            client.call_only(write.clone()).await?;
         }
         Ok::<_, CliError>(())
     });
