@@ -241,6 +241,25 @@ fn declarations_use_standard_terms() {
     assert_no_errors(errors);
 }
 
+/// Clients of the admin API use the declared operations, so that the compiler checks their requests.
+#[test]
+fn api_clients_contain_no_urls() {
+    let mut errors = Vec::new();
+    for (path, text) in sources() {
+        let is_client = ["node/cli/src", "node/deploy/src", "node/sites/src"].iter().any(|it| path.starts_with(it));
+        if !is_client || path.iter().any(|part| part == "tests" || part == "tests.rs") {
+            continue;
+        }
+        let code = text.lines().take_while(|line| *line != "mod tests {").enumerate();
+        for (index, line) in code.filter(|(_, line)| !line.trim_start().starts_with("//")) {
+            if ["/v1/", "\"/healthz", "\"/readyz", "\"/metrics"].iter().any(|it| line.contains(it)) {
+                errors.push(format!("{}:{}: use an operation from api-types/src/ops", path.display(), index + 1));
+            }
+        }
+    }
+    assert_no_errors(errors);
+}
+
 /// Each of these libraries may be used only by the packages listed for it.
 #[test]
 fn libraries_stay_inside_their_packages() {
