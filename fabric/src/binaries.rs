@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 const SBIN_DIRS: [&str; 3] = ["/usr/local/sbin", "/usr/sbin", "/sbin"];
 
 /// Returns the path of a binary, or its bare name if it is not found, so that spawning fails with `NotFound`.
-pub fn find(name: &str) -> PathBuf {
+pub fn find_binary(name: &str) -> PathBuf {
     let search_path = env::var_os("PATH").unwrap_or_default();
     locate(name, &search_path, Path::is_file).unwrap_or_else(|| name.into())
 }
@@ -39,6 +39,6 @@ mod tests {
 
     #[test]
     fn missing_binary_keeps_its_bare_name() {
-        assert_eq!(find("no-such-program"), Path::new("no-such-program"));
+        assert_eq!(find_binary("no-such-program"), Path::new("no-such-program"));
     }
 }

@@ -34,11 +34,11 @@ pub enum DiskImageError {
 type Result<T = ()> = std::result::Result<T, DiskImageError>;
 
 /// Fills a buffer from an offset. The range is always within the file.
-pub type ReadAt<'a> = &'a mut dyn FnMut(u64, &mut [u8]) -> io::Result<()>;
+pub(crate) type ReadAt<'a> = &'a mut dyn FnMut(u64, &mut [u8]) -> io::Result<()>;
 
 /// Checks that a file of `length` bytes holds all data that its tables refer to. `format` is a QEMU format name or
 /// `iso`.
-pub fn check_complete(format: &str, length: u64, read_at: ReadAt<'_>) -> Result {
+pub fn check_disk_image(format: &str, length: u64, read_at: ReadAt<'_>) -> Result {
     let mut file = ImageFile { length, read_at, budget_bytes: length.saturating_mul(2) };
     let header = file.read(0, SECTOR_BYTES)?;
     match format {
@@ -237,7 +237,7 @@ mod tests {
     const LENGTH: usize = 65_536;
 
     fn check(format: &str, file: &[u8]) -> Result {
-        check_complete(format, file.len() as u64, &mut |offset, buffer| {
+        check_disk_image(format, file.len() as u64, &mut |offset, buffer| {
             buffer.copy_from_slice(&file[offset as usize..][..buffer.len()]);
             Ok(())
         })

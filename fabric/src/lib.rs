@@ -2,31 +2,71 @@
 //!
 //! This package contains no Raft, machine runtime or HTTP code. It does not expose quinn, foca or chitchat types,
 //! except for quinn's UDP socket trait, through which a simulated network can be injected.
+//!
+//! The root exports what other packages use. A module is public only if its items need its name, as in `wire::encode`.
 
-pub mod binaries;
 pub mod codes;
-pub mod disk_image;
-pub mod events;
 pub mod extension;
-pub mod gossip;
 pub mod human;
-pub mod identity;
-pub mod ids;
 pub mod json;
 pub mod limits;
-pub mod membership;
 pub mod model;
-pub mod prices;
-pub mod reason;
-pub mod removal;
-pub mod rpc;
-pub mod seams;
-pub mod shares;
 pub mod testing;
-pub mod timer_grid;
-pub mod token;
-pub mod traffic_threads;
-pub mod transport;
 pub mod wire;
 
-pub use smartnode_retry as retry;
+mod binaries;
+mod disk_image;
+mod events;
+mod gossip;
+mod identity;
+mod ids;
+mod membership;
+mod prices;
+mod reason;
+mod removal;
+mod rpc;
+mod seams;
+mod shares;
+mod timer_grid;
+mod token;
+mod traffic_threads;
+mod transport;
+
+pub use binaries::find_binary;
+pub use disk_image::{DiskImageError, check_disk_image};
+pub use events::{Event, EventId, Events, ExpiredCursor, NewEvent, ParseCursorError};
+pub use gossip::{Gossip, GossipConfig, GossipStates, Supplement, Supplements, register_gossip_handler};
+pub use identity::{
+    CERTIFICATE_FILE, CaKey, Credentials, IdentityError, KEY_FILE, NodeKey, SharedTrust, TRUST_FILE, Trust,
+    verify_signature,
+};
+pub use ids::{ClusterId, Digest, IdempotencyKey, MachineId, MoveId, NodeId, OperationId, TokenId, VolumeId};
+pub use membership::link::GOSSIP;
+pub use membership::{
+    BOOT_FILE, Member, MemberState, Members, Membership, MembershipConfig, MembershipCore, MembershipCounters,
+    MembershipInput, MembershipTime, PROBE_PERIOD, PeerContact, QuietNode, QuietNodes, boot_stamp,
+};
+pub use prices::{parse_price_amount, parse_price_list};
+pub use reason::{
+    HIDDEN, NodeCapacity, OUTPUT_MARKER, REASON_CODES_LEVEL, Reason, ReasonArgument, ReasonCode, ReasonParameter,
+    is_encoded_reason, push_hidden_node, render_reason, render_reason_for_tenant, restart_cause,
+};
+pub use removal::remove_tree;
+pub use rpc::{BoxFuture, CallError, Peer, Refusal, Rpc, RpcKind, RpcRouter};
+pub use seams::real::{HostDirectory, HostUdp, KernelClock, KernelEntropy, host_seams};
+pub use seams::{Clock, Disk, Entropy, Seams, StorageBackend, Udp, open_database, random_bytes};
+pub use shares::{LeakyBucket, LoadSource, RateLimiter, Share, Shares, TenantLoad};
+pub use smartnode_retry::{Backoff, retry};
+pub use token::api::{API_TOKEN_PREFIX, ApiToken};
+pub use token::site::SiteToken;
+pub use token::{JoinToken, TokenError, contains_token};
+pub use traffic_threads::{enable_traffic_threads, enter_traffic_threads, traffic_thread_count};
+pub use transport::data::{DataError, DataPath, DataService, DatagramHandler, PathState};
+pub use transport::join::{
+    JoinError, JoinRequest, JoinResponse, Joiner, RenewRequest, RenewResponse, identify_voter, request_join,
+};
+pub use transport::{
+    BROWSER_CERT_FILE, ConnectionClass, CustomCertificate, SiteConnection, Stream, StreamReader, StreamRequest,
+    StreamRouter, StreamWriter, Transport, TransportConfig, TransportError, TransportHandlers, admin_client_tls,
+    admin_pinned_client_tls,
+};

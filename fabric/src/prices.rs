@@ -30,7 +30,7 @@ pub enum PriceError {
 }
 
 /// Parses `12`, `0.5`, `0,012` or `12.50 EUR` into millionths and an optional currency.
-pub fn parse_amount(text: &str) -> Result<(u64, Option<String>), PriceError> {
+pub fn parse_price_amount(text: &str) -> Result<(u64, Option<String>), PriceError> {
     let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let currency = Some(text[number.len()..].to_ascii_uppercase()).filter(|currency| !currency.is_empty());
     let (whole, fraction) = number.trim().split_once(['.', ',']).unwrap_or((number.trim(), ""));
@@ -57,7 +57,7 @@ fn is_separator(character: char) -> bool {
 /// Parses a number with an optional exponent, such as `1.5E-04`, into millionths. Never rounds.
 fn parse_number(text: &str) -> Option<u64> {
     let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
-    let (micros, exponent) = (parse_amount(mantissa).ok()?.0, exponent.parse::<i32>().ok()?);
+    let (micros, exponent) = (parse_price_amount(mantissa).ok()?.0, exponent.parse::<i32>().ok()?);
     let factor = 10_u64.checked_pow(exponent.unsigned_abs())?;
     if exponent < 0 { micros.is_multiple_of(factor).then(|| micros / factor) } else { micros.checked_mul(factor) }
 }
@@ -90,7 +90,7 @@ fn parse_price(text: &str) -> Result<(u64, Option<String>), PriceError> {
 
 /// Parses entries such as `cpu-used=0.012EUR`, or file lines with a meter, amount and currency separated by spaces,
 /// `=`, `;` or `,`. `#` starts a comment, and a first line that starts with `meter` is a header.
-pub fn parse_list<'a>(entries: impl Iterator<Item = &'a str>) -> Result<PriceList, PriceError> {
+pub fn parse_price_list<'a>(entries: impl Iterator<Item = &'a str>) -> Result<PriceList, PriceError> {
     let mut prices = PriceList::default();
     for (line, entry) in (1..).zip(entries) {
         let entry = entry.split('#').next().unwrap_or_default().replace('"', "");
@@ -136,7 +136,7 @@ mod tests {
             "Meter;Price;Currency\r\nCPU_USED;0,012;eur\r\ndisk;2;EUR;\r\n\r\n",
             "# ours\ncpu-used\t0.012\tEUR # an hour\n\"disk\",\"2.0\",\"EUR\"",
         ] {
-            let read = parse_list(text.lines()).unwrap();
+            let read = parse_price_list(text.lines()).unwrap();
             assert_eq!(
                 (&read.currency[..], Vec::from_iter(read.price_micros.into_values())),
                 ("EUR", vec![12_000, 2_000_000]),
@@ -162,7 +162,7 @@ mod tests {
             ("disk;€1 000", "invalid currency"),
             ("disk=1EUR,traffic=2EUR", "invalid currency"),
         ] {
-            assert!(parse_list(text.lines()).unwrap_err().to_string().contains(expected), "{text}");
+            assert!(parse_price_list(text.lines()).unwrap_err().to_string().contains(expected), "{text}");
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::records;
 
 /// The numeric type of a request. Numbers are never reused; docs/development/numbers.md lists the assigned ones and the
 /// next free one.
-pub type Kind = u16;
+pub type RpcKind = u16;
 
 /// An error response: the peer received the request and did not execute it.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq, Error)]
@@ -125,8 +125,8 @@ impl RefusalV1 {
     }
 }
 
-impl From<crate::model::check::Invalid> for RefusalV1 {
-    fn from(invalid: crate::model::check::Invalid) -> Self {
+impl From<crate::model::Invalid> for RefusalV1 {
+    fn from(invalid: crate::model::Invalid) -> Self {
         RefusalV1::new("invalid", invalid.reason()).field(invalid.field, &invalid.value)
     }
 }
@@ -214,7 +214,7 @@ pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 #[async_trait]
 pub trait Rpc: Send + Sync {
     /// Sends `body` (at most `FRAME_BYTES_MAX`) and waits up to `timeout` for the response.
-    async fn call(&self, to: NodeId, kind: Kind, body: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, CallError>;
+    async fn call(&self, to: NodeId, kind: RpcKind, body: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, CallError>;
     /// The measured round-trip time to a connected peer.
     fn round_trip_to(&self, _: NodeId) -> Option<Duration> {
         None
@@ -222,26 +222,26 @@ pub trait Rpc: Send + Sync {
 }
 
 /// Serves one kind of request.
-pub type Handler = Arc<dyn Fn(Peer, Vec<u8>) -> BoxFuture<Result<Vec<u8>, Refusal>> + Send + Sync>;
+pub(crate) type Handler = Arc<dyn Fn(Peer, Vec<u8>) -> BoxFuture<Result<Vec<u8>, Refusal>> + Send + Sync>;
 
 /// Handlers by kind of request. Built once, before the node listens.
 #[derive(Default, Clone)]
-pub struct Router {
-    handlers: BTreeMap<Kind, Handler>,
+pub struct RpcRouter {
+    handlers: BTreeMap<RpcKind, Handler>,
 }
 
-impl fmt::Debug for Router {
+impl fmt::Debug for RpcRouter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(self.handlers.keys()).finish()
     }
 }
 
-impl Router {
+impl RpcRouter {
     /// Registers the handler for a request kind.
     ///
     /// # Panics
     /// If the kind already has a handler.
-    pub fn on<F, Fut>(&mut self, kind: Kind, handler: F)
+    pub fn on<F, Fut>(&mut self, kind: RpcKind, handler: F)
     where
         F: Fn(Peer, Vec<u8>) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<Vec<u8>, Refusal>> + Send + 'static,
@@ -254,7 +254,7 @@ impl Router {
     ///
     /// # Errors
     /// The handler's error, or `unknown-request` if the kind has no handler.
-    pub async fn serve(&self, peer: Peer, kind: Kind, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    pub async fn serve(&self, peer: Peer, kind: RpcKind, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
         match self.handlers.get(&kind) {
             Some(handler) => handler(peer, body).await,
             None => Err(Refusal::new("unknown-request", format!("this node does not support request kind {kind}"))

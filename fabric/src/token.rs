@@ -5,8 +5,8 @@
 //!
 //! API tokens are in [`api`] and have a different prefix, so the two cannot be confused.
 
-pub mod api;
-pub mod site;
+pub(crate) mod api;
+pub(crate) mod site;
 
 use std::fmt;
 use std::str::FromStr;
@@ -100,13 +100,15 @@ fn digit_value(c: char) -> Option<usize> {
 
 /// Whether `text` contains a complete join, API or site token. Such text must not be logged or echoed to a client.
 pub fn contains_token(text: &str) -> bool {
-    [(PREFIX, CHARS), (api::PREFIX, api::CHARS), (site::PREFIX, site::CHARS_MIN)].into_iter().any(|(prefix, digits)| {
-        if text.len() < prefix.len() + digits {
-            return false;
-        }
-        let mut suffixes = text.match_indices(prefix).map(|(at, _)| &text[at + prefix.len()..]);
-        suffixes.any(|rest| rest.chars().take_while(|c| digit_value(*c).is_some()).count() >= digits)
-    })
+    [(PREFIX, CHARS), (api::API_TOKEN_PREFIX, api::CHARS), (site::PREFIX, site::CHARS_MIN)].into_iter().any(
+        |(prefix, digits)| {
+            if text.len() < prefix.len() + digits {
+                return false;
+            }
+            let mut suffixes = text.match_indices(prefix).map(|(at, _)| &text[at + prefix.len()..]);
+            suffixes.any(|rest| rest.chars().take_while(|c| digit_value(*c).is_some()).count() >= digits)
+        },
+    )
 }
 
 impl fmt::Display for JoinToken {
@@ -123,7 +125,8 @@ impl FromStr for JoinToken {
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
         let text = text.trim();
-        let prefix_error = || if text.starts_with(api::PREFIX) { TokenError::Api } else { TokenError::Prefix };
+        let prefix_error =
+            || if text.starts_with(api::API_TOKEN_PREFIX) { TokenError::Api } else { TokenError::Prefix };
         let body = text.strip_prefix(PREFIX).ok_or_else(prefix_error)?;
         let value = |c: char| digit_value(c).ok_or(TokenError::Character(c));
         let digits = body.chars().take(CHARS + 1).map(value).collect::<Result<Vec<_>, _>>()?;

@@ -4,16 +4,13 @@ use std::net::SocketAddr;
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
-use fabric::events::{EventId, Events};
-use fabric::gossip::{self, Gossip, GossipConfig};
-use fabric::identity::{CaKey, Credentials, NodeKey, Trust};
-use fabric::ids::{ClusterId, Digest, NodeId};
 use fabric::limits::CERTIFICATE_TTL;
-use fabric::membership::{Member, Membership, MembershipConfig, State, boot_stamp};
 use fabric::model::{Capacity, NodeState, RaftRole, Role};
-use fabric::seams::real::{KernelClock, KernelEntropy};
-use fabric::seams::{Clock, Seams};
-use fabric::transport::{Handlers, Transport, TransportConfig};
+use fabric::{
+    CaKey, Clock, ClusterId, Credentials, Digest, EventId, Events, Gossip, GossipConfig, KernelClock, KernelEntropy,
+    Member, MemberState, Membership, MembershipConfig, NodeId, NodeKey, Seams, Transport, TransportConfig,
+    TransportHandlers, Trust, boot_stamp,
+};
 
 struct Node {
     key: NodeKey,
@@ -42,14 +39,14 @@ fn wait_for_port(address: SocketAddr) {
 
 fn start(ca: &CaKey, node: &mut Node, peers: &[(NodeId, SocketAddr)]) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let seams: Seams = fabric::seams::real::seams(node.directory.path()).unwrap();
+    let seams: Seams = fabric::host_seams(node.directory.path()).unwrap();
     let boot = boot_stamp(&*seams.disk, &*seams.clock).unwrap();
     let certificate = ca.issue(&node.key.public_key(), Role::Voter, KernelClock.wall(), CERTIFICATE_TTL);
     let credentials = Credentials::new(node.key.clone(), certificate, ca.cert_der().to_vec()).unwrap();
     let trust = Arc::new(RwLock::new(Trust::new([ca.cert_der().to_vec()]).unwrap()));
     let _inside = runtime.enter();
-    let mut handlers = Handlers::default();
-    let incoming = gossip::register_handler(&mut handlers.streams);
+    let mut handlers = TransportHandlers::default();
+    let incoming = fabric::register_gossip_handler(&mut handlers.streams);
     wait_for_port(node.address);
     let config = TransportConfig { listen: node.address };
     let transport = Transport::start(&config, &seams, &credentials, trust, handlers).unwrap();
@@ -125,7 +122,7 @@ async fn nodes_join_gossip_fail_and_rejoin() {
     }
     let ids: Vec<NodeId> = nodes.iter().map(|node| node.key.id()).collect();
     let alive = |nodes: &[Node], from: usize, to: usize| {
-        member_view(&nodes[from], ids[to]).is_some_and(|m| m.state == State::Alive)
+        member_view(&nodes[from], ids[to]).is_some_and(|m| m.state == MemberState::Alive)
     };
     let all_alive = |nodes: &[Node]| (0..5).all(|a| (0..5).all(|b| a == b || alive(nodes, a, b)));
     let join_time = wait_until("all meet", || all_alive(&nodes)).await;
@@ -141,7 +138,7 @@ async fn nodes_join_gossip_fail_and_rejoin() {
     start(&ca, &mut nodes[4], &peers);
     let rejoin_time = wait_until("the new incarnation is seen", || {
         nodes[..4].iter().all(|node| {
-            member_view(node, ids[4]).is_some_and(|m| m.incarnation > old_incarnation && m.state == State::Alive)
+            member_view(node, ids[4]).is_some_and(|m| m.incarnation > old_incarnation && m.state == MemberState::Alive)
         })
     })
     .await;
@@ -155,7 +152,7 @@ async fn nodes_join_gossip_fail_and_rejoin() {
     // A killed daemon is marked down on every node, but its gossiped state is retained.
     kill(&mut nodes[4]);
     let down = wait_until("the death is known", || {
-        nodes[..4].iter().all(|node| member_view(node, ids[4]).is_some_and(|m| m.state == State::Down))
+        nodes[..4].iter().all(|node| member_view(node, ids[4]).is_some_and(|m| m.state == MemberState::Down))
     })
     .await;
     eprintln!(

@@ -1,6 +1,6 @@
 //! Exponential backoff and a retry loop. Neither draws random numbers, so the simulator replays them exactly.
 //!
-//! This is a separate package because the app engines do not depend on `fabric`. Others use it as `fabric::retry`.
+//! This is a separate package because the app engines do not depend on `fabric`. `fabric` re-exports its items.
 
 use std::time::Duration;
 

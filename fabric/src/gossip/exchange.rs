@@ -12,7 +12,7 @@ use super::pace::FAN_OUT;
 use super::{Task, patch};
 use crate::ids::NodeId;
 use crate::limits::CELL_NODES_MAX;
-use crate::membership::Contact;
+use crate::membership::PeerContact;
 use crate::seams::random_bytes;
 
 /// Time after which rounds have delivered an update to the peers that missed it, so that the next can be a patch.
@@ -23,7 +23,7 @@ impl Task {
     fn peers(&self) -> Vec<NodeId> {
         let (members, quiet) = (self.members.borrow().clone(), self.shared.quiet().nodes.clone());
         let active = members.iter().filter(|(_, member)| member.is_active()).map(|(node, _)| *node);
-        active.filter(|node| *node != self.node && quiet.contact(*node) == Contact::Regular).collect()
+        active.filter(|node| *node != self.node && quiet.contact(*node) == PeerContact::Regular).collect()
     }
 
     fn random_peers(&self, count: usize) -> Vec<NodeId> {

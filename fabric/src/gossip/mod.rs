@@ -95,13 +95,13 @@ pub struct GossipConfig {
 
 /// The latest state of every node, including this one. Dead nodes remain until they are evicted, so check membership
 /// for liveness.
-pub type States = BTreeMap<NodeId, Arc<NodeState>>;
+pub type GossipStates = BTreeMap<NodeId, Arc<NodeState>>;
 
 /// Handle to the gossip task, which stops when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Gossip {
     own_state_tx: Arc<watch::Sender<Option<NodeState>>>,
-    states: watch::Receiver<Arc<States>>,
+    states: watch::Receiver<Arc<GossipStates>>,
     own_supplement_tx: Arc<watch::Sender<Supplement>>,
     supplements: watch::Receiver<Arc<Supplements>>,
     shared: Arc<Shared>,
@@ -109,7 +109,7 @@ pub struct Gossip {
 
 /// Registers the gossip message handler. Call it before the transport starts, and pass the receiver to
 /// [`Gossip::start`].
-pub fn register_handler(streams: &mut StreamRouter) -> mpsc::Receiver<(NodeId, Bytes)> {
+pub fn register_gossip_handler(streams: &mut StreamRouter) -> mpsc::Receiver<(NodeId, Bytes)> {
     let (inbox, incoming) = mpsc::channel(INBOX_CAPACITY);
     streams.on_message(GOSSIP, move |peer, body| {
         // Drop the message if it is too large or the queue is full. chitchat resends its data anyway.
@@ -168,12 +168,12 @@ impl Gossip {
     }
 
     /// The latest state of every node.
-    pub fn states(&self) -> Arc<States> {
+    pub fn states(&self) -> Arc<GossipStates> {
         self.states.borrow().clone()
     }
 
     /// Returns a receiver that is updated with [`Self::states`] whenever a node's state changes.
-    pub fn changed(&self) -> watch::Receiver<Arc<States>> {
+    pub fn changed(&self) -> watch::Receiver<Arc<GossipStates>> {
         self.states.clone()
     }
 
@@ -220,7 +220,7 @@ struct Task {
     shared: Arc<Shared>,
     own_state: watch::Receiver<Option<NodeState>>,
     members: watch::Receiver<Arc<Members>>,
-    states_tx: watch::Sender<Arc<States>>,
+    states_tx: watch::Sender<Arc<GossipStates>>,
     state_cache: StateCache,
     own_supplement: watch::Receiver<Supplement>,
     supplements: Supplements,

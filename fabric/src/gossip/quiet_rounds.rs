@@ -1,7 +1,7 @@
 //! Decides when quiet nodes gossip. They leave the random rounds, and exchange changes only with their anchors.
 
 use crate::ids::NodeId;
-use crate::membership::{Contact, QuietNodes};
+use crate::membership::{PeerContact, QuietNodes};
 use crate::model::NodeState;
 
 /// A quiet node starts a round after this many intervals without one, to fetch other nodes' resource usage.
@@ -44,10 +44,10 @@ impl QuietRounds {
     /// The peer for a round that chitchat starts with `peer`, or `None` to skip the round.
     pub(super) fn redirect(&mut self, peer: NodeId) -> Option<NodeId> {
         match self.nodes.contact(peer) {
-            Contact::Regular => Some(peer),
-            Contact::Anchored => self.due.iter().position(|due| *due == peer).map(|at| self.due.swap_remove(at)),
+            PeerContact::Regular => Some(peer),
+            PeerContact::Anchored => self.due.iter().position(|due| *due == peer).map(|at| self.due.swap_remove(at)),
             // The anchor stands in, so that quiet nodes do not slow down gossip among the others.
-            Contact::Via(anchor) => self.nodes.own_anchor().is_none().then_some(anchor),
+            PeerContact::Via(anchor) => self.nodes.own_anchor().is_none().then_some(anchor),
         }
     }
 }

@@ -8,11 +8,11 @@ use async_trait::async_trait;
 use super::statement::tests::{key, state};
 use super::*;
 use crate::ids::MachineId;
-use crate::membership::{Member, State};
+use crate::membership::{Member, MemberState};
 use crate::model::Pressure;
 use crate::rpc::CallError;
 use crate::seams::Clock;
-use crate::seams::real::{Directory, HostUdp};
+use crate::seams::real::{HostDirectory, HostUdp};
 
 #[derive(Debug)]
 struct FixedClock;
@@ -76,10 +76,11 @@ impl TestCluster {
         let seams = Seams {
             clock: Arc::new(FixedClock),
             entropy: Arc::new(SeededEntropy::default()),
-            disk: Arc::new(Directory::open(directory.path()).unwrap()),
+            disk: Arc::new(HostDirectory::open(directory.path()).unwrap()),
             udp: Arc::new(HostUdp),
         };
-        let member = Member { address: ([10, 0, 0, 1], 1).into(), incarnation: 1, state: State::Alive, since_ms: 0 };
+        let member =
+            Member { address: ([10, 0, 0, 1], 1).into(), incarnation: 1, state: MemberState::Alive, since_ms: 0 };
         // The member list includes the node itself, which is harmless.
         let members: Members = keys.iter().map(|n| (key(*n).id(), member)).collect();
         TestCluster {
@@ -287,7 +288,9 @@ async fn old_release_receives_heartbeats_and_changes_through_other_nodes() {
 async fn gossip_continues_after_a_dead_node_is_compacted_away() {
     let (fabric, nodes) = idle_cluster(3).await;
     let alive = fabric.members.borrow().clone();
-    fabric.members.send_modify(|members| Arc::make_mut(members).get_mut(&key(3).id()).unwrap().state = State::Down);
+    fabric
+        .members
+        .send_modify(|members| Arc::make_mut(members).get_mut(&key(3).id()).unwrap().state = MemberState::Down);
     tokio::time::sleep(70 * INTERVAL).await;
     assert_eq!(bytes_per_node(&nodes[..2], 10).await, 45, "compaction leaves no disagreement");
     // A lost update forces a round between the new instances.

@@ -12,7 +12,7 @@ use crate::seams::Disk;
 use crate::wire::{self, WireError};
 
 /// The certificate's file in the data directory.
-pub const FILE: &str = "node.crt";
+pub const CERTIFICATE_FILE: &str = "node.crt";
 
 #[derive(Archive, Serialize, Deserialize)]
 struct CertificateV1 {
@@ -81,9 +81,10 @@ impl Credentials {
     /// # Errors
     /// Fails if the file is unreadable, corrupt or for a different key.
     pub fn load(disk: &dyn Disk, key: NodeKey) -> Result<Option<Self>, IdentityError> {
-        let content = disk.read(FILE).map_err(|source| IdentityError::Disk { file: FILE, source })?;
+        let content =
+            disk.read(CERTIFICATE_FILE).map_err(|source| IdentityError::Disk { file: CERTIFICATE_FILE, source })?;
         let Some(content) = content else { return Ok(None) };
-        let damaged = |source| IdentityError::Damaged { file: FILE, source };
+        let damaged = |source| IdentityError::Damaged { file: CERTIFICATE_FILE, source };
         let verify = |stored: CertificateV1| Self::new(key.clone(), stored.certificate, stored.ca);
         let RotatedCertificatesV1 { current, next, ca_revision, original_cas } =
             match wire::decode::<RotatedCertificatesV1>(&content) {
@@ -113,7 +114,7 @@ impl Credentials {
             0 => wire::encode(&current),
             ca_revision => wire::encode(&RotatedCertificatesV1 { current, next, ca_revision, original_cas }),
         };
-        disk.write(FILE, &content).map_err(|source| IdentityError::Disk { file: FILE, source })
+        disk.write(CERTIFICATE_FILE, &content).map_err(|source| IdentityError::Disk { file: CERTIFICATE_FILE, source })
     }
 
     pub fn id(&self) -> NodeId {

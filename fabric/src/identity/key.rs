@@ -16,7 +16,7 @@ use crate::wire;
 const PKCS8_PREFIX: [u8; 16] = *b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
 /// The key's file in the data directory.
-pub const FILE: &str = "node.key";
+pub const KEY_FILE: &str = "node.key";
 
 #[derive(Archive, Serialize, Deserialize)]
 struct NodeKeyV1 {
@@ -86,17 +86,17 @@ impl NodeKey {
 
     /// Loads `node.key`. Returns `None` if it does not exist.
     pub fn load(disk: &dyn Disk) -> Result<Option<Self>, IdentityError> {
-        let content = disk.read(FILE).map_err(|source| IdentityError::Disk { file: FILE, source })?;
+        let content = disk.read(KEY_FILE).map_err(|source| IdentityError::Disk { file: KEY_FILE, source })?;
         let Some(content) = content else { return Ok(None) };
         let record: NodeKeyV1 =
-            wire::decode(&content).map_err(|source| IdentityError::Damaged { file: FILE, source })?;
+            wire::decode(&content).map_err(|source| IdentityError::Damaged { file: KEY_FILE, source })?;
         Ok(Some(NodeKey(Arc::new(KeyPair::from_seed(record.seed)))))
     }
 
     /// Writes `node.key` (mode 0600).
     pub fn save(&self, disk: &dyn Disk) -> Result<(), IdentityError> {
         let content = wire::encode(&NodeKeyV1 { seed: self.0.seed });
-        disk.write(FILE, &content).map_err(|source| IdentityError::Disk { file: FILE, source })
+        disk.write(KEY_FILE, &content).map_err(|source| IdentityError::Disk { file: KEY_FILE, source })
     }
 
     /// Loads `node.key`, or generates and saves a key if it does not exist.

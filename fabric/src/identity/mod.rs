@@ -20,9 +20,9 @@ use crate::ids::{Digest, NodeId};
 use crate::wire::WireError;
 
 pub use ca::CaKey;
-pub use credentials::{Credentials, FILE as CERTIFICATE_FILE};
-pub use key::{FILE as KEY_FILE, NodeKey};
-pub use trust::{FILE as TRUST_FILE, SharedTrust, Trust};
+pub use credentials::{CERTIFICATE_FILE, Credentials};
+pub use key::{KEY_FILE, NodeKey};
+pub use trust::{SharedTrust, TRUST_FILE, Trust};
 
 pub(crate) use certificate::{parse_server_name, server_name};
 

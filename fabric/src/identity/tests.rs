@@ -1,6 +1,6 @@
 use super::*;
 use crate::model::Role;
-use crate::seams::real::{Directory, KernelEntropy};
+use crate::seams::real::{HostDirectory, KernelEntropy};
 
 const NOW: Duration = Duration::from_secs(1_790_000_000);
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -81,7 +81,7 @@ fn only_a_valid_tombstone_revokes_a_node() {
 #[test]
 fn identity_files_round_trip() {
     let directory = tempfile::tempdir().unwrap();
-    let disk = Directory::open(directory.path()).unwrap();
+    let disk = HostDirectory::open(directory.path()).unwrap();
     let key = NodeKey::load_or_generate(&disk, &KernelEntropy).unwrap();
     assert_eq!(NodeKey::load_or_generate(&disk, &KernelEntropy).unwrap().id(), key.id());
 

@@ -19,7 +19,7 @@ use crate::seams::Disk;
 use crate::wire;
 
 /// The file's name in the data directory.
-pub const FILE: &str = "trust";
+pub const TRUST_FILE: &str = "trust";
 
 const PEM_TAG: &str = "CERTIFICATE";
 
@@ -231,9 +231,10 @@ impl Trust {
 
     /// Loads and re-verifies the `trust` file. Returns `None` if it does not exist.
     pub fn load(disk: &dyn Disk) -> Result<Option<Self>, IdentityError> {
-        let content = disk.read(FILE).map_err(|source| IdentityError::Disk { file: FILE, source })?;
+        let content = disk.read(TRUST_FILE).map_err(|source| IdentityError::Disk { file: TRUST_FILE, source })?;
         let Some(content) = content else { return Ok(None) };
-        let record: TrustV1 = wire::decode(&content).map_err(|source| IdentityError::Damaged { file: FILE, source })?;
+        let record: TrustV1 =
+            wire::decode(&content).map_err(|source| IdentityError::Damaged { file: TRUST_FILE, source })?;
         let mut trust = Trust::new(record.cas)?;
         trust.merge_tombstones(record.tombstones)?;
         Ok(Some(trust))
@@ -243,6 +244,6 @@ impl Trust {
     pub fn save(&self, disk: &dyn Disk) -> Result<(), IdentityError> {
         let cas = self.cas().map(<[u8]>::to_vec).collect();
         let content = wire::encode(&TrustV1 { cas, tombstones: self.tombstones.values().cloned().collect() });
-        disk.write(FILE, &content).map_err(|source| IdentityError::Disk { file: FILE, source })
+        disk.write(TRUST_FILE, &content).map_err(|source| IdentityError::Disk { file: TRUST_FILE, source })
     }
 }

@@ -1,7 +1,7 @@
 //! The membership state machine, without IO: takes time and datagrams, and returns datagrams and member changes.
 //!
 //! The core owns foca, its timers, and the features added on top of it (see [`super`]). It reads no clock: every input
-//! carries [`Now`]. It is deterministic for a given seed, so tests can run a thousand nodes in virtual time.
+//! carries [`MembershipTime`]. It is deterministic for a given seed, so tests can run a thousand nodes in virtual time.
 
 mod idle_timers;
 mod member_list;
@@ -23,17 +23,17 @@ use super::identity::{GuardedCodec, INCARNATION_SKEW_MAX, Identity};
 use super::quiet::QuietNodes;
 use super::round_trips::RoundTrips;
 use super::timing::*;
-use super::{Change, Counters, Member, State};
+use super::{Change, Member, MemberState, MembershipCounters};
+use crate::Backoff;
 use crate::ids::NodeId;
 use crate::limits::NODES_MAX;
-use crate::retry::Backoff;
 
 /// Soft limit on pending timers. Beyond it, foca's `RemoveDown` timers are dropped; other timers are still scheduled.
 const TIMERS_MAX: usize = 1 << 16;
 
 /// The time of an input.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Now {
+pub struct MembershipTime {
     /// Monotonic time since an arbitrary fixed origin.
     pub elapsed: Duration,
     /// Unix milliseconds.
@@ -42,7 +42,7 @@ pub struct Now {
 
 /// An input to the state machine, other than a timer.
 #[derive(Debug, Clone)]
-pub enum Input {
+pub enum MembershipInput {
     /// A datagram and its sender, as the transport authenticated it.
     Datagram(NodeId, Bytes),
     /// A peer to contact when this node lacks members.
@@ -112,7 +112,7 @@ impl foca::Runtime<Identity> for Actions {
 }
 
 /// The state machine of one node's membership.
-pub struct Core {
+pub struct MembershipCore {
     foca: Foca<Identity, GuardedCodec, StdRng, NoCustomBroadcast>,
     guard: GuardedCodec,
     actions: Actions,
@@ -137,16 +137,16 @@ pub struct Core {
     has_left: bool,
     outgoing: Vec<Outgoing>,
     changes: Vec<Change>,
-    counters: Counters,
+    counters: MembershipCounters,
 }
 
-impl std::fmt::Debug for Core {
+impl std::fmt::Debug for MembershipCore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Core").field("identity", self.foca.identity()).field("members", &self.members).finish()
     }
 }
 
-impl Core {
+impl MembershipCore {
     /// Creates the state machine for `node`, which listens at `address` and contacts `peers` until it has members.
     /// `incarnation` must be greater than in any earlier run of the node (see [`super::boot_stamp`]).
     pub fn new(
@@ -155,13 +155,13 @@ impl Core {
         incarnation: u64,
         peers: impl IntoIterator<Item = (NodeId, SocketAddr)>,
         seed: [u8; 32],
-        now: Now,
+        now: MembershipTime,
     ) -> Self {
         let own = Identity { node, address, incarnation };
         let guard = GuardedCodec::new(own.clone());
         let mut rng = StdRng::from_seed(seed);
         let foca_rng = StdRng::from_seed(rng.random());
-        let mut core = Core {
+        let mut core = MembershipCore {
             foca: Foca::new(own, foca_config(1, 0), foca_rng, guard.clone()),
             guard,
             actions: Actions::default(),
@@ -186,7 +186,7 @@ impl Core {
             has_left: false,
             outgoing: Vec::new(),
             changes: Vec::new(),
-            counters: Counters::default(),
+            counters: MembershipCounters::default(),
         };
         core.discovery_timer = core.schedule_timer(now.elapsed, Timer::Discover);
         core
@@ -204,9 +204,9 @@ impl Core {
     pub fn health_multiplier(&self) -> u8 {
         self.health.multiplier()
     }
-    pub fn counters(&self) -> Counters {
+    pub fn counters(&self) -> MembershipCounters {
         let refused = self.counters.refused + self.guard.lock().refused_updates;
-        Counters { health: self.health.multiplier(), refused, ..self.counters }
+        MembershipCounters { health: self.health.multiplier(), refused, ..self.counters }
     }
     /// When [`Self::fire_timers`] must next be called.
     pub fn next_timer(&self) -> Option<Duration> {
@@ -228,18 +228,18 @@ impl Core {
         }
     }
 
-    pub fn handle(&mut self, now: Now, input: Input) {
+    pub fn handle(&mut self, now: MembershipTime, input: MembershipInput) {
         match input {
-            Input::Datagram(from, bytes) => self.handle_datagram(now, from, &bytes),
-            Input::AddPeer(node, address) => self.add_peer(node, address),
-            Input::SetAddress(address) => {
+            MembershipInput::Datagram(from, bytes) => self.handle_datagram(now, from, &bytes),
+            MembershipInput::AddPeer(node, address) => self.add_peer(node, address),
+            MembershipInput::SetAddress(address) => {
                 let own = self.foca.identity();
                 if address != own.address {
                     let moved = Identity { address, incarnation: own.incarnation + 1, ..own.clone() };
                     self.rejoin_as(now, moved);
                 }
             }
-            Input::Supersede(observed) => {
+            MembershipInput::Supersede(observed) => {
                 let own = self.foca.identity();
                 // Cap the incarnation: `observed` is untrusted, and peers would reject this node if it exceeded
                 // `limit`.
@@ -249,13 +249,13 @@ impl Core {
                     self.rejoin_as(now, renewed);
                 }
             }
-            Input::SetQuiet(nodes) => self.quiet.set_nodes(now, nodes),
-            Input::Remove(node) => self.remove(now, node),
-            Input::Leave => self.leave(now),
+            MembershipInput::SetQuiet(nodes) => self.quiet.set_nodes(now, nodes),
+            MembershipInput::Remove(node) => self.remove(now, node),
+            MembershipInput::Leave => self.leave(now),
         }
     }
 
-    fn rejoin_as(&mut self, now: Now, identity: Identity) {
+    fn rejoin_as(&mut self, now: MembershipTime, identity: Identity) {
         if !self.has_left {
             let result = self.foca.change_identity(identity, &mut self.actions);
             self.apply_actions(now, result, true);
@@ -264,7 +264,7 @@ impl Core {
     }
 
     /// Fires every timer that is due.
-    pub fn fire_timers(&mut self, now: Now) {
+    pub fn fire_timers(&mut self, now: MembershipTime) {
         // This loop terminates because foca's periods are nonzero, so any timer scheduled inside it is not due yet.
         while let Some(entry) = self.timers.first_entry() {
             let due = entry.key().0;
@@ -282,7 +282,7 @@ impl Core {
         }
     }
 
-    fn fire_one(&mut self, now: Now, timer: Timer, late: bool) {
+    fn fire_one(&mut self, now: MembershipTime, timer: Timer, late: bool) {
         match timer {
             // Drop timers of refuted suspicions. foca would keep the node alive but still notify it that it is down,
             // causing a needless rejoin.
@@ -328,7 +328,7 @@ impl Core {
         self.foca.iter_members().any(|member| *member == suspect)
     }
 
-    fn handle_datagram(&mut self, now: Now, from: NodeId, bytes: &[u8]) {
+    fn handle_datagram(&mut self, now: MembershipTime, from: NodeId, bytes: &[u8]) {
         self.counters.datagrams_in += 1;
         self.counters.bytes_in += bytes.len() as u64;
         if self.has_left {
@@ -341,7 +341,7 @@ impl Core {
         self.quiet.record_datagram(now, from, bytes);
         let old_incarnation = self.members.get(&from).map(|member| member.incarnation);
         let result = self.foca.handle_data(bytes, &mut self.actions);
-        let suspect = self.members.get(&from).is_some_and(|member| member.state == State::Suspect);
+        let suspect = self.members.get(&from).is_some_and(|member| member.state == MemberState::Suspect);
         if suspect {
             self.actions.touched_nodes.insert(from);
         }
@@ -357,7 +357,7 @@ impl Core {
 
     /// Reminds a suspect that has just sent a datagram to refute the suspicion. A suspicion only ends by refutation or
     /// timeout, and the timeout never fires if the node that raised it has died or changed its identity.
-    fn remind_suspect(&mut self, now: Now, node: NodeId) {
+    fn remind_suspect(&mut self, now: MembershipTime, node: NodeId) {
         let is_suspect =
             |member: &&FocaMember<Identity>| member.id().node == node && member.state() == foca::State::Suspect;
         let Some(member) = self.foca.iter_members().find(is_suspect).cloned() else { return };
@@ -369,7 +369,7 @@ impl Core {
     }
 
     /// Runs the actions from a foca call and publishes member changes.
-    fn apply_actions(&mut self, now: Now, result: Result<(), foca::Error>, sync_all: bool) {
+    fn apply_actions(&mut self, now: MembershipTime, result: Result<(), foca::Error>, sync_all: bool) {
         if let Err(error) = result {
             self.counters.refused += 1;
             tracing::debug!(%error, "failed to process a membership datagram or timer");
@@ -391,8 +391,10 @@ impl Core {
         let counter = {
             let mut guard = self.guard.lock();
             // Most updates change nothing. Scanning all members for each would dominate CPU time in a large cluster.
-            let updates =
-                guard.updates.drain(..).filter(|(id, state)| !is_published(&self.members, id, State::from(*state)));
+            let updates = guard
+                .updates
+                .drain(..)
+                .filter(|(id, state)| !is_published(&self.members, id, MemberState::from(*state)));
             touched.extend(updates.map(|(id, _)| id.node));
             guard.suspicion_counter
         };
@@ -420,7 +422,7 @@ impl Core {
     }
 
     /// Publishes foca's current view of all nodes.
-    fn sync_all_members(&mut self, now: Now) {
+    fn sync_all_members(&mut self, now: MembershipTime) {
         let members: Vec<FocaMember<Identity>> = self.foca.iter_membership_state().cloned().collect();
         let mut all: BTreeSet<NodeId> = members.iter().map(|member| member.id().node).collect();
         all.retain(|node| self.is_peer(node));
@@ -432,7 +434,7 @@ impl Core {
     }
 
     /// Publishes foca's current view of these nodes.
-    fn sync_members(&mut self, now: Now, mut nodes: BTreeSet<NodeId>) {
+    fn sync_members(&mut self, now: MembershipTime, mut nodes: BTreeSet<NodeId>) {
         let mut found = Vec::with_capacity(nodes.len());
         for member in self.foca.iter_membership_state() {
             if nodes.remove(&member.id().node) {
@@ -446,12 +448,12 @@ impl Core {
         nodes.into_iter().for_each(|node| self.unpublish_member(node));
     }
 
-    fn publish_member(&mut self, now: Now, member: &FocaMember<Identity>) {
-        let (id, state) = (member.id(), State::from(member.state()));
+    fn publish_member(&mut self, now: MembershipTime, member: &FocaMember<Identity>) {
+        let (id, state) = (member.id(), MemberState::from(member.state()));
         if !self.is_peer(&id.node) {
             return self.unpublish_member(id.node);
         }
-        if self.suspects.get(&id.node).is_some_and(|suspect| (&suspect.0, State::Suspect) != (id, state)) {
+        if self.suspects.get(&id.node).is_some_and(|suspect| (&suspect.0, MemberState::Suspect) != (id, state)) {
             self.suspects.remove(&id.node);
         }
         if is_published(&self.members, id, state) {
@@ -460,14 +462,14 @@ impl Core {
         let old = self.members.get(&id.node);
         let since_ms = old.filter(|old| old.state == state).map_or(now.wall_ms, |old| old.since_ms);
         let from = old.map(|old| old.state);
-        if state == State::Down || old.is_some_and(|old| old.incarnation != id.incarnation) {
+        if state == MemberState::Down || old.is_some_and(|old| old.incarnation != id.incarnation) {
             self.idle_timers.record_urgent_update(now);
         }
         self.changes.push(Change { node: id.node, from, to: Some(state), incarnation: id.incarnation });
         let member = Member { address: id.address, incarnation: id.incarnation, state, since_ms };
         self.members.insert(id.node, member);
         let probability = CATCH_UP_SENDERS / self.members.len() as f64;
-        if from == Some(State::Down) && state != State::Down && self.rng.random_bool(probability.min(1.0)) {
+        if from == Some(MemberState::Down) && state != MemberState::Down && self.rng.random_bool(probability.min(1.0)) {
             self.send_recent_deaths(id);
         }
     }
@@ -503,7 +505,7 @@ impl Core {
     }
 
     /// Gossips pending updates to three members, subject to the rate limit.
-    fn gossip_updates(&mut self, now: Now) {
+    fn gossip_updates(&mut self, now: MembershipTime) {
         let allowed_at = self.last_gossip_at + GOSSIP_INTERVAL_MIN;
         if self.foca.updates_backlog() == 0 || self.next_gossip_at.is_some() {
             return;
@@ -523,7 +525,7 @@ impl Core {
     }
 
     /// Handles a failed probe: notifies the suspect repeatedly so that it can refute the suspicion.
-    fn start_suspicion(&mut self, now: Now, suspect: &Identity, counter: foca::Incarnation) {
+    fn start_suspicion(&mut self, now: MembershipTime, suspect: &Identity, counter: foca::Incarnation) {
         let previous = self.suspects.insert(suspect.node, (suspect.clone(), counter));
         if previous.is_none_or(|previous| previous != (suspect.clone(), counter)) {
             self.idle_timers.record_urgent_update(now);
@@ -533,7 +535,7 @@ impl Core {
 
     /// Pings the suspect with the suspicion attached, so that its reply carries a refutation. foca alone would only
     /// reach the suspect through random gossip.
-    fn notify_suspect(&mut self, now: Now, suspect: &Identity, counter: foca::Incarnation, remaining: u8) {
+    fn notify_suspect(&mut self, now: MembershipTime, suspect: &Identity, counter: foca::Incarnation, remaining: u8) {
         if remaining == 0 || !self.is_suspected(suspect, counter) {
             return;
         }
@@ -577,7 +579,7 @@ impl Core {
         }
     }
 
-    fn discover_now(&mut self, now: Now) {
+    fn discover_now(&mut self, now: MembershipTime) {
         self.timers.remove(&self.discovery_timer);
         self.discovery_backoff.reset();
         self.discovery_timer = self.schedule_timer(now.elapsed, Timer::Discover);
@@ -585,7 +587,7 @@ impl Core {
 
     /// Contacts known peers that are not active members. An isolated node contacts several, with backoff. Otherwise it
     /// periodically contacts one, so that partitions that have forgotten each other can merge.
-    fn discover(&mut self, now: Now) {
+    fn discover(&mut self, now: MembershipTime) {
         let alone = self.foca.num_members() == 0;
         // A full sync is expensive in a large cluster. Run it only when this node is isolated, when the codec has
         // counted nodes that never became members, and occasionally to catch any other missed change.
@@ -594,7 +596,7 @@ impl Core {
         if alone || out_of_sync || self.discovery_count.is_multiple_of(FULL_SYNC_EVERY) {
             self.sync_all_members(now);
         }
-        let active = |node: &NodeId| self.members.get(node).is_some_and(|member| member.state != State::Down);
+        let active = |node: &NodeId| self.members.get(node).is_some_and(|member| member.state != MemberState::Down);
         let mut candidates: Vec<(NodeId, SocketAddr)> = self
             .address_book
             .iter()
@@ -616,7 +618,7 @@ impl Core {
         self.discovery_timer = self.schedule_timer(now.elapsed + pause + jitter, Timer::Discover);
     }
 
-    fn remove(&mut self, now: Now, node: NodeId) {
+    fn remove(&mut self, now: MembershipTime, node: NodeId) {
         if node == self.foca.identity().node || !self.guard.lock().removed.insert(node) {
             return;
         }
@@ -628,7 +630,7 @@ impl Core {
         self.apply_actions(now, result, true);
     }
 
-    fn leave(&mut self, now: Now) {
+    fn leave(&mut self, now: MembershipTime) {
         if self.has_left {
             return;
         }
@@ -670,7 +672,7 @@ impl Core {
 
     /// Preloads members (id, address, incarnation) as if the cluster had converged. Used to simulate large clusters,
     /// even above the supported size.
-    pub fn preload(&mut self, now: Now, members: impl ExactSizeIterator<Item = (NodeId, SocketAddr, u64)>) {
+    pub fn preload(&mut self, now: MembershipTime, members: impl ExactSizeIterator<Item = (NodeId, SocketAddr, u64)>) {
         let capacity = members.len().max(NODES_MAX);
         self.guard.lock().members_max = capacity;
         let alive =
@@ -683,18 +685,18 @@ impl Core {
 }
 
 /// Whether the published member has this state, incarnation and address.
-fn is_published(members: &BTreeMap<NodeId, Member>, id: &Identity, state: State) -> bool {
+fn is_published(members: &BTreeMap<NodeId, Member>, id: &Identity, state: MemberState) -> bool {
     let same =
         |member: &Member| (member.state, member.incarnation, member.address) == (state, id.incarnation, id.address);
     members.get(&id.node).is_some_and(same)
 }
 
-impl From<foca::State> for State {
+impl From<foca::State> for MemberState {
     fn from(state: foca::State) -> Self {
         match state {
-            foca::State::Alive => State::Alive,
-            foca::State::Suspect => State::Suspect,
-            foca::State::Down => State::Down,
+            foca::State::Alive => MemberState::Alive,
+            foca::State::Suspect => MemberState::Suspect,
+            foca::State::Down => MemberState::Down,
         }
     }
 }

@@ -11,7 +11,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use crate::ids::NodeId;
 
-pub const MULTIPLIER_MAX: u8 = 8;
+pub(crate) const MULTIPLIER_MAX: u8 = 8;
 /// Number of recent probes considered.
 const PROBE_WINDOW: usize = 8;
 /// Once probes of this many different members have failed lately, the fault is more likely on this node.
@@ -19,7 +19,7 @@ const FAILED_MEMBERS_THRESHOLD: usize = 3;
 
 /// Health of this node.
 #[derive(Debug, Default, Clone)]
-pub struct Health {
+pub(crate) struct Health {
     multiplier: u8,
     degraded: bool,
     probes: VecDeque<Option<NodeId>>,
@@ -27,17 +27,17 @@ pub struct Health {
 
 impl Health {
     /// 0 (healthy) to [`MULTIPLIER_MAX`].
-    pub fn multiplier(&self) -> u8 {
+    pub(crate) fn multiplier(&self) -> u8 {
         self.multiplier
     }
 
     /// Records that a timer fired late or another node suspected this one.
-    pub fn mark_degraded(&mut self) {
+    pub(crate) fn mark_degraded(&mut self) {
         self.degraded = true;
     }
 
     /// Ends a probe period. `failed` is the member that did not respond.
-    pub fn end_period(&mut self, failed: Option<NodeId>) {
+    pub(crate) fn end_period(&mut self, failed: Option<NodeId>) {
         if self.probes.len() == PROBE_WINDOW {
             self.probes.pop_front();
         }

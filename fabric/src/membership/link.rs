@@ -9,13 +9,13 @@ use async_trait::async_trait;
 use bytes::Bytes;
 
 use crate::ids::NodeId;
-use crate::rpc::{CallError, Kind, Rpc};
+use crate::rpc::{CallError, Rpc, RpcKind};
 use crate::transport::Transport;
 
 /// Kind of the one-way messages that gossip sends.
-pub const GOSSIP: Kind = 20;
+pub const GOSSIP: RpcKind = 20;
 /// Gossip messages not handed to QUIC within this time are dropped; the next round resends the data.
-pub const GOSSIP_SEND_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const GOSSIP_SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Unreliable messages of at most `DATAGRAM_BYTES_MAX` to an authenticated peer.
 ///

@@ -17,7 +17,7 @@ mod boot;
 mod core;
 mod health;
 mod identity;
-pub mod link;
+pub(crate) mod link;
 mod probe_backoff;
 mod quiet;
 mod round_trips;
@@ -35,11 +35,11 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-pub use self::boot::{FILE as BOOT_FILE, boot_stamp};
-pub use self::core::{Core, Input, Now, Outgoing};
-pub use self::health::{Health, MULTIPLIER_MAX};
-pub use self::quiet::{Contact, QuietNode, QuietNodes};
-pub use self::timing::{PROBE_PERIOD, SUSPICION_TIMEOUT};
+pub use self::boot::{BOOT_FILE, boot_stamp};
+pub(crate) use self::core::Outgoing;
+pub use self::core::{MembershipCore, MembershipInput, MembershipTime};
+pub use self::quiet::{PeerContact, QuietNode, QuietNodes};
+pub use self::timing::PROBE_PERIOD;
 use crate::events::{Events, NewEvent};
 use crate::ids::NodeId;
 use crate::seams::{Clock, Seams, random_bytes};
@@ -57,7 +57,7 @@ const BATCH_SIZE: usize = 64;
 /// State of a node in the view of membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum State {
+pub enum MemberState {
     Alive,
     /// The node missed a probe and has not yet refuted the suspicion. It still counts as a member.
     Suspect,
@@ -71,7 +71,7 @@ pub struct Member {
     pub address: SocketAddr,
     /// Increases with every restart or rejoin of the node. Starts at the node's [`boot_stamp`].
     pub incarnation: u64,
-    pub state: State,
+    pub state: MemberState,
     /// Time of the last state change, in Unix milliseconds by the local clock.
     pub since_ms: u64,
 }
@@ -79,7 +79,7 @@ pub struct Member {
 impl Member {
     /// Whether the node is alive or suspected, so that requests may be sent to it.
     pub fn is_active(&self) -> bool {
-        self.state != State::Down
+        self.state != MemberState::Down
     }
 }
 
@@ -91,15 +91,15 @@ pub type Members = BTreeMap<NodeId, Member>;
 pub struct Change {
     pub node: NodeId,
     /// `None` if the member was unknown.
-    pub from: Option<State>,
+    pub from: Option<MemberState>,
     /// `None` if the member was forgotten.
-    pub to: Option<State>,
+    pub to: Option<MemberState>,
     pub incarnation: u64,
 }
 
 /// Counters since membership started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Counters {
+pub struct MembershipCounters {
     pub datagrams_in: u64,
     /// Datagrams handed to the transport.
     pub datagrams_out: u64,
@@ -112,7 +112,7 @@ pub struct Counters {
     pub probes_failed: u64,
     /// How often this node was declared dead and came back.
     pub rejoins: u64,
-    /// Local health multiplier: 0 (healthy) to [`MULTIPLIER_MAX`].
+    /// Local health multiplier: 0 (healthy) to `MULTIPLIER_MAX`.
     pub health: u8,
 }
 
@@ -129,7 +129,7 @@ pub struct MembershipConfig {
 }
 
 enum Command {
-    Input(Input),
+    MembershipInput(MembershipInput),
     Leave(oneshot::Sender<()>),
 }
 
@@ -139,7 +139,7 @@ pub struct Membership {
     commands: mpsc::Sender<Command>,
     members: watch::Receiver<Arc<Members>>,
     rejoins: watch::Receiver<u64>,
-    counters: Arc<Mutex<Counters>>,
+    counters: Arc<Mutex<MembershipCounters>>,
 }
 
 impl Membership {
@@ -155,11 +155,11 @@ impl Membership {
         let (commands, inbox) = mpsc::channel(COMMANDS_MAX);
         let (publish, members) = watch::channel(Arc::default());
         let (rejoins_tx, rejoins) = watch::channel(0);
-        let counters = Arc::<Mutex<Counters>>::default();
+        let counters = Arc::<Mutex<MembershipCounters>>::default();
         let start = Instant::now();
-        let now = Now { elapsed: Duration::ZERO, wall_ms: seams.clock.wall().as_millis() as u64 };
+        let now = MembershipTime { elapsed: Duration::ZERO, wall_ms: seams.clock.wall().as_millis() as u64 };
         let MembershipConfig { node, address, incarnation, peers } = config;
-        let core = Core::new(node, address, incarnation, peers, random_bytes(&*seams.entropy), now);
+        let core = MembershipCore::new(node, address, incarnation, peers, random_bytes(&*seams.entropy), now);
         let clock = seams.clock.clone();
         let (last_restarts, suspect_events, shared_counters) = (BTreeMap::new(), BTreeMap::new(), counters.clone());
         let driver = Driver {
@@ -194,34 +194,34 @@ impl Membership {
         self.rejoins.clone()
     }
 
-    pub fn counters(&self) -> Counters {
+    pub fn counters(&self) -> MembershipCounters {
         *self.counters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds a peer to contact during discovery. Never blocks and may drop the request, so call it periodically.
     pub fn add_peer(&self, node: NodeId, address: SocketAddr) {
-        let _ = self.commands.try_send(Command::Input(Input::AddPeer(node, address)));
+        let _ = self.commands.try_send(Command::MembershipInput(MembershipInput::AddPeer(node, address)));
     }
 
     /// Changes this node's address and rejoins under a new incarnation.
     pub async fn set_address(&self, address: SocketAddr) {
-        let _ = self.commands.send(Command::Input(Input::SetAddress(address))).await;
+        let _ = self.commands.send(Command::MembershipInput(MembershipInput::SetAddress(address))).await;
     }
 
     /// Rejoins with an incarnation above `observed`, the incarnation that peers have recorded for this node, perhaps
     /// from an earlier run. Does nothing unless `observed` exceeds the current incarnation.
     pub async fn supersede(&self, observed: u64) {
-        let _ = self.commands.send(Command::Input(Input::Supersede(observed))).await;
+        let _ = self.commands.send(Command::MembershipInput(MembershipInput::Supersede(observed))).await;
     }
 
     /// Sets the nodes that are probed at a lower rate.
     pub async fn set_quiet_nodes(&self, nodes: QuietNodes) {
-        let _ = self.commands.send(Command::Input(Input::SetQuiet(nodes))).await;
+        let _ = self.commands.send(Command::MembershipInput(MembershipInput::SetQuiet(nodes))).await;
     }
 
     /// Forgets a removed node and ignores further updates about it. Its tombstone must already be verified.
     pub async fn remove(&self, node: NodeId) {
-        let _ = self.commands.send(Command::Input(Input::Remove(node))).await;
+        let _ = self.commands.send(Command::MembershipInput(MembershipInput::Remove(node))).await;
     }
 
     /// Announces that this node is leaving and stops sending. Returns once the messages are handed to the transport.
@@ -234,7 +234,7 @@ impl Membership {
 }
 
 struct Driver {
-    core: Core,
+    core: MembershipCore,
     started_at: Instant,
     clock: Arc<dyn Clock>,
     link: Arc<dyn DatagramSender>,
@@ -245,7 +245,7 @@ struct Driver {
     last_restarts: BTreeMap<NodeId, Instant>,
     /// Per member: the time of the last suspicion event, and whether the latest suspicion produced an event.
     suspect_events: BTreeMap<NodeId, (Instant, bool)>,
-    counters: Arc<Mutex<Counters>>,
+    counters: Arc<Mutex<MembershipCounters>>,
 }
 
 impl Driver {
@@ -257,9 +257,9 @@ impl Driver {
                 biased;
                 command = commands.recv() => match command {
                     None => return,
-                    Some(Command::Input(input)) => self.core.handle(self.now(), input),
+                    Some(Command::MembershipInput(input)) => self.core.handle(self.now(), input),
                     Some(Command::Leave(done)) => {
-                        self.core.handle(self.now(), Input::Leave);
+                        self.core.handle(self.now(), MembershipInput::Leave);
                         leave_ack = Some(done);
                     }
                 },
@@ -285,14 +285,14 @@ impl Driver {
     }
 
     fn receive(&mut self, from: NodeId, bytes: Bytes) {
-        self.core.handle(self.now(), Input::Datagram(from, bytes));
+        self.core.handle(self.now(), MembershipInput::Datagram(from, bytes));
         if let Some(rtt) = self.link.round_trip(from) {
             self.core.set_round_trip(from, rtt);
         }
     }
 
-    fn now(&self) -> Now {
-        Now { elapsed: self.started_at.elapsed(), wall_ms: self.clock.wall().as_millis() as u64 }
+    fn now(&self) -> MembershipTime {
+        MembershipTime { elapsed: self.started_at.elapsed(), wall_ms: self.clock.wall().as_millis() as u64 }
     }
 
     fn flush(&mut self) {
@@ -311,7 +311,7 @@ impl Driver {
         let previous = self.members_tx.send_replace(Arc::new(self.core.members().clone()));
         for change in changes {
             let has_restarted = previous.get(&change.node).is_some_and(|old| old.incarnation != change.incarnation);
-            if has_restarted || change.to == Some(State::Down) {
+            if has_restarted || change.to == Some(MemberState::Down) {
                 self.link.check_connection(change.node);
             }
             self.record_event(change);
@@ -329,20 +329,20 @@ impl Driver {
 
     fn record_event(&mut self, change: Change) {
         let (kind, status) = match (change.from, change.to) {
-            (Some(State::Alive | State::Suspect), Some(State::Down)) => ("node-down", "is down"),
-            (_, Some(State::Suspect)) => {
+            (Some(MemberState::Alive | MemberState::Suspect), Some(MemberState::Down)) => ("node-down", "is down"),
+            (_, Some(MemberState::Suspect)) => {
                 if !self.should_report_suspect(change.node) {
                     return;
                 }
                 ("node-suspect", "missed a ping")
             }
-            (Some(State::Suspect), Some(State::Alive)) => {
+            (Some(MemberState::Suspect), Some(MemberState::Alive)) => {
                 if self.suspect_events.get(&change.node).is_some_and(|(_, reported)| !reported) {
                     return;
                 }
                 ("node-answers", "is responding again")
             }
-            (Some(State::Alive), Some(State::Alive)) => {
+            (Some(MemberState::Alive), Some(MemberState::Alive)) => {
                 // Rate-limit restart events, since two daemons with the same key replace each other many times a
                 // second.
                 let last = self.last_restarts.insert(change.node, Instant::now());
@@ -351,9 +351,9 @@ impl Driver {
                 }
                 ("node-restarted", "restarted or changed its address")
             }
-            (_, Some(State::Alive)) => ("node-up", "is up"),
+            (_, Some(MemberState::Alive)) => ("node-up", "is up"),
             // No event for a node that was never seen alive, or for one that is forgotten.
-            (_, Some(State::Down)) => return,
+            (_, Some(MemberState::Down)) => return,
             (_, None) => {
                 self.last_restarts.remove(&change.node);
                 self.suspect_events.remove(&change.node);

@@ -7,7 +7,7 @@ use crate::ids::NodeId;
 
 /// How this node keeps in touch with a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Contact {
+pub enum PeerContact {
     /// Neither node is quiet.
     Regular,
     /// One node is quiet, and the other is its anchor.
@@ -46,16 +46,16 @@ impl QuietNodes {
         self.anchors_of(self.me).first().copied()
     }
 
-    pub fn contact(&self, peer: NodeId) -> Contact {
+    pub fn contact(&self, peer: NodeId) -> PeerContact {
         let (own, theirs) = (self.anchors_of(self.me), self.anchors_of(peer));
         if own.contains(&peer) || theirs.contains(&self.me) {
-            return Contact::Anchored;
+            return PeerContact::Anchored;
         }
         let shared = own.iter().find(|anchor| theirs.contains(anchor));
-        shared.or(own.first()).or(theirs.first()).map_or(Contact::Regular, |anchor| Contact::Via(*anchor))
+        shared.or(own.first()).or(theirs.first()).map_or(PeerContact::Regular, |anchor| PeerContact::Via(*anchor))
     }
 
-    /// The peers whose contact is [`Contact::Anchored`].
+    /// The peers whose contact is [`PeerContact::Anchored`].
     pub(crate) fn anchored_peers(&self) -> Vec<NodeId> {
         let anchored_here = self.nodes.iter().filter(|it| it.anchors.contains(&self.me)).map(|it| it.node);
         anchored_here.chain(self.anchors_of(self.me).iter().copied()).collect()

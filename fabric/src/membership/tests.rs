@@ -26,7 +26,7 @@ fn ms(ms: u64) -> Duration {
 
 /// A node of the simulated fabric.
 struct Host {
-    core: Core,
+    core: MembershipCore,
     running: bool,
     /// Datagrams and timers are deferred until this time.
     paused_until: Duration,
@@ -97,19 +97,19 @@ impl World {
         world
     }
 
-    fn boot(&mut self, n: usize, boot: u64) -> Core {
+    fn boot(&mut self, n: usize, boot: u64) -> MembershipCore {
         let peers = (0..3).map(|peer| (id(peer), address(peer)));
-        Core::new(id(n), address(n), WALL_MS + boot, peers, self.rng.random(), self.clock())
+        MembershipCore::new(id(n), address(n), WALL_MS + boot, peers, self.rng.random(), self.clock())
     }
 
-    fn clock(&self) -> Now {
-        Now { elapsed: self.now, wall_ms: WALL_MS + self.now.as_millis() as u64 }
+    fn clock(&self) -> MembershipTime {
+        MembershipTime { elapsed: self.now, wall_ms: WALL_MS + self.now.as_millis() as u64 }
     }
 
     fn all_alive(&self) -> bool {
         let running = self.hosts.iter().filter(|host| host.running).count();
         let alive_count =
-            |host: &Host| host.core.members().values().filter(|member| member.state == State::Alive).count();
+            |host: &Host| host.core.members().values().filter(|member| member.state == MemberState::Alive).count();
         self.hosts.iter().filter(|host| host.running).all(|host| alive_count(host) == running - 1)
     }
 
@@ -138,7 +138,7 @@ impl World {
             }
         }
         for change in self.hosts[n].core.take_changes() {
-            if change.to == Some(State::Down) && change.from.is_some() {
+            if change.to == Some(MemberState::Down) && change.from.is_some() {
                 self.deaths.entry((n, change.node)).or_insert(self.now);
             }
         }
@@ -168,7 +168,7 @@ impl World {
             if host.running && host.paused_until > self.now {
                 held.push(((host.paused_until, key.1), (to, from, bytes)));
             } else if host.running {
-                host.core.handle(clock, Input::Datagram(from, bytes));
+                host.core.handle(clock, MembershipInput::Datagram(from, bytes));
                 host.core.set_round_trip(from, 2 * self.latency + self.rtt_error);
                 self.flush(to);
             }
@@ -178,7 +178,7 @@ impl World {
             let host = &mut self.hosts[n];
             let due = host.core.next_timer().is_some_and(|due| due <= self.now);
             if host.running && host.paused_until <= self.now && due {
-                let clock = Now { elapsed: self.now, wall_ms: WALL_MS + self.now.as_millis() as u64 };
+                let clock = MembershipTime { elapsed: self.now, wall_ms: WALL_MS + self.now.as_millis() as u64 };
                 host.core.fire_timers(clock);
                 self.flush(n);
             }
@@ -362,7 +362,7 @@ fn rejoining_node_receives_missed_failures() {
     world.kill(50);
     world.run_until(ms(20_000), |world| world.hosts[7].core.incarnation() > WALL_MS + 1);
     let rejoined_at = world.now;
-    world.run_until(ms(20_000), |world| world.hosts[7].core.members()[&id(50)].state == State::Down);
+    world.run_until(ms(20_000), |world| world.hosts[7].core.members()[&id(50)].state == MemberState::Down);
     assert!(world.now - rejoined_at < ms(500), "after {:?}: it had to find out itself", world.now - rejoined_at);
 }
 
@@ -401,13 +401,13 @@ fn suspicion_clears_after_the_suspecting_node_rejoins() {
     for seed in 0..20 {
         let mut world = World::joined(2, seed);
         world.hosts[1].partition = 1;
-        world.run_until(ms(5_000), |world| world.hosts[0].core.members()[&id(1)].state == State::Suspect);
+        world.run_until(ms(5_000), |world| world.hosts[0].core.members()[&id(1)].state == MemberState::Suspect);
         // Keep the partition until just before the timeout, so that the suspect misses every notification. foca then
         // drops the timeout when the suspecting node changes its identity.
         world.run(SUSPICION_TIMEOUT - ms(10 + 10 * seed));
         let (now, observed) = (world.clock(), world.hosts[0].core.incarnation() + 1);
         world.hosts[1].partition = 0;
-        world.hosts[0].core.handle(now, Input::Supersede(observed));
+        world.hosts[0].core.handle(now, MembershipInput::Supersede(observed));
         world.run_until(ms(30_000), World::all_alive);
         assert!(world.all_alive(), "seed {seed}: {:?}", world.hosts[0].core.members()[&id(1)]);
     }
@@ -418,7 +418,7 @@ fn dead_node_rejoins_after_restart() {
     let mut world = World::joined(5, 11);
     world.kill(2);
     world.run(ms(5_000));
-    assert_eq!(world.hosts[0].core.members()[&id(2)].state, State::Down);
+    assert_eq!(world.hosts[0].core.members()[&id(2)].state, MemberState::Down);
     world.restart(2);
     world.run_until(ms(5_000), World::all_alive);
     assert!(world.all_alive());
@@ -430,7 +430,7 @@ fn a_healed_partition_merges() {
         let mut world = World::joined(10, seed);
         (0..4).for_each(|n| world.hosts[n].partition = 1);
         world.run(ms(20_000));
-        assert_eq!(world.hosts[0].core.members()[&id(9)].state, State::Down);
+        assert_eq!(world.hosts[0].core.members()[&id(9)].state, MemberState::Down);
         (0..4).for_each(|n| world.hosts[n].partition = 0);
         let healed = world.now;
         world.run_until(ms(30_000), World::all_alive);
@@ -454,7 +454,7 @@ fn fully_isolated_nodes_rediscover_each_other() {
 fn leaving_node_is_marked_down_immediately() {
     let mut world = World::joined(10, 13);
     let clock = world.clock();
-    world.hosts[3].core.handle(clock, Input::Leave);
+    world.hosts[3].core.handle(clock, MembershipInput::Leave);
     world.flush(3);
     world.kill(3);
     let left = world.now;
@@ -466,7 +466,7 @@ fn leaving_node_is_marked_down_immediately() {
 fn address_change_propagates() {
     let mut world = World::joined(4, 14);
     let (clock, other_address) = (world.clock(), SocketAddr::from(([10, 9, 9, 9], 1)));
-    world.hosts[1].core.handle(clock, Input::SetAddress(other_address));
+    world.hosts[1].core.handle(clock, MembershipInput::SetAddress(other_address));
     world.flush(1);
     world.run(ms(1_000));
     assert_eq!(world.hosts[0].core.members()[&id(1)].address, other_address);
@@ -483,7 +483,7 @@ fn node_supersedes_the_incarnation_of_its_clone() {
     world.run(ms(50));
     assert_eq!(world.hosts[0].core.members()[&id(1)].address, other_address, "the copy started later");
     let clock = world.clock();
-    world.hosts[1].core.handle(clock, Input::Supersede(copy));
+    world.hosts[1].core.handle(clock, MembershipInput::Supersede(copy));
     world.flush(1);
     let converged =
         |world: &World| [0, 2, 3].iter().all(|n| world.hosts[*n].core.members()[&id(1)].address == address(1));
@@ -492,7 +492,7 @@ fn node_supersedes_the_incarnation_of_its_clone() {
 
     let (clock, present) = (world.clock(), world.hosts[1].core.incarnation());
     for observed in [present, u64::MAX] {
-        world.hosts[1].core.handle(clock, Input::Supersede(observed));
+        world.hosts[1].core.handle(clock, MembershipInput::Supersede(observed));
         assert_eq!(world.hosts[1].core.incarnation(), present, "the incarnation is unchanged");
     }
 }
@@ -502,7 +502,7 @@ fn updates_about_removed_nodes_are_ignored() {
     let mut world = World::joined(4, 15);
     for n in 0..3 {
         let clock = world.clock();
-        world.hosts[n].core.handle(clock, Input::Remove(id(3)));
+        world.hosts[n].core.handle(clock, MembershipInput::Remove(id(3)));
         world.flush(n);
     }
     world.run(ms(20_000));
@@ -514,14 +514,14 @@ fn updates_about_removed_nodes_are_ignored() {
 fn datagram_with_forged_sender_is_rejected() {
     let mut world = World::joined(3, 16);
     let clock = world.clock();
-    world.hosts[1].core.handle(clock, Input::Leave);
+    world.hosts[1].core.handle(clock, MembershipInput::Leave);
     let goodbye = world.hosts[1].core.take_outgoing().into_iter().find(|out| out.to == id(0)).unwrap();
     let victim = &mut world.hosts[0].core;
-    victim.handle(clock, Input::Datagram(id(2), goodbye.bytes.clone()));
-    assert_eq!(victim.members()[&id(1)].state, State::Alive);
+    victim.handle(clock, MembershipInput::Datagram(id(2), goodbye.bytes.clone()));
+    assert_eq!(victim.members()[&id(1)].state, MemberState::Alive);
     assert_eq!(victim.counters().refused, 1);
-    victim.handle(clock, Input::Datagram(id(1), goodbye.bytes));
-    assert_eq!(victim.members()[&id(1)].state, State::Down);
+    victim.handle(clock, MembershipInput::Datagram(id(1), goodbye.bytes));
+    assert_eq!(victim.members()[&id(1)].state, MemberState::Down);
 }
 
 #[test]
@@ -531,7 +531,7 @@ fn equal_seeds_give_equal_runs() {
         world.loss_rate = 0.05;
         world.kill(1);
         world.run(ms(10_000));
-        let counters: Vec<Counters> = world.hosts.iter().map(|host| host.core.counters()).collect();
+        let counters: Vec<MembershipCounters> = world.hosts.iter().map(|host| host.core.counters()).collect();
         (counters, world.deaths, world.sequence)
     };
     assert_eq!(trace(5), trace(5));
@@ -546,12 +546,12 @@ proptest! {
     fn hostile_datagrams_never_panic(noise in proptest::collection::vec(any::<u8>(), 0..1200), at in 0usize..200, to in any::<u8>()) {
         let mut world = World::joined(3, 17);
         let clock = world.clock();
-        world.hosts[1].core.handle(clock, Input::Leave);
+        world.hosts[1].core.handle(clock, MembershipInput::Leave);
         let mut damaged = world.hosts[1].core.take_outgoing().remove(0).bytes.to_vec();
         let at = at % damaged.len();
         damaged[at] = to;
         for bytes in [noise, damaged] {
-            world.hosts[0].core.handle(clock, Input::Datagram(id(1), bytes.into()));
+            world.hosts[0].core.handle(clock, MembershipInput::Datagram(id(1), bytes.into()));
         }
         world.run(ms(500));
         prop_assert!(world.hosts[0].core.members().contains_key(&id(2)));
@@ -589,7 +589,7 @@ fn quiet_world(seed: u64) -> World {
     let nodes: Vec<_> = (3..12).map(|n| QuietNode { node: id(n), anchors: vec![id(0)] }).collect();
     let now = world.clock();
     for (n, host) in world.hosts.iter_mut().enumerate() {
-        host.core.handle(now, Input::SetQuiet(QuietNodes::new(id(n), nodes.clone())));
+        host.core.handle(now, MembershipInput::SetQuiet(QuietNodes::new(id(n), nodes.clone())));
     }
     world.run(ms(5_000 + 400 * seed));
     world
@@ -627,7 +627,7 @@ fn quiet_node_detects_a_death_that_nobody_reports() {
     let mut world = quiet_world(1);
     // Only this node lists the member, which never answers.
     let now = world.clock();
-    world.hosts.iter_mut().take(11).for_each(|host| host.core.handle(now, Input::Remove(id(99))));
+    world.hosts.iter_mut().take(11).for_each(|host| host.core.handle(now, MembershipInput::Remove(id(99))));
     world.hosts[11].core.preload(now, [(id(99), address(99), WALL_MS)].into_iter());
     world.run_until(ms(600_000), |world| !world.deaths.is_empty());
     assert_eq!(world.deaths.keys().collect::<Vec<_>>(), [&(11, id(99))]);

@@ -30,7 +30,7 @@ pub const PROBE_PERIOD: Duration = Duration::from_millis(300);
 /// Time until an unanswered probe is retried indirectly. Allows for a handshake on a network with 30 ms latency.
 pub(crate) const PROBE_RTT: Duration = Duration::from_millis(125);
 /// Time from suspicion to death, when this node is healthy.
-pub const SUSPICION_TIMEOUT: Duration = Duration::from_millis(1_850);
+pub(crate) const SUSPICION_TIMEOUT: Duration = Duration::from_millis(1_850);
 /// How many times a suspect is notified during one suspicion.
 pub(crate) const SUSPECT_PINGS: u8 = 6;
 /// A timer that fires this late is a sign that this node is starved.

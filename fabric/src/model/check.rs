@@ -10,10 +10,11 @@ use super::{Attachment, MachineSpec, PortKind, Publish, Subnet};
 use crate::limits::*;
 use crate::reason;
 
-pub use self::rule::{Invalid, labels};
+pub(crate) use self::rule::Invalid;
+pub use self::rule::check_labels;
 
 /// Validates a zone name, which uses the same characters as a label key. Empty means no zone.
-pub fn zone(zone: &str) -> Result<(), Invalid> {
+pub fn check_zone(zone: &str) -> Result<(), Invalid> {
     if zone.len() <= ZONE_BYTES_MAX && zone.bytes().all(is_name_byte) {
         return Ok(());
     }
@@ -21,7 +22,7 @@ pub fn zone(zone: &str) -> Result<(), Invalid> {
 }
 
 /// Validates a machine spec and reports the first invalid field.
-pub fn spec(spec: &MachineSpec) -> Result<(), Invalid> {
+pub fn check_spec(spec: &MachineSpec) -> Result<(), Invalid> {
     if !spec.image.is_valid() {
         return Err(invalid("image", format!("{:?}", spec.image), reason!(ImageNameSyntax)));
     }
@@ -31,9 +32,9 @@ pub fn spec(spec: &MachineSpec) -> Result<(), Invalid> {
     }
     check_environment(&spec.env)?;
     check_resources(spec)?;
-    labels(&spec.labels)?;
+    check_labels(&spec.labels)?;
     check_attachments(&spec.networks)?;
-    firewall(&spec.firewall)?;
+    check_firewall(&spec.firewall)?;
     spec.options.check()?;
     super::vm_spec::check_kind(spec)?;
     check_published_ports(&spec.ports().collect::<Vec<_>>())
@@ -120,7 +121,7 @@ fn check_attachments(networks: &[Attachment]) -> Result<(), Invalid> {
 }
 
 /// Validates the number of firewall rules and each rule.
-pub fn firewall(rules: &[FirewallRule]) -> Result<(), Invalid> {
+pub fn check_firewall(rules: &[FirewallRule]) -> Result<(), Invalid> {
     check_at_most("firewall", rules.len(), FIREWALL_RULES_MAX, "rules")?;
     match rules.iter().find(|rule| !rule.is_valid()) {
         Some(rule) => Err(invalid("firewall", rule, reason!(FirewallRuleSyntax))),
@@ -146,7 +147,7 @@ const PREFIXES_V4: std::ops::RangeInclusive<u8> = 8..=30;
 const PREFIXES_V6: std::ops::RangeInclusive<u8> = 32..=126;
 
 /// Validates a network and reports the first invalid field.
-pub fn network(subnets: &[Subnet], mtu: Option<u16>, rules: &[FirewallRule]) -> Result<(), Invalid> {
+pub fn check_network(subnets: &[Subnet], mtu: Option<u16>, rules: &[FirewallRule]) -> Result<(), Invalid> {
     let family_count = |v4| subnets.iter().filter(|subnet| subnet.base().is_ipv4() == v4).count();
     if subnets.is_empty() || family_count(true) > 1 || family_count(false) > 1 {
         let rule = reason!(OneSubnetPerFamily);
@@ -170,7 +171,7 @@ pub fn network(subnets: &[Subnet], mtu: Option<u16>, rules: &[FirewallRule]) -> 
         Some(mtu) if !(mtu_min..=NETWORK_MTU_MAX).contains(&mtu) => {
             Err(invalid("mtu", mtu, reason!(MtuRange, mtu_min, NETWORK_MTU_MAX)))
         }
-        _ => firewall(rules),
+        _ => check_firewall(rules),
     }
 }
 
@@ -195,7 +196,7 @@ mod tests {
     fn network_rejects_invalid_subnets_and_mtus() {
         let check = |subnets: &[&str], mtu| {
             let subnets: Vec<Subnet> = subnets.iter().map(|text| text.parse().unwrap()).collect();
-            network(&subnets, mtu, &[])
+            check_network(&subnets, mtu, &[])
         };
         for subnets in [&["10.0.0.0/24"][..], &["fd00::/64"], &["192.168.1.0/30", "2001:db8::/126"], &["10.0.0.0/8"]] {
             assert_eq!(check(subnets, None), Ok(()), "{subnets:?}");
@@ -223,7 +224,7 @@ mod tests {
 
     #[test]
     fn a_plain_spec_passes() {
-        assert_eq!(spec(&valid_spec()), Ok(()));
+        assert_eq!(check_spec(&valid_spec()), Ok(()));
     }
 
     #[test]
@@ -247,7 +248,7 @@ mod tests {
         for (field, break_it) in cases {
             let mut broken = valid_spec();
             break_it(&mut broken);
-            assert_eq!(spec(&broken).unwrap_err().field, field);
+            assert_eq!(check_spec(&broken).unwrap_err().field, field);
         }
     }
 
@@ -268,14 +269,14 @@ mod tests {
             assert_eq!(addresses_overlap(at(one), at(other)), overlap, "{one} and {other}");
             let port = |ip| Publish { ip, host_port: 8080, machine_port: 80 };
             let twice = MachineSpec { publish: vec![port(at(one)), port(at(other))], ..valid_spec() };
-            assert_eq!(spec(&twice).is_err(), overlap, "{one} and {other} of one machine");
+            assert_eq!(check_spec(&twice).is_err(), overlap, "{one} and {other} of one machine");
         }
         let port = Publish { ip: None, host_port: 53, machine_port: 53 };
         let mut both = MachineSpec { publish: vec![port], ..valid_spec() };
         both.options.publish_udp = vec![port];
-        assert_eq!(spec(&both), Ok(()), "once for each protocol");
+        assert_eq!(check_spec(&both), Ok(()), "once for each protocol");
         both.options.publish_udp.push(port);
-        assert_eq!(spec(&both).unwrap_err().value, "53/udp");
+        assert_eq!(check_spec(&both).unwrap_err().value, "53/udp");
     }
 
     #[test]
@@ -284,7 +285,7 @@ mod tests {
         for (text, good) in
             [("", true), ("eu-1/rack_2.b", true), ("rack 1", false), ("zürich", false), (long.as_str(), false)]
         {
-            assert_eq!(zone(text).is_ok(), good, "{text:?}");
+            assert_eq!(check_zone(text).is_ok(), good, "{text:?}");
         }
     }
 }

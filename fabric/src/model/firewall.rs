@@ -7,11 +7,11 @@ use std::str::FromStr;
 use rkyv::{Archive, Deserialize, Serialize};
 use thiserror::Error;
 
-use super::check::labels;
+use super::check::check_labels;
 use super::{Labels, Subnet};
 
 /// Maximum port ranges per rule.
-pub const PORT_RANGES_MAX: usize = 16;
+pub(crate) const PORT_RANGES_MAX: usize = 16;
 
 /// The action for matching traffic.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub enum ActionV1 {
     /// Drops and counts the packet.
     Deny,
 }
-pub type Action = ActionV1;
+pub type FirewallAction = ActionV1;
 
 /// Direction, as the machine sees it.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub enum DirectionV1 {
     /// Initiated by the machine.
     Out,
 }
-pub type Direction = DirectionV1;
+pub type FirewallDirection = DirectionV1;
 
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProtocolV1 {
@@ -41,7 +41,7 @@ pub enum ProtocolV1 {
     Tcp,
     Udp,
 }
-pub type Protocol = ProtocolV1;
+pub type FirewallProtocol = ProtocolV1;
 
 /// Ports from `first` to `last`.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub struct PortRangeV1 {
     /// Inclusive, and at least `first`.
     pub last: u16,
 }
-pub type PortRange = PortRangeV1;
+pub(crate) type PortRange = PortRangeV1;
 
 /// A label that selects machines.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
@@ -58,7 +58,7 @@ pub struct TagV1 {
     pub key: String,
     pub value: String,
 }
-pub type Tag = TagV1;
+pub type FirewallTag = TagV1;
 
 /// The other end of the traffic.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
@@ -69,18 +69,18 @@ pub enum PeerV1 {
     /// Machines of the network with this label.
     Tag(TagV1),
 }
-pub type Peer = PeerV1;
+pub type FirewallPeer = PeerV1;
 
 /// The first matching rule applies; unmatched traffic is allowed. Replies to allowed traffic are always allowed.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct FirewallRuleV1 {
-    pub action: Action,
-    pub direction: Direction,
-    pub protocol: Protocol,
+    pub action: FirewallAction,
+    pub direction: FirewallDirection,
+    pub protocol: FirewallProtocol,
     /// Ports of the machine for incoming traffic, of the peer for outgoing traffic; empty means all. Only for TCP and
     /// UDP.
     pub ports: Vec<PortRange>,
-    pub peer: Peer,
+    pub peer: FirewallPeer,
 }
 pub type FirewallRule = FirewallRuleV1;
 
@@ -88,8 +88,8 @@ pub type FirewallRule = FirewallRuleV1;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NewFlow<'a> {
     /// Direction, as seen by the machine whose rules are checked.
-    pub direction: Direction,
-    pub protocol: Protocol,
+    pub direction: FirewallDirection,
+    pub protocol: FirewallProtocol,
     /// The destination port.
     pub port: Option<u16>,
     /// Address of the other end.
@@ -99,7 +99,7 @@ pub struct NewFlow<'a> {
 }
 
 #[derive(Debug, Error, Clone, PartialEq, Eq)]
-pub enum RuleError {
+pub enum FirewallRuleError {
     #[error(
         "invalid firewall rule {0:?}: expected a rule such as \"allow in tcp 80,443 from 10.0.0.0/24\" or \"deny out \
          any to tag role=db\""
@@ -119,12 +119,12 @@ pub enum RuleError {
 impl FirewallRuleV1 {
     /// Validates a rule that was decoded from binary. Rules parsed from text are always valid.
     pub fn is_valid(&self) -> bool {
-        let has_ports = matches!(self.protocol, Protocol::Tcp | Protocol::Udp);
+        let has_ports = matches!(self.protocol, FirewallProtocol::Tcp | FirewallProtocol::Udp);
         let ranges_valid = self.ports.iter().all(|range| range.first <= range.last && range.first > 0);
         let peer_valid = match &self.peer {
-            Peer::Any => true,
-            Peer::Subnet(subnet) => subnet.is_valid(),
-            Peer::Tag(Tag { key, value }) => is_label(key, value),
+            FirewallPeer::Any => true,
+            FirewallPeer::Subnet(subnet) => subnet.is_valid(),
+            FirewallPeer::Tag(FirewallTag { key, value }) => is_label(key, value),
         };
         (has_ports || self.ports.is_empty()) && self.ports.len() <= PORT_RANGES_MAX && ranges_valid && peer_valid
     }
@@ -132,47 +132,51 @@ impl FirewallRuleV1 {
     pub fn matches(&self, flow: &NewFlow<'_>) -> bool {
         let has_port = |port| self.ports.iter().any(|range| (range.first..=range.last).contains(&port));
         let peer_matches = match &self.peer {
-            Peer::Any => true,
-            Peer::Subnet(subnet) => subnet.contains(flow.peer),
-            Peer::Tag(Tag { key, value }) => flow.labels.is_some_and(|labels| labels.get(key) == Some(value)),
+            FirewallPeer::Any => true,
+            FirewallPeer::Subnet(subnet) => subnet.contains(flow.peer),
+            FirewallPeer::Tag(FirewallTag { key, value }) => {
+                flow.labels.is_some_and(|labels| labels.get(key) == Some(value))
+            }
         };
         self.direction == flow.direction
-            && (self.protocol == Protocol::Any || self.protocol == flow.protocol)
+            && (self.protocol == FirewallProtocol::Any || self.protocol == flow.protocol)
             && (self.ports.is_empty() || flow.port.is_some_and(has_port))
             && peer_matches
     }
 }
 
 impl FromStr for FirewallRuleV1 {
-    type Err = RuleError;
+    type Err = FirewallRuleError;
 
-    fn from_str(text: &str) -> Result<Self, RuleError> {
-        let invalid = || RuleError::Syntax(truncate(text));
+    fn from_str(text: &str) -> Result<Self, FirewallRuleError> {
+        let invalid = || FirewallRuleError::Syntax(truncate(text));
         let mut words = text.split_whitespace().peekable();
         let action = match words.next() {
-            Some("allow") => Action::Allow,
-            Some("deny") => Action::Deny,
+            Some("allow") => FirewallAction::Allow,
+            Some("deny") => FirewallAction::Deny,
             _ => return Err(invalid()),
         };
         let (direction, preposition) = match words.next() {
-            Some("in") => (Direction::In, "from"),
-            Some("out") => (Direction::Out, "to"),
+            Some("in") => (FirewallDirection::In, "from"),
+            Some("out") => (FirewallDirection::Out, "to"),
             _ => return Err(invalid()),
         };
         let protocol = match words.next() {
-            Some("any") => Protocol::Any,
-            Some("icmp") => Protocol::Icmp,
-            Some("tcp") => Protocol::Tcp,
-            Some("udp") => Protocol::Udp,
+            Some("any") => FirewallProtocol::Any,
+            Some("icmp") => FirewallProtocol::Icmp,
+            Some("tcp") => FirewallProtocol::Tcp,
+            Some("udp") => FirewallProtocol::Udp,
             _ => return Err(invalid()),
         };
         let ports = match words.next_if(|word| *word != preposition) {
-            Some(_) if matches!(protocol, Protocol::Any | Protocol::Icmp) => return Err(RuleError::PortsNotAllowed),
+            Some(_) if matches!(protocol, FirewallProtocol::Any | FirewallProtocol::Icmp) => {
+                return Err(FirewallRuleError::PortsNotAllowed);
+            }
             Some(word) => parse_ports(word)?,
             None => Vec::new(),
         };
         let peer = match (words.next(), words.next(), words.next(), words.next()) {
-            (None, ..) => Peer::Any,
+            (None, ..) => FirewallPeer::Any,
             (Some(word), Some(selector), tag, None) if word == preposition => parse_peer(selector, tag)?,
             _ => return Err(invalid()),
         };
@@ -181,15 +185,15 @@ impl FromStr for FirewallRuleV1 {
 }
 
 fn is_label(key: &str, value: &str) -> bool {
-    labels(&Labels::from([(key.to_owned(), value.to_owned())])).is_ok()
+    check_labels(&Labels::from([(key.to_owned(), value.to_owned())])).is_ok()
 }
 
 fn truncate(text: &str) -> String {
     text.chars().take(80).collect()
 }
 
-fn parse_ports(text: &str) -> Result<Vec<PortRange>, RuleError> {
-    let invalid = || RuleError::Ports(truncate(text));
+fn parse_ports(text: &str) -> Result<Vec<PortRange>, FirewallRuleError> {
+    let invalid = || FirewallRuleError::Ports(truncate(text));
     let number = |text: &str| text.parse::<u16>().ok().filter(|port| *port > 0).ok_or_else(invalid);
     let range = |part: &str| {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
@@ -200,31 +204,32 @@ fn parse_ports(text: &str) -> Result<Vec<PortRange>, RuleError> {
     if ranges.len() <= PORT_RANGES_MAX { Ok(ranges) } else { Err(invalid()) }
 }
 
-fn parse_peer(selector: &str, tag: Option<&str>) -> Result<Peer, RuleError> {
-    let invalid = || RuleError::Peer(truncate(tag.unwrap_or(selector)));
+fn parse_peer(selector: &str, tag: Option<&str>) -> Result<FirewallPeer, FirewallRuleError> {
+    let invalid = || FirewallRuleError::Peer(truncate(tag.unwrap_or(selector)));
     match (selector, tag) {
-        ("any", None) => Ok(Peer::Any),
+        ("any", None) => Ok(FirewallPeer::Any),
         ("tag", Some(tag)) => {
             let (key, value) = tag.split_once('=').ok_or_else(invalid)?;
             if !is_label(key, value) {
                 return Err(invalid());
             }
-            Ok(Peer::Tag(TagV1 { key: key.to_owned(), value: value.to_owned() }))
+            Ok(FirewallPeer::Tag(TagV1 { key: key.to_owned(), value: value.to_owned() }))
         }
-        (subnet, None) => subnet.parse().map(Peer::Subnet).map_err(|_| invalid()),
+        (subnet, None) => subnet.parse().map(FirewallPeer::Subnet).map_err(|_| invalid()),
         _ => Err(invalid()),
     }
 }
 
 impl fmt::Display for FirewallRuleV1 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let action = if self.action == Action::Allow { "allow" } else { "deny" };
-        let (direction, preposition) = if self.direction == Direction::In { ("in", "from") } else { ("out", "to") };
+        let action = if self.action == FirewallAction::Allow { "allow" } else { "deny" };
+        let (direction, preposition) =
+            if self.direction == FirewallDirection::In { ("in", "from") } else { ("out", "to") };
         let protocol = match self.protocol {
-            Protocol::Any => "any",
-            Protocol::Icmp => "icmp",
-            Protocol::Tcp => "tcp",
-            Protocol::Udp => "udp",
+            FirewallProtocol::Any => "any",
+            FirewallProtocol::Icmp => "icmp",
+            FirewallProtocol::Tcp => "tcp",
+            FirewallProtocol::Udp => "udp",
         };
         write!(f, "{action} {direction} {protocol}")?;
         for (n, range) in self.ports.iter().enumerate() {
@@ -232,9 +237,9 @@ impl fmt::Display for FirewallRuleV1 {
             range.fmt(f)?;
         }
         match &self.peer {
-            Peer::Any => write!(f, " {preposition} any"),
-            Peer::Subnet(subnet) => write!(f, " {preposition} {subnet}"),
-            Peer::Tag(Tag { key, value }) => write!(f, " {preposition} tag {key}={value}"),
+            FirewallPeer::Any => write!(f, " {preposition} any"),
+            FirewallPeer::Subnet(subnet) => write!(f, " {preposition} {subnet}"),
+            FirewallPeer::Tag(FirewallTag { key, value }) => write!(f, " {preposition} tag {key}={value}"),
         }
     }
 }
@@ -271,18 +276,21 @@ mod tests {
             ["", "allow", "permit in any", "allow up any", "allow in sctp", "allow in any from", "deny in any to any"]
         {
             assert!(
-                matches!(refused(text), RuleError::Syntax(_) | RuleError::PortsNotAllowed),
+                matches!(refused(text), FirewallRuleError::Syntax(_) | FirewallRuleError::PortsNotAllowed),
                 "{text}: {:?}",
                 refused(text)
             );
         }
         let many = vec!["1"; PORT_RANGES_MAX + 1].join(",");
         for ports in ["0", "80-", "90-80", "65536", "a", many.as_str()] {
-            assert!(matches!(refused(&format!("allow in tcp {ports} from any")), RuleError::Ports(_)), "{ports}");
+            assert!(
+                matches!(refused(&format!("allow in tcp {ports} from any")), FirewallRuleError::Ports(_)),
+                "{ports}"
+            );
         }
-        assert_eq!(refused("allow in icmp 8 from any"), RuleError::PortsNotAllowed);
+        assert_eq!(refused("allow in icmp 8 from any"), FirewallRuleError::PortsNotAllowed);
         for peer in ["10.0.0.1/24", "tag role", "tag =x", "somebody", "any more"] {
-            assert!(matches!(refused(&format!("allow in any from {peer}")), RuleError::Peer(_)), "{peer}");
+            assert!(matches!(refused(&format!("allow in any from {peer}")), FirewallRuleError::Peer(_)), "{peer}");
         }
     }
 
@@ -291,8 +299,8 @@ mod tests {
         let good: FirewallRule = "allow in tcp 80 from tag role=db".parse().unwrap();
         let ports = vec![PortRangeV1 { first: 9, last: 8 }];
         assert!(!FirewallRuleV1 { ports, ..good.clone() }.is_valid());
-        assert!(!FirewallRuleV1 { protocol: Protocol::Icmp, ..good.clone() }.is_valid());
-        let peer = Peer::Tag(TagV1 { key: String::new(), value: String::new() });
+        assert!(!FirewallRuleV1 { protocol: FirewallProtocol::Icmp, ..good.clone() }.is_valid());
+        let peer = FirewallPeer::Tag(TagV1 { key: String::new(), value: String::new() });
         assert!(!FirewallRuleV1 { peer, ..good }.is_valid());
     }
 }

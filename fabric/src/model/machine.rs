@@ -11,7 +11,7 @@ use super::firewall::FirewallRule;
 use super::{Attachment, Interface, Labels, MachineOptions, Name, StatusDetails};
 use crate::extension::Extensible;
 use crate::ids::{Digest, MachineId, MoveId, NodeId};
-use crate::reason::Code;
+use crate::reason::ReasonCode;
 use crate::records;
 
 /// Guaranteed resources of a machine, and the caps up to which it may burst.
@@ -265,7 +265,7 @@ impl MachineRecordV1 {
 
     /// Why the machine is waiting, as text for users.
     pub fn wait_message(&self) -> Option<String> {
-        self.wait_reason.as_deref().map(crate::reason::render)
+        self.wait_reason.as_deref().map(crate::reason::render_reason)
     }
 }
 
@@ -335,7 +335,9 @@ pub type MachineStatus = MachineStatusV1;
 /// Whether the status reason is a host shutdown or a killed supervisor. The exit code then does not indicate a workload
 /// failure.
 pub fn is_host_interruption(reason: &str) -> bool {
-    [Code::HostShutDown, Code::SupervisorKilled].iter().any(|code| code.matches(crate::reason::restart_cause(reason)))
+    [ReasonCode::HostShutDown, ReasonCode::SupervisorKilled]
+        .iter()
+        .any(|code| code.matches(crate::reason::restart_cause(reason)))
 }
 
 impl MachineStatusV1 {

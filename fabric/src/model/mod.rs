@@ -1,11 +1,11 @@
 //! The domain model: ledger records and the data that nodes exchange.
 //!
 //! Archive layouts never change once released. New fields go into a record's extension ([`crate::extension`]), such as
-//! [`MachineOptions`] for a machine spec. Values are plain data; [`check`] validates them on input.
+//! [`MachineOptions`] for a machine spec. Values are plain data; functions such as [`check_spec`] validate input.
 
 mod access;
-pub mod check;
-pub mod firewall;
+mod check;
+mod firewall;
 mod guest;
 mod image_usage;
 mod machine;
@@ -20,16 +20,54 @@ mod usage;
 mod vm_spec;
 mod volume;
 
-pub use access::*;
-pub use guest::*;
+pub use access::{AccessRole, AccessRoleError, AccessRoleV1, SERVICE_SUBJECT_PREFIX};
+pub use check::{addresses_overlap, check_firewall, check_labels, check_network, check_spec, check_zone};
+pub use firewall::{
+    FirewallAction, FirewallDirection, FirewallPeer, FirewallProtocol, FirewallRule, FirewallRuleError, FirewallTag,
+    NewFlow,
+};
+pub use guest::{
+    DISK_BYTES_LABEL, DISK_FILE, DISK_FORMAT_LABEL, GUEST_FACING_IP, GuestNic, Hypervisor, IN_VM_FLAG, MONITOR_SOCKET,
+    MachineKind, NicAddress, PROCESSOR_BYTES_MAX, SCREEN_COMMAND,
+};
 pub use image_usage::total_image_bytes;
-pub use machine::*;
+pub use machine::{
+    Desired, ImageRecord, ImageSource, Limit, MachineRecord, MachineSpec, MachineState, MachineStatus, MoveV1,
+    Placement, PortKind, PreviousOwnerV1, Publish, Quota, QuotaExtension, Resources, Restart, SERVICE_LABEL,
+    TenantRecord, is_host_interruption,
+};
 pub use names::{INTERNAL_DOMAIN, Name, NameError};
-pub use network::*;
-pub use node::*;
-pub use options::*;
-pub use overlay::*;
-pub use service::*;
-pub use tenant_policy::*;
-pub use usage::*;
-pub use volume::*;
+pub use network::{Mac, Subnet, SubnetError, Vni};
+pub use node::{
+    Capacity, HostFacts, Labels, NatInfo, NodeCondition, NodeRecord, NodeState, Pressure, RaftRole, Role, Tombstone,
+};
+pub use options::{
+    AbandonedDisk, BackendProtocol, Constraint, Device, Domain, EngineImage, GATEWAY_PORT, Health, HealthCheck,
+    HostEntry, ImageConfig, Init, InlineFile, KV_SOCKET, LeaseWaiver, MachineHistory, MachineOptions,
+    MetricUnavailable, NODE_SOCKETS_DIR, OnLoss, PastMove, PastRun, Probe, Redirect, RouteOptions, SECRET_BYTES_MAX,
+    SecretRef, StatusDetails, SysctlNamespace, TmpfsMount, Ulimit, capability_bits, check_constraints,
+    default_secret_mount, has_path_prefix, host_matches, is_exact_host, is_wildcard, normalize_route, parse_host,
+    signal_number, sysctl_namespace, unicode_host, wildcard_of,
+};
+pub use overlay::{Attachment, DEFAULT_NETWORK, Interface, MTU, NetworkRecord};
+pub use service::{
+    EVICTION_TTL_MS, Job, JobRun, Metric, OnFailure, REPLICAS_MAX, ReplicaEviction, Rollout, RolloutState, Scaling,
+    Schedule, ScheduleError, ServiceChange, ServiceMember, ServiceOptions, ServiceRecord, ServiceSpec,
+    ServiceSpecUpdate, Template, UpdateOrder, UpdatePolicy,
+};
+pub use tenant_policy::{Bound, CONNECTIONS_DEFAULT, EgressFilter, PortGrant, TenantBounds};
+pub use usage::{
+    Amounts, BilledKind, BilledKindV1, HOUR_MS, Meter, UsageRecord, UsageRecordV1, add_amounts, format_month, month_of,
+    next_month, parse_month,
+};
+pub use volume::{
+    BACKUP_INTERVAL_RANGE, BACKUP_TARGET_BYTES_MAX, BACKUPS_RETAINED_MAX, BackupPlan, EpochOrigin, ExternalSource,
+    GROUP_MACHINES_MAX, MAX_LOSS_LEVEL, MaxLoss, MountSource, PendingFailover, VOLUME_BYTES_DEFAULT, VOLUME_COPIES_MAX,
+    VOLUME_DAMAGE_LEVEL, VOLUME_SYNC_INTERVAL_MS, VolumeCopy, VolumeDamage, VolumeLineage, VolumeLoss, VolumeMount,
+    VolumeOptions, VolumePrimary, VolumeRecord, VolumeRepair, VolumeSite, VolumeSiteRole, VolumeUses, backup_warning,
+    check_backup, check_external_source, check_volume, round_volume_size, split_nfs_export,
+};
+
+pub(crate) use check::Invalid;
+pub(crate) use machine::MachineSpecV1;
+pub(crate) use node::NodeStateV1;

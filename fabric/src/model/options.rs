@@ -31,10 +31,10 @@ pub use health::*;
 pub use history::{AbandonedDisk, LeaseWaiver, MachineHistory, PastMove};
 pub use host_name::{host_matches, is_exact_host, is_wildcard, parse_host, unicode_host, wildcard_of};
 pub use image::ImageConfig;
+pub use inline_file::InlineFile;
 use inline_file::exceeds_level_3_limit;
-pub use inline_file::{InlineFile, check_files};
 pub use route::{BackendProtocol, Redirect, RouteOptions, has_path_prefix, normalize_route};
-pub use secret::{SECRET_BYTES_MAX, SecretRef, check_secrets, default_secret_mount};
+pub use secret::{SECRET_BYTES_MAX, SecretRef, default_secret_mount};
 pub use syntax::*;
 
 /// Directory inside a machine that holds the node's sockets.
@@ -336,8 +336,8 @@ impl MachineOptions {
         route::check_routes(&self.domains)?;
         let expected = reason!(TmpfsSyntax);
         check_list("tmpfs", &self.tmpfs, expected, |text| TmpfsMount::parse(text).is_some())?;
-        check_files(&self.files)?;
-        check_secrets(&self.secrets)?;
+        inline_file::check_files(&self.files)?;
+        secret::check_secrets(&self.secrets)?;
         if !self.kv.is_empty() && self.kv.parse::<Name>().is_err() {
             return Err(invalid("kv", format!("{:?}", self.kv), reason!(StoreNameSyntax)));
         }

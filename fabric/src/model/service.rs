@@ -14,7 +14,7 @@ use rkyv::with::Skip;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::check::rule::invalid;
-use super::check::{self, Invalid};
+use super::check::{Invalid, check_spec};
 use super::{MachineOptions, MachineSpec, MachineSpecV1, PortKind, Restart, Vni};
 use crate::extension::{Extensible, WithExtension};
 use crate::reason;
@@ -360,7 +360,7 @@ impl ServiceSpecV1 {
     /// Like [`ServiceSpecV1::check`]. `shared_writes` is whether the cluster allows several machines to write to one
     /// volume.
     pub fn check_with(&self, shared_writes: bool) -> Result<(), Invalid> {
-        check::spec(&self.machine)?;
+        check_spec(&self.machine)?;
         let is_replicated = self.is_replicated();
         if self.replicas > REPLICAS_MAX {
             return Err(invalid("replicas", self.replicas, reason!(AtMost, REPLICAS_MAX)));

@@ -11,18 +11,18 @@ macro_rules! catalogue {
     ($($code:ident $template:literal $(=> $for_tenants:literal)?)+) => {
         /// Identifies a rejection, a hint, a status reason or a part of one.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-        pub enum Code {
+        pub enum ReasonCode {
             $($code),+
         }
 
-        impl Code {
-            pub const ALL: &[Code] = &[$(Code::$code),+];
+        impl ReasonCode {
+            pub const ALL: &[ReasonCode] = &[$(ReasonCode::$code),+];
         }
 
         /// One line of `NAME TEMPLATE` per code, in order. A single string needs no relocations.
         pub(super) const TEMPLATES: &str = concat!($(stringify!($code), " ", $template, "\n"),+);
 
-        pub(super) const TENANT_TEMPLATES: &[(Code, &str)] = &[$($((Code::$code, $for_tenants),)?)+];
+        pub(super) const TENANT_TEMPLATES: &[(ReasonCode, &str)] = &[$($((ReasonCode::$code, $for_tenants),)?)+];
     };
 }
 

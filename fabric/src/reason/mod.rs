@@ -1,8 +1,8 @@
 //! Reasons: rejections, hints and statuses as a code with parameters.
 //!
 //! Every replica must store the same bytes, so the ledger cannot hold text that a later version might reword. From
-//! [`CODES_LEVEL`] it stores encoded reasons in its string fields, and the node that shows one renders it. Below that
-//! level it stores the wording of version 0.4, from `wording-0.4.txt`, which must never change.
+//! [`REASON_CODES_LEVEL`] it stores encoded reasons in its string fields, and the node that shows one renders it.
+//! Below that level it stores the wording of version 0.4, from `wording-0.4.txt`, which must never change.
 //!
 //! The encoding is `START name (NEXT parameter)* END`, where a parameter is text or another encoded reason. The three
 //! delimiters are control characters and are replaced in text, so text cannot forge a reason.
@@ -15,12 +15,12 @@ mod tests;
 use std::fmt::{self, Display, Write};
 use std::sync::LazyLock;
 
-pub use catalogue::Code;
+pub use catalogue::ReasonCode;
 use private::Kind;
-pub use private::{Argument, HIDDEN, NodeCapacity, push_hidden_node, render_for_tenant};
+pub use private::{HIDDEN, NodeCapacity, ReasonArgument, push_hidden_node, render_reason_for_tenant};
 
 /// The feature level from which the ledger stores encoded reasons.
-pub const CODES_LEVEL: u32 = 5;
+pub const REASON_CODES_LEVEL: u32 = 5;
 /// Released text: precedes quoted process output, which nodes of every version hide from auditors.
 pub const OUTPUT_MARKER: &str = "; its last output: ";
 
@@ -34,8 +34,8 @@ const DEPTH_MAX: usize = 6;
 /// The codes whose 0.4 wording outlives an upgrade, in stored records and running supervisors. Combinations come before
 /// their parts.
 #[rustfmt::skip]
-const REWORDED: &[Code] = {
-    use Code::*;
+const REWORDED: &[ReasonCode] = {
+    use ReasonCode::*;
     &[
         RollingBack, UpdatePaused, RunFailed, DestinationStartFailed, PeerBlocked, RestartAfter, Restart, AbandonDisk,
         Exited, HostShutDown, SupervisorKilled, NoExecutable, DiskFullStopped, DiskFullNotStarted, DiskUnavailable,
@@ -52,19 +52,19 @@ const REWORDED: &[Code] = {
 macro_rules! reason {
     ($code:ident $(, $parameter:expr)* $(,)?) => {{
         #[allow(unused_imports)]
-        use $crate::reason::Parameter as _;
-        $crate::reason::Code::$code.with_arguments(vec![$($crate::reason::Argument::from($parameter.to_parameter())),*])
+        use $crate::ReasonParameter as _;
+        $crate::ReasonCode::$code.with_arguments(vec![$($crate::ReasonArgument::from($parameter.to_parameter())),*])
     }};
 }
 
 /// A value that becomes a text parameter.
-pub trait Parameter: Display {
+pub trait ReasonParameter: Display {
     fn to_parameter(&self) -> Reason {
         Reason::Text(self.to_string())
     }
 }
 
-impl<T: Display + ?Sized> Parameter for T {}
+impl<T: Display + ?Sized> ReasonParameter for T {}
 
 struct Entry {
     name: &'static str,
@@ -119,7 +119,7 @@ fn capture_prefix<'a>(template: &str, text: &'a str) -> Option<(Vec<&'a str>, &'
     Some((parameters, rest))
 }
 
-impl Code {
+impl ReasonCode {
     fn entry(self) -> &'static Entry {
         &ENTRIES[self as usize]
     }
@@ -129,7 +129,7 @@ impl Code {
         capture(self.entry().template, text).or_else(|| capture(self.entry().released, text))
     }
 
-    /// Like [`Code::parameters_in`], for a reason that ends a longer message.
+    /// Like [`ReasonCode::parameters_in`], for a reason that ends a longer message.
     pub fn find_in(self, message: &str) -> Option<Vec<&str>> {
         message.char_indices().find_map(|(at, _)| self.parameters_in(&message[at..]))
     }
@@ -140,7 +140,7 @@ impl Code {
     }
 }
 
-impl fmt::Debug for Code {
+impl fmt::Debug for ReasonCode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.entry().name)
     }
@@ -151,7 +151,7 @@ impl fmt::Debug for Code {
 pub enum Reason {
     /// A name, a number or free text, such as an operating system error.
     Text(String),
-    Coded(Code, Vec<Reason>),
+    Coded(ReasonCode, Vec<Reason>),
 }
 
 impl<T: Into<String>> From<T> for Reason {
@@ -162,24 +162,24 @@ impl<T: Into<String>> From<T> for Reason {
 
 impl Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text_at(CODES_LEVEL))
+        f.write_str(&self.text_at(REASON_CODES_LEVEL))
     }
 }
 
 impl Reason {
     /// Joins reasons with commas.
     pub fn list(items: Vec<Reason>) -> Self {
-        Reason::Coded(Code::List, items)
+        Reason::Coded(ReasonCode::List, items)
     }
 
-    pub fn code(&self) -> Option<Code> {
+    pub fn code(&self) -> Option<ReasonCode> {
         match self {
             Reason::Text(_) => None,
             Reason::Coded(code, _) => Some(*code),
         }
     }
 
-    /// Takes precedence over [`Parameter::to_parameter`], so that a nested reason keeps its code.
+    /// Takes precedence over [`ReasonParameter::to_parameter`], so that a nested reason keeps its code.
     pub fn to_parameter(&self) -> Reason {
         self.clone()
     }
@@ -191,10 +191,10 @@ impl Reason {
             Reason::Coded(code, parameters) => (*code, parameters),
         };
         let values: Vec<String> = parameters.iter().map(|parameter| parameter.text_at(level)).collect();
-        if code == Code::List {
+        if code == ReasonCode::List {
             return values.join(", ");
         }
-        let template = if level < CODES_LEVEL { code.entry().released } else { code.entry().template };
+        let template = if level < REASON_CODES_LEVEL { code.entry().released } else { code.entry().template };
         let (head, placeholders) = split_template(template);
         let mut text = head.to_owned();
         for (Placeholder { index, is_quoted, .. }, after) in placeholders {
@@ -208,7 +208,7 @@ impl Reason {
 
     /// The form in which a ledger at this feature level stores the reason, with at most `bytes_max` of text.
     pub fn encode(&self, level: u32, mut bytes_max: usize) -> String {
-        if level < CODES_LEVEL {
+        if level < REASON_CODES_LEVEL {
             let mut text = self.text_at(level);
             text.truncate(text.floor_char_boundary(bytes_max));
             return text;
@@ -239,7 +239,7 @@ impl Reason {
 
     /// Reads a stored reason. Anything except one well-formed encoding is text.
     pub fn decode(stored: &str) -> Self {
-        if !is_encoded(stored) {
+        if !is_encoded_reason(stored) {
             return stored.into();
         }
         match Self::decode_prefix(stored, DEPTH_MAX) {
@@ -254,7 +254,7 @@ impl Reason {
             return Some((text.into(), rest));
         };
         let (name, mut rest) = body.split_at(body.find(DELIMITERS)?);
-        let code = *Code::ALL.iter().find(|code| code.entry().name == name)?;
+        let code = *ReasonCode::ALL.iter().find(|code| code.entry().name == name)?;
         let mut parameters = Vec::new();
         while let Some(next) = rest.strip_prefix(NEXT) {
             let (parameter, after) = Self::decode_prefix(next, depth.checked_sub(1)?)?;
@@ -271,7 +271,7 @@ impl Reason {
             true => Self::from_released(part, depth - 1),
             false => part.into(),
         };
-        let recognize = |code: &Code| {
+        let recognize = |code: &ReasonCode| {
             let parts = capture(code.entry().released, text)?;
             Some(Reason::Coded(*code, parts.into_iter().map(parameter).collect()))
         };
@@ -279,14 +279,14 @@ impl Reason {
     }
 }
 
-pub fn is_encoded(stored: &str) -> bool {
+pub fn is_encoded_reason(stored: &str) -> bool {
     stored.starts_with(START)
 }
 
 /// The current wording of a stored or reported reason, which may be encoded or written by version 0.4. Other text and
 /// quoted process output are unchanged.
-pub fn render(stored: &str) -> String {
-    if is_encoded(stored) {
+pub fn render_reason(stored: &str) -> String {
+    if is_encoded_reason(stored) {
         return Reason::decode(stored).to_string();
     }
     let (text, output) = stored.split_at(stored.find(OUTPUT_MARKER).unwrap_or(stored.len()));
@@ -295,7 +295,7 @@ pub fn render(stored: &str) -> String {
 
 /// A machine's status reason without the announcement of its next restart.
 pub fn restart_cause(reason: &str) -> &str {
-    match Code::Restart.parameters_in(reason).as_deref() {
+    match ReasonCode::Restart.parameters_in(reason).as_deref() {
         Some(&[cause, attempt, _]) if attempt.parse::<u32>().is_ok() => cause,
         _ => reason,
     }

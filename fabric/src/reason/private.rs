@@ -6,7 +6,7 @@
 
 use std::sync::LazyLock;
 
-use super::{Code, Placeholder, Reason, capture_prefix, catalogue, split_template};
+use super::{Placeholder, Reason, ReasonCode, capture_prefix, catalogue, split_template};
 use crate::human;
 
 /// Replaces a value that the reader may not see.
@@ -55,32 +55,32 @@ impl NodeCapacity {
         NodeCapacity(amount)
     }
 
-    pub fn to_parameter(&self) -> Argument {
-        Argument::Capacity(self.clone())
+    pub fn to_parameter(&self) -> ReasonArgument {
+        ReasonArgument::Capacity(self.clone())
     }
 }
 
 /// A value passed to [`reason!`](crate::reason!).
-pub enum Argument {
+pub enum ReasonArgument {
     Other(Reason),
     Capacity(NodeCapacity),
 }
 
-impl From<Reason> for Argument {
+impl From<Reason> for ReasonArgument {
     fn from(reason: Reason) -> Self {
-        Argument::Other(reason)
+        ReasonArgument::Other(reason)
     }
 }
 
-impl Code {
+impl ReasonCode {
     /// Builds a reason. A capacity is hidden from every reader unless the template declares it.
-    pub fn with_arguments(self, arguments: Vec<Argument>) -> Reason {
+    pub fn with_arguments(self, arguments: Vec<ReasonArgument>) -> Reason {
         let is_declared =
             |index| placeholders(self.entry().template).any(|it| it.index == index && it.kind == Kind::Capacity);
-        let parameter = |(index, argument): (usize, Argument)| match argument {
-            Argument::Other(reason) => reason,
-            Argument::Capacity(NodeCapacity(amount)) if is_declared(index) => amount.into(),
-            Argument::Capacity(_) => HIDDEN.into(),
+        let parameter = |(index, argument): (usize, ReasonArgument)| match argument {
+            ReasonArgument::Other(reason) => reason,
+            ReasonArgument::Capacity(NodeCapacity(amount)) if is_declared(index) => amount.into(),
+            ReasonArgument::Capacity(_) => HIDDEN.into(),
         };
         Reason::Coded(self, arguments.into_iter().enumerate().map(parameter).collect())
     }
@@ -98,12 +98,12 @@ struct Private {
 }
 
 static PRIVATE: LazyLock<Vec<Private>> = LazyLock::new(|| {
-    let private = |code: &Code| {
+    let private = |code: &ReasonCode| {
         let template = code.entry().template;
         let for_tenants = catalogue::TENANT_TEMPLATES.iter().find(|row| row.0 == *code).map_or(template, |row| row.1);
         placeholders(template).any(|it| it.kind != Kind::Public).then_some(Private { template, for_tenants })
     };
-    Code::ALL.iter().filter_map(private).collect()
+    ReasonCode::ALL.iter().filter_map(private).collect()
 });
 
 impl Private {
@@ -164,7 +164,7 @@ pub fn push_hidden_node(text: &mut String) {
 }
 
 /// Renders the reasons within `text` for a tenant. Returns `None` if one reports the usage of the tenant's ancestor.
-pub fn render_for_tenant(text: &str, is_ancestor: &dyn Fn(&str) -> bool) -> Option<String> {
+pub fn render_reason_for_tenant(text: &str, is_ancestor: &dyn Fn(&str) -> bool) -> Option<String> {
     PRIVATE.iter().try_fold(text.to_owned(), |text, private| private.redact(text, is_ancestor))
 }
 
@@ -205,11 +205,11 @@ mod tests {
 
     #[test]
     fn every_typed_parameter_of_the_catalogue_is_hidden() {
-        for code in Code::ALL {
+        for code in ReasonCode::ALL {
             for typed in placeholders(code.entry().template).filter(|it| it.kind != Kind::Public) {
                 let value = |index| Reason::from(if index == typed.index { "corp" } else { "x" });
                 let text = format!("cannot start: {}", Reason::Coded(*code, (0..5).map(value).collect()));
-                let shown = render_for_tenant(&text, &|name| name == "corp").unwrap_or_default();
+                let shown = render_reason_for_tenant(&text, &|name| name == "corp").unwrap_or_default();
                 assert!(text.contains("corp") && !shown.contains("corp"), "{shown}");
             }
         }
@@ -217,7 +217,7 @@ mod tests {
 
     #[test]
     fn templates_declare_only_known_types() {
-        for template in Code::ALL.iter().map(|code| code.entry().template) {
+        for template in ReasonCode::ALL.iter().map(|code| code.entry().template) {
             assert_eq!(placeholders(template).count(), template.matches('{').count(), "{template}");
         }
     }

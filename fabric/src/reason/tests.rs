@@ -3,16 +3,16 @@ use proptest::prelude::*;
 use super::*;
 use crate::reason;
 
-fn example(code: Code) -> Reason {
+fn example(code: ReasonCode) -> Reason {
     Reason::Coded(code, (0..5).map(|index| format!("p{index}").into()).collect())
 }
 
 #[test]
 fn every_code_renders_and_round_trips() {
-    assert_eq!(ENTRIES.len(), Code::ALL.len());
-    for reason in Code::ALL.iter().copied().map(example) {
-        assert_eq!(Reason::decode(&reason.encode(CODES_LEVEL, 512)), reason);
-        for text in [reason.to_string(), reason.encode(CODES_LEVEL - 1, 512)] {
+    assert_eq!(ENTRIES.len(), ReasonCode::ALL.len());
+    for reason in ReasonCode::ALL.iter().copied().map(example) {
+        assert_eq!(Reason::decode(&reason.encode(REASON_CODES_LEVEL, 512)), reason);
+        for text in [reason.to_string(), reason.encode(REASON_CODES_LEVEL - 1, 512)] {
             assert!(!text.is_empty() && !text.contains(['{', '}']) && !text.contains(DELIMITERS), "{text}");
         }
     }
@@ -24,7 +24,7 @@ fn replicated_wording_is_unchanged() {
     for (name, released) in texts.lines().filter_map(|line| line.split_once(' ')) {
         assert!(ENTRIES.iter().any(|entry| (entry.name, entry.released) == (name, released)), "{name} was moved");
     }
-    texts.extend(ENTRIES[Code::DeploymentCancelled as usize..].iter().map(|entry| entry.template));
+    texts.extend(ENTRIES[ReasonCode::DeploymentCancelled as usize..].iter().map(|entry| entry.template));
     let texts = texts.replace(":node}", "}").replace(":capacity}", "}").replace(":tenant}", "}");
     let checksum = texts.bytes().fold(0_u32, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
     assert_eq!(checksum, 589_841_259, "nodes of different versions would store different bytes");
@@ -37,19 +37,19 @@ fn nested_reasons_follow_the_feature_level() {
     let current =
         "the machine's disk is on n2, which is unavailable; to start with a new disk: smartnode disk abandon db";
     assert_eq!(reason.encode(4, 512), released);
-    assert_eq!([render(released), render(&reason.encode(5, 512)), render(current)], [current; 3]);
+    assert_eq!([render_reason(released), render_reason(&reason.encode(5, 512)), render_reason(current)], [current; 3]);
 }
 
 #[test]
 fn released_wording_is_reworded_but_process_output_is_not() {
     for reason in REWORDED.iter().copied().map(example) {
-        assert_eq!(render(&reason.text_at(4)), reason.to_string());
+        assert_eq!(render_reason(&reason.text_at(4)), reason.to_string());
     }
-    for reason in Code::ALL.iter().copied().map(example) {
-        assert_eq!(render(&reason.to_string()), reason.to_string());
+    for reason in ReasonCode::ALL.iter().copied().map(example) {
+        assert_eq!(render_reason(&reason.to_string()), reason.to_string());
     }
     assert_eq!(
-        render("web-1: its program ended with 1; attempt 8 after 12s; its last output: is done"),
+        render_reason("web-1: its program ended with 1; attempt 8 after 12s; its last output: is done"),
         "web-1: exited with code 1; restart 8 in 12s; its last output: is done"
     );
 }
@@ -82,11 +82,14 @@ fn deep_nesting_is_treated_as_text() {
 proptest! {
     #[test]
     fn text_cannot_forge_a_reason(text in "(\u{2}NoNode|\u{3}|\u{1f}|\\PC){0,8}", bytes_max in 0..40_usize) {
-        prop_assert!(!is_encoded(&render(&text)));
-        prop_assert!(!is_encoded(&Reason::from(&text).encode(CODES_LEVEL, bytes_max)));
-        let stored = reason!(Both, text, text).encode(CODES_LEVEL, bytes_max);
+        prop_assert!(!is_encoded_reason(&render_reason(&text)));
+        prop_assert!(!is_encoded_reason(&Reason::from(&text).encode(REASON_CODES_LEVEL, bytes_max)));
+        let stored = reason!(Both, text, text).encode(REASON_CODES_LEVEL, bytes_max);
         let decoded = Reason::decode(&stored);
-        prop_assert_eq!(decoded.encode(CODES_LEVEL, bytes_max), stored);
-        prop_assert!(matches!(decoded, Reason::Coded(Code::Both, parts) if matches!(parts[..], [Reason::Text(_), Reason::Text(_)])));
+        prop_assert_eq!(decoded.encode(REASON_CODES_LEVEL, bytes_max), stored);
+        prop_assert!(matches!(
+            decoded,
+            Reason::Coded(ReasonCode::Both, parts) if matches!(parts[..], [Reason::Text(_), Reason::Text(_)])
+        ));
     }
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 mod headroom;
-pub mod real;
+pub(crate) mod real;
 mod udp;
 
 pub use redb::StorageBackend;

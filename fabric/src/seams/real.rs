@@ -75,15 +75,15 @@ impl Udp for HostUdp {
 
 /// A data directory, created with mode 0700.
 #[derive(Debug)]
-pub struct Directory {
+pub struct HostDirectory {
     root: PathBuf,
 }
 
-impl Directory {
+impl HostDirectory {
     /// Opens the directory, and creates it if there is none.
     pub fn open(root: &Path) -> io::Result<Self> {
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(root)?;
-        Ok(Directory { root: root.to_owned() })
+        Ok(HostDirectory { root: root.to_owned() })
     }
 
     fn resolve_name(&self, name: &str) -> io::Result<PathBuf> {
@@ -127,7 +127,7 @@ fn none_if_absent<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-impl Disk for Directory {
+impl Disk for HostDirectory {
     fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
         let Some(file) = none_if_absent(File::open(self.resolve_name(name)?))? else { return Ok(None) };
         let mut content = Vec::new();
@@ -198,11 +198,11 @@ impl Disk for Directory {
 }
 
 /// The real implementations, with data in the directory `root`.
-pub fn seams(root: &Path) -> io::Result<Seams> {
+pub fn host_seams(root: &Path) -> io::Result<Seams> {
     Ok(Seams {
         clock: Arc::new(KernelClock),
         entropy: Arc::new(KernelEntropy),
-        disk: Arc::new(Directory::open(root)?),
+        disk: Arc::new(HostDirectory::open(root)?),
         udp: Arc::new(HostUdp),
     })
 }
@@ -217,7 +217,7 @@ mod tests {
     #[test]
     fn files_round_trip_and_cannot_escape_the_directory() {
         let temporary = tempfile::tempdir().unwrap();
-        let disk = Directory::open(&temporary.path().join("data")).unwrap();
+        let disk = HostDirectory::open(&temporary.path().join("data")).unwrap();
         assert_eq!(disk.read("a").unwrap(), None);
         disk.write("a", b"one").unwrap();
         disk.write("sub/a", b"two").unwrap();
@@ -232,7 +232,7 @@ mod tests {
     #[test]
     fn instance_id_differs_between_directories() {
         let temporary = tempfile::tempdir().unwrap();
-        let instance_id = |name: &str| Directory::open(&temporary.path().join(name)).unwrap().instance_id();
+        let instance_id = |name: &str| HostDirectory::open(&temporary.path().join(name)).unwrap().instance_id();
         let [one, reopened, copy] = ["one", "one", "copy"].map(instance_id);
         assert!(one.is_some() && one == reopened && one != copy, "{one:?} {reopened:?} {copy:?}");
     }
@@ -246,7 +246,7 @@ mod tests {
     #[test]
     fn database_persists_across_reopen() {
         let temporary = tempfile::tempdir().unwrap();
-        let disk = Directory::open(temporary.path()).unwrap();
+        let disk = HostDirectory::open(temporary.path()).unwrap();
         let prepare = |db: &redb::Database| {
             let tx = db.begin_write()?;
             tx.open_table(TABLE)?;

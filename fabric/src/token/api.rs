@@ -13,7 +13,7 @@ use super::{decode_base32, digit_value, write_base32};
 use crate::ids::{ClusterId, Digest, TokenId};
 
 /// Lets secret scanners recognize leaked tokens.
-pub const PREFIX: &str = "snapi1-";
+pub const API_TOKEN_PREFIX: &str = "snapi1-";
 const SECRET_BYTES: usize = 20;
 const CLUSTER_BYTES: usize = 8;
 const CHECKSUM_BYTES: usize = 4;
@@ -39,7 +39,7 @@ impl fmt::Debug for ApiToken {
 
 /// An API token parse error. Never includes the input, which may be secret.
 #[derive(Debug, Error, Clone, Copy, PartialEq, Eq)]
-#[error("invalid API token: expected {PREFIX} followed by {CHARS} characters; copy the whole token")]
+#[error("invalid API token: expected {API_TOKEN_PREFIX} followed by {CHARS} characters; copy the whole token")]
 pub struct ApiTokenError;
 
 fn checksum(body: &[u8]) -> [u8; CHECKSUM_BYTES] {
@@ -74,7 +74,7 @@ impl fmt::Display for ApiToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut bytes = [&self.id.0[..], &self.secret, &self.cluster_prefix].concat();
         bytes.extend(checksum(&bytes));
-        f.write_str(PREFIX)?;
+        f.write_str(API_TOKEN_PREFIX)?;
         write_base32(f, &bytes)
     }
 }
@@ -83,7 +83,7 @@ impl FromStr for ApiToken {
     type Err = ApiTokenError;
 
     fn from_str(text: &str) -> Result<Self, ApiTokenError> {
-        let body = text.trim().strip_prefix(PREFIX).ok_or(ApiTokenError)?;
+        let body = text.trim().strip_prefix(API_TOKEN_PREFIX).ok_or(ApiTokenError)?;
         let digits: Option<Vec<usize>> = body.chars().take(CHARS + 1).map(digit_value).collect();
         let digits = digits.filter(|digits| digits.len() == CHARS).ok_or(ApiTokenError)?;
         let bytes = decode_base32(&digits);
@@ -133,7 +133,7 @@ mod tests {
         fn token_round_trips_through_text(id: [u8; 8], secret: [u8; SECRET_BYTES], cluster: [u8; 16]) {
             let token = ApiToken::new(TokenId(id), secret, ClusterId(cluster));
             let text = token.to_string();
-            prop_assert_eq!(text.len(), PREFIX.len() + CHARS);
+            prop_assert_eq!(text.len(), API_TOKEN_PREFIX.len() + CHARS);
             prop_assert!(super::super::contains_token(&text));
             prop_assert_eq!(format!(" {text}\n").parse(), Ok(token));
         }

@@ -12,7 +12,7 @@ use super::dial::{install, verify_peer};
 use super::endpoint::{DATA_INITIAL_ID_BYTES, PUBLISHED_INITIAL_ID_BYTES};
 use super::handshake_limit::HandshakePermit;
 use super::link::Link;
-use super::protocols::{Alpn, Class};
+use super::protocols::{Alpn, ConnectionClass};
 use super::shared::Shared;
 use super::{join, socket};
 use crate::limits::{HANDSHAKE_LINGER, HANDSHAKE_TIMEOUT};
@@ -82,11 +82,11 @@ async fn dispatch(shared: Arc<Shared>, connection: Connection, alpn: Alpn, permi
             super::site::serve(&shared, connection).await;
             return drop(permit);
         }
-        Alpn::Control => Class::Control,
-        Alpn::Bulk => Class::Bulk,
-        Alpn::Session => Class::Session,
-        Alpn::Published => Class::Published,
-        Alpn::Data => Class::Data,
+        Alpn::Control => ConnectionClass::Control,
+        Alpn::Bulk => ConnectionClass::Bulk,
+        Alpn::Session => ConnectionClass::Session,
+        Alpn::Published => ConnectionClass::Published,
+        Alpn::Data => ConnectionClass::Data,
     };
     match verify_peer(&shared, &connection) {
         Ok((peer, _)) if peer.id == shared.me.id => connection.close(CLOSE_REFUSED, b"a node cannot connect to itself"),

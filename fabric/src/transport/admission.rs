@@ -85,7 +85,9 @@ records!(JoinRequestV1 = (33, 1), JoinResponseV1 = (34, 1), RenewRequestV1 = (35
 
 /// Admits a joining node. The caller has checked the proof of key possession, clock skew and size limits; the handler
 /// must check the token.
-pub type JoinHandler = Arc<dyn Fn(JoinRequest, SocketAddr) -> BoxFuture<Result<JoinResponse, Refusal>> + Send + Sync>;
+pub(crate) type JoinHandler =
+    Arc<dyn Fn(JoinRequest, SocketAddr) -> BoxFuture<Result<JoinResponse, Refusal>> + Send + Sync>;
 
 /// Renews a member's certificate, which may have expired. The caller has checked the proof of key possession.
-pub type RenewHandler = Arc<dyn Fn(Peer, RenewRequest) -> BoxFuture<Result<RenewResponse, Refusal>> + Send + Sync>;
+pub(crate) type RenewHandler =
+    Arc<dyn Fn(Peer, RenewRequest) -> BoxFuture<Result<RenewResponse, Refusal>> + Send + Sync>;

@@ -39,7 +39,7 @@ mod tests {
     #[test]
     fn certificate_is_reused_unless_damaged() {
         let directory = tempfile::tempdir().unwrap();
-        let disk = crate::seams::real::seams(directory.path()).unwrap().disk;
+        let disk = crate::seams::real::host_seams(directory.path()).unwrap().disk;
         let load = || load_or_generate(&*disk).and_then(|_| disk.read(BROWSER_CERT_FILE).unwrap()).unwrap();
         let first = load();
         assert_eq!(load(), first);

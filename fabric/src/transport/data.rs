@@ -14,7 +14,7 @@ use thiserror::Error;
 use tokio::time::Instant;
 
 use super::link::{Link, LinkGuard};
-use super::protocols::Class;
+use super::protocols::ConnectionClass;
 use super::shared::Shared;
 use super::socket::Relay;
 use super::{Transport, close_reason, dial};
@@ -22,7 +22,6 @@ use crate::ids::NodeId;
 use crate::rpc::CallError;
 
 pub use super::handlers::{DataService, DatagramHandler};
-pub use super::link::KEEPALIVE;
 
 /// Why a datagram was not sent.
 #[derive(Debug, Error, Clone, PartialEq, Eq)]
@@ -115,7 +114,7 @@ impl DataPath {
         }
     }
 
-    /// Waits for buffer space and sends a datagram. Its first byte must not be [`KEEPALIVE`].
+    /// Waits for buffer space and sends a datagram. Its first byte must not be 0, which marks a keepalive.
     pub async fn send(&self, datagram: Bytes) -> Result<(), DataError> {
         self.link.touch();
         let connection = &self.link.connection;
@@ -133,12 +132,12 @@ impl Transport {
     /// # Errors
     /// [`CallError::Unreachable`] if no connection is established within `timeout`.
     pub async fn data_path(&self, to: NodeId, timeout: Duration) -> Result<DataPath, CallError> {
-        let link = dial::connect(&self.shared, to, Class::Data, Instant::now() + timeout).await;
+        let link = dial::connect(&self.shared, to, ConnectionClass::Data, Instant::now() + timeout).await;
         let link = link.map_err(|error| CallError::Unreachable { node: to, cause: error.to_string() })?;
         if link.is_relayed() {
-            let retry = self.shared.pool().retry_direct_if_due(to, Class::Data);
+            let retry = self.shared.pool().retry_direct_if_due(to, ConnectionClass::Data);
             if let Some((attempt, address)) = retry {
-                tokio::spawn(dial::dial_directly(self.shared.clone(), to, Class::Data, attempt, address));
+                tokio::spawn(dial::dial_directly(self.shared.clone(), to, ConnectionClass::Data, attempt, address));
             }
         }
         Ok(DataPath::new(link, &self.shared))
@@ -146,7 +145,7 @@ impl Transport {
 
     /// The data connection with a peer, if one is open now.
     pub fn existing_data_path(&self, to: NodeId) -> Option<DataPath> {
-        let link = self.shared.pool().live_link(to, Class::Data)?;
+        let link = self.shared.pool().live_link(to, ConnectionClass::Data)?;
         Some(DataPath::new(link, &self.shared))
     }
 }

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::close_reason::{self, CLOSE_REFUSED};
 use super::link::Link;
 use super::pool::{Checkout, Pool};
-use super::protocols::{Alpn, Class};
+use super::protocols::{Alpn, ConnectionClass};
 use super::shared::Shared;
 use super::{nat, serving};
 use crate::identity::{IdentityError, Trust, server_name};
@@ -48,7 +48,7 @@ pub(super) enum DialError {
 pub(super) async fn connect(
     shared: &Arc<Shared>,
     to: NodeId,
-    class: Class,
+    class: ConnectionClass,
     deadline: Instant,
 ) -> Result<Arc<Link>, DialError> {
     let mut first_attempt = None;
@@ -77,13 +77,13 @@ pub(super) async fn connect(
 
 /// Dials a peer and reports the result to the pool. Falls back to a relay for overlay data connections, and for any
 /// connection where either node is behind NAT.
-pub(super) async fn dial(shared: Arc<Shared>, to: NodeId, class: Class, attempt: u64, address: SocketAddr) {
+pub(super) async fn dial(shared: Arc<Shared>, to: NodeId, class: ConnectionClass, attempt: u64, address: SocketAddr) {
     let direct = connect_direct(&shared, to, class, address);
     let involves_nat = shared.nat().involves_nat(shared.me.id, to);
     let relay_delay = if involves_nat {
         Some(RELAY_FALLBACK_DELAY_NAT)
     } else {
-        (class == Class::Data).then_some(RELAY_FALLBACK_DELAY)
+        (class == ConnectionClass::Data).then_some(RELAY_FALLBACK_DELAY)
     };
     let result = match relay_delay {
         Some(relay_delay) => {
@@ -95,7 +95,13 @@ pub(super) async fn dial(shared: Arc<Shared>, to: NodeId, class: Class, attempt:
 }
 
 /// Dials a peer that is reached through a relay, to replace the relayed connection by a direct one.
-pub(super) async fn dial_directly(shared: Arc<Shared>, to: NodeId, class: Class, attempt: u64, address: SocketAddr) {
+pub(super) async fn dial_directly(
+    shared: Arc<Shared>,
+    to: NodeId,
+    class: ConnectionClass,
+    attempt: u64,
+    address: SocketAddr,
+) {
     let result = timeout(HANDSHAKE_TIMEOUT, connect_direct(&shared, to, class, address)).await;
     finish_dial(&shared, (to, class), attempt, address, result);
 }
@@ -104,7 +110,7 @@ pub(super) async fn dial_directly(shared: Arc<Shared>, to: NodeId, class: Class,
 async fn connect_direct(
     shared: &Shared,
     to: NodeId,
-    class: Class,
+    class: ConnectionClass,
     advertised: SocketAddr,
 ) -> Result<Connection, DialError> {
     let public = shared.nat().nodes.get(&to).map(|nat| nat.address);
@@ -127,7 +133,7 @@ async fn connect_direct(
 /// Races a direct connection against a relayed one that starts after `relay_delay`.
 async fn direct_or_relayed(
     shared: &Shared,
-    (to, class): (NodeId, Class),
+    (to, class): (NodeId, ConnectionClass),
     direct: impl Future<Output = Result<Connection, DialError>> + Send,
     relay_delay: Duration,
 ) -> Result<Connection, DialError> {
@@ -164,7 +170,7 @@ pub(super) fn install(shared: &Arc<Shared>, link: Link) {
 
 fn finish_dial(
     shared: &Arc<Shared>,
-    (to, class): (NodeId, Class),
+    (to, class): (NodeId, ConnectionClass),
     attempt: u64,
     address: SocketAddr,
     result: Result<Result<Connection, DialError>, Elapsed>,

@@ -10,11 +10,11 @@ use super::admission::{JoinHandler, RenewHandler};
 use super::site::SiteHandler;
 use super::stream::StreamRouter;
 use crate::ids::NodeId;
-use crate::rpc::Router;
+use crate::rpc::RpcRouter;
 
 #[derive(Default, Clone)]
-pub struct Handlers {
-    pub router: Router,
+pub struct TransportHandlers {
+    pub router: RpcRouter,
     /// Streams and one-way messages.
     pub streams: StreamRouter,
     /// Handler of join requests; without one, joins are refused.
@@ -27,7 +27,7 @@ pub struct Handlers {
     pub data: Option<Arc<dyn DataService>>,
 }
 
-impl fmt::Debug for Handlers {
+impl fmt::Debug for TransportHandlers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Handlers").field("router", &self.router).field("streams", &self.streams).finish_non_exhaustive()
     }

@@ -10,12 +10,12 @@ use tokio::time::timeout;
 
 use super::close_reason;
 use super::link::Link;
-use super::protocols::Class;
+use super::protocols::ConnectionClass;
 use super::request::{PERMIT_BYTES, TAG_REQUEST, TAG_STREAM, Tag, expect_end, respond};
 use super::shared::Shared;
 use super::stream::{StreamRequest, StreamRouter};
 use crate::limits::*;
-use crate::rpc::{Kind, Refusal};
+use crate::rpc::{Refusal, RpcKind};
 
 /// Why an incoming stream was not read.
 #[derive(Debug, Error)]
@@ -40,7 +40,7 @@ impl From<ReadExactError> for InboundError {
 
 pub(super) struct InboundRequest {
     pub(super) tag: Tag,
-    pub(super) kind: Kind,
+    pub(super) kind: RpcKind,
     pub(super) body: Vec<u8>,
     _memory: MemoryPermits,
 }
@@ -78,7 +78,7 @@ async fn read_request(
     if tag == Tag::Request {
         expect_end(recv).await.map_err(|()| InboundError::Trailing)?;
     }
-    Ok(InboundRequest { tag, kind: Kind::from_le_bytes([head[1], head[2]]), body, _memory })
+    Ok(InboundRequest { tag, kind: RpcKind::from_le_bytes([head[1], head[2]]), body, _memory })
 }
 
 async fn read_body(
@@ -140,7 +140,7 @@ pub(super) async fn serve(shared: Arc<Shared>, link: Arc<Link>, mut send: SendSt
 
 /// Acquires one of the peer's stream slots, released on drop.
 fn acquire_stream_permit(link: &Link) -> Result<OwnedSemaphorePermit, Refusal> {
-    if link.class == Class::Control {
+    if link.class == ConnectionClass::Control {
         return Err(Refusal::new("wrong-connection", "streams are not allowed on the control connection")
             .hint("check that all nodes run the same version: smartnode node list"));
     }
@@ -160,7 +160,7 @@ pub(super) async fn receive_message(shared: Arc<Shared>, link: Arc<Link>, mut re
         let body = read_body(&shared, Some(&link), &mut recv, length, GOSSIP_MESSAGE_BYTES_MAX).await?;
         // Dropping a stream before its end would cost a STOP_SENDING packet and its acknowledgement.
         expect_end(&mut recv).await.map_err(|()| InboundError::Trailing)?;
-        Ok((Kind::from_le_bytes([head[0], head[1]]), body))
+        Ok((RpcKind::from_le_bytes([head[0], head[1]]), body))
     };
     match timeout(REQUEST_READ_TIMEOUT, read).await.unwrap_or(Err(InboundError::Timeout)) {
         Ok((kind, (body, _memory))) => shared.streams.handle_message(link.peer, kind, body).await,

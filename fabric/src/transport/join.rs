@@ -21,19 +21,16 @@ use super::{close_reason, endpoint, inbound, tls, unpooled};
 use crate::identity::{IdentityError, NodeKey, Trust, verify_signature};
 use crate::ids::{Digest, NodeId};
 use crate::limits::*;
-use crate::model::{Capacity, Labels, Name, check};
-use crate::rpc::{CallError, Kind, Refusal};
+use crate::model::{Capacity, Labels, Name, check_labels};
+use crate::rpc::{CallError, Refusal, RpcKind};
 use crate::seams::Seams;
 use crate::token::JoinToken;
 use crate::wire;
 
-pub use super::admission::{
-    JoinHandler, JoinRequest, JoinRequestV1, JoinResponse, JoinResponseV1, RenewHandler, RenewRequest, RenewRequestV1,
-    RenewResponse, RenewResponseV1,
-};
+pub use super::admission::{JoinRequest, JoinResponse, RenewRequest, RenewResponse};
 
-const KIND_JOIN: Kind = 1;
-const KIND_RENEW: Kind = 2;
+const KIND_JOIN: RpcKind = 1;
+const KIND_RENEW: RpcKind = 2;
 const CLOCK_SKEW: &str = "clock-skew";
 const PROOF_LABEL: &[u8] = b"EXPORTER-smartnode-proof-v1";
 
@@ -234,7 +231,7 @@ async fn send_join(
 /// while a dead one is detected early enough to try another peer.
 async fn call_while_alive(
     connection: &Connection,
-    kind: Kind,
+    kind: RpcKind,
     body: &[u8],
     deadline: Instant,
 ) -> Result<Vec<u8>, RequestError> {
@@ -349,7 +346,7 @@ async fn serve_join(shared: &Shared, connection: &Connection, body: &[u8]) -> Re
             Refusal::new("invalid", "the zone name exceeds the limit of 255 bytes").field("zone", &request.zone)
         );
     }
-    check::labels(&request.labels)?;
+    check_labels(&request.labels)?;
     let now_ms = millis(shared.seams.clock.wall());
     if excessive_skew(now_ms, request.wall_ms).is_some() {
         let message = "clock skew between the joining node and the cluster is too large";

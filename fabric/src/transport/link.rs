@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::congestion::Congestion;
 use super::credit::Credits;
 use super::mtu_probe::MtuProbe;
-use super::protocols::Class;
+use super::protocols::ConnectionClass;
 use super::{close_reason, request, socket};
 use crate::limits::{
     ACK_TIMEOUT, IDLE_TIMEOUT, PEER_STREAMS_MAX, PUBLISHED_STREAMS_MAX, STREAMING_WINDOW_BYTES, STREAMS_OPEN_MAX,
@@ -25,7 +25,7 @@ use crate::shares::Shares;
 use crate::timer_grid::TimerGrid;
 
 /// First byte of a keep-alive datagram. These are never delivered to handlers.
-pub const KEEPALIVE: u8 = 0;
+pub(crate) const KEEPALIVE: u8 = 0;
 /// First byte of a datagram with content.
 pub(super) const DATAGRAM_CONTENT: u8 = 1;
 /// A connection is closed after this many checks in a row without a packet from the peer.
@@ -35,7 +35,7 @@ const MISSED_CHECKS_MAX: u32 = 4;
 pub(super) struct Link {
     pub(super) connection: Connection,
     pub(super) peer: Peer,
-    pub(super) class: Class,
+    pub(super) class: ConnectionClass,
     /// Whether this node initiated the connection.
     pub(super) dialled: bool,
     pub(super) opened_at: Instant,
@@ -46,7 +46,7 @@ pub(super) struct Link {
     /// Whether anything was sent since the last keep-alive check. `activity` is notified when this is set.
     has_sent: AtomicBool,
     activity: Notify,
-    /// [`Link::received_packets`] at the last send. Only for [`Class::Control`].
+    /// [`Link::received_packets`] at the last send. Only for [`ConnectionClass::Control`].
     packets_at_send: AtomicU64,
     /// Number of datagrams that were received.
     received_count: AtomicU64,
@@ -57,7 +57,7 @@ pub(super) struct Link {
     /// This connection's memory budget for request bodies. It stops a peer from exhausting the node's budget by
     /// announcing large bodies that it never sends.
     pub(super) memory: Arc<Semaphore>,
-    /// Only for [`Class::Published`].
+    /// Only for [`ConnectionClass::Published`].
     pub(super) credits: Option<Arc<Credits>>,
 }
 
@@ -86,23 +86,29 @@ impl Drop for LinkGuard {
 }
 
 impl Link {
-    pub(super) fn new(connection: Connection, peer: Peer, class: Class, dialled: bool, certificate: Vec<u8>) -> Self {
+    pub(super) fn new(
+        connection: Connection,
+        peer: Peer,
+        class: ConnectionClass,
+        dialled: bool,
+        certificate: Vec<u8>,
+    ) -> Self {
         let (uses, has_sent, activity, received_count) = Default::default();
-        if class == Class::Data {
+        if class == ConnectionClass::Data {
             // Data connections carry only datagrams, so disallow streams.
             connection.set_max_concurrent_bi_streams(VarInt::from_u32(0));
             connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
         }
-        if matches!(class, Class::Bulk | Class::Session | Class::Published) {
+        if matches!(class, ConnectionClass::Bulk | ConnectionClass::Session | ConnectionClass::Published) {
             connection.set_receive_window(VarInt::from_u32(STREAMING_WINDOW_BYTES));
         }
-        let streams_max = if class == Class::Published { PUBLISHED_STREAMS_MAX } else { STREAMS_OPEN_MAX };
-        if class == Class::Published {
+        let streams_max = if class == ConnectionClass::Published { PUBLISHED_STREAMS_MAX } else { STREAMS_OPEN_MAX };
+        if class == ConnectionClass::Published {
             // Set the QUIC limit above `streams_max`, so that excess streams get an error response instead of blocking.
             connection.set_max_concurrent_bi_streams(VarInt::from_u32(streams_max as u32 + PEER_STREAMS_MAX));
         }
         Link {
-            credits: (class == Class::Published).then(|| Credits::new(connection.clone())),
+            credits: (class == ConnectionClass::Published).then(|| Credits::new(connection.clone())),
             connection,
             peer,
             class,
@@ -122,7 +128,7 @@ impl Link {
 
     /// Marks the link as active, so that the keep-alive checks the peer.
     pub(super) fn touch(&self) {
-        if self.class == Class::Control {
+        if self.class == ConnectionClass::Control {
             self.packets_at_send.store(self.received_packets(), Ordering::Relaxed);
         }
         if !self.has_sent.swap(true, Ordering::Relaxed) {
@@ -135,8 +141,8 @@ impl Link {
     /// interactive sessions.
     fn ack_timeout(&self) -> Duration {
         match self.class {
-            Class::Control | Class::Data => ACK_TIMEOUT,
-            Class::Bulk | Class::Session | Class::Published => IDLE_TIMEOUT,
+            ConnectionClass::Control | ConnectionClass::Data => ACK_TIMEOUT,
+            ConnectionClass::Bulk | ConnectionClass::Session | ConnectionClass::Published => IDLE_TIMEOUT,
         }
     }
 
@@ -215,13 +221,14 @@ impl Link {
         let mut mtu_probe = MtuProbe::default();
         loop {
             // A control connection would outlive its peer by minutes, so it is checked until there is a result.
-            let is_in_doubt = self.class == Class::Control && !silence.0.is_zero();
+            let is_in_doubt = self.class == ConnectionClass::Control && !silence.0.is_zero();
             if !self.is_used() && !is_in_doubt {
                 self.activity.notified().await;
             }
             self.has_sent.store(false, Ordering::Relaxed);
             let (before, deadline) = (self.received_packets(), Instant::now() + interval);
-            let has_responded = self.class == Class::Control && before > self.packets_at_send.load(Ordering::Relaxed);
+            let has_responded =
+                self.class == ConnectionClass::Control && before > self.packets_at_send.load(Ordering::Relaxed);
             if has_responded && !self.is_used() && !is_in_doubt {
                 continue;
             }
@@ -233,7 +240,7 @@ impl Link {
             if silence.tick(has_received, interval, ack_timeout) {
                 self.close(close_reason::CLOSE_SILENT, "connection timed out");
             }
-            if self.class == Class::Data {
+            if self.class == ConnectionClass::Data {
                 mtu_probe.send_if_due(&self.connection, KEEPALIVE);
             }
             if !has_received {

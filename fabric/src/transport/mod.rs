@@ -29,14 +29,14 @@ mod close_reason;
 mod congestion;
 mod credit;
 mod custom_cert;
-pub mod data;
+pub(crate) mod data;
 mod dial;
 mod endpoint;
 mod expiry;
 mod handlers;
 mod handshake_limit;
 mod inbound;
-pub mod join;
+pub(crate) mod join;
 mod link;
 mod mtu_probe;
 mod nat;
@@ -70,7 +70,7 @@ use crate::identity::{Credentials, IdentityError, SharedTrust};
 use crate::ids::NodeId;
 use crate::limits::*;
 use crate::model::NatInfo;
-use crate::rpc::{CallError, Kind, Peer, Router, Rpc};
+use crate::rpc::{CallError, Peer, Rpc, RpcKind, RpcRouter};
 use crate::seams::Seams;
 use crate::timer_grid::TimerGrid;
 use close_reason::{CLOSE_REFUSED, CLOSE_REMOVED, CLOSE_SHUTDOWN};
@@ -81,10 +81,10 @@ use shared::Shared;
 use socket::Relay;
 
 pub use browser_cert::BROWSER_CERT_FILE;
-pub use custom_cert::{CustomCertError, CustomCertificate};
-pub use handlers::Handlers;
-pub use protocols::Class;
-pub use site::{SiteConnection, SiteHandler};
+pub use custom_cert::CustomCertificate;
+pub use handlers::TransportHandlers;
+pub use protocols::ConnectionClass;
+pub use site::SiteConnection;
 pub use stream::{Stream, StreamReader, StreamRequest, StreamRouter, StreamWriter};
 
 /// TLS configuration for a remote admin API client. The server must present a voter certificate issued by one of `cas`.
@@ -120,7 +120,7 @@ pub enum TransportError {
 }
 
 /// Receives datagrams from peers, each with its sender.
-pub type Datagrams = mpsc::Receiver<(NodeId, Bytes)>;
+pub(crate) type Datagrams = mpsc::Receiver<(NodeId, Bytes)>;
 
 /// Describes an open connection, for status output and metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -128,7 +128,7 @@ pub struct PeerConnection {
     pub peer: Peer,
     pub address: SocketAddr,
     /// The connection's protocol.
-    pub class: Class,
+    pub class: ConnectionClass,
     /// Whether this node initiated the connection.
     pub dialled: bool,
     /// Smoothed round-trip time.
@@ -159,7 +159,7 @@ impl Transport {
         seams: &Seams,
         credentials: &Credentials,
         trust: SharedTrust,
-        handlers: Handlers,
+        handlers: TransportHandlers,
     ) -> Result<Self, TransportError> {
         let certificate = Arc::new(tls::NodeCertificate::new(credentials));
         let server = || tls::server_config(seams.clock.clone(), trust.clone(), certificate.clone());
@@ -168,7 +168,7 @@ impl Transport {
         let endpoint = endpoint::from_socket(seams, socket, &credentials.key, Some(server())).map_err(bind_error)?;
         let (datagrams, received) = mpsc::channel(DATAGRAMS_RECEIVED_MAX);
         let me = Peer { id: credentials.id(), role: credentials.role() };
-        let Handlers { router, streams, join, renew, site, data } = handlers;
+        let TransportHandlers { router, streams, join, renew, site, data } = handlers;
         let shared = Arc::new(Shared {
             me,
             seams: seams.clone(),
@@ -267,13 +267,13 @@ impl Transport {
 
     /// Restarts the idle timeout of the control connection to a peer, if one is open. Far cheaper than a handshake.
     pub fn keep_open(&self, peer: NodeId) {
-        let link = self.shared.pool().live_link(peer, Class::Control);
+        let link = self.shared.pool().live_link(peer, ConnectionClass::Control);
         link.iter().for_each(|link| link.send_keepalive());
     }
 
     /// Tests the control connection to a peer, if one is open. It closes unless the peer still has its end.
     pub(crate) fn check_control_link(&self, peer: NodeId) {
-        let link = self.shared.pool().live_link(peer, Class::Control);
+        let link = self.shared.pool().live_link(peer, ConnectionClass::Control);
         if let Some(link) = link {
             link.touch();
             link.send_keepalive();
@@ -298,7 +298,7 @@ impl Transport {
             return;
         }
         let mut pool = self.shared.pool();
-        match pool.checkout(to, Class::Control) {
+        match pool.checkout(to, ConnectionClass::Control) {
             Checkout::Ready(link) => {
                 drop(pool);
                 link.send_datagram(&datagram);
@@ -307,7 +307,7 @@ impl Transport {
             Checkout::Dial(attempt, address, _) => {
                 pool.queue_datagram(to, datagram);
                 drop(pool);
-                tokio::spawn(dial::dial(self.shared.clone(), to, Class::Control, attempt, address));
+                tokio::spawn(dial::dial(self.shared.clone(), to, ConnectionClass::Control, attempt, address));
             }
             Checkout::Unavailable(cause) => tracing::trace!(peer = ?to, cause, "dropped a datagram"),
         }
@@ -317,14 +317,14 @@ impl Transport {
     ///
     /// # Errors
     /// [`CallError::Unreachable`] when it was not sent.
-    pub async fn send_uni(&self, to: NodeId, kind: Kind, body: &[u8], timeout: Duration) -> Result<(), CallError> {
+    pub async fn send_uni(&self, to: NodeId, kind: RpcKind, body: &[u8], timeout: Duration) -> Result<(), CallError> {
         self.check_size(to, body, GOSSIP_MESSAGE_BYTES_MAX)?;
         let deadline = Instant::now() + timeout;
         let attempt = |link: Arc<Link>| async move {
             let _in_use = LinkGuard::new(&link);
             request::send_message(&link.connection, kind, body, deadline).await
         };
-        self.with_link(to, Class::Control, timeout, deadline, attempt).await
+        self.with_link(to, ConnectionClass::Control, timeout, deadline, attempt).await
     }
 
     /// Opens a stream with a header of at most `STREAM_HEADER_BYTES_MAX` and waits for the peer to accept it. Streams
@@ -335,8 +335,8 @@ impl Transport {
     pub async fn open_stream(
         &self,
         to: NodeId,
-        class: Class,
-        kind: Kind,
+        class: ConnectionClass,
+        kind: RpcKind,
         header: Vec<u8>,
         timeout: Duration,
     ) -> Result<Stream, CallError> {
@@ -365,7 +365,7 @@ impl Transport {
     }
 
     /// Sets the router for [`Transport::call_at`] requests. Only the first call has an effect.
-    pub fn set_unpooled_router(&self, router: Router) {
+    pub fn set_unpooled_router(&self, router: RpcRouter) {
         let _ = self.shared.unpooled_router.set(router);
     }
 
@@ -374,7 +374,7 @@ impl Transport {
         &self,
         to: NodeId,
         address: SocketAddr,
-        kind: Kind,
+        kind: RpcKind,
         body: &[u8],
         time_limit: Duration,
     ) -> Result<Vec<u8>, CallError> {
@@ -456,14 +456,14 @@ impl Transport {
         links.into_iter().filter(|link| link.is_live()).map(describe).collect()
     }
 
-    /// Limits the total rate at which this node writes to [`Class::Bulk`] streams. Zero removes the limit.
+    /// Limits the total rate at which this node writes to [`ConnectionClass::Bulk`] streams. Zero removes the limit.
     pub fn set_transfer_rate(&self, bytes_per_s: u64) {
         self.shared.transfer_limit.set(bytes_per_s);
     }
 
     /// Round-trip times to the peers that are connected now.
     pub fn round_trips(&self) -> BTreeMap<NodeId, Duration> {
-        let control = self.peers().into_iter().filter(|open| open.class == Class::Control);
+        let control = self.peers().into_iter().filter(|open| open.class == ConnectionClass::Control);
         control.map(|open| (open.peer.id, open.rtt)).collect()
     }
 
@@ -484,7 +484,7 @@ impl Transport {
     async fn with_link<T, F, Fut>(
         &self,
         to: NodeId,
-        class: Class,
+        class: ConnectionClass,
         timeout: Duration,
         deadline: Instant,
         attempt: F,
@@ -509,11 +509,11 @@ impl Transport {
 #[async_trait]
 impl Rpc for Transport {
     fn round_trip_to(&self, node: NodeId) -> Option<Duration> {
-        let link = self.shared.pool().live_link(node, Class::Control)?;
+        let link = self.shared.pool().live_link(node, ConnectionClass::Control)?;
         Some(link.connection.rtt())
     }
 
-    async fn call(&self, to: NodeId, kind: Kind, body: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, CallError> {
+    async fn call(&self, to: NodeId, kind: RpcKind, body: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, CallError> {
         self.check_size(to, &body, FRAME_BYTES_MAX)?;
         let deadline = Instant::now() + timeout;
         if to == self.shared.me.id {
@@ -525,7 +525,7 @@ impl Rpc for Transport {
             let _in_use = LinkGuard::new(&link);
             request::call(&link.connection, kind, body, deadline).await
         };
-        self.with_link(to, Class::Control, timeout, deadline, attempt).await
+        self.with_link(to, ConnectionClass::Control, timeout, deadline, attempt).await
     }
 }
 

@@ -16,10 +16,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use crate::Backoff;
 use crate::ids::NodeId;
 use crate::limits::DIRECT_RETRY_INTERVAL;
 use crate::model::{NatInfo, Role};
-use crate::retry::Backoff;
 use crate::rpc::Peer;
 
 /// First byte of a control datagram that carries the receiver's observed address. Older versions ignore it.

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::close_reason::{CLOSE_REMOVED, CLOSE_SUPERSEDED};
 use super::link::Link;
-use super::protocols::Class;
+use super::protocols::ConnectionClass;
 use crate::ids::NodeId;
 use crate::limits::*;
 
@@ -89,7 +89,7 @@ fn is_same_address(one: SocketAddr, other: SocketAddr) -> bool {
 pub(super) struct Pool {
     me: NodeId,
     addresses: BTreeMap<NodeId, SocketAddr>,
-    slots: BTreeMap<(NodeId, Class), Slot>,
+    slots: BTreeMap<(NodeId, ConnectionClass), Slot>,
     removed: BTreeSet<NodeId>,
     attempts: u64,
     closed: bool,
@@ -111,7 +111,7 @@ impl Pool {
     /// would otherwise block new ones until they fail.
     pub(super) fn relocate(&mut self, node: NodeId, address: SocketAddr) {
         self.set_peer_address(node, address);
-        for class in Class::ALL {
+        for class in ConnectionClass::ALL {
             let Some(slot) = self.slots.get_mut(&(node, class)) else { continue };
             slot.dial_attempt = None;
             let dead =
@@ -135,7 +135,10 @@ impl Pool {
     /// The source address of the newest direct connection with a peer, if its IP differs from the known one.
     pub(super) fn observed_address(&self, node: NodeId) -> Option<SocketAddr> {
         let known_ip = self.address_of(node)?.ip().to_canonical();
-        let links = self.slots.range((node, Class::Control)..=(node, Class::Data)).flat_map(|(_, slot)| slot.links());
+        let links = self
+            .slots
+            .range((node, ConnectionClass::Control)..=(node, ConnectionClass::Data))
+            .flat_map(|(_, slot)| slot.links());
         let direct = links.filter(|link| link.is_live() && !link.is_relayed());
         let address = direct.max_by_key(|link| (!link.dialled, link.opened_at))?.address();
         let ip = address.ip().to_canonical();
@@ -143,11 +146,11 @@ impl Pool {
     }
 
     /// An open connection, if there is one.
-    pub(super) fn live_link(&self, to: NodeId, class: Class) -> Option<Arc<Link>> {
+    pub(super) fn live_link(&self, to: NodeId, class: ConnectionClass) -> Option<Arc<Link>> {
         self.slots.get(&(to, class)).and_then(|slot| slot.pick(self.me < to))
     }
 
-    pub(super) fn checkout(&mut self, to: NodeId, class: Class) -> Checkout {
+    pub(super) fn checkout(&mut self, to: NodeId, class: ConnectionClass) -> Checkout {
         if self.closed {
             return Checkout::Unavailable("this node is shutting down".into());
         }
@@ -177,7 +180,7 @@ impl Pool {
     }
 
     /// Like [`Pool::start_direct_dial`], but at most once per `DIRECT_RETRY_INTERVAL`.
-    pub(super) fn retry_direct_if_due(&mut self, to: NodeId, class: Class) -> Option<(u64, SocketAddr)> {
+    pub(super) fn retry_direct_if_due(&mut self, to: NodeId, class: ConnectionClass) -> Option<(u64, SocketAddr)> {
         let now = Instant::now();
         let slot = self.slots.get_mut(&(to, class)).filter(|slot| slot.dial_attempt.is_none())?;
         // The first call only starts the interval, since a direct dial has just failed.
@@ -191,7 +194,7 @@ impl Pool {
 
     /// Registers a direct dial to a peer that is currently relayed, and returns the attempt number and the address for
     /// the caller to dial. Returns `None` if the peer is not relayed or a dial is in progress.
-    pub(super) fn start_direct_dial(&mut self, to: NodeId, class: Class) -> Option<(u64, SocketAddr)> {
+    pub(super) fn start_direct_dial(&mut self, to: NodeId, class: ConnectionClass) -> Option<(u64, SocketAddr)> {
         let address =
             self.address_of(to).filter(|_| self.live_link(to, class).is_some_and(|link| link.is_relayed()))?;
         let slot = self.slots.get_mut(&(to, class)).filter(|slot| slot.dial_attempt.is_none())?;
@@ -216,7 +219,7 @@ impl Pool {
 
     /// Queues a datagram until a connection exists, dropping the oldest on overflow.
     pub(super) fn queue_datagram(&mut self, to: NodeId, datagram: Bytes) {
-        let Some(slot) = self.slots.get_mut(&(to, Class::Control)) else { return };
+        let Some(slot) = self.slots.get_mut(&(to, ConnectionClass::Control)) else { return };
         if slot.queued_datagrams.len() == DATAGRAMS_WAITING_MAX {
             slot.queued_datagrams.pop_front();
         }
@@ -224,7 +227,7 @@ impl Pool {
     }
 
     /// Records a failed dial attempt.
-    pub(super) fn dial_failed(&mut self, to: NodeId, class: Class, attempt: u64, cause: String) {
+    pub(super) fn dial_failed(&mut self, to: NodeId, class: ConnectionClass, attempt: u64, cause: String) {
         let Some(slot) = self.slots.get_mut(&(to, class)) else { return };
         if slot.dial_attempt == Some(attempt) {
             slot.dial_attempt = None;
@@ -251,7 +254,7 @@ impl Pool {
         }
         // A new connection may mean that the peer has restarted. Probe its other connections now, so that stale ones
         // are reset before a migration or image transfer uses them.
-        for class in Class::ALL {
+        for class in ConnectionClass::ALL {
             self.slots.get(&(peer, class)).into_iter().flat_map(Slot::links).for_each(|other| other.send_keepalive());
         }
         let slot = self.slots.entry((peer, class)).or_default();
@@ -262,7 +265,9 @@ impl Pool {
             &mut slot.accepted
         };
         let replaced = match entry.replace(link.clone()) {
-            Some(old) if old.is_relayed() && !link.is_relayed() && class != Class::Data => slot.draining.replace(old),
+            Some(old) if old.is_relayed() && !link.is_relayed() && class != ConnectionClass::Data => {
+                slot.draining.replace(old)
+            }
             old => old,
         };
         if let Some(old) = replaced {
@@ -295,7 +300,7 @@ impl Pool {
         self.remove_if_empty(link.peer.id, link.class);
     }
 
-    fn remove_if_empty(&mut self, to: NodeId, class: Class) {
+    fn remove_if_empty(&mut self, to: NodeId, class: ConnectionClass) {
         let empty = |slot: &Slot| slot.links().next().is_none() && slot.dial_attempt.is_none();
         if self.slots.get(&(to, class)).is_some_and(empty) {
             self.slots.remove(&(to, class));
@@ -308,7 +313,7 @@ impl Pool {
             self.removed.insert(node);
         }
         self.addresses.remove(&node);
-        for class in Class::ALL {
+        for class in ConnectionClass::ALL {
             let Some(slot) = self.slots.remove(&(node, class)) else { continue };
             for link in slot.links() {
                 link.close(CLOSE_REMOVED, "removed from the cluster");
@@ -332,7 +337,7 @@ impl Pool {
     /// The control connections, each with whether new requests use it.
     pub(super) fn control_links(&self) -> Vec<(Arc<Link>, bool)> {
         let mut links = Vec::new();
-        for ((peer, _), slot) in self.slots.iter().filter(|((_, class), _)| *class == Class::Control) {
+        for ((peer, _), slot) in self.slots.iter().filter(|((_, class), _)| *class == ConnectionClass::Control) {
             let preferred = slot.pick(self.me < *peer);
             for link in slot.links() {
                 links.push((link.clone(), preferred.as_ref().is_some_and(|it| Arc::ptr_eq(it, link))));

@@ -2,7 +2,7 @@
 
 /// The purpose of a connection with a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Class {
+pub enum ConnectionClass {
     /// Membership, gossip, Raft, requests: small and urgent. No streams.
     Control,
     /// Image transfers and migrations, including their requests: large but not urgent.
@@ -16,8 +16,14 @@ pub enum Class {
     Data,
 }
 
-impl Class {
-    pub(super) const ALL: [Class; 5] = [Class::Control, Class::Bulk, Class::Session, Class::Published, Class::Data];
+impl ConnectionClass {
+    pub(super) const ALL: [ConnectionClass; 5] = [
+        ConnectionClass::Control,
+        ConnectionClass::Bulk,
+        ConnectionClass::Session,
+        ConnectionClass::Published,
+        ConnectionClass::Data,
+    ];
 }
 
 /// The protocols of the port (ALPN).
@@ -50,13 +56,13 @@ impl Alpn {
         }
     }
 
-    pub(super) fn of(class: Class) -> Self {
+    pub(super) fn of(class: ConnectionClass) -> Self {
         match class {
-            Class::Control => Alpn::Control,
-            Class::Bulk => Alpn::Bulk,
-            Class::Session => Alpn::Session,
-            Class::Published => Alpn::Published,
-            Class::Data => Alpn::Data,
+            ConnectionClass::Control => Alpn::Control,
+            ConnectionClass::Bulk => Alpn::Bulk,
+            ConnectionClass::Session => Alpn::Session,
+            ConnectionClass::Published => Alpn::Published,
+            ConnectionClass::Data => Alpn::Data,
         }
     }
 }

@@ -18,7 +18,7 @@ use super::channel::{Message, NodeTag};
 use super::dial;
 use super::link::Link;
 use super::pool::Checkout;
-use super::protocols::Class;
+use super::protocols::ConnectionClass;
 use super::shared::Shared;
 use super::socket::{RELAY_FROM, RELAY_HALVES, RELAY_TO, RelayPacket, RelayQueue, node_tag};
 use crate::ids::NodeId;
@@ -61,7 +61,10 @@ fn relay_candidates(shared: &Shared, target: NodeTag) -> Vec<NodeId> {
     }
     let links = shared.pool().links();
     let is_candidate = |link: &&Arc<Link>| {
-        link.class == Class::Control && link.is_live() && !link.is_relayed() && node_tag(link.peer.id) != target
+        link.class == ConnectionClass::Control
+            && link.is_live()
+            && !link.is_relayed()
+            && node_tag(link.peer.id) != target
     };
     let mut nodes: Vec<_> =
         links.iter().filter(is_candidate).map(|link| (link.connection.rtt(), link.peer.id)).collect();
@@ -90,13 +93,13 @@ fn forward(shared: &Arc<Shared>, to: NodeId, kind: u8, peer_tag: NodeTag, packet
 
 /// The direct data connection to a node. If there is none, dials in the background.
 fn direct_link(shared: &Arc<Shared>, to: NodeId) -> Option<Arc<Link>> {
-    let checkout = shared.pool().checkout(to, Class::Data);
+    let checkout = shared.pool().checkout(to, ConnectionClass::Data);
     let (attempt, address) = match checkout {
         Checkout::Ready(link) if !link.is_relayed() => return Some(link),
-        Checkout::Ready(_) => shared.pool().retry_direct_if_due(to, Class::Data)?,
+        Checkout::Ready(_) => shared.pool().retry_direct_if_due(to, ConnectionClass::Data)?,
         Checkout::Dial(attempt, address, _) => (attempt, address),
         _ => return None,
     };
-    tokio::spawn(dial::dial_directly(shared.clone(), to, Class::Data, attempt, address));
+    tokio::spawn(dial::dial_directly(shared.clone(), to, ConnectionClass::Data, attempt, address));
     None
 }

@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::close_reason;
 use crate::ids::NodeId;
 use crate::limits::*;
-use crate::rpc::{CallError, Kind, Refusal};
+use crate::rpc::{CallError, Refusal, RpcKind};
 use crate::wire;
 
 pub(super) const TAG_REQUEST: u8 = 0;
@@ -92,7 +92,7 @@ fn read_error(error: &ReadExactError) -> RequestError {
 pub(super) async fn open_and_send(
     connection: &quinn::Connection,
     tag: Tag,
-    kind: Kind,
+    kind: RpcKind,
     body: &[u8],
     deadline: Instant,
 ) -> Result<(SendStream, RecvStream), RequestError> {
@@ -168,7 +168,7 @@ pub(super) async fn expect_end(recv: &mut RecvStream) -> Result<(), ()> {
 /// Sends a request and returns the response.
 pub(super) async fn call(
     connection: &quinn::Connection,
-    kind: Kind,
+    kind: RpcKind,
     body: &[u8],
     deadline: Instant,
 ) -> Result<Vec<u8>, RequestError> {
@@ -219,7 +219,7 @@ pub(super) async fn respond(send: &mut SendStream, response: Result<&[u8], &Refu
 /// Sends one message.
 pub(super) async fn send_message(
     connection: &quinn::Connection,
-    kind: Kind,
+    kind: RpcKind,
     body: &[u8],
     deadline: Instant,
 ) -> Result<(), RequestError> {

@@ -13,7 +13,7 @@ use super::channel::{Hop, Message, NodeTag};
 use super::close_reason::{self, CLOSE_REFUSED};
 use super::handlers::DatagramHandler;
 use super::link::{DATAGRAM_CONTENT, KEEPALIVE, Link};
-use super::protocols::Class;
+use super::protocols::ConnectionClass;
 use super::shared::Shared;
 use super::socket::{self, node_tag};
 use super::{inbound, nat, pool};
@@ -28,7 +28,7 @@ pub(super) fn install(shared: &Arc<Shared>, link: Link) {
     match installed {
         Ok(waiting) => {
             waiting.iter().for_each(|datagram| link.send_datagram(datagram));
-            crate::traffic_threads::enter_if(link.class == Class::Published, || {
+            crate::traffic_threads::enter_if(link.class == ConnectionClass::Published, || {
                 tokio::spawn(run(shared.clone(), link))
             });
         }
@@ -40,7 +40,7 @@ pub(super) fn install(shared: &Arc<Shared>, link: Link) {
 /// Serves a connection that is in the pool.
 async fn run(shared: Arc<Shared>, link: Arc<Link>) {
     let reason = match link.class {
-        Class::Data => serve_data(&link, &shared).await,
+        ConnectionClass::Data => serve_data(&link, &shared).await,
         _ => serve(&link, &shared).await,
     };
     // Only trust a voter's claim that this node was removed. A worker is trusted only with its own machines.
@@ -110,7 +110,7 @@ fn handle_channel_message(link: &Link, shared: &Shared, datagram: &[u8]) {
             let Some(to) = shared.pool().find_by_tag(&peer) else { return };
             let id = shared.relay.allocations().request(from, to, random_bytes(&*shared.seams.entropy), Instant::now());
             // The other end needs the id before the first packet arrives.
-            let other = id.and_then(|_| shared.pool().live_link(to, Class::Data));
+            let other = id.and_then(|_| shared.pool().live_link(to, ConnectionClass::Data));
             if let Some(other) = other {
                 other.send_if_space(Message::Response { peer: node_tag(from.node), id }.encode());
             }
@@ -139,7 +139,7 @@ fn report_address(link: &Link, shared: &Shared) {
 /// `last_report` is the time of the last such check. Keep-alives do not trigger reports, so that idle connections still
 /// time out.
 fn handle_datagram(link: &Link, shared: &Shared, mut datagram: Bytes, last_report: &mut Option<Instant>) {
-    match datagram.first().filter(|_| link.class == Class::Control) {
+    match datagram.first().filter(|_| link.class == ConnectionClass::Control) {
         Some(&DATAGRAM_CONTENT) => {}
         Some(&nat::OBSERVED_ADDRESS) => return shared.nat().handle_report(link.peer, &datagram, Instant::now()),
         _ => return,

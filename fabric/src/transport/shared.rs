@@ -19,7 +19,7 @@ use super::tls::NodeCertificate;
 use super::write_pacer::RateLimit;
 use crate::identity::{NodeKey, SharedTrust};
 use crate::ids::NodeId;
-use crate::rpc::{Peer, Router};
+use crate::rpc::{Peer, RpcRouter};
 use crate::seams::Seams;
 use crate::timer_grid::TimerGrid;
 
@@ -33,13 +33,13 @@ pub(super) struct Shared {
     pub(super) clients: ClientConfigs,
     pub(super) data_server: Arc<quinn::ServerConfig>,
     pub(super) key: NodeKey,
-    pub(super) router: Router,
+    pub(super) router: RpcRouter,
     pub(super) streams: StreamRouter,
     pub(super) join: Option<JoinHandler>,
     pub(super) renew: Option<RenewHandler>,
     pub(super) site: Option<SiteHandler>,
     /// Handlers of requests that do not use the pool's connections.
-    pub(super) unpooled_router: OnceLock<Router>,
+    pub(super) unpooled_router: OnceLock<RpcRouter>,
     pub(super) pool: Mutex<Pool>,
     pub(super) datagrams: mpsc::Sender<(NodeId, Bytes)>,
     pub(super) data: Option<Arc<dyn DataService>>,

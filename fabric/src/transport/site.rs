@@ -27,7 +27,7 @@ const STREAMS_MAX: u32 = 1_024;
 const SILENT_INTERVALS_MAX: u32 = 3;
 
 /// Authenticates an incoming connection. Until it returns, the connection counts as a handshake.
-pub type SiteHandler = Arc<dyn Fn(SiteConnection) -> BoxFuture<()> + Send + Sync>;
+pub(crate) type SiteHandler = Arc<dyn Fn(SiteConnection) -> BoxFuture<()> + Send + Sync>;
 
 /// A connection to a node of another cluster. Clones share it.
 #[derive(Debug, Clone)]

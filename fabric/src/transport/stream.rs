@@ -13,12 +13,12 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::credit::{Credits, ReadCredit, WriteCredit};
 use super::link::{Link, LinkGuard};
-use super::protocols::Class;
+use super::protocols::ConnectionClass;
 use super::write_pacer::{RateLimit, WritePacer};
 use super::{close_reason, request};
 use crate::limits::RESPONSE_WRITE_TIMEOUT;
 use crate::model::Name;
-use crate::rpc::{BoxFuture, Kind, Peer, Refusal};
+use crate::rpc::{BoxFuture, Peer, Refusal, RpcKind};
 use crate::shares::Shares;
 
 /// The receiving half of a [`Stream`].
@@ -153,8 +153,8 @@ impl AsyncWrite for Stream {
 pub struct StreamRequest {
     /// The requesting peer.
     pub peer: Peer,
-    pub class: Class,
-    pub kind: Kind,
+    pub class: ConnectionClass,
+    pub kind: RpcKind,
     /// The request; at most `STREAM_HEADER_BYTES_MAX`.
     pub header: Vec<u8>,
     /// The connection's per-tenant stream slots. A handler that serves a tenant should acquire one.
@@ -167,7 +167,7 @@ impl StreamRequest {
     pub(super) fn new(
         link: &Link,
         limit: &Arc<RateLimit>,
-        kind: Kind,
+        kind: RpcKind,
         header: Vec<u8>,
         send: SendStream,
         recv: RecvStream,
@@ -205,8 +205,8 @@ type MessageHandler = Arc<dyn Fn(Peer, Vec<u8>) -> BoxFuture<()> + Send + Sync>;
 /// Handlers by kind of stream and kind of one-way message. Built once, before the node listens.
 #[derive(Default, Clone)]
 pub struct StreamRouter {
-    streams: BTreeMap<Kind, StreamHandler>,
-    messages: BTreeMap<Kind, MessageHandler>,
+    streams: BTreeMap<RpcKind, StreamHandler>,
+    messages: BTreeMap<RpcKind, MessageHandler>,
 }
 
 impl fmt::Debug for StreamRouter {
@@ -220,7 +220,7 @@ impl StreamRouter {
     ///
     /// # Panics
     /// If the kind already has a handler.
-    pub fn on<F, Fut>(&mut self, kind: Kind, handler: F)
+    pub fn on<F, Fut>(&mut self, kind: RpcKind, handler: F)
     where
         F: Fn(StreamRequest) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = ()> + Send + 'static,
@@ -233,7 +233,7 @@ impl StreamRouter {
     ///
     /// # Panics
     /// Like [`StreamRouter::on`].
-    pub fn on_message<F, Fut>(&mut self, kind: Kind, handler: F)
+    pub fn on_message<F, Fut>(&mut self, kind: RpcKind, handler: F)
     where
         F: Fn(Peer, Vec<u8>) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = ()> + Send + 'static,
@@ -252,7 +252,7 @@ impl StreamRouter {
         }
     }
 
-    pub(super) async fn handle_message(&self, peer: Peer, kind: Kind, body: Vec<u8>) {
+    pub(super) async fn handle_message(&self, peer: Peer, kind: RpcKind, body: Vec<u8>) {
         match self.messages.get(&kind) {
             Some(handler) => handler(peer, body).await,
             None => tracing::debug!(peer = ?peer.id, kind, "dropped a message of unknown kind"),

@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::join::{JoinError, JoinHandler, JoinRequest, JoinResponse, Joiner, RenewHandler, RenewResponse};
+use super::admission::{JoinHandler, RenewHandler};
+use super::join::{JoinError, JoinRequest, JoinResponse, Joiner, RenewResponse};
 use super::*;
 use crate::identity::{CaKey, IdentityError, NodeKey, Trust};
 use crate::ids::{ClusterId, Digest, TokenId};
@@ -22,11 +23,11 @@ use crate::testing::{deadline, scaled};
 use crate::token::JoinToken;
 use crate::wire;
 
-const ECHO: Kind = 50;
-const SLOW: Kind = 51;
-const PIPE: Kind = 52;
-const MESSAGE: Kind = 53;
-const SILENT: Kind = 54;
+const ECHO: RpcKind = 50;
+const SLOW: RpcKind = 51;
+const PIPE: RpcKind = 52;
+const MESSAGE: RpcKind = 53;
+const SILENT: RpcKind = 54;
 const SECOND: Duration = Duration::from_secs(1);
 
 fn loopback() -> SocketAddr {
@@ -95,12 +96,12 @@ impl Cluster {
         join: JoinHandler,
     ) -> Node {
         let directory = tempfile::tempdir().unwrap();
-        let seams = Seams { udp, ..crate::seams::real::seams(directory.path()).unwrap() };
+        let seams = Seams { udp, ..crate::seams::real::host_seams(directory.path()).unwrap() };
         let trust = Arc::new(RwLock::new(Trust::new([self.ca.cert_der().to_vec()]).unwrap()));
         let (message, messages) = mpsc::channel(16);
         let (frame, frames) = mpsc::unbounded_channel();
         let served = Arc::new(AtomicUsize::new(0));
-        let mut handlers = Handlers::default();
+        let mut handlers = TransportHandlers::default();
         serve_test_requests(&mut handlers.router, served.clone());
         handlers.streams.on(PIPE, serve_echo_stream);
         handlers.streams.on(SILENT, serve_silent_stream);
@@ -177,7 +178,7 @@ impl Cluster {
     }
 }
 
-fn serve_test_requests(router: &mut Router, served: Arc<AtomicUsize>) {
+fn serve_test_requests(router: &mut RpcRouter, served: Arc<AtomicUsize>) {
     router.on(ECHO, move |peer, body: Vec<u8>| {
         served.fetch_add(1, Ordering::Relaxed);
         async move {
@@ -310,7 +311,7 @@ async fn an_oversized_body_is_refused_on_both_sides() {
 
     // If a peer sends too much anyway, the receiver rejects it and the connection stays usable.
     a.echo(&b, b"x").await.unwrap();
-    let link = a.transport.shared.pool().live_link(b.id(), Class::Control).unwrap();
+    let link = a.transport.shared.pool().live_link(b.id(), ConnectionClass::Control).unwrap();
     let result = request::call(&link.connection, ECHO, &huge, Instant::now() + 5 * SECOND).await;
     assert!(
         matches!(result, Err(RequestError::Refused(ref refusal)) if refusal.code == "request-too-large"),
@@ -338,7 +339,7 @@ async fn concurrent_dials_prefer_the_lower_node_id() {
         let both = a.links_to(&b) == 2 && b.links_to(&a) == 2;
         if both {
             for (from, to) in [(&a, &b), (&b, &a)] {
-                let used = from.transport.shared.pool().live_link(to.id(), Class::Control).unwrap();
+                let used = from.transport.shared.pool().live_link(to.id(), ConnectionClass::Control).unwrap();
                 assert_eq!(used.dialled, from.id() == smaller.id(), "both ends prefer the same connection");
             }
         }
@@ -376,7 +377,7 @@ async fn removed_peer_is_disconnected_and_blocked() {
     let cluster = Cluster::new();
     let (a, b) = cluster.pair();
     a.echo(&b, b"x").await.unwrap();
-    a.transport.open_stream(b.id(), Class::Bulk, PIPE, vec![], deadline()).await.unwrap();
+    a.transport.open_stream(b.id(), ConnectionClass::Bulk, PIPE, vec![], deadline()).await.unwrap();
     a.apply_tombstone(cluster.ca.sign_tombstone(b.id(), 1));
     eventually("b notices", || b.links_to(&a) == 0).await;
     assert_eq!(a.links_to(&b), 0);
@@ -443,7 +444,7 @@ async fn a_restarted_peer_is_noticed_at_once() {
 #[tokio::test]
 async fn streams_carry_ten_megabytes() {
     let (a, b) = Cluster::new().pair();
-    for class in [Class::Session, Class::Bulk] {
+    for class in [ConnectionClass::Session, ConnectionClass::Bulk] {
         let stream = a.transport.open_stream(b.id(), class, PIPE, b"header".to_vec(), deadline()).await.unwrap();
         let Stream { mut reader, mut writer } = stream;
         let content: Vec<u8> = (0..10_000_000u32).map(|n| (n % 251) as u8).collect();
@@ -465,15 +466,18 @@ async fn streams_carry_ten_megabytes() {
 #[tokio::test]
 async fn refused_and_broken_streams_return_errors() {
     let (a, b) = Cluster::new().pair();
-    let refused =
-        a.transport.open_stream(b.id(), Class::Session, PIPE, b"refuse me".to_vec(), deadline()).await.unwrap_err();
+    let refused = a
+        .transport
+        .open_stream(b.id(), ConnectionClass::Session, PIPE, b"refuse me".to_vec(), deadline())
+        .await
+        .unwrap_err();
     assert!(matches!(refused, CallError::Refused(ref refusal) if refusal.code == "no-such-pipe"), "{refused:?}");
-    let unknown = a.transport.open_stream(b.id(), Class::Session, 999, vec![], deadline()).await.unwrap_err();
+    let unknown = a.transport.open_stream(b.id(), ConnectionClass::Session, 999, vec![], deadline()).await.unwrap_err();
     assert!(matches!(unknown, CallError::Refused(_)), "{unknown:?}");
     // Dropping an unfinished writer resets the stream. The echo handler gets an error instead of EOF, and resets its
     // side too.
     let Stream { mut reader, writer } =
-        a.transport.open_stream(b.id(), Class::Session, PIPE, vec![], deadline()).await.unwrap();
+        a.transport.open_stream(b.id(), ConnectionClass::Session, PIPE, vec![], deadline()).await.unwrap();
     drop(writer);
     assert!(reader.read_to_end(&mut vec![]).await.is_err());
 }
@@ -482,21 +486,21 @@ async fn refused_and_broken_streams_return_errors() {
 async fn open_streams_do_not_starve_requests() {
     let (a, b) = Cluster::new().pair();
     let open = |class| a.transport.open_stream(b.id(), class, SILENT, vec![], 5 * SECOND);
-    let mixed = open(Class::Control).await.unwrap_err();
+    let mixed = open(ConnectionClass::Control).await.unwrap_err();
     assert!(matches!(mixed, CallError::Refused(ref refusal) if refusal.code == "wrong-connection"), "{mixed:?}");
     let mut held = vec![];
     for _ in 0..STREAMS_OPEN_MAX {
-        held.push(open(Class::Session).await.unwrap());
+        held.push(open(ConnectionClass::Session).await.unwrap());
     }
-    let full = open(Class::Session).await.unwrap_err();
+    let full = open(ConnectionClass::Session).await.unwrap_err();
     assert!(matches!(full, CallError::Refused(ref refusal) if refusal.code == "busy"), "{full:?}");
     assert_eq!(a.echo(&b, b"x").await.unwrap(), b"x");
     assert_eq!(b.echo(&a, b"x").await.unwrap(), b"x");
     // The handler must notice that the streams were dropped, even though it never writes.
     held.clear();
-    let link = b.transport.shared.pool().live_link(a.id(), Class::Session).unwrap();
+    let link = b.transport.shared.pool().live_link(a.id(), ConnectionClass::Session).unwrap();
     eventually("its places are free", || link.stream_permits.available_permits() == STREAMS_OPEN_MAX).await;
-    open(Class::Session).await.unwrap();
+    open(ConnectionClass::Session).await.unwrap();
 }
 
 #[tokio::test]

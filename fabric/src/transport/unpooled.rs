@@ -17,13 +17,13 @@ use super::protocols::Alpn;
 use super::request::{self, call_error};
 use super::shared::Shared;
 use crate::ids::NodeId;
-use crate::rpc::{CallError, Kind, Refusal};
+use crate::rpc::{CallError, Refusal, RpcKind};
 
 /// Sends one request to the node `to` at an address.
 pub(super) async fn call(
     shared: &Shared,
     (to, address): (NodeId, SocketAddr),
-    kind: Kind,
+    kind: RpcKind,
     body: &[u8],
     time_limit: Duration,
 ) -> Result<Vec<u8>, CallError> {
@@ -42,7 +42,7 @@ pub(super) async fn call(
 pub(super) async fn serve(
     shared: &Shared,
     connection: &Connection,
-    kind: Kind,
+    kind: RpcKind,
     body: Vec<u8>,
 ) -> Result<Vec<u8>, Refusal> {
     let peer = verify_peer_allow_expired(shared, connection)?;

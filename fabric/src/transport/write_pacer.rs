@@ -11,7 +11,7 @@ use tokio::io::AsyncWrite;
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::link::Link;
-use super::protocols::Class;
+use super::protocols::ConnectionClass;
 use crate::shares::LeakyBucket;
 
 /// One write takes at most this long at the limited rate. An equal amount of unused time is saved for late timers.
@@ -69,7 +69,7 @@ pub(super) struct WritePacer {
 
 impl WritePacer {
     pub(super) fn new(link: &Link, transfer_limit: &Arc<RateLimit>) -> Self {
-        let limit = (link.class == Class::Bulk).then(|| transfer_limit.clone());
+        let limit = (link.class == ConnectionClass::Bulk).then(|| transfer_limit.clone());
         WritePacer { limit, ..WritePacer::unlimited(link.connection.clone()) }
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use foca::{Codec, Header, Message, PostcardCodec, Timer as FocaTimer, TimerToken};
 
-use super::{Core, Now, Timer};
+use super::{MembershipCore, MembershipTime, Timer};
 use crate::ids::NodeId;
 use crate::membership::identity::Identity;
 use crate::membership::probe_backoff::ProbeBackoff;
@@ -30,7 +30,7 @@ pub(super) struct IdleTimers {
 }
 
 impl IdleTimers {
-    pub(super) fn record_urgent_update(&mut self, now: Now) {
+    pub(super) fn record_urgent_update(&mut self, now: MembershipTime) {
         self.urgent_until = now.elapsed + URGENT_TIME;
     }
 }
@@ -45,13 +45,13 @@ struct Probe {
     retry: (Duration, u64),
 }
 
-impl Core {
-    fn needs_gossip_timer(&self, now: Now) -> bool {
+impl MembershipCore {
+    fn needs_gossip_timer(&self, now: MembershipTime) -> bool {
         let is_small = self.members.len() <= SMALL_CLUSTER_MEMBERS_MAX;
         self.foca.updates_backlog() > 0 && (is_small || now.elapsed < self.idle_timers.urgent_until)
     }
 
-    pub(super) fn schedule_foca_timer(&mut self, now: Now, mut after: Duration, timer: FocaTimer<Identity>) {
+    pub(super) fn schedule_foca_timer(&mut self, now: MembershipTime, mut after: Duration, timer: FocaTimer<Identity>) {
         let late_at = now.elapsed + after;
         if matches!(timer, FocaTimer::ProbeRandomMember(_) | FocaTimer::SendIndirectProbe { .. })
             && self.members.len() > SMALL_CLUSTER_MEMBERS_MAX
@@ -78,7 +78,7 @@ impl Core {
     }
 
     /// Restarts the gossip timer if it is needed, with the average delay of a timer that had kept running.
-    pub(super) fn resume_gossip(&mut self, now: Now) {
+    pub(super) fn resume_gossip(&mut self, now: MembershipTime) {
         if self.needs_gossip_timer(now)
             && let Some(token) = self.idle_timers.suspended_gossip.take()
         {
@@ -88,7 +88,7 @@ impl Core {
 
     /// Fires the retry timer as soon as the probed member has responded, since foca requires it to fire. If the response
     /// was to an older ping, the probe is merely retried early.
-    pub(super) fn finish_answered_probe(&mut self, now: Now, from: NodeId, datagram: &[u8]) {
+    pub(super) fn finish_answered_probe(&mut self, now: MembershipTime, from: NodeId, datagram: &[u8]) {
         let header: Option<Header<Identity>> = PostcardCodec.decode_header(datagram).ok();
         let Some(Header { message: Message::Ack(number), .. }) = header else { return };
         let probe = self.idle_timers.probe.filter(|probe| probe.node == from);

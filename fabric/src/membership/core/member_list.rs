@@ -5,13 +5,13 @@
 
 use foca::{Codec, Header, Message, PostcardCodec};
 
-use super::Core;
+use super::MembershipCore;
 use crate::membership::identity::Identity;
 
 /// This many members fit in a datagram, even with IPv6 addresses.
 const MEMBERS_PER_DATAGRAM: usize = 14;
 
-impl Core {
+impl MembershipCore {
     /// Called with the datagram that has revealed its sender's new incarnation.
     pub(super) fn send_member_list(&mut self, datagram: &[u8]) {
         let header: Option<Header<Identity>> = PostcardCodec.decode_header(datagram).ok();

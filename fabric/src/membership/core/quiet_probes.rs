@@ -9,11 +9,11 @@ use std::time::Duration;
 use bytes::BytesMut;
 use foca::{Codec, Header, Member as FocaMember, Message, PostcardCodec, Timer as FocaTimer, TimerToken};
 
-use super::{Core, Now};
+use super::{MembershipCore, MembershipTime};
 use crate::ids::NodeId;
-use crate::membership::State;
+use crate::membership::MemberState;
 use crate::membership::identity::Identity;
-use crate::membership::quiet::{Contact, QuietNodes};
+use crate::membership::quiet::{PeerContact, QuietNodes};
 
 /// Silence after which a quiet node pings its anchor.
 const QUIET_SILENCE: Duration = Duration::from_millis(2_000);
@@ -49,7 +49,7 @@ fn header_of(datagram: &[u8]) -> Option<Header<Identity>> {
 }
 
 impl QuietProbes {
-    pub(super) fn set_nodes(&mut self, now: Now, nodes: QuietNodes) {
+    pub(super) fn set_nodes(&mut self, now: MembershipTime, nodes: QuietNodes) {
         let state_of = |node| {
             let existing = self.anchored.iter().find(|peer| peer.node == node).copied();
             existing.unwrap_or(AnchoredPeer { node, next_ping_at: now.elapsed, unanswered: 0 })
@@ -58,7 +58,7 @@ impl QuietProbes {
         self.nodes = nodes;
     }
 
-    pub(super) fn record_datagram(&mut self, now: Now, from: NodeId, datagram: &[u8]) {
+    pub(super) fn record_datagram(&mut self, now: MembershipTime, from: NodeId, datagram: &[u8]) {
         if let Some(peer) = self.anchored.iter_mut().find(|peer| peer.node == from) {
             let silence = if self.nodes.own_anchor().is_some() { QUIET_SILENCE } else { ANCHOR_SILENCE };
             (peer.next_ping_at, peer.unanswered) = (now.elapsed + silence, 0);
@@ -73,9 +73,13 @@ impl QuietProbes {
     }
 }
 
-impl Core {
+impl MembershipCore {
     /// Passes a timer to foca, and adapts the resulting actions to quiet nodes.
-    pub(super) fn fire_foca_timer(&mut self, now: Now, timer: FocaTimer<Identity>) -> Result<(), foca::Error> {
+    pub(super) fn fire_foca_timer(
+        &mut self,
+        now: MembershipTime,
+        timer: FocaTimer<Identity>,
+    ) -> Result<(), foca::Error> {
         let is_announcement = matches!(timer, FocaTimer::PeriodicAnnounce(_));
         let has_updates = self.foca.updates_backlog() > 0;
         let result = self.foca.handle_timer(timer, &mut self.actions);
@@ -92,7 +96,7 @@ impl Core {
     /// Requests the member list from an anchor, instead of from a peer behind it.
     fn redirect_announcement(&mut self) {
         if let Some((to, _)) = self.actions.outgoing.last()
-            && let Contact::Via(anchor) = self.quiet.nodes.contact(to.node)
+            && let PeerContact::Via(anchor) = self.quiet.nodes.contact(to.node)
             && let Some(anchor) = self.alive_identity(anchor)
         {
             self.actions.outgoing.pop();
@@ -101,19 +105,19 @@ impl Core {
     }
 
     fn alive_identity(&self, node: NodeId) -> Option<Identity> {
-        let member = self.members.get(&node).filter(|member| member.state == State::Alive)?;
+        let member = self.members.get(&node).filter(|member| member.state == MemberState::Alive)?;
         Some(Identity { node, address: member.address, incarnation: member.incarnation })
     }
 
     /// Acknowledges the probe that foca has just started, if another check covers its target.
-    fn skip_quiet_probe(&mut self, now: Now, has_updates: bool) {
+    fn skip_quiet_probe(&mut self, now: MembershipTime, has_updates: bool) {
         let Some((target, ping)) = self.actions.outgoing.last() else { return };
         let contact = self.quiet.nodes.contact(target.node);
-        if contact == Contact::Regular || self.alive_identity(target.node).is_none() {
+        if contact == PeerContact::Regular || self.alive_identity(target.node).is_none() {
             return;
         }
         let Some(Header { src, dst, message: Message::Ping(number), .. }) = header_of(ping) else { return };
-        if let Contact::Via(anchor) = contact
+        if let PeerContact::Via(anchor) = contact
             && !self.probe_through(now, anchor, &dst)
         {
             return;
@@ -122,7 +126,7 @@ impl Core {
         if !has_updates {
             self.actions.outgoing.pop();
         }
-        let is_probed = |node: &NodeId| self.quiet.nodes.contact(*node) == Contact::Regular;
+        let is_probed = |node: &NodeId| self.quiet.nodes.contact(*node) == PeerContact::Regular;
         if self.members.iter().any(|(node, member)| member.is_active() && is_probed(node)) {
             for (after, timer) in &mut self.actions.timers {
                 if matches!(timer, FocaTimer::ProbeRandomMember(_) | FocaTimer::SendIndirectProbe { .. }) {
@@ -140,7 +144,7 @@ impl Core {
     }
 
     /// Occasionally probes `target` through an anchor. Returns `false` if it needs a direct probe.
-    fn probe_through(&mut self, now: Now, anchor: NodeId, target: &Identity) -> bool {
+    fn probe_through(&mut self, now: MembershipTime, anchor: NodeId, target: &Identity) -> bool {
         let Some(anchor) = self.alive_identity(anchor) else { return false };
         self.quiet.unconfirmed.retain(|(node, _)| self.members.contains_key(node));
         if let Some((_, deadline)) = self.quiet.unconfirmed.iter().find(|(node, _)| *node == target.node) {
@@ -155,7 +159,7 @@ impl Core {
     }
 
     /// Counts pings instead of time, so that this node's own pauses raise no suspicion.
-    fn ping_anchored_peers(&mut self, now: Now, period: Duration, token: TimerToken) {
+    fn ping_anchored_peers(&mut self, now: MembershipTime, period: Duration, token: TimerToken) {
         for at in 0..self.quiet.anchored.len() {
             let AnchoredPeer { node, next_ping_at, unanswered } = self.quiet.anchored[at];
             if now.elapsed < next_ping_at {

@@ -5,7 +5,7 @@ use thiserror::Error;
 use crate::limits::{LABEL_KEY_BYTES_MAX, LABEL_VALUE_BYTES_MAX, LABELS_MAX};
 use crate::model::Labels;
 use crate::reason;
-use crate::reason::{Code, Reason};
+use crate::reason::{Reason, ReasonCode};
 
 /// Maximum entries in a list-valued machine option.
 pub(crate) const LIST_MAX: usize = 64;
@@ -25,21 +25,21 @@ pub struct Invalid {
 }
 
 /// Rules whose text is a complete sentence. Their error message omits the offending value.
-const SENTENCE_RULES: &[Code] = &[
-    Code::EmptyExecutable,
-    Code::EngineEntrypoint,
-    Code::SharedFixedAddress,
-    Code::SingleWriter,
-    Code::EveryNodeWriter,
-    Code::EveryNodePinned,
-    Code::SingleJobReplica,
-    Code::NodeAssignedField,
-    Code::VmOnly,
-    Code::ContainerOnly,
-    Code::SshKeySyntax,
-    Code::VmSubpath,
-    Code::VmNeedsDisk,
-    Code::VmNeedsNetwork,
+const SENTENCE_RULES: &[ReasonCode] = &[
+    ReasonCode::EmptyExecutable,
+    ReasonCode::EngineEntrypoint,
+    ReasonCode::SharedFixedAddress,
+    ReasonCode::SingleWriter,
+    ReasonCode::EveryNodeWriter,
+    ReasonCode::EveryNodePinned,
+    ReasonCode::SingleJobReplica,
+    ReasonCode::NodeAssignedField,
+    ReasonCode::VmOnly,
+    ReasonCode::ContainerOnly,
+    ReasonCode::SshKeySyntax,
+    ReasonCode::VmSubpath,
+    ReasonCode::VmNeedsDisk,
+    ReasonCode::VmNeedsNetwork,
 ];
 
 impl Invalid {
@@ -97,7 +97,7 @@ pub(crate) fn is_name_byte(byte: u8) -> bool {
 }
 
 /// Checks labels: their number, length and characters.
-pub fn labels(labels: &Labels) -> Result<(), Invalid> {
+pub fn check_labels(labels: &Labels) -> Result<(), Invalid> {
     check_at_most("labels", labels.len(), LABELS_MAX, "labels")?;
     for (key, value) in labels {
         if key.is_empty() || key.len() > LABEL_KEY_BYTES_MAX || !key.bytes().all(is_name_byte) {

@@ -77,7 +77,7 @@ pub(super) fn exceeds_level_3_limit(files: &BTreeMap<String, String>) -> bool {
 }
 
 /// Validates a machine's inline files and reports the first invalid one.
-pub fn check_files(files: &BTreeMap<String, String>) -> Result<(), Invalid> {
+pub(crate) fn check_files(files: &BTreeMap<String, String>) -> Result<(), Invalid> {
     let invalid = |value: String, rule: Reason| Err(Invalid { field: "files", value, rule });
     let bytes = total_bytes(files);
     if files.len() > FILES_MAX || bytes > FILES_BYTES_MAX {

@@ -290,7 +290,7 @@ fn parse_header(text: &str) -> Result<(String, String), Reason> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::reason::Code;
+    use crate::reason::ReasonCode;
 
     #[test]
     fn options_have_one_canonical_form() {
@@ -310,25 +310,25 @@ mod tests {
     #[test]
     fn invalid_options_name_their_rule() {
         for (text, code) in [
-            ("a stiky", Code::RouteOptionName),
-            ("a sticky=cookie", Code::RouteFlag),
-            ("a protocol=ftp", Code::RouteProtocol),
-            ("a timeout=1s timeout=2s", Code::RouteOptionOnce),
-            ("a timeout=5", Code::RouteTimeout),
-            ("a timeout=500ms", Code::RouteTimeout),
-            ("a timeout=25h", Code::RouteTimeout),
-            ("a timeout=4000000000h", Code::RouteTimeout),
-            ("a redirect=javascript://b", Code::RouteRedirect),
-            ("a redirect=b sticky", Code::RouteRedirectOnly),
-            ("a strip-prefix", Code::RouteNeedsPath),
-            ("a open=", Code::RouteOpenPath),
-            ("a open=/b/../c", Code::RouteOpenPath),
-            ("a/b open=/bc", Code::RouteOpenOutside),
-            ("a header=\"X: 1", Code::RouteQuote),
-            ("a header=\"X: 1\r\nY: 2\"", Code::RouteHeader),
-            ("a header=Content-Length:0", Code::RouteFramingHeader),
-            (&format!("a{}", " header=X:1".repeat(17)), Code::CountLimit),
-            (&format!("a header=X:{}", "1".repeat(4_096)), Code::CountLimit),
+            ("a stiky", ReasonCode::RouteOptionName),
+            ("a sticky=cookie", ReasonCode::RouteFlag),
+            ("a protocol=ftp", ReasonCode::RouteProtocol),
+            ("a timeout=1s timeout=2s", ReasonCode::RouteOptionOnce),
+            ("a timeout=5", ReasonCode::RouteTimeout),
+            ("a timeout=500ms", ReasonCode::RouteTimeout),
+            ("a timeout=25h", ReasonCode::RouteTimeout),
+            ("a timeout=4000000000h", ReasonCode::RouteTimeout),
+            ("a redirect=javascript://b", ReasonCode::RouteRedirect),
+            ("a redirect=b sticky", ReasonCode::RouteRedirectOnly),
+            ("a strip-prefix", ReasonCode::RouteNeedsPath),
+            ("a open=", ReasonCode::RouteOpenPath),
+            ("a open=/b/../c", ReasonCode::RouteOpenPath),
+            ("a/b open=/bc", ReasonCode::RouteOpenOutside),
+            ("a header=\"X: 1", ReasonCode::RouteQuote),
+            ("a header=\"X: 1\r\nY: 2\"", ReasonCode::RouteHeader),
+            ("a header=Content-Length:0", ReasonCode::RouteFramingHeader),
+            (&format!("a{}", " header=X:1".repeat(17)), ReasonCode::CountLimit),
+            (&format!("a header=X:{}", "1".repeat(4_096)), ReasonCode::CountLimit),
         ] {
             assert!(normalize_route(text).unwrap_err().rule.code() == Some(code), "{text}");
         }

@@ -46,7 +46,7 @@ pub fn default_secret_mount(name: &str) -> String {
 }
 
 /// Validates a machine's secrets, keyed by mount path, and reports the first invalid one.
-pub fn check_secrets(secrets: &BTreeMap<String, String>) -> Result<(), Invalid> {
+pub(crate) fn check_secrets(secrets: &BTreeMap<String, String>) -> Result<(), Invalid> {
     let invalid = |value: String, rule: Reason| Err(Invalid { field: "secrets", value, rule });
     if secrets.len() > SECRETS_MAX {
         return invalid(format!("{} secrets", secrets.len()), reason!(CountLimit, SECRETS_MAX));

@@ -188,7 +188,7 @@ impl ServiceRecordV1 {
 
     /// Why the service is waiting, as text for users.
     pub fn wait_message(&self) -> Option<String> {
-        self.wait_reason.as_deref().map(crate::reason::render)
+        self.wait_reason.as_deref().map(crate::reason::render_reason)
     }
 
     /// The desired number of machines. Does not apply to `every_node` services.

@@ -13,7 +13,7 @@ use crate::ids::{NodeId, VolumeId};
 /// The feature level from which failovers are bounded and their losses recorded.
 pub const MAX_LOSS_LEVEL: u32 = 6;
 /// The largest explicit limit: 365 days.
-pub const MAX_LOSS_MS_MAX: u64 = 31_536_000_000;
+pub(crate) const MAX_LOSS_MS_MAX: u64 = 31_536_000_000;
 const DEFAULT_INTERVALS: u64 = 6;
 const DEFAULT_MS_MIN: u64 = 60_000;
 /// Maximum losses in a volume's record.

@@ -94,7 +94,7 @@ async fn datagrams_arrive_in_order_on_a_dedicated_connection() {
     }
     a.transport.call(b.id(), ECHO, vec![1], deadline()).await.unwrap();
     let classes = |node: &Node| node.transport.peers().into_iter().map(|open| open.class).collect::<Vec<_>>();
-    assert_eq!(classes(&a), [Class::Control, Class::Data]);
+    assert_eq!(classes(&a), [ConnectionClass::Control, ConnectionClass::Data]);
     assert!(path.state().sent_packets > 0 && path.state().datagram_bytes > 1_000);
 }
 
@@ -122,7 +122,7 @@ async fn keepalives_are_hidden_and_oversized_datagrams_fail() {
     let cluster = Cluster::new();
     let (a, mut b) = cluster.pair();
     let path = a.transport.data_path(b.id(), deadline()).await.unwrap();
-    a.transport.shared.pool().live_link(b.id(), Class::Data).unwrap().send_keepalive();
+    a.transport.shared.pool().live_link(b.id(), ConnectionClass::Data).unwrap().send_keepalive();
     assert_eq!(path.send(Bytes::from(vec![1; 65_000])).await, Err(DataError::TooBig));
     path.send(numbered_datagram(1)).await.unwrap();
     assert_eq!(b.next_datagram().await, (a.id(), numbered_datagram(1)), "and not the poke");
@@ -141,7 +141,16 @@ async fn full_send_buffer_blocks_instead_of_dropping() {
     }
     let last = async { while b.next_datagram().await.1[..5] != numbered_datagram(999) {} };
     timeout(deadline(), last).await.expect("the last one has got lost");
-    let sent = a.transport.shared.pool().live_link(b.id(), Class::Data).unwrap().connection.stats().frame_tx.datagram;
+    let sent = a
+        .transport
+        .shared
+        .pool()
+        .live_link(b.id(), ConnectionClass::Data)
+        .unwrap()
+        .connection
+        .stats()
+        .frame_tx
+        .datagram;
     assert!(sent >= 1_000, "{sent}");
 }
 

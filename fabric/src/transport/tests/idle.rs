@@ -174,7 +174,7 @@ async fn join_waits_for_slow_peer_but_not_dead_one() {
 #[tokio::test(start_paused = true)]
 async fn open_stream_or_call_keeps_the_connection_alive() {
     let (a, b) = pair_on(&Arc::default());
-    let mut stream = a.transport.open_stream(b.id(), Class::Bulk, PIPE, vec![], SECOND).await.unwrap();
+    let mut stream = a.transport.open_stream(b.id(), ConnectionClass::Bulk, PIPE, vec![], SECOND).await.unwrap();
     tokio::time::sleep(6 * IDLE_TIMEOUT).await;
     stream.write_all(b"still there").await.unwrap();
     let mut back = [0; 11];
@@ -185,7 +185,7 @@ async fn open_stream_or_call_keeps_the_connection_alive() {
     assert!(a.links_to(&b) >= 1, "the call itself was waited for");
     drop(stream);
     tokio::time::sleep(2 * IDLE_TIMEOUT).await;
-    assert_eq!(a.transport.peers().iter().map(|open| open.class).collect::<Vec<_>>(), [Class::Control]);
+    assert_eq!(a.transport.peers().iter().map(|open| open.class).collect::<Vec<_>>(), [ConnectionClass::Control]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -215,7 +215,7 @@ async fn checked_control_connection_closes_only_if_the_peer_is_silent() {
 async fn short_partition_closes_control_but_keeps_streams() {
     let net = Arc::new(Net::default());
     let (a, b) = pair_on(&net);
-    let mut stream = a.transport.open_stream(b.id(), Class::Bulk, PIPE, vec![], SECOND).await.unwrap();
+    let mut stream = a.transport.open_stream(b.id(), ConnectionClass::Bulk, PIPE, vec![], SECOND).await.unwrap();
     a.echo(&b, b"x").await.unwrap();
     net.partitioned.store(true, Ordering::Relaxed);
     let started = Instant::now();
@@ -252,7 +252,7 @@ async fn restarted_peer_resets_stale_connections_of_all_classes() {
     let (cluster, net) = (Cluster::new(), Arc::new(Net::default()));
     let (a, b) = cluster_pair_on(&cluster, &net);
     a.echo(&b, b"x").await.unwrap();
-    for class in [Class::Bulk, Class::Session] {
+    for class in [ConnectionClass::Bulk, ConnectionClass::Session] {
         drop(a.transport.open_stream(b.id(), class, PIPE, vec![], SECOND).await.unwrap());
     }
     assert_eq!(a.links_to(&b), 3);
@@ -263,7 +263,7 @@ async fn restarted_peer_resets_stale_connections_of_all_classes() {
     restarted.echo(&a, b"x").await.unwrap();
     tokio::time::sleep(Duration::from_millis(5)).await;
     assert_eq!(a.links_to(&restarted), 1, "only the new one is left");
-    for class in [Class::Bulk, Class::Session] {
+    for class in [ConnectionClass::Bulk, ConnectionClass::Session] {
         drop(a.transport.open_stream(restarted.id(), class, PIPE, vec![], SECOND).await.unwrap());
     }
 }

@@ -4,8 +4,8 @@ use futures_util::FutureExt;
 
 use super::*;
 
-async fn open(from: &Node, to: &Node, kind: Kind) -> Stream {
-    from.transport.open_stream(to.id(), Class::Published, kind, vec![], deadline()).await.unwrap()
+async fn open(from: &Node, to: &Node, kind: RpcKind) -> Stream {
+    from.transport.open_stream(to.id(), ConnectionClass::Published, kind, vec![], deadline()).await.unwrap()
 }
 
 async fn expect_echo(from: &Node, to: &Node, length: usize) {
