@@ -200,10 +200,6 @@ impl MembershipCore {
     pub fn incarnation(&self) -> u64 {
         self.foca.identity().incarnation
     }
-    /// The local health multiplier, which lengthens suspicion timeouts. 0 means healthy.
-    pub fn health_multiplier(&self) -> u8 {
-        self.health.multiplier()
-    }
     pub fn counters(&self) -> MembershipCounters {
         let refused = self.counters.refused + self.guard.lock().refused_updates;
         MembershipCounters { health: self.health.multiplier(), refused, ..self.counters }
