@@ -11,18 +11,18 @@ macro_rules! catalogue {
     ($($code:ident $template:literal $(=> $for_tenants:literal)?)+) => {
         /// Identifies a rejection, a hint, a status reason or a part of one.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-        pub enum Code {
+        pub enum ReasonCode {
             $($code),+
         }
 
-        impl Code {
-            pub const ALL: &[Code] = &[$(Code::$code),+];
+        impl ReasonCode {
+            pub const ALL: &[ReasonCode] = &[$(ReasonCode::$code),+];
         }
 
         /// The name and template of each code, in order.
         pub(super) const TEMPLATES: &[(&str, &str)] = &[$((stringify!($code), $template)),+];
 
-        pub(super) const TENANT_TEMPLATES: &[(Code, &str)] = &[$($((Code::$code, $for_tenants),)?)+];
+        pub(super) const TENANT_TEMPLATES: &[(ReasonCode, &str)] = &[$($((ReasonCode::$code, $for_tenants),)?)+];
     };
 }
 
