@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use fabric::LoadSource;
 use fabric::model::Name;
-use fabric::shares::LoadSource;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::model::{Mac, Subnet, Vni};
+use fabric::{Digest, MachineId, NodeId};
 use thiserror::Error;
 
 /// A machine's interface in a network.

@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Mac, Vni};
+use fabric::{MachineId, NodeId};
 use smoltcp::wire::{
     DhcpMessageType, DhcpPacket, DhcpRepr, EthernetAddress, IpProtocol, Ipv4Packet, Ipv6Packet, NdiscRepr,
     RawHardwareAddress, checksum,

@@ -15,7 +15,7 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::Mac;
 
 use crate::directory::{Endpoint, Network, ROUTER_MAC, RoutedEndpoint};

@@ -9,14 +9,12 @@ use std::sync::{Arc, RwLock};
 
 use common::{Host, ip, unique_name};
 use domain::base::{MessageBuilder, Name, Rtype};
-use fabric::identity::{CaKey, Credentials, NodeKey, Trust};
-use fabric::ids::MachineId;
 use fabric::limits::CERTIFICATE_TTL;
 use fabric::model::{Labels, Mac, Role, Vni};
-use fabric::seams::Clock;
-use fabric::seams::real::{KernelClock, KernelEntropy, seams};
-use fabric::testing;
-use fabric::transport::{Handlers, Transport, TransportConfig};
+use fabric::{
+    CaKey, Clock, Credentials, KernelClock, KernelEntropy, MachineId, NodeKey, Transport, TransportConfig,
+    TransportHandlers, Trust, host_seams, testing,
+};
 use netvirt::directory::{Endpoint, Network, Tenant};
 use netvirt::dns::DnsZone;
 use netvirt::drops::{Drops, Reason};
@@ -63,13 +61,13 @@ struct RunningNetwork {
 impl Node {
     fn start(ca: &CaKey, name: &str, at: IpAddr) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let seams = seams(directory.path()).unwrap();
+        let seams = host_seams(directory.path()).unwrap();
         let key = NodeKey::generate(&KernelEntropy);
         let certificate = ca.issue(&key.public_key(), Role::Worker, KernelClock.wall(), CERTIFICATE_TTL);
         let credentials = Credentials::new(key, certificate, ca.cert_der().to_vec()).unwrap();
         let trust = Arc::new(RwLock::new(Trust::new([ca.cert_der().to_vec()]).unwrap()));
         let plane = Plane::new(credentials.id(), seams.clock.clone());
-        let handlers = Handlers { data: Some(Arc::new(plane.clone())), ..Handlers::default() };
+        let handlers = TransportHandlers { data: Some(Arc::new(plane.clone())), ..TransportHandlers::default() };
         let config = TransportConfig { listen: (at, 0).into() };
         let transport = Transport::start(&config, &seams, &credentials, trust, handlers).unwrap();
         let paths: Arc<dyn Paths> = Arc::new(transport.clone());

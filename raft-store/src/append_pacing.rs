@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use openraft::raft::AppendEntriesRequest;
 use tokio::sync::watch;

@@ -89,7 +89,7 @@ pub struct CopyAge {
 impl CopyAge {
     /// Finds the age in the details, or in an event message that ends with them.
     pub fn find(text: &str) -> Option<Self> {
-        Some(CopyAge { seconds: fabric::reason::Code::CopyAge.find_in(text)?[0].parse().ok()? })
+        Some(CopyAge { seconds: fabric::ReasonCode::CopyAge.find_in(text)?[0].parse().ok()? })
     }
 }
 

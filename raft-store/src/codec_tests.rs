@@ -1,8 +1,8 @@
 //! Peers and disks can supply arbitrary bytes. Decoding may fail but must never panic.
 
 use bytes::Bytes;
-use fabric::ids::{Digest, NodeId};
 use fabric::wire::{self, Record};
+use fabric::{Digest, NodeId};
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
 use proptest::prelude::*;

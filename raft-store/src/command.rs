@@ -35,13 +35,12 @@ use std::fmt;
 
 use fabric::extension::Extensible;
 use fabric::human::count;
-use fabric::ids::{ClusterId, Digest, IdempotencyKey, MachineId, MoveId, NodeId, TokenId};
 use fabric::limits::{ENV_MAX_LEVEL_4, PUBLISHED_PORTS_MAX_LEVEL_2};
-use fabric::model::firewall::FirewallRule;
 use fabric::model::{
-    Capacity, Desired, Labels, MachineOptions, MachineSpec, Name, NodeRecord, Quota, Role, Subnet, Tombstone,
+    Capacity, Desired, FirewallRule, Labels, MachineOptions, MachineSpec, Name, NodeRecord, Quota, Role, Subnet,
+    Tombstone,
 };
-use fabric::records;
+use fabric::{ClusterId, Digest, IdempotencyKey, MachineId, MoveId, NodeId, TokenId, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 pub use access::*;

@@ -21,10 +21,9 @@ mod view_delta;
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::extension::{self, Extensible, ExtensionV1};
-use fabric::ids::{ClusterId, MachineId, NodeId, VolumeId};
 use fabric::model::{Desired, MachineRecord, Name, NodeRecord, PortKind, Publish, TenantBounds, Vni, VolumeRecord};
-use fabric::records;
 use fabric::wire::{self, HEADER_BYTES, Record, WireError};
+use fabric::{ClusterId, MachineId, NodeId, VolumeId, records};
 use rkyv::with::Skip;
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -482,7 +481,7 @@ mod tests {
     #[test]
     fn view_from_a_newer_binary_reports_its_feature_level() {
         let newer = FeedView { feature_level: FEATURE_LEVEL + 1, ..FeedView::default() };
-        let unknown = wire::encode(&fabric::rpc::Refusal::new("a", "record of then"));
+        let unknown = wire::encode(&fabric::Refusal::new("a", "record of then"));
         let view = FeedView::decode(((1, 9), 5), &[newer.encode(), unknown].concat());
         assert_eq!(view, Ok(FeedView { at: (1, 9), at_ms: 5, ..newer }));
     }

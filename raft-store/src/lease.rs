@@ -18,9 +18,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fabric::ids::NodeId;
 use fabric::limits::{LEASE_FREEZE_MARGIN, LEASE_KILL_MARGIN, LEASE_TTL, OWNER_CONTACT_WINDOW};
-use fabric::records;
+use fabric::{NodeId, records};
 use rkyv::{Archive, Deserialize, Serialize};
 use thiserror::Error;
 

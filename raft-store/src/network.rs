@@ -1,4 +1,4 @@
-//! Raft transport over `fabric::rpc`: openraft's client and the RPC handlers.
+//! Raft transport over `fabric::Rpc`: openraft's client and the RPC handlers.
 //!
 //! Every call has a timeout, so that replication cannot hang on a partitioned peer. A message is accepted only if the
 //! authenticated peer matches the sender in the message: the leader for appends and snapshots, the candidate for vote
@@ -10,11 +10,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use fabric::ids::{Digest, NodeId};
 use fabric::limits::CHUNK_BYTES;
 use fabric::model::Role;
-use fabric::rpc::{CallError, Kind, Peer, Refusal, Rpc};
 use fabric::wire::{self, Record, WireError};
+use fabric::{CallError, Digest, NodeId, Peer, Refusal, Rpc, RpcKind};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, Stream};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -42,15 +41,15 @@ use crate::types::{Member, Snapshot, SnapshotData, TC, Vote, has_log_of_epoch};
 use crate::witness::{self, Keys};
 
 /// Entries or a heartbeat for a follower.
-pub(crate) const APPEND: Kind = 100;
+pub(crate) const APPEND: RpcKind = 100;
 /// A candidate requests a vote.
-pub(crate) const VOTE: Kind = 101;
+pub(crate) const VOTE: RpcKind = 101;
 /// A pre-vote: checks whether the sender would win an election.
-pub(crate) const PRE_VOTE: Kind = 102;
+pub(crate) const PRE_VOTE: RpcKind = 102;
 /// A part of a snapshot.
-pub(crate) const SNAPSHOT: Kind = 103;
+pub(crate) const SNAPSHOT: RpcKind = 103;
 /// A leader hands over leadership.
-pub(crate) const TRANSFER: Kind = 104;
+pub(crate) const TRANSFER: RpcKind = 104;
 
 /// Creates openraft's client for each peer.
 pub(crate) struct Network {
@@ -126,7 +125,7 @@ impl Client {
     async fn call<T: Record>(
         &self,
         action: RPCTypes,
-        kind: Kind,
+        kind: RpcKind,
         request: &T,
         timeout: Duration,
     ) -> Result<Vec<u8>, RPCError<TC>> {
@@ -149,7 +148,7 @@ impl Client {
     async fn call_measured<T: Record>(
         &self,
         action: RPCTypes,
-        kind: Kind,
+        kind: RpcKind,
         request: &T,
         option: &RPCOption,
     ) -> Result<Vec<u8>, RPCError<TC>> {
@@ -172,7 +171,7 @@ impl Client {
 
     async fn request_vote(
         &self,
-        kind: Kind,
+        kind: RpcKind,
         request: &VoteRequest<TC>,
         option: &RPCOption,
     ) -> Result<VoteResponse<TC>, RPCError<TC>> {

@@ -5,12 +5,11 @@
 //! records.
 
 use fabric::extension::{Extensible, ExtensionV1};
-use fabric::ids::{Digest, MachineId, VolumeId};
 use fabric::model::{
     ImageRecord, MachineRecord, Name, NetworkRecord, NodeRecord, ServiceRecord, TenantRecord, Tombstone, VolumeRecord,
 };
-use fabric::records;
 use fabric::wire::{self, Record, WireError};
+use fabric::{Digest, MachineId, VolumeId, records};
 use rkyv::{Archive, Deserialize, Serialize};
 use thiserror::Error;
 

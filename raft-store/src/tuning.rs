@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::limits::CHUNK_BYTES;
 use openraft::{Config, SnapshotPolicy};
 

@@ -7,8 +7,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use fabric::ids::NodeId;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal};
 use openraft::alias::{EntryOf, LogIdOf, PayloadOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf};
 use openraft::impls::leader_id_std;
 
@@ -85,12 +84,12 @@ impl SnapshotData {
     }
 
     /// blake3 over all chunks, which identifies the snapshot while it is sent.
-    pub(crate) fn digest(&self) -> fabric::ids::Digest {
+    pub(crate) fn digest(&self) -> fabric::Digest {
         let mut hasher = blake3::Hasher::new();
         for chunk in &self.chunks {
             hasher.update(chunk);
         }
-        fabric::ids::Digest(*hasher.finalize().as_bytes())
+        fabric::Digest(*hasher.finalize().as_bytes())
     }
 }
 

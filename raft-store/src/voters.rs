@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::Role;
 
 use crate::limits::VOTER_REPLACE_TIMEOUT;

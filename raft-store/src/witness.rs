@@ -9,7 +9,7 @@
 //! Witnesses are marked in the Raft membership, because a membership takes effect without waiting for entries to be
 //! applied.
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::Role;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use fabric::rpc::BoxFuture;
-use fabric::seams::Seams;
+use fabric::{BoxFuture, Seams};
 
 use crate::disk::HostDisk;
 use crate::faults::Action;

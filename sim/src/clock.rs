@@ -7,7 +7,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::seams::Clock;
+use fabric::Clock;
 use tokio::time::Instant;
 
 /// Wall time at which every run begins, since the Unix epoch.

@@ -2,7 +2,7 @@
 
 use std::sync::{Mutex, PoisonError};
 
-use fabric::seams::Entropy;
+use fabric::Entropy;
 use rand::Rng;
 use rand::rngs::StdRng;
 

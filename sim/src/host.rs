@@ -7,9 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::MachineId;
 use fabric::limits::LEASE_TTL;
-use fabric::seams::Seams;
+use fabric::{MachineId, Seams};
 use rand::RngExt;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::{Instant, advance, sleep_until};

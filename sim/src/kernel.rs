@@ -19,10 +19,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::{Digest, MachineId, MoveId};
 use fabric::limits::LEASE_FREEZE_MARGIN;
 use fabric::model::{MachineSpec, MachineState, MachineStatus};
-use fabric::seams::Clock;
+use fabric::{Clock, Digest, MachineId, MoveId};
 use smartnode_runtime::traits::{
     MachineConnections, MachineResources, MachineSessions, MachineStates, MachineTelemetry,
 };

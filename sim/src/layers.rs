@@ -9,8 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::{Digest, MachineId, MoveId};
-use fabric::transport::Stream;
+use fabric::{Digest, MachineId, MoveId, Stream};
 use smartnode_storage::stream::{IDLE_TIMEOUT, finish, flush, read_record, write_record};
 use smartnode_storage::transfer::limits::FLUSH_TIMEOUT;
 use smartnode_storage::transfer::messages::{LayerEndV1, PassDoneV1, TransferOpenV1, TransferReadyV1};

@@ -10,8 +10,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fabric::ids::NodeId;
-use fabric::membership::{Core, Counters, Input, Now, PROBE_PERIOD, State};
+use fabric::{MemberState, MembershipCore, MembershipCounters, MembershipInput, MembershipTime, NodeId, PROBE_PERIOD};
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt};
 
@@ -63,7 +62,7 @@ pub struct Outcome {
 }
 
 struct Host {
-    core: Core,
+    core: MembershipCore,
     alive: bool,
     paused_until: Duration,
     backlog: Vec<(usize, Bytes)>,
@@ -123,8 +122,8 @@ impl MembershipSim {
         };
         for (n, (node, address, incarnation)) in all.iter().enumerate() {
             let seed = std::array::from_fn(|_| rng.next_u32() as u8);
-            let now = Now { elapsed: Duration::ZERO, wall_ms: START_WALL_MS };
-            let mut core = Core::new(*node, *address, *incarnation, std::iter::empty(), seed, now);
+            let now = MembershipTime { elapsed: Duration::ZERO, wall_ms: START_WALL_MS };
+            let mut core = MembershipCore::new(*node, *address, *incarnation, std::iter::empty(), seed, now);
             let others: Vec<_> = all.iter().filter(|(other, ..)| other != node).copied().collect();
             core.preload(now, others.into_iter());
             let (paused_until, excused) = (Duration::ZERO, BTreeSet::new());
@@ -172,7 +171,7 @@ impl MembershipSim {
     }
 
     /// Runs the whole plan. `on_progress` receives the elapsed simulated seconds.
-    pub fn run(mut self, mut on_progress: impl FnMut(u64)) -> (Outcome, Vec<Counters>) {
+    pub fn run(mut self, mut on_progress: impl FnMut(u64)) -> (Outcome, Vec<MembershipCounters>) {
         let mut second = 0;
         while let Some(Reverse((at, _, event))) = self.queue.pop() {
             self.now = Duration::from_nanos(at);
@@ -215,8 +214,8 @@ impl MembershipSim {
         }
     }
 
-    fn clock(&self) -> Now {
-        Now { elapsed: self.now, wall_ms: START_WALL_MS + self.now.as_millis() as u64 }
+    fn clock(&self) -> MembershipTime {
+        MembershipTime { elapsed: self.now, wall_ms: START_WALL_MS + self.now.as_millis() as u64 }
     }
 
     fn deliver(&mut self, to: usize, from: usize, bytes: Bytes) {
@@ -231,7 +230,7 @@ impl MembershipSim {
             }
             return;
         }
-        host.core.handle(clock, Input::Datagram(sender, bytes));
+        host.core.handle(clock, MembershipInput::Datagram(sender, bytes));
         self.flush(to);
     }
 
@@ -257,7 +256,7 @@ impl MembershipSim {
             self.push(arrival, Event::Datagram { to, from: n as u32, bytes: out.bytes });
         }
         for change in self.hosts[n].core.take_changes() {
-            if change.to == Some(State::Down) {
+            if change.to == Some(MemberState::Down) {
                 self.record_down(n, change.node, change.incarnation);
             }
         }
@@ -283,7 +282,7 @@ impl MembershipSim {
         }
     }
 
-    fn finish(mut self) -> (Outcome, Vec<Counters>) {
+    fn finish(mut self) -> (Outcome, Vec<MembershipCounters>) {
         let survivors = self.hosts.iter().filter(|host| host.alive).count();
         let dead = self.hosts.iter().filter(|host| host.died_at.is_some()).count();
         let by_dead_nodes = self.detected.iter().filter(|(by, _)| !self.hosts[*by as usize].alive).count();

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use fabric::ids::{MachineId, NodeId};
+use fabric::{MachineId, NodeId};
 
 /// The `node ID runs` event. The text must not change, because saved traces contain it.
 pub(crate) struct NodeStarted;

@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::{NodeId, VolumeId};
 use fabric::model::VolumeRecord;
+use fabric::{NodeId, VolumeId};
 use raft_store::state::State;
 use smartnode_storage::images::Pipe;
 use smartnode_storage::volumes::traits::VolumeInventory;

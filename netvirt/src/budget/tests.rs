@@ -1,4 +1,4 @@
-use fabric::shares::TenantLoad;
+use fabric::TenantLoad;
 
 use super::*;
 

@@ -6,9 +6,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex as StdMutex, MutexGuard, PoisonError};
 
 use bytes::{Bytes, BytesMut};
-use fabric::ids::NodeId;
 use fabric::model::{Mac, Vni};
-use fabric::transport::data::{DataError, DataPath, PathState};
+use fabric::{DataError, DataPath, NodeId, PathState};
 use tokio::sync::{Mutex, Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 

@@ -25,13 +25,10 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use fabric::ids::NodeId;
 use fabric::model::{Mac, Vni};
-use fabric::rpc::{BoxFuture, CallError};
-use fabric::seams::Clock;
-use fabric::shares::LeakyBucket;
-use fabric::transport::Transport;
-use fabric::transport::data::{DataPath, DataService, DatagramHandler, PathState};
+use fabric::{
+    BoxFuture, CallError, Clock, DataPath, DataService, DatagramHandler, LeakyBucket, NodeId, PathState, Transport,
+};
 
 use self::lane::{Lane, Outgoing};
 use crate::directory::{Endpoint, EndpointError, Entries, Network, ROUTER_MAC, RoutedEndpoint};

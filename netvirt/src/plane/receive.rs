@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use fabric::ids::NodeId;
-use fabric::transport::data::DatagramHandler;
+use fabric::{DatagramHandler, NodeId};
 
 use super::fair_queue::FairQueue;
 use super::lane::{self, Outgoing};

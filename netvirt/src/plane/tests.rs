@@ -3,17 +3,16 @@
 use std::sync::RwLock as StdRwLock;
 use std::time::Duration;
 
-use fabric::identity::{CaKey, Credentials, NodeKey, Trust};
 use fabric::limits::CERTIFICATE_TTL;
-use fabric::model::Role;
-use fabric::seams::real::{KernelClock, KernelEntropy, seams};
-use fabric::testing;
-use fabric::transport::{Handlers, TransportConfig};
+use fabric::model::{Mac, Role};
+use fabric::{
+    CaKey, Credentials, KernelClock, KernelEntropy, NodeKey, TransportConfig, TransportHandlers, Trust, host_seams,
+    testing,
+};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::*;
-use fabric::model::Mac;
 
 use crate::directory::Tenant;
 use crate::fixtures::{self, arp, data_frame, endpoint, network, nic_addresses};
@@ -54,13 +53,13 @@ struct Node {
 impl Node {
     fn start(ca: &CaKey) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let seams = seams(directory.path()).unwrap();
+        let seams = host_seams(directory.path()).unwrap();
         let key = NodeKey::generate(&KernelEntropy);
         let certificate = ca.issue(&key.public_key(), Role::Worker, KernelClock.wall(), CERTIFICATE_TTL);
         let credentials = Credentials::new(key, certificate, ca.cert_der().to_vec()).unwrap();
         let trust = Arc::new(StdRwLock::new(Trust::new([ca.cert_der().to_vec()]).unwrap()));
         let plane = Plane::new(credentials.id(), Arc::new(FixedClock));
-        let handlers = Handlers { data: Some(Arc::new(plane.clone())), ..Handlers::default() };
+        let handlers = TransportHandlers { data: Some(Arc::new(plane.clone())), ..TransportHandlers::default() };
         let config = TransportConfig { listen: ([127, 0, 0, 1], 0).into() };
         let transport = Transport::start(&config, &seams, &credentials, trust, handlers).unwrap();
         let paths: Arc<dyn Paths> = Arc::new(transport.clone());

@@ -15,9 +15,8 @@ use std::net::IpAddr;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use fabric::binaries;
-use fabric::ids::{Digest, NodeId};
 use fabric::model::{Subnet, Vni};
+use fabric::{Digest, NodeId};
 use tokio::time::Instant;
 
 use super::egress_rules::{EgressPolicy, host_rules, refuse_rules};
@@ -303,7 +302,7 @@ impl EgressGateway {
 
     /// Removes the node's rules without needing a tokio runtime.
     pub fn remove_rules_blocking(node: NodeId) {
-        let mut command = Command::new(binaries::find("nft"));
+        let mut command = Command::new(fabric::find_binary("nft"));
         command.args(["delete", "table", "inet", &table_name(node)]).stdout(Stdio::null()).stderr(Stdio::null());
         // Fails if the table was never created.
         let _ = command.status();

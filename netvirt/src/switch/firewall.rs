@@ -16,8 +16,9 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::net::IpAddr;
 
-use fabric::model::Labels;
-use fabric::model::firewall::{Action, Direction, FirewallRule, Peer, Protocol, Tag};
+use fabric::model::{
+    FirewallAction, FirewallDirection, FirewallPeer, FirewallProtocol, FirewallRule, FirewallTag, Labels,
+};
 
 use super::Port;
 use super::nftables::Batch;
@@ -89,7 +90,7 @@ pub(super) fn ruleset(firewalls: &[MachineFirewall], tagged: &LabelsByAddress) -
             let _ = writeln!(text, "add element {TABLE} to{version} {{ {ip} : jump in-{n} }}");
         }
         for rule in &firewall.rules {
-            let chain = if rule.direction == Direction::In { "in" } else { "out" };
+            let chain = if rule.direction == FirewallDirection::In { "in" } else { "out" };
             for nft_rule in to_nft(rule, tagged) {
                 let _ = writeln!(text, "add rule {TABLE} {chain}-{n} {nft_rule}");
             }
@@ -137,7 +138,7 @@ fn port_rules(firewalls: &[&MachineFirewall], tagged: &LabelsByAddress) -> Strin
         for needed in LINK_RULES {
             rule(needed);
         }
-        for in_rule in firewall.rules.iter().filter(|rule| rule.direction == Direction::In) {
+        for in_rule in firewall.rules.iter().filter(|rule| rule.direction == FirewallDirection::In) {
             to_nft(in_rule, tagged).for_each(|nft_rule| rule(&nft_rule));
         }
         let _ = writeln!(text, "add element {PORTS_TABLE} to {{ {} : jump to-{n} }}", firewall.port.name());
@@ -147,27 +148,29 @@ fn port_rules(firewalls: &[&MachineFirewall], tagged: &LabelsByAddress) -> Strin
 
 /// A firewall rule in the syntax of `nft(8)`, for a chain of one machine.
 fn to_nft(rule: &FirewallRule, tagged: &LabelsByAddress) -> impl Iterator<Item = String> {
-    let verdict = if rule.action == Action::Allow { "return" } else { "goto deny" };
+    let verdict = if rule.action == FirewallAction::Allow { "return" } else { "goto deny" };
     conditions(rule, tagged).into_iter().map(move |matches| matches + verdict)
 }
 
 /// The nft match expressions for a rule. A tag rule yields one per IP version that has matching machines.
 fn conditions(rule: &FirewallRule, tagged: &LabelsByAddress) -> Vec<String> {
-    let field = if rule.direction == Direction::In { "saddr" } else { "daddr" };
+    let field = if rule.direction == FirewallDirection::In { "saddr" } else { "daddr" };
     let ports = || super::rules::format_set(&rule.ports);
     let protocol = match rule.protocol {
-        Protocol::Any => String::new(),
-        Protocol::Icmp => "meta l4proto { icmp, ipv6-icmp } ".into(),
-        Protocol::Tcp if rule.ports.is_empty() => "meta l4proto tcp ".into(),
-        Protocol::Udp if rule.ports.is_empty() => "meta l4proto udp ".into(),
-        Protocol::Tcp => format!("tcp dport {} ", ports()),
-        Protocol::Udp => format!("udp dport {} ", ports()),
+        FirewallProtocol::Any => String::new(),
+        FirewallProtocol::Icmp => "meta l4proto { icmp, ipv6-icmp } ".into(),
+        FirewallProtocol::Tcp if rule.ports.is_empty() => "meta l4proto tcp ".into(),
+        FirewallProtocol::Udp if rule.ports.is_empty() => "meta l4proto udp ".into(),
+        FirewallProtocol::Tcp => format!("tcp dport {} ", ports()),
+        FirewallProtocol::Udp => format!("udp dport {} ", ports()),
     };
     let family = |is_v4: bool| if is_v4 { "ip" } else { "ip6" };
     match &rule.peer {
-        Peer::Any => vec![protocol],
-        Peer::Subnet(subnet) => vec![format!("{} {field} {subnet} {protocol}", family(subnet.base().is_ipv4()))],
-        Peer::Tag(Tag { key, value }) => {
+        FirewallPeer::Any => vec![protocol],
+        FirewallPeer::Subnet(subnet) => {
+            vec![format!("{} {field} {subnet} {protocol}", family(subnet.base().is_ipv4()))]
+        }
+        FirewallPeer::Tag(FirewallTag { key, value }) => {
             let has_tag = |labels: &Labels| labels.get(key) == Some(value);
             let all = || tagged.iter().filter(|(_, labels)| has_tag(labels)).map(|(ip, _)| ip);
             let for_family = |is_v4: bool| {

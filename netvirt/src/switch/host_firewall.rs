@@ -8,7 +8,6 @@
 
 use std::process::{Command, Stdio};
 
-use fabric::binaries;
 use serde_json::Value;
 
 use super::host_names::{TABLE_PREFIX, VETH_PREFIX};
@@ -182,7 +181,7 @@ pub(super) fn remove_allow_rules(comment: &str) {
 
 /// Runs a command in the calling thread's network namespace and returns its output on success.
 fn run(binary: &str, arguments: &[&str]) -> Option<String> {
-    let mut command = Command::new(binaries::find(binary));
+    let mut command = Command::new(fabric::find_binary(binary));
     let output = command.args(arguments).stdin(Stdio::null()).output().ok()?;
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }

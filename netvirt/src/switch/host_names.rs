@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 
 /// Name prefix of the host-side veth interfaces, for all nodes on this host.
 pub(super) const VETH_PREFIX: &str = "sn-";

@@ -39,9 +39,8 @@ use std::net::IpAddr;
 use std::process::Stdio;
 use std::sync::Arc;
 
-use fabric::binaries;
-use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::model::Mac;
+use fabric::{Digest, MachineId, NodeId};
 use thiserror::Error;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
@@ -84,7 +83,7 @@ pub fn namespace_prefix(node: NodeId) -> String {
 /// Checks that this host can run overlay networks. Returns the first missing requirement as `problem: remedy`.
 pub fn missing_requirement() -> Option<&'static str> {
     // `find` returns the bare name if the binary is missing.
-    let found = binaries::find("nft").is_absolute();
+    let found = fabric::find_binary("nft").is_absolute();
     if found { tap::missing_requirement() } else { Some("nft not found on this host: install the nftables package") }
 }
 
@@ -505,7 +504,7 @@ async fn enable_br_netfilter(namespace: &Netns) -> Result<(), SwitchError> {
         return Ok(());
     }
     // Ignore the result: writing the sysctl below fails if the module did not load.
-    let _ = timeout(RULES_TIMEOUT, Command::new(binaries::find("modprobe")).arg("br_netfilter").output()).await;
+    let _ = timeout(RULES_TIMEOUT, Command::new(fabric::find_binary("modprobe")).arg("br_netfilter").output()).await;
     namespace
         .within(|| set_nf_call("1"))
         .map_err(kernel_error("enable the br_netfilter kernel module (required by the firewall)"))?;
@@ -584,7 +583,7 @@ async fn nft(namespace: &Netns, rules: &str) -> Result<(), SwitchError> {
 /// Runs `nft` in a namespace and returns its output.
 async fn run_nft(namespace: &Netns, arguments: &[&str], input: &str) -> Result<Vec<u8>, SwitchError> {
     let spawn = || {
-        let mut command = Command::new(binaries::find("nft"));
+        let mut command = Command::new(fabric::find_binary("nft"));
         command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command.kill_on_drop(true).spawn()
     };

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::net::IpAddr;
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 
 use super::rules::format_set;
 

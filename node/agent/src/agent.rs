@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
-use fabric::ids::MachineId;
 use fabric::model::Capacity;
-use fabric::rpc::Refusal;
+use fabric::{MachineId, Refusal};
 use smartnode_cluster::{Cluster, DiskSpaceState, Host, IncomingBytes, Requests, offered_capacity};
 use smartnode_images::ImageService;
 use smartnode_runtime::Runtime;

@@ -8,10 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::events::{Events, NewEvent};
-use fabric::ids::MachineId;
 use fabric::model::{MachineState, MachineStatus};
-use fabric::retry::Backoff;
+use fabric::{Backoff, Events, MachineId, NewEvent};
 use smartnode_cluster::Cluster;
 use smartnode_runtime::supervisor::describe_exit;
 use smartnode_runtime::traits::MachineTelemetry;
@@ -152,7 +150,7 @@ async fn report_crash(cluster: &Cluster, runtime: &dyn MachineTelemetry, events:
     let times = if crash.count > 1 { format!(" {} times", crash.count) } else { String::new() };
     let mut message = format!("{name} crashed{times} on {}: {}", cluster.name(), crash.reason);
     if let Some(line) = last_log_line(runtime, crash.machine).await {
-        message.push_str(&format!("{}{line}", fabric::reason::OUTPUT_MARKER));
+        message.push_str(&format!("{}{line}", fabric::OUTPUT_MARKER));
     }
     tracing::warn!(%tenant, machine = %name, "{message}");
     let code = crash.exit_code.map(|code| ("exit_code".to_owned(), code.to_string()));

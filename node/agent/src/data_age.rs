@@ -5,17 +5,15 @@
 //! was down may quarantine data after the name was reused. Ages are sent instead of timestamps, so that a wrong host
 //! clock does not matter.
 
-use fabric::ids::NodeId;
 use fabric::limits::CALL_TIMEOUT;
-use fabric::rpc::{Kind, Peer, Refusal, Router};
-use fabric::{records, wire};
+use fabric::{NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{Starting, decode_message, require_started, require_voter};
 
 use crate::agent::Agent;
 
 /// Requests [`DataAgesV1`] from a node.
-pub(crate) const DATA_AGES: Kind = 394;
+pub(crate) const DATA_AGES: RpcKind = 394;
 /// The feature level at which all nodes serve [`DATA_AGES`].
 pub(crate) const DATA_AGES_LEVEL: u32 = 5;
 
@@ -29,7 +27,7 @@ pub struct DataAgesV1 {
 records!(DataAgesV1 = (635, 1));
 
 /// Serves [`DATA_AGES`].
-pub(crate) fn register(router: &mut Router, starting: &Starting<Agent>) {
+pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Agent>) {
     let starting = starting.clone();
     router.on(DATA_AGES, move |peer, _| serve(starting.clone(), peer));
 }

@@ -5,11 +5,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use fabric::events::NewEvent;
-use fabric::human;
-use fabric::ids::MachineId;
 use fabric::model::{MachineRecord, Name};
-use fabric::reason::NodeCapacity;
+use fabric::{MachineId, NewEvent, NodeCapacity, human};
 use smartnode_cluster::{
     DiskAction, DiskSample, Host, TenantDiskUsage, decide_disk_action, is_disk_full, machine_to_stop_for_space,
     worst_disk_offender,

@@ -8,10 +8,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::MachineRecord;
-use fabric::rpc::{Kind, Peer, Refusal, Router};
-use fabric::{records, wire};
+use fabric::{MachineId, NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use raft_store::codes;
 use raft_store::command::{Actor, Command};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -22,11 +20,11 @@ use crate::agent::Agent;
 use crate::garbage_collection::driver::quarantine_time;
 
 /// Lists a node's quarantined disks.
-pub(crate) const LIST_DISKS: Kind = 310;
+pub(crate) const LIST_DISKS: RpcKind = 310;
 /// Restores a quarantined disk to a machine on the same node.
-pub(crate) const RESTORE: Kind = 311;
+pub(crate) const RESTORE: RpcKind = 311;
 /// Deletes a quarantined disk.
-pub(crate) const DELETE: Kind = 312;
+pub(crate) const DELETE: RpcKind = 312;
 
 /// Stop grace period of a machine whose disk is swapped.
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -56,7 +54,7 @@ pub struct DeleteRequestV1 {
 records!(DisksV1 = (380, 1), RestoreRequestV1 = (381, 1), DeleteRequestV1 = (382, 1));
 
 /// Registers the disk RPC handlers.
-pub(crate) fn register(router: &mut Router, starting: &Starting<Agent>) {
+pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Agent>) {
     let handle = starting.clone();
     router.on(LIST_DISKS, move |peer, _| serve_list(handle.clone(), peer));
     let handle = starting.clone();

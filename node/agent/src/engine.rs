@@ -5,9 +5,8 @@
 
 use std::sync::Arc;
 
-use fabric::ids::Digest;
 use fabric::model::{EngineImage, MachineOptions};
-use fabric::rpc::Refusal;
+use fabric::{Digest, Refusal};
 use smartnode_cluster::Host;
 use smartnode_storage::images::service::Images;
 use tokio::sync::OnceCell;

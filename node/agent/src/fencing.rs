@@ -13,9 +13,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::MachineId;
 use fabric::limits::LEASE_TTL;
-use fabric::seams::Clock;
+use fabric::{Clock, MachineId};
 use smartnode_cluster::Cluster;
 use smartnode_runtime::ObservedMachine;
 use smartnode_runtime::traits::MachineLeases;

@@ -4,11 +4,11 @@
 use std::task::Poll;
 use std::time::Duration;
 
+use fabric::Refusal;
 use fabric::model::{
     DISK_BYTES_LABEL, DISK_FORMAT_LABEL, GuestNic, Hypervisor, IN_VM_FLAG, INTERNAL_DOMAIN, ImageConfig, MTU,
     MachineRecord, MachineSpec, NicAddress, Probe, VolumeMount,
 };
-use fabric::rpc::Refusal;
 use raft_store::state::State;
 use smartnode_runtime::Launch;
 use smartnode_vm::plan::{self, Disk, Hardware, Plan};

@@ -4,10 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
-use fabric::events::NewEvent;
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{MachineRecord, MachineSpec};
-use fabric::rpc::Refusal;
+use fabric::{MachineId, NewEvent, NodeId, Refusal};
 use smartnode_api_types::backend::ClosedPorts;
 use smartnode_cluster::Progress;
 use smartnode_runtime::Launch;

@@ -16,9 +16,8 @@ mod held_waivers;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::MachineId;
 use fabric::limits::{LEASE_FREEZE_MARGIN, LEASE_RENEW_INTERVAL, LEASE_TTL};
-use fabric::rpc::Refusal;
+use fabric::{MachineId, Refusal};
 use futures_util::future::BoxFuture;
 use raft_store::command::Command;
 use raft_store::lease::LeaseHolder;

@@ -32,8 +32,7 @@ mod tenant_bounds;
 
 use std::sync::Arc;
 
-use fabric::rpc::{BoxFuture, Router};
-use fabric::transport::StreamRouter;
+use fabric::{BoxFuture, RpcRouter, StreamRouter};
 use smartnode_cluster::{STATUS_RPC, Starting};
 
 pub use self::agent::{Agent, AgentParts};
@@ -67,7 +66,7 @@ pub mod messages {
 }
 
 /// Registers the agent's RPC and stream handlers.
-pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting<Agent>) {
+pub fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<Agent>) {
     disks::register(router, starting);
     data_age::register(router, starting);
     let handle = starting.clone();

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use raft_store::ledger::{Applied, LedgerError};
 use tokio::sync::watch;
 
@@ -219,7 +219,7 @@ mod tests {
         use raft_store::command::Outcome;
         let (after, done) = (SHORT_TIMEOUT, Applied { index: 7, outcome: Outcome::Removed });
         let no_leader = || LedgerError::NoLeader { after, unreachable: vec![] };
-        let refused = || LedgerError::Refused(fabric::rpc::Refusal::new("stale-epoch", "another owns it"));
+        let refused = || LedgerError::Refused(fabric::Refusal::new("stale-epoch", "another owns it"));
         assert_eq!(classify_write(&Err(LedgerError::Timeout { after }), false), WriteOutcome::Unknown);
         let no_quorum = |sent| Err(LedgerError::NoQuorum { after, message: String::new(), sent });
         assert_eq!(classify_write(&no_quorum(true), false), WriteOutcome::Unknown);

@@ -7,10 +7,8 @@
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use fabric::ids::{MachineId, MoveId};
-use fabric::records;
-use fabric::seams::Disk;
 use fabric::wire::{self, WireError};
+use fabric::{Disk, MachineId, MoveId, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Maximum number of concurrent moves per node. Each has an entry in the file.
@@ -176,11 +174,11 @@ impl MarkerFile {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fabric::seams::real::Directory;
+    use fabric::HostDirectory;
 
     fn disk() -> (tempfile::TempDir, Arc<dyn Disk>) {
         let temporary = tempfile::tempdir().unwrap();
-        let disk: Arc<dyn Disk> = Arc::new(Directory::open(temporary.path()).unwrap());
+        let disk: Arc<dyn Disk> = Arc::new(HostDirectory::open(temporary.path()).unwrap());
         (temporary, disk)
     }
 

@@ -4,10 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fabric::human;
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Desired, MachineRecord, MachineState, MachineStatus, Name};
-use fabric::rpc::Rpc;
+use fabric::{MachineId, NodeId, Rpc, human};
 use futures_util::future::{BoxFuture, join_all};
 use smartnode_api_types::backend::Liveness;
 use smartnode_cluster::{

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use fabric::ids::{Digest, MachineId};
 use fabric::model::{Domain, MachineRecord};
-use fabric::rpc::Refusal;
+use fabric::{Digest, MachineId, Refusal};
 use smartnode_cluster::is_unready;
 use tokio::time::{Instant, sleep};
 

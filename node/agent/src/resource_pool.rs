@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use fabric::model::Name;
 use smartnode_cluster::{Cluster, sleep_or_shutdown};
 use smartnode_runtime::{BurstLimits, ObservedMachine, Pool};

@@ -3,9 +3,7 @@
 use std::io;
 
 use fabric::model::{MachineRecord, PortKind, Publish};
-use fabric::rpc::{Peer, Refusal};
-use fabric::transport::{Stream, StreamRequest, StreamRouter};
-use fabric::wire;
+use fabric::{Peer, Refusal, Stream, StreamRequest, StreamRouter, wire};
 use netvirt::limits::DRAIN_TIMEOUT;
 use netvirt::proxy::{self, ProxyTimeouts};
 use smartnode_cluster::{
@@ -32,7 +30,7 @@ pub(crate) fn register(streams: &mut StreamRouter, starting: &Starting<Agent>) {
     for kind in [CONNECT_STREAM, CONNECT_WHEN_READY_STREAM, DATAGRAMS_STREAM] {
         let handle = starting.clone();
         streams.on(kind, move |request| {
-            let _runtime = fabric::traffic_threads::enter();
+            let _runtime = fabric::enter_traffic_threads();
             let task = AbortOnDropHandle::new(netvirt::budget::spawn(serve_connect(handle.clone(), request)));
             async move { drop(task.await) }
         });

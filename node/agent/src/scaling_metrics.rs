@@ -9,9 +9,8 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use fabric::human;
-use fabric::ids::MachineId;
 use fabric::model::Metric;
+use fabric::{MachineId, human};
 use smartnode_cluster::MetricsByMachine;
 use smartnode_settings::limits::{METRICS_INTERVAL, METRICS_TIMEOUT, METRICS_TTL};
 use tokio::task::JoinSet;

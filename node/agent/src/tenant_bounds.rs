@@ -10,9 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::events::NewEvent;
-use fabric::human;
-use fabric::ids::MachineId;
+use fabric::{MachineId, NewEvent, human};
 use smartnode_cluster::{Cluster, sleep_or_shutdown};
 use tokio::time::Instant;
 

@@ -26,8 +26,8 @@ pub mod views;
 use std::net::IpAddr;
 
 use async_trait::async_trait;
-use fabric::ids::{NodeId, OperationId, TokenId};
 use fabric::model::{Desired, Labels, MachineRecord, Name, Quota, ServiceChange, ServiceSpec, TenantRecord};
+use fabric::{NodeId, OperationId, TokenId};
 use futures_util::stream::BoxStream;
 use smartnode_kv::request::{KvRequestV1, KvResponseV1};
 

@@ -18,9 +18,7 @@ mod trust;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fabric::identity::Trust;
-use fabric::seams::real::KernelEntropy;
-use fabric::seams::{Entropy, random_bytes};
+use fabric::{Entropy, KernelEntropy, Trust, random_bytes};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
@@ -536,7 +534,7 @@ mod tests {
         for bad in ["", "unix:a.sock", "a.sock", "n1", "ftp://n1:7421", "https://", "http://:7421", "http://a@b:1"] {
             assert!(bad.parse::<Address>().is_err(), "{bad}");
         }
-        let token = fabric::token::api::ApiToken::new(Default::default(), [7; 20], Default::default()).to_string();
+        let token = fabric::ApiToken::new(Default::default(), [7; 20], Default::default()).to_string();
         for secret in [format!("https://{token}@n1"), format!("https://n1/{token}"), "https://anna:hunter2@n1".into()] {
             let refused = secret.parse::<Address>().unwrap_err().to_string();
             assert!(refused.starts_with("invalid admin address (redacted)"), "{refused}");
@@ -560,7 +558,7 @@ mod tests {
             assert_eq!(address.parse::<Address>().unwrap().is_insecure(), is_insecure, "{address}");
         }
         // The request is refused before the name is resolved.
-        let api = fabric::token::api::ApiToken::new(Default::default(), [7; 20], Default::default()).to_string();
+        let api = fabric::ApiToken::new(Default::default(), [7; 20], Default::default()).to_string();
         for token in [api, "0a".repeat(32)] {
             let mut client = Client::new("http://n1.invalid".parse().unwrap(), Some(token));
             let refused = client.get_text("/v1/whoami").await.unwrap_err();

@@ -5,9 +5,8 @@
 
 use std::time::Duration;
 
-use fabric::codes;
 use fabric::model::Name;
-use fabric::rpc::Refusal;
+use fabric::{Refusal, codes};
 use thiserror::Error;
 
 /// The kind of a failure. Each has one HTTP status and one exit code.

@@ -2,16 +2,16 @@
 //! such as environment values, files and process output. Handlers build the full response for every caller.
 //!
 //! - A field that identifies nodes is a `NodeName` or a `NodeList`, which hides itself when serialized for a tenant.
-//! - A reason hides the parameters that its template declares private; see [`render_for_tenant`].
+//! - A reason hides the parameters that its template declares private; see [`render_reason_for_tenant`].
 //! - Every message loses the names, ids and addresses of known nodes, whatever its wording and its field.
 
 mod legacy_text;
 
 use std::collections::BTreeSet;
 
+pub use fabric::HIDDEN;
 use fabric::model::{AccessRole, Name};
-pub use fabric::reason::HIDDEN;
-use fabric::reason::{OUTPUT_MARKER, push_hidden_node, render_for_tenant};
+use fabric::{OUTPUT_MARKER, push_hidden_node, render_reason_for_tenant};
 use serde_json::Value;
 
 use self::legacy_text::is_word_char;
@@ -163,7 +163,7 @@ impl Redaction {
             return text[..cut.unwrap_or(text.len())].trim_end().to_owned();
         }
         let is_ancestor = |word: &str| self.ancestors.iter().any(|name| name.as_str() == word);
-        match render_for_tenant(text, &is_ancestor).map(|text| legacy_text::strip_capacity(&text)) {
+        match render_reason_for_tenant(text, &is_ancestor).map(|text| legacy_text::strip_capacity(&text)) {
             Some(text) if !legacy_text::named_tenants(&text).any(is_ancestor) => self.hide_known_nodes(&text),
             _ => PARENT_QUOTA_MESSAGE.to_owned(),
         }
@@ -187,8 +187,7 @@ impl Redaction {
 
 #[cfg(test)]
 mod tests {
-    use fabric::reason;
-    use fabric::reason::{CODES_LEVEL, Code, NodeCapacity, Reason};
+    use fabric::{NodeCapacity, REASON_CODES_LEVEL, Reason, ReasonCode, reason};
     use serde_json::json;
 
     use super::*;
@@ -246,7 +245,7 @@ mod tests {
             reason!(TenantAccessLimit, "members", "corp", private, private),
             reason!(AcmeShare, "corp", private, private),
         ] {
-            for text in [reason.text_at(CODES_LEVEL - 1), reason.to_string()] {
+            for text in [reason.text_at(REASON_CODES_LEVEL - 1), reason.to_string()] {
                 let redacted = for_tenant().redact_text(&format!("cannot start: {text}"));
                 assert!([private, "n1", "corp"].iter().all(|hidden| !redacted.contains(hidden)), "{redacted}");
             }
@@ -255,15 +254,15 @@ mod tests {
 
     #[test]
     fn rewording_reveals_no_parent_tenant_or_cut_parameter() {
-        for (code, index) in Code::ALL.iter().flat_map(|code| (0..5).map(move |index| (*code, index))) {
+        for (code, index) in ReasonCode::ALL.iter().flat_map(|code| (0..5).map(move |index| (*code, index))) {
             let parameters = (0..5).map(|at| if at == index { "corp".into() } else { "x".into() });
             let reason = Reason::Coded(code, parameters.collect());
             let shows = |text: &str| for_tenant().redact_text(text).contains("corp");
-            let released = reason.text_at(CODES_LEVEL - 1);
+            let released = reason.text_at(REASON_CODES_LEVEL - 1);
             let was_hidden = released.contains("corp") && !shows(&released);
             // One parameter comes after the marker in the legacy wording but before it in the current one. That is safe
             // because it is a node name, which is redacted separately.
-            let is_node = (code, index) == (Code::NoCapacityToGrow, 2);
+            let is_node = (code, index) == (ReasonCode::NoCapacityToGrow, 2);
             assert!(is_node || !was_hidden || !shows(&reason.to_string()), "{reason}");
         }
     }
@@ -311,13 +310,13 @@ mod tests {
 
     #[test]
     fn tenant_wordings_agree_with_the_legacy_phrases() {
-        use Code::*;
+        use ReasonCode::*;
         let capacity = [NoCapacity, NoGroupCapacity, NoCapacityToGrow, ThatNodeFull, DestinationFull, LargestDiskUser];
         let others =
             [NoSchedulableNode, NoRuntime, DiskFullStopped, DiskFullNotStarted, NoSpaceOnNode, NoSpaceOnDestination];
         for code in capacity.into_iter().chain(others) {
             let text = format!("cannot start: {}", Reason::Coded(code, vec!["n1".into(); 4]));
-            let by_type = render_for_tenant(&text, &|_| false).unwrap();
+            let by_type = render_reason_for_tenant(&text, &|_| false).unwrap();
             let by_phrase = legacy_text::strip_capacity(&text);
             assert_eq!(for_tenant().hide_known_nodes(&by_type), for_tenant().hide_known_nodes(&by_phrase));
         }

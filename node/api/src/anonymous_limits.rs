@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use fabric::shares::RateLimiter;
+use fabric::RateLimiter;
 
 use crate::auth_failures::client_key;
 use crate::failure::Failure;

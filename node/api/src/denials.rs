@@ -75,7 +75,7 @@ impl RequestTrace {
 }
 
 fn sanitize(text: &str, bytes_max: usize) -> String {
-    if fabric::token::contains_token(text) {
+    if fabric::contains_token(text) {
         return "(token redacted)".to_owned();
     }
     text.chars().map(|c| if c.is_ascii_graphic() { c } else { '?' }).take(bytes_max).collect()

@@ -10,10 +10,8 @@ use axum::extract::{FromRequest, FromRequestParts, MatchedPath, Path, Query as U
 use axum::http::HeaderMap;
 use axum::http::header::IF_MATCH;
 use axum::http::request::Parts;
-use fabric::ids::IdempotencyKey;
-use fabric::json;
 use fabric::model::MachineState;
-use fabric::rpc::Refusal;
+use fabric::{IdempotencyKey, Refusal, json};
 use serde::de::DeserializeOwned;
 
 use super::backend::{Caller, Query, Read, Write};

@@ -24,11 +24,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::codes;
-use fabric::ids::{ClusterId, Digest, IdempotencyKey, MachineId, NodeId, OperationId, TokenId};
-use fabric::model::firewall::FirewallRule;
+use fabric::model::FirewallRule;
 use fabric::model::*;
-use fabric::rpc::Refusal;
+use fabric::{ClusterId, Digest, IdempotencyKey, MachineId, NodeId, OperationId, Refusal, TokenId, codes};
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use smartnode_kv::request::{KvRequestV1, KvResponseV1, PageV1};

@@ -13,10 +13,8 @@ use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HOST, ORIG
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, Uri};
 use axum::response::IntoResponse;
-use fabric::ids::TokenId;
 use fabric::model::Name;
-use fabric::shares::{RateLimiter, Share, Shares};
-use fabric::transport::CustomCertificate;
+use fabric::{BoxFuture, CustomCertificate, RateLimiter, Share, Shares, TokenId};
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
 use netvirt::budget::Account;
@@ -44,7 +42,6 @@ use crate::time_budget;
 use crate::shared::{ApiState, HandlerState};
 use crate::site_proxy;
 use crate::types::ALL_SITES;
-use fabric::rpc::BoxFuture;
 
 /// Path of the OpenAPI document, which is the same for all callers.
 pub(crate) const OPENAPI_PATH: &str = "/v1/openapi.json";
@@ -252,7 +249,7 @@ impl Gate {
             let mut hosts = headers.get_all(HOST).iter();
             let host = hosts.next().and_then(|value| value.to_str().ok()).unwrap_or_default();
             if host.is_empty() || hosts.next().is_some() || !self.is_allowed_host(transport, host) {
-                return Err(fabric::rpc::Refusal::new(
+                return Err(fabric::Refusal::new(
                     "denied",
                     format!("host name {host:?} is not allowed on the admin port"),
                 )
@@ -264,7 +261,7 @@ impl Gate {
         if let Some(origin) = headers.get(ORIGIN).map(text) {
             let authority = origin.split_once("://").map_or("", |(_, authority)| authority);
             if !self.is_allowed_host(transport, authority) {
-                return Err(fabric::rpc::Refusal::new(
+                return Err(fabric::Refusal::new(
                     "denied",
                     format!("cross-origin requests from {origin} are not allowed"),
                 )
@@ -498,7 +495,7 @@ fn too_many_requests() -> Failure {
 /// Rejects a URL that contains a token, since servers and proxies log URLs.
 fn reject_token_in_url(uri: &Uri) -> Result<(), Failure> {
     let parts = [uri.authority().map(|it| it.as_str()), uri.path_and_query().map(|it| it.as_str())];
-    if !parts.into_iter().flatten().any(fabric::token::contains_token) {
+    if !parts.into_iter().flatten().any(fabric::contains_token) {
         return Ok(());
     }
     Err(Failure::new("invalid", "the request URL contains a token, which may leak through logs")

@@ -214,7 +214,7 @@ fn all_field_bounds() -> impl Iterator<Item = (&'static str, Value)> {
     general_bounds().into_iter().chain(option_bounds()).chain(service_bounds()).chain(others)
 }
 
-/// Field bounds that the schema types do not express. They mirror the checks in `fabric::model::check` and the types.
+/// Field bounds that the schema types do not express. They mirror the checks in `fabric::model` and the types.
 fn general_bounds() -> Vec<(&'static str, Value)> {
     let between = |min: u64, max: u64| json!({ "minimum": min, "maximum": max });
     let items = |max: usize| json!({ "maxItems": max });

@@ -11,9 +11,7 @@ use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use fabric::rpc::Refusal;
-use fabric::shares::Shares;
-use fabric::transport::CustomCertificate;
+use fabric::{CustomCertificate, Refusal, Shares};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::ServerConfig;

@@ -7,7 +7,7 @@ use axum::extract::Request;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use axum::routing::get;
-use fabric::rpc::Refusal;
+use fabric::Refusal;
 
 use super::failure::{Class, Failure};
 use super::gate::OPENAPI_PATH;

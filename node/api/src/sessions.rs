@@ -12,8 +12,7 @@ use std::time::Duration;
 
 use axum::http::HeaderMap;
 use axum::http::header::{COOKIE, SEC_WEBSOCKET_PROTOCOL};
-use fabric::seams::random_bytes;
-use fabric::seams::real::KernelEntropy;
+use fabric::{KernelEntropy, random_bytes};
 use tokio::time::Instant;
 
 use crate::backend::SessionId;

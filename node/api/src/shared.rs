@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use fabric::model::Name;
-use fabric::rpc::BoxFuture;
-use fabric::shares::{Share, Shares};
+use fabric::{BoxFuture, Share, Shares};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::backend::{Caller, Result, Rights};

@@ -71,7 +71,7 @@ fn lost(site: &str, error: &dyn std::error::Error) -> Failure {
 }
 
 /// Closes a connection when `revoked` completes.
-pub(crate) fn until(revoked: fabric::rpc::BoxFuture<()>, mut remote: Duplex) -> Duplex {
+pub(crate) fn until(revoked: fabric::BoxFuture<()>, mut remote: Duplex) -> Duplex {
     let (outer, mut inner) = tokio::io::duplex(BUFFER_BYTES);
     tokio::spawn(async move {
         tokio::select! {
@@ -115,7 +115,7 @@ pub(crate) async fn forward(site: &str, stream: Duplex, mut request: Request<Bod
     Ok(response.map(Body::new))
 }
 
-type Responder<'a> = dyn Fn(Request<Body>) -> fabric::rpc::BoxFuture<Result<Response<Body>, Failure>> + Sync + 'a;
+type Responder<'a> = dyn Fn(Request<Body>) -> fabric::BoxFuture<Result<Response<Body>, Failure>> + Sync + 'a;
 
 /// One site's part of a list.
 enum Source<'a> {

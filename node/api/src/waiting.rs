@@ -102,7 +102,7 @@ pub(crate) fn machine_wait_reason(
             // The image lacks the executable, so rescheduling on another node cannot help.
             None if why
                 .as_ref()
-                .is_some_and(|why| fabric::reason::Code::NoExecutable.matches(fabric::reason::restart_cause(why))) =>
+                .is_some_and(|why| fabric::ReasonCode::NoExecutable.matches(fabric::restart_cause(why))) =>
             {
                 return Err(Failure::new("conflict", describe("unable to start"))
                     .hint(format!("smartnode machine update {name} -- COMMAND [ARG...]")));
@@ -174,7 +174,7 @@ fn describe_without_status(awaited: AwaitedState, name: &Name, node: &Name) -> S
 
 /// The error for a running machine or service whose published ports no node could open.
 pub(crate) fn ports_error(kind: &str, name: &str, reason: &str) -> Failure {
-    fabric::rpc::Refusal::new("conflict", format!("no node could open the published ports of {kind} {name} ({reason})"))
+    fabric::Refusal::new("conflict", format!("no node could open the published ports of {kind} {name} ({reason})"))
         .field("publish", name)
         .hint("stop the process that uses the port, or publish a different port")
         .into()

@@ -1,7 +1,7 @@
 //! The audit log as JSON lines, and offline verification of its hash chain.
 
-use fabric::ids::{Digest, NodeId};
 use fabric::model::Name;
+use fabric::{Digest, NodeId};
 use raft_store::state::AuditEntry;
 use serde::{Deserialize, Serialize};
 

@@ -18,11 +18,10 @@ use std::collections::BTreeSet;
 use std::io::{self, Read};
 
 use fabric::extension::{Extensible, ExtensionV1};
-use fabric::ids::{ClusterId, Digest};
 use fabric::limits::CHUNK_BYTES;
 use fabric::model::Name;
-use fabric::records;
 use fabric::wire::{self, HEADER_BYTES, Record, WireError};
+use fabric::{ClusterId, Digest, records};
 use raft_store::limits::{FEATURE_LEVEL, feature_level_of};
 use raft_store::snapshot::{Reader, SnapshotEnd, SnapshotError};
 use raft_store::state::{Settings, State};

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use fabric::Refusal;
 use fabric::human::{count, with_causes};
-use fabric::rpc::Refusal;
 use futures_util::{Stream, StreamExt, pin_mut};
 use smartnode_storage::repository::{
     ArchiveBuilder, Backup, BackupEnv, BackupWriter, CLUSTER_PREFIX, LockHolder, ObjectStore, RepoError, Repository,

@@ -6,8 +6,7 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use fabric::human;
-use fabric::ids::Digest;
+use fabric::{Digest, human};
 use smartnode_api_types::limits::DENIALS_DEFAULT;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{DeniedRequest, List};

@@ -1,6 +1,6 @@
 //! Chooses the name under which a login is saved, so that it does not overwrite another identity's token.
 
-use fabric::token::api::ApiToken;
+use fabric::ApiToken;
 use smartnode_api_types::failure::Class;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::WhoAmI;

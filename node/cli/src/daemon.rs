@@ -11,7 +11,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use clap::Args;
-use fabric::rpc::BoxFuture;
+use fabric::BoxFuture;
 use futures_util::future::LocalBoxFuture;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use smartnode_api_types::client::{Address, Client};

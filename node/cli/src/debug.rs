@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use clap::Subcommand;
-use fabric::{binaries, human};
+use fabric::human;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde::Serialize;
@@ -191,7 +191,8 @@ async fn query_daemon(client: &mut Client, missing: &mut Vec<String>) -> Vec<(St
 fn host_info() -> Vec<u8> {
     let outputs = HOST_INFO_COMMANDS.into_iter().filter_map(|command| {
         let (program, arguments) = command.split_once(' ')?;
-        let output = Command::new(binaries::find(program)).args(arguments.split(' ')).stdin(Stdio::null()).output();
+        let output =
+            Command::new(fabric::find_binary(program)).args(arguments.split(' ')).stdin(Stdio::null()).output();
         Some([format!("$ {command}\n").into_bytes(), output.ok()?.stdout, b"\n".to_vec()].concat())
     });
     outputs.flatten().collect()

@@ -22,8 +22,7 @@ pub(crate) fn init(matches: &ArgMatches) {
     let option = |id: &str| {
         let value = matches.get_raw(id)?.next()?.to_str()?;
         let is_typed = matches.value_source(id) == Some(ValueSource::CommandLine);
-        (is_typed && !fabric::token::contains_token(value))
-            .then(|| format!("--{} {}", id.replace('_', "-"), quote(value)))
+        (is_typed && !fabric::contains_token(value)).then(|| format!("--{} {}", id.replace('_', "-"), quote(value)))
     };
     let options = |ids: &[&str]| -> Vec<String> { ids.iter().copied().filter_map(option).collect() };
     // In these commands `--site` names a destination, and not where the command runs.

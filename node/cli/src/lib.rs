@@ -126,7 +126,7 @@ pub fn main(daemon: Daemon) -> ExitCode {
     }
     let cli = match parse(std::env::args_os()) {
         Ok(cli) => cli,
-        Err(error) if fabric::token::contains_token(&error.to_string()) => {
+        Err(error) if fabric::contains_token(&error.to_string()) => {
             let message = "unexpected token on the command line (value hidden)";
             return exit_code(
                 Err(CliError::new(Exit::Usage, message)

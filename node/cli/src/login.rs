@@ -3,7 +3,7 @@
 use std::io::{IsTerminal, stdin};
 
 use clap::{Args, Subcommand};
-use fabric::ids::Digest;
+use fabric::Digest;
 use serde::Serialize;
 use smartnode_api_types::client::Address;
 use smartnode_api_types::ops;

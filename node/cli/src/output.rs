@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use fabric::seams::{Clock, real::KernelClock};
+use fabric::{Clock, KernelClock};
 use serde::Serialize;
 use serde_json::json;
 use smartnode_api_types::types::List;

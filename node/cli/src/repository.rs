@@ -22,9 +22,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use fabric::human;
-use fabric::rpc::Refusal;
-use fabric::seams::real::{KernelClock, KernelEntropy};
+use fabric::{KernelClock, KernelEntropy, Refusal, human};
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::json;

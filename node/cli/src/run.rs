@@ -3,9 +3,7 @@
 mod one_off;
 
 use clap::Args;
-use fabric::ids::Digest;
-use fabric::seams::random_bytes;
-use fabric::seams::real::KernelEntropy;
+use fabric::{Digest, KernelEntropy, random_bytes};
 use smartnode_settings::error::CliError;
 use smartnode_storage::registry::Reference;
 

@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use fabric::identity::Trust;
+use fabric::Trust;
 use serde::de::DeserializeOwned;
 use smartnode_api_types::client::{Address, Client};
 use smartnode_api_types::failure::{Class, Failure};
@@ -49,7 +49,7 @@ const CONTAINER_SECRETS_DIR: &str = "/run/secrets";
 /// rejects an empty file, and a token passed in place of the path.
 pub(crate) fn read_token_file(path: &Path) -> Result<String, CliError> {
     use std::os::unix::fs::MetadataExt;
-    if fabric::token::contains_token(&path.to_string_lossy()) {
+    if fabric::contains_token(&path.to_string_lossy()) {
         return Err(CliError::new(Exit::Usage, "invalid --token-file: expected a file path, got a token")
             .hint("write the token into a file that only you can read, or pipe it in: --token-file -"));
     }
@@ -119,7 +119,7 @@ impl Session {
             None if matches!(address, Address::Tls(_)) || address.is_insecure() => None,
             None => local_token(&data_dir),
         };
-        let has_api_token = token.as_ref().is_some_and(|token| token.starts_with(fabric::token::api::PREFIX));
+        let has_api_token = token.as_ref().is_some_and(|token| token.starts_with(fabric::API_TOKEN_PREFIX));
         let mut client = match &address {
             Address::Tls(_) => match &global.ca {
                 Some(ca) if ca.as_os_str() == SYSTEM_CAS => Client::new(address, token).with_system_cas()?,

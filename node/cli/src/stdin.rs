@@ -3,7 +3,7 @@
 use std::io::{self, BufRead, IsTerminal, Read, Write};
 
 use fabric::model::SECRET_BYTES_MAX;
-use fabric::token::{JoinToken, TokenError};
+use fabric::{JoinToken, TokenError};
 use nix::sys::termios::{LocalFlags, SetArg, SpecialCharacterIndices, Termios, tcgetattr, tcsetattr};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use netvirt::proxy::{self, ProxyTimeouts};
 use serde_json::json;
 use smartnode_api_types::client::Client;

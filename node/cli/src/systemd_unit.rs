@@ -7,7 +7,6 @@ use std::process::{self, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use fabric::binaries;
 use serde_json::json;
 use smartnode_settings::config::{DATA_DIR, text};
 use smartnode_settings::error::{CliError, Exit};
@@ -89,7 +88,7 @@ fn is_systemd_dir(directory: &Path) -> bool {
 
 /// Runs `systemctl VERB smartnode.service`. Returns `None` if systemctl cannot be run.
 fn systemctl(verb: &str) -> Option<process::Output> {
-    Command::new(binaries::find("systemctl")).args([verb, UNIT_NAME]).stdin(Stdio::null()).output().ok()
+    Command::new(fabric::find_binary("systemctl")).args([verb, UNIT_NAME]).stdin(Stdio::null()).output().ok()
 }
 
 /// Whether this `systemctl is-active` state means that the unit has a process or is about to.
@@ -115,7 +114,7 @@ fn reload_systemd(directory: &Path) {
     if !is_systemd_dir(directory) {
         return;
     }
-    match Command::new(binaries::find("systemctl")).arg("daemon-reload").status() {
+    match Command::new(fabric::find_binary("systemctl")).arg("daemon-reload").status() {
         Ok(status) if status.success() => info("reloaded systemd units"),
         _ => info("warning: failed to reload systemd units; run: systemctl daemon-reload"),
     }

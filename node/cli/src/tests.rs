@@ -687,7 +687,7 @@ async fn wait_returns_on_success_and_reports_failed_move() {
         server.fake.update_state(|state| {
             let operation = state.operation.as_mut().unwrap();
             operation.state = smartnode_api_types::backend::OperationState::Failed;
-            operation.error = Some(fabric::rpc::Refusal::new(fabric::codes::CAPACITY, "n2 is full"));
+            operation.error = Some(fabric::Refusal::new(fabric::codes::CAPACITY, "n2 is full"));
         });
     };
     let (moved, ()) = tokio::join!(moving, fail_move);

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use fabric::human;
-use fabric::model;
+use fabric::{human, model};
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{ApiToken, CreateApiToken, CreateToken, Role, Token};
 use smartnode_settings::error::{CliError, Exit, Result};
@@ -278,10 +277,10 @@ async fn list(session: &mut Session, is_api: bool) -> Result<()> {
 
 /// Resolves a token ID or an API token's name to an ID. Fails if the name is unknown or ambiguous.
 async fn resolve_id(session: &mut Session, text: String) -> Result<String> {
-    if text.parse::<fabric::ids::TokenId>().is_ok() {
+    if text.parse::<fabric::TokenId>().is_ok() {
         return Ok(text);
     }
-    if fabric::token::contains_token(&text) {
+    if fabric::contains_token(&text) {
         return Err(usage_error("expected a token ID or name, got a secret token", "smartnode token list"));
     }
     let mut tokens = list_all(session, ops::ListApiTokens::at().full_page()).await?.items;

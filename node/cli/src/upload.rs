@@ -5,8 +5,7 @@
 
 use std::io::{self, Read};
 
-use fabric::human;
-use fabric::ids::Digest;
+use fabric::{Digest, human};
 use fastcdc::v2020::StreamCDC;
 use smartnode_api_types::limits::{API_BULK_TIMEOUT, UPLOAD_CHUNK_BYTES_MAX};
 use smartnode_api_types::ops;

@@ -11,7 +11,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use fabric::model::{NatInfo, NodeState};
-use fabric::seams::{Seams, Udp};
+use fabric::{Seams, Udp};
 use smartnode_settings::cluster_file::{ClusterFile, HostRecord};
 use smartnode_settings::config::NodeOptions;
 use smartnode_settings::error::{CliError, Exit};

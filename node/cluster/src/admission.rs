@@ -7,14 +7,12 @@
 
 use std::net::SocketAddr;
 
-use fabric::identity::CaKey;
-use fabric::ids::{Digest, NodeId, TokenId};
 use fabric::limits::CERTIFICATE_TTL;
 use fabric::model::{NodeRecord, Role, Tombstone};
-use fabric::rpc::{Kind, Peer, Refusal};
-use fabric::token::JoinToken;
-use fabric::transport::join::{JoinRequest, JoinResponse, RenewRequest, RenewResponse};
-use fabric::wire;
+use fabric::{
+    CaKey, Digest, JoinRequest, JoinResponse, JoinToken, NodeId, Peer, Refusal, RenewRequest, RenewResponse, RpcKind,
+    TokenId, wire,
+};
 use raft_store::command::{Actor, Command, Outcome};
 use raft_store::state::CaRecord;
 
@@ -25,7 +23,7 @@ use crate::starting::{Starting, require_started};
 /// Maximum number of peer addresses sent to a joining node.
 const PEERS_MAX: usize = 16;
 /// Like [`ISSUE_RPC`], but requests a certificate from the new CA during a CA rotation.
-pub(crate) const ISSUE_NEWEST: Kind = 396;
+pub(crate) const ISSUE_NEWEST: RpcKind = 396;
 
 /// Selects the signing CA during a rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

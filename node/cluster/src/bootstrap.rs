@@ -9,14 +9,12 @@ mod local;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use fabric::identity::{CaKey, Credentials, IdentityError, NodeKey, Trust};
-use fabric::ids::ClusterId;
 use fabric::limits::CERTIFICATE_TTL;
 use fabric::model::{Capacity, Labels, Name, NodeRecord, Role};
-use fabric::seams::{Disk, Seams, random_bytes};
-use fabric::token::JoinToken;
-use fabric::transport::join::{self, JoinError, JoinResponse, Joiner};
-use fabric::wire;
+use fabric::{
+    CaKey, ClusterId, Credentials, Disk, IdentityError, JoinError, JoinResponse, JoinToken, Joiner, NodeKey, Seams,
+    Trust, random_bytes, wire,
+};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use raft_store::command::{Actor, Ca, Command, Envelope};
@@ -194,7 +192,7 @@ pub async fn refresh_peers(seams: &Seams, peers: &[SocketAddr]) -> Result<(), Bo
     let trust = load_trust(disk, &credentials)?;
     let (mut members, mut last_error) = (Vec::new(), BootstrapError::NoPeer);
     for peer in peers {
-        match join::identify_voter(seams, *peer, &trust, &key).await {
+        match fabric::identify_voter(seams, *peer, &trust, &key).await {
             Ok(node) => members.push((node, peer.to_string())),
             Err(error) => {
                 tracing::warn!(%peer, reason = %error, "failed to find a cluster member at this address");
@@ -245,7 +243,7 @@ async fn try_peers(
     joiner: &Joiner,
     retryable: &mut Vec<SocketAddr>,
 ) -> Result<JoinResponse, BootstrapError> {
-    let request = async |peer: SocketAddr| (peer, join::request_join(seams, peer, token, key, joiner.clone()).await);
+    let request = async |peer: SocketAddr| (peer, fabric::request_join(seams, peer, token, key, joiner.clone()).await);
     let (mut remaining, mut pending) = (peers.iter(), FuturesUnordered::new());
     let (mut refused, mut last_error) = (None, BootstrapError::NoPeer);
     loop {
@@ -347,7 +345,7 @@ fn save_membership(
 
 #[cfg(test)]
 mod tests {
-    use fabric::rpc::Refusal;
+    use fabric::Refusal;
     use raft_store::codes;
 
     use super::*;

@@ -9,10 +9,8 @@
 
 use std::time::Duration;
 
-use fabric::ids::NodeId;
 use fabric::model::Role;
-use fabric::rpc::{Kind, Peer, Refusal, Router};
-use fabric::{human, records, wire};
+use fabric::{NodeId, Peer, Refusal, RpcKind, RpcRouter, human, records, wire};
 use futures_util::future::join_all;
 use raft_store::command::CaCommand;
 use raft_store::state::{CaRecord, State, Topic};
@@ -25,7 +23,7 @@ use crate::rpc::{self, IssueResponseV1};
 use crate::starting::{Starting, require_started};
 
 /// Installs a CA change on a node.
-const INSTALL_CA: Kind = 395;
+const INSTALL_CA: RpcKind = 395;
 /// Long enough for the receiving node to take a ledger snapshot.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -47,7 +45,7 @@ pub struct InstallCaV1 {
 records!(InstallCaV1 = (639, 1));
 
 /// Registers the `INSTALL_CA` handler.
-pub(crate) fn register(router: &mut Router, identity: &Starting<Identity>) {
+pub(crate) fn register(router: &mut RpcRouter, identity: &Starting<Identity>) {
     let identity = identity.clone();
     router.on(INSTALL_CA, move |peer, body| serve_install(identity.clone(), peer, body));
 }

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::ids::NodeId;
-use fabric::rpc::{CallError, Kind, Refusal, Rpc};
-use fabric::transport::{Class, Stream};
+use fabric::{CallError, ConnectionClass, NodeId, Refusal, Rpc, RpcKind, Stream};
 
 use crate::cluster::Cluster;
 
@@ -13,7 +11,13 @@ const SHORT_ID_DIGITS: usize = 10;
 
 impl Cluster {
     /// Sends a request to a node.
-    pub async fn call(&self, node: NodeId, kind: Kind, body: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, Refusal> {
+    pub async fn call(
+        &self,
+        node: NodeId,
+        kind: RpcKind,
+        body: Vec<u8>,
+        timeout: Duration,
+    ) -> Result<Vec<u8>, Refusal> {
         self.transport().call(node, kind, body, timeout).await.map_err(|error| self.to_refusal(error))
     }
 
@@ -21,8 +25,8 @@ impl Cluster {
     pub async fn open_stream(
         &self,
         node: NodeId,
-        class: Class,
-        kind: Kind,
+        class: ConnectionClass,
+        kind: RpcKind,
         header: Vec<u8>,
         timeout: Duration,
     ) -> Result<Stream, Refusal> {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 
 use crate::admission::{self, Issuer};
 use crate::cluster::sleep_or_shutdown;

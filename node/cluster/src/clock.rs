@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::ids::NodeId;
-use fabric::membership::Contact;
-use fabric::rpc::{Kind, Refusal, Rpc};
-use fabric::{records, wire};
+use fabric::{NodeId, PeerContact, Refusal, Rpc, RpcKind, records, wire};
 use futures_util::future::join_all;
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -14,7 +11,7 @@ use crate::rpc;
 use crate::starting::{Starting, require_started};
 
 /// Requests a node's wall clock time.
-pub(crate) const CLOCK: Kind = 340;
+pub(crate) const CLOCK: RpcKind = 340;
 /// Number of peers to query. The median of three tolerates one wrong clock.
 const PEERS_MAX: usize = 3;
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -37,7 +34,7 @@ pub(crate) async fn serve(starting: Starting<Cluster>) -> Result<Vec<u8>, Refusa
 pub async fn clock_ahead_ms(cluster: &Cluster) -> Option<i64> {
     // Skip peers that would cost a node behind NAT a new connection.
     let quiet = cluster.gossip().quiet_nodes();
-    let is_near = |node: &NodeId| *node != cluster.me() && !matches!(quiet.contact(*node), Contact::Via(_));
+    let is_near = |node: &NodeId| *node != cluster.me() && !matches!(quiet.contact(*node), PeerContact::Via(_));
     let others = cluster.membership().active().into_keys().filter(is_near);
     let offsets = join_all(others.take(PEERS_MAX).map(|node| measure_offset(cluster, node))).await;
     median(offsets.into_iter().flatten().collect())

@@ -26,12 +26,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use fabric::identity::{NodeKey, verify_signature};
-use fabric::ids::NodeId;
-use fabric::rpc::{CallError, Kind, Refusal};
-use fabric::seams::{Clock, Disk};
-use fabric::transport::Transport;
-use fabric::{records, wire};
+use fabric::{CallError, Clock, Disk, NodeId, NodeKey, Refusal, RpcKind, Transport, records, verify_signature, wire};
 use futures_util::future::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -44,11 +39,11 @@ use super::rpc;
 use crate::start::StartError;
 
 /// Requests the incarnation that listens at an address.
-const IDENTIFY: Kind = 320;
+const IDENTIFY: RpcKind = 320;
 /// Asks a peer to send [`IDENTIFY`] to the requester's last known address.
-const PROBE: Kind = 321;
+const PROBE: RpcKind = 321;
 /// Stores a signed response with a peer, for another incarnation to pick up.
-const DEPOSIT: Kind = 322;
+const DEPOSIT: RpcKind = 322;
 
 /// A signature covers this prefix and the requester's and responder's incarnations.
 const SIGNATURE_PREFIX: &[u8] = b"smartnode life v1";
@@ -366,8 +361,7 @@ pub fn cloned_error(other: SocketAddr, data_dir: &Path) -> CliError {
 
 #[cfg(test)]
 mod tests {
-    use fabric::seams::Entropy;
-    use fabric::seams::real::KernelClock;
+    use fabric::{Entropy, KernelClock};
 
     use super::*;
 

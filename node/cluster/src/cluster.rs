@@ -5,17 +5,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::events::Events;
-use fabric::gossip::{Gossip, States};
-use fabric::identity::SharedTrust;
-use fabric::ids::{ClusterId, Digest, IdempotencyKey, MachineId, NodeId};
 use fabric::limits::CALL_TIMEOUT;
-use fabric::membership::Membership;
 use fabric::model::{MachineRecord, Name, Role};
-use fabric::rpc::{CallError, Kind, Refusal, Rpc};
-use fabric::seams::{Clock, Seams};
-use fabric::transport::Transport;
 use fabric::wire::Record;
+use fabric::{
+    CallError, Clock, ClusterId, Digest, Events, Gossip, GossipStates, IdempotencyKey, MachineId, Membership, NodeId,
+    Refusal, Rpc, RpcKind, Seams, SharedTrust, Transport,
+};
 use raft_store::command::{Actor, Command, Outcome};
 use raft_store::ledger::{Applied, Ledger};
 use raft_store::state::{State, Topic};
@@ -142,7 +138,7 @@ impl Cluster {
             membership: parts.membership.clone(),
             started: Instant::now(),
         };
-        let incarnation = u64::from_le_bytes(fabric::seams::random_bytes(&*parts.seams.entropy));
+        let incarnation = u64::from_le_bytes(fabric::random_bytes(&*parts.seams.entropy));
         Cluster(Arc::new(Inner {
             merge_store: MergeStore::new(Box::new(env), parts.seams.disk.clone(), incarnation),
             started: Instant::now(),
@@ -301,7 +297,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns the first refusal other than `not-ready`, or `unreachable` if no voter handles the request.
-    pub async fn call_voters<T: Record>(&self, kind: Kind, request: Vec<u8>) -> Result<T, Refusal>
+    pub async fn call_voters<T: Record>(&self, kind: RpcKind, request: Vec<u8>) -> Result<T, Refusal>
     where
         T::Archived: for<'a> rkyv::bytecheck::CheckBytes<rkyv::api::high::HighValidator<'a, rkyv::rancor::Error>>
             + rkyv::Deserialize<T, rkyv::api::high::HighDeserializer<rkyv::rancor::Error>>,
@@ -410,7 +406,7 @@ impl Cluster {
     }
 
     /// The state that every node gossips.
-    pub fn gossip_states(&self) -> Arc<States> {
+    pub fn gossip_states(&self) -> Arc<GossipStates> {
         self.gossip().states()
     }
 }

@@ -10,10 +10,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use fabric::ids::NodeId;
 use fabric::model::RaftRole;
-use fabric::rpc::{Kind, Peer, Refusal, Router};
-use fabric::{records, wire};
+use fabric::{NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use futures_util::future::join_all;
 use rkyv::{Archive, Deserialize, Serialize};
 use tokio::time::Instant;
@@ -23,7 +21,7 @@ use crate::rpc;
 use crate::starting::{Starting, require_started};
 
 /// Requests the nodes that a voter presumes to be booting.
-pub(crate) const BOOTING_NODES: Kind = 392;
+pub(crate) const BOOTING_NODES: RpcKind = 392;
 /// The feature level from which voters serve [`BOOTING_NODES`].
 const BOOTING_NODES_LEVEL: u32 = 5;
 /// How long volume failover waits for a primary to boot after a cold start.
@@ -89,7 +87,7 @@ async fn query_voters(cluster: &Cluster) -> Vec<BootingNodesV1> {
 }
 
 /// Serves [`BOOTING_NODES`].
-pub(crate) fn register(router: &mut Router, starting: &Starting<Cluster>) {
+pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Cluster>) {
     let starting = starting.clone();
     router.on(BOOTING_NODES, move |peer, _| serve(starting.clone(), peer));
 }

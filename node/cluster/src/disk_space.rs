@@ -19,10 +19,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
-use fabric::ids::MachineId;
 use fabric::model::{Capacity, NodeState};
-use fabric::reason::NodeCapacity;
-use fabric::rpc::Refusal;
+use fabric::{MachineId, NodeCapacity, Refusal};
 use smartnode_storage::space::{DiskSpace, watermarks};
 
 /// The disk space state, published to the rest of the node.

@@ -1,10 +1,10 @@
 //! Ledger records and machine statuses shared by unit tests.
 
-use fabric::ids::{Digest, MachineId, NodeId, VolumeId};
 use fabric::model::{
     MachineRecord, MachineSpec, MachineState, MachineStatus, Placement, Rollout, ServiceRecord, ServiceSpec,
     VolumePrimary, VolumeRecord,
 };
+use fabric::{Digest, MachineId, NodeId, VolumeId};
 use smartnode_runtime::{FreezeReasons, ObservedMachine};
 
 /// A confirmed placement.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use fabric::ids::{MachineId, NodeId};
+use fabric::{MachineId, NodeId};
 
 use crate::cluster::Cluster;
 

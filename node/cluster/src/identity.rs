@@ -3,10 +3,8 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use fabric::identity::{Credentials, IdentityError, Trust};
-use fabric::ids::Digest;
 use fabric::model::Role;
-use fabric::seams::Disk;
+use fabric::{Credentials, Digest, Disk, IdentityError, Trust};
 use smartnode_settings::config::CA_FILE;
 
 use crate::cluster::Cluster;

@@ -6,8 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use async_trait::async_trait;
-use fabric::ids::NodeId;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal};
 
 /// Data that no remaining node has.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

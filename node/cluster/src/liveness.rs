@@ -1,7 +1,6 @@
 //! Derives a node's liveness from membership and gossip.
 
-use fabric::ids::NodeId;
-use fabric::membership::State as MemberState;
+use fabric::{MemberState, NodeId};
 use smartnode_api_types::backend::Liveness;
 
 use crate::address::reports_unreachable;

@@ -5,11 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::NodeId;
 use fabric::limits::{ANCHORS_MAX, RELAYED_REPORTED_MAX};
-use fabric::membership::{QuietNode, QuietNodes, State};
 use fabric::model::NatInfo;
-use fabric::transport::data::DataPath;
+use fabric::{DataPath, MemberState, NodeId, QuietNode, QuietNodes};
 
 use crate::cluster::{Cluster, sleep_or_shutdown};
 use crate::host::Host;
@@ -57,7 +55,7 @@ fn quiet_nodes(cluster: &Cluster, behind_nat: &BTreeMap<NodeId, NatInfo>) -> Qui
     let (status, members) = (cluster.ledger().status(), cluster.membership().members().borrow().clone());
     let votes = |node: &NodeId| status.voters.contains(node) || status.witnesses.contains(node);
     let is_alive =
-        |node: &NodeId| *node == cluster.me() || members.get(node).is_some_and(|it| it.state == State::Alive);
+        |node: &NodeId| *node == cluster.me() || members.get(node).is_some_and(|it| it.state == MemberState::Alive);
     let nodes = behind_nat
         .iter()
         .filter(|(node, _)| !votes(node))

@@ -9,11 +9,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use fabric::ids::{Digest, IdempotencyKey, NodeId, OperationId};
 use fabric::limits::OPERATIONS_MAX;
 use fabric::model::Name;
-use fabric::rpc::Refusal;
-use fabric::seams::{Clock, Entropy, random_bytes};
+use fabric::{Clock, Digest, Entropy, IdempotencyKey, NodeId, OperationId, Refusal, random_bytes};
 use raft_store::codes;
 use smartnode_api_types::backend::{OperationState, OperationView};
 use smartnode_api_types::types::{INITIAL_PHASE, MachineMove, VolumeMove};
@@ -394,7 +392,7 @@ impl Drop for Progress {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fabric::seams::real::{KernelClock, KernelEntropy};
+    use fabric::{KernelClock, KernelEntropy};
 
     fn operations() -> Arc<Operations> {
         Operations::new(NodeId([7; 32]), Arc::new(KernelClock), Arc::new(KernelEntropy))

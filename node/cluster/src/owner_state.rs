@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::NodeRecord;
 use raft_store::state::State;
 
@@ -37,8 +37,8 @@ pub fn owner_states(cluster: &Cluster) -> BTreeMap<NodeId, OwnerState> {
             return OwnerState::Alive;
         }
         match members.get(&node).map(|member| member.state) {
-            Some(fabric::membership::State::Alive) => OwnerState::Alive,
-            Some(fabric::membership::State::Down) if !absent => OwnerState::Dead,
+            Some(fabric::MemberState::Alive) => OwnerState::Alive,
+            Some(fabric::MemberState::Down) if !absent => OwnerState::Dead,
             // A node not seen since this daemon started counts as dead only after the startup grace period.
             None if !absent && cluster.has_settled() => OwnerState::Dead,
             _ => OwnerState::Away,

@@ -5,8 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::NodeId;
-use fabric::seams::Disk;
+use fabric::{Disk, NodeId};
 use raft_store::ledger::Ledger;
 use smartnode_settings::cluster_file::{ClusterFile, PEERS_MAX};
 

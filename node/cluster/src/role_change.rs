@@ -7,9 +7,8 @@
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use fabric::human;
 use fabric::model::{NodeRecord, RaftRole, Role};
-use fabric::rpc::{BoxFuture, Refusal};
+use fabric::{BoxFuture, Refusal, human};
 use raft_store::command::{RoleCommand, RoleStep};
 use raft_store::state::{State, Topic};
 use tokio::time::{Instant, sleep};

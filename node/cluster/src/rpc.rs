@@ -4,48 +4,46 @@
 
 use std::net::SocketAddr;
 
-use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::model::{MachineStatus, Tombstone, Vni};
-use fabric::records;
-use fabric::rpc::{Kind, Refusal};
 use fabric::wire::{self, Record};
+use fabric::{Digest, MachineId, NodeId, Refusal, RpcKind, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Requests the status of machines from a node.
-pub const STATUS_RPC: Kind = 300;
+pub const STATUS_RPC: RpcKind = 300;
 /// Requests all of a node's tombstones.
-pub(crate) const TOMBSTONES_RPC: Kind = 301;
+pub(crate) const TOMBSTONES_RPC: RpcKind = 301;
 /// Requests a certificate from a voter.
-pub(crate) const ISSUE_RPC: Kind = 302;
+pub(crate) const ISSUE_RPC: RpcKind = 302;
 /// Requests a signed tombstone from a voter. Same response as [`TOMBSTONES_RPC`].
-pub(crate) const REVOKE_RPC: Kind = 303;
+pub(crate) const REVOKE_RPC: RpcKind = 303;
 /// Requests a move destination for a machine from a voter, since workers do not have other nodes' records.
-pub const FIND_NODE_RPC: Kind = 304;
+pub const FIND_NODE_RPC: RpcKind = 304;
 
 /// Queries a voter for the images that the ledger references, since workers do not get this list.
-pub const IMAGE_REFS_RPC: Kind = 305;
+pub const IMAGE_REFS_RPC: RpcKind = 305;
 
 /// Requests a node's state of a network.
-pub const NETWORK_RPC: Kind = 306;
+pub const NETWORK_RPC: RpcKind = 306;
 
 /// An exec stream, in the frames of `api::frames`.
-pub const EXEC_STREAM: Kind = 350;
+pub const EXEC_STREAM: RpcKind = 350;
 /// A stream of a machine's log lines.
-pub const LOGS_STREAM: Kind = 351;
+pub const LOGS_STREAM: RpcKind = 351;
 /// A stream to a TCP port of a machine.
-pub const CONNECT_STREAM: Kind = 352;
+pub const CONNECT_STREAM: RpcKind = 352;
 /// A datagram stream to a machine's UDP port. Same header as [`CONNECT_STREAM`].
-pub const DATAGRAMS_STREAM: Kind = 360;
+pub const DATAGRAMS_STREAM: RpcKind = 360;
 /// As [`CONNECT_STREAM`], for a machine that is starting: the stream is accepted as soon as the machine is ready.
-pub const CONNECT_WHEN_READY_STREAM: Kind = 361;
+pub const CONNECT_WHEN_READY_STREAM: RpcKind = 361;
 /// A stream of an image's chunks.
-pub const IMAGE_STREAM: Kind = 353;
+pub const IMAGE_STREAM: RpcKind = 353;
 /// Requests a move from a machine's owner and streams its progress.
-pub const MOVE_STREAM: Kind = 355;
+pub const MOVE_STREAM: RpcKind = 355;
 /// A stream that carries a machine's writable layer.
-pub const LAYER_STREAM: Kind = 354;
+pub const LAYER_STREAM: RpcKind = 354;
 /// A stream that carries the memory of a virtual machine.
-pub const MEMORY_STREAM: Kind = 382;
+pub const MEMORY_STREAM: RpcKind = 382;
 
 /// Maximum number of digests in one [`IMAGE_REFS_RPC`] request.
 pub const IMAGE_REFS_MAX: usize = 1024;
@@ -249,7 +247,7 @@ where
 ///
 /// # Errors
 /// `denied` for a worker.
-pub fn require_voter(peer: fabric::rpc::Peer) -> Result<(), Refusal> {
+pub fn require_voter(peer: fabric::Peer) -> Result<(), Refusal> {
     match peer.role {
         fabric::model::Role::Voter => Ok(()),
         _ => {

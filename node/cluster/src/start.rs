@@ -3,11 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use fabric::identity::{Credentials, IdentityError, KEY_FILE, NodeKey, Trust};
-use fabric::ids::NodeId;
 use fabric::model::Labels;
-use fabric::seams::Disk;
-use fabric::transport::TransportError;
+use fabric::{Credentials, Disk, IdentityError, KEY_FILE, NodeId, NodeKey, TransportError, Trust};
 use raft_store::ledger::StartError as LedgerStartError;
 use smartnode_settings::cluster_file::{ClusterFile, DataDirError};
 use thiserror::Error;

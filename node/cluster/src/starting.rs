@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use fabric::rpc::Refusal;
+use fabric::Refusal;
 
 /// A component that is available once the node has started.
 pub type Starting<T> = Arc<OnceLock<Arc<T>>>;

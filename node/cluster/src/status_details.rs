@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use fabric::MachineId;
 use fabric::extension::ExtensionV1;
-use fabric::ids::MachineId;
 use fabric::model::{Health, MachineState, MachineStatus, Metric, StatusDetails};
 use fabric::wire::{self, HEADER_BYTES, WireError};
 use serde::de::DeserializeOwned;

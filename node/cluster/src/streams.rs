@@ -2,9 +2,8 @@
 
 use std::io;
 
-use fabric::rpc::Refusal;
-use fabric::transport::{Stream, StreamRequest};
 use fabric::wire::{self, HEADER_BYTES};
+use fabric::{Refusal, Stream, StreamRequest};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// Accepts a peer's stream if `prepared` is `Ok`, and otherwise refuses it with that error.

@@ -4,9 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::NodeId;
-use fabric::rpc::Rpc;
-use fabric::wire;
+use fabric::{NodeId, Rpc, wire};
 use raft_store::state::Topic;
 
 use crate::identity::Identity;

@@ -4,8 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use fabric::model::Role;
-use fabric::rpc::{BoxFuture, Router};
-use fabric::transport::StreamRouter;
+use fabric::{BoxFuture, RpcRouter, StreamRouter};
 use smartnode_settings::cluster_file::ClusterFile;
 
 use crate::address::tracking;
@@ -22,7 +21,7 @@ use crate::{
 };
 
 pub fn register(
-    router: &mut Router,
+    router: &mut RpcRouter,
     streams: &mut StreamRouter,
     cluster: &Starting<Cluster>,
     identity: &Starting<Identity>,

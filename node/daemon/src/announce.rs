@@ -122,7 +122,7 @@ pub(crate) async fn announce(cluster: Cluster, lease: Lease, offered: Capacity, 
 
 #[cfg(test)]
 mod tests {
-    use fabric::ids::NodeId;
+    use fabric::NodeId;
 
     use super::*;
 

@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use fabric::rpc::BoxFuture;
-use fabric::transport::Transport;
+use fabric::{BoxFuture, Transport};
 use smartnode_agent::{Agent, AgentHooks, AgentParts};
 use smartnode_api::{Backends, LocalServer};
 use smartnode_cluster::{Cluster, Host, Requests};

@@ -12,15 +12,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::human;
-use fabric::identity::{CERTIFICATE_FILE, IdentityError, KEY_FILE};
 use fabric::limits::ABSENCE_DEFAULT;
 use fabric::model::{Capacity, Pressure, Subnet};
-use fabric::retry::retry;
-use fabric::rpc::BoxFuture;
-use fabric::seams::{Clock, Disk, Seams, real};
-use fabric::token::JoinToken;
-use fabric::transport::join::JoinError;
+use fabric::{
+    BoxFuture, CERTIFICATE_FILE, Clock, Disk, IdentityError, JoinError, JoinToken, KEY_FILE, Seams, human, retry,
+};
 use netvirt::plane::Plane;
 use smartnode_agent::Agent;
 use smartnode_api::{AdminPort, PortConfig, PortError};
@@ -82,7 +78,8 @@ fn with_disk_full_hint(error: CliError, data_dir: &Path) -> CliError {
 
 async fn run_node(options: NodeOptions, start: StartMode) -> Result<(), CliError> {
     restart::reap_inherited_children().await;
-    let seams = real::seams(&options.data_dir).map_err(|error| CliError::unusable_path(&options.data_dir, &error))?;
+    let seams =
+        fabric::host_seams(&options.data_dir).map_err(|error| CliError::unusable_path(&options.data_dir, &error))?;
     let lock = retry_while_busy(|| lock_data_dir(&options.data_dir)).await?;
     check_not_removed(&seams, &options)?;
     let host = ThisHost::new(&options.data_dir)
@@ -100,7 +97,7 @@ async fn run_node(options: NodeOptions, start: StartMode) -> Result<(), CliError
         .map_err(|error| CliError::unusable_path(&options.data_dir, &error))?;
 
     let me = smartnode_cluster::member_id(&*seams.disk).map_err(|error| start_error(&error, &options.data_dir))?;
-    fabric::traffic_threads::enable();
+    fabric::enable_traffic_threads();
     let proxy = Manager::adopt(options.data_dir.clone()).await;
     let parts = build_host_services(&options, host, me, seams.clock.clone(), proxy.handle())?;
     let config = NodeConfig {
@@ -370,7 +367,7 @@ async fn become_member(
 
 /// The address at which peers reach this node, as far as it is known at the start.
 fn initial_advertise_address(options: &NodeOptions, peer: Option<SocketAddr>) -> Result<SocketAddr, CliError> {
-    initial_address(&real::HostUdp, options, peer)
+    initial_address(&fabric::HostUdp, options, peer)
 }
 
 async fn resolve_peers(peers: &[String]) -> Result<Vec<SocketAddr>, CliError> {
@@ -394,7 +391,7 @@ async fn resolve_peers(peers: &[String]) -> Result<Vec<SocketAddr>, CliError> {
 fn build_host_services(
     options: &NodeOptions,
     host: ThisHost,
-    node: fabric::ids::NodeId,
+    node: fabric::NodeId,
     clock: Arc<dyn Clock>,
     ports: Arc<ProxyHandle>,
 ) -> Result<HostServices, CliError> {
@@ -634,7 +631,7 @@ fn identity_error(error: &dyn std::error::Error, identity: &IdentityError, data_
 }
 
 fn bootstrap_error(error: &BootstrapError, data_dir: &Path) -> CliError {
-    let refused = |refusal: &fabric::rpc::Refusal| {
+    let refused = |refusal: &fabric::Refusal| {
         let failure = Failure::from(refusal.clone());
         // An invalid token always counts as denied, whatever the class of the ledger's refusal.
         let exit = if refusal.code.starts_with("token-") { Exit::Denied } else { failure.class.into() };
@@ -684,7 +681,7 @@ mod tests {
     /// The options of a node whose data directory is `data`, and its seams.
     fn node(data: &Path, args: NodeArgs) -> (NodeOptions, Seams) {
         let paths = PathArgs { data_dir: Some(data.into()), config: None };
-        (NodeOptions::resolve(&paths, args).unwrap(), real::seams(data).unwrap())
+        (NodeOptions::resolve(&paths, args).unwrap(), fabric::host_seams(data).unwrap())
     }
 
     /// A member's cluster file.
@@ -696,7 +693,7 @@ mod tests {
             labels: Default::default(),
             feature_level: raft_store::limits::FEATURE_LEVEL,
         };
-        local.cluster_file(fabric::ids::ClusterId([1; 16]))
+        local.cluster_file(fabric::ClusterId([1; 16]))
     }
 
     #[test]

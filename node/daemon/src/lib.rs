@@ -19,13 +19,10 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::{Arc, RwLock};
 
-use fabric::events::Events;
-use fabric::gossip::{Gossip, GossipConfig};
-use fabric::identity::{self, Credentials, NodeKey, Trust};
-use fabric::membership::{Membership, MembershipConfig, boot_stamp};
-use fabric::rpc::BoxFuture;
-use fabric::seams::Seams;
-use fabric::transport::{Transport, TransportConfig};
+use fabric::{
+    BoxFuture, Credentials, Events, Gossip, GossipConfig, Membership, MembershipConfig, NodeKey, Seams, Transport,
+    TransportConfig, Trust, boot_stamp,
+};
 use raft_store::command::Envelope;
 use raft_store::ledger::{Ledger, LedgerConfig, Registration};
 use raft_store::limits::{FEATURE_LEVEL, feature_level_of};
@@ -76,10 +73,10 @@ struct TaskInputs {
 fn load_stored_state(seams: &Seams) -> Result<StoredState, StartError> {
     let disk = &*seams.disk;
     let mut file = ClusterFile::load(disk)?.ok_or(StartError::NotMember)?;
-    let key = NodeKey::load(disk)?.ok_or(StartError::Missing { file: identity::KEY_FILE })?;
+    let key = NodeKey::load(disk)?.ok_or(StartError::Missing { file: fabric::KEY_FILE })?;
     let credentials = Credentials::load(disk, key)?;
     check_move_markers(seams)?;
-    let credentials = credentials.ok_or(StartError::Missing { file: identity::CERTIFICATE_FILE })?;
+    let credentials = credentials.ok_or(StartError::Missing { file: fabric::CERTIFICATE_FILE })?;
     role::adopt_role(disk, &mut file, credentials.role())?;
     let trust = load_trust(disk, &credentials)?;
     let boot = boot_stamp(disk, &*seams.clock).map_err(|error| match error.kind() {

@@ -1,6 +1,6 @@
 //! Feeds the decoders of all messages between nodes with bytes that a hostile peer could send.
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use fabric::wire::{self, Record};
 use proptest::prelude::*;
 use smartnode_agent::messages::*;

@@ -6,9 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::NodeId;
-use fabric::transport::Class;
-use fabric::wire;
+use fabric::{ConnectionClass, NodeId, wire};
 use smartnode_agent::{Agent, READY_TIMEOUT};
 use smartnode_cluster::{
     CLIENT_ADDRESS_LEVEL, CONNECT_STREAM, CONNECT_WHEN_READY_STREAM, ConnectRequestV1, ConnectRequestV2,
@@ -36,7 +34,7 @@ pub fn dispatch(args: &[OsString], init_logging: fn(LogFormat)) -> Option<i32> {
     let run = || {
         smartnode_runtime::supervisor::detach()?;
         nix::sys::prctl::set_name(c"smartnode-proxy")?;
-        let threads = fabric::traffic_threads::count();
+        let threads = fabric::traffic_thread_count();
         let mut builder = if threads == 1 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
         let runtime = builder.worker_threads(threads).enable_all().build()?;
         let context = Context::new(data_dir.into(), node);
@@ -86,7 +84,7 @@ impl Backend for DaemonBackend {
             Some(client) => wire::encode(&ConnectRequestV2 { machine, port, client }),
             None => wire::encode(&ConnectRequestV1 { machine, port }),
         };
-        let opened = cluster.transport().open_stream(node, Class::Published, rpc, header, timeout).await;
+        let opened = cluster.transport().open_stream(node, ConnectionClass::Published, rpc, header, timeout).await;
         // Not earlier: other tenants may be waiting for the same dial.
         self.agent.tunnel_budgets().account(request.payer.as_ref()).charge_task();
         Ok(Box::new(opened.map_err(io::Error::other)?))

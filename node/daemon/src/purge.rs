@@ -4,10 +4,7 @@
 use std::path::Path;
 use std::{fs, io};
 
-use fabric::identity::{CERTIFICATE_FILE, KEY_FILE, TRUST_FILE};
-use fabric::ids::{MachineId, MoveId, VolumeId};
-use fabric::membership::BOOT_FILE;
-use fabric::removal::remove_tree;
+use fabric::{BOOT_FILE, CERTIFICATE_FILE, KEY_FILE, MachineId, MoveId, TRUST_FILE, VolumeId, remove_tree};
 use raft_store::ledger;
 use smartnode_cluster::RESERVE_FILE;
 use smartnode_settings::config::{CA_FILE, LOCK_FILE, LOG_FILE, LOG_FILE_OLD, SOCKET_FILE};
@@ -21,7 +18,7 @@ const FILES: &[&str] = &[
     CERTIFICATE_FILE,
     TRUST_FILE,
     BOOT_FILE,
-    fabric::transport::BROWSER_CERT_FILE,
+    fabric::BROWSER_CERT_FILE,
     smartnode_settings::cluster_file::CLUSTER_FILE,
     smartnode_settings::cluster_file::HOST_FILE,
     smartnode_tenancy::ADMIN_TOKEN_FILE,
@@ -136,7 +133,7 @@ fn entry_names(directory: &Path) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use fabric::ids::Digest;
+    use fabric::Digest;
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! Converts the data directory at the first start after a promotion or demotion.
 
+use fabric::Disk;
 use fabric::model::Role;
-use fabric::seams::Disk;
 use smartnode_cluster::StartError;
 use smartnode_settings::cluster_file::ClusterFile;
 

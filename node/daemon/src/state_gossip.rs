@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use fabric::gossip::Supplement;
+use fabric::Supplement;
 use fabric::model::{Capacity, HostFacts, MachineState, NodeState};
 use smartnode_agent::Agent;
 use smartnode_cluster::{Cluster, GOSSIPED_IMAGES_MAX, sleep_or_shutdown, unready_machines};

@@ -4,12 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use fabric::gossip::Gossip;
-use fabric::ids::NodeId;
-use fabric::membership::{Members, Membership};
 use fabric::model::RaftRole;
-use fabric::rpc::Router;
-use fabric::transport::{Handlers, StreamRouter, Transport};
+use fabric::{Gossip, Members, Membership, NodeId, RpcRouter, StreamRouter, Transport, TransportHandlers};
 use netvirt::plane::{Paths, Plane};
 use raft_store::ledger::{GossipHints, Ledger, Registration};
 use raft_store::limits::feature_level_of;
@@ -171,8 +167,8 @@ pub(crate) async fn notify_changes(agent: Arc<Agent>, changes: watch::Sender<u64
 pub(crate) fn build_handlers(
     servers: &ServerParts,
     plane: &Plane,
-) -> (Handlers, Registration, mpsc::Receiver<(NodeId, Bytes)>) {
-    let mut router = Router::default();
+) -> (TransportHandlers, Registration, mpsc::Receiver<(NodeId, Bytes)>) {
+    let mut router = RpcRouter::default();
     let registration = Ledger::register(&mut router);
     let mut streams = StreamRouter::default();
     smartnode_cluster::register(&mut router, &mut streams, &servers.cluster, &servers.identity, &servers.requests);
@@ -188,9 +184,9 @@ pub(crate) fn build_handlers(
     smartnode_deploy::register(&mut router, &mut streams, &servers.deployer);
     smartnode_sites::register(&mut router, &mut streams, &servers.sites);
     smartnode_telemetry::register(&mut router, &mut streams, &servers.telemetry);
-    let gossip_rx = fabric::gossip::register_handler(&mut streams);
+    let gossip_rx = fabric::register_gossip_handler(&mut streams);
     let (admitting, renewing, sites) = (servers.cluster.clone(), servers.cluster.clone(), servers.sites.clone());
-    let handlers = Handlers {
+    let handlers = TransportHandlers {
         router,
         streams,
         join: Some(Arc::new(move |request, from| Box::pin(admit(admitting.clone(), request, from)))),

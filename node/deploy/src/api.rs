@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::codes;
-use fabric::ids::Digest;
 use fabric::model::Name;
+use fabric::{Digest, codes};
 use raft_store::command::{DeploymentKey, DeploymentKind};
 use raft_store::state::{DeploymentRecord, is_deployment_name};
 use smartnode_api_types::backend::*;

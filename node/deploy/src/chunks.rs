@@ -6,12 +6,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fabric::ids::{Digest, NodeId};
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{Name, Role};
-use fabric::rpc::{Kind, Peer, Refusal, Router};
-use fabric::transport::StreamRouter;
-use fabric::{codes, records, wire};
+use fabric::{Digest, NodeId, Peer, Refusal, RpcKind, RpcRouter, StreamRouter, codes, records, wire};
 use futures_util::{StreamExt, stream};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
@@ -26,9 +23,9 @@ use tokio_util::io::StreamReader;
 use crate::deployer::Deployer;
 
 /// RPC that stores a chunk on a voter, or fetches one from it.
-pub(crate) const CHUNK: Kind = 376;
+pub(crate) const CHUNK: RpcKind = 376;
 /// RPC that returns those of the listed chunks that a voter lacks.
-const MISSING_CHUNKS: Kind = 862;
+const MISSING_CHUNKS: RpcKind = 862;
 /// Maximum number of chunks in a [`ChunkListV1`].
 const LISTED_CHUNKS_MAX: usize = 4_096;
 /// The directory of all chunks, in the data directory.
@@ -55,7 +52,7 @@ pub struct ChunkListV1 {
 records!(UploadedChunkV1 = (570, 1), ChunkListV1 = (862, 1));
 
 /// Registers the RPCs for chunks.
-pub fn register(router: &mut Router, _streams: &mut StreamRouter, starting: &Starting<Deployer>) {
+pub fn register(router: &mut RpcRouter, _streams: &mut StreamRouter, starting: &Starting<Deployer>) {
     let deployer = starting.clone();
     router.on(CHUNK, move |peer, body| serve(deployer.clone(), peer, body));
     let deployer = starting.clone();

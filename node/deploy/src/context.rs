@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use fabric::ids::Digest;
+use fabric::Digest;
 use fabric::model::{Name, ServiceSpec};
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::{Method, Result};

@@ -8,10 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::codes;
-use fabric::ids::{MachineId, OperationId, TokenId};
 use fabric::model::{AccessRole, Name};
-use fabric::rpc::Refusal;
+use fabric::{MachineId, OperationId, Refusal, TokenId, codes};
 use raft_store::command::{
     Actor, Command, DeployAction, DeployCommand, DeploymentKey, DeploymentResult, FencingToken, NewDeploymentRequest,
 };
@@ -168,7 +166,7 @@ impl Deployer {
         let actor = self.requests.actor(&write.caller).ok().filter(|_| !write.dry_run)?;
         let scoped = self.cluster.ledger().read(|state| Some(state.client_key(&actor, write.idempotency?)))?;
         let label = format!("{} {} {}", key.tenant, key.kind.as_str(), key.name);
-        let digest = fabric::ids::Digest::of(&[&scoped.0, label.as_bytes()].concat());
+        let digest = fabric::Digest::of(&[&scoped.0, label.as_bytes()].concat());
         digest.0.first_chunk().copied().map(OperationId)
     }
 

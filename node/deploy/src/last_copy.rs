@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::{Digest, NodeId};
 use fabric::model::{Name, Role};
-use fabric::rpc::Refusal;
+use fabric::{Digest, NodeId, Refusal};
 use raft_store::command::DeploymentKey;
 use serde_json::Value;
 use smartnode_cluster::{DataStore, Handover, LastCopy};

@@ -29,7 +29,7 @@ mod request;
 
 use std::sync::Arc;
 
-use fabric::rpc::BoxFuture;
+use fabric::BoxFuture;
 
 pub use chunks::register;
 pub use deployer::Deployer;

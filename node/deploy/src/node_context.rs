@@ -6,10 +6,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use fabric::codes;
-use fabric::ids::Digest;
 use fabric::model::{Name, ServiceSpec};
-use fabric::seams::random_bytes;
+use fabric::{Digest, codes, random_bytes};
 use raft_store::command::{Command, OriginChange, SetOrigin, VolumeCommand};
 use raft_store::state::step_name;
 use smartnode_api_types::backend::*;
@@ -81,7 +79,7 @@ impl<'a> NodeDeployContext<'a> {
     async fn set_origin(&self, volume: &str, change: OriginChange) -> Result<()> {
         let request = SetOrigin { tenant: self.tenant.clone(), name: parse_name("volume", volume)?, change };
         let command = Command::Volume(Box::new(VolumeCommand::SetOrigin(Box::new(request))));
-        let key = fabric::ids::IdempotencyKey(random_bytes(&*self.deployer.cluster.seams().entropy));
+        let key = fabric::IdempotencyKey(random_bytes(&*self.deployer.cluster.seams().entropy));
         let write = Write { idempotency: Some(key), ..self.write_options() };
         loop {
             match self.deployer.requests.write(&write, command.clone()).await {

@@ -2,7 +2,7 @@
 //! registry of the node that runs them.
 
 use async_trait::async_trait;
-use fabric::ids::OperationId;
+use fabric::OperationId;
 use smartnode_api_types::backend::*;
 use smartnode_cluster::find_operation;
 

@@ -29,7 +29,7 @@ pub fn choose<'a>(targets: &'a [Target], failed: &[MachinePort], request_number:
 mod tests {
     use std::sync::Arc;
 
-    use fabric::ids::{MachineId, NodeId};
+    use fabric::{MachineId, NodeId};
 
     use super::*;
 

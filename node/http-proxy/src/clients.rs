@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
-use fabric::shares::RateLimiter;
+use fabric::RateLimiter;
 use futures_util::task::AtomicWaker;
 
 use crate::limits::*;

@@ -6,8 +6,8 @@ mod forward;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use fabric::Shares;
 use fabric::model::RouteOptions;
-use fabric::shares::Shares;
 use hyper::body::Incoming;
 use hyper::header::{HeaderMap, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode, header};

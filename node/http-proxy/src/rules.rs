@@ -1,7 +1,7 @@
 //! Applies a route's options to requests and responses. Pure.
 
-use fabric::ids::{Digest, MachineId};
 use fabric::model::{Redirect, RouteOptions, has_path_prefix};
+use fabric::{Digest, MachineId};
 use hyper::Uri;
 use hyper::header::{COOKIE, HeaderMap, HeaderName, HeaderValue, SET_COOKIE};
 use hyper::http::request::Parts;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{RouteOptions, has_path_prefix, wildcard_of};
+use fabric::{MachineId, NodeId};
 use rustls::sign::CertifiedKey;
 
 use crate::limits::APP_RETRY_WINDOW;

@@ -11,10 +11,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use fabric::human;
-use fabric::ids::{Digest, NodeId};
 use fabric::model::{ImageRecord, ImageSource, Name};
-use fabric::rpc::Refusal;
+use fabric::{Digest, NodeId, Refusal, human};
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use raft_store::command::{Actor, Command, IMAGE_RETENTION_LEVEL, ImageAction, ImageContent, Outcome, PulledImage};

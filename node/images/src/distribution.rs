@@ -10,10 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fabric::human::with_causes;
-use fabric::ids::{Digest, NodeId};
-use fabric::rpc::{Kind, Peer, Refusal, Router, Rpc};
-use fabric::transport::{Class, Stream, StreamRequest, StreamRouter};
-use fabric::wire;
+use fabric::{
+    ConnectionClass, Digest, NodeId, Peer, Refusal, Rpc, RpcKind, RpcRouter, Stream, StreamRequest, StreamRouter, wire,
+};
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{self, BoxStream};
@@ -28,12 +27,12 @@ use tokio_util::io::ReaderStream;
 use crate::service::ImageService;
 
 /// Queries which of the given images a node stores. Uses the same messages as `IMAGE_REFS_RPC`.
-pub(crate) const STORED_IMAGES_RPC: Kind = 315;
+pub(crate) const STORED_IMAGES_RPC: RpcKind = 315;
 /// Asks a node to download an image. The header is an `ImageRefsRequestV1`, of which only the first digest is used. The
 /// stream closes on success and carries the error on failure.
-pub(crate) const PREFETCH_STREAM: Kind = 358;
+pub(crate) const PREFETCH_STREAM: RpcKind = 358;
 /// Streams an image as an archive. The header is an `ImageRefsRequestV1`, of which only the first digest is used.
-pub(crate) const ARCHIVE_STREAM: Kind = 359;
+pub(crate) const ARCHIVE_STREAM: RpcKind = 359;
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long fetching an image may take: enough for the largest one.
@@ -51,7 +50,7 @@ const PIPE_BYTES: usize = 4 * CHUNK_BYTES;
 pub(crate) type Archive = BoxStream<'static, io::Result<Bytes>>;
 
 /// Registers the image RPC handlers.
-pub(crate) fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting<ImageService>) {
+pub(crate) fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<ImageService>) {
     let handle = starting.clone();
     router.on(STORED_IMAGES_RPC, move |_, body| serve_stored(handle.clone(), body));
     let handle = starting.clone();
@@ -136,7 +135,8 @@ impl ImageService {
                 return fetch_local(self, digest).await;
             }
             let header = wire::encode(&ImageRefsRequestV1 { images: vec![digest] });
-            let mut stream = cluster.open_stream(node, Class::Bulk, PREFETCH_STREAM, header, OPEN_TIMEOUT).await?;
+            let mut stream =
+                cluster.open_stream(node, ConnectionClass::Bulk, PREFETCH_STREAM, header, OPEN_TIMEOUT).await?;
             match read_frame(&mut stream.reader, PREFETCH_TIMEOUT).await {
                 Ok(None) => Ok(()),
                 Ok(Some(frame)) => {
@@ -194,7 +194,11 @@ pub(crate) async fn open_archive(service: &ImageService, digest: Digest) -> Resu
     let header = wire::encode(&ImageRefsRequestV1 { images: vec![digest] });
     let (mut failure, mut tried) = (Refusal::new("image", format!("image {digest} not found on any node")), 0);
     for node in service.cluster.image_sources(digest) {
-        match service.cluster.open_stream(node, Class::Bulk, ARCHIVE_STREAM, header.clone(), OPEN_TIMEOUT).await {
+        match service
+            .cluster
+            .open_stream(node, ConnectionClass::Bulk, ARCHIVE_STREAM, header.clone(), OPEN_TIMEOUT)
+            .await
+        {
             Ok(stream) => return Ok(ReaderStream::with_capacity(stream, CHUNK_BYTES).boxed()),
             Err(refusal) if refusal.code == "image-not-here" => {}
             Err(refusal) => (failure, tried) = (refusal, tried + 1),

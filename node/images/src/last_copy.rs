@@ -3,11 +3,9 @@
 use std::collections::BTreeSet;
 
 use async_trait::async_trait;
-use fabric::ids::{Digest, NodeId};
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::Role;
-use fabric::rpc::Refusal;
-use fabric::wire;
+use fabric::{Digest, NodeId, Refusal, wire};
 use futures_util::future::join_all;
 use raft_store::state::State;
 use smartnode_cluster::{

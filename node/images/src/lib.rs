@@ -17,8 +17,7 @@ mod sites;
 
 use std::sync::Arc;
 
-use fabric::rpc::{BoxFuture, Router};
-use fabric::transport::StreamRouter;
+use fabric::{BoxFuture, RpcRouter, StreamRouter};
 use smartnode_cluster::{IMAGE_REFS_RPC, IMAGE_STREAM, Starting};
 
 pub use self::api::parse_reference;
@@ -31,7 +30,7 @@ pub mod messages {
 }
 
 /// Registers the RPC and stream handlers for images.
-pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting<ImageService>) {
+pub fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<ImageService>) {
     distribution::register(router, streams, starting);
     let handle = starting.clone();
     router.on(IMAGE_REFS_RPC, move |_, body| references::serve_image_refs(handle.clone(), body));

@@ -1,8 +1,7 @@
 //! Registry logins that a tenant stores in the ledger. The API never returns their passwords.
 
 use fabric::model::Name;
-use fabric::rpc::{Kind, Peer, Refusal};
-use fabric::{codes, records, wire};
+use fabric::{Peer, Refusal, RpcKind, codes, records, wire};
 use raft_store::command::PolicyKey;
 use raft_store::policies::registries::{RegistryLogin, login_key, set_login};
 use raft_store::state::State;
@@ -18,7 +17,7 @@ use smartnode_storage::images::service::{Credentials, Reference};
 use crate::service::ImageService;
 
 /// Decrypts a registry password for a node that has the voter role but is outside the Raft group, and so lacks the key.
-pub(crate) const REGISTRY_PASSWORD_RPC: Kind = 700;
+pub(crate) const REGISTRY_PASSWORD_RPC: RpcKind = 700;
 
 const USER_BYTES_MAX: usize = 256;
 /// Large, because some registries use a whole key file as the password.

@@ -6,9 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::codes;
 use fabric::model::{ImageRecord, Name, total_image_bytes};
-use fabric::rpc::Refusal;
+use fabric::{Refusal, codes};
 use raft_store::command::{Actor, Command, Envelope, IMAGE_RETENTION_LEVEL, ImageAction, ImageCommand};
 use raft_store::ledger::LedgerError;
 use raft_store::state::{EntryContext, State, Topic};

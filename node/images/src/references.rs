@@ -2,10 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use fabric::ids::Digest;
 use fabric::model::{Name, Role};
-use fabric::rpc::Refusal;
-use fabric::wire;
+use fabric::{Digest, Refusal, wire};
 use raft_store::state::{ImageUse, ImageUser, ImageUses, State};
 use smartnode_cluster::{
     Cluster, IMAGE_REFS_MAX, IMAGE_REFS_RPC, ImageRefsRequestV1, ImageRefsResponseV1, Starting, decode_message,

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::{Digest, NodeId};
 use fabric::model::{NodeRecord, Role};
+use fabric::{Digest, NodeId};
 use raft_store::state::Topic;
 use smartnode_api_types::backend::Liveness;
 use smartnode_cluster::{Cluster, liveness};

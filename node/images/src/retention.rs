@@ -70,7 +70,7 @@ pub(crate) fn expired<'a>(
 
 #[cfg(test)]
 mod tests {
-    use fabric::ids::Digest;
+    use fabric::Digest;
     use fabric::model::ImageSource;
 
     use super::*;

@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock, Weak};
 
-use fabric::ids::Digest;
 use fabric::limits::SHARED_LAYERS_MAX;
 use fabric::model::{EgressFilter, Name};
-use fabric::rpc::Refusal;
+use fabric::{Digest, Refusal};
 use raft_store::command::ImageContent;
 use raft_store::state::State;
 use smartnode_cluster::{Cluster, DiskSpaceState, Host, Requests};

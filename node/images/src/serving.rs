@@ -3,10 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use fabric::ids::Digest;
 use fabric::model::Name;
-use fabric::rpc::Peer;
-use fabric::transport::StreamRequest;
+use fabric::{Digest, Peer, StreamRequest};
 use smartnode_cluster::{Cluster, Starting, require_started, require_voter};
 
 use crate::service::ImageService;

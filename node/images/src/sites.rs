@@ -1,6 +1,6 @@
 //! Registers the images that arrive from another site.
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use fabric::model::{ImageRecord, Name};
 
 use raft_store::command::{Command, ImageAction, ImageCommand, ImageContent};

@@ -9,12 +9,9 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::codes;
 use fabric::human::with_causes;
 use fabric::model::{Name, is_wildcard};
-use fabric::retry::Backoff;
-use fabric::rpc::Refusal;
-use fabric::seams::random_bytes;
+use fabric::{Backoff, Refusal, codes, random_bytes};
 use netvirt::dns::txt::has_cname;
 use raft_store::command::{self, AcmeAccount, CertificateCommand, Command, IngressCommand};
 use raft_store::feed::IngressView;

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::events::NewEvent;
+use fabric::NewEvent;
 use netvirt::dns::challenges::ChallengeZone;
 use netvirt::dns::server::ChallengeServer;
 use raft_store::feed::IngressView;

@@ -2,9 +2,8 @@
 
 use async_trait::async_trait;
 use fabric::human::with_causes;
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{self, Desired, Name};
-use fabric::wire;
+use fabric::{MachineId, NodeId, wire};
 use raft_store::command::{self, AcmeZone, CertificateCommand, Command, IngressCommand, Outcome};
 use raft_store::state::State;
 use smartnode_api_types::backend::*;

@@ -4,9 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::Name;
-use fabric::rpc::{Kind, Refusal, Router};
-use fabric::shares::Shares;
-use fabric::{records, wire};
+use fabric::{Refusal, RpcKind, RpcRouter, Shares, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{Starting, decode_message, require_started};
 use smartnode_http_proxy::login::{AuthCheckV1, AuthVerdictV1};
@@ -15,7 +13,7 @@ use super::sessions::evaluate_auth_check;
 use crate::handle::Ingress;
 
 /// Sends an authentication check to a voter.
-const AUTH_CHECK: Kind = 380;
+const AUTH_CHECK: RpcKind = 380;
 /// Maximum concurrent checks.
 const CHECKS_MAX: usize = 128;
 const TENANT_CHECKS_MAX: usize = 16;
@@ -32,7 +30,7 @@ pub struct AuthCheckResponseV1(pub(crate) AuthVerdictV1);
 records!(AuthCheckRequestV1 = (587, 1), AuthCheckResponseV1 = (588, 1));
 
 /// Serves [`AUTH_CHECK`].
-pub(crate) fn register(router: &mut Router, starting: &Starting<Ingress>) {
+pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Ingress>) {
     let ingress = starting.clone();
     router.on(AUTH_CHECK, move |_, body| serve(ingress.clone(), body));
 }

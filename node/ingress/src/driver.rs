@@ -5,10 +5,9 @@ use std::net::Ipv6Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::events::NewEvent;
 use fabric::human::with_causes;
-use fabric::ids::{Digest, MachineId};
 use fabric::model::{Name, PortKind, Role, Subnet};
+use fabric::{Digest, MachineId, NewEvent};
 use raft_store::command::{Command, TenantPolicyCommand};
 use raft_store::feed::IngressView;
 use raft_store::ledger::Ledger;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 
 use smartnode_agent::Agent;
 use smartnode_cluster::{Cluster, Requests};

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use fabric::rpc::BoxFuture;
+use fabric::BoxFuture;
 use fabric::wire::{self, Record, WireError};
 use smartnode_http_proxy::login::AuthVerdictV1;
 use smartnode_proxy::{ProxyHandle, Section};

@@ -1,8 +1,7 @@
 //! Messages between the two halves of the ingress, in the daemon and in the proxy process.
 
-use fabric::ids::MachineId;
 use fabric::model::{Name, Subnet};
-use fabric::records;
+use fabric::{MachineId, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::rates::RatesV1;

@@ -5,10 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::Role;
-use fabric::rpc::{Kind, Peer, Refusal, Router, Rpc};
-use fabric::{records, wire};
+use fabric::{MachineId, NodeId, Peer, Refusal, Rpc, RpcKind, RpcRouter, records, wire};
 use futures_util::future::join_all;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{Cluster, Starting, decode_message, require_started};
@@ -18,7 +16,7 @@ use tokio::time::Instant;
 use crate::handle::Ingress;
 
 /// Reports an ingress node's request rates to a voter or standby. The response holds the sum over all ingress nodes.
-pub(crate) const RATES: Kind = 335;
+pub(crate) const RATES: RpcKind = 335;
 pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a report stays valid.
 const REPORT_TTL: Duration = Duration::from_secs(16);
@@ -137,7 +135,7 @@ impl<K: Ord + Clone> RateMeter<K> {
 }
 
 /// Serves [`RATES`].
-pub(crate) fn register(router: &mut Router, starting: &Starting<Ingress>) {
+pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Ingress>) {
     let ingress = starting.clone();
     router.on(RATES, move |peer, body| serve(ingress.clone(), peer, body));
 }

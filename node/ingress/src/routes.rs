@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use fabric::human::with_causes;
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Name, RouteOptions, wildcard_of};
+use fabric::{MachineId, NodeId};
 use raft_store::feed::{IngressRoute, IngressView, LoginV1, ROUTE_APP_PREFIX};
 use raft_store::state::CertificateRecord;
 use smartnode_http_proxy::certificates::Certificate;

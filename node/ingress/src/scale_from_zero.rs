@@ -1,10 +1,8 @@
 //! Scale from zero: the first request to a service without machines starts one.
 
-use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::limits::PLACE_CANDIDATES_MAX;
 use fabric::model::{Domain, MachineRecord, Name, RaftRole, RolloutState, ServiceRecord};
-use fabric::rpc::{Kind, Refusal, Router};
-use fabric::{records, wire};
+use fabric::{Digest, MachineId, NodeId, Refusal, RpcKind, RpcRouter, records, wire};
 use raft_store::command::{Command, ServiceCommand, ServiceStep, ServiceSteps};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -14,7 +12,7 @@ use smartnode_scheduler::Inventory;
 use crate::handle::Ingress;
 
 /// Requests that a voter start a machine for an HTTP request. The response echoes the request.
-pub(crate) const WAKE: Kind = 336;
+pub(crate) const WAKE: RpcKind = 336;
 /// Upper bound for the number in a new machine's name. Low numbers may still be taken by machines that are being
 /// removed.
 const NAME_SUFFIX_MAX: u32 = 1_000;
@@ -128,7 +126,7 @@ fn candidate_nodes(ingress: &Ingress, machine: &MachineRecord) -> Vec<NodeId> {
 }
 
 /// Serves [`WAKE`].
-pub(crate) fn register(router: &mut Router, starting: &Starting<Ingress>) {
+pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Ingress>) {
     let ingress = starting.clone();
     router.on(WAKE, move |_, body| serve(ingress.clone(), body));
 }

@@ -4,11 +4,8 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use fabric::ids::TokenId;
 use fabric::model::Name;
-use fabric::rpc::Refusal;
-use fabric::seams::random_bytes;
-use fabric::token::api::ApiToken;
+use fabric::{ApiToken, Refusal, TokenId, random_bytes};
 use raft_store::command::{Grant, Provider};
 use raft_store::state::State;
 use serde::de::DeserializeOwned;

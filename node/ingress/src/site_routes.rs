@@ -1,7 +1,7 @@
 //! Routes to other sites. The routing table lists each site as a machine on the node [`REMOTE_NODE`].
 
-use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::model::Name;
+use fabric::{Digest, MachineId, NodeId};
 use raft_store::feed::{IngressRoute, IngressView, ROUTE_APP_PREFIX};
 use raft_store::state::{ROUTE_SITE_ACTIVE, ROUTE_SITES_SEPARATOR};
 

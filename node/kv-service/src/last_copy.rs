@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 
 use async_trait::async_trait;
-use fabric::ids::NodeId;
 use fabric::model::Role;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal};
 use smartnode_cluster::{DataStore, Handover, LastCopy};
 use smartnode_kv::parse_store_id;
 

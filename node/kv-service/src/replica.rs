@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use fabric::ids::NodeId;
 use fabric::model::Name;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal};
 use raft_store::state::State;
 use smartnode_cluster::{Cluster, DiskSpaceState};
 use smartnode_kv::{Replica, ReplicaEnv, parse_store_id};

@@ -5,9 +5,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use fabric::model::{Name, Role};
-use fabric::rpc::{Kind, Peer, Refusal, Router};
-use fabric::transport::StreamRouter;
-use fabric::{records, wire};
+use fabric::{Peer, Refusal, RpcKind, RpcRouter, StreamRouter, records, wire};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_agent::Agent;
@@ -22,7 +20,7 @@ use smartnode_runtime::traits::MachineConnections;
 use crate::replica::{new_replica, store_id, sum_by_tenant};
 
 /// Reads or writes a store on a voter.
-const STORE_REQUEST: Kind = 341;
+const STORE_REQUEST: RpcKind = 341;
 
 /// Body of `STORE_REQUEST`. The store's response is returned unchanged.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -67,7 +65,7 @@ impl KvService {
     }
 
     /// Serves one message of another site's [`KvService::merge_with_site`].
-    pub async fn serve_site(&self, tenant: &Name, name: &Name, kind: Kind, body: &[u8]) -> Result<Vec<u8>, Refusal> {
+    pub async fn serve_site(&self, tenant: &Name, name: &Name, kind: RpcKind, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         self.replica.serve_site(&self.store_of(tenant, name)?, kind, body).await
     }
 
@@ -90,7 +88,7 @@ impl KvBackend for KvService {
 }
 
 /// Registers the replication and store RPCs.
-pub fn register(router: &mut Router, _streams: &mut StreamRouter, starting: &Starting<KvService>) {
+pub fn register(router: &mut RpcRouter, _streams: &mut StreamRouter, starting: &Starting<KvService>) {
     let service = starting.clone();
     smartnode_kv::register(router, move || Ok(require_started(&service)?.replica.clone()));
     let service = starting.clone();

@@ -12,7 +12,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use fabric::model::{KV_SOCKET, Name};
 use raft_store::state::Topic;
 use smartnode_kv::http::{KvHandler, serve};

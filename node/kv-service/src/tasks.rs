@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use fabric::BoxFuture;
 use fabric::model::Role;
-use fabric::rpc::BoxFuture;
 use smartnode_cluster::poll_delay;
 
 use crate::replica::declared_stores;

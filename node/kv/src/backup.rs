@@ -5,10 +5,8 @@
 
 use std::collections::VecDeque;
 
-use fabric::ids::NodeId;
-use fabric::rpc::{Kind, Refusal};
-use fabric::seams::Disk;
 use fabric::wire::{self, Readable, Record};
+use fabric::{Disk, NodeId, Refusal, RpcKind};
 use redb::Error;
 
 use crate::clock::HybridClock;
@@ -69,7 +67,7 @@ impl Replica {
         }))
     }
 
-    async fn call_or_serve<A: Record>(&self, node: NodeId, kind: Kind, request: &impl Record) -> Result<A, Refusal>
+    async fn call_or_serve<A: Record>(&self, node: NodeId, kind: RpcKind, request: &impl Record) -> Result<A, Refusal>
     where
         A::Archived: Readable<A>,
     {

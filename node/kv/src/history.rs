@@ -7,9 +7,8 @@
 //! A replica therefore records the start of its *history*: when it, or the replicas that it was filled from, first became
 //! complete.
 
-use fabric::ids::NodeId;
 use fabric::limits::CALL_TIMEOUT;
-use fabric::rpc::{CallError, Refusal};
+use fabric::{CallError, NodeId, Refusal};
 
 use crate::messages::{HISTORY_START, HistoryStartV1, decode_message};
 use crate::replica::{Replica, SyncState};

@@ -15,8 +15,7 @@ use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 
-use fabric::codes;
-use fabric::rpc::{BoxFuture, Refusal};
+use fabric::{BoxFuture, Refusal, codes};
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};

@@ -1,22 +1,21 @@
 //! Messages between replicas.
 
 use fabric::model::Name;
-use fabric::records;
-use fabric::rpc::{Kind, Refusal};
 use fabric::wire::{self, Readable, Record};
+use fabric::{Refusal, RpcKind, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::digest::{KeyVersionV1, RangeV1};
 use crate::entry::{EntryHeaderV1, EntryV1};
 
 /// Sends entries to be merged; the response is empty.
-pub(crate) const PUSH: Kind = 342;
+pub(crate) const PUSH: RpcKind = 342;
 /// Compares checksums, of stores or of ranges of keys.
-pub(crate) const COMPARE: Kind = 343;
+pub(crate) const COMPARE: RpcKind = 343;
 /// Compares keys one by one.
-pub(crate) const EXCHANGE: Kind = 344;
+pub(crate) const EXCHANGE: RpcKind = 344;
 /// Requests a [`HistoryStartV1`]; the request is empty.
-pub(crate) const HISTORY_START: Kind = 966;
+pub(crate) const HISTORY_START: RpcKind = 966;
 
 /// The request of [`PUSH`].
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]

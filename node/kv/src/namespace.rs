@@ -4,10 +4,9 @@
 //! length, which no app name has. It ends with a hash of the app's name, so ownership can be checked without a lookup.
 //! This is a stored format.
 
-use fabric::codes;
 use fabric::limits::NAME_BYTES_MAX;
 use fabric::model::Name;
-use fabric::rpc::Refusal;
+use fabric::{Refusal, codes};
 
 /// The binding of an app's default store.
 pub const DEFAULT_BINDING: &str = "KV";

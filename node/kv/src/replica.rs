@@ -5,11 +5,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use fabric::codes;
-use fabric::ids::NodeId;
-use fabric::rpc::{Refusal, Rpc};
-use fabric::seams::Disk;
-use fabric::wire;
+use fabric::{Disk, NodeId, Refusal, Rpc, codes, wire};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;

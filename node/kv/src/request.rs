@@ -2,9 +2,7 @@
 
 #![expect(missing_docs, reason = "rkyv generates undocumented structs for enum variants")]
 
-use fabric::codes;
-use fabric::records;
-use fabric::rpc::Refusal;
+use fabric::{Refusal, codes, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::limits::{KEY_BYTES_MAX, LIST_MAX, METADATA_BYTES_MAX, TTL_MIN, VALUE_BYTES_MAX};

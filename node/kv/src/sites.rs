@@ -6,8 +6,7 @@
 use std::collections::BTreeMap;
 
 use fabric::limits::CLOCK_SKEW_MAX;
-use fabric::rpc::{Kind, Refusal};
-use fabric::wire;
+use fabric::{Refusal, RpcKind, wire};
 
 use crate::entry::EntryV1;
 use crate::limits::{KEY_BYTES_MAX, METADATA_BYTES_MAX, TENANT_STORES_MAX, VALUE_BYTES_MAX};
@@ -63,7 +62,7 @@ impl Replica {
     }
 
     /// Serves one message of [`Replica::merge_with_site`].
-    pub async fn serve_site(&self, store: &str, kind: Kind, body: &[u8]) -> Result<Vec<u8>, Refusal> {
+    pub async fn serve_site(&self, store: &str, kind: RpcKind, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         self.wait_until_synced().await?;
         match kind {
             PUSH => {

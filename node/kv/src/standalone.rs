@@ -4,9 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::NodeId;
-use fabric::rpc::{CallError, Kind, Rpc};
-use fabric::seams::{Clock, Disk};
+use fabric::{CallError, Clock, Disk, NodeId, Rpc, RpcKind};
 
 use crate::replica::{Replica, ReplicaEnv};
 
@@ -39,7 +37,7 @@ impl ReplicaEnv for SingleNode {
 
 #[async_trait]
 impl Rpc for SingleNode {
-    async fn call(&self, node: NodeId, _: Kind, _: Vec<u8>, _: Duration) -> Result<Vec<u8>, CallError> {
+    async fn call(&self, node: NodeId, _: RpcKind, _: Vec<u8>, _: Duration) -> Result<Vec<u8>, CallError> {
         Err(CallError::Unreachable { node, cause: "there are no other nodes".to_owned() })
     }
 }

@@ -6,11 +6,7 @@
 
 use std::ops::Bound;
 
-use fabric::codes;
-use fabric::human;
-use fabric::rpc::Refusal;
-use fabric::seams::{Disk, open_database};
-use fabric::wire;
+use fabric::{Disk, Refusal, codes, human, open_database, wire};
 use redb::{
     Database, Error, ReadOnlyTable, ReadableDatabase, ReadableTable, ReadableTableMetadata, Table, TableDefinition,
     WriteTransaction,
@@ -615,7 +611,7 @@ impl Storage {
 
 #[cfg(test)]
 mod tests {
-    use fabric::seams::real::Directory;
+    use fabric::HostDirectory;
 
     use super::*;
 
@@ -623,7 +619,7 @@ mod tests {
     #[expect(clippy::disallowed_methods, reason = "damages the database file")]
     fn a_damaged_page_is_never_served() {
         let directory = tempfile::tempdir().unwrap();
-        let (disk, path) = (Directory::open(directory.path()).unwrap(), directory.path().join(DB_FILE));
+        let (disk, path) = (HostDirectory::open(directory.path()).unwrap(), directory.path().join(DB_FILE));
         let storage = Storage::open(&disk).unwrap();
         let transaction = storage.database.begin_write().unwrap();
         Tables::open(&transaction).unwrap().set_value("acme.5/a", "key", Some(&[7; 3000])).unwrap();
@@ -652,7 +648,7 @@ mod tests {
     #[test]
     fn tenant_size_limit_spans_all_its_stores() {
         let directory = tempfile::tempdir().unwrap();
-        let storage = Storage::open(&Directory::open(directory.path()).unwrap()).unwrap();
+        let storage = Storage::open(&HostDirectory::open(directory.path()).unwrap()).unwrap();
         let transaction = storage.database.begin_write().unwrap();
         let mut tables = Tables::open(&transaction).unwrap();
         let head = |mib: u32| EntryHeaderV1 { length: Some(mib << 20), ..EntryHeaderV1::default() };

@@ -4,11 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use fabric::ids::NodeId;
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::Role;
-use fabric::rpc::{BoxFuture, Kind, Peer, Refusal, Router};
 use fabric::wire::{self, Readable, Record};
+use fabric::{BoxFuture, NodeId, Peer, Refusal, RpcKind, RpcRouter};
 use tokio::time::sleep;
 
 use crate::limits::{
@@ -22,7 +21,7 @@ use crate::replica::{NOT_READY, Replica, SyncState};
 use crate::storage::{Storage, Write};
 
 /// Sends a message to another site, and returns its response.
-pub type SiteCall<'a> = &'a (dyn Fn(Kind, Vec<u8>) -> BoxFuture<Result<Vec<u8>, Refusal>> + Sync);
+pub type SiteCall<'a> = &'a (dyn Fn(RpcKind, Vec<u8>) -> BoxFuture<Result<Vec<u8>, Refusal>> + Sync);
 
 /// The other end of a sync.
 #[derive(Clone, Copy)]
@@ -40,7 +39,10 @@ fn require_voter(peer: Peer) -> Result<(), Refusal> {
 }
 
 /// Registers the replication RPCs. `replica` returns the local replica, or an error during startup.
-pub fn register(router: &mut Router, replica: impl Fn() -> Result<Replica, Refusal> + Clone + Send + Sync + 'static) {
+pub fn register(
+    router: &mut RpcRouter,
+    replica: impl Fn() -> Result<Replica, Refusal> + Clone + Send + Sync + 'static,
+) {
     for kind in [PUSH, COMPARE, EXCHANGE, HISTORY_START] {
         let replica = replica.clone();
         router.on(kind, move |peer, body| {
@@ -158,7 +160,7 @@ impl Replica {
         Ok(())
     }
 
-    pub(crate) async fn call<A: Record>(&self, node: NodeId, kind: Kind, request: &impl Record) -> Result<A, Refusal>
+    pub(crate) async fn call<A: Record>(&self, node: NodeId, kind: RpcKind, request: &impl Record) -> Result<A, Refusal>
     where
         A::Archived: Readable<A>,
     {
@@ -205,7 +207,7 @@ impl Replica {
     async fn send(
         &self,
         other: Counterpart<'_>,
-        kind: Kind,
+        kind: RpcKind,
         body: Vec<u8>,
         timeout: Duration,
     ) -> Result<Vec<u8>, Refusal> {
@@ -218,7 +220,7 @@ impl Replica {
     pub(crate) async fn call_counterpart<A: Record>(
         &self,
         other: Counterpart<'_>,
-        kind: Kind,
+        kind: RpcKind,
         request: &impl Record,
     ) -> Result<A, Refusal>
     where
@@ -298,7 +300,7 @@ impl Replica {
         Ok(())
     }
 
-    pub(crate) async fn serve(&self, kind: Kind, body: &[u8]) -> Result<Vec<u8>, Refusal> {
+    pub(crate) async fn serve(&self, kind: RpcKind, body: &[u8]) -> Result<Vec<u8>, Refusal> {
         match kind {
             PUSH => {
                 self.commit(Write::Replicated(decode_message(body)?)).await?;

@@ -7,9 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::NodeId;
-use fabric::rpc::{CallError, Kind, Refusal, Rpc};
-use fabric::seams::real::Directory;
+use fabric::{CallError, HostDirectory, NodeId, Refusal, Rpc, RpcKind};
 
 use crate::backup::KvRestore;
 use crate::clock::StampV1;
@@ -66,7 +64,7 @@ impl ReplicaEnv for TestNode {
 
 #[async_trait]
 impl Rpc for TestNode {
-    async fn call(&self, node: NodeId, kind: Kind, body: Vec<u8>, _: Duration) -> Result<Vec<u8>, CallError> {
+    async fn call(&self, node: NodeId, kind: RpcKind, body: Vec<u8>, _: Duration) -> Result<Vec<u8>, CallError> {
         if !self.is_alive(node) {
             return Err(CallError::Unreachable { node, cause: "it is cut off".to_owned() });
         }
@@ -79,7 +77,7 @@ impl Net {
     fn add(self: &Arc<Self>, node: u8, data: &Path) -> Replica {
         let me = NodeId([node; 32]);
         let env = Arc::new(TestNode { net: self.clone(), me });
-        let disk = Directory::open(&data.join(node.to_string())).unwrap();
+        let disk = HostDirectory::open(&data.join(node.to_string())).unwrap();
         let replica = Replica::new(env.clone(), env, Arc::new(disk));
         self.replicas.lock().unwrap().insert(me, replica.clone());
         replica
@@ -319,7 +317,7 @@ async fn replica_is_restored_from_its_backup() {
     let changed = new_parts.iter().filter(|part| !parts.contains(part)).count();
     assert!(parts.len() > 5 && changed == 1, "{changed} of {}", parts.len());
 
-    let (new_net, disk) = (Arc::new(Net::default()), Directory::open(&data.path().join("9")).unwrap());
+    let (new_net, disk) = (Arc::new(Net::default()), HostDirectory::open(&data.path().join("9")).unwrap());
     new_net.advance(100_000);
     let importer = KvRestore::begin(&disk, 100_000).unwrap();
     parts.into_iter().for_each(|part| importer.add(part).unwrap());
@@ -343,7 +341,7 @@ async fn sites_merge_the_namespaces_of_one_app_in_both_directions() {
         there.handle(&id("acme.2", app, binding), put.clone()).await.unwrap();
     }
     sync_all(&[here.clone(), there.clone()]).await;
-    let call = |kind: Kind, body: Vec<u8>| -> fabric::rpc::BoxFuture<_> {
+    let call = |kind: RpcKind, body: Vec<u8>| -> fabric::BoxFuture<_> {
         let there = there.clone();
         Box::pin(async move { there.serve_site("acme.2/shop", kind, &body).await })
     };

@@ -5,9 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use fabric::identity::NodeKey;
-use fabric::ids::NodeId;
-use fabric::seams::real;
+use fabric::{NodeId, NodeKey};
 use nix::sys::signal::{Signal, kill as send};
 use nix::unistd::Pid;
 use smartnode_runtime::cgroup::{Group, Host};
@@ -55,7 +53,7 @@ pub fn kill_together(pids: &[i32]) {
 /// Reads the node id from the key stored in a data directory.
 fn read_node_id(data_dir: &Path) -> Option<NodeId> {
     fs::exists(data_dir).ok().filter(|exists| *exists)?;
-    let seams = real::seams(data_dir).ok()?;
+    let seams = fabric::host_seams(data_dir).ok()?;
     Some(NodeKey::load(&*seams.disk).ok()??.id())
 }
 

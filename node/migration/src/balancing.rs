@@ -9,10 +9,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::{MachineId, NodeId};
-use fabric::membership;
 use fabric::model::{MachineRecord, NodeRecord, RaftRole};
-use fabric::rpc::Refusal;
+use fabric::{MachineId, NodeId, Refusal};
 use raft_store::codes;
 use raft_store::command::{Command, SettingCommand};
 use raft_store::state::{State, Topic};
@@ -235,7 +233,8 @@ fn describe_imbalance(loads: &BTreeMap<NodeId, u64>, name: impl Fn(NodeId) -> St
 fn pause_reason(cluster: &Cluster) -> Option<String> {
     let (members, now_ms) = (cluster.membership().members(), cluster.ledger().now_ms());
     let members = members.borrow();
-    let is_suspect = |node: &NodeId| members.get(node).is_some_and(|member| member.state == membership::State::Suspect);
+    let is_suspect =
+        |node: &NodeId| members.get(node).is_some_and(|member| member.state == fabric::MemberState::Suspect);
     cluster
         .ledger()
         .read(|state| state.nodes.values().find_map(|node| unavailable_reason(node, is_suspect(&node.id), now_ms)))

@@ -1,10 +1,8 @@
 //! Gathers the inputs of budget decisions and proposes their steps. Voters do this for workers, which have no service
 //! records.
 
-use fabric::ids::MachineId;
 use fabric::model::{Desired, MachineRecord, Role, ServiceRecord};
-use fabric::rpc::{Kind, Peer, Refusal};
-use fabric::wire;
+use fabric::{MachineId, Peer, Refusal, RpcKind, wire};
 use futures_util::future::BoxFuture;
 use raft_store::codes;
 use raft_store::command::{Command, ServiceCommand, ServiceSteps};
@@ -18,7 +16,7 @@ use crate::destination::{self, PlannedUsage};
 use crate::migrator::Migrator;
 
 /// Advances the eviction of one of the sender's machines.
-pub(crate) const ADVANCE_EVICTION: Kind = 660;
+pub(crate) const ADVANCE_EVICTION: RpcKind = 660;
 
 /// A service with a replica among the moving machines.
 struct AffectedService {

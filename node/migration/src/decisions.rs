@@ -3,8 +3,8 @@
 //! The inputs are the ledger and the markers, which are a node's on-disk records of its moves in progress. A move ends
 //! with one of two ledger commands: SWITCH (`MoveSwitch`) or ABORT (`MoveAbort`).
 
-use fabric::ids::{MachineId, MoveId, NodeId};
 use fabric::model::{MachineRecord, Placement};
+use fabric::{MachineId, MoveId, NodeId};
 use smartnode_agent::MarkerV1;
 use smartnode_runtime::ObservedMachine;
 

@@ -3,11 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use fabric::ids::{Digest, MachineId, NodeId, VolumeId};
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{Capacity, Desired, MachineRecord, MachineSpec, Resources, Role, VolumeRecord};
-use fabric::rpc::{Kind, Peer, Refusal, Router};
-use fabric::{records, wire};
+use fabric::{Digest, MachineId, NodeId, Peer, Refusal, RpcKind, RpcRouter, VolumeId, records, wire};
 use futures_util::future::try_join_all;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::types::{MachineMove, MoveCheck};
@@ -23,7 +21,7 @@ use crate::migrator::Migrator;
 use crate::outage::Forecast;
 
 /// Requests a move estimate from a machine's owner.
-pub(crate) const ESTIMATE_MOVE: Kind = 346;
+pub(crate) const ESTIMATE_MOVE: RpcKind = 346;
 /// Timeout for measuring a machine's disk for a move estimate.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -195,7 +193,7 @@ async fn find_destination_local(migrator: &Migrator, machine: MachineId, node: N
 }
 
 /// Serves [`FIND_NODE_RPC`] and [`ESTIMATE_MOVE`].
-pub(crate) fn register(router: &mut Router, starting: &Starting<Migrator>) {
+pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Migrator>) {
     let handle = starting.clone();
     router.on(FIND_NODE_RPC, move |peer, body| serve_find_node(handle.clone(), peer, body));
     let handle = starting.clone();

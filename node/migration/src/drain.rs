@@ -4,10 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::human;
-use fabric::ids::NodeId;
 use fabric::model::{Desired, MachineRecord};
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal, human};
 use raft_store::codes;
 use raft_store::command::SITE_SAFETY_LEVEL;
 use raft_store::state::State;

@@ -8,12 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::extension::{self, Extensible};
-use fabric::ids::{IdempotencyKey, MachineId, MoveId, NodeId};
 use fabric::model::{Desired, MachineRecord, Placement};
-use fabric::rpc::{CallError, Refusal};
-use fabric::seams::random_bytes;
-use fabric::transport::{Class, StreamRequest};
-use fabric::{records, wire};
+use fabric::{
+    CallError, ConnectionClass, IdempotencyKey, MachineId, MoveId, NodeId, Refusal, StreamRequest, random_bytes,
+    records, wire,
+};
 use futures_util::future::{BoxFuture, join_all, try_join_all};
 use raft_store::codes;
 use raft_store::command::{Command, Outcome};
@@ -196,7 +195,8 @@ async fn forward_to_owner(
     progress: &Progress,
 ) -> Result<Result<(), Refusal>, Refusal> {
     let header = extension::encode(&header);
-    let open = || cluster.transport().open_stream(owner, Class::Bulk, MOVE_STREAM, header.clone(), OPEN_TIMEOUT);
+    let open =
+        || cluster.transport().open_stream(owner, ConnectionClass::Bulk, MOVE_STREAM, header.clone(), OPEN_TIMEOUT);
     let opened = match open().await {
         // The owner may just have dropped the idle connection. If the first request did arrive, it refuses the second.
         Err(lost @ CallError::ConnectionLost { .. }) => open().await.map_err(|_| lost),
@@ -292,7 +292,7 @@ async fn local_record(cluster: &Cluster, machine: MachineId) -> Result<MachineRe
 }
 
 async fn send_progress(
-    stream: &mut fabric::transport::Stream,
+    stream: &mut fabric::Stream,
     progress: &Progress,
     outcome: Option<Option<Refusal>>,
 ) -> std::io::Result<()> {

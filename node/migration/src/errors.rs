@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use fabric::Refusal;
 use fabric::model::Name;
-use fabric::rpc::Refusal;
 
 /// How long the source waits for the machine to run at its destination before it reports a time-out.
 pub(crate) const RUNNING_TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,5 +29,5 @@ pub(crate) fn start_failure(reason: &str, feature_level: u32) -> Refusal {
 
 /// Recognizes a [`start_failure`], which may come from another node.
 pub(crate) fn is_start_failure(refusal: &Refusal) -> bool {
-    fabric::reason::Code::DestinationStartFailed.find_in(&refusal.message).is_some()
+    fabric::ReasonCode::DestinationStartFailed.find_in(&refusal.message).is_some()
 }

@@ -8,11 +8,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::human;
-use fabric::ids::NodeId;
 use fabric::model::{Desired, MachineRecord};
-use fabric::reason::{Code, Reason};
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Reason, ReasonCode, Refusal, human};
 use futures_util::stream::{self, StreamExt};
 use raft_store::codes;
 use raft_store::state::State;
@@ -50,7 +47,7 @@ fn is_standby(state: &State, machine: &MachineRecord) -> bool {
     let status = machine.wait_reason.as_deref().and_then(|reason| Reason::decode(reason).code());
     let has_standby_volume = state.mounts_of(machine).any(|(_, volume)| volume.options.is_standby());
     state.is_standby(machine)
-        || (machine.desired == Desired::Stopped && (has_standby_volume || status == Some(Code::StandbyOfSite)))
+        || (machine.desired == Desired::Stopped && (has_standby_volume || status == Some(ReasonCode::StandbyOfSite)))
 }
 
 /// Groups machines that move together because they share volumes. The first of each group represents it.

@@ -4,10 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::MachineRecord;
-use fabric::retry::Backoff;
-use fabric::rpc::Refusal;
+use fabric::{Backoff, MachineId, NodeId, Refusal};
 use futures_util::future::BoxFuture;
 use raft_store::codes;
 use smartnode_api_types::types::{DrainNode, MachineMove};

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use fabric::ids::MoveId;
 use fabric::model::{Desired, EpochOrigin, MachineRecord, Placement};
-use fabric::rpc::Refusal;
+use fabric::{MoveId, Refusal};
 use raft_store::codes;
 use raft_store::state::{State, move_id_for};
 use smartnode_agent::{MachineGuard, MarkerV1, VOLUME_POPULATING};

@@ -4,9 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::MachineRecord;
-use fabric::rpc::Refusal;
+use fabric::{MachineId, NodeId, Refusal};
 use smartnode_agent::MigrationHooks;
 use smartnode_cluster::Progress;
 use smartnode_runtime::Launch;

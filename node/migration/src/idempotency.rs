@@ -3,9 +3,8 @@
 //! The ledger stores the outcomes of `MoveBegin` and `MoveSwitch` under the request's `Idempotency-Key`, so it does not
 //! matter which node receives the request or owns the machine.
 
-use fabric::ids::IdempotencyKey;
 use fabric::model::{MachineRecord, Name};
-use fabric::rpc::Refusal;
+use fabric::{IdempotencyKey, Refusal};
 use raft_store::state::KeyedMoveStatus;
 use smartnode_cluster::{Cluster, Progress, wait_for_ledger};
 

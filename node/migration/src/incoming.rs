@@ -5,10 +5,8 @@
 
 use std::time::Duration;
 
-use fabric::ids::{MachineId, MoveId, NodeId};
 use fabric::model::MachineRecord;
-use fabric::rpc::Refusal;
-use fabric::transport::StreamRequest;
+use fabric::{MachineId, MoveId, NodeId, Refusal, StreamRequest};
 use raft_store::state::Topic;
 use smartnode_agent::{MarkerV1, quarantine_time};
 use smartnode_cluster::{Starting, require_started};

@@ -8,11 +8,8 @@
 use std::io;
 use std::time::Duration;
 
-use fabric::ids::{MachineId, MoveId, NodeId};
 use fabric::model::{Desired, Hypervisor, MachineOptions, MachineRecord, MachineState};
-use fabric::rpc::Refusal;
-use fabric::transport::{Class, Stream};
-use fabric::{records, wire};
+use fabric::{ConnectionClass, MachineId, MoveId, NodeId, Refusal, Stream, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_agent::MarkerV1;
 use smartnode_cluster::MEMORY_STREAM;
@@ -124,7 +121,7 @@ impl OutgoingGuest {
         let mut control = BufReader::new(control);
         let layout = protocol::read_line(&mut control, START_TIMEOUT).await.map_err(transfer_error)?;
         let header = wire::encode(&MemoryRequestV1 { machine, id: marker.id, hypervisor, layout });
-        match migrator.cluster.open_stream(to, Class::Bulk, MEMORY_STREAM, header, START_TIMEOUT).await {
+        match migrator.cluster.open_stream(to, ConnectionClass::Bulk, MEMORY_STREAM, header, START_TIMEOUT).await {
             Ok(stream) => Ok(Some(OutgoingGuest { control, memory, stream })),
             Err(refusal) if refusal.code == NEEDS_REBOOT => {
                 tracing::info!(machine = %record.name, reason = refusal.message, "live migration is not possible; shutting down the guest to move it");

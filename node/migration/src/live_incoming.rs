@@ -4,10 +4,8 @@
 
 use std::io;
 
-use fabric::ids::NodeId;
 use fabric::model::{HealthCheck, MachineRecord, MachineSpec, Restart};
-use fabric::rpc::Refusal;
-use fabric::transport::{Stream, StreamRequest};
+use fabric::{NodeId, Refusal, Stream, StreamRequest};
 use raft_store::state::State;
 use smartnode_agent::configure_monitor;
 use smartnode_cluster::{Starting, decode_message, require_started, wait_for_ledger};

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
+use fabric::Refusal;
 use fabric::human::duration;
 use fabric::model::PastMove;
-use fabric::rpc::Refusal;
 
 /// Assumed duration of stop, switch and start, until it has been measured.
 const DEFAULT_OVERHEAD: Duration = Duration::from_millis(50);

@@ -14,10 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::human::with_causes;
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{MachineRecord, MachineState, PastMove};
-use fabric::rpc::{CallError, Refusal};
-use fabric::transport::Class;
+use fabric::{CallError, ConnectionClass, MachineId, NodeId, Refusal};
 use futures_util::future::{join_all, try_join_all};
 use raft_store::state::State;
 use smartnode_agent::MarkerV1;
@@ -172,7 +170,8 @@ async fn open_layer(
     to: NodeId,
     report: ProgressCallback,
 ) -> Result<Box<dyn LayerSender>, Refusal> {
-    let open = || migrator.cluster.transport().open_stream(to, Class::Bulk, LAYER_STREAM, Vec::new(), OPEN_TIMEOUT);
+    let open =
+        || migrator.cluster.transport().open_stream(to, ConnectionClass::Bulk, LAYER_STREAM, Vec::new(), OPEN_TIMEOUT);
     let stream = match open().await {
         // The connection may be stale after a restart of the destination. Nothing was sent yet, so retry once.
         Err(CallError::Timeout { .. } | CallError::ConnectionLost { .. } | CallError::Unreachable { .. }) => {

@@ -8,10 +8,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::human;
-use fabric::ids::MachineId;
 use fabric::model::{Desired, MachineRecord, NodeRecord, OnLoss};
-use fabric::rpc::Refusal;
+use fabric::{MachineId, Refusal, human};
 use futures_util::{StreamExt, stream};
 use raft_store::command::{Command, NodePatch};
 use smartnode_agent::{Agent, MachineGuard};
@@ -301,7 +299,7 @@ async fn wait_until_placed(cluster: &Cluster, machine: MachineId) {
 
 #[cfg(test)]
 mod tests {
-    use fabric::ids::NodeId;
+    use fabric::NodeId;
     use fabric::model::Role;
 
     use super::*;

@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use fabric::rpc::{BoxFuture, Router};
-use fabric::transport::StreamRouter;
+use fabric::{BoxFuture, RpcRouter, StreamRouter};
 use smartnode_cluster::{LAYER_STREAM, MEMORY_STREAM, MOVE_STREAM, Starting};
 
 use crate::migrator::Migrator;
@@ -15,7 +14,7 @@ impl Migrator {
     }
 }
 
-pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting<Migrator>) {
+pub fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<Migrator>) {
     destination::register(router, starting);
     let handle = starting.clone();
     router.on(budget_driver::ADVANCE_EVICTION, move |peer, body| budget_driver::serve(handle.clone(), peer, body));

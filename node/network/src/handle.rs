@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use fabric::model::PortKind;
 use smartnode_cluster::{Cluster, Host, Requests};
 use smartnode_runtime::traits::MachineConnections;

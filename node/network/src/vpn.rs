@@ -8,8 +8,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Mac, Vni};
+use fabric::{MachineId, NodeId};
 use netvirt::tap::Tap;
 use netvirt::vpn::nic::{self, NicAction};
 use netvirt::vpn::{Key, PACKET_BYTES_MAX, TunnelAction, Tunnels};

@@ -4,11 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use fabric::ids::MachineId;
 use fabric::model::MachineRecord;
-use fabric::rpc::{BoxFuture, Peer, Refusal, Router};
-use fabric::transport::StreamRouter;
-use fabric::wire;
+use fabric::{BoxFuture, MachineId, Peer, Refusal, RpcRouter, StreamRouter, wire};
 use smartnode_agent::NetworkHooks;
 use smartnode_api_types::backend::ClosedPorts;
 use smartnode_cluster::{
@@ -21,7 +18,7 @@ use crate::publish::{self, conflicts};
 use crate::vpn;
 
 /// Registers the RPCs that other nodes call.
-pub fn register(router: &mut Router, _streams: &mut StreamRouter, starting: &Starting<Network>) {
+pub fn register(router: &mut RpcRouter, _streams: &mut StreamRouter, starting: &Starting<Network>) {
     conflicts::register(router, starting);
     let starting = starting.clone();
     router.on(NETWORK_RPC, move |peer, body| serve_report(starting.clone(), peer, body));

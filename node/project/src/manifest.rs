@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 
+use fabric::Digest;
 use fabric::human::count;
-use fabric::ids::Digest;
 
 /// Fingerprints by relative path.
 pub type Manifest = BTreeMap<String, String>;

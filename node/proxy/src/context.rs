@@ -4,8 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use fabric::ids::NodeId;
-use fabric::wire;
+use fabric::{NodeId, wire};
 use netvirt::budget::Budgets;
 use smartnode_runtime::container::MachineDialer;
 

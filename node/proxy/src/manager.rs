@@ -9,9 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use fabric::ids::Digest;
-use fabric::rpc::BoxFuture;
-use fabric::wire;
+use fabric::{BoxFuture, Digest, wire};
 use nix::sys::signal::{Signal, kill};
 use smartnode_runtime::Process;
 use tokio::net::UnixStream;

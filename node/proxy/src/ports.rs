@@ -10,9 +10,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use fabric::human::with_causes;
-use fabric::ids::MachineId;
 use fabric::model::PortKind;
-use fabric::shares::Shares;
+use fabric::{MachineId, Shares};
 use netvirt::budget::{self, Account};
 use netvirt::limits::{ACCEPT_RETRY_DELAY, CONNECT_TIMEOUT, DRAIN_TIMEOUT};
 use netvirt::udp_proxy::UdpProxy;

@@ -8,10 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::MachineId;
-use fabric::membership::BOOT_FILE;
-use fabric::rpc::BoxFuture;
-use fabric::wire;
+use fabric::{BOOT_FILE, BoxFuture, MachineId, wire};
 use nix::sys::socket::Backlog;
 use nix::unistd::{dup2_stderr, dup2_stdin};
 use tokio::net::{TcpListener, UnixListener, UnixStream};

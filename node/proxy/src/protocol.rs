@@ -6,10 +6,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{BorrowedFd, OwnedFd};
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::Name;
-use fabric::records;
 use fabric::wire::{self, Readable, Record};
+use fabric::{MachineId, NodeId, records};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_runtime::fd_passing;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
@@ -156,7 +155,7 @@ pub(crate) async fn closed(stream: &mut UnixStream) {
 mod tests {
     use std::os::fd::AsFd;
 
-    use fabric::ids::Digest;
+    use fabric::Digest;
 
     use super::*;
 

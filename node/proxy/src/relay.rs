@@ -52,7 +52,7 @@ impl Relay {
     /// Creates the socket on the first call.
     pub(crate) fn listen(&mut self, data_dir: &Path) -> io::Result<()> {
         if self.accept_task.is_none() {
-            let _runtime = fabric::traffic_threads::enter();
+            let _runtime = fabric::enter_traffic_threads();
             let listener = UnixListener::from_std(socket::bind(data_dir, RELAY_SOCKET)?)?;
             let task = tokio::spawn(accept_loop(self.shared.clone(), listener));
             self.accept_task = Some(AbortOnDropHandle::new(task));

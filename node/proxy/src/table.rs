@@ -3,9 +3,9 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::Name;
 use fabric::wire::{Readable, Serializer};
+use fabric::{MachineId, NodeId};
 use netvirt::switch::is_forwardable;
 use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize, rancor};

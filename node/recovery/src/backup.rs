@@ -5,10 +5,8 @@ mod schedule;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use fabric::ids::Digest;
 use fabric::model::MachineOptions;
-use fabric::rpc::Refusal;
-use fabric::wire;
+use fabric::{Digest, Refusal, wire};
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use raft_store::codes;

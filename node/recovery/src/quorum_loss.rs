@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::Name;
 use raft_store::command::Actor;
 use smartnode_api_types::failure::Failure;

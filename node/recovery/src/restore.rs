@@ -7,11 +7,9 @@ use std::io::Read;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use fabric::identity::{Credentials, NodeKey, Trust};
 use fabric::limits::CERTIFICATE_TTL;
 use fabric::model::Role;
-use fabric::seams::{Seams, real};
-use fabric::transport::join::{self, JoinError};
+use fabric::{Credentials, JoinError, NodeKey, Seams, Trust};
 use futures_util::future::LocalBoxFuture;
 use futures_util::{StreamExt, stream};
 use raft_store::ledger::newest_ca;
@@ -60,7 +58,7 @@ async fn restore_inner(
     before_writing: &dyn Fn(&Backup),
 ) -> Result<Backup, CliError> {
     let data = &options.data_dir;
-    let seams = real::seams(data).map_err(|error| CliError::unusable_path(data, &error))?;
+    let seams = fabric::host_seams(data).map_err(|error| CliError::unusable_path(data, &error))?;
     let _lock = lock_data_dir(data)?;
     if let Some(file) = ClusterFile::load(&*seams.disk).map_err(failed)? {
         let message = format!(
@@ -93,7 +91,7 @@ async fn check_cluster_is_down(seams: &Seams, state: &State) -> Result<(), CliEr
         state.nodes.values().filter_map(|node| Some((&node.name, node.address.parse::<SocketAddr>().ok()?)));
     let probes = addresses.map(|(name, address)| async move {
         // A response with an untrusted certificate also counts as alive.
-        let result = join::identify_voter(seams, address, trust, key).await;
+        let result = fabric::identify_voter(seams, address, trust, key).await;
         (name, address, matches!(result, Ok(_) | Err(JoinError::Untrusted { .. })))
     });
     let mut results = stream::iter(probes).buffer_unordered(PROBES_MAX);

@@ -44,11 +44,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::codes;
 use fabric::human::with_causes;
-use fabric::ids::{Digest, MachineId};
 use fabric::model::{GuestNic, ImageConfig, MachineSpec, MachineStatus, Name, Resources, Restart};
-use fabric::rpc::Refusal;
+use fabric::{Digest, MachineId, Refusal, codes};
 use rkyv::{Archive, Deserialize, Serialize};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};

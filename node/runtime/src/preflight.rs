@@ -5,8 +5,6 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use fabric::binaries;
-
 use super::cgroup::Host;
 use super::supervisor::ARGV0_PROBE;
 use super::sys;
@@ -108,7 +106,7 @@ fn has_overlay() -> bool {
         file_systems.split_whitespace().any(|name| name == "overlay")
     };
     // A failure of modprobe shows when the list is read again.
-    is_listed() || (Command::new(binaries::find("modprobe")).arg("overlay").output().is_ok() && is_listed())
+    is_listed() || (Command::new(fabric::find_binary("modprobe")).arg("overlay").output().is_ok() && is_listed())
 }
 
 /// Whether the wall clock is synchronized, e.g. by NTP. `None` if unknown.

@@ -30,11 +30,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use fabric::extension::Extensible;
-use fabric::ids::{Digest, MachineId};
 use fabric::model::{
     GATEWAY_PORT, INTERNAL_DOMAIN, Init, MachineOptions, MachineSpec, Name, VolumeMount, signal_number,
 };
-use fabric::records;
+use fabric::{Digest, MachineId, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::Launch;

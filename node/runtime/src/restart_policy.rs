@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use fabric::Backoff;
 use fabric::model::Restart;
-use fabric::retry::Backoff;
 
 use super::limits::{BACKOFF_FIRST, BACKOFF_MAX, BACKOFF_RESET};
 

@@ -1,6 +1,6 @@
 //! The status reason of a machine that waits for a restart: the cause, then the next attempt.
 
-pub use fabric::reason::restart_cause as cause;
+pub use fabric::restart_cause as cause;
 
 /// Appends the next attempt to `cause`. `when` is a phrase such as "in 2s".
 pub fn with_attempt(cause: &str, attempt: u32, when: &str) -> String {

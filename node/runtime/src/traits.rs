@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use fabric::model::{MachineStatus, PastRun, PortKind};
 use tokio::sync::{mpsc, watch};
 
@@ -210,7 +210,7 @@ pub trait MachineResources: MachineStates {
     fn set_burst_limits(&self, _limits: &BurstLimits) {}
 
     /// Measures which tenants' machines are active. `None` if the runtime cannot tell.
-    fn load_source(&self) -> Option<fabric::shares::LoadSource> {
+    fn load_source(&self) -> Option<fabric::LoadSource> {
         None
     }
 
@@ -326,7 +326,7 @@ pub trait MachineConnections: MachineStates {
         None
     }
 
-    /// The host directory that is mounted in the machine at [`NODE_SOCKETS_DIR`](fabric::model::NODE_SOCKETS), if it
+    /// The host directory that is mounted in the machine at [`fabric::model::NODE_SOCKETS_DIR`], if it
     /// exists.
     fn socket_dir(&self, _: MachineId) -> Option<PathBuf> {
         None

@@ -5,10 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::gossip::{States, Supplements};
-use fabric::ids::NodeId;
-use fabric::membership::Members;
-use fabric::rpc::Refusal;
+use fabric::{GossipStates, Members, NodeId, Refusal, Supplements};
 use raft_store::command::{Command, Outcome};
 use raft_store::ledger::Ledger;
 use smartnode_cluster::{Cluster, OwnerState, owner_states};
@@ -18,7 +15,7 @@ use tokio::sync::watch;
 pub trait ClusterView: Send + Sync {
     fn ledger(&self) -> &Ledger;
     fn members(&self) -> watch::Receiver<Arc<Members>>;
-    fn gossiped(&self) -> (Arc<States>, Arc<Supplements>);
+    fn gossiped(&self) -> (Arc<GossipStates>, Arc<Supplements>);
     fn owner_states(&self) -> BTreeMap<NodeId, OwnerState>;
     fn boottime(&self) -> Duration;
     /// Writes a command, and waits briefly until the local replica shows it.
@@ -37,7 +34,7 @@ impl ClusterView for Cluster {
         self.membership().members()
     }
 
-    fn gossiped(&self) -> (Arc<States>, Arc<Supplements>) {
+    fn gossiped(&self) -> (Arc<GossipStates>, Arc<Supplements>) {
         (self.gossip_states(), self.gossip().supplements())
     }
 

@@ -1,6 +1,6 @@
 //! Test fixtures.
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::{Capacity, Pressure};
 #[cfg(test)]
 pub use smartnode_cluster::fixtures::*;

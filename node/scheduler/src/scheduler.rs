@@ -3,9 +3,8 @@
 use std::sync::{Arc, OnceLock, Weak};
 
 use async_trait::async_trait;
-use fabric::ids::NodeId;
 use fabric::model::MachineRecord;
-use fabric::reason::Reason;
+use fabric::{NodeId, Reason};
 use tokio::sync::Mutex;
 
 use crate::cluster_view::ClusterView;

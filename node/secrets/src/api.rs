@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use fabric::model::Name;
-use fabric::seams::random_bytes;
+use fabric::random_bytes;
 use raft_store::command::{Command, Resealed, SecretCommand, SecretKey};
 use raft_store::state::{SecretRecord, State};
 use smartnode_api_types::backend::*;

@@ -6,11 +6,8 @@
 
 use std::sync::Arc;
 
-use fabric::ids::MachineId;
 use fabric::model::{MachineRecord, Name, SecretRef, default_secret_mount};
-use fabric::rpc::{Kind, Peer, Refusal, Router};
-use fabric::transport::StreamRouter;
-use fabric::{records, wire};
+use fabric::{MachineId, Peer, Refusal, RpcKind, RpcRouter, StreamRouter, records, wire};
 use raft_store::command::Resealed;
 use raft_store::state::State;
 use raft_store::state::encryption::{SECRETS_CONTEXT, secret_label};
@@ -23,9 +20,9 @@ use crate::keys::{derive_keys, missing_key_error};
 use crate::service_tokens;
 
 /// Requests a machine's decrypted secrets from a node with the CA key.
-const DECRYPT: Kind = 307;
+const DECRYPT: RpcKind = 307;
 /// Requests the encryption of a value from a node with the CA key.
-const ENCRYPT: Kind = 308;
+const ENCRYPT: RpcKind = 308;
 /// Name of the service token file.
 const TOKEN_FILE: &str = "smartnode-token";
 
@@ -74,7 +71,7 @@ impl Secrets {
 }
 
 /// Serves other nodes' requests about secrets.
-pub fn register(router: &mut Router, _: &mut StreamRouter, starting: &Starting<Secrets>) {
+pub fn register(router: &mut RpcRouter, _: &mut StreamRouter, starting: &Starting<Secrets>) {
     let handle = starting.clone();
     router.on(DECRYPT, move |peer, body| serve_decrypt(handle.clone(), peer, body));
     let handle = starting.clone();
@@ -260,8 +257,7 @@ pub(crate) fn reencrypt(cluster: &Cluster, tenant: &Name, secret_ref: &SecretRef
 
 #[cfg(test)]
 mod tests {
-    use fabric::ids::Digest;
-    use fabric::seams::real::KernelEntropy;
+    use fabric::{Digest, KernelEntropy};
     use raft_store::command::SecretKey;
     use raft_store::state::{CaRecord, SecretRecord, SecretVersion};
 

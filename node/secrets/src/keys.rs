@@ -1,6 +1,6 @@
 //! Keys derived from the cluster's CA keys. They are never stored, and only nodes with a CA key can derive them.
 
-use fabric::rpc::Refusal;
+use fabric::Refusal;
 use raft_store::state::State;
 use raft_store::state::encryption::derive_key;
 

@@ -1,7 +1,6 @@
 //! Encrypts policy secrets, such as a sink's address, and ingress session cookies.
 
-use fabric::rpc::Refusal;
-use fabric::seams::Entropy;
+use fabric::{Entropy, Refusal};
 use raft_store::state::State;
 use raft_store::state::encryption::POLICIES_CONTEXT;
 use smartnode_storage::repository::seal;

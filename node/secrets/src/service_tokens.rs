@@ -1,8 +1,8 @@
 //! API tokens with which services query their own state. They are derived from the CA key and the service, so no node
 //! stores them.
 
+use fabric::Refusal;
 use fabric::model::{Name, ServiceRecord};
-use fabric::rpc::Refusal;
 use raft_store::state::State;
 
 use crate::keys;
@@ -45,7 +45,7 @@ pub fn verify_service_token(state: &State, token: &str) -> Result<(Name, Name), 
 
 #[cfg(test)]
 mod tests {
-    use fabric::ids::Digest;
+    use fabric::Digest;
     use fabric::model::ServiceSpec;
     use raft_store::state::CaRecord;
 

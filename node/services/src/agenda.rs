@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::Name;
 use raft_store::state::State;
 

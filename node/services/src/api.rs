@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use async_trait::async_trait;
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use fabric::model::{
     Desired, MachineRecord, MachineStatus, Name, RolloutState, ServiceChange, ServiceRecord, ServiceSpec,
     ServiceSpecUpdate,

@@ -7,10 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::limits::SWEEP_INTERVAL;
 use fabric::model::{Desired, MachineRecord, MachineState, MachineStatus, RolloutState, ServiceRecord};
-use fabric::rpc::Refusal;
+use fabric::{Digest, MachineId, NodeId, Refusal};
 use raft_store::codes;
 use raft_store::command::{Command, ServiceCommand, ServiceStep, ServiceSteps};
 use raft_store::limits::{BACKGROUND_DRAIN_LEVEL, JOB_STOP_LEVEL};

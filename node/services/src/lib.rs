@@ -17,14 +17,13 @@ mod service_api;
 
 use std::sync::Arc;
 
-use fabric::rpc::{BoxFuture, Router};
-use fabric::transport::StreamRouter;
+use fabric::{BoxFuture, RpcRouter, StreamRouter};
 use smartnode_cluster::Starting;
 
 pub use self::handle::{RequestRates, ServiceController, ServiceControllerParts};
 
 /// Serves the service API connections that other nodes forward.
-pub fn register(_router: &mut Router, streams: &mut StreamRouter, starting: &Starting<ServiceController>) {
+pub fn register(_router: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<ServiceController>) {
     let starting = starting.clone();
     streams.on(service_api::SERVICE_API, move |request| service_api::serve_forwarded(starting.clone(), request));
 }

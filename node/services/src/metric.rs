@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use fabric::model::{Desired, MachineRecord, MachineStatus, Metric, MetricUnavailable, ServiceRecord};
 
 use super::scaling::LoadSample;
@@ -53,7 +53,7 @@ impl MetricTotal {
 
 #[cfg(test)]
 mod tests {
-    use fabric::ids::NodeId;
+    use fabric::NodeId;
     use fabric::model::{MachineState, ServiceMember, ServiceSpec};
     use smartnode_cluster::fixtures;
 

@@ -5,8 +5,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use fabric::rpc::Kind;
-use fabric::transport::{Class, Stream, StreamRequest};
+use fabric::{ConnectionClass, RpcKind, Stream, StreamRequest};
 use netvirt::proxy::{self, ProxyTimeouts};
 use smartnode_api_types::backend::TokenResolver;
 use smartnode_api_types::failure::Failure;
@@ -19,7 +18,7 @@ use tokio::task::JoinSet;
 use crate::handle::ServiceController;
 
 /// An API connection from a machine, forwarded to another node. The header is the tenant that owns the network.
-pub(crate) const SERVICE_API: Kind = 367;
+pub(crate) const SERVICE_API: RpcKind = 367;
 /// Timeout for opening the forwarded stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -48,8 +47,10 @@ async fn open_to_voter(cluster: &Cluster, tenant: &str) -> Option<Stream> {
     voters.retain(|voter| *voter != cluster.me());
     voters.sort_by_key(|voter| !alive.contains_key(voter));
     for voter in voters {
-        let opened =
-            cluster.transport().open_stream(voter, Class::Session, SERVICE_API, tenant.into(), OPEN_TIMEOUT).await;
+        let opened = cluster
+            .transport()
+            .open_stream(voter, ConnectionClass::Session, SERVICE_API, tenant.into(), OPEN_TIMEOUT)
+            .await;
         if let Ok(stream) = opened {
             return Some(stream);
         }

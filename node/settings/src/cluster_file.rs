@@ -9,11 +9,9 @@ use std::io;
 use std::net::SocketAddr;
 
 use fabric::extension::{self, Extensible};
-use fabric::ids::{ClusterId, NodeId};
 use fabric::model::{Labels, Name, Role};
-use fabric::records;
-use fabric::seams::Disk;
 use fabric::wire::{self, WireError};
+use fabric::{ClusterId, Disk, NodeId, records};
 use rkyv::with::Skip;
 use rkyv::{Archive, Deserialize, Serialize};
 use thiserror::Error;
@@ -215,7 +213,7 @@ fn classify_decode_error(source: WireError) -> DataDirError {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use fabric::seams::real::Directory;
+    use fabric::HostDirectory;
 
     pub(crate) fn sample_file() -> ClusterFile {
         ClusterFile {
@@ -236,7 +234,7 @@ pub(crate) mod tests {
     #[test]
     fn round_trips_and_distinguishes_damage_from_newer_version() {
         let temporary = tempfile::tempdir().unwrap();
-        let disk = Directory::open(temporary.path()).unwrap();
+        let disk = HostDirectory::open(temporary.path()).unwrap();
         assert_eq!(ClusterFile::load(&disk).unwrap(), None);
         sample_file().save(&disk).unwrap();
         assert_eq!(ClusterFile::load(&disk).unwrap(), Some(sample_file()));
@@ -253,7 +251,7 @@ pub(crate) mod tests {
         let mut newer = wire::encode(&sample_file());
         newer[4] = 2;
         let covered = [&newer[..16], &newer[wire::HEADER_BYTES..]].concat();
-        newer[16..wire::HEADER_BYTES].copy_from_slice(&fabric::ids::Digest::of(&covered).0);
+        newer[16..wire::HEADER_BYTES].copy_from_slice(&fabric::Digest::of(&covered).0);
         disk.write(CLUSTER_FILE, &newer).unwrap();
         assert!(matches!(ClusterFile::load(&disk), Err(DataDirError::Newer(_))));
     }
@@ -261,7 +259,7 @@ pub(crate) mod tests {
     #[test]
     fn damaged_host_record_loads_as_none() {
         let temporary = tempfile::tempdir().unwrap();
-        let disk = Directory::open(temporary.path()).unwrap();
+        let disk = HostDirectory::open(temporary.path()).unwrap();
         assert_eq!(HostRecord::load(&disk), None);
         let record = HostRecord { location: "here".into(), advertise: Some(([10, 0, 0, 1], 7420).into()) };
         record.save(&disk).unwrap();

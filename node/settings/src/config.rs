@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use clap::Args;
 use fabric::limits::ABSENCE_MAX;
-use fabric::model::{Labels, Name, Subnet, check};
+use fabric::model::{Labels, Name, Subnet};
 use fabric::{extension, human};
 use serde::Deserialize;
 use thiserror::Error;
@@ -489,8 +489,8 @@ impl NodeOptions {
             return invalid("overcommit_cpu", message);
         }
         // Apply the ledger's own checks, so that values it would refuse are never saved.
-        let zone = self.zone.as_deref().map_or(Ok(()), check::zone);
-        let checked = zone.and_then(|()| self.labels.as_ref().map_or(Ok(()), check::labels));
+        let zone = self.zone.as_deref().map_or(Ok(()), fabric::model::check_zone);
+        let checked = zone.and_then(|()| self.labels.as_ref().map_or(Ok(()), fabric::model::check_labels));
         checked.or_else(|error| invalid(error.field, format!("expected {}, got {}", error.rule, error.value)))
     }
 }

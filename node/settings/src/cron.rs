@@ -1,7 +1,7 @@
 //! Computes when a job runs next. Pure, except for time zone rules, which come from the host or the binary.
 
+use fabric::Refusal;
 use fabric::model::{Job, Schedule};
-use fabric::rpc::Refusal;
 use jiff::Timestamp;
 use jiff::civil::Date;
 use jiff::tz::TimeZone;

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
-use fabric::rpc::Refusal;
+use fabric::Refusal;
 use smartnode_api_types::failure::{Class, FIELDS_HINT, Failure};
 
 use crate::config::ConfigError;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::rpc::BoxFuture;
+use fabric::BoxFuture;
 use raft_store::command::PolicyKey;
 use raft_store::policies::sites::link_key;
 use raft_store::state::Topic;

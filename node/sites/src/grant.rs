@@ -231,7 +231,7 @@ mod tests {
     #[test]
     fn requests_decode_with_and_without_a_path() {
         let name: Name = "prod".parse().unwrap();
-        let group = GroupRef { tenant: name.clone(), name: name.clone(), id: fabric::ids::MoveId([1; 16]) };
+        let group = GroupRef { tenant: name.clone(), name: name.clone(), id: fabric::MoveId([1; 16]) };
         for request in
             [Request::Group(group, GroupRequest::Handover), Request::Kv { tenant: name.clone(), store: name, kind: 1 }]
         {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
-use fabric::rpc::BoxFuture;
+use fabric::BoxFuture;
 use raft_store::command::{PolicyKey, PolicyStatus, SiteAction};
 use raft_store::limits::REASON_BYTES_MAX;
 use raft_store::policies::sites::site_command;

@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::ids::{Digest, NodeId};
-use fabric::shares::RateLimiter;
-use fabric::transport::SiteConnection;
+use fabric::{Digest, NodeId, RateLimiter, SiteConnection};
 use smartnode_api_types::types::SiteState;
 use tokio::sync::Semaphore;
 

@@ -3,9 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::NodeId;
-use fabric::rpc::{Kind, Peer, Router};
-use fabric::transport::{Class, StreamRequest, StreamRouter};
+use fabric::{ConnectionClass, NodeId, Peer, RpcKind, RpcRouter, StreamRequest, StreamRouter};
 use serde::de::DeserializeOwned;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -16,10 +14,10 @@ use crate::pipe::{self, Pipe};
 use crate::protocol::{Lane, NodeRequest};
 
 /// The header is a [`NodeRequest`].
-const SITE_STREAM: Kind = 751;
+const SITE_STREAM: RpcKind = 751;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub fn register(_: &mut Router, streams: &mut StreamRouter, starting: &Starting<Sites>) {
+pub fn register(_: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<Sites>) {
     let starting = starting.clone();
     streams.on(SITE_STREAM, move |request| serve(starting.clone(), request));
 }
@@ -44,7 +42,7 @@ impl Sites {
         self.spawn(self.to_arc().serve_node_request(peer, request, pipe));
     }
 
-    fn serve_node_request(self: Arc<Self>, peer: Peer, request: NodeRequest, pipe: Pipe) -> fabric::rpc::BoxFuture<()> {
+    fn serve_node_request(self: Arc<Self>, peer: Peer, request: NodeRequest, pipe: Pipe) -> fabric::BoxFuture<()> {
         Box::pin(async move {
             match request {
                 NodeRequest::Relay { site, lane } => self.relay(peer, &site, lane, pipe).await,
@@ -72,9 +70,9 @@ impl Sites {
         request: &NodeRequest,
     ) -> Result<(T, Pipe)> {
         let class = match request {
-            NodeRequest::Relay { lane: Lane::Traffic, .. } => Class::Published,
-            NodeRequest::Relay { lane: Lane::Bulk, .. } | NodeRequest::Receive { .. } => Class::Bulk,
-            _ => Class::Session,
+            NodeRequest::Relay { lane: Lane::Traffic, .. } => ConnectionClass::Published,
+            NodeRequest::Relay { lane: Lane::Bulk, .. } | NodeRequest::Receive { .. } => ConnectionClass::Bulk,
+            _ => ConnectionClass::Session,
         };
         let mut pipe = if node == self.cluster.me() {
             let (near, far) = pipe::pair();

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use fabric::shares::LeakyBucket;
+use fabric::LeakyBucket;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::{Duplex, Result};

@@ -5,8 +5,8 @@
 
 use std::net::SocketAddr;
 
-use fabric::ids::{ClusterId, Digest, MachineId, MoveId, TokenId, VolumeId};
 use fabric::model::Name;
+use fabric::{ClusterId, Digest, MachineId, MoveId, TokenId, VolumeId};
 use raft_store::command::Ownership;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

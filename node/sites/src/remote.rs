@@ -4,9 +4,8 @@ pub(crate) mod aliases;
 
 use std::collections::BTreeMap;
 
-use fabric::codes;
-use fabric::ids::Digest;
 use fabric::model::{Name, SecretRef};
+use fabric::{Digest, codes};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 use smartnode_api_types::backend::{Caller, Result, Rights};

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use fabric::limits::{FRAME_BYTES_MAX, REQUEST_READ_TIMEOUT};
 use fabric::model::{Name, SecretRef};
 use raft_store::command::SITE_ORIGIN_LABEL;

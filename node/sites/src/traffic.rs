@@ -4,11 +4,8 @@
 
 use std::time::Duration;
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Desired, Domain, MachineRecord, Name};
-use fabric::seams::random_bytes;
-use fabric::transport::Class;
-use fabric::{codes, wire};
+use fabric::{ConnectionClass, MachineId, NodeId, codes, random_bytes, wire};
 use raft_store::command::Command;
 use raft_store::state::State;
 use serde_json::{Value, json};
@@ -67,7 +64,7 @@ impl Sites {
                 false => {
                     let header = wire::encode(&ConnectRequestV1 { machine, port });
                     self.cluster
-                        .open_stream(node, Class::Published, CONNECT_STREAM, header, CONNECT_TIMEOUT)
+                        .open_stream(node, ConnectionClass::Published, CONNECT_STREAM, header, CONNECT_TIMEOUT)
                         .await
                         .map(Pipe::from)
                 }

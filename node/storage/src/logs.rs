@@ -17,9 +17,8 @@ use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::Name;
-use fabric::{records, wire};
+use fabric::{MachineId, NodeId, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Relative to the data directory.

@@ -6,10 +6,9 @@
 use std::io;
 use std::time::Duration;
 
-use fabric::ids::Digest;
 use fabric::limits::CHUNK_BYTES;
-use fabric::rpc::Refusal;
 use fabric::wire::{self, HEADER_BYTES, Record, WireError};
+use fabric::{Digest, Refusal};
 use rkyv::api::high::{HighDeserializer, HighValidator};
 use rkyv::bytecheck::CheckBytes;
 use rkyv::{Deserialize, rancor};

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
-use fabric::ids::Digest;
+use fabric::Digest;
 
 use crate::space::{space, usable_bytes};
 

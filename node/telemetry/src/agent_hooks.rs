@@ -1,7 +1,7 @@
 //! The telemetry operations that the agent calls.
 
 use async_trait::async_trait;
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use smartnode_agent::TelemetryHooks;
 
 use crate::handle::Telemetry;

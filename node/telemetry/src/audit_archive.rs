@@ -11,8 +11,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use fabric::ids::Digest;
-use fabric::records;
+use fabric::{Digest, records};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_backup::audit::{AuditLine, index_of};
 
@@ -324,7 +323,7 @@ impl AuditArchive {
 
 #[cfg(test)]
 mod tests {
-    use fabric::ids::NodeId;
+    use fabric::NodeId;
     use raft_store::state::AuditEntry;
     use smartnode_backup::audit::to_line;
     use tempfile::TempDir;

@@ -8,10 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::NodeId;
-use fabric::retry::Backoff;
-use fabric::rpc::{Kind, Peer, Refusal, Router};
-use fabric::{codes, records, wire};
+use fabric::{Backoff, NodeId, Peer, Refusal, RpcKind, RpcRouter, codes, records, wire};
 use futures_util::future::join_all;
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -29,7 +26,7 @@ use crate::handle::Telemetry;
 use crate::logs::inventory::members;
 
 /// Carries an [`AuditMessageV1`] between nodes with the voter role.
-const COPY_AUDIT: Kind = 882;
+const COPY_AUDIT: RpcKind = 882;
 /// Followed by a node id.
 const PREFIX: &str = "audit/";
 const TICK: Duration = Duration::from_secs(2);
@@ -102,7 +99,7 @@ async fn local_coverage(telemetry: &Telemetry) -> Result<Coverage, Refusal> {
     .await
 }
 
-pub(crate) fn register(router: &mut Router, starting: &Starting<Telemetry>) {
+pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Telemetry>) {
     let handle = starting.clone();
     router.on(COPY_AUDIT, move |peer, body| serve(handle.clone(), peer, body));
 }

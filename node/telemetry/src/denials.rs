@@ -5,11 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::NodeId;
 use fabric::model::Role;
-use fabric::rpc::{Kind, Peer, Refusal, Router};
-use fabric::seams::Disk;
-use fabric::{records, wire};
+use fabric::{Disk, NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use futures_util::stream::{self, StreamExt};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::backend::{DenialBackend, DenialQuery, Liveness, Page, Result};
@@ -26,11 +23,11 @@ use crate::state::denials::DenialLog;
 /// The log's file in the data directory, with one JSON entry per line.
 pub const FILE: &str = "denied.jsonl";
 /// Fetches a node's log of denied requests.
-pub(crate) const DENIALS: Kind = 399;
+pub(crate) const DENIALS: RpcKind = 399;
 /// The feature level from which all nodes serve [`DENIALS`].
 const DENIALS_LEVEL: u32 = 5;
 /// Stores the log of a node that is about to be removed. The body is a [`DenialsResponseV1`].
-const KEEP_DENIALS: Kind = 883;
+const KEEP_DENIALS: RpcKind = 883;
 /// The merge store keeps a removed node's log under this prefix and the node's id, for [`KEEP_MS`].
 const KEPT_PREFIX: &str = "denials/";
 const KEEP_MS: u64 = 30 * 24 * 3_600_000;
@@ -100,7 +97,7 @@ pub(crate) async fn persist(telemetry: Arc<Telemetry>) {
 }
 
 /// Serves [`DENIALS`] and [`KEEP_DENIALS`].
-pub(crate) fn register(router: &mut Router, starting: &Starting<Telemetry>) {
+pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Telemetry>) {
     let handle = starting.clone();
     router.on(KEEP_DENIALS, move |peer, body| serve_keep(handle.clone(), peer, body));
     let starting = starting.clone();

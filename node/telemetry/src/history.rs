@@ -5,10 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Name, SERVICE_LABEL};
-use fabric::rpc::{Kind, Peer, Refusal, Router};
-use fabric::{records, wire};
+use fabric::{MachineId, NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use futures_util::future::join_all;
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -23,7 +21,7 @@ use crate::handle::Telemetry;
 use crate::state::history::{Reading, STEP_MS, Span, Subject, UsageValues, add_values};
 
 /// Requests a node's part of a usage history.
-pub(crate) const HISTORY: Kind = 377;
+pub(crate) const HISTORY: RpcKind = 377;
 /// How long a client waits for nodes.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -70,7 +68,7 @@ pub(crate) async fn run_sampler(telemetry: Arc<Telemetry>, latest: watch::Sender
 }
 
 /// Serves [`HISTORY`].
-pub(crate) fn register(router: &mut Router, starting: &Starting<Telemetry>) {
+pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Telemetry>) {
     let handle = starting.clone();
     router.on(HISTORY, move |peer, body| serve(handle.clone(), peer, body));
 }

@@ -5,10 +5,8 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
-use fabric::human;
-use fabric::ids::NodeId;
 use fabric::model::Role;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal, human};
 use futures_util::future::join_all;
 use smartnode_cluster::{DataStore, Departure, Handover, LastCopy};
 

@@ -25,8 +25,7 @@ mod usage;
 
 use std::sync::{Arc, Mutex, OnceLock};
 
-use fabric::rpc::{BoxFuture, Router};
-use fabric::transport::StreamRouter;
+use fabric::{BoxFuture, RpcRouter, StreamRouter};
 use smartnode_cluster::Starting;
 use smartnode_storage::logs::LogStore;
 use tokio::sync::{mpsc, watch};
@@ -57,7 +56,7 @@ pub mod messages {
 }
 
 /// Registers the handlers for requests of other nodes.
-pub fn register(router: &mut Router, _streams: &mut StreamRouter, starting: &Starting<Telemetry>) {
+pub fn register(router: &mut RpcRouter, _streams: &mut StreamRouter, starting: &Starting<Telemetry>) {
     denials::register(router, starting);
     history::register(router, starting);
     outbox_reads::register(router, starting);
@@ -69,7 +68,7 @@ pub fn register(router: &mut Router, _streams: &mut StreamRouter, starting: &Sta
 
 impl Telemetry {
     pub fn new(parts: TelemetryParts) -> Arc<Self> {
-        let writer = u64::from_le_bytes(fabric::seams::random_bytes(&*parts.cluster.seams().entropy));
+        let writer = u64::from_le_bytes(fabric::random_bytes(&*parts.cluster.seams().entropy));
         let telemetry = Arc::new_cyclic(|handle| Telemetry {
             data_stores: last_copy::data_stores(handle),
             audit: audit::open_archive(&parts.cluster),

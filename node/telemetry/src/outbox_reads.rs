@@ -4,8 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::Role;
-use fabric::rpc::{Kind, Peer, Refusal, Router};
-use fabric::{records, wire};
+use fabric::{Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::backend::Liveness;
@@ -18,7 +17,7 @@ use crate::outbox::status::{StatusRowV1, StatusTable};
 use crate::outbox::{Outbox, View};
 
 /// Reads alerts and the status of sinks from a replica.
-const READ_OUTBOX: Kind = 750;
+const READ_OUTBOX: RpcKind = 750;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 const QUERIED_REPLICAS_MAX: usize = 2;
 const PAGE_EVENTS_MAX: usize = 256;
@@ -43,7 +42,7 @@ pub struct OutboxResponseV1 {
 records!(OutboxRequestV1 = (823, 1), OutboxResponseV1 = (824, 1));
 
 /// Serves [`READ_OUTBOX`].
-pub(crate) fn register(router: &mut Router, starting: &Starting<Telemetry>) {
+pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Telemetry>) {
     let starting = starting.clone();
     router.on(READ_OUTBOX, move |peer, body| serve(starting.clone(), peer, body));
 }

@@ -1,9 +1,8 @@
 //! `status`, readiness and metrics.
 
 use async_trait::async_trait;
-use fabric::ids::NodeId;
 use fabric::model::{MachineState, Name, RaftRole};
-use fabric::transport::Class;
+use fabric::{ConnectionClass, NodeId};
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -229,7 +228,7 @@ async fn render_metrics(telemetry: &Telemetry) -> String {
 /// Uses only control connections, because the others cause some loss themselves while they probe for bandwidth.
 fn add_link_metrics(registry: &mut Registry, cluster: &Cluster) {
     let (rtt, loss) = (LabelledGauge::default(), LabelledGauge::default());
-    for link in cluster.transport().peers().iter().filter(|link| link.class == Class::Control) {
+    for link in cluster.transport().peers().iter().filter(|link| link.class == ConnectionClass::Control) {
         let labels = vec![("peer", cluster.node_name(link.peer.id))];
         rtt.get_or_create(&labels).set(link.rtt.as_micros() as i64);
         loss.get_or_create(&labels).set(link.loss_ppm.into());

@@ -3,10 +3,8 @@
 use std::net::IpAddr;
 
 use async_trait::async_trait;
-use fabric::ids::TokenId;
 use fabric::model::{AccessRole, Name};
-use fabric::seams::random_bytes;
-use fabric::token::api::ApiToken;
+use fabric::{ApiToken, TokenId, random_bytes};
 use raft_store::command::{AccessCommand, ApiTokenSpec, Command, Outcome};
 use raft_store::state::{ApiTokenRecord, MemberRecord, State};
 use smartnode_api_types::backend::*;

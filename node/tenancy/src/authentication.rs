@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::model::{Name, Role};
-use fabric::token::api::ApiToken;
-use fabric::token::{JoinToken, TokenError};
+use fabric::{ApiToken, JoinToken, TokenError};
 use raft_store::state::{ApiTokenRecord, State};
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
@@ -213,8 +212,8 @@ impl AuthBackend for Tenancy {
 
 #[cfg(test)]
 mod tests {
-    use fabric::ids::{ClusterId, NodeId, TokenId};
     use fabric::model::{AccessRole, NodeRecord, Quota, TenantRecord};
+    use fabric::{ClusterId, NodeId, TokenId};
     use raft_store::command::ApiTokenSpec;
     use raft_store::state::{FormerNodeRecord, MemberRecord};
     use smartnode_api_types::failure::Class;
@@ -279,7 +278,7 @@ mod tests {
     fn login_uses_only_records_with_its_secret() {
         let mut state = state_with_token(&token(), None, &[]);
         let first = state.api_tokens[&token().id].clone();
-        for (index, tenant, secret_hash) in [(2, "b", first.secret_hash), (3, "c", fabric::ids::Digest([9; 32]))] {
+        for (index, tenant, secret_hash) in [(2, "b", first.secret_hash), (3, "c", fabric::Digest([9; 32]))] {
             let (id, created_by) = (crate::login_tokens::record_id(first.id, index), "sso anna (0a)".to_owned());
             let record = ApiTokenRecord { id, tenant: Some(name(tenant)), secret_hash, created_by, ..first.clone() };
             state.api_tokens.insert(id, record);
@@ -350,7 +349,7 @@ mod tests {
 
     #[test]
     fn join_token_gets_a_specific_error() {
-        let join = JoinToken { id: TokenId([1; 8]), secret: [2; 16], ca: fabric::ids::Digest([3; 32]) }.to_string();
+        let join = JoinToken { id: TokenId([1; 8]), secret: [2; 16], ca: fabric::Digest([3; 32]) }.to_string();
         let refused = invalid_token_error(&join).refusal;
         assert!(refused.message.contains("join token") && !refused.message.contains(&join), "{refused:?}");
         assert!(invalid_token_error("0a1b").refusal.message.contains("invalid API token"));

@@ -174,7 +174,7 @@ mod tests {
         assert_eq!(found(&["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/24"]).as_deref(), Some("192.168.1.0/24"));
         assert_eq!(found(&["0.0.0.0/0"]), None);
         for subnet in candidates_v4().chain(candidates_v6()) {
-            assert_eq!(fabric::model::check::network(&[subnet], None, &[]), Ok(()));
+            assert_eq!(fabric::model::check_network(&[subnet], None, &[]), Ok(()));
         }
     }
 }

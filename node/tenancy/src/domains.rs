@@ -3,11 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::codes;
-use fabric::ids::Digest;
 use fabric::model::Name;
-use fabric::rpc::{BoxFuture, Refusal};
-use fabric::seams::random_bytes;
+use fabric::{BoxFuture, Digest, Refusal, codes, random_bytes};
 use raft_store::command::{Command, OwnershipProof, TenantPolicyCommand};
 use raft_store::state::DomainRecord;
 use smartnode_api_types::backend::{Result, Rights, Write};

@@ -1,8 +1,7 @@
 //! Refuses logins, certificates, firewall rules and limits that would have no effect.
 
-use fabric::codes;
 use fabric::model::{Attachment, Bound, MachineSpec, Name};
-use fabric::rpc::Refusal;
+use fabric::{Refusal, codes};
 use raft_store::command::PolicyKey;
 use raft_store::policies::logins::{delete_login, require_login};
 use raft_store::state::{INHERITED_LOGIN_LEVEL, State};

@@ -1,7 +1,7 @@
 //! Provider registration and grant matching, shared by admin logins and ingress logins.
 
+use fabric::Refusal;
 use fabric::model::Name;
-use fabric::rpc::Refusal;
 use raft_store::command::{Grant, Provider};
 use raft_store::state::State;
 use smartnode_secrets::decrypt_policy;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use fabric::RateLimiter;
 use fabric::model::Name;
-use fabric::shares::RateLimiter;
 use smartnode_api_types::limits::API_BURST_WINDOW;
 use smartnode_cluster::{Cluster, Host, Requests};
 use smartnode_images::ImageService;

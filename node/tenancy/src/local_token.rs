@@ -7,7 +7,7 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use fabric::seams::{Disk, Entropy, random_bytes};
+use fabric::{Disk, Entropy, random_bytes};
 use tokio::time::Instant;
 
 /// The file in the data directory.

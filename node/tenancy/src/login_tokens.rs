@@ -3,8 +3,8 @@
 //! The ledger holds an ordinary token record for each grant, so every tenant lists, limits and revokes its own. The
 //! records of one login share their secret and all but the last byte of their ID. Each request uses one of them.
 
-use fabric::ids::{Digest, TokenId};
 use fabric::model::{AccessRole, Name};
+use fabric::{Digest, TokenId};
 use raft_store::command::Grant;
 use raft_store::state::{ApiTokenRecord, State};
 

@@ -4,10 +4,8 @@
 //! outage does not affect existing tokens.
 
 use async_trait::async_trait;
-use fabric::ids::TokenId;
 use fabric::model::{AccessRole, Name, Role};
-use fabric::seams::random_bytes;
-use fabric::token::api::ApiToken;
+use fabric::{ApiToken, TokenId, random_bytes};
 use raft_store::codes;
 use raft_store::command::{AccessCommand, ApiTokenSpec, Grant, Provider};
 use raft_store::policies::logins::set_provider;

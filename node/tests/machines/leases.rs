@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use fabric::limits::{LEASE_FREEZE_MARGIN, LEASE_KILL_MARGIN};
 use fabric::model::MachineState;
 use nix::sys::signal::{Signal, kill};

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use fabric::model::{MachineState, Resources, Restart};
 use smartnode_runtime::traits::*;
 use smartnode_runtime::{Limits, RuntimeError};

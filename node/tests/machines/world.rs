@@ -8,9 +8,8 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::model::{ImageConfig, MachineSpec, MachineState, MachineStatus, Restart};
-use fabric::testing;
+use fabric::{Digest, MachineId, NodeId, testing};
 use smartnode_runtime::absent::NoNetworks;
 use smartnode_runtime::container::{ContainerConfig, ContainerRuntime, machine_dir};
 use smartnode_runtime::traits::*;

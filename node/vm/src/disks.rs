@@ -7,9 +7,8 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::process::Command;
 
-use fabric::disk_image::check_complete;
-use fabric::human;
 use fabric::model::DISK_FILE;
+use fabric::{check_disk_image, human};
 use nix::sys::statfs::{BTRFS_SUPER_MAGIC, statfs};
 
 use crate::host::{QEMU_IMG, UEFI_FILES};
@@ -107,7 +106,7 @@ fn convert_image(plan: &Plan, to: &Path) -> io::Result<()> {
     // deliberately omit trailing padding.
     if format != "raw" {
         let image = File::open(format!("/{DISK_FILE}"))?;
-        check_complete(format, image.metadata()?.len(), &mut |offset, buffer| image.read_exact_at(buffer, offset))
+        check_disk_image(format, image.metadata()?.len(), &mut |offset, buffer| image.read_exact_at(buffer, offset))
             .map_err(io::Error::other)?;
     }
     eprintln!("smartnode: creating the disk from the image");

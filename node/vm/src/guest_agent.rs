@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use fabric::retry::Backoff;
+use fabric::Backoff;
 use serde_json::{Value, json};
 
 use crate::qemu::{AGENT_SOCKET, VNC_SOCKET};

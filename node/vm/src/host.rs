@@ -10,9 +10,8 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use fabric::binaries;
+use fabric::Backoff;
 use fabric::model::{Hypervisor, PROCESSOR_BYTES_MAX};
-use fabric::retry::Backoff;
 
 use crate::cpu;
 
@@ -40,7 +39,7 @@ const QUERY_CPU: &str = r#"{"execute": "qmp_capabilities"}
 
 /// The host files and directories needed to run a VM. Empty if QEMU is not installed.
 pub fn required_files() -> Vec<PathBuf> {
-    let binaries = [QEMU, QEMU_IMG].map(binaries::find);
+    let binaries = [QEMU, QEMU_IMG].map(fabric::find_binary);
     if !cfg!(target_arch = "x86_64") || !binaries.iter().all(|binary| binary.is_absolute()) {
         return Vec::new();
     }

@@ -1,9 +1,8 @@
 //! The volume steps that the agent runs when it starts a machine or runs out of disk space.
 
 use async_trait::async_trait;
-use fabric::events::NewEvent;
 use fabric::model::{MachineRecord, MachineSpec};
-use fabric::rpc::Refusal;
+use fabric::{NewEvent, Refusal};
 use smartnode_agent::VolumeHooks;
 use smartnode_storage::volumes::AttachedVolume;
 

@@ -16,11 +16,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::VolumeId;
 use fabric::model::{BackupPlan, EpochOrigin, VolumeRecord, check_backup};
-use fabric::rpc::{Refusal, Router};
-use fabric::seams::{Clock, random_bytes};
-use fabric::transport::StreamRouter;
+use fabric::{Clock, Refusal, RpcRouter, StreamRouter, VolumeId, random_bytes};
 use futures_util::future::join_all;
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::{State, Topic};
@@ -62,7 +59,7 @@ pub(crate) fn validated_hooks(before: &[String], after: &[String]) -> Result<Hoo
 }
 
 /// Registers the backup RPC handlers.
-pub(crate) fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting<VolumeManager>) {
+pub(crate) fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<VolumeManager>) {
     let handle = starting.clone();
     router.on(secrets::FETCH_SECRETS, move |peer, body| secrets::serve(handle.clone(), peer, body));
     let handle = starting.clone();

@@ -7,9 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::NodeId;
 use fabric::model::{MachineRecord, RaftRole, VolumeRecord};
-use fabric::retry::Backoff;
+use fabric::{Backoff, NodeId};
 use raft_store::state::{Purpose, State};
 use smartnode_cluster::{OwnerState, owner_states};
 

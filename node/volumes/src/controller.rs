@@ -5,10 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::events::NewEvent;
-use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{EpochOrigin, VolumePrimary, VolumeRecord};
-use fabric::rpc::Refusal;
+use fabric::{NewEvent, NodeId, Refusal, VolumeId};
 use raft_store::state::{State, Topic};
 use smartnode_agent::QUARANTINE;
 use smartnode_storage::images::Pipe;
@@ -408,7 +406,7 @@ async fn sweep(
 
 #[cfg(test)]
 mod tests {
-    use fabric::ids::MoveId;
+    use fabric::MoveId;
     use fabric::model::{MoveV1, Placement};
     use smartnode_cluster::fixtures;
     use smartnode_storage::volumes::Stamp;

@@ -7,13 +7,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::events::NewEvent;
-use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{Desired, EpochOrigin, MachineRecord, VolumePrimary, VolumeRecord};
-use fabric::rpc::{Kind, Refusal};
-use fabric::seams::random_bytes;
-use fabric::transport::Class;
-use fabric::{human, records, wire};
+use fabric::{ConnectionClass, NewEvent, NodeId, Refusal, RpcKind, VolumeId, human, random_bytes, records, wire};
 use futures_util::future::join_all;
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::{State, Topic};
@@ -31,7 +26,7 @@ use crate::{copy_placement, damage};
 mod listing;
 
 /// Opens a stream that brings a copy of a volume up to date.
-pub(crate) const COPY: Kind = 365;
+pub(crate) const COPY: RpcKind = 365;
 /// Minimum time between syncs.
 const SYNC_GAP_MIN: Duration = Duration::from_secs(1);
 /// From this feature level on, all nodes can compare their copies with the volume.
@@ -199,7 +194,7 @@ pub(crate) async fn open_copy_stream(
     node: NodeId,
 ) -> Result<(), Refusal> {
     let header = wire::encode(&CopyRequestV1 { volume, epoch });
-    let stream = manager.cluster.open_stream(node, Class::Bulk, COPY, header, OPEN_TIMEOUT).await?;
+    let stream = manager.cluster.open_stream(node, ConnectionClass::Bulk, COPY, header, OPEN_TIMEOUT).await?;
     Ok(manager.store.connect_copy(volume, node, stream.into()).await?)
 }
 

@@ -2,10 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::human;
-use fabric::ids::NodeId;
 use fabric::model::VolumeRecord;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal, human};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_storage::volumes::SyncResult;
 
@@ -288,7 +286,7 @@ impl Shortfall {
 mod tests {
     use std::time::Duration;
 
-    use fabric::ids::VolumeId;
+    use fabric::VolumeId;
     use fabric::model::{EpochOrigin, VolumeCopy, VolumeOptions, VolumePrimary};
 
     use super::*;

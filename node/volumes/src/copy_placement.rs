@@ -7,11 +7,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::ids::{NodeId, VolumeId};
-use fabric::membership::State::Alive;
 use fabric::model::{MachineRecord, RaftRole, Role, VolumeRecord};
-use fabric::rpc::{Kind, Refusal};
-use fabric::{records, wire};
+use fabric::{MemberState::Alive, NodeId, Refusal, RpcKind, VolumeId, records, wire};
 use raft_store::limits::feature_level_of;
 use raft_store::state::{Purpose, State};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -21,7 +18,7 @@ use smartnode_scheduler::image_fit;
 use crate::copy_lag::{NODE_DOWN, lag_tolerance_ms};
 
 /// Requests the nodes for a volume's copies from a voter, since workers have no records of other nodes.
-pub(crate) const HOLDERS: Kind = 348;
+pub(crate) const HOLDERS: RpcKind = 348;
 
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HoldersRequestV1 {

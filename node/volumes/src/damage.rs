@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{EpochOrigin, MachineRecord, Role, VOLUME_DAMAGE_LEVEL, VolumePrimary, VolumeRecord, VolumeRepair};
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal, VolumeId};
 use futures_util::future::join_all;
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::State;

@@ -3,10 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::ids::{NodeId, VolumeId};
 use fabric::model::VolumeRecord;
-use fabric::rpc::{Kind, Rpc};
-use fabric::{records, wire};
+use fabric::{NodeId, Rpc, RpcKind, VolumeId, records, wire};
 use futures_util::future::join_all;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::decode_message;
@@ -17,7 +15,7 @@ use crate::manager::VolumeManager;
 use crate::status::{QUERY_TIMEOUT, VOLUMES_MAX, VolumeStatus, VolumesResponseV2, supports_v2};
 
 /// Requests the degraded volumes for which a node is the primary.
-pub(crate) const LIST_DEGRADED: Kind = 374;
+pub(crate) const LIST_DEGRADED: RpcKind = 374;
 
 /// Request for [`LIST_DEGRADED`]. The response is a [`VolumesResponseV2`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,8 +1,7 @@
 //! Removes deleted volumes from this node. A copy is discarded only after another node has retained the content.
 
-use fabric::ids::NodeId;
 use fabric::model::{VolumePrimary, VolumeRecord};
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal};
 use raft_store::command::{Command, UNDELETE_LEVEL, VolumeCommand};
 use smartnode_storage::space::usable_bytes;
 

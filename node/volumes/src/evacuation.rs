@@ -8,11 +8,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::{Digest, MachineId, NodeId, VolumeId};
 use fabric::model::{Desired, MachineRecord, MachineSpec, RaftRole, Resources, Role, VolumeRecord};
-use fabric::retry::Backoff;
-use fabric::rpc::{Kind, Peer, Refusal};
-use fabric::{membership, records, wire};
+use fabric::{Backoff, Digest, MachineId, NodeId, Peer, Refusal, RpcKind, VolumeId, records, wire};
 use futures_util::future::BoxFuture;
 use raft_store::codes;
 use raft_store::state::{State, Topic};
@@ -28,7 +25,7 @@ use crate::volume_move::{move_volume, promote_copy, wait_settled};
 use crate::{handover, locality, unfinished_clones};
 
 /// Requests destinations for a volume from a voter, since workers have no records of other nodes.
-pub(crate) const VOLUME_TARGETS: Kind = 325;
+pub(crate) const VOLUME_TARGETS: RpcKind = 325;
 /// From this feature level on, a volume can be moved independently of a machine.
 const VOLUME_MOVE_LEVEL: u32 = 4;
 /// Maximum number of nodes tried per volume, since a disk may turn out to be full.
@@ -126,7 +123,7 @@ fn describe_move(cluster: &Cluster, volume: &VolumeRecord, from: NodeId) -> Volu
 
 fn is_alive(cluster: &Cluster, node: NodeId) -> bool {
     let members = cluster.membership().members();
-    node == cluster.me() || members.borrow().get(&node).is_some_and(|it| it.state == membership::State::Alive)
+    node == cluster.me() || members.borrow().get(&node).is_some_and(|it| it.state == fabric::MemberState::Alive)
 }
 
 /// The nodes that are alive and not drained. A worker cannot tell whether other nodes are drained.

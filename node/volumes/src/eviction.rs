@@ -6,8 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::events::NewEvent;
-use fabric::ids::VolumeId;
+use fabric::{NewEvent, VolumeId};
 use smartnode_api_types::types::DataLoss;
 use smartnode_storage::volumes::RetainedContent;
 

@@ -3,11 +3,9 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use fabric::ids::NodeId;
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{ExternalSource, MountSource, VolumeRecord, split_nfs_export};
-use fabric::rpc::{Kind, Peer, Refusal, Router};
-use fabric::{records, wire};
+use fabric::{NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{Starting, decode_message, require_started, require_voter};
 use tokio::net::{TcpStream, lookup_host};
@@ -16,7 +14,7 @@ use tokio::time::timeout;
 use crate::manager::VolumeManager;
 
 /// Requests the canonical path of a directory on a node's host.
-const RESOLVE_FOLDER: Kind = 375;
+const RESOLVE_FOLDER: RpcKind = 375;
 const NFS_PORT: u16 = 2049;
 /// Connect timeout for an NFS server. The kernel would wait for minutes.
 const NFS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -57,7 +55,7 @@ enum NfsError {
 }
 
 /// Serves [`RESOLVE_FOLDER`].
-pub(crate) fn register(router: &mut Router, starting: &Starting<VolumeManager>) {
+pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<VolumeManager>) {
     let handle = starting.clone();
     router.on(RESOLVE_FOLDER, move |peer, body| serve(handle.clone(), peer, body));
 }

@@ -8,11 +8,8 @@ mod monitor;
 mod split;
 mod times;
 
-use fabric::ids::NodeId;
 use fabric::model::{EpochOrigin, VolumePrimary, VolumeRecord, VolumeRepair};
-use fabric::reason;
-use fabric::reason::Reason;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Reason, Refusal, reason};
 use futures_util::future::join_all;
 use raft_store::command::{Command, FailoverCommand, VolumeCommand};
 use smartnode_agent::VOLUME_POPULATING;

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fabric::ids::{MachineId, VolumeId};
 use fabric::model::{Restart, VolumeRecord};
+use fabric::{MachineId, VolumeId};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 

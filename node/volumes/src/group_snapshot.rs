@@ -4,9 +4,8 @@
 //! promoted snapshot therefore proves that the others hold the same instant. If none was promoted, all are received
 //! again.
 
-use fabric::ids::VolumeId;
 use fabric::model::{EpochOrigin, VolumeRecord};
-use fabric::rpc::Refusal;
+use fabric::{Refusal, VolumeId};
 use futures_util::future::join_all;
 use smartnode_storage::space::usable_bytes;
 use smartnode_storage::volumes::pseudo_node_id;

@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use async_trait::async_trait;
-use fabric::ids::NodeId;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal};
 use futures_util::future::join;
 use raft_store::codes;
 use smartnode_cluster::{DataStore, Departure, Handover, LastCopy};

@@ -4,10 +4,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
-use fabric::human;
-use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{EpochOrigin, MachineRecord, MachineSpec, VolumeRecord};
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal, VolumeId, human};
 use smartnode_cluster::{COLD_START_GRACE, Cluster, OwnerState, is_booting, owner_states};
 use smartnode_scheduler::{Inventory, VolumeLocality, rejection_reason};
 
@@ -51,7 +49,7 @@ impl VolumeLocality for VolumeManager {
 
     /// Why a machine with volumes cannot be placed. `holders` are the nodes that have its volumes. `None` for a machine
     /// without volumes.
-    fn waiting_reason(&self, record: &MachineRecord, holders: &Inventory) -> Option<fabric::reason::Reason> {
+    fn waiting_reason(&self, record: &MachineRecord, holders: &Inventory) -> Option<fabric::Reason> {
         let cluster = &self.cluster;
         let owners = owner_states(cluster);
         let booting = booting_nodes(cluster, &owners);
@@ -88,7 +86,7 @@ impl VolumeLocality for VolumeManager {
         &self,
         record: &MachineRecord,
         candidates: Vec<NodeId>,
-    ) -> Result<Vec<NodeId>, fabric::reason::Reason> {
+    ) -> Result<Vec<NodeId>, fabric::Reason> {
         if record.spec.options.volumes.is_empty() {
             return Ok(candidates);
         }

@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::{Digest, NodeId, VolumeId};
 use fabric::model::{MachineRecord, VolumeRecord};
-use fabric::rpc::Refusal;
+use fabric::{Digest, NodeId, Refusal, VolumeId};
 use futures_util::future::join_all;
 use smartnode_agent::mounted_volumes;
 use smartnode_storage::stream::StreamError;

@@ -3,9 +3,8 @@
 use std::sync::{Arc, OnceLock, Weak};
 
 use async_trait::async_trait;
-use fabric::ids::{NodeId, VolumeId};
 use fabric::model::MachineRecord;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal, VolumeId};
 use smartnode_agent::Agent;
 use smartnode_cluster::{Cluster, Progress, Requests};
 use smartnode_storage::volumes::Volumes;

@@ -1,9 +1,7 @@
 //! Prepares the volumes of a machine that starts here.
 
-use fabric::events::NewEvent;
-use fabric::ids::VolumeId;
 use fabric::model::{Desired, EpochOrigin, MachineRecord, MachineSpec, VolumeMount, VolumePrimary, VolumeRecord};
-use fabric::rpc::Refusal;
+use fabric::{NewEvent, Refusal, VolumeId};
 use futures_util::future::join_all;
 use raft_store::state::unsettled_move;
 use smartnode_agent::{VOLUME_POPULATING, mounted_volumes};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use fabric::ids::{NodeId, VolumeId};
+use fabric::{NodeId, VolumeId};
 use tokio::sync::Notify;
 
 use crate::copy_lag::CopyTracker;

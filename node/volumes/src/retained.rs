@@ -7,12 +7,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use fabric::ids::{Digest, NodeId, VolumeId};
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{EpochOrigin, Role, VolumeRecord};
-use fabric::rpc::{Kind, Peer, Refusal, Router};
-use fabric::seams::random_bytes;
-use fabric::{extension, records, wire};
+use fabric::{Digest, NodeId, Peer, Refusal, RpcKind, RpcRouter, VolumeId, extension, random_bytes, records, wire};
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -26,13 +23,13 @@ use smartnode_storage::volumes::{
 use crate::manager::VolumeManager;
 
 /// Lists a node's retained volumes.
-pub(crate) const LIST_RETAINED: Kind = 326;
+pub(crate) const LIST_RETAINED: RpcKind = 326;
 /// Removes one retained volume.
-pub(crate) const REMOVE_RETAINED: Kind = 327;
+pub(crate) const REMOVE_RETAINED: RpcKind = 327;
 /// Requests the record saved with retained content. The response is that record, or empty.
-pub(crate) const RETAINED_RECORD: Kind = 387;
+pub(crate) const RETAINED_RECORD: RpcKind = 387;
 /// Asks a voter whether to retain a copy that is no longer assigned to the calling worker.
-const CHECK_UNUSED_COPY: Kind = 967;
+const CHECK_UNUSED_COPY: RpcKind = 967;
 
 /// A ledger replica older than this may have missed a failover, and is refreshed before checking for orphaned content.
 const LEDGER_AGE_MAX: Duration = Duration::from_secs(2);
@@ -84,7 +81,7 @@ records!(UnusedCopyRequestV1 = (963, 1), UnusedCopyResponseV1 = (964, 1));
 records!(ListRetainedResponseV1 = (536, 1), RemoveRetainedRequestV1 = (537, 1), RetainedRecordRequestV1 = (611, 1));
 
 /// Registers the RPC handlers for retained content.
-pub(crate) fn register(router: &mut Router, starting: &Starting<VolumeManager>) {
+pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<VolumeManager>) {
     let handle = starting.clone();
     router.on(LIST_RETAINED, move |peer, _| serve_list(handle.clone(), peer));
     let handle = starting.clone();

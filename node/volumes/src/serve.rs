@@ -3,11 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use fabric::ids::NodeId;
 use fabric::model::{Role, VolumePrimary};
-use fabric::rpc::{Kind, Peer, Refusal, Router};
-use fabric::transport::{StreamRequest, StreamRouter};
-use fabric::wire;
+use fabric::{NodeId, Peer, Refusal, RpcKind, RpcRouter, StreamRequest, StreamRouter, wire};
 use raft_store::state::State;
 use smartnode_cluster::{Starting, accept_or_refuse, decode_message, require_started, require_voter, wait_for_ledger};
 use smartnode_storage::space::usable_bytes;
@@ -24,12 +21,12 @@ use crate::volume_move::{self, MOVE_VOLUME};
 use crate::{backup, external, handover, retained, sizes};
 
 /// Asks a voter which node may send an unused volume to the caller, since a worker has no record of it yet.
-const VOLUME_SENDER: Kind = 959;
+const VOLUME_SENDER: RpcKind = 959;
 /// How long to wait for the local replica to show a volume's primary.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves requests and streams about volumes.
-pub fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting<VolumeManager>) {
+pub fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<VolumeManager>) {
     let handle = starting.clone();
     router.on(VOLUMES, move |peer, body| serve_status(handle.clone(), peer, body));
     let handle = starting.clone();

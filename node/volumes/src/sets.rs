@@ -7,10 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use fabric::ids::{MachineId, NodeId, VolumeId};
 use fabric::model::VolumeRecord;
-use fabric::rpc::Refusal;
-use fabric::seams::random_bytes;
+use fabric::{MachineId, NodeId, Refusal, VolumeId, random_bytes};
 use raft_store::state::State;
 use smartnode_storage::images::Pipe;
 use smartnode_storage::volumes::{SET_VOLUMES_MAX, SetMember, SetSync, Stamp, SyncResult, VolumeError};

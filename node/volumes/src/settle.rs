@@ -1,8 +1,7 @@
 //! Reports to the ledger that a new primary has its content, where no machine's confirmation does that.
 
-use fabric::ids::VolumeId;
 use fabric::model::{MachineRecord, VolumeRecord};
-use fabric::rpc::Refusal;
+use fabric::{Refusal, VolumeId};
 use raft_store::command::{Command, VolumeCommand};
 use smartnode_agent::VOLUME_POPULATING;
 

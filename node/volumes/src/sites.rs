@@ -6,12 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::codes;
-use fabric::events::NewEvent;
-use fabric::ids::{Digest, NodeId, VolumeId};
 use fabric::model::{EpochOrigin, VolumeLineage, VolumeRecord, VolumeSiteRole};
-use fabric::rpc::Refusal;
-use fabric::seams::random_bytes;
+use fabric::{Digest, NewEvent, NodeId, Refusal, VolumeId, codes, random_bytes};
 use futures_util::future::{join_all, try_join_all};
 use raft_store::state::{State, Topic};
 use smartnode_cluster::wait_for_topics;

@@ -2,17 +2,15 @@
 
 use std::time::Duration;
 
-use fabric::ids::VolumeId;
 use fabric::model::VolumeRecord;
-use fabric::rpc::{Kind, Peer, Refusal, Router, Rpc};
-use fabric::{records, wire};
+use fabric::{Peer, Refusal, Rpc, RpcKind, RpcRouter, VolumeId, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{Starting, decode_message, require_started, require_voter};
 
 use crate::manager::VolumeManager;
 
 /// Requests a volume's size from its primary.
-const SIZE: Kind = 329;
+const SIZE: RpcKind = 329;
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait for a file system to grow. Short, because an online resize finishes at once on hosts that support
 /// it.
@@ -33,7 +31,7 @@ pub struct SizeResponseV1 {
 records!(SizeRequestV1 = (562, 1), SizeResponseV1 = (563, 1));
 
 /// Serves [`SIZE`].
-pub(crate) fn register(router: &mut Router, starting: &Starting<VolumeManager>) {
+pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<VolumeManager>) {
     let handle = starting.clone();
     router.on(SIZE, move |peer, body| serve(handle.clone(), peer, body));
 }

@@ -3,9 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fabric::ids::{NodeId, VolumeId};
-use fabric::rpc::{Kind, Refusal, Rpc};
-use fabric::{records, wire};
+use fabric::{NodeId, Refusal, Rpc, RpcKind, VolumeId, records, wire};
 use futures_util::future::join_all;
 use raft_store::limits::feature_level_of;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -16,7 +14,7 @@ use crate::copy_lag::{CopyStatus, CopyTracker};
 use crate::manager::VolumeManager;
 
 /// Requests the state of some volumes from a node.
-pub(crate) const VOLUMES: Kind = 347;
+pub(crate) const VOLUMES: RpcKind = 347;
 /// Maximum number of volumes per request.
 pub(crate) const VOLUMES_MAX: usize = 4096;
 /// The feature level from which nodes accept the V2 messages.

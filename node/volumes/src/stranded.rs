@@ -5,8 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::retry::Backoff;
-use fabric::rpc::Refusal;
+use fabric::{Backoff, Refusal};
 use raft_store::state::Topic;
 
 use crate::manager::VolumeManager;

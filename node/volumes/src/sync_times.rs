@@ -12,10 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::ids::{NodeId, VolumeId};
 use fabric::model::MAX_LOSS_LEVEL;
-use fabric::rpc::Kind;
-use fabric::{records, wire};
+use fabric::{NodeId, RpcKind, VolumeId, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::Cluster;
 use tokio::time::Instant;
@@ -25,7 +23,7 @@ use self::detached::DetachedV1;
 use self::renewals::RenewalsV1;
 
 /// Confirms a sync to the node of a copy.
-pub(crate) const CONFIRM_SYNC: Kind = 900;
+pub(crate) const CONFIRM_SYNC: RpcKind = 900;
 pub(crate) const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 pub const SYNC_TIMES_FILE: &str = "sync-times";

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use fabric::rpc::BoxFuture;
+use fabric::BoxFuture;
 
 use crate::manager::VolumeManager;
 use crate::{backup, colocate, controller, copier, damage, evacuation, failover, stranded};

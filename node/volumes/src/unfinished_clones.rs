@@ -3,9 +3,8 @@
 //! They are not taken again from the promoted copy, which may lack writes from before the request. Only their own node
 //! knows whether they are complete, so it settles them or reports them as lost. Neither removes any data.
 
-use fabric::ids::VolumeId;
 use fabric::model::{EpochOrigin, VolumePrimary, VolumeRecord};
-use fabric::rpc::Refusal;
+use fabric::{Refusal, VolumeId};
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::State;
 
@@ -67,7 +66,7 @@ pub(crate) async fn keep_or_fail(manager: &VolumeManager, volume: &VolumeRecord)
 
 #[cfg(test)]
 mod tests {
-    use fabric::ids::NodeId;
+    use fabric::NodeId;
     use smartnode_cluster::fixtures;
 
     use super::*;

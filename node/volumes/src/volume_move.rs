@@ -7,11 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{Role, VolumeRecord};
-use fabric::rpc::{Kind, Refusal};
-use fabric::transport::{Class, StreamRequest};
-use fabric::{records, wire};
+use fabric::{ConnectionClass, NodeId, Refusal, RpcKind, StreamRequest, VolumeId, records, wire};
 use raft_store::codes;
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::State;
@@ -29,7 +26,7 @@ use crate::machine_move;
 use crate::manager::VolumeManager;
 
 /// Requests that a volume's primary move it to another node.
-pub(crate) const MOVE_VOLUME: Kind = 368;
+pub(crate) const MOVE_VOLUME: RpcKind = 368;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the new primary may take to confirm the volume.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -90,7 +87,8 @@ pub(crate) async fn move_volume(
     if primary.node == cluster.me() {
         move_local(manager, params).await?;
     } else {
-        let stream = cluster.open_stream(primary.node, Class::Bulk, MOVE_VOLUME, wire::encode(&params), OPEN_TIMEOUT);
+        let stream =
+            cluster.open_stream(primary.node, ConnectionClass::Bulk, MOVE_VOLUME, wire::encode(&params), OPEN_TIMEOUT);
         let response = read_frame(&mut stream.await?).await;
         let Ok(Some(frame)) = response else {
             let message =

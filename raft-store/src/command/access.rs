@@ -3,8 +3,8 @@
 //! The receiving node checks the caller's role. The ledger checks the tenant, and that a tenant-scoped caller cannot
 //! grant cluster-wide rights.
 
-use fabric::ids::{Digest, TokenId};
 use fabric::model::{AccessRole, Name, Subnet};
+use fabric::{Digest, TokenId};
 use rkyv::{Archive, Deserialize, Serialize};
 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Commands that rotate the cluster CA.
 
 use fabric::human::count;
-use fabric::ids::{Digest, NodeId};
+use fabric::{Digest, NodeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::Ca;

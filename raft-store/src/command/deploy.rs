@@ -4,9 +4,8 @@
 //! is opaque to the ledger. The ledger only records the executor and the writes made so far, so that another node can
 //! resume without repeating any.
 
-use fabric::ids::{NodeId, OperationId};
 use fabric::model::Name;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, OperationId, Refusal};
 use rkyv::{Archive, Deserialize, Serialize};
 
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,6 +1,6 @@
 //! Commands that record the layers of images and remove unused images.
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use fabric::model::Name;
 use rkyv::{Archive, Deserialize, Serialize};
 

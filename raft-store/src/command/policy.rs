@@ -6,8 +6,8 @@
 
 use std::net::IpAddr;
 
-use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::model::{AccessRole, Labels, Name, Subnet, UsageRecordV1};
+use fabric::{Digest, MachineId, NodeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::site::{SiteActionV1, SiteDeploymentV1, SiteGroupV1, SiteLinkV1};

@@ -1,9 +1,7 @@
 //! Responses to ledger commands.
 
-use fabric::ids::{MachineId, MoveId, NodeId};
 use fabric::model::NodeRecord;
-use fabric::records;
-use fabric::rpc::Refusal;
+use fabric::{MachineId, MoveId, NodeId, Refusal, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Result for one item of a placement.

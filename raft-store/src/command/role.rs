@@ -1,6 +1,6 @@
 //! Commands that promote a worker or demote a voter.
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// The feature level that introduces role changes.

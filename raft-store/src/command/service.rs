@@ -1,7 +1,7 @@
 //! Service commands, sent by tenants and by service controllers.
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{ReplicaEviction, ServiceChange, ServiceSpecUpdate};
+use fabric::{MachineId, NodeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// One reconcile step towards a service's desired state.

@@ -1,7 +1,7 @@
 //! Commands that change tenant and cluster settings, and related node reports.
 
+use fabric::MachineId;
 use fabric::human::count;
-use fabric::ids::MachineId;
 use fabric::model::{BackupPlan, Limit, Name};
 use rkyv::{Archive, Deserialize, Serialize};
 

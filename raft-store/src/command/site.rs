@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
-use fabric::ids::{ClusterId, Digest, MoveId, NodeId, TokenId, VolumeId};
 use fabric::model::{AccessRole, MaxLoss, Name};
+use fabric::{ClusterId, Digest, MoveId, NodeId, TokenId, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::policy::{PolicyCommand, PolicyV1};

@@ -1,6 +1,6 @@
 //! Tenant policy commands: limits, and ownership of shared resources such as ports, domains and nodes.
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::{Bound, Limit, Name, PortGrant, Subnet};
 use rkyv::{Archive, Deserialize, Serialize};
 

@@ -1,8 +1,6 @@
-use fabric::extension;
-use fabric::ids::VolumeId;
 use fabric::model::{AccessRole, Limit, ServiceChange, ServiceSpec, ServiceSpecUpdate};
-use fabric::rpc::Refusal;
 use fabric::wire::{decode, encode};
+use fabric::{Refusal, VolumeId, extension};
 
 use super::*;
 use crate::state::tests::*;
@@ -376,7 +374,7 @@ fn machine_options_are_encoded_after_the_envelope() {
 fn evictions_require_level_5_and_keep_their_encoding() {
     let eviction = fabric::model::ReplicaEviction {
         machine: machine_id(1),
-        operation: fabric::ids::OperationId([2; 16]),
+        operation: fabric::OperationId([2; 16]),
         from: node_id(3),
         replacement: Some(4),
         is_withdrawn: true,

@@ -1,7 +1,7 @@
 //! Volume commands.
 
-use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{BackupPlan, ExternalSource, Name, Quota};
+use fabric::{NodeId, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// A volume command. Commands from users identify the volume by name, and commands from nodes by id.

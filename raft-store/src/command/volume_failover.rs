@@ -1,7 +1,7 @@
 //! Commands that bound and report the loss of a volume failover.
 
-use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{MaxLoss, Name};
+use fabric::{NodeId, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// In commands from nodes, `epoch` is the volume's current epoch unless stated otherwise.

@@ -1,6 +1,6 @@
 //! Commands that apply atomically to all volumes of a placement group, which is a set of machines that share volumes.
 
-use fabric::ids::VolumeId;
+use fabric::VolumeId;
 use fabric::model::{BackupPlan, Name};
 use rkyv::{Archive, Deserialize, Serialize};
 

@@ -1,7 +1,7 @@
 //! The keys that differ between two states. Computed once, and shared by the deltas of all nodes.
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{MachineRecord, Name, Vni};
+use fabric::{MachineId, NodeId};
 
 use super::{FeedView, LedgerMember};
 use crate::command::PolicyKind;

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::model::{Desired, Domain, MachineRecord, Name, ServiceMember, ServiceRecord};
-use fabric::records;
 use fabric::wire::{self, Record, WireError};
+use fabric::{Digest, MachineId, NodeId, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::Frames;

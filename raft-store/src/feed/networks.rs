@@ -3,10 +3,9 @@
 
 use std::net::IpAddr;
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Desired, Labels, MachineRecord, Name, NetworkRecord, SERVICE_LABEL, Vni};
-use fabric::records;
 use fabric::wire::{self, Record, WireError};
+use fabric::{MachineId, NodeId, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::services::{self, NetworkService, NetworkServicesV1};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::{NetworkRecord, Vni};
 
 use super::{Checkpoint, FeedView, Neighbour, NetworkService, NetworkView, ViewChange, ViewDelta, networks, ports};

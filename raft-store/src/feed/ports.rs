@@ -1,8 +1,7 @@
 //! Ownership of the cluster's host ports. Every node listens on every published port, so each needs the owner's limit.
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Bound, MachineRecord, Name};
-use fabric::records;
+use fabric::{MachineId, NodeId, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::state::State;

@@ -2,11 +2,8 @@
 
 use std::io;
 
-use fabric::ids::NodeId;
 use fabric::limits::FRAME_BYTES_MAX;
-use fabric::records;
-use fabric::seams::Disk;
-use fabric::wire;
+use fabric::{Disk, NodeId, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::delta::Update;

@@ -3,8 +3,7 @@
 use std::net::IpAddr;
 
 use fabric::model::{Labels, Name, NetworkRecord, ServiceRecord};
-use fabric::records;
-use fabric::wire;
+use fabric::{records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::state::State;

@@ -3,9 +3,9 @@
 
 use std::cmp::Ordering;
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{MachineRecord, Name, NetworkRecord, Vni, VolumeRecord};
 use fabric::wire::WireError;
+use fabric::{MachineId, NodeId};
 
 use super::changes::{Changes, Checkpoint};
 use super::delta::encode_delta;

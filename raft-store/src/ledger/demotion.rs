@@ -2,9 +2,7 @@
 
 use std::io;
 
-use fabric::ids::NodeId;
-use fabric::rpc::Refusal;
-use fabric::seams::Disk;
+use fabric::{Disk, NodeId, Refusal};
 use futures_util::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::Instant;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::rpc::Refusal;
+use fabric::Refusal;
 use thiserror::Error;
 
 use crate::store::{HaltKind, HaltReason, StoreError};

@@ -12,15 +12,13 @@ mod server;
 mod source;
 mod view;
 
-use fabric::retry::Backoff;
+use fabric::{Backoff, NodeId, Refusal};
 use futures_util::future::BoxFuture;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use fabric::ids::NodeId;
 use fabric::limits::CHUNK_BYTES;
 use fabric::model::Role;
-use fabric::rpc::Refusal;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::messages::SubjectV1;

@@ -1,6 +1,6 @@
 //! The members of the Raft group.
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::RaftRole;
 
 use super::Ledger;

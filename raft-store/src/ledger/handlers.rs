@@ -3,8 +3,7 @@
 use std::future::Future;
 use std::sync::{Arc, OnceLock, Weak};
 
-use fabric::rpc::{Kind, Peer, Refusal, Router};
-use fabric::wire;
+use fabric::{Peer, Refusal, RpcKind, RpcRouter, wire};
 
 use super::Inner;
 use super::messages::{
@@ -15,7 +14,7 @@ use crate::network::{APPEND, AppendResult, PRE_VOTE, SNAPSHOT, TRANSFER, VOTE};
 
 type LedgerSlot = Arc<OnceLock<Weak<Inner>>>;
 
-fn add_handler<F, Fut>(router: &mut Router, slot: &LedgerSlot, kind: Kind, serve: F)
+fn add_handler<F, Fut>(router: &mut RpcRouter, slot: &LedgerSlot, kind: RpcKind, serve: F)
 where
     F: Fn(Arc<Inner>, Peer, Vec<u8>) -> Fut + Clone + Send + Sync + 'static,
     Fut: Future<Output = Result<Vec<u8>, Refusal>> + Send,
@@ -39,7 +38,7 @@ where
     });
 }
 
-pub(super) fn register(router: &mut Router, slot: &LedgerSlot) {
+pub(super) fn register(router: &mut RpcRouter, slot: &LedgerSlot) {
     add_handler(router, slot, APPEND, |ledger, peer, body| async move {
         let AppendResult { response, from_leader, committed } = ledger.server.handle_append(peer, &body).await?;
         if from_leader {

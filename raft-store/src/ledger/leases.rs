@@ -8,10 +8,8 @@ use futures_util::future::BoxFuture;
 use std::sync::Weak;
 use std::time::Duration;
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::Role;
-use fabric::rpc::{CallError, Peer, Refusal};
-use fabric::wire;
+use fabric::{CallError, MachineId, NodeId, Peer, Refusal, wire};
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, timeout};
@@ -84,7 +82,7 @@ impl Inner {
 
     /// Calls the leader, following at most one redirect. The request must be idempotent, because it is resent after a
     /// connection failure. A timeout is not retried, since the caller's deadline has passed.
-    async fn call_leader(&self, kind: fabric::rpc::Kind, body: Vec<u8>) -> Result<Vec<u8>, LedgerError> {
+    async fn call_leader(&self, kind: fabric::RpcKind, body: Vec<u8>) -> Result<Vec<u8>, LedgerError> {
         for _ in 0..2 {
             let Some(target) = self.leader_target() else { return Err(self.no_leader_error()) };
             match self.rpc.call(target, kind, body.clone(), RENEW_TIMEOUT).await {

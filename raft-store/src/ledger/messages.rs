@@ -1,36 +1,34 @@
 //! Messages between ledgers that are not part of Raft.
 
-use fabric::ids::{Digest, NodeId};
-use fabric::records;
-use fabric::rpc::{Kind, Refusal};
+use fabric::{Digest, NodeId, Refusal, RpcKind, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::command::Outcome;
 use crate::lease::GrantV1;
 
 /// Forwards a batch of writes to the leader.
-pub(crate) const FORWARD: Kind = 105;
+pub(crate) const FORWARD: RpcKind = 105;
 /// Requests a read index from the leader, for a linearizable read.
-pub(crate) const READ_INDEX: Kind = 106;
+pub(crate) const READ_INDEX: RpcKind = 106;
 
 /// Renews the sender's lease with the leader.
-pub(crate) const RENEW: Kind = 107;
+pub(crate) const RENEW: RpcKind = 107;
 /// Queries the leader for the status of an owner's lease. Sent by a rescheduler.
-pub(crate) const CHECK_LEASE: Kind = 108;
+pub(crate) const CHECK_LEASE: RpcKind = 108;
 
 /// Fetches one page of a node's ledger view, or of the whole state. Sent by nodes outside the Raft group.
-pub(crate) const PAGE: Kind = 109;
+pub(crate) const PAGE: RpcKind = 109;
 
 /// Sends writes to the leader through another member, from a node that does not reach the leader.
-pub(crate) const RELAY: Kind = 110;
+pub(crate) const RELAY: RpcKind = 110;
 /// [`READ_INDEX`] through another member, from a node that does not reach the leader.
-pub(crate) const RELAY_READ_INDEX: Kind = 111;
+pub(crate) const RELAY_READ_INDEX: RpcKind = 111;
 /// [`RENEW`] through another member, from a node that does not reach the leader.
-pub(crate) const RELAY_RENEW: Kind = 112;
+pub(crate) const RELAY_RENEW: RpcKind = 112;
 /// Reads a node's clocks.
-pub(crate) const TIME: Kind = 390;
+pub(crate) const TIME: RpcKind = 390;
 /// Like [`PAGE`], but takes a [`DeltaRequestV1`]. The blob may be a delta, and a [`PageAgeV1`] follows the page.
-pub(crate) const DELTA_PAGE: Kind = 391;
+pub(crate) const DELTA_PAGE: RpcKind = 391;
 
 /// The response to [`TIME`], in Unix milliseconds.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]

@@ -30,11 +30,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
-use fabric::ids::{Digest, NodeId};
-use fabric::membership::Members;
 use fabric::model::Role;
-use fabric::rpc::{Router, Rpc};
-use fabric::seams::{Clock, Disk, Entropy, Seams, random_bytes};
+use fabric::{Clock, Digest, Disk, Entropy, Members, NodeId, Rpc, RpcRouter, Seams, random_bytes};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::RaftError;
 use openraft::metrics::RaftServerMetrics;
@@ -281,7 +278,7 @@ impl Registration {
 
 impl Ledger {
     /// Registers the ledger's RPC handlers. They serve requests after [`Registration::start`].
-    pub fn register(router: &mut Router) -> Registration {
+    pub fn register(router: &mut RpcRouter) -> Registration {
         let registration = Registration::default();
         handlers::register(router, &registration.slot);
         registration

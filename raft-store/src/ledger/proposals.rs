@@ -4,8 +4,7 @@ use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 
-use fabric::ids::NodeId;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal};
 use futures_util::{StreamExt, stream};
 use openraft::errors::ClientWriteError;
 use tokio::sync::oneshot;

@@ -1,13 +1,11 @@
 //! Linearizable reads: the leader confirms that it still leads, then this node waits until it has applied the log up to
 //! the leader's index.
 
-use fabric::retry::Backoff;
+use fabric::{Backoff, CallError, Peer, Refusal, wire};
 use futures_util::future::BoxFuture;
 use std::time::Duration;
 
 use fabric::model::Role;
-use fabric::rpc::{CallError, Peer, Refusal};
-use fabric::wire;
 use openraft::ReadPolicy;
 use openraft::errors::{LinearizableReadError, RaftError};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -103,7 +101,7 @@ impl Inner {
 
     /// On the leader, returns a read index confirmed by a heartbeat round that began after the call. The error holds
     /// the current leader, if known.
-    pub(super) async fn leader_read_index(&self) -> Result<u64, Option<fabric::ids::NodeId>> {
+    pub(super) async fn leader_read_index(&self) -> Result<u64, Option<fabric::NodeId>> {
         match timeout(READ_INDEX_TIMEOUT, self.raft.get_read_log_id(ReadPolicy::ReadIndex)).await {
             Ok(Ok((id, _))) => Ok(id.index()),
             Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {

@@ -16,13 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
 use std::time::Duration;
 
-use fabric::identity::CaKey;
-use fabric::ids::NodeId;
 use fabric::model::{NodeRecord, Role, Tombstone};
-use fabric::records;
-use fabric::rpc::{CallError, Kind, Peer, Refusal};
-use fabric::seams::Seams;
-use fabric::wire;
+use fabric::{CaKey, CallError, NodeId, Peer, Refusal, RpcKind, Seams, records, wire};
 use futures_util::future::{BoxFuture, join_all};
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -43,7 +38,7 @@ use crate::types::{
 };
 
 /// Queries a replica's log position before the ledger is rebuilt.
-pub(crate) const LOG_POSITION: Kind = 330;
+pub(crate) const LOG_POSITION: RpcKind = 330;
 /// A node that does not respond within this time counts as dead.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for this node to elect itself after a rebuild.

@@ -6,7 +6,7 @@ use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::{RaftRole, Role};
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;

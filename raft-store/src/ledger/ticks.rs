@@ -15,7 +15,7 @@
 
 use std::sync::Weak;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep_until};

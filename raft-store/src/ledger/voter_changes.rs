@@ -5,9 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{PoisonError, Weak};
 use std::time::Duration;
 
-use fabric::ids::NodeId;
 use fabric::model::{NodeRecord, Role};
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{ChangeMembers, Instant as _, RaftMetrics};
 use tokio::time::{Instant, sleep, timeout};

@@ -3,20 +3,15 @@
 //! Every write carries an idempotency key, so it can be retried after a lost response. While requests to the leader are
 //! in flight, further writes queue up and share the next request, and thus one disk sync.
 
-use fabric::retry::Backoff;
+use fabric::{Backoff, CallError, IdempotencyKey, NodeId, Peer, Refusal, RpcKind, extension, random_bytes, wire};
 use futures_util::future::BoxFuture;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use fabric::extension;
-use fabric::ids::{IdempotencyKey, NodeId};
 use fabric::limits::{COMMAND_FRAME_BYTES_MAX, WRITE_TIMEOUT};
 use fabric::model::Role;
-use fabric::rpc::{CallError, Kind, Peer, Refusal};
-use fabric::seams::random_bytes;
-use fabric::wire;
 use futures_util::future::{Either, select};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
@@ -293,7 +288,12 @@ impl Inner {
         responses.into_iter().map(downgrade).collect()
     }
 
-    async fn call_batch(&self, target: NodeId, kind: Kind, body: Vec<u8>) -> Result<Vec<WriteResponseV1>, CallError> {
+    async fn call_batch(
+        &self,
+        target: NodeId,
+        kind: RpcKind,
+        body: Vec<u8>,
+    ) -> Result<Vec<WriteResponseV1>, CallError> {
         let call = self.rpc.call(target, kind, body, FORWARD_TIMEOUT);
         let bytes = tokio::select! { biased;
             outcome = call => outcome?,

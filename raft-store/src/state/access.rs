@@ -4,13 +4,9 @@
 //! its entry is applied. A member's token inherits the member's role and is deleted with the member.
 
 use fabric::human::count;
-use fabric::ids::{Digest, TokenId};
 use fabric::limits::{ACCESS_ENTRIES_MAX, ACCESS_ENTRIES_PER_TENANT_MAX, API_TOKEN_SCOPE_ITEMS_MAX, API_TOKEN_TTL_MAX};
 use fabric::model::{AccessRole, Name, Subnet};
-use fabric::reason;
-use fabric::reason::Reason;
-use fabric::records;
-use fabric::rpc::Refusal;
+use fabric::{Digest, Reason, Refusal, TokenId, reason, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::cluster::millis;

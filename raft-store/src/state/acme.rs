@@ -5,8 +5,7 @@
 use std::sync::Arc;
 
 use fabric::model::Name;
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{Refusal, reason};
 
 use super::resources::Resource;
 use super::shares::share_of;

@@ -1,10 +1,7 @@
 //! The DNS zone in which ingress nodes answer ACME DNS-01 challenges, and the challenges in progress.
 
-use fabric::ids::{Digest, NodeId};
 use fabric::model::{Name, is_exact_host};
-use fabric::reason;
-use fabric::records;
-use fabric::rpc::Refusal;
+use fabric::{Digest, NodeId, Refusal, reason, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{State, truncate};

@@ -2,9 +2,7 @@
 //! From that level on they are in the telemetry store (see [`super::sinks`]), and a command only adds an audit entry.
 
 use fabric::model::Name;
-use fabric::reason;
-use fabric::records;
-use fabric::rpc::Refusal;
+use fabric::{Refusal, reason, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{State, truncate};

@@ -2,11 +2,9 @@
 
 use std::sync::Arc;
 
-use fabric::ids::{IdempotencyKey, MachineId, NodeId};
 use fabric::limits::{IDEMPOTENCY_RECORDS_MAX, IDEMPOTENCY_TTL};
 use fabric::model::{Name, Role};
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{IdempotencyKey, MachineId, NodeId, Refusal, reason};
 
 use super::{AuditEntry, IdempotencyRecord, State, alerts, settings, truncate};
 use crate::audit_text::{AuditResult, ClientSubject, DedicationTarget};

@@ -3,11 +3,8 @@
 //! A node with the voter role may send any command, on behalf of operators or the system. A worker may only change its
 //! own record and the machines that it owns. A tenant's token is valid for that tenant and its descendants.
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Name, Role};
-use fabric::reason;
-use fabric::reason::Reason;
-use fabric::rpc::Refusal;
+use fabric::{MachineId, NodeId, Reason, Refusal, reason};
 
 use super::State;
 use crate::codes;

@@ -5,12 +5,8 @@
 
 use std::sync::Arc;
 
-use fabric::ids::NodeId;
 use fabric::model::{Name, is_exact_host, wildcard_of};
-use fabric::reason;
-use fabric::reason::Reason;
-use fabric::records;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Reason, Refusal, reason, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{State, check_revision, truncate};

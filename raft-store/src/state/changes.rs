@@ -3,8 +3,8 @@
 //! Commands do not report their changes, so none can forget one. States share their unchanged tree nodes, which makes a
 //! comparison cost O(log n) per changed record. A topic may be reported without a change, but never the reverse.
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Desired, MachineRecord, Name, NetworkRecord, ServiceRecord, Vni, VolumeRecord};
+use fabric::{MachineId, NodeId};
 
 use super::index::reserved_nodes;
 use super::table::changed_records;

@@ -181,7 +181,7 @@ impl Rewind {
 
 #[cfg(test)]
 mod tests {
-    use fabric::ids::TokenId;
+    use fabric::TokenId;
     use fabric::model::AccessRole;
 
     use crate::command::{AccessCommand, Command, SettingCommand};

@@ -3,11 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use fabric::ids::{ClusterId, Digest, TokenId};
 use fabric::limits::{TOKEN_TTL_MAX, TOKEN_USES_MAX, TOKENS_MAX};
 use fabric::model::{Name, NodeRecord, Quota, Role, TenantRecord};
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{ClusterId, Digest, Refusal, TokenId, reason};
 
 use super::{CaRecord, State, TokenRecord, check_name};
 use crate::codes;

@@ -10,11 +10,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use fabric::human::count;
-use fabric::ids::NodeId;
-use fabric::model::{Name, NetworkRecord, Subnet, check};
-use fabric::reason;
-use fabric::reason::Reason;
-use fabric::rpc::Refusal;
+use fabric::model::{Name, NetworkRecord, Subnet};
+use fabric::{NodeId, Reason, Refusal, reason};
 
 use super::networks::{NetworkMembers, last_offset};
 use super::policies::{PolicyRecord, policy_not_found};
@@ -155,7 +152,7 @@ impl State {
     }
 
     fn check_client(&self, key: &PolicyKey, client: &VpnClient) -> Result<(), Refusal> {
-        check::labels(&client.labels)?;
+        fabric::model::check_labels(&client.labels)?;
         if !(1..=GATEWAYS_MAX).contains(&client.gateways.len()) {
             return Err(invalid(reason!(GatewayCount, GATEWAYS_MAX)));
         }

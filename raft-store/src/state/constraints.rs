@@ -4,11 +4,8 @@
 //! approved. That includes `!=`, which a node could otherwise satisfy by omitting a value. A worker's part of the ledger
 //! has no approvals.
 
-use fabric::ids::NodeId;
 use fabric::model::{Constraint, MachineRecord, MachineSpec, NodeRecord};
-use fabric::reason;
-use fabric::reason::Reason;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Reason, Refusal, reason};
 
 use super::State;
 use crate::codes;

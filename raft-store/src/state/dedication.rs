@@ -5,10 +5,8 @@
 //! lists only removed nodes therefore shows that the tenant has lost its isolation.
 
 use fabric::human::count;
-use fabric::ids::NodeId;
 use fabric::model::{Desired, MachineRecord, Name, VolumeRecord};
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal, reason};
 
 use super::State;
 use crate::codes;

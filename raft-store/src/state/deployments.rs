@@ -7,12 +7,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use fabric::ids::{NodeId, OperationId};
 use fabric::limits::LABEL_VALUE_BYTES_MAX;
 use fabric::model::Name;
-use fabric::reason;
-use fabric::rpc::Refusal;
-use fabric::{extension, records};
+use fabric::{NodeId, OperationId, Refusal, extension, reason, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::violation::{Invariant, Violation};

@@ -3,10 +3,8 @@
 //!
 //! All of this requires feature level 3, because replicas running older binaries must apply entries identically.
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{AbandonedDisk, Desired, MachineRecord, OnLoss, Placement};
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{MachineId, NodeId, Refusal, reason};
 
 use super::State;
 use super::machines::check_deleted;

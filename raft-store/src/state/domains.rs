@@ -4,9 +4,7 @@
 //! only use that tenant's host names.
 
 use fabric::model::{Domain, Name, is_exact_host};
-use fabric::reason;
-use fabric::records;
-use fabric::rpc::Refusal;
+use fabric::{Refusal, reason, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::State;

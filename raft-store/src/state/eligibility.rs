@@ -3,11 +3,8 @@
 //! Scheduling, volume replication, rebalancing, service replica counts and alerts all use [`State::check_eligibility`],
 //! so they cannot disagree. Liveness and free disk space are not in the ledger; callers check them separately.
 
-use fabric::ids::NodeId;
 use fabric::model::{Name, RolloutState, ServiceRecord, VolumeRecord};
-use fabric::reason;
-use fabric::reason::Reason;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Reason, Refusal, reason};
 use thiserror::Error;
 
 use super::State;

@@ -9,14 +9,11 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{
     Desired, EpochOrigin, GROUP_MACHINES_MAX, MachineRecord, MachineSpec, OnLoss, Resources, Restart, VolumeCopy,
     VolumePrimary, VolumeRecord,
 };
-use fabric::reason;
-use fabric::reason::Reason;
-use fabric::rpc::Refusal;
+use fabric::{MachineId, NodeId, Reason, Refusal, reason};
 
 use super::State;
 use super::eligibility::ELIGIBILITY_LEVEL;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use fabric::model::Name;
 
 use super::State;

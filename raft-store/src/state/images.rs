@@ -3,11 +3,9 @@
 use std::collections::BTreeSet;
 
 use fabric::human::count;
-use fabric::ids::Digest;
 use fabric::limits::{IMAGES_MAX, SHARED_LAYERS_MAX};
 use fabric::model::{ImageRecord, ImageSource, Name, ServiceRecord};
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{Digest, Refusal, reason};
 
 use super::{State, check_name, check_revision};
 use crate::codes;

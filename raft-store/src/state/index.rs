@@ -14,13 +14,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use fabric::ids::{Digest, MachineId, NodeId, OperationId, VolumeId};
-use fabric::model::check::addresses_overlap;
 use fabric::model::{
     Capacity, Desired, MachineRecord, MachineSpec, Name, Placement, PortKind, SERVICE_LABEL, ServiceRecord, Vni,
+    addresses_overlap,
 };
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{Digest, MachineId, NodeId, OperationId, Refusal, VolumeId, reason};
 use imbl::{OrdMap, OrdSet};
 
 use super::networks::NetworkMembers;

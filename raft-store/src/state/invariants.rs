@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 
 use super::certificates::CERTIFICATES_MAX;
 use super::index::reserved_nodes;

@@ -12,10 +12,8 @@
 //!
 //! Removing the node by force voids its waivers.
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Desired, LeaseWaiver, MachineRecord, MachineSpec, ServiceRecord, VolumeRecord};
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{MachineId, NodeId, Refusal, reason};
 
 use super::{State, check_revision};
 use crate::codes;

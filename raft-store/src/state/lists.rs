@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::limits::NAME_BYTES_MAX;
 use fabric::model::{MachineRecord, Name, ServiceRecord, VolumeRecord};
 use imbl::OrdMap;

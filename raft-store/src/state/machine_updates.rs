@@ -6,11 +6,8 @@
 //! An update also carries the revision that it is based on. Of two concurrent updates, one is rejected and must be
 //! rebased.
 
-use fabric::ids::{MachineId, NodeId};
-use fabric::model::{Desired, MachineHistory, MachineOptions, MachineRecord, MachineSpec, Placement, Resources, check};
-use fabric::reason;
-use fabric::reason::NodeCapacity;
-use fabric::rpc::Refusal;
+use fabric::model::{Desired, MachineHistory, MachineOptions, MachineRecord, MachineSpec, Placement, Resources};
+use fabric::{MachineId, NodeCapacity, NodeId, Refusal, reason};
 
 use super::index::reserved_nodes;
 use super::placement::{unsettled_move, unsettled_move_error};
@@ -37,7 +34,7 @@ impl State {
         let history = MachineHistory { failed_on: Vec::new(), lease_waiver, ..machine.spec.options.history.clone() };
         let options = MachineOptions { history, ..update.spec.options.clone() };
         let spec = with_required_lease(MachineSpec { options, ..update.spec.clone() });
-        check::spec(&spec)?;
+        fabric::model::check_spec(&spec)?;
         let spec = self.pin_secret_versions(&machine.tenant, &spec)?.into_owned();
         if spec.pinned != machine.spec.pinned {
             self.check_pin(&machine, spec.pinned)?;

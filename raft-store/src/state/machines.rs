@@ -1,10 +1,8 @@
 //! Machine lifecycle commands: creation, desired state, labels, restarts and removal.
 
-use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::limits::{MACHINES_MAX, MACHINES_MAX_LEVEL_4};
-use fabric::model::{Desired, MachineRecord, MachineSpec, Name, check};
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::model::{Desired, MachineRecord, MachineSpec, Name};
+use fabric::{Digest, MachineId, NodeId, Refusal, reason};
 
 use super::nodes::patch_labels;
 use super::placement::clear_failures;
@@ -65,7 +63,7 @@ impl State {
             return Err(Refusal::new(codes::INVALID, reason!(InvalidInitialState)).field("desired", "deleted"));
         }
         self.tenant_of(tenant)?;
-        check::spec(spec)?;
+        fabric::model::check_spec(spec)?;
         if self.machine_by_name(tenant, name).is_some() || self.machines.contains_key(&id) {
             return Err(Refusal::new(codes::EXISTS, reason!(MachineExists, tenant, name))
                 .field("name", name)

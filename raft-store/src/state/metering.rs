@@ -3,13 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use fabric::ids::NodeId;
 use fabric::model::{
     Amounts, BilledKind, BilledKindV1, HOUR_MS, Name, UsageRecord, UsageRecordV1, add_amounts, month_of,
 };
-use fabric::reason;
-use fabric::records;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal, reason, records};
 use imbl::{OrdMap, Vector};
 use rkyv::{Archive, Deserialize, Serialize};
 

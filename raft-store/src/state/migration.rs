@@ -7,11 +7,8 @@
 //!
 //! Machines that share volumes move together. Each command names one of them and applies to all.
 
-use fabric::ids::{IdempotencyKey, MachineId, MoveId, NodeId};
 use fabric::model::{Desired, MachineRecord, MoveV1 as Move, PastMove, Placement, PreviousOwnerV1 as Previous};
-use fabric::reason;
-use fabric::reason::Reason;
-use fabric::rpc::Refusal;
+use fabric::{IdempotencyKey, MachineId, MoveId, NodeId, Reason, Refusal, reason};
 
 use super::State;
 use super::audit::move_key;

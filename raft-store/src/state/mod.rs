@@ -6,7 +6,7 @@
 //! [`index`], and [`invariants`] verifies it.
 //!
 //! Wait reasons and error messages are part of the replicated state, so they are built from the codes in
-//! [`mod@fabric::reason`], never from free text.
+//! [`fabric::ReasonCode`], never from free text.
 //!
 //! An entry's timestamp is called its *stamp*, and it never decreases. Cluster time is the stamp minus a replicated
 //! offset. A time correction only changes that offset, so entries need no extra field for it.
@@ -79,13 +79,11 @@ mod wildcards;
 
 use std::sync::Arc;
 
-use fabric::ids::{Digest, IdempotencyKey, MachineId, NodeId, TokenId, VolumeId};
 use fabric::model::{
     Capacity, ImageRecord, ImageSource, MachineRecord, Name, NetworkRecord, NodeRecord, ServiceRecord, TenantRecord,
     Tombstone, Vni, VolumeRecord,
 };
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{Digest, IdempotencyKey, MachineId, NodeId, Refusal, TokenId, VolumeId, reason};
 use imbl::{OrdMap, Vector};
 
 pub use access::*;

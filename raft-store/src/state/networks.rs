@@ -8,15 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use fabric::human::count;
-use fabric::ids::MachineId;
 use fabric::limits::{NETWORKS_MAX, NETWORKS_PER_TENANT_MAX};
-use fabric::model::firewall::FirewallRule;
 use fabric::model::{
-    Attachment, Interface, Mac, MachineRecord, Name, NetworkRecord, ServiceRecord, Subnet, Vni, check,
+    Attachment, FirewallRule, Interface, Mac, MachineRecord, Name, NetworkRecord, ServiceRecord, Subnet, Vni,
 };
-use fabric::reason;
-use fabric::reason::Reason;
-use fabric::rpc::Refusal;
+use fabric::{MachineId, Reason, Refusal, reason};
 use imbl::{OrdMap, OrdSet};
 
 use super::machines::machine_not_found;
@@ -141,7 +137,7 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         check_name("name", name)?;
         self.tenant_of(tenant)?;
-        check::network(subnets, mtu, firewall)?;
+        fabric::model::check_network(subnets, mtu, firewall)?;
         if self.network_by_name(tenant, name).is_some() {
             return Err(Refusal::new(codes::EXISTS, reason!(NetworkExists, tenant, name))
                 .field("name", name)
@@ -258,7 +254,7 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         let network = self.network_of(tenant, name)?;
         check_revision(expected, network.revision)?;
-        check::firewall(rules)?;
+        fabric::model::check_firewall(rules)?;
         self.check_overlay(network, "firewall")?;
         let (vni, revision) = (network.vni, self.revision());
         match self.networks.get_mut(&vni) {
@@ -277,7 +273,7 @@ impl State {
         expected: Option<u64>,
     ) -> Result<Outcome, Refusal> {
         self.live_machine(id, expected)?;
-        check::firewall(rules)?;
+        fabric::model::check_firewall(rules)?;
         let revision = self.revision();
         // No reindexing is needed for firewall rules.
         match self.machines.get_mut(&id) {

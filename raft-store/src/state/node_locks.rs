@@ -1,9 +1,7 @@
 //! Prevents a node from overriding settings that an operator has changed on it: cordon, drain, zone and labels.
 
-use fabric::ids::NodeId;
 use fabric::model::{NodeRecord, Role};
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal, reason};
 
 use super::State;
 use super::violation::{Invariant, Violation};

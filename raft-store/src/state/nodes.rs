@@ -3,11 +3,9 @@
 use std::net::SocketAddr;
 
 use fabric::human::count;
-use fabric::ids::{Digest, MachineId, NodeId, TokenId};
 use fabric::limits::{ABSENCE_MAX, LABELS_MAX, NODES_MAX};
-use fabric::model::{Capacity, Desired, Labels, Name, NodeRecord, Role, Tombstone, check};
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::model::{Capacity, Desired, Labels, Name, NodeRecord, Role, Tombstone};
+use fabric::{Digest, MachineId, NodeId, Refusal, TokenId, reason};
 
 use super::cluster::millis;
 use super::{AbsenceRecord, FormerNodeRecord, State, check_name, check_revision, units};
@@ -25,8 +23,8 @@ impl State {
         if node.id != NodeId::from_public_key(&node.public_key) {
             return Err(Refusal::new(codes::INVALID, reason!(NodeIdMismatch)).field("id", node.id));
         }
-        check::labels(&node.labels)?;
-        check::zone(&node.zone)?;
+        fabric::model::check_labels(&node.labels)?;
+        fabric::model::check_zone(&node.zone)?;
         check_address(&node.address)?;
         check_capacity(&node.capacity)
     }
@@ -132,7 +130,7 @@ impl State {
         let node = self.node_of(id)?;
         check_revision(expected, node.revision)?;
         let labels = patch_labels(&node.labels, &patch.labels)?;
-        patch.zone.as_deref().map_or(Ok(()), check::zone)?;
+        patch.zone.as_deref().map_or(Ok(()), fabric::model::check_zone)?;
         patch.address.as_deref().map_or(Ok(()), check_address)?;
         if let Some(capacity) = &patch.capacity {
             check_capacity(capacity)?;
@@ -303,13 +301,13 @@ pub(super) fn patch_labels(labels: &Labels, patch: &LabelPatch) -> Result<Labels
             Refusal::new(codes::INVALID, reason!(LabelRemovalLimit, LABELS_MAX)).field("labels", patch.remove.len())
         );
     }
-    check::labels(&patch.set)?;
+    fabric::model::check_labels(&patch.set)?;
     let mut labels = labels.clone();
     for key in &patch.remove {
         labels.remove(key);
     }
     labels.extend(patch.set.iter().map(|(key, value)| (key.clone(), value.clone())));
-    check::labels(&labels)?;
+    fabric::model::check_labels(&labels)?;
     Ok(labels)
 }
 

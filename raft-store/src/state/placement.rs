@@ -10,12 +10,9 @@ mod group;
 mod starts;
 pub(super) mod volume_use;
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::limits::{PLACE_BATCH_MAX, PLACE_CANDIDATES_MAX};
 use fabric::model::{Desired, MachineRecord, NodeRecord, Placement, PreviousOwnerV1 as Previous};
-use fabric::reason;
-use fabric::reason::{CODES_LEVEL, NodeCapacity, Reason};
-use fabric::rpc::Refusal;
+use fabric::{MachineId, NodeCapacity, NodeId, REASON_CODES_LEVEL, Reason, Refusal, reason};
 
 use super::cluster::millis;
 use super::{Ineligible, PlacementGroup, Purpose, State, units};
@@ -222,7 +219,9 @@ impl State {
         }
         let why = match (rejections.is_empty(), reason) {
             (false, _) => Reason::list(rejections),
-            (true, Some(reason)) if self.settings.feature_level < CODES_LEVEL => self.encode_reason(&reason).into(),
+            (true, Some(reason)) if self.settings.feature_level < REASON_CODES_LEVEL => {
+                self.encode_reason(&reason).into()
+            }
             (true, Some(reason)) => Reason::decode(&self.encode_reason(&reason)),
             (true, None) => reason!(NoNode),
         };

@@ -5,10 +5,7 @@ use std::sync::Arc;
 
 use fabric::limits::{AUDIT_ENTRIES_MAX, NETWORKS_PER_TENANT_MAX};
 use fabric::model::Name;
-use fabric::reason;
-use fabric::reason::Reason;
-use fabric::records;
-use fabric::rpc::Refusal;
+use fabric::{Reason, Refusal, reason, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::violation::{Invariant, Violation};

@@ -1,7 +1,6 @@
 //! Encodes and decodes reasons (structured messages) for storage. The encoding depends on the cluster's feature level.
 
-use fabric::reason::{CODES_LEVEL, Reason, is_encoded};
-use fabric::rpc::Refusal;
+use fabric::{REASON_CODES_LEVEL, Reason, Refusal, is_encoded_reason};
 
 use super::{Invariant, State, Violation};
 use crate::command::{CommandResponse, Outcome, PlaceResult};
@@ -45,7 +44,7 @@ impl State {
 
     /// Decodes a reason that was sent in a command.
     pub(super) fn proposed_reason(&self, text: &str) -> Reason {
-        match self.settings.feature_level >= CODES_LEVEL && text.len() <= ENCODED_BYTES_MAX {
+        match self.settings.feature_level >= REASON_CODES_LEVEL && text.len() <= ENCODED_BYTES_MAX {
             true => Reason::decode(text),
             false => text.into(),
         }
@@ -67,8 +66,9 @@ impl State {
             stored.extend(&refusal.hint);
         }
         let level = self.settings.feature_level;
-        let is_readable =
-            |text: &str| !is_encoded(text) || (level >= CODES_LEVEL && Reason::decode(text).code().is_some());
+        let is_readable = |text: &str| {
+            !is_encoded_reason(text) || (level >= REASON_CODES_LEVEL && Reason::decode(text).code().is_some())
+        };
         match stored.into_iter().find(|text| !is_readable(text)) {
             Some(text) => {
                 Err(Invariant::Reasons.violated(format!("reason {text:?} cannot be decoded at feature level {level}")))

@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use fabric::extension::Extensible;
-use fabric::ids::{ClusterId, Digest, IdempotencyKey, MachineId, NodeId, TokenId};
 use fabric::model::{BackupPlan, Name, Role};
-use fabric::records;
+use fabric::{ClusterId, Digest, IdempotencyKey, MachineId, NodeId, TokenId, records};
 use rkyv::with::Skip;
 use rkyv::{Archive, Deserialize, Serialize};
 

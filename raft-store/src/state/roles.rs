@@ -4,10 +4,8 @@
 //! only after the node has left the Raft group. Both end when the node reports its restart in the new role; until then
 //! it is not chosen as a voter or standby.
 
-use fabric::ids::NodeId;
 use fabric::model::{NodeRecord, Role};
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal, reason};
 
 use super::{RoleRecord, State, check_revision};
 use crate::codes;

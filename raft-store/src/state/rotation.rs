@@ -1,10 +1,8 @@
 //! CA rotation: the ledger holds both CAs until an operator retires the old one, and tracks which nodes are up to date.
 
 use fabric::human::count;
-use fabric::ids::{Digest, NodeId, TokenId};
 use fabric::model::NodeRecord;
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{Digest, NodeId, Refusal, TokenId, reason};
 
 use super::{CaRecord, CaRotation, State, retain};
 use crate::codes;

@@ -5,8 +5,7 @@
 use std::collections::BTreeMap;
 
 use fabric::model::{Desired, Domain, MachineSpec, Name, Redirect, RouteOptions, has_path_prefix, is_wildcard};
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{Refusal, reason};
 
 use super::State;
 use crate::codes;

@@ -10,9 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use fabric::model::{Desired, MachineOptions, MachineSpec, Name, SECRET_BYTES_MAX, SecretRef, ServiceRecord};
-use fabric::reason;
-use fabric::records;
-use fabric::rpc::Refusal;
+use fabric::{Refusal, reason, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::tags::Tag;

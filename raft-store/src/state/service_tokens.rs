@@ -1,8 +1,7 @@
 //! Generations of service tokens. A generation is a ledger index, so a revoked token is never issued again.
 
 use fabric::model::ServiceRecord;
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{Refusal, reason};
 
 use super::State;
 use crate::codes;

@@ -15,14 +15,12 @@ mod surge;
 
 use std::collections::BTreeSet;
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::limits::NAME_BYTES_MAX;
 use fabric::model::{
     Desired, JobRun, MachineHistory, MachineRecord, Name, Rollout, RolloutState, SERVICE_LABEL, ServiceChange,
     ServiceRecord, ServiceSpec, ServiceSpecUpdate,
 };
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{MachineId, NodeId, Refusal, reason};
 
 use super::routes::RouteChange;
 use super::service_tokens::issue_token_if_enabled;

@@ -3,10 +3,8 @@
 //! The ledger does not track node load. It records which machines were rebalanced, so that none bounces back and forth,
 //! even across leader changes.
 
-use fabric::ids::MachineId;
 use fabric::limits::{BALANCE_AFTER_MS, BALANCE_COOLDOWN, BALANCE_MOVES_MAX};
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{MachineId, Refusal, reason};
 
 use super::cluster::millis;
 use super::volumes::backups::{new_schedule, record_backup_result};

@@ -6,8 +6,7 @@ use fabric::limits::{
     ACCESS_ENTRIES_MAX, ACCESS_ENTRIES_PER_TENANT_MAX, IMAGES_MAX, MACHINES_MAX, NETWORKS_MAX, TENANTS_MAX,
 };
 use fabric::model::{Bound, Name};
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{Refusal, reason};
 
 use super::resources::{Resource, SHARES_LEVEL, Tally};
 use super::{State, units};

@@ -5,7 +5,7 @@
 
 use std::cmp::Ordering;
 
-use fabric::rpc::Refusal;
+use fabric::Refusal;
 
 use super::{PolicyRecord, State};
 use crate::command::{ClaimChange, PolicyKey};

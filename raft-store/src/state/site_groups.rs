@@ -6,14 +6,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use fabric::ids::{MoveId, NodeId};
 use fabric::model::{
     Desired, EpochOrigin, GROUP_MACHINES_MAX, MachineRecord, Name, VolumeLineage, VolumePrimary, VolumeRecord,
     VolumeSite, VolumeSiteRole,
 };
-use fabric::reason;
-use fabric::reason::Reason;
-use fabric::rpc::Refusal;
+use fabric::{MoveId, NodeId, Reason, Refusal, reason};
 
 use super::{PolicyRecord, State, check_name};
 use crate::codes;

@@ -6,10 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use fabric::ids::{Digest, NodeId};
 use fabric::model::{Desired, MachineSpec, Name, SecretRef, ServiceChange, VolumeMount};
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{Digest, NodeId, Refusal, reason};
 
 use super::{PolicyRecord, State, changed_records};
 use crate::codes;

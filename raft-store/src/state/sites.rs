@@ -1,8 +1,7 @@
 //! Links to other sites, and the deployments and routes that use them. Groups are in [`super::site_groups`].
 
 use fabric::model::{Domain, MachineRecord, Name, ServiceRecord};
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{Refusal, reason};
 
 use super::{PolicyRecord, State};
 use crate::codes;

@@ -6,7 +6,7 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use fabric::model::{MachineRecord, MachineSpec, Name, SERVICE_LABEL, SecretRef, ServiceRecord, wildcard_of};
 use imbl::OrdSet;
 

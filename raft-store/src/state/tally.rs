@@ -6,8 +6,7 @@
 
 use fabric::extension::Extensible;
 use fabric::model::{MachineRecord, MachineSpec, Name, Publish, Resources, SERVICE_SUBJECT_PREFIX};
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{Refusal, reason};
 
 use super::domains::domain_hosts;
 use super::resources::{Resource, Tally};
@@ -232,7 +231,7 @@ impl State {
         result
     }
 
-    fn recount_machine(&mut self, id: &fabric::ids::MachineId, old: Tally) {
+    fn recount_machine(&mut self, id: &fabric::MachineId, old: Tally) {
         let Some(machine) = self.machines.get(id) else { return };
         let new = machine_tally(machine);
         if new != old {

@@ -6,12 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::ids::NodeId;
 use fabric::model::{Bound, MachineSpec, Name, PortGrant, Publish, Quota, Subnet, TenantBounds};
-use fabric::reason;
-use fabric::reason::Reason;
-use fabric::records;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Reason, Refusal, reason, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::State;

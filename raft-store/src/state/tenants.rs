@@ -3,8 +3,7 @@
 use fabric::human::count;
 use fabric::limits::TENANTS_MAX;
 use fabric::model::{Limit, Name, Quota, Resources, TenantRecord};
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{Refusal, reason};
 
 use super::tenant_policy::TENANT_POLICY_LEVEL;
 use super::{State, TenantPolicyRecord, Usage, check_name, check_revision, retain, units};

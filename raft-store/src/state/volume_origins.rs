@@ -5,11 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::ids::VolumeId;
 use fabric::model::Name;
-use fabric::reason;
-use fabric::records;
-use fabric::rpc::Refusal;
+use fabric::{Refusal, VolumeId, reason, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::State;

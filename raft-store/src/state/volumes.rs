@@ -27,14 +27,11 @@ mod standbys;
 
 use std::collections::BTreeSet;
 
-use fabric::ids::{MachineId, NodeId, VolumeId};
 use fabric::model::{
     Desired, EpochOrigin, MachineRecord, MachineSpec, Name, Quota, QuotaExtension, VOLUME_BYTES_DEFAULT,
     VOLUME_COPIES_MAX, VOLUME_SYNC_INTERVAL_MS, VolumeCopy, VolumeMount, VolumePrimary, VolumeRecord, check_volume,
 };
-use fabric::reason;
-use fabric::reason::Reason;
-use fabric::rpc::Refusal;
+use fabric::{MachineId, NodeId, Reason, Refusal, VolumeId, reason};
 
 use self::deletion::Retention;
 use super::groups::good_copies;

@@ -2,10 +2,8 @@
 //!
 //! Specs contain wildcards only from feature level 5 on, so these checks reject nothing below it.
 
-use fabric::ids::MachineId;
 use fabric::model::{MachineSpec, Name, host_matches, is_wildcard, wildcard_of};
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{MachineId, Refusal, reason};
 
 use super::State;
 use super::domains::domain_hosts;

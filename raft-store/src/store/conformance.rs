@@ -14,7 +14,7 @@ impl From<u64> for Member {
     fn from(number: u64) -> Self {
         let mut bytes = [0; 32];
         bytes[24..].copy_from_slice(&number.to_be_bytes());
-        Member(fabric::ids::NodeId(bytes))
+        Member(fabric::NodeId(bytes))
     }
 }
 
@@ -23,8 +23,8 @@ struct Builder;
 impl StoreBuilder<TC, LogStore, StateMachine> for Builder {
     async fn build(&self) -> Result<((), LogStore, StateMachine), StorageError<TC>> {
         let disk = std::sync::Arc::new(disk::MemoryDisk::new(1));
-        let store = Store::open(&*disk, &fabric::seams::real::KernelEntropy, false).unwrap();
-        let clock = std::sync::Arc::new(fabric::seams::real::KernelClock);
+        let store = Store::open(&*disk, &fabric::KernelEntropy, false).unwrap();
+        let clock = std::sync::Arc::new(fabric::KernelClock);
         let machine = StateMachine::load(store.clone(), clock, crate::limits::FEATURE_LEVEL).unwrap();
         Ok(((), LogStore::new(store, disk, machine.shared.halt.clone()), machine))
     }

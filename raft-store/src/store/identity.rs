@@ -8,9 +8,7 @@
 //! The database is created first, under a temporary name, then synced and renamed. The marker is written next, before
 //! the node takes part in Raft. After a crash between the two steps, the next start writes the marker.
 
-use fabric::records;
-use fabric::seams::{Disk, Entropy, random_bytes};
-use fabric::wire;
+use fabric::{Disk, Entropy, random_bytes, records, wire};
 use redb::Database;
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -77,7 +75,7 @@ mod tests {
     use super::super::Store;
     use super::super::conformance::disk::MemoryDisk;
     use super::*;
-    use fabric::seams::real::KernelEntropy;
+    use fabric::KernelEntropy;
 
     fn open(disk: &MemoryDisk) -> Result<Store, StoreError> {
         Store::open(disk, &KernelEntropy, false)

@@ -31,7 +31,7 @@
 
 use std::fmt;
 
-use fabric::seams::Disk;
+use fabric::Disk;
 use fabric::wire::{self, HEADER_BYTES};
 use redb::{StorageBackend, WriteTransaction};
 
@@ -373,8 +373,7 @@ fn frame_at(bytes: &[u8], offset: usize) -> Option<&[u8]> {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use fabric::ids::NodeId;
-    use fabric::seams::real::KernelEntropy;
+    use fabric::{KernelEntropy, NodeId};
     use openraft::EntryPayload;
     use openraft::storage::IOFlushed;
     use openraft::type_config::TypeConfigExt;

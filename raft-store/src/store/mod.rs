@@ -34,8 +34,8 @@ mod vote_floor;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use fabric::seams::{Disk, Entropy, open_database, random_bytes};
 use fabric::wire::{self, WireError};
+use fabric::{Disk, Entropy, open_database, random_bytes};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, WriteTransaction};
 use tokio::sync::watch;
 

@@ -43,7 +43,7 @@ fn panic_message(panic: &(dyn Any + Send)) -> String {
 
 #[cfg(test)]
 mod tests {
-    use fabric::seams::real::{KernelClock, KernelEntropy};
+    use fabric::{KernelClock, KernelEntropy};
     use openraft::storage::{IOFlushed, RaftLogStorage};
     use openraft::type_config::TypeConfigExt;
 

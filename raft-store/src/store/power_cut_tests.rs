@@ -7,8 +7,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use fabric::seams::Disk;
-use fabric::seams::real::KernelEntropy;
+use fabric::{Disk, KernelEntropy};
 use futures_util::FutureExt;
 use openraft::EntryPayload;
 use openraft::storage::IOFlushed;
@@ -150,7 +149,7 @@ fn perform(store: &Store, work: Operation, waiting: &mut PendingAcks) -> Result<
         Operation::Flush => store.flush_for_test(),
         Operation::Checkpoint => store.flush_for_test().and_then(|()| store.checkpoint_for_test()),
         Operation::Vote(term) => {
-            let record = VoteV1 { term, node: fabric::ids::NodeId::default(), committed: false };
+            let record = VoteV1 { term, node: fabric::NodeId::default(), committed: false };
             store.save_vote_synced(&Vote::from(record))
         }
         Operation::Truncate(last) => store.truncate(last.map(id)),

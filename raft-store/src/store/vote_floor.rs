@@ -4,8 +4,7 @@
 //! peer or accept its entries, and the two could overwrite committed writes. The node therefore rejects candidates and
 //! leaders from before the entry with which it stepped down.
 
-use fabric::seams::Disk;
-use fabric::{records, wire};
+use fabric::{Disk, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::error::{StoreError, disk_failed};

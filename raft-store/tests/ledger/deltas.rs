@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use fabric::ids::MachineId;
 use fabric::model::{Attachment, Desired, MachineSpec};
-use fabric::seams::Disk;
+use fabric::{Disk, MachineId};
 use raft_store::command::Command;
 use raft_store::feed::{FeedView, NetworkView};
 use raft_store::ledger::{FeedStats, LedgerRole};

@@ -7,8 +7,8 @@ use raft_store::limits::FEATURE_LEVEL;
 
 use crate::common::{Cluster, create_tenant, eventually, poll_pause, run};
 
-const VOTE: fabric::rpc::Kind = 101;
-const PRE_VOTE: fabric::rpc::Kind = 102;
+const VOTE: fabric::RpcKind = 101;
+const PRE_VOTE: fabric::RpcKind = 102;
 
 #[test]
 fn former_member_writes_after_a_leader_change() {

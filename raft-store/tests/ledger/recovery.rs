@@ -4,10 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::identity::CaKey;
 use fabric::model::Role;
-use fabric::seams::real::{HostUdp, KernelClock, KernelEntropy};
-use fabric::seams::{Clock, Seams};
+use fabric::{CaKey, Clock, HostUdp, KernelClock, KernelEntropy, Seams};
 use raft_store::command::{Actor, Ca, Command};
 use raft_store::ledger::{LedgerRole, restore};
 
@@ -35,7 +33,7 @@ async fn bootstrap(count: u8) -> Cluster {
 
 /// Tries recovery on each survivor until one succeeds, and returns its host index. Attempts fail while any node still
 /// has recent leader contact.
-async fn recover_on_any(cluster: &Cluster, survivors: &[usize], dead: &BTreeSet<fabric::ids::NodeId>) -> usize {
+async fn recover_on_any(cluster: &Cluster, survivors: &[usize], dead: &BTreeSet<fabric::NodeId>) -> usize {
     let deadline = tokio::time::Instant::now() + fabric::testing::deadline();
     loop {
         for at in survivors {
@@ -151,7 +149,7 @@ fn new_node_starts_from_a_restored_backup() {
         cluster.write(1, create_tenant(5)).await.unwrap();
         let (epoch, nodes, tenants) =
             cluster.read(1, |state| (state.settings.epoch, state.nodes.keys().copied().collect(), state.tenants.len()));
-        let nodes: Vec<fabric::ids::NodeId> = nodes;
+        let nodes: Vec<fabric::NodeId> = nodes;
         assert_eq!((epoch, nodes, tenants), (2, vec![id_of(9)], 7));
         assert_eq!(cluster.read(1, |state| state.node_by_name(&name("n1")).map(|node| node.id)), Some(id_of(9)));
         // The node finds its ledger after a restart.

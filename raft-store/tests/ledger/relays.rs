@@ -37,7 +37,7 @@ fn follower_cut_off_from_the_leader_writes_through_a_relay() {
 const TOLERANCE: Duration = Duration::from_millis(50);
 
 /// Kind of the request that renews a lease through another member.
-const RELAY_RENEW: fabric::rpc::Kind = 112;
+const RELAY_RENEW: fabric::RpcKind = 112;
 
 #[test]
 fn relayed_lease_counts_from_the_first_request() {

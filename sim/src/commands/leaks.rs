@@ -9,7 +9,7 @@ use std::net::ToSocketAddrs as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
-use fabric::rpc::BoxFuture;
+use fabric::BoxFuture;
 use smartnode_sim::actor::{Boot, HostId, Software};
 
 const MISSING_PATH: &str = "/nonexistent/leak";

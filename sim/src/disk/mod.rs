@@ -2,7 +2,7 @@
 //! writes.
 //!
 //! [`HostDisk`] outlives crashes, while [`SimDisk`] is one boot's view and stops working when that boot loses power.
-//! [`fabric::seams::Disk`] promises durability per call, but the steps within a call (write, sync, rename, directory
+//! [`fabric::Disk`] promises durability per call, but the steps within a call (write, sync, rename, directory
 //! sync) are simulated individually. A power cut can be scheduled ("armed") between any two steps, or inside a redb
 //! commit. A crash between scheduler steps could never hit these points.
 //!
@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::seams::Disk;
+use fabric::Disk;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use fabric::seams::open_database;
+use fabric::open_database;
 use rand::RngExt;
 use redb::{Database, Durability, ReadableDatabase, TableDefinition};
 

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use fabric::ids::MachineId;
-use fabric::model::{MachineRecord, PortKind, Publish, Vni, check};
+use fabric::MachineId;
+use fabric::model::{MachineRecord, PortKind, Publish, Vni};
 use raft_store::state::State;
 
 /// Whether two machines may publish the same port, because they belong to one service.
@@ -70,7 +70,7 @@ fn check_ports(state: &State) -> Option<String> {
         let port = kind.format_port(*port);
         for (at, (one, first)) in holders.iter().enumerate() {
             let clashes = |(other, second): &&(Publish, &MachineRecord)| {
-                check::addresses_overlap(one.ip, other.ip) && !same_service(first, second)
+                fabric::model::addresses_overlap(one.ip, other.ip) && !same_service(first, second)
             };
             if let Some((_, second)) = holders[at + 1..].iter().find(clashes) {
                 return Some(format!("I3: port {port} is published by {} and by {}", first.id, second.id));
@@ -87,7 +87,7 @@ fn check_ports(state: &State) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use fabric::ids::Digest;
+    use fabric::Digest;
     use fabric::model::{SERVICE_LABEL, ServiceRecord, ServiceSpec};
 
     use super::*;

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::ids::{NodeId, TokenId};
+use fabric::{NodeId, TokenId};
 
 #[derive(Debug)]
 struct Uses {

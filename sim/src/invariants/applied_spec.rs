@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use fabric::model::{MachineSpec, Resources};
 
 use crate::ids::HostId;

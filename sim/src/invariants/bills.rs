@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 
 /// The machine time that one replica has billed, in milliseconds.
 #[derive(Debug, Clone, Copy)]

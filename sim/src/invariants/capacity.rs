@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::{MachineRecord, Name, NodeRecord};
 use raft_store::state::State;
 
@@ -94,7 +94,7 @@ pub fn fits_somewhere(state: &State, machine: &MachineRecord) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use fabric::ids::MoveId;
+    use fabric::MoveId;
     use fabric::model::{MoveV1, Placement, PreviousOwnerV1, Quota, TenantRecord};
 
     use super::*;

@@ -2,7 +2,7 @@
 //!
 //! The workload uses one label, and never revokes an approval.
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use raft_store::state::State;
 
 pub const LABEL: &str = "trusted";

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::Role;
 use raft_store::voters;
 

@@ -66,7 +66,7 @@ pub fn check(state: &State) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use fabric::ids::Digest;
+    use fabric::Digest;
 
     use super::*;
     use crate::invariants::fixtures::node;

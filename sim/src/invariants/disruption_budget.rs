@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use fabric::ids::{MachineId, MoveId};
 use fabric::model::{Desired, Name, ServiceRecord};
+use fabric::{MachineId, MoveId};
 use raft_store::state::State;
 
 #[derive(Debug, Default)]
@@ -45,7 +45,7 @@ fn check_service(state: &State, service: &ServiceRecord, counts_move: &dyn Fn(Mo
 
 #[cfg(test)]
 mod tests {
-    use fabric::ids::Digest;
+    use fabric::Digest;
     use fabric::model::{ReplicaEviction, ServiceMember, ServiceSpec};
 
     use super::*;

@@ -8,9 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::ids::MachineId;
 use fabric::model::{Desired, EVICTION_TTL_MS};
-use fabric::rpc::Refusal;
+use fabric::{MachineId, Refusal};
 use raft_store::codes;
 use raft_store::state::State;
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use raft_store::feed::FeedView;
 use raft_store::limits::FEATURE_LEVEL;
 use raft_store::state::State;

@@ -1,7 +1,7 @@
 //! Records for the tests of the invariants.
 
-use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::model::{Capacity, MachineRecord, MachineSpec, NodeRecord, Placement, Publish, Resources, Role};
+use fabric::{Digest, MachineId, NodeId};
 use raft_store::state::State;
 
 pub(crate) fn node(n: u8) -> NodeId {

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::{EpochOrigin, VolumeRecord};
 
 /// The primary whose content an unfinished restore replaces.
@@ -46,7 +46,7 @@ impl GoodCopies {
 
 #[cfg(test)]
 mod tests {
-    use fabric::ids::VolumeId;
+    use fabric::VolumeId;
     use fabric::model::VolumePrimary;
 
     use super::*;

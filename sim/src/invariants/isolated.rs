@@ -4,7 +4,7 @@
 //! Each frame from a simulated machine carries its true network and sender in the payload. Delivered frames are checked
 //! against that payload.
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use fabric::model::{Mac, Vni};
 
 const ORIGIN_MARKER: &[u8; 4] = b"I5: ";

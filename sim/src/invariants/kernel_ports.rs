@@ -62,7 +62,7 @@ pub fn check(state: &State, facts: &Facts<'_>, table: &PortTable) -> Option<Stri
 
 #[cfg(test)]
 mod tests {
-    use fabric::ids::MachineId;
+    use fabric::MachineId;
     use fabric::model::PortKind;
     use raft_store::feed::FeedView;
     use smartnode_network::kernel_ports::Backend;

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 
 #[derive(Debug, Default)]
 pub struct KvChecker {

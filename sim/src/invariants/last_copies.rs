@@ -4,7 +4,7 @@
 //! Source: docs/guides/volumes.md and docs/operations/nodes.md. Disk loss is not checked here. Simulated volume content
 //! is a single number: the upper bits are a creation id, and the lower bits identify the last write.
 
-use fabric::ids::{NodeId, VolumeId};
+use fabric::{NodeId, VolumeId};
 use raft_store::state::State;
 
 /// Whether `other` equals `content` or is a later version of it.

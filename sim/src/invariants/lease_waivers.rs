@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use fabric::ids::{MachineId, NodeId};
+use fabric::{MachineId, NodeId};
 use raft_store::state::State;
 
 use crate::ids::HostId;

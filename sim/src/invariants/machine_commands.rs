@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use fabric::model::Desired;
 
 use crate::limits::QUANTUM_US;

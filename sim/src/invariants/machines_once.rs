@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 
 use crate::ids::HostId;
 use crate::kernel::RunningMachine;

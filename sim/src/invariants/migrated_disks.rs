@@ -16,7 +16,7 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use fabric::model::Placement;
 
 use crate::ids::HostId;
@@ -182,7 +182,7 @@ impl MoveChecker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fabric::ids::NodeId;
+    use fabric::NodeId;
     use fabric::model::PreviousOwnerV1;
 
     fn running_on(host: u64, epoch: u64, disk_epoch: u64, writes: u64) -> (HostId, RunningMachine) {

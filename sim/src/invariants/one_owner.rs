@@ -26,7 +26,7 @@ pub fn check(running: impl IntoIterator<Item = (HostId, RunningMachine)>) -> Opt
 mod tests {
     use super::*;
     use crate::kernel::DiskContent;
-    use fabric::ids::MachineId;
+    use fabric::MachineId;
 
     #[test]
     fn only_exclusive_machines_need_a_single_owner() {

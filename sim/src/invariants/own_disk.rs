@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 
 use crate::ids::HostId;
 use crate::kernel::RunningMachine;

@@ -1,6 +1,6 @@
 //! Part of invariant I14: a worker never has a CA key, and every role change finishes once faults stop.
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::Role;
 use raft_store::state::State;
 

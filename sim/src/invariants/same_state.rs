@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use fabric::ids::Digest;
+use fabric::Digest;
 
 use crate::ids::HostId;
 

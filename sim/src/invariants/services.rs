@@ -61,8 +61,8 @@ fn check_service(state: &State, service: &ServiceRecord) -> Option<String> {
 #[cfg(test)]
 mod tests {
 
-    use fabric::ids::{Digest, MachineId};
     use fabric::model::{MachineSpec, Rollout, ServiceMember, ServiceSpec};
+    use fabric::{Digest, MachineId};
 
     use super::*;
     use crate::invariants::fixtures::{self, machine};

@@ -8,7 +8,7 @@
 //! rollback, and a lease renewal does not thaw it. A takeover from the destination therefore waits only for the
 //! destination's lease. I1 and I6 (`migrated_disks`) check that the source never resumes in its old epoch.
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 
 use crate::ids::HostId;
 

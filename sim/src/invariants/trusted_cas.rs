@@ -3,8 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use fabric::identity::Trust;
-use fabric::ids::{Digest, NodeId};
+use fabric::{Digest, NodeId, Trust};
 use raft_store::state::State;
 
 /// The ledger index of every CA seen in a run.

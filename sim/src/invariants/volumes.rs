@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::ids::{NodeId, VolumeId};
 use fabric::model::VolumeRecord;
+use fabric::{NodeId, VolumeId};
 use raft_store::state::State;
 
 /// The expected content id of each volume.

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use raft_store::state::State;
 
 use crate::ids::HostId;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use smartnode_runtime::traits::{MachineDisks, MachineLifecycle};
 use smartnode_runtime::{DualTimestamp, Launch, QuarantinedDisk, RuntimeError};
 

@@ -9,7 +9,7 @@ use std::io;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use smartnode_runtime::traits::LiveMigration;
 use smartnode_runtime::{Duplex, FreezeReasons, INCOMING_EPOCH, Launch, Monitor, RuntimeError};
 use smartnode_vm::plan::{self, GuestLayout, Plan};

@@ -4,7 +4,7 @@ use std::sync::PoisonError;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use smartnode_runtime::traits::MachineLifecycle;
 use smartnode_runtime::{FreezeReasons, Launch, RuntimeError};
 use tokio::time::sleep;

@@ -5,11 +5,9 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use fabric::ids::NodeId;
 use fabric::limits::CERTIFICATE_TTL;
 use fabric::model::{Capacity, NodeRecord, Role};
-use fabric::seams::random_bytes;
-use fabric::token::JoinToken;
+use fabric::{JoinToken, NodeId, random_bytes};
 use raft_store::codes;
 use raft_store::command::{Actor, Command, SettingCommand};
 use raft_store::ledger::LedgerError;

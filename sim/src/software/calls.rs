@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::rpc::{BoxFuture, Kind, Router, Rpc};
-use fabric::transport::Transport;
+use fabric::{BoxFuture, Rpc, RpcKind, RpcRouter, Transport};
 use tokio::time::sleep;
 
 use crate::actor::{Boot, HostId, Software};
@@ -13,7 +12,7 @@ use crate::report::tally;
 use crate::software::cluster::Cluster;
 
 /// An RPC number that smartnode itself does not use.
-const ECHO: Kind = 60_000;
+const ECHO: RpcKind = 60_000;
 
 #[derive(Debug, Default)]
 struct CallCounts {
@@ -67,7 +66,7 @@ impl Software for EchoCalls {
     fn boot(&self, boot: Boot) -> BoxFuture<()> {
         let (cluster, counts) = (self.cluster.clone(), self.counts.clone());
         Box::pin(async move {
-            let mut router = Router::default();
+            let mut router = RpcRouter::default();
             router.on(ECHO, |_, body| async move { Ok(body) });
             match cluster.start_transport(&boot, router) {
                 Ok(transport) => run_echo_client(&cluster, &transport, &boot, &counts).await,

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, RwLock};
 
-use fabric::identity::{CaKey, Credentials, IdentityError, NodeKey, Trust};
-use fabric::ids::NodeId;
 use fabric::limits::CERTIFICATE_TTL;
 use fabric::model::Role;
-use fabric::rpc::Router;
-use fabric::transport::{Handlers, Transport, TransportConfig, TransportError};
+use fabric::{
+    CaKey, Credentials, IdentityError, NodeId, NodeKey, RpcRouter, Transport, TransportConfig, TransportError,
+    TransportHandlers, Trust,
+};
 
 use crate::actor::{Boot, HostId};
 use crate::ambient::{Ambient, run_simulated};
@@ -65,8 +65,8 @@ impl Cluster {
     }
 
     /// Starts a boot's transport, preloaded with all node addresses.
-    pub fn start_transport(&self, boot: &Boot, router: Router) -> Result<Transport, TransportError> {
-        let handlers = Handlers { router, ..Handlers::default() };
+    pub fn start_transport(&self, boot: &Boot, router: RpcRouter) -> Result<Transport, TransportError> {
+        let handlers = TransportHandlers { router, ..TransportHandlers::default() };
         let config = TransportConfig { listen: SocketAddr::from(([0, 0, 0, 0], PORT)) };
         let trust = Arc::new(RwLock::new(self.trust.clone()));
         let credentials = &self.credentials[&boot.host];

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use fabric::ids::{Digest, NodeId};
 use fabric::model::{
     MachineSpec, Name, Quota, Resources, RolloutState, ServiceChange, ServiceSpec, ServiceSpecUpdate, UpdatePolicy,
 };
+use fabric::{Digest, NodeId};
 use raft_store::command::{Actor, Command, LabelPatch, NodePatch, ServiceCommand};
 use raft_store::ledger::Ledger;
 use raft_store::state::{NODE_LOCKS_LEVEL, State};

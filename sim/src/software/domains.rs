@@ -3,9 +3,8 @@
 
 use std::time::Duration;
 
-use fabric::ids::{Digest, MachineId};
 use fabric::model::{Desired, MachineSpec, Name, Quota};
-use fabric::reason::Code;
+use fabric::{Digest, MachineId, ReasonCode};
 use raft_store::command::{Actor, Command, OwnershipProof, TenantPolicyCommand};
 use raft_store::ledger::Ledger;
 use raft_store::state::State;
@@ -85,7 +84,7 @@ pub async fn run(boot: &Boot, ledger: &Ledger, budget: &Budget, roster: &Roster)
         boot.recorder.event(format_args!("domains {verb}: {result:?}"));
         let Err(error) = result else { continue };
         for (code, situation) in
-            [(Code::WildcardOverlaps, "wildcard-refused"), (Code::UnderForeignWildcard, "wildcard-kept")]
+            [(ReasonCode::WildcardOverlaps, "wildcard-refused"), (ReasonCode::UnderForeignWildcard, "wildcard-kept")]
         {
             if code.parameters_in(&error.to_string()).is_some() {
                 roster.record_coverage(situation);

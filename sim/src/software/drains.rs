@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::ids::OperationId;
+use fabric::OperationId;
 use fabric::model::NodeRecord;
 use raft_store::state::State;
 use smartnode_api_types::backend::{OperationState, OperationView, Write};

@@ -1,8 +1,8 @@
 //! Creates a host-path volume and checks that the ledger keeps its path. The path is stored in an extension field,
 //! which must survive snapshots, restarts and nodes of earlier versions.
 
-use fabric::ids::{Digest, VolumeId};
 use fabric::model::{ExternalSource, Name};
+use fabric::{Digest, VolumeId};
 use raft_store::command::{Command, MountVolume, VolumeCommand};
 use raft_store::state::State;
 

@@ -6,10 +6,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::{Digest, NodeId};
 use fabric::model::{Capacity, DISK_FORMAT_LABEL, Hypervisor};
-use fabric::rpc::Refusal;
-use fabric::transport::Stream;
+use fabric::{Digest, NodeId, Refusal, Stream};
 use smartnode_cluster::{Host, Usage};
 use smartnode_storage::images::config::ImageConfig;
 use smartnode_storage::images::service::{ImageDetails, Images, ReadyImage, SizeCheck};

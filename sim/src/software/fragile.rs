@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use fabric::rpc::BoxFuture;
+use fabric::BoxFuture;
 
 use crate::actor::{Boot, HostId, Software};
 

@@ -9,11 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::ids::{Digest, MachineId, NodeId};
-use fabric::membership::link::GOSSIP;
-use fabric::rpc::{CallError, Kind, Rpc};
-use fabric::transport::{Class, Transport};
-use fabric::wire;
+use fabric::{CallError, ConnectionClass, Digest, GOSSIP, MachineId, NodeId, Rpc, RpcKind, Transport, wire};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, RngExt, SeedableRng};
@@ -91,7 +87,7 @@ impl Fuzzer {
 async fn is_responsive(transport: &Transport, peer: NodeId) -> bool {
     let request = wire::encode(&StatusRequestV1 { machines: Vec::new() });
     let response = transport.call(peer, STATUS_RPC, request, PROBE_TIMEOUT).await;
-    let stream = transport.open_stream(peer, Class::Session, LOGS_STREAM, vec![0], PROBE_TIMEOUT).await;
+    let stream = transport.open_stream(peer, ConnectionClass::Session, LOGS_STREAM, vec![0], PROBE_TIMEOUT).await;
     response.is_ok() && matches!(&stream, Err(CallError::Refused(refusal)) if refusal.code != "busy")
 }
 
@@ -118,7 +114,7 @@ fn with_checksum(head: &[u8], body: &[u8]) -> Vec<u8> {
 }
 
 /// A well-formed request for nonexistent objects. Half of the time a bit is flipped under a valid checksum.
-fn bogus_request(rng: &mut StdRng) -> (Kind, Vec<u8>) {
+fn bogus_request(rng: &mut StdRng) -> (RpcKind, Vec<u8>) {
     let machine = MachineId(rng.random());
     let (kind, frame) = match rng.random_range(0..6) {
         0 => (STATUS_RPC, wire::encode(&StatusRequestV1 { machines: vec![machine; rng.random_range(0..3_000)] })),
@@ -159,6 +155,6 @@ async fn send_garbage(transport: &Transport, peer: NodeId, rng: &mut StdRng) {
         0 => drop(transport.call(peer, kind, body, FUZZ_TIMEOUT).await),
         1 => drop(transport.send_uni(peer, kind, &body, FUZZ_TIMEOUT).await),
         2 => transport.send_datagram(peer, body.into()),
-        _ => drop(transport.open_stream(peer, Class::Session, kind, body, FUZZ_TIMEOUT).await),
+        _ => drop(transport.open_stream(peer, ConnectionClass::Session, kind, body, FUZZ_TIMEOUT).await),
     }
 }

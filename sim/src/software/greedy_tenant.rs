@@ -6,9 +6,8 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::codes;
-use fabric::ids::{Digest, TokenId};
 use fabric::model::{AccessRole, Bound, MachineSpec, Name, ServiceSpec};
+use fabric::{Digest, TokenId, codes};
 use raft_store::command::{Actor, Command, TenantChange, TenantPolicyCommand};
 use raft_store::ledger::Ledger;
 use raft_store::state::State;

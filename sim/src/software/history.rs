@@ -8,9 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::ids::{IdempotencyKey, MachineId};
 use fabric::model::{Name, Quota, Role};
-use fabric::seams::random_bytes;
+use fabric::{IdempotencyKey, MachineId, random_bytes};
 use raft_store::codes;
 use raft_store::command::{Actor, Command};
 use raft_store::ledger::{Ledger, LedgerError, LedgerRole};

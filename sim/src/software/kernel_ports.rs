@@ -4,8 +4,8 @@
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::PortKind;
+use fabric::{MachineId, NodeId};
 use raft_store::ledger::Ledger;
 use raft_store::state::State;
 use rand::RngExt;

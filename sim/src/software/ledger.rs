@@ -4,11 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use fabric::ids::{ClusterId, Digest, NodeId, TokenId};
 use fabric::limits::CERTIFICATE_TTL;
 use fabric::model::{Capacity, NodeRecord, Role};
-use fabric::rpc::{BoxFuture, Router};
-use fabric::transport::Transport;
+use fabric::{BoxFuture, ClusterId, Digest, NodeId, RpcRouter, TokenId, Transport};
 use raft_store::command::{Actor, Ca, Command};
 use raft_store::ledger::{GossipHints, Ledger, LedgerConfig, LedgerError, StartError};
 use raft_store::limits::FEATURE_LEVEL;
@@ -90,7 +88,7 @@ async fn bootstrap(cluster: &Cluster, boot: &Boot, ledger: &Ledger) -> Result<()
 }
 
 async fn start(cluster: &Cluster, boot: &Boot) -> anyhow::Result<(Transport, Ledger)> {
-    let mut router = Router::default();
+    let mut router = RpcRouter::default();
     let registration = Ledger::register(&mut router);
     let transport = cluster.start_transport(boot, router)?;
     let address = cluster.address(boot.host).to_string();

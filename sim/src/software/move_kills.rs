@@ -1,6 +1,6 @@
 //! Kills daemons while a machine with a volume moves, in phases that random faults would rarely hit.
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::MachineRecord;
 use raft_store::ledger::Ledger;
 use rand::RngExt;

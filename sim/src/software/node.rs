@@ -11,14 +11,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::identity::{IdentityError, NodeKey};
-use fabric::ids::{Digest, NodeId, TokenId};
 use fabric::limits::CERTIFICATE_TTL;
 use fabric::model::{Labels, Role};
-use fabric::rpc::BoxFuture;
-use fabric::seams::random_bytes;
-use fabric::token::JoinToken;
 use fabric::wire::WireError;
+use fabric::{BoxFuture, Digest, IdentityError, JoinToken, NodeId, NodeKey, TokenId, random_bytes};
 use netvirt::plane::Plane;
 use raft_store::command::{Actor, Command};
 use raft_store::ledger::{HaltKind, HaltReason, Ledger};

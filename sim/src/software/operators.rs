@@ -10,11 +10,11 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::model::{
     Attachment, Desired, Labels, MachineHistory, MachineOptions, MachineRecord, MachineSpec, Name, OnLoss, Publish,
     Quota, Resources, SERVICE_LABEL, VolumeRecord,
 };
+use fabric::{Digest, MachineId, NodeId};
 use raft_store::codes;
 use raft_store::command::{Actor, Command, VolumeCommand};
 use raft_store::ledger::Ledger;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use raft_store::command::Actor;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

@@ -4,9 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use fabric::ids::NodeId;
 use fabric::model::Role;
-use fabric::token::JoinToken;
+use fabric::{JoinToken, NodeId};
 use smartnode_settings::VERSION;
 
 use crate::ids::HostId;
@@ -250,7 +249,7 @@ impl Roster {
 
 #[cfg(test)]
 mod tests {
-    use fabric::ids::{Digest, TokenId};
+    use fabric::{Digest, TokenId};
 
     use super::*;
 

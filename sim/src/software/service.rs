@@ -3,11 +3,11 @@
 //!
 //! The service has its own tenant, which separates its machines from those that operators change directly.
 
-use fabric::ids::{Digest, MachineId};
 use fabric::model::{
     Attachment, MachineRecord, MachineSpec, Name, Publish, Quota, Resources, ServiceChange, ServiceSpec,
     ServiceSpecUpdate, UpdatePolicy,
 };
+use fabric::{Digest, MachineId};
 use raft_store::command::{Command, FloatingAddress, ServiceCommand, VpnClient};
 use raft_store::ledger::Ledger;
 use raft_store::policies::connectivity::{set_floating_address, set_vpn_client};

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{MachineRecord, MachineSpec};
+use fabric::{MachineId, NodeId};
 use raft_store::state::State;
 
 use crate::invariants::migrated_disks::DiskEvent;

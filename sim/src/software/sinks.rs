@@ -34,7 +34,7 @@ struct SinkState {
     duplicates: u64,
     violations: Vec<String>,
     /// The nodes whose ledger had the sink before they had billed any usage.
-    informed: Vec<fabric::ids::NodeId>,
+    informed: Vec<fabric::NodeId>,
     /// Whether a node may have billed usage while its ledger lacked the sink.
     may_lack_usage: bool,
     /// The sink's revision when a node first saw it.

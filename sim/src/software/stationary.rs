@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::ids::{Digest, MachineId, NodeId, VolumeId};
 use fabric::model::{
     Desired, MachineRecord, MachineSpec, Name, Quota, Resources, ServiceChange, ServiceSpec, ServiceSpecUpdate,
     UpdatePolicy,
 };
+use fabric::{Digest, MachineId, NodeId, VolumeId};
 use raft_store::command::{Actor, Command, MachineUpdate, ServiceCommand, VolumeCommand};
 use raft_store::ledger::Ledger;
 use raft_store::limits::LEASE_WAIVER_LEVEL;

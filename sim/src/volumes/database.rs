@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use fabric::ids::{NodeId, VolumeId};
 use fabric::model::VolumeRecord;
+use fabric::{NodeId, VolumeId};
 use raft_store::state::State;
 
 use super::{AllVolumes, COUNTER_BITS, Damage, StoredVolume, VolumeStore};

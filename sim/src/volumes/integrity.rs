@@ -1,7 +1,7 @@
 //! Detects damage, and rejects operations on damaged or mounted volumes, as the real store does.
 
 use async_trait::async_trait;
-use fabric::ids::VolumeId;
+use fabric::VolumeId;
 use smartnode_storage::volumes::traits::VolumeIntegrity;
 use smartnode_storage::volumes::{self, ScrubResult, VolumeError};
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::VolumeId;
+use fabric::VolumeId;
 use fabric::model::EpochOrigin;
 use smartnode_storage::volumes::traits::VolumeLifecycle;
 use smartnode_storage::volumes::{AttachedVolume, VolumeError, VolumeIdentity};

@@ -1,7 +1,7 @@
 //! Connects simulated copies to their primary.
 
 use async_trait::async_trait;
-use fabric::ids::{NodeId, VolumeId};
+use fabric::{NodeId, VolumeId};
 use smartnode_storage::images::Pipe;
 use smartnode_storage::stream::{IDLE_TIMEOUT, finish, read_record};
 use smartnode_storage::transfer::SpaceCheck;

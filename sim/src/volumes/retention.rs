@@ -1,7 +1,7 @@
 //! Retains and restores simulated volumes.
 
 use async_trait::async_trait;
-use fabric::ids::VolumeId;
+use fabric::VolumeId;
 use smartnode_storage::images::Pipe;
 use smartnode_storage::transfer::SpaceCheck;
 use smartnode_storage::volumes::traits::VolumeRetention;

@@ -2,8 +2,7 @@
 //! volumes a node commits and which messages it sends. The simulated content is a single number, sent in the commit's
 //! `size_bytes` field.
 
-use fabric::ids::VolumeId;
-use fabric::rpc::Refusal;
+use fabric::{Refusal, VolumeId};
 use smartnode_storage::images::Pipe;
 use smartnode_storage::stream::{decode, finish, flush, read_frame, read_record, write_record};
 use smartnode_storage::transfer::SpaceCheck;

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use fabric::ids::{NodeId, VolumeId};
+use fabric::{NodeId, VolumeId};
 use smartnode_storage::volumes::{AttachedVolume, RetentionInfo, VolumeError};
 
 use super::{COUNTER_BITS, FakeVolumes, RetainedEntry, StoredVolume, VolumeStore};

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use fabric::ids::{MachineId, NodeId, VolumeId};
 use fabric::model::{EpochOrigin, VolumeRecord, VolumeRepair};
+use fabric::{MachineId, NodeId, VolumeId};
 use raft_store::state::State;
 
 use super::sites::volume_of_device;

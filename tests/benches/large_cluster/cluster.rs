@@ -5,10 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Desired, MachineRecord};
-use fabric::seams::Disk;
-use fabric::seams::real::Directory;
+use fabric::{Disk, HostDirectory, MachineId, NodeId};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use raft_store::command::{Actor, Command};
 use raft_store::ledger::LedgerRole;
@@ -100,7 +98,7 @@ impl LightCluster {
             let path = self.directory.path().join(at.to_string());
             std::fs::create_dir_all(&path)?;
             self.runtimes.insert(at, new_runtime(&format!("replica{at}"), 1)?);
-            (Arc::new(Directory::open(&path)?), self.runtimes[&at].handle().clone())
+            (Arc::new(HostDirectory::open(&path)?), self.runtimes[&at].handle().clone())
         } else {
             (Arc::new(MemoryDisk::default()), self.worker_runtime.handle().clone())
         };

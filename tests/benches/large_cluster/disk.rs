@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
 
-use fabric::seams::Disk;
+use fabric::Disk;
 
 #[derive(Debug, Clone, Default)]
 struct MemoryFile(Arc<Mutex<Vec<u8>>>);

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use fabric::model::Desired;
 use raft_store::command::{Actor, Command, LabelPatch};
 use raft_store::ledger::Ledger;

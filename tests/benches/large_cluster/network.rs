@@ -5,10 +5,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::NodeId;
 use fabric::limits::FRAME_BYTES_MAX;
-use fabric::membership::{Member, Members, State};
-use fabric::rpc::{CallError, Kind, Peer, Router, Rpc};
+use fabric::{CallError, Member, MemberState, Members, NodeId, Peer, Rpc, RpcKind, RpcRouter};
 use raft_store::ledger::GossipHints;
 use raft_store::limits::FEATURE_LEVEL;
 use tokio::runtime::Handle;
@@ -23,18 +21,19 @@ pub(super) struct Traffic {
 
 #[derive(Default)]
 pub(super) struct Network {
-    servers: Mutex<BTreeMap<NodeId, Arc<(Router, Handle)>>>,
+    servers: Mutex<BTreeMap<NodeId, Arc<(RpcRouter, Handle)>>>,
     /// Lists only live nodes.
     pub members: watch::Sender<Arc<Members>>,
     /// The Raft members, with the leader first.
     pub ledger_nodes: Mutex<Vec<NodeId>>,
-    pub traffic: Mutex<BTreeMap<Kind, Traffic>>,
+    pub traffic: Mutex<BTreeMap<RpcKind, Traffic>>,
 }
 
 impl Network {
-    pub(super) fn connect(&self, node: NodeId, router: Router, runtime: Handle) {
+    pub(super) fn connect(&self, node: NodeId, router: RpcRouter, runtime: Handle) {
         self.servers.lock().unwrap().insert(node, Arc::new((router, runtime)));
-        let member = Member { address: ([127, 0, 0, 1], 0).into(), incarnation: 0, state: State::Alive, since_ms: 0 };
+        let member =
+            Member { address: ([127, 0, 0, 1], 0).into(), incarnation: 0, state: MemberState::Alive, since_ms: 0 };
         self.members.send_modify(|members| _ = Arc::make_mut(members).insert(node, member));
     }
 
@@ -45,12 +44,12 @@ impl Network {
         self.members.send_modify(|members| Arc::make_mut(members).retain(|node, _| !nodes.contains(node)));
     }
 
-    fn route(&self, from: NodeId, to: NodeId) -> Option<Arc<(Router, Handle)>> {
+    fn route(&self, from: NodeId, to: NodeId) -> Option<Arc<(RpcRouter, Handle)>> {
         let servers = self.servers.lock().unwrap();
         servers.get(&from).and(servers.get(&to)).cloned()
     }
 
-    fn count(&self, kind: Kind, calls: u64, body: &[u8]) {
+    fn count(&self, kind: RpcKind, calls: u64, body: &[u8]) {
         assert!(body.len() <= FRAME_BYTES_MAX, "a message of kind {kind} is too large for the real transport");
         let mut traffic = self.traffic.lock().unwrap();
         let total = traffic.entry(kind).or_default();
@@ -87,7 +86,7 @@ pub(super) struct Link {
 
 #[async_trait]
 impl Rpc for Link {
-    async fn call(&self, to: NodeId, kind: Kind, body: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, CallError> {
+    async fn call(&self, to: NodeId, kind: RpcKind, body: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, CallError> {
         let (network, me, deadline) = (&self.network, self.me, tokio::time::Instant::now() + timeout);
         if let Some(server) = network.route(me.id, to) {
             network.count(kind, 1, &body);

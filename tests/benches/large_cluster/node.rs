@@ -6,15 +6,12 @@ use std::time::Duration;
 
 use anyhow::Result;
 use async_trait::async_trait;
-use fabric::gossip::{States, Supplements};
-use fabric::ids::NodeId;
 use fabric::limits::LEASE_RENEW_INTERVAL;
-use fabric::membership::Members;
 use fabric::model::{MachineRecord, NodeRecord, Role};
-use fabric::reason::Reason;
-use fabric::rpc::{Peer, Refusal, Router};
-use fabric::seams::real::{HostUdp, KernelClock, KernelEntropy};
-use fabric::seams::{Clock, Disk, Seams};
+use fabric::{
+    Clock, Disk, GossipStates, HostUdp, KernelClock, KernelEntropy, Members, NodeId, Peer, Reason, Refusal, RpcRouter,
+    Seams, Supplements,
+};
 use futures_util::future::join_all;
 use raft_store::command::{Actor, Command, Outcome};
 use raft_store::ledger::{Ledger, LedgerConfig};
@@ -48,7 +45,7 @@ impl Node {
         let seams =
             Seams { clock: Arc::new(KernelClock), entropy: Arc::new(KernelEntropy), disk, udp: Arc::new(HostUdp) };
         let config = LedgerConfig { node: id, address, role, must_exist: false, max_feature_level: FEATURE_LEVEL };
-        let mut router = Router::default();
+        let mut router = RpcRouter::default();
         let registration = Ledger::register(&mut router);
         network.connect(id, router, runtime.clone());
         let link = Arc::new(Link { network: network.clone(), me: Peer { id, role } });
@@ -142,7 +139,7 @@ impl ClusterView for LightView {
         self.network.members.subscribe()
     }
 
-    fn gossiped(&self) -> (Arc<States>, Arc<Supplements>) {
+    fn gossiped(&self) -> (Arc<GossipStates>, Arc<Supplements>) {
         Default::default()
     }
 

@@ -1,10 +1,10 @@
 //! The records of the large cluster. Each tenant has one network, with five services of ten replicas.
 
 use anyhow::Result;
-use fabric::ids::{ClusterId, Digest, MachineId, NodeId, TokenId};
 use fabric::model::{
     Attachment, Capacity, Desired, MachineSpec, Name, NodeRecord, Quota, Role, ServiceSpec, ServiceSpecUpdate,
 };
+use fabric::{ClusterId, Digest, MachineId, NodeId, TokenId};
 use raft_store::command::{Ca, Command, ServiceCommand, ServiceStep, ServiceSteps};
 use raft_store::limits::FEATURE_LEVEL;
 

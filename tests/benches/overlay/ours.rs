@@ -6,14 +6,12 @@ use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use fabric::identity::{CaKey, Credentials, NodeKey, Trust};
-use fabric::ids::MachineId;
 use fabric::limits::CERTIFICATE_TTL;
 use fabric::model::{MTU, Mac, Role, Vni};
-use fabric::rpc::Kind;
-use fabric::seams::Clock;
-use fabric::seams::real::{KernelClock, KernelEntropy, seams};
-use fabric::transport::{Class, Handlers, StreamRequest, StreamRouter, Transport, TransportConfig};
+use fabric::{
+    CaKey, Clock, ConnectionClass, Credentials, KernelClock, KernelEntropy, MachineId, NodeKey, RpcKind, StreamRequest,
+    StreamRouter, Transport, TransportConfig, TransportHandlers, Trust, host_seams,
+};
 use netvirt::directory::{Endpoint, Network, Tenant};
 use netvirt::netns::Netns;
 use netvirt::plane::{Paths, Plane};
@@ -29,7 +27,7 @@ const PORT: u16 = 7420;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A kind of stream that is read to its end and discarded.
-const DISCARD_STREAM: Kind = 999;
+const DISCARD_STREAM: RpcKind = 999;
 /// Bytes that are written and read at once.
 const CHUNK_BYTES: usize = 1 << 20;
 
@@ -74,7 +72,7 @@ async fn discard_stream(request: StreamRequest) {
 
 fn start_node(ca: &CaKey, host: &Netns, listen: SocketAddr) -> Result<Node> {
     let directory = tempfile::tempdir()?;
-    let seams = seams(directory.path())?;
+    let seams = host_seams(directory.path())?;
     let key = NodeKey::generate(&KernelEntropy);
     let certificate = ca.issue(&key.public_key(), Role::Worker, KernelClock.wall(), CERTIFICATE_TTL);
     let credentials = Credentials::new(key, certificate, ca.cert_der().to_vec())?;
@@ -82,7 +80,7 @@ fn start_node(ca: &CaKey, host: &Netns, listen: SocketAddr) -> Result<Node> {
     let plane = Plane::new(credentials.id(), seams.clock.clone());
     let mut streams = StreamRouter::default();
     streams.on(DISCARD_STREAM, discard_stream);
-    let handlers = Handlers { data: Some(Arc::new(plane.clone())), streams, ..Handlers::default() };
+    let handlers = TransportHandlers { data: Some(Arc::new(plane.clone())), streams, ..TransportHandlers::default() };
     let config = TransportConfig { listen };
     let begin = || {
         Transport::start(&config, &seams, &credentials, trust, handlers)
@@ -160,7 +158,7 @@ pub(crate) fn measure_bare_stream(mebibytes: usize) -> Result<f64> {
     runtime.block_on(async {
         let mut stream = from
             .transport
-            .open_stream(to.transport.id(), Class::Bulk, DISCARD_STREAM, Vec::new(), CONNECT_TIMEOUT)
+            .open_stream(to.transport.id(), ConnectionClass::Bulk, DISCARD_STREAM, Vec::new(), CONNECT_TIMEOUT)
             .await?;
         let (chunk, start) = (vec![7; CHUNK_BYTES], Instant::now());
         for _ in 0..mebibytes {

@@ -4,8 +4,8 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Mac, Schedule, Vni};
+use fabric::{MachineId, NodeId};
 use netvirt::directory::{Endpoint, Network, Tenant};
 use netvirt::forward::{self, FrameOrigin};
 use netvirt::superframe::{self, Assembler, ChunkHeader};
@@ -57,7 +57,7 @@ fn fuzz_cron(input: &[u8]) -> bool {
 }
 
 fn fuzz_prices(input: &[u8]) -> bool {
-    fabric::prices::parse_list(String::from_utf8_lossy(input).lines()).is_ok()
+    fabric::parse_price_list(String::from_utf8_lossy(input).lines()).is_ok()
 }
 
 fn fuzz_json(input: &[u8]) -> bool {
@@ -93,7 +93,7 @@ fn fuzz_disk(input: &[u8]) -> bool {
         Ok(())
     };
     let Ok(Some((format, _))) = disk_format(input) else { return false };
-    fabric::disk_image::check_complete(format, 256 << 10, &mut read_at).is_ok()
+    fabric::check_disk_image(format, 256 << 10, &mut read_at).is_ok()
 }
 
 /// A network with machine 1 on node 1 and machine 2 on node 2.

@@ -186,7 +186,7 @@ fn deploy_app_with_curl(remote: &RemoteClient<'_>) {
 fn deploy_with_killed_client(remote: &RemoteClient<'_>) {
     let (cluster, home) = (remote.cluster, remote.cluster.path("home"));
     fs::create_dir_all(home.join("shop/site")).expect("a folder");
-    let noise: Vec<u8> = (0..200_000u32).flat_map(|n| fabric::ids::Digest::of(&n.to_le_bytes()).0).collect();
+    let noise: Vec<u8> = (0..200_000u32).flat_map(|n| fabric::Digest::of(&n.to_le_bytes()).0).collect();
     fs::write(home.join("shop/site/film"), noise).expect("a file");
     let mut web = service("");
     web["volumes"] = json!(["./site:/site"]);

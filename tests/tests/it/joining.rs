@@ -1,7 +1,7 @@
 //! Forming a cluster, and join errors.
 #![expect(clippy::disallowed_methods, reason = "writes into data directories of nodes")]
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use fabric::wire::HEADER_BYTES;
 use serde_json::Value;
 use smartnode_tests::{Cluster, CommandOutput, poll};

@@ -58,7 +58,7 @@ impl Declarations {
 
 impl Visit<'_> for Declarations {
     fn visit_item_const(&mut self, item: &ItemConst) {
-        if matches!(&*item.ty, Type::Path(declared) if declared.path.is_ident("Kind"))
+        if matches!(&*item.ty, Type::Path(declared) if declared.path.is_ident("RpcKind"))
             && let Expr::Lit(ExprLit { lit: Lit::Int(number), .. }) = &*item.expr
         {
             let (number, name) = (number.base10_parse().unwrap(), item.ident.to_string());

@@ -4,15 +4,11 @@
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
-use fabric::identity::{Credentials, NodeKey, Trust};
-use fabric::ids::NodeId;
 use fabric::model::{Capacity, Labels};
-use fabric::rpc::{CallError, Rpc};
-use fabric::seams::real;
-use fabric::token::JoinToken;
-use fabric::transport::join::{self, JoinError, Joiner};
-use fabric::transport::{Handlers, Transport, TransportConfig};
-use fabric::wire;
+use fabric::{
+    CallError, Credentials, JoinError, JoinToken, Joiner, NodeId, NodeKey, Rpc, Transport, TransportConfig,
+    TransportHandlers, Trust, wire,
+};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use smartnode_tests::{Cluster, poll};
 
@@ -49,7 +45,7 @@ fn half_open_handshakes_do_not_starve_the_node() {
     let before = memory_kib(&cluster, 0);
     let keys = cluster.path("stranger");
     let flood = || {
-        let seams = real::seams(&keys).unwrap();
+        let seams = fabric::host_seams(&keys).unwrap();
         let key = NodeKey::load_or_generate(&*seams.disk, &*seams.entropy).unwrap();
         let joiner = Joiner {
             name: "stranger".parse().unwrap(),
@@ -60,7 +56,8 @@ fn half_open_handshakes_do_not_starve_the_node() {
         };
         runtime().block_on(async {
             for _ in 0..HALF_OPEN_HANDSHAKES / BATCH_SIZE {
-                let requests = (0..BATCH_SIZE).map(|_| join::request_join(&seams, peer, &token, &key, joiner.clone()));
+                let requests =
+                    (0..BATCH_SIZE).map(|_| fabric::request_join(&seams, peer, &token, &key, joiner.clone()));
                 for result in futures_util::future::join_all(requests).await {
                     assert!(matches!(result, Err(JoinError::Unreachable { .. })), "{result:?}");
                 }
@@ -141,13 +138,14 @@ fn garbage_from_a_member_is_rejected_harmlessly() {
     let (from, address) = (cluster.lab.host(faulty).address, cluster.lab.host(leader).address);
     // Use the stopped member's valid certificate to send invalid messages.
     let (refused, others) = cluster.in_network(Some(faulty), || {
-        let seams = real::seams(&data).unwrap();
+        let seams = fabric::host_seams(&data).unwrap();
         let key = NodeKey::load(&*seams.disk).unwrap().unwrap();
         let credentials = Credentials::load(&*seams.disk, key).unwrap().unwrap();
         let trust = Arc::new(RwLock::new(Trust::load(&*seams.disk).unwrap().unwrap()));
         runtime().block_on(async {
             let config = TransportConfig { listen: (from, 7420).into() };
-            let transport = Transport::start(&config, &seams, &credentials, trust, Handlers::default()).unwrap();
+            let transport =
+                Transport::start(&config, &seams, &credentials, trust, TransportHandlers::default()).unwrap();
             transport.set_peer_address(to, (address, 7420).into());
             let results = send_garbage(&transport, to).await;
             transport.close().await;

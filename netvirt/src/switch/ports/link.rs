@@ -7,7 +7,7 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::PortKind;
 use nix::net::if_::if_nametoindex;
 use rtnetlink::sys::protocols::NETLINK_SOCK_DIAG;

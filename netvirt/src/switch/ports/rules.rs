@@ -11,7 +11,7 @@
 
 use std::net::SocketAddr;
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use fabric::model::PortKind;
 
 use super::script::{PORT, Script, VERSIONS, Version, port_key};

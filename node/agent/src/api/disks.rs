@@ -4,11 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::NodeId;
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{Desired, MachineRecord, Name};
-use fabric::rpc::Rpc;
-use fabric::wire;
+use fabric::{NodeId, Rpc, wire};
 use futures_util::future::join_all;
 use raft_store::codes;
 use raft_store::command::Command;

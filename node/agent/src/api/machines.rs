@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 
 use async_trait::async_trait;
-use fabric::ids::MachineId;
 use fabric::model::{Desired, Labels, MachineRecord, MachineState, MachineStatus, Name};
-use fabric::seams::random_bytes;
+use fabric::{MachineId, random_bytes};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -260,7 +259,7 @@ fn has_finished(record: &MachineRecord, status: &MachineStatus) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fabric::ids::NodeId;
+    use fabric::NodeId;
     use smartnode_cluster::fixtures;
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::Name;
 use futures_util::future::join_all;
 

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::model::{MachineRecord, Name};
-use fabric::transport::Class;
-use fabric::{codes, wire};
+use fabric::{ConnectionClass, codes, wire};
 use futures_util::stream::{self, BoxStream, StreamExt};
 use raft_store::command::MachineAccess;
 use smartnode_api_types::backend::*;
@@ -129,14 +128,15 @@ impl StreamBackend for Agent {
             return Ok(Box::new(connected.map_err(|error| explain_failure(error, &record))?));
         }
         let header = wire::encode(&ConnectRequestV1 { machine: record.id, port });
-        let opened = self.cluster.open_stream(owner, Class::Session, CONNECT_STREAM, header, OPEN_TIMEOUT).await;
+        let opened =
+            self.cluster.open_stream(owner, ConnectionClass::Session, CONNECT_STREAM, header, OPEN_TIMEOUT).await;
         Ok(Box::new(opened.map_err(|error| explain_failure(error, &record))?))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use fabric::rpc::Refusal;
+    use fabric::Refusal;
     use smartnode_runtime::RuntimeError;
 
     use super::*;

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use fabric::human;
-use fabric::ids::NodeId;
 use fabric::model::{Desired, MachineRecord, MachineState, MachineStatus, Name};
+use fabric::{NodeId, human};
 use raft_store::state::State;
 use smartnode_api_types::backend::MachineView;
 use smartnode_cluster::Cluster;

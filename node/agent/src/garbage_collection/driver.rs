@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::{Digest, MoveId};
+use fabric::{Digest, MoveId};
 use raft_store::state::ImageUse;
 use smartnode_cluster::Cluster;
 use smartnode_images::{active_images, filter_referenced, used_images};

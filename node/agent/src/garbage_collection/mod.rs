@@ -4,7 +4,7 @@
 //! read, so a stale ledger replica is harmless. A worker checks moves against its own replica, and queries a voter
 //! about images.
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::MachineRecord;
 
 use crate::move_markers::MarkerV1;

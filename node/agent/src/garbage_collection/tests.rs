@@ -1,5 +1,5 @@
-use fabric::ids::{MachineId, MoveId};
 use fabric::model::{MoveV1, Placement, PreviousOwnerV1};
+use fabric::{MachineId, MoveId};
 use smartnode_cluster::fixtures;
 
 use super::*;

@@ -6,10 +6,8 @@
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use fabric::ids::MachineId;
 use fabric::model::MachineRecord;
-use fabric::seams::Disk;
-use fabric::{records, wire};
+use fabric::{Disk, MachineId, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// File name in the data directory.
@@ -84,7 +82,7 @@ impl HeldWaivers {
 
 #[cfg(test)]
 mod tests {
-    use fabric::seams::real::Directory;
+    use fabric::HostDirectory;
     use smartnode_cluster::fixtures;
 
     use super::*;
@@ -92,7 +90,7 @@ mod tests {
     #[test]
     fn waiver_survives_a_restart_until_it_is_removed_or_damaged() {
         let temporary = tempfile::tempdir().unwrap();
-        let disk: Arc<dyn Disk> = Arc::new(Directory::open(temporary.path()).unwrap());
+        let disk: Arc<dyn Disk> = Arc::new(HostDirectory::open(temporary.path()).unwrap());
         let load = || HeldWaivers::load(disk.clone());
         let mut record = MachineRecord { epoch: 2, restarts: 1, ..fixtures::machine(1, None) };
         record.spec.exclusive = true;

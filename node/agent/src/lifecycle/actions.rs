@@ -2,12 +2,9 @@
 
 use std::time::Duration;
 
-use fabric::ids::{IdempotencyKey, MachineId, MoveId};
 use fabric::limits::LEASE_WAIVED_DEADLINE;
 use fabric::model::{Desired, MachineRecord};
-use fabric::retry::Backoff;
-use fabric::rpc::Refusal;
-use fabric::seams::random_bytes;
+use fabric::{Backoff, IdempotencyKey, MachineId, MoveId, Refusal, random_bytes};
 use raft_store::command::{Actor, Command, Outcome};
 use smartnode_cluster::{Cluster, LEDGER_RETRY_DELAY};
 use smartnode_runtime::RuntimeError;
@@ -306,7 +303,7 @@ async fn report_failure(
         return refusal;
     }
     let back_off_ms = Backoff::new(INITIAL_BACKOFF, BACKOFF_MAX).delay_at(record.failures).as_millis() as u64;
-    let reason = match fabric::reason::Code::NoExecutable.parameters_in(&failure.message).as_deref() {
+    let reason = match fabric::ReasonCode::NoExecutable.parameters_in(&failure.message).as_deref() {
         Some(&[executable]) => fabric::reason!(NoExecutable, executable),
         _ => with_node_name(&failure.message, agent.cluster.name().as_str()).into(),
     };

@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use fabric::Refusal;
 use fabric::limits::LEASE_WAIVED_DEADLINE;
 use fabric::model::{MachineRecord, MachineSpec};
-use fabric::rpc::Refusal;
 use futures_util::future::BoxFuture;
 use raft_store::command::{Actor, Command};
 use smartnode_cluster::Cluster;

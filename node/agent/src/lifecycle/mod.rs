@@ -16,9 +16,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::events::NewEvent;
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::MachineRecord;
+use fabric::{MachineId, NewEvent, NodeId};
 use raft_store::state::{State, Topic};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use raft_store::state::Topic;
 use smartnode_runtime::RuntimeError;
 

@@ -6,8 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use fabric::ids::MachineId;
-use fabric::retry::Backoff;
+use fabric::{Backoff, MachineId};
 use smartnode_runtime::restart_policy;
 
 use super::LocalMachine;

@@ -13,8 +13,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Capacity, Desired, MachineRecord, MachineSpec, Placement, Restart};
+use fabric::{MachineId, NodeId};
 use smartnode_cluster::DiskSpaceState;
 use smartnode_runtime::{INCOMING_EPOCH, Limits, ObservedMachine};
 

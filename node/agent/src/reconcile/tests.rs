@@ -1,4 +1,4 @@
-use fabric::ids::MoveId;
+use fabric::MoveId;
 use fabric::model::{AbandonedDisk, MoveV1, PreviousOwnerV1};
 use smartnode_cluster::fixtures::{self, placement_on};
 

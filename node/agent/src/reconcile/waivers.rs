@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use fabric::limits::LEASE_WAIVED_DEADLINE;
 use fabric::model::{Desired, MachineRecord};
 use smartnode_runtime::ObservedMachine;

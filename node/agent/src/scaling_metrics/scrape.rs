@@ -7,7 +7,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::http::header::{ACCEPT, HOST};
 use axum::http::{Request, StatusCode};
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use fabric::model::Metric;
 use futures_util::StreamExt;
 use hyper::client::conn::http1;

@@ -3,11 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Desired, MachineRecord};
-use fabric::rpc::{Kind, Peer, Refusal};
-use fabric::transport::{Class, Stream, StreamRequest};
-use fabric::{records, wire};
+use fabric::{ConnectionClass, MachineId, NodeId, Peer, Refusal, RpcKind, Stream, StreamRequest, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::backend::LogLine;
 use smartnode_api_types::failure::Failure;
@@ -24,7 +21,7 @@ use super::{acquire_share, is_unsupported};
 use crate::agent::Agent;
 
 /// Stream kind for reading a machine's log in chunks.
-pub(crate) const LOG_CHUNKS_STREAM: Kind = 357;
+pub(crate) const LOG_CHUNKS_STREAM: RpcKind = 357;
 
 /// Timeout for the machine's owner node to open its log.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -105,7 +102,8 @@ impl Source {
         if owner == cluster.me() {
             return Ok(Source::Local(agent.runtime.read_log(machine, selection).await?));
         }
-        let open = |kind, header| cluster.transport().open_stream(owner, Class::Session, kind, header, open_timeout);
+        let open =
+            |kind, header| cluster.transport().open_stream(owner, ConnectionClass::Session, kind, header, open_timeout);
         match open(LOG_CHUNKS_STREAM, wire::encode(&LogRequestV1 { machine, selection })).await {
             Err(error) if is_unsupported(&error) => {
                 let request = LogsRequestV1 { machine, tail: legacy_tail(&selection), follow: selection.follow };

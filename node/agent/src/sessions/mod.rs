@@ -10,13 +10,12 @@ mod relay;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::limits::STREAMS_OPEN_MAX;
 use fabric::model::Name;
-use fabric::rpc::{CallError, Kind, Refusal};
-use fabric::shares::{Share, Shares};
-use fabric::transport::{Class, Stream, StreamRequest, StreamRouter};
-use fabric::{records, wire};
+use fabric::{
+    CallError, ConnectionClass, MachineId, NodeId, Refusal, RpcKind, Share, Shares, Stream, StreamRequest,
+    StreamRouter, records, wire,
+};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::backend::Duplex;
 use smartnode_cluster::{
@@ -30,7 +29,7 @@ use crate::agent::Agent;
 use crate::locks::MachineGuard;
 
 /// Stream kind for a session in a machine. Carries the frames defined in `api::frames`.
-pub(crate) const SESSION_STREAM: Kind = 356;
+pub(crate) const SESSION_STREAM: RpcKind = 356;
 
 /// Maximum number of sessions per node. A tenant may use up to half of the slots that other tenants are not using.
 const SESSIONS_MAX: usize = 256;
@@ -129,7 +128,7 @@ pub(crate) fn acquire_share(
     let bounds =
         ledger.read(|state| Some(state.machines.get(&machine)?.tenant.clone())).and_then(|own| ledger.bounds_of(&own));
     // Streams to published ports use a separate connection, which unrestricted tenants may use without limit.
-    if request.class != Class::Session && bounds.as_ref().is_none_or(|bounds| !bounds.is_restricted) {
+    if request.class != ConnectionClass::Session && bounds.as_ref().is_none_or(|bounds| !bounds.is_restricted) {
         return Ok(None);
     }
     let share = request.shares.try_acquire(&tenant).ok_or_else(|| {
@@ -226,7 +225,7 @@ pub(crate) async fn open(
         }
         request => (SESSION_STREAM, wire::encode(&SessionRequestV1 { machine, request })),
     };
-    match agent.cluster.transport().open_stream(owner, Class::Session, kind, header, OPEN_TIMEOUT).await {
+    match agent.cluster.transport().open_stream(owner, ConnectionClass::Session, kind, header, OPEN_TIMEOUT).await {
         Ok(stream) => Ok(Box::new(stream)),
         Err(error) if is_unsupported(&error) => Err(outdated_node_error(&agent.cluster.node_name(owner))),
         Err(error) => Err(agent.cluster.to_refusal(error)),

@@ -1,7 +1,7 @@
 //! Backend trait for tenant members and API tokens.
 
 use async_trait::async_trait;
-use fabric::ids::TokenId;
+use fabric::TokenId;
 use fabric::model::{AccessRole, Name, Subnet};
 
 use super::{One, Page, Query, Read, Result, Write};

@@ -1,7 +1,7 @@
 //! Backend trait for the cluster CA.
 
 use async_trait::async_trait;
-use fabric::ids::Digest;
+use fabric::Digest;
 
 use super::{One, Read, Result, Write};
 use crate::types::CaStatus;

@@ -1,7 +1,7 @@
 //! Backend trait for resource usage history.
 
 use async_trait::async_trait;
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::Name;
 
 use super::{Read, Result};

@@ -4,8 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::model::firewall::{FirewallRule, Protocol};
-use fabric::model::{Mac, Name, NetworkRecord, Subnet};
+use fabric::model::{FirewallProtocol, FirewallRule, Mac, Name, NetworkRecord, Subnet};
 
 use super::{MachineView, One, Page, Query, Read, Result, Write};
 use crate::types::{CreateVpnClient, FloatingAddress, NetworkReach, PutFloating, VpnClient};
@@ -80,7 +79,7 @@ pub struct PathView {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TraceProbe {
     /// TCP, UDP or ICMP.
-    pub protocol: Protocol,
+    pub protocol: FirewallProtocol,
     /// The target's port; ICMP has none.
     pub port: Option<u16>,
 }

@@ -1,12 +1,11 @@
 //! Parameter and view types of the backend traits. They have their own module to avoid an import cycle: the traits use
 //! the JSON types, and the JSON types are built from these views.
 
-use fabric::ids::{ClusterId, IdempotencyKey, NodeId, OperationId, TokenId};
 use fabric::model::{
     AccessRole, Capacity, Desired, Labels, MachineRecord, MachineSpec, MachineState, MachineStatus, Name, NodeRecord,
     NodeState, Pressure, RaftRole, Role,
 };
-use fabric::rpc::Refusal;
+use fabric::{ClusterId, IdempotencyKey, NodeId, OperationId, Refusal, TokenId};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::failure::Failure;

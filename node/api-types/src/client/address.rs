@@ -33,7 +33,7 @@ impl FromStr for Address {
     fn from_str(text: &str) -> Result<Self, AddressError> {
         parse(text.trim(), ADMIN_PORT).ok_or_else(|| {
             // The text may contain a password or a token.
-            let is_secret = text.contains('@') || fabric::token::contains_token(text);
+            let is_secret = text.contains('@') || fabric::contains_token(text);
             let shown: String = text.chars().take(120).collect();
             AddressError(if is_secret { "(redacted)".to_owned() } else { format!("{shown:?}") })
         })
@@ -82,7 +82,7 @@ fn split_path(location: &str) -> (&str, &str) {
 fn is_base_path(path: &str) -> bool {
     path.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/-._~%".contains(&byte))
         && !path.split('/').skip(1).any(|segment| matches!(segment, "" | "." | ".."))
-        && !fabric::token::contains_token(path)
+        && !fabric::contains_token(path)
 }
 
 /// Whether the host part of a URL refers to this host.

@@ -4,9 +4,7 @@
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use fabric::identity::Trust;
-use fabric::seams::real::KernelClock;
-use fabric::transport::admin_client_tls;
+use fabric::{KernelClock, Trust, admin_client_tls};
 use rustls::ClientConfig;
 use rustls::pki_types::CertificateDer;
 

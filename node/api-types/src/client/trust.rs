@@ -3,10 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use fabric::identity::Trust;
-use fabric::ids::Digest;
-use fabric::seams::real::KernelClock;
-use fabric::transport::admin_pinned_client_tls;
+use fabric::{Digest, KernelClock, Trust, admin_pinned_client_tls};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
 use tokio_rustls::TlsConnector;

@@ -1,5 +1,5 @@
 //! Phrase matching for text that versions up to 0.5 send or have stored. Add no phrase here: declare the type of the
-//! parameter in the catalogue of `fabric::reason` instead.
+//! parameter in the catalogue of `fabric::ReasonCode` instead.
 
 /// (marker, replacement) pairs. The marker and all text after it are replaced, since they reveal node counts or free
 /// capacity.

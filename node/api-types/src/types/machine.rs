@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use fabric::human;
-use fabric::model::{self, PortKind, check};
+use fabric::model::{self, PortKind};
 use serde::{Deserialize, Serialize};
 
 use super::{Attachment, Interface, LeftDisk, NodeName, OnLoss, PastMove, format_rules, parse_name, parse_rules};
@@ -381,7 +381,7 @@ pub struct CreateMachine {
 
 impl CreateMachine {
     /// Validates the request and converts it to the model type. `pinned` is the resolved `spec.node`.
-    pub fn into_model(self, pinned: Option<fabric::ids::NodeId>) -> Result<NewMachine, Failure> {
+    pub fn into_model(self, pinned: Option<fabric::NodeId>) -> Result<NewMachine, Failure> {
         let mut spec = self.spec;
         let ports = |protocol: Protocol| {
             let ports = spec.publish.iter().filter(|port| port.protocol == protocol);
@@ -412,7 +412,7 @@ impl CreateMachine {
             options,
         };
         check_caps(&spec.resources)?;
-        check::spec(&spec)?;
+        fabric::model::check_spec(&spec)?;
         if spec.options.api && spec.networks.is_empty() {
             return Err(Failure::invalid(
                 "api",
@@ -659,7 +659,7 @@ fn status_from_model(status: Option<model::MachineStatus>, placed: bool) -> Mach
             started_ms: status.started_ms,
             restarts: status.restarts,
             exit_code: status.exit_code,
-            reason: status.reason.as_deref().map(fabric::reason::render),
+            reason: status.reason.as_deref().map(fabric::render_reason),
             cpu_micros: status.cpu_micros,
             cpu_millis: status.details.cpu_millis,
             memory_bytes: status.memory_bytes,
@@ -728,7 +728,7 @@ impl From<MachineView> for Machine {
             moves,
             lease_waived,
             status: status_from_model(view.status, placed),
-            waiting: record.wait_reason.as_deref().map(fabric::reason::render),
+            waiting: record.wait_reason.as_deref().map(fabric::render_reason),
             created_ms: record.created_ms,
             revision: record.revision,
         }

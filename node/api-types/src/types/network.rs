@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use fabric::model::firewall::{self, RuleError};
-use fabric::model::{self, Name, Subnet, check};
+use fabric::model::{self, FirewallRuleError, Name, Subnet};
 use serde::{Deserialize, Serialize};
 
 use super::{NetworkReach, NodeList, NodeName, parse_name};
@@ -75,16 +74,16 @@ pub struct Firewall {
 }
 
 /// Parses and validates firewall rules. The error names the first invalid rule.
-pub fn parse_rules(rules: Vec<String>) -> Result<Vec<firewall::FirewallRule>, Failure> {
+pub fn parse_rules(rules: Vec<String>) -> Result<Vec<fabric::model::FirewallRule>, Failure> {
     let parse = |text: String| {
-        text.parse().map_err(|error: RuleError| Failure::malformed("firewall", &text, error.to_string()))
+        text.parse().map_err(|error: FirewallRuleError| Failure::malformed("firewall", &text, error.to_string()))
     };
     let rules: Vec<_> = rules.into_iter().map(parse).collect::<Result<_, _>>()?;
-    check::firewall(&rules)?;
+    fabric::model::check_firewall(&rules)?;
     Ok(rules)
 }
 
-pub fn format_rules(rules: &[firewall::FirewallRule]) -> Vec<String> {
+pub fn format_rules(rules: &[fabric::model::FirewallRule]) -> Vec<String> {
     rules.iter().map(ToString::to_string).collect()
 }
 
@@ -128,7 +127,7 @@ impl CreateNetwork {
         let subnets = self.subnets.into_iter().map(subnet).collect::<Result<Vec<Subnet>, _>>()?;
         let firewall = parse_rules(self.firewall)?;
         if !subnets.is_empty() {
-            check::network(&subnets, self.mtu, &firewall)?;
+            fabric::model::check_network(&subnets, self.mtu, &firewall)?;
         }
         if let Some(interface) = self.attach.as_ref().filter(|_| subnets.is_empty() || !firewall.is_empty()) {
             return Err(Failure::invalid(

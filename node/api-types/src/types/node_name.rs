@@ -5,7 +5,7 @@
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 
-use fabric::reason::HIDDEN;
+use fabric::HIDDEN;
 use serde::{Deserialize, Serialize, Serializer};
 
 tokio::task_local! {

@@ -1,6 +1,6 @@
 //! Errors as RFC 9457 problems.
 
-use fabric::rpc::Refusal;
+use fabric::Refusal;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::{Class, Failure};

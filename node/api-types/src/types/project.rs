@@ -336,7 +336,7 @@ pub struct Chunks {
     pub chunks: Vec<String>,
 }
 
-pub fn parse_chunks(texts: &[String]) -> Result<Vec<fabric::ids::Digest>, crate::failure::Failure> {
+pub fn parse_chunks(texts: &[String]) -> Result<Vec<fabric::Digest>, crate::failure::Failure> {
     let invalid = |text| crate::failure::Failure::invalid("chunks", text, "a BLAKE3 digest of 64 hexadecimal digits");
     texts.iter().map(|text| text.parse().map_err(|_| invalid(text))).collect()
 }

@@ -5,7 +5,7 @@ mod policy;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::{self, Name, Schedule, ScheduleError};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Number, Value};
@@ -550,7 +550,7 @@ impl From<ServiceView> for Service {
             metric,
             history: record.history.into_iter().map(template).collect(),
             runs: record.runs.into_iter().map(Into::into).collect(),
-            waiting: record.wait_reason.as_deref().map(fabric::reason::render),
+            waiting: record.wait_reason.as_deref().map(fabric::render_reason),
             created_ms: record.created_ms,
             revision: record.revision,
         }
@@ -569,7 +569,7 @@ impl From<model::JobRun> for JobRun {
             failure,
             last_lines,
         } = run;
-        let failure = failure.as_deref().map(fabric::reason::render);
+        let failure = failure.as_deref().map(fabric::render_reason);
         JobRun { number, due_ms, started_ms, tries, ended_ms, failure, last_lines }
     }
 }
@@ -583,7 +583,7 @@ impl From<model::Rollout> for Rollout {
             model::RolloutState::RollingBack => RolloutState::RollingBack,
             model::RolloutState::RolledBack => RolloutState::RolledBack,
         };
-        Rollout { state, since_ms: rollout.since_ms, reason: rollout.reason.as_deref().map(fabric::reason::render) }
+        Rollout { state, since_ms: rollout.since_ms, reason: rollout.reason.as_deref().map(fabric::render_reason) }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::{self, BackupPlan, ExternalSource, Name, VOLUME_BYTES_DEFAULT, VOLUME_SYNC_INTERVAL_MS};
 use serde::{Deserialize, Serialize};
 

@@ -11,7 +11,7 @@ impl CaBackend for Fake {
     async fn rotate_ca(&self, _: &Write) -> Result<CaStatus> {
         Ok(CaStatus::default())
     }
-    async fn retire_ca(&self, _: &Write, _: Option<fabric::ids::Digest>, _: bool) -> Result<CaStatus> {
+    async fn retire_ca(&self, _: &Write, _: Option<fabric::Digest>, _: bool) -> Result<CaStatus> {
         Ok(CaStatus::default())
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::Digest;
+use fabric::Digest;
 use fabric::model::Name;
 
 use super::Fake;

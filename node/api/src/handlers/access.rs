@@ -2,7 +2,7 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use fabric::ids::TokenId;
+use fabric::TokenId;
 use fabric::model::Name;
 
 use super::{ApiState, RemoteAddress, ResourcePath};

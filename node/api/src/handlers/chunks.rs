@@ -3,7 +3,7 @@
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
-use fabric::ids::Digest;
+use fabric::Digest;
 
 use super::{ApiState, ResourcePath};
 use crate::backend::{ImportImage, Write};

@@ -3,8 +3,8 @@
 use axum::extract::State;
 use axum::http::HeaderName;
 use axum::http::header::CONTENT_TYPE;
-use fabric::ids::{OperationId, TokenId};
 use fabric::limits::{ABSENCE_MAX, OPERATIONS_MAX};
+use fabric::{OperationId, TokenId};
 
 use super::ApiState;
 use crate::backend::{Caller, OperationView, Query, Read, Result, Rights, Write};

@@ -1,8 +1,7 @@
 //! Resource usage history of machines.
 
 use axum::extract::State;
-use fabric::seams::Clock;
-use fabric::seams::real::KernelClock;
+use fabric::{Clock, KernelClock};
 
 use super::{ApiState, ResourcePath};
 use crate::backend::{HistoryScope, Read, Result};

@@ -35,7 +35,7 @@ pub(crate) mod usage;
 pub(crate) mod volume_backups;
 pub(crate) mod volumes;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::Name;
 
 use crate::backend::{Caller, ClusterBackend, Read, Result, Rights};

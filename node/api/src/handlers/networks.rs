@@ -2,7 +2,7 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use fabric::model::firewall::Protocol;
+use fabric::model::FirewallProtocol;
 
 use super::{ApiState, ResourcePath};
 use crate::backend::{Query, Read, TraceProbe, Write};
@@ -67,13 +67,13 @@ async fn trace(
     let to: String = params.get(ops::TraceMachineQuery::TO, "a machine or an address")?.unwrap_or_default();
     let rule = "tcp, udp or icmp";
     let protocol = match params.get::<String>(ops::TraceMachineQuery::PROTOCOL, rule)?.as_deref() {
-        Some("tcp") => Protocol::Tcp,
-        Some("udp") => Protocol::Udp,
-        Some("icmp") | None => Protocol::Icmp,
+        Some("tcp") => FirewallProtocol::Tcp,
+        Some("udp") => FirewallProtocol::Udp,
+        Some("icmp") | None => FirewallProtocol::Icmp,
         Some(other) => return Err(Failure::invalid("protocol", other, rule).into()),
     };
     let port = params.get::<u16>(ops::TraceMachineQuery::PORT, "1 to 65535")?;
-    if port.is_some() == (protocol == Protocol::Icmp) {
+    if port.is_some() == (protocol == FirewallProtocol::Icmp) {
         return Err(
             Failure::invalid("port", port.unwrap_or_default(), "a port for tcp and udp, and none for icmp").into()
         );

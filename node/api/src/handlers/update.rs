@@ -4,9 +4,8 @@
 //! conflict. The request is then merged into the newer spec and retried. If the client sent `If-Match`, the conflict is
 //! returned instead.
 
-use fabric::codes;
-use fabric::ids::{IdempotencyKey, NodeId};
-use fabric::model::{self, Name, check};
+use fabric::model::{self, Name};
+use fabric::{IdempotencyKey, NodeId, codes};
 
 use crate::backend::{MachineView, Read, Result, Write};
 use crate::backends::Backends;
@@ -55,7 +54,7 @@ pub(crate) async fn update_labels(
 ) -> Result<WithEtag<UpdatedMachine>> {
     let read = Read { caller: write.caller.clone(), linearizable: write.if_revision.is_some() };
     let has_changed = backends.machine.machine_labels(&read, tenant, name).await? != labels;
-    check::labels(&labels)?;
+    fabric::model::check_labels(&labels)?;
     let after = backends.machine.update_labels(write, tenant, name, labels).await?;
     let changes = Changes { at_once: Vec::from_iter(has_changed.then(|| "labels".to_owned())), ..Changes::default() };
     Ok(WithEtag::ok(after.record.revision, UpdatedMachine { machine: after.into(), changes }))

@@ -66,7 +66,7 @@ async fn tenant_can_access_only_its_own_resources() {
 #[tokio::test]
 async fn token_in_url_is_rejected_and_not_echoed() {
     let server = TestServer::new().await;
-    let token = fabric::token::api::ApiToken::new(Default::default(), [7; 20], Default::default()).to_string();
+    let token = fabric::ApiToken::new(Default::default(), [7; 20], Default::default()).to_string();
     for line in [format!("GET /v1/status?token={token}"), format!("GET /{token}")] {
         let response = server.send_raw(&raw_request(&line, &format!("Host: localhost\r\n{}", auth_header()), "")).await;
         assert!(

@@ -42,7 +42,7 @@ fn was_interrupted(status: &MachineStatus) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use fabric::ids::MachineId;
+    use fabric::MachineId;
     use fabric::model::StatusDetails;
 
     use super::*;

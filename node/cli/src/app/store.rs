@@ -8,8 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use fabric::model::{KV_SOCKET, Name};
-use fabric::seams::random_bytes;
-use fabric::seams::real::{Directory, KernelClock, KernelEntropy};
+use fabric::{HostDirectory, KernelClock, KernelEntropy, random_bytes};
 use smartnode_kv::http::{KvHandler, serve};
 use smartnode_kv::namespace::store_name;
 use tokio::net::UnixListener;
@@ -55,7 +54,7 @@ impl LocalStore {
         let temp_dir = std::env::temp_dir().join(format!("smartnode-{number:x}"));
         DirBuilder::new().mode(0o700).create(&temp_dir)?;
         let data_dir = data_dir.unwrap_or(&temp_dir);
-        let (disk, database) = (Directory::open(data_dir)?, data_dir.join(DATABASE_FILE));
+        let (disk, database) = (HostDirectory::open(data_dir)?, data_dir.join(DATABASE_FILE));
         let listener = UnixListener::bind(temp_dir.join(KV_SOCKET))?;
         let replica = smartnode_kv::standalone(Arc::new(disk), Arc::new(KernelClock));
         let (shared, app) = (replica.clone(), STORE_NAME.parse::<Name>().map_err(io::Error::other)?);
@@ -182,7 +181,7 @@ mod tests {
         drop(store);
         assert!(!temp_dir.exists());
         // The data remains on disk for the next `app dev`.
-        let disk = Directory::open(&app.path().join(DATA_DIR)).unwrap();
-        assert!(fabric::seams::Disk::exists(&disk, smartnode_kv::DB_FILE).unwrap());
+        let disk = HostDirectory::open(&app.path().join(DATA_DIR)).unwrap();
+        assert!(fabric::Disk::exists(&disk, smartnode_kv::DB_FILE).unwrap());
     }
 }

@@ -12,9 +12,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use fabric::ids::Digest;
-use fabric::seams::random_bytes;
-use fabric::seams::real::KernelEntropy;
+use fabric::{Digest, KernelEntropy, random_bytes};
 use flate2::bufread::GzDecoder;
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};

@@ -9,11 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use clap::Args;
-use fabric::human;
-use fabric::ids::Digest;
-use fabric::rpc::Refusal;
-use fabric::seams::random_bytes;
-use fabric::seams::real::KernelEntropy;
+use fabric::{Digest, KernelEntropy, Refusal, human, random_bytes};
 use futures_util::stream;
 use smartnode_api_types::failure::Class;
 use smartnode_api_types::ops;

@@ -6,7 +6,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use fabric::binaries;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::Chunks;
 use smartnode_compose::plan::{BUILDERS, Build};
@@ -18,7 +17,7 @@ use crate::upload::upload;
 
 /// Returns the name and path of the first of [`BUILDERS`] that is installed on this host.
 fn find_builder() -> Result<(&'static str, PathBuf)> {
-    let found = BUILDERS.iter().map(|name| (*name, binaries::find(name))).find(|(_, path)| path.is_absolute());
+    let found = BUILDERS.iter().map(|name| (*name, fabric::find_binary(name))).find(|(_, path)| path.is_absolute());
     found.ok_or_else(|| {
         let message =
             format!("the compose file builds images, but no builder is installed (tried {})", BUILDERS.join(", "));

@@ -116,7 +116,7 @@ mod tests {
     #[test]
     fn internal_network_rules_are_in_canonical_form() {
         let rules = internal_firewall(&["10.9.0.0/24".to_owned(), "fd09::/64".to_owned()]);
-        let canonical = |rule: &String| rule.parse::<fabric::model::firewall::FirewallRule>().unwrap().to_string();
+        let canonical = |rule: &String| rule.parse::<fabric::model::FirewallRule>().unwrap().to_string();
         assert_eq!(rules.iter().map(canonical).collect::<Vec<_>>(), rules);
     }
 

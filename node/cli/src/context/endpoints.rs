@@ -2,8 +2,7 @@
 
 use std::str::FromStr;
 
-use fabric::identity::Trust;
-use fabric::ids::Digest;
+use fabric::{Digest, Trust};
 use smartnode_api_types::client::{Address, AddressError, Client, fetch_pinned_ca, merge_failures};
 use smartnode_api_types::failure::Failure;
 use smartnode_settings::error::{CliError, Exit};

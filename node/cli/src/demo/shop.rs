@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Instant;
 
-use ::fabric::model::{KV_SOCKET, NODE_SOCKETS_DIR};
+use fabric::model::{KV_SOCKET, NODE_SOCKETS_DIR};
 use serde::Serialize;
 use serde_json::{Value, json};
 use smartnode_api_types::ops;

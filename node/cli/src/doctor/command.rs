@@ -6,8 +6,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use fabric::seams::Clock;
-use fabric::seams::real::KernelClock;
+use fabric::{Clock, KernelClock};
 use serde::de::DeserializeOwned;
 use smartnode_api_types::client::Client;
 use smartnode_api_types::failure::{Class, Failure};

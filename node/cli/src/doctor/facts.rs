@@ -9,10 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use fabric::binaries;
-use fabric::identity::{Credentials, NodeKey};
-use fabric::seams::Clock;
-use fabric::seams::real::{self, KernelClock};
+use fabric::{Clock, Credentials, KernelClock, NodeKey};
 use netvirt::tap;
 use nix::sys::socket::{getsockopt, sockopt};
 use smartnode_runtime::preflight::{Check, preflight, preflight_in};
@@ -65,7 +62,7 @@ pub(crate) struct CertificateExpiry {
 
 /// Runs a command and returns its stdout if it succeeds.
 pub(crate) fn command_output(program: &str, arguments: &[&str]) -> Option<Vec<u8>> {
-    let output = Command::new(binaries::find(program)).args(arguments).stdin(Stdio::null()).output().ok()?;
+    let output = Command::new(fabric::find_binary(program)).args(arguments).stdin(Stdio::null()).output().ok()?;
     output.status.success().then_some(output.stdout)
 }
 
@@ -113,7 +110,7 @@ pub(crate) fn missing_devices() -> Option<&'static str> {
 
 pub(crate) fn missing_binaries() -> Vec<&'static str> {
     let is_missing = |program: &&str| {
-        let started = Command::new(binaries::find(program)).arg("--version").stdin(Stdio::null()).output();
+        let started = Command::new(fabric::find_binary(program)).arg("--version").stdin(Stdio::null()).output();
         started.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     };
     REQUIRED_BINARIES.into_iter().filter(is_missing).collect()
@@ -147,7 +144,7 @@ pub(crate) fn saved_peers(data_dir: &Path) -> Vec<(String, SocketAddr)> {
     if !smartnode_settings::config::is_member(data_dir) {
         return vec![];
     }
-    let file = real::seams(data_dir).ok().and_then(|seams| ClusterFile::load(&*seams.disk).ok().flatten());
+    let file = fabric::host_seams(data_dir).ok().and_then(|seams| ClusterFile::load(&*seams.disk).ok().flatten());
     let peers = file.into_iter().flat_map(|file| file.peers);
     peers.filter_map(|(node, address)| Some((node.short(), address.parse().ok()?))).collect()
 }
@@ -181,7 +178,7 @@ pub(crate) fn certificate_expiry(data_dir: &Path) -> Option<CertificateExpiry> {
     if !smartnode_settings::config::is_member(data_dir) {
         return None;
     }
-    let disk = real::seams(data_dir).ok()?.disk;
+    let disk = fabric::host_seams(data_dir).ok()?.disk;
     let credentials = Credentials::load(&*disk, NodeKey::load(&*disk).ok()??).ok()??;
     Some(CertificateExpiry {
         at: credentials.expires_at(),

@@ -127,8 +127,7 @@ mod tests {
 
     #[test]
     fn only_secrets_are_redacted_from_logs() {
-        let token =
-            fabric::token::JoinToken { id: Default::default(), secret: [2; 16], ca: Default::default() }.to_string();
+        let token = fabric::JoinToken { id: Default::default(), secret: [2; 16], ca: Default::default() }.to_string();
         let mut secrets = Secrets::default();
         secrets.add("postgres://app:hunter2hunter2@db/main\n");
         for (line, hidden) in [

@@ -4,10 +4,7 @@ use std::collections::BTreeSet;
 use std::io::{self, IsTerminal};
 use std::time::Duration;
 
-use fabric::human;
-use fabric::ids::Digest;
-use fabric::seams::random_bytes;
-use fabric::seams::real::KernelEntropy;
+use fabric::{Digest, KernelEntropy, human, random_bytes};
 use smartnode_api_types::types::BackupLineage;
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_storage::repository::{Backup, BackupWriter, LockHolder};

@@ -207,7 +207,7 @@ async fn wait_for_exit(client: &mut Client, tenant: &str, name: &str) -> Result<
 
 #[cfg(test)]
 mod tests {
-    use fabric::ids::Digest;
+    use fabric::Digest;
     use fabric::model::{self, MachineState, ServiceRecord, ServiceSpec};
     use smartnode_api::fake::{TestServer, name};
     use smartnode_api_types::client::Address;

@@ -6,7 +6,6 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use fabric::model::{Meter, format_month, month_of, parse_month};
-use fabric::prices;
 use serde_json::json;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{Prices, SetBudget, UsageReport, format_money};
@@ -62,7 +61,7 @@ pub enum BudgetCommand {
     /// The budget includes subtenants. Alerts fire at 80% and 100%.
     Set {
         /// Amount in the price list's currency, such as 50
-        #[arg(value_parser = prices::parse_amount)]
+        #[arg(value_parser = fabric::parse_price_amount)]
         amount: (u64, Option<String>),
         /// Stop the machines when the budget is spent, until it is raised or the month ends [default: unchanged]
         #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -138,7 +137,7 @@ pub(crate) async fn run_price(session: &mut Session, command: PriceCommand) -> R
                 Some(file) => text::read(file, FILE_BYTES_MAX).map_err(|error| file_error("read", file, &error))?,
                 None => prices.join("\n"),
             };
-            let list = prices::parse_list(lines.lines().flat_map(|line| line.split('\r')))
+            let list = fabric::parse_price_list(lines.lines().flat_map(|line| line.split('\r')))
                 .map_err(|why| CliError::new(Exit::Usage, why.to_string()))?;
             let mut list = Prices { currency: list.currency, price_micros: list.price_micros };
             if !replace && file.is_none() {

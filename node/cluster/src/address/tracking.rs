@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::seams::Udp;
+use fabric::Udp;
 
 use super::{route_sources, select_address};
 use crate::cluster::{Cluster, sleep_or_shutdown};

@@ -1,9 +1,8 @@
 //! Admin API handlers for CA rotation.
 
 use async_trait::async_trait;
-use fabric::identity::{CaKey, Trust};
-use fabric::ids::{Digest, NodeId};
 use fabric::model::{MachineRecord, Name};
+use fabric::{CaKey, Digest, NodeId, Trust};
 use raft_store::command::{Ca, CaCommand, PolicyKey};
 use raft_store::state::{CaRecord, State};
 use smartnode_api_types::backend::{CaBackend, One, Read, Result, Write};

@@ -3,13 +3,9 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::{Digest, NodeId, TokenId};
 use fabric::limits::WRITE_TIMEOUT;
 use fabric::model::{Name, NodeRecord, Role};
-use fabric::retry::retry;
-use fabric::rpc::Refusal;
-use fabric::seams::random_bytes;
-use fabric::token::JoinToken;
+use fabric::{Digest, JoinToken, NodeId, Refusal, TokenId, random_bytes, retry};
 use raft_store::codes;
 use raft_store::command::{Command, NodePatch, Outcome, RoleCommand, RoleStep};
 use raft_store::state::{State, TokenRecord};

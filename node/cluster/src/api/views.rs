@@ -1,6 +1,6 @@
 //! Finds nodes and builds their API views.
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::{Name, NodeRecord, NodeState, RaftRole};
 use raft_store::ledger::LedgerStatus;
 use smartnode_api_types::backend::NodeView;

@@ -2,11 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::events::NewEvent;
-use fabric::ids::NodeId;
-use fabric::rpc::{CallError, Peer, Refusal, Router};
-use fabric::transport::Transport;
-use fabric::wire;
+use fabric::{CallError, NewEvent, NodeId, Peer, Refusal, RpcRouter, Transport, wire};
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
@@ -35,7 +31,7 @@ const MISSES_MAX: u32 = 3;
 impl CloneDetector {
     /// Registers the clone detection RPC handlers.
     pub fn register(&self, transport: &Transport, starting: &Starting<Cluster>) {
-        let mut router = Router::default();
+        let mut router = RpcRouter::default();
         let (detector, me) = (self.clone(), transport.id());
         router.on(IDENTIFY, move |peer, body| std::future::ready(detector.serve_identify(peer.id == me, &body)));
         let here = starting.clone();

@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use fabric::ids::NodeId;
 use fabric::model::Role;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal};
 use futures_util::future::join_all;
 use raft_store::codes;
 use raft_store::limits::feature_level_of;

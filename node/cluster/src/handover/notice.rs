@@ -6,10 +6,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use fabric::events::NewEvent;
-use fabric::ids::NodeId;
 use fabric::model::Role;
-use fabric::rpc::{Kind, Refusal, Router};
+use fabric::{NewEvent, NodeId, Refusal, RpcKind, RpcRouter};
 use futures_util::future::join_all;
 use smartnode_api_types::types::DataLoss;
 use tokio::sync::oneshot;
@@ -19,7 +17,7 @@ use crate::cluster::{Cluster, wait_for_ledger};
 use crate::starting::{Starting, require_started};
 
 /// Announces the loss that the sender's removal will cause. The request is one line of UTF-8, and the response is empty.
-const LOSS_NOTICE_RPC: Kind = 965;
+const LOSS_NOTICE_RPC: RpcKind = 965;
 const NOTICE_BYTES_MAX: usize = 1024;
 const SEND_TIMEOUT: Duration = Duration::from_secs(3);
 /// A notice is discarded unless its sender is removed within this time.
@@ -32,7 +30,7 @@ fn parse_notice(body: Vec<u8>) -> Result<String, Refusal> {
     })
 }
 
-pub(super) fn register(router: &mut Router, starting: Starting<Cluster>) {
+pub(super) fn register(router: &mut RpcRouter, starting: Starting<Cluster>) {
     // Each node has at most one pending notice, which is discarded when its entry is replaced.
     let pending = Mutex::new(BTreeMap::<NodeId, oneshot::Sender<()>>::new());
     let accept = move |node: NodeId, body: Vec<u8>| -> Result<Vec<u8>, Refusal> {

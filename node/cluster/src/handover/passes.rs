@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::NodeId;
 use fabric::model::Role;
-use fabric::rpc::{Kind, Refusal};
+use fabric::{NodeId, Refusal, RpcKind};
 use futures_util::future::{BoxFuture, join_all};
 use raft_store::codes;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -15,7 +14,7 @@ use crate::cluster::Cluster;
 use crate::last_copy::{DataStores, Departure, Handover, Seal};
 
 /// Succeeds unless the receiver is sealed. Both messages are empty.
-pub(super) const STAYING_RPC: Kind = 860;
+pub(super) const STAYING_RPC: RpcKind = 860;
 const STAYING_TIMEOUT: Duration = Duration::from_secs(3);
 /// Failed passes are repeated for this long after the first failure.
 pub(super) const RETRY_TIME: Duration = Duration::from_secs(15);

@@ -2,11 +2,8 @@
 
 use std::time::Duration;
 
-use fabric::ids::NodeId;
 use fabric::limits::{CALL_TIMEOUT, WRITE_TIMEOUT};
-use fabric::rpc::{Kind, Refusal, Router};
-use fabric::transport::{Class, StreamRequest, StreamRouter};
-use fabric::{records, wire};
+use fabric::{ConnectionClass, NodeId, Refusal, RpcKind, RpcRouter, StreamRequest, StreamRouter, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep, timeout};
@@ -19,7 +16,7 @@ use crate::starting::{Starting, require_started};
 use crate::streams::{accept_or_refuse, read_frame};
 
 /// Makes the receiver hand over its stores.
-const HANDOVER_STREAM: Kind = 861;
+const HANDOVER_STREAM: RpcKind = 861;
 /// The longest that another node can keep this one sealed.
 const SEAL_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -55,7 +52,7 @@ impl HandedOver {
     }
 }
 
-pub(crate) fn register(router: &mut Router, streams: &mut StreamRouter, cluster: &Starting<Cluster>) {
+pub(crate) fn register(router: &mut RpcRouter, streams: &mut StreamRouter, cluster: &Starting<Cluster>) {
     let handle = cluster.clone();
     router.on(STAYING_RPC, move |_, _| {
         let staying = require_started(&handle).and_then(|cluster| cluster.data_stores().check_unsealed());
@@ -93,7 +90,7 @@ impl Cluster {
 
     async fn request_handover(&self, node: NodeId, request: HandoverRequestV1) -> Result<HandedOver, Refusal> {
         let header = wire::encode(&request);
-        let mut stream = self.open_stream(node, Class::Bulk, HANDOVER_STREAM, header, CALL_TIMEOUT).await?;
+        let mut stream = self.open_stream(node, ConnectionClass::Bulk, HANDOVER_STREAM, header, CALL_TIMEOUT).await?;
         let Ok(Some(frame)) = read_frame(&mut stream).await else {
             return Err(Refusal::new("unreachable", "the connection was lost"));
         };

@@ -5,9 +5,8 @@
 
 use std::io;
 
-use fabric::records;
-use fabric::seams::{Disk, StorageBackend};
 use fabric::wire::{self, HEADER_BYTES, MAGIC};
+use fabric::{Disk, StorageBackend, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::entry::{Index, RankV1, Slot, StoreEntry, StoreEntryV1};

@@ -3,10 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::NodeId;
-use fabric::membership::Membership;
-use fabric::rpc::{Refusal, Rpc};
-use fabric::transport::Transport;
+use fabric::{Membership, NodeId, Refusal, Rpc, Transport};
 use raft_store::ledger::{Ledger, RaftGroup};
 use raft_store::state::STORE_LEVEL;
 use tokio::time::Instant;

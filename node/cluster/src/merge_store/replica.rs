@@ -5,10 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::codes;
-use fabric::ids::NodeId;
-use fabric::rpc::{Refusal, Rpc};
-use fabric::seams::Disk;
+use fabric::{Disk, NodeId, Refusal, Rpc, codes};
 use raft_store::ledger::RaftGroup;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{Notify, watch};

@@ -7,9 +7,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use fabric::ids::NodeId;
-use fabric::rpc::{BoxFuture, Kind, Refusal};
-use fabric::{codes, records, wire};
+use fabric::{BoxFuture, NodeId, Refusal, RpcKind, codes, records, wire};
 use futures_util::future::join_all;
 use rkyv::{Archive, Deserialize, Serialize};
 use tokio::time::{sleep, sleep_until, timeout};
@@ -21,7 +19,7 @@ use super::replica::{Cursor, MergeStore, check_sizes};
 use crate::rpc::decode_message;
 
 /// Carries a [`StoreMessageV1`] between nodes with the voter role.
-pub(crate) const MERGE_STORE_RPC: Kind = 740;
+pub(crate) const MERGE_STORE_RPC: RpcKind = 740;
 
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Allows for the largest value on a slow link.

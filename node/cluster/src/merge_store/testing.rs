@@ -6,9 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::NodeId;
-use fabric::rpc::{CallError, Kind, Rpc};
-use fabric::seams::{Disk, StorageBackend};
+use fabric::{CallError, Disk, NodeId, Rpc, RpcKind, StorageBackend};
 use raft_store::ledger::RaftGroup;
 
 use super::replica::{MergeStore, StoreEnv};
@@ -147,7 +145,7 @@ struct TestEnv {
 
 #[async_trait]
 impl Rpc for TestEnv {
-    async fn call(&self, to: NodeId, _: Kind, body: Vec<u8>, _: Duration) -> Result<Vec<u8>, CallError> {
+    async fn call(&self, to: NodeId, _: RpcKind, body: Vec<u8>, _: Duration) -> Result<Vec<u8>, CallError> {
         if !self.network.is_connected(self.node, to.0[0]) {
             return Err(CallError::Unreachable { node: to, cause: "partitioned".to_owned() });
         }

@@ -1,8 +1,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::NodeId;
-use fabric::seams::Disk;
+use fabric::{Disk, NodeId};
 
 use super::log::SLACK_BYTES;
 use super::*;

@@ -1,10 +1,8 @@
 //! Access to operations on other nodes. An operation runs on the node that received the request, but clients can follow
 //! or cancel it through any node.
 
-use fabric::ids::{NodeId, OperationId};
 use fabric::limits::CALL_TIMEOUT;
-use fabric::rpc::{Kind, Peer, Refusal, Router};
-use fabric::{records, wire};
+use fabric::{NodeId, OperationId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::backend::{OperationState, OperationView};
 use smartnode_api_types::failure::Failure;
@@ -17,7 +15,7 @@ use crate::rpc;
 use crate::starting::{Starting, require_started};
 
 /// Gets or cancels one of a node's operations.
-pub(crate) const OPERATION: Kind = 345;
+pub(crate) const OPERATION: RpcKind = 345;
 
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OperationRequestV1 {
@@ -34,7 +32,7 @@ pub struct OperationResponseV1 {
 records!(OperationRequestV1 = (340, 1), OperationResponseV1 = (341, 1));
 
 /// Registers the operation RPC handler.
-pub(crate) fn register(router: &mut Router, starting: &Starting<Requests>) {
+pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Requests>) {
     let handle = starting.clone();
     router.on(OPERATION, move |peer, body| serve(handle.clone(), peer, body));
 }
@@ -106,7 +104,7 @@ pub async fn find_operation_on(
 mod tests {
     use std::sync::Arc;
 
-    use fabric::seams::real::{KernelClock, KernelEntropy};
+    use fabric::{KernelClock, KernelEntropy};
 
     use super::*;
 

@@ -3,9 +3,8 @@
 
 use std::time::Duration;
 
-use fabric::ids::IdempotencyKey;
 use fabric::model::{MachineRecord, Name};
-use fabric::rpc::Refusal;
+use fabric::{IdempotencyKey, Refusal};
 use raft_store::command::{Actor, Command, Envelope};
 use raft_store::state::{EntryContext, State};
 use tokio::time::{sleep, timeout};

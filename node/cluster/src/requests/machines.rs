@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use fabric::ids::{Digest, NodeId};
 use fabric::model::{Desired, MachineRecord, Name};
+use fabric::{Digest, NodeId};
 use raft_store::command::Outcome;
 use smartnode_api_types::backend::{Result, Write};
 use smartnode_api_types::failure::Failure;

@@ -14,9 +14,8 @@ pub(crate) mod writes;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::NodeId;
 use fabric::model::{Name, Role};
-use fabric::shares::RateLimiter;
+use fabric::{NodeId, RateLimiter};
 use smartnode_api_types::backend::{Caller, Rights};
 
 use crate::cluster::Cluster;

@@ -1,6 +1,6 @@
 //! Adds a hint to refusals that would not occur once all nodes run this version.
 
-use fabric::rpc::Refusal;
+use fabric::Refusal;
 use raft_store::codes;
 use raft_store::command::Envelope;
 use raft_store::limits::FEATURE_LEVEL;
@@ -31,8 +31,8 @@ pub(super) fn with_upgrade_hint(refusal: Refusal, mut state: State, envelope: En
 
 #[cfg(test)]
 mod tests {
-    use fabric::ids::{ClusterId, Digest, MachineId, NodeId};
     use fabric::model::{Capacity, Desired, Name, NodeRecord, Role};
+    use fabric::{ClusterId, Digest, MachineId, NodeId};
     use raft_store::command::{Actor, Ca, Command};
     use raft_store::state::EntryContext;
 

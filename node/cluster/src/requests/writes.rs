@@ -1,8 +1,7 @@
 //! Ledger writes on behalf of clients, including dry runs and replays.
 
-use fabric::ids::Digest;
 use fabric::model::AccessRole;
-use fabric::rpc::Refusal;
+use fabric::{Digest, Refusal};
 use futures_util::future::BoxFuture;
 use raft_store::audit_text::ClientSubject;
 use raft_store::command::{

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::transport::{CustomCertificate, Transport};
+use fabric::{CustomCertificate, Transport};
 use smartnode_api::PortConfig;
 use smartnode_settings::admin_tls::AdminTls;
 use smartnode_settings::config::NodeOptions;

@@ -3,7 +3,6 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use fabric::binaries;
 use tokio::process::Command;
 use tokio::time::timeout;
 
@@ -23,7 +22,7 @@ pub(crate) enum Shutdown {
 
 /// Detects a host shutdown from systemd's pending jobs. Without systemd, assumes that only the daemon is stopping.
 pub(crate) async fn detect_shutdown() -> Shutdown {
-    let mut command = Command::new(binaries::find("systemctl"));
+    let mut command = Command::new(fabric::find_binary("systemctl"));
     command.args(["list-jobs", "--full", "--no-legend", "--no-pager"]).stdin(Stdio::null()).kill_on_drop(true);
     match timeout(QUERY_TIMEOUT, command.output()).await {
         Ok(Ok(output)) => parse_jobs(&String::from_utf8_lossy(&output.stdout)),

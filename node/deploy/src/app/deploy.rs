@@ -1,10 +1,7 @@
 //! Deploys an app version: packs its modules into an image, and runs that image as a service.
 
-use fabric::codes;
-use fabric::human;
-use fabric::ids::Digest;
 use fabric::model::{DEFAULT_NETWORK, Domain, KV_SOCKET, NODE_SOCKETS_DIR};
-use fabric::rpc::Refusal;
+use fabric::{Digest, Refusal, codes, human};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use smartnode_api_types::backend::Result;

@@ -32,7 +32,7 @@ pub(crate) struct Manifest {
 
 fn malformed(reason: impl std::fmt::Display) -> Failure {
     let message = format!("invalid manifest: {reason}");
-    fabric::rpc::Refusal::new(fabric::codes::INVALID, message).field("manifest", "").into()
+    fabric::Refusal::new(fabric::codes::INVALID, message).field("manifest", "").into()
 }
 
 fn parse_field<T: DeserializeOwned + Default>(fields: &BTreeMap<String, Box<RawValue>>, name: &str) -> Result<T> {

@@ -128,7 +128,7 @@ fn plan_shares(parts: &[AppTrafficShare], current: u32) -> Option<(u32, Vec<(u32
 fn try_plan_shares(app: &Service, parts: &[AppTrafficShare]) -> Result<(u32, Vec<(u32, Share)>)> {
     plan_shares(parts, app.version()).ok_or_else(|| {
         let message = "traffic shares must total 100% and list each version only once";
-        let refusal = fabric::rpc::Refusal::new(codes::INVALID, message).field("parts", parts.len());
+        let refusal = fabric::Refusal::new(codes::INVALID, message).field("parts", parts.len());
         refusal.hint(format!("smartnode app traffic {} {}=100", app.name, app.version())).into()
     })
 }

@@ -60,7 +60,7 @@ pub(crate) async fn set(
     };
     if !(1..=255).contains(&key.len()) || !key.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
         let message = format!("invalid secret name {key:?}: expected letters, digits and _");
-        return Err(fabric::rpc::Refusal::new(fabric::codes::INVALID, message).field("key", key).into());
+        return Err(fabric::Refusal::new(fabric::codes::INVALID, message).field("key", key).into());
     }
     Ok(Some(job.set_secret(&secret_name(name, key), &value, dry_run).await?.version))
 }

@@ -1,7 +1,7 @@
 //! The engine and bindings of an app's version. They are stored in a variable of the version's image, which any node
 //! can read without fetching the image's files.
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;

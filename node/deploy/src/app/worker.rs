@@ -1,7 +1,6 @@
 //! Plans the Workers part of a new version: its engine, manifest and files.
 
-use fabric::codes;
-use fabric::ids::Digest;
+use fabric::{Digest, codes};
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;

@@ -1,7 +1,7 @@
 //! The chunks and images of a deployment.
 
 use async_trait::async_trait;
-use fabric::ids::Digest;
+use fabric::Digest;
 use raft_store::command::{Command, ImageAction, ImageCommand, ImageContent};
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::{Class, Failure};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
-use fabric::ids::Digest;
+use fabric::Digest;
 use raft_store::command::OriginChange;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::frames::{ExecFrame, FRAME_PAYLOAD_BYTES_MAX};

@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use fabric::codes;
-use fabric::retry::Backoff;
+use fabric::{Backoff, codes};
 use serde_json::{Map, Value};
 use smartnode_api_types::LAST_LINES_MARKER;
 use smartnode_api_types::backend::Result;

@@ -72,7 +72,7 @@ pub(crate) fn check_losses(losses: &[String], options: &UpOptions) -> Result<()>
         "data in {all} would be lost because a volume will be mounted there; save the data with \
          `smartnode machine cp -a {first}/. DIR` and copy it back after deploying"
     );
-    Err(fabric::rpc::Refusal::new(codes::LOSS, message)
+    Err(fabric::Refusal::new(codes::LOSS, message)
         .field("accept_loss", all)
         .hint("set accept_loss to discard the data")
         .into())

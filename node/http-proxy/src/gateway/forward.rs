@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use fabric::model::BackendProtocol;
 use hyper::body::{Body, Incoming};
 use hyper::header::HeaderValue;

@@ -1,7 +1,7 @@
 //! Requests that reach a login-protected route without a session: bearer tokens, open paths and CORS preflight. Pure.
 
+use fabric::ApiToken;
 use fabric::model::RouteOptions;
-use fabric::token::api::ApiToken;
 use hyper::body::{Body, Incoming};
 use hyper::header::{ACCESS_CONTROL_REQUEST_METHOD, AUTHORIZATION, HeaderMap, ORIGIN, UPGRADE};
 use hyper::{Method, Request};

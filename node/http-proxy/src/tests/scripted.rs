@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::{MachineId, NodeId};
+use fabric::{MachineId, NodeId};
 use tokio::io::{AsyncReadExt, DuplexStream, duplex};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;

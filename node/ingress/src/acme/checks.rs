@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use raft_store::state::CertificateRecord;
 use smartnode_http_proxy::acme::RenewalWindow;
 

@@ -1,4 +1,4 @@
-use fabric::ids::{MachineId, NodeId};
+use fabric::{MachineId, NodeId};
 use raft_store::feed::IngressRoute;
 use raft_store::state::{AcmeOrder, CertificateRecord};
 use smartnode_http_proxy::acme::RenewalWindow;

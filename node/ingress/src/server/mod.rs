@@ -9,11 +9,8 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::MachineId;
 use fabric::model::Name;
-use fabric::seams::Clock;
-use fabric::seams::real::KernelClock;
-use fabric::wire;
+use fabric::{Clock, KernelClock, MachineId, wire};
 use prometheus_client::encoding::text::encode_registry;
 use prometheus_client::registry::Registry;
 use raft_store::feed::{IngressRoute, IngressView};

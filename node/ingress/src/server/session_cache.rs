@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use smartnode_http_proxy::login::{AuthVerdictV1, IdentityV1};
 use tokio::time::Instant;
 

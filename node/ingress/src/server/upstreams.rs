@@ -5,9 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::{Digest, MachineId};
 use fabric::model::{Name, PortKind};
-use fabric::wire;
+use fabric::{Digest, MachineId, wire};
 use smartnode_agent::{EXPOSED_PORT, READY_TIMEOUT};
 use smartnode_http_proxy::limits::{READY_WAIT_TIMEOUT, RETRY_DELAY};
 use smartnode_http_proxy::login::{AuthCheckV1, AuthVerdictV1};

@@ -2,7 +2,7 @@
 //! to a tenant.
 
 use async_trait::async_trait;
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::NodeRecord;
 use raft_store::codes;
 use raft_store::command::{Command, LabelPatch, NodePatch};

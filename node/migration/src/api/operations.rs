@@ -4,9 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::{IdempotencyKey, NodeId};
 use fabric::model::{Desired, MachineRecord, Name, Role};
-use fabric::rpc::Refusal;
+use fabric::{IdempotencyKey, NodeId, Refusal};
 use raft_store::codes;
 use raft_store::command::{Command, NodePatch};
 use raft_store::state::KeyedMoveStatus;

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Desired, MachineRecord};
+use fabric::{MachineId, NodeId};
 use raft_store::state::{Purpose, State};
 use smartnode_scheduler::{
     Inventory, MachineLoad, PendingMachine, VolumeLocality, combine_loads, inventory, pending_machine,

@@ -11,14 +11,11 @@ mod tests;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fabric::human;
-use fabric::ids::{MachineId, NodeId, OperationId};
 use fabric::model::{
     Desired, EVICTION_TTL_MS, MachineRecord, MachineState, MachineStatus, ReplicaEviction, RolloutState, ServiceRecord,
     UpdateOrder,
 };
-use fabric::records;
-use fabric::rpc::Refusal;
+use fabric::{MachineId, NodeId, OperationId, Refusal, human, records};
 use raft_store::command::ServiceStep;
 use raft_store::limits::EVICTION_LEVEL;
 use raft_store::state::State;

@@ -1,4 +1,4 @@
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use fabric::model::{MachineState, MoveV1, Placement};
 use smartnode_cluster::fixtures;
 use smartnode_runtime::ObservedMachine;
@@ -44,7 +44,7 @@ fn only_a_switch_of_the_source_moves_a_machine_away() {
 
 #[test]
 fn disk_is_located_at_each_stage_of_a_move() {
-    let marker = MarkerV1 { machine: fabric::ids::MachineId([9; 16]), id: MOVE, epoch: 4 };
+    let marker = MarkerV1 { machine: fabric::MachineId([9; 16]), id: MOVE, epoch: 4 };
     assert_eq!(locate_disk(Some(&marker), true, None, 5), DiskLocation::Staged);
     assert_eq!(locate_disk(Some(&marker), true, Some(2), 5), DiskLocation::Staged, "beside an old copy");
     assert_eq!(locate_disk(Some(&marker), true, Some(5), 5), DiskLocation::Staged, "cut short while it was adopted");
@@ -71,7 +71,7 @@ fn disk_is_located_at_each_stage_of_a_move() {
 fn disk_from_an_earlier_epoch_is_stale() {
     let id = MachineId([9; 16]);
     let stopped = fixtures::observed(fixtures::status(id, MachineState::Stopped));
-    let copy = |epoch| ObservedMachine { image: Some(fabric::ids::Digest([7; 32])), epoch, ..stopped.clone() };
+    let copy = |epoch| ObservedMachine { image: Some(fabric::Digest([7; 32])), epoch, ..stopped.clone() };
     let now = fixtures::placement_on(ME, 4);
     assert!(has_stale_disk(&[copy(3)], id, &now));
     assert!(!has_stale_disk(&[copy(4)], id, &now) && !has_stale_disk(&[], id, &now));
@@ -86,7 +86,7 @@ fn disk_from_an_earlier_epoch_is_stale() {
 fn machine_that_never_started_in_its_placement_lacks_a_disk() {
     let id = MachineId([9; 16]);
     let stopped = fixtures::observed(fixtures::status(id, MachineState::Stopped));
-    let copy = |epoch| ObservedMachine { image: Some(fabric::ids::Digest([7; 32])), epoch, ..stopped.clone() };
+    let copy = |epoch| ObservedMachine { image: Some(fabric::Digest([7; 32])), epoch, ..stopped.clone() };
     let moved = fixtures::placement_on(ME, 4);
     let fresh = Placement { needs_new_disk: true, ..moved };
     assert!(lacks_disk(&[], id, &moved) && lacks_disk(&[copy(3)], id, &fresh));
@@ -97,7 +97,7 @@ fn machine_that_never_started_in_its_placement_lacks_a_disk() {
 
 #[test]
 fn reservation_with_a_marker_is_not_stale() {
-    let marker = |number| MarkerV1 { machine: fabric::ids::MachineId([number; 16]), id: MOVE, epoch: 4 };
+    let marker = |number| MarkerV1 { machine: fabric::MachineId([number; 16]), id: MOVE, epoch: 4 };
     assert_eq!(stale_reservations(vec![marker(1), marker(2)], &[marker(2)]), [marker(1)]);
     assert_eq!(stale_reservations(vec![marker(1)], &[]), [marker(1)]);
 }

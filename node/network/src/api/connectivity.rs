@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use async_trait::async_trait;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::{AccessRole, INTERNAL_DOMAIN, Name, NetworkRecord};
 use netvirt::vpn::public_key;
 use raft_store::command;
@@ -168,7 +168,7 @@ impl ConnectivityBackend for Network {
 
     async fn delete_vpn_client(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
         if write.caller.role == AccessRole::Member {
-            self.cluster.ledger().linearizable().await.map_err(fabric::rpc::Refusal::from)?;
+            self.cluster.ledger().linearizable().await.map_err(fabric::Refusal::from)?;
             let owner =
                 self.cluster.ledger().read(|state| Some(state.vpn_client(tenant, name.as_str())?.value.owner.clone()));
             if let Some(owner) = owner.filter(|owner| *owner != write.caller.subject) {

@@ -5,11 +5,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::NodeId;
-use fabric::model::firewall::FirewallRule;
-use fabric::model::{MachineRecord, Name, NetworkRecord, Vni};
-use fabric::rpc::Rpc;
-use fabric::wire;
+use fabric::model::{FirewallRule, MachineRecord, Name, NetworkRecord, Vni};
+use fabric::{NodeId, Rpc, wire};
 use futures_util::future::join_all;
 use raft_store::command::{Command, Outcome};
 use raft_store::state::State;

@@ -10,10 +10,9 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::{MachineId, NodeId};
 use fabric::limits::NODES_MAX;
 use fabric::model::{DEFAULT_NETWORK, GATEWAY_PORT, GuestNic, Subnet, Vni};
-use fabric::transport::data::PathState;
+use fabric::{MachineId, NodeId, PathState};
 use netvirt::directory::Entries;
 use netvirt::dns::DnsZone;
 use netvirt::plane::{Bridge, Plane};

@@ -6,8 +6,8 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Subnet, Vni};
+use fabric::{MachineId, NodeId};
 use netvirt::directory::Network;
 use netvirt::dns::DnsZone;
 use netvirt::dns::server::Server;

@@ -4,7 +4,7 @@
 use std::os::fd::OwnedFd;
 
 use async_trait::async_trait;
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use fabric::model::Vni;
 use netvirt::directory::Network;
 use netvirt::dns::DnsZone;

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 
-use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::model::{Labels, Name, NetworkRecord, SERVICE_LABEL};
+use fabric::{Digest, MachineId, NodeId};
 use netvirt::dns::TASKS_LABEL;
 use netvirt::switch::{Service, ServiceMachine};
 use raft_store::feed::{Neighbour, NetworkExtras, NetworkService, NetworkView};

@@ -17,7 +17,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use fabric::model::{GuestNic, Subnet, Vni};
 use netvirt::directory::Network;
 use netvirt::dns::DnsZone;

@@ -5,9 +5,8 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use fabric::ids::{MachineId, NodeId};
-use fabric::model::firewall::{Peer, Tag};
-use fabric::model::{MTU, Mac, MachineRecord, Name, NetworkRecord, Subnet, Vni};
+use fabric::model::{FirewallPeer, FirewallTag, MTU, Mac, MachineRecord, Name, NetworkRecord, Subnet, Vni};
+use fabric::{MachineId, NodeId};
 use netvirt::directory::{Endpoint, Entries, Network, RoutedEndpoint, Tenant};
 use netvirt::switch::{EgressPolicy, LabelsByAddress, MachineFirewall, Port, Service};
 use raft_store::feed::{FeedView, Neighbour, NetworkUpdate};
@@ -91,7 +90,7 @@ struct Topology {
     /// Set if no pass has seen these members.
     is_new: bool,
     /// The labels that local firewall rules match, and the machines that have any of them.
-    tags: Vec<Tag>,
+    tags: Vec<FirewallTag>,
     tagged: LabelsByAddress,
 }
 
@@ -249,9 +248,9 @@ impl Topology {
 
     /// Scans the members only if the rules match other labels than before.
     fn track_tags(&mut self, firewalls: &[MachineFirewall]) {
-        let mut tags: Vec<Tag> = Vec::new();
+        let mut tags: Vec<FirewallTag> = Vec::new();
         for rule in firewalls.iter().flat_map(|it| &it.rules) {
-            if let Peer::Tag(tag) = &rule.peer
+            if let FirewallPeer::Tag(tag) = &rule.peer
                 && !tags.contains(tag)
             {
                 tags.push(tag.clone());
@@ -273,7 +272,7 @@ impl Topology {
 }
 
 /// All addresses of a machine that has one of `tags`, including the link-local one.
-fn tagged_addresses(neighbour: &Neighbour, vni: Vni, tags: &[Tag]) -> Vec<IpAddr> {
+fn tagged_addresses(neighbour: &Neighbour, vni: Vni, tags: &[FirewallTag]) -> Vec<IpAddr> {
     if !tags.iter().any(|tag| neighbour.labels.get(&tag.key) == Some(&tag.value)) {
         return Vec::new();
     }

@@ -3,8 +3,10 @@
 
 use std::net::IpAddr;
 
-use fabric::model::firewall::{Action, Direction, FirewallRule, NewFlow};
-use fabric::model::{Desired, Labels, MachineRecord, Name, NetworkRecord, ServiceRecord, Vni};
+use fabric::model::{
+    Desired, FirewallAction, FirewallDirection, FirewallRule, Labels, MachineRecord, Name, NetworkRecord, NewFlow,
+    ServiceRecord, Vni,
+};
 use raft_store::state::State;
 use smartnode_api_types::backend::{HopView, PathView, TraceProbe, TraceView};
 
@@ -159,7 +161,7 @@ fn firewall_rules<'a>(
 
 fn firewall_hop<'a>(
     (machine, network): (&'a MachineRecord, Option<&'a NetworkRecord>),
-    direction: Direction,
+    direction: FirewallDirection,
     probe: TraceProbe,
     (peer, labels): (IpAddr, Option<&Labels>),
 ) -> HopView {
@@ -167,7 +169,7 @@ fn firewall_hop<'a>(
     let at = format!("firewall of {}", machine.name);
     match firewall_rules(machine, network).find(|rule| rule.matches(&opening)) {
         None => passed(at, "allowed: no matching rule"),
-        Some(rule) if rule.action == Action::Allow => passed(at, format!("allowed: {rule}")),
+        Some(rule) if rule.action == FirewallAction::Allow => passed(at, format!("allowed: {rule}")),
         Some(rule) => dropped(at, format!("denied: {rule}")),
     }
 }
@@ -215,11 +217,11 @@ pub(crate) fn trace_hops(
     let to = machine.as_deref();
     let mut hops = vec![machine_hop(from, nodes[0], *source)];
     let target_labels = to.map(labels);
-    hops.push(firewall_hop((from, network), Direction::Out, probe, (*target, target_labels.as_ref())));
+    hops.push(firewall_hop((from, network), FirewallDirection::Out, probe, (*target, target_labels.as_ref())));
     match to {
         Some(to) => {
             hops.push(link_hop(nodes.map(|node| node.unwrap_or("(no node)")), link));
-            hops.push(firewall_hop((to, network), Direction::In, probe, (*source, Some(&labels(from)))));
+            hops.push(firewall_hop((to, network), FirewallDirection::In, probe, (*source, Some(&labels(from)))));
             hops.push(machine_hop(to, nodes[1], *target));
         }
         None => {
@@ -252,9 +254,8 @@ impl TraceEndpoints {
 mod tests {
     use std::time::Duration;
 
-    use fabric::ids::NodeId;
-    use fabric::model::firewall::Protocol;
-    use fabric::model::{Interface, Placement};
+    use fabric::NodeId;
+    use fabric::model::{FirewallProtocol, Interface, Placement};
 
     use super::*;
     use smartnode_cluster::fixtures;
@@ -297,8 +298,8 @@ mod tests {
         state
     }
 
-    const PING: TraceProbe = TraceProbe { protocol: Protocol::Icmp, port: None };
-    const WEB: TraceProbe = TraceProbe { protocol: Protocol::Tcp, port: Some(80) };
+    const PING: TraceProbe = TraceProbe { protocol: FirewallProtocol::Icmp, port: None };
+    const WEB: TraceProbe = TraceProbe { protocol: FirewallProtocol::Tcp, port: Some(80) };
 
     fn outcome(
         from: &MachineRecord,

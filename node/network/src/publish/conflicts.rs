@@ -3,10 +3,8 @@
 
 use std::time::Duration;
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{MachineRecord, Role};
-use fabric::rpc::{Kind, Peer, Refusal, Router, Rpc};
-use fabric::{records, wire};
+use fabric::{MachineId, NodeId, Peer, Refusal, Rpc, RpcKind, RpcRouter, records, wire};
 use futures_util::future::join_all;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::backend::ClosedPorts;
@@ -16,7 +14,7 @@ use tokio::time::timeout;
 use crate::handle::{Network, PortProgress};
 
 /// Queries whether a node could open a machine's published ports.
-const PORT_CONFLICT: Kind = 324;
+const PORT_CONFLICT: RpcKind = 324;
 /// How long a node waits for a busy port to become free before it reports a conflict.
 const SETTLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,7 +39,7 @@ pub struct PortConflictResponseV1 {
 records!(PortConflictRequestV1 = (560, 1), PortConflictResponseV1 = (561, 1));
 
 /// Serves [`PORT_CONFLICT`].
-pub(crate) fn register(router: &mut Router, starting: &Starting<Network>) {
+pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Network>) {
     let network = starting.clone();
     router.on(PORT_CONFLICT, move |peer, body| serve(network.clone(), peer, body));
 }

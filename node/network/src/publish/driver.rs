@@ -4,10 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::events::NewEvent;
 use fabric::human::with_causes;
-use fabric::ids::MachineId;
 use fabric::model::{Name, PortKind};
+use fabric::{MachineId, NewEvent};
 use netvirt::limits::EXACT_CONNECTION_LIMIT_MAX;
 use raft_store::feed::{PortCursor, PortOwner};
 use raft_store::state::Topic;

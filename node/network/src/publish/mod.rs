@@ -15,8 +15,8 @@ mod table;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::PortKind;
+use fabric::{MachineId, NodeId};
 use raft_store::feed::PublishedPort;
 
 /// Protocol and address to listen on. PROXY protocol ports count as TCP.

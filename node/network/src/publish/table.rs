@@ -1,7 +1,7 @@
 //! Builds the proxy's table of published ports. Pure.
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{CONNECTIONS_DEFAULT, PortKind};
+use fabric::{MachineId, NodeId};
 use raft_store::feed::PortOwner;
 use smartnode_proxy::{PortRoute, PortTable, PortTarget};
 

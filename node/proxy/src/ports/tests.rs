@@ -1,5 +1,5 @@
 use async_trait::async_trait;
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use tempfile::TempDir;
 use tokio::io::AsyncReadExt;
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{BackupPlan, RaftRole};
-use fabric::rpc::{BoxFuture, Refusal};
+use fabric::{BoxFuture, Refusal};
 use futures_util::StreamExt;
 use raft_store::command::{Command, SettingCommand};
 use raft_store::state::Topic;

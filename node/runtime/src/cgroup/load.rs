@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use fabric::model::Name;
-use fabric::shares::{LoadSource, TenantLoad};
+use fabric::{LoadSource, TenantLoad};
 
 use super::throttle::Disk;
 use super::{Host, groups_in, tenant_of};

@@ -19,7 +19,7 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use fabric::model::{Name, Resources};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;

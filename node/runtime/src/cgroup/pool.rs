@@ -285,7 +285,7 @@ fn pool_weight(sum: u64, per_core: u64, cores: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use fabric::ids::MachineId;
+    use fabric::MachineId;
 
     use super::super::{create_group, group_name, machine_of};
     use super::*;

@@ -7,9 +7,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use fabric::ids::MachineId;
 use fabric::model::{Health, MachineState, PortKind, Probe};
-use fabric::rpc::BoxFuture;
+use fabric::{BoxFuture, MachineId};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
 

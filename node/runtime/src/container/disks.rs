@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::MachineId;
+use fabric::MachineId;
 
 use super::{ContainerRuntime, disk_usage, io_error};
 use crate::record::UPPER;

@@ -8,11 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::ids::MachineId;
 use fabric::limits::LEASE_KILL_MARGIN;
 use fabric::model::{MachineState, MachineStatus, PastRun, StatusDetails};
-use fabric::seams::Clock;
-use fabric::seams::real::KernelClock;
+use fabric::{Clock, KernelClock, MachineId};
 use futures_util::{StreamExt, stream};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
@@ -479,7 +477,7 @@ impl Shared {
             restarts: line.restarts,
             requested_restarts: launched.map_or(0, |(_, requested)| requested),
             exit_code: line.exit_code,
-            reason: line.reason.as_deref().map(fabric::reason::render).or_else(unrecorded),
+            reason: line.reason.as_deref().map(fabric::render_reason).or_else(unrecorded),
             cpu_micros: usage.cpu_micros,
             memory_bytes: usage.memory_bytes,
             memory_floor: self.host.memory_floor().to_owned(),

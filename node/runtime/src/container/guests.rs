@@ -6,9 +6,8 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::MachineId;
 use fabric::model::{IN_VM_FLAG, MONITOR_SOCKET, SCREEN_COMMAND};
-use fabric::retry::retry;
+use fabric::{MachineId, retry};
 use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, UnixAddr};
 use tokio::net::UnixStream;
 use tokio::time::Instant;

@@ -5,7 +5,7 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 
 use super::entry::Shared;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use async_trait::async_trait;
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use fabric::model::MachineState;
 use tokio::time::timeout;
 

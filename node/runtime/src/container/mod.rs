@@ -39,8 +39,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Init, MachineState, MachineStatus, PastRun};
+use fabric::{MachineId, NodeId};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::time::timeout;

@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use fabric::ids::{Digest, MachineId};
+use fabric::{Digest, MachineId};
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 
 use super::entry::{Shared, read_launch};

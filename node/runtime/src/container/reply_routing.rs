@@ -6,8 +6,7 @@ use std::os::fd::OwnedFd;
 use std::process::Stdio;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use fabric::binaries;
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use nix::sched::{CloneFlags, setns};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
@@ -78,7 +77,7 @@ impl UdpReplyRules {
 async fn load_rules(namespace: &OwnedFd) -> io::Result<()> {
     let spawn = || {
         client_ip::add_loopback_rule()?;
-        let mut nft = Command::new(binaries::find("nft"));
+        let mut nft = Command::new(fabric::find_binary("nft"));
         nft.args(["--file", "-"]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
         nft.kill_on_drop(true).spawn()
     };

@@ -12,7 +12,7 @@ use std::io;
 use std::path::Path;
 
 use async_trait::async_trait;
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use fabric::model::Resources;
 
 use super::client::send_request;
@@ -77,7 +77,7 @@ impl MachineResources for ContainerRuntime {
         self.shared.host.apply_burst_limits(&self.shared.prefix, limits);
     }
 
-    fn load_source(&self) -> Option<fabric::shares::LoadSource> {
+    fn load_source(&self) -> Option<fabric::LoadSource> {
         crate::cgroup::load_source(&self.shared.prefix)
     }
 

@@ -6,8 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use fabric::ids::MachineId;
-use fabric::removal;
+use fabric::MachineId;
 
 use super::entry::Shared;
 use super::io_error;
@@ -33,7 +32,7 @@ pub(crate) fn rename(from: &Path, to: &Path) -> Result<bool, RuntimeError> {
 /// Removes a directory without holding up other tasks.
 pub(crate) async fn remove_tree(dir: PathBuf) -> Result<(), RuntimeError> {
     let name = dir.display().to_string();
-    let removed = tokio::task::spawn_blocking(move || removal::remove_tree(&dir)).await;
+    let removed = tokio::task::spawn_blocking(move || fabric::remove_tree(&dir)).await;
     match removed.unwrap_or_else(|panic| Err(io::Error::other(panic))) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(format!("remove {name}"))(error)),
         _ => Ok(()),

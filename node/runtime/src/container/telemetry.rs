@@ -1,7 +1,7 @@
 //! Reads the logs and the meters of containers.
 
 use async_trait::async_trait;
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use tokio::sync::mpsc;
 
 use super::{ContainerRuntime, io_error, logs, meters};

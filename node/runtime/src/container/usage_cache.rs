@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 
 use crate::cgroup::Usage;
 

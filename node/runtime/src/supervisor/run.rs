@@ -11,9 +11,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-use fabric::human;
 use fabric::model::{Init, MachineState, PastRun};
-use fabric::retry::Backoff;
+use fabric::{Backoff, human};
 use nix::errno::Errno;
 use nix::fcntl::Flock;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};

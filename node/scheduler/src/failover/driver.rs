@@ -5,10 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::limits::{PLACE_BATCH_MAX, SWEEP_INTERVAL};
 use fabric::model::{MachineRecord, RaftRole};
-use fabric::rpc::BoxFuture;
+use fabric::{BoxFuture, MachineId, NodeId};
 use futures_util::future;
 use raft_store::codes;
 use raft_store::command::{Command, Outcome};

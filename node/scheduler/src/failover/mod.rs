@@ -11,9 +11,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::ids::{MachineId, MoveId, NodeId};
 use fabric::limits::{PLACE_BATCH_MAX, TAKEOVERS_IN_FLIGHT_MAX};
 use fabric::model::{Desired, MachineRecord};
+use fabric::{MachineId, MoveId, NodeId};
 use raft_store::state::{State, reversible_move};
 use smartnode_cluster::OwnerState;
 

@@ -3,9 +3,8 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::MachineRecord;
-use fabric::reason;
+use fabric::{MachineId, NodeId, reason};
 use futures_util::future::{BoxFuture, join_all};
 use raft_store::codes;
 use raft_store::command::{Command, Outcome, PlaceItem, PlaceResult};
@@ -106,7 +105,7 @@ async fn build_place_item(
     }
     let reason = reason.map(|reason| {
         let mut message = reason.for_group(group.describe().as_deref()).reason();
-        let has_codes = state.settings.feature_level >= reason::CODES_LEVEL;
+        let has_codes = state.settings.feature_level >= fabric::REASON_CODES_LEVEL;
         if has_codes && pending_machine(machine, &combined.spec, inventory, &eligible).is_some() {
             message = reason!(Fragmented, message);
         }

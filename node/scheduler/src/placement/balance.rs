@@ -19,8 +19,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Capacity, MachineSpec};
+use fabric::{MachineId, NodeId};
 
 pub use self::defragment::PendingMachine;
 use self::layout::Layout;

@@ -1,8 +1,7 @@
 //! The requirements that machines have of a node: their constraints, and an address on each attached LAN.
 
-use fabric::ids::NodeId;
 use fabric::model::{MachineRecord, NetworkRecord, NodeState};
-use fabric::reason;
+use fabric::{NodeId, reason};
 use raft_store::state::{Mismatch, State};
 use smartnode_cluster::Cluster;
 

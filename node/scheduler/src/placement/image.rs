@@ -4,10 +4,8 @@
 //! an upper bound, since images may share chunks and files may be sparse. A node with free space between one and two
 //! times the image size is therefore still eligible, but is tried after the others.
 
-use fabric::human;
 use fabric::model::Name;
-use fabric::reason;
-use fabric::reason::Reason;
+use fabric::{Reason, human, reason};
 
 /// Whether a node's disk has space for an image.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

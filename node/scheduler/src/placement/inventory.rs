@@ -2,10 +2,8 @@
 
 use std::sync::Arc;
 
-use fabric::gossip::{States, Supplements};
-use fabric::ids::NodeId;
-use fabric::membership::State as MemberState;
 use fabric::model::{Capacity, ImageRecord, MachineRecord, NodeRecord, NodeState};
+use fabric::{GossipStates, MemberState, NodeId, Supplements};
 use raft_store::limits::feature_level_of;
 use raft_store::state::{Ineligible, Purpose, State};
 use smartnode_cluster::{GOSSIPED_IMAGES_MAX, reports_disk_full, reports_unreachable};
@@ -70,7 +68,7 @@ impl BatchInventory {
     fn new(
         state: State,
         now_ms: u64,
-        gossiped: &States,
+        gossiped: &GossipStates,
         supplements: &Supplements,
         is_alive: &dyn Fn(NodeId) -> bool,
     ) -> Self {
@@ -178,7 +176,7 @@ mod tests {
             let capacity = Capacity { memory_bytes: gib << 30, ..capacity };
             state.nodes.insert(id, NodeRecord { capacity, ..NodeRecord::new((id, id.0), name, Role::Voter) });
         }
-        let mut batch = BatchInventory::new(state, 0, &States::new(), &Supplements::default(), &|_| true);
+        let mut batch = BatchInventory::new(state, 0, &GossipStates::new(), &Supplements::default(), &|_| true);
         let mut counts = vec![0; node_gib.len()];
         for number in 0..machines {
             let mut machine = fixtures::machine(number, None);

@@ -11,12 +11,9 @@ pub(crate) mod preflight;
 
 use std::collections::BTreeMap;
 
-use fabric::human;
-use fabric::ids::{MachineId, NodeId};
 use fabric::limits::PLACE_CANDIDATES_MAX;
 use fabric::model::{Capacity, Hypervisor, MachineSpec, Name, Pressure};
-use fabric::reason;
-use fabric::reason::{NodeCapacity, Reason};
+use fabric::{MachineId, NodeCapacity, NodeId, Reason, human, reason};
 use raft_store::state::{Ineligible, Mismatch};
 use thiserror::Error;
 

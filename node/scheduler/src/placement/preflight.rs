@@ -1,9 +1,7 @@
 //! Checks before a move to a node. All of them run, so that the user sees every obstacle at once. No IO.
 
-use fabric::human;
 use fabric::model::MachineSpec;
-use fabric::reason;
-use fabric::reason::{NodeCapacity, Reason};
+use fabric::{NodeCapacity, Reason, human, reason};
 
 use super::{Candidate, ImageFit, fits, image::too_large_message};
 
@@ -99,7 +97,7 @@ pub fn preflight_failure(checks: &[PreflightCheck]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use fabric::ids::NodeId;
+    use fabric::NodeId;
 
     use super::*;
     use crate::fixtures;

@@ -61,7 +61,7 @@ pub(crate) fn condition_of(record: &MachineRecord, status: Option<&MachineStatus
 
 #[cfg(test)]
 mod tests {
-    use fabric::ids::NodeId;
+    use fabric::NodeId;
 
     use super::*;
     use smartnode_cluster::fixtures;

@@ -1,6 +1,6 @@
 //! Decisions for `every_node` services, which run one machine on each eligible node.
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::{RolloutState, UpdateOrder};
 use raft_store::command::ServiceStep;
 

@@ -19,11 +19,10 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use fabric::human;
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{
     Desired, MachineRecord, NodeRecord, OnFailure, RolloutState, ServiceMember, ServiceRecord, UpdateOrder,
 };
+use fabric::{MachineId, NodeId, human};
 use raft_store::command::ServiceStep;
 use raft_store::state::{Purpose, State};
 
@@ -235,7 +234,7 @@ impl Facts<'_> {
         let name = &record.name;
         if let Some(reason) = condition.problem() {
             let output = last_message(&machine.facts.last_lines);
-            let output = output.map_or_else(String::new, |line| format!("{}{line}", fabric::reason::OUTPUT_MARKER));
+            let output = output.map_or_else(String::new, |line| format!("{}{line}", fabric::OUTPUT_MARKER));
             return Some(format!("{name}: {reason}{output}"));
         }
         self.is_overdue(record).then(|| {

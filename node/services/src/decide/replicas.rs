@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::{RolloutState, UpdateOrder};
 use raft_store::command::ServiceStep;
 

@@ -3,12 +3,9 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use fabric::codes;
-use fabric::ids::{Digest, TokenId};
 use fabric::limits::{TOKEN_TTL_MAX, WRITE_TIMEOUT};
 use fabric::model::{Name, Quota};
-use fabric::seams::random_bytes;
-use fabric::token::site::SiteToken;
+use fabric::{Digest, SiteToken, TokenId, codes, random_bytes};
 use raft_store::command::{ClaimChange, Command, SITE_SAFETY_LEVEL, SiteAction, SiteGrant, SiteLink};
 use raft_store::policies::Stored;
 use raft_store::policies::sites::link_key;
@@ -224,7 +221,7 @@ impl Sites {
             .unwrap_or(token.addresses.clone());
         link.grant = request.grant.as_ref().map_or(Ok(link.grant), parse_grant)?;
         // Check the names before the token is used up. Any other cluster id will do for that.
-        let trial = SiteLink { cluster: link.cluster.or(Some(fabric::ids::ClusterId([0xff; 16]))), ..link.clone() };
+        let trial = SiteLink { cluster: link.cluster.or(Some(fabric::ClusterId([0xff; 16]))), ..link.clone() };
         self.put_link(&Write { dry_run: true, idempotency: None, ..write.clone() }, name, trial.clone(), revision)
             .await?;
         if write.dry_run {

@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use fabric::ids::MoveId;
 use fabric::model::Name;
-use fabric::seams::random_bytes;
-use fabric::{codes, human};
+use fabric::{MoveId, codes, human, random_bytes};
 use raft_store::command::{GroupAlert, Phase, SiteAction};
 use raft_store::policies::sites::group_key;
 use raft_store::state::{State, Topic};

@@ -1,6 +1,6 @@
 //! What each site of a deployment should have. Pure.
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use fabric::model::{Desired, Name, ServiceRecord};
 use raft_store::command::{DeploymentKey, DeploymentKind, PolicyKey, SiteDeployment, SiteTarget, TargetMode};
 use raft_store::state::State;

@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use fabric::codes;
-use fabric::ids::Digest;
 use fabric::model::{Name, SecretRef, VolumeMount};
-use fabric::rpc::Refusal;
+use fabric::{Digest, Refusal, codes};
 use futures_util::future::join_all;
 use raft_store::command::{SITE_ORIGIN_LABEL, TargetMode};
 use raft_store::state::State;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use fabric::limits::FRAME_BYTES_MAX;
 use fabric::model::Name;
-use fabric::rpc::{BoxFuture, Kind, Refusal};
+use fabric::{BoxFuture, Refusal, RpcKind};
 use raft_store::command::{PolicyKey, SiteAction, SiteTarget, TargetMode};
 use raft_store::state::{State, Topic};
 use smartnode_api_types::backend::Result;
@@ -149,14 +149,14 @@ impl Sites {
 
     async fn merge_store(&self, deployment: &Deployment, site: &str) -> Result<()> {
         let (sites, tenant, store) = (self.to_arc(), &deployment.tenant, parse_name("name", &deployment.name)?);
-        let call = |kind: Kind, body: Vec<u8>| -> BoxFuture<std::result::Result<Vec<u8>, Refusal>> {
+        let call = |kind: RpcKind, body: Vec<u8>| -> BoxFuture<std::result::Result<Vec<u8>, Refusal>> {
             let (sites, site, key) = (sites.clone(), site.to_owned(), (tenant.clone(), store.clone()));
             Box::pin(async move { sites.call_kv(&site, key, kind, &body).await.map_err(|failure| *failure.refusal) })
         };
         Ok(self.parts.kv.merge_with_site(tenant, &store, &call).await?)
     }
 
-    async fn call_kv(&self, site: &str, (tenant, store): (Name, Name), kind: Kind, body: &[u8]) -> Result<Vec<u8>> {
+    async fn call_kv(&self, site: &str, (tenant, store): (Name, Name), kind: RpcKind, body: &[u8]) -> Result<Vec<u8>> {
         let ((), mut pipe) = self.open(site, &Request::Kv { tenant, store, kind }).await?;
         let exchange = async {
             pipe::send_bytes(&mut pipe, body).await?;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use fabric::ids::{Digest, NodeId};
 use fabric::model::Name;
+use fabric::{Digest, NodeId};
 use raft_store::command::{Phase, PolicyKey, SITE_SAFETY_LEVEL, SiteGroup};
 use raft_store::state::State;
 use serde_json::Value;

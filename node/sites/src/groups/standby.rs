@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use fabric::codes;
-use fabric::ids::{Digest, MachineId, NodeId, VolumeId};
 use fabric::model::{MachineRecord, MachineSpec, MaxLoss, Name};
-use fabric::seams::random_bytes;
+use fabric::{Digest, MachineId, NodeId, VolumeId, codes, random_bytes};
 use raft_store::command::{
     Ownership, Phase, SITE_SAFETY_LEVEL, SiteAction, StandbyOffer, StandbySettings, StandbyVolume,
 };

@@ -107,7 +107,7 @@ mod tests {
 
     fn group(phase: Phase, interval_ms: u64) -> SiteGroup {
         SiteGroup {
-            id: fabric::ids::MoveId([1; 16]),
+            id: fabric::MoveId([1; 16]),
             site: "ams".parse().unwrap(),
             ownership: Ownership { generation: 1, phase, attempt: 0 },
             machines: Vec::new(),

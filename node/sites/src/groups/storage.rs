@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::ids::VolumeId;
+use fabric::VolumeId;
 use futures_util::future::try_join_all;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -45,7 +45,7 @@ impl Sites {
             drop(guards);
             releases.mark_unchanged();
             if is_locked {
-                let observed = agent.machine_states().list().await.map_err(fabric::rpc::Refusal::from)?;
+                let observed = agent.machine_states().list().await.map_err(fabric::Refusal::from)?;
                 if !observed.iter().any(|machine| local.machines.contains(&machine.id) && machine.is_up()) {
                     return Ok(());
                 }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use fabric::ids::{Digest, NodeId};
 use fabric::model::Name;
+use fabric::{Digest, NodeId};
 use raft_store::command::{Phase, SiteAction};
 use serde_json::json;
 use smartnode_api_types::backend::Result;

@@ -5,8 +5,7 @@
 
 use std::time::Duration;
 
-use fabric::codes;
-use fabric::ids::Digest;
+use fabric::{Digest, codes};
 use raft_store::command::{Phase, SiteAction};
 use raft_store::state::{State, Topic};
 use smartnode_api_types::backend::Result;

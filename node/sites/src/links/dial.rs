@@ -4,9 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::{Digest, NodeId};
-use fabric::retry::Backoff;
-use fabric::seams::random_bytes;
+use fabric::{Backoff, Digest, NodeId, random_bytes};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use raft_store::command::ClaimChange;

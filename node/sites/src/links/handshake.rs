@@ -4,10 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::codes;
-use fabric::ids::{Digest, TokenId};
 use fabric::limits::{HANDSHAKE_TIMEOUT, WRITE_TIMEOUT};
-use fabric::transport::SiteConnection;
+use fabric::{Digest, SiteConnection, TokenId, codes};
 use raft_store::command::{SiteAction, SiteGrant, SiteLink};
 use raft_store::policies::sites::link_key;
 use raft_store::state::State;

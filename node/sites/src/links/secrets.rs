@@ -1,7 +1,6 @@
 //! The secrets of a link, and the proofs with which sites authenticate each other.
 
-use fabric::ids::Digest;
-use fabric::seams::Entropy;
+use fabric::{Digest, Entropy};
 use raft_store::command::SiteLink;
 use raft_store::state::State;
 use raft_store::state::encryption::site_label;

@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fabric::ids::NodeId;
 use fabric::model::{Name, Role};
-use fabric::rpc::Peer;
+use fabric::{NodeId, Peer};
 use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 use smartnode_api_types::backend::Result;

@@ -1,6 +1,6 @@
 //! Names for an image or secret whose own name must keep its content at the other site. Pure.
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use fabric::limits::NAME_BYTES_MAX;
 use fabric::model::Name;
 

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use fabric::wire::{self, HEADER_BYTES, WireError};
 
 use super::config::ImageConfig;

@@ -6,7 +6,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use fabric::ids::Digest;
+use fabric::Digest;
 
 use super::image::Image;
 use super::manifest::{ImageEntryV1, ImageKindV1, ImageManifest};

@@ -7,8 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::human::with_causes;
-use fabric::ids::Digest;
-use fabric::rpc::Refusal;
+use fabric::{Digest, Refusal};
 
 use super::fetch::Pipe;
 use super::image::{ContentV1, Image};

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use fabric::human::with_causes;
-use fabric::ids::{Digest, NodeId};
+use fabric::{Digest, NodeId};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, mpsc};
@@ -32,8 +32,8 @@ pub struct Pipe {
     pub writer: Box<dyn AsyncWrite + Send + Unpin>,
 }
 
-impl From<fabric::transport::Stream> for Pipe {
-    fn from(stream: fabric::transport::Stream) -> Self {
+impl From<fabric::Stream> for Pipe {
+    fn from(stream: fabric::Stream) -> Self {
         Pipe { reader: Box::new(stream.reader), writer: Box::new(stream.writer) }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use fabric::ids::{Digest, NodeId};
+use fabric::{Digest, NodeId};
 use thiserror::Error;
 use tokio::sync::mpsc;
 

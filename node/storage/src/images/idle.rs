@@ -4,8 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fs, io};
 
-use fabric::ids::Digest;
-use fabric::removal::remove_tree;
+use fabric::{Digest, remove_tree};
 
 use super::store::{Store, StoreError, io_error};
 

@@ -9,9 +9,8 @@
 //!
 //! In both formats, the record's digest identifies the image throughout the cluster.
 
-use fabric::ids::Digest;
-use fabric::records;
 use fabric::wire::{self, Record, WireError};
+use fabric::{Digest, records};
 use rkyv::{Archive, Deserialize, Serialize};
 use thiserror::Error;
 

@@ -5,9 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::ids::Digest;
 use fabric::limits::FRAME_BYTES_MAX;
-use fabric::wire;
+use fabric::{Digest, wire};
 
 use super::config::diff_ids;
 use super::content::chunks_of;

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use fabric::ids::Digest;
 use fabric::limits::{CHUNK_BYTES, COMMAND_ARGS_MAX, COMMAND_BYTES_MAX, ENV_BYTES_MAX, ENV_MAX_LEVEL_4};
-use fabric::{records, wire};
+use fabric::{Digest, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 use thiserror::Error;
 

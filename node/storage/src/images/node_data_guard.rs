@@ -11,7 +11,7 @@ use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use fabric::identity::KEY_FILE;
+use fabric::KEY_FILE;
 use fabric::wire::MAGIC;
 
 /// Maximum number of top-level entries recorded per data directory. A real data directory has fewer.

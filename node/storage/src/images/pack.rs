@@ -14,8 +14,8 @@ use std::io::{self, Read};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use fabric::Digest;
 use fabric::human::HOST_PLACEHOLDER;
-use fabric::ids::Digest;
 use fabric::limits::{CHUNK_BYTES, IMAGE_PATHS_MAX};
 use fabric::wire::{self, HEADER_BYTES};
 use thiserror::Error;

@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 
-use fabric::ids::Digest;
-use fabric::rpc::Refusal;
 use fabric::wire::WireError;
+use fabric::{Digest, Refusal};
 use futures_util::{StreamExt, stream as futures};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Semaphore;

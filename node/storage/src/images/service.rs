@@ -13,12 +13,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::human::{self, with_causes};
-use fabric::ids::{Digest, NodeId};
 use fabric::model::Name;
-use fabric::reason::NodeCapacity;
-use fabric::rpc::{Kind, Refusal};
-use fabric::shares::Shares;
-use fabric::transport::{Class, Stream, Transport};
+use fabric::{ConnectionClass, Digest, NodeCapacity, NodeId, Refusal, RpcKind, Shares, Stream, Transport};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use super::config::ImageConfig;
@@ -236,13 +232,13 @@ impl ImageCache {
 #[derive(Debug)]
 struct PeerDialer {
     transport: Transport,
-    kind: Kind,
+    kind: RpcKind,
 }
 
 #[async_trait]
 impl Dial for PeerDialer {
     async fn open(&self, peer: NodeId) -> std::io::Result<Pipe> {
-        let opened = self.transport.open_stream(peer, Class::Bulk, self.kind, Vec::new(), OPEN_TIMEOUT).await;
+        let opened = self.transport.open_stream(peer, ConnectionClass::Bulk, self.kind, Vec::new(), OPEN_TIMEOUT).await;
         let stream = opened.map_err(std::io::Error::other)?;
         Ok(Pipe { reader: Box::new(stream.reader), writer: Box::new(stream.writer) })
     }
@@ -250,7 +246,7 @@ impl Dial for PeerDialer {
 
 impl ImageStore {
     /// Opens the store in `root`. Images are fetched over streams of `kind`.
-    pub fn open(root: &Path, transport: &Transport, kind: Kind) -> Result<Self, StoreError> {
+    pub fn open(root: &Path, transport: &Transport, kind: RpcKind) -> Result<Self, StoreError> {
         let store = Store::open(root)?;
         let dial = Arc::new(PeerDialer { transport: transport.clone(), kind });
         let (fetcher, server) = (Fetcher::new(store.clone(), dial), Server::new(store.clone()));

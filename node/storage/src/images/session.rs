@@ -7,9 +7,8 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use fabric::ids::Digest;
 use fabric::limits::CHUNK_BYTES;
-use fabric::wire;
+use fabric::{Digest, wire};
 
 use super::image::{ContentV1, Image, ImageV2, OriginV1};
 use super::limits::COMMIT_BYTES;

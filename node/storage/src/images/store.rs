@@ -15,12 +15,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use fabric::human;
-use fabric::ids::Digest;
 use fabric::limits::{CHUNK_BYTES, FRAME_BYTES_MAX};
-use fabric::reason::NodeCapacity;
-use fabric::removal::remove_tree;
 use fabric::wire::WireError;
+use fabric::{Digest, NodeCapacity, human, remove_tree};
 use thiserror::Error;
 
 use super::image::{Image, ImageError};

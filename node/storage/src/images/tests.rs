@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
-use fabric::ids::{Digest, NodeId};
 use fabric::limits::CHUNK_BYTES;
+use fabric::{Digest, NodeId};
 
 use super::manifest::ImageKindV1;
 use super::pack::from_root;
@@ -107,7 +107,7 @@ fn shebang_pulls_in_only_executable_files() {
 fn node_data_is_rejected_through_any_path() {
     let (host, (_dir, store)) = (fake_host(), temp_store());
     let root = host.path();
-    let record = fabric::wire::encode(&fabric::rpc::Refusal::new("any", "record"));
+    let record = fabric::wire::encode(&fabric::Refusal::new("any", "record"));
     for node in ["var/lib/own", "srv/other"] {
         fs::create_dir_all(root.join(node).join("machines/m")).unwrap();
         fs::write(root.join(node).join("node.key"), &record).unwrap();

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use fabric::ids::Digest;
+use fabric::Digest;
 
 /// Records when each image became unneeded. The resulting grace period protects an image that is still being packed,
 /// fetched or registered.

@@ -10,9 +10,8 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 
-use fabric::ids::Digest;
 use fabric::limits::CHUNK_BYTES;
-use fabric::removal::remove_tree;
+use fabric::{Digest, remove_tree};
 
 use super::store::{FILE_OVERHEAD_BYTES, Store, StoreError, io_error, sync_path};
 use crate::tree::confined::{ConfinedDir, Meta};

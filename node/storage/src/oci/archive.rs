@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read};
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::timeout;
 

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use thiserror::Error;
 
 use super::flatten::{FlattenError, MergedTree};
@@ -46,7 +46,7 @@ pub enum ImportError {
     },
     /// A disk image is truncated or corrupt.
     #[error(transparent)]
-    DiskImage(#[from] fabric::disk_image::DiskImageError),
+    DiskImage(#[from] fabric::DiskImageError),
     /// There is no image for the requested platform.
     #[error("no image found for platform {wanted} (available: {})", .available.join(", "))]
     Platform { wanted: Platform, available: Vec<String> },

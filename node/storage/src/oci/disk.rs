@@ -3,11 +3,9 @@
 
 use std::io::{self, Cursor, Read};
 
-use fabric::disk_image::check_complete;
-use fabric::human;
-use fabric::ids::Digest;
 use fabric::limits::CHUNK_BYTES;
 use fabric::model::{DISK_BYTES_LABEL, DISK_FILE, DISK_FORMAT_LABEL};
+use fabric::{Digest, check_disk_image, human};
 use serde_json::json;
 
 use super::assemble::ImportError;
@@ -184,7 +182,7 @@ fn create_image(
     (size, blocks): (u64, Vec<Digest>),
 ) -> Result<(Digest, Image), ImportError> {
     session.commit()?;
-    check_complete(format.0, size, &mut chunk_reader(session.store(), &blocks))?;
+    check_disk_image(format.0, size, &mut chunk_reader(session.store(), &blocks))?;
     let entry = |path: &str, kind, mode| LayerEntryV1 {
         path: path.into(),
         kind,

@@ -6,7 +6,7 @@
 
 use std::io::{self, BufWriter, Write};
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use serde_json::{Value, json};
 use tar::{EntryType, Header};
 use thiserror::Error;

@@ -4,7 +4,7 @@
 
 use std::io::{self, Read};
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use fabric::limits::CHUNK_BYTES;
 use thiserror::Error;
 

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use fabric::retry::retry;
+use fabric::retry;
 use reqwest::header::{ACCEPT, CONTENT_RANGE, CONTENT_TYPE, HeaderMap, RANGE, WWW_AUTHENTICATE};
 use reqwest::{ClientBuilder, RequestBuilder, Response, StatusCode, Url, redirect};
 use serde::Deserialize;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use fabric::limits::NAME_BYTES_MAX;
 use fabric::model::Name;
 use reqwest::Url;

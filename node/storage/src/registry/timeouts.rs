@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::retry::Backoff;
+use fabric::Backoff;
 
 /// Time-outs of a pull. Tests use shorter ones.
 #[derive(Debug, Clone, Copy)]

@@ -6,7 +6,7 @@
 use std::io::Write;
 use std::sync::Arc;
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use futures_util::{StreamExt, stream};
 
 use super::RepoError;

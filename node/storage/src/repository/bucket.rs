@@ -11,8 +11,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use fabric::retry::retry;
-use fabric::seams::Clock;
+use fabric::{Clock, retry};
 use reqwest::header::{CONTENT_RANGE, RANGE};
 use reqwest::{StatusCode, Url};
 use smartnode_http_client::s3::{BodyChecksum, Method, S3Client, S3Request, element_text};

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use fabric::wire::{self, Record};
 
 use super::RepoError;

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use serde::{Deserialize, Serialize};
 
 use super::keys::BlockName;

@@ -10,8 +10,7 @@ use std::str::FromStr;
 
 use age::secrecy::ExposeSecret;
 use age::x25519;
-use fabric::ids::Digest;
-use fabric::seams::Entropy;
+use fabric::{Digest, Entropy};
 use thiserror::Error;
 
 use super::seal;

@@ -8,8 +8,7 @@
 
 use std::time::Duration;
 
-use fabric::ids::Digest;
-use fabric::seams::random_bytes;
+use fabric::{Digest, random_bytes};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 

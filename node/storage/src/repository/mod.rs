@@ -18,8 +18,8 @@
 
 use std::io;
 
+use fabric::Refusal;
 use fabric::human::with_causes;
-use fabric::rpc::Refusal;
 use thiserror::Error;
 
 use crate::stream::StreamError;

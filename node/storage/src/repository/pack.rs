@@ -3,8 +3,7 @@
 //! Layout: the encrypted blocks, the sealed block table, and the table's length as a little-endian u32. A pack is named
 //! by the digest of its bytes, so anyone can verify it.
 
-use fabric::ids::Digest;
-use fabric::seams::Entropy;
+use fabric::{Digest, Entropy};
 
 use super::keys::{BlockName, WriteKey};
 
@@ -104,7 +103,7 @@ pub(crate) fn read_table(key: &WriteKey, tail: &[u8]) -> Option<Table> {
 
 #[cfg(test)]
 mod tests {
-    use fabric::seams::real::KernelEntropy;
+    use fabric::KernelEntropy;
 
     use super::*;
     use crate::repository::BackupKey;

@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::ids::Digest;
+use fabric::Digest;
 
 use super::RepoError;
 use super::keys::BlockName;

@@ -7,9 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use fabric::human;
-use fabric::ids::Digest;
-use fabric::seams::random_bytes;
+use fabric::{Digest, human, random_bytes};
 use tokio::io::AsyncWrite;
 use tokio::task::JoinHandle;
 

@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use fabric::ids::{Digest, VolumeId};
-use fabric::seams::{Clock, Entropy};
+use fabric::{Clock, Digest, Entropy, VolumeId};
 use futures_util::{StreamExt, stream};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -1,6 +1,6 @@
 //! Authenticated encryption of small data with a secret key.
 
-use fabric::seams::{Entropy, random_bytes};
+use fabric::{Entropy, random_bytes};
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 
 const NONCE_BYTES: usize = 12;
@@ -34,7 +34,7 @@ pub fn open(key: &[u8; 32], context: &str, mut sealed: Vec<u8>) -> Option<Vec<u8
 
 #[cfg(test)]
 mod tests {
-    use fabric::seams::real::KernelEntropy;
+    use fabric::KernelEntropy;
 
     use super::*;
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use fabric::seams::Clock;
+use fabric::Clock;
 use smartnode_http_client::s3::S3Credentials;
 
 use super::bucket::Bucket;

@@ -14,8 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use async_trait::async_trait;
-use fabric::ids::VolumeId;
-use fabric::seams::real::{KernelClock, KernelEntropy};
+use fabric::{KernelClock, KernelEntropy, VolumeId};
 use proptest::prelude::*;
 
 use super::directory::Directory;

@@ -6,8 +6,7 @@
 use std::io;
 use std::ops::Range;
 
-use fabric::ids::Digest;
-use fabric::seams::random_bytes;
+use fabric::{Digest, random_bytes};
 use tokio::task::JoinSet;
 
 use super::RepoError;

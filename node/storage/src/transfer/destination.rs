@@ -3,11 +3,8 @@
 
 use std::path::Path;
 
-use fabric::human;
-use fabric::ids::{Digest, MachineId, MoveId};
-use fabric::reason::NodeCapacity;
-use fabric::rpc::Refusal;
 use fabric::wire::{self, Record, WireError};
+use fabric::{Digest, MachineId, MoveId, NodeCapacity, Refusal, human};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
 

@@ -9,9 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::{MachineId, MoveId};
-use fabric::seams::Clock;
-use fabric::transport::{Stream, StreamReader, StreamWriter};
+use fabric::{Clock, MachineId, MoveId, Stream, StreamReader, StreamWriter};
 
 use super::staging::StagingError;
 use super::{PreparedLayer, ProgressCallback, ReceiveError, SendError, Source, destination, staging};

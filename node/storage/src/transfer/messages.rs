@@ -1,7 +1,6 @@
 //! Messages between source and destination of a transfer, apart from the pages of the layer.
 
-use fabric::ids::{Digest, MachineId, MoveId};
-use fabric::records;
+use fabric::{Digest, MachineId, MoveId, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// The end of a manifest.

@@ -23,7 +23,7 @@ mod tests;
 
 use std::sync::Arc;
 
-use fabric::ids::Digest;
+use fabric::Digest;
 
 pub use destination::{ReceiveError, accept, receive, refuse};
 pub use layers::{HostLayers, LayerSender, Layers, SpaceCheck};

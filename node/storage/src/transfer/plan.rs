@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use fabric::ids::Digest;
+use fabric::Digest;
 
 use super::limits::{PASSES_MAX, SMALL_DELTA_BYTES};
 use crate::tree::confined::{ancestors, parent};

@@ -8,8 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::{Digest, MachineId, MoveId};
-use fabric::seams::Clock;
+use fabric::{Clock, Digest, MachineId, MoveId};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;

@@ -11,8 +11,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use fabric::ids::{Digest, MoveId};
 use fabric::limits::CHUNK_BYTES;
+use fabric::{Digest, MoveId};
 use rustix::fs::FlockOperation;
 use thiserror::Error;
 
@@ -282,7 +282,7 @@ pub fn adopt(root: &Path, id: MoveId, upper: &Path) -> Result<(), StagingError> 
         std::fs::rename(&tree, upper).map_err(io_error(upper))?;
     }
     // The removal need not be flushed: remnants that reappear after a power failure do not count as a staged layer.
-    fabric::removal::remove_tree(&dir).map_err(io_error(&dir))
+    fabric::remove_tree(&dir).map_err(io_error(&dir))
 }
 
 /// Removes the staged layer of a move, if there is one.
@@ -291,7 +291,7 @@ pub fn abort(root: &Path, id: MoveId) -> Result<(), StagingError> {
     if !dir.exists() {
         return Ok(());
     }
-    fabric::removal::remove_tree(&dir).map_err(io_error(&dir))?;
+    fabric::remove_tree(&dir).map_err(io_error(&dir))?;
     sync_dir(root)
 }
 

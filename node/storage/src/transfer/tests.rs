@@ -6,9 +6,8 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
 use std::sync::Arc;
 
-use fabric::ids::{MachineId, MoveId};
 use fabric::limits::CHUNK_BYTES;
-use fabric::seams::real::KernelClock;
+use fabric::{KernelClock, MachineId, MoveId};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::messages::*;

@@ -6,9 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use fabric::ids::Digest;
 use fabric::limits::CHUNK_BYTES;
-use fabric::records;
+use fabric::{Digest, records};
 use rkyv::{Archive, Deserialize, Serialize};
 use thiserror::Error;
 

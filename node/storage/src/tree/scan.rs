@@ -16,7 +16,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Duration;
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use fabric::limits::CHUNK_BYTES;
 use rustix::fs::{AtFlags, FileType, SeekFrom, Stat};
 use thiserror::Error;

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::ids::Digest;
+use fabric::Digest;
 
 use super::blocks::BlockSet;
 use super::device::Device;

@@ -9,8 +9,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 
-use fabric::ids::Digest;
-use fabric::{records, wire};
+use fabric::{Digest, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::blocks::BLOCK;

@@ -12,7 +12,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use rustix::fs::OFlags;
 use rustix::mount::{

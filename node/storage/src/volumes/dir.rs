@@ -14,7 +14,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
 
-use fabric::binaries;
 use fabric::human;
 use fabric::model::EpochOrigin;
 use fabric::wire::{self, Readable, Record};
@@ -72,7 +71,7 @@ pub fn count_buffered_volumes(data_dir: &Path) -> Option<usize> {
         return btrfs::is_on_btrfs(&File::open(data_dir).ok()?).then_some(0);
     }
     File::open(&root).ok().filter(btrfs::is_on_btrfs)?;
-    let is_volume = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().parse::<fabric::ids::VolumeId>().is_ok();
+    let is_volume = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().parse::<fabric::VolumeId>().is_ok();
     let dirs = fs::read_dir(root).ok()?.flatten().filter(is_volume);
     Some(dirs.filter(|dir| File::open(dir.path().join(IMAGE)).is_ok_and(|image| btrfs::has_checksums(&image))).count())
 }
@@ -370,7 +369,7 @@ impl VolumeDir {
 
 /// Runs a file system tool on a file or device. Returns its exit code, and fails unless that is in `ok_codes`.
 pub(crate) fn run_tool(tool: &str, arguments: &[&str], file: &Path, ok_codes: &[i32]) -> io::Result<i32> {
-    let output = Command::new(binaries::find(tool)).args(arguments).arg(file).output().map_err(|error| {
+    let output = Command::new(fabric::find_binary(tool)).args(arguments).arg(file).output().map_err(|error| {
         let hint = if error.kind() == io::ErrorKind::NotFound { "; install e2fsprogs" } else { "" };
         io::Error::new(error.kind(), format!("failed to run {tool}: {error}{hint}"))
     })?;

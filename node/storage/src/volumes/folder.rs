@@ -2,8 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use fabric::codes;
-use fabric::rpc::Refusal;
+use fabric::{Refusal, codes};
 
 use super::VolumeError;
 use super::device::Device;

@@ -11,8 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use fabric::ids::{Digest, VolumeId};
-use fabric::records;
+use fabric::{Digest, VolumeId, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::dir::{CHECKSUMS, CORRUPT, IMAGE, META, UNVERIFIED, VolumeDir};

@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
-use fabric::ids::{NodeId, VolumeId};
 use fabric::model::EpochOrigin;
+use fabric::{NodeId, VolumeId};
 use tokio::sync::{OwnedMutexGuard, watch};
 
 use super::changes::{SharedTracer, lock_tracer};

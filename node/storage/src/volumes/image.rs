@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 

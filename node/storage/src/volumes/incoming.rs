@@ -12,7 +12,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 
-use fabric::ids::Digest;
+use fabric::Digest;
 
 use super::blocks::{BLOCK, BlockSet};
 use super::checksums::{CheckChunksV1, CheckedChunksV1, Checksums};

@@ -13,8 +13,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
 use std::os::unix::fs::OpenOptionsExt;
 
-use fabric::ids::Digest;
-use fabric::wire;
+use fabric::{Digest, wire};
 
 use super::blocks::BLOCK;
 use super::decision;

@@ -1,7 +1,6 @@
 //! Control messages between a volume's primary and its copies, and the on-disk volume metadata.
 
-use fabric::ids::{Digest, VolumeId};
-use fabric::records;
+use fabric::{Digest, VolumeId, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Identifies a volume checkpoint. Equal stamps mean byte-identical content.

@@ -14,8 +14,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use fabric::human::with_causes;
-use fabric::ids::NodeId;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal};
 use thiserror::Error;
 
 use crate::stream::StreamError;

@@ -9,8 +9,7 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::ids::{Digest, NodeId};
-use fabric::rpc::Refusal;
+use fabric::{Digest, NodeId, Refusal};
 use futures_util::future::join_all;
 use tokio::sync::watch;
 

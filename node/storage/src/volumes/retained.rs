@@ -15,9 +15,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use fabric::ids::VolumeId;
 use fabric::model::{Name, VolumeRecord};
-use fabric::{extension, records};
+use fabric::{VolumeId, extension, records};
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use rkyv::{Archive, Deserialize, Serialize};
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::{Digest, NodeId};
+use fabric::{Digest, NodeId};
 use futures_util::future::join_all;
 use tokio::sync::Mutex;
 

@@ -6,9 +6,7 @@
 
 use std::time::Duration;
 
-use fabric::ids::{NodeId, VolumeId};
-use fabric::rpc::Refusal;
-use fabric::wire;
+use fabric::{NodeId, Refusal, VolumeId, wire};
 
 use super::VolumeError;
 use super::messages::{CommitAckV1, CommitV1, DecideV1, PrepareV1, PreparedV1, Stamp};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::shares::LeakyBucket;
+use fabric::LeakyBucket;
 
 /// After each comparison, scrubbing pauses for this multiple of its duration, so it uses 0.5 % of the disk's time.
 const IDLE_FACTOR: u32 = 200;

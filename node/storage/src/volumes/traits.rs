@@ -6,10 +6,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use async_trait::async_trait;
-use fabric::codes;
-use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{EpochOrigin, VolumeRecord};
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal, VolumeId, codes};
 
 use super::{
     AttachedVolume, ContentId, CopyCheck, Damage, LocalVolume, RetainedContent, RetentionInfo, ScrubResult, SetSync,

@@ -2,9 +2,7 @@
 //!
 //! Delivery does not wait for this. Events from a partition are copied once they reach a leader.
 
-use fabric::ids::IdempotencyKey;
-use fabric::rpc::Refusal;
-use fabric::{codes, wire};
+use fabric::{IdempotencyKey, Refusal, codes, wire};
 use smartnode_cluster::StoreEntry;
 
 use crate::handle::Telemetry;

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use fabric::human;
-use fabric::ids::NodeId;
 use fabric::model::{NodeRecord, NodeState, backup_warning};
+use fabric::{NodeId, human};
 use raft_store::state::State;
 use smartnode_api_types::backend::Liveness;
 use smartnode_api_types::types::{AlertKind, VOTERS_ALERT};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::PoisonError;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::{MachineRecord, Name, NodeCondition, RaftRole, Role};
 use raft_store::state::State;
 use raft_store::voters;

@@ -5,10 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::identity::{Credentials, NodeKey};
-use fabric::ids::MachineId;
 use fabric::model::{MachineRecord, MachineState, MachineStatus, NodeCondition};
-use fabric::seams::Disk;
+use fabric::{Credentials, Disk, MachineId, NodeKey};
 use raft_store::state::unsettled_move;
 use smartnode_cluster::clock_ahead_ms;
 use smartnode_runtime::ObservedMachine;

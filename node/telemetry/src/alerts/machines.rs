@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use fabric::human;
-use fabric::ids::MachineId;
 use fabric::model::{Desired, Health, MachineRecord, MachineState, MachineStatus};
+use fabric::{MachineId, human};
 use raft_store::state::State;
 use smartnode_agent::{STABLE_AFTER, exit_reason};
 use smartnode_api_types::types::AlertKind;
@@ -35,7 +34,7 @@ pub(crate) fn should_run(record: &MachineRecord) -> bool {
 /// restarted after a crash counts as crashing, since it may soon crash again.
 pub(crate) fn check_status(status: &MachineStatus, now_ms: u64) -> Option<(&'static str, String)> {
     let crashed = status.exit_code.is_some_and(|code| code != 0);
-    let reason = || status.reason.as_deref().map_or_else(|| exit_reason(status), fabric::reason::render);
+    let reason = || status.reason.as_deref().map_or_else(|| exit_reason(status), fabric::render_reason);
     match status.state {
         MachineState::Restarting | MachineState::Failed => Some(("crashes", reason())),
         MachineState::Running if status.details.health == Some(Health::Unhealthy) => Some(("unhealthy", reason())),
@@ -46,7 +45,7 @@ pub(crate) fn check_status(status: &MachineStatus, now_ms: u64) -> Option<(&'sta
         }
         // The machine lacks a network or a port, or exceeds a limit.
         MachineState::Running => Some(("impaired", status.reason.clone()?)),
-        MachineState::Stopped => Some(("stopped", fabric::reason::render(status.reason.as_ref()?))),
+        MachineState::Stopped => Some(("stopped", fabric::render_reason(status.reason.as_ref()?))),
         _ => None,
     }
 }

@@ -36,8 +36,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use fabric::ids::{MachineId, NodeId, VolumeId};
 use fabric::model::{MachineStatus, Name, NodeCondition, NodeState, RolloutState};
+use fabric::{MachineId, NodeId, VolumeId};
 use raft_store::command::AlertKey;
 use raft_store::state::State;
 use smartnode_api_types::backend::Liveness;

@@ -6,7 +6,7 @@
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use fabric::rpc::Refusal;
+use fabric::Refusal;
 use raft_store::limits::REASON_BYTES_MAX;
 use raft_store::state::State;
 use smartnode_cluster::sleep_or_shutdown;

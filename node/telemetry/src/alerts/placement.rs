@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::{Desired, MachineRecord, RolloutState, ServiceRecord, VolumeRecord};
 use raft_store::state::{Purpose, State};
 use smartnode_api_types::types::AlertKind;

@@ -4,10 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use fabric::human;
-use fabric::ids::MachineId;
 use fabric::model::{Job, JobRun, RolloutState, ServiceRecord};
-use fabric::reason::{OUTPUT_MARKER, render};
+use fabric::{MachineId, OUTPUT_MARKER, human, render_reason};
 use raft_store::state::State;
 use smartnode_api_types::types::AlertKind;
 use smartnode_settings::cron;
@@ -62,7 +60,7 @@ fn check_machines(state: &State, service: &ServiceRecord, faults: &mut BTreeMap<
 
 /// Checks for a paused or failed update.
 fn check_update(service: &ServiceRecord, now_ms: u64) -> Option<Problem> {
-    let (since_ms, detail) = (service.rollout.since_ms, service.rollout.reason.as_deref().map(render));
+    let (since_ms, detail) = (service.rollout.since_ms, service.rollout.reason.as_deref().map(render_reason));
     let summary = match service.rollout.state {
         RolloutState::Paused => "update paused",
         RolloutState::RollingBack => "update failed and is rolling back",
@@ -96,7 +94,7 @@ fn check_job(service: &ServiceRecord, job: &Job, now_ms: u64) -> Option<Problem>
     {
         let output = last_lines.iter().rev().map(|line| line.trim()).find(|line| !line.is_empty());
         let output = output.map_or_else(String::new, |line| format!("{OUTPUT_MARKER}{line}"));
-        return Some(("failed", format!("last run failed: {}{output}", render(failure)), Some(*ended_ms)));
+        return Some(("failed", format!("last run failed: {}{output}", render_reason(failure)), Some(*ended_ms)));
     }
     let last_ms = service.runs.last().map_or(0, |run| run.due_ms.max(run.started_ms)).max(service.rollout.since_ms);
     let is_open = service.runs.iter().any(|run| run.ended_ms.is_none());

@@ -1,7 +1,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use fabric::model::{
     BackupPlan, Capacity, Desired, EpochOrigin, Health, Job, JobRun, MachineRecord, MachineState, NodeRecord, RaftRole,
     Role, RolloutState, ServiceMember, ServiceSpec, TenantRecord, VolumeCopy, VolumeOptions, VolumePrimary,

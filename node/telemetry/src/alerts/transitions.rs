@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use fabric::human;
-use fabric::ids::NodeId;
 use fabric::model::MachineRecord;
+use fabric::{NodeId, human};
 use raft_store::command::{AlertKey, AlertUpdate};
 use raft_store::state::{ALERTS_MAX, State};
 use smartnode_api_types::backend::Liveness;

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{MachineRecord, Name, VolumeRecord};
+use fabric::{NodeId, VolumeId};
 use raft_store::state::{State, changed_records};
 
 use super::{Observed, certificates, constraints, dedication, machines, placement, services, tenants, volumes};

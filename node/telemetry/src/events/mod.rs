@@ -16,9 +16,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::str::FromStr;
 
-use fabric::events::{Event, EventId};
-use fabric::ids::NodeId;
-use fabric::reason::render;
+use fabric::{Event, EventId, NodeId, render_reason};
 use raft_store::audit_text::{AuditResult, DedicationTarget, ServiceEvent};
 use raft_store::codes;
 use raft_store::state::{AuditEntry, DISK_AWAY};
@@ -51,7 +49,7 @@ impl fmt::Display for Cursor {
 }
 
 impl FromStr for Cursor {
-    type Err = fabric::events::ParseCursorError;
+    type Err = fabric::ParseCursorError;
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (ledger, local) = text.split_once('.').map_or((text, None), |(ledger, local)| (ledger, Some(local)));
         // The ledger part has the same text format as an `EventId`, so reuse its parser.
@@ -160,13 +158,13 @@ fn describe_entry<'a>(
     stored: &'a str,
     is_waiting: bool,
 ) -> Option<(&'a str, String)> {
-    let (subject, details) = (entry.target.as_str(), render(stored));
+    let (subject, details) = (entry.target.as_str(), render_reason(stored));
     let (kind, message) = match entry.verb.as_str() {
         "confirm" => ("machine-running", format!("{subject} started on {node}")),
         "place" if is_waiting => ("machine-waiting", format!("{subject} is waiting for an available node")),
         "place" => ("machine-placed", format!("{subject} scheduled")),
         "takeover" if is_waiting => ("machine-waiting", format!("{subject} is waiting for the node that has its disk")),
-        "takeover" if fabric::reason::Code::MoveRolledBack.parameters_in(stored).is_some() => {
+        "takeover" if fabric::ReasonCode::MoveRolledBack.parameters_in(stored).is_some() => {
             ("machine-taken-over", format!("{subject} {details}"))
         }
         "takeover" if !details.is_empty() => ("machine-without-disk", format!("{subject} {details}")),
@@ -188,7 +186,7 @@ fn describe_entry<'a>(
         "balance" => ("nodes-balanced", format!("moving {subject} to balance the nodes: {details}")),
         "tend-service" => {
             let ServiceEvent { kind, message } = ServiceEvent::parse(stored)?;
-            (kind, format!("{subject} {}", render(message)))
+            (kind, format!("{subject} {}", render_reason(message)))
         }
         "settle-volume" => ("volume-settled", format!("volume {subject} is available on {node}")),
         "report-volume-damage" => ("volume-damaged", format!("volume {subject} is damaged on {node}")),
@@ -260,7 +258,7 @@ mod tests {
             tenant: "default".parse().ok(),
             target: format!("m{index}"),
             result: "ok".into(),
-            prev: fabric::ids::Digest::default(),
+            prev: fabric::Digest::default(),
         };
         (index, from_audit(&entry, |_| "n1".into()).unwrap())
     }
@@ -370,7 +368,7 @@ mod tests {
             tenant: None,
             target: "web".into(),
             result: "ok".into(),
-            prev: fabric::ids::Digest::default(),
+            prev: fabric::Digest::default(),
         }
     }
 

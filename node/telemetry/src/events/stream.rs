@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::events::{EventId, Events, ExpiredCursor};
-use fabric::rpc::Refusal;
+use fabric::{EventId, Events, ExpiredCursor, Refusal};
 use futures_util::stream::{self, BoxStream, StreamExt};
 use raft_store::ledger::{LedgerRole, Watcher};
 use raft_store::state::{State, Topic};
@@ -198,7 +197,7 @@ fn read_audit(state: &State, cursor: Cursor) -> Result<(Vec<(u64, EventView)>, u
     let Ok(entries) = state.audit_since(cursor.index) else {
         return Err(expired_cursor(cursor, oldest, "the events after this cursor were discarded"));
     };
-    let name_of = |node: fabric::ids::NodeId| {
+    let name_of = |node: fabric::NodeId| {
         state.nodes.get(&node).map_or_else(|| node.short().to_string(), |record| record.name.to_string())
     };
     let (mut events, mut read_to) = (Vec::new(), cursor.index);

@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::extension;
-use fabric::ids::NodeId;
 use fabric::model::Name;
+use fabric::{NodeId, extension};
 use futures_util::future::join_all;
 use raft_store::policies::log_retention::{self, Retention};
 use smartnode_api_types::backend::*;

@@ -4,11 +4,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::{Digest, NodeId};
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::Name;
-use fabric::rpc::{Kind, Peer, Refusal, Router};
-use fabric::{codes, records, wire};
+use fabric::{Digest, NodeId, Peer, Refusal, RpcKind, RpcRouter, codes, records, wire};
 use futures_util::future::join_all;
 use raft_store::state::{Ineligible, Purpose};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -23,7 +21,7 @@ use crate::handle::Telemetry;
 use crate::state::log_catalog::{Catalog, Inventory, InventoryV1, Missing};
 
 /// Carries a [`LogCopyMessageV1`].
-const COPY_LOGS: Kind = 881;
+const COPY_LOGS: RpcKind = 881;
 const PART_BYTES: u64 = 512 << 10;
 /// Allows for one part on a slow link, or for reading a tenant's new segments.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -90,7 +88,7 @@ pub(super) fn writable_store(telemetry: &Telemetry) -> Result<Arc<LogStore>, Ref
     log_store(telemetry)
 }
 
-pub(crate) fn register(router: &mut Router, starting: &Starting<Telemetry>) {
+pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Telemetry>) {
     let handle = starting.clone();
     router.on(COPY_LOGS, move |peer, body| serve(handle.clone(), peer, body));
 }

@@ -5,10 +5,8 @@
 
 use std::sync::Arc;
 
-use fabric::ids::NodeId;
 use fabric::model::{Name, Role};
-use fabric::rpc::Refusal;
-use fabric::wire;
+use fabric::{NodeId, Refusal, wire};
 use raft_store::command::Topic;
 use raft_store::policies::sinks::SinkRecord;
 use raft_store::state::State;

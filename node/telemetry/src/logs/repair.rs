@@ -6,9 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::NodeId;
 use fabric::model::Role;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal};
 use futures_util::future::join_all;
 use smartnode_api_types::backend::Liveness;
 use smartnode_cluster::{Cluster, Departure, Handover, LastCopy, liveness, sleep_or_shutdown};

@@ -3,10 +3,8 @@
 
 use std::time::Duration;
 
-use fabric::ids::NodeId;
 use fabric::model::Name;
-use fabric::rpc::Refusal;
-use fabric::wire;
+use fabric::{NodeId, Refusal, wire};
 use smartnode_storage::logs::Segment;
 use smartnode_storage::stream::blocking;
 

@@ -4,10 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::NodeId;
 use fabric::model::Name;
-use fabric::rpc::{Kind, Peer, Refusal, Router};
-use fabric::{records, wire};
+use fabric::{NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{Starting, decode_message, require_started, require_voter, sleep_or_shutdown};
@@ -21,11 +19,11 @@ use super::inventory::{effective_retention, log_store, self_and_ancestors};
 use crate::handle::Telemetry;
 
 /// Ships log lines to a voter, which copies them to a second one.
-pub(crate) const STORE_LOGS: Kind = 880;
+pub(crate) const STORE_LOGS: RpcKind = 880;
 /// Ships log lines to each of two voters, below feature level 6.
-pub(crate) const RETAIN_LOGS: Kind = 378;
+pub(crate) const RETAIN_LOGS: RpcKind = 378;
 /// Searches a node's retained logs.
-pub(crate) const SEARCH_LOGS: Kind = 379;
+pub(crate) const SEARCH_LOGS: RpcKind = 379;
 /// Limit for all tenants' logs on a node, further capped at 5 % of the disk.
 pub(crate) const TOTAL_BYTES_MAX: u64 = 16 << 30;
 const PRUNE_INTERVAL: Duration = Duration::from_secs(10);
@@ -43,7 +41,7 @@ fn root_tenant(state: &State, tenant_dir: &str) -> Option<Name> {
 }
 
 /// Serves [`STORE_LOGS`], [`RETAIN_LOGS`] and [`SEARCH_LOGS`].
-pub(crate) fn register(router: &mut Router, starting: &Starting<Telemetry>) {
+pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Telemetry>) {
     for kind in [STORE_LOGS, RETAIN_LOGS] {
         let handle = starting.clone();
         router.on(kind, move |peer, body| serve_retain(handle.clone(), kind, peer, body));
@@ -54,7 +52,7 @@ pub(crate) fn register(router: &mut Router, starting: &Starting<Telemetry>) {
 
 async fn serve_retain(
     starting: Starting<Telemetry>,
-    kind: Kind,
+    kind: RpcKind,
     peer: Peer,
     body: Vec<u8>,
 ) -> Result<Vec<u8>, Refusal> {
@@ -73,7 +71,7 @@ async fn serve_search(starting: Starting<Telemetry>, peer: Peer, body: Vec<u8>) 
 /// Stores log lines. If the sender is a `worker`, lines from machines that it does not own are dropped.
 pub(super) async fn store_lines(
     telemetry: &Telemetry,
-    kind: Kind,
+    kind: RpcKind,
     worker: Option<NodeId>,
     mut request: RetainLogsRequestV1,
 ) -> Result<(), Refusal> {

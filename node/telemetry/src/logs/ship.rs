@@ -4,12 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::events::NewEvent;
-use fabric::ids::MachineId;
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{Name, Role, SERVICE_LABEL};
-use fabric::rpc::Refusal;
-use fabric::{codes, wire};
+use fabric::{MachineId, NewEvent, Refusal, codes, wire};
 use smartnode_cluster::sleep_or_shutdown;
 use smartnode_runtime::log::{Line, Selection};
 use smartnode_storage::logs::{LogChunkV1, RetainedLineV1};

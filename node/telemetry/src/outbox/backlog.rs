@@ -1,7 +1,6 @@
 //! Copies of the audit entries that a slow sink still needs. The ledger discards old entries regardless of sinks.
 
-use fabric::rpc::Refusal;
-use fabric::{records, wire};
+use fabric::{Refusal, records, wire};
 use raft_store::state::{AUDIT_FOR_SINKS_MAX, AuditEntry, State};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{MergeStore, StoreEntry};

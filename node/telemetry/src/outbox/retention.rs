@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use fabric::rpc::Refusal;
+use fabric::Refusal;
 use raft_store::command::{PolicyKey, Topic};
 use raft_store::policies::sinks::SinkRecord;
 use raft_store::state::State;

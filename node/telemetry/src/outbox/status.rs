@@ -1,8 +1,7 @@
 //! The position and health of sinks. Each sending node writes its own row, and readers combine the rows, so that no
 //! side of a partition undoes the progress of the other.
 
-use fabric::ids::{Digest, NodeId};
-use fabric::{records, wire};
+use fabric::{Digest, NodeId, records, wire};
 use raft_store::policies::sinks::SinkRecord;
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};

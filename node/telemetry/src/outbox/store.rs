@@ -2,10 +2,8 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use fabric::ids::NodeId;
 use fabric::model::UsageRecord;
-use fabric::rpc::Refusal;
-use fabric::wire;
+use fabric::{NodeId, Refusal, wire};
 use raft_store::state::State;
 use smartnode_cluster::{MergeStore, StoreEntry};
 use tokio::sync::watch;

@@ -7,10 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::human;
-use fabric::ids::{Digest, NodeId};
 use fabric::model::{Name, RaftRole};
-use fabric::rpc::Refusal;
+use fabric::{Digest, NodeId, Refusal, human};
 use raft_store::policies::sinks::SinkRecord;
 use smartnode_storage::logs::{LogStore, Segment, SegmentId};
 use smartnode_storage::stream::blocking;

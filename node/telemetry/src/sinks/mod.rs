@@ -11,10 +11,8 @@ mod target;
 mod tests;
 
 use async_trait::async_trait;
-use fabric::ids::NodeId;
 use fabric::model::Name;
-use fabric::rpc::Refusal;
-use fabric::seams::random_bytes;
+use fabric::{NodeId, Refusal, random_bytes};
 use raft_store::command::{self, PolicyKey};
 use raft_store::policies::mutes;
 use raft_store::policies::sinks::{self, SinkRecord};

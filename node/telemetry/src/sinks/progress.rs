@@ -1,7 +1,7 @@
 //! Saves the progress of sink tasks: positions, errors and dropped messages. It goes to the outbox, or to the ledger
 //! below feature level 5.
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use raft_store::command::{PolicyKey, PolicyStatus};
 use raft_store::limits::REASON_BYTES_MAX;
 use raft_store::policies::sinks::SinkRecord;

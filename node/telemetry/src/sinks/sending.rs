@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::human;
-use fabric::rpc::{BoxFuture, Refusal};
+use fabric::{BoxFuture, Refusal, human};
 use futures_util::future::join_all;
 use raft_store::command::{PolicyKey, Topic};
 use raft_store::policies::sinks::{SinkRecord, hand_over};

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use fabric::Backoff;
 use fabric::model::Name;
-use fabric::retry::Backoff;
 use raft_store::command::PolicyKey;
 use raft_store::policies::sinks::SinkRecord;
 use smartnode_api_types::backend::Result;

@@ -1,8 +1,8 @@
 use std::sync::Arc;
 
-use fabric::ids::{Digest, NodeId};
 use fabric::limits::AUDIT_ENTRIES_MAX;
 use fabric::model::{BilledKind, UsageRecord};
+use fabric::{Digest, NodeId};
 use raft_store::command::{AlertKey, AlertUpdate, Policy, PolicyKey, PolicyKind, Sink, Topic};
 use raft_store::policies::sinks::SinkRecord;
 use raft_store::state::{AlertRecord, AuditEntry, ClosedUsageV1, PolicyRecord, SINK_STORE_LEVEL, State};

@@ -4,8 +4,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use fabric::ids::NodeId;
-use fabric::records;
+use fabric::{NodeId, records};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::types::LogGap;
 use smartnode_storage::logs::{Extent, ExtentV1, SegmentId, SegmentSummary, SegmentSummaryV1};

@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::Name;
-use fabric::shares::Shares;
+use fabric::{MachineId, NodeId, Shares};
 use smartnode_runtime::log::Position;
 use smartnode_storage::logs::{Extent, LogChunkV1, LogPosition, LogStore, SegmentId};
 

@@ -11,10 +11,9 @@ pub(crate) mod totals;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use fabric::ids::MachineId;
 use fabric::model::{Amounts, BilledKind, HOUR_MS, Meter, Name, UsageRecord, UsageRecordV1, add_amounts};
-use fabric::records;
 use fabric::wire::{self, Record};
+use fabric::{MachineId, records};
 use raft_store::state::{BillKey, USAGE_BATCH_MAX};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_runtime::Meters;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use fabric::ids::{MachineId, NodeId, VolumeId};
 use fabric::model::Name;
+use fabric::{MachineId, NodeId, VolumeId};
 use raft_store::state::State;
 
 /// The records that may have an alert although no node reports a problem with them.

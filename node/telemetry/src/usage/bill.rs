@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use fabric::ids::NodeId;
 use fabric::model::{Amounts, Meter, Name, add_amounts, format_month};
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal};
 use raft_store::command::PolicyStatus;
 use raft_store::policies::billing;
 use raft_store::state::{BillKey, BillLineV1, OVERFLOW_NAME, STORE_LEVEL, State, TENANT_LINES_MAX};

@@ -1,9 +1,7 @@
 //! A replica's side of usage reporting. `reporting` describes the protocol.
 
-use fabric::ids::NodeId;
 use fabric::model::month_of;
-use fabric::rpc::{Kind, Refusal};
-use fabric::{codes, records, wire};
+use fabric::{NodeId, Refusal, RpcKind, codes, records, wire};
 use raft_store::state::{BillKeyV1, BillLineV1, STORE_LEVEL, State, check_usage_records};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{MergeStore, STORE_VALUE_BYTES_MAX, StoreKey};
@@ -13,7 +11,7 @@ use crate::state::usage::UsageBatchV1;
 use crate::state::usage::totals::{MonthTotalsV1, RESOURCE_POOL_BYTES};
 
 /// Carries a [`UsageMessageV1`] from any node to a replica.
-pub(super) const REPORT_USAGE: Kind = 741;
+pub(super) const REPORT_USAGE: RpcKind = 741;
 
 /// Once a month's totals have this size, the nodes divide the same amount for further lines that name a resource.
 const MONTH_BYTES: usize = 16 << 20;

@@ -5,10 +5,8 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Amounts, BilledKind, MachineRecord, MachineState, Meter, RaftRole, SERVICE_LABEL, UsageRecord};
-use fabric::rpc::Refusal;
-use fabric::wire;
+use fabric::{MachineId, NodeId, Refusal, wire};
 use raft_store::policies::billing;
 use smartnode_cluster::{STORE_LEVEL, decode_message};
 use smartnode_runtime::{INCOMING_EPOCH, Meters, ObservedMachine};

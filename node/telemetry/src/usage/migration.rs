@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{RaftRole, Role};
-use fabric::seams::random_bytes;
+use fabric::random_bytes;
 use raft_store::policies::billing;
 use raft_store::state::{STORE_LEVEL, State};
 use smartnode_cluster::sleep_or_shutdown;

@@ -21,10 +21,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::NodeId;
 use fabric::model::{Amounts, Meter, Name, RaftRole, month_of};
-use fabric::rpc::{Kind, Peer, Refusal, Router};
-use fabric::{records, wire};
+use fabric::{NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use futures_util::future::join_all;
 use raft_store::policies::{billing, update_status};
 use raft_store::state::State;
@@ -39,7 +37,7 @@ use crate::handle::Telemetry;
 use crate::state::usage::UsageBatchV1;
 
 /// Requests the usage that a node has not yet reported to a majority of voters.
-const UNSENT: Kind = 381;
+const UNSENT: RpcKind = 381;
 /// How long a report waits for nodes.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum records in a response to [`UNSENT`], so that it fits in one frame.
@@ -59,7 +57,7 @@ pub struct UnsentUsageV1(Vec<UsageBatchV1>, bool);
 
 records!(UnsentUsageV1 = (589, 1));
 
-pub(crate) fn register(router: &mut Router, starting: &Starting<Telemetry>) {
+pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Telemetry>) {
     let handle = starting.clone();
     router.on(UNSENT, move |peer, _| serve(handle.clone(), peer));
     let handle = starting.clone();

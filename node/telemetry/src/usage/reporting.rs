@@ -8,9 +8,7 @@
 use std::sync::MutexGuard;
 
 use async_trait::async_trait;
-use fabric::codes;
-use fabric::ids::NodeId;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal, codes};
 
 use super::intake::UsageMessageV1;
 use crate::state::usage::{UsageBatchV1, UsageMeter};

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use async_trait::async_trait;
-use fabric::ids::NodeId;
 use fabric::model::{Amounts, BilledKind, HOUR_MS, Quota, UsageRecord, add_amounts, month_of};
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal};
 use raft_store::command::{Actor, Command, Envelope};
 use raft_store::policies::billing;
 use raft_store::state::{BillKey, BillLineV1, EntryContext, STORE_LEVEL, State, USAGE_MONTHS_MAX};

@@ -1,10 +1,8 @@
 //! Admin API for volume backups: on demand, scheduled, and restored into volumes.
 
 use async_trait::async_trait;
-use fabric::ids::VolumeId;
 use fabric::model::{BackupPlan, Name, VolumeRecord};
-use fabric::rpc::Refusal;
-use fabric::seams::random_bytes;
+use fabric::{Refusal, VolumeId, random_bytes};
 use raft_store::codes;
 use raft_store::command::{Command, GroupAction, RestoreRetained, VolumeCommand};
 use smartnode_api_types::backend::*;

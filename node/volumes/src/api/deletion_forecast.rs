@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::VolumeRecord;
 use raft_store::command::UNDELETE_LEVEL;
 use smartnode_api_types::types::DeletionForecast;

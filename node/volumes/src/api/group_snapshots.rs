@@ -1,8 +1,7 @@
 //! Turns requests for group snapshots into ledger commands.
 
-use fabric::ids::VolumeId;
 use fabric::model::{Name, VolumeRecord};
-use fabric::seams::random_bytes;
+use fabric::{VolumeId, random_bytes};
 use raft_store::codes;
 use raft_store::command::{GroupAction, GroupCommand, VolumeCommand};
 use smartnode_api_types::backend::{Result, Write};

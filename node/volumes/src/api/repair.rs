@@ -1,6 +1,6 @@
 //! Damaged volumes in the admin API.
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::VolumeRecord;
 use raft_store::state::State;
 use smartnode_api_types::backend::Liveness;

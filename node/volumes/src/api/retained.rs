@@ -6,12 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::ids::{NodeId, VolumeId};
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{Name, VOLUME_SYNC_INTERVAL_MS, VolumeRecord, round_volume_size};
-use fabric::rpc::{Refusal, Rpc};
-use fabric::seams::random_bytes;
-use fabric::wire;
+use fabric::{NodeId, Refusal, Rpc, VolumeId, random_bytes, wire};
 use futures_util::future::join_all;
 use raft_store::codes;
 use raft_store::command::{Command, RestoreRetained, UNDELETE_LEVEL, Undelete, VolumeCommand};

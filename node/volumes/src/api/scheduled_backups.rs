@@ -3,10 +3,8 @@
 
 use std::sync::Arc;
 
-use fabric::ids::VolumeId;
 use fabric::model::{Name, VolumeRecord};
-use fabric::rpc::Refusal;
-use fabric::seams::random_bytes;
+use fabric::{Refusal, VolumeId, random_bytes};
 use raft_store::codes;
 use raft_store::command::{Command, ConfigureVolume, RestoreRetained, VolumeCommand};
 use smartnode_api_types::backend::*;

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use fabric::ids::{IdempotencyKey, NodeId};
 use fabric::model::{Name, VolumeRecord};
+use fabric::{IdempotencyKey, NodeId};
 use smartnode_api_types::backend::{Liveness, OperationState, Result, Write};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::limits::API_WAIT_MAX;

@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
-use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{ExternalSource, Name, VolumeRecord, round_volume_size};
-use fabric::seams::random_bytes;
+use fabric::{NodeId, VolumeId, random_bytes};
 use raft_store::command::{Command, ConfigureVolume, FailoverCommand, MountVolume, Outcome, VolumeCommand};
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;

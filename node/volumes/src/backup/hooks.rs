@@ -6,9 +6,8 @@
 
 use std::time::Duration;
 
-use fabric::ids::MachineId;
 use fabric::model::{Desired, MachineRecord, VolumeRecord};
-use fabric::rpc::Refusal;
+use fabric::{MachineId, Refusal};
 use smartnode_runtime::ExecStream;
 use smartnode_runtime::session::{ExecSpec, Request};
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -175,7 +174,7 @@ async fn wait_for_exit(process: ExecStream, limit: Duration) -> Result<(), HookE
     let output = if err.is_empty() { out } else { err };
     let output = String::from_utf8_lossy(&output);
     let output = output.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ");
-    let output = if output.is_empty() { output } else { format!("{}{output}", fabric::reason::OUTPUT_MARKER) };
+    let output = if output.is_empty() { output } else { format!("{}{output}", fabric::OUTPUT_MARKER) };
     match code {
         Ok(Ok(0)) => Ok(()),
         Ok(Ok(code)) => Err(HookError::Failed { code, output }),

@@ -2,11 +2,8 @@
 
 use std::time::Duration;
 
-use fabric::ids::VolumeId;
 use fabric::model::VolumeRecord;
-use fabric::rpc::{Kind, Refusal};
-use fabric::transport::{Class, Stream, StreamRequest};
-use fabric::{records, wire};
+use fabric::{ConnectionClass, Refusal, RpcKind, Stream, StreamRequest, VolumeId, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::types::BackUpVolume;
 use smartnode_backup::targets::StoredBackup;
@@ -19,7 +16,7 @@ use super::create_on_request;
 use crate::manager::VolumeManager;
 
 /// Requests a backup from a volume's primary and streams its progress.
-pub(crate) const BACKUP: Kind = 366;
+pub(crate) const BACKUP: RpcKind = 366;
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -69,7 +66,7 @@ pub(crate) async fn run_on_primary(
     }
     let json = serde_json::to_vec(params).map_err(|error| Refusal::internal(error.to_string()))?;
     let header = wire::encode(&BackupRequestV1 { volume: volume.id, json });
-    let mut stream = manager.cluster.open_stream(primary, Class::Bulk, BACKUP, header, OPEN_TIMEOUT).await?;
+    let mut stream = manager.cluster.open_stream(primary, ConnectionClass::Bulk, BACKUP, header, OPEN_TIMEOUT).await?;
     tokio::select! {
         biased;
         // Dropping the stream makes the primary cancel the backup.

@@ -1,7 +1,7 @@
 //! Shows and changes backup schedules. A node merges the changes, because clients cannot read the stored credentials.
 
+use fabric::Refusal;
 use fabric::model::{BackupPlan, VolumeRecord};
-use fabric::rpc::Refusal;
 use raft_store::state::State;
 use smartnode_api_types::types::{BackupTarget, UpdateBackupSchedule, VolumeBackups};
 use smartnode_cluster::Cluster;

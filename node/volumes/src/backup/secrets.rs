@@ -3,11 +3,8 @@
 //! The ledger stores them encrypted with a key derived from the cluster's CA key, which only some nodes have. A worker
 //! requests them from such a node when a backup is due, and stores nothing.
 
-use fabric::ids::VolumeId;
 use fabric::model::{BackupPlan, VolumeRecord};
-use fabric::rpc::{Kind, Peer, Refusal};
-use fabric::seams::Entropy;
-use fabric::{records, wire};
+use fabric::{Entropy, Peer, Refusal, RpcKind, VolumeId, records, wire};
 use raft_store::state::encryption::BACKUPS_CONTEXT;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::types::BackupTarget;
@@ -19,7 +16,7 @@ use super::hooks::Hooks;
 use crate::manager::VolumeManager;
 
 /// Requests a volume's backup secrets from a node with the CA key.
-pub(crate) const FETCH_SECRETS: Kind = 349;
+pub(crate) const FETCH_SECRETS: RpcKind = 349;
 
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TargetRequestV1 {

@@ -3,11 +3,8 @@
 
 use std::sync::Arc;
 
-use fabric::ids::{NodeId, VolumeId};
 use fabric::limits::CALL_TIMEOUT;
-use fabric::rpc::{Kind, Refusal};
-use fabric::transport::{Class, Stream, StreamRequest};
-use fabric::wire;
+use fabric::{ConnectionClass, NodeId, Refusal, RpcKind, Stream, StreamRequest, VolumeId, wire};
 use smartnode_api_types::backend::Archive;
 use smartnode_cluster::{
     Progress, Starting, accept_or_refuse, decode_message, read_frame, require_started, require_voter,
@@ -23,7 +20,7 @@ use crate::manager::VolumeManager;
 use crate::retained::{self, REMOVE_RETAINED, RemoveRetainedRequestV1};
 
 /// Streams the content of a backup to the node that restores it.
-pub(crate) const STAGE_BACKUP: Kind = 730;
+pub(crate) const STAGE_BACKUP: RpcKind = 730;
 
 /// Stores `backup` on `node` as the retained content `id`.
 pub(crate) async fn stage(
@@ -62,7 +59,8 @@ async fn deliver(manager: &VolumeManager, node: NodeId, id: VolumeId, mut conten
         return store(manager, id, content).await;
     }
     let header = wire::encode(&TargetRequestV1 { volume: id });
-    let mut stream = manager.cluster.open_stream(node, Class::Bulk, STAGE_BACKUP, header, CALL_TIMEOUT).await?;
+    let mut stream =
+        manager.cluster.open_stream(node, ConnectionClass::Bulk, STAGE_BACKUP, header, CALL_TIMEOUT).await?;
     // A receiver that fails stops reading, and its response has the cause.
     let _ = tokio::io::copy(&mut content, &mut stream).await;
     let _ = stream.shutdown().await;

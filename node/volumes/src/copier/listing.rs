@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::VOLUME_COPIES_MAX;
 
 /// The copies of one member after a sync.

@@ -4,9 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{RaftRole, VolumeLoss, VolumeRecord};
-use fabric::retry::Backoff;
+use fabric::{Backoff, NodeId, VolumeId};
 use raft_store::command::FailoverCommand;
 use raft_store::state::{State, Topic};
 use smartnode_cluster::{poll_delay, wait_for_topics};

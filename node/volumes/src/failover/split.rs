@@ -3,9 +3,8 @@
 //! Unused volumes move one at a time, and take their latest writes along. The copies of the other volumes may be from
 //! an earlier instant, so a failover that loses any write would roll back only part of the group.
 
-use fabric::ids::NodeId;
 use fabric::model::{EpochOrigin, VolumeRecord};
-use fabric::reason::Reason;
+use fabric::{NodeId, Reason};
 use raft_store::state::State;
 
 use crate::sets::members_of;

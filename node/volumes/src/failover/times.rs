@@ -2,11 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::ids::{NodeId, VolumeId};
 use fabric::limits::LEASE_TTL;
 use fabric::model::VolumeRecord;
-use fabric::rpc::{Kind, Peer, Refusal, Router};
-use fabric::{records, wire};
+use fabric::{NodeId, Peer, Refusal, RpcKind, RpcRouter, VolumeId, records, wire};
 use futures_util::future::join_all;
 use raft_store::lease::LeaseVerdict;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -20,7 +18,7 @@ use crate::sync_times::renewals::RenewalsV1;
 use crate::sync_times::{CONFIRM_SYNC, ConfirmSyncV1, LastSeenV1, clocks};
 
 /// Requests a copy's last confirmed sync, and when its primary was last seen.
-const FAILOVER_TIMES: Kind = 901;
+const FAILOVER_TIMES: RpcKind = 901;
 
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TimesRequestV1 {
@@ -42,7 +40,7 @@ pub struct TimesResponseV1 {
 
 records!(TimesRequestV1 = (902, 1), TimesResponseV1 = (903, 1));
 
-pub(crate) fn register(router: &mut Router, starting: &Starting<VolumeManager>) {
+pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<VolumeManager>) {
     let handle = starting.clone();
     router.on(CONFIRM_SYNC, move |peer, body| serve_confirm(handle.clone(), peer, body));
     let handle = starting.clone();

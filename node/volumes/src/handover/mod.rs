@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::ids::VolumeId;
-use fabric::rpc::{Refusal, Router};
-use fabric::seams::random_bytes;
-use fabric::transport::StreamRouter;
+use fabric::{Refusal, RpcRouter, StreamRouter, VolumeId, random_bytes};
 use raft_store::command::SITE_SAFETY_LEVEL;
 use raft_store::state::State;
 use smartnode_cluster::Starting;
@@ -26,7 +23,7 @@ pub(crate) fn is_enabled(state: &State) -> bool {
     state.settings.feature_level >= SITE_SAFETY_LEVEL
 }
 
-pub(crate) fn register(router: &mut Router, streams: &mut StreamRouter, starting: &Starting<VolumeManager>) {
+pub(crate) fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<VolumeManager>) {
     let handle = starting.clone();
     router.on(standbys::STANDBY_VOLUMES, move |_, body| standbys::serve_volumes(handle.clone(), body));
     let handle = starting.clone();

@@ -5,11 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{Name, Role};
-use fabric::rpc::{Kind, Peer, Refusal};
-use fabric::transport::{Class, StreamRequest};
-use fabric::{records, wire};
+use fabric::{ConnectionClass, NodeId, Peer, Refusal, RpcKind, StreamRequest, VolumeId, records, wire};
 use futures_util::future::join_all;
 use raft_store::codes;
 use raft_store::state::Purpose;
@@ -27,9 +24,9 @@ use crate::manager::VolumeManager;
 use crate::retained::{RESTORED, is_restore_source, name_of, retain_orphans};
 
 /// Requests destinations for retained data from a voter.
-pub(super) const RETAINED_TARGETS: Kind = 957;
+pub(super) const RETAINED_TARGETS: RpcKind = 957;
 /// Sends retained data. The receiver confirms that it stays in the cluster by ending the stream.
-pub(super) const RECEIVE_RETAINED: Kind = 958;
+pub(super) const RECEIVE_RETAINED: RpcKind = 958;
 const TARGETS_MAX: usize = 8;
 
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
@@ -110,7 +107,8 @@ pub(super) async fn serve(starting: Starting<VolumeManager>, request: StreamRequ
 async fn move_to(manager: &VolumeManager, content: &RetainedContent, to: NodeId) -> Result<(), Refusal> {
     let (cluster, volume, id) = (&manager.cluster, content.volume, content.retention.id);
     let header = wire::encode(&RetainedTransferV1 { volume, retained: id });
-    let mut pipe = Pipe::from(cluster.open_stream(to, Class::Bulk, RECEIVE_RETAINED, header, OPEN_TIMEOUT).await?);
+    let mut pipe =
+        Pipe::from(cluster.open_stream(to, ConnectionClass::Bulk, RECEIVE_RETAINED, header, OPEN_TIMEOUT).await?);
     manager.store.send_content(ContentId { volume, retained: Some(id) }, &mut pipe).await?;
     if let Some(frame) = read_frame(&mut pipe.reader, IDLE_TIMEOUT).await.map_err(VolumeError::from)? {
         return Err(decode_message::<Refusal>(&frame)?);

@@ -6,11 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::{NodeId, VolumeId};
 use fabric::model::Role;
-use fabric::rpc::{Kind, Refusal};
-use fabric::transport::{Class, StreamRequest};
-use fabric::{records, wire};
+use fabric::{ConnectionClass, NodeId, Refusal, RpcKind, StreamRequest, VolumeId, records, wire};
 use raft_store::codes;
 use raft_store::command::{Command, VolumeCommand};
 use raft_store::state::State;
@@ -27,9 +24,9 @@ use crate::manager::VolumeManager;
 use crate::retained::{LEFT_BEHIND, new_retention, retain_unique};
 
 /// Requests the volumes of a standby from a voter, since workers have no records of standbys.
-pub(super) const STANDBY_VOLUMES: Kind = 955;
+pub(super) const STANDBY_VOLUMES: RpcKind = 955;
 /// Sends a standby's checkpoint. The stream stays open until the move has committed or failed.
-pub(super) const RECEIVE_STANDBY: Kind = 956;
+pub(super) const RECEIVE_STANDBY: RpcKind = 956;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long an interrupted transfer may take to end.
 const INCOMING_TIMEOUT: Duration = Duration::from_secs(30);
@@ -117,7 +114,8 @@ pub(crate) async fn move_local(manager: &Arc<VolumeManager>, request: StandbyMov
         }
     }
     let header = wire::encode(&StandbyContentV1 { volume, epoch, complete: complete.clone() });
-    let mut pipe = Pipe::from(cluster.open_stream(to, Class::Bulk, RECEIVE_STANDBY, header, OPEN_TIMEOUT).await?);
+    let mut pipe =
+        Pipe::from(cluster.open_stream(to, ConnectionClass::Bulk, RECEIVE_STANDBY, header, OPEN_TIMEOUT).await?);
     for volume in complete {
         manager.store.send_content(ContentId { volume, retained: None }, &mut pipe).await?;
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::ids::{NodeId, VolumeId};
+use fabric::{NodeId, VolumeId};
 use smartnode_cluster::{Departure, Handover};
 use tokio::time::{Instant, sleep};
 

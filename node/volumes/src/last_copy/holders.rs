@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::{Role, VolumeRecord};
 use raft_store::codes;
 use raft_store::state::State;

@@ -3,9 +3,8 @@
 //! The ledger counts the uses. The primary first reads the ledger, then checks that the volume is unmounted. A start
 //! first attaches the volume, then reads the ledger. So no start escapes both the check and the count.
 
-use fabric::ids::VolumeId;
 use fabric::model::{MAX_LOSS_LEVEL, VolumeRecord};
-use fabric::rpc::Refusal;
+use fabric::{Refusal, VolumeId};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_agent::VOLUME_POPULATING;

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::limits::{LEASE_TTL, OWNER_CONTACT_WINDOW};
 use fabric::model::RaftRole;
 use raft_store::lease::LeaseVerdict;

@@ -3,9 +3,7 @@
 use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::ids::{Digest, NodeId};
-use fabric::membership::Members;
-use fabric::wire;
+use fabric::{Digest, Members, NodeId, wire};
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fabric::ids::{Digest, NodeId};
+use fabric::{Digest, NodeId};
 use tokio::time::Instant;
 
 use crate::feed::{Changes, Checkpoint};

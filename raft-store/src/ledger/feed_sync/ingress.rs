@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::{Digest, NodeId};
+use fabric::{Digest, NodeId};
 use futures_util::future::BoxFuture;
 use tokio::time::{sleep, timeout};
 

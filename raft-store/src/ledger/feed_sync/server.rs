@@ -3,11 +3,9 @@
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::extension;
 use fabric::limits::CHUNK_BYTES;
 use fabric::model::Role;
-use fabric::rpc::{Peer, Refusal};
-use fabric::wire;
+use fabric::{Peer, Refusal, extension, wire};
 use futures_util::future::BoxFuture;
 use openraft::EntryPayload;
 use tokio::time::{Instant, sleep_until, timeout_at};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use tokio::time::Instant;
 
 /// Members change during failovers. Switching then would cost log replays, or reach a member that has no ledger yet.

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::ids::{Digest, NodeId};
+use fabric::{Digest, NodeId};
 use tokio::time::Instant;
 
 use super::fetch::{Download, Protocol, Query};

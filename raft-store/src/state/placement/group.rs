@@ -5,11 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use fabric::ids::{MachineId, MoveId, NodeId};
 use fabric::model::{Desired, MachineRecord, Placement, PreviousOwnerV1 as Previous};
-use fabric::reason;
-use fabric::reason::Reason;
-use fabric::rpc::Refusal;
+use fabric::{MachineId, MoveId, NodeId, Reason, Refusal, reason};
 
 use super::{State, check_should_run, may_have_run, unsettled_move};
 use crate::codes;

@@ -5,9 +5,8 @@
 //! the process never ran. The volumes stay unsettled to allow that. Every other command that takes the machine from its
 //! node or its volumes settles them first, so that older data cannot replace them.
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{EpochOrigin, MachineRecord, VolumePrimary, VolumeRecord};
-use fabric::rpc::Refusal;
+use fabric::{MachineId, NodeId, Refusal};
 
 use super::{State, unsettled_move};
 use crate::command::Outcome;

@@ -1,7 +1,7 @@
 //! Records when machines may have written to a volume, so that no loss is reported or retained where none did.
 
-use fabric::ids::{MachineId, NodeId, VolumeId};
 use fabric::model::{Desired, EpochOrigin, MAX_LOSS_LEVEL, MachineRecord, VolumeRecord, VolumeUses};
+use fabric::{MachineId, NodeId, VolumeId};
 
 use super::State;
 

@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use fabric::model::{Name, NetworkRecord, ServiceRecord, Subnet, Vni};
 
 use super::State;

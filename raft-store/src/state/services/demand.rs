@@ -4,9 +4,8 @@
 
 use std::collections::BTreeSet;
 
-use fabric::ids::{Digest, MachineId};
 use fabric::model::{MachineRecord, MachineSpec, Name, ServiceRecord, ServiceSpec};
-use fabric::rpc::Refusal;
+use fabric::{Digest, MachineId, Refusal};
 
 use crate::state::eligibility::Purpose;
 use crate::state::resources::{Resource, Tally};

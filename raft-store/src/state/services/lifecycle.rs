@@ -3,10 +3,8 @@
 //! A stopped service keeps its machines, and with them their disks, addresses, ports and domains. Its spec can still
 //! change, but takes effect only when the service starts again.
 
-use fabric::ids::MachineId;
 use fabric::model::{Desired, Name, Rollout, RolloutState, SecretRef, ServiceChange, ServiceMember, ServiceRecord};
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{MachineId, Refusal, reason};
 
 use crate::codes;
 use crate::state::State;

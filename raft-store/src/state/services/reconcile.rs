@@ -9,12 +9,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use fabric::human::count;
-use fabric::ids::{Digest, MachineId, NodeId};
 use fabric::model::{Desired, JobRun, Name, OnFailure, RolloutState, ServiceMember, ServiceRecord};
-use fabric::reason;
-use fabric::reason::Reason;
-use fabric::retry::Backoff;
-use fabric::rpc::Refusal;
+use fabric::{Backoff, Digest, MachineId, NodeId, Reason, Refusal, reason};
 
 use super::{ServiceKey, State, check_revision};
 use crate::audit_text::ServiceEvent;

@@ -2,11 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Capacity, Desired, MachineRecord, RolloutState, ServiceRecord, UpdateOrder};
-use fabric::reason;
-use fabric::reason::Reason;
-use fabric::rpc::Refusal;
+use fabric::{MachineId, NodeId, Reason, Refusal, reason};
 
 use crate::codes;
 use crate::state::State;

@@ -3,9 +3,8 @@
 //! The tenant must be within all limits again as soon as any one member of the service is deleted. The excess is
 //! therefore at most one machine, and no other request can use it. The service's controller limits its duration.
 
-use fabric::ids::MachineId;
 use fabric::model::{Name, RolloutState, ServiceMember, ServiceRecord};
-use fabric::rpc::Refusal;
+use fabric::{MachineId, Refusal};
 
 use super::{ServiceKey, State};
 use crate::codes;

@@ -1,10 +1,7 @@
 //! Rejects machine and volume commands that would bypass a group's ownership.
 
-use fabric::ids::MachineId;
 use fabric::model::{Desired, MachineSpec, Name, ServiceChange, VolumeRecord};
-use fabric::reason;
-use fabric::reason::Reason;
-use fabric::rpc::Refusal;
+use fabric::{MachineId, Reason, Refusal, reason};
 
 use crate::codes;
 use crate::command::{Command, Phase, PolicyKind, ServiceCommand, SiteGroup, VolumeCommand};

@@ -5,8 +5,7 @@
 use std::collections::BTreeSet;
 
 use fabric::model::{Desired, MachineRecord, Name, ServiceRecord};
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{Refusal, reason};
 
 use super::{conflict, guards};
 use crate::codes;

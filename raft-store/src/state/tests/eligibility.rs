@@ -92,6 +92,6 @@ fn a_blocked_failover_names_the_volume_without_a_copy_from_level_5() {
         copy_to_n3(&mut world, "a");
         world.takeover(1, 2, &[3], 1).unwrap();
         let stored = world.machine(1).wait_reason.clone().unwrap();
-        assert_eq!(fabric::reason::Reason::decode(&stored).text_at(level), expected);
+        assert_eq!(fabric::Reason::decode(&stored).text_at(level), expected);
     }
 }

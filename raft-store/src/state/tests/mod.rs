@@ -54,9 +54,8 @@ mod wildcards;
 
 use std::net::IpAddr;
 
-use fabric::ids::*;
 use fabric::model::*;
-use fabric::rpc::Refusal;
+use fabric::{ClusterId, Digest, IdempotencyKey, MachineId, MoveId, NodeId, Refusal, TokenId, VolumeId};
 
 use super::*;
 use crate::command::{Topic, *};
@@ -164,9 +163,9 @@ impl World {
         if let Some(CommandResponse::Refused(stored)) =
             self.state.idempotency_order.back().filter(|it| it.index == self.index).map(|it| &it.response)
         {
-            let is_coded = self.state.settings.feature_level >= fabric::reason::CODES_LEVEL;
+            let is_coded = self.state.settings.feature_level >= fabric::REASON_CODES_LEVEL;
             assert!(
-                stored.hint.iter().chain([&stored.message]).all(|text| fabric::reason::is_encoded(text) == is_coded),
+                stored.hint.iter().chain([&stored.message]).all(|text| fabric::is_encoded_reason(text) == is_coded),
                 "{stored:?}"
             );
         }
@@ -184,7 +183,7 @@ impl World {
         }
         if let Err(refusal) = &result {
             assert!(!refusal.code.is_empty() && !refusal.message.is_empty());
-            assert!(!refusal.hint.iter().chain([&refusal.message]).any(|text| fabric::reason::is_encoded(text)));
+            assert!(!refusal.hint.iter().chain([&refusal.message]).any(|text| fabric::is_encoded_reason(text)));
             assert_eq!(without_history(&self.state), without_history(&before), "{refusal:?} changed the state");
         }
         result
@@ -458,7 +457,7 @@ pub(crate) fn deploy(project: &str, action: DeployAction) -> Command {
 }
 
 pub(crate) fn fencing_token(request: u8, number: u64) -> FencingToken {
-    FencingToken { request: fabric::ids::OperationId([request; 16]), number }
+    FencingToken { request: fabric::OperationId([request; 16]), number }
 }
 
 /// Deployment request `n`, which creates version `n`.

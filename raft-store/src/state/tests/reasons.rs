@@ -1,5 +1,4 @@
-use fabric::reason;
-use fabric::reason::{Code, Reason};
+use fabric::{Reason, ReasonCode, reason};
 
 use super::*;
 
@@ -33,7 +32,7 @@ fn rejections_are_stored_as_codes_and_returned_as_text() {
     assert_eq!(response.message, "image other not found in tenant default");
     assert_eq!(response.hint.unwrap(), "list images: smartnode image list");
     assert_eq!(Reason::decode(&stored.message), reason!(ImageNotFound, "default", "other"));
-    assert_eq!(Reason::decode(&stored.hint.unwrap()).code(), Some(Code::ListImages));
+    assert_eq!(Reason::decode(&stored.hint.unwrap()).code(), Some(ReasonCode::ListImages));
 }
 
 #[test]

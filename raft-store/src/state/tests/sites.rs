@@ -1,6 +1,6 @@
 //! A service as a standby and as a primary.
 
-use fabric::ids::{ClusterId, MoveId, TokenId, VolumeId};
+use fabric::{ClusterId, MoveId, TokenId, VolumeId};
 
 use super::*;
 use crate::command::{Ownership, Phase, PolicyKey, PolicyKind, SiteAction, SiteLink, StandbyOffer, StandbyVolume};

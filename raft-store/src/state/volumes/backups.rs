@@ -1,8 +1,7 @@
 //! Backups of volumes: their schedules and results, and volumes that are restored from a backup.
 
-use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{BackupPlan, EpochOrigin, Name, VolumePrimary, VolumeRecord, check_backup, check_volume};
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal, VolumeId};
 
 use super::super::{State, truncate};
 use super::total_bytes;

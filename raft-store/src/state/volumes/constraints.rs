@@ -1,7 +1,7 @@
 //! Sets the constraints of a volume's copies in the same entry as their number, so that no copy starts without them.
 
+use fabric::Refusal;
 use fabric::model::{VOLUME_BYTES_DEFAULT, VOLUME_SYNC_INTERVAL_MS, check_constraints};
-use fabric::rpc::Refusal;
 
 use crate::command::{ConfigureVolume, Outcome, VolumeCommand};
 use crate::state::State;

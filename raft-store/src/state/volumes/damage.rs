@@ -6,12 +6,10 @@
 
 use std::collections::BTreeSet;
 
-use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{
     EpochOrigin, Name, PendingFailover, VOLUME_DAMAGE_LEVEL, VolumeDamage, VolumePrimary, VolumeRecord, VolumeRepair,
 };
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal, VolumeId, reason};
 
 use super::super::{State, truncate};
 use super::{good_copies, next_primary, restore, volume_error};

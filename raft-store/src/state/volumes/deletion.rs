@@ -4,10 +4,8 @@
 //! primary has confirmed this and is removed from the record. If the primary cannot retain the content, a node with a
 //! copy becomes the primary and retains that instead.
 
-use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{EpochOrigin, Name, VolumePrimary, VolumeRecord, check_backup, check_volume};
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal, VolumeId, reason};
 
 use super::super::State;
 use super::{holder_nodes, total_bytes, volume_error, without_node};

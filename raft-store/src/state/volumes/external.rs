@@ -4,14 +4,11 @@
 //! export is reachable from every node. Any number of machines may write; the host file system or the NFS server
 //! coordinates them. Requires feature level 4.
 
-use fabric::ids::NodeId;
 use fabric::model::{
     ExternalSource, MachineRecord, MachineSpec, VOLUME_SYNC_INTERVAL_MS, VolumeMount, VolumeRecord,
     check_external_source,
 };
-use fabric::reason;
-use fabric::reason::Reason;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Reason, Refusal, reason};
 
 use super::super::State;
 use super::volume_error;

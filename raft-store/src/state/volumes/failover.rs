@@ -4,13 +4,10 @@
 //! `Cancel`. No machine starts before `Resume`, so the order of these two entries decides. The loss is recorded in the
 //! entry that settles the new primary.
 
-use fabric::ids::{MachineId, NodeId, VolumeId};
 use fabric::model::{
     MAX_LOSS_LEVEL, MachineRecord, Name, PendingFailover, PreviousOwnerV1 as Previous, Role, VolumeRecord,
 };
-use fabric::reason;
-use fabric::reason::Reason;
-use fabric::rpc::Refusal;
+use fabric::{MachineId, NodeId, Reason, Refusal, VolumeId, reason};
 
 use super::super::{Purpose, State, may_have_run, unsettled_move};
 use super::{next_primary, volume_error};

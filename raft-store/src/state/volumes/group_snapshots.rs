@@ -1,9 +1,7 @@
 //! Group snapshots: ordinary snapshots that list each other, and are created and restored in one entry.
 
-use fabric::ids::VolumeId;
 use fabric::model::{Name, VolumeRecord};
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{Refusal, VolumeId, reason};
 
 use super::super::State;
 use super::volume_error;

@@ -7,11 +7,8 @@
 use std::collections::BTreeSet;
 
 use fabric::human::count;
-use fabric::ids::NodeId;
 use fabric::model::{EpochOrigin, NodeRecord, Role, VolumePrimary, VolumeRecord};
-use fabric::reason;
-use fabric::reason::Reason;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Reason, Refusal, reason};
 
 use super::super::State;
 use super::deletion::Retention;

@@ -3,11 +3,8 @@
 //! The volume fails over to a copy, as after a node failure. The machine's own disk still exists, however, so the
 //! machine migrates with that disk to a node that has a copy.
 
-use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{Desired, MachineRecord, VolumePrimary, VolumeRecord, VolumeRepair};
-use fabric::reason;
-use fabric::reason::Reason;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Reason, Refusal, VolumeId, reason};
 
 use super::super::{PlacementGroup, State, unsettled_move};
 use super::good_copies;

@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::ids::{MachineId, VolumeId};
 use fabric::model::VolumeRecord;
+use fabric::{MachineId, VolumeId};
 
 use super::super::State;
 

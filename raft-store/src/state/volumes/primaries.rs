@@ -1,10 +1,7 @@
 //! Changes to unused volumes: moving the primary to another node, and restoring retained content.
 
-use fabric::ids::{NodeId, VolumeId};
 use fabric::model::{Desired, EpochOrigin, MachineRecord, Role, VolumePrimary, VolumeRecord, check_volume};
-use fabric::reason;
-use fabric::reason::Reason;
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Reason, Refusal, VolumeId, reason};
 
 use super::super::{State, check_revision};
 use super::restore::failover_primary;

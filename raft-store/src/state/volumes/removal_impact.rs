@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::{Desired, MachineRecord, OnLoss};
 
 use super::super::State;

@@ -4,9 +4,7 @@
 //! to one of them cancels the restore. No writes are lost, since machines do not start during a restore.
 
 use fabric::model::{Desired, EpochOrigin, Name, VolumeCopy, VolumePrimary, VolumeRecord};
-use fabric::reason;
-use fabric::reason::Reason;
-use fabric::rpc::Refusal;
+use fabric::{Reason, Refusal, reason};
 
 use super::super::State;
 use super::volume_error;

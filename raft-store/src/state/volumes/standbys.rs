@@ -1,9 +1,7 @@
 //! Moves the standby of another site to another node. Its volumes move together, since they share one checkpoint.
 
-use fabric::ids::{MachineId, NodeId, VolumeId};
 use fabric::model::{Desired, EpochOrigin, MachineRecord, VolumePrimary, VolumeRecord};
-use fabric::reason;
-use fabric::rpc::Refusal;
+use fabric::{MachineId, NodeId, Refusal, VolumeId, reason};
 
 use super::super::State;
 use super::volume_error;

@@ -11,12 +11,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use disk::MemoryDisk;
-use fabric::ids::{ClusterId, Digest, MachineId, NodeId, TokenId};
 use fabric::model::{Capacity, MachineSpec, Name, NodeRecord, Quota, Role};
-use fabric::rpc::{CallError, Kind, Peer, Router, Rpc};
-use fabric::seams::real::{HostUdp, KernelClock};
-use fabric::seams::{Clock, Entropy, Seams};
-use fabric::testing;
+use fabric::{
+    CallError, Clock, ClusterId, Digest, Entropy, HostUdp, KernelClock, MachineId, NodeId, Peer, Rpc, RpcKind,
+    RpcRouter, Seams, TokenId, testing,
+};
 use raft_store::command::{Actor, Ca, Command, PlaceItem};
 use raft_store::ledger::{
     GossipHints, Ledger, LedgerConfig, LedgerError, LedgerRole, LedgerStatus, Registration, StartError,
@@ -52,22 +51,22 @@ pub(crate) async fn eventually<T>(what: &str, mut check: impl FnMut() -> Option<
 /// Simulated network. Calls from or to a stopped node, or across a partition, never get a response.
 #[derive(Default)]
 pub(crate) struct Net {
-    routers: Mutex<BTreeMap<NodeId, Router>>,
+    routers: Mutex<BTreeMap<NodeId, RpcRouter>>,
     roles: Mutex<BTreeMap<NodeId, Role>>,
     /// One-way partitions, as `(from, to)`.
     cut_links: Mutex<BTreeSet<(NodeId, NodeId)>>,
     /// Calls that are dropped, as `(sender, RPC kind)`.
-    pub muted: Mutex<BTreeSet<(NodeId, Kind)>>,
+    pub muted: Mutex<BTreeSet<(NodeId, RpcKind)>>,
     /// `(sender, recipient)` pairs without a connection: a call fails before it is sent.
     pub unreachable: Mutex<BTreeSet<(NodeId, NodeId)>>,
     /// Calls that were delivered, as `(recipient, RPC kind)`.
-    pub called: Mutex<BTreeSet<(NodeId, Kind)>>,
+    pub called: Mutex<BTreeSet<(NodeId, RpcKind)>>,
     /// Number of calls and total bytes, by kind.
-    pub traffic: Mutex<BTreeMap<Kind, (u64, u64)>>,
+    pub traffic: Mutex<BTreeMap<RpcKind, (u64, u64)>>,
 }
 
 impl Net {
-    fn route(&self, from: NodeId, to: NodeId) -> Option<Router> {
+    fn route(&self, from: NodeId, to: NodeId) -> Option<RpcRouter> {
         if self.cut_links.lock().unwrap().contains(&(from, to)) {
             return None;
         }
@@ -101,7 +100,7 @@ pub(crate) struct Link {
 
 #[async_trait]
 impl Rpc for Link {
-    async fn call(&self, to: NodeId, kind: Kind, body: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, CallError> {
+    async fn call(&self, to: NodeId, kind: RpcKind, body: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, CallError> {
         if self.net.unreachable.lock().unwrap().contains(&(self.me, to)) {
             return Err(CallError::Unreachable { node: to, cause: "no connection".into() });
         }
@@ -322,7 +321,7 @@ impl Cluster {
         self.net.roles.lock().unwrap().insert(id_of(number), certified);
         let first = self.ledger(0);
         let token = TokenId([number; 8]);
-        let secret_hash = fabric::ids::Digest([number; 32]);
+        let secret_hash = fabric::Digest([number; 32]);
         let actor = Actor::system(first.node());
         let create = Command::CreateToken { id: token, secret_hash, role, uses: 1, ttl_ms: 60_000 };
         first.write(actor.clone(), None, create).await.unwrap();
@@ -354,7 +353,7 @@ impl Cluster {
             disk: Arc::new(host.disk.clone()),
             udp: Arc::new(HostUdp),
         };
-        let mut router = Router::default();
+        let mut router = RpcRouter::default();
         let registration: Registration = Ledger::register(&mut router).snapshot_every(300);
         net.routers.lock().unwrap().insert(host.id, router);
         let config = LedgerConfig {

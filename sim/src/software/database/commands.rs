@@ -1,10 +1,10 @@
 //! Pure functions that build the database workload's ledger commands.
 
-use fabric::ids::{Digest, MachineId, NodeId, VolumeId};
 use fabric::model::{
     Desired, MachineRecord, MachineSpec, Name, Quota, Resources, ServiceChange, ServiceSpec, ServiceSpecUpdate,
     UpdatePolicy, VolumeRecord,
 };
+use fabric::{Digest, MachineId, NodeId, VolumeId};
 use raft_store::command::{
     Command, GroupAction, GroupCommand, NodePatch, ServiceCommand, TenantPolicyCommand, VolumeCommand,
 };

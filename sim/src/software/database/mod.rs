@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Desired, Name};
+use fabric::{MachineId, NodeId};
 use raft_store::command::{Actor, Command};
 use raft_store::ledger::Ledger;
 use raft_store::state::State;

@@ -5,9 +5,8 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::ids::NodeId;
 use fabric::model::{Desired, MachineRecord, Name, Quota, Role};
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal};
 use futures_util::future::join_all;
 use raft_store::command::{Actor, Command, VolumeCommand};
 use raft_store::ledger::{Ledger, LedgerError};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use fabric::ids::{MachineId, NodeId, VolumeId};
+use fabric::{MachineId, NodeId, VolumeId};
 use raft_store::command::{Phase, SiteGroup};
 use raft_store::state::State;
 

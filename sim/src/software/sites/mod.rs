@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use fabric::rpc::BoxFuture;
+use fabric::BoxFuture;
 use smartnode_daemon::Node;
 
 pub use self::faults::Driver;

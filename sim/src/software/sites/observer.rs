@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::ids::{MachineId, NodeId};
+use fabric::{MachineId, NodeId};
 use raft_store::command::Phase;
 use raft_store::state::State;
 

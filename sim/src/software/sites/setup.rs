@@ -1,9 +1,9 @@
 //! Pure functions that build the ledger commands with which each site creates its own resources.
 
-use fabric::ids::{Digest, MachineId, VolumeId};
 use fabric::model::{
     Desired, MachineRecord, MachineSpec, Name, Quota, ServiceChange, ServiceSpec, ServiceSpecUpdate, UpdatePolicy,
 };
+use fabric::{Digest, MachineId, VolumeId};
 use raft_store::command::{Command, ServiceCommand, VolumeCommand};
 use raft_store::state::State;
 

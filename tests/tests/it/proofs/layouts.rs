@@ -7,7 +7,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use rustix::fs::{XattrFlags, lgetxattr, llistxattr, setxattr};
 use smartnode_tests::{Cluster, CommandOutput};
 

@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use netvirt::dns::Hosts;
 use raft_store::command::FloatingAddress;
 use raft_store::feed::{NetworkService, NetworkView};
@@ -41,8 +41,8 @@ fn service(n: u16, name: &str, aliases: &str) -> NetworkService {
 }
 
 fn network(vni: u32, tenant: &str) -> NetworkView {
-    let mut rule: fabric::model::firewall::FirewallRule = "deny in any".parse().unwrap();
-    rule.peer = Peer::Tag(Tag { key: "service".into(), value: "db".into() });
+    let mut rule: fabric::model::FirewallRule = "deny in any".parse().unwrap();
+    rule.peer = FirewallPeer::Tag(FirewallTag { key: "service".into(), value: "db".into() });
     NetworkView::empty(NetworkRecord {
         vni: Vni::new(vni).unwrap(),
         tenant: tenant.parse().unwrap(),

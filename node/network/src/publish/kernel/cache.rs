@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use fabric::ids::{MachineId, NodeId};
+use fabric::{MachineId, NodeId};
 use netvirt::switch::PortTable;
 use raft_store::feed::FeedView;
 use smartnode_cluster::Health;

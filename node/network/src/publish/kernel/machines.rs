@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use fabric::model::{MachineRecord, PortKind, Publish, capability_bits};
 use netvirt::switch::{Flow, MachinePorts, SwitchError};
 use smartnode_runtime::traits::MachineConnections;

@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{CONNECTIONS_DEFAULT, EgressFilter, PortKind};
+use fabric::{MachineId, NodeId};
 use netvirt::switch::{ConnectionLimit, HostPort, PortTable, Reach};
 use raft_store::feed::{FeedView, PortOwner};
 

@@ -6,8 +6,8 @@
 
 use std::cell::Cell;
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::Capacity;
+use fabric::{MachineId, NodeId};
 
 use super::layout::Layout;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::{Capacity, Name};
 
 use super::load::MachineLoad;

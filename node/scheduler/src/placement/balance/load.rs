@@ -1,7 +1,7 @@
 //! The balancer's view of a machine.
 
-use fabric::ids::{MachineId, NodeId};
 use fabric::model::{Capacity, Desired, MachineRecord, MachineStatus, Name};
+use fabric::{MachineId, NodeId};
 
 /// The load of a machine on its node.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! Tests of merging layers, one special case each.
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use proptest::prelude::*;
 
 use super::*;

@@ -5,8 +5,8 @@ use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 use async_trait::async_trait;
-use fabric::ids::{NodeId, VolumeId};
 use fabric::model::VOLUME_DAMAGE_LEVEL;
+use fabric::{NodeId, VolumeId};
 
 use super::receiving::{REQUEST_CHUNKS_MAX, ReceivingCopy};
 use super::{FS_ERRORS_MESSAGE, HostVolumes, image_mtime, is_in_use};

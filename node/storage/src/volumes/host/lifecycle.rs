@@ -6,9 +6,8 @@ use std::time::Duration;
 use std::{fs, io};
 
 use async_trait::async_trait;
-use fabric::ids::VolumeId;
 use fabric::model::EpochOrigin;
-use fabric::rpc::Refusal;
+use fabric::{Refusal, VolumeId};
 
 use super::{HostVolumes, integrity, is_in_use};
 use crate::stream::blocking;

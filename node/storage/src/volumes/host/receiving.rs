@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use fabric::wire::{self, Record};
 
 use crate::images::Pipe;

@@ -1,8 +1,7 @@
 //! Connects copies to their primary, and receives syncs.
 
 use async_trait::async_trait;
-use fabric::ids::{NodeId, VolumeId};
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal, VolumeId};
 
 use super::receiving::ReceivingCopy;
 use super::{HostVolumes, SYNC_TIMEOUT, integrity, is_in_use};

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use async_trait::async_trait;
-use fabric::ids::VolumeId;
+use fabric::VolumeId;
 use fabric::model::VolumeRecord;
 
 use super::{HostVolumes, is_in_use};

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::PoisonError;
 
-use fabric::ids::VolumeId;
+use fabric::VolumeId;
 use fabric::wire::{self, Record};
 use futures_util::future::select_all;
 use tokio::sync::watch;

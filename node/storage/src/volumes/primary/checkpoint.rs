@@ -4,8 +4,7 @@
 use std::io;
 use std::time::Duration;
 
-use fabric::ids::{NodeId, VolumeId};
-use fabric::rpc::Refusal;
+use fabric::{NodeId, Refusal, VolumeId};
 use futures_util::future::join_all;
 use tokio::sync::OwnedMutexGuard;
 

@@ -5,7 +5,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 
-use fabric::ids::VolumeId;
+use fabric::VolumeId;
 
 use super::{IDENTITY_FILE, RETENTION_FILE, RetentionInfo, VolumeIdentity, retained_path, sync_dir};
 use crate::volumes::dir::{IMAGE, VolumeDir};

@@ -8,7 +8,7 @@ mod ring;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use fabric::ids::MachineId;
+use fabric::MachineId;
 use fabric::model::Name;
 use smartnode_runtime::Meters;
 

@@ -1,4 +1,4 @@
-use fabric::ids::NodeId;
+use fabric::NodeId;
 use fabric::model::{NodeRecord, Quota, Role, TenantRecord, month_of};
 use raft_store::command::{Actor, Envelope};
 use raft_store::policies::billing;

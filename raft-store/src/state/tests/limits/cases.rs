@@ -102,7 +102,7 @@ fn machine_cases(revision: u64) -> Vec<GrowthCase> {
     ]
 }
 
-fn firewall_rules() -> Vec<fabric::model::firewall::FirewallRule> {
+fn firewall_rules() -> Vec<fabric::model::FirewallRule> {
     (1..=60).map(|port| format!("allow in tcp {port} from 10.0.0.0/24").parse().unwrap()).collect()
 }
 

@@ -23,8 +23,8 @@ use crate::state::tests::{
     put_acme_account, put_policy, reconcile, routes, service_command, service_spec, set_desired, set_secret, spec,
     vpn_client,
 };
-use fabric::ids::{IdempotencyKey, MachineId};
 use fabric::model::{Attachment, Desired, MachineRecord, MachineSpec, Publish, ServiceSpecUpdate, Vni};
+use fabric::{IdempotencyKey, MachineId};
 
 fn checkpoint(world: &World) -> Checkpoint {
     Checkpoint { at: (1, world.index), state: world.state.clone(), ..Checkpoint::default() }

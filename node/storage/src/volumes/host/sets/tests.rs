@@ -3,7 +3,7 @@
 use std::fs::OpenOptions;
 use std::sync::Arc;
 
-use fabric::ids::Digest;
+use fabric::Digest;
 use fabric::model::EpochOrigin;
 use tempfile::TempDir;
 
