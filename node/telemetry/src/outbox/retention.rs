@@ -74,7 +74,7 @@ impl Outbox {
             }
             let records = if waiting.is_empty() { Vec::new() } else { self.read_usage(&view.usage, item) };
             for at in waiting {
-                missed[at].1 += records.iter().filter(|it| state.is_usage_for_sink(sinks[at].0, it)).count() as u64;
+                missed[at].1 += records.iter().filter(|it| state.is_usage_for_sink(&sinks[at].0, it)).count() as u64;
             }
             (count, queued) = (count + 1, queued - item.message_count);
         }
