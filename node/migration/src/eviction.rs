@@ -27,8 +27,7 @@ use crate::migrator::Migrator;
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait for machines that are being deleted.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(30);
-/// Retry delays for a machine that failed to start at its destination, or whose previous move has not settled. Both may
-/// be temporary.
+/// Retry delays for a move whose failure may be temporary. See [`is_retryable`].
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(10)];
 /// Maximum number of machines listed in an error.
 const LISTED_MAX: usize = 8;
@@ -165,6 +164,21 @@ async fn evict(
     (name, result)
 }
 
+/// Whether a failed move may succeed later: the machine failed to start at its destination, its previous move has not
+/// settled, or a daemon restart may have interrupted it.
+fn is_retryable(refusal: &Refusal, is_peer_restarting: bool) -> bool {
+    let is_interrupted = matches!(refusal.code.as_str(), "unreachable" | "timeout" | "not-ready" | "transfer");
+    is_start_failure(refusal) || refusal.code == codes::MOVING || (is_interrupted && is_peer_restarting)
+}
+
+/// Whether another node has announced downtime, as a daemon does before it restarts in a new role. Any node counts,
+/// since an error does not identify the node that caused it.
+fn is_peer_restarting(cluster: &Cluster) -> bool {
+    let me = cluster.me();
+    !cluster.shutdown().is_cancelled()
+        && cluster.ledger().read(|state| state.nodes.values().any(|node| node.id != me && state.is_absent(node.id)))
+}
+
 async fn move_with_retries(
     migrator: &Arc<Migrator>,
     machine: &Eviction,
@@ -173,7 +187,7 @@ async fn move_with_retries(
 ) -> Result<(), Refusal> {
     let mut result = move_one(migrator, machine, placement_lock, progress).await;
     for pause in RETRY_DELAYS {
-        if result.as_ref().is_err_and(|refusal| is_start_failure(refusal) || refusal.code == codes::MOVING) {
+        if result.as_ref().is_err_and(|refusal| is_retryable(refusal, is_peer_restarting(&migrator.cluster))) {
             let _ = timeout(pause, progress.cancelled.cancelled()).await;
             result = move_one(migrator, machine, placement_lock, progress).await;
         }
@@ -294,6 +308,16 @@ pub(crate) fn combine_errors(summary: String, failed: Vec<(String, Refusal)>) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn interrupted_moves_are_retried_only_during_a_restart() {
+        for code in ["unreachable", "timeout", "not-ready", "transfer"] {
+            let refusal = Refusal::new(code, "cause");
+            assert!(is_retryable(&refusal, true) && !is_retryable(&refusal, false), "{code}");
+        }
+        assert!(is_retryable(&Refusal::new(codes::MOVING, "cause"), false));
+        assert!(!is_retryable(&Refusal::new(codes::NO_NODE, "cause"), true));
+    }
 
     #[test]
     fn a_failure_names_the_machines_that_did_not_move() {
