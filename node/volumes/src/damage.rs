@@ -131,15 +131,25 @@ pub(crate) async fn verify_group(manager: &VolumeManager, volume: &VolumeRecord)
 }
 
 /// A volume and the others that may belong to its placement group. A worker's view has no unscheduled machines, but the
-/// ledger marks all volumes of a group as lost together.
+/// ledger promotes all volumes of a group together, and marks them as lost together.
 fn possible_group(state: &State, me: NodeId, volume: &VolumeRecord) -> Vec<VolumeRecord> {
-    let is_lost = |it: &VolumeRecord| !it.deleted && it.primary.is_some_and(|primary| primary.lost);
     let is_worker = state.nodes.get(&me).is_some_and(|node| node.role == Role::Worker);
     let mut group = state.sibling_volumes(volume);
-    if is_worker && is_lost(volume) && state.users_of(volume).is_empty() {
-        group.extend(state.volumes_on(me).filter(|other| other.tenant == volume.tenant && is_lost(other)));
+    if is_worker && state.users_of(volume).is_empty() {
+        group.extend(state.volumes_on(me).filter(|other| may_be_unseen_sibling(volume, other)));
     }
     group.into_iter().chain([volume]).cloned().collect()
+}
+
+/// Whether `other` must be verified before `volume` settles, judging only by their records.
+fn may_be_unseen_sibling(volume: &VolumeRecord, other: &VolumeRecord) -> bool {
+    let (Some(ours), Some(theirs)) = (volume.primary, other.primary) else { return false };
+    // Reported damage must not block an unrelated volume. The ledger refuses to settle a real sibling.
+    let is_unverified = !theirs.settled && !theirs.lost && other.damage().is_none();
+    let is_promoted_together = (ours.node, ours.since_ms) == (theirs.node, theirs.since_ms);
+    !other.deleted
+        && other.tenant == volume.tenant
+        && ((ours.lost && theirs.lost) || (is_promoted_together && is_unverified))
 }
 
 async fn verify(
@@ -254,5 +264,28 @@ impl VolumeManager {
     /// them.
     pub fn may_roll_back(&self, record: &MachineRecord) -> bool {
         group_volumes(&self.cluster, record).iter().any(|volume| volume.damage_or_loss().is_some())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use smartnode_cluster::fixtures;
+
+    use super::*;
+
+    #[test]
+    fn volumes_promoted_together_are_verified_together() {
+        let (node, origin) = (NodeId([1; 32]), EpochOrigin::Epoch(1));
+        let promoted =
+            VolumePrimary { node, epoch: 2, origin, previous_node: None, settled: false, lost: false, since_ms: 7 };
+        let lost = VolumePrimary { lost: true, ..promoted };
+        let is_included = |ours: VolumePrimary, theirs: VolumePrimary| {
+            may_be_unseen_sibling(&fixtures::volume("data", Some(ours)), &fixtures::volume("wal", Some(theirs)))
+        };
+        assert!(is_included(promoted, promoted));
+        assert!(is_included(lost, lost));
+        assert!(!is_included(promoted, lost));
+        assert!(!is_included(promoted, VolumePrimary { since_ms: 8, ..promoted }));
+        assert!(!is_included(promoted, VolumePrimary { settled: true, ..promoted }));
     }
 }
