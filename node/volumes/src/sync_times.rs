@@ -7,12 +7,13 @@
 pub(crate) mod clocks;
 pub(crate) mod detached;
 pub(crate) mod renewals;
+pub(crate) mod voters;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::model::MAX_LOSS_LEVEL;
+use fabric::model::{MAX_LOSS_LEVEL, RaftRole};
 use fabric::{NodeId, RpcKind, VolumeId, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::Cluster;
@@ -21,6 +22,7 @@ use tokio::time::Instant;
 use self::clocks::SyncAge;
 use self::detached::DetachedV1;
 use self::renewals::RenewalsV1;
+use self::voters::VoterHistoryV1;
 
 /// Confirms a sync to the node of a copy.
 pub(crate) const CONFIRM_SYNC: RpcKind = 900;
@@ -60,6 +62,7 @@ struct SyncTimesV1 {
     syncs: Vec<ConfirmedSyncV1>,
     nodes: Vec<(NodeId, LastSeenV1)>,
     renewals: Vec<(NodeId, RenewalsV1)>,
+    voters: Option<VoterHistoryV1>,
     /// Since when each local volume has had too few copies.
     shortages: Vec<(VolumeId, u64)>,
 }
@@ -73,6 +76,7 @@ struct Times {
     ages: BTreeMap<VolumeId, SyncAge>,
     nodes: BTreeMap<NodeId, LastSeenV1>,
     renewals: BTreeMap<NodeId, RenewalsV1>,
+    voters: Option<VoterHistoryV1>,
     active: BTreeSet<NodeId>,
 }
 
@@ -91,6 +95,7 @@ impl SyncTimes {
         let times = SyncTimes::default();
         times.lock().nodes.extend(saved.nodes);
         times.lock().renewals.extend(saved.renewals);
+        times.lock().voters = saved.voters;
         saved.syncs.into_iter().for_each(|sync| times.record(sync));
         (times, saved.shortages)
     }
@@ -100,7 +105,8 @@ impl SyncTimes {
             let times = self.lock();
             let nodes = times.nodes.iter().map(|(node, seen)| (*node, *seen)).collect();
             let renewals = times.renewals.iter().map(|(node, renewals)| (*node, *renewals)).collect();
-            SyncTimesV1 { syncs: times.syncs.values().copied().collect(), nodes, renewals, shortages }
+            let voters = times.voters.clone();
+            SyncTimesV1 { syncs: times.syncs.values().copied().collect(), nodes, renewals, voters, shortages }
         };
         if let Err(error) = cluster.seams().disk.write(SYNC_TIMES_FILE, &wire::encode(&saved)) {
             tracing::info!(%error, "failed to save the sync times of volume copies");
@@ -198,6 +204,23 @@ impl SyncTimes {
 
     pub(crate) fn renewals(&self, node: NodeId) -> RenewalsV1 {
         self.lock().renewals.get(&node).copied().unwrap_or_default()
+    }
+
+    /// Records the current voters, and returns their history. `None` on a node outside Raft.
+    pub(crate) fn observe_voters(&self, cluster: &Cluster) -> Option<VoterHistoryV1> {
+        let ledger = cluster.ledger();
+        if ledger.raft_role() == RaftRole::Spare {
+            return None;
+        }
+        let (status, now_ms) = (ledger.status(), ledger.stamp_ms());
+        let mut voters: Vec<NodeId> = status.voters.iter().chain(&status.witnesses).copied().collect();
+        voters.sort();
+        let mut times = self.lock();
+        // During a change, a renewal still needs a majority of the old voters.
+        if !status.is_reconfiguring && !voters.is_empty() {
+            times.voters.get_or_insert_with(|| VoterHistoryV1::new(voters.clone(), now_ms)).observe(voters, now_ms);
+        }
+        times.voters.clone()
     }
 
     pub(crate) fn retain(&self, volumes: &BTreeSet<VolumeId>, nodes: &BTreeSet<NodeId>) {

@@ -62,6 +62,7 @@ async fn track_renewals(manager: &VolumeManager) {
     let mut members = cluster.membership().members();
     let mut nodes = cluster.ledger().watch(&[Topic::Nodes, Topic::Settings]);
     loop {
+        manager.sync_times.observe_voters(cluster);
         let Some(has_changed) = tracker.poll(cluster, &manager.sync_times).await else {
             tokio::select! {
                 biased;

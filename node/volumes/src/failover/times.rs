@@ -15,6 +15,7 @@ use crate::manager::VolumeManager;
 use crate::status::QUERY_TIMEOUT;
 use crate::sync_times::detached::DetachedV1;
 use crate::sync_times::renewals::RenewalsV1;
+use crate::sync_times::voters::{VoterHistoryV1, uncovered_until_ms};
 use crate::sync_times::{CONFIRM_SYNC, ConfirmSyncV1, LastSeenV1, clocks};
 
 /// Requests a copy's last confirmed sync, and when its primary was last seen.
@@ -29,13 +30,14 @@ pub struct TimesRequestV1 {
 }
 
 /// The times are ledger stamps.
-#[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct TimesResponseV1 {
     /// `None` without a complete copy.
     pub synced_ms: Option<u64>,
     pub detached: Option<DetachedV1>,
     pub last_seen: Option<LastSeenV1>,
     pub renewals: RenewalsV1,
+    pub voters: Option<VoterHistoryV1>,
 }
 
 records!(TimesRequestV1 = (902, 1), TimesResponseV1 = (903, 1));
@@ -88,10 +90,12 @@ async fn local_times(manager: &VolumeManager, request: TimesRequestV1) -> Result
     let synced_ms = local_sync_ms(manager, request.volume, &stored, lead_ms);
     let detached = manager.sync_times.detached(request.volume, manager.cluster.me(), stored.epoch);
     let last_seen = manager.sync_times.last_seen(request.primary);
-    Ok(TimesResponseV1 { synced_ms, detached, last_seen, renewals: manager.sync_times.renewals(request.primary) })
+    let renewals = manager.sync_times.renewals(request.primary);
+    let voters = manager.sync_times.observe_voters(&manager.cluster);
+    Ok(TimesResponseV1 { synced_ms, detached, last_seen, renewals, voters })
 }
 
-/// Queries the live voters and `holders`, omitting those that do not respond.
+/// Queries the live voters, former voters and `holders`, omitting those that do not respond.
 pub(super) async fn query(
     manager: &VolumeManager,
     request: TimesRequestV1,
@@ -100,6 +104,9 @@ pub(super) async fn query(
     let cluster = &manager.cluster;
     let active = cluster.membership().active();
     let mut nodes: BTreeSet<NodeId> = cluster.ledger().status().voters.iter().chain(holders).copied().collect();
+    if let Some(history) = manager.sync_times.observe_voters(cluster) {
+        nodes.extend(history.former_voters());
+    }
     nodes.retain(|node| *node == cluster.me() || active.contains_key(node));
     let calls = nodes.into_iter().map(|node| async move {
         if node == cluster.me() {
@@ -174,6 +181,18 @@ fn last_activity_ms(response: &TimesResponseV1) -> Option<u64> {
     failed_ms.max(response.synced_ms).max(Some(response.renewals.observed_ms).filter(|ms| *ms > 0))
 }
 
+/// The ledger stamp of the primary's last possible renewal while it seemed down, under current or former voters.
+fn last_renewal_ms(manager: &VolumeManager, responses: &BTreeMap<NodeId, TimesResponseV1>) -> u64 {
+    // The voters may have changed since the query.
+    let local = manager.sync_times.observe_voters(&manager.cluster);
+    let histories: Vec<&VoterHistoryV1> =
+        responses.values().filter_map(|response| response.voters.as_ref()).chain(local.as_ref()).collect();
+    let has_responded = |node: &NodeId| responses.get(node).is_some_and(|response| response.last_seen.is_some());
+    // Without a history, no voter has responded, and the evidence is not conclusive anyway.
+    let uncovered_ms = uncovered_until_ms(&histories, has_responded).unwrap_or(0);
+    responses.values().map(|response| response.renewals.latest_ms()).fold(uncovered_ms, u64::max)
+}
+
 /// The last possible write to a volume on `from`, in cluster time. `None` while that node may still be writing.
 pub(super) async fn last_write_ms(
     manager: &VolumeManager,
@@ -214,11 +233,15 @@ pub(super) async fn last_write_ms(
         may_hold_lease = primary.settled && !matches!(verdict, Ok(Ok(LeaseVerdict::Expired { .. })));
     }
     let status = ledger.status();
+    // A majority of the old and new voters together may be a majority of only one of the two sets.
+    if status.is_reconfiguring {
+        return None;
+    }
     let has_majority = 2 * status.voters.iter().filter_map(seen).count() > status.voters.len() + status.witnesses.len();
     // After a quorum recovery, a removed primary may have had a majority that includes none of today's voters.
     let is_covered = node.is_some() || responses.keys().filter_map(seen).any(|it| it.saw_failure);
     let seen_ms = ledger.time_of(responses.keys().filter_map(seen).map(|it| it.at_ms).max().unwrap_or(0));
-    let renewed_ms = responses.values().map(|response| response.renewals.latest_ms()).max().unwrap_or(0);
+    let renewed_ms = last_renewal_ms(manager, responses);
     let synced_ms = responses.values().filter_map(|response| response.synced_ms).max();
     let evidence = Evidence {
         now_ms: if primary.settled { ledger.now_ms() } else { primary.since_ms },
@@ -239,7 +262,8 @@ mod tests {
     fn last_activity_is_the_later_of_a_sync_and_an_observed_failure() {
         let activity_ms = |synced_ms, saw_failure| {
             let last_seen = Some(LastSeenV1 { at_ms: 50, saw_failure });
-            last_activity_ms(&TimesResponseV1 { synced_ms, detached: None, last_seen, renewals: RenewalsV1::default() })
+            let renewals = RenewalsV1::default();
+            last_activity_ms(&TimesResponseV1 { synced_ms, detached: None, last_seen, renewals, voters: None })
         };
         assert_eq!(activity_ms(Some(40), true), Some(50));
         assert_eq!(activity_ms(Some(60), true), Some(60));
@@ -250,7 +274,7 @@ mod tests {
     #[test]
     fn only_an_observed_renewal_counts_as_activity() {
         let renewals = RenewalsV1 { observed_ms: 70, assumed_ms: 90 };
-        let response = TimesResponseV1 { synced_ms: Some(40), detached: None, last_seen: None, renewals };
+        let response = TimesResponseV1 { synced_ms: Some(40), detached: None, last_seen: None, renewals, voters: None };
         assert_eq!(last_activity_ms(&response), Some(70));
     }
 
