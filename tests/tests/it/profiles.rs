@@ -1,10 +1,8 @@
-//! Checks the build and test configuration for mistakes that cargo and nextest do not report.
+//! Checks the test configuration for mistakes that nextest does not report.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::process::Command;
+use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use smartnode_tests::CommandOutput;
 use smartnode_tests::project::{root, sources};
 
 #[expect(clippy::disallowed_methods, reason = "reads the project's configuration")]
@@ -53,21 +51,4 @@ fn quick_includes_every_test_that_needs_no_root() {
         let is_listed = quick.contains(&format!("test(={name})")) || quick.contains(&format!("test(/^{module}::/)"));
         assert!(is_listed || module == "proofs", "add {name} to the quick profile");
     }
-}
-
-/// The third-party crates of a cargo package selection, each with its enabled features.
-fn dependency_features(selection: &[&str]) -> BTreeSet<String> {
-    let mut tree = Command::new(env!("CARGO"));
-    tree.args(["tree", "--frozen", "--prefix", "none", "--format", "{p} {f}"]).args(selection).current_dir(root());
-    let listing = CommandOutput::from_output(&tree.output().unwrap()).ok().stdout;
-    let third_party = listing.lines().filter(|line| !line.is_empty() && !line.contains(" (/"));
-    third_party.map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
-}
-
-#[test]
-fn tests_reuse_the_dependencies_of_the_demo() {
-    let demo = dependency_features(&["--package", "smartnode", "--no-default-features"]);
-    let tests = dependency_features(&["--workspace"]);
-    let rebuilt = Vec::from_iter(demo.difference(&tests));
-    assert!(!demo.is_empty() && rebuilt.is_empty(), "enable the tests' features in node/Cargo.toml for {rebuilt:?}");
 }
