@@ -1,6 +1,7 @@
 //! Request extractors: read and write options, pagination and the body. Invalid input is rejected with the offending
 //! value.
 
+use std::convert::Infallible;
 use std::marker::PhantomData;
 use std::str::FromStr;
 use std::time::Duration;
@@ -24,6 +25,13 @@ use crate::operations;
 use crate::ops::{self, Accepts, Key, LongPoll};
 use crate::respond::{ApiError, ApiResult};
 use crate::shared::ApiState;
+
+impl FromRequestParts<ApiState> for ApiState {
+    type Rejection = Infallible;
+    async fn from_request_parts(_: &mut Parts, state: &ApiState) -> Result<Self, Infallible> {
+        Ok(state.clone())
+    }
+}
 
 /// Query parameters in the order of the URL.
 struct RawParams(Vec<(String, String)>);

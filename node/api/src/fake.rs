@@ -73,6 +73,12 @@ pub struct State {
     pub failure: Option<Failure>,
 }
 
+impl State {
+    fn take_failure(&mut self) -> Result<()> {
+        self.failure.take().map_or(Ok(()), Err)
+    }
+}
+
 pub struct Fake {
     pub state: Mutex<State>,
     changes: watch::Sender<u64>,
@@ -86,10 +92,6 @@ impl Default for Fake {
 
 pub fn name(text: &str) -> Name {
     text.parse().unwrap()
-}
-
-fn spec() -> MachineSpec {
-    MachineSpec::new(name("http"))
 }
 
 fn node_record(node: &str) -> NodeRecord {
@@ -152,7 +154,7 @@ impl Fake {
     }
 
     pub fn add_machine(&self, machine: &str) {
-        let new = NewMachine { name: name(machine), spec: spec(), desired: Desired::Running };
+        let new = NewMachine { name: name(machine), spec: MachineSpec::new(name("http")), desired: Desired::Running };
         self.update_state(|state| drop(Self::insert_machine(state, &name("acme"), new)));
     }
 
@@ -224,16 +226,10 @@ impl Fake {
     ) -> Result<MachineView> {
         let mut state = self.state.lock().unwrap();
         state.writes.push(write.clone());
-        if let Some(failure) = state.failure.take() {
-            return Err(failure);
-        }
+        state.take_failure()?;
         let revision = state.revision + 1;
         let record = Self::find_machine(&mut state, machine)?;
-        if write.if_revision.is_some_and(|wanted| wanted != record.revision) {
-            return Err(
-                Refusal::new(codes::REVISION, format!("machine {machine} is at revision {}", record.revision)).into()
-            );
-        }
+        check_revision(write, "machine", machine, record.revision)?;
         let mut changed = record.clone();
         if !write.dry_run {
             change(&mut changed);
@@ -272,8 +268,19 @@ fn paginate<T>(items: impl Iterator<Item = (String, T)>, query: &Query) -> Page<
     Page { items, has_more: rest.next().is_some(), staleness_ms: 4, unreachable: vec![name("n3")], partial: false }
 }
 
+fn check_revision(write: &Write, kind: &str, name: &Name, revision: u64) -> Result<()> {
+    if write.if_revision.is_some_and(|expected| expected != revision) {
+        return Err(Refusal::new(codes::REVISION, format!("{kind} {name} is at revision {revision}")).into());
+    }
+    Ok(())
+}
+
 fn single_item<T>(item: T) -> One<T> {
     One { item, staleness_ms: 4, unreachable: vec![] }
+}
+
+fn network_view(record: NetworkRecord) -> NetworkView {
+    NetworkView { record, members: vec![], nodes: vec![], connectivity: Default::default() }
 }
 
 fn sample_volume(tenant: &Name, volume: &Name) -> Volume {
@@ -345,14 +352,11 @@ impl NetworkBackend for Fake {
         if !write.dry_run {
             self.state.lock().unwrap().networks.insert(name, record.clone());
         }
-        Ok(NetworkView { record, members: vec![], nodes: vec![], connectivity: Default::default() })
+        Ok(network_view(record))
     }
     async fn list_networks(&self, _: &Read, _: &Name, query: &Query) -> Result<Page<NetworkView>> {
         let networks = self.state.lock().unwrap().networks.clone();
-        let views = networks.into_iter().map(|(name, record)| {
-            (name.to_string(), NetworkView { record, members: vec![], nodes: vec![], connectivity: Default::default() })
-        });
-        Ok(paginate(views, query))
+        Ok(paginate(networks.into_iter().map(|(name, record)| (name.to_string(), network_view(record))), query))
     }
     async fn network(&self, _: &Read, _: &Name, network: &Name) -> Result<One<NetworkView>> {
         let record = self.state.lock().unwrap().networks.get(network).cloned();
@@ -367,12 +371,7 @@ impl NetworkBackend for Fake {
             PathView { to: "n2".into(), via: None, rtt: Some(Duration::from_millis(1)), mtu: 1400, sent: 9, lost: 0 };
         let node =
             NetworkNodeView { node: "n1".into(), drops: vec![("flood".into(), 3)], paths: vec![path], problem: None };
-        Ok(single_item(NetworkView {
-            record,
-            members: vec![member],
-            nodes: vec![node],
-            connectivity: Default::default(),
-        }))
+        Ok(single_item(NetworkView { members: vec![member], nodes: vec![node], ..network_view(record) }))
     }
     async fn trace(&self, _: &Read, _: &Name, machine: &Name, to: &str, probe: TraceProbe) -> Result<TraceView> {
         let hop = HopView { location: machine.to_string(), detail: format!("{to} {probe:?}"), passes: true };
@@ -391,7 +390,7 @@ impl NetworkBackend for Fake {
         let mut state = self.state.lock().unwrap();
         let record = state.networks.get_mut(network).ok_or_else(|| Failure::not_found("network", network))?;
         record.firewall = rules;
-        Ok(NetworkView { record: record.clone(), members: vec![], nodes: vec![], connectivity: Default::default() })
+        Ok(network_view(record.clone()))
     }
     async fn set_machine_firewall(
         &self,
@@ -409,9 +408,7 @@ impl MachineBackend for Fake {
     async fn create_machine(&self, write: &Write, tenant: &Name, new: NewMachine) -> Result<MachineView> {
         let mut state = self.state.lock().unwrap();
         state.writes.push(write.clone());
-        if let Some(failure) = state.failure.take() {
-            return Err(failure);
-        }
+        state.take_failure()?;
         let existing = write.idempotency.and_then(|key| state.created_by_key.get(&key).cloned());
         if let Some(existing) = existing {
             let record = state.machines[&existing].clone();
@@ -442,9 +439,7 @@ impl MachineBackend for Fake {
     async fn machine(&self, read: &Read, _: &Name, machine: &Name) -> Result<One<MachineView>> {
         let mut state = self.state.lock().unwrap();
         state.reads.push(read.clone());
-        if let Some(failure) = state.failure.take() {
-            return Err(failure);
-        }
+        state.take_failure()?;
         let record = Self::find_machine(&mut state, machine)?.clone();
         Ok(single_item(Self::view(&state, &record)))
     }

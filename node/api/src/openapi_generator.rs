@@ -142,6 +142,10 @@ fn complete_operation(path: &str, method: &str, operation: &mut Value) {
     }
 }
 
+fn between(min: u64, max: u64) -> Value {
+    json!({ "minimum": min, "maximum": max })
+}
+
 fn name_schema() -> Value {
     json!({ "pattern": "^[a-z0-9]([a-z0-9-]*[a-z0-9])?$", "minLength": 1, "maxLength": NAME_BYTES_MAX })
 }
@@ -216,7 +220,6 @@ fn all_field_bounds() -> impl Iterator<Item = (&'static str, Value)> {
 
 /// Field bounds that the schema types do not express. They mirror the checks in `fabric::model` and the types.
 fn general_bounds() -> Vec<(&'static str, Value)> {
-    let between = |min: u64, max: u64| json!({ "minimum": min, "maximum": max });
     let items = |max: usize| json!({ "maxItems": max });
     let (cores, memory) = (between(1, 1_024_000), between(4 << 20, 64 << 40));
     let day = json!({ "maximum": 24 * 3_600_000 });
@@ -360,7 +363,6 @@ fn setting_bounds() -> [(&'static str, Value); 3] {
 
 fn volume_bounds() -> [(&'static str, Value); 28] {
     let max_loss = || json!({ "pattern": "^(default|any|[0-9]+(ms|s|m|h|d))$" });
-    let between = |min: u64, max: u64| json!({ "minimum": min, "maximum": max });
     let copies = || json!({ "maximum": VOLUME_COPIES_MAX });
     // The minimum size is 16 MiB, but sizes are rounded up to whole MiB first, so anything above 15 MiB is accepted.
     let (size, interval) = (|| between((15 << 20) + 1, 15 << 40), || between(1_000, 24 * 3_600_000));

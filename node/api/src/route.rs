@@ -2,7 +2,7 @@
 //! types are those of the declaration.
 
 use axum::body::{Body, Bytes};
-use axum::extract::{Extension, Request, State};
+use axum::extract::{Extension, Request};
 use axum::handler::Handler;
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{Response, Sse};
@@ -72,7 +72,7 @@ implements!(A, B);
 implements!(A, B, C);
 implements!(A, B, C, D);
 
-impl<O> Argument<O> for State<ApiState> {}
+impl<O> Argument<O> for ApiState {}
 impl<O, T> Argument<O> for Extension<T> {}
 impl<O> Argument<O> for HeaderMap {}
 impl<O> Argument<O> for Read {}

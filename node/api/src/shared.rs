@@ -83,19 +83,15 @@ pub struct HandlerState {
 
 impl HandlerState {
     pub(crate) fn new(backends: Arc<Backends>, metrics: Arc<HttpMetrics>) -> Self {
-        let streams = Arc::new(Semaphore::new(API_STREAMS_MAX));
-        let token_streams = Shares::new(API_ALL_TOKENS_STREAMS_MAX, API_ALL_TOKENS_STREAMS_MAX);
-        let (sessions, session_streams) =
-            (Arc::default(), Shares::new(API_SESSION_STREAMS_MAX, API_SESSION_STREAMS_MAX));
         HandlerState {
             backends,
             metrics,
             remote_address: None,
             tcp_url: None,
-            sessions,
-            session_streams,
-            stream_slots: streams,
-            token_streams,
+            sessions: Arc::default(),
+            session_streams: Shares::new(API_SESSION_STREAMS_MAX, API_SESSION_STREAMS_MAX),
+            stream_slots: Arc::new(Semaphore::new(API_STREAMS_MAX)),
+            token_streams: Shares::new(API_ALL_TOKENS_STREAMS_MAX, API_ALL_TOKENS_STREAMS_MAX),
         }
     }
 

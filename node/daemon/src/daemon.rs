@@ -566,33 +566,28 @@ fn bad_data_exit() -> Exit {
 }
 
 fn start_error(error: &StartError, data_dir: &Path) -> CliError {
+    let bad_data = || CliError::from_error(bad_data_exit(), error);
     match error {
         StartError::NotMember => not_member_error(error),
         StartError::Cloned { other } => cloned_error(*other, data_dir),
         StartError::Transport(_) => CliError::from_error(Exit::Conflict, error).hint(PORT_HINT),
-        StartError::Ledger(damage) if damage.is_corruption() => {
-            CliError::from_error(bad_data_exit(), error).hint(rejoin_hint(data_dir))
-        }
+        StartError::Ledger(damage) if damage.is_corruption() => bad_data().hint(rejoin_hint(data_dir)),
         StartError::Ledger(ledger) => {
             CliError { is_disk_full: ledger.is_disk_full(), ..CliError::from_error(Exit::Failed, error) }
         }
-        StartError::Dir(DataDirError::Damaged { .. }) => {
-            CliError::from_error(bad_data_exit(), error).hint(rejoin_hint(data_dir))
-        }
-        StartError::Dir(DataDirError::Newer(_)) => CliError::from_error(bad_data_exit(), error),
-        StartError::Missing { file: KEY_FILE } => {
-            CliError::from_error(bad_data_exit(), error).hint(rejoin_hint(data_dir))
-        }
-        StartError::Missing { .. } => CliError::from_error(bad_data_exit(), error).hint(RENEW_HINT),
+        StartError::Dir(DataDirError::Damaged { .. }) => bad_data().hint(rejoin_hint(data_dir)),
+        StartError::Dir(DataDirError::Newer(_)) => bad_data(),
+        StartError::Missing { file: KEY_FILE } => bad_data().hint(rejoin_hint(data_dir)),
+        StartError::Missing { .. } => bad_data().hint(RENEW_HINT),
         StartError::Identity(identity) => identity_error(error, identity, data_dir),
-        StartError::Boot(_) => CliError::from_error(bad_data_exit(), error).hint(format!(
+        StartError::Boot(_) => bad_data().hint(format!(
             "check the host clock with `date` (it must be later than the daemon's last start); if the clock is \
              correct, run `rm {}` and `smartnode start`",
             data_dir.join("boot").display()
         )),
         // Without its record of migrations in progress, the node could start a machine that now runs elsewhere, or
         // start it on a stale disk. The file is safe to delete only after those migrations have ended.
-        StartError::Moves { file, .. } => CliError::from_error(bad_data_exit(), error).hint(format!(
+        StartError::Moves { file, .. } => bad_data().hint(format!(
             "wait until `smartnode machine list` on another node shows that the machines that were moving {} this \
              node are assigned elsewhere; then run `rm {}` and `smartnode start`",
             if *file == smartnode_agent::MOVES_IN_FILE { "to" } else { "from" },

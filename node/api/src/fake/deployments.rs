@@ -1,14 +1,6 @@
 //! Projects and apps of the fake node. It has none, and every change completes immediately.
 
-use std::time::Duration;
-
-use async_trait::async_trait;
-use fabric::Digest;
-use fabric::model::Name;
-
-use super::Fake;
-use crate::backend::*;
-use crate::failure::Failure;
+use super::*;
 use crate::types::{
     App, AppChange, AppEngines, DeploymentPlan, InstallAppEngine, InstalledAppEngine, Project, ProjectChange,
     ProjectVersionFile,

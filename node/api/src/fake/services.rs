@@ -64,11 +64,7 @@ impl ServiceBackend for Fake {
         change: ServiceChange,
     ) -> Result<ServiceView> {
         let mut record = self.find_service(service)?.record;
-        if write.if_revision.is_some_and(|expected| expected != record.revision) {
-            return Err(
-                Refusal::new(codes::REVISION, format!("service {service} is at revision {}", record.revision)).into()
-            );
-        }
+        check_revision(write, "service", service, record.revision)?;
         match change {
             ServiceChange::Spec(update) => record.spec = update.spec,
             ServiceChange::Resume | ServiceChange::Restart { .. } => record.rollout.state = RolloutState::Running,

@@ -1,7 +1,6 @@
 //! The fake node has no linked sites.
 
 use super::*;
-use crate::backend::{SiteBackend, SiteDeploymentKey};
 use crate::types::{
     DomainSites, InviteSite, LinkSite, PromoteStandby, PutSiteDeployment, PutStandby, Site, SiteDeployment,
     SiteInvitation, Standby, UpdateSite,

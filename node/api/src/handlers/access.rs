@@ -1,6 +1,5 @@
 //! Tenant members, API tokens and permission checks.
 
-use axum::extract::State;
 use axum::http::StatusCode;
 use fabric::TokenId;
 use fabric::model::Name;
@@ -31,7 +30,7 @@ pub(crate) fn routes() -> Vec<Route> {
 }
 
 async fn list_members(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
@@ -42,7 +41,7 @@ async fn list_members(
 }
 
 async fn put_member(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(member): JsonBody<PutMember>,
@@ -53,7 +52,7 @@ async fn put_member(
 }
 
 async fn remove_member(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<StatusCode> {
@@ -63,7 +62,7 @@ async fn remove_member(
 }
 
 async fn list_tokens(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     query: Query,
     params: Params<ops::ListApiTokens>,
@@ -78,7 +77,7 @@ async fn list_tokens(
 }
 
 async fn create_token(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     JsonBody(token): JsonBody<CreateApiToken>,
 ) -> ApiResult<(StatusCode, Json<NewApiTokenResponse>)> {
@@ -102,11 +101,7 @@ fn token_response(created: IssuedApiToken, remote: Option<&RemoteAddress>) -> Ne
     NewApiTokenResponse { token, id: view.id, expires_ms: view.expires_ms, fingerprint, login }
 }
 
-async fn revoke_token(
-    State(shared): State<ApiState>,
-    write: Write,
-    PathParams(id): PathParams<String>,
-) -> ApiResult<StatusCode> {
+async fn revoke_token(shared: ApiState, write: Write, PathParams(id): PathParams<String>) -> ApiResult<StatusCode> {
     rights::require_operator_or_tenant(&write.caller)?;
     let id: TokenId = id.parse().map_err(|_| Failure::invalid("token", &id, "16 hexadecimal digits"))?;
     let read = Read { caller: write.caller.clone(), linearizable: false };
@@ -116,7 +111,7 @@ async fn revoke_token(
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn who_am_i(State(shared): State<ApiState>, read: Read) -> ApiResult<Json<WhoAmI>> {
+async fn who_am_i(shared: ApiState, read: Read) -> ApiResult<Json<WhoAmI>> {
     let token = match read.caller.token {
         Some(id) => Some(shared.backends.access.api_token(&read, id).await?.item),
         None => None,
@@ -131,11 +126,7 @@ async fn who_am_i(State(shared): State<ApiState>, read: Read) -> ApiResult<Json<
     Ok(Json(WhoAmI { subject: read.caller.subject, role, tenant, token, user_id, grants }))
 }
 
-async fn can_i(
-    State(shared): State<ApiState>,
-    read: Read,
-    params: Params<ops::CanI>,
-) -> ApiResult<Json<AccessDecision>> {
+async fn can_i(shared: ApiState, read: Read, params: Params<ops::CanI>) -> ApiResult<Json<AccessDecision>> {
     let verb = params.get::<String>(ops::CanIQuery::VERB, "a verb")?.unwrap_or_default();
     let resource = params.get::<String>(ops::CanIQuery::RESOURCE, "a resource kind")?.unwrap_or_default();
     let (kind, name) = resource.split_once('/').map_or((&*resource, None), |(kind, name)| (kind, Some(name)));

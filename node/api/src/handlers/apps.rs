@@ -1,7 +1,6 @@
 //! Endpoints for JavaScript apps. A change runs as a background operation, which makes further API calls with the
 //! original caller's permissions.
 
-use axum::extract::State;
 use axum::response::Response;
 
 use super::{ApiState, ResourcePath};
@@ -30,7 +29,7 @@ pub(crate) fn routes() -> Vec<Route> {
 }
 
 async fn list(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
@@ -41,7 +40,7 @@ async fn list(
 }
 
 async fn inspect(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<Json<ItemResponse<App>>> {
@@ -61,7 +60,7 @@ async fn change_app(
 }
 
 async fn put(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::PutApp>,
     PathParams(path): PathParams<ResourcePath>,
@@ -71,7 +70,7 @@ async fn put(
 }
 
 async fn roll_back(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::RollBackApp>,
     PathParams(path): PathParams<ResourcePath>,
@@ -81,7 +80,7 @@ async fn roll_back(
 }
 
 async fn set_traffic(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::SetAppTraffic>,
     PathParams(path): PathParams<ResourcePath>,
@@ -91,7 +90,7 @@ async fn set_traffic(
 }
 
 async fn set_schedules(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::SetAppSchedules>,
     PathParams(path): PathParams<ResourcePath>,
@@ -101,7 +100,7 @@ async fn set_schedules(
 }
 
 async fn set_secret(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::SetAppSecret>,
     PathParams((tenant, name, key)): PathParams<(String, String, String)>,
@@ -111,7 +110,7 @@ async fn set_secret(
 }
 
 async fn delete_secret(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::DeleteAppSecret>,
     PathParams((tenant, name, key)): PathParams<(String, String, String)>,
@@ -120,7 +119,7 @@ async fn delete_secret(
 }
 
 async fn delete(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::DeleteApp>,
     PathParams(path): PathParams<ResourcePath>,
@@ -129,7 +128,7 @@ async fn delete(
 }
 
 async fn logs(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     params: Params<ops::GetAppLogs>,
     PathParams(path): PathParams<ResourcePath>,
@@ -138,7 +137,7 @@ async fn logs(
 }
 
 async fn list_engines(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     PathParams(tenant): PathParams<String>,
 ) -> ApiResult<Json<AppEngines>> {
@@ -147,7 +146,7 @@ async fn list_engines(
 }
 
 async fn install_engine(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(tenant): PathParams<String>,
     JsonBody(request): JsonBody<InstallAppEngine>,

@@ -3,7 +3,6 @@
 use std::convert::Infallible;
 
 use axum::body::Body;
-use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
@@ -32,7 +31,7 @@ pub(crate) fn routes() -> Vec<Route> {
 }
 
 async fn recover(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     JsonBody(request): JsonBody<RecoverLedger>,
 ) -> ApiResult<Json<Recovery>> {
@@ -43,11 +42,7 @@ async fn recover(
     Ok(Json(shared.backends.recovery.recover(&write, &request.dead).await?))
 }
 
-async fn backup(
-    State(shared): State<ApiState>,
-    read: Read,
-    JsonBody(request): JsonBody<CreateBackup>,
-) -> ApiResult<Response> {
+async fn backup(shared: ApiState, read: Read, JsonBody(request): JsonBody<CreateBackup>) -> ApiResult<Response> {
     rights::require_operator(&read.caller)?;
     let StreamSlot { permit, revoked } = shared.stream_slot(&read.caller)?;
     let frames = shared.backends.recovery.backup(request.images).await?;
@@ -59,7 +54,7 @@ async fn backup(
 }
 
 async fn set_schedule(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     JsonBody(request): JsonBody<BackUpCluster>,
 ) -> ApiResult<OrNoContent<Json<VolumeBackups>>> {
@@ -67,7 +62,7 @@ async fn set_schedule(
     Ok(OrNoContent(shared.backends.recovery.schedule_backups(&write, request).await?.map(Json)))
 }
 
-async fn get_schedule(State(shared): State<ApiState>, read: Read) -> ApiResult<Json<VolumeBackups>> {
+async fn get_schedule(shared: ApiState, read: Read) -> ApiResult<Json<VolumeBackups>> {
     rights::require_operator(&read.caller)?;
     let schedule = shared.backends.recovery.backup_schedule().await?;
     Ok(schedule.map(Json).ok_or_else(no_schedule)?)
@@ -79,7 +74,7 @@ fn no_schedule() -> Failure {
 }
 
 async fn update_schedule(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     JsonBody(update): JsonBody<UpdateBackupSchedule>,
 ) -> ApiResult<Json<VolumeBackups>> {
@@ -93,7 +88,7 @@ async fn update_schedule(
     Ok(schedule.map(Json).ok_or_else(no_schedule)?)
 }
 
-async fn lineage(State(shared): State<ApiState>, read: Read) -> ApiResult<Json<BackupLineage>> {
+async fn lineage(shared: ApiState, read: Read) -> ApiResult<Json<BackupLineage>> {
     rights::require_operator(&read.caller)?;
     Ok(Json(shared.backends.recovery.backup_lineage(&read).await?))
 }

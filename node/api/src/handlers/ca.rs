@@ -1,7 +1,5 @@
 //! Rotation of the cluster CA.
 
-use axum::extract::State;
-
 use super::ApiState;
 use crate::backend::{Read, Write};
 use crate::extract::JsonBody;
@@ -16,21 +14,17 @@ pub(crate) fn routes() -> Vec<Route> {
     vec![bind(ops::GetCa, ca_status), bind(ops::RotateCa, rotate_ca), bind(ops::RetireCa, retire_ca)]
 }
 
-async fn ca_status(State(shared): State<ApiState>, read: Read) -> ApiResult<Json<ItemResponse<CaStatus>>> {
+async fn ca_status(shared: ApiState, read: Read) -> ApiResult<Json<ItemResponse<CaStatus>>> {
     rights::check_cluster_read(&read.caller)?;
     Ok(Json(ItemResponse::from_one(shared.backends.ca.ca_status(&read).await?)))
 }
 
-async fn rotate_ca(State(shared): State<ApiState>, write: Write) -> ApiResult<Json<CaStatus>> {
+async fn rotate_ca(shared: ApiState, write: Write) -> ApiResult<Json<CaStatus>> {
     rights::require_operator(&write.caller)?;
     Ok(Json(shared.backends.ca.rotate_ca(&write).await?))
 }
 
-async fn retire_ca(
-    State(shared): State<ApiState>,
-    write: Write,
-    JsonBody(request): JsonBody<RetireCa>,
-) -> ApiResult<Json<CaStatus>> {
+async fn retire_ca(shared: ApiState, write: Write, JsonBody(request): JsonBody<RetireCa>) -> ApiResult<Json<CaStatus>> {
     rights::require_operator(&write.caller)?;
     let parse = |text: &str| text.parse().map_err(|_| Failure::invalid("fingerprint", text, "64 hexadecimal digits"));
     let expected = request.fingerprint.as_deref().map(parse).transpose()?;

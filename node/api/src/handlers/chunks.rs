@@ -1,7 +1,6 @@
 //! Chunked uploads. Clients send each chunk of large content once; projects, apps and images refer to chunks by digest.
 
 use axum::body::Body;
-use axum::extract::State;
 use axum::http::StatusCode;
 use fabric::Digest;
 
@@ -20,7 +19,7 @@ pub(crate) fn routes() -> Vec<Route> {
 }
 
 async fn list_missing(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(tenant): PathParams<String>,
     BulkBody(request): BulkBody<Chunks>,
@@ -31,7 +30,7 @@ async fn list_missing(
 }
 
 async fn put(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     body: Body,
@@ -50,7 +49,7 @@ async fn put(
 }
 
 async fn import(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     BulkBody(request): BulkBody<Chunks>,

@@ -1,6 +1,5 @@
 //! Endpoints for health probes, version, status, metrics, stopping or removing this node, join tokens and operations.
 
-use axum::extract::State;
 use axum::http::HeaderName;
 use axum::http::header::CONTENT_TYPE;
 use fabric::limits::{ABSENCE_MAX, OPERATIONS_MAX};
@@ -39,15 +38,12 @@ async fn healthz() -> &'static str {
     "ok\n"
 }
 
-async fn readyz(State(shared): State<ApiState>) -> ApiResult<&'static str> {
+async fn readyz(shared: ApiState) -> ApiResult<&'static str> {
     shared.backends.status.ready().await?;
     Ok("ready\n")
 }
 
-async fn metrics_text(
-    State(shared): State<ApiState>,
-    read: Read,
-) -> ApiResult<([(HeaderName, &'static str); 1], String)> {
+async fn metrics_text(shared: ApiState, read: Read) -> ApiResult<([(HeaderName, &'static str); 1], String)> {
     rights::check_cluster_read(&read.caller)?;
     let mut node_metrics = shared.backends.status.metrics().await?;
     shared.backends.budgets.encode_metrics(&mut node_metrics);
@@ -59,7 +55,7 @@ async fn version(_: Params<ops::GetVersion>) -> Json<Version> {
     Json(Version::current())
 }
 
-async fn status(State(shared): State<ApiState>, read: Read, params: Params<ops::GetStatus>) -> ApiResult<Json<Status>> {
+async fn status(shared: ApiState, read: Read, params: Params<ops::GetStatus>) -> ApiResult<Json<Status>> {
     let backends = &shared.backends;
     let tolerance = params.get::<u32>(ops::GetStatusQuery::WAIT_TOLERANCE, "a number of voters")?;
     let wait_healthy =
@@ -78,11 +74,7 @@ async fn status(State(shared): State<ApiState>, read: Read, params: Params<ops::
     }
 }
 
-async fn stop(
-    State(shared): State<ApiState>,
-    write: Write,
-    JsonBody(stop): JsonBody<StopNode>,
-) -> ApiResult<axum::http::StatusCode> {
+async fn stop(shared: ApiState, write: Write, JsonBody(stop): JsonBody<StopNode>) -> ApiResult<axum::http::StatusCode> {
     rights::check_daemon_access(&write.caller)?;
     if stop.absence_ms > ABSENCE_MAX.as_millis() as u64 {
         return Err(Failure::invalid("absence_ms", stop.absence_ms, "at most one hour").into());
@@ -93,23 +85,19 @@ async fn stop(
     Ok(axum::http::StatusCode::ACCEPTED)
 }
 
-async fn leave(
-    State(shared): State<ApiState>,
-    write: Write,
-    JsonBody(leave): JsonBody<LeaveCluster>,
-) -> ApiResult<Accepted> {
+async fn leave(shared: ApiState, write: Write, JsonBody(leave): JsonBody<LeaveCluster>) -> ApiResult<Accepted> {
     rights::check_daemon_access(&write.caller)?;
     Ok(Accepted(shared.backends.migration.leave(&write, leave).await?.into()))
 }
 
-async fn list_tokens(State(shared): State<ApiState>, read: Read, query: Query) -> ApiResult<Json<List<Token>>> {
+async fn list_tokens(shared: ApiState, read: Read, query: Query) -> ApiResult<Json<List<Token>>> {
     rights::require_operator(&read.caller)?;
     let page = shared.backends.cluster.list_tokens(&read, &query).await?;
     Ok(Json(List::from_page(page, |token| token.id.to_string())))
 }
 
 async fn create_token(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     JsonBody(token): JsonBody<CreateToken>,
 ) -> ApiResult<(axum::http::StatusCode, Json<NewTokenResponse>)> {
@@ -120,7 +108,7 @@ async fn create_token(
 }
 
 async fn revoke_token(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(id): PathParams<String>,
 ) -> ApiResult<axum::http::StatusCode> {
@@ -145,7 +133,7 @@ fn check_visible(shared: &ApiState, caller: &Caller, view: &OperationView) -> Re
     }
 }
 
-async fn list_operations(State(shared): State<ApiState>, read: Read, query: Query) -> ApiResult<Json<List<Operation>>> {
+async fn list_operations(shared: ApiState, read: Read, query: Query) -> ApiResult<Json<List<Operation>>> {
     // Fetch all operations, so that pagination applies after filtering by permission.
     let all = Query { limit: OPERATIONS_MAX, ..query.clone() };
     let mut page = shared.backends.operation.list_operations(&all).await?;
@@ -156,7 +144,7 @@ async fn list_operations(State(shared): State<ApiState>, read: Read, query: Quer
 }
 
 async fn operation(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     params: Params<ops::GetOperation>,
     PathParams(id): PathParams<String>,
@@ -179,11 +167,7 @@ async fn operation(
     }
 }
 
-async fn cancel_operation(
-    State(shared): State<ApiState>,
-    write: Write,
-    PathParams(id): PathParams<String>,
-) -> ApiResult<Accepted> {
+async fn cancel_operation(shared: ApiState, write: Write, PathParams(id): PathParams<String>) -> ApiResult<Accepted> {
     let id = parse_operation_id(&id)?;
     let view = shared.backends.operation.operation(id).await?;
     check_visible(&shared, &write.caller, &view)?;

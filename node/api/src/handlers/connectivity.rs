@@ -1,6 +1,5 @@
 //! VPN clients, floating addresses and routes of networks.
 
-use axum::extract::State;
 use axum::http::StatusCode;
 
 use super::{ApiState, ResourcePath};
@@ -26,7 +25,7 @@ pub(crate) fn routes() -> Vec<Route> {
 }
 
 async fn list_clients(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
@@ -37,7 +36,7 @@ async fn list_clients(
 }
 
 async fn create_client(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(tenant): PathParams<String>,
     JsonBody(client): JsonBody<CreateVpnClient>,
@@ -48,7 +47,7 @@ async fn create_client(
 }
 
 async fn delete_client(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<StatusCode> {
@@ -58,7 +57,7 @@ async fn delete_client(
 }
 
 async fn put_floating(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(floating): JsonBody<PutFloating>,
@@ -68,7 +67,7 @@ async fn put_floating(
 }
 
 async fn delete_floating(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<StatusCode> {
@@ -78,7 +77,7 @@ async fn delete_floating(
 }
 
 async fn set_routes(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(routes): JsonBody<SetRoutes>,

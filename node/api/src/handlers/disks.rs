@@ -1,7 +1,6 @@
 //! Endpoints for quarantined disks. The backend checks tenant permissions, because a disk's tenant is not known until
 //! the disk is looked up.
 
-use axum::extract::State;
 use axum::http::StatusCode;
 use fabric::model::Name;
 
@@ -12,6 +11,7 @@ use crate::ops;
 use crate::respond::{Accepted, ApiResult, Json, WithEtag};
 use crate::rights;
 use crate::route::{Route, bind};
+use crate::types::{Disk, List, Machine, RestoreDisk, parse_name};
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
@@ -21,12 +21,9 @@ pub(crate) fn routes() -> Vec<Route> {
         bind(ops::AbandonDisk, abandon),
     ]
 }
-#[cfg(test)]
-use crate::types::Operation;
-use crate::types::{Disk, List, Machine, RestoreDisk, parse_name};
 
 async fn list(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     query: Query,
     params: Params<ops::ListDisks>,
@@ -38,7 +35,7 @@ async fn list(
 }
 
 async fn restore(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(id): PathParams<String>,
     JsonBody(request): JsonBody<RestoreDisk>,
@@ -48,18 +45,14 @@ async fn restore(
     Ok(Accepted(shared.backends.disk.restore_disk(&write, &id, to.as_ref()).await?.into()))
 }
 
-async fn delete(
-    State(shared): State<ApiState>,
-    write: Write,
-    PathParams(id): PathParams<String>,
-) -> ApiResult<StatusCode> {
+async fn delete(shared: ApiState, write: Write, PathParams(id): PathParams<String>) -> ApiResult<StatusCode> {
     rights::require_operator_or_tenant(&write.caller)?;
     shared.backends.disk.delete_disk(&write, &id).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn abandon(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<WithEtag<Machine>> {
@@ -76,6 +69,7 @@ mod tests {
     use super::*;
     use crate::failure::Class;
     use crate::fake::{TENANT_TOKEN, TestServer};
+    use crate::types::Operation;
 
     #[tokio::test]
     async fn a_disk_is_listed_restored_and_deleted() {

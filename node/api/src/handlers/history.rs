@@ -1,6 +1,5 @@
 //! Resource usage history of machines.
 
-use axum::extract::State;
 use fabric::{Clock, KernelClock};
 
 use super::{ApiState, ResourcePath};
@@ -36,17 +35,13 @@ async fn query_history(
     Ok(Json(shared.backends.history.history(read, &scope, from_ms).await?))
 }
 
-async fn for_cluster(
-    State(shared): State<ApiState>,
-    read: Read,
-    params: Params<ops::GetClusterHistory>,
-) -> ApiResult<Json<History>> {
+async fn for_cluster(shared: ApiState, read: Read, params: Params<ops::GetClusterHistory>) -> ApiResult<Json<History>> {
     rights::require_operator(&read.caller)?;
     Ok(query_history(&shared, &read, &params, HistoryScope::Cluster).await?)
 }
 
 async fn for_node(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     params: Params<ops::GetNodeHistory>,
     PathParams(node): PathParams<String>,
@@ -57,7 +52,7 @@ async fn for_node(
 }
 
 async fn for_tenant(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     params: Params<ops::GetTenantHistory>,
     PathParams(tenant): PathParams<String>,
@@ -67,7 +62,7 @@ async fn for_tenant(
 }
 
 async fn for_service(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     params: Params<ops::GetServiceHistory>,
     PathParams(path): PathParams<ResourcePath>,
@@ -77,7 +72,7 @@ async fn for_service(
 }
 
 async fn for_machine(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     params: Params<ops::GetMachineHistory>,
     PathParams(path): PathParams<ResourcePath>,

@@ -7,7 +7,6 @@ use std::pin::pin;
 use std::time::Duration;
 
 use axum::body::{Body, BodyDataStream, Bytes};
-use axum::extract::State;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
@@ -60,7 +59,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const BUFFERED_CHUNKS: usize = 16;
 
 async fn list(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     query: Query,
     params: Params<ops::ListImages>,
@@ -73,7 +72,7 @@ async fn list(
 }
 
 async fn create(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(tenant): PathParams<String>,
     JsonBody(image): JsonBody<CreateImage>,
@@ -106,7 +105,7 @@ fn with_node_name(mut failure: Failure, node: &Name) -> Failure {
 }
 
 async fn inspect(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<WithEtag<ItemResponse<InspectedImage>>> {
@@ -115,18 +114,14 @@ async fn inspect(
     Ok(WithEtag::ok(one.item.image.revision, ItemResponse::from_one(one)))
 }
 
-async fn delete(
-    State(shared): State<ApiState>,
-    write: Write,
-    PathParams(path): PathParams<ResourcePath>,
-) -> ApiResult<StatusCode> {
+async fn delete(shared: ApiState, write: Write, PathParams(path): PathParams<ResourcePath>) -> ApiResult<StatusCode> {
     let (tenant, name) = shared.authorize_resource(&write.caller, "image", &path)?;
     shared.backends.image.delete_image(&write, &tenant, &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn prune(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(tenant): PathParams<String>,
     JsonBody(request): JsonBody<PruneImages>,
@@ -136,7 +131,7 @@ async fn prune(
 }
 
 async fn list_logins(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
@@ -147,7 +142,7 @@ async fn list_logins(
 }
 
 async fn set_login(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(login): JsonBody<SetRegistryLogin>,
@@ -158,7 +153,7 @@ async fn set_login(
 }
 
 async fn delete_login(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<StatusCode> {
@@ -168,7 +163,7 @@ async fn delete_login(
 }
 
 async fn pull(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(pull): JsonBody<PullImage>,
@@ -178,7 +173,7 @@ async fn pull(
 }
 
 async fn check(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(check): JsonBody<CheckImage>,
@@ -188,7 +183,7 @@ async fn check(
 }
 
 async fn prefetch(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<PrefetchImage>,
@@ -198,11 +193,7 @@ async fn prefetch(
     Ok(Accepted(shared.backends.image.prefetch_image(&write, &tenant, &name, request.nodes).await?.into()))
 }
 
-async fn export(
-    State(shared): State<ApiState>,
-    read: Read,
-    PathParams(path): PathParams<ResourcePath>,
-) -> ApiResult<Response> {
+async fn export(shared: ApiState, read: Read, PathParams(path): PathParams<ResourcePath>) -> ApiResult<Response> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "image", &path)?;
     let slot = shared.stream_slot(&read.caller)?;
     let archive = shared.backends.image.export_image(&read, &tenant, &name).await?;
@@ -227,7 +218,7 @@ pub(super) fn stream_while_authorized(
 }
 
 async fn import(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::ImportImage>,
     PathParams(tenant): PathParams<String>,

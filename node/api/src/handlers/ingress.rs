@@ -1,6 +1,5 @@
 //! Tenant domains and their certificates.
 
-use axum::extract::State;
 use axum::http::StatusCode;
 
 use super::{ApiState, ResourcePath};
@@ -26,7 +25,7 @@ pub(crate) fn routes() -> Vec<Route> {
 }
 
 async fn list(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
@@ -37,7 +36,7 @@ async fn list(
 }
 
 async fn list_certificates(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
@@ -48,7 +47,7 @@ async fn list_certificates(
 }
 
 async fn put_certificate(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams((tenant, domain)): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<PutCertificate>,
@@ -59,7 +58,7 @@ async fn put_certificate(
 }
 
 async fn delete_certificate(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams((tenant, domain)): PathParams<ResourcePath>,
 ) -> ApiResult<StatusCode> {
@@ -69,7 +68,7 @@ async fn delete_certificate(
 }
 
 async fn get_certificate(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     PathParams((tenant, domain)): PathParams<ResourcePath>,
 ) -> ApiResult<WithEtag<Certificate>> {
@@ -78,13 +77,13 @@ async fn get_certificate(
     Ok(WithEtag::ok(certificate.revision, certificate))
 }
 
-async fn get_acme_dns(State(shared): State<ApiState>, read: Read) -> ApiResult<Json<AcmeDnsZone>> {
+async fn get_acme_dns(shared: ApiState, read: Read) -> ApiResult<Json<AcmeDnsZone>> {
     rights::require_operator(&read.caller)?;
     Ok(Json(shared.backends.ingress.acme_dns(&read).await?))
 }
 
 async fn set_acme_dns(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     JsonBody(zone): JsonBody<AcmeDnsZone>,
 ) -> ApiResult<Json<AcmeDnsZone>> {
@@ -92,7 +91,7 @@ async fn set_acme_dns(
     Ok(Json(shared.backends.ingress.set_acme_dns(&write, zone).await?))
 }
 
-async fn delete_acme_dns(State(shared): State<ApiState>, write: Write) -> ApiResult<StatusCode> {
+async fn delete_acme_dns(shared: ApiState, write: Write) -> ApiResult<StatusCode> {
     rights::require_operator(&write.caller)?;
     shared.backends.ingress.delete_acme_dns(&write).await?;
     Ok(StatusCode::NO_CONTENT)

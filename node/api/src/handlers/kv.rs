@@ -1,7 +1,6 @@
 //! Access to the key-value stores of apps, for users and tools. Apps use a separate socket.
 
 use axum::body::Bytes;
-use axum::extract::State;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
@@ -48,7 +47,7 @@ async fn write_to_store(
 }
 
 async fn list(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     params: Params<ops::ListKeys>,
     PathParams(path): PathParams<ResourcePath>,
@@ -66,7 +65,7 @@ async fn list(
 }
 
 async fn get(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     params: Params<ops::GetKey>,
     PathParams(path): PathParams<ResourcePath>,
@@ -83,7 +82,7 @@ async fn get(
 }
 
 async fn put(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::PutKey>,
     PathParams(path): PathParams<ResourcePath>,
@@ -96,7 +95,7 @@ async fn put(
 }
 
 async fn delete(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::DeleteKey>,
     PathParams(path): PathParams<ResourcePath>,

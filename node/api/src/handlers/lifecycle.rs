@@ -1,6 +1,5 @@
 //! Stopping, starting and restarting services and projects.
 
-use axum::extract::State;
 use fabric::model::ServiceChange;
 
 use super::projects::change_project;
@@ -25,7 +24,7 @@ pub(crate) fn routes() -> Vec<Route> {
 }
 
 async fn restart_service(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::RestartService>,
     PathParams(path): PathParams<ResourcePath>,
@@ -36,7 +35,7 @@ async fn restart_service(
 }
 
 async fn stop_service(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::StopService>,
     PathParams(path): PathParams<ResourcePath>,
@@ -46,16 +45,15 @@ async fn stop_service(
 }
 
 async fn start_service(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<WithEtag<Service>> {
-    let change = ServiceChange::Start;
-    Ok(change_service(shared, write, path, change).await?)
+    Ok(change_service(shared, write, path, ServiceChange::Start).await?)
 }
 
 async fn restart_project(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::RestartProject>,
     PathParams(path): PathParams<ResourcePath>,
@@ -65,7 +63,7 @@ async fn restart_project(
 }
 
 async fn stop_project(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::StopProject>,
     PathParams(path): PathParams<ResourcePath>,
@@ -75,7 +73,7 @@ async fn stop_project(
 }
 
 async fn start_project(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::StartProject>,
     PathParams(path): PathParams<ResourcePath>,

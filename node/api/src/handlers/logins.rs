@@ -1,6 +1,5 @@
 //! OpenID Connect logins, and login-protected domains.
 
-use axum::extract::State;
 use axum::http::header::ORIGIN;
 use axum::http::{HeaderMap, StatusCode};
 use fabric::model::Domain;
@@ -45,12 +44,12 @@ fn check_redirect_uri(headers: &HeaderMap, redirect_uri: Option<&String>) -> Res
     }
 }
 
-async fn methods(State(shared): State<ApiState>) -> Json<LoginMethods> {
+async fn methods(shared: ApiState) -> Json<LoginMethods> {
     Json(LoginMethods { sso: shared.backends.login.has_sso() })
 }
 
 async fn begin(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     headers: HeaderMap,
     JsonBody(request): JsonBody<BeginLogin>,
 ) -> ApiResult<Json<PendingLogin>> {
@@ -59,7 +58,7 @@ async fn begin(
 }
 
 async fn finish(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     headers: HeaderMap,
     JsonBody(request): JsonBody<FinishLogin>,
 ) -> ApiResult<Json<LoginResult>> {
@@ -67,23 +66,23 @@ async fn finish(
     Ok(Json(shared.backends.login.finish_login(request).await?))
 }
 
-async fn get_sso(State(shared): State<ApiState>, read: Read) -> ApiResult<Json<Sso>> {
+async fn get_sso(shared: ApiState, read: Read) -> ApiResult<Json<Sso>> {
     rights::require_operator(&read.caller)?;
     Ok(Json(shared.backends.login.sso(&read).await?))
 }
 
-async fn set_sso(State(shared): State<ApiState>, write: Write, JsonBody(sso): JsonBody<Sso>) -> ApiResult<StatusCode> {
+async fn set_sso(shared: ApiState, write: Write, JsonBody(sso): JsonBody<Sso>) -> ApiResult<StatusCode> {
     rights::require_operator(&write.caller)?;
     Ok(shared.backends.login.set_sso(&write, Some(sso)).await.map(|()| StatusCode::NO_CONTENT)?)
 }
 
-async fn delete_sso(State(shared): State<ApiState>, write: Write) -> ApiResult<StatusCode> {
+async fn delete_sso(shared: ApiState, write: Write) -> ApiResult<StatusCode> {
     rights::require_operator(&write.caller)?;
     Ok(shared.backends.login.set_sso(&write, None).await.map(|()| StatusCode::NO_CONTENT)?)
 }
 
 async fn set_ingress_login(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams((tenant, domain)): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<SetIngressLogin>,

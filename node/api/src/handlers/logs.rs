@@ -1,7 +1,5 @@
 //! Endpoints for searching retained logs and configuring log retention.
 
-use axum::extract::State;
-
 use super::ApiState;
 use crate::backend::{LogSearch, Read, Write};
 use crate::extract::{JsonBody, Params, PathParams};
@@ -24,7 +22,7 @@ const LINE_LIMITS: [u32; 2] = [1_000, 10_000];
 const SEARCH_TEXT_BYTES_MAX: usize = 1_024;
 
 async fn search(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     params: Params<ops::SearchLogs>,
     PathParams(tenant): PathParams<String>,
@@ -49,7 +47,7 @@ async fn search(
 }
 
 async fn get_retention(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     PathParams(tenant): PathParams<String>,
 ) -> ApiResult<Json<LogRetention>> {
@@ -57,7 +55,7 @@ async fn get_retention(
 }
 
 async fn set_retention(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(tenant): PathParams<String>,
     JsonBody(update): JsonBody<UpdateLogRetention>,

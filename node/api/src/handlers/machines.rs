@@ -1,6 +1,5 @@
 //! Machine endpoints, except streams.
 
-use axum::extract::State;
 use axum::http::StatusCode;
 
 use fabric::model;
@@ -36,7 +35,7 @@ fn machine_response(view: MachineView) -> WithEtag<Machine> {
 }
 
 async fn list(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
@@ -48,7 +47,7 @@ async fn list(
 }
 
 async fn create(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(tenant): PathParams<String>,
     JsonBody(machine): JsonBody<CreateMachine>,
@@ -66,7 +65,7 @@ async fn create(
 }
 
 async fn inspect(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     params: Params<ops::GetMachine>,
     PathParams(path): PathParams<ResourcePath>,
@@ -107,7 +106,7 @@ async fn inspect(
 }
 
 async fn update(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(mut request): JsonBody<UpdateMachine>,
@@ -134,7 +133,7 @@ async fn set_desired(
 }
 
 async fn delete(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<WithEtag<Machine>> {
@@ -143,7 +142,7 @@ async fn delete(
 }
 
 async fn start(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<WithEtag<Machine>> {
@@ -151,7 +150,7 @@ async fn start(
 }
 
 async fn stop(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::StopMachine>,
     PathParams(path): PathParams<ResourcePath>,
@@ -164,7 +163,7 @@ async fn stop(
 }
 
 async fn restart(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<WithEtag<Machine>> {
@@ -173,7 +172,7 @@ async fn restart(
 }
 
 async fn move_machine(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<MoveMachine>,
@@ -194,7 +193,7 @@ async fn move_machine(
 }
 
 async fn cancel_move(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<WithEtag<Machine>> {

@@ -1,6 +1,5 @@
 //! Tenant networks and firewall rules.
 
-use axum::extract::State;
 use axum::http::StatusCode;
 use fabric::model::FirewallProtocol;
 
@@ -26,7 +25,7 @@ pub(crate) fn routes() -> Vec<Route> {
 }
 
 async fn list(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
@@ -37,7 +36,7 @@ async fn list(
 }
 
 async fn create(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(tenant): PathParams<String>,
     JsonBody(network): JsonBody<CreateNetwork>,
@@ -48,7 +47,7 @@ async fn create(
 }
 
 async fn inspect(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<WithEtag<ItemResponse<Network>>> {
@@ -58,7 +57,7 @@ async fn inspect(
 }
 
 async fn trace(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     params: Params<ops::TraceMachine>,
     PathParams(path): PathParams<ResourcePath>,
@@ -81,18 +80,14 @@ async fn trace(
     Ok(Json(shared.backends.network.trace(&read, &tenant, &name, &to, TraceProbe { protocol, port }).await?.into()))
 }
 
-async fn delete(
-    State(shared): State<ApiState>,
-    write: Write,
-    PathParams(path): PathParams<ResourcePath>,
-) -> ApiResult<StatusCode> {
+async fn delete(shared: ApiState, write: Write, PathParams(path): PathParams<ResourcePath>) -> ApiResult<StatusCode> {
     let (tenant, name) = shared.authorize_resource(&write.caller, "network", &path)?;
     shared.backends.network.delete_network(&write, &tenant, &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn set_firewall(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(firewall): JsonBody<Firewall>,
@@ -104,7 +99,7 @@ async fn set_firewall(
 }
 
 async fn set_machine_firewall(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(firewall): JsonBody<Firewall>,

@@ -1,6 +1,5 @@
 //! Nodes.
 
-use axum::extract::State;
 use fabric::limits::BALANCE_AFTER_MS;
 
 use super::ApiState;
@@ -29,14 +28,14 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn list(State(shared): State<ApiState>, read: Read, query: Query) -> ApiResult<Json<List<Node>>> {
+async fn list(shared: ApiState, read: Read, query: Query) -> ApiResult<Json<List<Node>>> {
     rights::check_cluster_read(&read.caller)?;
     let page = shared.backends.cluster.list_nodes(&read, &query).await?;
     Ok(Json(List::from_page(page, |view| view.record.name.to_string())))
 }
 
 async fn inspect(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     PathParams(node): PathParams<String>,
 ) -> ApiResult<WithEtag<ItemResponse<Node>>> {
@@ -46,7 +45,7 @@ async fn inspect(
 }
 
 async fn update(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(node): PathParams<String>,
     JsonBody(update): JsonBody<UpdateNode>,
@@ -56,7 +55,7 @@ async fn update(
     Ok(WithEtag::ok(one.item.record.revision, ItemResponse::from_one(one)))
 }
 
-async fn relocate(State(shared): State<ApiState>, write: Write, params: Params<ops::Relocate>) -> ApiResult<Accepted> {
+async fn relocate(shared: ApiState, write: Write, params: Params<ops::Relocate>) -> ApiResult<Accepted> {
     rights::require_operator(&write.caller)?;
     let node: Option<String> = params.get(ops::RelocateQuery::NODE, "a name or id")?;
     Ok(Accepted(shared.backends.node_admin.relocate(&write, node.as_deref()).await?.into()))
@@ -74,7 +73,7 @@ async fn set_cordon(
 }
 
 async fn cordon(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(node): PathParams<String>,
 ) -> ApiResult<WithEtag<ItemResponse<Node>>> {
@@ -82,7 +81,7 @@ async fn cordon(
 }
 
 async fn uncordon(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(node): PathParams<String>,
 ) -> ApiResult<WithEtag<ItemResponse<Node>>> {
@@ -90,7 +89,7 @@ async fn uncordon(
 }
 
 async fn drain(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(node): PathParams<String>,
     JsonBody(options): JsonBody<Option<DrainNode>>,
@@ -101,13 +100,13 @@ async fn drain(
     Ok(Accepted(shared.backends.migration.drain(&write, &node, options).await?.into()))
 }
 
-async fn balance(State(shared): State<ApiState>, write: Write) -> ApiResult<Accepted> {
+async fn balance(shared: ApiState, write: Write) -> ApiResult<Accepted> {
     rights::require_operator(&write.caller)?;
     Ok(Accepted(shared.backends.migration.balance(&write).await?.into()))
 }
 
 async fn set_auto_balance(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     JsonBody(request): JsonBody<BalanceNodes>,
 ) -> ApiResult<Json<BalanceNodes>> {
@@ -122,7 +121,7 @@ async fn set_auto_balance(
 }
 
 async fn remove(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::RemoveNode>,
     PathParams(node): PathParams<String>,
@@ -135,7 +134,7 @@ async fn remove(
 }
 
 async fn set_role(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(node): PathParams<String>,
     JsonBody(request): JsonBody<SetNodeRole>,

@@ -1,7 +1,6 @@
 //! Endpoints for compose projects. A change runs as a background operation, which makes further API calls with the
 //! original caller's permissions.
 
-use axum::extract::State;
 use axum::response::Response;
 
 use super::{ApiState, ResourcePath};
@@ -26,7 +25,7 @@ pub(crate) fn routes() -> Vec<Route> {
 }
 
 async fn list(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
@@ -37,7 +36,7 @@ async fn list(
 }
 
 async fn inspect(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<WithEtag<ItemResponse<Project>>> {
@@ -47,7 +46,7 @@ async fn inspect(
 }
 
 async fn version_file(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     PathParams((tenant, name, version)): PathParams<(String, String, String)>,
 ) -> ApiResult<Json<ProjectVersionFile>> {
@@ -75,7 +74,7 @@ pub(super) async fn change_project(
 }
 
 async fn put(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::PutProject>,
     PathParams(path): PathParams<ResourcePath>,
@@ -85,7 +84,7 @@ async fn put(
 }
 
 async fn roll_back(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::RollBackProject>,
     PathParams(path): PathParams<ResourcePath>,
@@ -95,7 +94,7 @@ async fn roll_back(
 }
 
 async fn down(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::DownProject>,
     PathParams(path): PathParams<ResourcePath>,
@@ -105,7 +104,7 @@ async fn down(
 }
 
 async fn delete(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::DeleteProject>,
     PathParams(path): PathParams<ResourcePath>,
@@ -114,7 +113,7 @@ async fn delete(
 }
 
 async fn logs(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     params: Params<ops::GetProjectLogs>,
     PathParams(path): PathParams<ResourcePath>,

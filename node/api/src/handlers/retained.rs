@@ -1,7 +1,6 @@
 //! Endpoints for retained volumes: data that nodes keep for a while after a volume is deleted or replaced. The backend
 //! checks tenant permissions, because the tenant is not known until the data is looked up.
 
-use axum::extract::State;
 use axum::http::StatusCode;
 use fabric::model::Name;
 
@@ -12,6 +11,7 @@ use crate::ops;
 use crate::respond::{Accepted, ApiResult, Json};
 use crate::rights;
 use crate::route::{Route, bind};
+use crate::types::{AdoptVolumes, AdoptedVolumes, List, MoveVolume, RestoreRetainedVolume, RetainedVolume, parse_name};
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
@@ -22,12 +22,9 @@ pub(crate) fn routes() -> Vec<Route> {
         bind(ops::MoveVolume, move_volume),
     ]
 }
-#[cfg(test)]
-use crate::types::Operation;
-use crate::types::{AdoptVolumes, AdoptedVolumes, List, MoveVolume, RestoreRetainedVolume, RetainedVolume, parse_name};
 
 async fn list(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     query: Query,
     params: Params<ops::ListRetainedVolumes>,
@@ -39,7 +36,7 @@ async fn list(
 }
 
 async fn adopt(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     JsonBody(request): JsonBody<AdoptVolumes>,
 ) -> ApiResult<Json<AdoptedVolumes>> {
@@ -49,7 +46,7 @@ async fn adopt(
 }
 
 async fn restore(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(id): PathParams<String>,
     JsonBody(request): JsonBody<RestoreRetainedVolume>,
@@ -59,18 +56,14 @@ async fn restore(
     Ok(Accepted(shared.backends.retained.restore_retained(&write, &id, to.as_ref()).await?.into()))
 }
 
-async fn delete(
-    State(shared): State<ApiState>,
-    write: Write,
-    PathParams(id): PathParams<String>,
-) -> ApiResult<StatusCode> {
+async fn delete(shared: ApiState, write: Write, PathParams(id): PathParams<String>) -> ApiResult<StatusCode> {
     rights::require_operator_or_tenant(&write.caller)?;
     shared.backends.retained.delete_retained(&write, &id).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn move_volume(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<MoveVolume>,
@@ -88,6 +81,7 @@ mod tests {
     use super::*;
     use crate::failure::Class;
     use crate::fake::{TENANT_TOKEN, TestServer};
+    use crate::types::Operation;
 
     #[tokio::test]
     async fn retained_volume_is_listed_restored_and_deleted() {

@@ -1,6 +1,5 @@
 //! Secrets of tenants.
 
-use axum::extract::State;
 use axum::http::StatusCode;
 
 use super::{ApiState, ResourcePath};
@@ -23,7 +22,7 @@ pub(crate) fn routes() -> Vec<Route> {
 }
 
 async fn list(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
@@ -34,7 +33,7 @@ async fn list(
 }
 
 async fn inspect(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<WithEtag<ItemResponse<Secret>>> {
@@ -44,7 +43,7 @@ async fn inspect(
 }
 
 async fn set(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<SetSecret>,
@@ -54,17 +53,13 @@ async fn set(
     Ok(WithEtag::ok(secret.revision, secret))
 }
 
-async fn delete(
-    State(shared): State<ApiState>,
-    write: Write,
-    PathParams(path): PathParams<ResourcePath>,
-) -> ApiResult<StatusCode> {
+async fn delete(shared: ApiState, write: Write, PathParams(path): PathParams<ResourcePath>) -> ApiResult<StatusCode> {
     let (tenant, name) = shared.authorize_resource(&write.caller, "secret", &path)?;
     shared.backends.secret.delete_secret(&write, &tenant, &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn rotate(State(shared): State<ApiState>, write: Write) -> ApiResult<Json<RotatedSecrets>> {
+async fn rotate(shared: ApiState, write: Write) -> ApiResult<Json<RotatedSecrets>> {
     rights::require_operator(&write.caller)?;
     Ok(Json(shared.backends.secret.rotate_secrets(&write).await?))
 }

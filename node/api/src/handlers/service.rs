@@ -1,6 +1,5 @@
 //! Services and jobs.
 
-use axum::extract::State;
 use axum::http::StatusCode;
 
 use fabric::model::{self, Name, ServiceChange, ServiceSpecUpdate};
@@ -32,7 +31,7 @@ pub(crate) fn routes() -> Vec<Route> {
 }
 
 async fn list(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
@@ -43,7 +42,7 @@ async fn list(
 }
 
 async fn create(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(tenant): PathParams<String>,
     JsonBody(service): JsonBody<CreateService>,
@@ -58,7 +57,7 @@ async fn create(
 }
 
 pub(crate) async fn inspect(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     params: Params<ops::GetService>,
     PathParams(path): PathParams<ResourcePath>,
@@ -138,7 +137,7 @@ pub(crate) fn pending_reason(service: &Service) -> Result<Option<String>> {
 }
 
 pub(crate) async fn update(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<UpdateService>,
@@ -191,7 +190,7 @@ pub(super) async fn change_service(
 }
 
 async fn roll_back(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<RollBackService>,
@@ -228,7 +227,7 @@ async fn try_roll_back(
 }
 
 async fn resume(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<WithEtag<Service>> {
@@ -236,7 +235,7 @@ async fn resume(
 }
 
 async fn rotate_token(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<WithEtag<Service>> {
@@ -244,18 +243,14 @@ async fn rotate_token(
 }
 
 async fn run(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<WithEtag<Service>> {
     Ok(change_service(shared, write, path, ServiceChange::Run).await?)
 }
 
-async fn delete(
-    State(shared): State<ApiState>,
-    write: Write,
-    PathParams(path): PathParams<ResourcePath>,
-) -> ApiResult<StatusCode> {
+async fn delete(shared: ApiState, write: Write, PathParams(path): PathParams<ResourcePath>) -> ApiResult<StatusCode> {
     let (tenant, name) = shared.authorize_resource(&write.caller, "service", &path)?;
     shared.backends.service.delete_service(&write, &tenant, &name).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -1,7 +1,6 @@
 //! Starts and ends browser sessions.
 
 use axum::Extension;
-use axum::extract::State;
 use axum::http::HeaderName;
 use axum::http::header::{CACHE_CONTROL, ORIGIN, SET_COOKIE};
 use axum::http::{HeaderMap, StatusCode};
@@ -41,7 +40,7 @@ fn session_holder_key(shared: &ApiState, caller: &Caller) -> Result<String> {
 }
 
 async fn create_code(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     Extension(credential): Extension<Credential>,
 ) -> ApiResult<Json<SessionCode>> {
@@ -51,7 +50,7 @@ async fn create_code(
 }
 
 async fn begin(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     Extension(credential): Extension<Credential>,
     headers: HeaderMap,
@@ -63,6 +62,6 @@ async fn begin(
     Ok(([(SET_COOKIE, cookie), (CACHE_CONTROL, "no-store".to_owned())], Json(session)))
 }
 
-async fn end(State(shared): State<ApiState>, read: Read) -> ([(HeaderName, String); 1], StatusCode) {
+async fn end(shared: ApiState, read: Read) -> ([(HeaderName, String); 1], StatusCode) {
     ([(SET_COOKIE, shared.sessions.end(read.caller.session))], StatusCode::NO_CONTENT)
 }

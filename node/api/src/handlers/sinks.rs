@@ -1,6 +1,5 @@
 //! Sinks and alarms, of the cluster and of tenants.
 
-use axum::extract::State;
 use axum::http::StatusCode;
 
 use super::ApiState;
@@ -24,7 +23,7 @@ pub(crate) fn routes() -> Vec<Route> {
 }
 
 async fn list(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     query: Query,
     params: Params<ops::ListSinks>,
@@ -35,7 +34,7 @@ async fn list(
 }
 
 async fn put(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::PutSink>,
     PathParams(name): PathParams<String>,
@@ -46,7 +45,7 @@ async fn put(
 }
 
 async fn test(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::TestSink>,
     PathParams(name): PathParams<String>,
@@ -56,7 +55,7 @@ async fn test(
 }
 
 async fn delete(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::DeleteSink>,
     PathParams(name): PathParams<String>,
@@ -66,17 +65,13 @@ async fn delete(
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn alarms(
-    State(shared): State<ApiState>,
-    read: Read,
-    params: Params<ops::ListAlerts>,
-) -> ApiResult<Json<Alarms>> {
+async fn alarms(shared: ApiState, read: Read, params: Params<ops::ListAlerts>) -> ApiResult<Json<Alarms>> {
     let tenant = shared.tenant_scope(&read.caller, &params)?;
     Ok(Json(shared.backends.sink.alarms(&read, tenant.as_ref()).await?))
 }
 
 async fn mute(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::MuteAlerts>,
     JsonBody(mute): JsonBody<MuteAlarms>,
@@ -87,7 +82,7 @@ async fn mute(
 }
 
 async fn acknowledge(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::AcknowledgeAlert>,
     JsonBody(alert): JsonBody<AcknowledgeAlert>,

@@ -1,6 +1,5 @@
 //! Endpoints for linked sites. [`crate::site_proxy`] forwards requests to them.
 
-use axum::extract::State;
 use axum::http::StatusCode;
 
 use super::{ApiState, ResourcePath};
@@ -37,13 +36,13 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn list(State(shared): State<ApiState>, read: Read, query: Query) -> ApiResult<Json<List<Site>>> {
+async fn list(shared: ApiState, read: Read, query: Query) -> ApiResult<Json<List<Site>>> {
     rights::require_operator_or_tenant(&read.caller)?;
     Ok(Json(List::from_page(shared.backends.site.list_sites(&read, &query).await?, |site| site.name.clone())))
 }
 
 async fn inspect(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     PathParams(site): PathParams<String>,
 ) -> ApiResult<WithEtag<ItemResponse<Site>>> {
@@ -53,7 +52,7 @@ async fn inspect(
 }
 
 async fn invite(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(site): PathParams<String>,
     JsonBody(request): JsonBody<InviteSite>,
@@ -63,7 +62,7 @@ async fn invite(
 }
 
 async fn link(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(site): PathParams<String>,
     JsonBody(request): JsonBody<LinkSite>,
@@ -74,7 +73,7 @@ async fn link(
 }
 
 async fn update(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(site): PathParams<String>,
     JsonBody(request): JsonBody<UpdateSite>,
@@ -85,7 +84,7 @@ async fn update(
 }
 
 async fn unlink(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::UnlinkSite>,
     PathParams(site): PathParams<String>,
@@ -104,7 +103,7 @@ fn parse_kind(text: &str) -> Result<SiteDeploymentKind, Failure> {
 }
 
 async fn list_deployments(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
@@ -115,7 +114,7 @@ async fn list_deployments(
 }
 
 async fn inspect_deployment(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     PathParams((tenant, kind, name)): PathParams<(String, String, String)>,
 ) -> ApiResult<Json<ItemResponse<SiteDeployment>>> {
@@ -125,7 +124,7 @@ async fn inspect_deployment(
 }
 
 async fn put_deployment(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams((tenant, kind, name)): PathParams<(String, String, String)>,
     JsonBody(request): JsonBody<PutSiteDeployment>,
@@ -135,7 +134,7 @@ async fn put_deployment(
 }
 
 async fn domain_sites(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     PathParams((tenant, domain)): PathParams<ResourcePath>,
 ) -> ApiResult<Json<DomainSites>> {
@@ -144,7 +143,7 @@ async fn domain_sites(
 }
 
 async fn set_domain_sites(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams((tenant, domain)): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<DomainSites>,
@@ -154,7 +153,7 @@ async fn set_domain_sites(
 }
 
 async fn list_standbys(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
@@ -164,7 +163,7 @@ async fn list_standbys(
 }
 
 async fn inspect_standby(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<Json<ItemResponse<Standby>>> {
@@ -173,7 +172,7 @@ async fn inspect_standby(
 }
 
 async fn put_standby(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<PutStandby>,
@@ -183,7 +182,7 @@ async fn put_standby(
 }
 
 async fn promote_standby(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<PromoteStandby>,
@@ -193,7 +192,7 @@ async fn promote_standby(
 }
 
 async fn delete_standby(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::DeleteStandby>,
     PathParams(path): PathParams<ResourcePath>,

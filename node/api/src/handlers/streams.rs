@@ -8,7 +8,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::body::{Body, Bytes};
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::header::{CONNECTION, CONTENT_TYPE, UPGRADE};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::sse::{Event as SseEvent, KeepAlive, Sse};
@@ -31,8 +31,7 @@ use crate::backends::Backends;
 use crate::extract::{JsonBody, Params, PathParams};
 use crate::failure::Failure;
 use crate::frames::UPGRADE_PROTOCOL;
-use crate::limits::MERGED_LOG_MACHINES_MAX;
-use crate::limits::{FORWARD_DRAIN_TIMEOUT, FORWARD_POLL_INTERVAL};
+use crate::limits::{FORWARD_DRAIN_TIMEOUT, FORWARD_POLL_INTERVAL, MERGED_LOG_MACHINES_MAX};
 use crate::ops;
 use crate::redact::{self, Redaction};
 use crate::respond::ApiResult;
@@ -54,7 +53,7 @@ pub(crate) fn routes() -> Vec<Route> {
 }
 
 async fn events(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     params: Params<ops::StreamEvents>,
     headers: HeaderMap,
@@ -131,7 +130,7 @@ fn with_node_name(cluster: &dyn ClusterBackend, mut event: Event) -> Event {
 }
 
 async fn logs(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     params: Params<ops::GetMachineLogs>,
     PathParams(path): PathParams<ResourcePath>,
@@ -143,7 +142,7 @@ async fn logs(
 }
 
 async fn service_logs(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     params: Params<ops::GetServiceLogs>,
     PathParams(path): PathParams<ResourcePath>,
@@ -348,7 +347,7 @@ async fn wait_for_hangup(client: OwnedFd, progressed: &AtomicBool) {
 }
 
 async fn exec(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
     mut request: Request,
@@ -362,7 +361,7 @@ async fn exec(
 }
 
 async fn console(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
     mut request: Request,
@@ -375,7 +374,7 @@ async fn console(
 }
 
 async fn copy(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
     mut request: Request,
@@ -389,7 +388,7 @@ async fn copy(
 }
 
 async fn forward(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     params: Params<ops::ForwardPort>,
     PathParams(path): PathParams<ResourcePath>,

@@ -1,7 +1,6 @@
 //! Domain ownership, dedicated nodes and the audit log.
 
 use axum::body::Body;
-use axum::extract::State;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
@@ -36,7 +35,7 @@ fn parse_host(text: &str) -> Result<String> {
 }
 
 async fn list_domains(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
@@ -48,7 +47,7 @@ async fn list_domains(
 }
 
 async fn claim(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<Json<OwnedDomain>> {
@@ -56,18 +55,14 @@ async fn claim(
     Ok(Json(shared.backends.tenant_policy.claim_domain(&write, &tenant, &parse_host(&path.1)?).await?))
 }
 
-async fn release(
-    State(shared): State<ApiState>,
-    write: Write,
-    PathParams(path): PathParams<ResourcePath>,
-) -> ApiResult<StatusCode> {
+async fn release(shared: ApiState, write: Write, PathParams(path): PathParams<ResourcePath>) -> ApiResult<StatusCode> {
     let tenant = shared.authorize_tenant(&write.caller, &path.0)?;
     shared.backends.tenant_policy.release_domain(&write, &tenant, &parse_host(&path.1)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn dedicate(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(node): PathParams<String>,
     JsonBody(request): JsonBody<DedicateNode>,
@@ -78,7 +73,7 @@ async fn dedicate(
     Ok(Json(Dedication { tenant: request.tenant, warnings }))
 }
 
-async fn export_audit(State(shared): State<ApiState>, read: Read) -> ApiResult<Response> {
+async fn export_audit(shared: ApiState, read: Read) -> ApiResult<Response> {
     rights::require_operator(&read.caller)?;
     let slot = shared.stream_slot(&read.caller)?;
     let lines = stream_while_authorized(shared.backends.audit.export_audit_log().await?, slot);
@@ -86,7 +81,7 @@ async fn export_audit(State(shared): State<ApiState>, read: Read) -> ApiResult<R
 }
 
 async fn list_denied(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     params: Params<ops::ListDeniedRequests>,
 ) -> ApiResult<Json<List<DeniedRequest>>> {

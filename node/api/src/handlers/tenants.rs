@@ -1,6 +1,5 @@
 //! Tenants.
 
-use axum::extract::State;
 use axum::http::StatusCode;
 use fabric::model::TenantRecord;
 
@@ -32,7 +31,7 @@ fn tenant_view(shared: &ApiState, record: TenantRecord) -> Tenant {
     }
 }
 
-async fn list(State(shared): State<ApiState>, read: Read, query: Query) -> ApiResult<Json<List<Tenant>>> {
+async fn list(shared: ApiState, read: Read, query: Query) -> ApiResult<Json<List<Tenant>>> {
     rights::require_operator_or_tenant(&read.caller)?;
     let page = shared.backends.tenant.list_tenants(&read, &query).await?;
     let items = page.items.iter().map(|record| tenant_view(&shared, record.clone())).collect();
@@ -41,7 +40,7 @@ async fn list(State(shared): State<ApiState>, read: Read, query: Query) -> ApiRe
 }
 
 async fn inspect(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     PathParams(tenant): PathParams<String>,
 ) -> ApiResult<WithEtag<ItemResponse<Tenant>>> {
@@ -54,7 +53,7 @@ async fn inspect(
 }
 
 async fn create(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     JsonBody(tenant): JsonBody<CreateTenant>,
 ) -> ApiResult<WithEtag<Tenant>> {
@@ -84,7 +83,7 @@ async fn create(
 }
 
 async fn update(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(tenant): PathParams<String>,
     JsonBody(update): JsonBody<UpdateTenant>,
@@ -102,20 +101,12 @@ async fn update(
     Ok(WithEtag::ok(record.revision, tenant_view(&shared, record)))
 }
 
-async fn purge(
-    State(shared): State<ApiState>,
-    write: Write,
-    PathParams(tenant): PathParams<String>,
-) -> ApiResult<Accepted> {
+async fn purge(shared: ApiState, write: Write, PathParams(tenant): PathParams<String>) -> ApiResult<Accepted> {
     let tenant = shared.authorize_tenant(&write.caller, &tenant)?;
     Ok(Accepted(shared.backends.tenant.purge_tenant(&write, &tenant).await?.into()))
 }
 
-async fn delete(
-    State(shared): State<ApiState>,
-    write: Write,
-    PathParams(tenant): PathParams<String>,
-) -> ApiResult<StatusCode> {
+async fn delete(shared: ApiState, write: Write, PathParams(tenant): PathParams<String>) -> ApiResult<StatusCode> {
     let tenant = shared.authorize_tenant(&write.caller, &tenant)?;
     shared.backends.tenant.delete_tenant(&write, &tenant).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -1,6 +1,6 @@
 //! `exec` and `console` for browsers, which can upgrade only to WebSocket.
 
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::http::header::{CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, UPGRADE};
 use axum::response::{IntoResponse, Response};
@@ -19,8 +19,7 @@ use super::{ApiState, ResourcePath, StreamSlot};
 use crate::backend::{Duplex, Read, Result};
 use crate::extract::{Params, PathParams};
 use crate::failure::Failure;
-use crate::frames::UPGRADE_PROTOCOL;
-use crate::frames::{ExecFrame, FRAME_PAYLOAD_BYTES_MAX};
+use crate::frames::{ExecFrame, FRAME_PAYLOAD_BYTES_MAX, UPGRADE_PROTOCOL};
 use crate::ops;
 use crate::redact::{self, Redaction};
 use crate::respond::ApiResult;
@@ -106,7 +105,7 @@ fn switch_protocols(
 }
 
 async fn exec_by_websocket(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     params: Params<ops::ExecByWebsocket>,
     PathParams(path): PathParams<ResourcePath>,
@@ -133,7 +132,7 @@ async fn exec_by_websocket(
 }
 
 async fn console_by_websocket(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
     mut request: Request,

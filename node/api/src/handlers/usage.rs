@@ -1,6 +1,5 @@
 //! Usage, prices and budgets.
 
-use axum::extract::State;
 use axum::http::StatusCode;
 use fabric::model::parse_month;
 
@@ -29,17 +28,13 @@ fn month_param(params: &Params<impl ops::Accepts<ops::MonthQuery>>) -> Result<Op
     params.get(ops::MonthQuery::MONTH, RULE)?.map(parse).transpose()
 }
 
-async fn report(
-    State(shared): State<ApiState>,
-    read: Read,
-    params: Params<ops::GetUsage>,
-) -> ApiResult<Json<UsageReport>> {
+async fn report(shared: ApiState, read: Read, params: Params<ops::GetUsage>) -> ApiResult<Json<UsageReport>> {
     let tenant = shared.tenant_scope(&read.caller, &params)?;
     Ok(Json(shared.backends.usage.usage(&read, tenant.as_ref(), month_param(&params)?).await?))
 }
 
 async fn set_prices(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::SetPrices>,
     JsonBody(prices): JsonBody<Prices>,
@@ -50,21 +45,18 @@ async fn set_prices(
 }
 
 async fn set_budget(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(tenant): PathParams<String>,
     JsonBody(budget): JsonBody<SetBudget>,
 ) -> ApiResult<Json<SetBudget>> {
-    shared
-        .backends
-        .usage
-        .set_budget(&write, &shared.authorize_tenant(&write.caller, &tenant)?, Some(budget.clone()))
-        .await?;
+    let tenant = shared.authorize_tenant(&write.caller, &tenant)?;
+    shared.backends.usage.set_budget(&write, &tenant, Some(budget.clone())).await?;
     Ok(Json(budget))
 }
 
 async fn delete_budget(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(tenant): PathParams<String>,
 ) -> ApiResult<StatusCode> {

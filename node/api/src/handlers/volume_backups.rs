@@ -1,8 +1,6 @@
 //! Endpoints for the backups in the target of a volume's schedule. Tenants may use them, because an operator chose the
 //! target.
 
-use axum::extract::State;
-
 use super::update::retry_on_conflict;
 use super::{ApiState, ResourcePath};
 use crate::backend::{Query, Read, Write};
@@ -24,7 +22,7 @@ pub(crate) fn routes() -> Vec<Route> {
 }
 
 async fn list_backups(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     query: Query,
     PathParams(path): PathParams<ResourcePath>,
@@ -36,7 +34,7 @@ async fn list_backups(
 }
 
 async fn create_backup(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<Accepted> {
@@ -45,7 +43,7 @@ async fn create_backup(
 }
 
 async fn restore_backup(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<RestoreBackup>,
@@ -55,7 +53,7 @@ async fn restore_backup(
 }
 
 async fn update_schedule(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(update): JsonBody<UpdateBackupSchedule>,

@@ -4,7 +4,6 @@
 //! can reach, and an import makes the node mount an uploaded file system.
 
 use axum::body::Body;
-use axum::extract::State;
 use axum::http::StatusCode;
 use fabric::model::check_volume;
 
@@ -41,7 +40,7 @@ pub(crate) fn routes() -> Vec<Route> {
 const CONTENT_BYTES_MAX: u64 = 16 << 40;
 
 async fn list(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     query: Query,
     PathParams(tenant): PathParams<String>,
@@ -52,7 +51,7 @@ async fn list(
 }
 
 async fn create(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(tenant): PathParams<String>,
     JsonBody(volume): JsonBody<CreateVolume>,
@@ -67,7 +66,7 @@ async fn create(
 }
 
 async fn inspect(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     read: Read,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<WithEtag<ItemResponse<Volume>>> {
@@ -77,7 +76,7 @@ async fn inspect(
 }
 
 async fn update(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(update): JsonBody<UpdateVolume>,
@@ -88,7 +87,7 @@ async fn update(
 }
 
 async fn restore(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<RestoreVolume>,
@@ -100,7 +99,7 @@ async fn restore(
 }
 
 async fn repair(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<RepairVolume>,
@@ -111,7 +110,7 @@ async fn repair(
 }
 
 async fn accept_loss(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
 ) -> ApiResult<WithEtag<Volume>> {
@@ -120,18 +119,14 @@ async fn accept_loss(
     Ok(WithEtag::ok(volume.revision, volume))
 }
 
-async fn delete(
-    State(shared): State<ApiState>,
-    write: Write,
-    PathParams(path): PathParams<ResourcePath>,
-) -> ApiResult<StatusCode> {
+async fn delete(shared: ApiState, write: Write, PathParams(path): PathParams<ResourcePath>) -> ApiResult<StatusCode> {
     let (tenant, name) = shared.authorize_resource(&write.caller, "volume", &path)?;
     shared.backends.volume.change_volume(&write, &tenant, &name, VolumeChange::Delete).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn back_up(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<BackUpVolume>,
@@ -142,7 +137,7 @@ async fn back_up(
 }
 
 async fn set_backup_schedule(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     PathParams(path): PathParams<ResourcePath>,
     JsonBody(request): JsonBody<ScheduleBackups>,
@@ -154,7 +149,7 @@ async fn set_backup_schedule(
 }
 
 async fn import(
-    State(shared): State<ApiState>,
+    shared: ApiState,
     write: Write,
     params: Params<ops::ImportVolume>,
     PathParams(path): PathParams<ResourcePath>,
