@@ -6,7 +6,6 @@ mod targets;
 
 use std::fs::File;
 use std::io::{self, BufReader, IsTerminal, Read, Write};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use age::secrecy::SecretString;
@@ -23,7 +22,7 @@ use smartnode_settings::error::{CliError, Exit};
 
 use self::targets::{BackupTargetArgs, RestoreTargetArgs};
 use super::daemon::RestoreFn;
-use super::files::{AtomicFile, file_error};
+use super::files::{AtomicFile, check_private, file_error};
 use super::flags::{Global, Output};
 use super::output;
 use super::progress::Progress;
@@ -206,10 +205,7 @@ fn read_passphrase_file(path: &Path, prompts: Prompts) -> Result<String, CliErro
         Ok((meta, line))
     });
     let (meta, line) = read.map_err(|error| file_error("read passphrase file", path, &error))?;
-    if meta.is_file() && meta.mode() & 0o077 != 0 {
-        let message = format!("passphrase file {} is accessible to other users", path.display());
-        return Err(CliError::new(Exit::Denied, message).hint(format!("chmod 600 {}", path.display())));
-    }
+    check_private("passphrase", path, &meta)?;
     Ok(line)
 }
 

@@ -164,7 +164,7 @@ pub(crate) async fn run(session: &mut Session, command: CertificateCommand) -> R
             let added = session
                 .write(ops::PutCertificate::at(session.tenant(), &domain.to_ascii_lowercase()).body(&body))
                 .await?;
-            output::print_object(output, &added, &added.domain, || format!("{}\n", added.domain))
+            output::print_name(output, &added, &added.domain)
         }
         CertificateCommand::List => {
             let all = list_all(session, ops::ListCertificates::at(session.tenant()).full_page()).await?;

@@ -6,6 +6,7 @@ use clap::{Args, ValueEnum};
 use smartnode_api_types::types::{HealthCheck, Init, MachineSpec, Restart};
 use smartnode_settings::units;
 
+use super::flags::millis;
 use super::secret;
 use crate::arg_error::ArgError;
 
@@ -208,10 +209,6 @@ impl ContainerArgs {
             report_only: self.health_on_failure == OnFailure::None,
         }
     }
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

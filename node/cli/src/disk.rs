@@ -94,7 +94,7 @@ pub(crate) async fn run(session: &mut Session, command: DiskCommand) -> Result<(
         DiskCommand::Restore { id, to } => {
             let operation = session.write(ops::RestoreDisk::at(&id).body(&RestoreDisk { to })).await?;
             let operation = if session.should_wait() { session.follow_operation(operation).await? } else { operation };
-            output::print_object(output, &operation, &operation.id, || format!("{}\n", operation.id))
+            output::print_name(output, &operation, &operation.id)
         }
         DiskCommand::Delete { id } => {
             session.confirm(&format!("Delete disk {id}"))?;
@@ -107,7 +107,7 @@ pub(crate) async fn run(session: &mut Session, command: DiskCommand) -> Result<(
             if session.should_wait() && machine.desired == Desired::Running {
                 machine = wait_for_machine(session, &machine.name, "running").await?.unwrap_or(machine);
             }
-            output::print_object(output, &machine, &machine.name, || format!("{}\n", machine.name))
+            output::print_name(output, &machine, &machine.name)
         }
     }
 }

@@ -7,7 +7,7 @@ use smartnode_api_types::types::{DomainProof, OwnedDomain};
 use smartnode_settings::error::Result;
 
 use super::flags::PlainListArgs;
-use super::lists::list_all;
+use super::lists::print_all;
 use super::output::{self, Row};
 use super::session::Session;
 
@@ -67,12 +67,9 @@ pub(crate) async fn run(session: &mut Session, command: DomainCommand) -> Result
     match command {
         DomainCommand::Add { name } => {
             let domain = session.write(ops::ClaimDomain::at(session.tenant(), &name)).await?;
-            output::print_object(output, &domain, &domain.name, || format!("{}\n", domain.name))
+            output::print_name(output, &domain, &domain.name)
         }
-        DomainCommand::List(_) => output::print_list(
-            output,
-            &list_all(session, ops::ListOwnedDomains::at(session.tenant()).full_page()).await?,
-        ),
+        DomainCommand::List(_) => print_all(session, ops::ListOwnedDomains::at(session.tenant()).full_page()).await,
         DomainCommand::Route { name, sites } => super::site::deployments::route(session, &name, sites).await,
         DomainCommand::Remove { name } => {
             session.confirm(&format!("Release domain {name}"))?;

@@ -1,9 +1,9 @@
-//! Helpers for the user's files: I/O error messages and atomic writes.
+//! Helpers for the user's files: I/O error messages, a permission check and atomic writes.
 #![expect(clippy::disallowed_methods, reason = "writes files of the user, which no seam covers")]
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, Metadata, OpenOptions};
 use std::io;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use smartnode_settings::error::{CliError, Exit};
@@ -16,6 +16,15 @@ pub(crate) fn file_error(verb: &str, path: &Path, error: &io::Error) -> CliError
         _ => Exit::Failed,
     };
     CliError::new(exit, format!("failed to {verb} {}: {error}", path.display()))
+}
+
+/// Rejects a file that other users can access. `kind` names its content, such as `token`.
+pub(crate) fn check_private(kind: &str, path: &Path, meta: &Metadata) -> Result<(), CliError> {
+    if meta.is_file() && meta.mode() & 0o077 != 0 {
+        let message = format!("{kind} file {} is accessible to other users", path.display());
+        return Err(CliError::new(Exit::Denied, message).hint(format!("chmod 600 {}", path.display())));
+    }
+    Ok(())
 }
 
 /// A temporary file that is renamed when it is complete, and removed otherwise.

@@ -97,6 +97,11 @@ fn parse_idempotency_key(text: &str) -> Result<String, ArgError> {
     is_valid.then(|| text.to_owned()).ok_or(ArgError::IdempotencyKey)
 }
 
+/// Converts a flag's duration to the API's milliseconds.
+pub(crate) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
 impl Global {
     /// Extends the default timeout by the time that a machine may take to shut down.
     pub fn allow_for_shutdown(&mut self, stop_timeout_ms: Option<u64>) {

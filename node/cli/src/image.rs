@@ -27,7 +27,7 @@ use self::lookup::resolve_name;
 pub(crate) use self::lookup::{find, short_reference};
 pub(crate) use self::pull::{PullPolicy, ensure_image, pull_again};
 use super::flags::PlainListArgs;
-use super::lists::list_all;
+use super::lists::{list_all, print_all};
 use super::output::{self, Row};
 use super::progress::Progress;
 use super::session::Session;
@@ -215,10 +215,7 @@ pub(crate) async fn run(session: &mut Session, command: ImageCommand) -> Result<
         }
         ImageCommand::Login(args) => login::login(session, args).await,
         ImageCommand::Prune { all, min_age } => prune::run(session, all, min_age).await,
-        ImageCommand::Logins => {
-            let logins = list_all(session, ops::ListRegistryLogins::at(session.tenant()).full_page()).await?;
-            output::print_list(session.global.output, &logins)
-        }
+        ImageCommand::Logins => print_all(session, ops::ListRegistryLogins::at(session.tenant()).full_page()).await,
         ImageCommand::Logout { registry, cluster: true } => login::logout_cluster(session, &registry).await,
         ImageCommand::Logout { registry, .. } => login::logout(session, &registry),
     }
@@ -242,7 +239,7 @@ fn print_image(session: &Session, image: &Image) -> Result<()> {
         let size = human::bytes(image.size_bytes);
         session.info(&format!("image {} would be created ({size}, digest {})", image.name, image.digest));
     }
-    output::print_object(session.global.output, image, &image.name, || format!("{}\n", image.name))
+    output::print_name(session.global.output, image, &image.name)
 }
 
 /// Makes a path absolute for the local daemon, which sees the same files but has a different working directory.

@@ -6,8 +6,8 @@ use smartnode_api_types::types::{Domain, DomainMachine, DomainRoute, IngressLogi
 use smartnode_settings::error::CliError;
 
 use super::certificate::{format_host, format_validity};
-use super::lists::list_all;
-use super::output::{self, Row};
+use super::lists::print_all;
+use super::output::Row;
 use super::session::Session;
 
 /// Maximum number of machines listed per domain.
@@ -85,10 +85,7 @@ pub(crate) async fn run(session: &mut Session, command: IngressCommand) -> Resul
         session.write(ops::SetIngressLogin::at(session.tenant(), &domain).body(&SetIngressLogin { login })).await?;
         return session.report_done(&format!("{domain} {outcome}"));
     }
-    output::print_list(
-        session.global.output,
-        &list_all(session, ops::ListDomains::at(session.tenant()).full_page()).await?,
-    )
+    print_all(session, ops::ListDomains::at(session.tenant()).full_page()).await
 }
 
 #[cfg(test)]

@@ -1,10 +1,12 @@
 //! Paginated lists of the admin API.
 
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smartnode_api_types::ops::{Call, JsonOperation, Paginated};
 use smartnode_api_types::types::List;
 use smartnode_settings::error::Result;
 
+use super::output::{self, Row};
 use super::session::Session;
 
 /// Requests all pages of a list.
@@ -13,6 +15,14 @@ pub(crate) async fn list_all<T: DeserializeOwned>(
     call: Call<impl Paginated + JsonOperation<Output = List<T>>>,
 ) -> Result<List<T>> {
     list_all_as(session, call).await
+}
+
+/// Requests all pages of a list, and prints them.
+pub(crate) async fn print_all<T: DeserializeOwned + Serialize + Row>(
+    session: &mut Session,
+    call: Call<impl Paginated + JsonOperation<Output = List<T>>>,
+) -> Result<()> {
+    output::print_list(session.global.output, &list_all(session, call).await?)
 }
 
 /// Like [`list_all`], but parses the items as `T`.

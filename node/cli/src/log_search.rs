@@ -86,5 +86,5 @@ pub(crate) async fn run_retention(session: &mut Session, RetentionArgs { size, l
     }
     let summary =
         format!("{} for {}", human::bytes(policy.size_bytes), human::duration(Duration::from_millis(policy.for_ms)));
-    output::print_object(session.global.output, &policy, &summary, || format!("{summary}\n"))
+    output::print_name(session.global.output, &policy, &summary)
 }

@@ -7,7 +7,6 @@ use fabric::Digest;
 use serde::Serialize;
 use smartnode_api_types::client::Address;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::List;
 use smartnode_settings::config::{is_member, text};
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -110,11 +109,7 @@ pub(crate) async fn run(global: &Global, command: ContextCommand) -> Result<()> 
                 fallbacks: context.fallbacks,
                 tenant: context.tenant,
             });
-            let (items, unreachable) = (rows.collect(), Default::default());
-            output::print_list(
-                global.output,
-                &List { items, next_cursor: None, staleness_ms: 0, unreachable, partial: false },
-            )
+            output::print_items(global.output, rows.collect())
         }
         ContextCommand::Use { name } => {
             let directory = directory()?;

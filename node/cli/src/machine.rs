@@ -15,7 +15,7 @@ use self::create::CreateArgs;
 use super::arg_error::ArgError;
 use super::copy::{self, CopyArgs};
 use super::flags::ListArgs;
-use super::lists::list_all;
+use super::lists::print_all;
 use super::migration::{self, MoveArgs};
 use super::output::{self, Row};
 use super::session::Session;
@@ -257,15 +257,11 @@ pub(crate) async fn run(session: &mut Session, command: MachineCommand) -> Resul
         MachineCommand::Firewall { name, rules, .. } => {
             let machine =
                 session.write(ops::SetMachineFirewall::at(session.tenant(), &name).body(&Firewall { rules })).await?;
-            print_machine(session, &machine)
+            output::print_name(session.global.output, &machine, &machine.name)
         }
         MachineCommand::Move(args) => migration::run(session, args).await,
     }?;
     Ok(0)
-}
-
-fn print_machine(session: &Session, machine: &Machine) -> Result<()> {
-    output::print_object(session.global.output, machine, &machine.name, || format!("{}\n", machine.name))
 }
 
 impl MachineListArgs {
@@ -278,7 +274,7 @@ impl MachineListArgs {
 }
 
 pub(crate) async fn list(session: &mut Session, args: MachineListArgs) -> Result<()> {
-    output::print_list(session.global.output, &list_all(session, args.to_call(session.tenant())).await?)
+    print_all(session, args.to_call(session.tenant())).await
 }
 
 /// Actions that can apply to several machines.
@@ -296,7 +292,7 @@ enum MachineAction {
 async fn apply_all(session: &mut Session, names: &[String], verb: MachineAction) -> Result<()> {
     if let [name] = names {
         let machine = apply(session, name, verb).await?;
-        return print_machine(session, &machine);
+        return output::print_name(session.global.output, &machine, &machine.name);
     }
     let (mut done, mut failed) = (Vec::new(), None::<CliError>);
     for name in names {
@@ -315,7 +311,7 @@ async fn apply_all(session: &mut Session, names: &[String], verb: MachineAction)
     }
     let printed: Vec<String> = done.iter().map(|machine| machine.name.clone()).collect();
     if !printed.is_empty() {
-        output::print_object(session.global.output, &done, &printed.join("\n"), || output::join_lines(&printed))?;
+        output::print_names(session.global.output, &done, &printed)?;
     }
     failed.map_or(Ok(()), Err)
 }

@@ -8,7 +8,7 @@ use smartnode_api_types::types::{PutMember, TenantMember, WhoAmI};
 use smartnode_settings::error::{Exit, Result};
 
 use super::flags::PlainListArgs;
-use super::lists::list_all;
+use super::lists::print_all;
 use super::output::{self, Row};
 use super::session::Session;
 
@@ -63,11 +63,9 @@ pub(crate) async fn run(session: &mut Session, command: MemberCommand) -> Result
             if !session.global.dry_run {
                 session.info(&format!("create a token for {name} with: smartnode token create --api --member {name}"));
             }
-            output::print_object(output, &member, &member.name, || format!("{}\n", member.name))
+            output::print_name(output, &member, &member.name)
         }
-        MemberCommand::List(_) => {
-            output::print_list(output, &list_all(session, ops::ListMembers::at(session.tenant()).full_page()).await?)
-        }
+        MemberCommand::List(_) => print_all(session, ops::ListMembers::at(session.tenant()).full_page()).await,
         MemberCommand::Remove { name } => {
             session.confirm(&format!("Remove member {name} and revoke all their tokens"))?;
             session.write_no_response(ops::RemoveMember::at(session.tenant(), &name)).await?;

@@ -77,7 +77,7 @@ pub(crate) async fn run(session: &mut Session, args: MoveArgs) -> Result<(), Cli
     }
     if args.cancel {
         let machine = session.write(ops::CancelMove::at(session.tenant(), &args.name)).await?;
-        return output::print_object(session.global.output, &machine, &machine.name, || format!("{}\n", machine.name));
+        return output::print_name(session.global.output, &machine, &machine.name);
     }
     let max_outage_ms = args.max_outage.map(|limit| limit.as_millis() as u64);
     let body = MoveMachine { to: args.to, max_outage_ms, graceful: args.graceful, site };

@@ -7,7 +7,7 @@ use smartnode_api_types::types::{CreateNetwork, Firewall, Network, NetworkReach,
 use smartnode_settings::error::{CliError, Exit};
 
 use super::flags::PlainListArgs;
-use super::lists::list_all;
+use super::lists::{list_all, print_all};
 use super::output::{self, Row};
 use super::session::Session;
 use crate::arg_error::ArgError;
@@ -148,11 +148,9 @@ pub(crate) async fn run(session: &mut Session, command: NetworkCommand) -> Resul
         NetworkCommand::Create(CreateNetworkArgs { name, subnets, mtu, firewall, attach }) => {
             let body = CreateNetwork { name, subnets, ipv6: false, mtu: mtu.0, firewall, attach };
             let network = session.write(ops::CreateNetwork::at(session.tenant()).body(&body)).await?;
-            output::print_object(output, &network, &network.name, || format!("{}\n", network.name))
+            output::print_name(output, &network, &network.name)
         }
-        NetworkCommand::List(_) => {
-            output::print_list(output, &list_all(session, ops::ListNetworks::at(session.tenant()).full_page()).await?)
-        }
+        NetworkCommand::List(_) => print_all(session, ops::ListNetworks::at(session.tenant()).full_page()).await,
         NetworkCommand::Inspect { name } => {
             let network = session.client.call(ops::GetNetwork::at(session.tenant(), &name)).await?;
             output::print_details(output, &network, &network.item.name)
@@ -166,7 +164,7 @@ pub(crate) async fn run(session: &mut Session, command: NetworkCommand) -> Resul
         NetworkCommand::Firewall { name, rules, .. } => {
             let network =
                 session.write(ops::SetNetworkFirewall::at(session.tenant(), &name).body(&Firewall { rules })).await?;
-            output::print_object(output, &network, &network.name, || format!("{}\n", network.name))
+            output::print_name(output, &network, &network.name)
         }
         NetworkCommand::Routes { name, to, clear } => {
             let reach = match to.is_empty() && !clear {

@@ -10,7 +10,7 @@ use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::units;
 
 use super::flags::ListArgs;
-use super::lists::list_all;
+use super::lists::print_all;
 use super::migration;
 use super::output::{self, Row};
 use super::session::Session;
@@ -143,7 +143,7 @@ async fn update(session: &mut Session, args: UpdateArgs) -> Result<(), CliError>
         let labels: Vec<_> = node.item.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
         session.info(&format!("approved zone {:?} and labels [{}]", node.item.zone, labels.join(", ")));
     }
-    output::print_object(session.global.output, &node, &node.item.name, || format!("{}\n", node.item.name))
+    output::print_name(session.global.output, &node, &node.item.name)
 }
 
 /// Prints a warning if removing a dedicated node would end its tenant's isolation from other tenants.
@@ -270,9 +270,7 @@ fn format_pressure(stats: Pressure) -> String {
 pub(crate) async fn run(session: &mut Session, command: NodeCommand) -> Result<(), CliError> {
     let output = session.global.output;
     match command {
-        NodeCommand::List(args) => {
-            output::print_list(output, &list_all(session, ops::ListNodes::at().full_page().labels(&args.labels)).await?)
-        }
+        NodeCommand::List(args) => print_all(session, ops::ListNodes::at().full_page().labels(&args.labels)).await,
         NodeCommand::Inspect(args) => {
             let node = session.client.call(ops::GetNode::at(&args.node)).await?;
             output::print_details(output, &node, &node.item.name)
@@ -283,11 +281,11 @@ pub(crate) async fn run(session: &mut Session, command: NodeCommand) -> Result<(
         NodeCommand::Demote(args) => super::node_role::set_role(session, &args.node, Role::Worker).await,
         NodeCommand::Cordon(args) => {
             let node = session.write(ops::CordonNode::at(&args.node)).await?;
-            output::print_object(output, &node, &node.item.name, || format!("{}\n", node.item.name))
+            output::print_name(output, &node, &node.item.name)
         }
         NodeCommand::Uncordon(args) => {
             let node = session.write(ops::UncordonNode::at(&args.node)).await?;
-            output::print_object(output, &node, &node.item.name, || format!("{}\n", node.item.name))
+            output::print_name(output, &node, &node.item.name)
         }
         NodeCommand::Drain(args) => migration::drain(session, args).await,
         NodeCommand::Update(args) => update(session, args).await,

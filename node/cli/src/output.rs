@@ -152,6 +152,16 @@ pub(crate) fn print_object<T: Serialize>(
     }
 }
 
+/// Prints one object whose human-readable form is its name.
+pub(crate) fn print_name<T: Serialize>(output: Output, value: &T, name: &str) -> Result<(), CliError> {
+    print_object(output, value, name, || format!("{name}\n"))
+}
+
+/// Prints one object whose human-readable form is a name on each line.
+pub(crate) fn print_names<T: Serialize>(output: Output, value: &T, names: &[String]) -> Result<(), CliError> {
+    print_object(output, value, &names.join("\n"), || join_lines(names))
+}
+
 /// Prints one object with all its fields.
 pub(crate) fn print_details<T: Serialize>(output: Output, value: &T, name: &str) -> Result<(), CliError> {
     match output {
@@ -190,6 +200,12 @@ pub(crate) fn print_list<T: Row + Serialize>(output: Output, list: &List<T>) -> 
         print_diagnostic(&format!("{WORKER_NOTE}; run the command on a voter for the full list"));
     }
     Ok(())
+}
+
+/// Prints a complete list that the command has built itself.
+pub(crate) fn print_items<T: Row + Serialize>(output: Output, items: Vec<T>) -> Result<(), CliError> {
+    let list = List { items, next_cursor: None, staleness_ms: 0, unreachable: Default::default(), partial: false };
+    print_list(output, &list)
 }
 
 /// Formats a table: columns are left-aligned and separated by two spaces, titles are in capitals. Control characters

@@ -14,7 +14,7 @@ pub(crate) mod scheduled;
 use std::collections::BTreeSet;
 use std::fs::OpenOptions;
 use std::io::{IsTerminal, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ use smartnode_api_types::client::Body;
 use smartnode_api_types::ops::content::Binary;
 use smartnode_api_types::ops::{self, Call};
 use smartnode_api_types::types::{
-    BackUpVolume, BackupLineage, BackupTarget, List, Standby, TimeArg, UpdateBackupSchedule, Volume,
+    BackUpVolume, BackupLineage, BackupTarget, Standby, TimeArg, UpdateBackupSchedule, Volume,
 };
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit};
@@ -42,7 +42,7 @@ use tokio_util::io::ReaderStream;
 
 pub(crate) use self::first_backup::{EXTRA_BACKUP_NOTE, FirstBackupWait};
 use self::schedule::ScheduleFlags;
-use super::files::file_error;
+use super::files::{check_private, file_error};
 use super::flags::{Global, Output};
 use super::output::{self, Row};
 use super::progress::Progress;
@@ -180,10 +180,7 @@ fn read_key_file(path: &Path) -> Result<String, CliError> {
     let (meta, text) = std::fs::metadata(path)
         .and_then(|meta| Ok((meta, text::read(path, KEY_FILE_BYTES_MAX)?)))
         .map_err(|error| file_error("read key file", path, &error))?;
-    if meta.is_file() && meta.mode() & 0o077 != 0 {
-        let message = format!("key file {} is accessible to other users", path.display());
-        return Err(CliError::new(Exit::Denied, message).hint(format!("chmod 600 {}", path.display())));
-    }
+    check_private("key", path, &meta)?;
     Ok(text)
 }
 
@@ -389,10 +386,7 @@ pub(crate) async fn run_backups(session: &mut Session, command: BackupsCommand) 
                 .into_iter()
                 .map(BackupRow::from)
                 .collect();
-            output::print_list(
-                global.output,
-                &List { items, next_cursor: None, staleness_ms: 0, unreachable: Default::default(), partial: false },
-            )
+            output::print_items(global.output, items)
         }
         BackupsCommand::Verify(args) => verify(global, &args).await,
         BackupsCommand::Prune { from, keep } => prune::run(session, &from, keep as usize).await,
@@ -474,7 +468,7 @@ fn create_key(global: &Global, file: &Path) -> Result<(), CliError> {
         let message = "store a copy of this key outside the cluster; backups cannot be restored without it";
         output::print_diagnostic(message);
     }
-    output::print_object(global.output, &json!({ "file": path }), &path, || format!("{path}\n"))
+    output::print_name(global.output, &json!({ "file": path }), &path)
 }
 
 /// Selects the newest backup, or the newest one created by `at_ms`. If `found` covers several volume names, selects
@@ -568,7 +562,7 @@ pub(crate) async fn restore(session: &mut Session, args: RestoreArgs) -> Result<
     }
     let Some(volume) = restore_volume(session, &key, &chosen, &name, &copies).await? else { return Ok(()) };
     let volume = wait_for_volume(session, volume, &copies_complete).await?;
-    output::print_object(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
+    output::print_name(session.global.output, &volume, &volume.name)
 }
 
 /// Warns that the restored data will replace that of the volume's standby. Asks only on a terminal.

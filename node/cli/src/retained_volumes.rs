@@ -176,7 +176,7 @@ async fn list(session: &mut Session) -> Result<(), CliError> {
 pub(crate) async fn move_volume(session: &mut Session, name: &str, to: Option<String>) -> Result<(), CliError> {
     let operation = session.write(ops::MoveVolume::at(session.tenant(), name).body(&MoveVolume { to })).await?;
     let operation = if session.should_wait() { session.follow_operation(operation).await? } else { operation };
-    output::print_object(session.global.output, &operation, &operation.id, || format!("{}\n", operation.id))
+    output::print_name(session.global.output, &operation, &operation.id)
 }
 
 #[cfg(test)]

@@ -205,7 +205,7 @@ pub(crate) async fn run(session: &mut Session, command: SecretCommand) -> Result
                     session.info(&format!("{kind} {user} uses the old value until you run: {command}"));
                 }
             }
-            output::print_object(output, &secret, &name, || format!("{name}\n"))
+            output::print_name(output, &secret, &name)
         }
         SecretCommand::List => output::print_list(output, &list(session).await?),
         SecretCommand::Inspect { name } => {

@@ -18,7 +18,7 @@ pub(crate) use self::args::ServiceCommand;
 use self::args::{CreateServiceArgs, ScaleArgs, UpdateServiceArgs};
 use super::dry_run::lacks_only_image;
 use super::image::{self, PullPolicy};
-use super::lists::list_all;
+use super::lists::print_all;
 use super::machine;
 use super::machine::create::CreateArgs;
 use super::output::{self, Row};
@@ -100,10 +100,9 @@ fn describe_state(service: &Service, now_ms: u64) -> String {
 pub(crate) async fn run(session: &mut Session, command: ServiceCommand) -> Result<()> {
     match command {
         ServiceCommand::Create(args) => create(session, *args).await,
-        ServiceCommand::List(args) => output::print_list(
-            session.global.output,
-            &list_all(session, ops::ListServices::at(session.tenant()).full_page().labels(&args.labels)).await?,
-        ),
+        ServiceCommand::List(args) => {
+            print_all(session, ops::ListServices::at(session.tenant()).full_page().labels(&args.labels)).await
+        }
         ServiceCommand::Inspect { name } => {
             let name = name.unwrap_or_default();
             let service = session.client.call(ops::GetService::at(session.tenant(), &name)).await?;
@@ -143,7 +142,7 @@ pub(crate) async fn run(session: &mut Session, command: ServiceCommand) -> Resul
 }
 
 fn print_service(session: &Session, service: &Service) -> Result<()> {
-    output::print_object(session.global.output, service, &service.name, || format!("{}\n", service.name))
+    output::print_name(session.global.output, service, &service.name)
 }
 
 /// With `--wait`, waits until all machines are ready or the job has run.
@@ -250,7 +249,7 @@ async fn patch_service(session: &mut Session, name: &str, mut body: UpdateServic
     }
     check_blocked(session, &service)?;
     let updated = UpdatedService { service: wait_if_requested(session, service).await?, changes };
-    output::print_object(session.global.output, &updated, name, || format!("{name}\n"))
+    output::print_name(session.global.output, &updated, name)
 }
 
 /// Checks that the service exists, and that its updated spec collides with nothing at its other sites.

@@ -17,6 +17,7 @@ use smartnode_settings::error::{CliError, Exit};
 
 use super::context::SYSTEM_CAS;
 use super::daemon_process::DaemonProcess;
+use super::files::check_private;
 use super::flags::{Global, Output};
 use super::output;
 use super::progress::{Progress, phase_label};
@@ -48,15 +49,14 @@ const CONTAINER_SECRETS_DIR: &str = "/run/secrets";
 /// Reads the token from `--token-file`. Rejects a file that other users can read, as ssh does for private keys. Also
 /// rejects an empty file, and a token passed in place of the path.
 pub(crate) fn read_token_file(path: &Path) -> Result<String, CliError> {
-    use std::os::unix::fs::MetadataExt;
     if fabric::contains_token(&path.to_string_lossy()) {
         return Err(CliError::new(Exit::Usage, "invalid --token-file: expected a file path, got a token")
             .hint("write the token into a file that only you can read, or pipe it in: --token-file -"));
     }
-    let is_exposed = std::fs::metadata(path).is_ok_and(|meta| meta.is_file() && meta.mode() & 0o077 != 0);
-    if is_exposed && !path.starts_with(CONTAINER_SECRETS_DIR) {
-        let message = format!("token file {} is accessible to other users", path.display());
-        return Err(CliError::new(Exit::Denied, message).hint(format!("chmod 600 {}", path.display())));
+    if let Ok(meta) = std::fs::metadata(path)
+        && !path.starts_with(CONTAINER_SECRETS_DIR)
+    {
+        check_private("token", path, &meta)?;
     }
     let usage_error = |message| CliError::new(Exit::Usage, message);
     match read_token(path) {

@@ -12,7 +12,7 @@ use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 use tokio::time::{Instant, sleep};
 
-use super::lists::list_all;
+use super::lists::{list_all, print_all};
 use super::output::{self, Row};
 use super::session::Session;
 use super::stdin::read_url;
@@ -219,9 +219,7 @@ pub(crate) async fn run(session: &mut Session, command: SinkCommand) -> Result<(
                 format!("{}\n", sink.secret.as_ref().unwrap_or(&sink.name))
             })
         }
-        SinkCommand::List => {
-            output::print_list(output, &list_all(session, scoped(session, ops::ListSinks::at())).await?)
-        }
+        SinkCommand::List => print_all(session, scoped(session, ops::ListSinks::at())).await,
         SinkCommand::Test { name } => send_test(session, &name).await,
         SinkCommand::Delete { name } => {
             session.confirm(&format!("Delete sink {name}"))?;

@@ -11,7 +11,7 @@ use smartnode_api_types::types::{Tenant, UpdateTenant};
 use smartnode_settings::error::{CliError, Exit};
 
 use super::flags::PlainListArgs;
-use super::lists::list_all;
+use super::lists::print_all;
 use super::output::{self, Row};
 use super::session::Session;
 use super::update_helpers::{OrNone, cores_or_none, or_none, size_or_none};
@@ -217,7 +217,7 @@ pub(crate) async fn run(session: &mut Session, command: TenantCommand) -> Result
             let mut body = json!(limits.into_update());
             (body["name"], body["parent"]) = (json!(name), json!(parent));
             let tenant = session.write(ops::CreateTenant::at().partial_body(&body)).await?;
-            output::print_object(output, &tenant, &tenant.name, || format!("{}\n", tenant.name))
+            output::print_name(output, &tenant, &tenant.name)
         }
         TenantCommand::Update { name, require_dedicated, limits } => {
             let body = UpdateTenant { require_dedicated, ..limits.into_update() };
@@ -226,11 +226,9 @@ pub(crate) async fn run(session: &mut Session, command: TenantCommand) -> Result
             }
             let tenant = session.write(ops::UpdateTenant::at(&name).body(&body)).await?;
             over_quota_warning(&tenant).iter().for_each(|warning| session.info(warning));
-            output::print_object(output, &tenant, &tenant.name, || format!("{}\n", tenant.name))
+            output::print_name(output, &tenant, &tenant.name)
         }
-        TenantCommand::List(_) => {
-            output::print_list(output, &list_all(session, ops::ListTenants::at().full_page()).await?)
-        }
+        TenantCommand::List(_) => print_all(session, ops::ListTenants::at().full_page()).await,
         TenantCommand::Inspect { name } => {
             let tenant = session.client.call(ops::GetTenant::at(&name)).await?;
             output::print_details(output, &tenant, &name)

@@ -128,7 +128,7 @@ pub(crate) async fn run(session: &mut Session, args: UiArgs) -> Result<()> {
     let tenant = session.global.tenant.as_deref().map(|tenant| format!("&tenant={}", encode_segment(tenant)));
     let link = format!("{base}/#/?code={}{}", issued.code, tenant.unwrap_or_default());
     let fields = serde_json::json!({ "url": link, "ttl_ms": issued.ttl_ms });
-    output::print_object(session.global.output, &fields, &link, || format!("{link}\n"))?;
+    output::print_name(session.global.output, &fields, &link)?;
     let ttl = fabric::human::duration(Duration::from_millis(issued.ttl_ms));
     session.info(&format!("this single-use link logs in with your permissions and expires in {ttl}"));
     if (args.print || !open_in_browser(&link))

@@ -222,7 +222,7 @@ pub(crate) async fn run(session: &mut Session, mut args: UpdateArgs) -> Result<(
             updated.machine = wait_for_machine(session, name, "running").await?.unwrap_or(updated.machine);
         }
     }
-    output::print_object(session.global.output, &updated, &name, || format!("{name}\n"))
+    output::print_name(session.global.output, &updated, &name)
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ use smartnode_settings::units;
 
 use self::destructive::delete;
 use super::constraint_flags::ConstraintFlags;
+use super::flags::millis;
 use super::lists::list_all;
 use super::output::{self, Row};
 use super::repository::{self, BackupArgs, BackupsCommand, RestoreArgs};
@@ -406,7 +407,7 @@ async fn create(session: &mut Session, body: CreateVolume) -> Result<(), CliErro
 
 async fn wait_and_print(session: &mut Session, volume: Volume) -> Result<(), CliError> {
     let volume = wait_ready(session, volume).await?;
-    output::print_object(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
+    output::print_name(session.global.output, &volume, &volume.name)
 }
 
 async fn wait_ready(session: &mut Session, mut volume: Volume) -> Result<Volume, CliError> {
@@ -444,7 +445,7 @@ async fn patch_volume(
     volume.max_loss_warning().into_iter().for_each(|warning| session.info(&warning));
     let volume = wait_for_volume(session, volume, goal).await?;
     pending_resize_note(&volume).into_iter().for_each(|message| session.info(&message));
-    output::print_object(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
+    output::print_name(session.global.output, &volume, &volume.name)
 }
 
 /// A [`VolumeGoal`] that is reached once the file system has grown to the volume's size.
@@ -472,10 +473,6 @@ async fn list(session: &mut Session, snapshots_only: bool) -> Result<(), CliErro
     let mut volumes = list_all(session, ops::ListVolumes::at(session.tenant()).full_page()).await?;
     volumes.items.retain(|volume| !snapshots_only || volume.snapshot_of.is_some());
     output::print_list(session.global.output, &volumes)
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 pub(crate) async fn run(session: &mut Session, command: VolumeCommand) -> Result<(), CliError> {

@@ -16,7 +16,7 @@ use smartnode_settings::error::Result;
 use smartnode_settings::units;
 
 use super::flags::PlainListArgs;
-use super::lists::list_all;
+use super::lists::print_all;
 use super::output::{self, Row};
 use super::session::Session;
 use crate::arg_error::ArgError;
@@ -168,10 +168,7 @@ async fn create(session: &mut Session, args: CreateArgs) -> Result<()> {
 pub(crate) async fn run(session: &mut Session, command: VpnCommand) -> Result<()> {
     match command {
         VpnCommand::Create(args) => create(session, args).await,
-        VpnCommand::List(_) => output::print_list(
-            session.global.output,
-            &list_all(session, ops::ListVpnClients::at(session.tenant()).full_page()).await?,
-        ),
+        VpnCommand::List(_) => print_all(session, ops::ListVpnClients::at(session.tenant()).full_page()).await,
         VpnCommand::Delete { name } => {
             session.write_no_response(ops::DeleteVpnClient::at(session.tenant(), &name)).await?;
             session.report_done(&format!("VPN client {name} revoked"))

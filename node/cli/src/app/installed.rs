@@ -11,7 +11,7 @@ use serde_json::json;
 use smartnode_api_types::failure::Class;
 use smartnode_api_types::limits::API_BULK_TIMEOUT;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{AppEngines, InstallAppEngine, InstalledAppEngine, List, SHARED_ENGINES_TENANT};
+use smartnode_api_types::types::{AppEngines, InstallAppEngine, InstalledAppEngine, SHARED_ENGINES_TENANT};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -228,9 +228,7 @@ pub(crate) async fn run(session: &mut Session, command: EngineCommand) -> Result
         EngineCommand::Install(args) => install(session, &args).await,
         EngineCommand::List => {
             let items = fetch(session).await?.items;
-            let list =
-                List { items, next_cursor: None, staleness_ms: 0, unreachable: Default::default(), partial: false };
-            output::print_list(session.global.output, &list)
+            output::print_items(session.global.output, items)
         }
     }
 }

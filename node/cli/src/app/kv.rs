@@ -24,7 +24,7 @@ pub(super) use self::namespaces::report_kept_stores;
 use super::view::get_app;
 use crate::backup::SourceArgs;
 use crate::flags::Output;
-use crate::lists::list_all;
+use crate::lists::{list_all, print_all};
 use crate::output::{self, Row};
 use crate::session::Session;
 
@@ -177,7 +177,7 @@ pub(crate) async fn run(session: &mut Session, command: KvCommand) -> Result<()>
         KvCommand::List { store, prefix } => {
             namespaces::check(session, &store).await?;
             let call = list_keys(session, &store.name()?).with(ops::ListKeysQuery::PREFIX, &prefix);
-            output::print_list(session.global.output, &list_all(session, call).await?)
+            print_all(session, call).await
         }
         KvCommand::Get { store, key } => {
             namespaces::check(session, &store).await?;

@@ -20,12 +20,11 @@ use smartnode_platform::worker::{BLOBS_FILE, Manifest};
 use smartnode_platform::{export, template};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_wrangler::{Build, has_migrations};
-use tokio::signal::unix::{SignalKind, signal};
 
 use super::args::{DevArgs, Engine, SourceArgs};
 use super::errors::app_error;
 use super::process::{app_folder, console_logger, dev_settings, dev_variables};
-use super::process::{entry_path, find_project, spawn_app_server};
+use super::process::{entry_path, find_project, spawn_app_server, stop_signal};
 use super::store::LocalStore;
 use super::watch::Watcher;
 use super::{dev, engine};
@@ -154,13 +153,7 @@ pub(crate) async fn dev(global: &Global, args: DevArgs) -> Result<()> {
     if !args.source.folder.exists() {
         return Err(CliError::new(Exit::NotFound, format!("directory {} not found", args.source.folder.display())));
     }
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    let mut stop: Stop<'_> = Box::pin(async {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-    });
+    let mut stop = stop_signal()?;
     let has_project = find_project(&args.source)?.is_some();
     let store = LocalStore::for_app(app_folder(&args.source.folder))?;
     match args.engine.unwrap_or(if has_project { Engine::Workerd } else { Engine::Quickjs }) {

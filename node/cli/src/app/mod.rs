@@ -111,7 +111,7 @@ async fn run_secrets(session: &mut Session, command: SecretsCommand) -> Result<(
         }
         SecretsCommand::List { app } => {
             let names = view::get_app(session, &app).await?.secrets;
-            output::print_object(session.global.output, &names, &names.join("\n"), || output::join_lines(&names))
+            output::print_names(session.global.output, &names, &names)
         }
         SecretsCommand::Delete { app, key } => {
             submit_change(session, &app, ops::DeleteAppSecret::at(session.tenant(), &app, &key)).await?;

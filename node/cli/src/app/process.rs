@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use smartnode_api_types::types::APP_VARIABLE_PREFIX;
 use smartnode_compose::dotenv;
 use smartnode_platform::egress::policy::EgressPolicy;
@@ -15,6 +16,7 @@ use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_wrangler::Project;
 use tokio::process::{Child, Command};
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::args::{DevArgs, SourceArgs};
 use super::errors::app_error;
@@ -135,6 +137,17 @@ fn read_secrets(folder: &Path) -> Result<BTreeMap<String, String>> {
         }
     }
     Ok(secrets)
+}
+
+/// Installs handlers for SIGTERM and SIGINT. The future completes when either arrives.
+pub(crate) fn stop_signal() -> Result<BoxFuture<'static, ()>> {
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    Ok(Box::pin(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    }))
 }
 
 #[cfg(test)]

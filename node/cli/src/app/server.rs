@@ -11,13 +11,12 @@ use smartnode_platform::server::{self, Listen, Options, Source};
 use smartnode_platform::worker::{MANIFEST_FILE, Manifest};
 use smartnode_settings::error::Result;
 use smartnode_workerd::{Bundle, Endpoint, Peers};
-use tokio::signal::unix::{SignalKind, signal};
 
 use super::args::{AppServerArgs, Engine};
 use super::cron::{latest_event, spawn_schedules};
 use super::engine;
 use super::errors::{app_error, workerd_error};
-use super::process::{console_logger, load_variables};
+use super::process::{console_logger, load_variables, stop_signal};
 
 /// The image of a version that runs on workerd has this file.
 const WORKERD_IN_IMAGE: &str = "/opt/engine/workerd";
@@ -65,13 +64,7 @@ async fn supervise(args: AppServerArgs, bundle: Bundle, binary: Option<PathBuf>)
         let event = latest_event(cron, triggers);
         return smartnode_workerd::run_once(bundle, &settings, event).await.map_err(workerd_error);
     }
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    let stop = Box::pin(async {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-    });
+    let stop = stop_signal()?;
     let due = (!args.schedules.is_empty()).then(|| spawn_schedules(args.schedules, triggers));
     let endpoint = Endpoint::Address(&args.listen.listen);
     smartnode_workerd::serve(bundle, &settings, endpoint, due, stop).await.map_err(workerd_error)

@@ -7,7 +7,7 @@ use smartnode_api_types::types::{ItemResponse, OperationState, Project};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::lifecycle::{self, LifecycleCommand};
-use crate::lists::list_all;
+use crate::lists::print_all;
 use crate::output::{self, Row};
 use crate::session::Session;
 
@@ -65,6 +65,5 @@ pub(crate) async fn projects(session: &mut Session, args: ProjectsArgs) -> Resul
         let ItemResponse { item, .. } = session.client.call(ops::GetProject::at(session.tenant(), &name)).await?;
         return output::print_details(session.global.output, &item, &name);
     }
-    let all = list_all(session, ops::ListProjects::at(session.tenant()).full_page()).await?;
-    output::print_list(session.global.output, &all)
+    print_all(session, ops::ListProjects::at(session.tenant()).full_page()).await
 }

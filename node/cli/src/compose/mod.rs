@@ -65,7 +65,7 @@ pub(crate) fn config(global: &Global, args: &ConfigArgs) -> Result<()> {
         None
     };
     if let Some(names) = names {
-        return output::print_object(global.output, &names, &names.join("\n"), || output::join_lines(&names));
+        return output::print_names(global.output, &names, &names);
     }
     let planned = plan(&LocalFiles, &project);
     let diagnostics = match &planned {

@@ -123,7 +123,7 @@ pub(crate) async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
     uploads.save_states(session).await;
     rollout.finish(session, true).await?;
     let names: Vec<String> = plan.services.iter().map(|service| service.name.clone()).collect();
-    output::print_object(session.global.output, &names, &names.join("\n"), || output::join_lines(&names))
+    output::print_names(session.global.output, &names, &names)
 }
 
 /// Submits a request and waits for it. If it would lose data, asks for confirmation, applies `accept` and resubmits.

@@ -13,16 +13,13 @@ const DEBUG_BUILD_NOTE: &str =
 
 pub async fn run(global: &Global, app: bool, sites: bool) -> Result<(), CliError> {
     let options = Options { timeout: global.timeout, quiet: global.quiet };
+    let measured = |rows: &[Vec<String>]| output::format_table(&["step", "measured"], rows);
     if app {
         let report = demo::run_shop(options).await?;
-        output::print_object(global.output, &report, "demo", || {
-            output::format_table(&["step", "measured"], &report.rows())
-        })?;
+        output::print_object(global.output, &report, "demo", || measured(&report.rows()))?;
     } else if sites {
         let report = demo::run_sites(options).await?;
-        output::print_object(global.output, &report, "demo", || {
-            output::format_table(&["step", "measured"], &report.rows())
-        })?;
+        output::print_object(global.output, &report, "demo", || measured(&report.rows()))?;
     } else {
         let report = demo::run(options).await?;
         output::print_object(global.output, &report, "demo", || {

@@ -70,10 +70,7 @@ struct ClusterInfo {
 pub(crate) async fn run(global: &Global) -> Result<u8, CliError> {
     let items = collect_findings(global).await;
     let is_healthy = items.iter().all(|finding| finding.result != Level::Problem);
-    output::print_list(
-        global.output,
-        &List { items, next_cursor: None, staleness_ms: 0, unreachable: Default::default(), partial: false },
-    )?;
+    output::print_items(global.output, items)?;
     Ok(if is_healthy { 0 } else { Exit::Failed as u8 })
 }
 

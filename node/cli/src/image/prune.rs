@@ -27,7 +27,7 @@ pub(super) async fn run(session: &mut Session, all: bool, min_age: Option<Durati
         }
     }
     let names = &pruned.images;
-    output::print_object(session.global.output, &pruned, &names.join("\n"), || output::join_lines(names))?;
+    output::print_names(session.global.output, &pruned, names)?;
     let (count, size) = (human::count(names.len(), "unused image"), human::bytes(pruned.freed_bytes));
     session.info(&match (names.is_empty(), session.global.dry_run) {
         (true, _) if pruned.recent > 0 => "no images to delete".to_owned(),

@@ -227,7 +227,7 @@ pub(crate) async fn create(
             ));
         }
     }
-    output::print_object(session.global.output, &created, &created.name, || format!("{}\n", created.name))
+    output::print_name(session.global.output, &created, &created.name)
 }
 
 /// If `name` belongs to a machine that is being deleted, waits for the deletion to finish. Returns whether creating the

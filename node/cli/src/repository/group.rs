@@ -5,7 +5,6 @@ use std::sync::Arc;
 use fabric::human;
 use jiff::Timestamp;
 use smartnode_api_types::client::Body;
-use smartnode_api_types::types::List;
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_storage::repository::BackupKey;
 
@@ -94,6 +93,5 @@ pub(super) async fn restore(
     for volume in &mut items {
         *volume = wait_for_volume(session, volume.clone(), &copies_complete).await?;
     }
-    let list = List { items, next_cursor: None, staleness_ms: 0, unreachable: Default::default(), partial: false };
-    output::print_list(session.global.output, &list)
+    output::print_items(session.global.output, items)
 }

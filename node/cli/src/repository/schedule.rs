@@ -130,7 +130,7 @@ pub(super) async fn run_for_volume(
     } else {
         save(session, name, flags, update).await?
     };
-    output::print_object(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
+    output::print_name(session.global.output, &volume, &volume.name)
 }
 
 pub(crate) fn print(session: &Session, schedule: &VolumeBackups) -> Result<()> {

@@ -10,8 +10,8 @@ use smartnode_settings::config::text;
 use smartnode_settings::error::Result;
 
 use super::read_key_file;
-use crate::lists::list_all;
-use crate::output::{self, Row};
+use crate::lists::print_all;
+use crate::output::Row;
 use crate::session::Session;
 use crate::volume::resync;
 
@@ -60,8 +60,7 @@ async fn run_operation(
 }
 
 pub(crate) async fn list(session: &mut Session, name: &str) -> Result<()> {
-    let all = list_all(session, ops::ListVolumeBackups::at(session.tenant(), name).full_page()).await?;
-    output::print_list(session.global.output, &all)
+    print_all(session, ops::ListVolumeBackups::at(session.tenant(), name).full_page()).await
 }
 
 pub(super) async fn create(session: &mut Session, name: &str) -> Result<()> {

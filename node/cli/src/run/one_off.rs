@@ -58,7 +58,7 @@ pub(crate) async fn run(
     }
     match session.global.dry_run {
         true => Ok(0),
-        false if detach => output::print_object(session.global.output, &name, name, || format!("{name}\n")).map(|()| 0),
+        false if detach => output::print_name(session.global.output, &name, name).map(|()| 0),
         false => run_attached(session, name).await,
     }
 }

@@ -10,7 +10,7 @@ use smartnode_settings::units::{self, Ports};
 
 use crate::arg_error::ArgError;
 use crate::environment::parse_variable;
-use crate::flags::ListArgs;
+use crate::flags::{ListArgs, millis};
 use crate::machine::create::CreateArgs;
 use crate::secret::SecretFlags;
 use crate::site::deployments::{ExportArgs, ServiceSitesArgs};
@@ -179,10 +179,6 @@ pub struct UpdatePolicyArgs {
     /// Number of replicas that may be unavailable while nodes are drained or balanced [default: 1]
     #[arg(long, value_name = "N")]
     max_unavailable: Option<u32>,
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl UpdatePolicyArgs {

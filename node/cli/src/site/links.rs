@@ -11,7 +11,7 @@ use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 
-use crate::lists::list_all;
+use crate::lists::print_all;
 use crate::output::{self, Row};
 use crate::session::Session;
 use crate::stdin::read_pasted;
@@ -198,10 +198,9 @@ pub(crate) async fn run(session: &mut Session, command: SiteCommand) -> Result<(
             session.write_no_response(ops::UnlinkSite::at(&name).with(ops::UnlinkSiteQuery::FORCE, force)).await?;
             session.report_done(&format!("site {name} unlinked; no workloads or data were deleted"))
         }
-        SiteCommand::Deployments => output::print_list(
-            output,
-            &list_all(session, ops::ListSiteDeployments::at(session.tenant()).full_page()).await?,
-        ),
+        SiteCommand::Deployments => {
+            print_all(session, ops::ListSiteDeployments::at(session.tenant()).full_page()).await
+        }
     }
 }
 
@@ -226,7 +225,7 @@ async fn invite(session: &mut Session, name: &str, request: &InviteSite) -> Resu
     if session.global.dry_run {
         return Ok(());
     }
-    output::print_object(session.global.output, &invitation, &invitation.token, || format!("{}\n", invitation.token))?;
+    output::print_name(session.global.output, &invitation, &invitation.token)?;
     let ttl = request.ttl_ms.map_or("24h".to_owned(), |ms| human::duration(Duration::from_millis(ms)));
     session.info(&format!(
         "the token works once, within {ttl}; on {name}, choose a name for this site and run: \
@@ -243,5 +242,5 @@ fn print_site(session: &Session, site: &Site) -> Result<()> {
             session.info(&format!("access of this site ({}) at {name}: {there}", site.local_name));
         }
     }
-    output::print_object(session.global.output, site, name, || format!("{name}\n"))
+    output::print_name(session.global.output, site, name)
 }

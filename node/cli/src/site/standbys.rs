@@ -9,7 +9,7 @@ use smartnode_api_types::types::{ItemResponse, Operation, PromoteStandby, PutSta
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 
-use crate::lists::list_all;
+use crate::lists::print_all;
 
 use crate::output::{self, Row};
 use crate::session::Session;
@@ -94,10 +94,7 @@ pub(crate) async fn run(session: &mut Session, command: StandbyCommand) -> Resul
             let operation = session.write(ops::PutStandby::at(session.tenant(), &name).body(&request)).await?;
             follow(session, operation).await
         }
-        StandbyCommand::List => output::print_list(
-            session.global.output,
-            &list_all(session, ops::ListStandbys::at(session.tenant()).full_page()).await?,
-        ),
+        StandbyCommand::List => print_all(session, ops::ListStandbys::at(session.tenant()).full_page()).await,
         StandbyCommand::Inspect { name } => {
             output::print_details(session.global.output, &fetch(session, &name).await?, &name)
         }
@@ -173,5 +170,5 @@ pub(crate) async fn follow(session: &mut Session, mut operation: Operation) -> R
     } else {
         session.info("started; to see the progress, run: smartnode standby list");
     }
-    output::print_object(session.global.output, &operation, &operation.id, || format!("{}\n", operation.id))
+    output::print_name(session.global.output, &operation, &operation.id)
 }

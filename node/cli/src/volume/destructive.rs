@@ -72,7 +72,7 @@ pub(crate) async fn restore_snapshot(session: &mut Session, name: &str, group: O
     session.explain_and_confirm(&impact, &format!("Restore volume {volume} from {name}"))?;
     let started = request_restore(session, &volume, &RestoreVolume { snapshot: name.to_owned(), group }).await?;
     let restored = wait_restored(session, started).await?;
-    output::print_object(session.global.output, &restored, &volume, || format!("{volume}\n"))
+    output::print_name(session.global.output, &restored, &volume)
 }
 
 /// Starts a restore. If the snapshot is still being transferred to the volume's node, retries until `--timeout`.

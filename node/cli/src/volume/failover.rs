@@ -9,7 +9,7 @@ use smartnode_api_types::types::Volume;
 use smartnode_settings::error::{CliError, Exit};
 use smartnode_settings::units::{self, ParseValueError};
 
-use super::millis;
+use crate::flags::millis;
 use crate::output;
 use crate::session::Session;
 use crate::waiting::wait_for_volume;
@@ -47,5 +47,5 @@ pub(super) async fn accept_loss(session: &mut Session, name: &str) -> Result<(),
     session.confirm(&format!("Accept the loss of writes to volume {name}"))?;
     let volume = session.write(ops::AcceptVolumeLoss::at(session.tenant(), name)).await?;
     let volume = wait_for_volume(session, volume, &|volume| failover_complete(volume, from.as_deref())).await?;
-    output::print_object(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
+    output::print_name(session.global.output, &volume, &volume.name)
 }

@@ -47,5 +47,5 @@ pub(super) async fn run(session: &mut Session, name: &str, accept_damage: bool) 
         CliError::new(Exit::Timeout, format!("timed out waiting for the repair of volume {name}"))
             .hint("smartnode status")
     })??;
-    output::print_object(session.global.output, &volume, &volume.name, || format!("{}\n", volume.name))
+    output::print_name(session.global.output, &volume, &volume.name)
 }
