@@ -70,9 +70,6 @@ pub(crate) fn state_note(machine: &Machine, now_ms: u64) -> Option<String> {
 
 impl Row for Disk {
     const COLUMNS: &'static [&'static str] = &["id", "machine", "tenant", "node", "size", "since", "expires in"];
-    fn name(&self) -> String {
-        self.id.clone()
-    }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let left = std::time::Duration::from_millis(self.until_ms.saturating_sub(now_ms));
         vec![

@@ -145,9 +145,6 @@ impl ImageCommand {
 
 impl Row for Image {
     const COLUMNS: &'static [&'static str] = &["name", "from", "size", "nodes", "digest", "created"];
-    fn name(&self) -> String {
-        self.name.clone()
-    }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let mut from = self.reference.as_deref().map_or_else(|| "-".to_owned(), short_reference);
         if self.update_available == Some(true) {

@@ -74,9 +74,6 @@ struct ContextRow {
 
 impl Row for ContextRow {
     const COLUMNS: &'static [&'static str] = &["name", "address", "tenant", "current"];
-    fn name(&self) -> String {
-        self.name.clone()
-    }
     fn cells(&self, _: u64) -> Vec<String> {
         let or_none = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".into());
         let in_use = if self.in_use { "yes" } else { "-" };

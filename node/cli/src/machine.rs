@@ -153,9 +153,6 @@ fn parse_state(text: &str) -> Result<MachineState, ArgError> {
 impl Row for Machine {
     const COLUMNS: &'static [&'static str] =
         &["name", "state", "node", "image", "cpu", "memory", "used", "burst", "restarts", "created", "ports"];
-    fn name(&self) -> String {
-        self.name.clone()
-    }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let mut state = format!("{:?}", display_state(self)).to_lowercase();
         if let Some(to) = self.placement.as_ref().and_then(|placement| placement.moving_to.as_ref()) {

@@ -46,9 +46,6 @@ pub struct CanIArgs {
 
 impl Row for TenantMember {
     const COLUMNS: &'static [&'static str] = &["name", "role", "added"];
-    fn name(&self) -> String {
-        self.name.clone()
-    }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         vec![self.name.clone(), AccessRole::from(self.role).to_string(), human::age(now_ms, self.created_ms)]
     }

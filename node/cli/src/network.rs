@@ -126,9 +126,6 @@ fn parse_mtu(text: &str) -> Result<Mtu, ArgError> {
 
 impl Row for Network {
     const COLUMNS: &'static [&'static str] = &["name", "vni", "subnets", "mtu", "machines", "rules", "created"];
-    fn name(&self) -> String {
-        self.name.clone()
-    }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         vec![
             self.name.clone(),

@@ -191,9 +191,6 @@ impl Row for Node {
         "due",
         "tenant",
     ];
-    fn name(&self) -> String {
-        self.name.clone()
-    }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let lower = |text: String| text.to_lowercase();
         let mut state = lower(format!("{:?}", self.liveness));

@@ -20,9 +20,11 @@ static HAS_OUTPUT: AtomicBool = AtomicBool::new(false);
 pub(crate) trait Row {
     /// Titles of the columns.
     const COLUMNS: &'static [&'static str];
-    /// The name, which `-o name` prints.
-    fn name(&self) -> String;
     fn cells(&self, now_ms: u64) -> Vec<String>;
+    /// The name, which `-o name` prints. Defaults to the first cell.
+    fn name(&self) -> String {
+        self.cells(now_ms()).into_iter().next().unwrap_or_default()
+    }
 }
 
 /// Explains why a response from a worker or witness is incomplete.

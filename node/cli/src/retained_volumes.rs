@@ -88,9 +88,6 @@ pub(crate) async fn warn_before_removal(session: &mut Session, node: &str) {
 impl Row for RetainedVolume {
     const COLUMNS: &'static [&'static str] =
         &["id", "volume", "tenant", "node", "used", "as of", "reason", "expires in"];
-    fn name(&self) -> String {
-        self.id.clone()
-    }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let left = Duration::from_millis(self.until_ms.saturating_sub(now_ms));
         vec![

@@ -185,9 +185,6 @@ fn read_value(file: &str) -> Result<Vec<u8>> {
 
 impl Row for Secret {
     const COLUMNS: &'static [&'static str] = &["name", "version", "used by", "changed"];
-    fn name(&self) -> String {
-        self.name.clone()
-    }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let used_by = if self.used_by.is_empty() { "-".to_owned() } else { self.used_by.join(", ") };
         vec![self.name.clone(), self.version.to_string(), used_by, human::age(now_ms, self.changed_ms)]

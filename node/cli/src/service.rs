@@ -52,9 +52,6 @@ impl ServiceCommand {
 
 impl Row for Service {
     const COLUMNS: &'static [&'static str] = &["name", "ready", "state", "image", "ports", "created"];
-    fn name(&self) -> String {
-        self.name.clone()
-    }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         vec![
             self.name.clone(),

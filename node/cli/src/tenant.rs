@@ -168,9 +168,6 @@ impl QuotaRow {
 
 impl Row for Tenant {
     const COLUMNS: &'static [&'static str] = &["name", "parent", "machines", "cpu", "memory", "volumes", "created"];
-    fn name(&self) -> String {
-        self.name.clone()
-    }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let mut cells = vec![self.name.clone(), self.parent.clone().unwrap_or_else(|| "-".into())];
         cells.extend(quota_usage(self).iter().map(QuotaRow::text));

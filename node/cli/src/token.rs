@@ -163,9 +163,6 @@ fn time_left(now_ms: u64, expires_ms: u64) -> String {
 
 impl Row for Token {
     const COLUMNS: &'static [&'static str] = &["id", "role", "uses left", "expires in", "created"];
-    fn name(&self) -> String {
-        self.id.clone()
-    }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         vec![
             self.id.clone(),
@@ -180,9 +177,6 @@ impl Row for Token {
 impl Row for ApiToken {
     const COLUMNS: &'static [&'static str] =
         &["api token", "tenant", "role", "name", "limited to", "expires in", "created by"];
-    fn name(&self) -> String {
-        self.id.clone()
-    }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let or_none = |text: Option<&String>| text.map_or_else(|| "-".to_owned(), Clone::clone);
         let restrictions: Vec<&str> = self.services.iter().chain(&self.from).map(String::as_str).collect();

@@ -351,9 +351,6 @@ fn external_location(volume: &Volume) -> Option<String> {
 impl Row for Volume {
     const COLUMNS: &'static [&'static str] =
         &["name", "size", "used", "node", "copies", "machines", "snapshot of", "created"];
-    fn name(&self) -> String {
-        self.name.clone()
-    }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let or_none = |text: Option<String>| text.unwrap_or_else(|| "-".into());
         let (size, current) = (human::bytes(self.size_bytes), self.present_bytes.map(human::bytes));

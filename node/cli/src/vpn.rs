@@ -79,9 +79,6 @@ fn parse_gateway(text: &str) -> Result<(String, Option<String>), ArgError> {
 
 impl Row for VpnClient {
     const COLUMNS: &'static [&'static str] = &["name", "network", "addresses", "gateways", "created by"];
-    fn name(&self) -> String {
-        self.name.clone()
-    }
     fn cells(&self, _: u64) -> Vec<String> {
         let gateways: Vec<&str> = self.gateways.iter().map(|gateway| gateway.node.as_str()).collect();
         vec![

@@ -62,9 +62,6 @@ fn parse_integrity(text: &str) -> Result<String, ArgError> {
 
 impl Row for InstalledAppEngine {
     const COLUMNS: &'static [&'static str] = &["name", "version", "scope", "active", "size", "installed"];
-    fn name(&self) -> String {
-        self.name.clone()
-    }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         vec![
             self.name.clone(),

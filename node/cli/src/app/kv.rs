@@ -139,9 +139,6 @@ pub struct PutArgs {
 
 impl Row for StoredKey {
     const COLUMNS: &'static [&'static str] = &["key", "size", "expires", "metadata"];
-    fn name(&self) -> String {
-        self.key.clone()
-    }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let left = |ms: u64| format!("in {}", human::duration(Duration::from_millis(ms.saturating_sub(now_ms))));
         let metadata = self.metadata.as_ref().map(ToString::to_string);

@@ -31,9 +31,6 @@ const UNKNOWN_HOST: &str = "NODE";
 
 impl Row for App {
     const COLUMNS: &'static [&'static str] = &["name", "url", "version", "ready", "created"];
-    fn name(&self) -> String {
-        self.name.clone()
-    }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let ready = match self.wanted {
             0 => "scaled to zero".to_owned(),

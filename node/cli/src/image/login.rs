@@ -35,9 +35,6 @@ pub struct LoginArgs {
 
 impl Row for StoredRegistryLogin {
     const COLUMNS: &'static [&'static str] = &["registry", "user", "tls"];
-    fn name(&self) -> String {
-        self.registry.clone()
-    }
     fn cells(&self, _: u64) -> Vec<String> {
         vec![self.registry.clone(), self.user.clone(), if self.plain_http { "optional" } else { "required" }.to_owned()]
     }

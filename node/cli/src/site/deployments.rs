@@ -79,9 +79,6 @@ fn describe(target: &SiteTarget) -> String {
 
 impl Row for SiteDeployment {
     const COLUMNS: &'static [&'static str] = &["name", "kind", "other sites"];
-    fn name(&self) -> String {
-        self.name.clone()
-    }
     fn cells(&self, _now_ms: u64) -> Vec<String> {
         let states: Vec<String> = self.sites.iter().map(describe).chain(self.problem.clone()).collect();
         vec![self.name.clone(), self.kind.as_str().to_owned(), states.join("; ")]

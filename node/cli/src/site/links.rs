@@ -149,9 +149,6 @@ fn describe_grant(grant: &SiteGrant) -> String {
 
 impl Row for Site {
     const COLUMNS: &'static [&'static str] = &["name", "state", "round trip", "its access here", "our access there"];
-    fn name(&self) -> String {
-        self.name.clone()
-    }
     fn cells(&self, _now_ms: u64) -> Vec<String> {
         let (state, round_trip) = (format!("{:?}", self.state), self.round_trip_ms.map(|ms| format!("{ms}ms")));
         let (here, there) = (describe_grant(&self.grant), describe_grant(&self.remote_grant));

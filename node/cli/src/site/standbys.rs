@@ -65,9 +65,6 @@ fn seconds(ms: u64) -> String {
 
 impl Row for Standby {
     const COLUMNS: &'static [&'static str] = &["name", "role", "other site", "every", "age", "volumes", "problem"];
-    fn name(&self) -> String {
-        self.name.clone()
-    }
     fn cells(&self, _now_ms: u64) -> Vec<String> {
         vec![
             self.name.clone(),
