@@ -70,9 +70,6 @@ pub(crate) fn state_note(machine: &Machine, now_ms: u64) -> Option<String> {
 
 impl Row for Disk {
     const COLUMNS: &'static [&'static str] = &["id", "machine", "tenant", "node", "size", "since", "expires in"];
-    fn name(&self) -> String {
-        self.id.clone()
-    }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let left = std::time::Duration::from_millis(self.until_ms.saturating_sub(now_ms));
         vec![
@@ -94,7 +91,7 @@ pub(crate) async fn run(session: &mut Session, command: DiskCommand) -> Result<(
         DiskCommand::Restore { id, to } => {
             let operation = session.write(ops::RestoreDisk::at(&id).body(&RestoreDisk { to })).await?;
             let operation = if session.should_wait() { session.follow_operation(operation).await? } else { operation };
-            output::print_object(output, &operation, &operation.id, || format!("{}\n", operation.id))
+            output::print_name(output, &operation, &operation.id)
         }
         DiskCommand::Delete { id } => {
             session.confirm(&format!("Delete disk {id}"))?;
@@ -107,7 +104,7 @@ pub(crate) async fn run(session: &mut Session, command: DiskCommand) -> Result<(
             if session.should_wait() && machine.desired == Desired::Running {
                 machine = wait_for_machine(session, &machine.name, "running").await?.unwrap_or(machine);
             }
-            output::print_object(output, &machine, &machine.name, || format!("{}\n", machine.name))
+            output::print_name(output, &machine, &machine.name)
         }
     }
 }

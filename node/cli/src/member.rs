@@ -8,7 +8,7 @@ use smartnode_api_types::types::{PutMember, TenantMember, WhoAmI};
 use smartnode_settings::error::{Exit, Result};
 
 use super::flags::PlainListArgs;
-use super::lists::list_all;
+use super::lists::print_all;
 use super::output::{self, Row};
 use super::session::Session;
 
@@ -46,9 +46,6 @@ pub struct CanIArgs {
 
 impl Row for TenantMember {
     const COLUMNS: &'static [&'static str] = &["name", "role", "added"];
-    fn name(&self) -> String {
-        self.name.clone()
-    }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         vec![self.name.clone(), AccessRole::from(self.role).to_string(), human::age(now_ms, self.created_ms)]
     }
@@ -63,11 +60,9 @@ pub(crate) async fn run(session: &mut Session, command: MemberCommand) -> Result
             if !session.global.dry_run {
                 session.info(&format!("create a token for {name} with: smartnode token create --api --member {name}"));
             }
-            output::print_object(output, &member, &member.name, || format!("{}\n", member.name))
+            output::print_name(output, &member, &member.name)
         }
-        MemberCommand::List(_) => {
-            output::print_list(output, &list_all(session, ops::ListMembers::at(session.tenant()).full_page()).await?)
-        }
+        MemberCommand::List(_) => print_all(session, ops::ListMembers::at(session.tenant()).full_page()).await,
         MemberCommand::Remove { name } => {
             session.confirm(&format!("Remove member {name} and revoke all their tokens"))?;
             session.write_no_response(ops::RemoveMember::at(session.tenant(), &name)).await?;

@@ -88,9 +88,6 @@ pub(crate) async fn warn_before_removal(session: &mut Session, node: &str) {
 impl Row for RetainedVolume {
     const COLUMNS: &'static [&'static str] =
         &["id", "volume", "tenant", "node", "used", "as of", "reason", "expires in"];
-    fn name(&self) -> String {
-        self.id.clone()
-    }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let left = Duration::from_millis(self.until_ms.saturating_sub(now_ms));
         vec![
@@ -176,7 +173,7 @@ async fn list(session: &mut Session) -> Result<(), CliError> {
 pub(crate) async fn move_volume(session: &mut Session, name: &str, to: Option<String>) -> Result<(), CliError> {
     let operation = session.write(ops::MoveVolume::at(session.tenant(), name).body(&MoveVolume { to })).await?;
     let operation = if session.should_wait() { session.follow_operation(operation).await? } else { operation };
-    output::print_object(session.global.output, &operation, &operation.id, || format!("{}\n", operation.id))
+    output::print_name(session.global.output, &operation, &operation.id)
 }
 
 #[cfg(test)]

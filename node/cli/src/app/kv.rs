@@ -24,7 +24,7 @@ pub(super) use self::namespaces::report_kept_stores;
 use super::view::get_app;
 use crate::backup::SourceArgs;
 use crate::flags::Output;
-use crate::lists::list_all;
+use crate::lists::{list_all, print_all};
 use crate::output::{self, Row};
 use crate::session::Session;
 
@@ -139,9 +139,6 @@ pub struct PutArgs {
 
 impl Row for StoredKey {
     const COLUMNS: &'static [&'static str] = &["key", "size", "expires", "metadata"];
-    fn name(&self) -> String {
-        self.key.clone()
-    }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let left = |ms: u64| format!("in {}", human::duration(Duration::from_millis(ms.saturating_sub(now_ms))));
         let metadata = self.metadata.as_ref().map(ToString::to_string);
@@ -177,7 +174,7 @@ pub(crate) async fn run(session: &mut Session, command: KvCommand) -> Result<()>
         KvCommand::List { store, prefix } => {
             namespaces::check(session, &store).await?;
             let call = list_keys(session, &store.name()?).with(ops::ListKeysQuery::PREFIX, &prefix);
-            output::print_list(session.global.output, &list_all(session, call).await?)
+            print_all(session, call).await
         }
         KvCommand::Get { store, key } => {
             namespaces::check(session, &store).await?;
