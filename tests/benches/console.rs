@@ -124,8 +124,7 @@ fn measure_open_pages(token: &str, daemon: u32) -> Result<Vec<f64>> {
 /// Measures the console on three nodes.
 pub(crate) fn bench_console(log: &ProgressLog) -> Result<Vec<Row>> {
     getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, max)| setrlimit(Resource::RLIMIT_NOFILE, max, max))?;
-    let cluster = Cluster::new(3, "bpage");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(3, "bpage");
     create_machines(&cluster, 0..RUNNING_MACHINES, "running")?;
     let running = || cluster.cli(0, &["machine", "list", "--state", "running", "-o", "name"]).stdout.lines().count();
     poll::until_every(

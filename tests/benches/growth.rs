@@ -79,8 +79,7 @@ struct FilledCluster {
 
 impl FilledCluster {
     fn new(log: &ProgressLog, tag: &str, machines: usize) -> Result<Self> {
-        let cluster = Cluster::new(NODES, tag);
-        cluster.pack_image(0);
+        let cluster = Cluster::with_image(NODES, tag);
         // Once a tenant with limits exists, the ledger prepares to undo each create.
         cluster.run_ok("tenant create limited");
         let (socket, services) = (cluster.lab.host(0).admin_socket(), machines / MACHINES_PER_SERVICE);

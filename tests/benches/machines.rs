@@ -58,8 +58,7 @@ pub(crate) fn bench_create(log: &ProgressLog) -> Result<Vec<Row>> {
     let mut waited = Row::new("create-wait", title, "ms", &[Goal::at_most_peer(Statistic::Median)]);
     waited.add_note("Includes the 500 ms that a machine without a health check must run before it is ready");
 
-    let cluster = Cluster::new(3, "bmake");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(3, "bmake");
     until_image_everywhere(&cluster);
     for node in ["n1", "n2", "n3"] {
         first.ours.push(create(&cluster, &format!("first-{node}"), &["--node", node])?);

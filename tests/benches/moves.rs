@@ -111,8 +111,7 @@ pub(crate) fn move_once(cluster: &Cluster, client: &ExternalClient) -> Result<(f
 pub(crate) fn bench_drain(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = format!("Total time of `node drain --wait` ({DRAIN_MACHINES} small machines, one destination node)");
     let mut row = Row::new("drain", &title, "ms", &[Goal::at_most(Statistic::Max, 15_000.0)]);
-    let cluster = Cluster::new(3, "bdrain");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(3, "bdrain");
     until_image_everywhere(&cluster);
     let node = |verb: &str, name: &str| cluster.cli(2, &["node", verb, name, "--wait"]).ok();
     node("cordon", "n2");

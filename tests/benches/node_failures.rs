@@ -93,8 +93,7 @@ pub(crate) fn bench_failover(log: &ProgressLog) -> Result<Vec<Row>> {
         let took = (first.received_at - killed).as_secs_f64() * 1e3;
         row.ours.push(took);
         log.info(&format!("machine failed over in {took:.0} ms"));
-        cluster.start(owner);
-        cluster.wait_ready(owner);
+        cluster.start_and_wait(owner);
         until_all_report(&cluster, &others, owner, "alive");
         cluster.cli(others[0], &["status", "--wait-tolerance", "1", "--timeout", "60s"]).ok();
     }
@@ -131,8 +130,7 @@ pub(crate) fn bench_database_failover(log: &ProgressLog) -> Result<Vec<Row>> {
         });
         row.ours.push(ms_since(killed));
         log.info(&format!("database failed over in {:.0} ms", ms_since(killed)));
-        cluster.start(primary);
-        cluster.wait_ready(primary);
+        cluster.start_and_wait(primary);
         cluster.wait_members(3);
         cluster.wait_tolerance(observer);
     }

@@ -69,8 +69,7 @@ fn create_cpu_burner(cluster: &Cluster, name: &str, cpu_millis: u32) -> Result<P
 pub(crate) fn bench_cpu_shares(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = "Largest deviation from the guaranteed CPU share (3 busy machines, guarantees 1:2:4)";
     let mut row = Row::new("share", title, "%", &[Goal::at_most(Statistic::Max, 10.0)]);
-    let cluster = Cluster::new(1, "bshare");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(1, "bshare");
     let machines = CPU_MILLIS.iter().map(|share| create_cpu_burner(&cluster, &format!("m{share}"), *share));
     let machines = machines.collect::<Result<Vec<_>>>()?;
     let sample = || machines.iter().map(|group| cpu_seconds(group)).collect::<Result<Vec<f64>>>();
@@ -125,8 +124,7 @@ pub(crate) fn bench_burst(log: &ProgressLog) -> Result<Vec<Row>> {
     row.add_note(format!(
         "Measured to the start of the first {WINDOW:?} window in which the machine used 90% of all cores"
     ));
-    let cluster = Cluster::new(1, "bburst");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(1, "bburst");
     let (machine, neighbour) = (create_cpu_burner(&cluster, "small", 100)?, create_cpu_burner(&cluster, "large", 200)?);
     for _ in 0..BURSTS {
         pause("both machines are busy", Duration::from_secs(1));
@@ -166,8 +164,7 @@ pub(crate) fn bench_idle_machines(log: &ProgressLog) -> Result<Vec<Row>> {
     memory.add_note(
         "Includes smartnode's per-machine helper processes and the daemon's growth; excludes the workload itself",
     );
-    let cluster = Cluster::new(1, "bmany");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(1, "bmany");
     let daemon = cluster.lab.daemon_pid(0).context("the daemon is not running")?;
     let (before, start) = (process_usage(daemon)?.0, Instant::now());
     for number in 0..IDLE_MACHINES {

@@ -94,8 +94,7 @@ pub(crate) fn bench_deployments(log: &ProgressLog) -> Result<Vec<Row>> {
     let title = "`app deploy` time on workerd, until the new version responds and the old one is removed";
     let mut workerd = Row::new("app-deploy-workerd", title, "ms", &deploy.aims);
     workerd.add_note("The engine is already installed, and the project needs no bundling");
-    let cluster = Cluster::new(3, "bup");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(3, "bup");
     let (path, app) = (cluster.path("compose.yaml").display().to_string(), cluster.path("app").display().to_string());
     for project in (0..PROJECTS).rev() {
         let service = json!({ "image": IMAGE, "command": ["/bin/sh", "-c", IDLE], "scale": u8::from(project == 0), "network_mode": "none" });

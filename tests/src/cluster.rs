@@ -197,6 +197,18 @@ impl Cluster {
         self.lab.start_daemon(at, &["start"]).expect("a daemon");
     }
 
+    /// Like [`Cluster::start`], but waits until the daemon responds.
+    pub fn start_and_wait(&mut self, at: usize) {
+        self.start(at);
+        self.wait_ready(at);
+    }
+
+    /// Kills a daemon with SIGKILL, starts it again and waits until it responds.
+    pub fn restart(&mut self, at: usize) {
+        self.kill_daemon(at);
+        self.start_and_wait(at);
+    }
+
     /// Stops later reads from waiting until the node is up to date. For tests that lose quorum or check a node's local
     /// view.
     pub fn use_stale_reads(&self) {

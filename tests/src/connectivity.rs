@@ -12,9 +12,14 @@ const SERVER_SCRIPT: &str = r#"iperf3 --server >/dev/null & exec perl -e 'socket
 const CURL_FLAGS: [&str; 3] = ["--silent", "--max-time", "2"];
 
 impl Cluster {
-    /// Runs a CLI command on the first host and asserts success. `line` is split at whitespace.
+    /// Runs a CLI command on the first host. `line` is split at whitespace.
+    pub fn run(&self, line: &str) -> CommandOutput {
+        self.cli(0, &words(line))
+    }
+
+    /// Like [`Cluster::run`], and asserts success.
     pub fn run_ok(&self, line: &str) -> CommandOutput {
-        self.cli(0, &words(line)).ok()
+        self.run(line).ok()
     }
 
     /// Repeats a CLI command until it succeeds and prints `text`. For data outside the ledger, such as gossip, alerts

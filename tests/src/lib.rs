@@ -14,6 +14,7 @@ pub mod chaos;
 mod cluster;
 pub mod connectivity;
 pub mod external_files;
+pub mod guards;
 pub mod guests;
 pub mod hosts;
 pub mod http;

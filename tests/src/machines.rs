@@ -32,6 +32,13 @@ pub const HTTP_SERVER: &str = r#"$SIG{TERM} = sub { exit }; $SIG{CHLD} = "IGNORE
     syswrite(C, "HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n$name"); exit }"#;
 
 impl Cluster {
+    /// Forms a cluster of `count` nodes that has [`IMAGE`].
+    pub fn with_image(count: usize, tag: &str) -> Self {
+        let cluster = Cluster::new(count, tag);
+        cluster.pack_image(0);
+        cluster
+    }
+
     /// Creates [`IMAGE`] from this host's shell and a few other binaries.
     pub fn pack_image(&self, at: usize) {
         let programs = ["/bin/sh", "/bin/sleep", "/bin/cat", "/bin/dd", "/bin/ls", "/usr/bin/env"];

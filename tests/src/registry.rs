@@ -2,14 +2,15 @@
 #![expect(clippy::disallowed_methods, reason = "writes the settings of a real process")]
 
 use std::fs;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 
 use crate::cluster::Cluster;
+use crate::guards::KillOnDrop;
 use crate::poll;
 
 /// A registry on the first host's loopback address. Killed on drop.
 pub struct Registry {
-    process: Child,
+    _process: KillOnDrop,
     port: u16,
 }
 
@@ -26,7 +27,7 @@ impl Registry {
         let mut command = cluster.command_on(0, "docker-registry");
         command.arg("serve").arg(&settings).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let process = command.spawn().expect("docker-registry: scripts/setup packages");
-        let registry = Registry { process, port };
+        let registry = Registry { _process: KillOnDrop(process), port };
         let url = format!("http://127.0.0.1:{port}/v2/");
         let responds = || (cluster.run_on(0, "curl", &["-s", "-o", "/dev/null", &url]).code == 0).then_some(());
         poll::until("the registry responds", responds);
@@ -37,12 +38,5 @@ impl Registry {
     pub fn push(&self, cluster: &Cluster, image: &str, name: &str) {
         let (from, to) = (format!("oci:{image}"), format!("docker://127.0.0.1:{}/{name}", self.port));
         cluster.run_on(0, "skopeo", &["--insecure-policy", "copy", "--dest-tls-verify=false", &from, &to]).ok();
-    }
-}
-
-impl Drop for Registry {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }

@@ -165,7 +165,6 @@ fn restore(world: &mut World, site: usize, host: &str) -> Option<CommandOutput> 
     let line = format!("restore --from @repository --name {host} --advertise {address}:7420{lineage}");
     let output = world.cli_on(at, NO_TENANT, &line).ok();
     let mut cluster = world.hosts.cluster();
-    cluster.start(at);
-    cluster.wait_ready(at);
+    cluster.start_and_wait(at);
     Some(output)
 }

@@ -3,15 +3,16 @@
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 use std::sync::mpsc;
 
 use serde_json::Value;
+use smartnode_tests::guards::KillOnDrop;
 use smartnode_tests::{Cluster, poll};
 
 /// An `events --follow` process on one host.
 struct EventFollower {
-    child: Child,
+    _child: KillOnDrop,
     events: mpsc::Receiver<Value>,
 }
 
@@ -28,7 +29,7 @@ impl EventFollower {
                 let _ = sender.send(serde_json::from_str(&line).expect("an event"));
             }
         });
-        EventFollower { child, events }
+        EventFollower { _child: KillOnDrop(child), events }
     }
 
     /// Collects events until the one about tenant `last` arrives.
@@ -37,13 +38,6 @@ impl EventFollower {
             received.extend(self.events.try_iter());
             received.iter().any(|event| event["subject"] == last).then_some(())
         });
-    }
-}
-
-impl Drop for EventFollower {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 
@@ -82,8 +76,7 @@ fn event_stream_resumes_on_another_node() {
     create(&cluster, 2, "c0");
     second.read_until("c0", &mut received);
     // The same cursor works on the first node, too, once it is back.
-    cluster.start(0);
-    cluster.wait_ready(0);
+    cluster.start_and_wait(0);
     let third = EventFollower::start(&cluster, 0, Some(&last_cursor(&received)));
     create(&cluster, 1, "d0");
     third.read_until("d0", &mut received);

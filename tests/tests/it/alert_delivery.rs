@@ -92,8 +92,7 @@ fn past_failures_are_closed_by_acknowledgement_or_deployment() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn search_pages_through_a_burst_and_reports_lost_lines() {
-    let cluster = Cluster::new(1, "burst");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(1, "burst");
     let burst = format!("i=0; while [ $i -lt 2500 ]; do echo $i; i=$((i+1)); done > /lines; cat /lines; {IDLE}");
     cluster.create_machine(0, "burst", &[], &burst);
     let flood = format!("i=0; while [ $i -lt 3000 ]; do printf '%10000s\\n' $i; i=$((i+1)); done; {IDLE}");

@@ -20,8 +20,7 @@ fn alerts(cluster: &Cluster, observer: usize) -> Option<Vec<String>> {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn crash_loops_and_lost_quorum_are_reported() {
-    let mut cluster = Cluster::new(3, "told");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, "told");
     let head = ["machine", "create", "bad", "--image", IMAGE, "--restart", "always"];
     cluster.cli(0, &[&head[..], &["--", "/bin/sh", "-c", "echo no luck; exit 3"]].concat()).ok();
     for observer in 0..3 {

@@ -143,8 +143,7 @@ fn a_drill_leaves_the_backups_of_the_original_intact() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_new_primary_takes_over_the_lock_of_a_crashed_backup() {
-    let mut cluster = Cluster::new(3, "relock");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, "relock");
     cluster.run_ok("volume create data --size 64MiB --copies 1 --every 1s");
     let primary = owner(&cluster.create_machine(0, "db", &["-v", "data:/data"], IDLE)).unwrap();
     let other = cluster.other_than(&[primary]);

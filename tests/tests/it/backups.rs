@@ -25,8 +25,7 @@ fn line_count(cluster: &Cluster, machine: &str) -> u64 {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn volume_is_restored_from_backup() {
-    let cluster = Cluster::new(2, "backups");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(2, "backups");
     let primary = owner(&cluster.create_machine(0, "db", &["--volume", "data:/data"], WRITER_SCRIPT)).unwrap();
     let [target, key] = ["place", "key"].map(|name| cluster.path(name).display().to_string());
     cluster.cli(0, &["volume", "backups", "key", &key]).ok();
@@ -97,8 +96,7 @@ impl<'a> BackupBucket<'a> {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn pruning_a_bucket_keeps_remaining_backups_intact() {
-    let cluster = Cluster::new(2, "bucket");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(2, "bucket");
     cluster.create_machine(0, "db", &["--volume", "data:/data"], WRITER_SCRIPT);
     let target = BackupBucket::new(
         &cluster,
@@ -140,7 +138,7 @@ fn pruning_a_bucket_keeps_remaining_backups_intact() {
 }
 
 /// Sends a request for an app's KV key to a host's admin port.
-fn kv_request(cluster: &Cluster, at: usize, curl_args: &[&str]) -> String {
+pub(crate) fn kv_request(cluster: &Cluster, at: usize, curl_args: &[&str]) -> String {
     let socket = cluster.lab.host(at).admin_socket().display().to_string();
     let url = "http://n/v1/tenants/default/kv/shop/value?key=order";
     cluster.run_on(at, "curl", &[&["-sS", "--unix-socket", &socket, url][..], curl_args].concat()).ok().stdout
@@ -176,7 +174,6 @@ fn cluster_backup_includes_app_kv_data() {
         (cluster.lab.host(1).data_dir.display().to_string(), cluster.path("key").display().to_string());
     let args = ["restore", "--from", &to, "--key", &secret, "--data-dir", &data, "--name", "n2", "--listen", &listen];
     cluster.cli(1, &args).ok();
-    cluster.start(1);
-    cluster.wait_ready(1);
+    cluster.start_and_wait(1);
     assert_eq!(kv_request(&cluster, 1, &[]), "three apples");
 }

@@ -149,8 +149,7 @@ fn contexts_vpn_clients_and_backups_follow_a_rotation() {
     let host = cluster.lab.host(1);
     let flags = format!("--data-dir {} --name n2 --listen {}:7420", host.data_dir.display(), host.address);
     cluster.cli(1, &words(&format!("restore {backup} --identity {key} --even-if-alive {flags}"))).ok();
-    cluster.start(1);
-    cluster.wait_ready(1);
+    cluster.start_and_wait(1);
     wait_pending_nodes(&cluster, 1, &[]);
     cluster.cli(1, &words("ca retire --yes --wait")).ok();
     assert_eq!(ca_file(&cluster, 1), ca_file(&cluster, 0));

@@ -7,9 +7,10 @@
 use std::fs::{self, Permissions};
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use serde_json::Value;
+use smartnode_tests::guards::KillOnDrop;
 use smartnode_tests::{Cluster, CommandOutput, poll, smartnode};
 
 const WILDCARD: &str = "*.bücher.example.org";
@@ -50,15 +51,6 @@ const SERVER_SCRIPT: &str = r#"
     }
 "#;
 
-struct Server(Child);
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// A shell on the network outside the cluster, without the developer's proxy settings.
 fn outside(cluster: &Cluster, script: &str) -> Command {
     let mut shell = Command::new("nsenter");
@@ -67,23 +59,23 @@ fn outside(cluster: &Cluster, script: &str) -> Command {
     shell
 }
 
-fn start_resolver(cluster: &Cluster, records: &str) -> Server {
+fn start_resolver(cluster: &Cluster, records: &str) -> KillOnDrop {
     fs::write(cluster.path("unbound.conf"), UNBOUND_CONFIG).unwrap();
     fs::write(cluster.path("root.zone"), format!("{ZONE_HEAD}{records}")).unwrap();
-    let server = Server(outside(cluster, "exec /usr/sbin/unbound -d -c unbound.conf").spawn().unwrap());
+    let server = KillOnDrop(outside(cluster, "exec /usr/sbin/unbound -d -c unbound.conf").spawn().unwrap());
     poll::until("Unbound listens (install it with scripts/setup tutorial)", || {
         cluster.in_network(None, || TcpStream::connect("10.77.0.254:53")).ok()
     });
     server
 }
 
-fn start_pebble(cluster: &Cluster) -> Server {
+fn start_pebble(cluster: &Cluster) -> KillOnDrop {
     let tls = rcgen::generate_simple_self_signed(["10.77.0.254".to_owned()]).unwrap();
     fs::write(cluster.path("pebble.pem"), tls.cert.pem()).unwrap();
     fs::write(cluster.path("pebble.key"), tls.signing_key.serialize_pem()).unwrap();
     fs::write(cluster.path("pebble.json"), PEBBLE_CONFIG).unwrap();
     let mut pebble = outside(cluster, "exec pebble -config pebble.json -dnsserver 10.77.0.254:53 >pebble.log");
-    let server = Server(pebble.env("PEBBLE_VA_NOSLEEP", "1").env("PEBBLE_WFE_NONCEREJECT", "0").spawn().unwrap());
+    let server = KillOnDrop(pebble.env("PEBBLE_VA_NOSLEEP", "1").env("PEBBLE_WFE_NONCEREJECT", "0").spawn().unwrap());
     let fetch_root = "curl -fs --cacert pebble.pem -o root.pem https://10.77.0.254:15000/roots/0";
     poll::until("Pebble responds (install it with scripts/setup tutorial)", || {
         outside(cluster, fetch_root).status().unwrap().success().then_some(())
@@ -105,14 +97,10 @@ fn start_nodes(cluster: &mut Cluster) {
     cluster.lab.start_daemon(0, &["init", "--ingress", "--acme-directory", "https://10.77.0.254:14000/dir"]).unwrap();
     cluster.lab.host_mut(0).binary = smartnode();
     cluster.wait_ready(0);
-    let token = cli(cluster, "token create --role worker -o json").ok().json();
+    let token = cluster.run("token create --role worker -o json").ok().json();
     let token = token["token"].as_str().unwrap();
     cluster.lab.start_daemon(1, &["join", "10.77.0.1:7420", "--token", token, "--ingress"]).unwrap();
     cluster.wait_ready(1);
-}
-
-fn cli(cluster: &Cluster, line: &str) -> CommandOutput {
-    cluster.cli(0, &line.split(' ').collect::<Vec<_>>())
 }
 
 fn create_server(cluster: &Cluster, name: &str, domains: &str) {
@@ -128,7 +116,7 @@ fn wait_certificate(cluster: &Cluster, domain: &str, field: &str) {
 /// The lines of a command's output that are DNS records.
 fn printed_records(cluster: &Cluster, line: &str) -> Vec<String> {
     let is_record = |line: &&str| matches!(line.split(' ').collect::<Vec<_>>()[..], [_, "NS" | "A" | "CNAME", _]);
-    cli(cluster, line).ok().stdout.lines().filter(is_record).map(|line| format!("{line}\n")).collect()
+    cluster.run(line).ok().stdout.lines().filter(is_record).map(|line| format!("{line}\n")).collect()
 }
 
 /// Waits until a request that verifies the certificate with `ca` returns the `expected` body or status.
@@ -140,13 +128,13 @@ fn wait_https(cluster: &Cluster, host: &str, ca: &str, expected: &str) {
 }
 
 fn check_overlaps_are_refused(cluster: &Cluster) {
-    cli(cluster, "tenant create other").ok();
-    cli(cluster, "--tenant other image from-host perl /usr/bin/perl").ok();
+    cluster.run("tenant create other").ok();
+    cluster.run("--tenant other image from-host perl /usr/bin/perl").ok();
     for domain in ["x.bücher.example.org", "*.example.org"] {
         let line = format!("--tenant other machine create web --image perl --domain {domain} -- /usr/bin/perl");
-        cli(cluster, &line).expect(5, &["overlaps", "another tenant"]);
+        cluster.run(&line).expect(5, &["overlaps", "another tenant"]);
     }
-    cli(cluster, "--tenant other domain add x.bücher.example.org").expect(5, &["overlaps a wildcard"]);
+    cluster.run("--tenant other domain add x.bücher.example.org").expect(5, &["overlaps a wildcard"]);
 }
 
 /// A name that only the wildcard routes can still have its own certificate and login.
@@ -156,14 +144,14 @@ fn check_settings_below_wildcard(cluster: &Cluster) {
     let (chain, key) = (cluster.path("own.pem"), cluster.path("own.key"));
     fs::write(&chain, own.cert.pem()).and_then(|()| fs::write(&key, own.signing_key.serialize_pem())).unwrap();
     let files = format!("--cert {} --key {}", chain.display(), key.display());
-    cli(cluster, &format!("certificate add admin.bücher.example.org {files}")).ok();
+    cluster.run(&format!("certificate add admin.bücher.example.org {files}")).ok();
     wait_https(cluster, &admin, "own.pem", "[200]");
-    cli(cluster, "ingress update admin.bücher.example.org --login members").ok();
+    cluster.run("ingress update admin.bücher.example.org --login members").ok();
     wait_https(cluster, &admin, "own.pem", "[401]");
     wait_https(cluster, &public, "root.pem", "[200]");
-    cli(cluster, &format!("ingress update {WILDCARD} --login members")).ok();
+    cluster.run(&format!("ingress update {WILDCARD} --login members")).ok();
     wait_https(cluster, &public, "root.pem", "[401]");
-    cli(cluster, &format!("ingress update {public} --login none")).expect(5, &[WILDCARD_ASCII]);
+    cluster.run(&format!("ingress update {public} --login none")).expect(5, &[WILDCARD_ASCII]);
 }
 
 /// Changes the zone's port and disables it, after finding the records that the CLI printed.
@@ -183,7 +171,7 @@ fn check_console(cluster: &Cluster, records: &[String]) {
     browser.navigate("do/acme-dns-off");
     browser.click("Disable DNS validation");
     poll::until("the DNS server stops", || (!is_open(5353)).then_some(()));
-    cli(cluster, "machine update exact --domain *.new.example.org").ok();
+    cluster.run("machine update exact --domain *.new.example.org").ok();
     browser.navigate("domains?tenant=default");
     browser.wait_text("wildcards need DNS validation");
     browser.wait_text("Disabled.");
@@ -195,12 +183,12 @@ fn wildcard_certificate_is_issued_once_the_printed_records_exist() {
     let mut cluster = Cluster::with_hosts(2, "acmedns");
     let (resolver, _pebble) = (start_resolver(&cluster, ""), start_pebble(&cluster));
     start_nodes(&mut cluster);
-    cli(&cluster, "image from-host perl /usr/bin/perl").ok();
+    cluster.run("image from-host perl /usr/bin/perl").ok();
     create_server(&cluster, "any", &format!("{WILDCARD} --domain {INTRANET}"));
-    assert!(cli(&cluster, "certificate list").ok().stdout.contains("certificate dns --zone"));
+    assert!(cluster.run("certificate list").ok().stdout.contains("certificate dns --zone"));
     check_overlaps_are_refused(&cluster);
 
-    cli(&cluster, "certificate dns --zone acme.example.org").ok();
+    cluster.run("certificate dns --zone acme.example.org").ok();
     let (mut records, _) = poll::until("both ingress nodes are listed", || {
         Some(printed_records(&cluster, "certificate dns")).filter(|records| records.len() == 3)
     });
@@ -210,9 +198,7 @@ fn wildcard_certificate_is_issued_once_the_printed_records_exist() {
         wait_certificate(&cluster, domain, "trouble");
         records.extend(printed_records(&cluster, &format!("certificate inspect {domain}")));
     }
-    assert!(
-        cli(&cluster, "certificate list").ok().stdout.contains(&format!("create the record {}", records[2].trim()))
-    );
+    assert!(cluster.run("certificate list").ok().stdout.contains(&format!("create the record {}", records[2].trim())));
     drop(resolver);
     let _resolver = start_resolver(&cluster, &records.concat());
     for domain in [WILDCARD_ASCII, INTRANET] {
@@ -225,7 +211,7 @@ fn wildcard_certificate_is_issued_once_the_printed_records_exist() {
         wait_https(&cluster, &host, "root.pem", &format!("{machine} {host}"));
     }
     wait_https(&cluster, INTRANET, "root.pem", "[200]");
-    assert!(cli(&cluster, "ingress list").ok().stdout.contains(WILDCARD));
+    assert!(cluster.run("ingress list").ok().stdout.contains(WILDCARD));
     check_settings_below_wildcard(&cluster);
     check_console(&cluster, &records[..3]);
 }

@@ -85,8 +85,7 @@ fn cluster_time_left_ahead_by_release_0_4_recovers() {
 
     cluster.kill_daemon(0);
     cluster.lab.host_mut(0).binary = smartnode();
-    cluster.start(0);
-    cluster.wait_ready(0);
+    cluster.start_and_wait(0);
     poll::until("the schedule is corrected", || is_scheduled_from_now(&cluster)?.then_some(()));
     assert!(is_near_now(&new_entry_time(&cluster, "after")));
     let stream = http::get(&cluster.lab.host(0).admin_socket(), "/v1/events?follow=false").unwrap();
@@ -99,8 +98,7 @@ fn cluster_time_left_ahead_by_release_0_4_recovers() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_repeated_write_returns_its_first_result_on_every_node() {
-    let cluster = Cluster::new(3, "repeat");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(3, "repeat");
     cluster.create_machine(0, "m", &[], IDLE);
     cluster.cli(0, &["volume", "create", "v"]).ok();
     for (request, body, field) in [

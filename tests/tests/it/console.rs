@@ -108,8 +108,7 @@ fn check_form_survives_logout_and_conflict(cluster: &Cluster, browser: &Browser)
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_project_is_deployed_watched_and_changed_in_a_browser() {
-    let cluster = Cluster::new(1, "page");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(1, "page");
     let browser = open_console(&cluster);
     browser.wait_text("active alert");
     assert_eq!(browser.eval("location.hash"), "#/", "the code is gone from the address");

@@ -76,8 +76,7 @@ fn fill_and_recover(cluster: &mut Cluster, disk: &SmallDisk, victim: usize, crea
     // While the disk is full, a restart fails with the same error. Once space is freed, the voter recovers all data.
     cluster.run_failing_daemon(victim, &["start"]).expect(1, &["No space left on device", "free up space in"]);
     disk.remove_filler();
-    cluster.start(victim);
-    cluster.wait_ready(victim);
+    cluster.start_and_wait(victim);
     cluster.wait_tolerance(victim);
     for at in 0..3 {
         expect_tenants(cluster, at, created);
@@ -179,8 +178,7 @@ fn corrupt_log_record_is_reported_and_fixed_by_rejoining() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn volume_with_file_system_errors_is_checked_automatically() {
-    let cluster = Cluster::new(1, "ailing");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(1, "ailing");
     cluster.run_ok("volume create data --size 32MiB");
     let created = cluster.create_machine(0, "db", &["-v", "data:/data", "--stop-timeout", "1s"], IDLE);
     let mounts = cluster.exec(0, "db", &["/bin/cat", "/proc/mounts"]).ok().stdout;

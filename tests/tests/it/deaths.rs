@@ -18,14 +18,11 @@ const HANG_DURATION: Duration = Duration::from_secs(20);
 #[test]
 #[ignore = "needs root and namespaces"]
 fn daemon_restart_does_not_affect_machines() {
-    let mut cluster = Cluster::new(3, "back");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, "back");
     let created = cluster.create_machine(0, "m", &["--exclusive"], HEARTBEAT);
     let id = created["id"].as_str().unwrap().to_owned();
     let (origin, process, epoch) = (owner(&created).unwrap(), pid(&created), created["placement"]["epoch"].clone());
-    cluster.kill_daemon(origin);
-    cluster.start(origin);
-    cluster.wait_ready(origin);
+    cluster.restart(origin);
     cluster.wait_members(3);
     let (after, _) = cluster.wait_running_on(origin, "m", origin);
     assert_eq!((pid(&after), &after["placement"]["epoch"]), (process, &epoch), "{after}");
@@ -41,8 +38,7 @@ fn daemon_restart_does_not_affect_machines() {
     poll::holds_for("the machine stays on its node", Duration::from_secs(8), || {
         cluster.inspect(other, "m").is_none_or(|machine| owner(&machine) == Some(origin))
     });
-    cluster.start(origin);
-    cluster.wait_ready(origin);
+    cluster.start_and_wait(origin);
     let (after, _) = cluster.wait_running_on(origin, "m", origin);
     assert_eq!((pid(&after), &after["placement"]["epoch"]), (process, &epoch), "{after}");
     let beats = cluster.heartbeats(origin, &id);
@@ -57,8 +53,7 @@ fn daemon_restart_does_not_affect_machines() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn machine_restarts_after_its_supervisor_dies() {
-    let cluster = Cluster::new(1, "super");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(1, "super");
     let created = cluster.create_machine(0, "m", &[], IDLE);
     let directory = cluster.lab.host(0).data_dir.join("machines").join(created["id"].as_str().unwrap());
     let supervisors = processes::supervisors_of(&directory);
@@ -75,8 +70,7 @@ fn machine_restarts_after_its_supervisor_dies() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn restart_never_machine_fails_on_supervisor_loss_until_started() {
-    let cluster = Cluster::new(1, "never");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(1, "never");
     let created = cluster.create_machine(0, "m", &["--restart", "never"], IDLE);
     let directory = cluster.lab.host(0).data_dir.join("machines").join(created["id"].as_str().unwrap());
     let supervisors = processes::supervisors_of(&directory);
@@ -111,8 +105,7 @@ fn restart_never_machine_fails_on_supervisor_loss_until_started() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn machine_of_dead_host_fails_over_and_runs_once() {
-    let mut cluster = Cluster::new(3, "host");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, "host");
     let created = cluster.create_machine(0, "m", &[], "echo once > /mark; while :; do sleep 1; done");
     let (id, origin) = (created["id"].as_str().unwrap().to_owned(), owner(&created).unwrap());
     let other = cluster.other_than(&[origin]);
@@ -122,8 +115,7 @@ fn machine_of_dead_host_fails_over_and_runs_once() {
     wait_eq("once\n", || cluster.exec(other, "m", &["/bin/cat", "/mark"]).stdout);
     let machine = cluster.inspect(other, "m").unwrap();
     assert_eq!(machine["placement"]["fresh"], true, "{machine}");
-    cluster.start(origin);
-    cluster.wait_ready(origin);
+    cluster.start_and_wait(origin);
     cluster.wait_members(3);
     poll::until("the old disk is quarantined", || cluster.has_quarantined(origin, &id).then_some(()));
     assert_eq!(cluster.expect_single_instance(origin, "m"), next);
@@ -133,8 +125,7 @@ fn machine_of_dead_host_fails_over_and_runs_once() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn dead_hosts_disk_is_quarantined_even_after_later_moves() {
-    let mut cluster = Cluster::new(3, "since");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, "since");
     let created = cluster.create_machine(0, "m", &[], "echo once > /mark; while :; do sleep 1; done");
     let (id, origin) = (created["id"].as_str().unwrap().to_owned(), owner(&created).unwrap());
     let other = cluster.other_than(&[origin]);
@@ -146,8 +137,7 @@ fn dead_hosts_disk_is_quarantined_even_after_later_moves() {
     let disk = cluster.lab.host(next).data_dir.join("machines").join(&id);
     poll::until("the moved copy is gone", || (!disk.exists()).then_some(()));
     assert!(!cluster.has_quarantined(next, &id));
-    cluster.start(origin);
-    cluster.wait_ready(origin);
+    cluster.start_and_wait(origin);
     cluster.wait_members(3);
     poll::until("the old disk is quarantined", || cluster.has_quarantined(origin, &id).then_some(()));
     assert_eq!(cluster.expect_single_instance(origin, "m"), last);
@@ -170,8 +160,7 @@ fn expect_no_overlap(cluster: &Cluster, id: &str, origin: usize) -> u64 {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn exclusive_machine_runs_once_while_its_daemon_is_dead() {
-    let mut cluster = Cluster::new(3, "alone");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, "alone");
     let created = cluster.create_machine(0, "m", &["--exclusive"], HEARTBEAT);
     let (id, origin) = (created["id"].as_str().unwrap().to_owned(), owner(&created).unwrap());
     let other = cluster.other_than(&[origin]);
@@ -182,8 +171,7 @@ fn exclusive_machine_runs_once_while_its_daemon_is_dead() {
     poll::until("heartbeats start on the new node", || (cluster.heartbeats(next, &id).len() > 20).then_some(()));
     // The supervisor is alive and has frozen the machine by itself.
     let last = expect_no_overlap(&cluster, &id, origin);
-    cluster.start(origin);
-    cluster.wait_ready(origin);
+    cluster.start_and_wait(origin);
     cluster.wait_members(3);
     poll::until("the old disk is quarantined", || cluster.has_quarantined(origin, &id).then_some(()));
     assert_eq!(cluster.expect_single_instance(origin, "m"), next);
@@ -193,8 +181,7 @@ fn exclusive_machine_runs_once_while_its_daemon_is_dead() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn exclusive_machine_never_runs_twice_in_a_partition() {
-    let cluster = Cluster::new(3, "excl");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(3, "excl");
     let created = cluster.create_machine(0, "m", &["--exclusive"], HEARTBEAT);
     let (id, origin) = (created["id"].as_str().unwrap().to_owned(), owner(&created).unwrap());
     // As a control, add a non-exclusive machine. It is expected to run on two hosts at once, which shows that the test
@@ -229,8 +216,7 @@ fn exclusive_machine_never_runs_twice_in_a_partition() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn exclusive_machine_freezes_without_quorum_and_resumes() {
-    let mut cluster = Cluster::new(3, "pause");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, "pause");
     let created = cluster.create_machine(0, "m", &["--exclusive"], HEARTBEAT);
     let (id, origin) = (created["id"].as_str().unwrap().to_owned(), owner(&created).unwrap());
     let others: Vec<usize> = (0..3).filter(|at| *at != origin).collect();
@@ -256,8 +242,7 @@ fn exclusive_machine_freezes_without_quorum_and_resumes() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn hung_daemon_causes_no_second_owner() {
-    let cluster = Cluster::new(3, "hang");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(3, "hang");
     let created = cluster.create_machine(0, "m", &["--exclusive"], HEARTBEAT);
     let (id, origin) = (created["id"].as_str().unwrap().to_owned(), owner(&created).unwrap());
     let other = cluster.other_than(&[origin]);
@@ -278,8 +263,7 @@ fn hung_daemon_causes_no_second_owner() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn exited_machine_stays_down_until_started() {
-    let mut cluster = Cluster::new(3, "ended");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, "ended");
     let script = "echo ran >> /runs; while ! [ -e /go ]; do sleep 0.05; done; exit 4";
     let created = cluster.create_machine(0, "once", &["--restart", "never"], script);
     let (id, origin) = (created["id"].as_str().unwrap().to_owned(), owner(&created).unwrap());
@@ -329,14 +313,12 @@ fn exited_machine_stays_down_until_started() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn waiting_reason_is_shown_until_node_returns() {
-    let mut cluster = Cluster::new(3, "waits");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, "waits");
     let created = cluster.create_machine(0, "m", &["--node", "n2"], IDLE);
     cluster.kill_daemon(1);
     let waits = |machine: &serde_json::Value| machine["waiting"].as_str().is_some_and(|why| why.contains("n2"));
     cluster.wait_machine(0, "m", "waits for n2", waits);
-    cluster.start(1);
-    cluster.wait_ready(1);
+    cluster.start_and_wait(1);
     let runs = |machine: &serde_json::Value| pid(machine) == pid(&created) && machine.get("waiting").is_none();
     cluster.wait_machine(0, "m", "keeps running with no waiting reason", runs);
 }
@@ -344,8 +326,7 @@ fn waiting_reason_is_shown_until_node_returns() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn hung_supervisor_in_partition_causes_no_second_owner() {
-    let cluster = Cluster::new(3, "stuck");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(3, "stuck");
     let created = cluster.create_machine(0, "m", &["--exclusive"], HEARTBEAT);
     let (id, origin) = (created["id"].as_str().unwrap().to_owned(), owner(&created).unwrap());
     let other = cluster.other_than(&[origin]);

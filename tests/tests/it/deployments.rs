@@ -262,8 +262,7 @@ fn check_concurrent_deployments(cluster: &Cluster) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn deployment_survives_node_failure_and_yields_to_newer_one() {
-    let mut cluster = Cluster::new(3, "orders");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, "orders");
     for step in ["running", "network shop-default created", "shop-db created", "shop-web created"] {
         kill_executor_at(&mut cluster, step);
         cluster.wait_tolerance(0);

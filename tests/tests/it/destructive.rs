@@ -5,10 +5,6 @@ use smartnode_tests::hosts::SmallDisk;
 use smartnode_tests::machines::IDLE;
 use smartnode_tests::{Cluster, CommandOutput, poll};
 
-fn run(cluster: &Cluster, line: &str) -> CommandOutput {
-    cluster.cli(0, &line.split(' ').collect::<Vec<_>>())
-}
-
 fn inspect_volume(cluster: &Cluster, name: &str) -> Value {
     cluster.run_ok(&format!("volume inspect {name} -o json")).json()
 }
@@ -55,7 +51,7 @@ fn check_undelete_settings(cluster: &Cluster) {
     assert!(restored["copies_wanted"] == 1 && restored["backups"]["to"] == target, "{restored}");
     reply.expect(0, &["copies: 1, backup schedule: resumed, snapshots: 1"]);
     cluster.wait_copy(0, "db", 0);
-    run(cluster, "snapshot restore before --yes").expect(0, &["discards all later writes to db"]);
+    cluster.run("snapshot restore before --yes").expect(0, &["discards all later writes to db"]);
 }
 
 fn check_new_volumes_get_copies(cluster: &Cluster) {
@@ -96,7 +92,7 @@ fn snapshots_and_protection_survive_moves_deletion_and_a_full_disk() {
     let fill = format!("fallocate -l $(($(stat -f -c '%a * %S' {data}) - 4194304)) {data}/filler");
     cluster.run_on(1, "sh", &["-c", &fill]).ok();
     poll::until("the full disk is reported", || {
-        let reply = run(&cluster, "snapshot delete before --dry-run");
+        let reply = cluster.run("snapshot delete before --dry-run");
         reply.stderr.contains("cannot be restored after deletion: the disk of n2 is nearly full").then_some(())
     });
     cluster.run_ok("volume delete db --yes");
@@ -107,8 +103,7 @@ fn snapshots_and_protection_survive_moves_deletion_and_a_full_disk() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn commands_during_an_outage_keep_the_last_copy() {
-    let mut cluster = Cluster::new(3, "outage");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, "outage");
     for name in ["db", "old", "live"] {
         create_with_volume(&cluster, name, "n3");
     }
@@ -122,7 +117,7 @@ fn commands_during_an_outage_keep_the_last_copy() {
 
     cluster.kill_host(2);
     cluster.run_ok("volume delete old --yes");
-    run(&cluster, "snapshot restore before --yes").expect(5, &["n3 is unreachable", "copies are unchanged"]);
+    cluster.run("snapshot restore before --yes").expect(5, &["n3 is unreachable", "copies are unchanged"]);
     undelete(&cluster, "old", &holder);
     cluster.run_ok("machine start db");
     cluster.wait_elsewhere(0, "db", 2);
@@ -133,8 +128,7 @@ fn commands_during_an_outage_keep_the_last_copy() {
     cluster.wait_elsewhere(0, "live", 2);
     poll::until("the failover is complete", || (inspect_volume(&cluster, "live")["ready"] == true).then_some(()));
     cluster.wait_copy(0, "live", 0);
-    cluster.start(2);
-    cluster.wait_ready(2);
+    cluster.start_and_wait(2);
     cluster.wait_alive(0, 3);
     poll::until("n3 has caught up", || cluster.get(2, "/v1/tenants/default"));
     assert!((0..5).any(|_| retained_id(&cluster, "live", "n3").is_some()), "the last writes are not listed");
@@ -173,7 +167,6 @@ fn a_cluster_restore_warns_about_credentials_and_missing_usage() {
         let reply = cluster.cli(1, &[&source[..], flags].concat());
         reply.expect(0, &["1 API token, even if revoked", "join token", "1 member"]);
     }
-    cluster.start(1);
-    cluster.wait_ready(1);
+    cluster.start_and_wait(1);
     cluster.cli(1, &["usage"]).expect(0, &["usage is missing for about"]);
 }

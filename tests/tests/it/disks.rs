@@ -32,8 +32,7 @@ fn waits_for_disk(machine: &Value) -> bool {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn machine_disks_are_never_lost_silently() {
-    let mut cluster = Cluster::new(3, "disks");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, "disks");
     // A machine that never starts must leave no quarantined disk, however often it is retried.
     cluster.cli(0, &["machine", "create", "lame", "--image", IMAGE, "--network", "none", "--", "/no/such"]).ok();
     let tried = |machine: &Value| machine["waiting"].as_str().is_some_and(|why| why.contains("restart 4"));
@@ -64,8 +63,7 @@ fn machine_disks_are_never_lost_silently() {
     cluster.cli(0, &["machine", "delete", "gone", "--yes", "--wait"]).ok();
     cluster.create_machine(0, "gone", &["--publish", "8088:80"], IDLE);
 
-    cluster.start(victim);
-    cluster.wait_ready(victim);
+    cluster.start_and_wait(victim);
     cluster.wait_running_on(0, "patient", victim);
     assert!(has_original_disk(&cluster, "patient"), "the machine has its original disk");
     assert!(!has_original_disk(&cluster, "db"), "the machine has a new disk");

@@ -191,8 +191,7 @@ impl Runner {
 fn every_command_fails_when_it_misses_its_goal() {
     let cases = cases();
     assert_table_is_complete(&cases);
-    let cluster = Cluster::new(3, "exits");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(3, "exits");
     let occupy = || [7551, 7552, 7553].map(|port| TcpListener::bind(("0.0.0.0", port)).unwrap());
     let _occupied = [0, 1, 2].map(|at| cluster.in_network(Some(at), occupy));
     let mut runner = Runner { directory: cluster.path("work"), cluster, mismatches: Vec::new() };

@@ -80,8 +80,7 @@ fn check_console_snapshot(cluster: &Cluster) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_group_is_restored_to_one_instant() {
-    let cluster = Cluster::new(2, "groupsnap");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(2, "groupsnap");
     cluster.run_ok("volume create data --size 32MiB");
     cluster.run_ok("volume create wal --size 32MiB");
     let node =

@@ -50,8 +50,7 @@ fn wait_copy_node(cluster: &Cluster, at: usize) -> String {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn machines_sharing_a_volume_move_and_fail_over_together() {
-    let mut cluster = Cluster::new(3, "groups");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, "groups");
     for volume in ["uploads", "data"] {
         cluster.cli(0, &["volume", "create", volume, "--size", "64MiB", "--copies", "1", "--every", "1s"]).ok();
     }

@@ -1,14 +1,9 @@
 //! Tests that unusable VM disk images and volumes are rejected. No guest needs to boot.
 
-use std::process::Command;
-
 use smartnode_tests::tenants::words;
 use smartnode_tests::{Cluster, CommandOutput, poll};
 
-fn shell(cluster: &Cluster, line: &str) {
-    CommandOutput::from_output(&Command::new("sh").args(["-ec", line]).current_dir(cluster.path("")).output().unwrap())
-        .ok();
-}
+use crate::guests::shell;
 
 fn import(cluster: &Cluster, file: &str) -> CommandOutput {
     cluster.cli(0, &words(&format!("image import {} --name {file}", cluster.path(file).display())))

@@ -30,7 +30,7 @@ fn wait_moved(cluster: &Cluster, name: &str, from: usize) {
     cluster.wait_elsewhere(0, name, from);
 }
 
-fn shell(cluster: &Cluster, line: &str) {
+pub(crate) fn shell(cluster: &Cluster, line: &str) {
     CommandOutput::from_output(&Command::new("sh").args(["-ec", line]).current_dir(cluster.path("")).output().unwrap())
         .ok();
 }

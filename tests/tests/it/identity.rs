@@ -20,8 +20,7 @@ fn cloned_node_reports_the_original_and_exits() {
     cluster.set_load(3, 0);
     cluster.stop(1);
     clone_disk(&mut cluster, 1, 3);
-    cluster.start(1);
-    cluster.wait_ready(1);
+    cluster.start_and_wait(1);
     cluster.wait_members(3);
     for _ in 0..2 {
         let copy = cluster.run_failing_daemon(3, &["start"]);
@@ -57,8 +56,7 @@ fn cloned_node_reports_the_original_and_exits() {
     let [own, shared] = [loser, winner].map(|at| cluster.lab.host(at).address);
     change_address(&cluster, loser, &own.to_string(), &shared.to_string());
     cluster.lab.host_mut(loser).address = shared;
-    cluster.start(winner);
-    cluster.wait_ready(winner);
+    cluster.start_and_wait(winner);
     for at in [loser, winner] {
         // Shorten the ARP timeouts from about 30 s to a few seconds.
         let shorten_arp =

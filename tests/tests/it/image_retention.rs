@@ -19,11 +19,6 @@ fn path(cluster: &Cluster, name: &str) -> String {
     cluster.path(name).display().to_string()
 }
 
-/// Runs the CLI on the first host and expects success. Arguments are separated by spaces.
-pub(crate) fn run(cluster: &Cluster, line: &str) -> CommandOutput {
-    cluster.cli(0, &line.split(' ').collect::<Vec<_>>()).ok()
-}
-
 /// Starts a registry, and prepares the base layer for [`push_tag`].
 pub(crate) fn start_registry(cluster: &Cluster) -> Registry {
     cluster.pack_image(0);
@@ -68,32 +63,33 @@ fn pulls_at_the_limit_and_prune_remove_only_unneeded_images() {
     let cluster = &Cluster::new(1, "prune");
     let registry = start_registry(cluster);
     let push = |tag| push_tag(cluster, &registry, tag);
-    run(cluster, &format!("machine create stopped --image {} -- /bin/sleep 999", push(1)));
-    run(cluster, "machine stop stopped");
+    cluster.run_ok(&format!("machine create stopped --image {} -- /bin/sleep 999", push(1)));
+    cluster.run_ok("machine stop stopped");
     // After the second deployment, only the project's first version refers to tag 2.
     for (service, tag) in [("old", 2), ("new", 3)] {
         let file = write_project(cluster, json!({ service: { "image": push(tag), "scale": 0 } }));
-        run(cluster, &format!("up -f {file} --remove-orphans"));
+        cluster.run_ok(&format!("up -f {file} --remove-orphans"));
     }
-    let base_bytes = run(cluster, &format!("image inspect {IMAGE} -o json")).json()["size_bytes"].as_u64().unwrap();
+    let base_bytes = cluster.run_ok(&format!("image inspect {IMAGE} -o json")).json()["size_bytes"].as_u64().unwrap();
     let limit = 2 * base_bytes + 11 * LAYER_BYTES + LAYER_BYTES / 2;
-    run(cluster, &format!("tenant update default --limit image_bytes={limit}"));
-    run(cluster, &format!("service create web --replicas 0 --image {}", push(4)));
+    cluster.run_ok(&format!("tenant update default --limit image_bytes={limit}"));
+    cluster.run_ok(&format!("service create web --replicas 0 --image {}", push(4)));
     for tag in 5..=13 {
-        run(cluster, &format!("service update web --image {}", push(tag)));
+        cluster.run_ok(&format!("service update web --image {}", push(tag)));
     }
     assert_eq!(tags(cluster), [1, 2, 3, 6, 7, 8, 9, 10, 11, 12, 13]);
 
-    run(cluster, "image prune --all --yes").expect(0, &["no images to delete", "kept 3 recent images"]);
-    run(cluster, "image prune --min-age 0s --dry-run")
+    cluster.run_ok("image prune --all --yes").expect(0, &["no images to delete", "kept 3 recent images"]);
+    cluster
+        .run_ok("image prune --min-age 0s --dry-run")
         .expect(0, &["2 unused images would be deleted, freeing 512 KiB"]);
-    run(cluster, "image prune --min-age 0s --yes").expect(0, &["deleted 2 unused images"]);
-    assert_eq!(run(cluster, "image prune --min-age 0s --all --yes").stdout, format!("{IMAGE}\n"));
+    cluster.run_ok("image prune --min-age 0s --yes").expect(0, &["deleted 2 unused images"]);
+    assert_eq!(cluster.run_ok("image prune --min-age 0s --all --yes").stdout, format!("{IMAGE}\n"));
     assert_eq!(tags(cluster), [1, 2, 3, 8, 9, 10, 11, 12, 13]);
 
     drop(registry);
-    run(cluster, &format!("up -f {} --rollback", path(cluster, "compose.yaml")));
-    run(cluster, "machine start stopped --wait");
+    cluster.run_ok(&format!("up -f {} --rollback", path(cluster, "compose.yaml")));
+    cluster.run_ok("machine start stopped --wait");
 }
 
 #[test]
@@ -115,21 +111,21 @@ fn stored_registry_login_serves_only_its_tenant() {
     login("127.0.0.1:5001");
     cluster.cli(0, &["image", "pull", image]).expect(4, &["only sent over TLS"]);
     login("http://127.0.0.1:5001");
-    let listed = run(cluster, "image logins -o json").json();
+    let listed = cluster.run_ok("image logins -o json").json();
     assert_eq!(listed["items"], json!([{ "registry": "127.0.0.1:5001", "user": "me", "plain_http": true }]));
-    run(cluster, "ca rotate --yes --wait");
+    cluster.run_ok("ca rotate --yes --wait");
     let on_worker = json!({ "placement": { "constraints": ["node.hostname==n2"] } });
     let services = json!({ "web": { "image": image, "command": ["/bin/sleep", "999"], "deploy": on_worker } });
-    run(cluster, &format!("up -f {} --wait", write_project(cluster, services)));
+    cluster.run_ok(&format!("up -f {} --wait", write_project(cluster, services)));
     cluster.cli(1, &["image", "pull", image]).expect(4, &["worker"]);
 
     for at in 0..2 {
         let data = cluster.lab.host(at).data_dir.display().to_string();
         assert_eq!(cluster.run_on(at, "grep", &["-rlsF", "-D", "skip", PASSWORD, &data]).stdout, "");
     }
-    run(cluster, "tenant create other");
+    cluster.run_ok("tenant create other");
     cluster.cli(0, &["image", "pull", image, "--tenant", "other"]).expect(4, &["requires a login"]);
-    run(cluster, "image logout 127.0.0.1:5001 --cluster");
+    cluster.run_ok("image logout 127.0.0.1:5001 --cluster");
     cluster.cli(0, &["image", "pull", image]).expect(4, &["requires a login"]);
 }
 
@@ -156,11 +152,11 @@ fn up_survives_a_prune_between_its_builds() {
     let mut up = up_with_builder(cluster, json!({ "a": service, "b": service }), &script);
     let up = up.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     poll::until("the second build starts", || reached.exists().then_some(()));
-    assert_eq!(run(cluster, "image prune --all --yes").stdout, "");
-    assert!(run(cluster, "image prune --all --yes --min-age 0s").stdout.contains("shop-a"));
+    assert_eq!(cluster.run_ok("image prune --all --yes").stdout, "");
+    assert!(cluster.run_ok("image prune --all --yes --min-age 0s").stdout.contains("shop-a"));
     fs::remove_file(gate).unwrap();
     CommandOutput::from_output(&up.wait_with_output().unwrap()).expect(0, &["image shop-a was deleted"]);
-    assert_eq!(run(cluster, "image prune --all --yes --min-age 0s").stdout, "");
+    assert_eq!(cluster.run_ok("image prune --all --yes --min-age 0s").stdout, "");
 }
 
 #[test]

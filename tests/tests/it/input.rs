@@ -135,8 +135,7 @@ fn check_cli_aliases(cluster: &Cluster) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn invalid_requests_name_the_value_and_give_a_hint() {
-    let cluster = Cluster::new(1, "input");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(1, "input");
     cluster.create_machine(0, "one", &[], IDLE);
     let socket = cluster.lab.host(0).admin_socket();
     check_machine_errors(&socket);

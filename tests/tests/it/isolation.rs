@@ -211,8 +211,7 @@ fn a_new_tenant_sees_nothing_of_a_deleted_one() {
     let new = create_token(&cluster, "--tenant acme --role admin");
     // Wait a second, because quarantine timestamps are rounded down to seconds.
     poll::holds_for("no disk is listed yet", Duration::from_secs(1), || count(&cluster, &new, "disks") == 0);
-    cluster.start(2);
-    cluster.wait_ready(2);
+    cluster.start_and_wait(2);
     let operator = create_token(&cluster, "--role operator");
     for kind in ["disks", "kept-volumes"] {
         let counts = || [&operator, &survivor].map(|token| count(&cluster, token, kind));

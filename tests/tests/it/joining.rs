@@ -219,8 +219,7 @@ fn a_directory_of_another_cluster_or_version_is_refused() {
         &["another cluster", "--data-dir"],
     );
     // The refused join left the data directory usable.
-    cluster.start(1);
-    cluster.wait_ready(1);
+    cluster.start_and_wait(1);
     cluster.cli(1, &["stop"]).ok();
     cluster.wait_exit(1);
 
@@ -237,8 +236,7 @@ fn a_directory_of_another_cluster_or_version_is_refused() {
     expect_exit(&refused, 1, &["newer", "upgrade"]);
     assert_eq!(std::fs::read(&file).unwrap(), newer, "a refused directory is left alone");
     std::fs::write(&file, &old).unwrap();
-    cluster.start(1);
-    cluster.wait_ready(1);
+    cluster.start_and_wait(1);
 }
 
 #[test]

@@ -12,13 +12,9 @@ use smartnode_tests::{Cluster, CommandOutput, poll};
 
 const IDLE: &str = "trap exit TERM; sleep 9999 & wait";
 
-fn run(cluster: &Cluster, line: &str) -> CommandOutput {
-    cluster.cli(0, &words(line))
-}
-
 /// Runs commands that are separated by semicolons, and returns these fields of the last one's output.
 fn fields(cluster: &Cluster, lines: &str, pointers: &str) -> Value {
-    let outputs: Vec<_> = lines.split(';').map(|line| run(cluster, &format!("{line} -o json")).ok()).collect();
+    let outputs: Vec<_> = lines.split(';').map(|line| cluster.run(&format!("{line} -o json")).ok()).collect();
     let last = outputs.last().unwrap().json();
     pointers.split(' ').map(|pointer| last.pointer(pointer).cloned().unwrap_or_default()).collect()
 }
@@ -46,7 +42,7 @@ fn updates_keep_omitted_settings(cluster: &Cluster) {
     check("alert mute all --reason work; alert mute all --for 3h; alert list", "/mutes/0/why", json!(["work"]));
 
     check("price set disk=1EUR; price set machine=2EUR", "/price_micros/disk", json!([1_000_000]));
-    run(cluster, "price set machine=2USD").expect(2, &["--replace"]);
+    cluster.run("price set machine=2USD").expect(2, &["--replace"]);
     check("price set machine=2EUR --replace", "/price_micros/disk", json!([null]));
     check("budget set 50 --stop; budget set 60; budget list", "/items/0/stop", json!([true]));
     check("budget set 60 --stop=false; budget list", "/items/0/stop", json!([false]));
@@ -58,10 +54,9 @@ fn updates_keep_omitted_settings(cluster: &Cluster) {
     cluster.run_ok("site invite far --tenant default --role viewer");
     check("site invite far --tenant default --bandwidth 8Mbit; site inspect far", "/grant/role", json!(["viewer"]));
 
-    run(cluster, "machine update db -v dtaa:/data --dry-run").expect(0, &["dtaa does not exist; would create"]);
-    run(cluster, "service update web -v own-#:/data --dry-run").expect(0, &["own-# does not exist"]);
-    run(cluster, "machine update db -v dtaa:/data")
-        .expect(0, &["dtaa does not exist; creating an empty one for /data"]);
+    cluster.run("machine update db -v dtaa:/data --dry-run").expect(0, &["dtaa does not exist; would create"]);
+    cluster.run("service update web -v own-#:/data --dry-run").expect(0, &["own-# does not exist"]);
+    cluster.run("machine update db -v dtaa:/data").expect(0, &["dtaa does not exist; creating an empty one for /data"]);
 }
 
 fn secrets_are_stored_whole(cluster: &Cluster) {
@@ -85,7 +80,7 @@ fn secrets_are_stored_whole(cluster: &Cluster) {
     let url = format!("http://{}:8080/", cluster.lab.host(0).address);
     let response = || cluster.run_on(0, "curl", &["-s", "--noproxy", "*", &url]).stdout;
     poll::until("the app has the whole key", || (response() == key).then_some(()));
-    run(cluster, "machine update db --secret a=- --secret b=-").expect(2, &["only one secret"]);
+    cluster.run("machine update db --secret a=- --secret b=-").expect(2, &["only one secret"]);
 }
 
 fn deletions_ignore_other_kinds(cluster: &Cluster) {
@@ -113,7 +108,7 @@ fn deletions_ignore_other_kinds(cluster: &Cluster) {
         ("secret delete", "shop out"),
     ] {
         for name in others.split(' ') {
-            let output = run(cluster, &format!("{command} {name} --yes"));
+            let output = cluster.run(&format!("{command} {name} --yes"));
             assert_eq!(output.code, 3, "{command} {name}: {output:?}");
         }
     }
@@ -125,8 +120,7 @@ fn deletions_ignore_other_kinds(cluster: &Cluster) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn commands_change_only_what_they_name() {
-    let cluster = Cluster::new(1, "kept");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(1, "kept");
     cluster.run_ok("volume create data --size 64MiB");
     cluster.create_machine(0, "db", &["-v", "data:/data"], IDLE);
     cluster.run_ok("snapshot create data before");

@@ -28,8 +28,7 @@ fn writes_continue_after_leader_death() {
     let written = || (cluster.cli_stale(other, &create).code == 0).then_some(());
     let ((), took) = poll::until("a write is acknowledged", written);
     eprintln!("the next write after {took:?}");
-    cluster.start(leader);
-    cluster.wait_ready(leader);
+    cluster.start_and_wait(leader);
     cluster.wait_members(3);
     let exists = || cluster.cli(leader, &["tenant", "inspect", "later"]).code == 0;
     poll::until("the old leader has it", || exists().then_some(()));
@@ -39,8 +38,7 @@ fn writes_continue_after_leader_death() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn cluster_survives_majority_loss_and_full_restart() {
-    let mut cluster = Cluster::new(3, "major");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, "major");
     let created = cluster.create_machine(0, "m", &[], IDLE);
     let node = owner(&created).unwrap();
     let others: Vec<usize> = (0..3).filter(|at| *at != node).collect();
@@ -88,8 +86,7 @@ fn write_labels(socket: std::path::PathBuf, progress: mpsc::Sender<u64>) -> u64 
 #[test]
 #[ignore = "needs root and namespaces"]
 fn no_acknowledged_write_is_lost_with_its_leader() {
-    let mut cluster = Cluster::new(3, "write");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, "write");
     cluster.create_machine(0, "m", &[], IDLE);
     let leader = cluster.leader(0);
     let other = cluster.other_than(&[leader]);
@@ -113,8 +110,7 @@ fn no_acknowledged_write_is_lost_with_its_leader() {
         assert!(observed >= acknowledged, "label {acknowledged} was acknowledged, {observed} is read");
         assert_eq!(writer.join().unwrap(), WRITES);
     });
-    cluster.start(leader);
-    cluster.wait_ready(leader);
+    cluster.start_and_wait(leader);
     let observed = |at: usize| Some(cluster.inspect(at, "m")?["spec"]["labels"]["n"].as_str()?.parse() == Ok(WRITES));
     for at in 0..3 {
         poll::until("the last label is there", || observed(at).filter(|is| *is));
@@ -193,8 +189,7 @@ const ATTEMPTS_PER_PHASE: usize = 5;
 /// For each phase, starts a move, kills a daemon in that phase and restarts it. The volume has copies on both other
 /// nodes, so the victim always holds its data.
 fn kill_during_moves(victim: Victim, tag: &str) {
-    let mut cluster = Cluster::new(3, tag);
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, tag);
     cluster.cli(0, &["volume", "create", "data", "--size", "64MiB", "--copies", "2", "--every", "1s"]).ok();
     let created = cluster.create_machine(0, "m", &["--restart", "always", "--volume", "data:/data"], COUNTER);
     cluster.exec(0, "m", &["/bin/dd", "if=/dev/urandom", "of=/blob", "bs=1048576", "count=32"]).ok();
@@ -223,8 +218,7 @@ fn move_with_kill(cluster: &mut Cluster, victim: Victim, phase: &str, from: usiz
     };
     let observer = cluster.other_than(&[target]);
     let killed_in = kill_in_phase(cluster, phase, observer, target, to);
-    cluster.start(target);
-    cluster.wait_ready(target);
+    cluster.start_and_wait(target);
     cluster.wait_members(3);
     let settled = |machine: &Value| machine["placement"]["moving_to"].is_null();
     cluster.wait_machine(observer, "m", "is settled", settled);

@@ -21,8 +21,7 @@ fn expect_heartbeats(cluster: &Cluster, at: usize, id: &str) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn unpinned_machine_keeps_running_in_a_partition_until_its_node_is_removed() {
-    let cluster = Cluster::new(2, "waive");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(2, "waive");
     let id = create_pinned(&cluster, 1, &[]);
     cluster.isolate(1);
     cluster.cli(0, &["machine", "update", "on-n2", "--node", "none"]).ok();

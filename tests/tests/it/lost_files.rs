@@ -37,8 +37,7 @@ fn write_private(path: &Path, bytes: &[u8]) {
 }
 
 fn restart(cluster: &mut Cluster, at: usize) {
-    cluster.start(at);
-    cluster.wait_ready(at);
+    cluster.start_and_wait(at);
     cluster.wait_tolerance(at);
 }
 
@@ -76,8 +75,7 @@ fn voter_without_its_ledger_refuses_to_start() {
     // With its own ledger back, the node starts normally: the failed attempts damaged nothing.
     fs::rename(&saved, &ledger).unwrap();
     for at in [other, victim] {
-        cluster.start(at);
-        cluster.wait_ready(at);
+        cluster.start_and_wait(at);
     }
     cluster.wait_tolerance(victim);
     let has_tenant = || cluster.cli(victim, &["tenant", "list", "-o", "name"]).stdout.contains("kept").then_some(());
@@ -157,8 +155,7 @@ fn damaged_identity_files_are_repaired_or_reported() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn failing_machine_keeps_its_disk_and_can_be_moved() {
-    let cluster = Cluster::new(3, "stays");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(3, "stays");
     let created = cluster.create_machine(0, "m", &[], &format!("echo once >> /kept; {IDLE}"));
     let (node, third) = (owner(&created).unwrap(), cluster.other_than(&[owner(&created).unwrap()]));
     poll::until("the file is written", || {
@@ -189,8 +186,7 @@ fn failing_machine_keeps_its_disk_and_can_be_moved() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn move_rolls_back_and_reports_failed_start() {
-    let cluster = Cluster::new(3, "back");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(3, "back");
     cluster.cli(0, &["volume", "create", "data", "--size", "64MiB", "--copies", "1", "--every", "1s"]).ok();
     let created =
         cluster.create_machine(0, "m", &["--volume", "data:/data"], &format!("echo once >> /data/kept; {IDLE}"));
@@ -211,8 +207,7 @@ fn move_rolls_back_and_reports_failed_start() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn disk_with_corrupt_launch_record_is_kept_but_unused() {
-    let mut cluster = Cluster::new(2, "record");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(2, "record");
     let created = cluster.create_machine(0, "m", &[], &format!("echo once >> /kept; {IDLE}"));
     let node = owner(&created).unwrap();
     let machine = data_dir(&cluster, node).join("machines").join(created["id"].as_str().unwrap());
@@ -220,8 +215,7 @@ fn disk_with_corrupt_launch_record_is_kept_but_unused() {
     poll::until("the file is written", || (content() == "once\n").then_some(()));
     cluster.kill_host(node);
     let good = corrupt(&machine.join("launch"));
-    cluster.start(node);
-    cluster.wait_ready(node);
+    cluster.start_and_wait(node);
     let is_reported = |machine: &serde_json::Value| {
         let reason = machine["status"]["reason"].as_str().unwrap_or_default();
         machine["status"]["state"] == "failed" && reason.contains("launch record") && reason.contains("machine move")
@@ -236,15 +230,13 @@ fn disk_with_corrupt_launch_record_is_kept_but_unused() {
     // Once its launch record is restored, the machine resumes on the same node.
     cluster.kill_daemon(node);
     fs::write(machine.join("launch"), good).unwrap();
-    cluster.start(node);
-    cluster.wait_ready(node);
+    cluster.start_and_wait(node);
     cluster.wait_running_on(node, "m", node);
     poll::until("the file is written again", || (content() == "once\nonce\n").then_some(()));
     // With a corrupt record, the machine can still be moved to another node with its disk.
     cluster.kill_host(node);
     corrupt(&machine.join("launch"));
-    cluster.start(node);
-    cluster.wait_ready(node);
+    cluster.start_and_wait(node);
     cluster.wait_machine(node, "m", "reports the problem", is_reported);
     cluster.cli(node, &["machine", "move", "m", "--wait"]).ok();
     cluster.wait_running_on(node, "m", 1 - node);

@@ -33,8 +33,7 @@ fn read_greeting(cluster: &Cluster, port: u16) -> Option<String> {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn create_reports_crashes_and_supports_container_options() {
-    let cluster = Cluster::new(1, "inside");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(1, "inside");
 
     let head = ["machine", "create", "bad", "--image", IMAGE, "--wait", "--"];
     let bad = cluster.cli(0, &[&head[..], &["/bin/sh", "-c", "echo no luck; exit 3"]].concat());

@@ -75,8 +75,7 @@ fn check_lifecycle(cluster: &Cluster, created: &serde_json::Value, image: &str, 
 #[test]
 #[ignore = "needs root and namespaces"]
 fn errors_name_the_value_and_give_a_hint() {
-    let cluster = Cluster::new(1, "refus");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(1, "refus");
     cluster.create_machine(0, "one", &[], IDLE);
     let create = |flags: &[&str]| cluster.cli(0, &[&["machine", "create"][..], flags].concat());
     let refused = |flags: &[&str], code: i32, expected: &[&str]| {
@@ -165,8 +164,7 @@ fn cancel_move(cluster: &Cluster, name: &str, to: &str, (origin, other): (usize,
 #[test]
 #[ignore = "needs root and namespaces"]
 fn move_transfers_the_disk_and_resumes_the_machine() {
-    let cluster = Cluster::new(3, "move");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(3, "move");
     let created = cluster.create_machine(0, "count", &[], COUNTER);
     let (id, from) = (created["id"].as_str().unwrap().to_owned(), owner(&created).unwrap());
     let to = cluster.other_than(&[from]);
@@ -226,8 +224,7 @@ fn move_with_key(cluster: &Cluster, at: usize, key: &str, to: &str) -> (String, 
 #[test]
 #[ignore = "needs root and namespaces"]
 fn repeated_move_request_moves_the_machine_once() {
-    let mut cluster = Cluster::new(3, "mvkey");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, "mvkey");
     let created = cluster.create_machine(0, "count", &[], COUNTER);
     let from = owner(&created).unwrap();
     let to = cluster.other_than(&[from]);
@@ -243,9 +240,7 @@ fn repeated_move_request_moves_the_machine_once() {
         assert_eq!(move_with_key(&cluster, at, "k", &target).1, done);
     }
     assert_eq!(move_with_key(&cluster, third, "k", &target).0, first, "the same node returns the same operation");
-    cluster.kill_daemon(third);
-    cluster.start(third);
-    cluster.wait_ready(third);
+    cluster.restart(third);
     let (second, state) = move_with_key(&cluster, third, "k", &target);
     assert_eq!(state, done);
     assert_ne!(second, first, "a restart discards the operation");
@@ -262,8 +257,7 @@ fn repeated_move_request_moves_the_machine_once() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn move_can_be_followed_after_its_coordinator_dies() {
-    let mut cluster = Cluster::new(3, "mvfol");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, "mvfol");
     let created = cluster.create_machine(0, "count", &[], COUNTER);
     let from = owner(&created).unwrap();
     let to = cluster.other_than(&[from]);
@@ -281,8 +275,7 @@ fn move_can_be_followed_after_its_coordinator_dies() {
     }
     let placement = &cluster.inspect(from, "count").unwrap()["placement"];
     assert_eq!((placement["epoch"].as_u64(), placement["node"].as_str()), (Some(before + 1), Some(&*target)));
-    cluster.start(third);
-    cluster.wait_ready(third);
+    cluster.start_and_wait(third);
     assert_eq!(move_with_key(&cluster, third, "k", &target).1, "done");
     assert_eq!(cluster.expect_single_instance(third, "count"), to);
 }
@@ -290,8 +283,7 @@ fn move_can_be_followed_after_its_coordinator_dies() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_drained_node_is_empty_until_it_is_uncordoned() {
-    let cluster = Cluster::new(3, "drain");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(3, "drain");
     let (drained, name) = (0, "n1".to_owned());
     let on_other_nodes = |verb: &str| {
         for other in ["n2", "n3"] {

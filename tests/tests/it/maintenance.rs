@@ -42,8 +42,7 @@ fn is_in_use(namespace: &Path) -> bool {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn leftovers_of_a_crashed_machine_are_removed() {
-    let mut cluster = Cluster::new(1, "orphan");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(1, "orphan");
     let created = cluster.create_machine(0, "m", &[], IDLE);
     let id = created["id"].as_str().unwrap().to_owned();
     let directory = cluster.lab.host(0).data_dir.join("machines").join(&id);
@@ -60,8 +59,7 @@ fn leftovers_of_a_crashed_machine_are_removed() {
     // The kernel would otherwise reuse the namespace's number, possibly for the restarted machine.
     let pinned = fs::File::open(format!("/proc/{old_pid}/ns/mnt")).unwrap();
     assert!(is_in_use(&namespace) && group.exists());
-    cluster.start(0);
-    cluster.wait_ready(0);
+    cluster.start_and_wait(0);
     // The desired state is still running. The next start finds and removes the old frozen cgroup.
     let (again, _) = cluster.wait_machine(0, "m", "runs again", |machine| {
         is_running(machine) && pid(machine).is_some_and(|pid| pid.to_string() != old_pid)
@@ -76,8 +74,7 @@ fn leftovers_of_a_crashed_machine_are_removed() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn deleted_image_is_collected_and_used_image_stays() {
-    let mut cluster = Cluster::new(3, "images");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, "images");
     cluster.cli(0, &["image", "from-host", "other", "/bin/sh", "/bin/ls", "/usr/bin/perl"]).ok();
     let created = cluster.create_machine(0, "m", &[], "echo kept > /kept; while :; do sleep 1; done");
     let origin = owner(&created).unwrap();
@@ -89,9 +86,7 @@ fn deleted_image_is_collected_and_used_image_stays() {
     let chunks = |at: usize| list_files(&images[at].join("chunks")).len();
     let before: Vec<usize> = (0..3).map(chunks).collect();
     // A restarted daemon must not garbage-collect the images of its machines.
-    cluster.kill_daemon(origin);
-    cluster.start(origin);
-    cluster.wait_ready(origin);
+    cluster.restart(origin);
     cluster.cli(origin, &["image", "delete", "other", "--yes"]).ok();
     poll::until("one image is left", || (count("manifests") == [1, 1, 1]).then_some(()));
     poll::until("its chunks are gone", || (0..3).all(|at| chunks(at) < before[at]).then_some(()));
@@ -110,8 +105,7 @@ fn deleted_image_is_collected_and_used_image_stays() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn exclusive_machine_keeps_running_during_announced_stop() {
-    let mut cluster = Cluster::new(3, "absent");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, "absent");
     let created = cluster.create_machine(0, "m", &["--exclusive"], HEARTBEAT);
     let (id, origin) = (created["id"].as_str().unwrap().to_owned(), owner(&created).unwrap());
     let other = cluster.other_than(&[origin]);
@@ -123,8 +117,7 @@ fn exclusive_machine_keeps_running_during_announced_stop() {
     poll::holds_for("the machine stays on its node", Duration::from_secs(12), || {
         cluster.inspect(other, "m").is_none_or(|machine| owner(&machine) == Some(origin))
     });
-    cluster.start(origin);
-    cluster.wait_ready(origin);
+    cluster.start_and_wait(origin);
     let absent = |cluster: &Cluster| {
         let node = cluster.cli(origin, &["node", "inspect", &format!("n{}", origin + 1), "-o", "json"]);
         node.code != 0 || node.stdout.contains("absent_until_ms")
@@ -151,8 +144,7 @@ fn exclusive_machine_keeps_running_during_announced_stop() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn expired_absence_freezes_machine_before_failover() {
-    let mut cluster = Cluster::new(3, "late");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, "late");
     let created = cluster.create_machine(0, "m", &["--exclusive"], HEARTBEAT);
     let (id, origin) = (created["id"].as_str().unwrap().to_owned(), owner(&created).unwrap());
     let other = cluster.other_than(&[origin]);
@@ -165,8 +157,7 @@ fn expired_absence_freezes_machine_before_failover() {
     let (last, first) = (*cluster.heartbeats(origin, &id).last().unwrap(), cluster.heartbeats(next, &id)[0]);
     assert!(last < first, "last heartbeat on the old node at {last}, first on the new node at {first} (centiseconds)");
     assert!(last - stopped > 1_000, "heartbeats lasted {} centiseconds of a 15 s absence", last - stopped);
-    cluster.start(origin);
-    cluster.wait_ready(origin);
+    cluster.start_and_wait(origin);
     assert_eq!(cluster.expect_single_instance(other, "m"), next);
     assert_eq!(cluster.heartbeats(origin, &id).last().copied().unwrap_or(last), last, "the old instance kept running");
 }
@@ -198,8 +189,7 @@ fn a_stopped_machine_is_moved_with_its_disk() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn repeated_supervisor_loss_restarts_with_backoff() {
-    let cluster = Cluster::new(1, "patience");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(1, "patience");
     let created = cluster.create_machine(0, "m", &[], IDLE);
     let directory = cluster.lab.host(0).data_dir.join("machines").join(created["id"].as_str().unwrap());
     for attempt in 1..=5u64 {

@@ -195,8 +195,7 @@ fn projects_of_release_0_4_can_merge_and_separate_their_volumes() {
     exec_in_service(&cluster, "shop-a", "echo row > /data/f");
     cluster.stop(0);
     cluster.lab.host_mut(0).binary = smartnode();
-    cluster.start(0);
-    cluster.wait_ready(0);
+    cluster.start_and_wait(0);
     let cluster = &cluster;
     poll::until("the feature level rises", || cluster.get(0, "/v1/status").filter(|it| it["feature_level"] != 4));
 

@@ -104,8 +104,7 @@ fn release_0_4_works_as_relay_and_behind_nat() {
 
     cluster.stop(0);
     cluster.lab.host_mut(0).binary = current;
-    cluster.start(0);
-    cluster.wait_ready(0);
+    cluster.start_and_wait(0);
     exchange_streams(&cluster);
     poll::until(CHANNEL_OPENED, || cluster.log(1).contains(CHANNEL_OPENED).then_some(()));
     cluster.wait_alive(0, 4);

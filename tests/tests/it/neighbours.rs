@@ -172,8 +172,7 @@ fn process_hog_is_stopped_without_affecting_others() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn drain_retries_after_failed_start_at_destination() {
-    let cluster = Cluster::new(2, "again");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(2, "again");
     cluster.create_machine(0, "first", &["--node", "n1"], "exec sleep 999");
     if owner(&cluster.create_machine(0, "web", &[], IDLE)) != Some(1) {
         cluster.run_ok("machine move web --to n2 --wait");

@@ -82,9 +82,7 @@ fn machines_in_a_network_connect_across_nodes() {
     wait_ping(&cluster, "one", &address(&two, 0, 0), "a restarted machine responds");
 
     // Connectivity returns after a daemon restart.
-    cluster.kill_daemon(1);
-    cluster.start(1);
-    cluster.wait_ready(1);
+    cluster.restart(1);
     wait_ping(&cluster, "one", &address(&two, 0, 0), "the machine responds after a daemon restart");
 
     let used = cluster.cli(0, &["network", "delete", "lan", "--yes"]);
@@ -118,9 +116,7 @@ fn deleted_network_namespace_is_recreated() {
     };
     let namespace = names.split_whitespace().find(is_own).expect("the network has a namespace");
     cluster.run_on(1, "ip", &["netns", "delete", namespace]).ok();
-    cluster.kill_daemon(1);
-    cluster.start(1);
-    cluster.wait_ready(1);
+    cluster.restart(1);
     wait_ping(&cluster, "one", &address, "the machines are reattached");
 }
 

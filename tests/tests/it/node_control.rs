@@ -3,31 +3,27 @@
 use serde_json::Value;
 use smartnode_tests::machines::IDLE;
 use smartnode_tests::tenants::{Tenant, words};
-use smartnode_tests::{Cluster, CommandOutput, http, poll};
+use smartnode_tests::{Cluster, http, poll};
 
 /// A cluster with the voter n1 and the worker n2.
 fn cluster_with_worker(tag: &str) -> Cluster {
     let mut cluster = Cluster::with_hosts(2, tag);
     cluster.init();
-    let created = run(&cluster, "token create --role worker -o json").ok().json();
+    let created = cluster.run("token create --role worker -o json").ok().json();
     cluster.join(1, created["token"].as_str().unwrap());
     cluster.wait_ready(1);
     cluster.wait_alive(0, 2);
     cluster
 }
 
-fn run(cluster: &Cluster, line: &str) -> CommandOutput {
-    cluster.cli(0, &words(line))
-}
-
 #[track_caller]
 fn expect_text(cluster: &Cluster, line: &str, text: &str) {
-    let reply = run(cluster, line);
+    let reply = cluster.run(line);
     assert!(reply.stdout.contains(text) || reply.stderr.contains(text), "{line}: no {text:?} in {reply:?}");
 }
 
 fn denied_requests(cluster: &Cluster, flags: &str) -> Vec<Value> {
-    run(cluster, &format!("audit denied -o json {flags}")).ok().json()["items"].as_array().unwrap().clone()
+    cluster.run(&format!("audit denied -o json {flags}")).ok().json()["items"].as_array().unwrap().clone()
 }
 
 #[test]
@@ -36,9 +32,9 @@ fn a_worker_cannot_override_an_operator() {
     let mut cluster = cluster_with_worker("locks");
     cluster.cli(1, &words("node cordon n2")).ok();
     cluster.cli(1, &words("node uncordon n2")).ok();
-    run(&cluster, "node cordon n2").ok();
+    cluster.run("node cordon n2").ok();
     cluster.cli(1, &words("node uncordon n2")).expect(4, &["cordon set by an operator"]);
-    run(&cluster, "node update n2 --zone rack-1 --label disk=ssd").ok();
+    cluster.run("node update n2 --zone rack-1 --label disk=ssd").ok();
     assert_eq!(cluster.cli(1, &words("node update n2 --zone own")).code, 4);
 
     let saved = cluster.lab.host(1).data_dir.join("denied.jsonl");
@@ -88,7 +84,7 @@ fn denied_requests_are_audited_outside_the_ledger() {
     assert_eq!(all.iter().filter(|entry| entry["caller"] == "").count(), 50);
     let text = Value::from(all).to_string();
     assert!(!text.contains("hunter2") && !text.contains(&acme.token));
-    assert!(!run(&cluster, "audit export").ok().stdout.contains("token acme/"));
+    assert!(!cluster.run("audit export").ok().stdout.contains("token acme/"));
     assert_eq!(acme.cli("audit denied").code, 4);
     check_console(&cluster);
 }
@@ -125,20 +121,20 @@ fn node_of(cluster: &Cluster, tenant: &str, machine: &str) -> Value {
 }
 
 fn check_relocation(cluster: &Cluster) {
-    run(cluster, "node cordon n1").ok();
+    cluster.run("node cordon n1").ok();
     for (tenant, arguments) in [("acme", "own"), ("default", "guest"), ("default", "writer --volume data:/data")] {
         let flags = "--image base --network none --cpu 0.01 --stop-timeout 1s --wait";
         let line = format!("--tenant {tenant} machine create {arguments} {flags} -- /bin/sh -c");
         cluster.cli(0, &[&words(&line)[..], &[IDLE]].concat()).ok();
     }
-    run(cluster, "machine delete writer --yes --wait").ok();
+    cluster.run("machine delete writer --yes --wait").ok();
     expect_text(cluster, "node dedicate n2 --tenant acme", "smartnode node relocate");
     expect_text(cluster, "status", "misplaced: 1 machine and 1 volume of tenant default");
     expect_text(cluster, "node relocate --dry-run", "n1 is cordoned");
-    run(cluster, "node uncordon n1").ok();
-    run(cluster, "node relocate --wait").ok();
+    cluster.run("node uncordon n1").ok();
+    cluster.run("node relocate --wait").ok();
     assert_eq!([node_of(cluster, "default", "guest"), node_of(cluster, "acme", "own")], ["n1", "n2"]);
-    assert!(!run(cluster, "status").stdout.contains("misplaced"));
+    assert!(!cluster.run("status").stdout.contains("misplaced"));
     assert_eq!(cluster.get(0, "/v1/nodes/n2").unwrap()["cordoned"], false);
 }
 
@@ -159,10 +155,10 @@ fn check_dedication_is_shown(cluster: &Cluster) {
 #[ignore = "needs root and namespaces"]
 fn dedicated_nodes_report_every_loss_of_isolation() {
     let mut cluster = cluster_with_worker("dedicate");
-    run(&cluster, "tenant create acme").ok();
-    run(&cluster, "volume create data --size 32MiB").ok();
+    cluster.run("tenant create acme").ok();
+    cluster.run("volume create data --size 32MiB").ok();
     for tenant in ["default", "acme"] {
-        run(&cluster, &format!("--tenant {tenant} image from-host base /bin/sh /bin/sleep")).ok();
+        cluster.run(&format!("--tenant {tenant} image from-host base /bin/sh /bin/sleep")).ok();
     }
     check_relocation(&cluster);
     check_dedication_is_shown(&cluster);
@@ -172,13 +168,13 @@ fn dedicated_nodes_report_every_loss_of_isolation() {
         expect_text(&cluster, &format!("node remove n2 --force {flag}"), "will be scheduled on shared nodes");
     }
     expect_text(&cluster, "status", "isolation ended");
-    run(&cluster, "tenant update acme --require-dedicated").ok();
+    cluster.run("tenant update acme --require-dedicated").ok();
     expect_text(&cluster, "status", "requires dedicated nodes and has none");
-    run(&cluster, "--tenant acme machine create new --image base --network none --cpu 0.01 -- /bin/sleep 999").ok();
+    cluster.run("--tenant acme machine create new --image base --network none --cpu 0.01 -- /bin/sleep 999").ok();
     assert!(node_of(&cluster, "acme", "new").is_null());
-    run(&cluster, "tenant update acme --require-dedicated=false").ok();
+    cluster.run("tenant update acme --require-dedicated=false").ok();
     poll::until("the machine is scheduled on the shared node", || {
         (node_of(&cluster, "acme", "new") == "n1").then_some(())
     });
-    assert!(!run(&cluster, "status").stdout.contains("isolation ended"));
+    assert!(!cluster.run("status").stdout.contains("isolation ended"));
 }

@@ -83,8 +83,7 @@ fn asymmetric_partition_does_not_stop_writes() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn removed_node_is_locked_out_despite_partition() {
-    let mut cluster = Cluster::new(4, "remov");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(4, "remov");
     let leader = cluster.leader(0);
     let removed = cluster.other_than(&[leader]);
     let peer = cluster.other_than(&[leader, removed]);
@@ -121,8 +120,7 @@ fn removed_node_is_locked_out_despite_partition() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn leaving_node_loses_no_machines() {
-    let mut cluster = Cluster::new(4, "leave");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(4, "leave");
     cluster.create_machine(0, "m", &["--node", "n4"], IDLE);
     cluster.create_machine(0, "free", &[], IDLE);
     // A machine is pinned to the node, so `leave` is refused and names that machine.

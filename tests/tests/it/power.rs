@@ -57,8 +57,7 @@ fn reboot_keeps_machines_and_power_off_migrates_them() {
     let (until_ms, _) = poll::until("the node is absent", || node(&cluster)?["absent_until_ms"].as_u64());
     let minutes = until_ms.saturating_sub(now_ms()) / 60_000;
     assert!((8..=10).contains(&minutes), "it is absent for {minutes} minutes");
-    cluster.start(origin);
-    cluster.wait_ready(origin);
+    cluster.start_and_wait(origin);
     let (after, _) = cluster.wait_running_on(origin, "count", origin);
     assert_eq!(pid(&after), pid(&created));
 
@@ -74,8 +73,7 @@ fn reboot_keeps_machines_and_power_off_migrates_them() {
     assert_eq!(node(&cluster).unwrap()["draining"], true, "nothing new is placed there");
     poll::until("the pinned machine's node is absent", || node(&cluster)?["absent_until_ms"].as_u64());
 
-    cluster.start(origin);
-    cluster.wait_ready(origin);
+    cluster.start_and_wait(origin);
     cluster.wait_running_on(other, "bound", origin);
     poll::until("the node accepts new machines", || (node(&cluster)?["draining"] == false).then_some(()));
     let refused = cluster.cli(other, &["machine", "move", "bound", "--wait"]);
@@ -103,8 +101,7 @@ fn power_off_loses_no_request() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn last_node_leaving_stops_all_machines() {
-    let mut cluster = Cluster::new(1, "last");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(1, "last");
     let created = cluster.create_machine(0, "m", &[], IDLE);
     let id = created["id"].as_str().unwrap();
     cluster.cli(0, &["leave", "--yes"]).expect(5, &["the only copy of image", "--force"]);

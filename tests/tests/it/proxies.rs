@@ -4,8 +4,9 @@
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
+use smartnode_tests::guards::KillOnDrop;
 use smartnode_tests::machines::IDLE;
 use smartnode_tests::tenants::{Tenant, words};
 use smartnode_tests::{Cluster, CommandOutput, poll, smartnode};
@@ -13,32 +14,23 @@ use smartnode_tests::{Cluster, CommandOutput, poll, smartnode};
 const PROXY_ENV: &str = "HTTPS_PROXY=http://ann:secret@127.0.0.1:3128";
 const LOGIN_COMMAND: &str = "context login --name lab --token-file acme.token";
 
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-fn start_server(cluster: &Cluster, program: &str, flags: &str, configuration: &str, port: u16) -> Process {
+fn start_server(cluster: &Cluster, program: &str, flags: &str, configuration: &str, port: u16) -> KillOnDrop {
     let file = cluster.path(&format!("{port}.conf"));
     fs::write(&file, configuration).unwrap();
     let mut command = cluster.command_on(0, program);
-    let process = Process(command.args(words(flags)).arg(file).stdout(Stdio::null()).spawn().unwrap());
+    let process = KillOnDrop(command.args(words(flags)).arg(file).stdout(Stdio::null()).spawn().unwrap());
     poll::until(program, || cluster.in_network(Some(0), || TcpStream::connect(("127.0.0.1", port)).ok()));
     process
 }
 
-fn start_tinyproxy(cluster: &Cluster) -> Process {
+fn start_tinyproxy(cluster: &Cluster) -> KillOnDrop {
     let configuration = "Port 3128\nListen 127.0.0.1\nTimeout 600\nBasicAuth ann secret\n";
     start_server(cluster, "tinyproxy", "-d -c", configuration, 3128)
 }
 
 /// Starts nginx with the configuration from docs/guides/cli.md at `/lab` and `/`, and with an unreachable upstream
 /// at `/dead`.
-fn start_nginx(cluster: &Cluster) -> Process {
+fn start_nginx(cluster: &Cluster) -> KillOnDrop {
     let issued = rcgen::generate_simple_self_signed(["10.77.0.1".to_owned()]).unwrap();
     fs::write(cluster.path("cert.pem"), issued.cert.pem()).unwrap();
     fs::write(cluster.path("key.pem"), issued.signing_key.serialize_pem()).unwrap();
@@ -85,7 +77,7 @@ fn exec_logs_and_uploads_pass_through_both_proxies() {
 
     tenant.create_machine("web", "", &format!("echo started; {IDLE}")).ok();
     let mut logs =
-        Process(command(&cluster, PROXY_ENV, "machine logs web --follow").stdout(Stdio::piped()).spawn().unwrap());
+        KillOnDrop(command(&cluster, PROXY_ENV, "machine logs web --follow").stdout(Stdio::piped()).spawn().unwrap());
     assert_eq!(BufReader::new(logs.0.stdout.as_mut().unwrap()).lines().next().unwrap().unwrap(), "started");
     let content = "0123456789abcdef".repeat(200_000);
     fs::write(cluster.path("large"), &content).unwrap();

@@ -146,8 +146,7 @@ fn kernel_forwards_ports_to_local_machines_without_the_daemon() {
 
     cluster.kill_daemon(0);
     assert_eq!(reply(&connect_in_kernel(&cluster, port)), expected);
-    cluster.start(0);
-    cluster.wait_ready(0);
+    cluster.start_and_wait(0);
     cluster.run_ok("machine delete own --yes");
     create_server(&cluster, "next", "--node n1 --network lan -p 8081:80/udp");
     wait_eq(&format!("next {CLIENT_IP}"), || udp_reply(&replaced));

@@ -32,8 +32,7 @@ fn raft_members(cluster: &Cluster) -> (Vec<usize>, usize) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn survivor_recovers_from_permanent_quorum_loss() {
-    let mut cluster = Cluster::new(4, "recover");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(4, "recover");
     let (voters, standby) = raft_members(&cluster);
     let (lost, alive) = ([voters[0], voters[1]], [voters[2], standby]);
     let names = lost.map(|at| format!("n{}", at + 1));
@@ -104,7 +103,6 @@ fn backup_restores_a_cluster_with_no_nodes_left() {
     restore(&cluster, &file, &other_key).expect(4, &["wrong passphrase or key"]);
     restore(&cluster, &file, &key).ok();
     restore(&cluster, &file, &key).expect(5, &["already belongs to node n2"]);
-    cluster.start(1);
-    cluster.wait_ready(1);
+    cluster.start_and_wait(1);
     cluster.wait_running_on(1, "m", 1);
 }

@@ -11,6 +11,7 @@ use std::time::SystemTime;
 use serde_json::Value;
 use smartnode_lab::processes::proxies_of;
 use smartnode_tests::connectivity::wait_eq;
+use smartnode_tests::guards::StopOnDrop;
 use smartnode_tests::machines::{COUNTER, HEARTBEAT, IDLE, owner, pid};
 use smartnode_tests::tenants::words;
 use smartnode_tests::{Cluster, external_files, http, poll};
@@ -267,15 +268,6 @@ fn write_tenants(sockets: [PathBuf; 2], written: &AtomicUsize, stop: &AtomicBool
     created
 }
 
-/// Stops the writer thread on drop, so that a failed assertion does not hang the test.
-struct StopOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
 /// Forms a cluster of three nodes that run a released binary.
 fn released_cluster(release: &str, tag: &str) -> Cluster {
     let mut cluster = Cluster::with_hosts(3, tag);
@@ -288,8 +280,7 @@ fn released_cluster(release: &str, tag: &str) -> Cluster {
 pub(crate) fn restart_with(cluster: &mut Cluster, at: usize, binary: &Path) {
     cluster.stop(at);
     cluster.lab.host_mut(at).binary = binary.to_owned();
-    cluster.start(at);
-    cluster.wait_ready(at);
+    cluster.start_and_wait(at);
 }
 
 /// Checks election, catch-up, forwarded writes and reads while `leader` and `follower` alone form the quorum.
@@ -316,8 +307,7 @@ fn expect_replication(cluster: &mut Cluster, leader: usize, follower: usize) {
             expect_tenants(cluster, at, &created);
         }
         let has_led = cluster.leader(follower) == leader;
-        cluster.start(third);
-        cluster.wait_ready(third);
+        cluster.start_and_wait(third);
         has_led.then_some(())
     });
     expect_tenants(cluster, third, &created);
@@ -364,8 +354,7 @@ fn check_rolling_upgrade(mut cluster: Cluster, old_level: u64, new_option: Optio
         cluster.cli(0, &create_args).expect(5, &["some nodes run an", "smartnode node list"]);
     }
     cluster.lab.host_mut(2).binary = new;
-    cluster.start(2);
-    cluster.wait_ready(2);
+    cluster.start_and_wait(2);
     cluster.wait_members(3);
     wait_feature_level(&cluster, 2);
     cluster.cli(2, &create_args).ok();
@@ -510,8 +499,7 @@ fn check_failovers_across_upgrade(mut cluster: Cluster) {
     let second = expect_failover(&mut cluster, first, &["old", "mixed"]);
 
     cluster.lab.host_mut(first).binary = new;
-    cluster.start(first);
-    cluster.wait_ready(first);
+    cluster.start_and_wait(first);
     wait_feature_level(&cluster, second);
     append_and_copy(&cluster, second, "new");
     expect_failover(&mut cluster, second, &["old", "mixed", "new"]);

@@ -111,8 +111,7 @@ fn restart(cluster: &mut Cluster, at: usize, signal: Signal, clients: &Clients) 
     cluster.lab.signal_daemon(at, signal);
     cluster.wait_exit(at);
     clients.expect_progress(&format!("after {signal}"));
-    cluster.start(at);
-    cluster.wait_ready(at);
+    cluster.start_and_wait(at);
     poll::until("the ledger is current", || cluster.get(at, "/v1/tenants"));
     clients.expect_progress("after a restart");
 }

@@ -38,8 +38,7 @@ pub(crate) fn wait_retained(cluster: &Cluster, volume: &str, reason: &str) -> St
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_snapshot_restore_can_be_undone() {
-    let cluster = Cluster::new(1, "undo");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(1, "undo");
     cluster.run_ok("volume create data --size 16MiB");
     write_word(&cluster, "n1", "data", "old");
     cluster.run_ok("snapshot create data before");
@@ -55,8 +54,7 @@ fn a_snapshot_restore_can_be_undone() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn removing_a_node_never_drops_a_last_copy_silently() {
-    let mut cluster = Cluster::new(3, "last");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, "last");
     write_word(&cluster, "n2", "idle", "kept");
     write_word(&cluster, "n2", "dead", "lost");
 
@@ -109,8 +107,7 @@ fn removing_a_node_never_drops_a_last_copy_silently() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn deleted_and_unsynced_volume_data_can_be_restored() {
-    let mut cluster = Cluster::new(3, "kept");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, "kept");
     write_word(&cluster, "n2", "data", "old");
     cluster.cli(0, &["volume", "delete", "data", "--yes"]).ok();
     // The name can be reused immediately, without affecting the retained data.
@@ -146,16 +143,14 @@ fn deleted_and_unsynced_volume_data_can_be_restored() {
     cluster.kill_host(2);
     cluster.wait_elsewhere(0, "db", 2);
     assert_eq!(cluster.exec(0, "db", &["/bin/cat", "/data/word"]).ok().stdout, "new\n");
-    cluster.start(2);
-    cluster.wait_ready(2);
+    cluster.start_and_wait(2);
     let id = wait_retained(&cluster, "data", "left-behind");
     let has_alert = |cluster: &Cluster| cluster.get(0, "/v1/alerts")?.to_string().contains(&id).then_some(());
     poll::until("an alert names the data", || has_alert(&cluster));
     cluster.kill_daemon(2);
     let plan = cluster.cli(0, &["node", "remove", "n3", "--force", "--dry-run"]);
     plan.expect(0, &[&format!("retained volume {id} (default/data, left-behind)")]);
-    cluster.start(2);
-    cluster.wait_ready(2);
+    cluster.start_and_wait(2);
     cluster.cli(2, &["leave", "--purge", "--yes"]).ok();
     poll::until("the alert still names the data", || has_alert(&cluster));
     cluster.cli(0, &["volume", "kept", "restore", &id, "--yes"]).expect(5, &["volume data is used by machine db"]);

@@ -7,6 +7,8 @@ use smartnode_tests::machines::{IDLE, pid};
 use smartnode_tests::tenants::words;
 use smartnode_tests::{Cluster, poll};
 
+use crate::backups::kv_request;
+
 /// The start of an Ed25519 private key in PKCS#8.
 const PRIVATE_KEY_PREFIX: &[u8] = b"\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
@@ -15,12 +17,6 @@ fn has_ca_key(cluster: &Cluster, at: usize) -> bool {
         let content = fs::read(cluster.lab.host(at).data_dir.join(file)).unwrap_or_default();
         content.windows(PRIVATE_KEY_PREFIX.len()).any(|bytes| bytes == PRIVATE_KEY_PREFIX)
     })
-}
-
-fn kv_request(cluster: &Cluster, at: usize, arguments: &[&str]) -> String {
-    let socket = cluster.lab.host(at).admin_socket().display().to_string();
-    let url = "http://n/v1/tenants/default/kv/shop/value?key=order";
-    cluster.run_on(at, "curl", &[&["-sS", "--unix-socket", &socket, url][..], arguments].concat()).ok().stdout
 }
 
 #[test]

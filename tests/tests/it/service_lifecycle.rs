@@ -35,8 +35,7 @@ fn write_project(cluster: &Cluster, name: &str, secret: &str) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn projects_stop_and_start_in_order_and_keep_their_disks() {
-    let cluster = Cluster::new(1, "stops");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(1, "stops");
     let (inside, outside) = (|line| cli_in(&cluster, "shop", line), |line| cli_in(&cluster, "", line));
     write_project(&cluster, "shop", "one");
     inside("up").expect(0, &["shop-web-1 has lower ulimits than requested (nofile="]);
@@ -72,8 +71,7 @@ fn projects_stop_and_start_in_order_and_keep_their_disks() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_rolled_back_secret_returns_only_with_a_restart() {
-    let cluster = Cluster::new(1, "restarts");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(1, "restarts");
     let cli = |line: &str| cli_in(&cluster, "shop", line).ok();
     let secret = || cli("exec web cat /run/secrets/word").stdout;
     for value in ["one", "two"] {
@@ -97,8 +95,7 @@ fn a_rolled_back_secret_returns_only_with_a_restart() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_forced_stop_ends_a_shutdown_and_volumes_can_be_added() {
-    let cluster = Cluster::new(1, "forced");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(1, "forced");
     let cli = |line| cli_in(&cluster, "", line).ok();
     let flags = ["--stop-signal", "SIGCONT", "--stop-timeout", "10m", "--device", "/dev/net:/dev/mine"];
     cluster.create_machine(0, "slow", &flags, IDLE);

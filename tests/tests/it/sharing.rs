@@ -60,16 +60,14 @@ fn machine_filling_the_disk_is_stopped_and_voter_survives() {
     cluster.cli(0, &["machine", "delete", "hog", "--yes", "--wait"]).ok();
     cluster.wait_running_on(0, "late", 1);
     assert_eq!(pid(&cluster.inspect(0, "quiet").unwrap()), pid(&quiet));
-    cluster.start(2);
-    cluster.wait_ready(2);
+    cluster.start_and_wait(2);
     cluster.wait_tolerance(1);
 }
 
 #[test]
 #[ignore = "needs root and namespaces"]
 fn published_port_belongs_to_one_machine() {
-    let cluster = Cluster::new(1, "ports");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(1, "ports");
     cluster.create_machine(0, "first", &["--publish", "8080:80"], IDLE);
     let second = ["machine", "create", "second", "--image", IMAGE, "--publish", "127.0.0.1:8080:80"];
     let second = [&second[..], &["--", "/bin/sh", "-c", IDLE]].concat();

@@ -106,8 +106,7 @@ fn focus_export_requires_prices(cluster: &Cluster) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn losses_are_reported_and_output_is_escaped() {
-    let cluster = Cluster::new(1, "drops");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(1, "drops");
     cluster.create_machine(0, "noisy", &[], &format!(r"printf 'a\033[2K\rforged \033[31mred\n'; {IDLE}"));
     run_all(
         &cluster,

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use smartnode_tests::connectivity::wait_eq;
+use smartnode_tests::guards::StopOnDrop;
 use smartnode_tests::hosts::SmallDisk;
 use smartnode_tests::machines::{IMAGE, is_running, pid};
 use smartnode_tests::routers::{Nat, shell};
@@ -70,15 +71,6 @@ fn request(sites: &TwoSites, at: usize, path: &str) -> String {
 
 fn wait_status(sites: &TwoSites, at: usize, path: &str, status: &str) {
     wait_eq(status, || request(sites, at, path).rsplit(' ').next().unwrap_or_default().to_owned());
-}
-
-/// Ends a client's loop when dropped, so that a failed assertion does not leave the test hanging.
-struct StopOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }
 
 #[test]

@@ -2,8 +2,9 @@
 #![expect(clippy::disallowed_methods, reason = "drives real processes and their files")]
 
 use std::path::PathBuf;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 
+use smartnode_tests::guards::KillOnDrop;
 use smartnode_tests::machines::{IDLE, owner};
 use smartnode_tests::routers::shell;
 use smartnode_tests::tenants::words;
@@ -11,7 +12,7 @@ use smartnode_tests::{Cluster, CommandOutput, poll, smartnode};
 
 /// A host with OpenSSH but without smartnode. It has its own processes, `/run`, `/var/lib` and `/usr/local/bin`.
 pub(crate) struct SshHost {
-    process: Child,
+    _process: KillOnDrop,
     bin_dir: PathBuf,
 }
 
@@ -28,7 +29,8 @@ impl SshHost {
         );
         let mut command = cluster.command_on(at, "unshare");
         command.args(words("--mount --uts --pid --fork --mount-proc --kill-child sh -ec")).arg(script);
-        let server = SshHost { process: command.stdin(Stdio::null()).spawn().expect("unshare runs"), bin_dir };
+        let server =
+            SshHost { _process: KillOnDrop(command.stdin(Stdio::null()).spawn().expect("unshare runs")), bin_dir };
         let address = (host.address, 22);
         poll::until("sshd listens", || cluster.in_network(None, || std::net::TcpStream::connect(address).ok()));
         server
@@ -44,13 +46,6 @@ impl SshHost {
 
     fn binary_size(&self) -> u64 {
         self.bin_dir.join("smartnode").metadata().expect("it is installed").len()
-    }
-}
-
-impl Drop for SshHost {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 

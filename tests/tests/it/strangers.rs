@@ -162,7 +162,6 @@ fn garbage_from_a_member_is_rejected_harmlessly() {
     for at in [leader, third] {
         assert!(!cluster.log(at).contains("panicked"), "{}", cluster.log(at));
     }
-    cluster.start(faulty);
-    cluster.wait_ready(faulty);
+    cluster.start_and_wait(faulty);
     cluster.wait_tolerance(faulty);
 }

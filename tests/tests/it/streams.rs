@@ -35,8 +35,7 @@ fn follow_logs(socket: &Path, tenant: &str) -> (UnixStream, String) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn log_followers_release_slots_and_cannot_starve_others() {
-    let cluster = Cluster::new(3, "follow");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(3, "follow");
     cluster.create_machine(0, "quiet", &["--node", "n2"], IDLE);
     cluster.cli(0, &["tenant", "create", "calm"]).ok();
     cluster.cli(0, &["--tenant", "calm", "image", "from-host", IMAGE, "/bin/sh", "/bin/sleep"]).ok();
@@ -91,8 +90,7 @@ fn bytes_read(pid: u32) -> u64 {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn killed_client_ends_exec_despite_blocked_stdin() {
-    let cluster = Cluster::new(2, "deaf");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(2, "deaf");
     cluster.create_machine(0, "busy", &["--node", "n2"], IDLE);
     // Run the exec first through another node, then through the machine's own node.
     for at in 0..2 {

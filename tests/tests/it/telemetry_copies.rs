@@ -100,8 +100,7 @@ fn logs_usage_and_denials_survive_leave_and_demotion() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn lost_log_copy_is_replaced_and_loss_of_the_last_is_reported() {
-    let mut cluster = Cluster::new(4, "gaps");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(4, "gaps");
     let (web, is_up) = create_sink(&cluster, "out", LOG_SINK);
     is_up.store(false, Ordering::Relaxed);
     log_line(&cluster, 0, "kept-line");
@@ -160,8 +159,7 @@ fn own_retention_survives_an_update_under_a_lower_limit(cluster: &Cluster) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn lines_that_expire_before_delivery_are_counted() {
-    let cluster = Cluster::new(1, "expired");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(1, "expired");
     run(&cluster, 0, "log-retention --size 4m").ok();
     own_retention_survives_an_update_under_a_lower_limit(&cluster);
     let (web, is_up) = create_sink(&cluster, "out", LOG_SINK);
@@ -210,8 +208,7 @@ fn logs_survive_departures_during_and_after_an_upgrade_from_0_5() {
 
     cluster.stop(0);
     cluster.lab.host_mut(0).binary = smartnode();
-    cluster.start(0);
-    cluster.wait_ready(0);
+    cluster.start_and_wait(0);
     join(&mut cluster, 2, 0);
     poll::until("the new node has a copy", || find_segment(&cluster, 2));
     run(&cluster, 0, "leave --yes").ok();

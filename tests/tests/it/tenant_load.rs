@@ -69,8 +69,7 @@ fn heavy_disk_user_is_limited_until_its_neighbour_or_the_daemon_stops() {
 
     cluster.kill_daemon(0);
     poll::until("the limit ends with the daemon", || (!is_limited()).then_some(()));
-    cluster.start(0);
-    cluster.wait_ready(0);
+    cluster.start_and_wait(0);
     poll::until("the limit returns", || is_limited().then_some(()));
     cluster.cli(0, &words("--tenant light machine delete db --yes --wait")).ok();
     poll::until("a tenant that is alone is not limited", || (!is_limited()).then_some(()));

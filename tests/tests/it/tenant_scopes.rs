@@ -147,9 +147,7 @@ fn operator_sees_all_tenants_and_resumes_a_deletion() {
     a.cli("machine inspect db-a").ok();
 
     cli(&cluster, "tenant delete a --cascade --yes --timeout 1s").expect(6, &["continues"]);
-    cluster.kill_daemon(0);
-    cluster.start(0);
-    cluster.wait_ready(0);
+    cluster.restart(0);
     // On a slow host, the deletion may have finished before the daemon was killed.
     if cluster.run_ok("tenant list -o name").stdout != "default\n" {
         cluster.run_ok("tenant delete a --cascade --yes");

@@ -30,8 +30,7 @@ fn read_run_log(cluster: &Cluster) -> String {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn machine_updates_apply_live_or_with_one_restart() {
-    let cluster = Cluster::new(2, "update");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(2, "update");
     let created = cluster.create_machine(
         0,
         "web",

@@ -46,8 +46,7 @@ fn shell(cluster: &Cluster, at: usize, machine: &str, script: &str) -> String {
 /// Starts unpinned machines on n3, with their copies on n2. Each has the volume NAME at /data, and those in `with_wal`
 /// have NAME-wal at /wal.
 fn cluster_with_copies(tag: &str, machines: &[&str], with_wal: &[&str]) -> Cluster {
-    let cluster = Cluster::new(3, tag);
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(3, tag);
     cluster.wait_tolerance(0);
     cluster.run_ok("node drain n1 --yes --wait");
     cluster.run_ok("node cordon n2");
@@ -102,8 +101,7 @@ fn damaged_primaries_raise_alerts_and_resume_from_their_copies() {
     cluster.stop(2);
     [running, stopped, accepted].iter().for_each(corrupt_block);
     truncate(&truncated);
-    cluster.start(2);
-    cluster.wait_ready(2);
+    cluster.start_and_wait(2);
     let (synced_ms, _) = cluster.wait_copy(0, "running", 0);
     let copies = machines.map(|name| (name, image_path(&cluster, 1, name)));
     // Damage to a mounted volume is found only by the rate-limited scrub, so its alert may come much later.
@@ -158,8 +156,7 @@ fn volumes_with_a_damaged_copy_return_to_their_former_primary() {
     cluster.cli(0, &["machine", "delete", "deleted", "--yes", "--wait"]).ok();
     cluster.cli(0, &["volume", "delete", "deleted", "--yes"]).ok();
 
-    cluster.start(2);
-    cluster.wait_ready(2);
+    cluster.start_and_wait(2);
     machines[..2].iter().for_each(|name| expect_good_data(&cluster, name, 2));
     let (retained, _) = poll::until("the former primary retains the deleted volume", || {
         let list = cluster.get(0, "/v1/kept-volumes")?;
@@ -187,8 +184,7 @@ fn corrupt_copy_of_an_unused_volume_is_rejected_after_its_former_primary_returns
     cluster.run_ok("node uncordon n1");
     cluster.run_ok("node drain n2 --yes");
     poll::until("the copy is promoted", || (get_volume(&cluster, 0, "db")["node"] == "n2").then_some(()));
-    cluster.start(2);
-    cluster.wait_ready(2);
+    cluster.start_and_wait(2);
     cluster.wait_members(3);
     fs::remove_dir(&journal).unwrap();
 

@@ -43,12 +43,6 @@ fn wait_alert(cluster: &Cluster, at: usize, code: &str) -> Value {
     poll::until(code, || alert(cluster, at, code)).0
 }
 
-fn restart(cluster: &mut Cluster, at: usize) {
-    cluster.kill_daemon(at);
-    cluster.start(at);
-    cluster.wait_ready(at);
-}
-
 #[test]
 #[ignore = "needs root and namespaces"]
 fn idle_volume_fails_over_and_its_alert_lasts_until_acknowledged() {
@@ -98,7 +92,7 @@ fn old_copy_needs_acceptance_and_a_returning_primary_wins() {
     assert!(blocked["severity"] == "critical" && blocked.to_string().contains("volume accept-loss data"), "{blocked}");
     cluster.wait_machine(copy, "db", "waits", |machine| machine.to_string().contains("accept-loss"));
     let before = volume(&cluster, copy);
-    restart(&mut cluster, copy);
+    cluster.restart(copy);
     wait_alert(&cluster, copy, "failover-blocked");
 
     // Opening a FIFO blocks, which imitates the verification of a large copy.
@@ -125,8 +119,7 @@ fn old_copy_needs_acceptance_and_a_returning_primary_wins() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn copy_keeps_syncing_after_a_demotion_and_keeps_its_age_after_a_restart() {
-    let mut cluster = Cluster::new(2, "age");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(2, "age");
     cluster.cli(0, &words("volume create data --size 32MiB --copies 1 --every 1s --max-loss 20s")).ok();
     cluster.create_machine(0, "db", &["--volume", "data:/data", "--node", "n1"], IDLE);
     cluster.wait_synced(0, "data");
@@ -140,7 +133,7 @@ fn copy_keeps_syncing_after_a_demotion_and_keeps_its_age_after_a_restart() {
     let earlier = saved();
     poll::until("the sync times are saved", || (saved() > earlier).then_some(()));
     let synced = volume(&cluster, 0)["copies"][0]["as_of_ms"].take();
-    restart(&mut cluster, 0);
+    cluster.restart(0);
     assert_eq!(volume(&cluster, 0)["copies"][0]["as_of_ms"], synced);
     wait_alert(&cluster, 0, "failover-at-risk");
 }
@@ -148,8 +141,7 @@ fn copy_keeps_syncing_after_a_demotion_and_keeps_its_age_after_a_restart() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn console_accepts_a_loss_above_the_limit_of_a_compose_file() {
-    let mut cluster = Cluster::new(3, "accept");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, "accept");
     cluster.run_ok("node cordon n1");
     let db = json!({ "image": smartnode_tests::machines::IMAGE, "command": ["/bin/sh", "-c", IDLE], "volumes": ["data:/data"] });
     let (data, file) = (json!({ "x-size": "32MiB", "x-copies": 1, "x-max-loss": "1s" }), cluster.path("compose.yaml"));
@@ -213,8 +205,7 @@ fn stop_warns_of_a_running_writer_and_a_stopped_one_loses_nothing() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn machine_that_never_ran_leaves_no_retained_volume() {
-    let cluster = Cluster::new(2, "unrun");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(2, "unrun");
     cluster.run_ok("volume create data --size 32MiB");
     let image = smartnode_tests::machines::IMAGE;
     cluster.run_ok(&format!("machine create db --image {image} --volume data:/data -- /bin/missing"));

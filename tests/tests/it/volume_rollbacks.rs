@@ -10,8 +10,7 @@ use smartnode_tests::{Cluster, poll};
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_machine_waits_for_a_destination_that_is_cut_off_after_the_start() {
-    let cluster = Cluster::new(3, "cut-move");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(3, "cut-move");
     cluster.wait_tolerance(0);
     let source = cluster.leader(0);
     let destination = cluster.other_than(&[source]);

@@ -33,8 +33,7 @@ fn fail_over(cluster: &mut Cluster, primary: usize) -> usize {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn write_order_across_volumes_survives_failovers() {
-    let mut cluster = Cluster::new(3, "sets");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, "sets");
     cluster.cli(0, &["volume", "create", "first", "--size", "32MiB", "--copies", "2", "--every", "1s"]).ok();
     cluster.cli(0, &["volume", "create", "second", "--size", "32MiB", "--copies", "1", "--every", "1s"]).ok();
     let primary = owner(&cluster.create_machine(0, "db", &["--volume", "first:/first"], APPEND_SCRIPT)).unwrap();
@@ -48,8 +47,7 @@ fn write_order_across_volumes_survives_failovers() {
     let next = fail_over(&mut cluster, primary);
 
     // The two volumes must still be synced together after a move.
-    cluster.start(primary);
-    cluster.wait_ready(primary);
+    cluster.start_and_wait(primary);
     cluster.wait_members(3);
     cluster.wait_tolerance(next);
     let third = cluster.other_than(&[primary, next]);

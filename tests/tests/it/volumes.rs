@@ -47,8 +47,7 @@ fn check_snapshot(cluster: &Cluster) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn volume_follows_its_machine_through_moves_and_failures() {
-    let mut cluster = Cluster::new(3, "volumes");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, "volumes");
     cluster.cli(0, &["volume", "create", "data", "--size", "64MiB", "--copies", "1", "--every", "1s"]).ok();
     let first = owner(&cluster.create_machine(0, "db", &["--volume", "data:/data"], WRITER_SCRIPT)).unwrap();
     let (_, holder) = cluster.wait_copy(0, "data", 0);

@@ -27,8 +27,7 @@ fn replace_repeatedly(cluster: &Cluster, times: usize) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn commands_return_only_once_their_result_holds() {
-    let mut cluster = Cluster::new(4, "waits");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(4, "waits");
     // Do not wait for the node to catch up before each command, since that would hide a command that returns too early.
     cluster.use_stale_reads();
     replace_repeatedly(&cluster, 20);

@@ -37,8 +37,7 @@ fn witness_keeps_quorum_without_storing_secrets() {
         let survivor = 1 - lost;
         cluster.wait_running_on(survivor, "db", survivor);
         cluster.cli(survivor, &["tenant", "create", &format!("t{attempt}")]).ok();
-        cluster.start(lost);
-        cluster.wait_ready(lost);
+        cluster.start_and_wait(lost);
         cluster.wait_tolerance(survivor);
         cluster.wait_alive(survivor, 3);
         lost = survivor;

@@ -94,8 +94,7 @@ fn stall_feed(cluster: &mut Cluster, worker: usize, machine: &str) -> usize {
         cluster.kill_daemon(leader);
         let other = cluster.other_than(&[leader, worker]);
         poll::until("a new leader is elected", || (cluster.leader(other) != leader).then_some(()));
-        cluster.start(leader);
-        cluster.wait_ready(leader);
+        cluster.start_and_wait(leader);
         // Query only the voters, since the worker has a partial view.
         for at in 0..worker {
             cluster.wait_alive(at, worker + 1);
@@ -179,9 +178,7 @@ fn move_settles_after_worker_daemon_is_killed() {
         assert_eq!(started.status, 202, "{started:?}");
         let moving = |machine: &Value| machine["placement"]["moving_to"].is_string() || owner(machine) == Some(to);
         cluster.wait_machine(0, "m", "is being moved", moving);
-        cluster.kill_daemon(1);
-        cluster.start(1);
-        cluster.wait_ready(1);
+        cluster.restart(1);
         let settled = |machine: &Value| machine["placement"]["moving_to"].is_null();
         cluster.wait_machine(0, "m", "is settled", settled);
         let on = cluster.expect_single_instance(0, "m");
@@ -201,9 +198,7 @@ fn move_settles_after_worker_daemon_is_killed() {
 fn worker_restart_keeps_machines_and_ends_its_absence() {
     let mut cluster = cluster_with_worker(1, "wback");
     let created = cluster.create_machine(0, "m", &["--exclusive", "--node", "n2"], HEARTBEAT);
-    cluster.kill_daemon(1);
-    cluster.start(1);
-    cluster.wait_ready(1);
+    cluster.restart(1);
     cluster.wait_alive(0, 2);
     let after = cluster.wait_running_on(0, "m", 1).0;
     assert_eq!(pid(&after), pid(&created), "the machine kept running");
@@ -213,8 +208,7 @@ fn worker_restart_keeps_machines_and_ends_its_absence() {
         !cluster.cli(0, &["node", "inspect", "n2", "-o", "json"]).ok().json()["absent_until_ms"].is_null()
     };
     assert!(absent(&cluster), "it has announced its absence");
-    cluster.start(1);
-    cluster.wait_ready(1);
+    cluster.start_and_wait(1);
     poll::within("the absence ends before it expires", fabric::limits::ABSENCE_DEFAULT * 3 / 4, || {
         (!absent(&cluster)).then_some(())
     });

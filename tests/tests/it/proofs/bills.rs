@@ -53,8 +53,7 @@ fn bills_of_release_0_4_survive_an_upgrade_new_voters_and_a_restore() {
     for at in [2, 1, 0] {
         cluster.stop(at);
         cluster.lab.host_mut(at).binary = smartnode();
-        cluster.start(at);
-        cluster.wait_ready(at);
+        cluster.start_and_wait(at);
         cluster.wait_tolerance(0);
         if at == 2 {
             bills.push(final_lines(&cluster, &sink, "mixed"));
@@ -95,6 +94,5 @@ fn restore_on_last_host(cluster: &mut Cluster) {
     let host = cluster.lab.host(4);
     let flags = format!("--data-dir {} --name n5 --listen {}:7420", host.data_dir.display(), host.address);
     cluster.cli(4, &words(&format!("restore --from {target} --key {key} {flags} --even-if-alive"))).ok();
-    cluster.start(4);
-    cluster.wait_ready(4);
+    cluster.start_and_wait(4);
 }

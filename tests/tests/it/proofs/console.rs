@@ -3,10 +3,11 @@
 #![expect(clippy::disallowed_methods, reason = "writes the files of a project")]
 
 use std::io::{BufRead, BufReader};
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 
 use serde_json::json;
 use smartnode_tests::browser::Browser;
+use smartnode_tests::guards::KillOnDrop;
 use smartnode_tests::machines::{IDLE, IMAGE, owner};
 use smartnode_tests::tenants::{Tenant, words};
 use smartnode_tests::{Cluster, CommandOutput, poll, smartnode};
@@ -47,8 +48,7 @@ fn watch_an_update(browser: &Browser) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn console_reflects_update_node_death_and_partition() {
-    let mut cluster = Cluster::new(3, "truth");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(3, "truth");
     let first = cluster.open_console(0);
     deploy_the_shop(&cluster, &first);
     watch_an_update(&first);
@@ -186,15 +186,6 @@ fn check_job_alert_and_log_paging(tenant: &Tenant, browser: &Browser) {
     browser.wait_text("oldest");
 }
 
-/// Kills the process on drop.
-struct ChildGuard(Child);
-
-impl Drop for ChildGuard {
-    fn drop(&mut self) {
-        let _ = self.0.kill().and_then(|()| self.0.wait());
-    }
-}
-
 #[test]
 #[ignore = "needs root and namespaces"]
 fn remote_tenant_opens_console_and_worker_serves_none() {
@@ -205,7 +196,7 @@ fn remote_tenant_opens_console_and_worker_serves_none() {
     let acme = Tenant::create(&cluster, "acme", "");
     acme.create_machine("crashing", "", "echo no config; exit 3");
     let (admin, ca) = (format!("https://{address}"), cluster.lab.host(0).data_dir.join("ca.pem").display().to_string());
-    let mut ui = ChildGuard(
+    let mut ui = KillOnDrop(
         acme.command(&["--admin", &admin, "--ca", &ca, "ui", "--print"]).stdout(Stdio::piped()).spawn().unwrap(),
     );
     let link = BufReader::new(ui.0.stdout.take().unwrap()).lines().next().unwrap().unwrap();

@@ -124,8 +124,7 @@ fn check_moves_and_failovers(tag: &str, database: &dyn Database) {
         stored = expect_writes(&cluster, database, at, stored, &acks, as_of_ms.saturating_sub(CLOCK_SLACK_MS));
         let age_ms = killed_ms.saturating_sub(as_of_ms);
         eprintln!("n{} is dead: on n{} after {took:.1?}, with a copy of {age_ms} ms before", dead + 1, next + 1);
-        cluster.start(dead);
-        cluster.wait_ready(dead);
+        cluster.start_and_wait(dead);
         cluster.wait_members(3);
         cluster.wait_tolerance(at);
     }

@@ -16,8 +16,7 @@ fn read_word(cluster: &Cluster) -> String {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_dead_primary_does_not_count_as_a_copy() {
-    let mut cluster = Cluster::new(4, "deadp");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(4, "deadp");
     cluster.run_ok("node drain n1 --wait");
     cluster.run_ok("volume create data --size 16MiB --copies 1 --every 1s");
     cluster.create_machine(0, "db", &["--node", "n4", "-v", "data:/data"], IDLE);
@@ -40,8 +39,7 @@ fn a_dead_primary_does_not_count_as_a_copy() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_forced_leave_syncs_copies_and_reports_its_loss() {
-    let cluster = Cluster::new(2, "force");
-    cluster.pack_image(0);
+    let cluster = Cluster::with_image(2, "force");
     cluster.run_ok("volume create data --size 16MiB --copies 1 --every 1h");
     cluster.create_machine(0, "db", &["--node", "n2", "-v", "data:/data"], IDLE);
     cluster.wait_copy(0, "data", 0);

@@ -85,8 +85,7 @@ fn sink_positions_and_open_alerts_of_release_0_4_survive_an_upgrade() {
     for at in 0..3 {
         cluster.stop(at);
         cluster.lab.host_mut(at).binary = smartnode_tests::smartnode();
-        cluster.start(at);
-        cluster.wait_ready(at);
+        cluster.start_and_wait(at);
         cluster.wait_tolerance(at);
         cluster.cli(at, &words(&format!("tenant create step{at}"))).ok();
         cluster.cli(at, &words("sink test pager")).ok();

@@ -6,7 +6,7 @@ use serde_json::json;
 use smartnode_tests::machines::IMAGE;
 use smartnode_tests::{Cluster, CommandOutput, poll};
 
-use crate::image_retention::{LAYER_BYTES, push_tag, run, start_registry, tags, write_project};
+use crate::image_retention::{LAYER_BYTES, push_tag, start_registry, tags, write_project};
 
 /// The current image, five rollback versions and five unused images.
 const RETAINED: usize = 11;
@@ -29,15 +29,15 @@ fn three_hundred_deployments_use_a_fixed_amount_of_disk() {
     let registry = start_registry(cluster);
     let first = push_tag(cluster, &registry, 0);
     let flags = "--update-monitor 0s --update-drain 0s --stop-signal KILL --wait";
-    run(cluster, &format!("service create web --image {first} {flags} -- /bin/sleep 9999"));
-    let image_bytes = run(cluster, &format!("image inspect {first} -o json")).json()["size_bytes"].as_u64().unwrap();
+    cluster.run_ok(&format!("service create web --image {first} {flags} -- /bin/sleep 9999"));
+    let image_bytes = cluster.run_ok(&format!("image inspect {first} -o json")).json()["size_bytes"].as_u64().unwrap();
     // Every retained image may still be unpacked. The rest allows for the base image and for directories.
     let limit = (RETAINED as u64 + 6) * (image_bytes + LAYER_BYTES);
     // That limit could hide leaked layers, which are small, so the store is also measured without unpacked files.
     let (total, packed) = (|| store_bytes(cluster, &[]), || store_bytes(cluster, &["--exclude=rootfs"]));
     let packed_limit = packed() + 3 * RETAINED as u64 * LAYER_BYTES;
     for tag in 1..=300 {
-        run(cluster, &format!("service update web --image {} --wait", push_tag(cluster, &registry, tag)));
+        cluster.run_ok(&format!("service update web --image {} --wait", push_tag(cluster, &registry, tag)));
         if tag % 150 == 0 {
             let usage = || format!("{} of {limit} bytes, {} of {packed_limit} packed", total(), packed());
             eprintln!("after {tag} deployments: {}", usage());
@@ -48,7 +48,7 @@ fn three_hundred_deployments_use_a_fixed_amount_of_disk() {
         }
     }
     drop(registry);
-    run(cluster, "service rollback web --wait");
+    cluster.run_ok("service rollback web --wait");
 }
 
 #[test]

@@ -142,8 +142,7 @@ fn a_shop_stays_open_through_updates_moves_and_deaths() {
             let stored = stored_orders(&cluster, at)?;
             customers.orders().difference(&before).any(|order| stored.contains(order)).then_some(())
         });
-        cluster.start(dead);
-        cluster.wait_ready(dead);
+        cluster.start_and_wait(dead);
         cluster.wait_members(3);
         cluster.wait_tolerance(at);
     }

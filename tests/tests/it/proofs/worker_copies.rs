@@ -7,8 +7,7 @@ use smartnode_tests::tenants::words;
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_demoted_node_with_a_secondary_copy_leaves() {
-    let mut cluster = Cluster::new(2, "wcopy");
-    cluster.pack_image(0);
+    let mut cluster = Cluster::with_image(2, "wcopy");
     cluster.run_ok("volume create data --size 16MiB --copies 1 --every 1s");
     cluster.create_machine(0, "db", &["--node", "n1", "-v", "data:/data"], IDLE);
     cluster.wait_copy(0, "data", 0);

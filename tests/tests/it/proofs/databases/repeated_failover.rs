@@ -54,8 +54,7 @@ fn damage_copy(cluster: &mut Cluster, at: usize, victim: usize, damage: Damage) 
         Damage::Truncated => file.set_len(size / 8).expect("a shorter file"),
         Damage::Corrupted => file.write_all_at(&vec![0xa5; MIB as usize], size / 2 / MIB * MIB).expect("another block"),
     }
-    cluster.start(victim);
-    cluster.wait_ready(victim);
+    cluster.start_and_wait(victim);
 }
 
 /// Starts an S3 mock with short list pages in the first host's network.
@@ -112,8 +111,7 @@ fn database_survives_ten_failovers_with_damaged_copies() {
             grown.code,
             next + 1
         );
-        cluster.start(dead);
-        cluster.wait_ready(dead);
+        cluster.start_and_wait(dead);
         cluster.wait_members(4);
         cluster.wait_tolerance(at);
         cli_with_bucket(&cluster, at, &server, &["volume", "backup", "data", "--to", &target, "--keep", "2"]).ok();
