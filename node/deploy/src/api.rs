@@ -13,8 +13,8 @@ use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::limits::DEPLOY_TIMEOUT;
 use smartnode_api_types::types::{
-    App, AppChange, AppEngines, InstallAppEngine, InstalledAppEngine, Project, ProjectChange, ProjectService,
-    ProjectVersion, ProjectVersionFile,
+    App, AppChange, AppEngines, DeploymentPlan, InstallAppEngine, InstalledAppEngine, Project, ProjectChange,
+    ProjectService, ProjectVersion, ProjectVersionFile,
 };
 
 use crate::app;
@@ -63,6 +63,10 @@ fn project_view(name: &str, services: Vec<ProjectService>, record: Option<&Deplo
     };
     let exists = !project.services.is_empty() || !project.versions.is_empty();
     (exists || record.is_some_and(|record| record.running().is_some())).then_some(project)
+}
+
+fn read_job<'a>(context: &'a NodeDeployContext<'_>) -> DeployJob<'a> {
+    DeployJob { context, timeout: DEPLOY_TIMEOUT }
 }
 
 async fn prepare_deployment(
@@ -133,10 +137,7 @@ impl Deployer {
             )
             .await?;
             if write.dry_run {
-                return Ok(DeployOutcome::Planned(smartnode_api_types::types::DeploymentPlan {
-                    revision,
-                    ..accepted.plan
-                }));
+                return Ok(DeployOutcome::Planned(DeploymentPlan { revision, ..accepted.plan }));
             }
             match self.start_deployment(write, (key.clone(), existing.as_deref()), accepted, timeout).await {
                 Err(failure) if tries < ATTEMPTS_MAX && should_replan(write, &failure) => tries += 1,
@@ -150,7 +151,7 @@ impl Deployer {
 impl DeploymentBackend for Deployer {
     async fn list_projects(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Project>> {
         let ctx = self.deploy_context(read, tenant).await?;
-        let mut all = project::services_by_project(&DeployJob { context: &ctx, timeout: DEPLOY_TIMEOUT }, None).await?;
+        let mut all = project::services_by_project(&read_job(&ctx), None).await?;
         let projects: BTreeMap<String, Project> = self.cluster.ledger().read(|state| {
             let records = state.deployments_of(tenant).filter(|record| record.key.kind == DeploymentKind::Project);
             let records: BTreeMap<&str, _> = records.map(|record| (record.key.name.as_str(), record)).collect();
@@ -165,8 +166,7 @@ impl DeploymentBackend for Deployer {
 
     async fn project(&self, read: &Read, tenant: &Name, name: &str) -> Result<One<Project>> {
         let (key, ctx) = (project_key(tenant, name)?, self.deploy_context(read, tenant).await?);
-        let mut services =
-            project::services_by_project(&DeployJob { context: &ctx, timeout: DEPLOY_TIMEOUT }, Some(name)).await?;
+        let mut services = project::services_by_project(&read_job(&ctx), Some(name)).await?;
         let record = self.deployment(&key);
         let project = project_view(name, services.remove(name).unwrap_or_default(), record.as_deref());
         let mut project = project.ok_or_else(|| Failure::not_found("project", name))?;
@@ -202,17 +202,13 @@ impl DeploymentBackend for Deployer {
 
     async fn list_apps(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<App>> {
         let ctx = self.deploy_context(read, tenant).await?;
-        let apps =
-            app::list(&DeployJob { context: &ctx, timeout: DEPLOY_TIMEOUT }, |labels| query.matches_labels(labels))
-                .await?;
+        let apps = app::list(&read_job(&ctx), |labels| query.matches_labels(labels)).await?;
         Ok(self.requests.paginate(query, apps.into_iter().map(|app| (app.name.clone(), app))))
     }
 
     async fn app(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<App>> {
         let ctx = self.deploy_context(read, tenant).await?;
-        Ok(self
-            .requests
-            .single_item(app::inspect(&DeployJob { context: &ctx, timeout: DEPLOY_TIMEOUT }, name.as_str()).await?))
+        Ok(self.requests.single_item(app::inspect(&read_job(&ctx), name.as_str()).await?))
     }
 
     async fn change_app(

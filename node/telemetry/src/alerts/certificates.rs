@@ -7,7 +7,7 @@ use fabric::model::Name;
 use raft_store::state::{CertificateRecord, State};
 use smartnode_api_types::types::AlertKind;
 
-use super::{Alert, tenant_command};
+use super::Alert;
 
 /// Renewal is overdue when less than `1 / OVERDUE_DIVISOR` of the lifetime remains. Ingress nodes normally renew when a
 /// third remains.
@@ -41,13 +41,11 @@ pub(super) fn at_risk(state: &State, until_ms: u64) -> Vec<(Name, String)> {
 pub(crate) fn alerts(state: &State, keys: &[(Name, String)], now_ms: u64) -> Vec<Alert> {
     let alert = |record: &CertificateRecord| {
         let (code, reason) = certificate_problem(record, now_ms)?;
-        let hint = match record.is_uploaded {
+        let command = match record.is_uploaded {
             true => format!("certificate add {} --cert FILE --key FILE", record.domain),
             false => "certificate list".to_owned(),
         };
-        let (tenant, name) = (Some(record.tenant.clone()), record.domain.clone());
-        let hint = tenant_command(&record.tenant, &hint);
-        Some(Alert { kind: AlertKind::Certificate, tenant, name, code, reason, since_ms: None, hint })
+        Some(Alert::in_tenant(AlertKind::Certificate, &record.tenant, record.domain.clone(), code, reason, &command))
     };
     keys.iter().filter_map(|key| state.certificates.get(key)).filter_map(|record| alert(record)).collect()
 }

@@ -16,32 +16,28 @@ const OVERLOAD_MILLIS: u32 = 3_000;
 /// A host is low on memory when less than this percentage of its capacity is available.
 const LOW_MEMORY_PERCENT: u64 = 5;
 
+fn cluster_alert(name: &str, code: &'static str, reason: String, hint: &str) -> Alert {
+    let (name, hint) = (name.to_owned(), hint.to_owned());
+    Alert { kind: AlertKind::Cluster, tenant: None, name, code, reason, since_ms: None, hint }
+}
+
 /// Problems with voters and with the connection to a leader.
 pub(crate) fn quorum_alerts(observed: &Observed) -> Vec<Alert> {
     let Some(Quorum { tolerance, message, wanted, alive, leaderless_ms: cut_off_ms }) = &observed.quorum else {
         return Vec::new();
     };
-    let alert = |name: &str, code, reason: String, hint: &str| Alert {
-        kind: AlertKind::Cluster,
-        tenant: None,
-        name: name.to_owned(),
-        code,
-        reason,
-        since_ms: None,
-        hint: hint.to_owned(),
-    };
     let mut alerts = Vec::new();
     if tolerance.is_none() {
-        alerts.push(alert(VOTERS_ALERT, "writes-stopped", message.clone(), "smartnode doctor"));
+        alerts.push(cluster_alert(VOTERS_ALERT, "writes-stopped", message.clone(), "smartnode doctor"));
     } else if alive < wanted {
         let reason = format!("{alive}/{wanted} available; {message}");
-        alerts.push(alert(VOTERS_ALERT, "voters", reason, "smartnode node list"));
+        alerts.push(cluster_alert(VOTERS_ALERT, "voters", reason, "smartnode node list"));
     }
     // Sinks receive `no-leader` instead, which names the node.
     if let Some(ms) = cut_off_ms.filter(|_| !observed.is_partitioned) {
         let age = human::duration(Duration::from_millis(ms));
         let message = format!("no contact with a leader for {age}; this node's view of machines and services is stale");
-        alerts.push(alert("ledger", "cut-off", message, "smartnode doctor"));
+        alerts.push(cluster_alert("ledger", "cut-off", message, "smartnode doctor"));
     }
     alerts
 }
@@ -59,15 +55,7 @@ pub(super) fn limit_minority_alerts(alerts: &mut Vec<Alert>, state: &State, obse
 /// Returns an alert if the cluster's own backups are late or have failed.
 pub(crate) fn backup_alert(state: &State, now_ms: u64) -> Option<Alert> {
     let reason = backup_warning(state.settings.extension.backup.as_deref()?, now_ms)?;
-    Some(Alert {
-        kind: AlertKind::Cluster,
-        tenant: None,
-        name: "backup".to_owned(),
-        code: "backup",
-        reason,
-        since_ms: None,
-        hint: "smartnode backup --schedule".to_owned(),
-    })
+    Some(cluster_alert("backup", "backup", reason, "smartnode backup --schedule"))
 }
 
 /// The resource that a node reports being low on, if any.

@@ -2,9 +2,8 @@
 
 use fabric::model::{Desired, MachineRecord, VolumeRecord};
 use raft_store::state::State;
-use smartnode_api_types::types::AlertKind;
 
-use super::{Alert, tenant_command};
+use super::Alert;
 use crate::state::watchlist::Watchlist;
 
 /// Needs the full ledger, since a worker's part has no approvals.
@@ -17,27 +16,13 @@ pub(super) fn machine_alert(state: &State, machine: &MachineRecord) -> Option<Al
     let placement =
         machine.placement.filter(|it| machine.desired != Desired::Deleted && state.nodes.contains_key(&it.node))?;
     let mismatch = state.find_mismatch(placement.node, &machine.spec.options.constraints)?;
-    Some(Alert {
-        kind: AlertKind::Machine,
-        tenant: Some(machine.tenant.clone()),
-        name: machine.name.to_string(),
-        code: "constraint-unmet",
-        reason: format!("misplaced: the machine's node {}", mismatch.reason()),
-        since_ms: None,
-        hint: tenant_command(&machine.tenant, &format!("machine move {}", machine.name)),
-    })
+    let reason = format!("misplaced: the machine's node {}", mismatch.reason());
+    Some(Alert::for_machine(machine, "constraint-unmet", reason, &format!("machine move {}", machine.name)))
 }
 
 pub(super) fn volume_alert(state: &State, volume: &VolumeRecord) -> Option<Alert> {
     let mut copies = volume.copies.iter().filter(|_| !volume.deleted);
     let mismatch = copies.find_map(|copy| state.find_mismatch(copy.node, &volume.options.constraints))?;
-    Some(Alert {
-        kind: AlertKind::Volume,
-        tenant: Some(volume.tenant.clone()),
-        name: volume.name.to_string(),
-        code: "constraint-unmet",
-        reason: format!("misplaced: the node of a copy {}", mismatch.reason()),
-        since_ms: None,
-        hint: tenant_command(&volume.tenant, &format!("volume inspect {}", volume.name)),
-    })
+    let reason = format!("misplaced: the node of a copy {}", mismatch.reason());
+    Some(Alert::for_volume(volume, "constraint-unmet", reason, &format!("volume inspect {}", volume.name)))
 }

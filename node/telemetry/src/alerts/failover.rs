@@ -6,7 +6,6 @@ use fabric::human;
 use fabric::model::{MaxLoss, VolumeLoss, VolumeRecord};
 use raft_store::command::{Command, FailoverCommand};
 use raft_store::state::State;
-use smartnode_api_types::types::AlertKind;
 
 use super::{Alert, Observed, tenant_command};
 
@@ -32,8 +31,7 @@ fn describe_loss(state: &State, observed: &Observed, loss: &VolumeLoss) -> Strin
 pub(super) fn alerts(state: &State, volume: &VolumeRecord, observed: &Observed) -> Vec<Alert> {
     let (tenant, name, mut all) = (&volume.tenant, &volume.name, Vec::new());
     let mut add = |code: &'static str, reason: String, since_ms: Option<u64>, command: String| {
-        let (hint, tenant) = (tenant_command(tenant, &command), Some(tenant.clone()));
-        all.push(Alert { kind: AlertKind::Volume, tenant, name: name.to_string(), code, reason, since_ms, hint });
+        all.push(Alert { since_ms, ..Alert::for_volume(volume, code, reason, &command) });
     };
     if let Some(pending) = volume.blocked_failover() {
         let (from, to) = (state.name_of(pending.from), state.name_of(pending.to));

@@ -7,10 +7,9 @@ use fabric::model::{Desired, Health, MachineRecord, MachineState, MachineStatus}
 use fabric::{MachineId, human};
 use raft_store::state::State;
 use smartnode_agent::{STABLE_AFTER, exit_reason};
-use smartnode_api_types::types::AlertKind;
 use smartnode_cluster::has_planned_absence;
 
-use super::{Alert, Observed, tenant_command};
+use super::{Alert, Observed};
 use crate::state::logs::LOGS_LOST;
 
 /// How long a new machine may wait for a node before it raises an alert.
@@ -143,24 +142,16 @@ pub(crate) fn find_faults(
 
 pub(crate) fn alerts(state: &State, faults: BTreeMap<MachineId, Fault>) -> impl Iterator<Item = Alert> + '_ {
     faults.into_iter().filter_map(|(id, Fault { code, reason, since_ms, hint })| {
-        let record = state.machines.get(&id)?;
-        let (tenant, name) = (Some(record.tenant.clone()), record.name.to_string());
-        let hint = tenant_command(&record.tenant, &hint);
-        Some(Alert { kind: AlertKind::Machine, tenant, name, code, reason, since_ms, hint })
+        Some(Alert { since_ms, ..Alert::for_machine(state.machines.get(&id)?, code, reason, &hint) })
     })
 }
 
 /// Machines that write logs faster than their node can ship them.
 pub(crate) fn lost_log_alerts(state: &State, observed: &Observed) -> Vec<Alert> {
     let statuses = observed.machines.values().filter(|status| status.details.has_lost_logs);
-    let alert = |record: &MachineRecord| Alert {
-        kind: AlertKind::Machine,
-        tenant: Some(record.tenant.clone()),
-        name: record.name.to_string(),
-        code: "logs-lost",
-        reason: LOGS_LOST.to_owned(),
-        since_ms: None,
-        hint: tenant_command(&record.tenant, &format!("logs {} --search 'log lines lost'", record.name)),
+    let alert = |record: &MachineRecord| {
+        let command = format!("logs {} --search 'log lines lost'", record.name);
+        Alert::for_machine(record, "logs-lost", LOGS_LOST.to_owned(), &command)
     };
     statuses.filter_map(|status| state.machines.get(&status.id)).map(alert).collect()
 }

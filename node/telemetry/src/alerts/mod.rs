@@ -36,7 +36,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use fabric::model::{MachineStatus, Name, NodeCondition, NodeState, RolloutState};
+use fabric::model::{
+    MachineRecord, MachineStatus, Name, NodeCondition, NodeState, RolloutState, ServiceRecord, VolumeRecord,
+};
 use fabric::{MachineId, NodeId, VolumeId};
 use raft_store::command::AlertKey;
 use raft_store::state::State;
@@ -64,6 +66,31 @@ pub(crate) struct Alert {
 }
 
 impl Alert {
+    /// An alert for a tenant's resource, without a start time. `command` is suggested in the hint.
+    fn in_tenant(
+        kind: AlertKind,
+        tenant: &Name,
+        name: String,
+        code: &'static str,
+        reason: String,
+        command: &str,
+    ) -> Self {
+        let hint = tenant_command(tenant, command);
+        Alert { kind, tenant: Some(tenant.clone()), name, code, reason, since_ms: None, hint }
+    }
+
+    fn for_machine(machine: &MachineRecord, code: &'static str, reason: String, command: &str) -> Self {
+        Self::in_tenant(AlertKind::Machine, &machine.tenant, machine.name.to_string(), code, reason, command)
+    }
+
+    fn for_service(service: &ServiceRecord, code: &'static str, reason: String, command: &str) -> Self {
+        Self::in_tenant(AlertKind::Service, &service.tenant, service.name.to_string(), code, reason, command)
+    }
+
+    fn for_volume(volume: &VolumeRecord, code: &'static str, reason: String, command: &str) -> Self {
+        Self::in_tenant(AlertKind::Volume, &volume.tenant, volume.name.to_string(), code, reason, command)
+    }
+
     /// Identifies the alert while it lasts.
     pub(crate) fn key(&self) -> AlertKey {
         let (kind, code) = (self.kind.as_str().to_owned(), self.code.to_owned());

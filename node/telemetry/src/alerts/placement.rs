@@ -76,15 +76,8 @@ fn unusable_copies_alert(state: &State, volume: &VolumeRecord) -> Option<Alert> 
 
 fn blocked_update_alert(state: &State, service: &ServiceRecord) -> Option<Alert> {
     let refusal = state.blocked_replacements(service, &|_| None).into_values().next()?;
-    Some(Alert {
-        kind: AlertKind::Service,
-        tenant: Some(service.tenant.clone()),
-        name: service.name.to_string(),
-        code: "update-blocked",
-        reason: format!("update blocked: {}", refusal.message),
-        since_ms: None,
-        hint: tenant_command(&service.tenant, &format!("service inspect {}", service.name)),
-    })
+    let reason = format!("update blocked: {}", refusal.message);
+    Some(Alert::for_service(service, "update-blocked", reason, &format!("service inspect {}", service.name)))
 }
 
 /// A node with more than half of a service's machines.
@@ -125,15 +118,8 @@ fn spread_alert(state: &State, observed: &Observed, service: &ServiceRecord, now
     if state.scheduling_group(machine).machines().len() > 1 {
         return None;
     }
-    let alert = Alert {
-        kind: AlertKind::Service,
-        tenant: Some(service.tenant.clone()),
-        name: service.name.to_string(),
-        code: "spread-lost",
-        reason: format!("{} of {total} machines run on one node, although another is available", counts[&crowded]),
-        since_ms: None,
-        hint: tenant_command(&service.tenant, &format!("machine move {}", machine.name)),
-    };
+    let reason = format!("{} of {total} machines run on one node, although another is available", counts[&crowded]);
+    let alert = Alert::for_service(service, "spread-lost", reason, &format!("machine move {}", machine.name));
     let is_open = observed.reported.get(&alert.key()).is_some();
     let has_alternative = observed.nodes.iter().any(|(node, view)| {
         let free = state.free_capacity(*node);

@@ -7,11 +7,10 @@ use std::time::Duration;
 use fabric::model::{Job, JobRun, RolloutState, ServiceRecord};
 use fabric::{MachineId, OUTPUT_MARKER, human, render_reason};
 use raft_store::state::State;
-use smartnode_api_types::types::AlertKind;
 use smartnode_settings::cron;
 
+use super::Alert;
 use super::machines::Fault;
-use super::{Alert, tenant_command};
 
 /// How long a rolled-back update, or a failed run of an unscheduled job, is reported.
 const REPORT_FOR_MS: u64 = 24 * 3_600_000;
@@ -131,14 +130,10 @@ pub(crate) fn alerts(
         let problems = check_machines(state, service, faults).into_iter().chain(check_update(service, now_ms));
         let job_problem = service.spec.job.as_ref().and_then(|it| check_job(service, it, now_ms));
         let problems = problems.chain(job_problem).chain(check_stuck(service, now_ms));
+        let inspect = || format!("service inspect {}", service.name);
         all.extend(problems.map(|(code, reason, since_ms)| Alert {
-            kind: AlertKind::Service,
-            tenant: Some(service.tenant.clone()),
-            name: service.name.to_string(),
-            code,
-            reason,
             since_ms,
-            hint: tenant_command(&service.tenant, &format!("service inspect {}", service.name)),
+            ..Alert::for_service(service, code, reason, &inspect())
         }));
     }
     all

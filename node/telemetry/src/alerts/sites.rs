@@ -4,10 +4,9 @@ use fabric::model::VolumeRecord;
 use raft_store::command::{GroupAlert, Phase, SiteDeployment, SiteGroup, SiteLink};
 use raft_store::policies::Stored;
 use raft_store::state::State;
-use smartnode_api_types::types::AlertKind;
 
 use super::policies::record_alert;
-use super::{Alert, Observed, tenant_command};
+use super::{Alert, Observed};
 use crate::outbox::alerts::AlertEvent;
 
 pub(super) const STANDBY_RETAINED: &str = "standby-retained";
@@ -23,15 +22,10 @@ pub(super) fn alerts(state: &State, now_ms: u64) -> Vec<Alert> {
 pub(super) fn retention_alerts(state: &State, observed: &Observed) -> Vec<Alert> {
     let alerts = observed.retained_checkpoints.iter().filter_map(|(volume, (id, since_ms))| {
         let (volume, id) = (state.volumes.get(volume).filter(|it| !it.deleted)?, id.short());
-        Some(Alert {
-            kind: AlertKind::Volume,
-            tenant: Some(volume.tenant.clone()),
-            name: volume.name.to_string(),
-            code: STANDBY_RETAINED,
-            reason: format!("the standby may have had writes that its primary lacks; they are in retained volume {id}"),
-            since_ms: Some(*since_ms),
-            hint: tenant_command(&volume.tenant, &format!("volume retained restore {id} --to {}-newer", volume.name)),
-        })
+        let reason =
+            format!("the standby may have had writes that its primary lacks; they are in retained volume {id}");
+        let command = format!("volume retained restore {id} --to {}-newer", volume.name);
+        Some(Alert { since_ms: Some(*since_ms), ..Alert::for_volume(volume, STANDBY_RETAINED, reason, &command) })
     });
     alerts.chain(observed.reported.open().filter_map(|open| unlisted_retention_alert(state, observed, open))).collect()
 }
@@ -49,29 +43,16 @@ fn unlisted_retention_alert(state: &State, observed: &Observed, open: &AlertEven
         Some(primary) => format!("the retained data cannot be listed while {} is down", state.name_of(primary.node)),
         None => "its node reports no retained data, which may have moved, expired, been deleted or been evicted".into(),
     };
-    Some(Alert {
-        kind: AlertKind::Volume,
-        tenant: Some(tenant.clone()),
-        name: key.name.clone(),
-        code: STANDBY_RETAINED,
-        reason: format!("the standby may have had writes that its primary lacks; {data}"),
-        since_ms: Some(open.update.since_ms),
-        hint: tenant_command(tenant, "volume retained list"),
-    })
+    let reason = format!("the standby may have had writes that its primary lacks; {data}");
+    let alert = Alert::for_volume(volume, STANDBY_RETAINED, reason, "volume retained list");
+    Some(Alert { since_ms: Some(open.update.since_ms), ..alert })
 }
 
 /// The alert for a lost volume that has a standby, which is usually newer than its backups.
 pub(super) fn offer_promotion(state: &State, volume: &VolumeRecord, code: &'static str, cause: &str) -> Option<Alert> {
     let (standby, site) = state.standby_of(volume)?;
-    Some(Alert {
-        kind: AlertKind::Volume,
-        tenant: Some(volume.tenant.clone()),
-        name: volume.name.to_string(),
-        code,
-        reason: format!("{cause}; site {site} has a standby, so promote that instead of restoring a backup"),
-        since_ms: None,
-        hint: tenant_command(&volume.tenant, &format!("standby promote {standby} --force --site {site}")),
-    })
+    let reason = format!("{cause}; site {site} has a standby, so promote that instead of restoring a backup");
+    Some(Alert::for_volume(volume, code, reason, &format!("standby promote {standby} --force --site {site}")))
 }
 
 /// Whether this site is a group's primary, although another copy of this cluster has taken over the link.

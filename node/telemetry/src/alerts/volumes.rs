@@ -2,9 +2,8 @@
 
 use fabric::model::{EpochOrigin, VolumePrimary, VolumeRecord, backup_warning};
 use raft_store::state::State;
-use smartnode_api_types::types::AlertKind;
 
-use super::{Alert, Observed, tenant_command};
+use super::{Alert, Observed};
 
 /// Checks for a volume whose primary is lost and that has no copy.
 fn check_data_loss(state: &State, volume: &VolumeRecord, primary: VolumePrimary) -> Option<(&'static str, String)> {
@@ -34,15 +33,8 @@ fn damage_alert(state: &State, volume: &VolumeRecord, primary: VolumePrimary) ->
         Some(node) => (format!("{} has a copy", state.name_of(*node)), "repair"),
         None => ("no other node has a copy".to_owned(), "inspect"),
     };
-    Some(Alert {
-        kind: AlertKind::Volume,
-        tenant: Some(volume.tenant.clone()),
-        name: volume.name.to_string(),
-        code: "damaged",
-        reason: format!("damaged on {} ({}); {copy}", state.name_of(primary.node), damage.reason),
-        since_ms: None,
-        hint: tenant_command(&volume.tenant, &format!("volume {verb} {}", volume.name)),
-    })
+    let reason = format!("damaged on {} ({}); {copy}", state.name_of(primary.node), damage.reason);
+    Some(Alert::for_volume(volume, "damaged", reason, &format!("volume {verb} {}", volume.name)))
 }
 
 pub(crate) fn alerts(state: &State, volumes: &[&VolumeRecord], observed: &Observed, now_ms: u64) -> Vec<Alert> {
@@ -66,17 +58,9 @@ pub(crate) fn alerts(state: &State, volumes: &[&VolumeRecord], observed: &Observ
         let copies =
             observed.volumes.get(&volume.id).filter(|_| is_available).map(|message| ("copies", message.clone()));
         let backups = volume.backup.as_deref().filter(|_| is_available).and_then(|plan| backup_warning(plan, now_ms));
-        all.extend(loss.into_iter().chain(copies).chain(backups.map(|message| ("backup", message))).map(
-            |(code, reason)| Alert {
-                kind: AlertKind::Volume,
-                tenant: Some(volume.tenant.clone()),
-                name: volume.name.to_string(),
-                code,
-                reason,
-                since_ms: None,
-                hint: tenant_command(&volume.tenant, &format!("volume inspect {}", volume.name)),
-            },
-        ));
+        for (code, reason) in loss.into_iter().chain(copies).chain(backups.map(|message| ("backup", message))) {
+            all.push(Alert::for_volume(volume, code, reason, &format!("volume inspect {}", volume.name)));
+        }
     }
     all
 }

@@ -72,11 +72,6 @@ impl Format {
             Format::Amqp => "amqp",
         }
     }
-
-    /// Whether humans read the messages, so that each one causes a notification.
-    pub fn is_notification(self) -> bool {
-        matches!(self, Format::Slack | Format::Discord | Format::Ntfy | Format::Mail)
-    }
 }
 
 /// When an `smtp://` sink uses STARTTLS.
