@@ -35,7 +35,7 @@ test-all: ## test, test-e2e and proofs, with the longest tests at full size (roo
 unit: ## unit tests of one package: P=package, ONLY=filter
 	$(if $(P),,$(error no package given; usage: make unit P=PACKAGE [ONLY=FILTER]))
 	@./scripts/setup compiler nextest
-	PATH="$$PWD/target/tools/nextest/bin:$$PATH" CARGO_INCREMENTAL=1 cargo nextest run --cargo-profile quick --locked --lib -p $(P) $(ONLY)
+	PATH="$$PWD/target/tools/nextest/bin:$$PATH" cargo nextest run --locked --lib -p $(P) $(ONLY)
 
 lint: ## lint shell and JavaScript files
 	@./scripts/setup linters
