@@ -38,7 +38,8 @@ pub(crate) enum Issuer {
 /// token again.
 ///
 /// # Errors
-/// The ledger's refusal (unknown, expired or used-up token, a name in use), or that no leader can be reached.
+/// The ledger's refusal (unknown, expired or used-up token, a name in use), or that no leader can be reached. Fails with a
+/// transient error if this node's replica or the signer's lags.
 pub async fn admit(
     starting: Starting<Cluster>,
     request: JoinRequest,
@@ -57,13 +58,17 @@ pub async fn admit(
     };
     validate_token(&cluster, request.token, token.secret_hash()).await?;
     let command = Command::AdmitNode { token: request.token, secret_hash: token.secret_hash(), node: Box::new(node) };
-    let written = cluster.ledger().write(Actor::system(cluster.me()), None, command).await;
-    let admitted = match written?.outcome {
+    let written = cluster.ledger().write(Actor::system(cluster.me()), None, command).await?;
+    let admitted = match written.outcome {
         Outcome::Admitted { node } => node,
         other => return Err(Refusal::new("internal", format!("unexpected ledger response: {other:?}"))),
     };
     cluster.transport().set_peer_address(id, request.address);
+    // A lagging replica may still list a retired CA. Its certificate would lock the node out, and the leader could not
+    // connect to replace it. A later retirement is safe, because it waits for every admitted node.
+    cluster.ledger().wait_applied(written.index).await?;
     let issued = issue_certificate(&cluster, &admitted, Issuer::Oldest).await?;
+    check_issuer(&cluster, &issued)?;
     Ok(JoinResponse {
         cluster: cluster.id(),
         certificate: issued.certificate,
@@ -74,6 +79,15 @@ pub async fn admit(
         peers: initial_peers(&cluster),
         wall_ms: cluster.now_ms(),
     })
+}
+
+/// Rejects a certificate from a retired CA. A node without the CA key gets its certificates from a voter that may lag.
+fn check_issuer(cluster: &Cluster, issued: &IssueResponseV1) -> Result<(), Refusal> {
+    let ca = Digest::of(&issued.ca);
+    if cluster.ledger().read(|state| state.cas.contains_key(&ca)) {
+        return Ok(());
+    }
+    Err(Refusal::new("not-ready", "the voter that signed the certificate does not have the latest CA change yet"))
 }
 
 /// Checks the join token with a read, so that unauthenticated requests with invalid tokens cause no ledger writes.
