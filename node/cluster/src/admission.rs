@@ -38,8 +38,8 @@ pub(crate) enum Issuer {
 /// token again.
 ///
 /// # Errors
-/// The ledger's refusal (unknown, expired or used-up token, a name in use), or that no leader can be reached. Fails with a
-/// transient error if this node's replica or the signer's lags.
+/// The ledger's refusal (unknown, expired or used-up token, a name in use), or that no leader can be reached. Fails
+/// with a transient error if this node's replica or the signer's lags.
 pub async fn admit(
     starting: Starting<Cluster>,
     request: JoinRequest,
