@@ -123,6 +123,8 @@ pub(crate) const IDLE_VOTER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) const LEAVING_TTL: Duration = Duration::from_secs(10);
 /// A follower that lacks at most this many entries has caught up.
 pub(crate) const CATCH_UP_ENTRIES: u64 = 256;
+/// A leader steps down if its leadership transfer has not finished after this long.
+pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time-out of one change of members.
 pub(crate) const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 

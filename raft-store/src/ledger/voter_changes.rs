@@ -8,6 +8,7 @@ use std::time::Duration;
 use fabric::model::{NodeRecord, Role};
 use fabric::{NodeId, Refusal};
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::raft::VoteRequest;
 use openraft::{ChangeMembers, Instant as _, RaftMetrics};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -15,9 +16,10 @@ use super::Inner;
 use crate::codes;
 use crate::command::{Actor, Command, Envelope};
 use crate::tuning::{
-    CATCH_UP_ENTRIES, IDLE_AFTER, IDLE_VOTER_CHECK_INTERVAL, LEAVING_TTL, MEMBER_CHANGE_TIMEOUT, VOTER_CHECK_INTERVAL,
+    CATCH_UP_ENTRIES, IDLE_AFTER, IDLE_VOTER_CHECK_INTERVAL, LEAVING_TTL, MEMBER_CHANGE_TIMEOUT, TRANSFER_TIMEOUT,
+    VOTER_CHECK_INTERVAL,
 };
-use crate::types::{Member, TC};
+use crate::types::{Member, TC, Vote, log_id};
 use crate::voters::{self, Candidate, Change};
 use crate::witness;
 
@@ -27,21 +29,39 @@ type MembershipChange = ChangeMembers<Member, String>;
 /// reconnect by themselves.
 const DISCOVERY_TIME: Duration = Duration::from_secs(20);
 
+/// A leadership transfer that this node has started. openraft cannot cancel one, so it lasts for the rest of the term.
+#[derive(Debug, Clone, Copy)]
+struct Transfer {
+    term: u64,
+    successor: Member,
+    started_at: Instant,
+}
+
+impl Transfer {
+    fn is_overdue(&self, term: u64, now: Instant) -> bool {
+        self.term == term && now >= self.started_at + TRANSFER_TIMEOUT
+    }
+}
+
 /// Reconciles the Raft membership and the feature level whenever this node is the leader.
 pub(super) async fn membership_loop(inner: Weak<Inner>) {
     let Some(mut metrics) = inner.upgrade().map(|ledger| ledger.raft.server_metrics()) else { return };
     let started_at = Instant::now();
     let (mut last_index, mut written_at) = (0, started_at);
+    let mut transfer: Option<Transfer> = None;
     loop {
         let Some(ledger) = inner.upgrade() else { return };
         // Read leadership from the same watch channel that is awaited below. openraft's `is_leader` lags slightly, so a
         // new leader could see false and then wait forever for another change.
         let is_leader = metrics.borrow_watched().state.is_leader();
         if is_leader && ledger.halt_reason().is_none() {
-            if ledger.shared.is_worker() {
-                ledger.transfer_from_witness().await;
+            let term = metrics.borrow_watched().vote.leader_id.term;
+            if let Some(overdue) = transfer.filter(|it| it.is_overdue(term, Instant::now())) {
+                ledger.step_down(overdue).await;
+            } else if ledger.shared.is_worker() {
+                ledger.transfer_from_witness(&mut transfer).await;
             } else {
-                ledger.reconcile_members().await;
+                ledger.reconcile_members(&mut transfer).await;
                 ledger.raise_feature_level(started_at.elapsed() < DISCOVERY_TIME).await;
             }
             let mut applied = ledger.shared.applied.subscribe();
@@ -68,8 +88,35 @@ pub(super) async fn membership_loop(inner: Weak<Inner>) {
 }
 
 impl Inner {
+    /// Starts or retries a leadership transfer, and records the term's first attempt in `transfer`.
+    async fn transfer_leadership(&self, term: u64, successor: Member, transfer: &mut Option<Transfer>) {
+        if transfer.is_none_or(|it| it.term != term) {
+            *transfer = Some(Transfer { term, successor, started_at: Instant::now() });
+        }
+        if let Err(error) = self.raft.trigger().transfer_leader(successor).await {
+            tracing::warn!(%error, "failed to transfer leadership");
+        }
+    }
+
+    /// Ends this node's leadership after a transfer has timed out. openraft sends no heartbeats during a transfer, so a
+    /// leader that misses the election and is then removed from the Raft group would never learn of the new term.
+    ///
+    /// openraft has no call to step down, so this delivers the vote request that the successor should have sent. That
+    /// only uses up this node's vote in the next term: the successor still has to request the vote and pass the log
+    /// check, and any elected leader's vote overrides it.
+    async fn step_down(&self, transfer: Transfer) {
+        let Transfer { term, successor, .. } = transfer;
+        tracing::warn!(%successor, term, "leadership transfer timed out; stepping down");
+        // A leader's last entry is always from its own term.
+        let last = self.raft.metrics().borrow_watched().last_log_index.map(|index| log_id(term, index));
+        let mut request = VoteRequest::<TC>::new(Vote::new(term + 1, successor), last);
+        request.leadership_transfer = true;
+        // If this node is still the leader afterwards, the next reconcile pass retries.
+        let _ = self.raft.vote(request).await;
+    }
+
     /// On an elected witness, transfers leadership as soon as a voter has the whole log.
-    async fn transfer_from_witness(&self) {
+    async fn transfer_from_witness(&self, transfer: &mut Option<Transfer>) {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let members = metrics.membership_config.membership();
         let is_caught_up = |member: &Member| {
@@ -77,14 +124,13 @@ impl Inner {
             !witness::is_marked(members, member.0) && matched.map(|id| id.index) == metrics.last_log_index
         };
         let alive = self.gossip.alive();
-        if let Some(successor) = members.voter_ids().filter(is_caught_up).max_by_key(|member| alive.contains(&member.0))
-        {
-            // Fails only if openraft has stopped.
-            let _ = self.raft.trigger().transfer_leader(successor).await;
+        let others = members.voter_ids().filter(|member| member.0 != self.me);
+        if let Some(successor) = others.filter(is_caught_up).max_by_key(|member| alive.contains(&member.0)) {
+            self.transfer_leadership(metrics.current_term, successor, transfer).await;
         }
     }
 
-    async fn reconcile_members(&self) {
+    async fn reconcile_members(&self, transfer: &mut Option<Transfer>) {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let effective = &metrics.membership_config;
         if effective.log_id() != metrics.committed_membership_config.log_id() {
@@ -127,9 +173,7 @@ impl Inner {
                 self.change_members("replacing voters", ChangeMembers::ReplaceAllVoters(set)).await;
             }
             Change::TransferLeadership(node) => {
-                if let Err(error) = self.raft.trigger().transfer_leader(Member(node)).await {
-                    tracing::warn!(%error, "failed to transfer leadership");
-                }
+                self.transfer_leadership(metrics.current_term, Member(node), transfer).await;
             }
         }
     }
@@ -245,5 +289,19 @@ impl Inner {
                 admitted_ms: record.admitted_ms,
             })
             .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn transfer_times_out_only_in_its_own_term() {
+        let started_at = Instant::now();
+        let transfer = Transfer { term: 7, successor: Member::default(), started_at };
+        assert!(!transfer.is_overdue(7, started_at + TRANSFER_TIMEOUT / 2));
+        assert!(transfer.is_overdue(7, started_at + TRANSFER_TIMEOUT));
+        assert!(!transfer.is_overdue(9, started_at + TRANSFER_TIMEOUT), "the node was elected again");
     }
 }
