@@ -19,7 +19,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::Cluster;
 use tokio::time::Instant;
 
-use self::clocks::SyncAge;
+use self::clocks::{SavedAgeV1, SyncAge};
 use self::detached::DetachedV1;
 use self::renewals::RenewalsV1;
 use self::voters::VoterHistoryV1;
@@ -60,6 +60,7 @@ pub struct LastSeenV1 {
 #[derive(Archive, Serialize, Deserialize, Debug, Default)]
 struct SyncTimesV1 {
     syncs: Vec<ConfirmedSyncV1>,
+    ages: Vec<(VolumeId, SavedAgeV1)>,
     nodes: Vec<(NodeId, LastSeenV1)>,
     renewals: Vec<(NodeId, RenewalsV1)>,
     voters: Option<VoterHistoryV1>,
@@ -72,12 +73,25 @@ records!(ConfirmSyncV1 = (900, 1), SyncTimesV1 = (901, 1));
 #[derive(Default)]
 struct Times {
     syncs: BTreeMap<(VolumeId, NodeId), ConfirmedSyncV1>,
-    /// For the local copies whose last confirmation this daemon has received.
+    /// For the local copies whose last confirmation this node has received.
     ages: BTreeMap<VolumeId, SyncAge>,
     nodes: BTreeMap<NodeId, LastSeenV1>,
     renewals: BTreeMap<NodeId, RenewalsV1>,
     voters: Option<VoterHistoryV1>,
     active: BTreeSet<NodeId>,
+}
+
+impl Times {
+    /// The renewals to save at `now_ms`. Until just before its next save, a Raft member may support renewals that it
+    /// never records.
+    fn renewals_to_save(&self, is_member: bool, now_ms: u64) -> Vec<(NodeId, RenewalsV1)> {
+        let mut renewals = self.renewals.clone();
+        for node in self.nodes.keys().filter(|node| is_member && !self.active.contains(*node)) {
+            let known = renewals.entry(*node).or_default();
+            known.assumed_ms = known.assumed_ms.max(now_ms + SAVE_INTERVAL.as_millis() as u64);
+        }
+        renewals.into_iter().collect()
+    }
 }
 
 #[derive(Default)]
@@ -91,9 +105,15 @@ impl SyncTimes {
     /// Also returns the shortages that were passed to [`Self::save`]. A damaged file counts as missing.
     pub(crate) fn load(cluster: &Cluster) -> (Self, Vec<(VolumeId, u64)>) {
         let bytes = cluster.seams().disk.read(SYNC_TIMES_FILE).ok().flatten();
-        let saved = bytes.and_then(|bytes| wire::decode::<SyncTimesV1>(&bytes).ok()).unwrap_or_default();
+        let mut saved = bytes.and_then(|bytes| wire::decode::<SyncTimesV1>(&bytes).ok()).unwrap_or_default();
         let times = SyncTimes::default();
-        times.lock().nodes.extend(saved.nodes);
+        if !saved.nodes.is_empty() {
+            // This daemon may support a renewal and stop before its first save. The next one must not rule that out.
+            times.lock().nodes.extend(std::mem::take(&mut saved.nodes));
+            Self::write(cluster, &saved);
+        }
+        let (now, wall_ms) = (Instant::now(), cluster.clock().wall().as_millis() as u64);
+        times.lock().ages.extend(saved.ages.into_iter().map(|(id, age)| (id, SyncAge::restore(age, now, wall_ms))));
         times.lock().renewals.extend(saved.renewals);
         times.lock().voters = saved.voters;
         saved.syncs.into_iter().for_each(|sync| times.record(sync));
@@ -101,14 +121,20 @@ impl SyncTimes {
     }
 
     pub(crate) fn save(&self, cluster: &Cluster, shortages: Vec<(VolumeId, u64)>) {
+        let (is_member, now_ms) = (cluster.ledger().is_in_raft_group(), cluster.ledger().stamp_ms());
+        let (now, wall_ms) = (Instant::now(), cluster.clock().wall().as_millis() as u64);
         let saved = {
             let times = self.lock();
+            let ages = times.ages.iter().map(|(volume, age)| (*volume, age.to_saved(now, wall_ms))).collect();
             let nodes = times.nodes.iter().map(|(node, seen)| (*node, *seen)).collect();
-            let renewals = times.renewals.iter().map(|(node, renewals)| (*node, *renewals)).collect();
-            let voters = times.voters.clone();
-            SyncTimesV1 { syncs: times.syncs.values().copied().collect(), nodes, renewals, voters, shortages }
+            let (renewals, voters) = (times.renewals_to_save(is_member, now_ms), times.voters.clone());
+            SyncTimesV1 { syncs: times.syncs.values().copied().collect(), ages, nodes, renewals, voters, shortages }
         };
-        if let Err(error) = cluster.seams().disk.write(SYNC_TIMES_FILE, &wire::encode(&saved)) {
+        Self::write(cluster, &saved);
+    }
+
+    fn write(cluster: &Cluster, saved: &SyncTimesV1) {
+        if let Err(error) = cluster.seams().disk.write(SYNC_TIMES_FILE, &wire::encode(saved)) {
             tracing::info!(%error, "failed to save the sync times of volume copies");
             Self::discard(cluster);
         }
@@ -212,13 +238,18 @@ impl SyncTimes {
         if ledger.raft_role() == RaftRole::Spare {
             return None;
         }
-        let (status, now_ms) = (ledger.status(), ledger.stamp_ms());
+        let (applied, status, now_ms) = (ledger.applied_voters(), ledger.status(), ledger.stamp_ms());
         let mut voters: Vec<NodeId> = status.voters.iter().chain(&status.witnesses).copied().collect();
         voters.sort();
         let mut times = self.lock();
         // During a change, a renewal still needs a majority of the old voters.
         if !status.is_reconfiguring && !voters.is_empty() {
-            times.voters.get_or_insert_with(|| VoterHistoryV1::new(voters.clone(), now_ms)).observe(voters, now_ms);
+            let history = times.voters.get_or_insert_with(|| VoterHistoryV1::new(voters.clone(), now_ms));
+            // Wait until the current voters are applied, so that a new member does not record a replay of the log.
+            if applied.last().is_some_and(|(_, last)| *last == voters) {
+                history.follow(applied, now_ms);
+            }
+            history.observe(voters, now_ms);
         }
         times.voters.clone()
     }
@@ -247,6 +278,18 @@ mod tests {
             times.observe(BTreeSet::new(), now_ms);
             assert_eq!(times.last_seen(NODE), Some(LastSeenV1 { at_ms: 3_000, saw_failure: true }));
         }
+    }
+
+    #[test]
+    fn restart_or_power_cut_of_a_member_assumes_renewals_only_of_nodes_that_were_down() {
+        let times = SyncTimes::default();
+        let saved = |is_member| times.lock().renewals_to_save(is_member, 50_000);
+        times.observe([NODE].into(), 1_000);
+        assert!(saved(true).is_empty());
+        times.observe(BTreeSet::new(), 2_000);
+        assert_eq!(saved(true), [(NODE, RenewalsV1 { observed_ms: 0, assumed_ms: 60_000 })]);
+        assert!(saved(false).is_empty());
+        assert_eq!(times.renewals(NODE), RenewalsV1::default(), "a running daemon assumes nothing");
     }
 
     #[test]

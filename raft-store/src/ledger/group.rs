@@ -4,7 +4,7 @@ use fabric::NodeId;
 use fabric::model::RaftRole;
 
 use super::Ledger;
-use crate::types::Member;
+use crate::types::{Member, StoredMembership, term_of};
 use crate::witness::is_marked;
 
 /// The membership fields of the ledger's status.
@@ -28,6 +28,18 @@ impl Ledger {
         // A node that has missed its own removal learns of it through the feed.
         let group = self.raft_group();
         group.voters.contains(&me) || group.standbys.contains(&me)
+    }
+
+    /// The voters, including witnesses, of the latest applied memberships, by the term and index of their entries. The
+    /// list is in log order and omits only joint memberships. It does not reach back beyond an installed snapshot.
+    pub fn applied_voters(&self) -> Vec<((u64, u64), Vec<NodeId>)> {
+        let voters_of = |stored: &StoredMembership| {
+            let [voters] = stored.membership().get_joint_config().as_slice() else { return None };
+            let entry = stored.log_id().map(|id| (term_of(&id), id.index))?;
+            Some((entry, voters.iter().map(|member| member.0).collect::<Vec<NodeId>>()))
+        };
+        let machine = self.inner.shared.read();
+        machine.former_memberships.iter().chain([&machine.membership]).filter_map(voters_of).collect()
     }
 
     /// On a member, the cost does not depend on the size of the cluster, unlike that of [`Ledger::status`].

@@ -77,6 +77,7 @@ pub(crate) fn decode_state(meta: &SnapshotMeta, snapshot: &SnapshotData) -> Resu
         state,
         applied: meta.last_log_id,
         membership: meta.last_membership.clone(),
+        former_memberships: Vec::new(),
         results: Default::default(),
     })
 }

@@ -134,7 +134,7 @@ impl Shared {
             EntryPayload::Blank => None,
             EntryPayload::Normal(_) if self.is_worker() => None,
             EntryPayload::Membership(membership) => {
-                applied_state.membership = StoredMembership::new(Some(id), membership);
+                applied_state.set_membership(StoredMembership::new(Some(id), membership));
                 self.revisions.advance(Topic::Nodes);
                 None
             }

@@ -70,7 +70,7 @@ async fn serve_times(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8
     Ok(wire::encode(&local_times(&manager, request).await?))
 }
 
-/// The last confirmed sync of the local copy, if it is complete. Without any record, it is as old as the volume.
+/// The last confirmed sync of the local copy, if it is complete. If its age is unknown, it is as old as the volume.
 /// `lead_ms` is how far the copy's stamps are ahead of the clock that ends the loss.
 pub(super) fn local_sync_ms(
     manager: &VolumeManager,
@@ -81,7 +81,7 @@ pub(super) fn local_sync_ms(
     let confirmed = manager.sync_times.synced_ms(volume, manager.cluster.me(), stored.epoch);
     let created = || manager.cluster.ledger().read(|state| Some(state.volumes.get(&volume)?.created_ms));
     let latest = confirmed.max(stored.stamp.and_then(clocks::confirmed_time_ms));
-    latest.map(|at_ms| at_ms.saturating_sub(lead_ms)).or_else(created).filter(|_| stored.epoch > 0)
+    latest.and_then(|at_ms| at_ms.checked_sub(lead_ms)).or_else(created).filter(|_| stored.epoch > 0)
 }
 
 async fn local_times(manager: &VolumeManager, request: TimesRequestV1) -> Result<TimesResponseV1, Refusal> {

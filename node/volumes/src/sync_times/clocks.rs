@@ -2,8 +2,10 @@
 //!
 //! A sync is stamped by the primary, and the end of the loss by other nodes. Two rules make the times comparable. A
 //! stamp that relied on the primary's wall clock is not trusted. Also, a sync is at least as old as the copy's node has
-//! measured with its monotonic clock, which matters if ledger stamps have fallen behind since.
+//! measured with its monotonic clock, which matters if ledger stamps have fallen behind since. Its wall clock
+//! measures only the time in which its daemon was down.
 
+use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_storage::volumes::Stamp;
 use tokio::time::Instant;
 
@@ -33,17 +35,39 @@ pub(super) struct SyncAge {
     lead_ms: u64,
 }
 
+/// A [`SyncAge`] at the time `wall_ms` of this host's wall clock.
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy)]
+pub(super) struct SavedAgeV1 {
+    at_ms: u64,
+    age_ms: u64,
+    lead_ms: u64,
+    wall_ms: u64,
+}
+
 impl SyncAge {
     /// For a sync that began at the stamp `at_ms`, and took `duration_ms`.
     pub(super) fn new(at_ms: u64, duration_ms: u64, received: Instant) -> Self {
         Self { at_ms, duration_ms, received, lead_ms: 0 }
     }
 
+    /// If the wall clock has gone back, the downtime is unknown, and the lead exceeds every stamp.
+    pub(super) fn restore(saved: SavedAgeV1, now: Instant, wall_ms: u64) -> Self {
+        let duration_ms = wall_ms.checked_sub(saved.wall_ms).map_or(u64::MAX, |ms| ms.saturating_add(saved.age_ms));
+        Self { at_ms: saved.at_ms, duration_ms, received: now, lead_ms: saved.lead_ms }
+    }
+
+    pub(super) fn to_saved(&self, now: Instant, wall_ms: u64) -> SavedAgeV1 {
+        SavedAgeV1 { at_ms: self.at_ms, age_ms: self.age_ms(now), lead_ms: self.lead_ms, wall_ms }
+    }
+
+    fn age_ms(&self, now: Instant) -> u64 {
+        self.duration_ms.saturating_add(now.saturating_duration_since(self.received).as_millis() as u64)
+    }
+
     /// How far the sync's stamp is ahead of a clock that reads `now_ms`. The result never decreases, since an
     /// assessment keeps the end of its loss when that clock catches up.
     pub(super) fn measure_lead_ms(&mut self, now: Instant, now_ms: u64) -> u64 {
-        let elapsed_ms = now.saturating_duration_since(self.received).as_millis() as u64;
-        let lead_ms = self.at_ms.saturating_add(self.duration_ms).saturating_add(elapsed_ms).saturating_sub(now_ms);
+        let lead_ms = self.at_ms.saturating_add(self.age_ms(now)).saturating_sub(now_ms);
         if lead_ms.saturating_sub(self.lead_ms) > LEAD_TOLERANCE_MS {
             self.lead_ms = lead_ms;
         }
@@ -71,5 +95,14 @@ mod tests {
         let (mut age, now) = (SyncAge::new(20_000, 1_000, received), received + Duration::from_secs(9));
         let leads = [30_000, 29_900, 22_000, 21_900, 30_000].map(|now_ms| age.measure_lead_ms(now, now_ms));
         assert_eq!(leads, [0, 0, 8_000, 8_000, 8_000]);
+    }
+
+    #[test]
+    fn age_outlasts_a_restart_and_is_unbounded_if_the_wall_clock_went_back() {
+        let now = Instant::now();
+        let saved = SyncAge::new(20_000, 1_000, now).to_saved(now + Duration::from_secs(4), 700_000);
+        let lead_ms = |wall_ms, now_ms| SyncAge::restore(saved, now, wall_ms).measure_lead_ms(now, now_ms);
+        assert_eq!([lead_ms(705_000, 30_000), lead_ms(705_000, 22_000)], [0, 8_000]);
+        assert_eq!(lead_ms(699_000, 30_000), u64::MAX - 30_000);
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! A renewal needs only one request to the leader, so a node that returns briefly can write without being seen alive.
 //! The leader records such renewals. A former leader may be unable to report them, so after a new term begins, the
-//! voters assume that it renewed every lease for as long as they followed it.
+//! voters assume that it renewed every lease for as long as they followed it. A voter that restarts assumes the same
+//! for as long as its last daemon may have run.
 
 use std::time::Duration;
 
@@ -59,7 +60,8 @@ impl RenewalTracker {
     /// Records the renewals since the last call, and returns whether there were any. `None` if there is no node to track.
     pub(crate) async fn poll(&mut self, cluster: &Cluster, times: &SyncTimes) -> Option<bool> {
         let (ledger, previous) = (cluster.ledger(), self.previous.take());
-        if ledger.raft_role() == RaftRole::Spare || !is_enabled(cluster) {
+        // A member keeps polling without a leader, or a long election would hide the change of term.
+        if !ledger.is_in_raft_group() || !is_enabled(cluster) {
             return None;
         }
         let active = cluster.membership().active();

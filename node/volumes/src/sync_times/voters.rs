@@ -22,11 +22,23 @@ pub struct VoterHistoryV1 {
     /// Oldest first.
     pub former: Vec<FormerVotersV1>,
     pub current: Vec<NodeId>,
+    /// The term and index of the membership entry up to which the history is complete.
+    pub entry: (u64, u64),
 }
 
 impl VoterHistoryV1 {
     pub(super) fn new(current: Vec<NodeId>, now_ms: u64) -> Self {
-        Self { since_ms: now_ms, former: Vec::new(), current }
+        Self { since_ms: now_ms, former: Vec::new(), current, entry: (0, 0) }
+    }
+
+    /// Adds the sets from the log. If those do not continue this history, there may have been others in between.
+    pub(super) fn follow(&mut self, applied: Vec<((u64, u64), Vec<NodeId>)>, now_ms: u64) {
+        let Some(last) = applied.last().map(|(entry, _)| *entry).filter(|last| *last > self.entry) else { return };
+        match applied.iter().position(|(entry, _)| *entry == self.entry) {
+            Some(at) => applied.into_iter().skip(at + 1).for_each(|(_, voters)| self.observe(voters, now_ms)),
+            None => self.since_ms = now_ms,
+        }
+        self.entry = last;
     }
 
     pub(super) fn observe(&mut self, voters: Vec<NodeId>, now_ms: u64) {
@@ -35,7 +47,7 @@ impl VoterHistoryV1 {
         }
         self.former.push(FormerVotersV1 { voters: std::mem::replace(&mut self.current, voters), until_ms: now_ms });
         if self.former.len() > FORMER_SETS_MAX {
-            self.since_ms = self.former.remove(0).until_ms;
+            self.since_ms = self.since_ms.max(self.former.remove(0).until_ms);
         }
     }
 
@@ -49,7 +61,9 @@ pub(crate) fn uncovered_until_ms(
     histories: &[&VoterHistoryV1],
     has_responded: impl Fn(&NodeId) -> bool,
 ) -> Option<u64> {
-    let since_ms = histories.iter().map(|history| history.since_ms).min()?;
+    // A node that is still catching up may lack the latest sets.
+    let newest = histories.iter().map(|history| history.entry).max()?;
+    let since_ms = histories.iter().filter(|history| history.entry == newest).map(|history| history.since_ms).min()?;
     let sets = histories.iter().flat_map(|history| &history.former);
     let uncovered =
         sets.filter(|set| 2 * set.voters.iter().filter(|node| has_responded(node)).count() <= set.voters.len());
@@ -72,6 +86,22 @@ mod tests {
         let until_ms = |ids: &[u8]| uncovered_until_ms(&[&history], |node| nodes(ids).contains(node));
         assert_eq!(until_ms(&[1]), Some(50));
         assert_eq!(until_ms(&[1, 2]), Some(10));
+    }
+
+    #[test]
+    fn voters_that_no_responder_saw_in_office_are_uncovered() {
+        let log = [((1, 5), nodes(&[1, 2, 3])), ((1, 7), nodes(&[3, 4, 5])), ((2, 9), nodes(&[1, 2, 3]))];
+        let mut stale = VoterHistoryV1::new(nodes(&[1, 2, 3]), 10);
+        stale.follow(log[..1].to_vec(), 10);
+        let until_ms = |applied: &[_], ids: &[u8]| {
+            let mut history = stale.clone();
+            history.follow(applied.to_vec(), 90);
+            uncovered_until_ms(&[&stale, &history], |node| nodes(ids).contains(node))
+        };
+        assert_eq!(until_ms(&log[..1], &[1, 2]), Some(10));
+        assert_eq!(until_ms(&log[..], &[1, 2]), Some(90));
+        assert_eq!(until_ms(&log[..], &[1, 2, 4, 5]), Some(10));
+        assert_eq!(until_ms(&log[2..], &[1, 2, 4, 5]), Some(90), "a snapshot hides the sets before it");
     }
 
     #[test]
