@@ -227,18 +227,25 @@ pub(crate) async fn report_lost(
         )
     });
     let lost = VolumeCommand::Lost { volume: volume.id, epoch: primary.epoch };
-    if !is_reported && let Err(refusal) = submit(manager, lost).await {
+    let refused = if is_reported { None } else { submit(manager, lost).await.err() };
+    if let Some(refusal) = &refused {
         tracing::warn!(volume = %name, reason = %refusal, "failed to report a lost volume");
     }
     let problem = match damage {
         Some(reason) => format!("volume {name} is damaged on {} ({reason})", cluster.name()),
         None => format!("the data of volume {name} is missing on {}", cluster.name()),
     };
-    let next = match holder {
-        Some(_) if is_manual => format!("to switch to another node's copy, run `smartnode volume repair {name}`"),
-        Some(holder) => format!("resuming from the copy on {holder}"),
-        None => "no other node has a copy; check that the disk that holds volumes/ in the data directory is mounted"
-            .to_owned(),
+    let next = match (holder, refused) {
+        (Some(_), Some(refusal)) => format!("failed to request a switch to a copy: {}", refusal.message),
+        (Some(_), None) if is_manual => {
+            format!("to switch to another node's copy, run `smartnode volume repair {name}`")
+        }
+        // The ledger may still refuse the switch: the loss is not assessed yet, and a worker sees only part of a group.
+        (Some(holder), None) => format!("{holder} has a copy; for its status, run `smartnode volume inspect {name}`"),
+        (None, _) => {
+            "no other node has a copy; check that the disk that holds volumes/ in the data directory is mounted"
+                .to_owned()
+        }
     };
     Refusal::new(if primary.previous_node.is_none() { VOLUME_LOST } else { "volume" }, format!("{problem}; {next}"))
 }
