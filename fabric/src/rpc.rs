@@ -149,17 +149,14 @@ pub enum CallError {
 
 impl CallError {
     fn message(&self, name_of: impl FnOnce(NodeId) -> String) -> String {
-        match self {
-            CallError::Unreachable { node, cause } => format!("node {} is unreachable: {cause}", name_of(*node)),
-            CallError::Timeout { node, after } => {
-                format!("request to node {} timed out after {after:?}", name_of(*node))
-            }
-            CallError::ConnectionLost { node, cause } => {
-                format!("lost the connection to node {} before it responded: {cause}", name_of(*node))
-            }
-            CallError::Refused(refusal) => refusal.message.clone(),
-            CallError::Malformed { node, cause } => format!("invalid response from node {}: {cause}", name_of(*node)),
-        }
+        let reason = match self {
+            CallError::Unreachable { node, cause } => crate::reason!(CallUnreachable, name_of(*node), cause),
+            CallError::Timeout { node, after } => crate::reason!(CallTimeout, name_of(*node), format!("{after:?}")),
+            CallError::ConnectionLost { node, cause } => crate::reason!(CallConnectionLost, name_of(*node), cause),
+            CallError::Refused(refusal) => return refusal.message.clone(),
+            CallError::Malformed { node, cause } => crate::reason!(CallMalformed, name_of(*node), cause),
+        };
+        reason.to_string()
     }
 
     /// Converts this into an error response, using `name_of` to name the peer.

@@ -4,6 +4,8 @@
 //! peer has room for it. For the same reason a message often arrives as text, or inside other text. The templates then
 //! recover its parameters, so a new or reworded template needs no other change.
 
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::LazyLock;
 
 use super::{Placeholder, Reason, ReasonCode, capture_prefix, catalogue, split_template};
@@ -11,13 +13,17 @@ use crate::human;
 
 /// Replaces a value that the reader may not see.
 pub const HIDDEN: &str = "-";
+/// Characters that may follow a name or an address in a message.
+const PUNCTUATION: [char; 5] = [',', ';', ':', '.', ')'];
 
 /// The type of a parameter, as in `{0:node}`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Public,
-    /// A node's name, id or address.
+    /// A node's name or id.
     Node,
+    /// An error of a connection between nodes, in which every address is a node's.
+    Transport,
     /// The size, usage or number of nodes.
     Capacity,
     /// The tenant whose usage the message reports. Its sub-tenants may not read the message.
@@ -29,6 +35,7 @@ impl Kind {
         match name {
             "" => Some(Kind::Public),
             "node" => Some(Kind::Node),
+            "transport" => Some(Kind::Transport),
             "capacity" => Some(Kind::Capacity),
             "tenant" => Some(Kind::Tenant),
             _ => None,
@@ -120,7 +127,7 @@ impl Private {
         let occurrence = |(at, _): (usize, &str)| {
             let start = match leading.as_ref().map(|(placeholder, _)| placeholder.kind) {
                 Some(Kind::Node | Kind::Tenant) => text[..at].rfind(' ').map_or(0, |space| space + 1),
-                Some(Kind::Public | Kind::Capacity) => 0,
+                Some(Kind::Public | Kind::Transport | Kind::Capacity) => 0,
                 None => at,
             };
             Some((start, capture_prefix(self.template, &text[start..])?.0))
@@ -131,13 +138,29 @@ impl Private {
 
     fn redact(&self, text: String, is_ancestor: &dyn Fn(&str) -> bool) -> Option<String> {
         let found = self.find(&text);
+        let Some((start, first)) = found.first() else { return Some(text) };
         if found.iter().any(|(_, values)| self.indexes_of(Kind::Tenant).any(|index| is_ancestor(values[index]))) {
             return None;
         }
-        let has_hidden = self.indexes_of(Kind::Node).chain(self.indexes_of(Kind::Capacity)).next().is_some();
-        // The end of a last parameter is unknown, so the text after the reason is dropped.
-        let redacted = found.first().filter(|_| has_hidden).map(|it| text[..it.0].to_owned() + &self.render(&it.1));
-        Some(redacted.unwrap_or(text))
+        if self.for_tenants != self.template || self.indexes_of(Kind::Capacity).next().is_some() {
+            // The end of a last parameter is unknown, so the text after the reason is dropped.
+            return Some(text[..*start].to_owned() + &self.render(first));
+        }
+        let mut lengths = BTreeMap::new();
+        for (_, values) in &found {
+            let names = self.indexes_of(Kind::Node).filter_map(|index| leading_name(values[index]));
+            let addresses = self.indexes_of(Kind::Transport).flat_map(|index| addresses_in(values[index]));
+            // Each word is a slice of `text`.
+            lengths
+                .extend(names.chain(addresses).map(|word| (word.as_ptr().addr() - text.as_ptr().addr(), word.len())));
+        }
+        let (mut shown, mut end) = (String::new(), 0);
+        for (at, length) in lengths {
+            shown.push_str(text.get(end..at).unwrap_or_default());
+            push_hidden_node(&mut shown);
+            end = end.max(at + length);
+        }
+        Some(shown + &text[end..])
     }
 
     fn render(&self, values: &[&str]) -> String {
@@ -147,12 +170,24 @@ impl Private {
             match placeholders(self.template).find(|it| it.index == index).map(|it| it.kind) {
                 Some(Kind::Public | Kind::Tenant) => text.push_str(values[index]),
                 Some(Kind::Node) => push_hidden_node(&mut text),
-                Some(Kind::Capacity) | None => text.push_str(HIDDEN),
+                Some(Kind::Transport | Kind::Capacity) | None => text.push_str(HIDDEN),
             }
             text.push_str(after);
         }
         text
     }
+}
+
+/// The name with which a captured parameter starts. `None` for other text in its place, such as `a voter` or `NODE`.
+fn leading_name(value: &str) -> Option<&str> {
+    let word = value.split(' ').next()?;
+    let name = word.trim_end_matches(PUNCTUATION);
+    let is_name = !name.is_empty() && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
+    (is_name && (word == value || name != word)).then_some(name)
+}
+
+fn addresses_in(text: &str) -> impl Iterator<Item = &str> {
+    text.split(' ').map(|word| word.trim_end_matches(PUNCTUATION)).filter(|word| word.parse::<SocketAddr>().is_ok())
 }
 
 /// Appends the stand-in for a node's name, so that `on n1` reads `on a node`, and `its node n1` reads `its node`.
@@ -184,6 +219,10 @@ mod tests {
             ("node {0:node} is down to {1:capacity}", "node 192.0.2.9:7420 is down to 1 CPU", "node is down to -"),
             ("{1:capacity} remain for {0}", "7 GiB remain for web", "- remain for web"),
             ("{0:node} offers {1:capacity} to {2}", "n9 offers nothing", "n9 offers nothing"),
+            ("{0} is on {1:node}", "n1 is on n9, and db is on n8", "n1 is on a node, and db is on n8"),
+            ("try {0:node}", "try n9, or try n8; or try a voter", "try a node, or try a node; or try a voter"),
+            ("try {0:node}", "try NODE", "try NODE"),
+            ("lost: {0:transport}", "lost: [2001:db8::9]:7420: reset after 3s", "lost: a node: reset after 3s"),
         ] {
             assert_eq!(redact(template, text).as_deref(), Some(expected));
         }
@@ -207,10 +246,11 @@ mod tests {
     fn every_typed_parameter_of_the_catalogue_is_hidden() {
         for code in ReasonCode::ALL {
             for typed in placeholders(code.entry().template).filter(|it| it.kind != Kind::Public) {
-                let value = |index| Reason::from(if index == typed.index { "corp" } else { "x" });
+                let private = if typed.kind == Kind::Transport { "192.0.2.9:7420" } else { "corp" };
+                let value = |index| Reason::from(if index == typed.index { private } else { "x" });
                 let text = format!("cannot start: {}", Reason::Coded(*code, (0..5).map(value).collect()));
                 let shown = render_reason_for_tenant(&text, &|name| name == "corp").unwrap_or_default();
-                assert!(text.contains("corp") && !shown.contains("corp"), "{shown}");
+                assert!(text.contains(private) && !shown.contains(private), "{shown}");
             }
         }
     }

@@ -54,13 +54,13 @@ pub fn preflight_checks(spec: &MachineSpec, node: &Candidate, image_bytes: Optio
             "version",
             !node.outdated,
             format!("{name} runs a compatible version"),
-            format!("{name} runs an outdated smartnode version and must be upgraded"),
+            reason!(NodeOutdated, name).to_string(),
         ),
         check(
             "disk",
             !node.disk_full,
             format!("{name} has enough disk space"),
-            format!("the disk of {name} is nearly full"),
+            reason!(NodeDiskFull, name).to_string(),
         ),
         check(
             "room",
