@@ -100,7 +100,7 @@ fn audit_subject(record: &ApiTokenRecord) -> String {
 fn hidden_names(state: &State, tenant: &Name) -> HiddenNames {
     let mut nodes = Vec::new();
     for node in state.nodes.values() {
-        let host = node.address.rsplit_once(':').map_or("", |(host, _)| host);
+        let host = node.address.rsplit_once(':').map_or("", |(host, _)| host.trim_matches(['[', ']']));
         nodes.extend([node.name.to_string(), node.id.to_string(), node.id.short()]);
         nodes.extend([node.address.clone(), host.to_owned()]);
     }
@@ -338,11 +338,12 @@ mod tests {
             address: "10.0.0.1:7420".into(),
             ..NodeRecord::new((current, [1; 32]), name("n1"), Role::Voter)
         };
+        state.nodes.insert(NodeId([3; 32]), NodeRecord { address: "[2001:db8::3]:7420".into(), ..record.clone() });
         state.nodes.insert(current, record);
         state.former_nodes.insert(removed, FormerNodeRecord { node: removed, name: name("n2"), removed_ms: 1 });
         let HiddenNames { nodes, ancestors } = hidden_names(&state, &name("acme"));
         assert_eq!(ancestors, [name("corp")]);
-        for expected in ["n1", "10.0.0.1:7420", "10.0.0.1", &current.short(), "n2"] {
+        for expected in ["n1", "10.0.0.1:7420", "10.0.0.1", "2001:db8::3", &current.short(), "n2"] {
             assert!(nodes.iter().any(|hidden| hidden == expected), "{expected}");
         }
     }
