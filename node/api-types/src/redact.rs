@@ -3,7 +3,11 @@
 //!
 //! - A field that identifies nodes is a `NodeName` or a `NodeList`, which hides itself when serialized for a tenant.
 //! - A reason hides the parameters that its template declares private; see [`render_reason_for_tenant`].
-//! - Every message loses the names, ids and addresses of known nodes, whatever its wording and its field.
+//! - Every message loses the names, ids and addresses of known nodes, whatever its wording and its field. This covers
+//!   older nodes, stored text and messages outside the catalogue.
+//!
+//! A tenant's own text is exempt only where its position is certain. A marker alone is no evidence: a constraint can
+//! contain one, and node names can follow it.
 
 mod legacy_text;
 
@@ -12,7 +16,7 @@ use std::collections::BTreeSet;
 pub use fabric::HIDDEN;
 use fabric::model::{AccessRole, Name};
 use fabric::{OUTPUT_MARKER, push_hidden_node, render_reason_for_tenant};
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use self::legacy_text::is_word_char;
 use super::backend::{AuthBackend, Caller, HiddenNames, Rights};
@@ -50,14 +54,38 @@ const VERBATIM_FIELDS: &[&str] = &[
 ];
 
 /// Kinds of tenant resources, as they appear in messages.
-const RESOURCE_KINDS: [&str; 7] = ["image", "machine", "member", "network", "secret", "service", "volume"];
+const RESOURCE_KINDS: [&str; 12] = [
+    "app", "image", "machine", "member", "network", "project", "secret", "service", "sink", "snapshot", "tenant",
+    "volume",
+];
+/// Besides resource kinds, the request fields whose value a problem may repeat.
+const USER_FIELDS: [&str; 7] = ["command", "entrypoint", "env", "hostname", "key", "labels", "name"];
+/// The operations whose notes and errors can end with log lines.
+const DEPLOYMENT_KINDS: [&str; 3] = ["deploy", "rollback", "up"];
 
-/// Whether the word after `before` is the name of a tenant resource, as in `machine "web1"` or `smartnode machine logs
-/// web1`. Such a name is not redacted even if a node has the same name.
+/// The tenant's own text that the messages of a JSON object quote.
+#[derive(Clone, Copy, Default)]
+struct Quotes<'a> {
+    /// The value that a problem repeats, with its quotation marks.
+    value: Option<&'a str>,
+    has_log_lines: bool,
+}
+
+/// The start of the indented log lines that end a deployment's message.
+fn log_lines_start(text: &str) -> Option<usize> {
+    let marker = text.find(LAST_LINES_MARKER)?;
+    let start = marker + text[marker..].find('\n')?;
+    text[start..].split('\n').skip(1).all(|line| line.starts_with("  ")).then_some(start)
+}
+
+/// Whether the word after `before` is the name of a tenant resource, as in `machine "web1"`, `service acme/web1` or
+/// `smartnode machine logs web1`. Such a name is not redacted even if a node has the same name.
 fn precedes_resource_name(before: &str) -> bool {
     let mut words = before.trim_end_matches([' ', '"']).rsplit(' ');
     let last = [words.next(), words.next(), words.next()].map(Option::unwrap_or_default);
-    RESOURCE_KINDS.contains(&last[0]) || (last[2] == "smartnode" && RESOURCE_KINDS.contains(&last[1]))
+    let is_qualified = last[0].strip_suffix('/').is_some_and(|tenant| tenant.parse::<Name>().is_ok());
+    RESOURCE_KINDS.contains(&last[0].trim_end_matches('/'))
+        || ((is_qualified || last[2] == "smartnode") && RESOURCE_KINDS.contains(&last[1]))
 }
 
 /// Extracts the tenant from an audit log subject: `member acme/anna`, `token acme/ID` or `service acme/web`. Returns
@@ -100,17 +128,26 @@ impl Redaction {
     pub fn redact_value(&self, value: &mut Value) {
         match value {
             Value::Array(items) => items.iter_mut().for_each(|item| self.redact_value(item)),
-            Value::Object(fields) => {
-                fields.iter_mut().for_each(|(key, value)| self.redact_field(key, value));
-                if fields.get("detail").is_some_and(|detail| detail == PARENT_QUOTA_MESSAGE) {
-                    fields.remove("value");
-                }
-            }
+            Value::Object(fields) => self.redact_object(fields, false),
             _ => {}
         }
     }
 
-    fn redact_field(&self, key: &str, value: &mut Value) {
+    fn redact_object(&self, fields: &mut Map<String, Value>, is_in_deployment: bool) {
+        let [kind, field, value] = ["kind", "field", "value"].map(|key| fields.get(key).and_then(Value::as_str));
+        let is_deployment = fields.contains_key("phase") && kind.is_some_and(|kind| DEPLOYMENT_KINDS.contains(&kind));
+        let is_own = field.is_some_and(|field| RESOURCE_KINDS.contains(&field) || USER_FIELDS.contains(&field));
+        let quoted = value.filter(|_| is_own && !self.hides_user_data).map(|value| format!("{value:?}"));
+        let quotes = Quotes { value: quoted.as_deref(), has_log_lines: is_in_deployment || is_deployment };
+        for (key, value) in fields.iter_mut().filter(|(key, _)| quoted.is_none() || key.as_str() != "value") {
+            self.redact_field(key, value, quotes);
+        }
+        if fields.get("detail").is_some_and(|detail| detail == PARENT_QUOTA_MESSAGE) {
+            fields.remove("value");
+        }
+    }
+
+    fn redact_field(&self, key: &str, value: &mut Value, quotes: Quotes<'_>) {
         match (key, value) {
             ("env" | "files", Value::Object(contents)) if self.hides_user_data => {
                 contents.values_mut().for_each(|content| *content = HIDDEN.into());
@@ -118,12 +155,17 @@ impl Redaction {
             ("last_lines", Value::Array(lines)) if self.hides_user_data => lines.clear(),
             ("cloud_init" | "compose", value) if self.hides_user_data => *value = HIDDEN.into(),
             (key, _) if USER_MAPS.contains(&key) => {}
-            (key, Value::Array(items)) => items.iter_mut().for_each(|item| self.redact_field(key, item)),
+            (key, Value::Array(items)) => items.iter_mut().for_each(|item| self.redact_field(key, item, quotes)),
             ("made_by", Value::String(name)) if !self.hides_user_data && self.is_foreign(name.as_str()) => {
                 OPERATOR.clone_into(name);
             }
-            (key, Value::String(text)) if self.is_message(key, text.as_str()) => *text = self.redact_text(text),
-            (_, value) => self.redact_value(value),
+            (key, Value::String(text)) if self.is_message(key, text.as_str()) => {
+                let log_start = log_lines_start(text).filter(|_| quotes.has_log_lines && !self.hides_user_data);
+                let log_lines = text.split_off(log_start.unwrap_or(text.len()));
+                *text = self.redact_quoting(text, quotes.value) + &log_lines;
+            }
+            (_, Value::Object(fields)) => self.redact_object(fields, quotes.has_log_lines),
+            _ => {}
         }
     }
 
@@ -152,19 +194,34 @@ impl Redaction {
                 event.actor = Some(stand_in.to_owned());
             }
         }
-        event.message = self.redact_text(&event.message);
+        let (message, is_for_tenant) = (&event.message, event.tenant.is_some() && !self.hides_user_data);
+        // Messages start with their subject, and a crash ends with the last log line.
+        let subject = format!("{} ", event.subject);
+        let is_ambiguous = is_for_tenant && self.nodes.contains(&event.subject) && message.starts_with(&subject);
+        let (subject, text) = message.split_at(if is_ambiguous { subject.len() } else { 0 });
+        let output_start = text.rfind(OUTPUT_MARKER).filter(|_| is_for_tenant && event.kind == "machine-crashed");
+        let (text, output) = text.split_at(output_start.unwrap_or(text.len()));
+        event.message = format!("{subject}{}{output}", self.redact_text(text));
         event
     }
 
     /// Replaces node names in a message or, for auditors, removes quoted process output.
     pub fn redact_text(&self, text: &str) -> String {
+        self.redact_quoting(text, None)
+    }
+
+    /// Like [`Redaction::redact_text`], but does not look for node names within `quoted`.
+    fn redact_quoting(&self, text: &str, quoted: Option<&str>) -> String {
         if self.hides_user_data {
             let cut = [OUTPUT_MARKER, LAST_LINES_MARKER].into_iter().filter_map(|mark| text.find(mark)).min();
             return text[..cut.unwrap_or(text.len())].trim_end().to_owned();
         }
         let is_ancestor = |word: &str| self.ancestors.iter().any(|name| name.as_str() == word);
         match render_reason_for_tenant(text, &is_ancestor).map(|text| legacy_text::strip_capacity(&text)) {
-            Some(text) if !legacy_text::named_tenants(&text).any(is_ancestor) => self.hide_known_nodes(&text),
+            Some(text) if !legacy_text::named_tenants(&text).any(is_ancestor) => match quoted {
+                Some(own) => text.split(own).map(|part| self.hide_known_nodes(part)).collect::<Vec<_>>().join(own),
+                None => self.hide_known_nodes(&text),
+            },
             _ => PARENT_QUOTA_MESSAGE.to_owned(),
         }
     }
@@ -187,7 +244,7 @@ impl Redaction {
 
 #[cfg(test)]
 mod tests {
-    use fabric::{NodeCapacity, REASON_CODES_LEVEL, Reason, ReasonCode, reason};
+    use fabric::{CallError, NodeCapacity, NodeId, REASON_CODES_LEVEL, Reason, ReasonCode, reason};
     use serde_json::json;
 
     use super::*;
@@ -208,6 +265,8 @@ mod tests {
             ("n10 and n1-a are machines", "n10 and n1-a are machines"),
             ("there is no machine \"n1\"", "there is no machine \"n1\""),
             ("smartnode machine logs n1", "smartnode machine logs n1"),
+            ("WARNING service acme/n1: app n2 is on n1", "WARNING service acme/n1: app n2 is on a node"),
+            ("service/n1 and node/n1 use volume /mnt/n1", "service/n1 and node/a node use volume /mnt/a node"),
             ("the quota of tenant corp is exceeded: 12 of 10 machines", PARENT_QUOTA_MESSAGE),
             ("the quota of tenant corp-a is exceeded", "the quota of tenant corp-a is exceeded"),
             (
@@ -250,6 +309,60 @@ mod tests {
                 assert!([private, "n1", "corp"].iter().all(|hidden| !redacted.contains(hidden)), "{redacted}");
             }
         }
+    }
+
+    #[test]
+    fn typed_parameters_hide_nodes_and_addresses_that_the_ledger_lacks() {
+        let cause = "connection to 198.51.100.7:40112 timed out after 5s".to_owned();
+        let unreachable = CallError::Unreachable { node: NodeId([9; 32]), cause };
+        for (text, expected) in [
+            (unreachable.to_string(), "node is unreachable: connection to a node timed out after 5s"),
+            (reason!(Moved, "n8", "n9", 40).to_string(), "moved from a node to a node with 40 ms of downtime"),
+            (reason!(VolumeElsewhere, "n1", "n9").to_string(), "volume n1 is on a node"),
+        ] {
+            assert_eq!(for_tenant().redact_text(&text), expected);
+        }
+    }
+
+    #[test]
+    fn problem_repeats_the_callers_value_unless_the_field_is_a_node() {
+        let shown = |field: &str| {
+            let problem = redacted_problem(Some(&for_tenant()), &Failure::invalid(field, "ping n1", "less than n2"));
+            [problem["detail"].clone(), problem["value"].clone()]
+        };
+        assert_eq!(shown("command"), [r#"invalid command "ping n1": expected less than a node"#, "ping n1"]);
+        assert_eq!(shown("node"), [r#"invalid node "ping a node": expected less than a node"#, "ping a node"]);
+    }
+
+    #[test]
+    fn only_deployments_keep_quoted_log_lines() {
+        let text = |node: &str, log: &str| format!("web failed on {node}. {LAST_LINES_MARKER}its log:\n  ping {log}");
+        let operation = |kind: &str, text: String| json!({ "kind": kind, "phase": "done", "notes": [text], "error": { "detail": text } });
+        let auditor = || Redaction { hides_user_data: true, ..Redaction::default() };
+        for (redaction, kind, log, expected) in [
+            (for_tenant(), "up", "n2, where only", text("a node", "n2, where only")),
+            (for_tenant(), "up", "n2\non n2", text("a node", "a node\non a node")),
+            (for_tenant(), "move", "n2", text("a node", "a node")),
+            (auditor(), "up", "n2", "web failed on n1.".to_owned()),
+        ] {
+            let mut response = operation(kind, text("n1", log));
+            redaction.redact_value(&mut response);
+            assert_eq!(response, operation(kind, expected));
+        }
+    }
+
+    #[test]
+    fn event_keeps_its_subject_and_the_output_of_a_crash() {
+        let shown = |redaction: Redaction, kind: &str| {
+            let message = format!("n1 crashed on n2{OUTPUT_MARKER}ping n2");
+            let (kind, subject) = (kind.to_owned(), "n1".to_owned());
+            let event = Event { kind, tenant: Some("acme".into()), subject, message, ..Event::default() };
+            redaction.redact_event(event, |_| true).message
+        };
+        assert_eq!(shown(for_tenant(), "machine-crashed"), "n1 crashed on a node; its last output: ping n2");
+        assert_eq!(shown(for_tenant(), "machine-waiting"), "n1 crashed on a node; its last output: ping a node");
+        let auditor = Redaction { hides_user_data: true, ..Redaction::default() };
+        assert_eq!(shown(auditor, "machine-crashed"), "n1 crashed on n2");
     }
 
     #[test]

@@ -320,7 +320,9 @@ async fn report_failure(
     give_up(agent, lock, failed, (marker, false)).await.err().unwrap_or(failure)
 }
 
-/// Names the node in a replicated failure reason, whose readers cannot tell which node "this node" is.
+/// Names the node in a replicated failure reason, whose readers cannot tell which node "this node" is. Further lines
+/// can come from the machine's spec, and a tenant may receive them unredacted.
 fn with_node_name(message: &str, node: &str) -> String {
-    message.replace("this node", node).replace("this host", node)
+    let (first_line, rest) = message.split_at(message.find('\n').unwrap_or(message.len()));
+    first_line.replace("this node", node).replace("this host", node) + rest
 }
