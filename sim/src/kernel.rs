@@ -26,8 +26,8 @@ use smartnode_runtime::traits::{
     MachineConnections, MachineResources, MachineSessions, MachineStates, MachineTelemetry,
 };
 use smartnode_runtime::{
-    DualTimestamp, Duplex, ExecStream, FreezeReasons, Launch, Limits, LogLine, LogQuery, Meters, ObservedMachine,
-    QuarantinedDisk, RuntimeError,
+    DualTimestamp, Duplex, FreezeReasons, Launch, Limits, LogLine, LogQuery, Meters, ObservedMachine, QuarantinedDisk,
+    RuntimeError,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
@@ -578,12 +578,7 @@ impl MachineResources for FakeRuntime {
     }
 }
 
-#[async_trait]
-impl MachineSessions for FakeRuntime {
-    async fn exec(&self, _: MachineId, _: &[String]) -> Result<ExecStream, RuntimeError> {
-        Err(RuntimeError::Unsupported("simulated machines do not support exec".to_owned()))
-    }
-}
+impl MachineSessions for FakeRuntime {}
 
 #[async_trait]
 impl MachineTelemetry for FakeRuntime {

@@ -127,6 +127,7 @@ impl Agent {
         &self.host
     }
 
+    /// For the daemon. Other packages take only the traits that they call.
     pub fn runtime(&self) -> &Arc<dyn Runtime> {
         &self.runtime
     }

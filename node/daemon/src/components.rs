@@ -98,11 +98,11 @@ impl Components {
             layers,
             volume_store: store.clone(),
         });
-        let volumes = VolumeManager::new(requests.clone(), agent.clone(), store);
+        let volumes = VolumeManager::new(requests.clone(), agent.clone(), runtime.clone(), runtime.clone(), store);
         let network = new_network(&requests, &tenancy, (&host, &runtime), overlay);
-        let kv = KvService::new(cluster.clone(), &agent);
+        let kv = KvService::new(cluster.clone(), &agent, runtime.clone());
         let ingress = Ingress::new(requests.clone(), tenancy.clone(), agent.clone(), scheduler.clone());
-        let migrator = Migrator::new(requests.clone(), agent.clone(), volumes.clone(), images.clone());
+        let migrator = Migrator::new(requests.clone(), agent.clone(), runtime.clone(), volumes.clone(), images.clone());
         Components {
             services: ServiceController::new(ServiceControllerParts {
                 cluster: cluster.clone(),

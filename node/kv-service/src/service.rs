@@ -41,9 +41,9 @@ pub struct KvService {
 }
 
 impl KvService {
-    pub fn new(cluster: Cluster, agent: &Agent) -> Arc<Self> {
+    pub fn new(cluster: Cluster, agent: &Agent, runtime: Arc<dyn MachineConnections>) -> Arc<Self> {
         let replica = new_replica(&cluster, agent.watch_disk_space());
-        Arc::new(KvService { cluster, runtime: agent.runtime().clone(), replica })
+        Arc::new(KvService { cluster, runtime, replica })
     }
 
     fn store_of(&self, tenant: &Name, name: &Name) -> Result<String, Refusal> {

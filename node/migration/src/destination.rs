@@ -227,7 +227,7 @@ async fn estimate_local(migrator: &Migrator, request: EstimateRequestV1) -> Resu
         let volumes = group.iter().flat_map(|group| group.volumes()).cloned().collect::<Vec<VolumeRecord>>();
         (group.map_or_else(|| vec![request.machine], |group| group.ids()), volumes)
     });
-    let layers = machines.iter().map(|machine| migrator.agent.runtime().layer_bytes(*machine));
+    let layers = machines.iter().map(|machine| migrator.runtime.layer_bytes(*machine));
     let measured = tokio::time::timeout(MEASURE_TIMEOUT, try_join_all(layers)).await;
     let layers = measured.ok().and_then(Result::ok);
     let volumes = volume_bytes_to_send(migrator, &used, request.to).await;

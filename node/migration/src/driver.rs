@@ -392,7 +392,7 @@ async fn propose_switch(
         if result.is_ok() {
             migrator.volumes.demote_to_copies(&volumes).await;
             // If this fails, the reconciler stops the machine.
-            let _ = migrator.agent.runtime().stop(record.id, Duration::ZERO).await;
+            let _ = migrator.runtime.stop(record.id, Duration::ZERO).await;
         }
         pending.complete(decided);
         return result;
@@ -421,7 +421,7 @@ async fn wait_started(
 /// Checks that the local disks are current. Also confirms, in the ledger, the placement of machines that may already
 /// have written to their volumes.
 async fn prepare_source(migrator: &Migrator, machines: &[MachineRecord]) -> Result<(), Refusal> {
-    let observed = migrator.agent.runtime().list().await?;
+    let observed = migrator.runtime.list().await?;
     for record in machines {
         let Some(placement) = record.placement else { continue };
         let is_missing = lacks_disk(&observed, record.id, &placement);
@@ -438,7 +438,7 @@ async fn prepare_source(migrator: &Migrator, machines: &[MachineRecord]) -> Resu
             return Err(Refusal::new(codes::MOVING, message).hint("try again when the machine is running"));
         }
         if !placement.confirmed && may_have_written(&observed, record, placement.epoch) {
-            migrator.agent.runtime().persist(record.id).await?;
+            migrator.runtime.persist(record.id).await?;
             migrator.cluster.submit(Command::Confirm { machine: record.id, epoch: placement.epoch }).await?;
         }
     }
@@ -448,7 +448,7 @@ async fn prepare_source(migrator: &Migrator, machines: &[MachineRecord]) -> Resu
 /// Creates an empty disk for each machine that was stopped before its first start on this node, since the destination
 /// requires one. Call this after `MoveBegin`, which proves that the placements are current and await no moved disk.
 async fn create_missing_disks(migrator: &Migrator, machines: &[MachineRecord]) -> Result<(), Refusal> {
-    let runtime = migrator.agent.runtime();
+    let runtime = &migrator.runtime;
     let observed = runtime.list().await?;
     for record in machines {
         let Some(placement) = record.placement.filter(|at| lacks_disk(&observed, record.id, at)) else { continue };
@@ -540,7 +540,7 @@ impl Drop for PendingMove {
 /// Before SWITCH, records in the ledger which machines have exited on their own, so that they do not run again at the
 /// destination. Machines stopped for the move do not count. Returns the exited machines.
 async fn record_exits(migrator: &Migrator, group: &MoveGroup) -> Result<Vec<MachineId>, Refusal> {
-    let observed = migrator.agent.runtime().list().await?;
+    let observed = migrator.runtime.list().await?;
     let mut exited = Vec::new();
     for MarkerV1 { machine, epoch, .. } in group.markers.iter().copied() {
         let current = observed.iter().find(|observed| observed.id == machine && observed.epoch == epoch);

@@ -82,7 +82,7 @@ async fn prepare_move(migrator: &Migrator, source: NodeId, id: MoveId, machine: 
     })?;
     let marker = MarkerV1 { machine, id, epoch };
     migrator.agent.markers().incoming.add(marker).map_err(storage_error)?;
-    migrator.agent.runtime().prepare_incoming(machine).await;
+    migrator.runtime.prepare_incoming(machine).await;
     if let Some(revision) = network_revision {
         migrator.agent.network()?.wait_synced(revision).await;
     }
@@ -107,7 +107,7 @@ pub(crate) async fn adopt_disk(migrator: &Migrator, record: &MachineRecord, laun
     if !was_moved || placement.confirmed {
         return Ok(());
     }
-    let local = migrator.agent.runtime().list().await?.into_iter().find(|machine| machine.id == record.id);
+    let local = migrator.runtime.list().await?.into_iter().find(|machine| machine.id == record.id);
     if local.as_ref().is_some_and(|local| local.epoch == placement.epoch && local.is_up()) {
         return Ok(());
     }
@@ -133,7 +133,7 @@ pub(crate) async fn adopt_disk(migrator: &Migrator, record: &MachineRecord, laun
                 if local.is_some_and(|local| local.epoch < placement.epoch) {
                     // The machine has returned to this node. Update its disk's epoch now, since it may not start for a
                     // long time.
-                    migrator.agent.runtime().prepare(launch).await?;
+                    migrator.runtime.prepare(launch).await?;
                 }
                 return marker.map_or(Ok(()), |marker| remove_marker(migrator, marker));
             }
@@ -143,13 +143,13 @@ pub(crate) async fn adopt_disk(migrator: &Migrator, record: &MachineRecord, laun
             }
         };
     if local.is_some_and(|local| local.epoch < placement.epoch) {
-        migrator.agent.runtime().quarantine(record.id, quarantine_time(&migrator.cluster)).await?;
+        migrator.runtime.quarantine(record.id, quarantine_time(&migrator.cluster)).await?;
     }
     // `prepare` creates an empty disk at the current epoch, and `adopt` then fills it. Set the marker to the previous
     // epoch first, so that after a crash between the two `locate_disk` picks the staged layer and not the empty disk.
     let marker = MarkerV1 { epoch: placement.epoch - 1, ..marker };
     migrator.agent.markers().incoming.add(marker).map_err(storage_error)?;
-    migrator.agent.runtime().prepare(launch).await?;
+    migrator.runtime.prepare(launch).await?;
     // The marker stays until the ledger confirms the machine; see [`clear_markers`].
     migrator.agent.layers().adopt(marker.id, record.id).map_err(|error| storage_error(std::io::Error::other(error)))
 }

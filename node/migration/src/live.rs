@@ -96,7 +96,7 @@ pub(crate) async fn copy_stream(
 /// Whether the machine is running with no stop or restart pending. Otherwise live migration is pointless, since the
 /// destination would have to power the guest off.
 pub(crate) async fn should_keep_running(migrator: &Migrator, machine: MachineId) -> bool {
-    let Ok(status) = migrator.agent.runtime().status(machine).await else { return false };
+    let Ok(status) = migrator.runtime.status(machine).await else { return false };
     let is_desired = |now: &MachineRecord| now.desired == Desired::Running && now.restarts <= status.requested_restarts;
     status.state == MachineState::Running
         && migrator.cluster.ledger().read(|state| state.machines.get(&machine).is_some_and(is_desired))
@@ -111,7 +111,7 @@ impl OutgoingGuest {
         marker: MarkerV1,
         to: NodeId,
     ) -> Result<Option<Self>, Refusal> {
-        let (runtime, machine) = (migrator.agent.runtime(), record.id);
+        let (runtime, machine) = (&migrator.runtime, record.id);
         if !record.spec.options.is_vm() || !should_keep_running(migrator, machine).await {
             return Ok(None);
         }

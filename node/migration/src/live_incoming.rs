@@ -68,7 +68,7 @@ async fn start_monitor(
     record: &MachineRecord,
     header: &MemoryRequestV1,
 ) -> Result<(Control, Box<dyn Duplex>), Refusal> {
-    let runtime = migrator.agent.runtime();
+    let runtime = &migrator.runtime;
     let local = migrator.agent.hypervisor(record).await.map_err(|refusal| Refusal::new("no-node", refusal.message))?;
     if let Some(why) = live::incompatibility(&record.spec.options, &header.hypervisor, &local) {
         return Err(Refusal::new(NEEDS_REBOOT, why));

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use smartnode_agent::Agent;
 use smartnode_cluster::{Cluster, Requests};
 use smartnode_images::ImageService;
+use smartnode_runtime::traits::MoveRuntime;
 use smartnode_volumes::VolumeManager;
 
 /// Moves machines between nodes, and drains and balances nodes.
@@ -12,6 +13,7 @@ pub struct Migrator {
     pub(crate) cluster: Cluster,
     pub(crate) requests: Requests,
     pub(crate) agent: Arc<Agent>,
+    pub(crate) runtime: Arc<dyn MoveRuntime>,
     pub(crate) volumes: Arc<VolumeManager>,
     pub(crate) images: Arc<ImageService>,
     pub(crate) purge_on_exit: OnceLock<bool>,
@@ -22,6 +24,7 @@ impl Migrator {
     pub fn new(
         requests: Requests,
         agent: Arc<Agent>,
+        runtime: Arc<dyn MoveRuntime>,
         volumes: Arc<VolumeManager>,
         images: Arc<ImageService>,
     ) -> Arc<Self> {
@@ -29,6 +32,7 @@ impl Migrator {
             cluster: requests.cluster().clone(),
             requests,
             agent,
+            runtime,
             volumes,
             images,
             purge_on_exit: OnceLock::new(),

@@ -227,10 +227,10 @@ pub(crate) async fn send_all(
             return Err(cancelled_error()
                 .hint("a stop or restart was requested during the move; try again when it has finished"));
         }
-        migrator.agent.runtime().freeze(record.id).await?;
+        migrator.runtime.freeze(record.id).await?;
         return Ok(stopped);
     }
-    let runtime = &**migrator.agent.runtime();
+    let runtime = &*migrator.runtime;
     let mut were_running = Vec::new();
     for machine in &group.machines {
         if runtime.status(machine.id).await.is_ok_and(|status| status.state == MachineState::Running) {

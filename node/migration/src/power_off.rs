@@ -264,7 +264,7 @@ async fn stop_and_release(migrator: &Migrator, machine: MachineRecord, is_draini
     let Some(held) = agent.locks().wait_for_move_lock(machine.id, ACTION_TIMEOUT).await else { return };
     // Keep the lock so that the reconciler does not restart the machine here.
     held.leak();
-    match agent.runtime().stop(machine.id, SHUTDOWN_GRACE).await {
+    match migrator.runtime.stop(machine.id, SHUTDOWN_GRACE).await {
         Ok(()) | Err(RuntimeError::NotFound(_)) => {}
         Err(error) => return tracing::error!(machine = %name, %error, "failed to stop a machine before power-off"),
     }

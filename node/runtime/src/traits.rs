@@ -18,29 +18,14 @@ use crate::{
 };
 
 /// A complete runtime, for the agent that owns it.
-pub trait Runtime:
-    MachineLifecycle
-    + MachineLeases
-    + MachineDisks
-    + MachineResources
-    + MachineSessions
-    + MachineTelemetry
-    + MachineConnections
-    + LiveMigration
-{
-}
+pub trait Runtime: MoveRuntime + MachineResources + MachineSessions + MachineTelemetry + MachineConnections {}
 
-impl<T> Runtime for T where
-    T: MachineLifecycle
-        + MachineLeases
-        + MachineDisks
-        + MachineResources
-        + MachineSessions
-        + MachineTelemetry
-        + MachineConnections
-        + LiveMigration
-{
-}
+impl<T: MoveRuntime + MachineResources + MachineSessions + MachineTelemetry + MachineConnections> Runtime for T {}
+
+/// The part of a runtime that moves machines between nodes.
+pub trait MoveRuntime: MachineLifecycle + MachineLeases + MachineDisks + LiveMigration {}
+
+impl<T: MachineLifecycle + MachineLeases + MachineDisks + LiveMigration> MoveRuntime for T {}
 
 /// Reports which machines are on this node, and their state.
 #[async_trait]

@@ -29,7 +29,7 @@ impl FsckRestarts {
         if self.0.contains_key(&volume.id) || manager.agent.disk_space().full {
             return;
         }
-        let (runtime, me) = (manager.agent.runtime().clone(), manager.cluster.me());
+        let (runtime, me) = (manager.machines.clone(), manager.cluster.me());
         let up: Vec<MachineId> =
             runtime.list().await.into_iter().flatten().filter(|it| it.is_up()).map(|it| it.id).collect();
         let find_users = |view, state: &raft_store::state::State| {

@@ -7,6 +7,7 @@ use fabric::model::MachineRecord;
 use fabric::{NodeId, Refusal, VolumeId};
 use smartnode_agent::Agent;
 use smartnode_cluster::{Cluster, Progress, Requests};
+use smartnode_runtime::traits::{MachineLifecycle, MachineSessions};
 use smartnode_storage::volumes::Volumes;
 
 use crate::copy_lag::CopyTracker;
@@ -35,6 +36,8 @@ pub struct VolumeManager {
     pub(crate) cluster: Cluster,
     pub(crate) requests: Requests,
     pub(crate) agent: Arc<Agent>,
+    pub(crate) machines: Arc<dyn MachineLifecycle>,
+    pub(crate) sessions: Arc<dyn MachineSessions>,
     pub(crate) store: Arc<dyn Volumes>,
     pub(crate) replication: ReplicationState,
     pub(crate) sync_times: SyncTimes,
@@ -47,7 +50,13 @@ pub struct VolumeManager {
 }
 
 impl VolumeManager {
-    pub fn new(requests: Requests, agent: Arc<Agent>, store: Arc<dyn Volumes>) -> Arc<Self> {
+    pub fn new(
+        requests: Requests,
+        agent: Arc<Agent>,
+        machines: Arc<dyn MachineLifecycle>,
+        sessions: Arc<dyn MachineSessions>,
+        store: Arc<dyn Volumes>,
+    ) -> Arc<Self> {
         let (replication, (sync_times, shortages)) = (ReplicationState::default(), SyncTimes::load(requests.cluster()));
         for (volume, since_ms) in shortages {
             replication.update_copies(volume, |copies| copies.short_since_ms = Some(since_ms));
@@ -56,6 +65,8 @@ impl VolumeManager {
             cluster: requests.cluster().clone(),
             requests,
             agent,
+            machines,
+            sessions,
             store,
             replication,
             sync_times,

@@ -143,7 +143,7 @@ async fn run_hook(manager: &VolumeManager, machine: MachineId, command: &[String
         return Ok(());
     }
     let process = ExecSpec { argv: command.to_vec(), ..ExecSpec::default() };
-    let session = manager.agent.runtime().open_session(machine, &Request::Exec(process)).await;
+    let session = manager.sessions.open_session(machine, &Request::Exec(process)).await;
     let session = session.map_err(|error| HookError::Spawn(Refusal::from(error)))?;
     wait_for_exit(session.process, HOOK_TIMEOUT).await
 }
