@@ -28,7 +28,10 @@ pub(crate) fn parse(text: &str) -> Result<Node, SyntaxError> {
         allow_single_quoted_strings: false,
         ..ParseOptions::default()
     };
-    let parsed = parse_to_ast(text, &CollectOptions::default(), &options).map_err(|error| explain(text, &error))?;
+    // As in version 0.5, U+0085 is white space and U+FEFF is not. Offsets are preserved, so values are read from `text`.
+    let masked = text.replace('\u{85}', "  ").replace('\u{feff}', "???");
+    let parsed =
+        parse_to_ast(&masked, &CollectOptions::default(), &options).map_err(|error| explain(&masked, &error))?;
     to_node(text, &parsed.value.ok_or(SyntaxError { offset: text.len(), message: EXPECTED_VALUE })?, 0)
 }
 
@@ -62,6 +65,7 @@ fn explain(text: &str, error: &ParseError) -> SyntaxError {
     let (mut open, mut expected) = (Vec::new(), EXPECTED_VALUE);
     while let Ok(Some(token)) = scanner.scan() {
         let range = Range { start: scanner.token_start(), end: scanner.token_end() };
+        let is_partial = text[range.end..].starts_with(|c: char| c.is_ascii_alphanumeric() || "+-.".contains(c));
         match token {
             Token::CommentLine(_) | Token::CommentBlock(_) => continue,
             _ if range.end > valid_bytes => break,
@@ -69,6 +73,7 @@ fn explain(text: &str, error: &ParseError) -> SyntaxError {
             _ if expected == EXPECTED_VALUE && open.len() > DEPTH_MAX => {
                 return SyntaxError { offset: range.start, message: TOO_DEEP };
             }
+            Token::Number(_) | Token::Boolean(_) | Token::Null if is_partial => break,
             Token::String(_) | Token::Number(_) if scalar::<serde_json::Value>(text, range).is_err() => break,
             Token::OpenBrace | Token::OpenBracket => open.push(token.clone()),
             _ => {}

@@ -30,6 +30,12 @@ fn all_formats_give_the_same_manifest() {
 }
 
 #[test]
+fn next_line_character_is_white_space_only_outside_strings() {
+    let root = crate::jsonc::parse("\u{85}{\"\u{85}\":\u{85}[true\u{85}, \"\u{85}\u{feff}\"]}").unwrap();
+    assert_eq!(root.to_json(), json!({ "\u{85}": [true, "\u{85}\u{feff}"] }));
+}
+
+#[test]
 fn errors_name_the_file_and_line() {
     for (text, expected) in [
         ("{\n\"a\": 1\n\"b\": 2}", "3: expected ',' or '}'"),
@@ -41,6 +47,9 @@ fn errors_name_the_file_and_line() {
         ("{\"a\": {\n}\n", "3: expected ',' or '}'"),
         ("{\"a\"\n1}", "2: expected ':'"),
         ("{\"a\":\n0x1}", "2: expected a value"),
+        ("{\"a\":\n01}", "2: expected a value"),
+        ("{\"a\":\n1.5.2}", "2: expected a value"),
+        ("{}\n\u{feff}", "2: expected the end of the file"),
         ("{\"a\":\n'b'}", "2: expected a value"),
         ("{\"\\x41\": 1}", "1: invalid string"),
         ("{}\n{}", "2: expected the end of the file"),
