@@ -6,7 +6,9 @@ use futures_util::stream::BoxStream;
 use raft_store::command::{Command, SettingCommand};
 use smartnode_api_types::backend::{Read, RecoveryBackend, Result, Write};
 use smartnode_api_types::types::{BackUpCluster, BackupLineage, Recovery, UpdateBackupSchedule, VolumeBackups};
-use smartnode_volumes::{ScheduleSecrets, backup_lineages, build_backup_plan, load_cluster_backup_secrets};
+use smartnode_volumes::{
+    ScheduleSecrets, backup_lineages, build_backup_plan, check_backup_target, load_cluster_backup_secrets,
+};
 
 use crate::backup::{self, ClusterBackups};
 use crate::quorum_loss;
@@ -43,11 +45,12 @@ impl RecoveryBackend for ClusterBackups {
 
     async fn schedule_backups(&self, write: &Write, params: BackUpCluster) -> Result<Option<VolumeBackups>> {
         let BackUpCluster { place: target, every_ms, keep, images } = params;
-        let config = target.map(|target| ScheduleSecrets { target, images, ..ScheduleSecrets::default() });
+        let config = target.clone().map(|target| ScheduleSecrets { target, images, ..ScheduleSecrets::default() });
         let cluster = self.requests.cluster();
         let plan = config
             .map(|config| build_backup_plan(cluster, &cluster.id().to_string(), config, (every_ms, keep)))
             .transpose()?;
+        target.map_or(Ok(()), |target| check_backup_target(cluster, &target))?;
         self.save_plan(write, plan).await
     }
 
@@ -64,7 +67,11 @@ impl RecoveryBackend for ClusterBackups {
         cluster.ledger().linearizable().await?;
         let Some(current) = self.plan() else { return Ok(None) };
         let mut secrets = load_cluster_backup_secrets(cluster, &current)?;
+        let sets_target = update.place.is_some();
         let plan = secrets.update(cluster, &cluster.id().to_string(), &current, update)?;
+        if sets_target {
+            check_backup_target(cluster, &secrets.target)?;
+        }
         self.save_plan(write, Some(plan)).await
     }
 

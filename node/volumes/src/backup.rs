@@ -63,6 +63,8 @@ pub(crate) fn register(router: &mut RpcRouter, streams: &mut StreamRouter, start
     let handle = starting.clone();
     router.on(secrets::FETCH_SECRETS, move |peer, body| secrets::serve(handle.clone(), peer, body));
     let handle = starting.clone();
+    router.on(remote::CHECK_DIRECTORY, move |peer, body| remote::serve_check(handle.clone(), peer, body));
+    let handle = starting.clone();
     streams.on(remote::BACKUP, move |request| remote::serve(handle.clone(), request));
     let handle = starting.clone();
     streams.on(staging::STAGE_BACKUP, move |request| staging::serve(handle.clone(), request));
@@ -80,6 +82,11 @@ pub fn open_backup_target(target: &BackupTarget, clock: Arc<dyn Clock>) -> Resul
     let login = access_key.zip(secret_key);
     let login = login.map(|(access_key, secret_key)| S3Credentials { access_key, secret_key, session_token });
     Ok(StoreConfig { location: to, endpoint, region, login }.open(clock)?)
+}
+
+/// Fails if a backup on this node could not open the target. Contacts no server.
+pub fn check_backup_target(cluster: &Cluster, target: &BackupTarget) -> Result<(), Refusal> {
+    open_backup_target(target, cluster.seams().clock.clone()).map(drop).map_err(Refusal::from)
 }
 
 /// Awaits `work`, unless the client cancels the operation.

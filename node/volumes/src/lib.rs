@@ -66,7 +66,10 @@ mod volume_move;
 
 pub use backup::schedule::backup_lineages;
 pub use backup::secrets::{ScheduleSecrets, load_cluster_backup_secrets};
-pub use backup::{BACKUP_POLL_INTERVAL, build_backup_plan, next_backup_due_ms, open_backup_target, parse_write_key};
+pub use backup::{
+    BACKUP_POLL_INTERVAL, build_backup_plan, check_backup_target, next_backup_due_ms, open_backup_target,
+    parse_write_key,
+};
 pub use degraded::DegradedVolumes;
 pub use evacuation::Selection;
 pub use lookup::group_volumes;

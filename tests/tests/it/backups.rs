@@ -34,6 +34,8 @@ fn volume_is_restored_from_backup() {
         cluster.cli(1 - primary, &[&args[..], flags].concat())
     };
     back_up(&[]).expect(1, &["not found on this host; mount or create it first"]);
+    back_up(&["--every", "1d"]).expect_failure("not found on this host");
+    cluster.run(&format!("backup --to {target} --key {key} --every 1d")).expect_failure("not found on this host");
     std::fs::create_dir(&target).unwrap();
     let (written, _) =
         poll::until("the machine writes", || Some(line_count(&cluster, "db")).filter(|count| *count > 0));
@@ -59,6 +61,10 @@ fn volume_is_restored_from_backup() {
     };
     poll::until("the first scheduled backup completes", last_backup);
     assert_eq!(backups("list").ok().json()["items"].as_array().unwrap().len(), 1, "old backups are pruned");
+
+    // A stored schedule opens and accepts changes while its target is missing.
+    std::fs::rename(&target, cluster.path("unmounted")).unwrap();
+    cluster.run_ok("volume backup data --every 12h");
 }
 
 /// An S3 server for backups. It listens on the first host's address, which all hosts can reach.
@@ -104,6 +110,7 @@ fn pruning_a_bucket_keeps_remaining_backups_intact() {
     );
     let back_up =
         |flags: &[&str]| target.cli(&[&["volume", "backup", "data", "--to", &target.url][..], flags].concat());
+    back_up(&["--every", "1d", "--endpoint", "ftp://127.0.0.1"]).expect_failure("invalid endpoint");
     for _ in 0..4 {
         back_up(&[]).ok();
     }

@@ -70,7 +70,7 @@ impl VolumeManager {
     }
 
     /// The command that sets or removes a volume's backup schedule.
-    pub fn schedule_command(
+    pub(super) async fn schedule_command(
         &self,
         volume: &VolumeRecord,
         params: ScheduleBackups,
@@ -78,10 +78,13 @@ impl VolumeManager {
     ) -> Result<VolumeCommand> {
         let ScheduleBackups { place: target, every_ms, keep, before, after, group } = params;
         let hooks = backup::validated_hooks(&before, &after)?;
-        let config = target.map(|target| ScheduleSecrets { target, hooks, images: false });
+        let config = target.clone().map(|target| ScheduleSecrets { target, hooks, images: false });
         let plan = config
             .map(|config| backup::build_backup_plan(&self.cluster, &volume.id.to_string(), config, (every_ms, keep)))
             .transpose()?;
+        if let Some(target) = &target {
+            remote::check_target(self, volume, target).await?;
+        }
         Ok(plan_command(volume, plan, group, expected_revision))
     }
 
@@ -182,7 +185,11 @@ impl BackupBackend for VolumeManager {
         let current = volume.backup.as_deref().ok_or_else(|| no_schedule(name))?;
         let mut secrets = load_for_volume(&self.cluster, &volume).await?;
         let is_group = update.group.unwrap_or(volume.options.backup_group);
+        let sets_target = update.place.is_some();
         let plan = secrets.update(&self.cluster, &volume.id.to_string(), current, update)?;
+        if sets_target {
+            remote::check_target(self, &volume, &secrets.target).await?;
+        }
         let command = plan_command(&volume, Some(plan.clone()), is_group, write.if_revision.or(Some(volume.revision)));
         self.requests.write(write, Command::Volume(Box::new(command))).await?;
         match write.dry_run {

@@ -244,7 +244,7 @@ impl VolumeBackend for VolumeManager {
             }
             VolumeChange::Schedule(schedule) => {
                 let volume = volume.as_ref().ok_or_else(|| Failure::not_found("volume", name))?;
-                self.schedule_command(volume, schedule, revision)?
+                self.schedule_command(volume, schedule, revision).await?
             }
             VolumeChange::Restore { snapshot: from, group } => {
                 self.restore_command(write, tenant, name, from, group).await?

@@ -2,21 +2,24 @@
 
 use std::time::Duration;
 
+use fabric::limits::CALL_TIMEOUT;
 use fabric::model::VolumeRecord;
-use fabric::{ConnectionClass, Refusal, RpcKind, Stream, StreamRequest, VolumeId, records, wire};
+use fabric::{ConnectionClass, Peer, Refusal, RpcKind, Stream, StreamRequest, VolumeId, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_api_types::types::BackUpVolume;
+use smartnode_api_types::types::{BackUpVolume, BackupTarget};
 use smartnode_backup::targets::StoredBackup;
 use smartnode_cluster::{
     Progress, Starting, accept_or_refuse, decode_message, read_frame, require_started, require_voter,
 };
 use tokio::io::AsyncWriteExt;
 
-use super::create_on_request;
+use super::{check_backup_target, create_on_request};
 use crate::manager::VolumeManager;
 
 /// Requests a backup from a volume's primary and streams its progress.
 pub(crate) const BACKUP: RpcKind = 366;
+/// Checks a backup directory on a volume's primary. The body is a [`BackupRequestV1`] whose JSON is the path.
+pub(crate) const CHECK_DIRECTORY: RpcKind = 968;
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -48,6 +51,39 @@ fn to_result(created: Result<StoredBackup, Refusal>) -> Result<(), Refusal> {
             Err(Refusal { message, ..error })
         }
     }
+}
+
+/// Fails if a backup of the volume could not open the target. A directory is accepted unchecked if the volume has no
+/// primary, or that node is down or too old.
+pub(crate) async fn check_target(
+    manager: &VolumeManager,
+    volume: &VolumeRecord,
+    target: &BackupTarget,
+) -> Result<(), Refusal> {
+    let (cluster, primary) = (&manager.cluster, volume.primary.map(|primary| primary.node));
+    if !target.to.starts_with('/') || primary == Some(cluster.me()) {
+        return check_backup_target(cluster, target);
+    }
+    let Some(primary) = primary else { return Ok(()) };
+    let json = serde_json::to_vec(&target.to).map_err(|error| Refusal::internal(error.to_string()))?;
+    let body = wire::encode(&BackupRequestV1 { volume: volume.id, json });
+    match cluster.call(primary, CHECK_DIRECTORY, body, CALL_TIMEOUT).await {
+        Err(refusal) if refusal.code == "invalid" => Err(refusal),
+        _ => Ok(()),
+    }
+}
+
+/// Serves [`CHECK_DIRECTORY`].
+pub(crate) async fn serve_check(
+    starting: Starting<VolumeManager>,
+    peer: Peer,
+    body: Vec<u8>,
+) -> Result<Vec<u8>, Refusal> {
+    require_voter(peer)?;
+    let BackupRequestV1 { json, .. } = decode_message(&body)?;
+    let to = serde_json::from_slice(&json).map_err(|error| Refusal::new("garbled", error.to_string()))?;
+    check_backup_target(&require_started(&starting)?.cluster, &BackupTarget { to, ..BackupTarget::default() })?;
+    Ok(Vec::new())
 }
 
 /// Backs up a volume through its primary.
