@@ -107,6 +107,22 @@ fn a_site_reaches_only_granted_tenants_with_the_same_path() {
 
 #[test]
 #[ignore = "needs root and namespaces"]
+fn refused_mutual_link_leaves_the_invitation_unused() {
+    let sites = TwoSites::start(Cluster::with_hosts(2, "sitemu"));
+    sites.run_ok("tenant create prod --parent default");
+    sites.run(AMS, "tenant create prod").ok();
+    let link = |invite: &str| {
+        let token = sites.run(AMS, &format!("site invite {invite}")).ok().stdout;
+        sites.run(FRA, &format!("site link ams --token {} --mutual", token.trim()))
+    };
+    link("paris --tenant prod").expect(4, &["different parents"]);
+    sites.wait_field(AMS, "/v1/sites/paris", "/state", "invited");
+    link("fra --tenant default").ok();
+    sites.wait_link("connected");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
 fn deployments_and_moves_leave_the_other_sites_resources_alone() {
     let sites = TwoSites::linked(2, "siteor");
     pack_image(&sites);

@@ -23,7 +23,7 @@ use crate::access::{calling_site, grant_view, may_use, parse_grant};
 use crate::handle::Sites;
 use crate::links::claims::link_in_use;
 use crate::links::dial::first_to_connect;
-use crate::links::handshake::{ADDRESSES_MAX, LINK_REVOKED, usable_addresses};
+use crate::links::handshake::{ADDRESSES_MAX, LINK_REVOKED, usable_addresses, withdraw};
 use crate::links::secrets::LinkSecrets;
 use crate::pipe::{self, within};
 use crate::protocol::{Description, LinkStatus, Redeem};
@@ -165,11 +165,13 @@ impl Sites {
     }
 
     /// Uses a token at the site that issued it. Returns that site's description and the address that responded.
+    /// The token stays unused if `mutual` could not create the tenants of that site's grant.
     async fn redeem_token(
         &self,
         token: &SiteToken,
         addresses: &[SocketAddr],
         request: Redeem,
+        mutual: Option<&Write>,
     ) -> Result<(Description, SocketAddr)> {
         let greeted =
             first_to_connect(addresses, |address| self.dial_and_greet(address, (token.link, &token.secret), None, 0))
@@ -183,7 +185,15 @@ impl Sites {
             _ => failure,
         })?;
         pipe::send(&mut pipe, &request).await?;
-        let description = within(WRITE_TIMEOUT, "the other site", pipe::receive_result(&mut pipe)).await;
+        let description: Result<Description> =
+            within(WRITE_TIMEOUT, "the other site", pipe::receive_result(&mut pipe)).await;
+        if let (Ok(peer), Some(write)) = (&description, mutual)
+            && let Err(failure) = self.create_tenants(&Write { dry_run: true, ..write.clone() }, peer).await
+        {
+            let _ = withdraw(&connection).await;
+            connection.close("done");
+            return Err(failure);
+        }
         connection.close("done");
         Ok((description?, connection.remote_address()))
     }
@@ -232,20 +242,22 @@ impl Sites {
                 .ok_or_else(|| Failure::not_found("site", name));
         }
         let redeem = Redeem { key: Digest(key), name: name.clone(), description: self.describe(&link.grant) };
-        let (peer, address) = self.redeem_token(&token, &link.addresses, redeem).await?;
+        let (peer, address) =
+            self.redeem_token(&token, &link.addresses, redeem, request.mutual.then_some(write)).await?;
         link.reported_addresses = usable_addresses(&link, &peer.addresses, address);
         (link.cluster, link.peer_grant) = (Some(peer.cluster), parse_grant(&peer.grant)?);
         if request.mutual {
             link.grant = link.peer_grant.clone();
-            self.create_tenants(write, &link.grant.tenants, &peer.tenant_paths).await?;
+            self.create_tenants(write, &peer).await?;
         }
         self.put_link(&Write { idempotency: None, ..write.clone() }, name, link, revision).await?;
         self.reset_claims(name.as_str()).await?;
         self.connected_view(&write.caller, name).await
     }
 
-    /// Creates the missing tenants of a mutual grant. `paths` has their paths at the other site.
-    async fn create_tenants(&self, write: &Write, tenants: &[Name], paths: &[Vec<Name>]) -> Result<()> {
+    /// Creates the missing tenants of a mutual grant.
+    async fn create_tenants(&self, write: &Write, peer: &Description) -> Result<()> {
+        let (tenants, paths) = (parse_grant(&peer.grant)?.tenants, &peer.tenant_paths);
         let path_of = |name: &Name| paths.iter().find(|path| path.last() == Some(name)).cloned().unwrap_or_default();
         let mut tenants: Vec<(Name, Vec<Name>)> = tenants.iter().map(|name| (name.clone(), path_of(name))).collect();
         tenants.sort_by_key(|(_, path)| path.len());

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use fabric::limits::{HANDSHAKE_TIMEOUT, WRITE_TIMEOUT};
 use fabric::{Digest, SiteConnection, TokenId, codes};
-use raft_store::command::{SiteAction, SiteGrant, SiteLink};
+use raft_store::command::{PolicyKey, SiteAction, SiteGrant, SiteLink};
 use raft_store::policies::sites::link_key;
 use raft_store::state::State;
 use smartnode_api_types::backend::Result;
@@ -26,11 +26,17 @@ pub(crate) const LINK_REVOKED: &str = "link-revoked";
 pub(crate) const LINK_VERSION: &str = "link-version";
 pub(crate) const ADDRESSES_MAX: usize = 8;
 const HELLO_BYTES_MAX: usize = 1_024;
-/// How long a refused connection stays open, so that the peer receives the reason.
+/// How long a refused connection stays open, so that the peer receives the reason. Also the time to [`withdraw`].
 const REFUSAL_LINGER: Duration = Duration::from_secs(1);
 /// The other lanes close with the control lane, so only that one has to notice a dead peer quickly.
 const CONTROL_KEEPALIVE: Duration = Duration::from_secs(2);
 const OTHER_KEEPALIVE: Duration = Duration::from_secs(60);
+
+/// The write that restores a link to its state before a redemption, unless it has changed since.
+struct Undo {
+    key: PolicyKey,
+    action: SiteAction,
+}
 
 /// The newest version that both ends support.
 fn common_version((min, max): (u32, u32)) -> Result<u32> {
@@ -64,11 +70,30 @@ pub async fn accept_connection(starting: Starting<Sites>, connection: SiteConnec
     let mut pipe = Pipe::from(stream);
     let greeted = within(HANDSHAKE_TIMEOUT + WRITE_TIMEOUT, "the handshake", sites.greet(&connection, &mut pipe)).await;
     let is_link = matches!(greeted, Ok(None));
-    pipe::finish(pipe, greeted).await;
+    let mut undo = None;
+    let response = greeted.map(Option::unzip).map(|(description, write)| {
+        undo = write;
+        description
+    });
+    pipe::finish(pipe, response).await;
     if !is_link {
-        let _ = timeout(REFUSAL_LINGER, connection.accept_stream()).await;
+        let withdrawal = timeout(REFUSAL_LINGER, connection.accept_stream()).await;
+        if let (Ok(Ok(_)), Some(Undo { key, action })) = (withdrawal, undo)
+            && let Err(failure) = sites.submit(&key, action).await
+        {
+            tracing::warn!(site = %key.name, reason = %failure.refusal, "failed to undo a withdrawn site link");
+        }
         connection.close("done");
     }
+}
+
+/// Withdraws the redemption that `connection` has just made, by opening a second stream. The other site restores its
+/// invitation and then closes the connection. Version 0.5 only closes it.
+pub(crate) async fn withdraw(connection: &SiteConnection) -> Result<()> {
+    let mut pipe = Pipe::from(connection.open_stream().await.map_err(pipe::lost)?);
+    pipe::send(&mut pipe, &()).await?;
+    let _ = timeout(WRITE_TIMEOUT, connection.accept_stream()).await;
+    Ok(())
 }
 
 impl Sites {
@@ -117,7 +142,11 @@ impl Sites {
     }
 
     /// Returns this site's description if the connection redeemed a token.
-    async fn greet(self: &Arc<Self>, connection: &SiteConnection, pipe: &mut Pipe) -> Result<Option<Description>> {
+    async fn greet(
+        self: &Arc<Self>,
+        connection: &SiteConnection,
+        pipe: &mut Pipe,
+    ) -> Result<Option<(Description, Undo)>> {
         let hello: Hello =
             pipe::decode(&within(HANDSHAKE_TIMEOUT, "a greeting", pipe::receive_bytes(pipe, HELLO_BYTES_MAX)).await?)?;
         let (version, binding) = (common_version(hello.versions)?, connection.binding().map_err(pipe::lost)?);
@@ -161,7 +190,13 @@ impl Sites {
     }
 
     /// Repeating a redemption with the same key succeeds, since its response may have been lost.
-    async fn redeem(&self, site: &str, token: &[u8; 32], request: Redeem, observed: SocketAddr) -> Result<Description> {
+    async fn redeem(
+        &self,
+        site: &str,
+        token: &[u8; 32],
+        request: Redeem,
+        observed: SocketAddr,
+    ) -> Result<(Description, Undo)> {
         self.cluster.ledger().linearizable().await?;
         let (entropy, now_ms) = (&*self.cluster.seams().entropy, self.cluster.ledger().now_ms());
         let (mut link, revision, secrets, sealed) = self.read(|state| {
@@ -185,14 +220,15 @@ impl Sites {
             }
             Some(_) => {}
         }
+        let (key, previous) = (link_key(site), link.clone());
         link.reported_addresses = usable_addresses(&link, &description.addresses, observed);
         (link.own_name, link.cluster, link.peer_grant) =
             (name.clone(), Some(description.cluster), parse_grant(&description.grant)?);
         (link.sealed, link.invite_expires_ms) = (sealed, None);
         let own = self.describe(&link.grant);
-        self.submit(&link_key(site), SiteAction::set_link(Some(link), revision)).await?;
+        let revision = self.submit(&key, SiteAction::set_link(Some(link), revision)).await?;
         self.reset_claims(site).await?;
-        Ok(own)
+        Ok((own, Undo { key, action: SiteAction::set_link(Some(previous), revision) }))
     }
 
     /// Stores the peer's grant and addresses, if they have changed.
