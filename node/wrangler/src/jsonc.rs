@@ -28,7 +28,7 @@ pub(crate) fn parse(text: &str) -> Result<Node, SyntaxError> {
         allow_single_quoted_strings: false,
         ..ParseOptions::default()
     };
-    // As in version 0.5, U+0085 is white space and U+FEFF is not. Offsets are preserved, so values are read from `text`.
+    // As in version 0.5, U+0085 is white space and U+FEFF is not. Offsets stay valid, and values come from `text`.
     let masked = text.replace('\u{85}', "  ").replace('\u{feff}', "???");
     let parsed =
         parse_to_ast(&masked, &CollectOptions::default(), &options).map_err(|error| explain(&masked, &error))?;
