@@ -36,6 +36,7 @@ use fabric::{BoxFuture, RpcRouter, StreamRouter};
 use smartnode_cluster::{STATUS_RPC, Starting};
 
 pub use self::agent::{Agent, AgentParts};
+pub use self::api::disks::routes;
 pub use self::api::guest_image::check_new_image;
 pub use self::api::machines::add_metrics;
 pub use self::api::orphans::Orphan;

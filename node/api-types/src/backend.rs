@@ -1,5 +1,5 @@
-//! Backend traits: the interface between the admin API server and the node. API handlers depend only on these traits,
-//! so their tests need no cluster and the node needs no HTTP.
+//! Backend traits: what the admin API server needs from the node, for its gate and for the handlers that it binds
+//! itself. Tests replace them with a fake node. Other operations need no trait, since their package has the handler.
 //!
 //! Values are domain types (`fabric::model`) or plain views of them; JSON types are in `types`. The server validates
 //! names and the caller's rights in the path's tenant before calling a method. Checks that depend on ledger state are
@@ -7,15 +7,11 @@
 //! `WRITE_TIMEOUT`.
 
 mod access;
-mod ca;
 mod deployments;
 mod history;
 mod images;
 mod local_api;
-mod logins;
 mod networks;
-mod node_admin;
-mod reports;
 mod retained;
 mod secrets;
 mod settings;
@@ -32,21 +28,16 @@ use futures_util::stream::BoxStream;
 use smartnode_kv::request::{KvRequestV1, KvResponseV1};
 
 use super::types::{
-    AcmeDnsZone, BackUpCluster, BackUpVolume, BackupLineage, Certificate, CreateVolume, Disk, Domain, LeaveCluster,
-    MachineChange, MoveMachine, PutCertificate, Recovery, RestoreBackup, ServiceView, UpdateBackupSchedule, Volume,
-    VolumeBackup, VolumeBackups, VolumeChange,
+    Certificate, DeniedRequest, Disk, Domain, LeaveCluster, MachineChange, MoveMachine, PutCertificate, Recovery,
+    ServiceView, Volume, VolumeBackups, VolumeChange,
 };
 
 pub use access::*;
-pub use ca::*;
 pub use deployments::*;
 pub use history::*;
 pub use images::*;
 pub use local_api::*;
-pub use logins::*;
 pub use networks::*;
-pub use node_admin::*;
-pub use reports::*;
 pub use retained::*;
 pub use secrets::*;
 pub use settings::*;
@@ -171,8 +162,6 @@ pub trait DiskBackend: Send + Sync {
     /// Restores a disk to its machine or to another machine of the same tenant.
     async fn restore_disk(&self, write: &Write, id: &str, to: Option<&Name>) -> Result<OperationView>;
     async fn delete_disk(&self, write: &Write, id: &str) -> Result<()>;
-    /// Lets a machine that is waiting for its disk start without it.
-    async fn abandon_disk(&self, write: &Write, tenant: &Name, name: &Name) -> Result<MachineView>;
 }
 
 /// Domains and certificates.
@@ -193,9 +182,6 @@ pub trait IngressBackend: Send + Sync {
     async fn delete_certificate(&self, write: &Write, tenant: &Name, domain: &str) -> Result<()>;
     /// The certificate that serves a domain, or is pending for it.
     async fn certificate(&self, read: &Read, tenant: &Name, domain: &str) -> Result<Certificate>;
-    async fn acme_dns(&self, read: &Read) -> Result<AcmeDnsZone>;
-    async fn set_acme_dns(&self, write: &Write, zone: AcmeDnsZone) -> Result<AcmeDnsZone>;
-    async fn delete_acme_dns(&self, write: &Write) -> Result<()>;
 }
 
 #[async_trait]
@@ -205,36 +191,6 @@ pub trait VolumeBackend: Send + Sync {
     async fn volume(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<Volume>>;
     /// Creates, changes or deletes a volume. Returns its new state, or its last state before deletion.
     async fn change_volume(&self, write: &Write, tenant: &Name, name: &Name, change: VolumeChange) -> Result<Volume>;
-}
-
-/// Volume backups.
-#[async_trait]
-pub trait BackupBackend: Send + Sync {
-    /// Backs a volume up, on the node that has it.
-    async fn back_up_volume(
-        &self,
-        write: &Write,
-        tenant: &Name,
-        name: &Name,
-        params: BackUpVolume,
-    ) -> Result<OperationView>;
-    /// Lists the backups in the target of a volume's schedule.
-    async fn list_backups(&self, read: &Read, volume: (&Name, &Name), query: &Query) -> Result<Page<VolumeBackup>>;
-    /// Backs a volume up with the settings of its schedule.
-    async fn create_backup(&self, write: &Write, volume: (&Name, &Name)) -> Result<OperationView>;
-    /// Changes some settings of a volume's schedule.
-    async fn update_schedule(&self, write: &Write, of: (&Name, &Name), update: UpdateBackupSchedule) -> Result<Volume>;
-    /// Restores a backup from the target of a volume's schedule.
-    async fn restore_backup(&self, write: &Write, of: (&Name, &Name), params: RestoreBackup) -> Result<OperationView>;
-    /// Creates a volume from backup data that the client uploads.
-    async fn import_volume(
-        &self,
-        write: &Write,
-        tenant: &Name,
-        name: &Name,
-        new: CreateVolume,
-        content: Archive,
-    ) -> Result<Volume>;
 }
 
 /// Authentication, and the lookups needed to authorize requests and redact responses.
@@ -346,6 +302,12 @@ pub trait EventBackend: Send + Sync {
     ) -> Result<BoxStream<'static, Result<EventView>>>;
 }
 
+/// The audit of denied requests.
+pub trait DenialBackend: Send + Sync {
+    /// Records one request, adding the time. Does no IO.
+    fn record_denial(&self, request: DeniedRequest);
+}
+
 /// Cluster backups and quorum recovery.
 #[async_trait]
 pub trait RecoveryBackend: Send + Sync {
@@ -353,17 +315,8 @@ pub trait RecoveryBackend: Send + Sync {
     async fn recover(&self, write: &Write, dead: &[String]) -> Result<Recovery>;
     /// Streams a cluster backup as frames. With `images`, includes the content of all images.
     async fn backup(&self, images: bool) -> Result<BoxStream<'static, Vec<u8>>>;
-    /// Sets or removes the cluster backup schedule and returns the resulting one.
-    async fn schedule_backups(&self, write: &Write, params: BackUpCluster) -> Result<Option<VolumeBackups>>;
     /// The schedule of the cluster's own backups.
-    async fn backup_schedule(&self) -> Result<Option<VolumeBackups>>;
-    /// Changes some settings of the schedule. `None` if there is no schedule.
-    async fn update_backup_schedule(
-        &self,
-        write: &Write,
-        update: UpdateBackupSchedule,
-    ) -> Result<Option<VolumeBackups>>;
-    async fn backup_lineage(&self, read: &Read) -> Result<BackupLineage>;
+    async fn backup_schedule(&self) -> Result<VolumeBackups>;
 }
 
 #[async_trait]

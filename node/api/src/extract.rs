@@ -85,16 +85,16 @@ impl RawParams {
 }
 
 /// The query of a request for the operation `O`. Only parameters that `O` declares can be read.
-pub(crate) struct Params<O>(RawParams, PhantomData<fn() -> O>);
+pub struct Params<O>(RawParams, PhantomData<fn() -> O>);
 
 impl<O> Params<O> {
     /// Parses the value of `key`. `rule` describes the valid values for the error message.
-    pub(crate) fn get<T: FromStr>(&self, key: impl DeclaredBy<O>, rule: &str) -> Result<Option<T>, Failure> {
+    pub fn get<T: FromStr>(&self, key: impl DeclaredBy<O>, rule: &str) -> Result<Option<T>, Failure> {
         self.0.get(key.name(), rule)
     }
 
     /// Parses a boolean, or returns `default` if absent.
-    pub(crate) fn flag<P>(&self, key: Key<P, bool>, default: bool) -> Result<bool, Failure>
+    pub fn flag<P>(&self, key: Key<P, bool>, default: bool) -> Result<bool, Failure>
     where
         O: Accepts<P>,
     {
@@ -102,7 +102,7 @@ impl<O> Params<O> {
     }
 
     /// How long an operation waits for each service.
-    pub(crate) fn deploy_timeout(&self) -> Result<Duration, Failure>
+    pub fn deploy_timeout(&self) -> Result<Duration, Failure>
     where
         O: Accepts<ops::DeployOptions>,
     {
@@ -121,7 +121,7 @@ impl<O> Params<O> {
 }
 
 /// A query parameter of the operation `O`.
-pub(crate) trait DeclaredBy<O> {
+pub trait DeclaredBy<O> {
     fn name(&self) -> &'static str;
 }
 
@@ -245,7 +245,7 @@ fn parse_label_filter(text: &str) -> (String, Option<String>) {
     }
 }
 
-pub(crate) struct PathParams<T>(pub T);
+pub struct PathParams<T>(pub T);
 
 impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for PathParams<T> {
     type Rejection = ApiError;
@@ -258,28 +258,31 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for PathPar
 }
 
 /// The JSON body; an empty one counts as `{}`.
-pub(crate) struct JsonBody<T>(pub T);
+pub struct JsonBody<T>(pub T);
 
 impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for JsonBody<T> {
     type Rejection = ApiError;
     async fn from_request(request: Request<Body>, _: &S) -> ApiResult<Self> {
-        Ok(parse_body(&read_body(request, API_BODY_BYTES_MAX).await?, API_JSON_ALLOWANCE_BYTES).map(JsonBody)?)
+        let body = read_body(request.into_body(), API_BODY_BYTES_MAX).await?;
+        Ok(parse_body(&body, API_JSON_ALLOWANCE_BYTES).map(JsonBody)?)
     }
 }
 
 /// Like [`JsonBody`], with higher limits for bodies that contain files.
-pub(crate) struct BulkBody<T>(pub T);
+pub struct BulkBody<T>(pub T);
 
 impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for BulkBody<T> {
     type Rejection = ApiError;
     async fn from_request(request: Request<Body>, _: &S) -> ApiResult<Self> {
-        Ok(parse_body(&read_body(request, API_BULK_BYTES_MAX).await?, API_BULK_JSON_ALLOWANCE_BYTES).map(BulkBody)?)
+        let body = read_body(request.into_body(), API_BULK_BYTES_MAX).await?;
+        Ok(parse_body(&body, API_BULK_JSON_ALLOWANCE_BYTES).map(BulkBody)?)
     }
 }
 
-async fn read_body(request: Request<Body>, bytes_max: usize) -> Result<Bytes, Failure> {
+/// Reads a whole body, or fails with `too-large`.
+pub async fn read_body(body: Body, bytes_max: usize) -> Result<Bytes, Failure> {
     // The admin port has already buffered the body and enforced its limits.
-    axum::body::to_bytes(request.into_body(), bytes_max).await.map_err(|_| too_large(bytes_max))
+    axum::body::to_bytes(body, bytes_max).await.map_err(|_| too_large(bytes_max))
 }
 
 /// Parses a JSON body, unless that would take too much memory. See [`json::check_memory`].

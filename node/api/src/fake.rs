@@ -2,15 +2,10 @@
 #![allow(missing_docs, reason = "test support")]
 
 pub mod access;
-mod ca;
 mod cluster;
-mod connectivity;
-mod deployments;
 mod history;
 pub mod images;
-mod node_admin;
 mod operations;
-mod reports;
 mod retained;
 mod secrets;
 mod services;
@@ -40,10 +35,10 @@ use crate::client::{Address, Client};
 use crate::failure::Failure;
 use crate::frames::ExecFrame;
 use crate::port::{AdminPort, PortConfig};
+use crate::route::Route;
 use crate::types::{
-    AcmeDnsZone, BackUpCluster, BackUpVolume, BackupLineage, Certificate, CreateVolume, Disk, Domain, DomainMachine,
-    LeaveCluster, MachineChange, MachineMove, MoveMachine, PutCertificate, Recovery, RestoreBackup, Secret,
-    UpdateBackupSchedule, Volume, VolumeBackup, VolumeBackups, VolumeChange,
+    Certificate, DeniedRequest, Disk, Domain, DomainMachine, LeaveCluster, MachineChange, MachineMove, MoveMachine,
+    PutCertificate, Recovery, Secret, Volume, VolumeBackups, VolumeChange,
 };
 
 pub const OPERATOR_TOKEN: &str = "operator-token";
@@ -108,26 +103,18 @@ impl Fake {
     pub fn backends(self: &Arc<Self>) -> Arc<Backends> {
         Arc::new(Backends {
             access: self.clone(),
-            audit: self.clone(),
             auth: self.clone(),
-            backup: self.clone(),
-            ca: self.clone(),
             cluster: self.clone(),
-            connectivity: self.clone(),
             denial: self.clone(),
-            deployment: self.clone(),
             disk: self.clone(),
             event: self.clone(),
             history: self.clone(),
             image: self.clone(),
             ingress: self.clone(),
             kv: self.clone(),
-            log: self.clone(),
-            login: self.clone(),
             machine: self.clone(),
             migration: self.clone(),
             network: self.clone(),
-            node_admin: self.clone(),
             operation: self.clone(),
             recovery: self.clone(),
             retained: self.clone(),
@@ -135,13 +122,12 @@ impl Fake {
             site: self.clone(),
             service: self.clone(),
             setting: self.clone(),
-            sink: self.clone(),
             status: self.clone(),
             stream: self.clone(),
             tenant: self.clone(),
             tenant_policy: self.clone(),
-            usage: self.clone(),
             volume: self.clone(),
+            routes: Vec::new(),
             budgets: netvirt::budget::Budgets::for_api(),
             changes: self.changes.subscribe(),
         })
@@ -497,9 +483,6 @@ impl DiskBackend for Fake {
     async fn delete_disk(&self, _: &Write, id: &str) -> Result<()> {
         if id == "0a1b2c3d4e" { Ok(()) } else { Err(Failure::not_found("disk", id)) }
     }
-    async fn abandon_disk(&self, write: &Write, _: &Name, machine: &Name) -> Result<MachineView> {
-        self.write_machine(write, machine, |_| {})
-    }
 }
 
 #[async_trait]
@@ -536,15 +519,6 @@ impl IngressBackend for Fake {
     async fn certificate(&self, _: &Read, _: &Name, domain: &str) -> Result<Certificate> {
         let found = self.state.lock().unwrap().certificates.get(domain).cloned();
         found.ok_or_else(|| Failure::not_found("certificate", domain))
-    }
-    async fn acme_dns(&self, _: &Read) -> Result<AcmeDnsZone> {
-        Ok(AcmeDnsZone { zone: "acme.example.org".into(), nameserver: None, port: Some(53), records: vec![] })
-    }
-    async fn set_acme_dns(&self, _: &Write, zone: AcmeDnsZone) -> Result<AcmeDnsZone> {
-        Ok(zone)
-    }
-    async fn delete_acme_dns(&self, _: &Write) -> Result<()> {
-        Ok(())
     }
 }
 
@@ -633,33 +607,8 @@ impl EventBackend for Fake {
     }
 }
 
-#[async_trait]
-impl BackupBackend for Fake {
-    async fn back_up_volume(&self, _: &Write, _: &Name, volume: &Name, _: BackUpVolume) -> Result<OperationView> {
-        Ok(Self::operation_view("backup", volume.as_str()))
-    }
-    async fn update_schedule(&self, _: &Write, of: (&Name, &Name), _: UpdateBackupSchedule) -> Result<Volume> {
-        Err(Failure::not_found("volume", of.1))
-    }
-    async fn list_backups(&self, _: &Read, volume: (&Name, &Name), _: &Query) -> Result<Page<VolumeBackup>> {
-        Err(Failure::not_found("volume", volume.1))
-    }
-    async fn create_backup(&self, _: &Write, volume: (&Name, &Name)) -> Result<OperationView> {
-        Ok(Self::operation_view("backup", volume.1.as_str()))
-    }
-    async fn restore_backup(&self, _: &Write, volume: (&Name, &Name), _: RestoreBackup) -> Result<OperationView> {
-        Ok(Self::operation_view("restore-backup", volume.1.as_str()))
-    }
-    async fn import_volume(
-        &self,
-        _: &Write,
-        tenant: &Name,
-        volume: &Name,
-        new: CreateVolume,
-        _: Archive,
-    ) -> Result<Volume> {
-        Ok(Volume { size_bytes: new.size_bytes, ..sample_volume(tenant, volume) })
-    }
+impl DenialBackend for Fake {
+    fn record_denial(&self, _: DeniedRequest) {}
 }
 
 /// A fake node behind a running admin port.
@@ -671,6 +620,11 @@ pub struct TestServer {
 
 impl TestServer {
     pub async fn new() -> TestServer {
+        Self::with_routes(Vec::new()).await
+    }
+
+    /// Also serves the routes of other packages.
+    pub async fn with_routes(routes: Vec<Route>) -> TestServer {
         let directory = tempfile::tempdir().unwrap();
         let fake = Arc::new(Fake::default());
         let config = PortConfig {
@@ -680,7 +634,8 @@ impl TestServer {
             page_handler: Some(|path, _| (path == "/page").then(|| axum::response::Response::new("a page".into()))),
             ..PortConfig::default()
         };
-        let port = AdminPort::start(config, fake.backends()).await.unwrap();
+        let backends = Backends { routes, ..Arc::unwrap_or_clone(fake.backends()) };
+        let port = AdminPort::start(config, Arc::new(backends)).await.unwrap();
         TestServer { fake, port, directory }
     }
 

@@ -1,8 +1,9 @@
 //! The admin API server: HTTP and JSON under `/v1`, on a Unix socket and a TCP port.
 //!
-//! A request passes through `port` (connections), `gate` (authentication, limits and redaction), `router` and a
-//! function in `handlers`, which checks `rights` and calls one of the [`Backends`]. This crate never accesses the
-//! ledger, gossip or machines directly, and makes no cluster decisions, so its tests need no cluster.
+//! A request passes through `port` (connections), `gate` (authentication, limits and redaction) and `router` to its
+//! handler. A handler is a method in the package that owns the subject (see [`handler`]), or a function in `handlers`
+//! that calls one of the [`Backends`], which tests replace with a fake node. This crate never accesses the ledger,
+//! gossip or machines directly, and makes no cluster decisions, so its tests need no cluster.
 //!
 //! The TLS certificate identifies the node, not its address. Clients reject workers and accept any voter. Sending a
 //! token to any voter is safe, because voters already have full access to the cluster.
@@ -15,6 +16,7 @@ mod extract;
 #[cfg(any(test, feature = "fake"))]
 pub mod fake;
 mod gate;
+pub mod handler;
 mod handlers;
 mod local_api;
 mod metrics;
@@ -42,3 +44,4 @@ pub use backends::Backends;
 pub use gate::PageHandler;
 pub use local_api::LocalServer;
 pub use port::{AdminPort, PortConfig, PortError};
+pub use router::server_routes;

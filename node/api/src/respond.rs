@@ -29,7 +29,7 @@ pub(crate) fn render_for<F: Future>(caller: Option<&Caller>, handler: F) -> Task
 }
 
 /// A JSON response. `axum::Json` is slower, because it starts with a small buffer and writes through `BufMut`.
-pub(crate) struct Json<T>(pub T);
+pub struct Json<T>(pub T);
 
 impl<T: Serialize> IntoResponse for Json<T> {
     fn into_response(self) -> Response {
@@ -84,19 +84,19 @@ impl IntoResponse for ApiError {
 }
 
 /// JSON with the revision of its object as ETag.
-pub(crate) struct WithEtag<T> {
+pub struct WithEtag<T> {
     pub status: StatusCode,
     pub revision: u64,
     pub body: T,
 }
 
 impl<T> WithEtag<T> {
-    pub(crate) fn ok(revision: u64, body: T) -> Self {
+    pub fn ok(revision: u64, body: T) -> Self {
         WithEtag { status: StatusCode::OK, revision, body }
     }
 
     /// 201, or 200 when it was a dry run.
-    pub(crate) fn created(dry_run: bool, revision: u64, body: T) -> Self {
+    pub fn created(dry_run: bool, revision: u64, body: T) -> Self {
         WithEtag { status: if dry_run { StatusCode::OK } else { StatusCode::CREATED }, revision, body }
     }
 }
@@ -108,7 +108,7 @@ impl<T: Serialize> IntoResponse for WithEtag<T> {
 }
 
 /// A response, or 204 if there is none.
-pub(crate) struct OrNoContent<R>(pub Option<R>);
+pub struct OrNoContent<R>(pub Option<R>);
 
 impl<R: IntoResponse> IntoResponse for OrNoContent<R> {
     fn into_response(self) -> Response {
@@ -117,7 +117,7 @@ impl<R: IntoResponse> IntoResponse for OrNoContent<R> {
 }
 
 /// A 202 response with the operation and its URL in `Location`.
-pub(crate) struct Accepted(pub Operation);
+pub struct Accepted(pub Operation);
 
 impl IntoResponse for Accepted {
     fn into_response(self) -> Response {
@@ -131,7 +131,7 @@ impl IntoResponse for Accepted {
 }
 
 /// The plan of a dry run, or the operation that applies it.
-pub(crate) struct DeployResponse(pub DeployOutcome);
+pub struct DeployResponse(pub DeployOutcome);
 
 impl IntoResponse for DeployResponse {
     fn into_response(self) -> Response {

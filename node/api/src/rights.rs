@@ -37,7 +37,7 @@ const SERVICE_SCOPED_FIELDS: [&str; 18] = [
     "workdir",
 ];
 
-pub(crate) fn require_operator(caller: &Caller) -> Result<(), Failure> {
+pub fn require_operator(caller: &Caller) -> Result<(), Failure> {
     match caller.rights {
         Rights::Operator => Ok(()),
         _ => Err(Failure::denied(format!("{} is not an operator", caller.subject)).hint(OPERATOR_HINT)),
@@ -60,7 +60,7 @@ pub(crate) fn check_privileges(
 }
 
 /// Rejects a tenant's request if it specifies a node, since tenants must not learn which nodes exist.
-pub(crate) fn check_node_choice(caller: &Caller, specifies_node: bool) -> Result<(), Failure> {
+pub fn check_node_choice(caller: &Caller, specifies_node: bool) -> Result<(), Failure> {
     if !specifies_node || !matches!(caller.rights, Rights::Tenant(_)) {
         return Ok(());
     }
@@ -69,7 +69,7 @@ pub(crate) fn check_node_choice(caller: &Caller, specifies_node: bool) -> Result
 }
 
 /// Allows operators and root on any node.
-pub(crate) fn check_cluster_read(caller: &Caller) -> Result<(), Failure> {
+pub fn check_cluster_read(caller: &Caller) -> Result<(), Failure> {
     match caller.rights {
         Rights::Operator | Rights::Node(_) => Ok(()),
         Rights::Tenant(_) => {
@@ -95,7 +95,7 @@ pub(crate) async fn check_node_write(cluster: &dyn ClusterBackend, caller: &Call
 }
 
 /// Allows operators and tokens of any tenant, but not root on a worker.
-pub(crate) fn require_operator_or_tenant(caller: &Caller) -> Result<(), Failure> {
+pub fn require_operator_or_tenant(caller: &Caller) -> Result<(), Failure> {
     if matches!(caller.rights, Rights::Tenant(_)) { Ok(()) } else { require_operator(caller) }
 }
 

@@ -1,26 +1,24 @@
-//! Binds handlers to declared operations. [`bind`] compiles only if the handler's path, query, request and response
-//! types are those of the declaration.
+//! Binds handlers to declared operations. [`bind`] and [`bind_method`] compile only if the handler's path, query,
+//! request and response types are those of the declaration.
+
+use std::sync::{Arc, Weak};
 
 use axum::body::{Body, Bytes};
-use axum::extract::{Extension, Request};
+use axum::extract::{Extension, FromRequest, FromRequestParts, Request};
 use axum::handler::Handler;
 use axum::http::{HeaderMap, Method, StatusCode};
-use axum::response::{Response, Sse};
-use axum::routing::{MethodRouter, on};
+use axum::response::{IntoResponse, Response, Sse};
+use axum::routing::{MethodFilter, MethodRouter, on};
 
 use crate::backend::{Query, Read, Write};
+pub use crate::backends::Route;
 use crate::extract::{BulkBody, JsonBody, Params, PathParams};
+use crate::failure::Failure;
 use crate::ops::content::{self, Binary, Download, Empty, Events, JsonContent, Lines, OpenMetrics, Text, Upgrade};
 use crate::ops::{Accepts, DryRun, ListOptions, Operation, Spec};
-use crate::respond::{Accepted, ApiResult, DeployResponse, Json, OrNoContent, WithEtag};
+use crate::respond::{Accepted, ApiError, ApiResult, DeployResponse, Json, OrNoContent, WithEtag};
 use crate::shared::ApiState;
 use crate::types;
-
-/// An operation with its handler.
-pub(crate) struct Route {
-    pub spec: &'static Spec,
-    pub handler: MethodRouter<ApiState>,
-}
 
 pub(crate) fn bind<O, H, Args, T>(_: O, handler: H) -> Route
 where
@@ -28,8 +26,23 @@ where
     H: Implements<O, Args> + Handler<T, ApiState>,
     T: 'static,
 {
-    let method = O::SPEC.method.parse::<Method>().ok().and_then(|method| method.try_into().ok());
-    Route { spec: O::SPEC, handler: on(method.expect("operations use standard methods"), handler) }
+    Route { spec: O::SPEC, handler: on(method_filter(O::SPEC), handler) }
+}
+
+/// Binds a method of a package's handle. The method takes `self: Arc<Self>` and then the arguments of a handler.
+pub fn bind_method<O: Operation, S, Args>(_: O, handle: &Weak<S>, method: impl HandlerMethod<O, S, Args>) -> Route {
+    Route { spec: O::SPEC, handler: method.into_router(method_filter(O::SPEC), handle.clone()) }
+}
+
+fn method_filter(spec: &Spec) -> MethodFilter {
+    let filter = spec.method.parse::<Method>().ok().and_then(|method| method.try_into().ok());
+    filter.expect("operations use standard methods")
+}
+
+/// A method of the handle `S` with the arguments `Args` that matches the operation `O`.
+#[diagnostic::on_unimplemented(message = "the arguments or the result of this handler do not match `{O}`")]
+pub trait HandlerMethod<O, S, Args> {
+    fn into_router(self, filter: MethodFilter, handle: Weak<S>) -> MethodRouter<ApiState>;
 }
 
 /// A handler with the arguments `Args` that matches the operation `O`.
@@ -52,8 +65,9 @@ impl<O: Operation<Request = Empty>, H: FnOnce() -> F, F: Future<Output: Produces
 {
 }
 
+/// Implements both traits for one number of arguments.
 macro_rules! implements {
-    ($($argument:ident),*) => {
+    ($($name:ident: $argument:ident),*) => {
         impl<O, H, F, $($argument,)* Last> Implements<O, ($($argument,)* Last,)> for H
         where
             O: Operation,
@@ -63,14 +77,36 @@ macro_rules! implements {
             Last: LastArgument<O, O::Request>,
         {
         }
+
+        impl<O, S, H, F, R, Via, $($argument,)* Last> HandlerMethod<O, S, (Via, $($argument,)* Last)> for H
+        where
+            O: Operation,
+            S: Send + Sync + 'static,
+            H: FnOnce(Arc<S>, $($argument,)* Last) -> F + Clone + Send + Sync + 'static,
+            F: Future<Output = Result<R, Failure>> + Send + 'static,
+            R: Produces<O::Response> + IntoResponse + 'static,
+            Via: 'static,
+            $($argument: Argument<O> + FromRequestParts<ApiState> + Send + 'static,)*
+            Last: LastArgument<O, O::Request> + FromRequest<ApiState, Via> + Send + 'static,
+        {
+            fn into_router(self, filter: MethodFilter, handle: Weak<S>) -> MethodRouter<ApiState> {
+                let handler = move |$($name: $argument,)* last: Last| async move {
+                    let Some(handle) = handle.upgrade() else {
+                        return ApiError(Failure::new("not-ready", "the node has stopped")).into_response();
+                    };
+                    self(handle, $($name,)* last).await.map_err(ApiError).into_response()
+                };
+                on::<_, (Via, $($argument,)* Last), ApiState>(filter, handler)
+            }
+        }
     };
 }
 
 implements!();
-implements!(A);
-implements!(A, B);
-implements!(A, B, C);
-implements!(A, B, C, D);
+implements!(a: A);
+implements!(a: A, b: B);
+implements!(a: A, b: B, c: C);
+implements!(a: A, b: B, c: C, d: D);
 
 impl<O> Argument<O> for ApiState {}
 impl<O, T> Argument<O> for Extension<T> {}

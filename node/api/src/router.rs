@@ -1,6 +1,6 @@
 //! The router: all routes, the OpenAPI document, and the responses to unknown paths and methods.
 
-use std::sync::{LazyLock, OnceLock};
+use std::sync::LazyLock;
 
 use axum::Router;
 use axum::extract::Request;
@@ -12,51 +12,37 @@ use fabric::Refusal;
 use super::failure::{Class, Failure};
 use super::gate::OPENAPI_PATH;
 use super::handlers::{
-    ApiState, access, apps, backup, ca, chunks, cluster, connectivity, disks, history, images, ingress, kv, lifecycle,
-    logins, logs, machines, networks, nodes, projects, retained, secrets, service, sessions, sinks, sites, streams,
-    tenant_policy, tenants, terminals, usage, volume_backups, volumes,
+    ApiState, access, backup, cluster, disks, history, images, ingress, kv, lifecycle, machines, networks, nodes,
+    retained, secrets, service, sessions, streams, tenants, terminals, volumes,
 };
 use crate::respond::ApiError;
 use crate::route::Route;
 
-/// All operations with their handlers.
-pub(crate) fn all_routes() -> impl Iterator<Item = Route> {
+/// The routes that the server binds itself. The others are in [`crate::Backends::routes`].
+pub fn server_routes() -> Vec<Route> {
     [
         access::routes(),
-        apps::routes(),
         backup::routes(),
-        ca::routes(),
-        chunks::routes(),
         cluster::routes(),
-        connectivity::routes(),
         disks::routes(),
         history::routes(),
         images::routes(),
         ingress::routes(),
         kv::routes(),
         lifecycle::routes(),
-        logins::routes(),
-        logs::routes(),
         machines::routes(),
         networks::routes(),
         nodes::routes(),
-        projects::routes(),
         retained::routes(),
         secrets::routes(),
         service::routes(),
         sessions::routes(),
-        sinks::routes(),
-        sites::routes(),
         streams::routes(),
-        tenant_policy::routes(),
         tenants::routes(),
         terminals::routes(),
-        usage::routes(),
-        volume_backups::routes(),
         volumes::routes(),
     ]
-    .into_iter()
-    .flatten()
+    .concat()
 }
 
 /// The checked-in OpenAPI document. A test verifies that it matches the declarations.
@@ -84,16 +70,13 @@ async fn no_such_method(request: Request) -> ApiError {
 }
 
 pub(crate) fn router(shared: ApiState) -> Router {
-    static ROUTES: OnceLock<Router<ApiState>> = OnceLock::new();
-    let routes = ROUTES.get_or_init(|| {
-        let add = |router: Router<ApiState>, Route { spec, handler }| {
-            spec.paths().fold(router, |router, path| router.route(path, handler.clone()))
-        };
-        all_routes()
-            .fold(Router::new(), add)
-            .route(OPENAPI_PATH, get(serve_openapi))
-            .method_not_allowed_fallback(no_such_method)
-            .fallback(no_such_path)
-    });
-    routes.clone().with_state(shared)
+    let add = |router: Router<ApiState>, route: &Route| {
+        route.spec.paths().fold(router, |router, path| router.route(path, route.handler.clone()))
+    };
+    let router = server_routes().iter().chain(&shared.backends.routes).fold(Router::new(), add);
+    router
+        .route(OPENAPI_PATH, get(serve_openapi))
+        .method_not_allowed_fallback(no_such_method)
+        .fallback(no_such_path)
+        .with_state(shared)
 }

@@ -16,7 +16,7 @@ use crate::sessions::Sessions;
 use crate::types::parse_name;
 
 /// The tenant name and resource name from a URL path.
-pub(crate) type ResourcePath = (String, String);
+pub type ResourcePath = (String, String);
 
 /// Error message for long-running work that is aborted because the caller lost access.
 pub(crate) const ACCESS_REVOKED: &str = "the token expired, was revoked or changed role during the request";

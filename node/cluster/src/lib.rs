@@ -42,6 +42,7 @@ pub mod fixtures;
 
 pub use address::{AdvertisedAddress, StartupAddress, address_at_start, initial_address, reports_unreachable};
 pub use admission::{admit, renew, sign_tombstone};
+pub use api::ca::routes;
 pub use api::nodes::{LAST_VOTER_HINT, local_root_only, token_already_issued};
 pub use api::views::{find_node, node_view};
 pub use bootstrap::{

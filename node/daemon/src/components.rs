@@ -1,10 +1,11 @@
 //! Creates each package's handle and connects the traits between them.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use fabric::{BoxFuture, Transport};
 use smartnode_agent::{Agent, AgentHooks, AgentParts};
+use smartnode_api::handler::Route;
 use smartnode_api::{Backends, LocalServer};
 use smartnode_cluster::{Cluster, Host, Requests};
 use smartnode_deploy::Deployer;
@@ -69,6 +70,28 @@ pub(crate) struct Components {
     pub sites: Arc<Sites>,
     pub telemetry: Arc<Telemetry>,
     ports: Arc<dyn Ports>,
+}
+
+/// The admin API routes that packages serve themselves. Tests pass `None` to get the routes without a node.
+pub(crate) fn package_routes(node: Option<&Components>) -> Vec<Route> {
+    fn weak<T>(handle: Option<&Arc<T>>) -> Weak<T> {
+        handle.map_or_else(Weak::new, Arc::downgrade)
+    }
+    [
+        smartnode_cluster::routes(&weak(node.map(|node| &node.requests))),
+        smartnode_images::routes(&weak(node.map(|node| &node.images))),
+        smartnode_tenancy::routes(&weak(node.map(|node| &node.tenancy))),
+        smartnode_agent::routes(&weak(node.map(|node| &node.agent))),
+        smartnode_volumes::routes(&weak(node.map(|node| &node.volumes))),
+        smartnode_migration::routes(&weak(node.map(|node| &node.migrator))),
+        smartnode_network::routes(&weak(node.map(|node| &node.network))),
+        smartnode_ingress::routes(&weak(node.map(|node| &node.ingress))),
+        smartnode_recovery::routes(&weak(node.map(|node| &node.backups))),
+        smartnode_deploy::routes(&weak(node.map(|node| &node.deployer))),
+        smartnode_sites::routes(&weak(node.map(|node| &node.sites))),
+        smartnode_telemetry::routes(&weak(node.map(|node| &node.telemetry))),
+    ]
+    .concat()
 }
 
 fn new_network(
@@ -158,40 +181,31 @@ impl Components {
         budgets.watch_machines(self.agent.runtime().load_source());
         Arc::new(Backends {
             budgets,
+            routes: package_routes(Some(self)),
             cluster: self.requests.clone(),
-            ca: self.requests.clone(),
             secret: self.secrets.clone(),
             image: self.images.clone(),
             auth: self.tenancy.clone(),
             tenant: self.tenancy.clone(),
             access: self.tenancy.clone(),
             tenant_policy: self.tenancy.clone(),
-            login: self.tenancy.clone(),
             setting: self.tenancy.clone(),
             machine: self.agent.clone(),
             stream: self.agent.clone(),
             disk: self.agent.clone(),
             volume: self.volumes.clone(),
-            backup: self.volumes.clone(),
             retained: self.volumes.clone(),
             migration: self.migrator.clone(),
-            node_admin: self.migrator.clone(),
             network: self.network.clone(),
-            connectivity: self.network.clone(),
             kv: self.kv.clone(),
             ingress: self.ingress.clone(),
             service: self.services.clone(),
             recovery: self.backups.clone(),
-            deployment: self.deployer.clone(),
             operation: self.deployer.clone(),
             site: self.sites.clone(),
             status: self.telemetry.clone(),
             event: self.telemetry.clone(),
-            audit: self.telemetry.clone(),
             denial: self.telemetry.clone(),
-            sink: self.telemetry.clone(),
-            usage: self.telemetry.clone(),
-            log: self.telemetry.clone(),
             history: self.telemetry.clone(),
             changes,
         })

@@ -12,6 +12,8 @@ mod message_fuzzing;
 pub mod proxy;
 mod purge;
 mod role;
+#[cfg(test)]
+mod route_tests;
 mod state_gossip;
 mod wiring;
 
@@ -237,6 +239,18 @@ impl Node {
 
     pub fn telemetry(&self) -> &smartnode_telemetry::Telemetry {
         &self.components.telemetry
+    }
+
+    pub fn images(&self) -> &smartnode_images::ImageService {
+        &self.components.images
+    }
+
+    pub fn deployer(&self) -> &smartnode_deploy::Deployer {
+        &self.components.deployer
+    }
+
+    pub fn sites(&self) -> &smartnode_sites::Sites {
+        &self.components.sites
     }
 
     pub fn network(&self) -> &Arc<smartnode_network::Network> {

@@ -1,20 +1,22 @@
 //! Admin API for projects and apps: builds their views and turns changes into deployments.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use fabric::model::Name;
 use fabric::{Digest, codes};
 use raft_store::command::{DeploymentKey, DeploymentKind};
 use raft_store::state::{DeploymentRecord, is_deployment_name};
+use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::limits::DEPLOY_TIMEOUT;
+use smartnode_api_types::limits::{DEPLOY_TIMEOUT, UPLOAD_CHUNK_BYTES_MAX};
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{
-    App, AppChange, AppEngines, DeploymentPlan, InstallAppEngine, InstalledAppEngine, Project, ProjectChange,
-    ProjectService, ProjectVersion, ProjectVersionFile,
+    App, AppChange, AppEngines, AppSchedules, AppTraffic, Chunks, DeploymentPlan, DownProject, Image, InstallAppEngine,
+    InstalledAppEngine, ItemResponse, LifecycleAction, List, Project, ProjectChange, ProjectService, ProjectVersion,
+    ProjectVersionFile, PutApp, PutProject, RollBackApp, RollBackProject, SetSecret, parse_chunks,
 };
 
 use crate::app;
@@ -147,10 +149,50 @@ impl Deployer {
     }
 }
 
-#[async_trait]
-impl DeploymentBackend for Deployer {
-    async fn list_projects(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Project>> {
-        let ctx = self.deploy_context(read, tenant).await?;
+/// The admin API routes that this package serves.
+pub fn routes(handle: &Weak<Deployer>) -> Vec<Route> {
+    vec![
+        bind_method(ops::ListProjects, handle, Deployer::list_projects),
+        bind_method(ops::GetProject, handle, Deployer::get_project),
+        bind_method(ops::GetProjectVersion, handle, Deployer::get_project_version),
+        bind_method(ops::PutProject, handle, Deployer::put_project),
+        bind_method(ops::RollBackProject, handle, Deployer::roll_back_project),
+        bind_method(ops::DownProject, handle, Deployer::down_project),
+        bind_method(ops::DeleteProject, handle, Deployer::delete_project),
+        bind_method(ops::RestartProject, handle, Deployer::restart_project),
+        bind_method(ops::StopProject, handle, Deployer::stop_project),
+        bind_method(ops::StartProject, handle, Deployer::start_project),
+        bind_method(ops::ListApps, handle, Deployer::list_apps),
+        bind_method(ops::GetApp, handle, Deployer::get_app),
+        bind_method(ops::PutApp, handle, Deployer::put_app),
+        bind_method(ops::RollBackApp, handle, Deployer::roll_back_app),
+        bind_method(ops::SetAppTraffic, handle, Deployer::set_app_traffic),
+        bind_method(ops::SetAppSchedules, handle, Deployer::set_app_schedules),
+        bind_method(ops::SetAppSecret, handle, Deployer::set_app_secret),
+        bind_method(ops::DeleteAppSecret, handle, Deployer::delete_app_secret),
+        bind_method(ops::DeleteApp, handle, Deployer::delete_app),
+        bind_method(ops::ListAppEngines, handle, Deployer::list_app_engines),
+        bind_method(ops::InstallAppEngine, handle, Deployer::install_app_engine),
+        bind_method(ops::ListMissingChunks, handle, Deployer::list_missing_chunks),
+        bind_method(ops::PutChunk, handle, Deployer::put_chunk),
+        bind_method(ops::ImportImageChunks, handle, Deployer::import_image_chunks),
+    ]
+}
+
+fn lifecycle(action: LifecycleAction) -> ProjectChange {
+    ProjectChange::Lifecycle { action, extends_waits: false }
+}
+
+impl Deployer {
+    async fn list_projects(
+        self: Arc<Self>,
+        api: ApiState,
+        read: Read,
+        query: Query,
+        PathParams(tenant): PathParams<String>,
+    ) -> Result<Json<List<Project>>> {
+        let tenant = &api.authorize_tenant(&read.caller, &tenant)?;
+        let ctx = self.deploy_context(&read, tenant).await?;
         let mut all = project::services_by_project(&read_job(&ctx), None).await?;
         let projects: BTreeMap<String, Project> = self.cluster.ledger().read(|state| {
             let records = state.deployments_of(tenant).filter(|record| record.key.kind == DeploymentKind::Project);
@@ -161,11 +203,18 @@ impl DeploymentBackend for Deployer {
             };
             all.into_iter().filter_map(entry).collect()
         });
-        Ok(self.requests.paginate(query, projects.into_iter()))
+        let page = self.requests.paginate(&query, projects.into_iter());
+        Ok(Json(List::from_page(page, |project| project.name.clone())))
     }
 
-    async fn project(&self, read: &Read, tenant: &Name, name: &str) -> Result<One<Project>> {
-        let (key, ctx) = (project_key(tenant, name)?, self.deploy_context(read, tenant).await?);
+    async fn get_project(
+        self: Arc<Self>,
+        api: ApiState,
+        read: Read,
+        PathParams((tenant, name)): PathParams<ResourcePath>,
+    ) -> Result<WithEtag<ItemResponse<Project>>> {
+        let (tenant, name) = (&api.authorize_tenant(&read.caller, &tenant)?, name.as_str());
+        let (key, ctx) = (project_key(tenant, name)?, self.deploy_context(&read, tenant).await?);
         let mut services = project::services_by_project(&read_job(&ctx), Some(name)).await?;
         let record = self.deployment(&key);
         let project = project_view(name, services.remove(name).unwrap_or_default(), record.as_deref());
@@ -177,20 +226,29 @@ impl DeploymentBackend for Deployer {
                 project.operation = self.deployment_operation(request.id).await.map(Into::into);
             }
         }
-        Ok(self.requests.single_item(project))
+        let one = self.requests.single_item(project);
+        Ok(WithEtag::ok(one.item.revision, ItemResponse::from_one(one)))
     }
 
-    async fn project_version(&self, read: &Read, key: (&Name, &str), number: u64) -> Result<ProjectVersionFile> {
-        self.requests.prepare_read(read).await?;
-        let record = self.deployment(&project_key(key.0, key.1)?);
+    async fn get_project_version(
+        self: Arc<Self>,
+        api: ApiState,
+        read: Read,
+        PathParams((tenant, name, version)): PathParams<(String, String, String)>,
+    ) -> Result<Json<ProjectVersionFile>> {
+        let tenant = &api.authorize_tenant(&read.caller, &tenant)?;
+        let number: u64 = version.parse().map_err(|_| Failure::invalid("version", &version, "a number"))?;
+        self.requests.prepare_read(&read).await?;
+        let record = self.deployment(&project_key(tenant, &name)?);
         let version = record.iter().flat_map(|record| &record.versions).find(|version| version.number == number);
-        let spec: ProjectSpec = unpack(&version.ok_or_else(|| project::version_not_found(key.1, number))?.spec)?;
+        let spec: ProjectSpec = unpack(&version.ok_or_else(|| project::version_not_found(&name, number))?.spec)?;
         let original = spec.original.unwrap_or_default();
         let text = original.compose.as_str().map(str::to_owned);
-        Ok(ProjectVersionFile { compose: spec.source.compose, text, variables: original.variables })
+        Ok(Json(ProjectVersionFile { compose: spec.source.compose, text, variables: original.variables }))
     }
 
-    async fn change_project(
+    /// Plans or starts a project change. `timeout` applies to each wait within the operation.
+    pub async fn change_project(
         &self,
         write: &Write,
         (tenant, name): (&Name, &str),
@@ -200,50 +258,276 @@ impl DeploymentBackend for Deployer {
         self.change_deployment(write, project_key(tenant, name)?, Change::Project(change), timeout).await
     }
 
-    async fn list_apps(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<App>> {
-        let ctx = self.deploy_context(read, tenant).await?;
-        let apps = app::list(&read_job(&ctx), |labels| query.matches_labels(labels)).await?;
-        Ok(self.requests.paginate(query, apps.into_iter().map(|app| (app.name.clone(), app))))
-    }
-
-    async fn app(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<App>> {
-        let ctx = self.deploy_context(read, tenant).await?;
-        Ok(self.requests.single_item(app::inspect(&read_job(&ctx), name.as_str()).await?))
-    }
-
-    async fn change_app(
+    async fn deploy_project(
         &self,
-        write: &Write,
-        (tenant, name): (&Name, &Name),
-        change: AppChange,
-        timeout: Duration,
-    ) -> Result<DeployOutcome> {
-        let key = DeploymentKey { tenant: tenant.clone(), kind: DeploymentKind::App, name: name.to_string() };
-        self.change_deployment(write, key, Change::App(change), timeout).await
+        api: ApiState,
+        write: Write,
+        params: Params<impl ops::Accepts<ops::DeployOptions>>,
+        path: ResourcePath,
+        mut change: ProjectChange,
+    ) -> Result<DeployResponse> {
+        let has_default_timeout = params.get::<u64>(ops::DeployOptions::TIMEOUT_MS, "milliseconds")?.is_none();
+        match &mut change {
+            ProjectChange::Up(request) => request.options.has_default_timeout = has_default_timeout,
+            ProjectChange::Lifecycle { extends_waits, .. } => *extends_waits = has_default_timeout,
+            ProjectChange::RollBack(request) => request.options.has_default_timeout = has_default_timeout,
+            _ => {}
+        }
+        let tenant = api.authorize_tenant(&write.caller, &path.0)?;
+        self.change_project(&write, (&tenant, &path.1), change, params.deploy_timeout()?).await.map(DeployResponse)
     }
 
-    async fn app_engines(&self, read: &Read, tenant: &Name) -> Result<AppEngines> {
-        self.list_engines(read, tenant).await
+    async fn put_project(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        params: Params<ops::PutProject>,
+        PathParams(path): PathParams<ResourcePath>,
+        BulkBody(request): BulkBody<PutProject>,
+    ) -> Result<DeployResponse> {
+        self.deploy_project(api, write, params, path, ProjectChange::Up(Box::new(request))).await
+    }
+
+    async fn roll_back_project(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        params: Params<ops::RollBackProject>,
+        PathParams(path): PathParams<ResourcePath>,
+        JsonBody(request): JsonBody<RollBackProject>,
+    ) -> Result<DeployResponse> {
+        self.deploy_project(api, write, params, path, ProjectChange::RollBack(request)).await
+    }
+
+    async fn down_project(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        params: Params<ops::DownProject>,
+        PathParams(path): PathParams<ResourcePath>,
+        BulkBody(request): BulkBody<DownProject>,
+    ) -> Result<DeployResponse> {
+        self.deploy_project(api, write, params, path, ProjectChange::Down(request)).await
+    }
+
+    async fn delete_project(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        params: Params<ops::DeleteProject>,
+        PathParams(path): PathParams<ResourcePath>,
+    ) -> Result<DeployResponse> {
+        self.deploy_project(api, write, params, path, ProjectChange::Down(DownProject::default())).await
+    }
+
+    async fn restart_project(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        params: Params<ops::RestartProject>,
+        PathParams(path): PathParams<ResourcePath>,
+    ) -> Result<DeployResponse> {
+        self.deploy_project(api, write, params, path, lifecycle(LifecycleAction::Restart)).await
+    }
+
+    async fn stop_project(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        params: Params<ops::StopProject>,
+        PathParams(path): PathParams<ResourcePath>,
+    ) -> Result<DeployResponse> {
+        self.deploy_project(api, write, params, path, lifecycle(LifecycleAction::Stop)).await
+    }
+
+    async fn start_project(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        params: Params<ops::StartProject>,
+        PathParams(path): PathParams<ResourcePath>,
+    ) -> Result<DeployResponse> {
+        self.deploy_project(api, write, params, path, lifecycle(LifecycleAction::Start)).await
+    }
+
+    async fn list_apps(
+        self: Arc<Self>,
+        api: ApiState,
+        read: Read,
+        query: Query,
+        PathParams(tenant): PathParams<String>,
+    ) -> Result<Json<List<App>>> {
+        let tenant = &api.authorize_tenant(&read.caller, &tenant)?;
+        let ctx = self.deploy_context(&read, tenant).await?;
+        let apps = app::list(&read_job(&ctx), |labels| query.matches_labels(labels)).await?;
+        let page = self.requests.paginate(&query, apps.into_iter().map(|app| (app.name.clone(), app)));
+        Ok(Json(List::from_page(page, |app| app.name.clone())))
+    }
+
+    async fn get_app(
+        self: Arc<Self>,
+        api: ApiState,
+        read: Read,
+        PathParams(path): PathParams<ResourcePath>,
+    ) -> Result<Json<ItemResponse<App>>> {
+        let (tenant, name) = &api.authorize_resource(&read.caller, "app", &path)?;
+        let ctx = self.deploy_context(&read, tenant).await?;
+        let one = self.requests.single_item(app::inspect(&read_job(&ctx), name.as_str()).await?);
+        Ok(Json(ItemResponse::from_one(one)))
+    }
+
+    async fn deploy_app(
+        &self,
+        api: ApiState,
+        write: Write,
+        params: Params<impl ops::Accepts<ops::DeployOptions>>,
+        path: ResourcePath,
+        change: AppChange,
+    ) -> Result<DeployResponse> {
+        let (tenant, name) = api.authorize_resource(&write.caller, "app", &path)?;
+        let key = DeploymentKey { tenant, kind: DeploymentKind::App, name: name.to_string() };
+        self.change_deployment(&write, key, Change::App(change), params.deploy_timeout()?).await.map(DeployResponse)
+    }
+
+    async fn put_app(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        params: Params<ops::PutApp>,
+        PathParams(path): PathParams<ResourcePath>,
+        BulkBody(request): BulkBody<PutApp>,
+    ) -> Result<DeployResponse> {
+        self.deploy_app(api, write, params, path, AppChange::Deploy(Box::new(request))).await
+    }
+
+    async fn roll_back_app(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        params: Params<ops::RollBackApp>,
+        PathParams(path): PathParams<ResourcePath>,
+        JsonBody(request): JsonBody<RollBackApp>,
+    ) -> Result<DeployResponse> {
+        self.deploy_app(api, write, params, path, AppChange::RollBack(request)).await
+    }
+
+    async fn set_app_traffic(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        params: Params<ops::SetAppTraffic>,
+        PathParams(path): PathParams<ResourcePath>,
+        JsonBody(request): JsonBody<AppTraffic>,
+    ) -> Result<DeployResponse> {
+        self.deploy_app(api, write, params, path, AppChange::Traffic(request)).await
+    }
+
+    async fn set_app_schedules(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        params: Params<ops::SetAppSchedules>,
+        PathParams(path): PathParams<ResourcePath>,
+        JsonBody(request): JsonBody<AppSchedules>,
+    ) -> Result<DeployResponse> {
+        self.deploy_app(api, write, params, path, AppChange::Schedules(request)).await
+    }
+
+    async fn set_app_secret(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        params: Params<ops::SetAppSecret>,
+        PathParams((tenant, name, key)): PathParams<(String, String, String)>,
+        JsonBody(request): JsonBody<SetSecret>,
+    ) -> Result<DeployResponse> {
+        self.deploy_app(api, write, params, (tenant, name), AppChange::Secret(key, Some(request))).await
+    }
+
+    async fn delete_app_secret(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        params: Params<ops::DeleteAppSecret>,
+        PathParams((tenant, name, key)): PathParams<(String, String, String)>,
+    ) -> Result<DeployResponse> {
+        self.deploy_app(api, write, params, (tenant, name), AppChange::Secret(key, None)).await
+    }
+
+    async fn delete_app(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        params: Params<ops::DeleteApp>,
+        PathParams(path): PathParams<ResourcePath>,
+    ) -> Result<DeployResponse> {
+        self.deploy_app(api, write, params, path, AppChange::Delete).await
+    }
+
+    async fn list_app_engines(
+        self: Arc<Self>,
+        api: ApiState,
+        read: Read,
+        PathParams(tenant): PathParams<String>,
+    ) -> Result<Json<AppEngines>> {
+        self.list_engines(&read, &api.authorize_tenant(&read.caller, &tenant)?).await.map(Json)
     }
 
     async fn install_app_engine(
-        &self,
-        write: &Write,
-        tenant: &Name,
-        request: InstallAppEngine,
-    ) -> Result<InstalledAppEngine> {
-        self.install_engine(write, tenant, &NodeDeployContext::new(self, &write.caller, tenant, None)?, request).await
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams(tenant): PathParams<String>,
+        JsonBody(request): JsonBody<InstallAppEngine>,
+    ) -> Result<Json<InstalledAppEngine>> {
+        let (tenant, _) = api.authorize_resource(&write.caller, "engine", &(tenant, "workerd".to_owned()))?;
+        let context = NodeDeployContext::new(&self, &write.caller, &tenant, None)?;
+        self.install_engine(&write, &tenant, &context, request).await.map(Json)
     }
 
-    async fn missing_chunks(&self, tenant: &Name, chunks: Vec<Digest>) -> Result<Vec<Digest>> {
-        self.chunks_missing_locally(tenant, chunks).await
+    async fn list_missing_chunks(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams(tenant): PathParams<String>,
+        BulkBody(request): BulkBody<Chunks>,
+    ) -> Result<Json<Chunks>> {
+        let tenant = &api.authorize_tenant(&write.caller, &tenant)?;
+        let missing = self.chunks_missing_locally(tenant, parse_chunks(&request.chunks)?).await?;
+        Ok(Json(Chunks { chunks: missing.iter().map(ToString::to_string).collect() }))
     }
 
-    async fn put_chunk(&self, tenant: &Name, content: Vec<u8>) -> Result<Digest> {
-        self.replicate_chunk(tenant, content).await
+    async fn put_chunk(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams(path): PathParams<ResourcePath>,
+        body: Body,
+    ) -> Result<StatusCode> {
+        let tenant = &api.authorize_tenant(&write.caller, &path.0)?;
+        let content = read_body(body, UPLOAD_CHUNK_BYTES_MAX).await?;
+        let digest = Digest::of(&content).to_string();
+        if digest != path.1 {
+            return Err(Failure::invalid("digest", &path.1, format!("the digest of the request body, {digest}")));
+        }
+        if !write.dry_run {
+            self.replicate_chunk(tenant, content.into()).await?;
+        }
+        Ok(StatusCode::NO_CONTENT)
     }
 
-    fn stream_chunks(&self, tenant: &Name, chunks: Vec<Digest>) -> Archive {
-        self.concat_chunks(tenant, chunks)
+    async fn import_image_chunks(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams(path): PathParams<ResourcePath>,
+        BulkBody(request): BulkBody<Chunks>,
+    ) -> Result<WithEtag<Image>> {
+        let (tenant, name) = api.authorize_resource(&write.caller, "image", &path)?;
+        let archive = self.concat_chunks(&tenant, parse_chunks(&request.chunks)?);
+        let import = ImportImage { name: Some(name), ..ImportImage::default() };
+        let slot = api.stream_slot(&write.caller)?;
+        let record = slot.run_until_revoked(self.images.import_image(&write, &tenant, import, archive)).await?;
+        Ok(WithEtag::created(write.dry_run, record.revision, record.into()))
     }
 }

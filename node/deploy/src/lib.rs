@@ -31,6 +31,7 @@ use std::sync::Arc;
 
 use fabric::BoxFuture;
 
+pub use api::routes;
 pub use chunks::register;
 pub use deployer::Deployer;
 

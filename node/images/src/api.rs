@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -17,11 +17,13 @@ use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use raft_store::command::{Actor, Command, IMAGE_RETENTION_LEVEL, ImageAction, ImageContent, Outcome, PulledImage};
 use raft_store::ledger::LedgerError;
+use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{
-    self, InspectedImage, PruneImages, PrunedImages, PullImage, RegistryLogin, SetRegistryLogin, SourceLayer,
-    StoredRegistryLogin,
+    self, InspectedImage, List, PrefetchImage, PruneImages, PrunedImages, PullImage, RegistryLogin, SetRegistryLogin,
+    SourceLayer, StoredRegistryLogin,
 };
 use smartnode_cluster::{IdempotentRequest, Progress, find_node};
 use smartnode_storage::images::service::{
@@ -459,29 +461,6 @@ impl ImageBackend for ImageService {
         Ok(types::Image { update_available: Some(has_update), ..record.into() })
     }
 
-    async fn prefetch_image(
-        &self,
-        write: &Write,
-        tenant: &Name,
-        name: &Name,
-        nodes: Vec<String>,
-    ) -> Result<OperationView> {
-        let (digest, nodes) = (self.image_record(tenant, name)?.digest, self.prefetch_targets(tenant, &nodes)?);
-        let service = self.to_arc();
-        self.requests.spawn_operation(
-            (write, None),
-            ("prefetch", Some(tenant), name.as_str()),
-            move |progress| async move {
-                let result = tokio::select! {
-                    biased;
-                    () = progress.cancelled.cancelled() => Err(Refusal::new("cancelled", "the prefetch was cancelled")),
-                    result = service.distribute_image(digest, nodes, &progress) => result,
-                };
-                progress.finish(result);
-            },
-        )
-    }
-
     async fn import_image(
         &self,
         write: &Write,
@@ -514,35 +493,98 @@ impl ImageBackend for ImageService {
         Ok(distribution::open_archive(self, record.digest).await?)
     }
 
-    async fn prune_images(&self, write: &Write, tenant: &Name, request: PruneImages) -> Result<PrunedImages> {
-        self.prune(write, tenant, request).await
-    }
-
-    async fn list_registry_logins(
-        &self,
-        read: &Read,
-        tenant: &Name,
-        query: &Query,
-    ) -> Result<Page<StoredRegistryLogin>> {
-        self.requests.prepare_read(read).await?;
-        self.requests.check_tenant(tenant)?;
-        Ok(self.requests.paginate(query, self.cluster.ledger().read(|state| logins::list(state, tenant)).into_iter()))
-    }
-
-    async fn set_registry_login(
-        &self,
-        write: &Write,
-        tenant: &Name,
-        registry: &str,
-        login: Option<SetRegistryLogin>,
-    ) -> Result<()> {
-        self.store_login(write, (tenant, registry), login).await
-    }
-
     async fn delete_image(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
         let expected_revision = write.if_revision;
         let command = Command::DeleteImage { tenant: tenant.clone(), name: name.clone(), expected_revision };
         self.requests.write(write, command).await.map(drop)
+    }
+}
+
+/// The admin API routes that this package serves.
+pub fn routes(handle: &Weak<ImageService>) -> Vec<Route> {
+    vec![
+        bind_method(ops::PrefetchImage, handle, ImageService::prefetch_image),
+        bind_method(ops::PruneImages, handle, ImageService::prune_images),
+        bind_method(ops::ListRegistryLogins, handle, ImageService::list_registry_logins),
+        bind_method(ops::SetRegistryLogin, handle, ImageService::set_registry_login),
+        bind_method(ops::DeleteRegistryLogin, handle, ImageService::delete_registry_login),
+    ]
+}
+
+impl ImageService {
+    async fn prefetch_image(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams(path): PathParams<ResourcePath>,
+        JsonBody(request): JsonBody<PrefetchImage>,
+    ) -> Result<Accepted> {
+        let (tenant, name) = &api.authorize_resource(&write.caller, "image", &path)?;
+        check_node_choice(&write.caller, !request.nodes.is_empty())?;
+        let (digest, nodes) = (self.image_record(tenant, name)?.digest, self.prefetch_targets(tenant, &request.nodes)?);
+        let service = self.to_arc();
+        let operation = self.requests.spawn_operation(
+            (&write, None),
+            ("prefetch", Some(tenant), name.as_str()),
+            move |progress| async move {
+                let result = tokio::select! {
+                    biased;
+                    () = progress.cancelled.cancelled() => Err(Refusal::new("cancelled", "the prefetch was cancelled")),
+                    result = service.distribute_image(digest, nodes, &progress) => result,
+                };
+                progress.finish(result);
+            },
+        )?;
+        Ok(Accepted(operation.into()))
+    }
+
+    async fn prune_images(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams(tenant): PathParams<String>,
+        JsonBody(request): JsonBody<PruneImages>,
+    ) -> Result<Json<PrunedImages>> {
+        let tenant = &api.authorize_tenant(&write.caller, &tenant)?;
+        self.prune(&write, tenant, request).await.map(Json)
+    }
+
+    async fn list_registry_logins(
+        self: Arc<Self>,
+        api: ApiState,
+        read: Read,
+        query: Query,
+        PathParams(tenant): PathParams<String>,
+    ) -> Result<Json<List<StoredRegistryLogin>>> {
+        let tenant = &api.authorize_tenant(&read.caller, &tenant)?;
+        self.requests.prepare_read(&read).await?;
+        self.requests.check_tenant(tenant)?;
+        let page =
+            self.requests.paginate(&query, self.cluster.ledger().read(|state| logins::list(state, tenant)).into_iter());
+        Ok(Json(List::from_page(page, |login| login.registry.clone())))
+    }
+
+    async fn set_registry_login(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams((tenant, registry)): PathParams<ResourcePath>,
+        JsonBody(login): JsonBody<SetRegistryLogin>,
+    ) -> Result<StatusCode> {
+        let tenant = &api.authorize_tenant(&write.caller, &tenant)?;
+        self.store_login(&write, (tenant, &registry), Some(login)).await?;
+        Ok(StatusCode::NO_CONTENT)
+    }
+
+    async fn delete_registry_login(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams((tenant, registry)): PathParams<ResourcePath>,
+    ) -> Result<StatusCode> {
+        let tenant = &api.authorize_tenant(&write.caller, &tenant)?;
+        self.store_login(&write, (tenant, &registry), None).await?;
+        Ok(StatusCode::NO_CONTENT)
     }
 }
 

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use fabric::{BoxFuture, RpcRouter, StreamRouter};
 use smartnode_cluster::{IMAGE_REFS_RPC, IMAGE_STREAM, Starting};
 
-pub use self::api::parse_reference;
+pub use self::api::{parse_reference, routes};
 pub use self::references::{active_images, filter_referenced, image_reference, referenced_images, used_images};
 pub use self::service::{DeployedImages, ImageService};
 

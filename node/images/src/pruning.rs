@@ -74,7 +74,7 @@ impl ImageService {
     }
 
     /// Removes a tenant's unused pulled images, and with `all` the other unused ones too.
-    pub(crate) async fn prune(
+    pub async fn prune(
         &self,
         write: &Write,
         tenant: &Name,

@@ -1,13 +1,17 @@
 //! Admin API for domains and certificates.
 
+use std::sync::{Arc, Weak};
+
 use async_trait::async_trait;
 use fabric::human::with_causes;
 use fabric::model::{self, Desired, Name};
 use fabric::{MachineId, NodeId, wire};
 use raft_store::command::{self, AcmeZone, CertificateCommand, Command, IngressCommand, Outcome};
 use raft_store::state::State;
+use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{AcmeDnsZone, Certificate, Domain, DomainMachine, DomainRoute, PutCertificate};
 use smartnode_cluster::unexpected_outcome;
 use smartnode_http_proxy::certificates;
@@ -207,19 +211,36 @@ impl IngressBackend for Ingress {
         });
         found.ok_or_else(|| Failure::not_found("certificate", domain).hint("smartnode certificate list"))
     }
+}
 
-    async fn acme_dns(&self, read: &Read) -> Result<AcmeDnsZone> {
-        self.requests.prepare_read(read).await?;
+/// The admin API routes that this package serves.
+pub fn routes(handle: &Weak<Ingress>) -> Vec<Route> {
+    vec![
+        bind_method(ops::GetAcmeDns, handle, Ingress::get_acme_dns),
+        bind_method(ops::SetAcmeDns, handle, Ingress::set_acme_dns),
+        bind_method(ops::DeleteAcmeDns, handle, Ingress::delete_acme_dns),
+    ]
+}
+
+impl Ingress {
+    async fn get_acme_dns(self: Arc<Self>, read: Read) -> Result<Json<AcmeDnsZone>> {
+        require_operator(&read.caller)?;
+        self.requests.prepare_read(&read).await?;
         let found = self.cluster.ledger().read(|state| {
             state.settings.extension.acme_dns.as_ref().map(|it| zone_view(state, &it.zone, &it.nameserver, it.port))
         });
-        found.ok_or_else(|| {
+        found.map(Json).ok_or_else(|| {
             Failure::new(fabric::codes::NOT_FOUND, "no zone is configured for DNS validation")
                 .hint("smartnode certificate dns --zone acme.example.org")
         })
     }
 
-    async fn set_acme_dns(&self, write: &Write, request: AcmeDnsZone) -> Result<AcmeDnsZone> {
+    async fn set_acme_dns(
+        self: Arc<Self>,
+        write: Write,
+        JsonBody(request): JsonBody<AcmeDnsZone>,
+    ) -> Result<Json<AcmeDnsZone>> {
+        require_operator(&write.caller)?;
         let (zone, port) = (normalize_host(&request.zone), request.port.unwrap_or(DNS_PORT));
         let nameserver = match request.nameserver {
             Some(name) => normalize_host(&name),
@@ -230,10 +251,12 @@ impl IngressBackend for Ingress {
             None => format!("ns-{zone}"),
         };
         let view = self.cluster.ledger().read(|state| zone_view(state, &zone, &nameserver, port));
-        self.write_zone(write, Some(AcmeZone { zone, nameserver, port })).await.map(|()| view)
+        self.write_zone(&write, Some(AcmeZone { zone, nameserver, port })).await.map(|()| Json(view))
     }
 
-    async fn delete_acme_dns(&self, write: &Write) -> Result<()> {
-        self.write_zone(write, None).await
+    async fn delete_acme_dns(self: Arc<Self>, write: Write) -> Result<StatusCode> {
+        require_operator(&write.caller)?;
+        self.write_zone(&write, None).await?;
+        Ok(StatusCode::NO_CONTENT)
     }
 }

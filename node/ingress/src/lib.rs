@@ -26,6 +26,7 @@ mod sessions;
 mod site_routes;
 mod wiring;
 
+pub use api::routes;
 pub use driver::RunningIngress;
 pub use handle::Ingress;
 pub use proxy_calls::ProxyCalls;

@@ -51,6 +51,7 @@ mod payload;
 mod power_off;
 mod tasks;
 
+pub use api::node_admin::routes;
 pub use migrator::Migrator;
 pub use power_off::{SHUTDOWN_GRACE, UndrainTask};
 pub use tasks::register;

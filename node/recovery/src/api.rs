@@ -1,15 +1,25 @@
 //! The admin API for cluster backups and quorum recovery.
 
+use std::sync::{Arc, Weak};
+
 use async_trait::async_trait;
 use fabric::model::BackupPlan;
 use futures_util::stream::BoxStream;
 use raft_store::command::{Command, SettingCommand};
+use smartnode_api::handler::*;
 use smartnode_api_types::backend::{Read, RecoveryBackend, Result, Write};
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{BackUpCluster, BackupLineage, Recovery, UpdateBackupSchedule, VolumeBackups};
 use smartnode_volumes::{ScheduleSecrets, backup_lineages, build_backup_plan, load_cluster_backup_secrets};
 
 use crate::backup::{self, ClusterBackups};
 use crate::quorum_loss;
+
+fn no_schedule() -> Failure {
+    Failure::new("not-found", "no cluster backup schedule is configured")
+        .hint("smartnode backup --to s3://BUCKET/PREFIX --every 1d")
+}
 
 impl ClusterBackups {
     fn plan(&self) -> Option<Box<BackupPlan>> {
@@ -41,36 +51,59 @@ impl RecoveryBackend for ClusterBackups {
         backup::create(self, images).await
     }
 
-    async fn schedule_backups(&self, write: &Write, params: BackUpCluster) -> Result<Option<VolumeBackups>> {
+    async fn backup_schedule(&self) -> Result<VolumeBackups> {
+        self.plan().map(|plan| self.plan_view(&plan)).ok_or_else(no_schedule)
+    }
+}
+
+/// The admin API routes that this package serves.
+pub fn routes(handle: &Weak<ClusterBackups>) -> Vec<Route> {
+    vec![
+        bind_method(ops::SetClusterSchedule, handle, ClusterBackups::set_schedule),
+        bind_method(ops::UpdateClusterSchedule, handle, ClusterBackups::update_schedule),
+        bind_method(ops::GetLineage, handle, ClusterBackups::get_lineage),
+    ]
+}
+
+impl ClusterBackups {
+    async fn set_schedule(
+        self: Arc<Self>,
+        write: Write,
+        JsonBody(params): JsonBody<BackUpCluster>,
+    ) -> Result<OrNoContent<Json<VolumeBackups>>> {
+        require_operator(&write.caller)?;
         let BackUpCluster { place: target, every_ms, keep, images } = params;
         let config = target.map(|target| ScheduleSecrets { target, images, ..ScheduleSecrets::default() });
         let cluster = self.requests.cluster();
         let plan = config
             .map(|config| build_backup_plan(cluster, &cluster.id().to_string(), config, (every_ms, keep)))
             .transpose()?;
-        self.save_plan(write, plan).await
+        Ok(OrNoContent(self.save_plan(&write, plan).await?.map(Json)))
     }
 
-    async fn backup_schedule(&self) -> Result<Option<VolumeBackups>> {
-        Ok(self.plan().map(|plan| self.plan_view(&plan)))
-    }
-
-    async fn update_backup_schedule(
-        &self,
-        write: &Write,
-        update: UpdateBackupSchedule,
-    ) -> Result<Option<VolumeBackups>> {
+    async fn update_schedule(
+        self: Arc<Self>,
+        write: Write,
+        JsonBody(update): JsonBody<UpdateBackupSchedule>,
+    ) -> Result<Json<VolumeBackups>> {
+        require_operator(&write.caller)?;
+        let for_volumes =
+            [("group", update.group.is_some()), ("before", update.before.is_some()), ("after", update.after.is_some())];
+        if let Some((field, _)) = for_volumes.into_iter().find(|(_, is_set)| *is_set) {
+            return Err(Failure::invalid(field, "set", "no value for a cluster backup"));
+        }
         let cluster = self.requests.cluster();
         cluster.ledger().linearizable().await?;
-        let Some(current) = self.plan() else { return Ok(None) };
+        let current = self.plan().ok_or_else(no_schedule)?;
         let mut secrets = load_cluster_backup_secrets(cluster, &current)?;
         let plan = secrets.update(cluster, &cluster.id().to_string(), &current, update)?;
-        self.save_plan(write, Some(plan)).await
+        self.save_plan(&write, Some(plan)).await?.map(Json).ok_or_else(no_schedule)
     }
 
-    async fn backup_lineage(&self, read: &Read) -> Result<BackupLineage> {
-        self.requests.prepare_read(read).await?;
+    async fn get_lineage(self: Arc<Self>, read: Read) -> Result<Json<BackupLineage>> {
+        require_operator(&read.caller)?;
+        self.requests.prepare_read(&read).await?;
         let cluster = self.requests.cluster();
-        Ok(BackupLineage { cluster: cluster.id().to_string(), lineages: cluster.ledger().read(backup_lineages) })
+        Ok(Json(BackupLineage { cluster: cluster.id().to_string(), lineages: cluster.ledger().read(backup_lineages) }))
     }
 }

@@ -7,5 +7,6 @@ mod backup;
 mod quorum_loss;
 mod restore;
 
+pub use api::routes;
 pub use backup::ClusterBackups;
 pub use restore::{OpenBackup, restore};

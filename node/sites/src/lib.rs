@@ -29,6 +29,7 @@ mod remote;
 mod serve;
 mod traffic;
 
+pub use api::routes;
 pub use handle::{Sites, SitesParts};
 pub use links::accept_connection;
 pub use node_streams::register;

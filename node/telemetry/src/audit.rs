@@ -3,16 +3,17 @@
 
 use std::fs::File;
 use std::io::{self, Read};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use fabric::limits::AUDIT_ENTRIES_MAX;
 use fabric::model::Role;
-use futures_util::stream::{self, BoxStream, StreamExt};
-use smartnode_api_types::backend::{self, AuditBackend, Result};
+use futures_util::stream::{self, StreamExt};
+use smartnode_api::handler::*;
+use smartnode_api_types::backend::{self, Result};
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::ops;
 use smartnode_backup::audit::to_line;
 use smartnode_cluster::{Cluster, poll_delay, wait_for_ledger};
 use smartnode_storage::stream::blocking;
@@ -46,10 +47,15 @@ pub(crate) fn audit_after(cluster: &Cluster, index: u64) -> String {
     audit.iter().skip(audit.len() - new).map(|entry| to_line(entry)).collect()
 }
 
-#[async_trait]
-impl AuditBackend for Telemetry {
+pub(crate) fn routes(handle: &Weak<Telemetry>) -> Vec<Route> {
+    vec![bind_method(ops::ExportAudit, handle, Telemetry::export_audit)]
+}
+
+impl Telemetry {
     /// Streams the whole audit log: the archived files, then newer entries from the ledger.
-    async fn export_audit_log(&self) -> Result<BoxStream<'static, io::Result<Bytes>>> {
+    async fn export_audit(self: Arc<Self>, api: ApiState, read: backend::Read) -> Result<Response> {
+        require_operator(&read.caller)?;
+        let slot = api.stream_slot(&read.caller)?;
         self.requests.prepare_read(&backend::Read { caller: self.requests.root_caller(), linearizable: false }).await?;
         let (cluster, archive) = (self.cluster.clone(), self.audit.clone());
         let read = move || {
@@ -60,7 +66,7 @@ impl AuditBackend for Telemetry {
         let (files, rest) =
             read.map_err(|error| Failure::internal(format!("failed to read the audit log: {error}")))?;
         let archived = stream::iter(files).flat_map(|(file, length)| stream::try_unfold(file.take(length), read_chunk));
-        Ok(archived.chain(stream::iter([Ok(Bytes::from(rest))])).boxed())
+        Ok(download("application/x-ndjson", archived.chain(stream::iter([Ok(Bytes::from(rest))])).boxed(), slot))
     }
 }
 

@@ -1,17 +1,19 @@
 //! The audit of denied requests. Each node stores its own, outside Raft, so that a denied caller causes no ledger writes.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use fabric::model::Role;
 use fabric::{Disk, NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use futures_util::stream::{self, StreamExt};
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_api_types::backend::{DenialBackend, DenialQuery, Liveness, Page, Result};
-use smartnode_api_types::limits::DENIALS_MAX;
-use smartnode_api_types::types::DeniedRequest;
+use smartnode_api::handler::*;
+use smartnode_api_types::backend::{DenialBackend, Liveness, Page, Read, Result};
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::limits::{DENIALS_DEFAULT, DENIALS_MAX};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{DeniedRequest, List};
 use smartnode_cluster::{
     Starting, StoreEntry, decode_message, find_node, liveness, require_started, require_voter, sleep_or_shutdown,
 };
@@ -190,23 +192,42 @@ impl Telemetry {
     }
 }
 
-#[async_trait]
 impl DenialBackend for Telemetry {
     fn record_denial(&self, request: DeniedRequest) {
         let (node, now_ms) = (self.cluster.name().to_string(), self.cluster.now_ms());
         self.denial_log().add(DeniedRequest { node, first_ms: now_ms, last_ms: now_ms, ..request });
     }
+}
 
-    async fn denials(&self, query: DenialQuery) -> Result<Page<DeniedRequest>> {
-        let nodes: Vec<NodeId> = match &query.node {
+pub(crate) fn routes(handle: &Weak<Telemetry>) -> Vec<Route> {
+    vec![bind_method(ops::ListDeniedRequests, handle, Telemetry::list_denied_requests)]
+}
+
+impl Telemetry {
+    async fn list_denied_requests(
+        self: Arc<Self>,
+        read: Read,
+        params: Params<ops::ListDeniedRequests>,
+    ) -> Result<Json<List<DeniedRequest>>> {
+        check_cluster_read(&read.caller)?;
+        let rule = format!("1 to {DENIALS_MAX}");
+        let last = params.get(ops::ListDeniedRequestsQuery::LAST, &rule)?.unwrap_or(DENIALS_DEFAULT);
+        if !(1..=DENIALS_MAX).contains(&last) {
+            return Err(Failure::invalid("last", last, rule));
+        }
+        let only = params.get::<String>(ops::ListDeniedRequestsQuery::NODE, "a name or id")?;
+        let caller = params.get::<String>(ops::ListDeniedRequestsQuery::CALLER, "text")?.unwrap_or_default();
+        let nodes: Vec<NodeId> = match &only {
             Some(node) => vec![find_node(&self.cluster, node)?.id],
             None => self.cluster.ledger().read(|state| state.nodes.keys().copied().collect()),
         };
-        let request = &DenialsRequestV1 { caller: query.caller, last: query.limit as u32 };
-        let queries = stream::iter(nodes).map(|node| async move { (node, self.fetch_denials(node, request).await) });
+        let request = &DenialsRequestV1 { caller, last: last as u32 };
+        let telemetry = &*self;
+        let queries =
+            stream::iter(nodes).map(|node| async move { (node, telemetry.fetch_denials(node, request).await) });
         let mut responses = queries.buffer_unordered(CONCURRENT_QUERIES);
         let (mut items, mut unreachable) = (Vec::new(), Vec::new());
-        if query.node.is_none() && self.cluster.role() == Role::Voter {
+        if only.is_none() && self.cluster.role() == Role::Voter {
             items = self.kept_denials(request).await;
         }
         while let Some((node, response)) = responses.next().await {
@@ -216,11 +237,13 @@ impl DenialBackend for Telemetry {
             };
             // Overwrite the node name, so that a worker cannot attribute its entries to another node.
             let name = self.cluster.node_name(node);
-            for entry in decode(&lines).take(query.limit) {
-                insert_newest(&mut items, DeniedRequest { node: name.clone(), ..entry }, query.limit);
+            for entry in decode(&lines).take(last) {
+                insert_newest(&mut items, DeniedRequest { node: name.clone(), ..entry }, last);
             }
         }
         unreachable.sort();
-        Ok(Page { items, has_more: false, staleness_ms: 0, unreachable, partial: self.cluster.role() == Role::Worker })
+        let page =
+            Page { items, has_more: false, staleness_ms: 0, unreachable, partial: self.cluster.role() == Role::Worker };
+        Ok(Json(List::from_page(page, |_| String::new())))
     }
 }

@@ -23,9 +23,10 @@ mod status;
 mod transport;
 mod usage;
 
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use fabric::{BoxFuture, RpcRouter, StreamRouter};
+use smartnode_api::handler::Route;
 use smartnode_cluster::Starting;
 use smartnode_storage::logs::LogStore;
 use tokio::sync::{mpsc, watch};
@@ -64,6 +65,18 @@ pub fn register(router: &mut RpcRouter, _streams: &mut StreamRouter, starting: &
     audit_repair::register(router, starting);
     logs::copies::register(router, starting);
     logs::retention::register(router, starting);
+}
+
+/// The admin API routes that this package serves.
+pub fn routes(handle: &Weak<Telemetry>) -> Vec<Route> {
+    [
+        audit::routes(handle),
+        denials::routes(handle),
+        logs::api::routes(handle),
+        sinks::routes(handle),
+        usage::routes(handle),
+    ]
+    .concat()
 }
 
 impl Telemetry {

@@ -19,8 +19,17 @@ mod purge;
 mod settings;
 mod tenants;
 
+use std::sync::Weak;
+
+use smartnode_api::handler::Route;
+
 pub use authentication::REPLICA_AGE_MAX;
 pub use grants::{LOGIN_LEVEL, matching_grants, registration, report_no_grant};
 pub use handle::Tenancy;
 pub use local_token::{ADMIN_TOKEN_FILE, ensure_admin_token};
 pub use oidc::{LoginError, Oidc, OidcUser, Registration, pkce_verifier, state_param};
+
+/// The admin API routes that this package serves.
+pub fn routes(handle: &Weak<Tenancy>) -> Vec<Route> {
+    [logins::routes(handle), policy::routes(handle)].concat()
+}

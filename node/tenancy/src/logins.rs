@@ -3,17 +3,21 @@
 //! A login produces an ordinary API token. Roles, revocation and auditing are therefore implemented once, and a provider
 //! outage does not affect existing tokens.
 
-use async_trait::async_trait;
-use fabric::model::{AccessRole, Name, Role};
+use std::sync::{Arc, Weak};
+
+use fabric::model::{AccessRole, Domain, Name, Role};
 use fabric::{ApiToken, TokenId, random_bytes};
 use raft_store::codes;
 use raft_store::command::{AccessCommand, ApiTokenSpec, Grant, Provider};
 use raft_store::policies::logins::set_provider;
+use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::ops;
 use smartnode_api_types::redact::HIDDEN;
 use smartnode_api_types::types::{
-    self, BeginLogin, FinishLogin, IngressLogin, LoginResult, PendingLogin, Sso, parse_name,
+    self, BeginLogin, FinishLogin, LOOPBACK_REDIRECT, LoginMethods, LoginResult, PendingLogin, SetIngressLogin, Sso,
+    parse_name,
 };
 use smartnode_secrets::encrypt_policy;
 
@@ -136,14 +140,42 @@ impl Tenancy {
     }
 }
 
-#[async_trait]
-impl LoginBackend for Tenancy {
-    fn has_sso(&self) -> bool {
-        self.configured_provider().is_ok()
+pub(crate) fn routes(handle: &Weak<Tenancy>) -> Vec<Route> {
+    vec![
+        bind_method(ops::GetLoginMethods, handle, Tenancy::login_methods),
+        bind_method(ops::GetSso, handle, Tenancy::get_sso),
+        bind_method(ops::SetSso, handle, Tenancy::set_sso),
+        bind_method(ops::DeleteSso, handle, Tenancy::delete_sso),
+        bind_method(ops::BeginLogin, handle, Tenancy::begin_login),
+        bind_method(ops::FinishLogin, handle, Tenancy::finish_login),
+        bind_method(ops::SetIngressLogin, handle, Tenancy::set_ingress_login),
+    ]
+}
+
+/// Allows redirects only to the CLI's loopback listener and to the request's `Origin`, which the server has verified to
+/// be this admin port. Otherwise a tenant could read an authorization code sent to one of its domains and exchange it
+/// for an API token.
+fn check_redirect_uri(headers: &HeaderMap, redirect_uri: Option<&String>) -> Result<()> {
+    let Some(uri) = redirect_uri.filter(|uri| *uri != LOOPBACK_REDIRECT) else { return Ok(()) };
+    let origin = headers.get(header::ORIGIN).and_then(|origin| origin.to_str().ok());
+    match origin.and_then(|origin| uri.strip_prefix(origin)) {
+        Some(path) if path.starts_with('/') && !path.contains("/.smartnode/") => Ok(()),
+        _ => Err(Failure::invalid(
+            "redirect_uri",
+            uri,
+            format!("a page at the request's Origin, or {LOOPBACK_REDIRECT}"),
+        )),
+    }
+}
+
+impl Tenancy {
+    async fn login_methods(self: Arc<Self>, _: ApiState) -> Result<Json<LoginMethods>> {
+        Ok(Json(LoginMethods { sso: self.configured_provider().is_ok() }))
     }
 
-    async fn sso(&self, read: &Read) -> Result<Sso> {
-        self.requests.prepare_read(read).await?;
+    async fn get_sso(self: Arc<Self>, read: Read) -> Result<Json<Sso>> {
+        require_operator(&read.caller)?;
+        self.requests.prepare_read(&read).await?;
         let Provider { issuer, client_id, sealed, scopes, groups_claim, grants } = self.configured_provider()?;
         let to_api = |it: Grant| types::Grant {
             group: it.group,
@@ -152,13 +184,19 @@ impl LoginBackend for Tenancy {
         };
         let (client_secret, grants) =
             ((!sealed.is_empty()).then(|| HIDDEN.to_owned()), grants.into_iter().map(to_api).collect());
-        Ok(Sso { issuer, client_id, client_secret, scopes: Some(scopes), groups_claim: Some(groups_claim), grants })
+        Ok(Json(Sso {
+            issuer,
+            client_id,
+            client_secret,
+            scopes: Some(scopes),
+            groups_claim: Some(groups_claim),
+            grants,
+        }))
     }
 
-    async fn set_sso(&self, write: &Write, sso: Option<Sso>) -> Result<()> {
-        let Some(Sso { issuer, client_id, client_secret, scopes, groups_claim, grants }) = sso else {
-            return self.requests.set_policy(write, set_provider(None)).await;
-        };
+    async fn set_sso(self: Arc<Self>, write: Write, JsonBody(sso): JsonBody<Sso>) -> Result<StatusCode> {
+        require_operator(&write.caller)?;
+        let Sso { issuer, client_id, client_secret, scopes, groups_claim, grants } = sso;
         oidc::parse_secure_url(&issuer).map_err(|rule| Failure::invalid("issuer", &issuer, rule.to_string()))?;
         let scopes = scopes.unwrap_or_else(|| "openid profile email".to_owned());
         for (is_wrong, field, rule) in [
@@ -193,37 +231,51 @@ impl LoginBackend for Tenancy {
         };
         let groups_claim = groups_claim.unwrap_or_else(|| "groups".to_owned());
         let provider = Provider { issuer, client_id, sealed, scopes, groups_claim, grants };
-        self.requests.set_policy(write, set_provider(Some(provider))).await
+        self.requests.set_policy(&write, set_provider(Some(provider))).await?;
+        Ok(StatusCode::NO_CONTENT)
     }
 
-    async fn begin_login(&self, BeginLogin { redirect_uri }: BeginLogin) -> Result<PendingLogin> {
+    async fn delete_sso(self: Arc<Self>, write: Write) -> Result<StatusCode> {
+        require_operator(&write.caller)?;
+        self.requests.set_policy(&write, set_provider(None)).await?;
+        Ok(StatusCode::NO_CONTENT)
+    }
+
+    async fn begin_login(
+        self: Arc<Self>,
+        headers: HeaderMap,
+        JsonBody(BeginLogin { redirect_uri }): JsonBody<BeginLogin>,
+    ) -> Result<Json<PendingLogin>> {
+        check_redirect_uri(&headers, redirect_uri.as_ref())?;
         let (_, client) = self.provider_and_client()?;
         let new_verifier = || oidc::pkce_verifier(random_bytes(&*self.cluster.seams().entropy));
         let verifier = new_verifier();
         if let Some(redirect) = redirect_uri {
             let url = self.oidc.authorization_url(&client, &redirect, &verifier).await.map_err(login_failure)?;
-            let redirect_rejected = redirect == types::LOOPBACK_REDIRECT
-                && self.oidc.rejects_redirect(&client, &redirect, &new_verifier()).await;
+            let redirect_rejected =
+                redirect == LOOPBACK_REDIRECT && self.oidc.rejects_redirect(&client, &redirect, &new_verifier()).await;
             let state = Some(oidc::state_param(&verifier));
-            return Ok(PendingLogin { url, state, verifier, redirect_rejected, ..PendingLogin::default() });
+            return Ok(Json(PendingLogin { url, state, verifier, redirect_rejected, ..PendingLogin::default() }));
         }
         let uses_pkce = self.cluster.ledger().read(|state| state.settings.feature_level >= LOGIN_LEVEL);
         let device =
             self.oidc.begin_device(&client, uses_pkce.then_some(verifier.as_str())).await.map_err(login_failure)?;
-        Ok(PendingLogin {
+        Ok(Json(PendingLogin {
             url: device.verification_uri_complete.unwrap_or(device.verification_uri),
             verifier: device.device_code,
             state: None,
             redirect_rejected: false,
             user_code: Some(device.user_code),
             interval_ms: Some(device.interval.unwrap_or(5).clamp(1, 60) * 1_000),
-        })
+        }))
     }
 
     async fn finish_login(
-        &self,
-        FinishLogin { verifier, code, redirect_uri, tenant }: FinishLogin,
-    ) -> Result<LoginResult> {
+        self: Arc<Self>,
+        headers: HeaderMap,
+        JsonBody(FinishLogin { verifier, code, redirect_uri, tenant }): JsonBody<FinishLogin>,
+    ) -> Result<Json<LoginResult>> {
+        check_redirect_uri(&headers, redirect_uri.as_ref())?;
         let ((provider, client), now_ms) = (self.provider_and_client()?, self.cluster.ledger().now_ms());
         let user = match (code, redirect_uri) {
             (Some(code), Some(redirect)) => {
@@ -239,19 +291,51 @@ impl LoginBackend for Tenancy {
             }
         };
         match user {
-            Err(LoginError::Pending(slow_down)) => Ok(LoginResult { token: None, slow_down }),
+            Err(LoginError::Pending(slow_down)) => Ok(Json(LoginResult { token: None, slow_down })),
             Err(error) => {
                 tracing::info!(%error, "failed to complete an SSO login");
                 Err(login_failure(error))
             }
-            Ok(user) => Ok(LoginResult {
+            Ok(user) => Ok(Json(LoginResult {
                 token: Some(self.issue_login_token(&provider, &user, tenant).await?),
                 slow_down: false,
-            }),
+            })),
         }
     }
 
-    async fn set_ingress_login(&self, write: &Write, tenant: &Name, host: &str, login: IngressLogin) -> Result<()> {
-        self.set_domain_login(write, tenant, host, login).await
+    async fn set_ingress_login(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams((tenant, domain)): PathParams<ResourcePath>,
+        JsonBody(request): JsonBody<SetIngressLogin>,
+    ) -> Result<Json<SetIngressLogin>> {
+        let tenant = &api.authorize_tenant(&write.caller, &tenant)?;
+        let parsed =
+            Domain::parse(&domain).filter(|it| it.path.is_empty() && it.port.is_none() && it.options.is_empty());
+        let parsed = parsed.ok_or_else(|| Failure::invalid("domain", &domain, "a single host name without a path"))?;
+        self.set_domain_login(&write, tenant, &parsed.host, request.login).await?;
+        Ok(Json(request))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn redirect_uri_must_be_this_origin_or_cli_loopback() {
+        let headers = HeaderMap::from_iter([(header::ORIGIN, "https://cluster.example".parse().unwrap())]);
+        let allows = |headers: &HeaderMap, uri: &str| check_redirect_uri(headers, Some(&uri.to_owned())).is_ok();
+        assert!(allows(&headers, "https://cluster.example/") && !allows(&HeaderMap::new(), "https://cluster.example/"));
+        assert!(allows(&HeaderMap::new(), LOOPBACK_REDIRECT));
+        for other in [
+            "http://127.0.0.1:8080/callback",
+            "https://shop.example/",
+            "https://cluster.example.eve.example/",
+            "https://cluster.example/.smartnode/callback",
+        ] {
+            assert!(!allows(&headers, other), "{other}");
+        }
     }
 }

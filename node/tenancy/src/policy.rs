@@ -1,10 +1,15 @@
 //! Admin API for tenant policies, owned domains and dedicated nodes.
 
+use std::sync::{Arc, Weak};
+
 use async_trait::async_trait;
-use fabric::model::{Bound, Limit, Name, Quota, TenantRecord};
+use fabric::model::{Bound, Limit, Name, Quota, TenantRecord, is_wildcard};
 use raft_store::command::{Command, TenantChange, TenantPolicyCommand};
+use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
-use smartnode_api_types::types::{OwnedDomain, TenantLimit, TenantPolicy};
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{DedicateNode, Dedication, List, OwnedDomain, TenantLimit, TenantPolicy, parse_name};
 use smartnode_cluster::{find_node, rate_exceeded};
 
 use crate::domains;
@@ -82,39 +87,76 @@ impl TenantPolicyBackend for Tenancy {
         quota.into_iter().for_each(|limit| record.quota.set(limit));
         Ok(record)
     }
+}
 
-    async fn dedicate_node(&self, write: &Write, node: &str, tenant: Option<Name>) -> Result<Vec<String>> {
+pub(crate) fn routes(handle: &Weak<Tenancy>) -> Vec<Route> {
+    vec![
+        bind_method(ops::DedicateNode, handle, Tenancy::dedicate_node),
+        bind_method(ops::ListOwnedDomains, handle, Tenancy::list_owned_domains),
+        bind_method(ops::ClaimDomain, handle, Tenancy::claim_domain),
+        bind_method(ops::ReleaseDomain, handle, Tenancy::release_domain),
+    ]
+}
+
+fn parse_host(text: &str) -> Result<String> {
+    let host = fabric::model::parse_host(text.strip_suffix('/').unwrap_or(text)).filter(|host| !is_wildcard(host));
+    host.ok_or_else(|| Failure::invalid("domain", text, "a name such as example.org, which includes its subdomains"))
+}
+
+impl Tenancy {
+    async fn dedicate_node(
+        self: Arc<Self>,
+        write: Write,
+        PathParams(node): PathParams<String>,
+        JsonBody(request): JsonBody<DedicateNode>,
+    ) -> Result<Json<Dedication>> {
+        require_operator(&write.caller)?;
+        let tenant = request.tenant.as_deref().map(|tenant| parse_name("tenant", tenant)).transpose()?;
         self.cluster.ledger().linearizable().await?;
-        let node = find_node(&self.cluster, node)?.id;
+        let node = find_node(&self.cluster, &node)?.id;
         let warnings = self.cluster.ledger().read(Clone::clone).dedication_warnings(node, tenant.as_ref());
-        self.requests
-            .write(write, policy_command(TenantPolicyCommand::Dedicate { node, tenant }))
-            .await
-            .map(|_| warnings)
+        self.requests.write(&write, policy_command(TenantPolicyCommand::Dedicate { node, tenant })).await?;
+        Ok(Json(Dedication { tenant: request.tenant, warnings }))
     }
 
-    async fn owned_domains(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<OwnedDomain>> {
-        self.requests.prepare_read(read).await?;
+    async fn list_owned_domains(
+        self: Arc<Self>,
+        api: ApiState,
+        read: Read,
+        query: Query,
+        PathParams(tenant): PathParams<String>,
+    ) -> Result<Json<List<OwnedDomain>>> {
+        let tenant = &api.authorize_tenant(&read.caller, &tenant)?;
+        self.requests.prepare_read(&read).await?;
         self.requests.check_tenant(tenant)?;
         let all = self.cluster.ledger().read(|state| state.domains.clone());
-        Ok(self.requests.paginate(
-            query,
+        let page = self.requests.paginate(
+            &query,
             all.values().filter(|it| it.tenant == *tenant).map(|it| (it.host.clone(), domains::domain_view(it))),
-        ))
+        );
+        Ok(Json(List::from_page(page, |domain| domain.name.clone())))
     }
 
-    async fn claim_domain(&self, write: &Write, tenant: &Name, host: &str) -> Result<OwnedDomain> {
+    async fn claim_domain(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams((tenant, domain)): PathParams<ResourcePath>,
+    ) -> Result<Json<OwnedDomain>> {
+        let tenant = &api.authorize_tenant(&write.caller, &tenant)?;
+        let host = parse_host(&domain)?;
         self.requests.throttle_write(&write.caller).await?;
-        self.verify_domain(write, tenant, host).await
+        self.verify_domain(&write, tenant, &host).await.map(Json)
     }
 
-    async fn release_domain(&self, write: &Write, tenant: &Name, host: &str) -> Result<()> {
-        self.requests
-            .write(
-                write,
-                policy_command(TenantPolicyCommand::Release { tenant: tenant.clone(), host: host.to_owned() }),
-            )
-            .await
-            .map(drop)
+    async fn release_domain(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams((tenant, domain)): PathParams<ResourcePath>,
+    ) -> Result<StatusCode> {
+        let (tenant, host) = (api.authorize_tenant(&write.caller, &tenant)?, parse_host(&domain)?);
+        self.requests.write(&write, policy_command(TenantPolicyCommand::Release { tenant, host })).await?;
+        Ok(StatusCode::NO_CONTENT)
     }
 }

@@ -64,6 +64,7 @@ mod tasks;
 mod unfinished_clones;
 mod volume_move;
 
+pub use api::backups::routes;
 pub use backup::schedule::backup_lineages;
 pub use backup::secrets::{ScheduleSecrets, load_cluster_backup_secrets};
 pub use backup::{BACKUP_POLL_INTERVAL, build_backup_plan, next_backup_due_ms, open_backup_target, parse_write_key};

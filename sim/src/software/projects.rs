@@ -69,8 +69,7 @@ pub async fn run(boot: &Boot, node: &Node, budget: &Budget, roster: &Roster) {
             project_version(rng.random())
         };
         let write = Write { caller: backends.auth.root_caller(), idempotency: None, if_revision: None, dry_run: false };
-        let result =
-            backends.deployment.change_project(&write, (&service::tenant(), PROJECT), change, WAIT_TIMEOUT).await;
+        let result = node.deployer().change_project(&write, (&service::tenant(), PROJECT), change, WAIT_TIMEOUT).await;
         let outcome = result.map_or_else(|failure| failure.refusal.code.clone(), |_| "started".to_owned());
         boot.recorder.event(format_args!("client update of project {PROJECT}: {outcome}"));
         // Pull an image that nothing uses, then prune while the deployment runs.
@@ -79,7 +78,7 @@ pub async fn run(boot: &Boot, node: &Node, budget: &Budget, roster: &Roster) {
         let _ = backends.image.pull_image(&write, &service::tenant(), &name, unused).await;
         sleep(Duration::from_millis(rng.random_range(0..1_000))).await;
         let request = PruneImages { all: false, min_age_ms: Some(0) };
-        if let Ok(pruned) = backends.image.prune_images(&write, &service::tenant(), request).await {
+        if let Ok(pruned) = node.images().prune(&write, &service::tenant(), request).await {
             boot.recorder.event(format_args!("client pruned {} images", pruned.images.len()));
             if !pruned.images.is_empty() {
                 roster.record_coverage("image-pruned");

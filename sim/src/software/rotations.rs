@@ -52,13 +52,13 @@ async fn advance_rotation(node: &Node) -> Option<&'static str> {
     let backends = node.backends();
     let write = |dry_run| Write { caller: backends.auth.root_caller(), idempotency: None, if_revision: None, dry_run };
     let Some(old) = node.cluster().ledger().read(|state| state.previous_ca().map(|(ca, _)| *ca)) else {
-        return backends.ca.rotate_ca(&write(false)).await.ok().map(|_| "ca-rotated");
+        return node.requests().rotate_ca(&write(false)).await.ok().map(|_| "ca-rotated");
     };
     // Simulated hosts never replace their join tokens, so do not retire a CA that a token needs. This also tests the
     // preview: if it omits a token, a host later fails to join.
-    let preview = backends.ca.retire_ca(&write(true), Some(old), false).await.ok()?;
+    let preview = node.requests().retire_ca(&write(true), Some(old), false).await.ok()?;
     if preview.impact.iter().any(|impact| impact.kind == "join-token") {
         return None;
     }
-    backends.ca.retire_ca(&write(false), Some(old), false).await.ok().map(|_| "ca-retired")
+    node.requests().retire_ca(&write(false), Some(old), false).await.ok().map(|_| "ca-retired")
 }

@@ -83,7 +83,7 @@ impl FakeSink {
                 let (address, topics) =
                     ("https://sink.example".to_owned(), vec![Topic::Alarms, Topic::Audit, Topic::Usage]);
                 let sink = PutSink { address, format: None, topics, kinds: Vec::new(), commands: false };
-                let _ = backends.sink.put_sink(&write, None, &"all".parse().expect("a valid name"), sink).await;
+                let _ = node.telemetry().save_sink(&write, None, &"all".parse().expect("a valid name"), sink).await;
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Admin API for listing, restoring and deleting the quarantined disks of all nodes.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -10,9 +11,11 @@ use fabric::{NodeId, Rpc, wire};
 use futures_util::future::join_all;
 use raft_store::codes;
 use raft_store::command::Command;
+use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::Disk;
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{Disk, Machine};
 use smartnode_cluster::{BeginOutcome, IdempotentRequest, liveness};
 use smartnode_runtime::QuarantinedDisk;
 
@@ -216,11 +219,25 @@ impl DiskBackend for Agent {
         }
         Ok(())
     }
+}
 
-    async fn abandon_disk(&self, write: &Write, tenant: &Name, name: &Name) -> Result<MachineView> {
+/// The admin API routes that this package serves.
+pub fn routes(handle: &Weak<Agent>) -> Vec<Route> {
+    vec![bind_method(ops::AbandonDisk, handle, Agent::abandon_disk)]
+}
+
+impl Agent {
+    async fn abandon_disk(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams(path): PathParams<ResourcePath>,
+    ) -> Result<WithEtag<Machine>> {
+        let (tenant, name) = &api.authorize_resource(&write.caller, "machine", &path)?;
         let record = self.requests.machine_record(tenant, name)?;
         let command = Command::UseDisk { machine: record.id, restore: false, expected_revision: write.if_revision };
-        let outcome = self.requests.write(write, command).await?;
-        Ok(self.view_after_write(&outcome, record).await)
+        let outcome = self.requests.write(&write, command).await?;
+        let view = self.view_after_write(&outcome, record).await;
+        Ok(WithEtag::ok(view.record.revision, view.into()))
     }
 }

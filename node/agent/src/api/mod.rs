@@ -1,6 +1,6 @@
 //! Implements the admin API for machines, their streams and quarantined disks.
 
-mod disks;
+pub(crate) mod disks;
 pub(crate) mod guest_image;
 pub(crate) mod machines;
 pub(crate) mod orphans;

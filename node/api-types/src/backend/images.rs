@@ -9,9 +9,7 @@ use futures_util::stream::BoxStream;
 use tokio::io::AsyncRead;
 
 use super::{One, OperationView, Page, Query, Read, Result, Write};
-use crate::types::{
-    Image, InspectedImage, PruneImages, PrunedImages, PullImage, RegistryLogin, SetRegistryLogin, StoredRegistryLogin,
-};
+use crate::types::{Image, InspectedImage, PullImage, RegistryLogin};
 
 /// An image, and the nodes that have it.
 #[derive(Debug, Clone)]
@@ -59,14 +57,6 @@ pub trait ImageBackend: Send + Sync {
     async fn pull_image(&self, write: &Write, tenant: &Name, name: &Name, pull: PullImage) -> Result<OperationView>;
     /// Checks whether the image's tag now refers to a different image in its registry.
     async fn check_image(&self, read: &Read, tenant: &Name, name: &Name, login: RegistryLogin) -> Result<Image>;
-    /// Copies an image to nodes in advance, from nodes that have it.
-    async fn prefetch_image(
-        &self,
-        write: &Write,
-        tenant: &Name,
-        name: &Name,
-        nodes: Vec<String>,
-    ) -> Result<OperationView>;
     /// Creates an image from an archive.
     async fn import_image(
         &self,
@@ -82,23 +72,6 @@ pub trait ImageBackend: Send + Sync {
         tenant: &Name,
         name: &Name,
     ) -> Result<BoxStream<'static, io::Result<Bytes>>>;
-    /// Deletes unused images.
-    async fn prune_images(&self, write: &Write, tenant: &Name, request: PruneImages) -> Result<PrunedImages>;
-    /// Lists a tenant's stored logins, sorted by registry.
-    async fn list_registry_logins(
-        &self,
-        read: &Read,
-        tenant: &Name,
-        query: &Query,
-    ) -> Result<Page<StoredRegistryLogin>>;
-    /// Stores a login, or deletes it if `login` is `None`.
-    async fn set_registry_login(
-        &self,
-        write: &Write,
-        tenant: &Name,
-        registry: &str,
-        login: Option<SetRegistryLogin>,
-    ) -> Result<()>;
     /// Deletes an image that no machine uses.
     async fn delete_image(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()>;
 }

@@ -1,4 +1,4 @@
-//! Backend traits for networks and external connectivity.
+//! Backend trait for networks.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use fabric::model::{FirewallProtocol, FirewallRule, Mac, Name, NetworkRecord, Subnet};
 
 use super::{MachineView, One, Page, Query, Read, Result, Write};
-use crate::types::{CreateVpnClient, FloatingAddress, NetworkReach, PutFloating, VpnClient};
+use crate::types::NetworkReach;
 
 #[derive(Debug, Clone)]
 pub struct NewNetwork {
@@ -130,30 +130,4 @@ pub trait NetworkBackend: Send + Sync {
         name: &Name,
         rules: Vec<FirewallRule>,
     ) -> Result<MachineView>;
-}
-
-/// VPN clients, floating addresses and routes.
-#[async_trait]
-pub trait ConnectivityBackend: Send + Sync {
-    async fn create_vpn_client(&self, write: &Write, tenant: &Name, client: CreateVpnClient) -> Result<VpnClient>;
-    /// Lists a tenant's VPN clients, sorted by name.
-    async fn list_vpn_clients(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<VpnClient>>;
-    async fn delete_vpn_client(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()>;
-    /// Creates or updates a floating address.
-    async fn put_floating(
-        &self,
-        write: &Write,
-        tenant: &Name,
-        name: &Name,
-        floating: PutFloating,
-    ) -> Result<FloatingAddress>;
-    async fn delete_floating(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()>;
-    /// Replaces a network's routes. `to` lists the destination networks as (tenant, name).
-    async fn set_routes(
-        &self,
-        write: &Write,
-        tenant: &Name,
-        name: &Name,
-        to: Vec<(Name, Name)>,
-    ) -> Result<NetworkReach>;
 }

@@ -1,16 +1,13 @@
-//! Backend traits for tenant policies and the audit log.
+//! Backend trait for tenant policies.
 
 use std::collections::BTreeMap;
-use std::io;
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use fabric::model::{Bound, Limit, Name, PortGrant, Subnet, TenantRecord};
-use futures_util::stream::BoxStream;
 
-use super::{Page, Query, Read, Result, Write};
+use super::{Result, Write};
 use crate::failure::Failure;
-use crate::types::{OwnedDomain, TenantPolicy};
+use crate::types::TenantPolicy;
 
 /// Changes to a tenant's policy. Absent fields are unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -63,7 +60,6 @@ pub struct LimitScope {
     pub per_second: Option<u64>,
 }
 
-/// Tenant policies, domain ownership and the audit log.
 #[async_trait]
 pub trait TenantPolicyBackend: Send + Sync {
     /// A tenant's policy, according to the local replica.
@@ -81,17 +77,4 @@ pub trait TenantPolicyBackend: Send + Sync {
         quota: Vec<Limit>,
         change: TenantPolicyChange,
     ) -> Result<TenantRecord>;
-    /// Dedicates a node to a tenant, or makes it shared again. Returns warnings about side effects.
-    async fn dedicate_node(&self, write: &Write, node: &str, tenant: Option<Name>) -> Result<Vec<String>>;
-    /// Lists the domains that a tenant owns, sorted by name.
-    async fn owned_domains(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<OwnedDomain>>;
-    /// Assigns a domain to a tenant. Callers other than operators need an ownership proof that this node can verify.
-    async fn claim_domain(&self, write: &Write, tenant: &Name, host: &str) -> Result<OwnedDomain>;
-    async fn release_domain(&self, write: &Write, tenant: &Name, host: &str) -> Result<()>;
-}
-
-#[async_trait]
-pub trait AuditBackend: Send + Sync {
-    /// All audit entries on this node, as JSON lines.
-    async fn export_audit_log(&self) -> Result<BoxStream<'static, io::Result<Bytes>>>;
 }

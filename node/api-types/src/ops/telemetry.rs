@@ -1,9 +1,24 @@
 //! Operations on usage history, logs, sinks and alerts.
 
+use serde::{Deserialize, Serialize};
+
 use super::content::{Empty, Json, Page};
 use super::options::{HistoryOptions, ListOptions, ReadOptions, TenantScope, WriteOptions};
 use super::permission::{MANAGE, READ, USE, VIEW, allow, allow_scoped};
 use crate::types;
+
+/// A request to mute or unmute alarms.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct MuteAlarms {
+    /// `all`, a kind such as `volume`, a resource such as `node/n2`, or a code such as `node-down`.
+    pub what: String,
+    /// Duration, at most 30 days. 0 unmutes.
+    pub for_ms: u64,
+    /// A reason to show to other users.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub why: String,
+}
 
 operations! {
     tag: "sinks";
@@ -88,7 +103,7 @@ operations! {
     MuteAlerts() = POST "/v1/alarms/mute" {
         id: "mute", alias: "/v1/alerts/mute", permission: allow("mute", "alarm", USE),
         options: [WriteOptions, TenantScope],
-        request: Json<types::MuteAlarms>, response: 204 Empty = "Done",
+        request: Json<MuteAlarms>, response: 204 Empty = "Done",
     }
 
     /// Close an alert about a rolled-back update or a failed job run. The next failure raises it again.

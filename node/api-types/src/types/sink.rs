@@ -143,19 +143,6 @@ pub struct Alarms {
     pub resolving: Vec<Alert>,
 }
 
-/// A request to mute or unmute alarms.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct MuteAlarms {
-    /// `all`, a kind such as `volume`, a resource such as `node/n2`, or a code such as `node-down`.
-    pub what: String,
-    /// Duration, at most 30 days. 0 unmutes.
-    pub for_ms: u64,
-    /// A reason to show to other users.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub why: String,
-}
-
 /// A request to close an alert about a past failure.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]

@@ -154,17 +154,7 @@ impl RecoveryBackend for Fake {
     async fn backup(&self, _: bool) -> Result<BoxStream<'static, Vec<u8>>> {
         Ok(stream::empty().boxed())
     }
-    async fn schedule_backups(&self, _: &Write, request: BackUpCluster) -> Result<Option<VolumeBackups>> {
-        let BackUpCluster { place, every_ms, keep, .. } = request;
-        Ok(place.map(|place| VolumeBackups { to: place.to, every_ms, keep, ..VolumeBackups::default() }))
-    }
-    async fn update_backup_schedule(&self, _: &Write, _: UpdateBackupSchedule) -> Result<Option<VolumeBackups>> {
-        Ok(None)
-    }
-    async fn backup_lineage(&self, _: &Read) -> Result<BackupLineage> {
-        Ok(BackupLineage::default())
-    }
-    async fn backup_schedule(&self) -> Result<Option<VolumeBackups>> {
-        Ok(None)
+    async fn backup_schedule(&self) -> Result<VolumeBackups> {
+        Err(Failure::new(codes::NOT_FOUND, "no cluster backup schedule is configured"))
     }
 }

@@ -3,10 +3,7 @@
 use axum::body::Bytes;
 
 use super::*;
-use crate::types::{
-    Image, ImageConfig, InspectedImage, PruneImages, PrunedImages, PullImage, RegistryLogin, SetRegistryLogin,
-    StoredRegistryLogin,
-};
+use crate::types::{Image, ImageConfig, InspectedImage, PullImage, RegistryLogin};
 
 /// The digest to which the fake registry currently resolves every reference.
 pub const LATEST_DIGEST: &str = "sha256:2";
@@ -79,9 +76,6 @@ impl ImageBackend for Fake {
         let is_outdated = record.source.named != LATEST_DIGEST;
         Ok(Image { update_available: Some(is_outdated), ..Image::from(view(record)) })
     }
-    async fn prefetch_image(&self, _: &Write, _: &Name, image: &Name, _: Vec<String>) -> Result<OperationView> {
-        Ok(Self::operation_view("prefetch", image.as_str()))
-    }
     async fn import_image(
         &self,
         _: &Write,
@@ -108,15 +102,6 @@ impl ImageBackend for Fake {
         let is_complete = image.as_str() == "http";
         let end = if is_complete { Ok(Bytes::from("end")) } else { Err(std::io::Error::other("disk unavailable")) };
         Ok(stream::iter([Ok(Bytes::from("an archive's ")), end]).boxed())
-    }
-    async fn prune_images(&self, _: &Write, _: &Name, _: PruneImages) -> Result<PrunedImages> {
-        Ok(PrunedImages::default())
-    }
-    async fn list_registry_logins(&self, _: &Read, _: &Name, query: &Query) -> Result<Page<StoredRegistryLogin>> {
-        Ok(paginate(std::iter::empty(), query))
-    }
-    async fn set_registry_login(&self, _: &Write, _: &Name, _: &str, _: Option<SetRegistryLogin>) -> Result<()> {
-        Ok(())
     }
     async fn delete_image(&self, _: &Write, _: &Name, image: &Name) -> Result<()> {
         Err(Failure::new(codes::IN_USE, format!("image {image} is used by machine web")))

@@ -1,7 +1,7 @@
 //! Tenant policy of the fake node. Nothing is stored.
 
 use super::*;
-use crate::types::{DomainProof, OwnedDomain, TenantPolicy};
+use crate::types::TenantPolicy;
 
 #[async_trait]
 impl TenantPolicyBackend for Fake {
@@ -26,30 +26,5 @@ impl TenantPolicyBackend for Fake {
         _: TenantPolicyChange,
     ) -> Result<TenantRecord> {
         self.set_tenant_limits(write, tenant, quota).await
-    }
-    async fn dedicate_node(&self, _: &Write, _: &str, _: Option<Name>) -> Result<Vec<String>> {
-        Ok(Vec::new())
-    }
-    async fn owned_domains(&self, _: &Read, _: &Name, query: &Query) -> Result<Page<OwnedDomain>> {
-        Ok(paginate(std::iter::empty(), query))
-    }
-    async fn claim_domain(&self, _: &Write, _: &Name, host: &str) -> Result<OwnedDomain> {
-        Ok(OwnedDomain {
-            unicode: None,
-            name: host.to_owned(),
-            proof: DomainProof::Granted,
-            created_ms: 1,
-            lapsed_ms: None,
-        })
-    }
-    async fn release_domain(&self, _: &Write, _: &Name, _: &str) -> Result<()> {
-        Ok(())
-    }
-}
-
-#[async_trait]
-impl AuditBackend for Fake {
-    async fn export_audit_log(&self) -> Result<BoxStream<'static, std::io::Result<axum::body::Bytes>>> {
-        Ok(Box::pin(futures_util::stream::empty()))
     }
 }

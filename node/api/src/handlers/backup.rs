@@ -12,21 +12,16 @@ use crate::backend::{Read, Write};
 use crate::extract::JsonBody;
 use crate::failure::Failure;
 use crate::ops;
-use crate::respond::{ApiResult, Json, OrNoContent};
+use crate::respond::{ApiResult, Json};
 use crate::rights;
 use crate::route::{Route, bind};
-use crate::types::{
-    BackUpCluster, BackupLineage, CreateBackup, RecoverLedger, Recovery, UpdateBackupSchedule, VolumeBackups,
-};
+use crate::types::{CreateBackup, RecoverLedger, Recovery, VolumeBackups};
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
         bind(ops::RecoverLedger, recover),
         bind(ops::BackUpCluster, backup),
-        bind(ops::SetClusterSchedule, set_schedule),
         bind(ops::GetClusterSchedule, get_schedule),
-        bind(ops::UpdateClusterSchedule, update_schedule),
-        bind(ops::GetLineage, lineage),
     ]
 }
 
@@ -53,42 +48,7 @@ async fn backup(shared: ApiState, read: Read, JsonBody(request): JsonBody<Create
     Ok(([(CONTENT_TYPE, "application/octet-stream")], body).into_response())
 }
 
-async fn set_schedule(
-    shared: ApiState,
-    write: Write,
-    JsonBody(request): JsonBody<BackUpCluster>,
-) -> ApiResult<OrNoContent<Json<VolumeBackups>>> {
-    rights::require_operator(&write.caller)?;
-    Ok(OrNoContent(shared.backends.recovery.schedule_backups(&write, request).await?.map(Json)))
-}
-
 async fn get_schedule(shared: ApiState, read: Read) -> ApiResult<Json<VolumeBackups>> {
     rights::require_operator(&read.caller)?;
-    let schedule = shared.backends.recovery.backup_schedule().await?;
-    Ok(schedule.map(Json).ok_or_else(no_schedule)?)
-}
-
-fn no_schedule() -> Failure {
-    Failure::new("not-found", "no cluster backup schedule is configured")
-        .hint("smartnode backup --to s3://BUCKET/PREFIX --every 1d")
-}
-
-async fn update_schedule(
-    shared: ApiState,
-    write: Write,
-    JsonBody(update): JsonBody<UpdateBackupSchedule>,
-) -> ApiResult<Json<VolumeBackups>> {
-    rights::require_operator(&write.caller)?;
-    let for_volumes =
-        [("group", update.group.is_some()), ("before", update.before.is_some()), ("after", update.after.is_some())];
-    if let Some((field, _)) = for_volumes.into_iter().find(|(_, is_set)| *is_set) {
-        return Err(Failure::invalid(field, "set", "no value for a cluster backup").into());
-    }
-    let schedule = shared.backends.recovery.update_backup_schedule(&write, update).await?;
-    Ok(schedule.map(Json).ok_or_else(no_schedule)?)
-}
-
-async fn lineage(shared: ApiState, read: Read) -> ApiResult<Json<BackupLineage>> {
-    rights::require_operator(&read.caller)?;
-    Ok(Json(shared.backends.recovery.backup_lineage(&read).await?))
+    Ok(Json(shared.backends.recovery.backup_schedule().await?))
 }

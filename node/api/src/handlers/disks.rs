@@ -4,22 +4,17 @@
 use axum::http::StatusCode;
 use fabric::model::Name;
 
-use super::{ApiState, ResourcePath};
+use super::ApiState;
 use crate::backend::{Query, Read, Write};
 use crate::extract::{JsonBody, Params, PathParams};
 use crate::ops;
-use crate::respond::{Accepted, ApiResult, Json, WithEtag};
+use crate::respond::{Accepted, ApiResult, Json};
 use crate::rights;
 use crate::route::{Route, bind};
-use crate::types::{Disk, List, Machine, RestoreDisk, parse_name};
+use crate::types::{Disk, List, RestoreDisk, parse_name};
 
 pub(crate) fn routes() -> Vec<Route> {
-    vec![
-        bind(ops::ListDisks, list),
-        bind(ops::RestoreDisk, restore),
-        bind(ops::DeleteDisk, delete),
-        bind(ops::AbandonDisk, abandon),
-    ]
+    vec![bind(ops::ListDisks, list), bind(ops::RestoreDisk, restore), bind(ops::DeleteDisk, delete)]
 }
 
 async fn list(
@@ -49,16 +44,6 @@ async fn delete(shared: ApiState, write: Write, PathParams(id): PathParams<Strin
     rights::require_operator_or_tenant(&write.caller)?;
     shared.backends.disk.delete_disk(&write, &id).await?;
     Ok(StatusCode::NO_CONTENT)
-}
-
-async fn abandon(
-    shared: ApiState,
-    write: Write,
-    PathParams(path): PathParams<ResourcePath>,
-) -> ApiResult<WithEtag<Machine>> {
-    let (tenant, name) = shared.authorize_resource(&write.caller, "machine", &path)?;
-    let view = shared.backends.disk.abandon_disk(&write, &tenant, &name).await?;
-    Ok(WithEtag::ok(view.record.revision, view.into()))
 }
 
 #[cfg(test)]

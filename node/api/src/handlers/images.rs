@@ -12,8 +12,8 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use fabric::human;
 use fabric::model::Name;
+use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
-use futures_util::{Stream, StreamExt};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::io::StreamReader;
@@ -26,10 +26,7 @@ use crate::ops;
 use crate::respond::{Accepted, ApiResult, Json, WithEtag};
 use crate::rights;
 use crate::route::{Route, bind};
-use crate::types::{
-    CheckImage, CreateImage, Image, InspectedImage, ItemResponse, List, PrefetchImage, PruneImages, PrunedImages,
-    PullImage, SetRegistryLogin, StoredRegistryLogin, parse_name,
-};
+use crate::types::{CheckImage, CreateImage, Image, InspectedImage, ItemResponse, List, PullImage, parse_name};
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
@@ -37,13 +34,8 @@ pub(crate) fn routes() -> Vec<Route> {
         bind(ops::CreateImage, create),
         bind(ops::GetImage, inspect),
         bind(ops::DeleteImage, delete),
-        bind(ops::PruneImages, prune),
-        bind(ops::ListRegistryLogins, list_logins),
-        bind(ops::SetRegistryLogin, set_login),
-        bind(ops::DeleteRegistryLogin, delete_login),
         bind(ops::PullImage, pull),
         bind(ops::CheckImage, check),
-        bind(ops::PrefetchImage, prefetch),
         bind(ops::ExportImage, export),
         bind(ops::ImportImage, import),
     ]
@@ -120,48 +112,6 @@ async fn delete(shared: ApiState, write: Write, PathParams(path): PathParams<Res
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn prune(
-    shared: ApiState,
-    write: Write,
-    PathParams(tenant): PathParams<String>,
-    JsonBody(request): JsonBody<PruneImages>,
-) -> ApiResult<Json<PrunedImages>> {
-    let tenant = shared.authorize_tenant(&write.caller, &tenant)?;
-    Ok(Json(shared.backends.image.prune_images(&write, &tenant, request).await?))
-}
-
-async fn list_logins(
-    shared: ApiState,
-    read: Read,
-    query: Query,
-    PathParams(tenant): PathParams<String>,
-) -> ApiResult<Json<List<StoredRegistryLogin>>> {
-    let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
-    let page = shared.backends.image.list_registry_logins(&read, &tenant, &query).await?;
-    Ok(Json(List::from_page(page, |login| login.registry.clone())))
-}
-
-async fn set_login(
-    shared: ApiState,
-    write: Write,
-    PathParams(path): PathParams<ResourcePath>,
-    JsonBody(login): JsonBody<SetRegistryLogin>,
-) -> ApiResult<StatusCode> {
-    let tenant = shared.authorize_tenant(&write.caller, &path.0)?;
-    shared.backends.image.set_registry_login(&write, &tenant, &path.1, Some(login)).await?;
-    Ok(StatusCode::NO_CONTENT)
-}
-
-async fn delete_login(
-    shared: ApiState,
-    write: Write,
-    PathParams(path): PathParams<ResourcePath>,
-) -> ApiResult<StatusCode> {
-    let tenant = shared.authorize_tenant(&write.caller, &path.0)?;
-    shared.backends.image.set_registry_login(&write, &tenant, &path.1, None).await?;
-    Ok(StatusCode::NO_CONTENT)
-}
-
 async fn pull(
     shared: ApiState,
     write: Write,
@@ -182,39 +132,29 @@ async fn check(
     Ok(Json(shared.backends.image.check_image(&read, &tenant, &name, check.login).await?))
 }
 
-async fn prefetch(
-    shared: ApiState,
-    write: Write,
-    PathParams(path): PathParams<ResourcePath>,
-    JsonBody(request): JsonBody<PrefetchImage>,
-) -> ApiResult<Accepted> {
-    let (tenant, name) = shared.authorize_resource(&write.caller, "image", &path)?;
-    rights::check_node_choice(&write.caller, !request.nodes.is_empty())?;
-    Ok(Accepted(shared.backends.image.prefetch_image(&write, &tenant, &name, request.nodes).await?.into()))
-}
-
 async fn export(shared: ApiState, read: Read, PathParams(path): PathParams<ResourcePath>) -> ApiResult<Response> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "image", &path)?;
     let slot = shared.stream_slot(&read.caller)?;
     let archive = shared.backends.image.export_image(&read, &tenant, &name).await?;
-    Ok(([(CONTENT_TYPE, "application/x-tar")], Body::from_stream(stream_while_authorized(archive, slot)))
-        .into_response())
+    Ok(download("application/x-tar", archive, slot))
 }
 
 /// Streams an archive while the caller is authorized. If access is revoked, the stream ends with an error, so that a
 /// truncated archive is not mistaken for a complete one.
-pub(super) fn stream_while_authorized(
+pub fn download(
+    content_type: &'static str,
     archive: BoxStream<'static, io::Result<Bytes>>,
     StreamSlot { permit, revoked }: StreamSlot,
-) -> impl Stream<Item = io::Result<Bytes>> + Send {
-    stream::unfold((archive, Some(revoked), permit), |(mut archive, revoked, permit)| async move {
+) -> Response {
+    let chunks = stream::unfold((archive, Some(revoked), permit), |(mut archive, revoked, permit)| async move {
         let mut revoked = revoked?;
         tokio::select! {
             biased;
             () = &mut revoked => Some((Err(io::Error::other(ACCESS_REVOKED)), (archive, None, permit))),
             chunk = archive.next() => Some((chunk?, (archive, Some(revoked), permit))),
         }
-    })
+    });
+    ([(CONTENT_TYPE, content_type)], Body::from_stream(chunks)).into_response()
 }
 
 async fn import(
@@ -242,7 +182,7 @@ async fn import(
 }
 
 /// Streams a request body of at most `bytes_max` bytes to `consume`.
-pub(super) async fn stream_body<T, F: Future<Output = Result<T>>>(
+pub async fn stream_body<T, F: Future<Output = Result<T>>>(
     body: Body,
     bytes_max: u64,
     consume: impl FnOnce(Archive) -> F,

@@ -7,9 +7,8 @@ use crate::backend::{Query, Read, Write};
 use crate::extract::{JsonBody, PathParams};
 use crate::ops;
 use crate::respond::{ApiResult, Json, WithEtag};
-use crate::rights;
 use crate::route::{Route, bind};
-use crate::types::{AcmeDnsZone, Certificate, Domain, List, PutCertificate};
+use crate::types::{Certificate, Domain, List, PutCertificate};
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
@@ -18,9 +17,6 @@ pub(crate) fn routes() -> Vec<Route> {
         bind(ops::PutCertificate, put_certificate),
         bind(ops::DeleteCertificate, delete_certificate),
         bind(ops::GetCertificate, get_certificate),
-        bind(ops::GetAcmeDns, get_acme_dns),
-        bind(ops::SetAcmeDns, set_acme_dns),
-        bind(ops::DeleteAcmeDns, delete_acme_dns),
     ]
 }
 
@@ -75,26 +71,6 @@ async fn get_certificate(
     let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
     let certificate = shared.backends.ingress.certificate(&read, &tenant, &domain).await?;
     Ok(WithEtag::ok(certificate.revision, certificate))
-}
-
-async fn get_acme_dns(shared: ApiState, read: Read) -> ApiResult<Json<AcmeDnsZone>> {
-    rights::require_operator(&read.caller)?;
-    Ok(Json(shared.backends.ingress.acme_dns(&read).await?))
-}
-
-async fn set_acme_dns(
-    shared: ApiState,
-    write: Write,
-    JsonBody(zone): JsonBody<AcmeDnsZone>,
-) -> ApiResult<Json<AcmeDnsZone>> {
-    rights::require_operator(&write.caller)?;
-    Ok(Json(shared.backends.ingress.set_acme_dns(&write, zone).await?))
-}
-
-async fn delete_acme_dns(shared: ApiState, write: Write) -> ApiResult<StatusCode> {
-    rights::require_operator(&write.caller)?;
-    shared.backends.ingress.delete_acme_dns(&write).await?;
-    Ok(StatusCode::NO_CONTENT)
 }
 
 #[cfg(test)]

@@ -1,38 +1,26 @@
-//! HTTP handlers. Each parses a request, checks permissions, calls the backend and builds the response. The
-//! declarations in [`crate::ops`] describe their behaviour.
+//! The handlers that the server binds itself. Each parses a request, checks permissions, calls a backend and builds the
+//! response. The declarations in [`crate::ops`] describe their behaviour.
 
 pub(crate) mod access;
-pub(crate) mod apps;
 pub(crate) mod backup;
-pub(crate) mod ca;
-pub(crate) mod chunks;
 pub(crate) mod cluster;
-pub(crate) mod connectivity;
 pub(crate) mod disks;
 pub(crate) mod history;
 pub(crate) mod images;
 pub(crate) mod ingress;
 pub(crate) mod kv;
 pub(crate) mod lifecycle;
-pub(crate) mod logins;
-pub(crate) mod logs;
 pub(crate) mod machines;
 pub(crate) mod networks;
 pub(crate) mod nodes;
-pub(crate) mod projects;
 pub(crate) mod retained;
 pub(crate) mod secrets;
 pub(crate) mod service;
 pub(crate) mod sessions;
-pub(crate) mod sinks;
-pub(crate) mod sites;
 pub(crate) mod streams;
-pub(crate) mod tenant_policy;
 pub(crate) mod tenants;
 pub(crate) mod terminals;
-mod update;
-pub(crate) mod usage;
-pub(crate) mod volume_backups;
+pub(crate) mod update;
 pub(crate) mod volumes;
 
 use fabric::NodeId;
@@ -48,7 +36,7 @@ use crate::types::NodeName;
 
 impl ApiState {
     /// Resolves and authorizes the `tenant` query parameter. `None` means the whole cluster.
-    fn tenant_scope(&self, caller: &Caller, params: &Params<impl Accepts<TenantScope>>) -> Result<Option<Name>> {
+    pub fn tenant_scope(&self, caller: &Caller, params: &Params<impl Accepts<TenantScope>>) -> Result<Option<Name>> {
         match (params.get::<String>(TenantScope::TENANT, "a name")?, &caller.rights) {
             (Some(tenant), _) => self.authorize_tenant(caller, &tenant).map(Some),
             (None, Rights::Tenant(own)) => Ok(Some(own.clone())),

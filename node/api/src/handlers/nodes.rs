@@ -10,14 +10,12 @@ use crate::ops;
 use crate::respond::{Accepted, ApiResult, Json, OrNoContent, WithEtag};
 use crate::rights;
 use crate::route::{Route, bind};
-use crate::types::{BalanceNodes, DataLoss, DrainNode, ItemResponse, List, Node, SetNodeRole, UpdateNode};
+use crate::types::{BalanceNodes, DataLoss, DrainNode, ItemResponse, List, Node, SetNodeRole};
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
         bind(ops::ListNodes, list),
         bind(ops::GetNode, inspect),
-        bind(ops::UpdateNode, update),
-        bind(ops::Relocate, relocate),
         bind(ops::CordonNode, cordon),
         bind(ops::UncordonNode, uncordon),
         bind(ops::DrainNode, drain),
@@ -42,23 +40,6 @@ async fn inspect(
     rights::check_cluster_read(&read.caller)?;
     let one = shared.backends.cluster.node(&read, &node).await?;
     Ok(WithEtag::ok(one.item.record.revision, ItemResponse::from_one(one)))
-}
-
-async fn update(
-    shared: ApiState,
-    write: Write,
-    PathParams(node): PathParams<String>,
-    JsonBody(update): JsonBody<UpdateNode>,
-) -> ApiResult<WithEtag<ItemResponse<Node>>> {
-    rights::require_operator(&write.caller)?;
-    let one = shared.backends.node_admin.update_node(&write, &node, update).await?;
-    Ok(WithEtag::ok(one.item.record.revision, ItemResponse::from_one(one)))
-}
-
-async fn relocate(shared: ApiState, write: Write, params: Params<ops::Relocate>) -> ApiResult<Accepted> {
-    rights::require_operator(&write.caller)?;
-    let node: Option<String> = params.get(ops::RelocateQuery::NODE, "a name or id")?;
-    Ok(Accepted(shared.backends.node_admin.relocate(&write, node.as_deref()).await?.into()))
 }
 
 async fn set_cordon(

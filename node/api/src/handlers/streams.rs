@@ -45,6 +45,8 @@ pub(crate) fn routes() -> Vec<Route> {
         bind(ops::StreamEvents, events),
         bind(ops::GetMachineLogs, logs),
         bind(ops::GetServiceLogs, service_logs),
+        bind(ops::GetProjectLogs, project_logs),
+        bind(ops::GetAppLogs, app_logs),
         bind(ops::Exec, exec),
         bind(ops::OpenConsole, console),
         bind(ops::CopyFiles, copy),
@@ -152,8 +154,26 @@ async fn service_logs(
     Ok(logs_by_label(&shared, &read, &params, &path, fabric::model::SERVICE_LABEL).await?)
 }
 
+async fn project_logs(
+    shared: ApiState,
+    read: Read,
+    params: Params<ops::GetProjectLogs>,
+    PathParams(path): PathParams<ResourcePath>,
+) -> ApiResult<Response> {
+    Ok(logs_by_label(&shared, &read, &params, &path, "project").await?)
+}
+
+async fn app_logs(
+    shared: ApiState,
+    read: Read,
+    params: Params<ops::GetAppLogs>,
+    PathParams(path): PathParams<ResourcePath>,
+) -> ApiResult<Response> {
+    Ok(logs_by_label(&shared, &read, &params, &path, "app").await?)
+}
+
 /// Streams the interleaved logs of the machines whose label `key` equals the name in the path.
-pub(super) async fn logs_by_label(
+async fn logs_by_label(
     shared: &ApiState,
     read: &Read,
     params: &Params<impl ops::Accepts<ops::LogsQuery>>,

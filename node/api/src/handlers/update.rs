@@ -19,8 +19,8 @@ use crate::types::{
 const RETRIES_MAX: u8 = 8;
 
 /// Runs `attempt`, which reads, merges and writes a spec, and retries it after a revision conflict up to
-/// [`RETRIES_MAX`] times.
-pub(crate) async fn retry_on_conflict<T, F>(write: &Write, attempt: impl Fn(Read, Write) -> F) -> Result<T>
+/// `RETRIES_MAX` times.
+pub async fn retry_on_conflict<T, F>(write: &Write, attempt: impl Fn(Read, Write) -> F) -> Result<T>
 where
     F: Future<Output = Result<T>>,
 {

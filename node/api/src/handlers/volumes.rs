@@ -1,23 +1,19 @@
-//! Endpoints for volumes, snapshots, clones and backups.
+//! Endpoints for volumes, snapshots and clones.
 //!
-//! Only operators may choose a backup target or import volumes. A target can be any directory or server that the node
-//! can reach, and an import makes the node mount an uploaded file system.
+//! Only operators may choose a backup target, which can be any directory or server that the node can reach.
 
-use axum::body::Body;
 use axum::http::StatusCode;
-use fabric::model::check_volume;
 
-use super::{ApiState, ResourcePath, images};
+use super::{ApiState, ResourcePath};
 use crate::backend::{Query, Read, Write};
-use crate::extract::{JsonBody, Params, PathParams};
-use crate::failure::Failure;
+use crate::extract::{JsonBody, PathParams};
 use crate::ops;
-use crate::respond::{Accepted, ApiResult, Json, WithEtag};
+use crate::respond::{ApiResult, Json, WithEtag};
 use crate::rights;
 use crate::route::{Route, bind};
 use crate::types::{
-    BackUpVolume, CreateVolume, ItemResponse, List, RepairVolume, RestoreVolume, ScheduleBackups, UpdateVolume, Volume,
-    VolumeChange, parse_name,
+    CreateVolume, ItemResponse, List, RepairVolume, RestoreVolume, ScheduleBackups, UpdateVolume, Volume, VolumeChange,
+    parse_name,
 };
 
 pub(crate) fn routes() -> Vec<Route> {
@@ -30,14 +26,9 @@ pub(crate) fn routes() -> Vec<Route> {
         bind(ops::RepairVolume, repair),
         bind(ops::AcceptVolumeLoss, accept_loss),
         bind(ops::DeleteVolume, delete),
-        bind(ops::BackUpVolume, back_up),
         bind(ops::SetVolumeSchedule, set_backup_schedule),
-        bind(ops::ImportVolume, import),
     ]
 }
-
-/// Maximum size of uploaded volume content.
-const CONTENT_BYTES_MAX: u64 = 16 << 40;
 
 async fn list(
     shared: ApiState,
@@ -125,17 +116,6 @@ async fn delete(shared: ApiState, write: Write, PathParams(path): PathParams<Res
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn back_up(
-    shared: ApiState,
-    write: Write,
-    PathParams(path): PathParams<ResourcePath>,
-    JsonBody(request): JsonBody<BackUpVolume>,
-) -> ApiResult<Accepted> {
-    rights::require_operator(&write.caller)?;
-    let (tenant, name) = shared.authorize_resource(&write.caller, "volume", &path)?;
-    Ok(Accepted(shared.backends.backup.back_up_volume(&write, &tenant, &name, request).await?.into()))
-}
-
 async fn set_backup_schedule(
     shared: ApiState,
     write: Write,
@@ -146,27 +126,4 @@ async fn set_backup_schedule(
     let (tenant, name) = shared.authorize_resource(&write.caller, "volume", &path)?;
     let volume = shared.backends.volume.change_volume(&write, &tenant, &name, VolumeChange::Schedule(request)).await?;
     Ok(WithEtag::ok(volume.revision, volume))
-}
-
-async fn import(
-    shared: ApiState,
-    write: Write,
-    params: Params<ops::ImportVolume>,
-    PathParams(path): PathParams<ResourcePath>,
-    body: Body,
-) -> ApiResult<WithEtag<Volume>> {
-    rights::require_operator(&write.caller)?;
-    let (tenant, name) = shared.authorize_resource(&write.caller, "volume", &path)?;
-    const RULE: &str = "a number of bytes";
-    let size_bytes = params
-        .get(ops::ImportVolumeQuery::SIZE_BYTES, RULE)?
-        .ok_or_else(|| Failure::invalid("size_bytes", "absent", RULE))?;
-    let copies = params.get(ops::ImportVolumeQuery::COPIES, "a number")?.unwrap_or_default();
-    let new = CreateVolume { size_bytes, copies, ..CreateVolume::named(name.as_str()) };
-    check_volume(new.size_bytes, new.copies, new.every_ms)?;
-    let slot = shared.stream_slot(&write.caller)?;
-    let consume =
-        |content| slot.run_until_revoked(shared.backends.backup.import_volume(&write, &tenant, &name, new, content));
-    let volume = images::stream_body(body, CONTENT_BYTES_MAX, consume).await?;
-    Ok(WithEtag::created(write.dry_run, volume.revision, volume))
 }

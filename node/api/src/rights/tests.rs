@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use axum::http::Method;
 use fabric::model::AccessRole;
-use serde_json::Value;
 
 use super::roles;
 use crate::backend::{Caller, Rights};
@@ -66,35 +65,16 @@ fn each_tenant_role_includes_the_role_below() {
     }
 }
 
-/// Covers every role and operation through the port. Only the role check is under test.
-#[tokio::test]
-async fn port_denies_operations_that_the_table_does_not_allow() {
-    let server = TestServer::new().await;
+/// The daemon's `route_tests` send the denied requests through the port.
+#[test]
+fn role_check_follows_the_table() {
     for role in AccessRole::ALL {
-        let (mut client, allowed) = (server.tcp_client(Some(&format!("{role}-token"))), allowed_operations(role));
+        let allowed = allowed_operations(role);
         for operation in documented_operations() {
             let (method, route) = operation.split_once(' ').unwrap();
-            let streams = ["/events", "/logs", "/archive"].iter().any(|end| route.ends_with(end));
             let is_allowed = role == AccessRole::Operator || allowed.contains(operation.as_str());
             let by_role = roles::check_operation(&caller(role), &method.parse().unwrap(), route);
             assert_eq!(by_role.is_ok(), is_allowed, "{role}: {operation}");
-            // Send only requests that should be denied, since an allowed one might stop the node or never return.
-            if is_allowed || streams {
-                continue;
-            }
-            let path = route.replace("{tenant}", "acme").replace("{domain}", "a.example").replace("{node}", "n1");
-            let path = path.replace("{name}", "web").replace("{id}", "0a1b2c3d4e5f6071");
-            let path = path.replace("{key}", "KEY").replace("{digest}", "0a");
-            let failure = match method {
-                "GET" => client.get::<Value>(&path).await.unwrap_err(),
-                method => client.send_only(method.parse().unwrap(), &path, &serde_json::json!({})).await.unwrap_err(),
-            };
-            assert_eq!(
-                (failure.class, failure.refusal.code.as_str()),
-                (Class::Denied, "denied"),
-                "{role}: {operation}"
-            );
-            assert!(failure.refusal.hint.is_some_and(|hint| hint.contains("operator")), "{role}: {operation}");
         }
     }
 }

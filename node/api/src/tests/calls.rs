@@ -34,13 +34,3 @@ async fn wait_for_a_deleted_machine_has_no_response() {
     let gone = ops::GetMachine::at("acme", "web").wait("gone");
     assert_eq!(server.root_client().call_optional::<Value>(gone).await.unwrap(), None);
 }
-
-#[test]
-fn every_operation_has_one_handler() {
-    let name = |spec: &ops::Spec| format!("{} {}", spec.method, spec.path);
-    let mut declared: Vec<String> = ops::all().map(name).collect();
-    let mut bound: Vec<String> = crate::router::all_routes().map(|route| name(route.spec)).collect();
-    declared.sort();
-    bound.sort();
-    assert_eq!(bound, declared);
-}

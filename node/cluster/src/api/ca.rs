@@ -1,13 +1,16 @@
 //! Admin API handlers for CA rotation.
 
-use async_trait::async_trait;
+use std::sync::{Arc, Weak};
+
 use fabric::model::{MachineRecord, Name};
 use fabric::{CaKey, Digest, NodeId, Trust};
 use raft_store::command::{Ca, CaCommand, PolicyKey};
 use raft_store::state::{CaRecord, State};
-use smartnode_api_types::backend::{CaBackend, One, Read, Result, Write};
+use smartnode_api::handler::*;
+use smartnode_api_types::backend::{Read, Result, Write};
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{CaImpact, CaStatus};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{CaImpact, CaStatus, ItemResponse, RetireCa};
 
 use crate::requests::Requests;
 
@@ -127,20 +130,48 @@ impl Requests {
     }
 }
 
-#[async_trait]
-impl CaBackend for Requests {
-    async fn ca_status(&self, read: &Read) -> Result<One<CaStatus>> {
-        self.prepare_read(read).await?;
-        Ok(self.single_item(self.describe_ca()?))
+/// The admin API routes that this package serves.
+pub fn routes(handle: &Weak<Requests>) -> Vec<Route> {
+    vec![
+        bind_method(ops::GetCa, handle, Requests::get_ca),
+        bind_method(ops::RotateCa, handle, Requests::post_rotation),
+        bind_method(ops::RetireCa, handle, Requests::post_retirement),
+    ]
+}
+
+impl Requests {
+    async fn get_ca(self: Arc<Self>, read: Read) -> Result<Json<ItemResponse<CaStatus>>> {
+        check_cluster_read(&read.caller)?;
+        self.prepare_read(&read).await?;
+        Ok(Json(ItemResponse::from_one(self.single_item(self.describe_ca()?))))
     }
 
-    async fn rotate_ca(&self, write: &Write) -> Result<CaStatus> {
+    async fn post_rotation(self: Arc<Self>, write: Write) -> Result<Json<CaStatus>> {
+        require_operator(&write.caller)?;
+        self.rotate_ca(&write).await.map(Json)
+    }
+
+    async fn post_retirement(
+        self: Arc<Self>,
+        write: Write,
+        JsonBody(request): JsonBody<RetireCa>,
+    ) -> Result<Json<CaStatus>> {
+        require_operator(&write.caller)?;
+        let parse =
+            |text: &str| text.parse().map_err(|_| Failure::invalid("fingerprint", text, "64 hexadecimal digits"));
+        let expected = request.fingerprint.as_deref().map(parse).transpose()?;
+        self.retire_ca(&write, expected, request.force).await.map(Json)
+    }
+
+    /// Starts a CA rotation, unless one is in progress.
+    pub async fn rotate_ca(&self, write: &Write) -> Result<CaStatus> {
         let key = CaKey::generate(&*self.cluster().seams().entropy, self.cluster().ledger().confirmed_time());
         let ca = Ca { cert_der: key.cert_der().to_vec(), key_pkcs8: key.key_pkcs8() };
         self.change_ca(write, CaCommand::Rotate(ca)).await
     }
 
-    async fn retire_ca(&self, write: &Write, expected: Option<Digest>, force: bool) -> Result<CaStatus> {
+    /// Removes the old CA. The returned status lists the consequences.
+    pub async fn retire_ca(&self, write: &Write, expected: Option<Digest>, force: bool) -> Result<CaStatus> {
         self.cluster().ledger().linearizable().await?;
         let previous = self.cluster().ledger().read(|state| state.previous_ca().map(|(fingerprint, _)| *fingerprint));
         let impact = self.describe_ca()?.impact;

@@ -1,5 +1,5 @@
 //! The admin API for nodes, join tokens and CA rotation.
 
-mod ca;
+pub(crate) mod ca;
 pub(crate) mod nodes;
 pub(crate) mod views;

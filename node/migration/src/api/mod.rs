@@ -1,4 +1,4 @@
 //! Implements the admin API for moves, drains and node changes.
 
-mod node_admin;
+pub(crate) mod node_admin;
 mod operations;

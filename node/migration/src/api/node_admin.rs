@@ -1,15 +1,18 @@
 //! Admin API for changing a node's zone and labels, and for relocating machines and volumes after nodes are dedicated
 //! to a tenant.
 
-use async_trait::async_trait;
+use std::sync::{Arc, Weak};
+
 use fabric::NodeId;
 use fabric::model::NodeRecord;
 use raft_store::codes;
 use raft_store::command::{Command, LabelPatch, NodePatch};
 use raft_store::state::NODE_LOCKS_LEVEL;
-use smartnode_api_types::backend::{NodeAdminBackend, NodeView, One, OperationState, OperationView, Result, Write};
+use smartnode_api::handler::*;
+use smartnode_api_types::backend::{OperationState, Result, Write};
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::UpdateNode;
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{ItemResponse, Node, UpdateNode};
 use smartnode_cluster::{IdempotentRequest, find_node, node_view};
 use smartnode_volumes::Selection;
 
@@ -31,9 +34,22 @@ fn with_current_values(mut update: UpdateNode, node: NodeRecord) -> UpdateNode {
     update
 }
 
-#[async_trait]
-impl NodeAdminBackend for Migrator {
-    async fn update_node(&self, write: &Write, node: &str, update: UpdateNode) -> Result<One<NodeView>> {
+/// The admin API routes that this package serves.
+pub fn routes(handle: &Weak<Migrator>) -> Vec<Route> {
+    vec![
+        bind_method(ops::UpdateNode, handle, Migrator::update_node),
+        bind_method(ops::Relocate, handle, Migrator::relocate),
+    ]
+}
+
+impl Migrator {
+    async fn update_node(
+        self: Arc<Self>,
+        write: Write,
+        PathParams(node): PathParams<String>,
+        JsonBody(update): JsonBody<UpdateNode>,
+    ) -> Result<WithEtag<ItemResponse<Node>>> {
+        require_operator(&write.caller)?;
         let ledger = self.cluster.ledger();
         ledger.linearizable().await?;
         // Below this feature level, the ledger would apply the change but not lock the setting.
@@ -44,13 +60,13 @@ impl NodeAdminBackend for Migrator {
             )
             .hint("upgrade them first: `smartnode node list` shows versions"));
         }
-        let current = find_node(&self.cluster, node)?;
+        let current = find_node(&self.cluster, &node)?;
         let (node, update) = (current.id, if update.approve { with_current_values(update, current) } else { update });
         let labels = LabelPatch { set: update.labels, remove: update.remove_labels };
         let patch = Box::new(NodePatch { zone: update.zone.clone(), labels: labels.clone(), ..NodePatch::default() });
         let outcome = self
             .requests
-            .write(write, Command::UpdateNode { node, patch, expected_revision: write.if_revision })
+            .write(&write, Command::UpdateNode { node, patch, expected_revision: write.if_revision })
             .await?;
         let mut record = ledger.as_written(&outcome, find_node(&self.cluster, &node.to_string())?);
         if write.dry_run {
@@ -58,16 +74,20 @@ impl NodeAdminBackend for Migrator {
             labels.remove.iter().for_each(|key| _ = record.labels.remove(key));
             record.labels.extend(labels.set);
         }
-        Ok(self.requests.single_item(node_view(&self.cluster, &ledger.status(), record)))
+        let one = self.requests.single_item(node_view(&self.cluster, &ledger.status(), record));
+        Ok(WithEtag::ok(one.item.record.revision, ItemResponse::from_one(one)))
     }
 
-    async fn relocate(&self, write: &Write, node: Option<&str>) -> Result<OperationView> {
+    async fn relocate(self: Arc<Self>, write: Write, params: Params<ops::Relocate>) -> Result<Accepted> {
+        require_operator(&write.caller)?;
+        let node = params.get::<String>(ops::RelocateQuery::NODE, "a name or id")?;
+        let node = node.as_deref();
         let arguments = ["relocate", node.unwrap_or_default()];
         let request = write.idempotency.map(|key| IdempotentRequest::new(&write.caller.subject, key, &arguments));
         if let Some(view) =
             self.requests.operations().find_by_request(request)?.filter(|view| view.state != OperationState::Failed)
         {
-            return Ok(view);
+            return Ok(Accepted(view.into()));
         }
         self.cluster.ledger().linearizable().await?;
         let only = node.map(|node| find_node(&self.cluster, node)).transpose()?;
@@ -86,16 +106,18 @@ impl NodeAdminBackend for Migrator {
                 moves.extend(self.plan_moves(node, &groups, &mut taken));
                 volumes.extend(self.volumes.plan_evacuation(node, Selection::Misplaced));
             }
-            return self.requests.dry_run_operation("relocate", (None, &subject), (moves, volumes));
+            let plan = self.requests.dry_run_operation("relocate", (None, &subject), (moves, volumes))?;
+            return Ok(Accepted(plan.into()));
         }
         let migrator = self.to_arc();
-        self.requests.spawn_operation(
-            (write, request),
+        let operation = self.requests.spawn_operation(
+            (&write, request),
             ("relocate", None, subject.as_str()),
             move |progress| async move {
                 let result = drain::relocate(&migrator, &nodes, &progress).await;
                 progress.finish(result);
             },
-        )
+        )?;
+        Ok(Accepted(operation.into()))
     }
 }

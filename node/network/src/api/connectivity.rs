@@ -1,8 +1,8 @@
 //! Admin API for VPN clients, floating addresses and routes.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Weak};
 
-use async_trait::async_trait;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use fabric::NodeId;
@@ -11,10 +11,13 @@ use netvirt::vpn::public_key;
 use raft_store::command;
 use raft_store::policies::{Stored, connectivity};
 use raft_store::state::{GATEWAYS_MAX, State};
+use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{
-    CreateVpnClient, FloatingAddress, NetworkReach, NetworkRoute, PutFloating, VpnClient, VpnGateway, parse_name,
+    CreateVpnClient, FloatingAddress, List, NetworkReach, NetworkRoute, PutFloating, SetRoutes, VpnClient, VpnGateway,
+    parse_name,
 };
 use smartnode_cluster::find_node;
 
@@ -132,9 +135,46 @@ impl Network {
     }
 }
 
-#[async_trait]
-impl ConnectivityBackend for Network {
-    async fn create_vpn_client(&self, write: &Write, tenant: &Name, new: CreateVpnClient) -> Result<VpnClient> {
+/// The admin API routes that this package serves.
+pub fn routes(handle: &Weak<Network>) -> Vec<Route> {
+    vec![
+        bind_method(ops::ListVpnClients, handle, Network::list_vpn_clients),
+        bind_method(ops::CreateVpnClient, handle, Network::create_vpn_client),
+        bind_method(ops::DeleteVpnClient, handle, Network::delete_vpn_client),
+        bind_method(ops::PutFloating, handle, Network::put_floating),
+        bind_method(ops::DeleteFloating, handle, Network::delete_floating),
+        bind_method(ops::SetRoutes, handle, Network::set_routes),
+    ]
+}
+
+impl Network {
+    async fn list_vpn_clients(
+        self: Arc<Self>,
+        api: ApiState,
+        read: Read,
+        query: Query,
+        PathParams(tenant): PathParams<String>,
+    ) -> Result<Json<List<VpnClient>>> {
+        let tenant = &api.authorize_tenant(&read.caller, &tenant)?;
+        self.requests.prepare_read(&read).await?;
+        self.requests.check_tenant(tenant)?;
+        let all: Vec<VpnClient> = self.cluster.ledger().read(|state| {
+            let ahead = state.vpn_clients_of(tenant).into_iter().filter(|it| query.is_after_cursor(&it.key.name));
+            ahead.take(query.limit + 1).filter_map(|record| client_view(state, record)).collect()
+        });
+        let page = self.requests.paginate(&query, all.into_iter().map(|client| (client.name.clone(), client)));
+        Ok(Json(List::from_page(page, |client| client.name.clone())))
+    }
+
+    async fn create_vpn_client(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams(tenant): PathParams<String>,
+        JsonBody(new): JsonBody<CreateVpnClient>,
+    ) -> Result<Json<VpnClient>> {
+        let tenant = &api.authorize_tenant(&write.caller, &tenant)?;
+        check_node_choice(&write.caller, !new.gateways.is_empty())?;
         let name = parse_name("name", &new.name)?;
         let key = STANDARD.decode(new.public_key.trim()).ok().and_then(|bytes| <[u8; 32]>::try_from(bytes).ok());
         let key = key.ok_or_else(|| {
@@ -147,26 +187,23 @@ impl ConnectivityBackend for Network {
         let (network, addresses) = (parse_name("network", &new.network)?, parse_addresses(&new.addresses)?);
         let gateways = self.choose_gateways(&new.gateways, &key)?;
         let policy = command::VpnClient { network, key, addresses, labels: new.labels, gateways, owner: String::new() };
-        self.requests.set_policy(write, connectivity::set_vpn_client(tenant, name.as_str(), Some(policy))).await?;
+        self.requests.set_policy(&write, connectivity::set_vpn_client(tenant, name.as_str(), Some(policy))).await?;
         self.written_policy(
-            write,
+            &write,
             &name,
             |state| client_view(state, state.vpn_client(tenant, name.as_str())?),
             VpnClient { name: new.name, network: new.network, ..VpnClient::default() },
         )
+        .map(Json)
     }
 
-    async fn list_vpn_clients(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<VpnClient>> {
-        self.requests.prepare_read(read).await?;
-        self.requests.check_tenant(tenant)?;
-        let all: Vec<VpnClient> = self.cluster.ledger().read(|state| {
-            let ahead = state.vpn_clients_of(tenant).into_iter().filter(|it| query.is_after_cursor(&it.key.name));
-            ahead.take(query.limit + 1).filter_map(|record| client_view(state, record)).collect()
-        });
-        Ok(self.requests.paginate(query, all.into_iter().map(|client| (client.name.clone(), client))))
-    }
-
-    async fn delete_vpn_client(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
+    async fn delete_vpn_client(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams(path): PathParams<ResourcePath>,
+    ) -> Result<StatusCode> {
+        let (tenant, name) = &api.authorize_resource(&write.caller, "vpn", &path)?;
         if write.caller.role == AccessRole::Member {
             self.cluster.ledger().linearizable().await.map_err(fabric::Refusal::from)?;
             let owner =
@@ -176,16 +213,18 @@ impl ConnectivityBackend for Network {
                     .hint("ask a tenant admin to delete it"));
             }
         }
-        self.requests.set_policy(write, connectivity::set_vpn_client(tenant, name.as_str(), None)).await
+        self.requests.set_policy(&write, connectivity::set_vpn_client(tenant, name.as_str(), None)).await?;
+        Ok(StatusCode::NO_CONTENT)
     }
 
     async fn put_floating(
-        &self,
-        write: &Write,
-        tenant: &Name,
-        name: &Name,
-        new: PutFloating,
-    ) -> Result<FloatingAddress> {
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams(path): PathParams<ResourcePath>,
+        JsonBody(new): JsonBody<PutFloating>,
+    ) -> Result<Json<FloatingAddress>> {
+        let (tenant, name) = &api.authorize_resource(&write.caller, "floating", &path)?;
         let machines = new.machines.iter().map(|machine| parse_name("machines", machine)).collect::<Result<_>>()?;
         let policy = command::FloatingAddress {
             network: parse_name("network", &new.network)?,
@@ -193,31 +232,45 @@ impl ConnectivityBackend for Network {
             machines,
         };
         self.requests
-            .set_policy(write, connectivity::set_floating_address(tenant, name.as_str(), Some(policy)))
+            .set_policy(&write, connectivity::set_floating_address(tenant, name.as_str(), Some(policy)))
             .await?;
         let requested = FloatingAddress { name: name.to_string(), addresses: new.addresses, machines: new.machines };
         self.written_policy(
-            write,
+            &write,
             name,
             |state| state.floating_address(tenant, name.as_str()).map(floating_view),
             requested,
         )
+        .map(Json)
     }
 
-    async fn delete_floating(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
-        self.requests.set_policy(write, connectivity::set_floating_address(tenant, name.as_str(), None)).await
+    async fn delete_floating(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams(path): PathParams<ResourcePath>,
+    ) -> Result<StatusCode> {
+        let (tenant, name) = &api.authorize_resource(&write.caller, "floating", &path)?;
+        self.requests.set_policy(&write, connectivity::set_floating_address(tenant, name.as_str(), None)).await?;
+        Ok(StatusCode::NO_CONTENT)
     }
 
     async fn set_routes(
-        &self,
-        write: &Write,
-        tenant: &Name,
-        name: &Name,
-        to: Vec<(Name, Name)>,
-    ) -> Result<NetworkReach> {
-        self.requests.set_policy(write, connectivity::set_routes(tenant, name, to)).await?;
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams(path): PathParams<ResourcePath>,
+        JsonBody(request): JsonBody<SetRoutes>,
+    ) -> Result<Json<NetworkReach>> {
+        let (tenant, name) = &api.authorize_resource(&write.caller, "network", &path)?;
+        let parse = |text: &String| {
+            let (owner, network) = text.split_once('/').unwrap_or((tenant.as_str(), text));
+            Ok((parse_name("to", owner)?, parse_name("to", network)?))
+        };
+        let to = request.to.iter().map(parse).collect::<Result<Vec<_>>>()?;
+        self.requests.set_policy(&write, connectivity::set_routes(tenant, name, to)).await?;
         let reach =
             self.cluster.ledger().read(|state| Some(network_connectivity(state, state.network_by_name(tenant, name)?)));
-        reach.ok_or_else(|| Failure::not_found("network", name))
+        reach.map(Json).ok_or_else(|| Failure::not_found("network", name))
     }
 }

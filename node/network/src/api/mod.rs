@@ -1,4 +1,4 @@
 //! The admin API for networks.
 
-mod connectivity;
+pub(crate) mod connectivity;
 mod networks;

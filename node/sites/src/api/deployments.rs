@@ -6,7 +6,7 @@ use fabric::model::{AccessRole, Domain, Name};
 use raft_store::command::{SiteAction, SiteTarget, TargetMode};
 use raft_store::policies::sites::{deployment_key, route_key};
 use raft_store::state::State;
-use smartnode_api_types::backend::{Caller, Result, SiteDeploymentKey, Write};
+use smartnode_api_types::backend::{Caller, Result, Write};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{
     self, DomainSites, LOCAL_SITE, PutSiteDeployment, SiteDeployment, SiteDeploymentKind, SiteState, SiteTargetState,
@@ -204,10 +204,10 @@ impl Sites {
         }
     }
 
-    pub(super) async fn put_deployment(
+    pub async fn put_deployment(
         &self,
         write: &Write,
-        (tenant, kind, name): SiteDeploymentKey<'_>,
+        (tenant, kind, name): (&Name, SiteDeploymentKind, &str),
         mut request: PutSiteDeployment,
     ) -> Result<SiteDeployment> {
         if !raft_store::state::is_deployment_name(raft_store::command::DeploymentKind::Project, name) {

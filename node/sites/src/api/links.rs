@@ -138,7 +138,7 @@ impl Sites {
         }
     }
 
-    pub(super) async fn invite(&self, write: &Write, name: &Name, request: InviteSite) -> Result<SiteInvitation> {
+    pub async fn invite(&self, write: &Write, name: &Name, request: InviteSite) -> Result<SiteInvitation> {
         check_site_name(name)?;
         require_ca_key(&self.cluster)?;
         let ttl = request.ttl_ms.map_or(TOKEN_TTL_DEFAULT, Duration::from_millis);
@@ -188,7 +188,7 @@ impl Sites {
         Ok((description?, connection.remote_address()))
     }
 
-    pub(super) async fn link(&self, write: &Write, name: &Name, request: LinkSite) -> Result<Site> {
+    pub async fn link(&self, write: &Write, name: &Name, request: LinkSite) -> Result<Site> {
         check_site_name(name)?;
         require_ca_key(&self.cluster)?;
         let token: SiteToken = request.token.parse().map_err(|error| {
@@ -320,7 +320,7 @@ impl Sites {
         }
     }
 
-    pub(super) async fn unlink(&self, write: &Write, name: &Name, force: bool) -> Result<()> {
+    pub async fn unlink(&self, write: &Write, name: &Name, force: bool) -> Result<()> {
         let (link, revision) = self.current_link(write, name).await?;
         link.ok_or_else(|| Failure::not_found("site", name).hint("smartnode site list"))?;
         let user = self.read(|state| state.site_groups().find(|it| it.value.site == *name).map(|it| it.key.clone()));

@@ -4,16 +4,18 @@ mod deployments;
 mod links;
 mod standbys;
 
+use std::sync::{Arc, Weak};
+
 use async_trait::async_trait;
 use fabric::model::Name;
 use raft_store::policies::sites::deployment_key;
-use smartnode_api_types::backend::{
-    Caller, Duplex, One, OperationView, Page, Query, Read, Result, Rights, SiteBackend, SiteDeploymentKey, Write,
-};
+use smartnode_api::handler::*;
+use smartnode_api_types::backend::{Caller, Duplex, OperationView, Query, Read, Result, Rights, SiteBackend, Write};
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{
-    DomainSites, InviteSite, LinkSite, PromoteStandby, PutSiteDeployment, PutStandby, Site, SiteDeployment,
-    SiteInvitation, Standby, UpdateSite,
+    DomainSites, InviteSite, ItemResponse, LinkSite, List, PromoteStandby, PutSiteDeployment, PutStandby, Site,
+    SiteDeployment, SiteDeploymentKind, SiteInvitation, Standby, UpdateSite, parse_name,
 };
 
 use crate::access::{calling_site, check_outgoing, is_local_name, local_name};
@@ -25,33 +27,6 @@ use crate::protocol::{Identity, Request};
 
 #[async_trait]
 impl SiteBackend for Sites {
-    async fn list_sites(&self, read: &Read, query: &Query) -> Result<Page<Site>> {
-        self.parts.requests.prepare_read(read).await?;
-        let sites = self.site_views(&read.caller).await;
-        Ok(self.parts.requests.paginate(query, sites.into_iter().map(|site| (site.name.clone(), site))))
-    }
-
-    async fn site(&self, read: &Read, name: &Name) -> Result<One<Site>> {
-        self.parts.requests.prepare_read(read).await?;
-        Ok(self.parts.requests.single_item(self.site_view(&read.caller, name).await?))
-    }
-
-    async fn invite_site(&self, write: &Write, name: &Name, request: InviteSite) -> Result<SiteInvitation> {
-        self.invite(write, name, request).await
-    }
-
-    async fn link_site(&self, write: &Write, name: &Name, request: LinkSite) -> Result<Site> {
-        self.link(write, name, request).await
-    }
-
-    async fn update_site(&self, write: &Write, name: &Name, request: UpdateSite) -> Result<Site> {
-        self.update_link(write, name, request).await
-    }
-
-    async fn unlink_site(&self, write: &Write, name: &Name, force: bool) -> Result<()> {
-        self.unlink(write, name, force).await
-    }
-
     fn is_local_site(&self, name: &str) -> bool {
         self.read(|state| is_local_name(state, name))
     }
@@ -89,56 +64,181 @@ impl SiteBackend for Sites {
         self.open_import(tenant, service, port).await
     }
 
-    async fn list_site_deployments(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<SiteDeployment>> {
-        self.parts.requests.prepare_read(read).await?;
+    async fn move_to_site(&self, write: &Write, tenant: &Name, name: &Name, site: &str) -> Result<OperationView> {
+        self.move_group(write, (tenant, name), site).await
+    }
+}
+
+/// The admin API routes that this package serves.
+pub fn routes(handle: &Weak<Sites>) -> Vec<Route> {
+    vec![
+        bind_method(ops::ListSites, handle, Sites::list_sites),
+        bind_method(ops::GetSite, handle, Sites::get_site),
+        bind_method(ops::InviteSite, handle, Sites::invite_site),
+        bind_method(ops::LinkSite, handle, Sites::link_site),
+        bind_method(ops::UpdateSite, handle, Sites::patch_site),
+        bind_method(ops::UnlinkSite, handle, Sites::unlink_site),
+        bind_method(ops::ListSiteDeployments, handle, Sites::list_site_deployments),
+        bind_method(ops::GetSiteDeployment, handle, Sites::get_site_deployment),
+        bind_method(ops::PutSiteDeployment, handle, Sites::put_site_deployment),
+        bind_method(ops::GetDomainSites, handle, Sites::get_domain_sites),
+        bind_method(ops::SetDomainSites, handle, Sites::set_domain_sites),
+        bind_method(ops::ListStandbys, handle, Sites::list_standbys),
+        bind_method(ops::GetStandby, handle, Sites::get_standby),
+        bind_method(ops::PutStandby, handle, Sites::put_standby),
+        bind_method(ops::PromoteStandby, handle, Sites::promote_standby),
+        bind_method(ops::DeleteStandby, handle, Sites::delete_standby),
+    ]
+}
+
+fn parse_kind(text: &str) -> Result<SiteDeploymentKind> {
+    SiteDeploymentKind::parse(text).ok_or_else(|| Failure::invalid("kind", text, "service, project, app or export"))
+}
+
+impl Sites {
+    async fn list_sites(self: Arc<Self>, read: Read, query: Query) -> Result<Json<List<Site>>> {
+        require_operator_or_tenant(&read.caller)?;
+        self.parts.requests.prepare_read(&read).await?;
+        let sites = self.site_views(&read.caller).await;
+        let page = self.parts.requests.paginate(&query, sites.into_iter().map(|site| (site.name.clone(), site)));
+        Ok(Json(List::from_page(page, |site| site.name.clone())))
+    }
+
+    async fn get_site(
+        self: Arc<Self>,
+        read: Read,
+        PathParams(site): PathParams<String>,
+    ) -> Result<WithEtag<ItemResponse<Site>>> {
+        require_operator_or_tenant(&read.caller)?;
+        let name = &parse_name("site", &site)?;
+        self.parts.requests.prepare_read(&read).await?;
+        let one = self.parts.requests.single_item(self.site_view(&read.caller, name).await?);
+        Ok(WithEtag::ok(one.item.revision, ItemResponse::from_one(one)))
+    }
+
+    async fn invite_site(
+        self: Arc<Self>,
+        write: Write,
+        PathParams(site): PathParams<String>,
+        JsonBody(request): JsonBody<InviteSite>,
+    ) -> Result<Json<SiteInvitation>> {
+        require_operator(&write.caller)?;
+        self.invite(&write, &parse_name("site", &site)?, request).await.map(Json)
+    }
+
+    async fn link_site(
+        self: Arc<Self>,
+        write: Write,
+        PathParams(site): PathParams<String>,
+        JsonBody(request): JsonBody<LinkSite>,
+    ) -> Result<WithEtag<Site>> {
+        require_operator(&write.caller)?;
+        let site = self.link(&write, &parse_name("site", &site)?, request).await?;
+        Ok(WithEtag::ok(site.revision, site))
+    }
+
+    async fn patch_site(
+        self: Arc<Self>,
+        write: Write,
+        PathParams(site): PathParams<String>,
+        JsonBody(request): JsonBody<UpdateSite>,
+    ) -> Result<WithEtag<Site>> {
+        require_operator(&write.caller)?;
+        let site = self.update_link(&write, &parse_name("site", &site)?, request).await?;
+        Ok(WithEtag::ok(site.revision, site))
+    }
+
+    async fn unlink_site(
+        self: Arc<Self>,
+        write: Write,
+        params: Params<ops::UnlinkSite>,
+        PathParams(site): PathParams<String>,
+    ) -> Result<StatusCode> {
+        require_operator(&write.caller)?;
+        self.unlink(&write, &parse_name("site", &site)?, params.flag(ops::UnlinkSiteQuery::FORCE, false)?).await?;
+        Ok(StatusCode::NO_CONTENT)
+    }
+
+    async fn list_site_deployments(
+        self: Arc<Self>,
+        api: ApiState,
+        read: Read,
+        query: Query,
+        PathParams(tenant): PathParams<String>,
+    ) -> Result<Json<List<SiteDeployment>>> {
+        let tenant = &api.authorize_tenant(&read.caller, &tenant)?;
+        self.parts.requests.prepare_read(&read).await?;
         self.parts.requests.check_tenant(tenant)?;
         let all: Vec<Deployment> = self.read(|state| {
             let records = state.site_deployments().filter(|it| it.key.tenant.as_ref() == Some(tenant));
             records.filter_map(|record| Deployment::read(state, record.key)).collect()
         });
         let views = self.deployment_views(&all).await;
-        Ok(self.parts.requests.paginate(query, all.into_iter().map(|it| it.key.name).zip(views)))
+        let page = self.parts.requests.paginate(&query, all.into_iter().map(|it| it.key.name).zip(views));
+        Ok(Json(List::from_page(page, |it| format!("{}/{}", it.kind.as_str(), it.name))))
     }
 
-    async fn site_deployment(
-        &self,
-        read: &Read,
-        (tenant, kind, name): SiteDeploymentKey<'_>,
-    ) -> Result<One<SiteDeployment>> {
-        self.parts.requests.prepare_read(read).await?;
+    async fn get_site_deployment(
+        self: Arc<Self>,
+        api: ApiState,
+        read: Read,
+        PathParams((tenant, kind, name)): PathParams<(String, String, String)>,
+    ) -> Result<Json<ItemResponse<SiteDeployment>>> {
+        let (tenant, kind) = (&api.authorize_tenant(&read.caller, &tenant)?, parse_kind(&kind)?);
+        self.parts.requests.prepare_read(&read).await?;
         let found = self
-            .read(|state| Deployment::read(state, &deployment_key(tenant, kind.as_str(), name)))
+            .read(|state| Deployment::read(state, &deployment_key(tenant, kind.as_str(), &name)))
             .filter(|it| it.revision > 0);
         let view = self.deployment_views(found.as_slice()).await.pop();
-        Ok(self.parts.requests.single_item(view.ok_or_else(|| Failure::not_found("multi-site deployment", name))?))
+        let one =
+            self.parts.requests.single_item(view.ok_or_else(|| Failure::not_found("multi-site deployment", &name))?);
+        Ok(Json(ItemResponse::from_one(one)))
     }
 
     async fn put_site_deployment(
-        &self,
-        write: &Write,
-        key: SiteDeploymentKey<'_>,
-        request: PutSiteDeployment,
-    ) -> Result<SiteDeployment> {
-        self.put_deployment(write, key, request).await
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams((tenant, kind, name)): PathParams<(String, String, String)>,
+        JsonBody(request): JsonBody<PutSiteDeployment>,
+    ) -> Result<Json<SiteDeployment>> {
+        let tenant = &api.authorize_tenant(&write.caller, &tenant)?;
+        self.put_deployment(&write, (tenant, parse_kind(&kind)?, &name), request).await.map(Json)
     }
 
-    async fn domain_sites(&self, read: &Read, tenant: &Name, domain: &str) -> Result<DomainSites> {
-        self.parts.requests.prepare_read(read).await?;
-        Ok(self.route_view(&self.read(|state| state.fallback_sites(tenant, &domain.to_ascii_lowercase()).to_vec())))
+    async fn get_domain_sites(
+        self: Arc<Self>,
+        api: ApiState,
+        read: Read,
+        PathParams((tenant, domain)): PathParams<ResourcePath>,
+    ) -> Result<Json<DomainSites>> {
+        let tenant = &api.authorize_tenant(&read.caller, &tenant)?;
+        self.parts.requests.prepare_read(&read).await?;
+        Ok(Json(
+            self.route_view(&self.read(|state| state.fallback_sites(tenant, &domain.to_ascii_lowercase()).to_vec())),
+        ))
     }
 
     async fn set_domain_sites(
-        &self,
-        write: &Write,
-        tenant: &Name,
-        domain: &str,
-        sites: DomainSites,
-    ) -> Result<DomainSites> {
-        self.put_route(write, tenant, domain, &sites.sites).await
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams((tenant, domain)): PathParams<ResourcePath>,
+        JsonBody(request): JsonBody<DomainSites>,
+    ) -> Result<Json<DomainSites>> {
+        let tenant = &api.authorize_tenant(&write.caller, &tenant)?;
+        self.put_route(&write, tenant, &domain, &request.sites).await.map(Json)
     }
 
-    async fn list_standbys(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<Standby>> {
-        self.parts.requests.prepare_read(read).await?;
+    async fn list_standbys(
+        self: Arc<Self>,
+        api: ApiState,
+        read: Read,
+        query: Query,
+        PathParams(tenant): PathParams<String>,
+    ) -> Result<Json<List<Standby>>> {
+        let tenant = &api.authorize_tenant(&read.caller, &tenant)?;
+        self.parts.requests.prepare_read(&read).await?;
         self.parts.requests.check_tenant(tenant)?;
         let groups: Vec<Group> = self.read(|state| {
             let records = state.site_groups().filter(|it| it.key.tenant.as_ref() == Some(tenant));
@@ -148,40 +248,59 @@ impl SiteBackend for Sites {
         for group in &groups {
             views.push((group.key.name.clone(), self.standby_view(group).await));
         }
-        Ok(self.parts.requests.paginate(query, views.into_iter()))
+        let page = self.parts.requests.paginate(&query, views.into_iter());
+        Ok(Json(List::from_page(page, |it| it.name.clone())))
     }
 
-    async fn standby(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<Standby>> {
-        self.parts.requests.prepare_read(read).await?;
-        Ok(self.parts.requests.single_item(self.standby_view(&self.find_group(tenant, name)?).await))
+    async fn get_standby(
+        self: Arc<Self>,
+        api: ApiState,
+        read: Read,
+        PathParams(path): PathParams<ResourcePath>,
+    ) -> Result<Json<ItemResponse<Standby>>> {
+        let (tenant, name) = &api.authorize_resource(&read.caller, "standby", &path)?;
+        self.parts.requests.prepare_read(&read).await?;
+        let one = self.parts.requests.single_item(self.standby_view(&self.find_group(tenant, name)?).await);
+        Ok(Json(ItemResponse::from_one(one)))
     }
 
     async fn put_standby(
-        &self,
-        write: &Write,
-        tenant: &Name,
-        name: &Name,
-        request: PutStandby,
-    ) -> Result<OperationView> {
-        self.create_standby(write, (tenant, name), request).await
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams(path): PathParams<ResourcePath>,
+        JsonBody(request): JsonBody<PutStandby>,
+    ) -> Result<Accepted> {
+        let (tenant, name) = &api.authorize_resource(&write.caller, "standby", &path)?;
+        Ok(Accepted(self.create_standby(&write, (tenant, name), request).await?.into()))
     }
 
     async fn promote_standby(
-        &self,
-        write: &Write,
-        tenant: &Name,
-        name: &Name,
-        request: PromoteStandby,
-    ) -> Result<OperationView> {
-        self.promote(write, (tenant, name), request).await
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams(path): PathParams<ResourcePath>,
+        JsonBody(request): JsonBody<PromoteStandby>,
+    ) -> Result<Accepted> {
+        let (tenant, name) = &api.authorize_resource(&write.caller, "standby", &path)?;
+        Ok(Accepted(self.promote(&write, (tenant, name), request).await?.into()))
     }
 
-    async fn delete_standby(&self, write: &Write, tenant: &Name, name: &Name, force: bool) -> Result<()> {
+    async fn delete_standby(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        params: Params<ops::DeleteStandby>,
+        PathParams(path): PathParams<ResourcePath>,
+    ) -> Result<StatusCode> {
+        let (tenant, name) = &api.authorize_resource(&write.caller, "standby", &path)?;
+        self.end_standby(&write, tenant, name, params.flag(ops::DeleteStandbyQuery::FORCE, false)?).await?;
+        Ok(StatusCode::NO_CONTENT)
+    }
+
+    /// Deletes the standby of a machine's group. With `force`, changes only this site if the other does not respond.
+    pub async fn end_standby(&self, write: &Write, tenant: &Name, name: &Name, force: bool) -> Result<()> {
         self.cluster.ledger().linearizable().await?;
         self.remove_standby(write, &self.find_group(tenant, name)?, force).await
-    }
-
-    async fn move_to_site(&self, write: &Write, tenant: &Name, name: &Name, site: &str) -> Result<OperationView> {
-        self.move_group(write, (tenant, name), site).await
     }
 }

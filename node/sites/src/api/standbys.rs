@@ -257,7 +257,7 @@ impl Sites {
         Ok((group, is_new))
     }
 
-    pub(super) async fn create_standby(
+    pub async fn create_standby(
         &self,
         write: &Write,
         (tenant, name): (&Name, &Name),
@@ -349,7 +349,7 @@ impl Sites {
             .await
     }
 
-    pub(super) async fn promote(
+    pub async fn promote(
         &self,
         write: &Write,
         (tenant, name): (&Name, &Name),

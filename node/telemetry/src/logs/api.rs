@@ -1,15 +1,17 @@
 //! Searches the logs stored on voters and configures log retention.
 
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use fabric::model::Name;
 use fabric::{NodeId, extension};
 use futures_util::future::join_all;
 use raft_store::policies::log_retention::{self, Retention};
+use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{LogGap, LogMatch, LogMatches, LogRetention, UpdateLogRetention};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{LogGap, LogMatch, LogMatches, LogRetention, TimeArg, UpdateLogRetention};
 use smartnode_cluster::{decode_message, liveness};
 use smartnode_storage::logs::{LineKey, LogMatchesV1, LogPage, LogQueryV1, NewestLines, tenant_dir_name};
 
@@ -27,6 +29,25 @@ const SIZE_RANGE: [u64; 2] = [4 << 20, 1 << 30];
 const AGE_RANGE_MS: [u64; 2] = [60_000, 366 * 24 * 3_600_000];
 /// The feature level from which all nodes accept a cursor in a query.
 const CURSOR_LEVEL: u32 = 5;
+/// Default and maximum number of lines in a response.
+const LINE_LIMITS: [u32; 2] = [1_000, 10_000];
+const SEARCH_TEXT_BYTES_MAX: usize = 1_024;
+
+/// Selects lines from a tenant's logs.
+struct LogSearch {
+    /// A case-insensitive substring.
+    text: String,
+    /// A machine or service name.
+    name: Option<Name>,
+    /// Inclusive.
+    since: Option<TimeArg>,
+    /// Exclusive.
+    until: Option<TimeArg>,
+    /// The `next` cursor of an earlier response.
+    before: Option<String>,
+    /// Maximum number of lines. The newest are returned.
+    limit: u32,
+}
 
 fn parse_cursor(text: &str) -> Option<LineKey> {
     let mut parts = text.splitn(3, '-');
@@ -61,9 +82,42 @@ impl Telemetry {
     }
 }
 
-#[async_trait]
-impl LogBackend for Telemetry {
-    async fn search_logs(&self, read: &Read, tenant: &Name, params: LogSearch) -> Result<LogMatches> {
+pub(crate) fn routes(handle: &Weak<Telemetry>) -> Vec<Route> {
+    vec![
+        bind_method(ops::SearchLogs, handle, Telemetry::search_logs),
+        bind_method(ops::GetLogRetention, handle, Telemetry::get_log_retention),
+        bind_method(ops::SetLogRetention, handle, Telemetry::set_log_retention),
+    ]
+}
+
+impl Telemetry {
+    async fn search_logs(
+        self: Arc<Self>,
+        api: ApiState,
+        read: Read,
+        params: Params<ops::SearchLogs>,
+        PathParams(tenant): PathParams<String>,
+    ) -> Result<Json<LogMatches>> {
+        const TIME_RULE: &str = "a duration such as 3d, or a time such as 2026-01-31T12:00:00Z";
+        let (tenant, rule) = (api.authorize_tenant(&read.caller, &tenant)?, format!("1 to {}", LINE_LIMITS[1]));
+        let search = LogSearch {
+            text: params.get(ops::SearchLogsQuery::SEARCH, "a string")?.unwrap_or_default(),
+            name: params.get(ops::SearchLogsQuery::NAME, "a name")?,
+            since: params.get(ops::SearchLogsQuery::SINCE, TIME_RULE)?,
+            until: params.get(ops::SearchLogsQuery::UNTIL, TIME_RULE)?,
+            before: params.get(ops::SearchLogsQuery::BEFORE, "a cursor")?,
+            limit: params.get(ops::SearchLogsQuery::LINES, &rule)?.unwrap_or(LINE_LIMITS[0]),
+        };
+        if !(1..=LINE_LIMITS[1]).contains(&search.limit) {
+            return Err(Failure::invalid("lines", search.limit, rule));
+        }
+        if search.text.len() > SEARCH_TEXT_BYTES_MAX {
+            return Err(Failure::invalid("search", search.text, format!("at most {SEARCH_TEXT_BYTES_MAX} bytes")));
+        }
+        self.search_all_nodes(&read, &tenant, search).await.map(Json)
+    }
+
+    async fn search_all_nodes(&self, read: &Read, tenant: &Name, params: LogSearch) -> Result<LogMatches> {
         let (policy, now_ms) = (self.log_retention(read, tenant).await?, self.cluster.now_ms());
         let since_ms =
             params.since.map_or(0, |since| since.to_unix_ms(now_ms)).max(now_ms.saturating_sub(policy.for_ms));
@@ -109,6 +163,15 @@ impl LogBackend for Telemetry {
         Ok(LogMatches { lines: lines.collect(), more_before_ms, next, partial, gaps })
     }
 
+    async fn get_log_retention(
+        self: Arc<Self>,
+        api: ApiState,
+        read: Read,
+        PathParams(tenant): PathParams<String>,
+    ) -> Result<Json<LogRetention>> {
+        self.log_retention(&read, &api.authorize_tenant(&read.caller, &tenant)?).await.map(Json)
+    }
+
     async fn log_retention(&self, read: &Read, tenant: &Name) -> Result<LogRetention> {
         self.requests.prepare_read(read).await?;
         self.requests.check_tenant(tenant)?;
@@ -117,11 +180,13 @@ impl LogBackend for Telemetry {
     }
 
     async fn set_log_retention(
-        &self,
-        write: &Write,
-        tenant: &Name,
-        update: UpdateLogRetention,
-    ) -> Result<LogRetention> {
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams(tenant): PathParams<String>,
+        JsonBody(update): JsonBody<UpdateLogRetention>,
+    ) -> Result<Json<LogRetention>> {
+        let tenant = &api.authorize_tenant(&write.caller, &tenant)?;
         self.requests.prepare_read(&Read { caller: write.caller.clone(), linearizable: true }).await?;
         let current = self.cluster.ledger().read(|state| match state.log_retention(tenant) {
             Some(own) => (own.bytes, own.for_ms),
@@ -139,7 +204,7 @@ impl LogBackend for Telemetry {
         if !(AGE_RANGE_MS[0]..=AGE_RANGE_MS[1]).contains(&for_ms) {
             return Err(Failure::invalid("for_ms", for_ms, "1 minute to 366 days"));
         }
-        self.requests.set_policy(write, log_retention::set(tenant, Retention { bytes: size_bytes, for_ms })).await?;
-        Ok(LogRetention { size_bytes, for_ms })
+        self.requests.set_policy(&write, log_retention::set(tenant, Retention { bytes: size_bytes, for_ms })).await?;
+        Ok(Json(LogRetention { size_bytes, for_ms }))
     }
 }

@@ -6,7 +6,7 @@
 //!
 //! Workers store no shipped logs, since a worker's root user could then read the logs of all tenants.
 
-mod api;
+pub(crate) mod api;
 pub(crate) mod copies;
 pub(crate) mod inventory;
 pub(crate) mod repair;

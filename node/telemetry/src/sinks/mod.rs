@@ -10,16 +10,21 @@ mod target;
 #[cfg(test)]
 mod tests;
 
-use async_trait::async_trait;
+use std::sync::{Arc, Weak};
+
 use fabric::model::Name;
 use fabric::{NodeId, Refusal, random_bytes};
 use raft_store::command::{self, PolicyKey};
 use raft_store::policies::mutes;
 use raft_store::policies::sinks::{self, SinkRecord};
 use raft_store::state::{SINK_STORE_LEVEL, State};
+use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{Alarm, Alarms, Mute, MuteAlarms, PutSink, Sink, SinkDrops, Topic};
+use smartnode_api_types::ops::{self, MuteAlarms};
+use smartnode_api_types::types::{
+    AcknowledgeAlert, Alarm, Alarms, List, Mute, PutSink, Sink, SinkDrops, Topic, parse_name,
+};
 use smartnode_cluster::MergeStore;
 
 use crate::alerts::collector::{AlertSnapshot, collect, tenant_of};
@@ -198,24 +203,57 @@ impl Telemetry {
     }
 }
 
-#[async_trait]
-impl SinkBackend for Telemetry {
-    async fn list_sinks(&self, read: &Read, tenant: Option<&Name>, query: &Query) -> Result<Page<Sink>> {
-        self.requests.prepare_read(read).await?;
+pub(crate) fn routes(handle: &Weak<Telemetry>) -> Vec<Route> {
+    vec![
+        bind_method(ops::ListSinks, handle, Telemetry::list_sinks),
+        bind_method(ops::PutSink, handle, Telemetry::put_sink),
+        bind_method(ops::TestSink, handle, Telemetry::test_sink),
+        bind_method(ops::DeleteSink, handle, Telemetry::delete_sink),
+        bind_method(ops::ListAlerts, handle, Telemetry::list_alerts),
+        bind_method(ops::AcknowledgeAlert, handle, Telemetry::acknowledge_alert),
+        bind_method(ops::MuteAlerts, handle, Telemetry::mute_alerts),
+    ]
+}
+
+impl Telemetry {
+    async fn list_sinks(
+        self: Arc<Self>,
+        api: ApiState,
+        read: Read,
+        query: Query,
+        params: Params<ops::ListSinks>,
+    ) -> Result<Json<List<Sink>>> {
+        let scope = api.tenant_scope(&read.caller, &params)?;
+        let tenant = scope.as_ref();
+        self.requests.prepare_read(&read).await?;
         tenant.map_or(Ok(()), |tenant| self.requests.check_tenant(tenant))?;
         let unavailable =
             || Failure::new("not-ready", "no voter returned the status of sinks").hint("smartnode status");
-        let outbox = outbox_reads::summary(self).await.ok_or_else(unavailable)?;
+        let outbox = outbox_reads::summary(&self).await.ok_or_else(unavailable)?;
+        let key = |sink: &Sink| format!("{}/{}", sink.tenant.as_deref().unwrap_or_default(), sink.name);
         let mut all: Vec<(String, Sink)> = self.cluster.ledger().read(|state| {
             let own = state.sinks().filter(|it| tenant.is_none() || it.key.tenant.as_ref() == tenant);
-            let key = |sink: &Sink| format!("{}/{}", sink.tenant.as_deref().unwrap_or_default(), sink.name);
             own.map(|record| status_view(state, &outbox, &record)).map(|sink| (key(&sink), sink)).collect()
         });
         all.sort_by(|a, b| a.0.cmp(&b.0));
-        Ok(self.requests.paginate(query, all.into_iter()))
+        let page = self.requests.paginate(&query, all.into_iter());
+        Ok(Json(List::from_page(page, key)))
     }
 
-    async fn put_sink(&self, write: &Write, tenant: Option<&Name>, name: &Name, params: PutSink) -> Result<Sink> {
+    async fn put_sink(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        params: Params<ops::PutSink>,
+        PathParams(name): PathParams<String>,
+        JsonBody(sink): JsonBody<PutSink>,
+    ) -> Result<Json<Sink>> {
+        let (tenant, name) = (api.tenant_scope(&write.caller, &params)?, parse_name("sink", &name)?);
+        self.save_sink(&write, tenant.as_ref(), &name, sink).await.map(Json)
+    }
+
+    /// Creates or replaces a sink of a tenant, or of the cluster.
+    pub async fn save_sink(&self, write: &Write, tenant: Option<&Name>, name: &Name, params: PutSink) -> Result<Sink> {
         let address = Address::parse(&params.address, params.format.as_deref());
         let address = address.map_err(|rule| invalid_sink("address", &format!("invalid sink address: {rule}")))?;
         self.check_tls_options(&address)?;
@@ -244,27 +282,49 @@ impl SinkBackend for Telemetry {
         Ok(Sink { secret, revision, sent_to, ..sink_view(&key, &sink) })
     }
 
-    async fn test_sink(&self, write: &Write, tenant: Option<&Name>, name: &Name) -> Result<Sink> {
-        let key = sinks::key(tenant, name.as_str());
-        let revision = self.requests.write_policy(write, sinks::send_test(key.clone())).await?;
-        Ok(Sink {
+    async fn test_sink(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        params: Params<ops::TestSink>,
+        PathParams(name): PathParams<String>,
+    ) -> Result<Json<Sink>> {
+        let (tenant, name) = (api.tenant_scope(&write.caller, &params)?, parse_name("sink", &name)?);
+        let key = sinks::key(tenant.as_ref(), name.as_str());
+        let revision = self.requests.write_policy(&write, sinks::send_test(key.clone())).await?;
+        Ok(Json(Sink {
             revision,
             error: None,
             test_error: None,
-            ..self.find_sink(&key).await.ok_or_else(|| Failure::not_found("sink", name))?
-        })
+            ..self.find_sink(&key).await.ok_or_else(|| Failure::not_found("sink", &name))?
+        }))
     }
 
-    async fn delete_sink(&self, write: &Write, tenant: Option<&Name>, name: &Name) -> Result<()> {
-        self.requests.set_policy(write, sinks::set(sinks::key(tenant, name.as_str()), None)).await
+    async fn delete_sink(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        params: Params<ops::DeleteSink>,
+        PathParams(name): PathParams<String>,
+    ) -> Result<StatusCode> {
+        let (tenant, name) = (api.tenant_scope(&write.caller, &params)?, parse_name("sink", &name)?);
+        self.requests.set_policy(&write, sinks::set(sinks::key(tenant.as_ref(), name.as_str()), None)).await?;
+        Ok(StatusCode::NO_CONTENT)
     }
 
-    async fn alarms(&self, read: &Read, tenant: Option<&Name>) -> Result<Alarms> {
-        self.requests.prepare_read(read).await?;
+    async fn list_alerts(
+        self: Arc<Self>,
+        api: ApiState,
+        read: Read,
+        params: Params<ops::ListAlerts>,
+    ) -> Result<Json<Alarms>> {
+        let scope = api.tenant_scope(&read.caller, &params)?;
+        let tenant = scope.as_ref();
+        self.requests.prepare_read(&read).await?;
         tenant.map_or(Ok(()), |tenant| self.requests.check_tenant(tenant))?;
-        let AlertSnapshot { report, observed, .. } = collect(self).await;
+        let AlertSnapshot { report, observed, .. } = collect(&self).await;
         let (mut alerts, now_ms) = (report.alerts, self.cluster.ledger().now_ms());
-        Ok(self.cluster.ledger().read(|state| {
+        Ok(Json(self.cluster.ledger().read(|state| {
             alerts.retain(|alert| is_in_scope(state, alert.tenant.as_ref(), tenant));
             let (count, reader) = (alerts.len() as u32, tenant_of(&read.caller.rights));
             let active: Vec<_> = alerts.iter().map(Alert::key).collect();
@@ -286,15 +346,23 @@ impl SinkBackend for Telemetry {
                 why: it.value.reason,
             });
             Alarms { items: items.collect(), count, resolving, mutes: mutes.take(10 * RESPONSE_ALARMS_MAX).collect() }
-        }))
+        })))
     }
 
-    async fn acknowledge(&self, write: &Write, tenant: Option<&Name>, key: &str) -> Result<()> {
+    async fn acknowledge_alert(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        params: Params<ops::AcknowledgeAlert>,
+        JsonBody(request): JsonBody<AcknowledgeAlert>,
+    ) -> Result<StatusCode> {
+        let scope = api.tenant_scope(&write.caller, &params)?;
+        let (tenant, key) = (scope.as_ref(), request.key.as_str());
         if key.len() > MUTE_BYTES_MAX {
             return Err(Failure::invalid("key", key, format!("at most {MUTE_BYTES_MAX} bytes")));
         }
         self.requests.prepare_read(&Read { caller: write.caller.clone(), linearizable: true }).await?;
-        let (alerts, state) = (collect(self).await.report.alerts, self.cluster.ledger().read(State::clone));
+        let (alerts, state) = (collect(&self).await.report.alerts, self.cluster.ledger().read(State::clone));
         let alert =
             alerts.iter().find(|it| key_text(&it.key()) == key && is_in_scope(&state, it.tenant.as_ref(), tenant));
         let alert = alert.ok_or_else(|| Failure::not_found("alert", key).hint("smartnode alert list"))?;
@@ -303,20 +371,23 @@ impl SinkBackend for Telemetry {
             return Err(Failure::new("conflict", message).hint(format!("smartnode alert mute {key}")));
         }
         if let Some(command) = alert.loss_acknowledgement(&state) {
-            return self.requests.write(write, command).await.map(drop);
+            return self.requests.write(&write, command).await.map(|_| StatusCode::NO_CONTENT);
         }
         let ((name, reason), until_ms) = (acknowledgement(alert), self.cluster.ledger().now_ms() + MUTE_MS_MAX);
         self.requests
-            .set_policy(write, mutes::set(alert.tenant.as_ref(), &name, Some(mutes::Mute { until_ms, reason })))
-            .await
+            .set_policy(&write, mutes::set(alert.tenant.as_ref(), &name, Some(mutes::Mute { until_ms, reason })))
+            .await?;
+        Ok(StatusCode::NO_CONTENT)
     }
 
-    async fn mute(
-        &self,
-        write: &Write,
-        tenant: Option<&Name>,
-        MuteAlarms { what: target, for_ms, why: reason }: MuteAlarms,
-    ) -> Result<()> {
+    async fn mute_alerts(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        params: Params<ops::MuteAlerts>,
+        JsonBody(MuteAlarms { what: target, for_ms, why: reason }): JsonBody<MuteAlarms>,
+    ) -> Result<StatusCode> {
+        let tenant = api.tenant_scope(&write.caller, &params)?;
         for (field, text, min_len) in [("what", &target, 1), ("why", &reason, 0)] {
             if !(min_len..=MUTE_BYTES_MAX).contains(&text.len()) || text.contains(char::is_control) {
                 return Err(Failure::invalid(field, text, format!("one line of {min_len} to {MUTE_BYTES_MAX} bytes")));
@@ -326,6 +397,7 @@ impl SinkBackend for Telemetry {
             return Err(Failure::invalid("for_ms", for_ms, "at most 30 days"));
         }
         let mute = (for_ms > 0).then(|| mutes::Mute { until_ms: self.cluster.ledger().now_ms() + for_ms, reason });
-        self.requests.set_policy(write, mutes::set(tenant, &target, mute)).await
+        self.requests.set_policy(&write, mutes::set(tenant.as_ref(), &target, mute)).await?;
+        Ok(StatusCode::NO_CONTENT)
     }
 }

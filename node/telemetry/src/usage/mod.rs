@@ -17,18 +17,19 @@ pub(crate) mod stored;
 mod tests;
 mod volumes;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use async_trait::async_trait;
-use fabric::model::{Amounts, Meter, Name, RaftRole, month_of};
+use fabric::model::{Amounts, Meter, RaftRole, month_of, parse_month};
 use fabric::{NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use futures_util::future::join_all;
 use raft_store::policies::{billing, update_status};
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_api_types::backend::{Liveness, Read, Result, UsageBackend, Write};
+use smartnode_api::handler::*;
+use smartnode_api_types::backend::{Liveness, Read, Result, Write};
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{Prices, SetBudget, UsageReport};
 use smartnode_cluster::{Starting, decode_message, liveness, require_started, require_voter, sleep_or_shutdown};
 
@@ -138,11 +139,33 @@ pub(crate) async fn watch_budgets(telemetry: Arc<Telemetry>) {
     }
 }
 
-#[async_trait]
-impl UsageBackend for Telemetry {
-    async fn usage(&self, read: &Read, tenant: Option<&Name>, month: Option<u32>) -> Result<UsageReport> {
+pub(crate) fn routes(handle: &Weak<Telemetry>) -> Vec<Route> {
+    vec![
+        bind_method(ops::GetUsage, handle, Telemetry::get_usage),
+        bind_method(ops::SetPrices, handle, Telemetry::set_prices),
+        bind_method(ops::SetBudget, handle, Telemetry::set_budget),
+        bind_method(ops::DeleteBudget, handle, Telemetry::delete_budget),
+    ]
+}
+
+/// A month is a number such as 202612.
+fn month_param(params: &Params<impl ops::Accepts<ops::MonthQuery>>) -> Result<Option<u32>> {
+    const RULE: &str = "a month, such as 2026-12";
+    let parse = |text: String| parse_month(&text).ok_or_else(|| Failure::invalid("month", text, RULE));
+    params.get(ops::MonthQuery::MONTH, RULE)?.map(parse).transpose()
+}
+
+impl Telemetry {
+    async fn get_usage(
+        self: Arc<Self>,
+        api: ApiState,
+        read: Read,
+        params: Params<ops::GetUsage>,
+    ) -> Result<Json<UsageReport>> {
+        let scope = api.tenant_scope(&read.caller, &params)?;
+        let (tenant, month) = (scope.as_ref(), month_param(&params)?);
         let (unsent, is_complete) = self.unsent_usage().await;
-        self.requests.prepare_read(read).await?;
+        self.requests.prepare_read(&read).await?;
         tenant.map_or(Ok(()), |tenant| self.requests.check_tenant(tenant))?;
         let state = self.cluster.ledger().read(State::clone);
         let now_ms = self.cluster.ledger().now_ms();
@@ -156,15 +179,17 @@ impl UsageBackend for Telemetry {
             )
             .hint("request one tenant at a time with --tenant"));
         }
-        Ok(UsageReport { partial: !(is_complete && is_current), ..bill.report() })
+        Ok(Json(UsageReport { partial: !(is_complete && is_current), ..bill.report() }))
     }
 
     async fn set_prices(
-        &self,
-        write: &Write,
-        from: Option<u32>,
-        Prices { currency, price_micros }: &Prices,
-    ) -> Result<()> {
+        self: Arc<Self>,
+        write: Write,
+        params: Params<ops::SetPrices>,
+        JsonBody(request): JsonBody<Prices>,
+    ) -> Result<Json<Prices>> {
+        require_operator(&write.caller)?;
+        let (from, Prices { currency, price_micros }) = (month_param(&params)?, &request);
         if currency.len() != 3 || !currency.bytes().all(|byte| byte.is_ascii_uppercase()) {
             return Err(Failure::invalid("currency", currency, "three capital letters, such as EUR"));
         }
@@ -188,25 +213,39 @@ impl UsageBackend for Telemetry {
                 .hint("delete the budgets first; to list them: smartnode usage"));
         }
         let prices = billing::Prices { currency: currency.clone(), micros };
-        self.requests.set_policy(write, billing::set_prices(month, prices)).await
+        self.requests.set_policy(&write, billing::set_prices(month, prices)).await?;
+        Ok(Json(request))
     }
 
-    async fn set_budget(&self, write: &Write, tenant: &Name, budget: Option<SetBudget>) -> Result<()> {
-        if let Some(SetBudget { budget_micros, .. }) = budget {
-            if !(1..=MICROS_MAX).contains(&budget_micros) {
-                return Err(Failure::invalid(
-                    "budget_micros",
-                    budget_micros,
-                    "a positive amount of at most one billion",
-                ));
-            }
-            self.requests.prepare_read(&Read { caller: write.caller.clone(), linearizable: true }).await?;
-            if self.cluster.ledger().read(|state| state.latest_prices().is_none()) {
-                return Err(Failure::new("conflict", "cannot set a budget: the cluster has no price list")
-                    .hint("an operator must first run: smartnode price set"));
-            }
+    async fn set_budget(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams(tenant): PathParams<String>,
+        JsonBody(request): JsonBody<SetBudget>,
+    ) -> Result<Json<SetBudget>> {
+        let tenant = &api.authorize_tenant(&write.caller, &tenant)?;
+        let budget = billing::Budget { micros: request.budget_micros, stops_machines: request.stop };
+        if !(1..=MICROS_MAX).contains(&budget.micros) {
+            return Err(Failure::invalid("budget_micros", budget.micros, "a positive amount of at most one billion"));
         }
-        let budget = budget.map(|budget| billing::Budget { micros: budget.budget_micros, stops_machines: budget.stop });
-        self.requests.set_policy(write, billing::set_budget(tenant, budget)).await
+        self.requests.prepare_read(&Read { caller: write.caller.clone(), linearizable: true }).await?;
+        if self.cluster.ledger().read(|state| state.latest_prices().is_none()) {
+            return Err(Failure::new("conflict", "cannot set a budget: the cluster has no price list")
+                .hint("an operator must first run: smartnode price set"));
+        }
+        self.requests.set_policy(&write, billing::set_budget(tenant, Some(budget))).await?;
+        Ok(Json(request))
+    }
+
+    async fn delete_budget(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams(tenant): PathParams<String>,
+    ) -> Result<StatusCode> {
+        let tenant = &api.authorize_tenant(&write.caller, &tenant)?;
+        self.requests.set_policy(&write, billing::set_budget(tenant, None)).await?;
+        Ok(StatusCode::NO_CONTENT)
     }
 }

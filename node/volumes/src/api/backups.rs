@@ -1,14 +1,21 @@
 //! Admin API for volume backups: on demand, scheduled, and restored into volumes.
+//!
+//! Only operators may choose a backup target or import volumes. A target can be any directory or server that the node
+//! can reach, and an import makes the node mount an uploaded file system. Tenants may use the target of a volume's
+//! schedule, because an operator chose it.
 
-use async_trait::async_trait;
-use fabric::model::{BackupPlan, Name, VolumeRecord};
+use std::sync::{Arc, Weak};
+
+use fabric::model::{BackupPlan, Name, VolumeRecord, check_volume};
 use fabric::{Refusal, VolumeId, random_bytes};
 use raft_store::codes;
 use raft_store::command::{Command, GroupAction, RestoreRetained, VolumeCommand};
+use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::ops;
 use smartnode_api_types::types::{
-    BackUpVolume, CreateVolume, RestoreBackup, ScheduleBackups, UpdateBackupSchedule, Volume, VolumeBackup,
+    BackUpVolume, CreateVolume, List, RestoreBackup, ScheduleBackups, UpdateBackupSchedule, Volume, VolumeBackup,
     VolumeBackups,
 };
 use smartnode_cluster::IdempotentRequest;
@@ -111,8 +118,34 @@ impl VolumeManager {
     }
 }
 
-#[async_trait]
-impl BackupBackend for VolumeManager {
+/// The admin API routes that this package serves.
+pub fn routes(handle: &Weak<VolumeManager>) -> Vec<Route> {
+    vec![
+        bind_method(ops::BackUpVolume, handle, VolumeManager::back_up),
+        bind_method(ops::ListVolumeBackups, handle, VolumeManager::list_backups),
+        bind_method(ops::CreateVolumeBackup, handle, VolumeManager::create_backup),
+        bind_method(ops::RestoreVolumeBackup, handle, VolumeManager::restore_backup),
+        bind_method(ops::UpdateVolumeSchedule, handle, VolumeManager::patch_schedule),
+        bind_method(ops::ImportVolume, handle, VolumeManager::upload_volume),
+    ]
+}
+
+/// Maximum size of uploaded volume content.
+const CONTENT_BYTES_MAX: u64 = 16 << 40;
+
+impl VolumeManager {
+    async fn back_up(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams(path): PathParams<ResourcePath>,
+        JsonBody(request): JsonBody<BackUpVolume>,
+    ) -> Result<Accepted> {
+        require_operator(&write.caller)?;
+        let (tenant, name) = &api.authorize_resource(&write.caller, "volume", &path)?;
+        Ok(Accepted(self.back_up_volume(&write, tenant, name, request).await?.into()))
+    }
+
     /// Starts a backup on the node that has the volume.
     async fn back_up_volume(
         &self,
@@ -154,20 +187,64 @@ impl BackupBackend for VolumeManager {
         )
     }
 
-    async fn list_backups(&self, read: &Read, volume: (&Name, &Name), query: &Query) -> Result<Page<VolumeBackup>> {
-        self.requests.prepare_read(read).await?;
-        let all = self.scheduled_backups(volume.0, volume.1).await?;
-        Ok(self.requests.paginate(query, all.into_iter().map(|backup| (backup.id.clone(), backup))))
+    async fn list_backups(
+        self: Arc<Self>,
+        api: ApiState,
+        read: Read,
+        query: Query,
+        PathParams(path): PathParams<ResourcePath>,
+    ) -> Result<Json<List<VolumeBackup>>> {
+        let (tenant, name) = &api.authorize_resource(&read.caller, "volume", &path)?;
+        let _slot = api.stream_slot(&read.caller)?;
+        self.requests.prepare_read(&read).await?;
+        let all = self.scheduled_backups(tenant, name).await?;
+        let page = self.requests.paginate(&query, all.into_iter().map(|backup| (backup.id.clone(), backup)));
+        Ok(Json(List::from_page(page, |backup| backup.id.clone())))
     }
 
-    async fn create_backup(&self, write: &Write, (tenant, name): (&Name, &Name)) -> Result<OperationView> {
+    async fn create_backup(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams(path): PathParams<ResourcePath>,
+    ) -> Result<Accepted> {
+        let (tenant, name) = &api.authorize_resource(&write.caller, "volume", &path)?;
         self.cluster.ledger().linearizable().await?;
         let (volume, request) = self.scheduled_request(tenant, name).await?;
         // Only an operator may replace a missing repository: the target may be a disk that is not mounted.
         if matches!(write.caller.rights, Rights::Tenant(_)) {
             self.open_repository(&volume, &request.place).await?;
         }
-        self.back_up_volume(write, tenant, name, request).await
+        Ok(Accepted(self.back_up_volume(&write, tenant, name, request).await?.into()))
+    }
+
+    async fn restore_backup(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams(path): PathParams<ResourcePath>,
+        JsonBody(request): JsonBody<RestoreBackup>,
+    ) -> Result<Accepted> {
+        let (tenant, name) = &api.authorize_resource(&write.caller, "volume", &path)?;
+        Ok(Accepted(self.start_restore(&write, (tenant, name), request).await?.into()))
+    }
+
+    async fn patch_schedule(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        PathParams(path): PathParams<ResourcePath>,
+        JsonBody(update): JsonBody<UpdateBackupSchedule>,
+    ) -> Result<WithEtag<Volume>> {
+        require_operator(&write.caller)?;
+        let (tenant, name) = &api.authorize_resource(&write.caller, "volume", &path)?;
+        if update.images.is_some() {
+            return Err(Failure::invalid("images", "set", "no value for a volume backup"));
+        }
+        let (manager, of, update) = (&*self, (tenant, name), &update);
+        let attempt = |_: Read, write: Write| async move { manager.update_schedule(&write, of, update.clone()).await };
+        let volume = retry_on_conflict(&write, attempt).await?;
+        Ok(WithEtag::ok(volume.revision, volume))
     }
 
     async fn update_schedule(
@@ -193,8 +270,27 @@ impl BackupBackend for VolumeManager {
         Ok(Volume { backups, ..self.volume_view(&volume, &Default::default()) })
     }
 
-    async fn restore_backup(&self, write: &Write, of: (&Name, &Name), params: RestoreBackup) -> Result<OperationView> {
-        self.start_restore(write, of, params).await
+    async fn upload_volume(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        params: Params<ops::ImportVolume>,
+        PathParams(path): PathParams<ResourcePath>,
+        body: Body,
+    ) -> Result<WithEtag<Volume>> {
+        require_operator(&write.caller)?;
+        let (tenant, name) = &api.authorize_resource(&write.caller, "volume", &path)?;
+        const RULE: &str = "a number of bytes";
+        let size_bytes = params
+            .get(ops::ImportVolumeQuery::SIZE_BYTES, RULE)?
+            .ok_or_else(|| Failure::invalid("size_bytes", "absent", RULE))?;
+        let copies = params.get(ops::ImportVolumeQuery::COPIES, "a number")?.unwrap_or_default();
+        let new = CreateVolume { size_bytes, copies, ..CreateVolume::named(name.as_str()) };
+        check_volume(new.size_bytes, new.copies, new.every_ms)?;
+        let slot = api.stream_slot(&write.caller)?;
+        let consume = |content| slot.run_until_revoked(self.import_volume(&write, tenant, name, new, content));
+        let volume = stream_body(body, CONTENT_BYTES_MAX, consume).await?;
+        Ok(WithEtag::created(write.dry_run, volume.revision, volume))
     }
 
     /// Creates a volume on this node from data that the client uploads.

@@ -1,6 +1,6 @@
 //! Implements the admin API for volumes, backups and retained data.
 
-mod backups;
+pub(crate) mod backups;
 mod deletion_forecast;
 mod failover;
 mod group_snapshots;

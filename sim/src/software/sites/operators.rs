@@ -67,12 +67,13 @@ pub(super) struct Client<'a> {
     pub site: Site,
     pub backends: Arc<Backends>,
     pub ledger: &'a Ledger,
+    node: &'a Node,
 }
 
 impl<'a> Client<'a> {
     pub(super) fn new(workload: &'a SiteWorkload, boot: &'a Boot, node: &'a Node) -> Self {
         let (site, ledger) = (workload.site_of(boot.host), node.cluster().ledger());
-        Client { workload, boot, site, backends: node.backends(), ledger }
+        Client { workload, boot, site, backends: node.backends(), ledger, node }
     }
 
     pub(super) fn is_calm(&self) -> bool {
@@ -220,7 +221,7 @@ impl<'a> Client<'a> {
     }
 
     async fn execute(&self, request: Request) -> Result<Option<OperationView>> {
-        let (sites, tenant) = (&self.backends.site, &name(SHARED_TENANT));
+        let (sites, tenant) = (self.node.sites(), &name(SHARED_TENANT));
         let caller = self.backends.auth.root_caller();
         let write = &Write { caller, idempotency: None, if_revision: None, dry_run: false };
         match request {
@@ -232,26 +233,26 @@ impl<'a> Client<'a> {
                 let grant = Some(SiteGrant { tenants: vec![granted.to_owned()], volumes, ..SiteGrant::default() });
                 self.workload.records().desk.tokens.remove(&peer);
                 let invitation =
-                    sites.invite_site(write, &name(peer.name()), InviteSite { grant, ..Default::default() }).await?;
+                    sites.invite(write, &name(peer.name()), InviteSite { grant, ..Default::default() }).await?;
                 self.workload.records().desk.tokens.insert(peer, invitation.token);
             }
             Request::Link(token) => {
                 let request = LinkSite { token, mutual: self.site == Site::Fra, ..LinkSite::default() };
-                sites.link_site(write, &name(Site::Ams.name()), request).await?;
+                sites.link(write, &name(Site::Ams.name()), request).await?;
             }
-            Request::Unlink(peer) => sites.unlink_site(write, &name(peer.name()), false).await?,
+            Request::Unlink(peer) => sites.unlink(write, &name(peer.name()), false).await?,
             Request::Deploy(service) => {
                 let targets = Some(vec!["local".to_owned(), Site::Fra.name().to_owned()]);
                 let request = PutSiteDeployment { sites: targets, ..PutSiteDeployment::default() };
-                sites.put_site_deployment(write, (tenant, SiteDeploymentKind::Service, service), request).await?;
+                sites.put_deployment(write, (tenant, SiteDeploymentKind::Service, service), request).await?;
             }
             Request::CreateStandby => {
                 let request = PutStandby { site: Site::Fra.name().to_owned(), every_ms: Some(STANDBY_INTERVAL_MS) };
-                return sites.put_standby(write, tenant, &name(DATABASE), request).await.map(Some);
+                return sites.create_standby(write, (tenant, &name(DATABASE)), request).await.map(Some);
             }
-            Request::DeleteStandby(group) => sites.delete_standby(write, tenant, &name(group), true).await?,
+            Request::DeleteStandby(group) => sites.end_standby(write, tenant, &name(group), true).await?,
             Request::Move { group, to } => {
-                let operation = sites.move_to_site(write, tenant, &name(group), to.name()).await?;
+                let operation = self.backends.site.move_to_site(write, tenant, &name(group), to.name()).await?;
                 let Records { observer, faults, .. } = &mut *self.workload.records();
                 faults.reach(ReachedStep { group, source: to.peer(), step: TransferStep::Copying }, observer);
                 return Ok(Some(operation));
@@ -259,7 +260,7 @@ impl<'a> Client<'a> {
             Request::Force(group) => {
                 self.workload.records().observer.request_force(group, self.site);
                 let request = PromoteStandby { site: None, force: true };
-                return sites.promote_standby(write, tenant, &name(group), request).await.map(Some);
+                return sites.promote(write, (tenant, &name(group)), request).await.map(Some);
             }
         }
         Ok(None)

@@ -1,0 +1,52 @@
+//! Tests that need the routes of all packages.
+
+use fabric::model::AccessRole;
+use serde_json::{Value, json};
+use smartnode_api::fake::TestServer;
+use smartnode_api::server_routes;
+use smartnode_api_types::failure::Class;
+use smartnode_api_types::ops::{self, Spec};
+
+use crate::components::package_routes;
+
+fn operation_name(spec: &Spec) -> String {
+    format!("{} {}", spec.method, spec.path)
+}
+
+#[test]
+fn every_operation_has_one_handler() {
+    let mut declared: Vec<String> = ops::all().map(operation_name).collect();
+    let routes = server_routes().into_iter().chain(package_routes(None));
+    let mut bound: Vec<String> = routes.map(|route| operation_name(route.spec)).collect();
+    declared.sort();
+    bound.sort();
+    assert_eq!(bound, declared);
+}
+
+/// Covers every role and operation through the port. Only the role check is under test.
+#[tokio::test]
+async fn port_denies_operations_that_the_table_does_not_allow() {
+    let server = TestServer::with_routes(package_routes(None)).await;
+    for role in AccessRole::ALL {
+        let mut client = server.tcp_client(Some(&format!("{role}-token")));
+        for spec in ops::all() {
+            let streams = ["/events", "/logs", "/archive"].iter().any(|end| spec.path.ends_with(end));
+            let is_allowed =
+                role == AccessRole::Operator || spec.permission.as_ref().is_none_or(|rule| rule.roles.contains(&role));
+            // Send only requests that should be denied, since an allowed one might stop the node or never return.
+            if is_allowed || streams {
+                continue;
+            }
+            let path = spec.path.replace("{tenant}", "acme").replace("{domain}", "a.example").replace("{node}", "n1");
+            let path = path.replace("{name}", "web").replace("{id}", "0a1b2c3d4e5f6071");
+            let path = path.replace("{key}", "KEY").replace("{digest}", "0a");
+            let failure = match spec.method {
+                "GET" => client.get::<Value>(&path).await.unwrap_err(),
+                method => client.send_only(method.parse().unwrap(), &path, &json!({})).await.unwrap_err(),
+            };
+            let case = format!("{role}: {}", operation_name(spec));
+            assert_eq!((failure.class, failure.refusal.code.as_str()), (Class::Denied, "denied"), "{case}");
+            assert!(failure.refusal.hint.is_some_and(|hint| hint.contains("operator")), "{case}");
+        }
+    }
+}
