@@ -11,8 +11,9 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::str::FromStr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde::{Serialize, Serializer};
 use thiserror::Error;
 use tokio::sync::watch;
@@ -121,7 +122,7 @@ impl Events {
     /// Records an event and wakes followers. Never waits. Returns the event's id.
     pub fn record(&self, event: NewEvent) -> EventId {
         let at_ms = self.shared.clock.wall().as_millis() as u64;
-        let mut ring = self.ring();
+        let mut ring = self.shared.ring.lock();
         let id = EventId { boot: self.shared.boot, sequence: self.shared.latest.borrow().sequence + 1 };
         let NewEvent { kind, subject, mut message, mut data } = event;
         message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
@@ -140,7 +141,7 @@ impl Events {
     /// # Errors
     /// [`ExpiredCursor`] if the ring no longer has every event after the cursor.
     pub fn since(&self, cursor: EventId, limit: usize) -> Result<Vec<Event>, ExpiredCursor> {
-        let ring = self.ring();
+        let ring = self.shared.ring.lock();
         let latest = *self.shared.latest.borrow();
         let oldest = ring.front().map_or(latest.sequence, |event| event.id.sequence - 1);
         let oldest = EventId { boot: self.shared.boot, sequence: oldest };
@@ -153,7 +154,7 @@ impl Events {
 
     /// The cursor before the oldest event that the ring has.
     pub fn oldest(&self) -> EventId {
-        let ring = self.ring();
+        let ring = self.shared.ring.lock();
         let latest = *self.shared.latest.borrow();
         ring.front().map_or(latest, |event| EventId { sequence: event.id.sequence - 1, ..event.id })
     }
@@ -166,11 +167,6 @@ impl Events {
     /// Returns a receiver that is updated with [`Self::latest`] on every new event.
     pub fn changed(&self) -> watch::Receiver<EventId> {
         self.shared.latest.subscribe()
-    }
-
-    fn ring(&self) -> MutexGuard<'_, VecDeque<Event>> {
-        // Poisoning is harmless: every mutation is a single push or pop.
-        self.shared.ring.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::ops::{Add, Sub};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -47,11 +48,6 @@ impl<K: Ord> Shares<K> {
     pub fn new(capacity: usize, per_owner_max: usize) -> Arc<Self> {
         Arc::new(Shares { capacity, per_owner_max, taken: Mutex::default(), freed: Notify::new() })
     }
-
-    fn taken(&self) -> MutexGuard<'_, BTreeMap<K, usize>> {
-        // A panic while the lock is held leaves valid numbers, so poisoning is ignored.
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl<K: Ord + Clone> Shares<K> {
@@ -62,7 +58,7 @@ impl<K: Ord + Clone> Shares<K> {
 
     /// Like [`Self::try_acquire`], for an owner with a limit of its own.
     pub fn try_acquire_within(self: &Arc<Self>, owner: &K, limit: usize) -> Option<Share<K>> {
-        let mut taken = self.taken();
+        let mut taken = self.taken.lock();
         let held = taken.get(owner).copied().unwrap_or(0);
         let free = self.capacity - taken.values().sum::<usize>();
         (held < free.min(limit)).then(|| {
@@ -91,7 +87,7 @@ impl<K: Ord> Share<K> {
 
 impl<K: Ord> Drop for Share<K> {
     fn drop(&mut self) {
-        let mut taken = self.pool.taken();
+        let mut taken = self.pool.taken.lock();
         match taken.get_mut(&self.owner) {
             Some(held) if *held > 1 => *held -= 1,
             _ => drop(taken.remove(&self.owner)),
@@ -158,7 +154,7 @@ impl<K: Ord + Clone> RateLimiter<K> {
 
     /// Reserves a permit and returns the delay until it is valid, or `None` if that exceeds `wait_max`.
     pub fn reserve(&self, owner: &K, per_second: u64, now: Instant) -> Option<Duration> {
-        let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut buckets = self.buckets.lock();
         buckets.retain(|_, bucket| !bucket.level(now).is_zero());
         let cost = Duration::from_nanos(1_000_000_000 / per_second.max(1));
         let level = buckets.entry(owner.clone()).or_default().try_charge(cost, now, self.burst + self.wait_max)?;
@@ -220,7 +216,7 @@ mod tests {
         parties[0].clear();
         assert_eq!(take_all(&shares, 5).len(), 9, "half of what is free again");
         drop(parties);
-        assert!(shares.taken().is_empty());
+        assert!(shares.taken.lock().is_empty());
         assert_eq!(take_all(&Shares::new(32, 3), 1).len(), 3);
     }
 

@@ -1,7 +1,7 @@
 //! Membership and gossip of real nodes over QUIC on loopback, in real time.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::limits::CERTIFICATE_TTL;
@@ -11,6 +11,7 @@ use fabric::{
     Member, MemberState, Membership, MembershipConfig, NodeId, NodeKey, Seams, Transport, TransportConfig,
     TransportHandlers, Trust, boot_stamp,
 };
+use parking_lot::RwLock;
 
 struct Node {
     key: NodeKey,

@@ -9,12 +9,13 @@ mod task;
 mod tests;
 
 use std::fmt::{self, Write};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use fabric::LoadSource;
 use fabric::model::Name;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -75,10 +76,6 @@ struct Tenant {
     queue: Semaphore,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Budgets {
     fn new(kind: &'static str, allowance: Allowance) -> Arc<Self> {
         Arc::new(Budgets { kind, allowance, state: Mutex::default() })
@@ -101,7 +98,7 @@ impl Budgets {
     /// Also protects tenants whose machines are active without causing work here, for example behind DNAT. The source is
     /// read only while a tenant has used up its budget.
     pub fn watch_machines(&self, loads: Option<LoadSource>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if loads.is_some() {
             state.cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
         }
@@ -110,7 +107,7 @@ impl Budgets {
 
     /// The account of a restricted top-level tenant, or with `None` the account that unrestricted tenants share.
     pub fn account(self: &Arc<Self>, payer: Option<&Name>) -> Account {
-        let State { tenants, cores, .. } = &mut *lock(&self.state);
+        let State { tenants, cores, .. } = &mut *self.state.lock();
         let at = tenants.binary_search_by(|tenant| tenant.name.as_ref().cmp(&payer)).unwrap_or_else(|at| {
             let bucket =
                 Mutex::new(Bucket::new(self.allowance.millicores(*cores, 0), self.allowance.burst, Instant::now()));
@@ -123,17 +120,17 @@ impl Budgets {
 
     /// Decides which tenants are limited, if a decision is due.
     fn review(&self, now: Instant) {
-        let Ok(mut state) = self.state.try_lock() else { return };
+        let Some(mut state) = self.state.try_lock() else { return };
         let elapsed = now - *state.reviewed_at.get_or_insert(now);
         if elapsed < REVIEW_INTERVAL {
             return;
         }
         state.reviewed_at = Some(now);
         let State { tenants, loads, cores, .. } = &mut *state;
-        tenants.retain(|tenant| Arc::strong_count(tenant) > 1 || now - lock(&tenant.bucket).charged_at < RETENTION);
+        tenants.retain(|tenant| Arc::strong_count(tenant) > 1 || now - tenant.bucket.lock().charged_at < RETENTION);
         let (mut exhausted, mut has_neighbour) = (Vec::new(), false);
         for tenant in tenants.iter() {
-            let mut bucket = lock(&tenant.bucket);
+            let mut bucket = tenant.bucket.lock();
             let is_active = bucket.close_window(now, elapsed);
             if tenant.name.is_some() && bucket.is_low(now) {
                 exhausted.push(tenant);
@@ -146,7 +143,7 @@ impl Budgets {
         has_neighbour |= loads.iter().any(|load| load.is_active && !exhausted.iter().any(|it| it.name == load.tenant));
         for tenant in exhausted {
             let guaranteed = loads.iter().find(|it| it.tenant == tenant.name).map_or(0, |it| it.guaranteed_millis);
-            lock(&tenant.bucket).millicores = self.allowance.millicores(*cores, guaranteed);
+            tenant.bucket.lock().millicores = self.allowance.millicores(*cores, guaranteed);
             tenant.is_limited.store(has_neighbour, Ordering::Relaxed);
         }
     }
@@ -161,9 +158,9 @@ impl Budgets {
         let family = format!("smartnode_{}_{name}_seconds", self.kind);
         // Writing to a String does not fail.
         let _ = writeln!(out, "# HELP {family} {help}.\n# TYPE {family} counter");
-        for tenant in &lock(&self.state).tenants {
+        for tenant in &self.state.lock().tenants {
             let Some(name) = &tenant.name else { continue };
-            let _ = writeln!(out, "{family}_total{{tenant=\"{name}\"}} {}", value(&lock(&tenant.bucket)).as_secs_f64());
+            let _ = writeln!(out, "{family}_total{{tenant=\"{name}\"}} {}", value(&tenant.bucket.lock()).as_secs_f64());
         }
     }
 }
@@ -188,7 +185,7 @@ impl Account {
     pub fn charge(&self, cost: Duration) {
         let Some(handle) = self.0.as_ref().filter(|_| !cost.is_zero()) else { return };
         let now = Instant::now();
-        lock(&handle.tenant.bucket).charge(now, cost, self.is_limited());
+        handle.tenant.bucket.lock().charge(now, cost, self.is_limited());
         handle.budgets.review(now);
     }
 
@@ -202,13 +199,13 @@ impl Account {
         let _first_in_line = handle.tenant.queue.acquire().await;
         while self.is_limited() {
             let since = Instant::now();
-            let delay = lock(&handle.tenant.bucket).delay(since);
+            let delay = handle.tenant.bucket.lock().delay(since);
             if delay.is_zero() {
                 return;
             }
             tokio::time::sleep(delay.min(REVIEW_INTERVAL)).await;
             let now = Instant::now();
-            lock(&handle.tenant.bucket).throttled += now - since;
+            handle.tenant.bucket.lock().throttled += now - since;
             handle.budgets.review(now);
         }
     }

@@ -5,7 +5,7 @@ mod common;
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream};
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 
 use common::{Host, ip, unique_name};
 use domain::base::{MessageBuilder, Name, Rtype};
@@ -21,6 +21,7 @@ use netvirt::drops::{Drops, Reason};
 use netvirt::netns::Netns;
 use netvirt::plane::{Paths, Plane};
 use netvirt::switch::{LabelsByAddress, MachineFirewall, Port, Service, ServiceMachine, Switch};
+use parking_lot::RwLock;
 use tokio_util::task::AbortOnDropHandle;
 
 const MTU: u16 = 1_350;

@@ -9,13 +9,14 @@
 //! To Raft, all of this looks like a slower link. A write still commits only when a majority has synced it.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use fabric::NodeId;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use openraft::raft::AppendEntriesRequest;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -44,19 +45,15 @@ pub(crate) struct Pacing {
 }
 
 impl Pacing {
-    fn forwarders(&self) -> MutexGuard<'_, BTreeMap<NodeId, Instant>> {
-        self.forwarders.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn record_forward(&self, node: NodeId) {
-        let (mut deadlines, now) = (self.forwarders(), Instant::now());
+        let (mut deadlines, now) = (self.forwarders.lock(), Instant::now());
         if deadlines.insert(node, now + FORWARD_TTL).is_none() {
             deadlines.retain(|_, deadline| *deadline > now);
         }
     }
 
     fn has_clients(&self, node: NodeId) -> bool {
-        self.forwarders().get(&node).is_some_and(|deadline| *deadline > Instant::now())
+        self.forwarders.lock().get(&node).is_some_and(|deadline| *deadline > Instant::now())
     }
 
     /// Lets a batch of writes grow until the previous one is applied, for at most [`DELAY`]. A follower receives one

@@ -5,8 +5,8 @@
 //! requests.
 
 use std::future::Future;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,6 +24,7 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::adaptive_timeouts::clock::PacedClock;
@@ -475,7 +476,7 @@ impl Server {
         if part.total_bytes > SNAPSHOT_BYTES_MAX {
             return Err(refusal("invalid", format!("a snapshot of {} bytes is too large", part.total_bytes)));
         }
-        let mut receiving = self.incoming_snapshot.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut receiving = self.incoming_snapshot.lock();
         if receiving.as_ref().is_none_or(|current| current.digest != part.digest) {
             *receiving = Some(IncomingSnapshot { digest: part.digest, data: SnapshotData::default() });
         }

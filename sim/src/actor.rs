@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use fabric::{BoxFuture, Seams};
+use parking_lot::Mutex;
 
 use crate::disk::HostDisk;
 use crate::faults::Action;
@@ -65,12 +66,12 @@ pub struct Exit(Arc<Mutex<Option<ExitAction>>>);
 impl Exit {
     /// Exits the process now.
     pub fn request(&self, action: ExitAction) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(action);
+        *self.0.lock() = Some(action);
     }
 
     /// The requested action, if the daemon has exited.
     pub fn requested(&self) -> Option<ExitAction> {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 }
 
@@ -101,11 +102,11 @@ impl FaultTrigger {
     /// Requests a fault. It is injected only before the calm phase, and only if its kind is enabled or a script
     /// requested it.
     pub fn request(&self, fault: TargetedFault) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(fault);
+        *self.0.lock() = Some(fault);
     }
 
     pub fn take(&self) -> Option<TargetedFault> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.0.lock().take()
     }
 }
 

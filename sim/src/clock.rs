@@ -4,10 +4,11 @@
 //! runtime. This module converts between the two, so that a packet or a deadline refers to the same instant on both
 //! sides.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::Clock;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Wall time at which every run begins, since the Unix epoch.
@@ -44,38 +45,34 @@ impl HostClock {
         HostClock { state: Arc::new(Mutex::new(state)) }
     }
 
-    fn state(&self) -> MutexGuard<'_, ClockState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The runtime's time at world time `world_us`.
     pub fn to_local(&self, world_us: u64) -> Instant {
-        self.state().to_local(world_us)
+        self.state.lock().to_local(world_us)
     }
 
     /// `CLOCK_BOOTTIME` at world time `world_us`; needs no runtime.
     pub fn boottime_at(&self, world_us: u64) -> Duration {
-        let state = self.state();
+        let state = self.state.lock();
         state.boot_origin + state.to_local(world_us).saturating_duration_since(state.base)
     }
 
     /// World time now, within the current step.
     pub fn world_us(&self) -> u64 {
-        self.state().world_us()
+        self.state.lock().world_us()
     }
 
     pub fn begin_step(&self, from_us: u64, to_us: u64) {
-        self.state().step = (from_us, to_us);
+        self.state.lock().step = (from_us, to_us);
     }
 
     /// Records that the host's monotonic clock was paused for this long.
     pub fn record_pause(&self, length_us: u64) {
-        self.state().origin_us += length_us;
+        self.state.lock().origin_us += length_us;
     }
 
     /// Sets the wall clock's offset from true time.
     pub fn set_wall_offset(&self, offset_us: i64) {
-        self.state().wall_offset_us = offset_us;
+        self.state.lock().wall_offset_us = offset_us;
     }
 }
 
@@ -105,12 +102,12 @@ impl ClockState {
 
 impl Clock for HostClock {
     fn boottime(&self) -> Duration {
-        let state = self.state();
+        let state = self.state.lock();
         state.boot_origin + state.elapsed()
     }
 
     fn wall(&self) -> Duration {
-        let state = self.state();
+        let state = self.state.lock();
         let true_us = state.origin_us as i128 + state.elapsed().as_micros() as i128;
         let shown_us = EPOCH.as_micros() as i128 + true_us + i128::from(state.wall_offset_us);
         Duration::from_micros(shown_us.max(0) as u64)

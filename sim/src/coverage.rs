@@ -6,8 +6,9 @@
 //! reads only smartnode's events at `info` and above.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tracing::level_filters::LevelFilter;
 use tracing::subscriber::Interest;
 use tracing::{Event, Level, Metadata, Subscriber};
@@ -163,12 +164,12 @@ pub struct LoggedSituations(Arc<Mutex<BTreeMap<String, u64>>>);
 impl LoggedSituations {
     /// How often each situation was logged.
     pub fn counts(&self) -> BTreeMap<String, u64> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 
     fn record(&self, situation: &str) {
         if SITUATIONS.contains(&situation) || SCRIPTED_SITUATIONS.contains(&situation) {
-            *self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(situation.to_owned()).or_default() += 1;
+            *self.0.lock().entry(situation.to_owned()).or_default() += 1;
         }
     }
 }

@@ -1,8 +1,7 @@
 //! A deterministic `Entropy` implementation, backed by a seeded random stream.
 
-use std::sync::{Mutex, PoisonError};
-
 use fabric::Entropy;
+use parking_lot::Mutex;
 use rand::Rng;
 use rand::rngs::StdRng;
 
@@ -18,6 +17,6 @@ impl SeededEntropy {
 
 impl Entropy for SeededEntropy {
     fn fill(&self, out: &mut [u8]) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).fill_bytes(out);
+        self.0.lock().fill_bytes(out);
     }
 }

@@ -14,14 +14,15 @@
 //! Processes are not simulated. A machine runs until it is stopped, and exec is unsupported.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::limits::LEASE_FREEZE_MARGIN;
 use fabric::model::{MachineSpec, MachineState, MachineStatus};
 use fabric::{Clock, Digest, MachineId, MoveId};
+use parking_lot::Mutex;
 use smartnode_runtime::traits::{
     MachineConnections, MachineResources, MachineSessions, MachineStates, MachineTelemetry,
 };
@@ -231,10 +232,6 @@ pub struct Kernel {
 }
 
 impl Kernel {
-    fn machines(&self) -> MutexGuard<'_, BTreeMap<MachineId, Machine>> {
-        self.machines.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn advance(&self, machines: &mut BTreeMap<MachineId, Machine>, now: Duration) {
         let is_hung = self.is_hung();
         let newly_frozen = machines.values_mut().filter_map(|machine| machine.advance(now, is_hung).then_some(()));
@@ -245,22 +242,22 @@ impl Kernel {
     }
 
     fn update_counts(&self, count: impl FnOnce(&mut MachineCounts)) {
-        count(&mut self.counts.lock().unwrap_or_else(PoisonError::into_inner));
+        count(&mut self.counts.lock());
     }
 
     pub fn counts(&self) -> MachineCounts {
-        *self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.counts.lock()
     }
 
     /// Drains the list of destroyed disks. Each entry is a machine and the epoch in which it was last started or
     /// prepared here.
     pub fn take_destroyed(&self) -> Vec<(MachineId, u64)> {
-        std::mem::take(&mut *self.destroyed.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.destroyed.lock())
     }
 
     /// Machines that run at `boottime`, without frozen ones.
     pub fn running(&self, boottime: Duration) -> Vec<RunningMachine> {
-        let mut machines = self.machines();
+        let mut machines = self.machines.lock();
         self.advance(&mut machines, boottime);
         let running = machines.values().filter(|machine| machine.is_executing());
         let to_running = |machine: &Machine| RunningMachine {
@@ -274,7 +271,7 @@ impl Kernel {
 
     /// The lease of an exclusive machine, if the machine is up and the lease is still valid at `boottime`.
     pub fn held_lease(&self, id: MachineId, boottime: Duration) -> Option<HeldLease> {
-        let machines = self.machines();
+        let machines = self.machines.lock();
         let machine = machines.get(&id).filter(|machine| machine.up && machine.launch.spec.exclusive)?;
         let lease = HeldLease { epoch: machine.launch.epoch, is_frozen_by_move: machine.frozen.by_request };
         machine.deadline.is_some_and(|deadline| deadline > boottime).then_some(lease)
@@ -282,7 +279,7 @@ impl Kernel {
 
     /// Time from `boottime` until the last lease of any machine expires.
     pub fn longest_lease(&self, boottime: Duration) -> Duration {
-        let machines = self.machines();
+        let machines = self.machines.lock();
         let deadlines = machines.values().filter(|machine| machine.up).filter_map(|machine| machine.deadline);
         let last = deadlines.filter(|deadline| *deadline < fabric::limits::LEASE_WAIVED_DEADLINE).max();
         last.map_or(Duration::ZERO, |deadline| deadline.saturating_sub(boottime))
@@ -290,7 +287,7 @@ impl Kernel {
 
     /// Kills one running machine and its supervisor. Returns `false` if there is none.
     pub fn kill_one(&self, number: u64) -> bool {
-        let mut machines = self.machines();
+        let mut machines = self.machines.lock();
         let mut up: Vec<&mut Machine> = machines.values_mut().filter(|machine| machine.up).collect();
         let Some(index) = number.checked_rem(up.len() as u64) else { return false };
         up[index as usize].terminate("its supervisor was killed");
@@ -314,7 +311,7 @@ impl Kernel {
     /// Resumes the supervisors at `boottime` and applies their queued commands.
     pub fn resume_supervisors(&self, boottime: Duration) {
         self.is_hung.store(false, Ordering::Relaxed);
-        for machine in self.machines().values_mut().filter(|machine| machine.up) {
+        for machine in self.machines.lock().values_mut().filter(|machine| machine.up) {
             for command in std::mem::take(&mut machine.queued_commands) {
                 machine.apply(command, boottime);
             }
@@ -323,9 +320,9 @@ impl Kernel {
 
     /// Removes all machines and disks.
     pub fn wipe(&self) {
-        self.staged().clear();
-        self.quarantined().clear();
-        self.machines().clear();
+        self.staged.lock().clear();
+        self.quarantined.lock().clear();
+        self.machines.lock().clear();
         self.is_hung.store(false, Ordering::Relaxed);
     }
 
@@ -335,19 +332,12 @@ impl Kernel {
         self.failing_starts.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_less).is_ok()
     }
 
-    fn staged(&self) -> MutexGuard<'_, BTreeMap<MoveId, StagedDisk>> {
-        self.staged.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn quarantined(&self) -> MutexGuard<'_, BTreeMap<String, QuarantineEntry>> {
-        self.quarantined.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Stops all machines. Their disks and prepared migration disks survive.
     pub fn power_cut(&self) {
         self.is_hung.store(false, Ordering::Relaxed);
-        self.staged().retain(|_, staged| staged.prepared);
-        self.machines()
+        self.staged.lock().retain(|_, staged| staged.prepared);
+        self.machines
+            .lock()
             .values_mut()
             .filter(|machine| machine.up)
             .for_each(|machine| machine.terminate("the host lost power"));
@@ -381,7 +371,7 @@ impl FakeRuntime {
             return Err(RuntimeError::Unsupported("power lost".to_owned()));
         }
         let now = self.clock.boottime();
-        let mut machines = self.kernel.machines();
+        let mut machines = self.kernel.machines.lock();
         self.kernel.advance(&mut machines, now);
         work(&mut machines)
     }
@@ -445,20 +435,20 @@ impl FakeRuntime {
         if !self.supply.is_on() {
             return Err(std::io::ErrorKind::BrokenPipe.into());
         }
-        self.kernel.staged().insert(id, StagedDisk { content, prepared });
+        self.kernel.staged.lock().insert(id, StagedDisk { content, prepared });
         Ok(())
     }
 
     /// Whether the disk of a move has been fully received. `None` if the host has no power.
     pub fn is_prepared(&self, id: MoveId) -> Option<bool> {
-        self.supply.is_on().then(|| self.kernel.staged().get(&id).is_some_and(|staged| staged.prepared))
+        self.supply.is_on().then(|| self.kernel.staged.lock().get(&id).is_some_and(|staged| staged.prepared))
     }
 
     /// Makes the fully received disk of a move the disk of `machine`. Returns `false` if the disk is incomplete, or the
     /// machine is missing or up.
     pub fn adopt(&self, id: MoveId, machine: MachineId) -> bool {
         let adopted = self.with_machines(|machines| {
-            let mut staged = self.kernel.staged();
+            let mut staged = self.kernel.staged.lock();
             let machine = machines.get_mut(&machine).filter(|machine| !machine.up);
             let (Some(machine), true) = (machine, staged.get(&id).is_some_and(|staged| staged.prepared)) else {
                 return Ok(false);
@@ -478,13 +468,13 @@ impl FakeRuntime {
     /// Drops the staged disk of a move.
     pub fn unstage(&self, id: MoveId) {
         if self.supply.is_on() {
-            self.kernel.staged().remove(&id);
+            self.kernel.staged.lock().remove(&id);
         }
     }
 
     /// Moves that have a staged disk here.
     pub fn staged(&self) -> BTreeSet<MoveId> {
-        self.kernel.staged().keys().copied().collect()
+        self.kernel.staged.lock().keys().copied().collect()
     }
 
     /// Machines that run now, without frozen ones.
@@ -493,7 +483,7 @@ impl FakeRuntime {
     }
 
     pub fn writable_devices(&self, id: MachineId) -> Vec<String> {
-        let machines = self.kernel.machines();
+        let machines = self.kernel.machines.lock();
         let mounts = machines.get(&id).into_iter().flat_map(|machine| machine.launch.spec.options.mounts());
         mounts.filter(|mount| !mount.read_only).map(|mount| mount.source).collect()
     }
@@ -501,7 +491,7 @@ impl FakeRuntime {
     /// Whether a running or frozen machine has mounted a device.
     pub fn has_mounted(&self, device: &str) -> bool {
         let uses = |machine: &Machine| machine.launch.spec.options.volumes.iter().any(|it| it.starts_with(device));
-        self.kernel.machines().values().any(|machine| machine.up && uses(machine))
+        self.kernel.machines.lock().values().any(|machine| machine.up && uses(machine))
     }
 
     /// The spec that a machine was started with, including later changes.
@@ -511,13 +501,17 @@ impl FakeRuntime {
 
     /// Whether the machine's supervisor has a lease waiver.
     pub fn is_unleased(&self, id: MachineId) -> bool {
-        self.kernel.machines().get(&id).is_some_and(|it| it.deadline == Some(fabric::limits::LEASE_WAIVED_DEADLINE))
+        self.kernel
+            .machines
+            .lock()
+            .get(&id)
+            .is_some_and(|it| it.deadline == Some(fabric::limits::LEASE_WAIVED_DEADLINE))
     }
 
     /// Formats a machine's state for diagnostics.
     pub fn describe(&self, id: MachineId) -> String {
         let now = self.clock.boottime();
-        match self.kernel.machines().get(&id) {
+        match self.kernel.machines.lock().get(&id) {
             None => "not found".to_owned(),
             Some(machine) => format!(
                 "up: {}, {:?}, epoch {}, deadline {:?} at {now:?}, {:?}",

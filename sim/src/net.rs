@@ -11,10 +11,11 @@ use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::Range;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 
 use fabric::Udp;
+use parking_lot::Mutex;
 use quinn::udp::{EcnCodepoint, RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use rand::RngExt;
@@ -157,13 +158,9 @@ impl Net {
         Net { links: Arc::new(Mutex::new(links)) }
     }
 
-    fn links(&self) -> MutexGuard<'_, Links> {
-        self.links.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// How many packets were lost, arrived twice, or were delayed behind later ones.
     pub fn counts(&self) -> BTreeMap<String, u64> {
-        let PacketCounts { lost, duplicated, reordered } = self.links().counts;
+        let PacketCounts { lost, duplicated, reordered } = self.links.lock().counts;
         tally([("packets-lost", lost), ("packets-doubled", duplicated), ("packets-held", reordered)])
     }
 
@@ -172,56 +169,56 @@ impl Net {
             conditions.latency_us.start >= QUANTUM_US,
             "latency must be at least one simulation step for deterministic replay"
         );
-        self.links().conditions = conditions;
+        self.links.lock().conditions = conditions;
     }
 
     /// Puts a host behind NAT permanently.
     pub fn enable_nat(&self, host: HostId) {
-        self.links().routers.enable_nat(address(host));
+        self.links.lock().routers.enable_nat(address(host));
     }
 
     /// Whether a relay has forwarded a packet over a channel to this host behind NAT since the given time.
     pub fn has_relayed_to(&self, host: HostId, since_us: u64) -> bool {
-        self.links().relayed_us.get(&host).is_some_and(|at_us| *at_us >= since_us)
+        self.links.lock().relayed_us.get(&host).is_some_and(|at_us| *at_us >= since_us)
     }
 
     /// Drops all packets to and from a host.
     pub fn isolate(&self, host: HostId) {
-        self.links().isolated.insert(host);
+        self.links.lock().isolated.insert(host);
     }
 
     /// Delays all packets to a host. [`Net::heal`] does not end this.
     pub fn delay_inbound(&self, host: HostId, extra_us: u64) {
-        self.links().inbound_delay_us.insert(host, extra_us);
+        self.links.lock().inbound_delay_us.insert(host, extra_us);
     }
 
     /// Undoes [`Net::isolate`] and [`Net::delay_inbound`].
     pub fn reconnect(&self, host: HostId) {
-        let mut links = self.links();
+        let mut links = self.links.lock();
         links.isolated.remove(&host);
         links.inbound_delay_us.remove(&host);
     }
 
     /// Drops all packets from one host to another.
     pub fn cut(&self, from: HostId, to: HostId) {
-        self.links().cut_links.insert((from, to));
+        self.links.lock().cut_links.insert((from, to));
     }
 
     /// Undoes [`Net::cut`] and [`Net::delay_link`].
     pub fn heal(&self) {
-        let mut links = self.links();
+        let mut links = self.links.lock();
         links.cut_links.clear();
         links.link_delay_us.clear();
     }
 
     /// Delays all packets from one host to another.
     pub fn delay_link(&self, from: HostId, to: HostId, extra_us: u64) {
-        self.links().link_delay_us.insert((from, to), extra_us);
+        self.links.lock().link_delay_us.insert((from, to), extra_us);
     }
 
     /// Sets the path from the hosts of one site to those of another. [`Net::heal`] does not change it.
     pub fn set_wan(&self, from: &[HostId], to: &[HostId], state: WanState) {
-        self.links().wan.extend(from.iter().flat_map(|from| to.iter().map(move |to| ((*from, *to), state))));
+        self.links.lock().wan.extend(from.iter().flat_map(|from| to.iter().map(move |to| ((*from, *to), state))));
     }
 
     /// Creates the NIC for one boot of a host.
@@ -320,7 +317,7 @@ impl Udp for Nic {
         if !listen.ip().is_unspecified() && listen.ip() != host_ip {
             return Err(io::ErrorKind::AddrNotAvailable.into());
         }
-        let mut links = self.net.links();
+        let mut links = self.net.links.lock();
         let local = match listen.port() {
             0 => links.free_port(host_ip).ok_or(io::ErrorKind::AddrInUse)?,
             port => SocketAddr::new(host_ip, port),
@@ -361,7 +358,7 @@ impl Socket {
     /// a bug: rounding could make a packet due on only one clock, and the task would spin forever.
     fn poll_due(&self, cx: &mut Context<'_>, at_us: u64) -> Poll<()> {
         let due = self.clock.to_local(at_us);
-        let mut timer = self.timer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut timer = self.timer.lock();
         if due <= Instant::now() {
             *timer = None;
             return Poll::Ready(());
@@ -401,7 +398,7 @@ impl AsyncUdpSocket for Socket {
         // No packet leaves a host without power, whatever its tasks still do in this step.
         if self.supply.is_on() {
             let now_us = self.clock.world_us();
-            self.net.links().send(now_us, (self.host, self.local), transmit);
+            self.net.links.lock().send(now_us, (self.host, self.local), transmit);
         }
         Ok(())
     }
@@ -413,7 +410,7 @@ impl AsyncUdpSocket for Socket {
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         let (Some(buffer), Some(meta)) = (buffers.first_mut(), meta.first_mut()) else { return Poll::Ready(Ok(0)) };
-        let mut links = self.net.links();
+        let mut links = self.net.links.lock();
         let Some(port) = links.ports.get_mut(&self.local) else { return Poll::Pending };
         if let Some(packet) = self.take_due(cx, port) {
             let length = packet.bytes.len().min(buffer.len());

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -16,6 +16,7 @@ use netvirt::dns::DnsZone;
 use netvirt::plane::{Bridge, Plane};
 use netvirt::switch::{LabelsByAddress, MachineFirewall, Port, Service};
 use netvirt::vnet::Vnet;
+use parking_lot::{Mutex, MutexGuard};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use smartnode_network::{NetworkError, Switch, Switches};
@@ -44,7 +45,7 @@ struct OverlayState {
 
 impl OverlayNet {
     fn ports(&self) -> MutexGuard<'_, BTreeMap<(Vni, MachineId), Port>> {
-        self.0.ports.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.ports.lock()
     }
 
     /// Number of frames delivered from one host to another.
@@ -76,20 +77,16 @@ struct FakeSwitch {
 }
 
 impl FakeSwitch {
-    fn local_ports(&self) -> MutexGuard<'_, BTreeMap<MachineId, Port>> {
-        self.local_ports.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn set_ports(&self, ports: impl Iterator<Item = Port>) {
         let ports: BTreeMap<MachineId, Port> = ports.map(|port| (port.machine, port)).collect();
         self.net.ports().extend(ports.iter().map(|(machine, port)| ((self.vni, *machine), port.clone())));
-        *self.local_ports() = ports;
+        *self.local_ports.lock() = ports;
     }
 
     /// A frame from a local machine, or `None` if there are no machines.
     fn random_frame(&self, rng: &mut StdRng) -> Option<Vec<u8>> {
         let pick = |ports: &[Port], rng: &mut StdRng| Some(ports.get(rng.random_range(0..ports.len().max(1)))?.clone());
-        let local_ports: Vec<Port> = self.local_ports().values().cloned().collect();
+        let local_ports: Vec<Port> = self.local_ports.lock().values().cloned().collect();
         let sender = pick(&local_ports, rng)?;
         let (spoofs, crosses_network) = (rng.random_bool(SPOOF_CHANCE), rng.random_bool(CROSS_NETWORK_CHANCE));
         let candidates: Vec<Port> = {
@@ -155,7 +152,7 @@ impl Switch for FakeSwitch {
         Ok(())
     }
     async fn detach(&self, machine: MachineId) -> Result<(), NetworkError> {
-        self.local_ports().remove(&machine);
+        self.local_ports.lock().remove(&machine);
         Ok(())
     }
     async fn detached_ports(&self, _: &[Port]) -> Result<Vec<Port>, NetworkError> {
@@ -171,7 +168,7 @@ impl Switch for FakeSwitch {
     async fn set_services(&self, services: &[Service]) -> Result<(), NetworkError> {
         let addresses = || services.iter().flat_map(|service| &service.addresses);
         let conflict =
-            self.local_ports().values().find(|port| addresses().any(|own| port.addresses.contains(own))).cloned();
+            self.local_ports.lock().values().find(|port| addresses().any(|own| port.addresses.contains(own))).cloned();
         if let Some(Port { machine, addresses, .. }) = conflict {
             self.boot.recorder.violation(&format!("I3: machine {machine} uses a service address: {addresses:?}"));
         }

@@ -6,8 +6,9 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde_json::json;
 
 use crate::ids::HostId;
@@ -46,12 +47,12 @@ pub struct MachineSearch(Arc<Mutex<MachineMentions>>);
 impl MachineSearch {
     /// Whether any machine matched the filter.
     pub fn matched(&self) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).matched
+        self.0.lock().matched
     }
 
     /// Names of the machines created in the run, up to `NAMES_LISTED_MAX`.
     pub fn names(&self) -> Vec<String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).names.iter().cloned().collect()
+        self.0.lock().names.iter().cloned().collect()
     }
 }
 
@@ -104,7 +105,7 @@ impl<W: Write> Timeline<W> {
             self.machine_aliases.extend(both.map(str::to_owned));
             self.machine_aliases.dedup();
         }
-        let mut mentions = self.search.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut mentions = self.search.0.lock();
         mentions.matched |= is_match;
         if mentions.names.len() < NAMES_LISTED_MAX {
             mentions.names.insert(name.to_owned());

@@ -5,7 +5,9 @@
 
 use std::fmt;
 use std::io::{self, Write};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::clock::HostClock;
 use crate::ids::HostId;
@@ -132,29 +134,25 @@ impl Trace {
         Trace { state: Arc::new(Mutex::new(state)) }
     }
 
-    fn state(&self) -> MutexGuard<'_, TraceState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records a packet and its full contents.
     pub fn packet(&self, at_us: u64, from: HostId, to: HostId, outcome: PacketOutcome, bytes: &[u8]) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.packets += 1;
         state.record(at_us, &Record::Packet { from, to, outcome, bytes });
     }
 
     pub fn event(&self, at_us: u64, host: HostId, message: &dyn fmt::Display) {
-        self.state().record(at_us, &Record::Event(host, &message.to_string()));
+        self.state.lock().record(at_us, &Record::Event(host, &message.to_string()));
     }
 
     /// Records a line of the script and its result.
     pub fn script(&self, at_us: u64, line: &str, passed: bool, facts: &str) {
-        self.state().record(at_us, &Record::Script { line, passed, facts });
+        self.state.lock().record(at_us, &Record::Script { line, passed, facts });
     }
 
     /// Records that an invariant does not hold.
     pub fn violation(&self, at_us: u64, message: &str) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.record(at_us, &Record::Violation(message));
         // Skip duplicates. An invariant that is checked in every step would otherwise fill the list and crowd out later
         // violations.
@@ -167,28 +165,28 @@ impl Trace {
 
     /// Whether the sink has failed, so the run can stop.
     pub fn has_sink_error(&self) -> bool {
-        self.state().sink_error.is_some()
+        self.state.lock().sink_error.is_some()
     }
 
     /// The violations so far, in order of time.
     pub fn violations(&self) -> Vec<String> {
-        self.state().violations.clone()
+        self.state.lock().violations.clone()
     }
 
     /// Digest of all records so far.
     pub fn digest(&self) -> blake3::Hash {
-        self.state().hasher.finalize()
+        self.state.lock().hasher.finalize()
     }
 
     /// The number of records so far, and how many of them are packets.
     pub fn counts(&self) -> (u64, u64) {
-        let state = self.state();
+        let state = self.state.lock();
         (state.records, state.packets)
     }
 
     /// Flushes the sink, if possible, before the process aborts in the middle of a run.
     pub fn try_flush(&self) {
-        if let Ok(mut state) = self.state.try_lock()
+        if let Some(mut state) = self.state.try_lock()
             && let Some(sink) = &mut state.sink
         {
             let _lost = sink.flush();
@@ -200,7 +198,7 @@ impl Trace {
     /// # Errors
     /// Fails if this or any earlier write failed, which leaves the trace incomplete.
     pub fn flush(&self) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some(error) = state.sink_error.take() {
             return Err(error);
         }

@@ -5,12 +5,13 @@
 //! full disk rejects syncs.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::model::VolumeRecord;
 use fabric::{NodeId, VolumeId};
+use parking_lot::{Mutex, MutexGuard};
 use raft_store::state::State;
 use smartnode_storage::images::Pipe;
 use smartnode_storage::volumes::traits::VolumeInventory;
@@ -122,7 +123,7 @@ pub struct VolumeStore(Arc<Mutex<AllVolumes>>);
 
 impl VolumeStore {
     fn lock(&self) -> MutexGuard<'_, AllVolumes> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Damages the copies on a node, alternating between truncation and silent corruption. A volume's last good copy is

@@ -8,9 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::thread;
 
+use parking_lot::{Mutex, MutexGuard};
 use ring::{digest, hmac};
 
 pub const BUCKET: &str = "bucket";
@@ -302,13 +303,13 @@ impl Server {
 
     /// The bucket, locked for the caller.
     pub fn bucket(&self) -> MutexGuard<'_, Bucket> {
-        self.bucket.lock().expect("no request panics")
+        self.bucket.lock()
     }
 }
 
 fn serve_request(bucket: &Mutex<Bucket>, mut stream: TcpStream) -> io::Result<()> {
     let request = Request::read(&stream)?;
-    let mut bucket = bucket.lock().expect("no request panics");
+    let mut bucket = bucket.lock();
     let (mut status, content) = bucket.handle(&request);
     let mut headers = format!("Content-Length: {}\r\nConnection: close\r\n", content.len());
     if status == 206 {

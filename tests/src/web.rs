@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread;
 
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use crate::Cluster;
@@ -77,7 +78,7 @@ impl WebServer {
             let request = read_request(&mut reader)?;
             let (status, body) = handler(&request);
             if status == 200 {
-                self.accepted.lock().unwrap_or_else(PoisonError::into_inner).push(request);
+                self.accepted.lock().push(request);
             }
             stream
                 .write_all(format!("HTTP/1.1 {status} X\r\ncontent-length: {}\r\n\r\n{body}", body.len()).as_bytes())?;
@@ -91,11 +92,11 @@ impl WebServer {
 
     /// The requests that got status 200.
     pub fn accepted(&self) -> Vec<WebRequest> {
-        self.accepted.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.accepted.lock().clone()
     }
 
     /// Number of accepted requests.
     pub fn count(&self) -> usize {
-        self.accepted.lock().unwrap_or_else(PoisonError::into_inner).len()
+        self.accepted.lock().len()
     }
 }

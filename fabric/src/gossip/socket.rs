@@ -6,13 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
 use async_trait::async_trait;
 use bytes::Bytes;
 use chitchat::{ChitchatMessage, Deserializable, Serializable};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
@@ -86,11 +87,11 @@ impl Shared {
     }
 
     pub(super) fn pace(&self) -> MutexGuard<'_, Pace> {
-        self.pace.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pace.lock()
     }
 
     pub(super) fn take_notices(&self) -> Vec<(NodeId, Notice)> {
-        std::mem::take(&mut self.state().notices)
+        std::mem::take(&mut self.state.lock().notices)
     }
 
     /// Sends a message in the background after `delay`, and then releases `permit`.
@@ -111,11 +112,7 @@ impl Shared {
     }
 
     pub(super) fn quiet(&self) -> MutexGuard<'_, QuietRounds> {
-        self.quiet.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.quiet.lock()
     }
 
     /// The member (or this node) whose id begins with this slot.
@@ -147,27 +144,27 @@ impl Shared {
     }
 
     pub(crate) fn counters(&self) -> GossipCounters {
-        self.state().counters
+        self.state.lock().counters
     }
     pub(crate) fn update_counters(&self, count: impl FnOnce(&mut GossipCounters)) {
-        count(&mut self.state().counters);
+        count(&mut self.state.lock().counters);
     }
     pub(crate) fn newest_generation(&self, slot: Slot) -> Option<u64> {
-        self.state().generations.newest(slot)
+        self.state.lock().generations.newest(slot)
     }
     pub(crate) fn set_own_generation(&self, generation: u64) {
-        self.state().generations.record(Slot::of(self.node), generation);
+        self.state.lock().generations.record(Slot::of(self.node), generation);
     }
     /// Records which of the generations that chitchat has `stored` are superseded.
     pub(crate) fn update_old_generations(&self, stored: BTreeSet<(Slot, u64)>) {
-        let mut guard = self.state();
+        let mut guard = self.state.lock();
         let state = &mut *guard;
         state.old_generations = stored;
         state.old_generations.retain(|(slot, old)| state.generations.newest(*slot).is_some_and(|newest| newest > *old));
     }
     /// Temporarily bans the sender of the last message. Called after chitchat crashes.
     pub(crate) fn ban_last_sender(&self) -> Option<NodeId> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let last = state.last_sender.take()?;
         state.banned.insert(last, Instant::now() + BAN_DURATION);
         Some(last)
@@ -175,7 +172,7 @@ impl Shared {
     /// Removes former members, expired bans and expired rate windows.
     pub(crate) fn prune(&self) {
         let is_member = |slot| self.node_for_slot(slot).is_some();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.generations.retain(is_member);
         let now = Instant::now();
         state.banned.retain(|_, until| *until > now);
@@ -188,7 +185,7 @@ impl Shared {
             return Err(anyhow!("sender is not a cluster member"));
         }
         let generation_max = (self.clock.wall() + CLOCK_SKEW_MAX).as_millis() as u64;
-        let mut guard = self.state();
+        let mut guard = self.state.lock();
         let state = &mut *guard;
         state.counters.messages_in += 1;
         state.counters.bytes_in += bytes.len() as u64;
@@ -269,7 +266,7 @@ impl chitchat::transport::Socket for Socket {
         let is_new_round = matches!(message, ChitchatMessage::Syn { .. });
         let Some(node) = (if is_new_round { shared.quiet().redirect(node) } else { Some(node) }) else { return Ok(()) };
         let message = message.serialize_to_vec();
-        let sanitized = sanitize(&message, &mut shared.state().generations, &BTreeSet::new(), |_, _| true);
+        let sanitized = sanitize(&message, &mut shared.state.lock().generations, &BTreeSet::new(), |_, _| true);
         let Ok(bytes) = sanitized else {
             shared.update_counters(|counters| counters.messages_dropped += 1);
             return Ok(());

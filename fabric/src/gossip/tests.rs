@@ -1,9 +1,9 @@
 //! Multi-node gossip tests over in-memory links with paused time, including malicious members.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 
 use super::statement::tests::{key, state};
 use super::*;
@@ -54,9 +54,9 @@ struct Link {
 #[async_trait]
 impl MessageSender for Link {
     async fn send(&self, to: NodeId, bytes: Bytes) -> Result<(), CallError> {
-        let inbox = self.hub.inboxes.lock().unwrap().get(&to).cloned();
-        let inbox = inbox.filter(|_| !self.hub.cuts.lock().unwrap().contains(&(self.from, to)));
-        let mut largest = self.hub.largest_message_bytes.lock().unwrap();
+        let inbox = self.hub.inboxes.lock().get(&to).cloned();
+        let inbox = inbox.filter(|_| !self.hub.cuts.lock().contains(&(self.from, to)));
+        let mut largest = self.hub.largest_message_bytes.lock();
         *largest = (*largest).max(bytes.len());
         let unreachable = || CallError::Unreachable { node: to, cause: "no such node".into() };
         inbox.ok_or_else(unreachable)?.try_send((self.from, bytes)).map_err(|_| unreachable())
@@ -93,7 +93,7 @@ impl TestCluster {
 
     fn connect(&self, n: u8) -> (Arc<Link>, mpsc::Receiver<(NodeId, Bytes)>) {
         let (inbox, incoming) = mpsc::channel(1_000);
-        self.hub.inboxes.lock().unwrap().insert(key(n).id(), inbox);
+        self.hub.inboxes.lock().insert(key(n).id(), inbox);
         (Arc::new(Link { from: key(n).id(), hub: self.hub.clone() }), incoming)
     }
 
@@ -235,10 +235,10 @@ async fn change_after_a_pause_is_sent_as_a_patch_and_a_missing_base_starts_a_rou
     let bytes = nodes[0].counters().bytes_out - before;
     assert!(all_have_load(&nodes, 1, 777) && bytes < 250, "{bytes} bytes");
 
-    fabric.hub.cuts.lock().unwrap().extend([(key(1).id(), key(2).id()), (key(2).id(), key(1).id())]);
+    fabric.hub.cuts.lock().extend([(key(1).id(), key(2).id()), (key(2).id(), key(1).id())]);
     publish_load(&nodes, 1, 778);
     tokio::time::sleep(10 * INTERVAL).await;
-    fabric.hub.cuts.lock().unwrap().clear();
+    fabric.hub.cuts.lock().clear();
     publish_load(&nodes, 1, 779);
     tokio::time::sleep(INTERVAL / 20).await;
     assert!(all_have_load(&nodes, 1, 779));
@@ -247,7 +247,7 @@ async fn change_after_a_pause_is_sent_as_a_patch_and_a_missing_base_starts_a_rou
 #[tokio::test(start_paused = true)]
 async fn change_spreads_within_seconds_if_its_node_reaches_only_one_peer() {
     let (fabric, nodes) = idle_cluster(20).await;
-    fabric.hub.cuts.lock().unwrap().extend((3..=20).map(|n| (key(1).id(), key(n).id())));
+    fabric.hub.cuts.lock().extend((3..=20).map(|n| (key(1).id(), key(n).id())));
     publish_load(&nodes, 1, 777);
     tokio::time::sleep(8 * INTERVAL).await;
     assert!(all_have_load(&nodes, 1, 777));
@@ -271,7 +271,7 @@ async fn burst_of_changes_falls_back_to_rounds() {
 #[tokio::test(start_paused = true)]
 async fn old_release_receives_heartbeats_and_changes_through_other_nodes() {
     let fabric = TestCluster::new(&[1, 2, 3]);
-    fabric.hub.cuts.lock().unwrap().push((key(2).id(), key(3).id()));
+    fabric.hub.cuts.lock().push((key(2).id(), key(3).id()));
     let old_state = NodeState { version: "0.4.0".into(), ..state(key(3).id(), 1) };
     let old = fabric.start_plain(3, &statement::sign_and_encode(&key(3), &old_state).unwrap()).await;
     let nodes = [1, 2].map(|n| fabric.start(n, 0));
@@ -294,10 +294,10 @@ async fn gossip_continues_after_a_dead_node_is_compacted_away() {
     tokio::time::sleep(70 * INTERVAL).await;
     assert_eq!(bytes_per_node(&nodes[..2], 10).await, 45, "compaction leaves no disagreement");
     // A lost update forces a round between the new instances.
-    fabric.hub.cuts.lock().unwrap().push((key(1).id(), key(2).id()));
+    fabric.hub.cuts.lock().push((key(1).id(), key(2).id()));
     publish_load(&nodes, 1, 777);
     tokio::time::sleep(INTERVAL / 20).await;
-    fabric.hub.cuts.lock().unwrap().clear();
+    fabric.hub.cuts.lock().clear();
     wait_until("a round repairs the loss", || all_have_load(&nodes[..2], 1, 777)).await;
     assert!(has_state_of(&nodes[0], 3) && nodes[0].counters().restarts == 0);
     fabric.members.send_replace(alive);
@@ -328,7 +328,7 @@ async fn invalid_states_are_rejected_without_blocking_others() {
 async fn garbage_and_non_members_are_ignored() {
     let fabric = TestCluster::new(&[1, 2]);
     let nodes = [1, 2].map(|n| fabric.start(n, 0));
-    let inbox = fabric.hub.inboxes.lock().unwrap()[&key(1).id()].clone();
+    let inbox = fabric.hub.inboxes.lock()[&key(1).id()].clone();
     for bytes in [b"".as_slice(), b"garbage", &[0xff; 200_000]] {
         inbox.send((key(2).id(), Bytes::copy_from_slice(bytes))).await.unwrap();
         inbox.send((key(5).id(), Bytes::copy_from_slice(bytes))).await.unwrap();
@@ -360,7 +360,7 @@ async fn chitchat_is_restarted_after_a_crash() {
     // The 16 zero bytes are the last garbage-collected version and the version that the delta starts from.
     let block = [&[0][..], &chitchat_id, &[0; 16], &key_value].concat();
     let ack = [head(2).as_slice(), &[2], &(block.len() as u16).to_le_bytes(), &block, &[0]].concat();
-    let inbox = fabric.hub.inboxes.lock().unwrap()[&key(1).id()].clone();
+    let inbox = fabric.hub.inboxes.lock()[&key(1).id()].clone();
     for message in [syn, ack] {
         inbox.send((key(3).id(), message.into())).await.unwrap();
     }
@@ -391,9 +391,9 @@ async fn old_generations_do_not_grow_messages() {
     // An old release keeps the rounds running.
     nodes[0].publish(NodeState { version: "0.4.0".into(), ..state(key(1).id(), 0) });
     tokio::time::sleep(Duration::from_secs(2)).await;
-    *fabric.hub.largest_message_bytes.lock().unwrap() = 0;
+    *fabric.hub.largest_message_bytes.lock() = 0;
     tokio::time::sleep(Duration::from_secs(10)).await;
-    let largest = *fabric.hub.largest_message_bytes.lock().unwrap();
+    let largest = *fabric.hub.largest_message_bytes.lock();
     assert!((100..400).contains(&largest), "three nodes need no {largest} bytes");
 }
 

@@ -2,9 +2,10 @@
 //! of node removals.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use rkyv::{Archive, Deserialize, Serialize};
 use rustls::pki_types::CertificateDer;
 

@@ -28,10 +28,11 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
@@ -195,7 +196,7 @@ impl Membership {
     }
 
     pub fn counters(&self) -> MembershipCounters {
-        *self.counters.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.counters.lock()
     }
 
     /// Adds a peer to contact during discovery. Never blocks and may drop the request, so call it periodically.
@@ -301,7 +302,7 @@ impl Driver {
         }
         let changes = self.core.take_changes();
         let counters = self.core.counters();
-        *self.counters.lock().unwrap_or_else(PoisonError::into_inner) = counters;
+        *self.counters.lock() = counters;
         if *self.rejoins_tx.borrow() != counters.rejoins {
             self.rejoins_tx.send_replace(counters.rejoins);
         }

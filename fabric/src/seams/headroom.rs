@@ -6,10 +6,10 @@
 
 use std::fs::File;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
+use parking_lot::Mutex;
 use redb::StorageBackend;
 use redb::backends::FileBackend;
 
@@ -48,13 +48,8 @@ impl PreallocatedFile {
         let length = handle.metadata()?.len();
         let headroom = PreallocatedFile { inner, file: handle, headroom_bytes: bytes, allocated: Mutex::default() };
         // This also fills existing holes in the file.
-        headroom.preallocate(&mut headroom.allocated(), length);
+        headroom.preallocate(&mut headroom.allocated.lock(), length);
         Ok(headroom)
-    }
-
-    fn allocated(&self) -> MutexGuard<'_, Allocated> {
-        // No code panics while it holds the lock.
-        self.allocated.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reserves space after `end`, if possible.
@@ -89,7 +84,7 @@ impl StorageBackend for PreallocatedFile {
         self.inner.set_len(len)?;
         if len <= before {
             // The file system has freed the blocks after the new end.
-            let mut allocated = self.allocated();
+            let mut allocated = self.allocated.lock();
             allocated.end = allocated.end.min(len);
             allocated.retry_at = 0;
             self.preallocate(&mut allocated, len);
@@ -100,7 +95,7 @@ impl StorageBackend for PreallocatedFile {
         self.inner.sync_data()
     }
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.preallocate(&mut self.allocated(), offset.saturating_add(data.len() as u64));
+        self.preallocate(&mut self.allocated.lock(), offset.saturating_add(data.len() as u64));
         self.inner.write(offset, data)
     }
     fn close(&self) -> io::Result<()> {

@@ -10,10 +10,11 @@
 
 use std::fmt;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quinn::{Connection, RecvStream, SendStream, VarInt};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -113,16 +114,12 @@ impl Credits {
         Arc::new(Credits { connection, state, has_unsent: Notify::new() })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Sends grants until the connection closes.
     pub(super) async fn send_grants(self: Arc<Self>) {
         let Ok(mut send) = self.connection.open_uni().await else { return };
         let _ = send.set_priority(1);
         loop {
-            let grants = std::mem::take(&mut self.state().unsent);
+            let grants = std::mem::take(&mut self.state.lock().unsent);
             // This fails for a peer of release 0.4, whose grants are discarded.
             let _ = send.write_all(&grants).await;
             tokio::select! {
@@ -134,13 +131,13 @@ impl Credits {
     }
 
     pub(super) async fn receive_grants(self: Arc<Self>, mut recv: RecvStream) {
-        self.state().peer_sends_grants = true;
+        self.state.lock().peer_sends_grants = true;
         // quinn announces freed space only in steps of an eighth of the window.
         self.connection.set_receive_window(VarInt::from_u32((UNREAD_BYTES_MAX / 7 * 8) as u32));
         let mut grant = [[0u8; 8]; 2];
         while recv.read_exact(grant.as_flattened_mut()).await.is_ok() {
             let [stream, limit] = grant.map(u64::from_le_bytes);
-            if let Some(writer) = self.state().writer(stream) {
+            if let Some(writer) = self.state.lock().writer(stream) {
                 writer.limit = limit;
                 writer.waker.take().into_iter().for_each(Waker::wake);
             }
@@ -148,7 +145,7 @@ impl Credits {
     }
 
     pub(super) fn register(self: Arc<Self>, stream: u64) -> (ReadCredit, WriteCredit) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let at = state.position(stream);
         state.writers.insert(at, Writer { stream, limit: BASE_BYTES, waker: None });
         drop(state);
@@ -172,7 +169,7 @@ impl ReadCredit {
             return;
         }
         let round_trip = self.credits.connection.rtt();
-        let mut state = self.credits.state();
+        let mut state = self.credits.state.lock();
         if state.unsent.len() >= UNSENT_BYTES_MAX {
             return self.credits.connection.close(CLOSE_REFUSED, b"too many unread flow control grants");
         }
@@ -184,7 +181,7 @@ impl ReadCredit {
 
 impl Drop for ReadCredit {
     fn drop(&mut self) {
-        self.credits.state().borrowed -= self.window.bytes - BASE_BYTES;
+        self.credits.state.lock().borrowed -= self.window.bytes - BASE_BYTES;
     }
 }
 
@@ -204,7 +201,7 @@ impl fmt::Debug for WriteCredit {
 impl WriteCredit {
     /// Returns the number of bytes that may be written. A closed stream is unlimited, so that the write fails.
     pub(super) fn poll_available(&mut self, cx: &mut Context<'_>, send: &SendStream) -> Poll<usize> {
-        let mut state = self.credits.state();
+        let mut state = self.credits.state.lock();
         let is_limited = state.peer_sends_grants;
         let Some(writer) = state.writer(self.stream).filter(|_| is_limited) else { return Poll::Ready(usize::MAX) };
         if writer.limit > self.written {
@@ -228,7 +225,7 @@ impl WriteCredit {
 
 impl Drop for WriteCredit {
     fn drop(&mut self) {
-        let mut state = self.credits.state();
+        let mut state = self.credits.state.lock();
         let at = state.position(self.stream);
         state.writers.remove(at);
     }

@@ -1,8 +1,9 @@
 //! An operator-supplied certificate for the admin port, for clients that trust public CAs instead of the cluster CA.
 
 use std::fmt;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use rustls::client::verify_server_name;
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::{self, PemObject};
@@ -45,13 +46,13 @@ impl CustomCertificate {
     }
 
     fn current(&self) -> Arc<CertifiedKey> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.read().clone()
     }
 
     /// Presents another certificate from now on.
     pub fn replace(&self, new: &Self) {
         let new = new.current();
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = new;
+        *self.0.write() = new;
     }
 
     /// Whether the certificate is valid for a hostname or IP address.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -223,7 +223,7 @@ pub(super) async fn handshake(
 /// Verifies the remote certificate at the current time, and returns the peer and that certificate.
 pub(super) fn verify_peer(shared: &Shared, connection: &Connection) -> Result<(Peer, Vec<u8>), DialError> {
     let now = shared.seams.clock.wall();
-    let trust = shared.trust.read().unwrap_or_else(PoisonError::into_inner);
+    let trust = shared.trust.read();
     let certificate = peer_certificate(connection, &trust).ok_or(DialError::NoCertificate)?;
     let peer = trust.verify(&certificate, now)?;
     Ok((peer, certificate))
@@ -231,7 +231,7 @@ pub(super) fn verify_peer(shared: &Shared, connection: &Connection) -> Result<(P
 
 /// Like [`verify_peer`], but accepts an expired certificate.
 pub(super) fn verify_peer_allow_expired(shared: &Shared, connection: &Connection) -> Result<Peer, Refusal> {
-    let trust = shared.trust.read().unwrap_or_else(PoisonError::into_inner);
+    let trust = shared.trust.read();
     let certificate = peer_certificate(connection, &trust)
         .ok_or_else(|| Refusal::new("no-certificate", "the peer presented no certificate"))?;
     let verified = trust.verify_allow_expired(&certificate);

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::limits::{HANDSHAKES_MAX, HANDSHAKES_PER_ADDRESS_MAX};
 
@@ -18,7 +20,7 @@ pub(super) struct HandshakePermit {
 
 impl HandshakeLimiter {
     pub(super) fn try_acquire(self: &Arc<Self>, from: IpAddr) -> Option<HandshakePermit> {
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.lock();
         let count = counts.get(&from).copied().unwrap_or(0);
         if count >= HANDSHAKES_PER_ADDRESS_MAX || counts.values().sum::<usize>() >= HANDSHAKES_MAX {
             return None;
@@ -28,13 +30,13 @@ impl HandshakeLimiter {
     }
 
     pub(super) fn is_busy(&self) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).values().sum::<usize>() >= HANDSHAKES_MAX / 2
+        self.0.lock().values().sum::<usize>() >= HANDSHAKES_MAX / 2
     }
 }
 
 impl Drop for HandshakePermit {
     fn drop(&mut self) {
-        let mut counts = self.limiter.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.limiter.0.lock();
         match counts.get_mut(&self.from) {
             Some(count) if *count > 1 => *count -= 1,
             _ => drop(counts.remove(&self.from)),

@@ -5,7 +5,7 @@
 //! impersonation and replay.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::{Connection, ConnectionError};
@@ -184,7 +184,7 @@ async fn dial(
     match timeout(HANDSHAKE_TIMEOUT, connecting).await {
         Ok(Ok(connection)) => Ok(connection),
         Ok(Err(error)) => {
-            let fault = verifier.rejection.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let fault = verifier.rejection.lock().take();
             Err(handshake_error(peer, fault, &error))
         }
         Err(_) => Err(unreachable(format!("timed out after {HANDSHAKE_TIMEOUT:?}"))),

@@ -57,11 +57,12 @@ mod write_pacer;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -287,7 +288,7 @@ impl Transport {
 
     /// The receiver of peers' datagrams. Only the first call returns it.
     pub fn take_datagram_receiver(&self) -> Option<Datagrams> {
-        self.datagram_receiver.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.datagram_receiver.lock().take()
     }
 
     /// Sends a datagram of at most `DATAGRAM_BYTES_MAX`. It is dropped if it is too large, the peer is unreachable, or
@@ -398,8 +399,7 @@ impl Transport {
         let now = self.shared.seams.clock.wall();
         let links = self.shared.pool().links();
         for link in links {
-            let verified =
-                self.shared.trust.read().unwrap_or_else(PoisonError::into_inner).verify(&link.certificate, now);
+            let verified = self.shared.trust.read().verify(&link.certificate, now);
             if let Err(error) = verified {
                 let removed = matches!(error, IdentityError::Removed(_));
                 link.close(if removed { CLOSE_REMOVED } else { CLOSE_REFUSED }, &error.to_string());
@@ -416,12 +416,7 @@ impl Transport {
     pub fn close_untrusted(&self, members: &[Peer]) {
         let links = self.shared.pool().links();
         for link in links.iter().filter(|link| !members.contains(&link.peer)) {
-            let verified = self
-                .shared
-                .trust
-                .read()
-                .unwrap_or_else(PoisonError::into_inner)
-                .verify_allow_expired(&link.certificate);
+            let verified = self.shared.trust.read().verify_allow_expired(&link.certificate);
             if matches!(verified, Err(IdentityError::Untrusted)) {
                 link.close(CLOSE_REFUSED, "the certificate's CA was retired");
                 self.shared.pool().remove(link);
@@ -433,7 +428,7 @@ impl Transport {
     pub fn close_demoted(&self) {
         let (links, trust) = (self.shared.pool().links(), &self.shared.trust);
         for link in links.iter().filter(|link| link.peer.role == crate::model::Role::Voter) {
-            let verified = trust.read().unwrap_or_else(PoisonError::into_inner).verify_allow_expired(&link.certificate);
+            let verified = trust.read().verify_allow_expired(&link.certificate);
             if verified.is_ok_and(|peer| peer != link.peer) {
                 link.close(CLOSE_REFUSED, "the node was demoted");
                 self.shared.pool().remove(link);

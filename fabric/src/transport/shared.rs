@@ -1,8 +1,9 @@
 //! State that all tasks of a transport share.
 
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use quinn::Endpoint;
 use tokio::sync::{Semaphore, mpsc, watch};
 
@@ -57,14 +58,14 @@ pub(super) struct Shared {
 
 impl Shared {
     pub(super) fn pool(&self) -> MutexGuard<'_, Pool> {
-        self.pool.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pool.lock()
     }
 
     pub(super) fn nat(&self) -> MutexGuard<'_, NatState> {
-        self.nat.lock().unwrap_or_else(PoisonError::into_inner)
+        self.nat.lock()
     }
 
     pub(super) fn is_removed(&self, node: NodeId) -> bool {
-        self.trust.read().unwrap_or_else(PoisonError::into_inner).is_removed(node)
+        self.trust.read().is_removed(node)
     }
 }

@@ -8,10 +8,11 @@ use std::fmt;
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::sync::mpsc;
@@ -153,13 +154,9 @@ impl Relay {
         Ok((relay, Arc::new(socket), RelayQueue(queue)))
     }
 
-    fn peer_table(&self) -> MutexGuard<'_, RelayedPeers> {
-        self.peer_table.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Starts a relayed dial: clears the peer's current relay and returns the virtual address for quinn to connect to.
     pub(super) fn prepare_dial(&self, peer: NodeId) -> Option<SocketAddr> {
-        let mut peer_table = self.peer_table();
+        let mut peer_table = self.peer_table.lock();
         let number = peer_table.get_or_assign(node_tag(peer))?;
         peer_table.peers[number].relay = None;
         peer_table.dial_count += 1;
@@ -172,22 +169,22 @@ impl Relay {
     }
 
     pub(super) fn relay_for_tag(&self, tag: NodeTag) -> Option<NodeId> {
-        let peer_table = self.peer_table();
+        let peer_table = self.peer_table.lock();
         peer_table.peers[*peer_table.numbers.get(&tag)?].relay.map(|(relay, _)| relay)
     }
 
     /// Number of relayed connection attempts so far.
     pub(super) fn dial_count(&self) -> usize {
-        self.peer_table().dial_count
+        self.peer_table.lock().dial_count
     }
 
     pub(super) fn allocations(&self) -> MutexGuard<'_, Allocations> {
-        self.allocations.lock().unwrap_or_else(PoisonError::into_inner)
+        self.allocations.lock()
     }
 
     /// Returns whether the response opened a channel.
     pub(super) fn handle_channel_response(&self, from: Hop, peer: NodeTag, id: Option<ChannelId>) -> bool {
-        let mut peer_table = self.peer_table();
+        let mut peer_table = self.peer_table.lock();
         let number = peer_table.numbers.get(&peer).copied();
         number.is_some_and(|number| peer_table.peers[number].channel.handle_response(from, id))
     }
@@ -195,7 +192,7 @@ impl Relay {
     /// Ends the channels that depend on a closed connection.
     pub(super) fn close_channels(&self, connection: usize) {
         self.allocations().close(connection);
-        self.peer_table().peers.iter_mut().for_each(|peer| peer.channel.close(connection));
+        self.peer_table.lock().peers.iter_mut().for_each(|peer| peer.channel.close(connection));
     }
 
     /// Describes `len` bytes of packets from a relayed peer, each of `stride` bytes.
@@ -218,7 +215,7 @@ impl Relay {
         if kind == RELAY_TO {
             let _full = self.outbound.try_send(RelayPacket::Transit { from: peer, to: other, packet });
         } else if is_member(&other) {
-            let mut peer_table = self.peer_table();
+            let mut peer_table = self.peer_table.lock();
             if let Some(number) = peer_table.get_or_assign(other) {
                 peer_table.peers[number].record_delivery(peer, Instant::now());
                 let _full = self.inbound.try_send((self.virtual_meta(number, packet.len(), packet.len()), packet));
@@ -238,7 +235,7 @@ pub(super) struct Socket {
 
 impl Socket {
     fn send_relayed(&self, number: usize, transmit: &Transmit<'_>) -> io::Result<()> {
-        let mut peer_table = self.relay.peer_table();
+        let mut peer_table = self.relay.peer_table.lock();
         let Some(peer) = peer_table.peers.get_mut(number) else { return Ok(()) };
         if let Some((relay, _)) = peer.relay
             && peer.channel.request_if_due(relay, Instant::now())
@@ -318,7 +315,7 @@ impl Socket {
             let _full = self.send_to(hop, packets, stride);
             return None;
         }
-        let number = self.relay.peer_table().peers.iter_mut().position(|peer| {
+        let number = self.relay.peer_table.lock().peers.iter_mut().position(|peer| {
             let channel = peer.channel.granted.filter(|(own, hop)| *own == id && hop.address == source);
             channel.inspect(|(_, hop)| peer.record_delivery(hop.node, now)).is_some()
         })?;
@@ -350,7 +347,7 @@ impl AsyncUdpSocket for Socket {
         buffers: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        let mut inbound = self.inbound.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inbound = self.inbound.lock();
         let mut count = 0;
         while count < buffers.len().min(meta.len())
             && let Poll::Ready(Some((queued, packet))) = inbound.poll_recv(cx)
@@ -397,13 +394,13 @@ mod tests {
         let (relay, socket, _queue) = HostUdp.bind(([127, 0, 0, 1], 0).into()).and_then(Relay::wrap).unwrap();
         let (via, peer, id) = (hop(1), hop(2).node, *b"\xc0\x53secret");
         let virtual_address = relay.prepare_dial(peer).unwrap();
-        relay.peer_table().peers[0].channel.granted = Some((id, via));
+        relay.peer_table.lock().peers[0].channel.granted = Some((id, via));
         let batch = [&id[..], b"ab", &id, b"cd", b"\xc0\x53otherxef", b"plain QUIC", &id, b"g"].concat();
         let receive = |addr| {
             let mut buffer = batch.clone();
             let mut meta = RecvMeta { addr, len: buffer.len(), stride: 10, ..RecvMeta::default() };
             socket.demultiplex(&mut buffer, &mut meta);
-            let queued = std::iter::from_fn(|| socket.inbound.lock().unwrap().try_recv().ok());
+            let queued = std::iter::from_fn(|| socket.inbound.lock().try_recv().ok());
             let all = std::iter::once((meta, Bytes::from(buffer))).chain(queued).filter(|(meta, _)| meta.len > 0);
             all.map(|(meta, bytes)| (meta.addr, meta.stride, bytes.slice(..meta.len))).collect::<Vec<_>>()
         };

@@ -5,9 +5,9 @@ mod idle;
 mod stalled;
 mod unpooled;
 
-use std::sync::RwLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use parking_lot::RwLock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::admission::{JoinHandler, RenewHandler};
@@ -226,7 +226,7 @@ impl Node {
     }
 
     fn apply_tombstone(&self, tombstone: crate::model::Tombstone) {
-        self.trust.write().unwrap().merge_tombstones([tombstone]).unwrap();
+        self.trust.write().merge_tombstones([tombstone]).unwrap();
         self.transport.enforce_trust();
     }
 
@@ -356,7 +356,7 @@ async fn node_from_another_cluster_is_rejected_with_reason() {
     assert!(unreachable_cause(a.echo(&outsider, b"x").await.unwrap_err()).contains("another cluster"));
     assert!(unreachable_cause(outsider.echo(&a, b"x").await.unwrap_err()).contains("another cluster"));
     // The outsider now trusts this cluster's CA, but is still rejected because it is not a member.
-    outsider.trust.write().unwrap().add_ca(ours.ca.cert_der().to_vec()).unwrap();
+    outsider.trust.write().add_ca(ours.ca.cert_der().to_vec()).unwrap();
     let refused = unreachable_cause(outsider.echo(&a, b"x").await.unwrap_err());
     assert!(refused.contains("rejected this node") && refused.contains("another cluster"), "{refused}");
     assert_eq!(a.echo_count.load(Ordering::Relaxed), 0);
@@ -394,7 +394,7 @@ async fn only_member_connections_survive_ca_retirement() {
     member.add_peer(&a);
     member.echo(&a, b"x").await.unwrap();
     outsider.echo(&a, b"x").await.unwrap();
-    a.trust.write().unwrap().set_cas(vec![Cluster::new().ca.cert_der().to_vec()]).unwrap();
+    a.trust.write().set_cas(vec![Cluster::new().ca.cert_der().to_vec()]).unwrap();
     a.transport.close_untrusted(&[Peer { id: member.id(), role: Role::Voter }]);
     eventually("the stranger is disconnected", || outsider.links_to(&a) == 0).await;
     outsider.echo(&a, b"x").await.unwrap_err();

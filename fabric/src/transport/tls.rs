@@ -5,9 +5,10 @@
 //! not come from the injected entropy source.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, RwLock};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption};
@@ -55,7 +56,7 @@ impl NodeCertificate {
     }
 
     pub(super) fn replace(&self, credentials: &Credentials) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Self::certified_key(credentials);
+        *self.0.write() = Self::certified_key(credentials);
     }
 
     fn certified_key(credentials: &Credentials) -> Arc<CertifiedKey> {
@@ -66,7 +67,7 @@ impl NodeCertificate {
     }
 
     pub(super) fn current(&self) -> Arc<CertifiedKey> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.read().clone()
     }
 }
 
@@ -133,12 +134,6 @@ struct PeerVerifier {
     allow_expired: bool,
 }
 
-impl PeerVerifier {
-    fn trust(&self) -> std::sync::RwLockReadGuard<'_, Trust> {
-        self.trust.read().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl ServerCertVerifier for PeerVerifier {
     fn verify_server_cert(
         &self,
@@ -149,7 +144,7 @@ impl ServerCertVerifier for PeerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         let now = Duration::from_secs(now.as_secs());
-        let trust = self.trust();
+        let trust = self.trust.read();
         let certificate = trust.select_certificate(certificate, chain);
         let verified =
             if self.allow_expired { trust.verify_allow_expired(certificate) } else { trust.verify(certificate, now) };
@@ -179,7 +174,7 @@ impl ClientCertVerifier for PeerVerifier {
         chain: &[CertificateDer<'_>],
         _: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let trust = self.trust();
+        let trust = self.trust.read();
         trust.verify_allow_expired(trust.select_certificate(certificate, chain)).map_err(tls_error)?;
         Ok(ClientCertVerified::assertion())
     }
@@ -230,7 +225,7 @@ impl ServerCertVerifier for JoinVerifier {
             let text = rustls::Error::General(
                 "the token's CA does not match this cluster, or the certificate is invalid".into(),
             );
-            *self.rejection.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
+            *self.rejection.lock() = Some(error);
             return Err(text);
         }
         Ok(ServerCertVerified::assertion())

@@ -2,10 +2,11 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quinn::{Connection, SendStream};
 use tokio::io::AsyncWrite;
 use tokio::time::{Instant, Sleep, sleep};
@@ -35,23 +36,19 @@ struct Schedule {
 pub(super) struct RateLimit(Mutex<Option<Schedule>>);
 
 impl RateLimit {
-    fn schedule(&self) -> MutexGuard<'_, Option<Schedule>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Zero removes the limit.
     pub(super) fn set(&self, bytes_per_s: u64) {
-        *self.schedule() =
+        *self.0.lock() =
             (bytes_per_s > 0).then_some(Schedule { bytes_per_s: bytes_per_s as f64, bucket: LeakyBucket::default() });
     }
 
     fn turn_bytes(&self) -> Option<usize> {
-        self.schedule().as_ref().map(|schedule| (schedule.bytes_per_s * TURN.as_secs_f64()).ceil() as usize)
+        self.0.lock().as_ref().map(|schedule| (schedule.bytes_per_s * TURN.as_secs_f64()).ceil() as usize)
     }
 
     /// Charges a write, and returns how long its stream must pause.
     fn charge(&self, bytes: usize, now: Instant) -> Duration {
-        let Some(schedule) = &mut *self.schedule() else { return Duration::ZERO };
+        let Some(schedule) = &mut *self.0.lock() else { return Duration::ZERO };
         let cost = Duration::from_secs_f64(bytes as f64 / schedule.bytes_per_s);
         schedule.bucket.charge(cost, now).saturating_duration_since(now + TURN)
     }

@@ -20,7 +20,7 @@ fn account(budgets: &Arc<Budgets>, name: &str) -> Account {
 
 fn set_active(budgets: &Budgets, tenants: &'static [&str], guaranteed_millis: u64) {
     let load = move |name: &&str| TenantLoad { tenant: name.parse().ok(), guaranteed_millis, is_active: true };
-    lock(&budgets.state).loads = Some(Box::new(move || tenants.iter().map(load).collect()));
+    budgets.state.lock().loads = Some(Box::new(move || tenants.iter().map(load).collect()));
 }
 
 /// Tries to work 1 ms in every `period_ms`. Returns the percentage of a core that it gets once its burst is used up.

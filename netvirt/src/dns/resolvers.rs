@@ -8,7 +8,6 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use domain::base::Message;
@@ -16,6 +15,7 @@ use domain::base::iana::Rcode;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use nix::net::if_::if_nametoindex;
+use parking_lot::Mutex;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{Instant, timeout_at};
 
@@ -45,13 +45,9 @@ impl Resolvers {
         self.query_all(resolvers, time_limit, question, transport).await
     }
 
-    fn unresponsive(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, Instant>> {
-        self.unresponsive.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the resolvers in query order, and the overall timeout.
     fn order_and_timeout(&self, mut resolvers: Vec<SocketAddr>) -> (Vec<SocketAddr>, Duration) {
-        let mut unresponsive = self.unresponsive();
+        let mut unresponsive = self.unresponsive.lock();
         unresponsive.retain(|_, since| since.elapsed() < DEMOTION_PERIOD);
         resolvers.sort_by_key(|resolver| unresponsive.contains_key(resolver));
         let all_unresponsive = resolvers.first().is_some_and(|first| unresponsive.contains_key(first));
@@ -83,7 +79,7 @@ impl Resolvers {
             started.remove(&from);
             match answer {
                 Ok(answer) => {
-                    self.unresponsive().remove(&from);
+                    self.unresponsive.lock().remove(&from);
                     if !is_resolver_failure(&answer) {
                         best = Some(answer);
                         break;
@@ -97,7 +93,7 @@ impl Resolvers {
             if since.elapsed() >= stagger {
                 // Do not refresh an existing timestamp, so that the demotion expires and the resolver gets the full
                 // timeout again.
-                self.unresponsive().entry(resolver).or_insert(since);
+                self.unresponsive.lock().entry(resolver).or_insert(since);
             }
         }
         best

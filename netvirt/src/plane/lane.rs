@@ -2,12 +2,13 @@
 //! the queue is empty, callers send directly, because waking the task would dominate the cost of a small packet.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex as StdMutex, MutexGuard, PoisonError};
 
 use bytes::{Bytes, BytesMut};
 use fabric::model::{Mac, Vni};
 use fabric::{DataError, DataPath, NodeId, PathState};
+use parking_lot::Mutex as SyncMutex;
 use tokio::sync::{Mutex, Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
@@ -72,7 +73,7 @@ type Permits = (OwnedSemaphorePermit, OwnedSemaphorePermit);
 pub(super) struct Lane(Arc<Shared>);
 
 struct Shared {
-    queue: StdMutex<Queue>,
+    queue: SyncMutex<Queue>,
     /// Bytes that may still be queued.
     capacity: Arc<Semaphore>,
     /// Divides the bytes that a frame is charged; see [`queue_scale`].
@@ -100,13 +101,9 @@ impl Lane {
         Lane(Arc::new(Shared { queue, capacity, scale: AtomicU32::new(1), frame_queued: Notify::new(), sender }))
     }
 
-    fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.0.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The tenant's share of the queue, and whether its last wait for space timed out.
     fn tenant_capacity(&self, tenant: Tenant) -> (Arc<Semaphore>, bool) {
-        let mut queue = self.queue();
+        let mut queue = self.0.queue.lock();
         let full = || Arc::new(Semaphore::new(LANE_SHARE_BYTES));
         (queue.tenant_capacity.entry(tenant).or_insert_with(full).clone(), queue.congested_tenants.contains(&tenant))
     }
@@ -133,14 +130,14 @@ impl Lane {
         };
         let permits = timeout(LANE_WAIT_MAX, both).await.ok().flatten();
         if permits.is_none() {
-            self.queue().congested_tenants.insert(tenant);
+            self.0.queue.lock().congested_tenants.insert(tenant);
         }
         permits
     }
 
     /// Queues a frame with its permits, or returns it if the lane is closed.
     fn enqueue(&self, frame: Outgoing, permits: Permits) -> Result<(), Outgoing> {
-        let mut queue = self.queue();
+        let mut queue = self.0.queue.lock();
         if queue.closed {
             return Err(frame);
         }
@@ -151,7 +148,7 @@ impl Lane {
     }
 
     fn pop(&self) -> Option<(Outgoing, Permits)> {
-        let mut queue = self.queue();
+        let mut queue = self.0.queue.lock();
         let next = queue.frames.pop()?;
         queue.congested_tenants.remove(&next.0.tenant());
         Some(next)
@@ -159,7 +156,7 @@ impl Lane {
 
     /// Returns when a frame is queued.
     async fn wait_for_frame(&self) {
-        while self.queue().frames.is_empty() {
+        while self.0.queue.lock().frames.is_empty() {
             self.0.frame_queued.notified().await;
         }
     }
@@ -171,7 +168,7 @@ impl Lane {
         let fits = |path: &DataPath| {
             path.send_buffer_space() >= frame.bytes.len() + frame.bytes.len() / 8 + CHUNK_HEADER_BYTES
         };
-        if !self.queue().frames.is_empty() || !sender.path().is_some_and(fits) {
+        if !self.0.queue.lock().frames.is_empty() || !sender.path().is_some_and(fits) {
             return Some(frame);
         }
         sender.send(&frame).await;
@@ -282,7 +279,7 @@ async fn discard_until_retry(lane: &Lane) {
 /// Removes a lane whose queue is empty.
 fn close_if_empty(plane: &Plane, to: NodeId, lane: &Lane) -> bool {
     let mut lanes = plane.lanes();
-    let mut queue = lane.queue();
+    let mut queue = lane.0.queue.lock();
     queue.closed = queue.frames.is_empty();
     if queue.closed {
         lanes.remove(&to);

@@ -21,7 +21,7 @@ use std::convert::Infallible;
 use std::fmt;
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -29,6 +29,7 @@ use fabric::model::{Mac, Vni};
 use fabric::{
     BoxFuture, CallError, Clock, DataPath, DataService, DatagramHandler, LeakyBucket, NodeId, PathState, Transport,
 };
+use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use self::lane::{Lane, Outgoing};
 use crate::directory::{Endpoint, EndpointError, Entries, Network, ROUTER_MAC, RoutedEndpoint};
@@ -86,14 +87,14 @@ struct Counts {
 
 impl Port {
     fn count_drop(&self, reason: Reason) {
-        self.counts.drops.lock().unwrap_or_else(PoisonError::into_inner).count(reason);
+        self.counts.drops.lock().count(reason);
     }
 
     /// Charges a frame to the broadcast rate limit.
     fn allow_broadcast(&self, now: Duration) -> bool {
         let (cost, now) =
             (Duration::from_secs(1) / BROADCASTS_PER_SECOND, Duration::from_millis(now.as_millis() as u64));
-        let mut bucket = self.counts.broadcasts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut bucket = self.counts.broadcasts.lock();
         bucket.try_charge(cost, now, cost * (BROADCAST_BURST - 1)).is_some()
     }
 
@@ -156,7 +157,7 @@ impl Plane {
         revision: u64,
         endpoints: Vec<Endpoint>,
     ) -> Result<bool, EndpointError> {
-        let mut ports = self.0.ports.write().unwrap_or_else(PoisonError::into_inner);
+        let mut ports = self.0.ports.write();
         let existing = ports.get(&network.vni);
         let mut next = existing.map_or_else(|| network.clone(), |port| port.network.clone());
         (next.tenant, next.subnets, next.mtu) = (network.tenant, network.subnets.clone(), network.mtu);
@@ -181,7 +182,7 @@ impl Plane {
     /// Like [`Plane::set_network`], but replaces only the entries `old` by `new`. Unless it returns `Ok(true)`, the
     /// whole network must be set again.
     pub fn update_network(&self, vni: Vni, revision: u64, old: &Entries, new: &Entries) -> Result<bool, EndpointError> {
-        let mut ports = self.0.ports.write().unwrap_or_else(PoisonError::into_inner);
+        let mut ports = self.0.ports.write();
         let Some(port) = ports.get_mut(&vni) else { return Ok(false) };
         if old == new {
             return Ok(true);
@@ -196,12 +197,12 @@ impl Plane {
 
     /// Removes a network that has no machine here any more.
     pub fn remove_network(&self, vni: Vni) {
-        self.0.ports.write().unwrap_or_else(PoisonError::into_inner).remove(&vni);
+        self.0.ports.write().remove(&vni);
     }
 
     /// Returns the drop counters of a network. With `None`, returns the drops that belong to no local network.
     pub fn drops(&self, vni: Option<Vni>) -> Drops {
-        let snapshot = |drops: &Mutex<Drops>| drops.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let snapshot = |drops: &Mutex<Drops>| drops.lock().clone();
         match vni {
             None => snapshot(&self.0.unattributed_drops),
             Some(vni) => self.port(vni).map(|port| snapshot(&port.counts.drops)).unwrap_or_default(),
@@ -218,15 +219,15 @@ impl Plane {
     }
 
     fn count_unattributed(&self, reason: Reason) {
-        self.0.unattributed_drops.lock().unwrap_or_else(PoisonError::into_inner).count(reason);
+        self.0.unattributed_drops.lock().count(reason);
     }
 
     fn port(&self, vni: Vni) -> Option<Arc<Port>> {
-        self.0.ports.read().unwrap_or_else(PoisonError::into_inner).get(&vni).cloned()
+        self.0.ports.read().get(&vni).cloned()
     }
 
     fn lanes(&self) -> MutexGuard<'_, BTreeMap<NodeId, Lane>> {
-        self.0.lanes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lanes.lock()
     }
 
     /// Forwards frames from a network's TAP device until reading from it fails.

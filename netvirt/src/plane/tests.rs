@@ -1,6 +1,5 @@
 //! Data plane tests with two or three nodes over real QUIC on loopback. The bridges only record frames.
 
-use std::sync::RwLock as StdRwLock;
 use std::time::Duration;
 
 use fabric::limits::CERTIFICATE_TTL;
@@ -9,6 +8,7 @@ use fabric::{
     CaKey, Credentials, KernelClock, KernelEntropy, NodeKey, TransportConfig, TransportHandlers, Trust, host_seams,
     testing,
 };
+use parking_lot::RwLock as StdRwLock;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 

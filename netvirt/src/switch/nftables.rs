@@ -2,8 +2,8 @@
 //! 30 ms. The constants are from `linux/netfilter/nf_tables.h`.
 
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 
 use super::netlink::{Netlink, attribute, message};
@@ -175,16 +175,12 @@ impl Nftables {
         Ok(Nftables(Mutex::new(Netlink::open(NETLINK_NETFILTER)?)))
     }
 
-    fn socket(&self) -> MutexGuard<'_, Netlink> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn commit(&self, batch: Batch) -> io::Result<()> {
         let boundary = |kind| message(kind, 0, &u32::from(SUBSYSTEM).to_be_bytes());
-        self.socket().execute_all(&[boundary(MSG_BATCH_BEGIN), batch.messages, boundary(MSG_BATCH_END)].concat())
+        self.0.lock().execute_all(&[boundary(MSG_BATCH_BEGIN), batch.messages, boundary(MSG_BATCH_END)].concat())
     }
 
     pub(super) fn has_chain(&self, table: &str, chain: &str) -> bool {
-        self.socket().execute(MSG_GETCHAIN, &body(table, &[text(CHAIN_NAME, chain)])).is_ok()
+        self.0.lock().execute(MSG_GETCHAIN, &body(table, &[text(CHAIN_NAME, chain)])).is_ok()
     }
 }

@@ -1,10 +1,11 @@
 //! The [`Agent`] handle and its state. Most of its methods are defined in the other modules of this crate.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use fabric::model::Capacity;
 use fabric::{MachineId, Refusal};
+use parking_lot::Mutex;
 use smartnode_cluster::{Cluster, DiskSpaceState, Host, IncomingBytes, Requests, offered_capacity};
 use smartnode_images::ImageService;
 use smartnode_runtime::Runtime;

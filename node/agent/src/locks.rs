@@ -6,10 +6,11 @@
 //! replica reaches that index.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::MachineId;
+use parking_lot::Mutex;
 use raft_store::ledger::{Applied, LedgerError};
 use tokio::sync::watch;
 
@@ -44,25 +45,21 @@ impl Default for MachineLocks {
 }
 
 impl MachineLocks {
-    fn entries(&self) -> MutexGuard<'_, BTreeMap<MachineId, LockEntry>> {
-        self.0.entries.lock().expect("lock is not poisoned")
-    }
-
     /// Returns the machines that the reconciler must skip, because they are locked or have ledger writes after
     /// `applied_index`.
     pub fn busy_machines(&self, applied_index: u64) -> BTreeSet<MachineId> {
-        let mut entries = self.entries();
+        let mut entries = self.0.entries.lock();
         entries.retain(|_, entry| entry.held_for.is_some() || entry.min_index > applied_index);
         entries.keys().copied().collect()
     }
 
     /// Whether a machine stays busy until the ledger is past `applied_index`.
     pub(crate) fn awaits_index(&self, applied_index: u64) -> bool {
-        self.entries().values().any(|entry| entry.min_index > applied_index)
+        self.0.entries.lock().values().any(|entry| entry.min_index > applied_index)
     }
 
     fn try_lock(&self, machine: MachineId, purpose: LockPurpose, applied_index: u64) -> Option<MachineGuard> {
-        let mut entries = self.entries();
+        let mut entries = self.0.entries.lock();
         let entry = entries.entry(machine).or_default();
         if entry.held_for.is_some() || entry.min_index > applied_index {
             return None;
@@ -78,7 +75,7 @@ impl MachineLocks {
 
     /// Whether the machine is locked for a move.
     pub fn is_moving(&self, machine: MachineId) -> bool {
-        self.entries().get(&machine).is_some_and(|entry| entry.held_for == Some(LockPurpose::Move))
+        self.0.entries.lock().get(&machine).is_some_and(|entry| entry.held_for == Some(LockPurpose::Move))
     }
 
     /// Locks a machine for an action that was decided at `applied_index`. Returns `None` if the machine is locked or
@@ -123,7 +120,7 @@ pub struct MachineGuard {
 impl MachineGuard {
     /// Blocks decisions about the machine until the local ledger replica has reached `index`.
     pub fn require_index(&self, index: u64) {
-        if let Some(entry) = self.locks.entries().get_mut(&self.machine) {
+        if let Some(entry) = self.locks.0.entries.lock().get_mut(&self.machine) {
             entry.min_index = entry.min_index.max(index);
         }
     }
@@ -139,7 +136,7 @@ impl Drop for MachineGuard {
         if self.leaked {
             return;
         }
-        if let Some(entry) = self.locks.entries().get_mut(&self.machine) {
+        if let Some(entry) = self.locks.0.entries.lock().get_mut(&self.machine) {
             entry.held_for = None;
         }
         self.locks.0.released.send_replace(());

@@ -5,10 +5,11 @@
 //! it until the machine has adopted the transferred disk.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use fabric::wire::{self, WireError};
 use fabric::{Disk, MachineId, MoveId, records};
+use parking_lot::Mutex;
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Maximum number of concurrent moves per node. Each has an entry in the file.
@@ -82,13 +83,9 @@ impl MarkerFile {
         self.file
     }
 
-    fn cache(&self) -> MutexGuard<'_, Option<Vec<MarkerV1>>> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the markers. A damaged file is an error, since guessing could run a machine twice.
     pub fn load(&self) -> io::Result<Vec<MarkerV1>> {
-        let mut cache = self.cache();
+        let mut cache = self.cache.lock();
         if let Some(markers) = &*cache {
             return Ok(markers.clone());
         }
@@ -105,7 +102,7 @@ impl MarkerFile {
 
     /// Applies `change` to the markers and, if it returns true, writes them durably.
     fn update(&self, change: impl FnOnce(&mut Vec<MarkerV1>) -> io::Result<bool>) -> io::Result<()> {
-        let mut is_durable = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut is_durable = self.write_lock.lock();
         let mut markers = match self.load() {
             // Losing these markers only causes disks to be quarantined.
             Err(error) if error.kind() == io::ErrorKind::InvalidData && self.file == MOVES_DONE_FILE => Vec::new(),
@@ -118,7 +115,7 @@ impl MarkerFile {
         let written = self.disk.write(self.file, &content);
         *is_durable = written.is_ok();
         // After a write that failed, the content of the file is unknown.
-        *self.cache() = written.is_ok().then_some(markers);
+        *self.cache.lock() = written.is_ok().then_some(markers);
         written
     }
 
@@ -231,7 +228,7 @@ mod tests {
             self.inner.read(name)
         }
         fn write(&self, name: &str, content: &[u8]) -> io::Result<()> {
-            let _open = self.gate.lock().unwrap();
+            let _open = self.gate.lock();
             if self.fails.load(std::sync::atomic::Ordering::SeqCst) {
                 return Err(io::Error::other("no"));
             }
@@ -263,10 +260,10 @@ mod tests {
         markers.done.add_evicting_oldest(marker).unwrap();
         (0..5).for_each(|_| assert_eq!(markers.done.load().unwrap(), [marker]));
         assert_eq!(faulty.reads.load(SeqCst), 1);
-        let gate = faulty.gate.lock().unwrap();
+        let gate = faulty.gate.lock();
         let (shared, later) = (markers.clone(), MarkerV1 { epoch: 4, ..marker });
         let writer = std::thread::spawn(move || shared.done.add_evicting_oldest(later));
-        while markers.done.write_lock.try_lock().is_ok() {
+        while markers.done.write_lock.try_lock().is_some() {
             std::thread::yield_now();
         }
         assert_eq!(markers.done.load().unwrap(), [marker], "the marker is persisted");

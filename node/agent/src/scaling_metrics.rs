@@ -7,10 +7,11 @@ pub(crate) mod scrape;
 
 use std::collections::BTreeMap;
 use std::error::Error;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use fabric::model::Metric;
 use fabric::{MachineId, human};
+use parking_lot::Mutex;
 use smartnode_cluster::MetricsByMachine;
 use smartnode_settings::limits::{METRICS_INTERVAL, METRICS_TIMEOUT, METRICS_TTL};
 use tokio::task::JoinSet;
@@ -58,7 +59,7 @@ impl Readings {
     where
         R: Future<Output = Reading> + Send + 'static,
     {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         let State { in_flight, cached } = &mut *state;
         while let Some(read) = in_flight.try_join_next() {
             let Ok((key, at, reading)) = read else { continue };

@@ -7,7 +7,7 @@
 //! occasionally, or when the host's free space has dropped enough that the machine could have reached its cap.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::{MachineId, NewEvent, human};
@@ -40,15 +40,11 @@ pub(crate) fn set_blocked(agent: &Agent, machine: MachineId, reason: Option<Stri
     reason
         .iter()
         .for_each(|reason| _ = agent.cluster.events().record(over_limit_event(&agent.cluster, machine, reason)));
-    lock_over_budget(agent).remove(&machine);
+    agent.over_budget.lock().remove(&machine);
     agent.disk_space.send_modify(|state| match reason {
         Some(reason) => _ = state.blocked.insert(machine, reason),
         None => _ = state.blocked.remove(&machine),
     });
-}
-
-fn lock_over_budget(agent: &Agent) -> MutexGuard<'_, BTreeSet<MachineId>> {
-    agent.over_budget.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 struct DiskMeasurement {
@@ -88,13 +84,13 @@ fn enforce_budgets(agent: &Agent) {
     let over: BTreeSet<MachineId> =
         local.into_iter().filter_map(|(machine, tenant)| is_over(tenant).then_some(machine)).collect();
     let blocked = agent.disk_space.borrow().blocked.clone();
-    let previously_over = lock_over_budget(agent).clone();
+    let previously_over = agent.over_budget.lock().clone();
     for machine in previously_over.difference(&over) {
         set_blocked(agent, *machine, None);
     }
     for machine in over.into_iter().filter(|machine| !blocked.contains_key(machine)) {
         set_blocked(agent, machine, Some(REASON.to_owned()));
-        lock_over_budget(agent).insert(machine);
+        agent.over_budget.lock().insert(machine);
     }
 }
 

@@ -189,7 +189,7 @@ pub(crate) async fn serve_revoke(starting: Starting<Cluster>, peer: Peer, body: 
 /// the trust store qualify as the oldest.
 fn ca_key(cluster: &Cluster, issuer: Issuer) -> Option<CaKey> {
     let cas = cluster.ledger().read(|state| state.cas.clone());
-    let trust = cluster.trust().read().expect("lock is not poisoned");
+    let trust = cluster.trust().read();
     let (_, oldest) = cas.iter().filter(|(id, _)| trust.has_ca(**id)).min_by_key(|(_, ca)| ca.revision)?;
     signing_key(if issuer == Issuer::Newest { cas.values().max_by_key(|ca| ca.revision)? } else { oldest })
 }
@@ -202,13 +202,13 @@ pub(crate) fn signing_key(ca: &CaRecord) -> Option<CaKey> {
 /// Serves [`TOMBSTONES`]: returns all tombstones in this node's trust store.
 pub(crate) async fn serve_tombstones(starting: Starting<Cluster>) -> Result<Vec<u8>, Refusal> {
     let cluster = require_started(&starting)?;
-    let trust = cluster.trust().read().expect("lock is not poisoned");
+    let trust = cluster.trust().read();
     let tombstones = trust.tombstones().values().cloned().collect();
     Ok(wire::encode(&TombstonesV1 { tombstones }))
 }
 
 fn trusted_cas(cluster: &Cluster) -> Vec<Vec<u8>> {
-    let trust = cluster.trust().read().expect("lock is not poisoned");
+    let trust = cluster.trust().read();
     trust.cas().map(<[u8]>::to_vec).collect()
 }
 

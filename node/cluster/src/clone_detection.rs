@@ -22,13 +22,14 @@ pub(crate) mod detector;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use fabric::{CallError, Clock, Disk, NodeId, NodeKey, Refusal, RpcKind, Transport, records, verify_signature, wire};
 use futures_util::future::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use parking_lot::Mutex;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_settings::error::{CliError, Exit};
 use tokio::sync::watch::Sender;
@@ -299,10 +300,6 @@ impl CloneDetector {
         self.0.is_active.store(true, Ordering::Relaxed);
     }
 
-    fn contacts(&self) -> MutexGuard<'_, BTreeMap<NodeId, Vec<Contact>>> {
-        self.0.contacts.lock().expect("lock is not poisoned")
-    }
-
     /// Records that `requester`, an incarnation of `node`, has contacted this node. Returns the response deposited for
     /// `requester`, if any, and the most recently seen other incarnation of `node`.
     fn record_contact(
@@ -310,7 +307,7 @@ impl CloneDetector {
         node: NodeId,
         requester: &Incarnation,
     ) -> (Option<SignedIncarnationV1>, Option<Incarnation>) {
-        let mut all = self.contacts();
+        let mut all = self.0.contacts.lock();
         all.retain(|_, contacts| {
             contacts.retain(|contact| contact.at.elapsed() < CONTACT_TTL);
             !contacts.is_empty()
@@ -329,7 +326,7 @@ impl CloneDetector {
     /// Serves [`DEPOSIT`]: stores a signed response until its addressee contacts this node.
     fn serve_deposit(&self, node: NodeId, deposited: &[u8]) -> Result<Vec<u8>, Refusal> {
         let deposited: SignedIncarnationV1 = rpc::decode_message(deposited)?;
-        let mut all = self.contacts();
+        let mut all = self.0.contacts.lock();
         let mut contacts = all.get_mut(&node).into_iter().flatten();
         if let Some(contact) = contacts.find(|contact| contact.incarnation.is_same(&deposited.requester)) {
             contact.deposited = Some(deposited);
@@ -339,7 +336,7 @@ impl CloneDetector {
 
     /// Rate-limits reports of a cloned node.
     fn should_report(&self, node: NodeId) -> bool {
-        let mut reported = self.0.reported.lock().expect("lock is not poisoned");
+        let mut reported = self.0.reported.lock();
         reported.retain(|_, at| at.elapsed() < REPORT_INTERVAL);
         reported.insert(node, Instant::now()).is_none()
     }

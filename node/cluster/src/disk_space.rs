@@ -17,10 +17,11 @@
 //! machine.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use fabric::model::{Capacity, NodeState};
 use fabric::{MachineId, NodeCapacity, Refusal};
+use parking_lot::Mutex;
 use smartnode_storage::space::{DiskSpace, watermarks};
 
 /// The disk space state, published to the rest of the node.
@@ -73,8 +74,8 @@ impl IncomingBytes {
         SpaceClaim { incoming: self.clone(), bytes: 0 }
     }
 
-    fn total(&self) -> std::sync::MutexGuard<'_, u64> {
-        self.0.lock().expect("lock is not poisoned")
+    fn total(&self) -> parking_lot::MutexGuard<'_, u64> {
+        self.0.lock()
     }
 }
 

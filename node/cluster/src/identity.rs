@@ -1,10 +1,11 @@
 //! This node's certificates and trusted CAs. One lock orders all writes to their files, whether caused by a renewal, a
 //! CA change or a node revocation.
 
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use fabric::model::Role;
 use fabric::{Credentials, Digest, Disk, IdentityError, Trust};
+use parking_lot::{Mutex, MutexGuard};
 use smartnode_settings::config::CA_FILE;
 
 use crate::cluster::Cluster;
@@ -25,12 +26,12 @@ impl Identity {
     }
 
     pub(crate) fn credentials(&self) -> MutexGuard<'_, Credentials> {
-        self.credentials.lock().unwrap_or_else(PoisonError::into_inner)
+        self.credentials.lock()
     }
 
     /// Clones the trust store, so that its lock does not block TLS handshakes during disk writes.
     fn trust_snapshot(&self) -> Trust {
-        self.cluster.trust().read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.cluster.trust().read().clone()
     }
 
     pub(crate) fn save_trust(&self) -> Result<(), IdentityError> {
@@ -118,7 +119,7 @@ impl Identity {
                 _ => current.original_cas.clone(),
             };
             updated.save(&*self.disk)?;
-            self.cluster.trust().write().unwrap_or_else(PoisonError::into_inner).set_cas(updated.cas())?;
+            self.cluster.trust().write().set_cas(updated.cas())?;
             self.cluster.transport().set_credentials(&updated);
             tracing::info!(revision, trusted_cas = updated.all().count(), "installed a CA change");
             *current = updated;

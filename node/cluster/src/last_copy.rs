@@ -3,10 +3,11 @@
 //! Each store implements [`DataStore`], and `handover` applies the rule to all of them.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
 use fabric::{NodeId, Refusal};
+use parking_lot::Mutex;
 
 /// Data that no remaining node has.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -88,7 +89,7 @@ pub(crate) struct Seal {
 
 impl DataStores {
     pub(crate) fn all(&self) -> Vec<Arc<dyn DataStore>> {
-        self.stores.lock().unwrap_or_else(PoisonError::into_inner).iter().filter_map(Weak::upgrade).collect()
+        self.stores.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
     pub(crate) fn seal(&self) -> Seal {
@@ -97,7 +98,7 @@ impl DataStores {
 
     /// Adds a store. Stores hand over concurrently, and the merge store follows, since others write to it.
     pub fn register(&self, store: Weak<dyn DataStore>) {
-        self.stores.lock().unwrap_or_else(PoisonError::into_inner).push(store);
+        self.stores.lock().push(store);
     }
 
     /// Whether this node is about to depart. A store checks this *after* it has persisted a write. If it is true, the

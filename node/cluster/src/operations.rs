@@ -7,11 +7,12 @@ mod tenants;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use fabric::limits::OPERATIONS_MAX;
 use fabric::model::Name;
 use fabric::{Clock, Digest, Entropy, IdempotencyKey, NodeId, OperationId, Refusal, random_bytes};
+use parking_lot::Mutex;
 use raft_store::codes;
 use smartnode_api_types::backend::{OperationState, OperationView};
 use smartnode_api_types::types::{INITIAL_PHASE, MachineMove, VolumeMove};
@@ -126,17 +127,13 @@ impl Operations {
         self.clock.wall().as_millis() as u64
     }
 
-    fn entries(&self) -> std::sync::MutexGuard<'_, BTreeMap<OperationId, Entry>> {
-        self.entries.lock().expect("lock is not poisoned")
-    }
-
     /// Registers a new operation. A full registry evicts the oldest finished one.
     ///
     /// # Errors
     /// `busy` if all entries are still running.
     pub fn begin(self: &Arc<Self>, kind: &str, tenant: Option<Name>, subject: &str) -> Result<Progress, Refusal> {
         let incarnation = self.incarnation(tenant.as_ref());
-        self.insert(&mut self.entries(), (self.new_id(), kind), tenant, incarnation, subject, None)
+        self.insert(&mut self.entries.lock(), (self.new_id(), kind), tenant, incarnation, subject, None)
     }
 
     /// Like [`Operations::begin`], for an operation whose ID is already in the ledger.
@@ -148,7 +145,7 @@ impl Operations {
         subject: &str,
     ) -> Result<Progress, Refusal> {
         let incarnation = self.incarnation(Some(&tenant));
-        self.insert(&mut self.entries(), (id, kind), Some(tenant), incarnation, subject, None)
+        self.insert(&mut self.entries.lock(), (id, kind), Some(tenant), incarnation, subject, None)
     }
 
     /// Like [`Operations::begin`], but a retry with the same idempotency key returns the existing operation. If that
@@ -165,7 +162,7 @@ impl Operations {
     ) -> Result<BeginOutcome, Refusal> {
         self.detach_deleted_tenants();
         let incarnation = self.incarnation(tenant.as_ref());
-        let mut entries = self.entries();
+        let mut entries = self.entries.lock();
         if let Some(existing) = find_by_request(&entries, request)? {
             if existing.state != OperationState::Failed {
                 return Ok(BeginOutcome::Existing(Box::new(existing)));
@@ -178,7 +175,7 @@ impl Operations {
     /// Keeps one caller from filling the registry. Tenants may use three quarters of all slots. Returns `busy` once the
     /// caller's tenants, selected by `is_own`, hold as many slots as remain free in that pool.
     pub fn check_share(&self, is_own: impl Fn(&Name) -> bool) -> Result<(), Refusal> {
-        let entries = self.entries();
+        let entries = self.entries.lock();
         let running: Vec<_> = entries
             .values()
             .filter(|it| it.view.state == OperationState::Running)
@@ -198,7 +195,7 @@ impl Operations {
     /// `key-reused` if the idempotency key was used for a different request.
     pub fn find_by_request(&self, request: Option<IdempotentRequest>) -> Result<Option<OperationView>, Refusal> {
         self.detach_deleted_tenants();
-        find_by_request(&self.entries(), request)
+        find_by_request(&self.entries.lock(), request)
     }
 
     fn insert(
@@ -247,18 +244,18 @@ impl Operations {
     }
 
     pub fn get(&self, id: OperationId) -> Option<OperationView> {
-        self.entries().get(&id).map(|entry| entry.view.clone())
+        self.entries.lock().get(&id).map(|entry| entry.view.clone())
     }
 
     /// All operations, ordered by id.
     pub fn list(&self) -> Vec<OperationView> {
         self.detach_deleted_tenants();
-        self.entries().values().map(|entry| entry.view.clone()).collect()
+        self.entries.lock().values().map(|entry| entry.view.clone()).collect()
     }
 
     /// Requests cancellation, which takes effect when the current phase allows.
     pub fn cancel(&self, id: OperationId) {
-        if let Some(entry) = self.entries().get(&id) {
+        if let Some(entry) = self.entries.lock().get(&id) {
             entry.cancel.cancel();
         }
     }
@@ -270,7 +267,7 @@ impl Operations {
 
     fn update(&self, id: OperationId, change: impl FnOnce(&mut OperationView)) {
         let now_ms = self.now_ms();
-        if let Some(entry) = self.entries().get_mut(&id) {
+        if let Some(entry) = self.entries.lock().get_mut(&id) {
             change(&mut entry.view);
             entry.view.updated_ms = now_ms;
         }

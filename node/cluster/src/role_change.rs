@@ -4,7 +4,7 @@
 //! certificate is the commit point: the next start takes its role from there. Each pass derives its step from the
 //! ledger and the certificate, so a crash needs no recovery.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{NodeRecord, RaftRole, Role};
@@ -119,7 +119,7 @@ pub(crate) fn enforce_demotions(cluster: &Cluster) {
     let demotions = cluster.ledger().read(|state| {
         state.settings.extension.roles.iter().map(|record| (record.node, record.revoked_before)).collect()
     });
-    let has_changed = cluster.trust().write().unwrap_or_else(PoisonError::into_inner).set_demotions(demotions);
+    let has_changed = cluster.trust().write().set_demotions(demotions);
     if has_changed {
         cluster.transport().close_demoted();
     }

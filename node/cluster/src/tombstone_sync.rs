@@ -43,7 +43,7 @@ fn merge_from_ledger(identity: &Identity) {
     let cluster = &identity.cluster;
     let recorded = cluster.ledger().read(|state| state.tombstones.clone());
     let missing = {
-        let trust = cluster.trust().read().expect("lock is not poisoned");
+        let trust = cluster.trust().read();
         recorded
             .values()
             .filter(|tombstone| trust.has_ca(tombstone.ca) && !trust.is_removed(tombstone.node))
@@ -55,7 +55,7 @@ fn merge_from_ledger(identity: &Identity) {
 
 async fn merge_from_peers(identity: &Identity, last_peer: &mut Option<NodeId>) {
     let cluster = &identity.cluster;
-    let own = cluster.trust().read().expect("lock is not poisoned").tombstones_digest();
+    let own = cluster.trust().read().tombstones_digest();
     // Dead nodes stay in gossip for a while, but do not respond.
     let alive = cluster.membership().active();
     let differing: BTreeSet<NodeId> = cluster
@@ -89,7 +89,7 @@ fn round_robin(mut nodes: BTreeSet<NodeId>, last: &Option<NodeId>) -> Vec<NodeId
 fn apply_tombstones(identity: &Identity, mut tombstones: Vec<fabric::model::Tombstone>) {
     let cluster = &identity.cluster;
     let removed: Vec<NodeId> = {
-        let mut trust = cluster.trust().write().expect("lock is not poisoned");
+        let mut trust = cluster.trust().write();
         // During a rotation, peers may have tombstones of a CA that this node has retired or not installed yet.
         tombstones.retain(|tombstone| trust.has_ca(tombstone.ca) && !trust.is_removed(tombstone.node));
         let nodes: Vec<NodeId> = tombstones.iter().map(|tombstone| tombstone.node).collect();

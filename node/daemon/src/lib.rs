@@ -17,12 +17,13 @@ mod wiring;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 
 use fabric::{
     BoxFuture, Credentials, Events, Gossip, GossipConfig, Membership, MembershipConfig, NodeKey, Seams, Transport,
     TransportConfig, Trust, boot_stamp,
 };
+use parking_lot::RwLock;
 use raft_store::command::Envelope;
 use raft_store::ledger::{Ledger, LedgerConfig, Registration};
 use raft_store::limits::{FEATURE_LEVEL, feature_level_of};

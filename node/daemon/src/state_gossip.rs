@@ -102,7 +102,7 @@ fn node_state(cluster: &Cluster, agent: &Agent, observed: &[ObservedMachine]) ->
         Some(disk) => usable_bytes(disk).max(1),
         None => free.disk_bytes,
     };
-    let tombstones = cluster.trust().read().expect("lock poisoned").tombstones_digest();
+    let tombstones = cluster.trust().read().tombstones_digest();
     NodeState {
         node: cluster.me(),
         sequence: 0, // gossip numbers its statements

@@ -22,7 +22,7 @@ pub struct Deployer {
     /// Uploaded bytes per tenant, with the time of measurement.
     pub(crate) upload_usage: Mutex<BTreeMap<Name, (u64, Instant)>>,
     /// The images that the versions of a project name, by the project's revision, which is unique.
-    pub(crate) project_images: std::sync::Mutex<BTreeMap<u64, Option<BTreeSet<String>>>>,
+    pub(crate) project_images: parking_lot::Mutex<BTreeMap<u64, Option<BTreeSet<String>>>>,
     api: OnceLock<Weak<dyn LocalApi>>,
     this: Weak<Deployer>,
 }

@@ -1,7 +1,6 @@
 //! Reports the images that projects and apps need, so that they are not pruned.
 
 use std::collections::BTreeSet;
-use std::sync::PoisonError;
 
 use fabric::model::Name;
 use raft_store::command::DeploymentKind;
@@ -37,7 +36,7 @@ fn images_of_versions(record: &DeploymentRecord) -> Option<BTreeSet<String>> {
 impl Deployer {
     /// The images in all versions of a tenant's projects. Versions are decoded only after a project has changed.
     fn project_images(&self, state: &State, tenant: &Name) -> Option<BTreeSet<String>> {
-        let mut cache = self.project_images.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.project_images.lock();
         if cache.len() > 2 * state.deployments.len() {
             let current: BTreeSet<u64> = state.deployments.values().map(|record| record.revision).collect();
             cache.retain(|revision, _| current.contains(revision));

@@ -3,12 +3,13 @@
 //! They are kept per domain, because a server may reject a request whose host differs from the TLS server name.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use fabric::model::BackendProtocol;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper::rt::Executor;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::Duplex;
@@ -41,7 +42,7 @@ pub(crate) struct Backends(Mutex<BTreeMap<String, HostConnections>>);
 
 impl Backends {
     fn with_host<T>(&self, host: &str, action: impl FnOnce(&mut HostConnections) -> T) -> T {
-        let (mut hosts, used) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut hosts, used) = (self.0.lock(), Instant::now());
         let empty = || HostConnections { https: Pool::default(), http2: Vec::new(), used };
         let connections = hosts.entry(host.to_owned()).or_insert_with(empty);
         connections.used = used;
@@ -95,7 +96,7 @@ impl Backends {
 
     /// Drops the connections to machines that are gone, and those that had no recent request.
     pub(crate) fn prune(&self, exists: &dyn Fn(&MachinePort) -> bool) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).retain(|_, connections| {
+        self.0.lock().retain(|_, connections| {
             connections.https.prune(exists);
             connections
                 .http2

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::mem;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HeaderValue};
@@ -11,6 +11,7 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use smartnode_http_escape::EscapedStream;
 
 use crate::Duplex;
@@ -43,7 +44,7 @@ impl Connection {
     pub(crate) async fn serve_http1(self, Handover { stream, first }: Handover) {
         let first = Mutex::new(first);
         let service = service_fn(move |request| {
-            let progress = mem::take(&mut *first.lock().unwrap_or_else(PoisonError::into_inner));
+            let progress = mem::take(&mut *first.lock());
             self.clone().respond_http1(request, progress)
         });
         let served = http1::Builder::new()

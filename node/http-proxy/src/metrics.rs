@@ -1,11 +1,12 @@
 //! Metrics of each domain, for `/metrics`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use fabric::model::Name;
+use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -84,7 +85,7 @@ impl Default for IngressMetrics {
 
 impl IngressMetrics {
     pub fn for_domain(&self, domain: &str) -> DomainMetrics {
-        let mut domains = self.domains.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut domains = self.domains.lock();
         let domain =
             if domains.len() < METRIC_DOMAINS_MAX || domains.contains_key(domain) { domain } else { OVERFLOW_LABEL };
         let metrics = domains.entry(domain.to_owned()).or_insert_with(|| {
@@ -98,18 +99,13 @@ impl IngressMetrics {
 
     /// The billing counter for a tenant's host.
     pub fn billing_counter(&self, tenant: &Name, host: &str) -> Arc<AtomicU64> {
-        self.unbilled
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .entry((tenant.clone(), host.to_owned()))
-            .or_default()
-            .clone()
+        self.unbilled.lock().entry((tenant.clone(), host.to_owned())).or_default().clone()
     }
 
     /// Returns and resets the billable request counts, by tenant and host.
     pub fn take_requests(&self) -> Vec<((Name, String), u64)> {
         let mut taken = Vec::new();
-        self.unbilled.lock().unwrap_or_else(PoisonError::into_inner).retain(|key, counter| {
+        self.unbilled.lock().retain(|key, counter| {
             let is_in_use = Arc::strong_count(counter) > 1;
             taken.extend(
                 Some(counter.swap(0, Ordering::Relaxed)).filter(|count| *count > 0).map(|count| (key.clone(), count)),
@@ -121,7 +117,7 @@ impl IngressMetrics {
 
     /// Drops the metrics of domains that no longer exist.
     pub fn retain(&self, exists: impl Fn(&str) -> bool) {
-        let mut domains = self.domains.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut domains = self.domains.lock();
         domains.retain(|domain, _| {
             let keep = domain == OVERFLOW_LABEL || exists(domain);
             if !keep {
@@ -175,6 +171,6 @@ mod tests {
         let metrics = IngressMetrics::default();
         (0..METRIC_DOMAINS_MAX + 9)
             .for_each(|number| metrics.for_domain(&format!("{number}.example")).record(200, Duration::ZERO));
-        assert_eq!(metrics.domains.lock().unwrap().len(), METRIC_DOMAINS_MAX + 1);
+        assert_eq!(metrics.domains.lock().len(), METRIC_DOMAINS_MAX + 1);
     }
 }

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use parking_lot::Mutex;
 use tokio::io::AsyncReadExt;
 use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
@@ -47,13 +48,9 @@ struct IdleConnection {
 pub(crate) struct Pool(Arc<Mutex<BTreeMap<MachinePort, Vec<IdleConnection>>>>);
 
 impl Pool {
-    fn idle(&self) -> MutexGuard<'_, BTreeMap<MachinePort, Vec<IdleConnection>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Takes a connection that has been idle for at most `max_idle`.
     fn take(&self, endpoint: MachinePort, max_idle: Duration, now: Instant) -> Option<Connection> {
-        let mut all = self.idle();
+        let mut all = self.0.lock();
         let idle = all.get_mut(&endpoint)?;
         loop {
             // If the newest connection is too old, so are the others.
@@ -91,7 +88,7 @@ impl Pool {
     }
 
     fn put(&self, endpoint: MachinePort, connection: Connection) {
-        let mut all = self.idle();
+        let mut all = self.0.lock();
         let idle = all.entry(endpoint).or_default();
         if idle.len() < IDLE_PER_PORT_MAX {
             idle.push(IdleConnection { connection, since: Instant::now() });
@@ -100,7 +97,7 @@ impl Pool {
 
     /// Closes connections to machines that are gone, and those that were idle for too long.
     pub(crate) fn prune(&self, exists: impl Fn(&MachinePort) -> bool) {
-        self.idle().retain(|endpoint, idle| {
+        self.0.lock().retain(|endpoint, idle| {
             idle.retain_mut(|idle| idle.since.elapsed() < IDLE_MAX && idle.connection.is_usable());
             !idle.is_empty() && exists(endpoint)
         });

@@ -5,11 +5,12 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use hyper::client::conn::http1::{Builder, SendRequest};
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::Duplex;
@@ -55,7 +56,7 @@ impl Sender {
     /// Ends the client. Returns its connection if that is between two requests.
     pub(crate) fn into_stream(self) -> Option<Box<dyn Duplex>> {
         let shared = self.slot.upgrade()?;
-        let mut slot = shared.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slot = shared.lock();
         if slot.is_flushed && self.http.is_ready() { slot.stream.take() } else { None }
     }
 }
@@ -68,7 +69,7 @@ impl SharedStream {
         &self,
         operation: impl FnOnce(Pin<&mut Box<dyn Duplex>>, &mut bool) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        let Slot { stream, is_flushed } = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let Slot { stream, is_flushed } = &mut *self.0.lock();
         stream.as_mut().map_or(Poll::Ready(Ok(T::default())), |stream| operation(Pin::new(stream), is_flushed))
     }
 }

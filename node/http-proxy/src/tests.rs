@@ -8,11 +8,12 @@ mod scripted;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use fabric::{MachineId, NodeId};
+use parking_lot::Mutex;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
@@ -60,7 +61,7 @@ impl Upstreams for FakeMachines {
 
     async fn connect(&self, endpoint: MachinePort) -> io::Result<Box<dyn Duplex>> {
         let number = usize::from(endpoint.machine.0[0]);
-        let behavior = self.behaviors.lock().unwrap()[number];
+        let behavior = self.behaviors.lock()[number];
         if behavior == Behavior::Refuses {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
@@ -261,7 +262,7 @@ async fn a_request_waits_for_its_machine() {
     let (request, machines) = (get(HOST, "/"), world.machines.clone());
     let (response, ()) = tokio::join!(send(&mut client, &request), async {
         tokio::task::yield_now().await;
-        machines.behaviors.lock().unwrap()[0] = Behavior::Responds;
+        machines.behaviors.lock()[0] = Behavior::Responds;
     });
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 }

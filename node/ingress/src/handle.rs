@@ -1,9 +1,10 @@
 //! [`Ingress`], the entry point of this package.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use fabric::MachineId;
+use parking_lot::Mutex;
 
 use smartnode_agent::Agent;
 use smartnode_cluster::{Cluster, Requests};
@@ -53,12 +54,12 @@ impl Ingress {
 
     /// The route that a machine on [`crate::REMOTE_NODE`] stands for.
     pub fn site_route(&self, id: MachineId) -> Option<SiteRoute> {
-        self.site_routes.lock().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
+        self.site_routes.lock().get(&id).cloned()
     }
 
     pub(crate) fn set_site_routes(&self, view: &raft_store::feed::IngressView) {
         let routes = site_routes(view).into_iter().map(|(route, ..)| (route.id(), route)).collect();
-        *self.site_routes.lock().unwrap_or_else(PoisonError::into_inner) = routes;
+        *self.site_routes.lock() = routes;
     }
 
     /// Starts a machine for each service on this route that has scaled to zero.

@@ -1,12 +1,13 @@
 //! Serves the requests that the ingress sends from the proxy process to the daemon.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use fabric::BoxFuture;
 use fabric::wire::{self, Record, WireError};
+use parking_lot::Mutex;
 use smartnode_http_proxy::login::AuthVerdictV1;
 use smartnode_proxy::{ProxyHandle, Section};
 use tokio::time::Instant;
@@ -68,7 +69,7 @@ impl ProxyCalls {
 
     /// Returns the sum over this node's proxy processes.
     fn add_rates(&self, report: ProxyRatesV1) -> Rates {
-        let mut reports = self.rates.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reports = self.rates.lock();
         reports.retain(|(at, other)| other.pid != report.pid && at.elapsed() < RATES_TTL);
         reports.push((Instant::now(), report));
         Rates::sum(&reports.iter().map(|(_, report)| &report.rates).collect::<Vec<_>>())

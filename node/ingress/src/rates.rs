@@ -2,12 +2,12 @@
 //! lists.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use fabric::model::Role;
 use fabric::{MachineId, NodeId, Peer, Refusal, Rpc, RpcKind, RpcRouter, records, wire};
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::{Cluster, Starting, decode_message, require_started};
 use smartnode_http_proxy::table::Table;
@@ -67,12 +67,8 @@ impl RatesV1 {
 pub struct RateReports(Mutex<BTreeMap<NodeId, (Instant, Rates)>>);
 
 impl RateReports {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Instant, Rates)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn record(&self, node: NodeId, rates: Rates) {
-        let mut reports = self.lock();
+        let mut reports = self.0.lock();
         reports.retain(|_, (at, _)| at.elapsed() < REPORT_TTL);
         if rates.has_data {
             reports.insert(node, (Instant::now(), rates));
@@ -81,7 +77,7 @@ impl RateReports {
 
     /// Per-machine rates at one ingress node.
     pub fn rates_at_node(&self, node: NodeId) -> Vec<(MachineId, u64)> {
-        let reports = self.lock();
+        let reports = self.0.lock();
         reports
             .get(&node)
             .filter(|(at, _)| at.elapsed() < REPORT_TTL)
@@ -90,7 +86,7 @@ impl RateReports {
 
     /// The sum over all ingress nodes, sorted by machine and by host. `None` if this node has no unexpired report.
     pub fn total(&self) -> Option<Rates> {
-        let reports = self.lock();
+        let reports = self.0.lock();
         let valid: Vec<&Rates> =
             reports.values().filter(|(at, _)| at.elapsed() < REPORT_TTL).map(|(_, rates)| rates).collect();
         (!valid.is_empty()).then(|| Rates::sum(&valid))

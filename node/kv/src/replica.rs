@@ -3,9 +3,10 @@
 //! The first request creates the database file. Concurrent writes share a transaction.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use fabric::{Disk, NodeId, Refusal, Rpc, codes, wire};
+use parking_lot::Mutex;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
@@ -78,11 +79,6 @@ pub struct Replica {
     shared: Arc<Shared>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // These values are replaced as a whole, so a panic cannot leave one partly updated.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[derive(Debug, thiserror::Error)]
 enum StorageError {
     #[error(transparent)]
@@ -145,7 +141,7 @@ impl Replica {
 
     /// Whether the database file exists. The first request creates it.
     pub fn is_created(&self) -> bool {
-        lock(&self.shared.storage).is_some() || self.shared.disk.exists(DB_FILE).unwrap_or(false)
+        self.shared.storage.lock().is_some() || self.shared.disk.exists(DB_FILE).unwrap_or(false)
     }
 
     /// Each store with the bytes that count towards its limit. Does not create the database.
@@ -167,7 +163,7 @@ impl Replica {
     }
 
     fn open_storage(&self) -> Result<Arc<Storage>, Refusal> {
-        let mut open = lock(&self.shared.storage);
+        let mut open = self.shared.storage.lock();
         if let Some(storage) = &*open {
             return Ok(storage.clone());
         }
@@ -189,7 +185,7 @@ impl Replica {
         let storage = self.open_storage()?;
         run_blocking(|| work(&storage)).map_err(|cause| {
             tracing::warn!(%cause, "failed to access {DB_FILE}");
-            *lock(&self.shared.storage) = None;
+            *self.shared.storage.lock() = None;
             storage_error(&cause)
         })
     }
@@ -274,9 +270,9 @@ impl Replica {
     /// Commits the write in one transaction with all other queued writes.
     pub(crate) async fn commit(&self, write: Write) -> WriteResult {
         let (reply, written) = oneshot::channel();
-        lock(&self.shared.queue).push(QueuedWrite { write, reply });
+        self.shared.queue.lock().push(QueuedWrite { write, reply });
         let mut clock = self.shared.clock.lock().await;
-        let mut waiting = std::mem::take(&mut *lock(&self.shared.queue));
+        let mut waiting = std::mem::take(&mut *self.shared.queue.lock());
         // Drop writes whose caller has given up. The client may since have written the key through another node, and
         // committing now would overwrite that newer value.
         waiting.retain(|one| !one.reply.is_closed());

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::{CallError, HostDirectory, NodeId, Refusal, Rpc, RpcKind};
+use parking_lot::Mutex;
 
 use crate::backup::KvRestore;
 use crate::clock::StampV1;
@@ -44,21 +45,21 @@ impl ReplicaEnv for TestNode {
         self.net.now_ms.load(Ordering::Relaxed)
     }
     fn replica_nodes(&self) -> Vec<NodeId> {
-        self.net.replicas.lock().unwrap().keys().copied().collect()
+        self.net.replicas.lock().keys().copied().collect()
     }
     fn is_alive(&self, node: NodeId) -> bool {
-        let cut_off = self.net.cut_off.lock().unwrap();
+        let cut_off = self.net.cut_off.lock();
         !cut_off.contains(&node) && !cut_off.contains(&self.me)
     }
     fn check_unsealed(&self) -> Result<(), Refusal> {
-        let is_sealed = self.net.sealed.lock().unwrap().contains(&self.me);
+        let is_sealed = self.net.sealed.lock().contains(&self.me);
         if is_sealed { Err(Refusal::new(crate::NOT_READY, "sealed")) } else { Ok(()) }
     }
     fn has_disk_space(&self) -> bool {
         true
     }
     fn store_exists(&self, store: &str) -> bool {
-        *self.net.deleted_store.lock().unwrap() != store
+        *self.net.deleted_store.lock() != store
     }
 }
 
@@ -68,7 +69,7 @@ impl Rpc for TestNode {
         if !self.is_alive(node) {
             return Err(CallError::Unreachable { node, cause: "it is cut off".to_owned() });
         }
-        let other = self.net.replicas.lock().unwrap()[&node].clone();
+        let other = self.net.replicas.lock()[&node].clone();
         other.serve(kind, &body).await.map_err(CallError::Refused)
     }
 }
@@ -79,7 +80,7 @@ impl Net {
         let env = Arc::new(TestNode { net: self.clone(), me });
         let disk = HostDirectory::open(&data.join(node.to_string())).unwrap();
         let replica = Replica::new(env.clone(), env, Arc::new(disk));
-        self.replicas.lock().unwrap().insert(me, replica.clone());
+        self.replicas.lock().insert(me, replica.clone());
         replica
     }
 
@@ -88,11 +89,11 @@ impl Net {
     }
 
     fn cut_off(&self, node: u8) {
-        self.cut_off.lock().unwrap().insert(NodeId([node; 32]));
+        self.cut_off.lock().insert(NodeId([node; 32]));
     }
 
     fn heal(&self) {
-        self.cut_off.lock().unwrap().clear();
+        self.cut_off.lock().clear();
     }
 }
 
@@ -131,11 +132,11 @@ async fn a_sealed_replica_acknowledges_only_writes_that_a_staying_node_has() {
     put(&old, "before", "a", None).await;
     assert!(old.hand_over(&[]).await.is_err());
     let new = net.add(2, data.path());
-    net.sealed.lock().unwrap().insert(NodeId([1; 32]));
+    net.sealed.lock().insert(NodeId([1; 32]));
     old.hand_over(&[NodeId([2; 32])]).await.unwrap();
     put(&old, "during", "b", None).await;
     assert_eq!(checksum(&new), checksum(&old));
-    net.sealed.lock().unwrap().insert(NodeId([2; 32]));
+    net.sealed.lock().insert(NodeId([2; 32]));
     let refused = old.handle(STORE, KvRequestV1::Delete { key: "before".to_owned() }).await;
     assert_eq!(refused.unwrap_err().code, crate::NOT_READY);
 }
@@ -171,7 +172,7 @@ async fn the_last_writer_wins_on_both_sides_of_a_partition() {
         assert_eq!(checksum(replica), checksum(&all[0]));
     }
 
-    *net.deleted_store.lock().unwrap() = STORE.to_owned();
+    *net.deleted_store.lock() = STORE.to_owned();
     all[0].remove_orphans();
     sync_all(&all).await;
     assert!(checksum(&all[0]) == 0 && all[1].has_orphans(), "the others do not bring it back");

@@ -5,10 +5,12 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::external_client::spawn_in_netns;
 
@@ -64,10 +66,6 @@ pub struct Customers {
     threads: Vec<JoinHandle<()>>,
 }
 
-fn lock(records: &Mutex<CustomerRecords>) -> MutexGuard<'_, CustomerRecords> {
-    records.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Customers {
     /// Starts one customer thread for each of `nodes`, inside the network namespace `namespace`.
     pub fn start(namespace: String, nodes: Vec<SocketAddr>) -> io::Result<Self> {
@@ -84,12 +82,12 @@ impl Customers {
 
     /// Shortens the timeout of all requests, including those in flight.
     pub fn expect_outage(&self) {
-        lock(&self.records).outage = true;
+        self.records.lock().outage = true;
     }
 
     /// Statistics for the given nodes since `since`.
     pub fn stats(&self, since: Instant, nodes: &[usize]) -> RequestStats {
-        let records = lock(&self.records);
+        let records = self.records.lock();
         let mut tally = RequestStats::default();
         for node in nodes {
             let mut previous = None::<Instant>;
@@ -108,13 +106,13 @@ impl Customers {
 
     /// Whether `expected` was the last response from each of these nodes.
     pub fn all_responded(&self, nodes: &[usize], expected: &str) -> bool {
-        let records = lock(&self.records);
+        let records = self.records.lock();
         nodes.iter().all(|node| records.last_response.get(node).is_some_and(|body| body == expected))
     }
 
     /// The orders that the shop has confirmed.
     pub fn orders(&self) -> BTreeSet<String> {
-        lock(&self.records).orders.clone()
+        self.records.lock().orders.clone()
     }
 
     /// Sends a GET request to a node and returns the body.
@@ -122,10 +120,10 @@ impl Customers {
         let (address, request, response) = (self.nodes[node], format!("GET {path}"), Arc::new(Mutex::new(None)));
         let slot = response.clone();
         let thread = spawn_in_netns(&self.namespace, move || {
-            *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(send_request(address, &request, &|| true));
+            *slot.lock() = Some(send_request(address, &request, &|| true));
         })?;
         let _ = thread.join();
-        let response = response.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let response = response.lock().take();
         response.unwrap_or_else(|| Err(io::ErrorKind::Other.into()))
     }
 }
@@ -142,7 +140,7 @@ impl Drop for Customers {
 
 fn run_customer(node: usize, address: SocketAddr, records: &Mutex<CustomerRecords>, stop: &AtomicBool) {
     let (mut next, mut number) = (Instant::now(), 0_u64);
-    let outage = || lock(records).outage;
+    let outage = || records.lock().outage;
     while !stop.load(Ordering::Relaxed) {
         number += 1;
         let order = number.is_multiple_of(REQUESTS_PER_ORDER).then(|| format!("{node}-{number}"));
@@ -150,7 +148,7 @@ fn run_customer(node: usize, address: SocketAddr, records: &Mutex<CustomerRecord
             Some(order) => send_request(address, &format!("POST /{order}"), &outage),
             None => send_request(address, "GET /", &outage),
         };
-        let mut records = lock(records);
+        let mut records = records.lock();
         if records.visits.len() == VISITS_MAX {
             records.visits.pop_front();
         }

@@ -10,11 +10,12 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, setns};
+use parking_lot::Mutex;
 
 /// Interval between two requests to a node.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(10);
@@ -74,13 +75,13 @@ impl ExternalClient {
     /// The first successful response to a request sent after `since`. Use this to detect a replacement machine. The
     /// counter value is unreliable for that, because a slow machine also counts requests that timed out.
     pub fn first_response_after(&self, since: Instant) -> Option<CounterResponse> {
-        let responses = self.responses.lock().expect("the lock is not poisoned");
+        let responses = self.responses.lock();
         responses.iter().find(|response| response.sent_at > since).copied()
     }
 
     /// The latest successful response.
     pub fn last_response(&self) -> Option<CounterResponse> {
-        self.responses.lock().expect("the lock is not poisoned").back().copied()
+        self.responses.lock().back().copied()
     }
 
     /// The two responses around the longest gap that ended after `since`.
@@ -90,7 +91,7 @@ impl ExternalClient {
 
     /// Like [`ExternalClient::longest_gap`], for the responses of several clients together.
     pub fn longest_gap_of(clients: &[Self], since: Instant) -> Option<(CounterResponse, CounterResponse)> {
-        let recorded = |client: &Self| client.responses.lock().expect("the lock is not poisoned").clone();
+        let recorded = |client: &Self| client.responses.lock().clone();
         let mut responses: Vec<_> = clients.iter().flat_map(recorded).collect();
         responses.sort_by_key(|response| response.received_at);
         let gaps = responses.iter().zip(responses.iter().skip(1)).filter(|(_, after)| after.received_at > since);
@@ -113,7 +114,7 @@ fn poll_node(address: SocketAddr, responses: &Responses, stop: &AtomicBool) {
     while !stop.load(Ordering::Relaxed) {
         let sent_at = Instant::now();
         if let Ok(count) = request_count(address) {
-            let mut responses = responses.lock().expect("the lock is not poisoned");
+            let mut responses = responses.lock();
             if responses.len() == RESPONSES_MAX {
                 responses.pop_front();
             }

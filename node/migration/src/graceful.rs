@@ -1,12 +1,12 @@
 //! Wraps a planned move in the waits that its services and jobs need. `budget` makes the decisions.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use fabric::model::MachineRecord;
 use fabric::{Backoff, MachineId, NodeId, Refusal};
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use raft_store::codes;
 use smartnode_api_types::types::{DrainNode, MachineMove};
 use smartnode_cluster::Progress;
@@ -224,7 +224,7 @@ impl<'a> Pacer<'a> {
 
     /// Sets or clears the reason why a machine waits, and shows the current reasons in the operation's phase.
     fn report(&self, machine: MachineId, cause: Option<String>) {
-        let mut causes = self.causes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut causes = self.causes.lock();
         match cause {
             Some(cause) => causes.insert(machine, cause),
             None => causes.remove(&machine),

@@ -4,13 +4,14 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::{BOOT_FILE, BoxFuture, MachineId, wire};
 use nix::sys::socket::Backlog;
 use nix::unistd::{dup2_stderr, dup2_stdin};
+use parking_lot::Mutex;
 use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -113,10 +114,6 @@ pub fn serve(context: Arc<Context>, http: Arc<dyn HttpServer>, fingerprint: Stri
 }
 
 impl Server {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     async fn run(self: &Arc<Self>, control: UnixListener) {
         while let Some(stream) = self.draining.run_until_cancelled(socket::accept(&control)).await {
             let server = self.clone();
@@ -147,7 +144,7 @@ impl Server {
     }
 
     fn attach(&self) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if self.draining.is_cancelled() {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
@@ -157,7 +154,7 @@ impl Server {
     }
 
     fn detach(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.sessions -= 1;
         if state.sessions == 0 {
             (state.detached_at, state.boot) = (Instant::now(), self.read_boot_file());
@@ -168,7 +165,7 @@ impl Server {
     }
 
     async fn run_session(&self, daemon: &mut UnixStream) -> io::Result<()> {
-        let listeners: Vec<_> = self.state().listeners.iter().map(|open| (open.id, open.socket.clone())).collect();
+        let listeners: Vec<_> = self.state.lock().listeners.iter().map(|open| (open.id, open.socket.clone())).collect();
         for (id, socket) in listeners {
             send(daemon, LISTEN, &wire::encode(&id), Some(socket.as_fd())).await?;
         }
@@ -184,7 +181,7 @@ impl Server {
     }
 
     fn apply(&self, message: &mut Message) -> io::Result<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         match message.tag {
             LISTEN => self.listen(&mut state, message.decode()?, message.take_descriptor()?)?,
             CLOSE => {
@@ -233,7 +230,7 @@ impl Server {
         loop {
             sleep(POLL_INTERVAL).await;
             let is_abandoned = {
-                let mut state = self.state();
+                let mut state = self.state.lock();
                 if state.sessions > 0 {
                     continue;
                 }
@@ -259,7 +256,7 @@ impl Server {
     }
 
     async fn close_unserved_listeners(&self) {
-        let listeners: Vec<_> = self.state().listeners.iter().map(|open| (open.id, open.port.clone())).collect();
+        let listeners: Vec<_> = self.state.lock().listeners.iter().map(|open| (open.id, open.port.clone())).collect();
         'listeners: for (id, port) in listeners {
             let machines = port.map_or_else(|| self.http.local_machines(), |port| port.local_machines());
             for machine in machines {
@@ -267,7 +264,7 @@ impl Server {
                     continue 'listeners;
                 }
             }
-            let mut state = self.state();
+            let mut state = self.state.lock();
             if state.sessions == 0 {
                 state.listeners.retain(|open| open.id != id);
             }

@@ -1,9 +1,10 @@
 //! [`Sites`], the entry point of this package.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use fabric::BoxFuture;
+use parking_lot::Mutex;
 use raft_store::command::{PolicyKey, PolicyStatus, SiteAction};
 use raft_store::limits::REASON_BYTES_MAX;
 use raft_store::policies::sites::site_command;
@@ -126,7 +127,7 @@ impl Sites {
             self.read(|state| state.site_status(key).map(|it| (it.problem.cloned(), it.watermark, it.revision)));
         let Some((old_problem, old_watermark, revision)) = stored else { return };
         let now_ms = self.cluster.ledger().now_ms();
-        let written = || self.status_written_ms.lock().unwrap_or_else(PoisonError::into_inner);
+        let written = || self.status_written_ms.lock();
         let is_changed = match (&old_problem, &problem) {
             (Some((old, since_ms)), Some(new)) => {
                 let written_ms = written().get(key).copied().unwrap_or(*since_ms);

@@ -1,8 +1,8 @@
 //! Syncs and transfers that a client waits for. The group's task on the leader runs them, one at a time.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use raft_store::command::PolicyKey;
 use smartnode_api_types::backend::Result;
 use tokio::sync::mpsc;
@@ -31,13 +31,13 @@ pub(crate) struct Mailboxes(Mutex<BTreeMap<PolicyKey, mpsc::Sender<Job>>>);
 
 impl Mailboxes {
     pub(crate) fn open(&self, key: &PolicyKey) -> mpsc::Receiver<Job> {
-        let ((sender, receiver), mut all) = (mpsc::channel(1), self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        let ((sender, receiver), mut all) = (mpsc::channel(1), self.0.lock());
         all.retain(|_, sender| !sender.is_closed());
         all.insert(key.clone(), sender);
         receiver
     }
 
     pub(crate) fn find(&self, key: &PolicyKey) -> Option<mpsc::Sender<Job>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(key).filter(|sender| !sender.is_closed()).cloned()
+        self.0.lock().get(key).filter(|sender| !sender.is_closed()).cloned()
     }
 }

@@ -1,10 +1,11 @@
 //! This node's open connections to other sites.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::{Digest, NodeId, RateLimiter, SiteConnection};
+use parking_lot::Mutex;
 use smartnode_api_types::types::SiteState;
 use tokio::sync::Semaphore;
 
@@ -66,12 +67,8 @@ struct Entry {
 pub(crate) struct LinkTable(Mutex<BTreeMap<String, Entry>>);
 
 impl LinkTable {
-    fn entries(&self) -> MutexGuard<'_, BTreeMap<String, Entry>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn with_entry<T>(&self, site: &str, change: impl FnOnce(&mut Entry) -> T) -> T {
-        change(self.entries().entry(site.to_owned()).or_default())
+        change(self.0.lock().entry(site.to_owned()).or_default())
     }
 
     pub(crate) fn insert(&self, site: &str, new: OpenConnection) {
@@ -86,7 +83,7 @@ impl LinkTable {
 
     /// Closes all lanes of a session.
     pub(crate) fn end_session(&self, site: &str, session: u64, reason: &str) {
-        let mut entries = self.entries();
+        let mut entries = self.0.lock();
         let Some(entry) = entries.get_mut(site) else { return };
         for ended in entry.connections.extract_if(.., |it| it.session == session) {
             ended.connection.close(reason);
@@ -96,7 +93,7 @@ impl LinkTable {
 
     /// Closes the connections of links that were removed, or whose key or grant has changed.
     pub(crate) fn enforce(&self, terms: impl Fn(&str) -> Option<Digest>) {
-        self.entries().retain(|site, entry| {
+        self.0.lock().retain(|site, entry| {
             let current = terms(site);
             let outdated = entry.connections.extract_if(.., |it| Some(it.terms) != current);
             outdated.for_each(|it| it.connection.close("the link was changed or removed"));
@@ -106,7 +103,7 @@ impl LinkTable {
 
     /// The newest connection, which is the most likely to work.
     pub(crate) fn connection(&self, site: &str, lane: Lane) -> Option<SiteConnection> {
-        let entries = self.entries();
+        let entries = self.0.lock();
         let mut open = entries.get(site)?.connections.iter().rev().filter(|it| it.connection.is_open());
         open.find(|it| it.lane == lane).map(|it| it.connection.clone())
     }
@@ -120,7 +117,7 @@ impl LinkTable {
     }
 
     pub(crate) fn last_relay(&self, site: &str) -> Option<NodeId> {
-        self.entries().get(site)?.relay
+        self.0.lock().get(site)?.relay
     }
 
     pub(crate) fn record_relay(&self, site: &str, voter: NodeId) {
@@ -142,6 +139,6 @@ impl LinkTable {
                 ..LinkStatus::down(SiteState::Connected, None)
             })
         };
-        self.entries().iter().filter_map(|(site, entry)| Some((site.clone(), status(entry)?))).collect()
+        self.0.lock().iter().filter_map(|(site, entry)| Some((site.clone(), status(entry)?))).collect()
     }
 }

@@ -2,11 +2,12 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use fabric::LeakyBucket;
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::{Duplex, Result};
@@ -139,7 +140,7 @@ impl Budget {
     /// Returns when the stream may continue.
     fn charge(&self, bytes: usize, bytes_per_s: u64) -> Instant {
         let cost = Duration::from_secs_f64(bytes as f64 / bytes_per_s as f64);
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).charge_with_slack(cost, Instant::now(), TURN)
+        self.0.lock().charge_with_slack(cost, Instant::now(), TURN)
     }
 }
 

@@ -14,11 +14,11 @@ use std::io::{self, Write};
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use fabric::model::Name;
 use fabric::{MachineId, NodeId, records, wire};
+use parking_lot::Mutex;
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Relative to the data directory.
@@ -278,11 +278,7 @@ impl LogStore {
 
     /// The highest segment number that retention has deleted since startup, or 0.
     pub fn pruned_to(&self, tenant_dir: &str) -> u64 {
-        self.pruned.lock().unwrap_or_else(PoisonError::into_inner).get(tenant_dir).copied().unwrap_or(0)
-    }
-
-    fn segment_cache(&self) -> std::sync::MutexGuard<'_, SegmentCache> {
-        self.segment_cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pruned.lock().get(tenant_dir).copied().unwrap_or(0)
     }
 
     fn dir_entries(&self, subdir: &str) -> impl Iterator<Item = (String, fs::DirEntry)> {
@@ -331,7 +327,7 @@ impl LogStore {
         chunks: &[LogChunkV1],
         next: SegmentId,
     ) -> io::Result<(SegmentId, Range<u64>)> {
-        let mut open = self.active_segments.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.active_segments.lock();
         let is_appendable = |(id, bytes): &(SegmentId, u64)| {
             id.origin == next.origin
                 && *bytes < SEGMENT_BYTES
@@ -452,7 +448,8 @@ impl LogStore {
                 break;
             }
             if self
-                .segment_cache()
+                .segment_cache
+                .lock()
                 .get(&key)
                 .is_some_and(|(bytes, oldest_ms)| *bytes == segment.bytes && *oldest_ms >= until_ms)
             {
@@ -464,7 +461,7 @@ impl LogStore {
             }
             let chunks = self.read_chunks(&query.tenant_dir, segment.id, Extent::default()).0;
             let oldest_ms = chunks.iter().flat_map(|chunk| &chunk.lines).map(|line| line.at_ms).min();
-            self.segment_cache().insert(key, (segment.bytes, oldest_ms.unwrap_or(u64::MAX)));
+            self.segment_cache.lock().insert(key, (segment.bytes, oldest_ms.unwrap_or(u64::MAX)));
             for chunk in chunks {
                 if query.name.as_ref().is_none_or(|name| *name == chunk.name || Some(name) == chunk.service.as_ref()) {
                     let is_on_page = |line: &RetainedLineV1| {
@@ -483,9 +480,9 @@ impl LogStore {
     pub fn prune(&self, limits: &BTreeMap<String, Retention>, total_bytes_max: u64) {
         let remove = |tenant_dir: &String, segment: &Segment| {
             let number = self.pruned_to(tenant_dir).max(segment.id.number);
-            self.pruned.lock().unwrap_or_else(PoisonError::into_inner).insert(tenant_dir.clone(), number);
+            self.pruned.lock().insert(tenant_dir.clone(), number);
             let _ = fs::remove_file(self.segment_path(tenant_dir, segment.id));
-            self.segment_cache().remove(&(tenant_dir.clone(), segment.id));
+            self.segment_cache.lock().remove(&(tenant_dir.clone(), segment.id));
             segment.bytes
         };
         let mut remaining = BTreeMap::<_, (u64, Vec<(&String, Segment)>)>::new();

@@ -9,9 +9,9 @@ use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::ops::RangeInclusive;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use fabric::{Digest, records};
+use parking_lot::{Mutex, MutexGuard};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_backup::audit::{AuditLine, index_of};
 
@@ -155,10 +155,6 @@ impl AuditArchive {
         AuditArchive { directory: data.join(DIRECTORY), file_bytes_max: FILE_BYTES_MAX, scan, staging }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Scan> {
-        self.scan.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn open_for_append(&self, name: &str) -> io::Result<File> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
         OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(self.directory.join(name))
@@ -179,13 +175,13 @@ impl AuditArchive {
 
     /// Opens the files, oldest first. Also returns the index of their last entry.
     pub(crate) fn open(&self) -> io::Result<(Vec<AuditFile>, u64)> {
-        let _guard = self.lock();
+        let _guard = self.scan.lock();
         open_files(&self.directory)
     }
 
     /// Appends the lines that follow the last archived index.
     pub(crate) fn append(&self, lines_after: impl FnOnce(u64) -> String) -> io::Result<()> {
-        let mut scan = self.lock();
+        let mut scan = self.scan.lock();
         let (mut file, last) = (self.open_for_append(NEWER)?, open_files(&self.directory)?.1);
         let length = scan_tail(&mut file)?.0;
         file.set_len(length)?;
@@ -202,7 +198,7 @@ impl AuditArchive {
 
     /// Reads the lines that were added since the last call.
     fn scan(&self) -> io::Result<MutexGuard<'_, Scan>> {
-        let mut guard = self.lock();
+        let mut guard = self.scan.lock();
         let Scan { lengths, coverage, head, marks } = &mut *guard;
         for (file, length) in [OLDER, NEWER].into_iter().zip(lengths.iter_mut()) {
             let mut reader = self.reader(file, *length)?;
@@ -259,7 +255,7 @@ impl AuditArchive {
 
     /// Inserts the staged entries. Fails if one differs from the archived entry with the same index.
     pub(crate) fn merge_staged(&self) -> io::Result<()> {
-        let mut scan = self.lock();
+        let mut scan = self.scan.lock();
         *scan = Scan::default();
         let boundary = self.reader(NEWER, 0)?.read_within(&(0..=u64::MAX))?.map_or(u64::MAX, |(index, _)| index);
         // The newer file first, since a conflict with its first entry must reject the older ones.

@@ -1,13 +1,14 @@
 //! The audit of denied requests. Each node stores its own, outside Raft, so that a denied caller causes no ledger writes.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::model::Role;
 use fabric::{Disk, NodeId, Peer, Refusal, RpcKind, RpcRouter, records, wire};
 use futures_util::stream::{self, StreamExt};
+use parking_lot::Mutex;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_api_types::backend::{DenialBackend, DenialQuery, Liveness, Page, Result};
 use smartnode_api_types::limits::DENIALS_MAX;
@@ -85,7 +86,7 @@ pub(crate) async fn persist(telemetry: Arc<Telemetry>) {
     let (mut is_running, mut has_failed) = (true, false);
     while is_running {
         is_running = sleep_or_shutdown(&telemetry.cluster, SAVE_INTERVAL).await;
-        let is_dirty = std::mem::take(&mut telemetry.denial_log().is_dirty);
+        let is_dirty = std::mem::take(&mut telemetry.denials.lock().is_dirty);
         if is_dirty || has_failed {
             let result = telemetry.save_denials().await;
             if let (Err(error), false) = (&result, has_failed) {
@@ -155,12 +156,8 @@ impl Telemetry {
         entries
     }
 
-    fn denial_log(&self) -> MutexGuard<'_, DenialLog> {
-        self.denials.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn copy_denials(&self) -> Vec<DeniedRequest> {
-        self.denial_log().entries().cloned().collect()
+        self.denials.lock().entries().cloned().collect()
     }
 
     async fn save_denials(&self) -> io::Result<()> {
@@ -194,7 +191,7 @@ impl Telemetry {
 impl DenialBackend for Telemetry {
     fn record_denial(&self, request: DeniedRequest) {
         let (node, now_ms) = (self.cluster.name().to_string(), self.cluster.now_ms());
-        self.denial_log().add(DeniedRequest { node, first_ms: now_ms, last_ms: now_ms, ..request });
+        self.denials.lock().add(DeniedRequest { node, first_ms: now_ms, last_ms: now_ms, ..request });
     }
 
     async fn denials(&self, query: DenialQuery) -> Result<Page<DeniedRequest>> {

@@ -1,8 +1,9 @@
 //! The [`Telemetry`] handle. Most of its methods are defined in the feature modules.
 
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use fabric::model::NodeCondition;
+use parking_lot::Mutex;
 use smartnode_agent::Agent;
 use smartnode_api_types::backend::LocalApi;
 use smartnode_cluster::{Cluster, DataStore, Host, Requests};

@@ -23,9 +23,10 @@ mod status;
 mod transport;
 mod usage;
 
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use fabric::{BoxFuture, RpcRouter, StreamRouter};
+use parking_lot::Mutex;
 use smartnode_cluster::Starting;
 use smartnode_storage::logs::LogStore;
 use tokio::sync::{mpsc, watch};

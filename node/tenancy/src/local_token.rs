@@ -4,10 +4,10 @@
 //! The CLI reads the same file. The token is valid only on this node, and grants the same rights that root has on the
 //! Unix socket.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use fabric::{Disk, Entropy, random_bytes};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The file in the data directory.
@@ -28,7 +28,7 @@ impl CachedToken {
     }
 
     fn token_hash(&self, disk: &dyn Disk) -> Option<blake3::Hash> {
-        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.0.lock();
         if let Some((read_at, hash)) = *cache
             && read_at.elapsed() < CACHE_TTL
         {

@@ -10,11 +10,11 @@ mod signature;
 #[cfg(test)]
 mod tests;
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -132,7 +132,7 @@ impl Oidc {
     }
 
     async fn discover(&self, issuer: &str) -> Result<Endpoints, LoginError> {
-        let cache = || self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let cache = || self.cache.lock();
         if let Some((_, _, endpoints)) =
             cache().as_ref().filter(|(cached, at, _)| cached == issuer && at.elapsed() < DISCOVERY_TTL)
         {

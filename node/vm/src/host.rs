@@ -6,12 +6,13 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use fabric::Backoff;
 use fabric::model::{Hypervisor, PROCESSOR_BYTES_MAX};
+use parking_lot::Mutex;
 
 use crate::cpu;
 
@@ -92,7 +93,7 @@ fn probe_until_conclusive(latest: &Weak<Mutex<Option<Probe>>>, delay: Duration, 
     while let Some(latest) = latest.upgrade() {
         let result = probe();
         let timed_out = result.timed_out;
-        *latest.lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
+        *latest.lock() = Some(result);
         if !timed_out {
             return;
         }
@@ -114,7 +115,7 @@ struct CacheEntry {
 impl ProbeCache {
     /// The last result; pending during the first probe.
     pub fn get(&self) -> Poll<Probe> {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         if last.as_ref().is_none_or(|last| last.checked_at.elapsed() > RESCAN_INTERVAL) {
             let files = required_files();
             let unchanged = last.take().filter(|last| last.files == files).map(|last| last.result);
@@ -126,7 +127,7 @@ impl ProbeCache {
             });
             *last = Some(CacheEntry { checked_at: Instant::now(), files, result });
         }
-        let result = last.as_ref().and_then(|last| last.result.lock().unwrap_or_else(PoisonError::into_inner).clone());
+        let result = last.as_ref().and_then(|last| last.result.lock().clone());
         result.map_or(Poll::Pending, Poll::Ready)
     }
 }
@@ -202,7 +203,7 @@ mod tests {
         let (latest, mut attempts) = (Arc::new(Mutex::new(None)), 0);
         probe_until_conclusive(&Arc::downgrade(&latest), Duration::ZERO, || {
             attempts += 1;
-            assert_eq!(latest.lock().unwrap().is_some(), attempts > 1);
+            assert_eq!(latest.lock().is_some(), attempts > 1);
             Probe { timed_out: attempts < 3, ..Probe::default() }
         });
         assert_eq!(attempts, 3);

@@ -1,9 +1,10 @@
 //! In-memory replication state: copy progress, incoming copies, outgoing volumes and file system errors.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use fabric::{NodeId, VolumeId};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::copy_lag::CopyTracker;
@@ -60,7 +61,7 @@ impl Drop for OutgoingGuard {
 
 impl ReplicationState {
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Makes every set sync once without waiting for its interval.

@@ -10,11 +10,11 @@ pub(crate) mod renewals;
 pub(crate) mod voters;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use fabric::model::{MAX_LOSS_LEVEL, RaftRole};
 use fabric::{NodeId, RpcKind, VolumeId, records, wire};
+use parking_lot::{Mutex, MutexGuard};
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_cluster::Cluster;
 use tokio::time::Instant;
@@ -123,7 +123,7 @@ impl SyncTimes {
     }
 
     fn lock(&self) -> MutexGuard<'_, Times> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(crate) fn record(&self, sync: ConfirmedSyncV1) {

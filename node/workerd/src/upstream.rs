@@ -3,13 +3,13 @@
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::header::UPGRADE;
 use hyper::{Method, Request, Response, StatusCode, upgrade};
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use smartnode_bindings::Body;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -65,16 +65,12 @@ impl Upstream {
         Ok(sender)
     }
 
-    fn idle(&self) -> MutexGuard<'_, Vec<(Instant, SendRequest<Body>)>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Forwards a request, with streamed bodies. After an upgrade or a `CONNECT`, relays bytes in both directions.
     pub(crate) async fn forward(self: &Arc<Self>, mut request: Request<Body>) -> io::Result<Response<Body>> {
         let is_connect = request.method() == Method::CONNECT;
         let client = (is_connect || request.headers().contains_key(UPGRADE)).then(|| upgrade::on(&mut request));
         let (mut response, sender) = loop {
-            let pooled = self.idle().pop();
+            let pooled = self.idle.lock().pop();
             let is_pooled = pooled.is_some();
             let mut sender = match pooled {
                 Some((_, sender)) => sender,
@@ -100,7 +96,7 @@ impl Upstream {
     /// Pools a connection once its response has ended.
     async fn reuse(self: Arc<Self>, mut sender: SendRequest<Body>) {
         if sender.ready().await.is_ok() {
-            self.idle().push((Instant::now(), sender));
+            self.idle.lock().push((Instant::now(), sender));
         }
     }
 
@@ -108,7 +104,7 @@ impl Upstream {
     pub(crate) async fn close_idle(&self) {
         loop {
             sleep(IDLE_TIMEOUT).await;
-            self.idle().retain(|(since, _)| since.elapsed() < IDLE_TIMEOUT);
+            self.idle.lock().retain(|(since, _)| since.elapsed() < IDLE_TIMEOUT);
         }
     }
 }

@@ -6,12 +6,13 @@
 
 use std::future::Future;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft_rt::deterministic_rng::DeterministicRng;
 use openraft_rt::{AsyncRuntime, OptionalSend};
 use openraft_rt_tokio::TokioRuntime;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use super::{AdaptiveTimeouts, STRETCH_NONE};
@@ -54,7 +55,7 @@ impl PacedClock {
 
     /// The state of the clock, with its speed updated to `now`.
     fn state(&self, now: Instant) -> MutexGuard<'_, ClockState> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let stretch = state.timeouts.stretch_percent(now.saturating_duration_since(self.started));
         if stretch != state.stretch {
             (state.paced_base, state.real_base, state.stretch) = (state.paced_time_at(now), now, stretch);

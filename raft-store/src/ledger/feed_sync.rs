@@ -14,11 +14,12 @@ mod view;
 
 use fabric::{Backoff, NodeId, Refusal};
 use futures_util::future::BoxFuture;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use fabric::limits::CHUNK_BYTES;
 use fabric::model::Role;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::messages::SubjectV1;
@@ -73,13 +74,9 @@ impl Feed {
         Feed { store: Mutex::new(Some(store)), ..Feed::default() }
     }
 
-    fn store(&self) -> MutexGuard<'_, Option<Store>> {
-        self.store.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Releases the database, so that it can be reopened.
     pub(super) fn close(&self) {
-        *self.store() = None;
+        *self.store.lock() = None;
     }
 }
 
@@ -182,7 +179,7 @@ impl Inner {
 
     pub(super) async fn refresh(&self, age: Duration, min_index: u64) -> Result<(), LedgerError> {
         let fresh = |ledger: &Inner| {
-            let replica = ledger.replica();
+            let replica = ledger.replica.lock();
             replica.as_ref().is_some_and(|copy| copy.fetched_at.elapsed() <= age && copy.position.1 >= min_index)
         };
         if self.raft_role() != LedgerRole::Spare || fresh(self) {
@@ -219,7 +216,7 @@ impl Inner {
         let (started, mut accepts_delta) = (Instant::now(), true);
         for _ in 0..REFRESH_ROUNDS_MAX {
             let uses_deltas = self.uses_deltas();
-            let base = progress.staged.clone().or_else(|| self.replica().clone());
+            let base = progress.staged.clone().or_else(|| self.replica.lock().clone());
             let protocol = match uses_deltas {
                 true => Protocol::Delta { has_base: accepts_delta && base.is_some(), has_keys: false },
                 false => Protocol::Whole(base.as_ref().map(|copy| copy.digest)),
@@ -237,7 +234,7 @@ impl Inner {
             let may_be_old = uses_deltas && matches!(update, Update::Whole(_));
             progress.staged = Some(Arc::new(Replica { position: at, digest, fetched_at: requested_at, state }));
             if !may_be_old && at.1 >= min_index && requested_at >= started {
-                *self.replica() = progress.staged.take();
+                *self.replica.lock() = progress.staged.take();
                 self.announce_index(at.1);
                 return Some(());
             }
@@ -285,7 +282,7 @@ impl Inner {
     /// Brings the state behind [`Ledger::read`] up to `at`, then notifies watchers. Returns whether it succeeded. Only
     /// a node that serves reads from a full state copy needs to fetch; the others read the feed view directly.
     async fn expose_to_readers(&self, at: (u64, u64)) -> bool {
-        let has_copy = self.replica().is_some();
+        let has_copy = self.replica.lock().is_some();
         let reads_view = self.shared.is_worker() || (!has_copy && self.shared.read().applied.is_none());
         let is_readable = reads_view || self.refresh(Duration::MAX, at.1).await.is_ok();
         // A node that has just joined Raft skips the refresh, and announces entries as it applies them.

@@ -5,7 +5,7 @@
 //! partition they may have been queued, or come from a deposed leader. A ReadIndex round must then confirm the leader
 //! first.
 
-use std::sync::{Arc, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use openraft::Instant as _;
@@ -64,14 +64,10 @@ impl Ledger {
 }
 
 impl Inner {
-    fn freshness(&self) -> MutexGuard<'_, Freshness> {
-        self.freshness.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The log index that [`Ledger::read_at`] would return. Does not lock the state, since callers may hold that lock.
     fn visible_index(&self) -> u64 {
         let applied = if self.shared.is_worker() { 0 } else { *self.shared.applied.borrow() };
-        let fetched = self.replica().clone();
+        let fetched = self.replica.lock().clone();
         let copy = fetched.or_else(|| self.view_state().filter(|_| applied == 0));
         copy.map_or(0, |copy| copy.position.1).max(applied)
     }
@@ -79,13 +75,13 @@ impl Inner {
     pub(super) fn current_at(&self) -> Option<Instant> {
         self.record_leadership();
         let visible = self.visible_index();
-        self.freshness().current_at(visible)
+        self.freshness.lock().current_at(visible)
     }
 
     /// Records that no entry after `index` was committed at `at`.
     pub(super) fn record_current(&self, index: u64, at: Instant) {
         let visible = self.visible_index();
-        self.freshness().record(index, at, visible);
+        self.freshness.lock().record(index, at, visible);
     }
 
     /// On the leader, records that the state was current at the last quorum acknowledgement. This holds only after an
@@ -109,7 +105,7 @@ impl Inner {
     /// Records the commit index from an AppendEntries request.
     pub(super) fn record_heartbeat(&self, committed: u64) {
         let visible = self.visible_index();
-        if !self.shared.is_worker() && !self.freshness().on_heartbeat(committed, Instant::now(), visible) {
+        if !self.shared.is_worker() && !self.freshness.lock().on_heartbeat(committed, Instant::now(), visible) {
             self.heartbeat_gap.notify_one();
         }
     }
@@ -120,9 +116,9 @@ pub(super) async fn confirm_leader_loop(inner: Weak<Inner>, gap: Arc<Notify>) {
     loop {
         gap.notified().await;
         let Some(ledger) = inner.upgrade() else { return };
-        let (started, is_confirmed) = (Instant::now(), ledger.freshness().last_heartbeat.is_some());
+        let (started, is_confirmed) = (Instant::now(), ledger.freshness.lock().last_heartbeat.is_some());
         if !is_confirmed && ledger.read_index(started + READ_TIMEOUT).await.is_ok() {
-            ledger.freshness().last_heartbeat = Some(started);
+            ledger.freshness.lock().last_heartbeat = Some(started);
         }
     }
 }

@@ -28,13 +28,14 @@ mod writes;
 use futures_util::future::BoxFuture;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use fabric::model::Role;
 use fabric::{Clock, Digest, Disk, Entropy, Members, NodeId, Rpc, RpcRouter, Seams, random_bytes};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::RaftError;
 use openraft::metrics::RaftServerMetrics;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, broadcast, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -172,7 +173,7 @@ struct Inner {
     /// The newest log index that is visible to local readers.
     announced_index: watch::Sender<u64>,
     /// Nodes that are about to be removed. As leader, this node does not make them voters before the given time.
-    leaving: Mutex<BTreeMap<NodeId, Instant>>,
+    leaving: std::sync::Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 /// A spare's copy of the state, without CA keys.
@@ -268,7 +269,7 @@ impl Registration {
                 feed: feed_sync::Feed::new(store.clone()),
                 recorded_feed: Mutex::default(),
                 announced_index: watch::Sender::new(index),
-                leaving: Mutex::default(),
+                leaving: Default::default(),
             });
             let _ = self.slot.set(inner.start_tasks(queue, growth, snapshot_every));
             Ok(Ledger { inner })
@@ -363,7 +364,7 @@ impl Ledger {
     /// Stops the ledger. All acknowledged writes are on disk.
     pub fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            self.inner.tasks().abort_all();
+            self.inner.tasks.lock().abort_all();
             self.inner.stop_raft().await;
             // Wait until the files are closed, so that they can be reopened.
             let mut writer = self.inner.writer_closed.clone();
@@ -391,13 +392,9 @@ impl Inner {
         weak
     }
 
-    fn tasks(&self) -> MutexGuard<'_, JoinSet<()>> {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Spawns a task that is aborted when the ledger stops.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks().spawn(task);
+        self.tasks.lock().spawn(task);
     }
 
     /// Stops openraft. The shutdown runs in a detached task, because cancelling it midway would make pending requests
@@ -425,25 +422,17 @@ impl Inner {
         self.spawn(feed_sync::follow_feed(weak.clone()));
     }
 
-    fn contact(&self) -> MutexGuard<'_, LeaderContact> {
-        self.contact.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn record_feed_contact(&self) {
-        self.contact().feed_at = Some(Instant::now());
-    }
-
-    fn replica(&self) -> MutexGuard<'_, Option<Arc<Replica>>> {
-        self.replica.lock().unwrap_or_else(PoisonError::into_inner)
+        self.contact.lock().feed_at = Some(Instant::now());
     }
 
     fn view_state(&self) -> Option<Arc<Replica>> {
-        self.view_state.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.view_state.lock().clone()
     }
 
     /// A spare's whole and partial states.
     fn copies(&self) -> [Option<Arc<Replica>>; 2] {
-        let whole = self.replica().clone();
+        let whole = self.replica.lock().clone();
         [whole, self.view_state()]
     }
 
@@ -466,7 +455,7 @@ impl Inner {
             fetched_at: Instant::now(),
             state: Arc::new(state),
         };
-        *self.view_state.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(copy));
+        *self.view_state.lock() = Some(Arc::new(copy));
     }
 
     /// Announces that this node can now read entries up to `index`.

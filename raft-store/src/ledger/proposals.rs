@@ -1,12 +1,13 @@
 //! Group commit on the leader: writes that arrive together share one append, and thus one sync on each voter.
 
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::Poll;
 
 use fabric::{NodeId, Refusal};
 use futures_util::{StreamExt, stream};
 use openraft::errors::ClientWriteError;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::command::Outcome;
@@ -46,15 +47,11 @@ type Batch = Vec<(PreparedWrite, oneshot::Sender<Attempt>)>;
 pub(super) struct Proposals(Arc<Mutex<Batch>>);
 
 impl Proposals {
-    fn batch(&self) -> MutexGuard<'_, Batch> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Proposes a write in a separate task that outlives a cancelled caller. A rejected takeover must always reach
     /// `end_takeover`, or the machine's owner would get no lease for the rest of the term.
     pub(super) fn submit(&self, raft: &Raft, shared: &Arc<Shared>, write: PreparedWrite) -> oneshot::Receiver<Attempt> {
         let (reply, response) = oneshot::channel();
-        let mut batch = self.batch();
+        let mut batch = self.0.lock();
         batch.push((write, reply));
         if batch.len() == 1 {
             tokio::spawn(self.clone().propose(raft.clone(), shared.clone()));
@@ -65,7 +62,7 @@ impl Proposals {
     async fn propose(self, raft: Raft, shared: Arc<Shared>) {
         run_ready_tasks().await;
         let mut turn = shared.pacing.wait_for_turn().await;
-        let batch = std::mem::take(&mut *self.batch());
+        let batch = std::mem::take(&mut *self.0.lock());
         let proposals: Vec<Proposal> = batch.iter().map(|(write, _)| write.proposal.clone()).collect();
         let results = raft.client_write_many(proposals).await.unwrap_or_else(|error| {
             shared.halt.on_fatal(&error);

@@ -1,7 +1,7 @@
 //! The ledger's interface to its revisions. Apply records the changes that come from the log, and this module those
 //! that come from the feed.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use super::{Inner, Ledger};
 use crate::feed::{OverlayCursor, OverlayUpdate, PortCursor};
@@ -81,7 +81,7 @@ impl Inner {
 
     /// Advances the revisions of everything that the feed has changed. Returns the origin of the readable state.
     pub(super) fn record_feed(&self) -> Origin {
-        let mut recorded = self.recorded_feed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recorded = self.recorded_feed.lock();
         let revisions = &self.shared.revisions;
         let ((view_version, changes), reads_view) = (self.view_changes_since(recorded.view_version), self.reads_view());
         let state = self.newer_copy(self.copies(), &self.shared.read()).map(|copy| copy.state.clone());

@@ -118,7 +118,7 @@ impl Inner {
         let needed = [membership.get_joint_config().as_slice(), committed.get_joint_config()].concat();
         let alive = self.available_nodes();
         // Copy the value to release the lock before the calls below take it again.
-        let contact = *self.contact();
+        let contact = *self.contact.lock();
         let role = self.raft_role();
         if role == LedgerRole::Spare {
             let status = self.spare_status(&alive, metrics.current_term);
@@ -150,7 +150,7 @@ impl Inner {
 
     pub(super) fn staleness(&self) -> Option<Duration> {
         // Copy the value to release the lock before the calls below take it again.
-        let contact = *self.contact();
+        let contact = *self.contact.lock();
         if self.is_leader() {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
@@ -163,7 +163,7 @@ impl Inner {
 
     /// Runs `work` on the newest copy of the state that this node has.
     fn with_newest_state<T>(&self, work: impl FnOnce(&State) -> T) -> T {
-        let replica = self.replica().clone();
+        let replica = self.replica.lock().clone();
         let machine = self.shared.read();
         match &replica {
             Some(copy) if copy.position > machine.position() => work(&copy.state),
@@ -187,7 +187,7 @@ impl Inner {
     fn spare_status(&self, alive: &BTreeSet<NodeId>, term: u64) -> LedgerStatus {
         let view = self.view.borrow().clone();
         let own = self.shared.read().position();
-        let contact = *self.contact();
+        let contact = *self.contact.lock();
         let (voters, mut standbys): (Vec<NodeId>, Vec<NodeId>) = if view.at > own {
             let (voters, standbys): (Vec<_>, Vec<_>) = view.members.iter().partition(|member| member.is_voter);
             let ids = |members: Vec<&LedgerMember>| members.into_iter().map(|member| member.node).collect();
@@ -227,7 +227,7 @@ impl Inner {
             return LedgerRole::Leader;
         }
         let metrics = self.server_metrics();
-        let has_leader = self.contact().at.is_some_and(|at| at.elapsed() < PARTITIONED_AFTER);
+        let has_leader = self.contact.lock().at.is_some_and(|at| at.elapsed() < PARTITIONED_AFTER);
         let membership = metrics.membership_config.membership();
         if self.halt_reason().is_some()
             || !has_leader

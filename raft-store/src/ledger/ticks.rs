@@ -50,7 +50,7 @@ impl Inner {
     pub(super) fn record_leader_contact(&self, leader: NodeId) {
         let now = Instant::now();
         let silence = {
-            let mut contact = self.contact();
+            let mut contact = self.contact.lock();
             let before = contact.at.filter(|_| contact.leader == Some(leader));
             (contact.at, contact.leader, contact.hint) = (Some(now), Some(leader), None);
             before.map(|before| now - before)
@@ -117,7 +117,7 @@ pub(super) async fn control_ticks(inner: Weak<Inner>) {
         }
         let state = effective_state(state, committed.voter_ids().any(|member| member.0 == ledger.me));
         let max_silence = if ledger.shared.is_worker() { WITNESS_ELECTION_DELAY } else { ELECTION_DELAY };
-        let silence = ledger.contact().at.map_or(max_silence, |at| at.elapsed());
+        let silence = ledger.contact.lock().at.map_or(max_silence, |at| at.elapsed());
         let silent = silence >= max_silence;
         ledger.raft.runtime_config().tick(needs_ticks(state, silent) && !is_idle);
         let (pace, heartbeat) = (ledger.pace.clone(), ledger.heartbeat.clone());

@@ -3,12 +3,13 @@
 //!
 //! A *stamp* is a log entry timestamp. Unlike cluster time, it is not moved back by time corrections.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use fabric::{NodeId, wire};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 
@@ -108,7 +109,7 @@ impl Inner {
     /// The clock, advanced to the last applied entry.
     fn cluster_clock(&self) -> MutexGuard<'_, ClusterClock> {
         let applied_ms = self.shared.read().state.settings.at_ms;
-        let mut clock = self.clock_sync.clock.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clock = self.clock_sync.clock.lock();
         clock.observe(applied_ms, self.clock.boottime());
         clock
     }

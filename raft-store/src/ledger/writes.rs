@@ -122,7 +122,7 @@ impl Inner {
     /// Records a leader hint. Returns whether it is new.
     pub(super) fn learn_leader(&self, hint: Option<NodeId>) -> bool {
         let hint = hint.filter(|node| *node != self.me && !self.is_witness(*node));
-        let mut contact = self.contact();
+        let mut contact = self.contact.lock();
         let is_new = hint.is_some() && contact.hint != hint;
         contact.hint = hint;
         is_new
@@ -202,7 +202,7 @@ impl Inner {
             |node: &NodeId| self.raft_role() != super::LedgerRole::Spare || self.other_members().contains(node);
         let current = self.server_metrics().current_leader.map(|leader| leader.0);
         let current = current.filter(is_member);
-        let hint = self.contact().hint;
+        let hint = self.contact.lock().hint;
         let is_usable = |node: &NodeId| *node != self.me && !self.is_witness(*node);
         hint.or(current.filter(is_usable)).or_else(|| {
             // No leader is known: try another member each time.
@@ -332,7 +332,7 @@ impl Inner {
     }
 
     pub(super) fn forget_leader(&self, node: NodeId) {
-        let mut contact = self.contact();
+        let mut contact = self.contact.lock();
         if contact.hint == Some(node) {
             contact.hint = None;
         }

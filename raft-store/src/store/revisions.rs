@@ -4,8 +4,9 @@
 //! record and never learn of its removal. Only the wakeups are coalesced.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::state::{ImageUse, ImageUses, State, Topic};
@@ -46,10 +47,6 @@ struct Subscription {
     sender: watch::Sender<()>,
 }
 
-fn lock(registry: &Mutex<Registry>) -> MutexGuard<'_, Registry> {
-    registry.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// The other topics use the revision of the whole ledger.
 fn has_own_revision(topic: &Topic) -> bool {
     !matches!(topic, Topic::Any | Topic::Machine(_))
@@ -80,7 +77,7 @@ impl Registry {
 impl Revisions {
     /// Advances the topics in which `state` differs from the previous one of the same origin.
     pub(crate) fn record(&self, origin: Origin, state: &State) {
-        let mut registry = lock(&self.0);
+        let mut registry = self.0.lock();
         let (before, images) = &mut registry.latest[origin as usize];
         if before.machines.len().abs_diff(state.machines.len()) > COMPARED_MACHINES_MAX {
             images.update(before, state);
@@ -97,11 +94,11 @@ impl Revisions {
     }
 
     pub(crate) fn advance(&self, topic: Topic) {
-        lock(&self.0).advance(&[topic]);
+        self.0.lock().advance(&[topic]);
     }
 
     pub(crate) fn advance_all(&self) {
-        let mut registry = lock(&self.0);
+        let mut registry = self.0.lock();
         registry.current += 1;
         registry.forget_revisions();
         registry.subscriptions.iter_mut().for_each(|it| it.is_pending = true);
@@ -109,11 +106,11 @@ impl Revisions {
 
     /// Wakes the watchers whose topics have advanced.
     pub(crate) fn notify(&self) {
-        lock(&self.0).subscriptions.retain_mut(|it| !std::mem::take(&mut it.is_pending) || it.sender.send(()).is_ok());
+        self.0.lock().subscriptions.retain_mut(|it| !std::mem::take(&mut it.is_pending) || it.sender.send(()).is_ok());
     }
 
     pub(crate) fn revision(&self, topics: &[Topic]) -> u64 {
-        let registry = lock(&self.0);
+        let registry = self.0.lock();
         let revision = |topic: &Topic| match has_own_revision(topic) {
             true => registry.revisions.get(topic).copied().unwrap_or(registry.floor),
             false => registry.current,
@@ -122,11 +119,11 @@ impl Revisions {
     }
 
     pub(crate) fn image_uses(&self, origin: Origin) -> Vec<ImageUse> {
-        lock(&self.0).latest[origin as usize].1.list()
+        self.0.lock().latest[origin as usize].1.list()
     }
 
     pub(crate) fn watch(&self, topics: &[Topic]) -> Watcher {
-        let (mut registry, (sender, receiver)) = (lock(&self.0), watch::channel(()));
+        let (mut registry, (sender, receiver)) = (self.0.lock(), watch::channel(()));
         registry.last_id += 1;
         let id = registry.last_id;
         registry.subscriptions.retain(|it| !it.sender.is_closed());
@@ -165,7 +162,7 @@ impl Watcher {
     /// Replaces the topics. An added topic counts as a change, since it may have changed after the caller's last read.
     pub fn set_topics(&mut self, topics: &[Topic]) {
         let Some(shared) = self.registry.upgrade() else { return };
-        let mut registry = lock(&shared);
+        let mut registry = shared.lock();
         let Some(own) = registry.subscriptions.iter_mut().find(|it| it.id == self.id) else { return };
         if own.topics != topics {
             if !own.topics.contains(&Topic::Any) && topics.iter().any(|topic| !own.topics.contains(topic)) {

@@ -65,10 +65,10 @@ fn demoted_node_does_not_elect_a_voter_that_missed_the_demotion() {
         cluster.write(leader, create_tenant(1)).await.unwrap();
         cluster.kill(leader).await;
 
-        cluster.net.traffic.lock().unwrap().clear();
+        cluster.net.traffic.lock().clear();
         cluster.start(demoted).await.unwrap();
         cluster.start(stale).await.unwrap();
-        let calls = |kind| cluster.net.traffic.lock().unwrap().get(&kind).map_or(0, |(calls, _)| *calls);
+        let calls = |kind| cluster.net.traffic.lock().get(&kind).map_or(0, |(calls, _)| *calls);
         eventually("the stale voter campaigns twice", || (calls(PRE_VOTE) + calls(VOTE) >= 2).then_some(())).await;
         assert_eq!(calls(VOTE), 0, "a pre-vote was granted");
     });

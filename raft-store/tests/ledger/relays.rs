@@ -72,7 +72,7 @@ fn relayed_lease_counts_from_the_first_request() {
         assert_eq!(cluster.ledger(leader).status().role, LedgerRole::Leader);
         // The worker is never used as a relay. It has no Raft contact with the leader, and the leader would reject what
         // it relays.
-        assert!(!cluster.net.called.lock().unwrap().contains(&(id_of(4), RELAY_RENEW)));
+        assert!(!cluster.net.called.lock().contains(&(id_of(4), RELAY_RENEW)));
     });
 }
 
@@ -95,7 +95,7 @@ fn relayed_worker_writes_only_its_own_records() {
         let error = cluster.write(3, create_tenant(1)).await.unwrap_err();
         assert!(matches!(error, LedgerError::Timeout { .. }), "{error}");
 
-        cluster.net.unreachable.lock().unwrap().insert((id_of(4), cluster.hosts[leader].id));
+        cluster.net.unreachable.lock().insert((id_of(4), cluster.hosts[leader].id));
         let denied = |error: &LedgerError| matches!(error, LedgerError::Refused(refusal) if refusal.code == "denied");
         let error = cluster.write(3, create_tenant(1)).await.unwrap_err();
         assert!(denied(&error), "{error}");

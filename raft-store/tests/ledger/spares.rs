@@ -168,12 +168,12 @@ fn worker_without_a_feed_treats_its_view_as_stale() {
         cluster.write(0, place(machine_id(1), 0, id_of(4))).await.unwrap();
         cluster.ledger(3).linearizable().await.unwrap();
         // Block the worker's feed, but not its writes.
-        cluster.net.muted.lock().unwrap().insert((id_of(4), PAGE));
+        cluster.net.muted.lock().insert((id_of(4), PAGE));
         let index = cluster.write(3, Command::Release { machine: machine_id(1), epoch: 1 }).await.unwrap();
         assert!(cluster.ledger(3).wait_applied(index).await.is_err());
         assert!(cluster.ledger(3).linearizable().await.is_err());
         assert!(cluster.ledger(3).read_at(|at, _| at) < index);
-        cluster.net.muted.lock().unwrap().clear();
+        cluster.net.muted.lock().clear();
         cluster.ledger(3).wait_applied(index).await.unwrap();
         assert!(cluster.ledger(3).read_at(|at, _| at) >= index);
         assert_eq!(cluster.read(3, |state| state.machines_on(id_of(4)).count()), 0);
@@ -190,7 +190,7 @@ fn worker_lease_depends_only_on_its_own_machines() {
         let placed = cluster.write(0, place(machine_id(1), 0, id_of(4))).await.unwrap();
         cluster.ledger(3).linearizable().await.unwrap();
         // Block the feed. Unrelated writes must not raise the revision that a grant requires.
-        cluster.net.muted.lock().unwrap().insert((id_of(4), PAGE));
+        cluster.net.muted.lock().insert((id_of(4), PAGE));
         for number in 1..=20 {
             cluster.write(0, create_tenant(number)).await.unwrap();
             let revision = cluster.ledger(3).renew_lease().await.unwrap().grant.revision;

@@ -4,11 +4,12 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use parking_lot::{Mutex, MutexGuard};
 use smartnode_sim::actor::Software;
 use smartnode_sim::coverage::LoggedSituations;
 use smartnode_sim::faults::SkippedActions;
@@ -60,7 +61,7 @@ struct TranscriptText {
 
 impl Transcript {
     fn lock(&self) -> MutexGuard<'_, TranscriptText> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn push_line(&self, passed: bool, line: &str) {

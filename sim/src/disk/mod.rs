@@ -11,11 +11,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use fabric::Disk;
+use parking_lot::Mutex;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -226,10 +227,6 @@ pub struct HostDisk {
     medium: Arc<Mutex<Medium>>,
 }
 
-fn lock(medium: &Mutex<Medium>) -> MutexGuard<'_, Medium> {
-    medium.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl HostDisk {
     /// An empty disk. `rng` decides which writes survive a power cut.
     pub fn new(rng: StdRng) -> Self {
@@ -252,7 +249,7 @@ impl HostDisk {
 
     /// Turns the host on. Returns its power supply, and this boot's view of the disk.
     pub fn boot(&self) -> (PowerSupply, Arc<SimDisk>) {
-        let mut medium = lock(&self.medium);
+        let mut medium = self.medium.lock();
         medium.slept_for_sync = false;
         let supply = medium.switch.on();
         drop(medium);
@@ -261,13 +258,13 @@ impl HostDisk {
 
     /// Cuts the power of the current boot, and chooses at random which unsynced writes survive.
     pub fn cut_power(&self, loss: WriteLoss) {
-        lock(&self.medium).cut_power(loss);
+        self.medium.lock().cut_power(loss);
     }
 
     /// Simulates the daemon exiting while the host stays up: its writes are kept, its locks are released, and its
     /// handles stop working.
     pub fn end_process(&self) {
-        let mut medium = lock(&self.medium);
+        let mut medium = self.medium.lock();
         medium.open.clear();
         medium.armed_cut = None;
         medium.switch.off();
@@ -275,23 +272,23 @@ impl HostDisk {
 
     /// Arms a power cut that triggers after `operations` more steps, whatever the host is doing then.
     pub fn arm_power_cut(&self, operations: u64, loss: WriteLoss) {
-        lock(&self.medium).armed_cut = Some((operations, loss));
+        self.medium.lock().armed_cut = Some((operations, loss));
     }
 
     /// Cancels the armed power cut.
     pub fn disarm_power_cut(&self) {
-        lock(&self.medium).armed_cut = None;
+        self.medium.lock().armed_cut = None;
     }
 
     pub fn set_faults(&self, faults: DiskFaults) {
-        lock(&self.medium).faults = faults;
+        self.medium.lock().faults = faults;
     }
 
     /// Fills the disk until `free_bytes` remain. With `preallocated`, growing files can still use their preallocated
     /// blocks, as on file systems that support this.
     pub fn fill(&self, free_bytes: u64, preallocated: bool) {
         let capacity_bytes = self.used_bytes() + free_bytes;
-        let mut medium = lock(&self.medium);
+        let mut medium = self.medium.lock();
         medium.faults.capacity_bytes = capacity_bytes;
         let Medium { files, preallocating: growing, .. } = &*medium;
         let ahead = |inode: &Inode| Some((*inode, files.get(inode)?.bytes().len() as u64 + HEADROOM_BYTES));
@@ -300,28 +297,28 @@ impl HostDisk {
     }
 
     pub fn set_sync_latency(&self, sync_us: u64) {
-        lock(&self.medium).faults.sync_us = sync_us;
+        self.medium.lock().faults.sync_us = sync_us;
     }
 
     /// Makes the next `syncs` syncs fail.
     pub fn fail_syncs(&self, syncs: u32) {
-        lock(&self.medium).faults.failing_syncs = syncs;
+        self.medium.lock().faults.failing_syncs = syncs;
     }
 
     /// Makes the next `writes` writes fail.
     pub fn fail_writes(&self, writes: u32) {
-        lock(&self.medium).faults.failing_writes = writes;
+        self.medium.lock().faults.failing_writes = writes;
     }
 
     pub fn clear_faults(&self) {
         self.set_faults(DiskFaults::default());
-        lock(&self.medium).allocated_ends.clear();
+        self.medium.lock().allocated_ends.clear();
     }
 
     /// Flips one written bit of a durable file, and returns the file's name. Half of the time, larger files are
     /// likelier to be hit.
     pub fn flip_random_bit(&self) -> Option<String> {
-        let mut medium = lock(&self.medium);
+        let mut medium = self.medium.lock();
         let Medium { files, names, rng, .. } = &mut *medium;
         let size = |inode: &Inode| files.get(inode).map_or(0, |file| file.synced().len());
         let entries: Vec<(String, Inode)> = names.synced().map(|(name, inode)| (name.to_owned(), inode)).collect();
@@ -333,7 +330,7 @@ impl HostDisk {
 
     /// Replaces the disk with an empty one.
     pub fn wipe(&self) {
-        let mut medium = lock(&self.medium);
+        let mut medium = self.medium.lock();
         medium.files.clear();
         medium.open.clear();
         medium.names = Directory::default();
@@ -343,22 +340,22 @@ impl HostDisk {
     }
 
     pub fn counts(&self) -> DiskCounts {
-        lock(&self.medium).counts
+        self.medium.lock().counts
     }
 
     /// Returns (total, free) bytes.
     pub fn space(&self) -> (u64, u64) {
-        let (used, capacity) = (self.used_bytes(), lock(&self.medium).faults.capacity_bytes);
+        let (used, capacity) = (self.used_bytes(), self.medium.lock().faults.capacity_bytes);
         (DISK_BYTES, capacity.saturating_sub(used))
     }
 
     pub fn used_bytes(&self) -> u64 {
-        lock(&self.medium).files.values().map(|file| file.bytes().len() as u64).sum()
+        self.medium.lock().files.values().map(|file| file.bytes().len() as u64).sum()
     }
 
     /// Digest of all data that would survive a power cut now.
     pub fn digest(&self) -> blake3::Hash {
-        let medium = lock(&self.medium);
+        let medium = self.medium.lock();
         let mut hasher = blake3::Hasher::new();
         for (name, inode) in medium.names.synced() {
             let bytes = medium.files.get(&inode).map(Content::synced).unwrap_or_default();
@@ -389,7 +386,7 @@ fn if_powered<T>(
     supply: &PowerSupply,
     work: impl FnOnce(&mut Medium) -> io::Result<T>,
 ) -> io::Result<T> {
-    let mut medium = lock(medium);
+    let mut medium = medium.lock();
     if !supply.is_on() {
         return Err(power_lost());
     }
@@ -408,7 +405,7 @@ fn check_name(name: &str) -> io::Result<()> {
 
 impl Disk for SimDisk {
     fn sync_latency(&self) -> Duration {
-        let mut medium = lock(&self.medium);
+        let mut medium = self.medium.lock();
         medium.slept_for_sync = true;
         Duration::from_micros(medium.faults.sync_us)
     }

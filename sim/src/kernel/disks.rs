@@ -19,21 +19,22 @@ impl MachineDisks for FakeRuntime {
     async fn quarantine(&self, id: MachineId, now: DualTimestamp) -> Result<(), RuntimeError> {
         let taken = self.remove_machine(id).await?;
         self.kernel
-            .quarantined()
+            .quarantined
+            .lock()
             .extend(taken.map(|machine| QuarantineEntry::with_id(machine.launch, machine.disk, now)));
         self.trace(id, "quarantined");
         Ok(())
     }
 
     async fn quarantined_disks(&self) -> Result<Vec<QuarantinedDisk>, RuntimeError> {
-        self.with_machines(|_| Ok(self.kernel.quarantined().iter().map(|(id, disk)| disk.info(id)).collect()))
+        self.with_machines(|_| Ok(self.kernel.quarantined.lock().iter().map(|(id, disk)| disk.info(id)).collect()))
     }
 
     async fn restore_disk(&self, disk: &str, launch: &Launch, now: DualTimestamp) -> Result<(), RuntimeError> {
         let id = launch.id;
         self.prepare(launch).await?;
         self.with_machine(id, |machine| {
-            let mut quarantined = self.kernel.quarantined();
+            let mut quarantined = self.kernel.quarantined.lock();
             let restored = quarantined.remove(disk).ok_or_else(|| RuntimeError::NoDisk(disk.to_owned()))?;
             let replaced = std::mem::replace(&mut machine.disk, restored.disk);
             quarantined.extend([QuarantineEntry::with_id(launch.clone(), replaced, now)]);
@@ -45,13 +46,13 @@ impl MachineDisks for FakeRuntime {
     }
 
     async fn delete_disk(&self, disk: &str) -> Result<(), RuntimeError> {
-        let removed = self.with_machines(|_| Ok(self.kernel.quarantined().remove(disk)))?;
+        let removed = self.with_machines(|_| Ok(self.kernel.quarantined.lock().remove(disk)))?;
         removed.map(drop).ok_or_else(|| RuntimeError::NoDisk(disk.to_owned()))
     }
 
     async fn sweep(&self, now: DualTimestamp, keep: Duration) -> Result<(), RuntimeError> {
         self.with_machines(|_| {
-            self.kernel.quarantined().retain(|_, disk| !now.has_elapsed(disk.since, keep));
+            self.kernel.quarantined.lock().retain(|_, disk| !now.has_elapsed(disk.since, keep));
             Ok(())
         })
     }

@@ -53,7 +53,7 @@ struct Connection {
 
 impl Connection {
     fn with_machine<T>(&self, work: impl FnOnce(&mut Machine) -> T) -> io::Result<T> {
-        let mut machines = self.kernel.machines();
+        let mut machines = self.kernel.machines.lock();
         let machine = machines.get_mut(&self.id).filter(|machine| machine.up && machine.run_id == self.run_id);
         machine.map(work).ok_or_else(|| io::ErrorKind::BrokenPipe.into())
     }

@@ -1,6 +1,5 @@
 //! Prepares, starts, stops and destroys simulated machines.
 
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -95,7 +94,7 @@ impl MachineLifecycle for FakeRuntime {
     async fn destroy(&self, id: MachineId) -> Result<(), RuntimeError> {
         // A VM has no persistent state outside its volumes, so no data is destroyed.
         if let Some(machine) = self.remove_machine(id).await?.filter(|machine| !machine.launch.spec.options.is_vm()) {
-            let mut destroyed = self.kernel.destroyed.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut destroyed = self.kernel.destroyed.lock();
             destroyed.push((id, machine.launch.epoch));
         }
         self.trace(id, "destroyed");

@@ -2,12 +2,13 @@
 //! reinstalled hosts, remove those hosts' old nodes, drain and uncordon nodes, make nodes leave, and retry exhausted
 //! tokens.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::limits::CERTIFICATE_TTL;
 use fabric::model::{Capacity, NodeRecord, Role};
 use fabric::{JoinToken, NodeId, random_bytes};
+use parking_lot::Mutex;
 use raft_store::codes;
 use raft_store::command::{Actor, Command, SettingCommand};
 use raft_store::ledger::LedgerError;
@@ -87,7 +88,7 @@ impl Admins {
             if ledger.read(|state| state.services.values().any(|service| !service.options.evictions.is_empty())) {
                 self.roster.record_coverage("replica-evicted");
             }
-            let mut checker = self.disruptions.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut checker = self.disruptions.lock();
             if let Some(violation) = ledger.read(|state| checker.check(state, &super::service::tenant())) {
                 return boot.recorder.violation(&violation);
             }

@@ -1,9 +1,10 @@
 //! Samples each replica's bills for the invariant in `invariants::bills`.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::Meter;
+use parking_lot::Mutex;
 use smartnode_cluster::Cluster;
 use smartnode_telemetry::billed_total;
 
@@ -26,16 +27,12 @@ fn billed(cluster: &Cluster) -> Billed {
 }
 
 impl BillObserver {
-    fn lock(&self) -> MutexGuard<'_, BillChecker> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub async fn watch(&self, boot: &Boot, cluster: &Cluster) {
         while boot.recorder.world_us() < boot.calm_us + SAMPLES_IN_CALM_US {
             if cluster.merge_store().is_replica() {
                 let (voters, is_calm) =
                     (cluster.ledger().raft_group().voters, boot.recorder.world_us() >= boot.calm_us);
-                self.lock().record(cluster.me(), billed(cluster), &voters, is_calm);
+                self.0.lock().record(cluster.me(), billed(cluster), &voters, is_calm);
             }
             tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
@@ -43,6 +40,6 @@ impl BillObserver {
 
     pub fn final_violation(&self, cluster: &Cluster) -> Option<String> {
         // A node that has only just joined Raft is not ready yet.
-        cluster.merge_store().is_ready().then(|| self.lock().check(cluster.me(), billed(cluster)))?
+        cluster.merge_store().is_ready().then(|| self.0.lock().check(cluster.me(), billed(cluster)))?
     }
 }

@@ -1,10 +1,11 @@
 //! Tests the transport alone: hosts with known addresses send each other RPCs.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::{BoxFuture, Rpc, RpcKind, RpcRouter, Transport};
+use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use crate::actor::{Boot, HostId, Software};
@@ -30,10 +31,6 @@ pub struct EchoCalls {
     calm_us: u64,
 }
 
-fn lock(counts: &Mutex<CallCounts>) -> MutexGuard<'_, CallCounts> {
-    counts.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl EchoCalls {
     /// `calm_us` is the start of the fault-free phase.
     pub fn new(cluster: Cluster, calm_us: u64) -> Self {
@@ -48,10 +45,10 @@ async fn run_echo_client(cluster: &Cluster, transport: &Transport, boot: &Boot, 
         let request = vec![count as u8; 1 + (count as usize * 97) % 5_000];
         let response = transport.call(ids[&to], ECHO, request.clone(), Duration::from_secs(2)).await;
         boot.recorder.event(format_args!("call {count} to {to}: {:?}", response.as_ref().map(Vec::len)));
-        lock(counts).calls += 1;
+        counts.lock().calls += 1;
         match response {
             Ok(response) if response == request => {
-                let mut counts = lock(counts);
+                let mut counts = counts.lock();
                 counts.succeeded += 1;
                 counts.last_success_us.insert((boot.host, to), boot.recorder.world_us());
             }
@@ -78,7 +75,7 @@ impl Software for EchoCalls {
     fn on_boot_ended(&self, _: HostId) {}
 
     fn final_violations(&self, up: &[HostId]) -> Vec<String> {
-        let counts = lock(&self.counts);
+        let counts = self.counts.lock();
         let pairs = up.iter().flat_map(|from| up.iter().map(move |to| (*from, *to)));
         let silent =
             |pair: &(HostId, HostId)| counts.last_success_us.get(pair).is_none_or(|at_us| *at_us <= self.calm_us);
@@ -89,7 +86,7 @@ impl Software for EchoCalls {
     }
 
     fn counts(&self) -> BTreeMap<String, u64> {
-        let counts = lock(&self.counts);
+        let counts = self.counts.lock();
         tally([("calls", counts.calls), ("answered", counts.succeeded)])
     }
 }

@@ -1,8 +1,9 @@
 //! Samples cluster time on the leader, for [`crate::invariants::cluster_time`].
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use raft_store::ledger::Ledger;
 
 use crate::actor::{Boot, HostId};
@@ -24,15 +25,11 @@ fn voters_compare_clocks(ledger: &Ledger) -> bool {
 }
 
 impl ClockObserver {
-    fn lock(&self) -> MutexGuard<'_, ClusterTimeChecker> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records that a host's wall clock was set. `ledger` is that host's replica, if it has one.
     pub fn record_jump(&self, host: HostId, ledger: Option<&Ledger>) {
-        self.lock().record_jump(host);
+        self.0.lock().record_jump(host);
         if !ledger.is_some_and(voters_compare_clocks) {
-            self.lock().record_unprotected();
+            self.0.lock().record_unprotected();
         }
     }
 
@@ -46,7 +43,7 @@ impl ClockObserver {
                 since_us = now_us;
             } else if !voters_compare_clocks(ledger) {
                 since_us = now_us;
-                self.lock().record_unprotected();
+                self.0.lock().record_unprotected();
             } else if now_us >= since_us + WARM_UP_US {
                 let sample = Sample {
                     time_ms: ledger.confirmed_time().as_millis() as u64,
@@ -54,7 +51,7 @@ impl ClockObserver {
                     comparing_since_us: since_us,
                     calm_start_us: boot.calm_us,
                 };
-                if let Some(violation) = self.lock().check(sample) {
+                if let Some(violation) = self.0.lock().check(sample) {
                     return boot.recorder.violation(&violation);
                 }
                 if sample.is_after_recovery() && ledger.read(|state| state.stamp_offset_ms() > 0) {

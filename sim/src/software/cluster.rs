@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 
 use fabric::limits::CERTIFICATE_TTL;
 use fabric::model::Role;
@@ -12,6 +12,7 @@ use fabric::{
     CaKey, Credentials, IdentityError, NodeId, NodeKey, RpcRouter, Transport, TransportConfig, TransportError,
     TransportHandlers, Trust,
 };
+use parking_lot::RwLock;
 
 use crate::actor::{Boot, HostId};
 use crate::ambient::{Ambient, run_simulated};

@@ -5,11 +5,12 @@
 //! undocumented error is repeated once, since a fault may have caused the error.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::OperationId;
 use fabric::model::NodeRecord;
+use parking_lot::{Mutex, MutexGuard};
 use raft_store::state::State;
 use smartnode_api_types::backend::{OperationState, OperationView, Write};
 use smartnode_api_types::types::{DrainNode, MachineMove};
@@ -94,7 +95,7 @@ pub struct Drains(Arc<Mutex<RunningDrains>>);
 
 impl Drains {
     pub fn running(&self) -> MutexGuard<'_, RunningDrains> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub fn on_exit(&self, host: HostId) {

@@ -6,10 +6,11 @@
 //! `invariants/garbage.rs` checks the responses.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::{CallError, ConnectionClass, Digest, GOSSIP, MachineId, NodeId, Rpc, RpcKind, Transport, wire};
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, RngExt, SeedableRng};
@@ -45,10 +46,6 @@ impl Fuzzer {
         Fuzzer { roster, garbage: Arc::default() }
     }
 
-    fn garbage(&self) -> MutexGuard<'_, GarbageChecker> {
-        self.garbage.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Runs on one node until its daemon exits.
     pub async fn run(&self, boot: &Boot, node: &Node) {
         let transport = node.cluster().transport();
@@ -59,7 +56,7 @@ impl Fuzzer {
             let Some((_, peer)) = others.choose(&mut rng).copied() else { continue };
             if boot.recorder.world_us() < boot.calm_us {
                 send_garbage(transport, peer, &mut rng).await;
-                self.garbage().record_sent();
+                self.garbage.lock().record_sent();
                 continue;
             }
             let mut responders = BTreeSet::new();
@@ -69,17 +66,17 @@ impl Fuzzer {
                 }
             }
             boot.recorder.event(format_args!("received responses from {responders:?}"));
-            self.garbage().record_responders(boot.host, responders);
+            self.garbage.lock().record_responders(boot.host, responders);
         }
     }
 
     /// Returns all violations by the hosts in `up` at the end of the run.
     pub fn final_violations(&self, up: &[HostId]) -> Vec<String> {
-        self.garbage().check(up)
+        self.garbage.lock().check(up)
     }
 
     pub fn sent_count(&self) -> u64 {
-        self.garbage().count()
+        self.garbage.lock().count()
     }
 }
 

@@ -3,11 +3,12 @@
 //! Checks two invariants. I4: the tenant's records stay within their size limit under any faults. I8: a node rejects a
 //! token once its ledger replica contains the revocation.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{AccessRole, Bound, MachineSpec, Name, ServiceSpec};
 use fabric::{Digest, TokenId, codes};
+use parking_lot::Mutex;
 use raft_store::command::{Actor, Command, TenantChange, TenantPolicyCommand};
 use raft_store::ledger::Ledger;
 use raft_store::state::State;
@@ -67,26 +68,22 @@ pub fn check(state: &State) -> Option<String> {
 }
 
 impl GreedyTenant {
-    fn tokens(&self) -> MutexGuard<'_, Vec<Token>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Revokes all valid tokens, which frees quota, and creates a new one.
     async fn rotate_token(&self, backends: &Backends, ledger: &Ledger) {
         let write = Write { caller: backends.auth.root_caller(), idempotency: None, if_revision: None, dry_run: false };
         let valid: Vec<TokenId> =
-            self.tokens().iter().filter(|(.., revoked)| revoked.is_none()).map(|(_, id, _)| *id).collect();
+            self.0.lock().iter().filter(|(.., revoked)| revoked.is_none()).map(|(_, id, _)| *id).collect();
         for id in valid {
             let command = Command::Access(Box::new(raft_store::command::AccessCommand::RevokeToken { id }));
             if let Ok(applied) = ledger.write(Actor::system(ledger.node()), None, command).await {
-                self.tokens().iter_mut().filter(|token| token.1 == id).for_each(|token| token.2 = Some(applied.index));
+                self.0.lock().iter_mut().filter(|token| token.1 == id).for_each(|token| token.2 = Some(applied.index));
             }
         }
         let (tenant, role, ttl_ms) = (Some(tenant()), Some(AccessRole::Member), 86_400_000);
         let new =
             NewApiToken { tenant, member: None, role, name: None, services: vec![], allowed_subnets: vec![], ttl_ms };
         if let Ok(created) = backends.access.create_api_token(&write, new).await {
-            self.tokens().extend(created.view.id.parse().ok().map(|id| (created.token, id, None)));
+            self.0.lock().extend(created.view.id.parse().ok().map(|id| (created.token, id, None)));
         }
     }
 
@@ -105,7 +102,7 @@ impl GreedyTenant {
             }
             // Pick one of the last two tokens, so that revoked tokens are tried too.
             let chosen =
-                self.tokens().iter().rev().take(2).collect::<Vec<_>>().choose(&mut rng).map(|token| (*token).clone());
+                self.0.lock().iter().rev().take(2).collect::<Vec<_>>().choose(&mut rng).map(|token| (*token).clone());
             let Some((token, id, revoked)) = chosen.filter(|_| !rng.random_bool(REVOKE_CHANCE)) else {
                 self.rotate_token(backends, ledger).await;
                 continue;

@@ -5,11 +5,12 @@
 //! dedicated tenants). A write that timed out may take effect now, later or never.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{Name, Quota, Role};
 use fabric::{IdempotencyKey, MachineId, random_bytes};
+use parking_lot::Mutex;
 use raft_store::codes;
 use raft_store::command::{Actor, Command};
 use raft_store::ledger::{Ledger, LedgerError, LedgerRole};
@@ -123,36 +124,32 @@ impl History {
         History { inner: Arc::default(), budget }
     }
 
-    fn inner(&self) -> MutexGuard<'_, HistoryState> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Drops the ledger of a boot that has ended.
     pub fn on_exit(&self, host: HostId) {
-        let removed = self.inner().ledgers.remove(&host);
+        let removed = self.inner.lock().ledgers.remove(&host);
         drop(removed);
     }
 
     /// The ledger of the first of these hosts that has a complete replica.
     pub fn first_full_replica(&self, hosts: &[HostId]) -> Option<Ledger> {
-        let inner = self.inner();
+        let inner = self.inner.lock();
         hosts.iter().filter_map(|host| inner.ledgers.get(host)).find(|ledger| is_full_replica(ledger)).cloned()
     }
 
     /// Takeovers that were applied since the last call.
     pub fn drain_takeovers(&self) -> Vec<Takeover> {
-        std::mem::take(&mut self.inner().takeovers)
+        std::mem::take(&mut self.inner.lock().takeovers)
     }
 
     /// Disk events applied since the last call.
     pub fn drain_disk_events(&self) -> Vec<DiskEvent> {
-        std::mem::take(&mut self.inner().disk_events)
+        std::mem::take(&mut self.inner.lock().disk_events)
     }
 
     /// Watches a boot's ledger, and compares each entry applied here with that of other hosts at the same index. Never
     /// returns.
     pub async fn watch<T>(&self, boot: &Boot, ledger: &Ledger) -> T {
-        self.inner().ledgers.insert(boot.host, ledger.clone());
+        self.inner.lock().ledgers.insert(boot.host, ledger.clone());
         let mut entries = ledger.subscribe();
         loop {
             let entry = match entries.recv().await {
@@ -168,13 +165,13 @@ impl History {
             if matches!(entry.verb, "takeover" | "confirm" | "failed" | "move-switch") && entry.error_code.is_none() {
                 self.record_owner(ledger, entry.verb, (entry.index, &entry.target));
             }
-            let is_new = self.inner().same_state.is_new(entry.index);
-            let violation = self.inner().same_state.check_entry(boot.host, entry.index, &description);
+            let is_new = self.inner.lock().same_state.is_new(entry.index);
+            let violation = self.inner.lock().same_state.check_entry(boot.host, entry.index, &description);
             let invalid = (is_new && is_full_replica(ledger)).then(|| ledger.read(check_state));
             violation.into_iter().chain(invalid.flatten()).for_each(|violation| boot.recorder.violation(&violation));
             self.compare_digest(boot, ledger);
             if is_full_replica(ledger) {
-                ledger.read_at(|index, state| self.inner().feed_views.record(index, state));
+                ledger.read_at(|index, state| self.inner.lock().feed_views.record(index, state));
             }
         }
     }
@@ -185,16 +182,16 @@ impl History {
     /// each host. To miss no move, moves are recorded from every host. Other entries are recorded only from the first
     /// host that applies them.
     fn record_owner(&self, ledger: &Ledger, verb: &str, (index, subject): (u64, &str)) {
-        let is_new = self.inner().same_state.is_new(index);
+        let is_new = self.inner.lock().same_state.is_new(index);
         let Some(machine) = subject.parse::<MachineId>().ok() else { return };
         if verb == "move-switch" {
             let moved_away = ledger.read(sharing::move_events);
-            self.inner().disk_events.extend(moved_away);
+            self.inner.lock().disk_events.extend(moved_away);
         }
         let takeovers = ledger.read(|state| sharing::takeovers(state, machine));
         let record = ledger.read(|state| state.machines.get(&machine).map(|record| (record.epoch, record.placement)));
         let Some((epoch, placement)) = record else { return };
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         match verb {
             // A takeover has followed the move, so the record no longer has the move's source epoch.
             "move-switch" if placement.is_some_and(|placement| placement.needs_new_disk) => {}
@@ -226,7 +223,7 @@ impl History {
             Some((state.settings.epoch, index, digest))
         });
         let Some((epoch, index, digest)) = sample else { return };
-        let mismatch = self.inner().same_state.check_digest(boot.host, (epoch, index), digest);
+        let mismatch = self.inner.lock().same_state.check_digest(boot.host, (epoch, index), digest);
         mismatch.into_iter().for_each(|violation| boot.recorder.violation(&violation));
     }
 
@@ -254,7 +251,7 @@ impl History {
                 }
             }
             if !is_full_replica(ledger) {
-                let mismatch = self.inner().feed_views.check(ledger.node(), &ledger.local_view());
+                let mismatch = self.inner.lock().feed_views.check(ledger.node(), &ledger.local_view());
                 mismatch.into_iter().for_each(|violation| boot.recorder.violation(&violation));
             }
             sleep(PAUSE).await;
@@ -265,7 +262,7 @@ impl History {
         let Ok(name) = format!("t-{}-{}-{count}", boot.host, boot.number).parse::<Name>() else { return };
         let command = Command::CreateTenant { name: name.clone(), parent: None, quota: Quota::default() };
         if self.write(boot, ledger, command).await.is_ok() {
-            self.inner().acknowledged.push(name);
+            self.inner.lock().acknowledged.push(name);
         }
     }
 
@@ -285,7 +282,7 @@ impl History {
         let description = format!("{} {}", command.verb(), command.audit_target());
         let result = ledger.write(Actor::system(ledger.node()), Some(key), command).await;
         boot.recorder.event(format_args!("{description}: {:?}", result.as_ref().map(|applied| applied.index)));
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         match &result {
             Ok(_) => drop(inner.last_ack_us.insert(boot.host, boot.recorder.world_us())),
             Err(LedgerError::Refused(_)) => inner.refused_writes += 1,
@@ -297,7 +294,7 @@ impl History {
     /// Sets a register to a new value.
     async fn write_register(&self, boot: &Boot, ledger: &Ledger, number: u64) {
         let (started_us, value) = {
-            let mut inner = self.inner();
+            let mut inner = self.inner.lock();
             inner.last_value += 1;
             (boot.recorder.world_us(), inner.last_value)
         };
@@ -305,7 +302,7 @@ impl History {
         let name = register_name(number);
         // Record the call before sending it, so that it counts as unknown if this host crashes.
         let index = {
-            let mut inner = self.inner();
+            let mut inner = self.inner.lock();
             let calls = inner.calls.entry(number).or_default();
             calls.push(Call { started_us, ended_us: None, operation: Operation::Write(value) });
             calls.len() - 1
@@ -315,7 +312,7 @@ impl History {
         let call = (number, index);
         // Other nodes retry this write if this host crashes. Writes from workers are not retried.
         if is_full_replica(ledger) {
-            self.inner().pending_writes.push(PendingWrite { key, command: command.clone(), call });
+            self.inner.lock().pending_writes.push(PendingWrite { key, command: command.clone(), call });
         }
         let result = self.write_with_key(boot, ledger, key, command).await;
         self.record_result(boot, key, call, &result);
@@ -334,7 +331,7 @@ impl History {
         (number, index): (u64, usize),
         result: &Result<(), LedgerError>,
     ) {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         let call = &mut inner.calls.entry(number).or_default()[index];
         let (done, refused) = (call.ended_us.is_some(), call.operation == Operation::Rejected);
         match result {
@@ -354,14 +351,14 @@ impl History {
 
     /// Retries a pending write through this node. It must take effect only once.
     async fn retry_pending(&self, boot: &Boot, ledger: &Ledger, rng: &mut StdRng) {
-        let Some(write) = self.inner().pending_writes.choose(rng).cloned() else { return };
+        let Some(write) = self.inner.lock().pending_writes.choose(rng).cloned() else { return };
         if !is_full_replica(ledger) {
             return;
         }
         let PendingWrite { key, command, call } = write;
         let result = self.write_with_key(boot, ledger, key, command).await;
         self.record_result(boot, key, call, &result);
-        self.inner().retry_count += u64::from(result.is_ok());
+        self.inner.lock().retry_count += u64::from(result.is_ok());
     }
 
     /// Reads a register linearizably.
@@ -373,18 +370,18 @@ impl History {
         let value = register_value(ledger, &register_name(number)).unwrap_or(0);
         let ended_us = Some(boot.recorder.world_us());
         boot.recorder.event(format_args!("read register {number}: {value}"));
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         inner.reads += 1;
         inner.calls.entry(number).or_default().push(Call { started_us, ended_us, operation: Operation::Read(value) });
     }
 
     /// Checks that a linearizable read returns the writes that were acknowledged before it began.
     async fn check_acknowledged_writes(&self, boot: &Boot, ledger: &Ledger) {
-        let newest: Vec<Name> = self.inner().acknowledged.iter().rev().take(READ_BACK_COUNT).cloned().collect();
+        let newest: Vec<Name> = self.inner.lock().acknowledged.iter().rev().take(READ_BACK_COUNT).cloned().collect();
         if !is_up_to_date(ledger).await {
             return;
         }
-        self.inner().reads += 1;
+        self.inner.lock().reads += 1;
         if let Some(violation) = ledger.read(|state| acknowledged::check(state, newest.iter())) {
             boot.recorder.violation(&format!("I2: a linearizable read {violation}"));
         }
@@ -392,7 +389,7 @@ impl History {
 
     /// The leader according to the newest term that these hosts know.
     pub fn leader(&self, up: &[HostId]) -> Option<HostId> {
-        let inner = self.inner();
+        let inner = self.inner.lock();
         let views = up.iter().filter_map(|host| inner.ledgers.get(host)).map(Ledger::status);
         let newest = views.filter(|view| view.leader.is_some()).max_by_key(|view| view.term)?;
         let leads = |ledger: &Ledger| Some(ledger.node()) == newest.leader;
@@ -401,12 +398,12 @@ impl History {
 
     /// Whether a write through this host was acknowledged recently.
     pub fn has_recent_write(&self, host: HostId, now_us: u64) -> bool {
-        self.inner().last_ack_us.get(&host).is_some_and(|at_us| at_us + RECENT_US > now_us)
+        self.inner.lock().last_ack_us.get(&host).is_some_and(|at_us| at_us + RECENT_US > now_us)
     }
 
     /// Returns all violations by the hosts in `up` at the end of the run.
     pub fn final_violations(&self, up: &[HostId], calm_us: u64) -> Vec<String> {
-        let inner = self.inner();
+        let inner = self.inner.lock();
         let mut violations = Vec::new();
         let with_ledger = |host: &HostId| Some((*host, inner.ledgers.get(host)?));
         let replicas: Vec<(HostId, &Ledger)> =
@@ -459,7 +456,7 @@ impl History {
 
     /// Counts of operations and their results.
     pub fn counts(&self) -> BTreeMap<String, u64> {
-        let inner = self.inner();
+        let inner = self.inner.lock();
         let (entries, digests) = inner.same_state.counts();
         tally([
             ("acknowledged", inner.acknowledged.len() as u64),

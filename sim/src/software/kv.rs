@@ -1,10 +1,11 @@
 //! Writes keys through nodes while they leave, and samples each replica for `invariants::kv_handover`.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{Name, Role};
+use parking_lot::{Mutex, MutexGuard};
 use smartnode_cluster::DEFAULT_TENANT;
 use smartnode_daemon::Node;
 use smartnode_kv::Replica;
@@ -37,7 +38,7 @@ async fn stored_keys(replica: &Replica) -> Option<BTreeSet<u64>> {
 
 impl KvWorkload {
     pub fn checker(&self) -> MutexGuard<'_, KvChecker> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Deletes a replica that may be damaged, as the manual tells operators to.

@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use fabric::limits::CERTIFICATE_TTL;
@@ -16,6 +16,7 @@ use fabric::model::{Labels, Role};
 use fabric::wire::WireError;
 use fabric::{BoxFuture, Digest, IdentityError, JoinToken, NodeId, NodeKey, TokenId, random_bytes};
 use netvirt::plane::Plane;
+use parking_lot::Mutex;
 use raft_store::command::{Actor, Command};
 use raft_store::ledger::{HaltKind, HaltReason, Ledger};
 use raft_store::limits::{FEATURE_LEVEL, feature_level_of};
@@ -177,17 +178,13 @@ impl Nodes {
         self.site.as_ref().map_or_else(all, |site| site.cluster_hosts(boot.host))
     }
 
-    fn running(&self) -> MutexGuard<'_, BTreeMap<HostId, Cluster>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn version(&self, boot: &Boot) -> &'static str {
         self.roster.version(boot.host, self.upgrade_seed)
     }
 
     /// The views that the hosts in `up` have of the other nodes.
     fn views(&self, up: &[HostId]) -> BTreeMap<HostId, View> {
-        let running = self.running();
+        let running = self.running.lock();
         let view = |host: &HostId| {
             let cluster = running.get(host)?;
             let nodes = cluster.ledger().read(|state| state.nodes.iter().map(|(id, node)| (*id, node.role)).collect());
@@ -341,7 +338,7 @@ impl Nodes {
     /// Creates the join token, unless there is one.
     async fn create_token(&self, boot: &Boot, node: &Node) {
         let cluster = node.cluster();
-        let ca = { cluster.trust().read().unwrap_or_else(PoisonError::into_inner).cas().next().map(Digest::of) };
+        let ca = { cluster.trust().read().cas().next().map(Digest::of) };
         let Some(ca) = ca else { return boot.recorder.violation("the bootstrap node has no trusted CA") };
         let uses = (self.hosts(boot).len() - 1).max(1);
         while !self.roster.has_initial_token() {
@@ -403,7 +400,7 @@ impl Nodes {
         if boot.host == self.hosts(boot)[0] && self.roster.reinstall_count(boot.host) == 0 {
             self.create_token(boot, &node).await;
         }
-        self.running().insert(boot.host, node.cluster().clone());
+        self.running.lock().insert(boot.host, node.cluster().clone());
         let ledger = node.cluster().ledger().clone();
         let daemon = async {
             let exit_action = self.run_workloads(boot, &node).await?;
@@ -600,7 +597,7 @@ impl Software for Nodes {
         self.operators.on_exit(host);
         self.history.on_exit(host);
         self.admins.drains.on_exit(host);
-        let removed = self.running().remove(&host);
+        let removed = self.running.lock().remove(&host);
         drop(removed);
     }
 
@@ -635,9 +632,9 @@ impl Software for Nodes {
         if let Some(ledger) = self.history.first_full_replica(up) {
             violations.extend(self.machine_violations(up, &ledger));
             violations.extend(self.operators.check_final(&ledger));
-            for cluster in self.running().values() {
+            for cluster in self.running.lock().values() {
                 violations.extend(self.bills.final_violation(cluster));
-                let trust = cluster.trust().read().unwrap_or_else(PoisonError::into_inner);
+                let trust = cluster.trust().read();
                 violations.extend(ledger.read(|state| roles::check_converged(state, cluster.me(), cluster.role())));
                 violations.extend(ledger.read(|state| trusted_cas::check_converged(state, cluster.me(), &trust)));
             }
@@ -652,7 +649,7 @@ impl Software for Nodes {
             violations.extend(ledger.read(deployments::check));
             violations.extend(ledger.read(crate::invariants::needed_images::check));
             violations.extend(ledger.read(greedy_tenant::check));
-            let replica = self.running().values().find(|cluster| cluster.me() == ledger.node()).cloned();
+            let replica = self.running.lock().values().find(|cluster| cluster.me() == ledger.node()).cloned();
             violations.extend(replica.iter().flat_map(|cluster| self.sink.final_violations(cluster)));
             let alive: BTreeSet<NodeId> = up.iter().filter_map(|host| self.roster.node(*host)).collect();
             violations.extend(ledger.read(|state| self.volume_store.check_copies(state, |node| alive.contains(&node))));

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{
@@ -15,6 +15,7 @@ use fabric::model::{
     Quota, Resources, SERVICE_LABEL, VolumeRecord,
 };
 use fabric::{Digest, MachineId, NodeId};
+use parking_lot::Mutex;
 use raft_store::codes;
 use raft_store::command::{Actor, Command, VolumeCommand};
 use raft_store::ledger::Ledger;
@@ -353,13 +354,9 @@ impl Operators {
         Operators { inner: Arc::default(), budget }
     }
 
-    fn inner(&self) -> MutexGuard<'_, OperatorsState> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Includes a daemon in the checks until it exits.
     pub fn register(&self, boot: &Boot, node: &Node) {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         inner.runtimes.insert(boot.host, boot.machines.clone());
         inner.daemons.insert(boot.host, NodeHandles::of(node));
         inner.nodes.insert(node.cluster().me(), boot.host);
@@ -378,7 +375,7 @@ impl Operators {
             sleep(Duration::from_millis(rng.random_range(PAUSE_MS))).await;
             let ended = moves.try_join_next().is_some();
             if (moves.is_empty() || ended) && rng.random_bool(MOVE_CHANCE) {
-                let scripted = self.inner().scripted_kills.front().copied();
+                let scripted = self.inner.lock().scripted_kills.front().copied();
                 let next = next_move(ledger, scripted.is_some(), &mut rng);
                 if let Some((record, to)) = next.filter(|_| self.budget.try_spend()) {
                     let is_cut = rng.random_bool(ISOLATE_CHANCE);
@@ -414,7 +411,7 @@ impl Operators {
         let started_us = boot.recorder.world_us();
         // Record the write before sending it, so that it counts as unknown if this host crashes.
         let ticket = request.value().map(|(id, value)| {
-            let mut inner = self.inner();
+            let mut inner = self.inner.lock();
             inner.writes.record_existing(id);
             inner.writes.begin(id, value, started_us)
         });
@@ -442,7 +439,7 @@ impl Operators {
             }
         };
         boot.recorder.event(format_args!("{}", describe(&request, &result)));
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         inner.acknowledged += u64::from(result.is_ok());
         let (outcome, now_us) = (outcome(&result), boot.recorder.world_us());
         match (&request, &result) {
@@ -473,14 +470,14 @@ impl Operators {
     async fn read_and_check(&self, boot: &Boot, ledger: &Ledger) {
         let started_us = boot.recorder.world_us();
         if is_up_to_date(ledger).await {
-            let violation = self.inner().check_read(ledger, (started_us, boot.recorder.world_us()));
+            let violation = self.inner.lock().check_read(ledger, (started_us, boot.recorder.world_us()));
             violation.into_iter().for_each(|violation| boot.recorder.violation(&violation));
         }
     }
 
     /// Checks the machines at the end of the run, when all ledger replicas are equal.
     pub fn check_final(&self, ledger: &Ledger) -> Vec<String> {
-        self.inner().check_read(ledger, (u64::MAX, u64::MAX))
+        self.inner.lock().check_read(ledger, (u64::MAX, u64::MAX))
     }
 
     /// Moves a machine, as the admin port does.
@@ -512,9 +509,9 @@ impl Operators {
         };
         let summary = result.as_ref().map_err(|refusal| refusal.code.clone());
         recorder.event(format_args!("operator's move of {}: {summary:?}", record.id));
-        self.inner().acknowledged += u64::from(result.is_ok());
+        self.inner.lock().acknowledged += u64::from(result.is_ok());
         if result.is_ok() && progress.view().moves.len() > 1 {
-            *self.inner().coverage.entry("moved-together".to_owned()).or_default() += 1;
+            *self.inner.lock().coverage.entry("moved-together".to_owned()).or_default() += 1;
         }
         match result {
             Ok(()) => progress.succeed(),
@@ -528,7 +525,7 @@ impl Operators {
             sleep(POLL_INTERVAL).await;
         }
         sleep(Duration::from_millis(after_ms)).await;
-        let inner = self.inner();
+        let inner = self.inner.lock();
         let source = record.placement.and_then(|placement| inner.nodes.get(&placement.node));
         let fault = TargetedFault { kind: TargetedFaultKind::Isolate, situation: ISOLATED_COUNTER, length_us };
         source.and_then(|host| inner.triggers.get(host)).into_iter().for_each(|trigger| trigger.request(fault));
@@ -546,7 +543,7 @@ impl Operators {
             sleep(POLL_INTERVAL).await;
         }
         let Some(victim) = move_kills::victim_node(daemon.cluster.ledger(), record, to, kill.victim) else { return };
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         let host = inner.nodes.get(&victim).filter(|host| inner.daemons.contains_key(host));
         let Some(trigger) = host.and_then(|host| inner.triggers.get(host)).cloned() else { return };
         // Two moves may have waited for the same scripted kill.
@@ -559,12 +556,12 @@ impl Operators {
 
     /// Adds a kill for the next move of a machine with a volume.
     pub fn queue_kill(&self, kill: MoveKill) {
-        self.inner().scripted_kills.push_back(kill);
+        self.inner.lock().scripted_kills.push_back(kill);
     }
 
     /// Describes a scripted kill that has not fired yet.
     pub fn pending_kill(&self) -> Option<String> {
-        let inner = self.inner();
+        let inner = self.inner.lock();
         inner
             .scripted_kills
             .front()
@@ -578,7 +575,7 @@ impl Operators {
         destroyed: &[DestroyedCopy],
         (takeovers, events): (&[Takeover], &[DiskEvent]),
     ) -> Option<String> {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         let OperatorsState {
             move_checker: moved,
             disks,
@@ -620,7 +617,7 @@ impl Operators {
     /// Forgets the exited daemon of `host`, and updates the coverage counters for moves in which it was the source or
     /// destination.
     pub fn on_exit(&self, host: HostId) {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         let mut coverage = Vec::new();
         for (source, daemon) in &inner.daemons {
             let moves = daemon.operations.list().into_iter();
@@ -707,12 +704,12 @@ impl Operators {
             (_, Desired::Stopped) => Some(Request::SetDesired(record, Desired::Running)),
             (2, _) => Some(Request::Restart(record)),
             (3, _) => {
-                let mut inner = self.inner();
+                let mut inner = self.inner.lock();
                 inner.last_label += 1;
                 Some(Request::Label(record, inner.last_label))
             }
             (4, _) if waits_for_disk(&record) => {
-                self.inner().disks.abandon(record.id);
+                self.inner.lock().disks.abandon(record.id);
                 Some(Request::Ledger(Command::UseDisk { machine: record.id, restore: false, expected_revision: None }))
             }
             (5, _) => Some(random_change(record, rng)),
@@ -723,7 +720,7 @@ impl Operators {
     /// Returns all machine violations at the end of the run, based on a live host's ledger. `must_run` selects the
     /// tenants whose machines and services have to be running.
     pub fn final_violations(&self, up: &[HostId], ledger: &Ledger, must_run: &dyn Fn(&Name) -> bool) -> Vec<String> {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         let nodes = inner.nodes.clone();
         let alive = inner.daemons.iter().filter(|(host, _)| up.contains(host)).map(|(_, daemon)| daemon.cluster.me());
         let alive: BTreeSet<NodeId> = alive.collect();
@@ -782,7 +779,7 @@ impl Operators {
 
     /// Counts of operations and situations.
     pub fn counts(&self) -> BTreeMap<String, u64> {
-        let inner = self.inner();
+        let inner = self.inner.lock();
         let mut counts = inner.coverage.clone();
         counts.insert("orders".to_owned(), inner.acknowledged);
         counts.insert("epochs".to_owned(), inner.max_epoch);

@@ -5,10 +5,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use fabric::{BoxFuture, Clock};
+use parking_lot::Mutex;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, UnixTime};
 use tokio::time::{sleep, timeout};
@@ -96,10 +97,6 @@ impl Ping {
         endpoint.set_default_client_config(quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(client)?)));
         Ok(endpoint)
     }
-
-    fn stats(&self) -> MutexGuard<'_, BTreeMap<HostId, PingCounts>> {
-        self.stats.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 async fn serve(endpoint: quinn::Endpoint) {
@@ -132,7 +129,7 @@ fn stored_count(boot: &Boot) -> io::Result<u64> {
 /// Runs for one boot. Returns an error once the disk has lost power.
 async fn ping_loop(endpoint: quinn::Endpoint, boot: Boot, this: Arc<Ping>) -> io::Result<()> {
     let mut count = stored_count(&boot)?;
-    let persisted = this.stats().entry(boot.host).or_default().persisted;
+    let persisted = this.stats.lock().entry(boot.host).or_default().persisted;
     if count < persisted {
         boot.recorder.violation(&format!("persisted counter regressed from {persisted} to {count}"));
     }
@@ -146,13 +143,13 @@ async fn ping_loop(endpoint: quinn::Endpoint, boot: Boot, this: Arc<Ping>) -> io
             sleep(PAUSE).await;
             continue;
         }
-        this.stats().entry(boot.host).or_default().persisted = count;
+        this.stats.lock().entry(boot.host).or_default().persisted = count;
         let to = HostId((boot.host.0 + count) % boot.host_count + 1);
         let response = timeout(Duration::from_secs(1), call(&endpoint, to, &count.to_le_bytes())).await;
         let succeeded = matches!(response, Ok(Ok(bytes)) if bytes == count.to_le_bytes());
         boot.recorder.event(format_args!("ping {count} to {to}: {succeeded}"));
         if succeeded {
-            let mut stats = this.stats();
+            let mut stats = this.stats.lock();
             let stats = stats.entry(boot.host).or_default();
             stats.pongs += 1;
             stats.last_pong_us = boot.recorder.world_us();
@@ -168,7 +165,7 @@ pub struct SharedPing(pub Arc<Ping>);
 impl Software for SharedPing {
     fn boot(&self, boot: Boot) -> BoxFuture<()> {
         let this = self.0.clone();
-        *this.calm_us.lock().unwrap_or_else(PoisonError::into_inner) = boot.calm_us;
+        *this.calm_us.lock() = boot.calm_us;
         Box::pin(async move {
             match Ping::bind_endpoint(this.certificate.clone(), this.key.clone(), &boot) {
                 Ok(endpoint) => drop(ping_loop(endpoint, boot, this).await),
@@ -180,13 +177,13 @@ impl Software for SharedPing {
     fn on_boot_ended(&self, _: HostId) {}
 
     fn final_violations(&self, up: &[HostId]) -> Vec<String> {
-        let (stats, calm_us) = (self.0.stats(), *self.0.calm_us.lock().unwrap_or_else(PoisonError::into_inner));
+        let (stats, calm_us) = (self.0.stats.lock(), *self.0.calm_us.lock());
         let silent = |host: &&HostId| stats.get(host).is_none_or(|stats| stats.last_pong_us <= calm_us);
         up.iter().filter(silent).map(|host| format!("{host} received no response in the fault-free phase")).collect()
     }
 
     fn counts(&self) -> BTreeMap<String, u64> {
-        let stats = self.0.stats();
+        let stats = self.0.stats.lock();
         let pongs: u64 = stats.values().map(|stats| stats.pongs).sum();
         let persisted: u64 = stats.values().map(|stats| stats.persisted).sum();
         tally([("pings", persisted), ("pongs", pongs)])

@@ -2,10 +2,11 @@
 //! tokens.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use fabric::model::Role;
 use fabric::{JoinToken, NodeId};
+use parking_lot::Mutex;
 use smartnode_settings::VERSION;
 
 use crate::ids::HostId;
@@ -54,22 +55,18 @@ const FIRST_VERSION: &str = "0.1.0";
 pub struct Roster(Arc<Mutex<HostRecords>>);
 
 impl Roster {
-    fn records(&self) -> MutexGuard<'_, HostRecords> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Increments a coverage counter.
     pub fn record_coverage(&self, situation: &str) {
-        *self.records().coverage.entry(situation.to_owned()).or_default() += 1;
+        *self.0.lock().coverage.entry(situation.to_owned()).or_default() += 1;
     }
 
     /// The coverage counters, by name.
     pub fn counts(&self) -> BTreeMap<String, u64> {
-        self.records().coverage.clone()
+        self.0.lock().coverage.clone()
     }
 
     pub fn record_boot(&self, host: HostId) {
-        let mut records = self.records();
+        let mut records = self.0.lock();
         records.hosts.insert(host);
         records.stopping.remove(&host);
         *records.boots.entry(host).or_default() += 1;
@@ -78,7 +75,7 @@ impl Roster {
     /// The version that a host runs in this boot. Without `upgrade_seed`, this is the current version. With it, all
     /// hosts start on `FIRST_VERSION`, and the seed selects the restart at which each is upgraded.
     pub fn version(&self, host: HostId, upgrade_seed: Option<u64>) -> &'static str {
-        let mut records = self.records();
+        let mut records = self.0.lock();
         let boots = records.boots.get(&host).copied().unwrap_or(0);
         let before_upgrade =
             upgrade_seed.is_some_and(|offset| boots <= 1 + offset.wrapping_add(host.0) % UPGRADE_WITHIN);
@@ -91,44 +88,44 @@ impl Roster {
 
     /// Upgrades a host whose binary has reported that it is too old.
     pub fn upgrade(&self, host: HostId) {
-        self.records().upgraded.insert(host);
+        self.0.lock().upgraded.insert(host);
     }
 
     pub fn are_all_upgraded(&self) -> bool {
-        let records = self.records();
+        let records = self.0.lock();
         records.hosts.is_subset(&records.upgraded)
     }
 
     pub fn request_stop(&self, host: HostId, down_us: u64) {
-        self.records().stopping.insert(host, down_us);
+        self.0.lock().stopping.insert(host, down_us);
     }
 
     /// The requested downtime of a host's daemon, if any.
     pub fn requested_stop(&self, host: HostId) -> Option<u64> {
-        self.records().stopping.get(&host).copied()
+        self.0.lock().stopping.get(&host).copied()
     }
 
     pub fn reinstall_count(&self, host: HostId) -> u64 {
-        self.records().reinstalls.get(&host).copied().unwrap_or(0)
+        self.0.lock().reinstalls.get(&host).copied().unwrap_or(0)
     }
 
     pub fn set_node(&self, host: HostId, node: NodeId) {
-        self.records().nodes.insert(host, node);
+        self.0.lock().nodes.insert(host, node);
     }
 
     /// The node of a host, or its last one if the host is down.
     pub fn node(&self, host: HostId) -> Option<NodeId> {
-        self.records().nodes.get(&host).copied()
+        self.0.lock().nodes.get(&host).copied()
     }
 
     /// The other hosts and their nodes.
     pub fn others(&self, host: HostId) -> Vec<(HostId, NodeId)> {
-        self.records().nodes.iter().filter(|(other, _)| **other != host).map(|(host, node)| (*host, *node)).collect()
+        self.0.lock().nodes.iter().filter(|(other, _)| **other != host).map(|(host, node)| (*host, *node)).collect()
     }
 
     /// Records that a host's disk was wiped, so its node is lost.
     pub fn record_wipe(&self, host: HostId) {
-        let mut records = self.records();
+        let mut records = self.0.lock();
         let node = records.nodes.remove(&host);
         records.lost.extend(node);
         *records.reinstalls.entry(host).or_default() += 1;
@@ -139,52 +136,52 @@ impl Roster {
 
     /// Nodes whose data is lost.
     pub fn lost_nodes(&self) -> BTreeSet<NodeId> {
-        self.records().lost.clone()
+        self.0.lock().lost.clone()
     }
 
     /// Whether any other host has no node yet or a corrupted disk.
     pub fn has_others_without_data(&self, host: HostId) -> bool {
-        let records = self.records();
+        let records = self.0.lock();
         let missing = records.hosts.iter().any(|other| *other != host && !records.nodes.contains_key(other));
         missing || records.corrupted.iter().any(|other| *other != host)
     }
 
     pub fn mark_corrupted(&self, host: HostId) {
-        self.records().corrupted.insert(host);
+        self.0.lock().corrupted.insert(host);
     }
 
     /// Whether a host's disk was corrupted and has not been marked healthy since.
     pub fn is_corrupted(&self, host: HostId) -> bool {
-        self.records().corrupted.contains(&host)
+        self.0.lock().corrupted.contains(&host)
     }
 
     /// Records that a host has read its disk successfully.
     pub fn mark_healthy(&self, host: HostId) {
-        self.records().corrupted.remove(&host);
+        self.0.lock().corrupted.remove(&host);
     }
 
     pub fn request_leave(&self, host: HostId) {
-        let mut records = self.records();
+        let mut records = self.0.lock();
         let Some(node) = records.nodes.get(&host).copied() else { return };
         records.leaving.insert(host);
         records.leave_requested.insert(node);
     }
 
     pub fn is_leaving(&self, host: HostId) -> bool {
-        self.records().leaving.contains(&host)
+        self.0.lock().leaving.contains(&host)
     }
 
     pub fn cancel_leave(&self, host: HostId) {
-        self.records().leaving.remove(&host);
+        self.0.lock().leaving.remove(&host);
     }
 
     pub fn was_leave_requested(&self, node: NodeId) -> bool {
-        self.records().leave_requested.contains(&node)
+        self.0.lock().leave_requested.contains(&node)
     }
 
     /// The host's join token. If there is none, marks the host as waiting.
     pub fn token(&self, host: HostId) -> Option<JoinToken> {
-        let mut records = self.records();
+        let mut records = self.0.lock();
         let token = match records.reinstalls.get(&host) {
             None => records.initial_token.clone(),
             Some(_) => records.tokens.get(&host).cloned(),
@@ -196,18 +193,18 @@ impl Roster {
     }
 
     pub fn has_initial_token(&self) -> bool {
-        self.records().initial_token.is_some()
+        self.0.lock().initial_token.is_some()
     }
 
     pub fn set_initial_token(&self, token: JoinToken, uses: usize) {
-        let mut records = self.records();
+        let mut records = self.0.lock();
         records.admissions.record_token(token.id, uses);
         records.initial_token = Some(token);
     }
 
     /// Removes and returns a reinstalled host that is waiting for a token.
     pub fn take_waiting_host(&self) -> Option<HostId> {
-        let mut records = self.records();
+        let mut records = self.0.lock();
         let host = records.awaiting_token.iter().copied().find(|host| records.reinstalls.contains_key(host))?;
         records.awaiting_token.remove(&host);
         Some(host)
@@ -215,12 +212,12 @@ impl Roster {
 
     /// How many other hosts may vote.
     pub fn other_voter_count(&self, host: HostId) -> usize {
-        let records = self.records();
+        let records = self.0.lock();
         records.hosts.iter().filter(|other| **other != host && !records.workers.contains(other)).count()
     }
 
     pub fn set_role(&self, host: HostId, role: Role) {
-        let mut records = self.records();
+        let mut records = self.0.lock();
         records.workers.remove(&host);
         if role == Role::Worker {
             records.workers.insert(host);
@@ -230,18 +227,18 @@ impl Roster {
 
     /// Stores a single-use token for a host.
     pub fn set_token(&self, host: HostId, token: JoinToken) {
-        let mut records = self.records();
+        let mut records = self.0.lock();
         records.admissions.record_token(token.id, 1);
         records.tokens.insert(host, token);
     }
 
     /// Records that a token admitted a node. Returns the violation, if any.
     pub fn record_admission(&self, token: &JoinToken, node: NodeId) -> Option<String> {
-        self.records().admissions.record_admission(token.id, node)
+        self.0.lock().admissions.record_admission(token.id, node)
     }
 
     pub fn exhausted_token(&self) -> Option<JoinToken> {
-        let records = self.records();
+        let records = self.0.lock();
         let used: BTreeSet<_> = records.admissions.used_up().collect();
         records.initial_token.iter().chain(records.tokens.values()).find(|token| used.contains(&token.id)).cloned()
     }

@@ -1,8 +1,9 @@
 //! Rotates the cluster CA repeatedly, and samples trust stores for [`crate::invariants::trusted_cas`].
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use smartnode_api_types::backend::Write;
@@ -41,8 +42,8 @@ impl Rotations {
     }
 
     fn check(&self, cluster: &Cluster) -> Option<String> {
-        let trust = cluster.trust().read().unwrap_or_else(PoisonError::into_inner);
-        let mut checker = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let trust = cluster.trust().read();
+        let mut checker = self.0.lock();
         cluster.ledger().read(|state| checker.check(state, cluster.me(), &trust))
     }
 }

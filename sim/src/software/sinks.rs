@@ -1,11 +1,12 @@
 //! An external sink that receives alerts, audit entries and usage records, and loses some of its acknowledgements. The
 //! sink and alert invariants check what it received.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::model::Amounts;
+use parking_lot::Mutex;
 use raft_store::state::State;
 use smartnode_api_types::backend::Write;
 use smartnode_api_types::types::{PutSink, Topic};
@@ -48,13 +49,9 @@ struct SinkState {
 pub struct FakeSink(Arc<Mutex<SinkState>>);
 
 impl FakeSink {
-    fn inner(&self) -> MutexGuard<'_, SinkState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records what the final check may expect from this node's replica. Returns whether its ledger has the sink.
     fn observe(&self, cluster: &Cluster, is_due: bool) -> bool {
-        let (state, store, mut inner) = (cluster.ledger().read(State::clone), cluster.merge_store(), self.inner());
+        let (state, store, mut inner) = (cluster.ledger().read(State::clone), cluster.merge_store(), self.0.lock());
         let sink = state.sinks().next();
         if !inner.informed.contains(&cluster.me()) {
             inner.may_lack_usage |= billed_total(&state, store) != Amounts::default();
@@ -90,7 +87,7 @@ impl FakeSink {
 
     /// `cluster` must be a node with a full replica.
     pub fn final_violations(&self, cluster: &Cluster) -> Vec<String> {
-        let (state, store, inner) = (cluster.ledger().read(State::clone), cluster.merge_store(), self.inner());
+        let (state, store, inner) = (cluster.ledger().read(State::clone), cluster.merge_store(), self.0.lock());
         let mut violations = inner.violations.clone();
         if state.needs_sink_handover() {
             violations.push("the ledger still holds alerts or the backlog of sinks".to_owned());
@@ -109,7 +106,7 @@ impl FakeSink {
 
     /// Counts of redelivered messages, of usage records, and of alerts from nodes without a quorum.
     pub fn counts(&self) -> [(String, u64); 3] {
-        let inner = self.inner();
+        let inner = self.0.lock();
         let records = inner.received.values().filter(|message| message.topic == "usage").count();
         let partitioned = inner.received.values().filter(|message| message.text.ends_with("has no quorum)")).count();
         [("told-again", inner.duplicates), ("usage-told", records as u64), ("alert-without-quorum", partitioned as u64)]
@@ -121,7 +118,7 @@ impl FakeSink {
 impl SinkTransport for FakeSink {
     async fn send(&self, _: &Target, messages: &[Message]) -> Delivery {
         let is_lost = {
-            let inner = &mut *self.inner();
+            let inner = &mut *self.0.lock();
             for message in messages {
                 inner.duplicates += u64::from(inner.received.contains_key(&message.id));
                 inner.violations.extend(sink_delivery::record(&mut inner.received, message));

@@ -2,7 +2,7 @@
 //! reboots: by unpinning, repinning, adding a copy, restoring a snapshot, swapping the volume or replacing the replica.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{
@@ -10,6 +10,7 @@ use fabric::model::{
     UpdatePolicy,
 };
 use fabric::{Digest, MachineId, NodeId, VolumeId};
+use parking_lot::Mutex;
 use raft_store::command::{Actor, Command, MachineUpdate, ServiceCommand, VolumeCommand};
 use raft_store::ledger::Ledger;
 use raft_store::limits::LEASE_WAIVER_LEVEL;
@@ -243,20 +244,16 @@ impl Stationary {
         Stationary(Arc::new(Mutex::new(workload)))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Workload> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Runs on one node until its daemon exits.
     pub async fn run(&self, boot: &Boot, ledger: &Ledger, roster: &Roster) {
-        self.lock().hosts.insert(ledger.node(), (boot.fault_trigger.clone(), boot.machines.clone()));
+        self.0.lock().hosts.insert(ledger.node(), (boot.fault_trigger.clone(), boot.machines.clone()));
         tokio::join!(self.follow_ledger(ledger), self.run_operator(boot, ledger, roster));
     }
 
     async fn follow_ledger(&self, ledger: &Ledger) {
         let mut changes = ledger.changed();
         while changes.changed().await.is_ok() {
-            let (mut workload, is_complete) = (self.lock(), is_full_replica(ledger));
+            let (mut workload, is_complete) = (self.0.lock(), is_full_replica(ledger));
             ledger.read(|state| {
                 if is_complete && state.settings.index > workload.max_applied {
                     workload.max_applied = state.settings.index;
@@ -275,7 +272,7 @@ impl Stationary {
             if ledger.status().leader != Some(ledger.node()) || ledger.linearizable().await.is_err() {
                 continue;
             }
-            let Some(command) = ledger.read(|state| self.lock().next_command(boot, state)) else { continue };
+            let Some(command) = ledger.read(|state| self.0.lock().next_command(boot, state)) else { continue };
             let verb = command.verb();
             let result = ledger.write(Actor::system(ledger.node()), None, command).await.map(|applied| applied.index);
             boot.recorder.event(format_args!("stationary {verb}: {result:?}"));
@@ -287,7 +284,7 @@ impl Stationary {
 
     /// Describes the first violation by the machines that run now.
     pub fn check(&self, running: &[(HostId, RunningMachine)], roster: &Roster) -> Option<String> {
-        let workload = self.lock();
+        let workload = self.0.lock();
         let runs_unleased = |node, id| {
             running.iter().any(|(host, machine)| machine.id == id && roster.node(*host) == Some(node))
                 && workload.hosts.get(&node).is_some_and(|(_, runtime)| runtime.is_unleased(id))

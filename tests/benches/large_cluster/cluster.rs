@@ -144,7 +144,7 @@ impl LightCluster {
         let mut members = [status.voters, status.standbys].concat();
         members.retain(|member| alive.contains_key(member));
         members.sort_by_key(|member| *member != node.ledger.node());
-        *self.network.ledger_nodes.lock().unwrap() = members;
+        *self.network.ledger_nodes.lock() = members;
         *at
     }
 

@@ -2,26 +2,27 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use fabric::Disk;
+use parking_lot::Mutex;
 
 #[derive(Debug, Clone, Default)]
 struct MemoryFile(Arc<Mutex<Vec<u8>>>);
 
 impl redb::StorageBackend for MemoryFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.0.lock().unwrap().len() as u64)
+        Ok(self.0.lock().len() as u64)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let (content, range) = (self.0.lock().unwrap(), offset as usize..offset as usize + out.len());
+        let (content, range) = (self.0.lock(), offset as usize..offset as usize + out.len());
         out.copy_from_slice(content.get(range).ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.lock().unwrap().resize(len as usize, 0);
+        self.0.lock().resize(len as usize, 0);
         Ok(())
     }
 
@@ -30,7 +31,7 @@ impl redb::StorageBackend for MemoryFile {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let (mut content, end) = (self.0.lock().unwrap(), offset as usize + data.len());
+        let (mut content, end) = (self.0.lock(), offset as usize + data.len());
         if content.len() < end {
             content.resize(end, 0);
         }
@@ -44,31 +45,31 @@ pub(super) struct MemoryDisk(Mutex<BTreeMap<String, MemoryFile>>);
 
 impl Disk for MemoryDisk {
     fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
-        Ok(self.0.lock().unwrap().get(name).map(|file| file.0.lock().unwrap().clone()))
+        Ok(self.0.lock().get(name).map(|file| file.0.lock().clone()))
     }
 
     fn write(&self, name: &str, content: &[u8]) -> io::Result<()> {
-        self.0.lock().unwrap().insert(name.to_owned(), MemoryFile(Arc::new(Mutex::new(content.to_vec()))));
+        self.0.lock().insert(name.to_owned(), MemoryFile(Arc::new(Mutex::new(content.to_vec()))));
         Ok(())
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.0.lock().unwrap().remove(name);
+        self.0.lock().remove(name);
         Ok(())
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let mut files = self.0.lock().unwrap();
+        let mut files = self.0.lock();
         let file = files.remove(from).ok_or(io::ErrorKind::NotFound)?;
         files.insert(to.to_owned(), file);
         Ok(())
     }
 
     fn exists(&self, name: &str) -> io::Result<bool> {
-        Ok(self.0.lock().unwrap().contains_key(name))
+        Ok(self.0.lock().contains_key(name))
     }
 
     fn open_storage(&self, name: &str, _grows: bool) -> io::Result<Box<dyn redb::StorageBackend>> {
-        Ok(Box::new(self.0.lock().unwrap().entry(name.to_owned()).or_default().clone()))
+        Ok(Box::new(self.0.lock().entry(name.to_owned()).or_default().clone()))
     }
 }

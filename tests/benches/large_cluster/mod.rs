@@ -64,11 +64,11 @@ struct Run<'a> {
 impl Run<'_> {
     fn measure(&mut self, phase: &str, work: impl FnOnce(&mut LightCluster) -> Result<()>) -> Result<Cost> {
         let (index, worker_before) = (self.cluster.state().settings.index, worker_cpu_ms()?);
-        self.cluster.network.traffic.lock().unwrap().clear();
+        self.cluster.network.traffic.lock().clear();
         let (before, start) = (cpu_ms(std::process::id())?, Instant::now());
         work(&mut self.cluster)?;
         let (seconds, cpu_ms) = (start.elapsed().as_secs_f64(), cpu_ms(std::process::id())? - before);
-        let traffic = self.cluster.network.traffic.lock().unwrap().clone();
+        let traffic = self.cluster.network.traffic.lock().clone();
         let kilobytes = traffic.values().map(|it| it.bytes as f64 / 1e3).sum();
         let (writes, worker_cpu_ms) =
             ((self.cluster.state().settings.index - index) as f64, worker_cpu_ms()? - worker_before);

@@ -1,12 +1,13 @@
 //! Replaces QUIC, membership and gossip: requests are function calls, and all nodes share one member list.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::limits::FRAME_BYTES_MAX;
 use fabric::{CallError, Member, MemberState, Members, NodeId, Peer, Rpc, RpcKind, RpcRouter};
+use parking_lot::Mutex;
 use raft_store::ledger::GossipHints;
 use raft_store::limits::FEATURE_LEVEL;
 use tokio::runtime::Handle;
@@ -31,7 +32,7 @@ pub(super) struct Network {
 
 impl Network {
     pub(super) fn connect(&self, node: NodeId, router: RpcRouter, runtime: Handle) {
-        self.servers.lock().unwrap().insert(node, Arc::new((router, runtime)));
+        self.servers.lock().insert(node, Arc::new((router, runtime)));
         let member =
             Member { address: ([127, 0, 0, 1], 0).into(), incarnation: 0, state: MemberState::Alive, since_ms: 0 };
         self.members.send_modify(|members| _ = Arc::make_mut(members).insert(node, member));
@@ -39,19 +40,19 @@ impl Network {
 
     /// From now on, requests from and to these nodes time out.
     pub(super) fn disconnect(&self, nodes: &[NodeId]) {
-        self.servers.lock().unwrap().retain(|node, _| !nodes.contains(node));
-        self.ledger_nodes.lock().unwrap().retain(|node| !nodes.contains(node));
+        self.servers.lock().retain(|node, _| !nodes.contains(node));
+        self.ledger_nodes.lock().retain(|node| !nodes.contains(node));
         self.members.send_modify(|members| Arc::make_mut(members).retain(|node, _| !nodes.contains(node)));
     }
 
     fn route(&self, from: NodeId, to: NodeId) -> Option<Arc<(RpcRouter, Handle)>> {
-        let servers = self.servers.lock().unwrap();
+        let servers = self.servers.lock();
         servers.get(&from).and(servers.get(&to)).cloned()
     }
 
     fn count(&self, kind: RpcKind, calls: u64, body: &[u8]) {
         assert!(body.len() <= FRAME_BYTES_MAX, "a message of kind {kind} is too large for the real transport");
-        let mut traffic = self.traffic.lock().unwrap();
+        let mut traffic = self.traffic.lock();
         let total = traffic.entry(kind).or_default();
         *total = Traffic { calls: total.calls + calls, bytes: total.bytes + body.len() as u64 };
     }
@@ -67,7 +68,7 @@ impl GossipHints for Network {
     }
 
     fn ledger_nodes(&self) -> Vec<NodeId> {
-        self.ledger_nodes.lock().unwrap().clone()
+        self.ledger_nodes.lock().clone()
     }
 
     fn possible_replicas(&self) -> BTreeSet<NodeId> {

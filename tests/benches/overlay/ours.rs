@@ -2,7 +2,7 @@
 //! bare QUIC stream as a baseline for other benchmarks.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -16,6 +16,7 @@ use netvirt::directory::{Endpoint, Network, Tenant};
 use netvirt::netns::Netns;
 use netvirt::plane::{Paths, Plane};
 use netvirt::switch::{Port, Switch};
+use parking_lot::RwLock;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::Runtime;

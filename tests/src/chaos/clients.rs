@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::Scope;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use fabric::testing::deadline;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::hosts::{HOSTS, Hosts};
 use super::report::{Lane, Span};
@@ -62,12 +62,12 @@ impl<'a> Clients<'a> {
     }
 
     pub(crate) fn observations(&self) -> MutexGuard<'_, Observations> {
-        self.observations.lock().unwrap_or_else(PoisonError::into_inner)
+        self.observations.lock()
     }
 
     /// Time since the clients started.
     pub(crate) fn elapsed(&self) -> Duration {
-        self.started_at.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
+        self.started_at.lock().elapsed()
     }
 
     pub(crate) fn monitor_address(&self) -> SocketAddr {
@@ -115,7 +115,7 @@ impl<'a> Clients<'a> {
     }
 
     pub(crate) fn start<'s>(&'s self, scope: &'s Scope<'s, '_>, seed: u64) {
-        *self.started_at.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self.started_at.lock() = Instant::now();
         for (name, port) in JOURNALS.into_iter().chain([("web", WEB_PORT)]) {
             let mut at = 0;
             self.spawn_loop(scope, 100, move |number| at = self.write((name, port), at, number));

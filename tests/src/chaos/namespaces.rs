@@ -7,9 +7,9 @@ use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Stdio;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use nix::sys::signal::Signal;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::hosts::{FaultKind, HOSTS, Hosts};
 use crate::routers::shell;
@@ -60,7 +60,7 @@ impl Namespaces {
 
     /// Locks the cluster.
     pub fn cluster(&self) -> MutexGuard<'_, Cluster> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Moves this thread permanently into the network namespace of the switch that connects the hosts.

@@ -4,8 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+
+use parking_lot::{Mutex, MutexGuard};
 
 pub(super) const PORT: u16 = 7_000;
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -85,7 +87,7 @@ impl Monitor {
     }
 
     pub(super) fn received(&self) -> MutexGuard<'_, Received> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn accept_delivery(&self, mut stream: &TcpStream) -> io::Result<()> {

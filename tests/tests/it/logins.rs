@@ -2,8 +2,9 @@
 //! provider and a browser.
 
 use std::process::Stdio;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use smartnode_tests::tenants::words;
 use smartnode_tests::web::{WebRequest, WebServer};
@@ -17,7 +18,7 @@ const HOST: &str = "wiki.example.org";
 pub(crate) type NextClaims = Arc<Mutex<Value>>;
 
 pub(crate) fn mock_provider(next: &NextClaims, request: &WebRequest) -> (u16, String) {
-    let (claims, issuer) = (next.lock().unwrap().clone(), format!("http://{}", request.headers["host"]));
+    let (claims, issuer) = (next.lock().clone(), format!("http://{}", request.headers["host"]));
     let response = match request.path.as_str() {
         _ if claims.is_null() => return (502, "<html>down</html>".into()),
         "/device" => json!({ "device_code": "d", "user_code": "ABCD", "verification_uri": issuer, "interval": 1 }),
@@ -62,10 +63,10 @@ fn sso_grants_group_role_and_session_survives_provider_outage() {
     laptop(&login).expect(3, &["SSO is not configured"]);
     let next = start_provider(&cluster, &["guests"]);
     laptop(&login).expect(4, &["ABCD", "no grant matches", "guests"]);
-    next.lock().unwrap()["groups"] = json!(["guests", "cn=devs"]);
+    next.lock()["groups"] = json!(["guests", "cn=devs"]);
     laptop(&login).expect(0, &["(anna-b): deployer in tenant default"]);
 
-    *next.lock().unwrap() = Value::Null;
+    *next.lock() = Value::Null;
     laptop(&login).expect(7, &["502"]);
     laptop("machine list").ok();
     laptop("sso show").expect(4, &[]);
@@ -123,10 +124,10 @@ fn protected_domain_admits_members_and_forwards_their_identity() {
     let value = |key: &str| {
         redirect.split(['&', '?', '\r']).find_map(|pair| pair.strip_prefix(key)).expect(&redirect).to_owned()
     };
-    next.lock().unwrap()["nonce"] = json!(value("nonce="));
+    next.lock()["nonce"] = json!(value("nonce="));
     assert!(curl("/.smartnode/callback?code=c&state=other", &[]).contains("location: /.smartnode/restart"));
     assert!(curl(&format!("/.smartnode/callback?code=c&state={}", value("state=")), &[]).contains("location: /b\r"));
-    *next.lock().unwrap() = Value::Null;
+    *next.lock() = Value::Null;
     let echoed = curl("/", &[]).to_lowercase();
     assert!(
         echoed.contains("x-forwarded-user: anna b\r") && echoed.contains("x-forwarded-groups: cn=devs,b%c3%bcro\r"),

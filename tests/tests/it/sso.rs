@@ -4,10 +4,11 @@
 use std::cell::RefCell;
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use ring::signature::{Ed25519KeyPair, KeyPair};
 use serde_json::{Value, json};
@@ -117,7 +118,7 @@ impl Fixture {
         let (cluster, scenario) = (Cluster::with_ingress(1, "idp"), Arc::new(Mutex::new(Value::Null)));
         let shared = scenario.clone();
         let provider = WebServer::start(&cluster, Some(0), move |request| {
-            let (status, body) = respond(&shared.lock().unwrap(), request);
+            let (status, body) = respond(&shared.lock(), request);
             (status, body.to_string())
         });
         serve_domain(&cluster);
@@ -135,12 +136,12 @@ impl Fixture {
     }
 
     fn set_scenario(&self, scenario: Value) {
-        *self.scenario.lock().unwrap() = scenario;
+        *self.scenario.lock() = scenario;
     }
 
     fn expect(&self, actual: &str, expected: &str) {
         if !actual.contains(expected) {
-            let scenario = self.scenario.lock().unwrap();
+            let scenario = self.scenario.lock();
             self.mismatches.borrow_mut().push(format!("{scenario}: expected {expected:.80} in {actual:.600}"));
         }
     }

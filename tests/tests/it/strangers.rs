@@ -1,7 +1,7 @@
 //! Tests misbehaving peers on the node-to-node port: unfinished handshakes, and a member that sends garbage.
 #![expect(clippy::disallowed_methods, reason = "runs a peer of its own beside the daemons")]
 
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{Capacity, Labels};
@@ -10,6 +10,7 @@ use fabric::{
     TransportHandlers, Trust, wire,
 };
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use parking_lot::RwLock;
 use smartnode_tests::{Cluster, poll};
 
 /// Total number of unfinished handshakes, started in batches of `BATCH_SIZE`.

@@ -5,8 +5,9 @@ use std::fs::{self, Permissions};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use smartnode_tests::machines::IDLE;
 use smartnode_tests::tenants::{Tenant, words};
 use smartnode_tests::{Cluster, CommandOutput, poll, smartnode};
@@ -26,7 +27,7 @@ fn start_dns_server(cluster: &Cluster) -> SharedText {
     std::thread::spawn(move || {
         while let Ok((_, from)) = socket.recv_from(&mut query) {
             let end = 12 + query[12..].iter().position(|byte| *byte == 0).expect("a name") + 5;
-            let (kind, text) = (query[end - 3], served.lock().expect("a text").clone());
+            let (kind, text) = (query[end - 3], served.lock().clone());
             let data = match kind {
                 1 => vec![10, 77, 0, 254],
                 16 if !text.is_empty() => [&[text.len() as u8], text.as_bytes()].concat(),
@@ -50,7 +51,7 @@ fn start_web_server(cluster: &Cluster) -> SharedText {
     let served = text.clone();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
-            let page = served.lock().expect("a text").clone();
+            let page = served.lock().clone();
             let _ = stream.read(&mut [0; 2_048]);
             let _ =
                 write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{page}", page.len());
@@ -110,11 +111,11 @@ fn expect_challenge(refused: &CommandOutput) -> String {
 
 fn check_domain_verification(cluster: &Cluster, a: &Tenant<'_>, b: &Tenant<'_>, record: &SharedText) {
     b.create_machine("site", "--domain www.b.example=80", IDLE).expect(5, &["--tenant b domain add www.b.example"]);
-    *record.lock().expect("a text") = expect_challenge(&b.cli("domain add b.example"));
+    *record.lock() = expect_challenge(&b.cli("domain add b.example"));
     expect_challenge(&a.cli("domain add b.example"));
     b.cli("domain add B.example.").ok();
     b.create_machine("site", "--domain www.b.example=80", IDLE).ok();
-    record.lock().expect("a text").clear();
+    record.lock().clear();
     expect_challenge(&b.cli("domain add b.example"));
     wait_event(b, "ownership can no longer be verified");
     b.cli("machine delete site --yes --wait").ok();
@@ -122,7 +123,7 @@ fn check_domain_verification(cluster: &Cluster, a: &Tenant<'_>, b: &Tenant<'_>, 
     assert_eq!(a.create_machine("site", "--domain www.b.example=80", IDLE).code, 5);
 
     let page = start_web_server(cluster);
-    *page.lock().expect("a text") = expect_challenge(&a.cli("domain add a.example")) + "\r\n";
+    *page.lock() = expect_challenge(&a.cli("domain add a.example")) + "\r\n";
     expect_challenge(&a.cli("domain add a.example"));
     cluster.cli(0, &words(&format!("tenant update a --reach {LAN_HOST}/32"))).ok();
     assert_eq!(a.cli("domain add a.example -o json").ok().json()["proof"], "http");
@@ -177,7 +178,7 @@ fn restricted_tenant_on_dedicated_worker_reaches_only_allowed_hosts() {
     cluster.wait_ready(1);
     cluster.wait_alive(0, 2);
     let (cluster, page) = (&cluster, start_web_server(&cluster));
-    *page.lock().expect("a text") = "x".repeat(1 << 20);
+    *page.lock() = "x".repeat(1 << 20);
     let a = Tenant::create(cluster, "a", "");
     let prefetch = cluster.cli(0, &words("--tenant a image prefetch base --node n2 --wait"));
     prefetch.expect_failure("only for a machine assigned to it");

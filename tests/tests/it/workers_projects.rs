@@ -6,7 +6,6 @@ use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
@@ -14,6 +13,7 @@ use std::time::Duration;
 use fabric::testing::{deadline, scaled};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use smartnode_tests::machines::owner;
 use smartnode_tests::tenants::{Tenant, words};
@@ -265,14 +265,14 @@ impl Writers {
         let mut nodes = nodes.iter().cycle();
         poll::within("the writes are stopped", 4 * deadline(), || {
             if let Ok((200, body)) = get_from(*nodes.next()?, "counter", "/", scaled(Duration::from_secs(1))) {
-                self.receipts.lock().unwrap().push(serde_json::from_str(&body).unwrap());
+                self.receipts.lock().push(serde_json::from_str(&body).unwrap());
             }
             self.is_stopped.load(Ordering::Relaxed).then_some(())
         });
     }
 
     fn wait(&self, what: &str, condition: impl Fn(&Receipt) -> bool) -> Receipt {
-        poll::until(what, || self.receipts.lock().unwrap().last().filter(|last| condition(last)).cloned()).0
+        poll::until(what, || self.receipts.lock().last().filter(|last| condition(last)).cloned()).0
     }
 }
 
@@ -317,7 +317,7 @@ fn durable_object_resumes_once_with_its_alarm_after_node_loss() {
         copied
     });
 
-    let receipts = writers.receipts.into_inner().unwrap();
+    let receipts = writers.receipts.into_inner();
     let instances: Vec<&[Receipt]> = receipts.chunk_by(|a, b| a.instance == b.instance).collect();
     let firsts: Vec<&Receipt> = instances.iter().map(|receipts| &receipts[0]).collect();
     assert_eq!(instances.len(), 2, "the instances alternated or restarted: {firsts:?}");

@@ -49,12 +49,12 @@ impl AsyncUdpSocket for MemorySocket {
     }
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         self.net.packet_count.fetch_add(1, Ordering::Relaxed);
-        let to = self.net.sockets.lock().unwrap().get(&transmit.destination).cloned();
-        let blackholed = self.net.blackholed.lock().unwrap().contains(&transmit.destination.ip());
+        let to = self.net.sockets.lock().get(&transmit.destination).cloned();
+        let blackholed = self.net.blackholed.lock().contains(&transmit.destination.ip());
         let Some(to) = to.filter(|_| !blackholed && !self.net.partitioned.load(Ordering::Relaxed)) else {
             return Ok(());
         };
-        let mut inbox = to.inbox.lock().unwrap();
+        let mut inbox = to.inbox.lock();
         inbox.packets.push_back((self.address, transmit.contents.to_vec()));
         if let Some(waker) = inbox.waker.take() {
             waker.wake();
@@ -67,7 +67,7 @@ impl AsyncUdpSocket for MemorySocket {
         buffers: &mut [IoSliceMut<'_>],
         metas: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        let mut inbox = self.inbox.lock().unwrap();
+        let mut inbox = self.inbox.lock();
         let Some((from, packet)) = inbox.packets.pop_front() else {
             inbox.waker = Some(cx.waker().clone());
             return Poll::Pending;
@@ -89,7 +89,7 @@ struct MemoryUdp(Arc<Net>);
 
 impl Udp for MemoryUdp {
     fn bind(&self, listen: SocketAddr) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-        let mut sockets = self.0.sockets.lock().unwrap();
+        let mut sockets = self.0.sockets.lock();
         let port = if listen.port() == 0 { 1_000 + sockets.len() as u16 } else { listen.port() };
         let address = SocketAddr::new(listen.ip(), port);
         let socket = Arc::new(MemorySocket { address, net: self.0.clone(), inbox: Mutex::default() });
@@ -325,7 +325,7 @@ async fn half_open_handshakes_do_not_block_service() {
     // the per-address limit.
     for n in 0..8u8 {
         let address = SocketAddr::from(([127, 0, 1, n], 0));
-        net.blackholed.lock().unwrap().insert(address.ip());
+        net.blackholed.lock().insert(address.ip());
         let endpoint = endpoint::bind(&seams, address, &a.key, None).unwrap();
         for _ in 0..HANDSHAKES_PER_ADDRESS_MAX + 16 {
             let verifier = Arc::new(tls::JoinVerifier::new(Digest::default()));

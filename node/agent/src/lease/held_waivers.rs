@@ -4,10 +4,11 @@
 //! is therefore safe: the machines need a lease until their waivers are granted again.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use fabric::model::MachineRecord;
 use fabric::{Disk, MachineId, records, wire};
+use parking_lot::Mutex;
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// File name in the data directory.
@@ -41,13 +42,9 @@ impl HeldWaivers {
         HeldWaivers { disk, held: Mutex::new(loaded.ok().flatten().unwrap_or_default()) }
     }
 
-    fn held(&self) -> MutexGuard<'_, HeldWaiversV1> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether there is a waiver for any placement of the machine.
     pub(crate) fn contains(&self, machine: MachineId) -> bool {
-        self.held().0.iter().any(|held| held.machine == machine)
+        self.held.lock().0.iter().any(|held| held.machine == machine)
     }
 
     /// Whether the machine may run without a lease, as `record` describes it.
@@ -55,11 +52,11 @@ impl HeldWaivers {
         let covers = |held: &HeldWaiverV1| {
             held.machine == record.id && held.epoch == record.epoch && held.restarts <= record.restarts
         };
-        record.spec.exclusive && self.held().0.iter().any(covers)
+        record.spec.exclusive && self.held.lock().0.iter().any(covers)
     }
 
     pub(crate) fn add(&self, record: &MachineRecord) -> io::Result<()> {
-        let mut held = self.held();
+        let mut held = self.held.lock();
         held.0.retain(|held| held.machine != record.id);
         held.0.push(HeldWaiverV1 { machine: record.id, epoch: record.epoch, restarts: record.restarts });
         self.disk.write(LEASE_WAIVERS_FILE, &wire::encode(&*held)).inspect_err(|_| _ = held.0.pop())
@@ -67,7 +64,7 @@ impl HeldWaivers {
 
     /// Writes even if the entry is missing, because an earlier removal may not have reached the disk.
     pub(super) fn remove(&self, machine: MachineId) -> io::Result<()> {
-        let mut held = self.held();
+        let mut held = self.held.lock();
         held.0.retain(|held| held.machine != machine);
         match self.disk.write(LEASE_WAIVERS_FILE, &wire::encode(&*held)) {
             // Machines must be able to leave a full disk.

@@ -2,9 +2,10 @@
 //! voter's certificate chain.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use fabric::{KernelClock, Trust, admin_client_tls};
+use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls::pki_types::CertificateDer;
 
@@ -28,13 +29,13 @@ impl ClusterCas {
     }
 
     pub(super) fn config(&self) -> Arc<ClientConfig> {
-        admin_client_tls(Arc::new(KernelClock), self.trust.lock().unwrap_or_else(PoisonError::into_inner).clone())
+        admin_client_tls(Arc::new(KernelClock), self.trust.lock().clone())
     }
 
     /// Updates the trusted CAs from a server's certificate chain. The chain must have been verified by a completed
     /// handshake.
     pub(super) fn update(&self, chain: &[CertificateDer<'_>]) {
-        let mut trust = self.trust.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut trust = self.trust.lock();
         if let Some(updated) = trust.updated_from_chain(chain) {
             (self.on_change)(&updated);
             *trust = updated;

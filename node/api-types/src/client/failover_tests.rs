@@ -1,6 +1,8 @@
 //! Failover between scripted HTTP servers.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::body::Body;
 use hyper::body::Incoming;
@@ -33,7 +35,7 @@ async fn start_server(first: Reply, later: Reply) -> Server {
     let requests = Arc::new(Mutex::new(Vec::new()));
     let log = requests.clone();
     let service = service_fn(move |request: Request<Incoming>| {
-        let mut log = log.lock().unwrap();
+        let mut log = log.lock();
         let reply = if log.is_empty() { first } else { later };
         let token = if request.headers().contains_key("authorization") { " with token" } else { "" };
         log.push(format!("{} {}{token}", request.method(), request.uri()));
@@ -71,8 +73,8 @@ async fn a_write_skips_addresses_that_fail_their_probe() {
         let (broken, healthy) = (start_server(reply, reply).await, start_server(Reply::Ready, Reply::Ready).await);
         let mut client = Client::new(broken.address, Some("t".into())).with_fallbacks(vec![healthy.address.clone()]);
         client.send_only(Method::POST, "/v1/tenants", &()).await.unwrap();
-        assert_eq!(*broken.requests.lock().unwrap(), ["GET /lab/readyz"]);
-        assert_eq!(*healthy.requests.lock().unwrap(), ["GET /lab/readyz", "POST /lab/v1/tenants with token"]);
+        assert_eq!(*broken.requests.lock(), ["GET /lab/readyz"]);
+        assert_eq!(*healthy.requests.lock(), ["GET /lab/readyz", "POST /lab/v1/tenants with token"]);
         assert_eq!(*client.duplicate().address(), healthy.address);
     }
 }
@@ -87,7 +89,7 @@ async fn a_write_with_an_unknown_outcome_never_reaches_another_address() {
                 false => client.send_only(Method::POST, "/v1/tenants", &()).await,
             };
             assert_eq!(result.unwrap_err().refusal.code, CONNECTION_LOST);
-            assert!(healthy.requests.lock().unwrap().is_empty());
+            assert!(healthy.requests.lock().is_empty());
         }
     }
 }

@@ -8,7 +8,6 @@ mod store;
 #[cfg(test)]
 mod tests;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -19,6 +18,7 @@ use hyper::header::{
 };
 use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode};
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use self::store::{Entry, Key, Store};
@@ -60,18 +60,14 @@ impl Cache {
                 // workerd expects this status for any response that is not stored, and reports no error to the app.
                 None => StatusCode::PAYLOAD_TOO_LARGE,
             }),
-            "PURGE" if self.store().take(&key(&request), now).is_empty() => empty(StatusCode::NOT_FOUND),
+            "PURGE" if self.store.lock().take(&key(&request), now).is_empty() => empty(StatusCode::NOT_FOUND),
             "PURGE" => empty(StatusCode::OK),
             _ => text_response(StatusCode::METHOD_NOT_ALLOWED, "expected GET, PUT or PURGE"),
         }
     }
 
-    fn store(&self) -> MutexGuard<'_, Store> {
-        self.store.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn get(&self, request: &Parts, now: SystemTime) -> Response<Body> {
-        let Some(entry) = self.store().get(key(request), &request.headers, now) else {
+        let Some(entry) = self.store.lock().get(key(request), &request.headers, now) else {
             let mut response = empty(StatusCode::GATEWAY_TIMEOUT);
             response.headers_mut().insert(STATUS_HEADER, HeaderValue::from_static("MISS"));
             return response;
@@ -97,7 +93,7 @@ impl Cache {
             return None;
         };
         let entry = parse_entry(message, &request.headers, now)?;
-        self.store().put(key(request), &request.headers, entry);
+        self.store.lock().put(key(request), &request.headers, entry);
         Some(())
     }
 

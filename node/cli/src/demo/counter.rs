@@ -10,8 +10,10 @@ use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 /// Maximum number of concurrent clients.
 const CLIENTS_MAX: usize = 16;
@@ -48,7 +50,7 @@ fn accept_loop(listener: &TcpListener, counter: &Mutex<(File, u64)>) -> io::Resu
 
 /// Increments the counter and syncs it to disk.
 fn increment(counter: &Mutex<(File, u64)>) -> io::Result<u64> {
-    let (file, count) = &mut *counter.lock().unwrap_or_else(PoisonError::into_inner);
+    let (file, count) = &mut *counter.lock();
     *count += 1;
     file.write_all_at(format!("{count:0DIGITS$}").as_bytes(), 0)?;
     file.sync_data()?;

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Subscriber};
@@ -99,7 +99,7 @@ impl<S: Subscriber> Layer<S> for DedupLayer {
         }
         let mut line = Line { subject: event.metadata().name().to_owned(), message: String::new() };
         event.record(&mut line);
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner).should_write(Instant::now(), line)
+        self.recent.lock().should_write(Instant::now(), line)
     }
 }
 
@@ -146,7 +146,7 @@ mod tests {
 
     impl io::Write for Buffer {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.0.lock().unwrap().write(bytes)
+            self.0.lock().write(bytes)
         }
         fn flush(&mut self) -> io::Result<()> {
             Ok(())
@@ -171,7 +171,7 @@ mod tests {
                 tracing::warn!(target: "chitchat", "failed to gossip");
             }
         });
-        let bytes = buffer.0.lock().unwrap().clone();
+        let bytes = buffer.0.lock().clone();
         String::from_utf8(bytes).unwrap()
     }
 

@@ -3,12 +3,12 @@
 //! A removed node cannot reach its peers. It therefore sends the notice first, and they hold it until the removal commits.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use fabric::model::Role;
 use fabric::{NewEvent, NodeId, Refusal, RpcKind, RpcRouter};
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use smartnode_api_types::types::DataLoss;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
@@ -36,7 +36,7 @@ pub(super) fn register(router: &mut RpcRouter, starting: Starting<Cluster>) {
     let accept = move |node: NodeId, body: Vec<u8>| -> Result<Vec<u8>, Refusal> {
         let (message, cluster) = (parse_notice(body)?, require_started(&starting)?);
         let (guard, replaced) = oneshot::channel();
-        let mut pending = pending.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pending = pending.lock();
         pending.retain(|_, guard| !guard.is_closed());
         pending.insert(node, guard);
         tokio::spawn(async move {

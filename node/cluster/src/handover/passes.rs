@@ -175,7 +175,8 @@ pub(crate) fn hand_over_locally(
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
-    use std::sync::Mutex;
+
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -212,11 +213,11 @@ mod tests {
                 return vec![StoreFailureV1::of_all_stores(Refusal::internal("no successor"))];
             };
             let own = &self.hosts[usize::from(self.me)].data;
-            let sent = own.lock().unwrap().clone();
+            let sent = own.lock().clone();
             // A write arrives during the first pass.
-            own.lock().unwrap().insert(self.me);
+            own.lock().insert(self.me);
             let _ = timeout(Duration::from_millis(self.transfer_ms), std::future::pending::<()>()).await;
-            self.hosts[usize::from(to.0[0])].data.lock().unwrap().extend(sent);
+            self.hosts[usize::from(to.0[0])].data.lock().extend(sent);
             Vec::new()
         }
     }
@@ -230,7 +231,7 @@ mod tests {
             seal.filter(|_| failures.is_empty())
         };
         let _seals = tokio::join!(depart(0, 10), depart(1, transfer_ms));
-        hosts.iter().filter(|host| !host.stores.is_sealed()).map(|host| host.data.lock().unwrap().clone()).collect()
+        hosts.iter().filter(|host| !host.stores.is_sealed()).map(|host| host.data.lock().clone()).collect()
     }
 
     #[tokio::test(start_paused = true)]

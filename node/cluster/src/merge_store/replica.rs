@@ -1,11 +1,12 @@
 //! One node's replica of the merge store, and the operations that need no peer.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use fabric::{Disk, NodeId, Refusal, Rpc, codes};
+use parking_lot::{Mutex, MutexGuard};
 use raft_store::ledger::RaftGroup;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{Notify, watch};
@@ -105,17 +106,17 @@ impl MergeStore {
     }
 
     pub(super) fn cursors(&self) -> MutexGuard<'_, Vec<Cursor>> {
-        self.0.cursors.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.cursors.lock()
     }
 
     pub(super) fn in_sync(&self) -> MutexGuard<'_, Vec<NodeId>> {
-        self.0.in_sync.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.in_sync.lock()
     }
 
     fn lock_log(&self) -> io::Result<MutexGuard<'_, Option<Log>>> {
-        let wait = || self.0.log.lock().unwrap_or_else(PoisonError::into_inner);
+        let wait = || self.0.log.lock();
         // The holder may be waiting for the disk.
-        let mut log = self.0.log.try_lock().ok().unwrap_or_else(|| run_blocking(wait));
+        let mut log = self.0.log.try_lock().unwrap_or_else(|| run_blocking(wait));
         if log.is_none() {
             let disk = &*self.0.disk;
             *log = Some(if disk.exists(STORE_FILE)? { run_blocking(|| Log::open(disk))? } else { Log::default() });

@@ -2,40 +2,37 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::{CallError, Disk, NodeId, Rpc, RpcKind, StorageBackend};
+use parking_lot::Mutex;
 use raft_store::ledger::RaftGroup;
 
 use super::replica::{MergeStore, StoreEnv};
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 #[derive(Debug, Clone, Default)]
 struct MemoryFile(Arc<Mutex<Vec<u8>>>);
 
 impl StorageBackend for MemoryFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(lock(&self.0).len() as u64)
+        Ok(self.0.lock().len() as u64)
     }
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let range = offset as usize..offset as usize + out.len();
-        out.copy_from_slice(lock(&self.0).get(range).ok_or(io::ErrorKind::UnexpectedEof)?);
+        out.copy_from_slice(self.0.lock().get(range).ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
     }
     fn set_len(&self, len: u64) -> io::Result<()> {
-        lock(&self.0).resize(len as usize, 0);
+        self.0.lock().resize(len as usize, 0);
         Ok(())
     }
     fn sync_data(&self) -> io::Result<()> {
         Ok(())
     }
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let mut bytes = lock(&self.0);
+        let mut bytes = self.0.lock();
         assert_eq!(offset as usize, bytes.len(), "the store only appends");
         bytes.extend_from_slice(data);
         Ok(())
@@ -47,27 +44,27 @@ pub struct MemoryDisk(Mutex<BTreeMap<String, MemoryFile>>);
 
 impl Disk for MemoryDisk {
     fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
-        Ok(lock(&self.0).get(name).map(|file| lock(&file.0).clone()))
+        Ok(self.0.lock().get(name).map(|file| file.0.lock().clone()))
     }
     /// Writes in place, so that tests can damage an open file.
     fn write(&self, name: &str, content: &[u8]) -> io::Result<()> {
-        *lock(&lock(&self.0).entry(name.to_owned()).or_default().0) = content.to_vec();
+        *self.0.lock().entry(name.to_owned()).or_default().0.lock() = content.to_vec();
         Ok(())
     }
     fn remove(&self, name: &str) -> io::Result<()> {
-        lock(&self.0).remove(name);
+        self.0.lock().remove(name);
         Ok(())
     }
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let file = lock(&self.0).remove(from).ok_or(io::ErrorKind::NotFound)?;
-        lock(&self.0).insert(to.to_owned(), file);
+        let file = self.0.lock().remove(from).ok_or(io::ErrorKind::NotFound)?;
+        self.0.lock().insert(to.to_owned(), file);
         Ok(())
     }
     fn exists(&self, name: &str) -> io::Result<bool> {
-        Ok(lock(&self.0).contains_key(name))
+        Ok(self.0.lock().contains_key(name))
     }
     fn open_storage(&self, name: &str, _: bool) -> io::Result<Box<dyn StorageBackend>> {
-        Ok(Box::new(lock(&self.0).entry(name.to_owned()).or_default().clone()))
+        Ok(Box::new(self.0.lock().entry(name.to_owned()).or_default().clone()))
     }
 }
 
@@ -96,7 +93,7 @@ impl StoreNetwork {
 
     /// Starts or restarts a node, without its background tasks.
     pub fn start(&self, node: u8, disk: Arc<dyn Disk>) -> MergeStore {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         state.starts += 1;
         let store = MergeStore::new(Box::new(TestEnv { node, network: self.clone() }), disk, state.starts);
         state.stores.insert(node, store.clone());
@@ -104,30 +101,30 @@ impl StoreNetwork {
     }
 
     pub fn store(&self, node: u8) -> MergeStore {
-        lock(&self.0).stores[&node].clone()
+        self.0.lock().stores[&node].clone()
     }
 
     pub fn set_voters(&self, voters: &[u8]) {
-        lock(&self.0).voters = voters.to_vec();
+        self.0.lock().voters = voters.to_vec();
     }
 
     /// Separates these nodes from the others. An empty list heals the partition.
     pub fn partition(&self, nodes: &[u8]) {
-        lock(&self.0).isolated = nodes.to_vec();
+        self.0.lock().isolated = nodes.to_vec();
     }
 
     pub fn is_connected(&self, one: u8, other: u8) -> bool {
-        let state = lock(&self.0);
+        let state = self.0.lock();
         state.isolated.contains(&one) == state.isolated.contains(&other)
     }
 
     pub fn set_time(&self, now_ms: u64) {
-        lock(&self.0).now_ms = now_ms;
+        self.0.lock().now_ms = now_ms;
     }
 
     /// The size of all requests and responses since the last call.
     pub fn take_bytes_sent(&self) -> usize {
-        std::mem::take(&mut lock(&self.0).bytes_sent)
+        std::mem::take(&mut self.0.lock().bytes_sent)
     }
 }
 
@@ -151,7 +148,7 @@ impl Rpc for TestEnv {
         }
         let request_bytes = body.len();
         let response = self.network.store(to.0[0]).serve(self.me(), body).await?;
-        lock(&self.network.0).bytes_sent += request_bytes + response.len();
+        self.network.0.lock().bytes_sent += request_bytes + response.len();
         Ok(response)
     }
 }
@@ -167,16 +164,16 @@ impl StoreEnv for TestEnv {
         true
     }
     fn is_replica(&self) -> bool {
-        lock(&self.network.0).voters.contains(&self.node)
+        self.network.0.lock().voters.contains(&self.node)
     }
     fn group(&self) -> RaftGroup {
-        let voters = lock(&self.network.0).voters.iter().map(|node| NodeId([*node; 32])).collect();
+        let voters = self.network.0.lock().voters.iter().map(|node| NodeId([*node; 32])).collect();
         RaftGroup { voters, standbys: Vec::new(), witnesses: Vec::new() }
     }
     fn is_alive(&self, _: NodeId) -> bool {
         true
     }
     fn confirmed_ms(&self) -> u64 {
-        lock(&self.network.0).now_ms
+        self.network.0.lock().now_ms
     }
 }

@@ -61,12 +61,13 @@ impl Operations {
         // Release the registry lock before reading the ledger. Other callers lock the ledger first, so holding both
         // could deadlock.
         let mut bound: Vec<_> = self
-            .entries()
+            .entries
+            .lock()
             .values()
             .filter_map(|entry| Some((entry.view.id, entry.view.tenant.clone()?, entry.incarnation?)))
             .collect();
         bound.retain(|(_, tenant, incarnation)| incarnation.is_deleted(tenants.created_ms(tenant)));
-        let mut entries = self.entries();
+        let mut entries = self.entries.lock();
         for (id, ..) in bound {
             if let Some(entry) = entries.get_mut(&id)
                 && let Some(tenant) = entry.view.tenant.take()

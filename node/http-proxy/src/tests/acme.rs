@@ -100,34 +100,34 @@ impl FakeAcmeServer {
             }
             "/challenge" => {
                 let is_valid = self.validate().await;
-                self.order.lock().unwrap().0 = if is_valid { "ready" } else { "invalid" };
+                self.order.lock().0 = if is_valid { "ready" } else { "invalid" };
                 return challenge.to_string();
             }
-            "/certificate" => return self.order.lock().unwrap().1.clone(),
-            "/order" if self.thumbprint.lock().unwrap().is_empty() => {
+            "/certificate" => return self.order.lock().1.clone(),
+            "/order" if self.thumbprint.lock().is_empty() => {
                 return json!({ "type": "urn:ietf:params:acme:error:accountDoesNotExist" }).to_string();
             }
             "/order" => {
-                let (replaces, mut replaced) = (payload(body)["replaces"].take(), self.replaced.lock().unwrap());
+                let (replaces, mut replaced) = (payload(body)["replaces"].take(), self.replaced.lock());
                 if replaces.is_string() && replaced.contains(&replaces) {
                     return json!({ "type": "urn:ietf:params:acme:error:alreadyReplaced" }).to_string();
                 }
                 replaced.push(replaces);
-                self.order.lock().unwrap().0 = "pending";
+                self.order.lock().0 = "pending";
             }
             _ if path.starts_with("/renewal/") => {
                 let window = json!({ "start": "1970-01-01T00:01:00Z", "end": "1970-01-01T01:02:00+01:00" });
                 return json!({ "suggestedWindow": window }).to_string();
             }
-            "/finalize" => *self.order.lock().unwrap() = ("valid", self.sign(body)),
+            "/finalize" => *self.order.lock() = ("valid", self.sign(body)),
             _ => {}
         }
-        let status = self.order.lock().unwrap().0;
+        let status = self.order.lock().0;
         let [finalize, certificate] = ["/finalize", "/certificate"].map(url);
         let authorizations = [url("/authorization")];
         let order = json!({
             "status": status, "authorizations": authorizations, "finalize": finalize, "certificate": certificate,
-            "replaces": self.replaced.lock().unwrap().last(),
+            "replaces": self.replaced.lock().last(),
         });
         order.to_string()
     }
@@ -136,7 +136,7 @@ impl FakeAcmeServer {
     async fn validate(&self) -> bool {
         let mut ingress = TcpStream::connect(self.ingress).await.unwrap();
         let response = send(&mut ingress, &get(HOST, "/.well-known/acme-challenge/token")).await;
-        let expected = format!("\r\n\r\ntoken.{}", self.thumbprint.lock().unwrap());
+        let expected = format!("\r\n\r\ntoken.{}", self.thumbprint.lock());
         response.starts_with("HTTP/1.1 200") && response.ends_with(&expected)
     }
 
@@ -157,7 +157,7 @@ async fn certificate_is_issued_and_replaced_once_challenge_is_served() {
     let first = AcmeClient::register(&directory, Some("admin@example.org")).await.unwrap();
     let forgotten = obtain(&first, None).await.unwrap_err();
     assert!(forgotten.is_unknown_account(), "{forgotten:?}");
-    *server.thumbprint.lock().unwrap() = first.thumbprint().to_owned();
+    *server.thumbprint.lock() = first.thumbprint().to_owned();
     // Another ingress node uses the same account.
     let client = AcmeClient::restore(&directory, first.credentials.as_ref().unwrap()).await.unwrap();
     assert_eq!(client.thumbprint(), first.thumbprint());
@@ -173,7 +173,7 @@ async fn certificate_is_issued_and_replaced_once_challenge_is_served() {
 
     let window = client.renewal_window(&chain).await.unwrap();
     assert_eq!((window.start_ms, window.end_ms), (60_000, 120_000));
-    let last_replaced = || server.replaced.lock().unwrap().last().unwrap().clone();
+    let last_replaced = || server.replaced.lock().last().unwrap().clone();
     obtain(&client, Some(&chain)).await.unwrap();
     assert!(last_replaced().as_str().unwrap().ends_with(".AIdlQyE"), "the serial number keeps its leading zero");
     obtain(&client, Some(&chain)).await.unwrap();

@@ -5,12 +5,13 @@ mod upstreams;
 
 use std::io;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::model::Name;
 use fabric::{Clock, KernelClock, MachineId, wire};
+use parking_lot::Mutex;
 use prometheus_client::encoding::text::encode_registry;
 use prometheus_client::registry::Registry;
 use raft_store::feed::{IngressRoute, IngressView};
@@ -23,7 +24,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use self::upstreams::{NodeUpstreams, RoutedMachine, lock};
+use self::upstreams::{NodeUpstreams, RoutedMachine};
 use crate::proxy_messages::{ProxyRatesV1, ProxyUsageV1, RouteStatus, TableInputs};
 use crate::rates::{REPORT_INTERVAL, TableMeter};
 use crate::routes::TableBuilder;
@@ -96,9 +97,9 @@ impl IngressServer {
         loop {
             for _ in 0..PRUNES_PER_REBUILD {
                 sleep(PRUNE_INTERVAL).await;
-                self.prune(&lock(&self.state));
+                self.prune(&self.state.lock());
             }
-            self.rebuild(&mut lock(&self.state));
+            self.rebuild(&mut self.state.lock());
         }
     }
 
@@ -144,7 +145,7 @@ impl HttpServer for IngressServer {
         let mut machines: Vec<RoutedMachine> = view.routes.iter().map(machine).collect();
         machines.sort_by_key(|machine| machine.id);
         self.upstreams.set_machines(machines);
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         (state.view, state.status) = (view, status);
         self.rebuild(&mut state);
         Ok(())
@@ -156,7 +157,7 @@ impl HttpServer for IngressServer {
     }
 
     fn set_daemon_down(&self, is_down: bool) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.is_daemon_down = is_down;
         self.rebuild(&mut state);
     }

@@ -1,12 +1,13 @@
 //! Connects the ingress to machines: directly on this node, and through the daemon on any other.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::model::{Name, PortKind};
 use fabric::{Digest, MachineId, wire};
+use parking_lot::Mutex;
 use smartnode_agent::{EXPOSED_PORT, READY_TIMEOUT};
 use smartnode_http_proxy::limits::{READY_WAIT_TIMEOUT, RETRY_DELAY};
 use smartnode_http_proxy::login::{AuthCheckV1, AuthVerdictV1};
@@ -42,10 +43,6 @@ pub(super) struct NodeUpstreams {
     sessions: Mutex<SessionCache>,
 }
 
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn find(machines: &[RoutedMachine], id: MachineId) -> Option<&RoutedMachine> {
     machines.binary_search_by_key(&id, |machine| machine.id).ok().map(|at| &machines[at])
 }
@@ -57,7 +54,7 @@ impl NodeUpstreams {
 
     /// Replaces the sorted list of machines. Known ports stay until a restarted daemon has read the images again.
     pub(super) fn set_machines(&self, mut machines: Vec<RoutedMachine>) {
-        let mut current = lock(&self.machines);
+        let mut current = self.machines.lock();
         for machine in machines.iter_mut().filter(|machine| machine.exposed_port.is_none()) {
             machine.exposed_port = find(&current, machine.id).and_then(|known| known.exposed_port);
         }
@@ -66,7 +63,7 @@ impl NodeUpstreams {
 
     async fn connect_remote(&self, target: MachinePort, kind: StreamKindV1) -> io::Result<Box<dyn Duplex>> {
         let MachinePort { machine, node, port } = target;
-        let payer = find(&lock(&self.machines), machine).and_then(|machine| machine.payer.clone());
+        let payer = find(&self.machines.lock(), machine).and_then(|machine| machine.payer.clone());
         let request = ConnectV1 { kind, node, machine, port: port.unwrap_or(EXPOSED_PORT), client: None, payer };
         Ok(Box::new(self.context.connect_remote(&request).await?))
     }
@@ -78,7 +75,7 @@ impl Upstreams for NodeUpstreams {
         if target.node != self.context.node {
             return self.connect_remote(target, StreamKindV1::Upstream).await;
         }
-        let port = target.port.or_else(|| find(&lock(&self.machines), target.machine)?.exposed_port);
+        let port = target.port.or_else(|| find(&self.machines.lock(), target.machine)?.exposed_port);
         let port = port.ok_or_else(|| io::Error::other("the machine has not started yet"))?;
         let stream = self.context.machines.connect(target.machine, PortKind::Tcp, port, None).await;
         Ok(Box::new(stream.map_err(io::Error::other)?))
@@ -105,15 +102,15 @@ impl Upstreams for NodeUpstreams {
         let Ok(tenant) = tenant.parse() else { return AuthVerdictV1::Unavailable };
         let request = wire::encode(&AuthCheckRequestV1(tenant, host.to_owned(), check));
         let (key, deadline) = (Digest::of(&request), Instant::now() + READY_WAIT_TIMEOUT);
-        if let Some(verdict) = lock(&self.sessions).fresh(&key) {
+        if let Some(verdict) = self.sessions.lock().fresh(&key) {
             return verdict;
         }
         loop {
             let response = timeout_at(deadline, self.context.call_daemon(&request)).await;
             if let Some(AuthCheckResponseV1(verdict)) = response.ok().and_then(|body| wire::decode(&body.ok()?).ok()) {
-                return lock(&self.sessions).update(key, verdict);
+                return self.sessions.lock().update(key, verdict);
             }
-            let verdict = lock(&self.sessions).update(key, AuthVerdictV1::Unavailable);
+            let verdict = self.sessions.lock().update(key, AuthVerdictV1::Unavailable);
             if verdict != AuthVerdictV1::Unavailable || Instant::now() >= deadline {
                 return verdict;
             }
@@ -125,7 +122,7 @@ impl Upstreams for NodeUpstreams {
         let request = WakeRequestV1 { host: host.to_owned(), path: path.to_owned() };
         {
             // Run only one wake-up per route at a time. Concurrent requests wait for the same machine.
-            let mut waking = lock(&self.waking);
+            let mut waking = self.waking.lock();
             if waking.contains(&request) {
                 return;
             }
@@ -133,6 +130,6 @@ impl Upstreams for NodeUpstreams {
         }
         // After a failure, the waiting request triggers another attempt.
         let _ = self.context.call_daemon(&wire::encode(&request)).await;
-        lock(&self.waking).retain(|other| *other != request);
+        self.waking.lock().retain(|other| *other != request);
     }
 }

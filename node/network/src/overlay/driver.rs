@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -59,7 +59,7 @@ struct Inner {
     /// The newest view that has been applied to the host. Its networks list no members.
     view: watch::Sender<Arc<FeedView>>,
     /// Errors of the last pass, by network.
-    failures: std::sync::Mutex<BTreeMap<Vni, Arc<NetworkError>>>,
+    failures: parking_lot::Mutex<BTreeMap<Vni, Arc<NetworkError>>>,
     guests: GuestListener,
 }
 
@@ -91,7 +91,7 @@ impl std::fmt::Debug for Overlay {
 impl Overlay {
     pub fn new(me: NodeId, plane: Plane, switches: Box<dyn Switches>) -> Self {
         let (open, view, guests) = (Mutex::default(), watch::Sender::default(), GuestListener::default());
-        let failures = std::sync::Mutex::default();
+        let failures = parking_lot::Mutex::default();
         Overlay(Arc::new(Inner {
             me,
             plane,
@@ -104,14 +104,10 @@ impl Overlay {
         }))
     }
 
-    fn failures(&self) -> MutexGuard<'_, BTreeMap<Vni, Arc<NetworkError>>> {
-        self.0.failures.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The error for a machine whose network is not ready.
     fn not_ready_error(&self, network: String, vni: Vni) -> NetworkError {
         let missing = self.0.switches.missing_requirement().map(str::to_owned);
-        let reason = missing.or_else(|| self.failures().get(&vni).map(ToString::to_string));
+        let reason = missing.or_else(|| self.0.failures.lock().get(&vni).map(ToString::to_string));
         NetworkError::NotReady { network, reason }
     }
 
@@ -151,7 +147,7 @@ impl Overlay {
         client: MachineId,
     ) -> Result<(Port, Tap), Option<Arc<NetworkError>>> {
         let open = self.0.networks.lock().await;
-        let opened = open.get(&vni).ok_or_else(|| self.failures().get(&vni).cloned())?;
+        let opened = open.get(&vni).ok_or_else(|| self.0.failures.lock().get(&vni).cloned())?;
         let port = opened.plan.ports().into_iter().find(|port| port.machine == client).ok_or(None)?;
         let tap = opened.switch.add_vpn_port(&port).await.map_err(Arc::new)?;
         Ok((port, tap))
@@ -288,7 +284,7 @@ impl Overlay {
                 errors.insert(vni, Arc::new(error));
             }
         }
-        *self.failures() = errors;
+        *self.0.failures.lock() = errors;
         drop(open);
         self.0.view.send_if_modified(|current| !Arc::ptr_eq(&std::mem::replace(current, view.clone()), &view));
         failures

@@ -1,8 +1,9 @@
 //! Accepts connections from machines to their node on each network's gateway addresses. Another component serves them.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
@@ -41,7 +42,7 @@ impl Default for GuestListener {
 impl GuestListener {
     /// Takes the receiver of accepted connections. Returns `None` after the first call.
     pub(crate) fn take_receiver(&self) -> Option<mpsc::Receiver<GuestConnection>> {
-        self.receiver.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.receiver.lock().take()
     }
 
     /// Accepts the connections of one network, until the returned set is dropped.

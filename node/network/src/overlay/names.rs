@@ -1,10 +1,11 @@
 //! Answers DNS lookups from the planner's indexes, so that no table of names has to be rebuilt.
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use fabric::model::Vni;
 use netvirt::dns::Hosts;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::plan::Planner;
 
@@ -13,7 +14,7 @@ pub(super) struct SharedPlanner(Arc<Mutex<Planner>>);
 
 impl SharedPlanner {
     pub(super) fn lock(&self) -> MutexGuard<'_, Planner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

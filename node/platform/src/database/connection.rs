@@ -1,9 +1,10 @@
 //! An open SQLite connection, which runs statements within the limits of an app.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rusqlite::fallible_iterator::FallibleIterator;
 use rusqlite::hooks::{AuthAction, AuthContext};
 use rusqlite::limits::Limit;
@@ -23,10 +24,6 @@ struct CallbackState {
     deadline: Instant,
     author: Author,
     has_temporary_pragmas: bool,
-}
-
-fn lock(state: &Mutex<CallbackState>) -> MutexGuard<'_, CallbackState> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub(super) fn elapsed_ms(since: Instant) -> f64 {
@@ -60,34 +57,34 @@ impl OpenDatabase {
         let state = Arc::new(Mutex::new(state));
         let shared = state.clone();
         connection.authorizer(Some(move |context: AuthContext<'_>| {
-            let mut state = lock(&shared);
+            let mut state = shared.lock();
             if let AuthAction::Pragma { pragma_name, .. } = context.action {
                 state.has_temporary_pragmas |= is_listed(&TEMPORARY_PRAGMAS, pragma_name);
             }
             authorize(context.action, state.author)
         }))?;
         let shared = state.clone();
-        connection.progress_handler(INSTRUCTIONS_PER_CHECK, Some(move || Instant::now() >= lock(&shared).deadline))?;
+        connection.progress_handler(INSTRUCTIONS_PER_CHECK, Some(move || Instant::now() >= shared.lock().deadline))?;
         Ok(OpenDatabase { connection, state })
     }
 
     pub(super) fn set_deadline(&self, timeout: Duration) {
-        lock(&self.state).deadline = Instant::now() + timeout;
+        self.state.lock().deadline = Instant::now() + timeout;
     }
 
     /// Undoes the settings of the last request.
     pub(super) fn reset(&self) -> Result<()> {
-        if lock(&self.state).has_temporary_pragmas {
+        if self.state.lock().has_temporary_pragmas {
             self.run_internal(&TEMPORARY_PRAGMAS.map(|name| format!("PRAGMA {name} = OFF;")).concat())?;
-            lock(&self.state).has_temporary_pragmas = false;
+            self.state.lock().has_temporary_pragmas = false;
         }
         Ok(())
     }
 
     fn run_as<T>(&self, author: Author, work: impl FnOnce() -> T) -> T {
-        let previous = std::mem::replace(&mut lock(&self.state).author, author);
+        let previous = std::mem::replace(&mut self.state.lock().author, author);
         let result = work();
-        lock(&self.state).author = previous;
+        self.state.lock().author = previous;
         result
     }
 

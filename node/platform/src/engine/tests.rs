@@ -4,8 +4,8 @@ mod html;
 mod standards;
 
 use std::io::ErrorKind;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
@@ -238,7 +238,7 @@ fn settings(limits: Limits) -> (Settings, Lines) {
         store: None,
         database: None,
         bindings: Default::default(),
-        log: Arc::new(move |_, message| log.lock().unwrap().push(message.to_owned())),
+        log: Arc::new(move |_, message| log.lock().push(message.to_owned())),
     };
     (settings, lines)
 }
@@ -315,7 +315,7 @@ async fn check_scripts(scripts: &[(&str, &str)]) {
         let response = fetch_text(&engine, &format!("/{at}")).await;
         assert_eq!(response.as_deref(), Ok(*expected), "{body}");
     }
-    assert_eq!(*lines.lock().unwrap(), [""; 0]);
+    assert_eq!(*lines.lock(), [""; 0]);
 }
 
 #[tokio::test]
@@ -352,7 +352,7 @@ async fn errors_report_file_line_and_column() {
     let engine = Engine::start(program(&[("src/main.ts", source)]), settings).await.unwrap();
     let fault = engine.fetch(request("/")).await.unwrap_err().to_string();
     assert!(fault.starts_with("src/main.ts:4:") && fault.contains("TypeError: no"), "{fault}");
-    assert_eq!(*lines.lock().unwrap(), [fault]);
+    assert_eq!(*lines.lock(), [fault]);
 }
 
 #[tokio::test]
@@ -402,7 +402,7 @@ async fn memory_is_bounded() {
     let fault = engine.fetch(request("/all")).await.unwrap_err();
     assert!(matches!(fault, Fault::Memory { limit: 32, .. }), "{fault:?}");
     assert_eq!(fetch_text(&engine, "/").await.as_deref(), Ok("well"));
-    assert!(lines.lock().unwrap()[0].contains("memory limit of 32 MiB"));
+    assert!(lines.lock()[0].contains("memory limit of 32 MiB"));
 }
 
 #[tokio::test]
@@ -444,7 +444,7 @@ async fn response_is_streamed_and_wait_until_runs_afterwards() {
     drop(response);
     assert_eq!(fetch_text(&engine, "/").await.as_deref(), Ok("1;2;3;"));
     engine.close().await;
-    let lines = lines.lock().unwrap();
+    let lines = lines.lock();
     assert_eq!(lines.iter().filter(|line| *line == "later { a: [ 1 ] }").count(), 2, "{lines:?}");
     assert!(lines.iter().any(|line| line.starts_with("main.js:") && line.contains("Error: lost")), "{lines:?}");
 }
@@ -457,7 +457,7 @@ async fn cron_trigger_calls_the_scheduled_handler() {
     let engine = Engine::start(program(&[("main.js", source)]), settings).await.unwrap();
     assert_eq!(engine.scheduled("* * * * *".into(), 1_000).await, Ok(()));
     assert!(engine.fetch(request("/")).await.unwrap_err().to_string().contains("has no fetch() handler"));
-    assert_eq!(lines.lock().unwrap()[0], "* * * * * 1000 value");
+    assert_eq!(lines.lock()[0], "* * * * * 1000 value");
 }
 
 #[tokio::test]

@@ -1,8 +1,7 @@
 //! Tests an app's websockets, on loopback.
 
-use std::sync::Mutex as Kept;
-
 use futures_util::{SinkExt, StreamExt};
+use parking_lot::Mutex as Kept;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_tungstenite::WebSocketStream;
@@ -68,7 +67,7 @@ impl Fixture {
             store: None,
             database: None,
             bindings: Default::default(),
-            log: Arc::new(move |_, message| log.lock().unwrap().push(message.to_owned())),
+            log: Arc::new(move |_, message| log.lock().push(message.to_owned())),
         };
         let options =
             Options { source: Source::Folder(folder.path().to_owned()), listen: Listen::Tcp(address), settings };
@@ -148,7 +147,7 @@ async fn exceeding_a_limit_closes_only_that_websocket() {
         receive(&mut bob).await,
         Message::text("1006 the request that opened this WebSocket has finished false")
     );
-    let lines = fixture.lines.lock().unwrap().join("\n");
+    let lines = fixture.lines.lock().join("\n");
     assert!(lines.contains("CPU time limit of 100ms"), "{lines}");
 
     fixture.app.engine().await.unwrap().close_sockets();

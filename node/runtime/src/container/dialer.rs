@@ -5,10 +5,11 @@ use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use fabric::model::{Health, MachineState, PortKind, Probe};
 use fabric::{BoxFuture, MachineId};
+use parking_lot::Mutex;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
 
@@ -73,16 +74,12 @@ impl MachineDialer {
         }
     }
 
-    fn machines(&self) -> MutexGuard<'_, BTreeMap<MachineId, Slot>> {
-        self.machines.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn find(self: &Arc<Self>, id: MachineId) -> BoxFuture<io::Result<Arc<Destination>>> {
-        let (dialer, slot) = (self.clone(), self.machines().entry(id).or_default().clone());
+        let (dialer, slot) = (self.clone(), self.machines.lock().entry(id).or_default().clone());
         Box::pin(async move {
             let observe = || async { timeout(CONTROL_TIMEOUT, dialer.clone().observe(id)).await? };
             let found = slot.get_or_try_init(observe).await.cloned();
-            found.inspect_err(|_| drop(dialer.machines().remove(&id)))
+            found.inspect_err(|_| drop(dialer.machines.lock().remove(&id)))
         })
     }
 
@@ -106,7 +103,7 @@ impl MachineDialer {
             while let Some(line) = next_status(&mut feed).await.filter(|line| line.pid == pid) {
                 updates.send_modify(|status| status.line = line);
             }
-            self.machines().remove(&id);
+            self.machines.lock().remove(&id);
         });
         Ok(Arc::new(Destination {
             id,

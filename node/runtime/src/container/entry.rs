@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::limits::LEASE_KILL_MARGIN;
 use fabric::model::{MachineState, MachineStatus, PastRun, StatusDetails};
 use fabric::{Clock, KernelClock, MachineId};
 use futures_util::{StreamExt, stream};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
 
@@ -86,10 +87,9 @@ impl Shared {
         machine_dir(&self.data, id)
     }
 
-    /// Locks the entries. Poisoning is ignored, since a panic cannot leave an entry half-changed. Never hold the guard
-    /// across an await.
+    /// Locks the entries. Never hold the guard across an await.
     fn entries(&self) -> MutexGuard<'_, BTreeMap<MachineId, Entry>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock()
     }
 
     fn notify_changed(&self) {
@@ -434,7 +434,7 @@ impl Shared {
 
     fn observe(&self, id: MachineId) -> Option<ObservedMachine> {
         let recent_usage = || {
-            let mut cache = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut cache = self.usage.lock();
             cache.get(id, KernelClock.boottime(), &|| self.group(id).usage())
         };
         let status = self.status_with(id, &recent_usage).ok()?;

@@ -2,7 +2,7 @@
 //! disk, which would delay the next step, such as a move.
 
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::MachineId;
@@ -14,7 +14,7 @@ const HOLD_TIME: Duration = Duration::from_secs(5);
 impl Shared {
     /// Holds the root of a machine that was stopped.
     pub(crate) fn hold_root(self: &Arc<Self>, id: MachineId, root: OwnedFd) {
-        close(self.roots.lock().unwrap_or_else(PoisonError::into_inner).insert(id, root));
+        close(self.roots.lock().insert(id, root));
         let shared = Arc::clone(self);
         tokio::spawn(async move {
             tokio::time::sleep(HOLD_TIME).await;
@@ -24,7 +24,7 @@ impl Shared {
 
     /// Closes a machine's root before its directory is used again.
     pub(crate) fn release_root(&self, id: MachineId) {
-        close(self.roots.lock().unwrap_or_else(PoisonError::into_inner).remove(&id));
+        close(self.roots.lock().remove(&id));
     }
 }
 

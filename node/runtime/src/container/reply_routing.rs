@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use fabric::MachineId;
 use nix::sched::{CloneFlags, setns};
+use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio::runtime::Handle;
@@ -23,17 +24,13 @@ use crate::limits::{CLIENT_FALLBACK_TTL, REPLY_RULES_TIMEOUT, REPLY_RULES_TTL};
 pub(crate) struct FallbackPorts(Mutex<BTreeMap<(MachineId, u16), Instant>>);
 
 impl FallbackPorts {
-    fn entries(&self) -> MutexGuard<'_, BTreeMap<(MachineId, u16), Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether the port has an unexpired entry.
     pub(crate) fn contains(&self, id: MachineId, port: u16) -> bool {
-        self.entries().get(&(id, port)).is_some_and(|at| at.elapsed() < CLIENT_FALLBACK_TTL)
+        self.0.lock().get(&(id, port)).is_some_and(|at| at.elapsed() < CLIENT_FALLBACK_TTL)
     }
 
     pub(crate) fn add(&self, id: MachineId, port: u16) {
-        let mut entries = self.entries();
+        let mut entries = self.0.lock();
         entries.retain(|_, at| at.elapsed() < CLIENT_FALLBACK_TTL);
         entries.insert((id, port), Instant::now());
     }
@@ -51,7 +48,7 @@ pub(crate) struct UdpReplyRules(Mutex<BTreeMap<MachineId, LoadAttempt>>);
 
 impl UdpReplyRules {
     fn entry(&self, id: MachineId, pid: Option<u32>) -> LoadResult {
-        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.0.lock();
         // A restarted machine may have a new network namespace.
         entries.retain(|machine, (entry_run, at, _)| {
             at.elapsed() < REPLY_RULES_TTL && (*machine != id || *entry_run == pid)

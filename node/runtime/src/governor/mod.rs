@@ -17,8 +17,8 @@ mod waiters;
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use tokio::process::{Child, Command};
 
 use self::controls::Controls;
@@ -47,7 +47,7 @@ impl Governor {
 
     /// Keeps the process running while a restricted tenant shares the node with another tenant.
     pub(crate) fn reconcile(&self, exe: &Path, has_restricted_tenant: bool) {
-        let mut process = self.process.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut process = self.process.lock();
         if process.take_if(|child| !matches!(child.try_wait(), Ok(None))).is_some() {
             tracing::warn!("the tenant governor exited unexpectedly");
             self.controls.reset();

@@ -2,9 +2,10 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use fabric::{Digest, NodeId};
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::mpsc;
 
@@ -107,11 +108,6 @@ pub(crate) struct DownloadJob {
     untried_peers: Mutex<VecDeque<NodeId>>,
 }
 
-fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Entries are added and removed whole, so the data is valid even after a panic under the lock.
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl DownloadJob {
     /// `others` are additional peers to try.
     pub(crate) fn new(digest: Digest, dial: Arc<dyn Dial>, chunks: Vec<ChunkRef>, others: &[NodeId]) -> Self {
@@ -125,13 +121,13 @@ impl DownloadJob {
 
     /// Number and total bytes of the chunks that no stream has requested yet.
     pub(crate) fn pending(&self) -> (usize, usize) {
-        let open = lock(&self.pending);
+        let open = self.pending.lock();
         (open.len(), open.iter().map(|(_, length)| length).sum())
     }
 
     /// The next chunks to request in one message.
     fn next_batch(&self) -> Vec<ChunkRef> {
-        let mut pending = lock(&self.pending);
+        let mut pending = self.pending.lock();
         let mut bytes = 0;
         let fits = |(_, length): &&ChunkRef| {
             bytes += length;
@@ -143,14 +139,14 @@ impl DownloadJob {
     }
 
     fn next_peer(&self) -> Option<NodeId> {
-        if lock(&self.pending).is_empty() { None } else { lock(&self.untried_peers).pop_front() }
+        if self.pending.lock().is_empty() { None } else { self.untried_peers.lock().pop_front() }
     }
 
     /// Fetches chunks over one stream until none is left. Chunks that the peer did not send go back to the list.
     async fn download_from(&self, pipe: &mut Pipe, sender: &mpsc::Sender<FetchEvent>) -> Result<(), PeerError> {
         let mut in_flight = VecDeque::new();
         let result = self.request_chunks(pipe, sender, &mut in_flight).await;
-        lock(&self.pending).extend(in_flight);
+        self.pending.lock().extend(in_flight);
         result
     }
 

@@ -1,7 +1,9 @@
 //! Per-key locks that serialize work on the same key.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
 
 type KeyLock = tokio::sync::Mutex<()>;
 
@@ -19,7 +21,7 @@ impl<K> Default for KeyedLocks<K> {
 impl<K: Ord> KeyedLocks<K> {
     /// The lock to hold while working on `key`.
     pub(crate) fn get(&self, key: K) -> Arc<KeyLock> {
-        let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.locks.lock();
         locks.retain(|_, lock| lock.strong_count() > 0);
         let slot = locks.entry(key).or_default();
         slot.upgrade().unwrap_or_else(|| {

@@ -8,13 +8,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::human::{self, with_causes};
 use fabric::model::Name;
 use fabric::{ConnectionClass, Digest, NodeCapacity, NodeId, Refusal, RpcKind, Shares, Stream, Transport};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use super::config::ImageConfig;
@@ -255,7 +256,7 @@ impl ImageStore {
     }
 
     fn cache(&self) -> MutexGuard<'_, ImageCache> {
-        lock(&self.cache)
+        self.cache.lock()
     }
 
     /// Makes the next collection remove the chunks of an incomplete image.
@@ -278,7 +279,7 @@ impl ImageStore {
             let config = store.read_config(&image)?;
             loop {
                 let rootfs = store.ensure_unpacked(&digest)?;
-                let mut cache = lock(&cache);
+                let mut cache = cache.lock();
                 cache.idle.mark_needed(&digest);
                 // `trim_unpacked` may have removed the directory before the cache was locked.
                 if rootfs.exists() {
@@ -379,11 +380,6 @@ impl Drop for ImportGuard<'_> {
     }
 }
 
-fn lock(cache: &Mutex<ImageCache>) -> MutexGuard<'_, ImageCache> {
-    // Entries are changed whole, so the data is valid even after a panic under the lock.
-    cache.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Removes the records of images that have been unneeded for the grace period, then the files that no remaining image
 /// refers to.
 fn collect_garbage(
@@ -394,7 +390,7 @@ fn collect_garbage(
 ) -> Result<Option<Digest>, StoreError> {
     let held = store.local_images()?;
     let (expired, collected) = {
-        let mut cache = lock(cache);
+        let mut cache = cache.lock();
         (
             cache.unneeded.update(now, GC_GRACE_PERIOD, &held, needed),
             std::mem::replace(&mut cache.leftovers_removed, true),
@@ -406,7 +402,7 @@ fn collect_garbage(
     for digest in expired.into_iter().take(REMOVALS_PER_GC_MAX) {
         // Recheck and remove under the cache lock. A concurrent `ensure` then either marks the image as needed in time,
         // or finds it gone and fetches it again.
-        let mut cache = lock(cache);
+        let mut cache = cache.lock();
         if cache.unneeded.is_unneeded(&digest) {
             cache.ready.remove(&digest);
             store.remove_record(&digest)?;
@@ -420,7 +416,7 @@ fn collect_garbage(
             Ok(None)
         }
         Err(StoreError::Damaged(digest)) => {
-            lock(cache).leftovers_removed = false;
+            cache.lock().leftovers_removed = false;
             // A damaged image that is not needed is removed when its grace period ends.
             Ok(needed.contains(&digest).then_some(digest))
         }
@@ -436,11 +432,11 @@ fn trim_unpacked(
 ) -> Result<(), StoreError> {
     let local = store.local_images()?;
     let idle: BTreeSet<Digest> =
-        lock(cache).idle.update(now, UNPACKED_GRACE_PERIOD, &local, active).into_iter().collect();
+        cache.lock().idle.update(now, UNPACKED_GRACE_PERIOD, &local, active).into_iter().collect();
     let inputs = (local, idle);
-    if !inputs.1.is_empty() && lock(cache).last_trimmed != inputs {
+    if !inputs.1.is_empty() && cache.lock().last_trimmed != inputs {
         store.remove_unpacked(&inputs.1, |images| {
-            let mut cache = lock(cache);
+            let mut cache = cache.lock();
             if !images.iter().all(|digest| cache.idle.is_unneeded(digest)) {
                 return None;
             }
@@ -448,7 +444,7 @@ fn trim_unpacked(
             Some(cache)
         })?;
     }
-    lock(cache).last_trimmed = inputs;
+    cache.lock().last_trimmed = inputs;
     Ok(())
 }
 

@@ -12,12 +12,13 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use fabric::limits::{CHUNK_BYTES, FRAME_BYTES_MAX};
 use fabric::wire::WireError;
 use fabric::{Digest, NodeCapacity, human, remove_tree};
+use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 
 use super::image::{Image, ImageError};
@@ -147,11 +148,11 @@ impl Store {
     }
 
     pub(super) fn pins(&self) -> MutexGuard<'_, Pins> {
-        self.inner.pins.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.pins.lock()
     }
 
     pub(super) fn lock_unpacking(&self) -> MutexGuard<'_, ()> {
-        self.inner.unpacking.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.unpacking.lock()
     }
 
     /// An unused path in `tmp/`.
@@ -294,7 +295,7 @@ impl Store {
 
     /// Removes chunks that no image refers to and no session has pinned.
     fn collect_chunks(&self) -> Result<u64, StoreError> {
-        let _guard = self.inner.collecting.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.inner.collecting.lock();
         {
             let mut pins = self.pins();
             pins.pinned_during_gc = Some(pins.pinned.keys().copied().collect());

@@ -6,12 +6,13 @@ use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use fabric::limits::CHUNK_BYTES;
 use fabric::{Digest, NodeId};
+use parking_lot::Mutex;
 
 use super::manifest::ImageKindV1;
 use super::pack::from_root;
@@ -271,7 +272,7 @@ impl Dial for FakePeers {
             let _ = Server::new(store).serve(&mut reader, &mut writer, &Default::default()).await;
         });
         let (reader, writer) = tokio::io::split(near);
-        let limit = self.cut_after.lock().unwrap().take().unwrap_or(usize::MAX);
+        let limit = self.cut_after.lock().take().unwrap_or(usize::MAX);
         let reader = tokio::io::AsyncReadExt::take(reader, limit as u64);
         Ok(Pipe { reader: Box::new(reader), writer: Box::new(writer) })
     }
@@ -310,16 +311,16 @@ async fn fetch_uses_the_first_peer_with_the_image() {
     assert!(matches!(fetcher.fetch(packed.digest, &[], &|_| ()).await, Err(FetchError::NoHolder(_))));
 
     // The stream breaks half-way. The second try with the same peer fetches only the rest, and two callers share one fetch.
-    *peers.cut_after.lock().unwrap() = Some(4 << 20);
+    *peers.cut_after.lock() = Some(4 << 20);
     let updates = Mutex::new(Vec::new());
     let order = [holder_peer];
-    let report = |progress: Progress| updates.lock().unwrap().push(progress);
+    let report = |progress: Progress| updates.lock().push(progress);
     let (one, two) =
         tokio::join!(fetcher.fetch(packed.digest, &order, &report), fetcher.fetch(packed.digest, &order, &report));
     assert_eq!(one.unwrap(), packed.manifest.clone().into());
     assert_eq!(two.unwrap(), packed.manifest.clone().into());
     assert_eq!(peers.dialled.load(Ordering::Relaxed), 2);
-    let updates = updates.into_inner().unwrap();
+    let updates = updates.into_inner();
     assert!(updates.windows(2).all(|pair| pair[0].bytes_done < pair[1].bytes_done), "nothing was fetched twice");
     assert_eq!(updates.last().unwrap().bytes_done, updates.last().unwrap().bytes_total);
     let rootfs = local.ensure_unpacked(&packed.digest).unwrap();
@@ -331,9 +332,9 @@ async fn fetch_uses_the_first_peer_with_the_image() {
     let name = chunk.to_string();
     fs::remove_file(local.root().join("chunks").join(&name[..2]).join(&name)).unwrap();
     let fetched = Mutex::new(Vec::new());
-    let report = |progress: Progress| fetched.lock().unwrap().push(progress.bytes_total - progress.bytes_done);
+    let report = |progress: Progress| fetched.lock().push(progress.bytes_total - progress.bytes_done);
     fetcher.fetch(packed.digest, &[holder_peer], &report).await.unwrap();
-    assert_eq!(fetched.into_inner().unwrap(), [0]);
+    assert_eq!(fetched.into_inner(), [0]);
     assert_eq!(local.read_chunk(&chunk).unwrap().len(), length);
 }
 
@@ -401,7 +402,7 @@ async fn parallel_fetch_survives_a_failing_peer() {
     });
     for cut in [None, Some(600)] {
         let (_c, local) = temp_store();
-        *peers.cut_after.lock().unwrap() = cut;
+        *peers.cut_after.lock() = cut;
         let fetched =
             Fetcher::new(local.clone(), peers.clone()).fetch(digest, &[first, second], &|_| ()).await.unwrap();
         assert_eq!(fetched, image);

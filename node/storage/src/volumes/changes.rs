@@ -2,10 +2,11 @@
 //! unavailable, by reading the whole volume.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::Digest;
+use parking_lot::Mutex;
 
 use super::blocks::BlockSet;
 use super::device::Device;
@@ -17,10 +18,6 @@ use super::trace::Tracer;
 
 /// The node's tracer, shared by its volumes.
 pub(crate) type SharedTracer = Arc<Mutex<Tracer>>;
-
-pub(crate) fn lock_tracer(tracer: &SharedTracer) -> MutexGuard<'_, Tracer> {
-    tracer.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Detects changed blocks. Neither method misses a change: an unreported block is unchanged since the last query, or
 /// since it was last read.
@@ -52,7 +49,7 @@ impl ChangeTracker {
     pub(crate) fn new(tracer: Option<&SharedTracer>, device: u32) -> Self {
         match tracer {
             Some(tracer) => {
-                lock_tracer(tracer).watch(device);
+                tracer.lock().watch(device);
                 ChangeTracker::Traced { tracer: tracer.clone(), device }
             }
             None => ChangeTracker::Scanned { digests: Vec::new(), dirty: BlockSet::default() },
@@ -63,7 +60,7 @@ impl ChangeTracker {
     /// image equals, if any.
     pub(crate) fn restore_history(&self, dir: &VolumeDir, device: &Device, current: Option<Stamp>) -> History {
         let mut history = match self {
-            ChangeTracker::Traced { tracer, .. } => lock_tracer(tracer).open_log(dir, device),
+            ChangeTracker::Traced { tracer, .. } => tracer.lock().open_log(dir, device),
             ChangeTracker::Scanned { .. } => History::default(),
         };
         if let Some(stamp) = current.filter(|stamp| history.since(*stamp).is_none()) {
@@ -76,7 +73,7 @@ impl ChangeTracker {
     /// Logs a checkpoint as of the last call of [`Self::take`].
     pub(crate) fn log_checkpoint(&self, stamp: Stamp) {
         if let ChangeTracker::Traced { tracer, device } = self {
-            lock_tracer(tracer).log_checkpoint(*device, stamp);
+            tracer.lock().log_checkpoint(*device, stamp);
         }
     }
 
@@ -106,7 +103,7 @@ impl ChangeTracker {
     /// Returns the blocks that may have changed since the last call, or `None` if the changes are unknown.
     pub(crate) fn take(&mut self, image: &Image) -> io::Result<Option<BlockSet>> {
         let (digests, dirty) = match self {
-            ChangeTracker::Traced { tracer, device } => return Ok(lock_tracer(tracer).take_writes(*device)),
+            ChangeTracker::Traced { tracer, device } => return Ok(tracer.lock().take_writes(*device)),
             ChangeTracker::Scanned { digests, dirty } => (digests, dirty),
         };
         let current = image.digests(0, u64::MAX / CHUNK_BLOCKS)?;
@@ -125,7 +122,7 @@ impl ChangeTracker {
 impl Drop for ChangeTracker {
     fn drop(&mut self) {
         if let ChangeTracker::Traced { tracer, device } = self {
-            lock_tracer(tracer).unwatch(*device);
+            tracer.lock().unwatch(*device);
         }
     }
 }

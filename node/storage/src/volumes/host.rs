@@ -7,15 +7,16 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use fabric::model::EpochOrigin;
 use fabric::{NodeId, VolumeId};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, watch};
 
-use super::changes::{SharedTracer, lock_tracer};
+use super::changes::SharedTracer;
 use super::damage;
 use super::device::Device;
 use super::dir::{DIRTY, IMAGE, VolumeDir};
@@ -79,7 +80,7 @@ struct VolumeState {
 impl VolumeState {
     /// Records repairs, to be reported with the next use of the volume.
     fn record_repairs(&self, repairs: Option<String>) {
-        let mut pending = self.repairs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pending = self.repairs.lock();
         *pending = repairs.or(pending.take());
     }
 }
@@ -119,7 +120,7 @@ async fn poll_tracer(tracer: Weak<Mutex<Tracer>>) {
     loop {
         tokio::time::sleep(TRACE_POLL_INTERVAL).await;
         let Some(tracer) = tracer.upgrade() else { return };
-        if let Err(error) = blocking(move || lock_tracer(&tracer).poll()).await {
+        if let Err(error) = blocking(move || tracer.lock().poll()).await {
             return tracing::debug!(%error, "stopped tracking volume writes");
         }
     }
@@ -210,7 +211,7 @@ impl HostVolumes {
     }
 
     fn state(&self, volume: VolumeId) -> Arc<VolumeState> {
-        self.states.lock().unwrap_or_else(PoisonError::into_inner).entry(volume).or_default().clone()
+        self.states.lock().entry(volume).or_default().clone()
     }
 
     /// Runs blocking work on a volume's files, preempting any wait for copies. The volume stays locked until the
@@ -321,7 +322,7 @@ impl HostVolumes {
     /// Mounts the file system for a machine, unless it is known to be beyond repair.
     async fn mount(&self, volume: VolumeId, device: &Arc<Device>) -> Result<OwnedFd, VolumeError> {
         let (state, dir) = (self.state(volume), self.dir(volume));
-        let unrepairable = || state.unrepairable.lock().unwrap_or_else(PoisonError::into_inner);
+        let unrepairable = || state.unrepairable.lock();
         if let Some((at, reason)) = unrepairable().clone()
             && image_mtime(&dir)? == at
         {

@@ -6,11 +6,12 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::{Digest, NodeId, Refusal};
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::blocks::{BLOCK, BlockSet};
@@ -95,10 +96,6 @@ impl WriteWatch {
         }
         Ok(changed.is_none_or(|changed| !changed.is_empty()))
     }
-}
-
-pub(super) fn lock_watch(watch: &Mutex<WriteWatch>) -> MutexGuard<'_, WriteWatch> {
-    watch.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A copy that is being updated.
@@ -305,7 +302,7 @@ impl LiveVolume {
     /// Starts a checkpoint, in memory and in the dirty log.
     fn begin_checkpoint(&mut self, stamp: Stamp) {
         self.history.add_checkpoint(stamp);
-        self.watch.iter().for_each(|watch| lock_watch(watch).changes.log_checkpoint(stamp));
+        self.watch.iter().for_each(|watch| watch.lock().changes.log_checkpoint(stamp));
     }
 
     /// Adds a copy, after reading which checkpoint it has.
@@ -349,7 +346,7 @@ impl LiveVolume {
     /// cancelled halfway.
     pub(super) fn record_writes(&mut self, watch: &Mutex<WriteWatch>) {
         let (pending, overflowed) = {
-            let mut watch = lock_watch(watch);
+            let mut watch = watch.lock();
             (std::mem::take(&mut watch.pending), std::mem::take(&mut watch.overflowed))
         };
         self.written_blocks += pending.count();
@@ -382,7 +379,7 @@ impl LiveVolume {
     /// The largest lag of an active copy in bytes, including unflushed data; 0 if measuring it would take as long as a
     /// sync.
     pub(crate) async fn unsent_bytes(&mut self) -> Result<u64, VolumeError> {
-        let Some(handles) = self.handles().filter(|(_, _, watch)| lock_watch(watch).changes.is_traced()) else {
+        let Some(handles) = self.handles().filter(|(_, _, watch)| watch.lock().changes.is_traced()) else {
             return Ok(0);
         };
         let chunks = self.collect_writes(&handles).await?;
@@ -399,7 +396,7 @@ impl LiveVolume {
                 // Flushed now, so that little is left to flush while writers are paused.
                 rustix::fs::syncfs(owned_device.mount_root()?)?;
             }
-            lock_watch(&shared).collect_changes(&owned_image)?;
+            shared.lock().collect_changes(&owned_image)?;
             owned_image.block_count()
         });
         let chunks = collected.await??.div_ceil(CHUNK_BLOCKS);
@@ -422,7 +419,7 @@ impl LiveVolume {
             self.initial_lag.entry(*node).or_insert(replica.lag_bytes(chunks));
         }
         let passes = replicas.into_iter().map(|(node, mut replica)| async move {
-            let record_read = |chunk, digest: &Digest| lock_watch(watch).changes.record_read(chunk, digest);
+            let record_read = |chunk, digest: &Digest| watch.lock().changes.record_read(chunk, digest);
             let outcome = replica.run_pass(image.clone(), &record_read, chunks, limit).await;
             (node, replica.or_error(outcome).await)
         });

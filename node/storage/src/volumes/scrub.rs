@@ -17,7 +17,7 @@ use super::blocks::BLOCK;
 use super::checksums::{CheckChunksV1, CheckedChunksV1};
 use super::image::{CHUNK_BLOCKS, Image};
 use super::messages::{DigestRequestV1, DigestResponseV1};
-use super::primary::{LiveVolume, Preemption, Replica, lock_watch, preemptible};
+use super::primary::{LiveVolume, Preemption, Replica, preemptible};
 use super::{VolumeError, boottime, is_real_node};
 use crate::stream::{self, blocking, read_record, write_record};
 
@@ -199,7 +199,7 @@ impl LiveVolume {
         let primary = blocking(move || {
             let _guard = guard;
             let primary = image.chunk_digests(&wanted)?;
-            lock_watch(&shared).collect_changes(&image).map(|_| primary)
+            shared.lock().collect_changes(&image).map(|_| primary)
         });
         let primary = primary.await??;
         self.record_writes(&watch);
@@ -257,7 +257,7 @@ impl LiveVolume {
         preempt: &mut Preemption,
     ) -> Result<Option<u64>, VolumeError> {
         let written = self.replicas.get(&node).and_then(|replica| self.history.since(replica.checkpoint?));
-        let is_traced = self.watch.as_ref().is_some_and(|watch| lock_watch(watch).changes.is_traced());
+        let is_traced = self.watch.as_ref().is_some_and(|watch| watch.lock().changes.is_traced());
         let Some(image) = self.image.clone().filter(|_| written.is_some() && is_traced) else { return Ok(None) };
         let chunks = blocking(move || image.block_count()).await??.div_ceil(CHUNK_BLOCKS);
         while *next < chunks {
@@ -295,7 +295,7 @@ impl LiveVolume {
         has_checksums: bool,
         preempt: &mut Preemption,
     ) -> Result<ScrubResult, VolumeError> {
-        let is_traced = self.watch.as_ref().is_some_and(|watch| lock_watch(watch).changes.is_traced());
+        let is_traced = self.watch.as_ref().is_some_and(|watch| watch.lock().changes.is_traced());
         let Some(image) = self.image.clone().filter(|_| is_traced) else { return Ok(ScrubResult::default()) };
         let complete = |(node, replica): &(&NodeId, &Replica)| is_real_node(node) && replica.checkpoint.is_some();
         let nodes: Vec<NodeId> = self

@@ -1,7 +1,6 @@
 //! Collects observations from the nodes and evaluates alerts.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::PoisonError;
 
 use fabric::NodeId;
 use fabric::model::{MachineRecord, Name, NodeCondition, RaftRole, Role};
@@ -129,7 +128,7 @@ pub(super) async fn collect_for(telemetry: &Telemetry, duty: Duty) -> AlertSnaps
         is_partitioned,
     };
     let now_ms = cluster.ledger().now_ms();
-    let mut watchlist = telemetry.watchlist.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut watchlist = telemetry.watchlist.lock();
     if cluster.role() == Role::Worker {
         // A worker's part of the ledger is small, and can change without a new index.
         watchlist.basis = None;

@@ -3,7 +3,7 @@
 //! Only the node on [`Duty`] publishes, so that each event appears once on each side of a partition. Events are stored
 //! in the outbox, or in the ledger below feature level 5, so that the next node does not repeat them.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::Refusal;
@@ -49,7 +49,7 @@ pub(crate) async fn run(telemetry: Arc<Telemetry>) {
 
 /// Keeps a watchlist that a request has built current, so that it retains no outdated records.
 fn follow_ledger(telemetry: &Telemetry) {
-    let mut watchlist = telemetry.watchlist.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut watchlist = telemetry.watchlist.lock();
     let (Some(basis), ledger) = (&watchlist.basis, telemetry.cluster.ledger()) else { return };
     if let Some(state) = ledger.read(|state| (state.settings.index != basis.settings.index).then(|| state.clone())) {
         watchlist.update(&state, ledger.now_ms());

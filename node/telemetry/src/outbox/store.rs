@@ -1,9 +1,10 @@
 //! Reads and appends to this node's replica of the outbox.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use fabric::model::UsageRecord;
 use fabric::{NodeId, Refusal, wire};
+use parking_lot::Mutex;
 use raft_store::state::State;
 use smartnode_cluster::{MergeStore, StoreEntry};
 use tokio::sync::watch;
@@ -61,7 +62,7 @@ impl Outbox {
 
     /// Returns the same allocation until the store changes.
     pub(crate) fn view(&self) -> Arc<View> {
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.lock();
         if cache.0.has_changed().unwrap_or(false) {
             cache.0.mark_unchanged();
             cache.1 = Arc::new(self.load(&cache.1));
@@ -117,7 +118,7 @@ impl Outbox {
         stamp_ms: u64,
         select: &dyn Fn(&View) -> Vec<AlertEvent>,
     ) -> Result<(), Refusal> {
-        let mut last = self.last_alert.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last_alert.lock();
         let (view, index, mut entries) = (self.view(), state.settings.index, Vec::new());
         for event in select(&view) {
             *last = view.alerts.end.highest_number().max(*last).saturating_add(1);
@@ -137,7 +138,7 @@ impl Outbox {
         previous: u64,
         batch: &UsageBatchV1,
     ) -> Result<(), Refusal> {
-        let mut last = self.last_usage.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last_usage.lock();
         let key = format!("{QUEUED_PREFIX}{node}");
         let queued =
             self.store.get(&key).and_then(|it| Some(u64::from_le_bytes(*it.value.first_chunk()?)..=it.version));

@@ -1,11 +1,12 @@
 //! A node's state for shipping, copying and forwarding logs.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use fabric::model::Name;
 use fabric::{MachineId, NodeId, Shares};
+use parking_lot::{Mutex, MutexGuard};
 use smartnode_runtime::log::Position;
 use smartnode_storage::logs::{Extent, LogChunkV1, LogPosition, LogStore, SegmentId};
 
@@ -117,7 +118,7 @@ impl Default for Logs {
 
 impl Logs {
     pub(crate) fn replication(&self) -> MutexGuard<'_, Replication> {
-        self.replication.lock().unwrap_or_else(PoisonError::into_inner)
+        self.replication.lock()
     }
 
     pub(crate) fn has_lost_lines(&self, machine: MachineId, now: Duration) -> bool {
@@ -125,7 +126,7 @@ impl Logs {
     }
 
     pub(crate) fn outbox(&self) -> MutexGuard<'_, Outbox> {
-        self.outbox.lock().unwrap_or_else(PoisonError::into_inner)
+        self.outbox.lock()
     }
 }
 

@@ -1,8 +1,9 @@
 mod http;
 mod smtp;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
@@ -49,7 +50,7 @@ async fn start_server(responses: Vec<String>) -> (u16, Arc<Mutex<Vec<String>>>) 
         for reply in responses {
             let (mut stream, mut request) = (listener.accept().await.unwrap().0, Vec::new());
             while !request.ends_with(b"}") && stream.read_buf(&mut request).await.unwrap() > 0 {}
-            log.lock().unwrap().push(String::from_utf8(request).unwrap());
+            log.lock().push(String::from_utf8(request).unwrap());
             let _ = stream.write_all(reply.as_bytes()).await;
         }
     });
@@ -161,7 +162,7 @@ async fn webhook_counts_confirmations_and_hides_response_bodies() {
     let messages: Vec<Message> = (1..=4).map(message).collect();
     let delivery = HostSinkTransport.send(&target(&format!("http://127.0.0.1:{port}/hook"), None), &messages).await;
     assert_eq!((delivery.done, delivery.error), (2, Some("the server returned 502 Bad Gateway".into())));
-    let first = requests.lock().unwrap()[0].clone();
+    let first = requests.lock()[0].clone();
     let (head, body) = first.split_once("\r\n\r\n").unwrap();
     assert!(head.contains(&format!("webhook-signature: {}", formats::signature(&[7; 32], "1-1", 5, body))), "{head}");
     let event: Value = serde_json::from_str(body).unwrap();
@@ -200,7 +201,7 @@ async fn host_filter_applies_after_dns_and_redirects() {
         .send(&target(&format!("http://127.0.0.1:{allowed}"), Some(Arc::new(|_| true))), &[message(1)])
         .await;
     assert!(sent == 0 && reason.unwrap().contains("redirects are not followed"));
-    assert_eq!(reached.lock().unwrap().len(), 0);
+    assert_eq!(reached.lock().len(), 0);
 }
 
 #[tokio::test]

@@ -1,12 +1,13 @@
 //! Samples this node's usage, saves it to disk, and reports closed records.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::model::{Amounts, BilledKind, MachineRecord, MachineState, Meter, RaftRole, SERVICE_LABEL, UsageRecord};
 use fabric::{MachineId, NodeId, Refusal, wire};
+use parking_lot::MutexGuard;
 use raft_store::policies::billing;
 use smartnode_cluster::{STORE_LEVEL, decode_message};
 use smartnode_runtime::{INCOMING_EPOCH, Meters, ObservedMachine};
@@ -67,7 +68,7 @@ fn amounts_of(counted: &[(Meter, u64)]) -> Amounts {
 
 impl Telemetry {
     pub(super) fn meter(&self) -> MutexGuard<'_, UsageMeter> {
-        self.usage.lock().unwrap_or_else(PoisonError::into_inner)
+        self.usage.lock()
     }
 
     /// The machine time that this node has metered but no replica has received, for the simulator's invariants.

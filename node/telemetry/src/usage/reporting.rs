@@ -5,10 +5,9 @@
 //! 2. The node adds the batch to its totals and saves them. A repeated offer adds nothing.
 //! 3. The node sends its totals, and keeps the batches until a majority of voters has stored them.
 
-use std::sync::MutexGuard;
-
 use async_trait::async_trait;
 use fabric::{NodeId, Refusal, codes};
+use parking_lot::MutexGuard;
 
 use super::intake::UsageMessageV1;
 use crate::state::usage::{UsageBatchV1, UsageMeter};

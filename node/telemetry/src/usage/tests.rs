@@ -1,11 +1,12 @@
 //! Runs the real meter, reporter, intake, store and bill on an in-memory network.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use fabric::model::{Amounts, BilledKind, HOUR_MS, Quota, UsageRecord, add_amounts, month_of};
 use fabric::{NodeId, Refusal};
+use parking_lot::{Mutex, MutexGuard};
 use raft_store::command::{Actor, Command, Envelope};
 use raft_store::policies::billing;
 use raft_store::state::{BillKey, BillLineV1, EntryContext, STORE_LEVEL, State, USAGE_MONTHS_MAX};
@@ -46,7 +47,7 @@ struct Link<'a>(&'a World, &'a Node);
 #[async_trait]
 impl ReportingEnv for Link<'_> {
     fn locked_meter(&self) -> MutexGuard<'_, UsageMeter> {
-        self.1.meter()
+        self.1.meter.lock()
     }
     fn save_meter(&self) -> bool {
         self.1.save();
@@ -57,29 +58,25 @@ impl ReportingEnv for Link<'_> {
     }
     async fn call_replica(&self, replica: NodeId, request: UsageMessageV1) -> Result<UsageMessageV1, Refusal> {
         let response = self.0.serve(self.1.number, replica.0[0], request, self.0.now_ms).await;
-        let mut calls = self.0.calls.lock().unwrap();
+        let mut calls = self.0.calls.lock();
         *calls += 1;
         if calls.is_multiple_of(self.0.lose_every) { Err(Refusal::new("timeout", "lost")) } else { response }
     }
 }
 
 impl Node {
-    fn meter(&self) -> MutexGuard<'_, UsageMeter> {
-        self.meter.lock().unwrap()
-    }
-
     fn save(&self) {
-        *self.file.lock().unwrap() = self.meter().encode();
+        *self.file.lock() = self.meter.lock().encode();
     }
 
     fn restart(&self) {
-        *self.meter() = UsageMeter::decode(&self.file.lock().unwrap()).unwrap();
+        *self.meter.lock() = UsageMeter::decode(&self.file.lock()).unwrap();
     }
 
     fn sample(&self, machines: &[Machine], now_ms: u64, elapsed_ms: Option<u64>) {
         let local = machines.iter().filter(|it| it.node == usize::from(self.number));
         let running = local.map(|it| it.running.clone()).collect();
-        self.meter().add_sample(Sample { running, ..machines[0].sample(now_ms, elapsed_ms) }, |_| false);
+        self.meter.lock().add_sample(Sample { running, ..machines[0].sample(now_ms, elapsed_ms) }, |_| false);
     }
 }
 
@@ -122,7 +119,7 @@ impl World {
         estimated_ms: u64,
     ) -> Result<UsageMessageV1, Refusal> {
         let enqueue = |_: u64, batch: &UsageBatchV1| -> Result<(), Refusal> {
-            self.queued.lock().unwrap().extend(batch.1.iter().map(|record| (record.id(), record.amounts)));
+            self.queued.lock().extend(batch.1.iter().map(|record| (record.id(), record.amounts)));
             Ok(())
         };
         let (store, sender, confirmed_ms) = (self.network.store(to), NodeId([from; 32]), self.now_ms);
@@ -143,7 +140,7 @@ impl World {
     }
 
     async fn send(&self, node: &Node, batch: UsageBatchV1) {
-        node.meter().closed.push_back(batch);
+        node.meter.lock().closed.push_back(batch);
         self.report(node, 0).await;
     }
 
@@ -151,7 +148,7 @@ impl World {
     async fn bill(&self, replica: u8, nodes: &[Node]) -> BTreeMap<String, Amounts> {
         let mut unsent = Vec::new();
         for node in nodes {
-            unsent.extend(node.meter().unsent().map(|batch| (NodeId([node.number; 32]), batch)));
+            unsent.extend(node.meter.lock().unsent().map(|batch| (NodeId([node.number; 32]), batch)));
         }
         let mut bill = Bill::new(&self.state, 202_612, None);
         bill.load(&self.network.store(replica), &unsent, self.now_ms).await.unwrap();
@@ -196,7 +193,7 @@ async fn month_of_billing_matches_actual_usage_despite_faults() {
             let replica = voters[rng.random_range(0..3)];
             if world.network.is_connected(node.number, replica) {
                 let result = reporter.report(&Link(&world, node), NodeId([replica; 32]), u64::MAX).await;
-                minority_reports += usize::from(result.is_ok() && !node.meter().closed.is_empty());
+                minority_reports += usize::from(result.is_ok() && !node.meter.lock().closed.is_empty());
             }
             if rng.random_bool(0.1) {
                 node.restart();
@@ -215,7 +212,7 @@ async fn month_of_billing_matches_actual_usage_despite_faults() {
         world.report(node, voters[0]).await;
     }
     let mut queued = Amounts::default();
-    world.queued.lock().unwrap().values().for_each(|amounts| add_amounts(&mut queued, amounts));
+    world.queued.lock().values().for_each(|amounts| add_amounts(&mut queued, amounts));
     for voter in voters {
         assert!(world.bill(voter, &[]).await == actual(&machines));
         assert_eq!(billed_total(&world.state, &world.network.store(voter)), queued);
@@ -233,12 +230,15 @@ async fn a_worker_that_returns_after_a_month_is_billed_in_full_from_a_bounded_fi
         machines.iter_mut().for_each(|it| it.run(HOUR_MS, 7));
         node.sample(&machines, world.now_ms, Some(HOUR_MS));
     }
-    assert_eq!(node.meter().unsent().map(|batch| batch.1.len()).sum::<usize>(), CLOSED_RECORDS_MAX + machines.len());
-    assert!(node.meter().encode().len() < 4 << 20);
+    assert_eq!(
+        node.meter.lock().unsent().map(|batch| batch.1.len()).sum::<usize>(),
+        CLOSED_RECORDS_MAX + machines.len()
+    );
+    assert!(node.meter.lock().encode().len() < 4 << 20);
     world.report(&node, 0).await;
     node.sample(&machines, world.now_ms, Some(0));
     world.report(&node, 0).await;
-    assert!(world.bill(1, &[]).await == actual(&machines) && node.meter().is_idle());
+    assert!(world.bill(1, &[]).await == actual(&machines) && node.meter.lock().is_idle());
     assert!(world.network.take_bytes_sent() < 100_000, "replicas exchange totals, not records");
 }
 
@@ -254,7 +254,7 @@ async fn lines_of_release_0_4_count_once_at_every_step_of_their_migration() {
     world.state.settings.feature_level = STORE_LEVEL;
     // The node has missed the ledger's response.
     world.send(&node, batch(2, "shop", world.now_ms)).await;
-    assert!(node.meter().is_idle() && world.queued.lock().unwrap().is_empty());
+    assert!(node.meter.lock().is_idle() && world.queued.lock().is_empty());
     for export in [7, 8] {
         world.network.store(1).put(&stored::export(&world.state, export)).unwrap();
         assert_eq!(world.summary().await, ["old (deleted) web 1", "shop web 1"]);
@@ -289,9 +289,9 @@ async fn a_recreated_tenant_inherits_no_usage() {
 async fn a_lost_or_rolled_back_file_does_not_replace_stored_totals() {
     let (world, node) = (World::new(STORE_LEVEL), Node::default());
     world.send(&node, batch(1, "acme", DECEMBER_MS)).await;
-    let old = node.meter().clone();
+    let old = node.meter.lock().clone();
     for (number, meter) in [(2, old.clone()), (3, old), (4, UsageMeter::default())] {
-        *node.meter() = meter;
+        *node.meter.lock() = meter;
         world.send(&node, batch(number, "acme", DECEMBER_MS)).await;
     }
     assert_eq!(world.summary().await, ["acme web 4"]);

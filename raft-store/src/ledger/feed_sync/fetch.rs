@@ -1,6 +1,5 @@
 //! Downloads a blob from a member, page by page.
 
-use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
 use fabric::{Digest, Members, NodeId, wire};
@@ -64,15 +63,11 @@ impl Inner {
         self.feature_level() >= DELTA_LEVEL
     }
 
-    fn last_source(&self) -> MutexGuard<'_, Option<NodeId>> {
-        self.feed.last_source.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The members to query for a read. The last one that responded comes early, since it has this node's position.
     pub(super) fn read_sources(&self, first: Option<NodeId>) -> Vec<NodeId> {
-        let (last, mut sources) = (*self.last_source(), Vec::new());
+        let (last, mut sources) = (*self.feed.last_source.lock(), Vec::new());
         let members = self.feed_sources();
-        let leader = self.contact().hint.filter(|_| members.len() < FULL_GROUP);
+        let leader = self.contact.lock().hint.filter(|_| members.len() < FULL_GROUP);
         let all = || [first, last, leader].into_iter().flatten().chain(members.iter().copied());
         for node in all().filter(|node| !self.is_down(*node)).chain(all()) {
             if node != self.me && !sources.contains(&node) {
@@ -92,7 +87,7 @@ impl Inner {
         Box::pin(async move {
             partial.take_if(|download| download.source != source);
             let is_complete = self.fetch_pages(source, query, partial).await.is_some();
-            let mut last = self.last_source();
+            let mut last = self.feed.last_source.lock();
             *last = if is_complete { Some(source) } else { last.filter(|last| *last != source) };
             partial.take().filter(|_| is_complete)
         })

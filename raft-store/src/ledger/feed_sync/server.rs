@@ -1,6 +1,6 @@
 //! Serves the feed. All data is built from checkpoints, so no request delays `apply`.
 
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::limits::CHUNK_BYTES;
@@ -8,6 +8,7 @@ use fabric::model::Role;
 use fabric::{Peer, Refusal, extension, wire};
 use futures_util::future::BoxFuture;
 use openraft::EntryPayload;
+use parking_lot::MutexGuard;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::history::{Blob, CLIENT_TTL, Head, History};
@@ -48,7 +49,7 @@ fn ingress_keys(peer: Peer) -> CaKeys {
 
 impl Inner {
     pub(super) fn history(&self) -> MutexGuard<'_, History> {
-        self.feed.history.lock().unwrap_or_else(PoisonError::into_inner)
+        self.feed.history.lock()
     }
 
     pub(in crate::ledger) fn checkpoint(&self) -> Checkpoint {
@@ -135,7 +136,7 @@ impl Inner {
         let mut base = Box::new(Checkpoint { at: nearest.at, state: nearest.state.clone(), ..Checkpoint::default() });
         while base.at < at {
             let (first, last) = (base.at.1 + 1, at.1.min(base.at.1 + REPLAY_BATCH));
-            let entries = self.feed.store().as_ref()?.read_entries(first, last + 1, LOG_READ_BYTES).ok()?;
+            let entries = self.feed.store.lock().as_ref()?.read_entries(first, last + 1, LOG_READ_BYTES).ok()?;
             if entries.first()?.log_id.index != first {
                 return None;
             }

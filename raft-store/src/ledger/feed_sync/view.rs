@@ -1,7 +1,7 @@
 //! Keeps a spare's view current, in memory and on disk.
 
 use std::io;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::{Digest, NodeId};
@@ -49,13 +49,9 @@ impl ViewLog {
 }
 
 impl Inner {
-    fn view_log(&self) -> MutexGuard<'_, ViewLog> {
-        self.feed.view_log.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The view's version, and its changes since `version`. `None` means that anything may have changed.
     pub(in crate::ledger) fn view_changes_since(&self, version: u64) -> (u64, Option<Vec<Arc<ViewChange>>>) {
-        let log = self.view_log();
+        let log = self.feed.view_log.lock();
         let first = log.version.checked_sub(version).and_then(|count| log.recent.len().checked_sub(count as usize));
         (log.version, first.map(|first| log.recent[first..].to_vec()))
     }
@@ -67,7 +63,7 @@ impl Inner {
         loop {
             let uses_deltas = self.uses_deltas();
             let version = {
-                let log = self.view_log();
+                let log = self.feed.view_log.lock();
                 query.known_at = self.view.borrow().at;
                 query.protocol = match uses_deltas {
                     true => Protocol::Delta { has_base: log.version > 0 && !log.needs_whole, has_keys: false },
@@ -86,7 +82,7 @@ impl Inner {
     /// Returns whether the view is now at least as new as `download`. It is not if a concurrent fetch has replaced
     /// `base_version`, to which a delta refers.
     fn install(&self, download: &Download, base_version: u64) -> Option<bool> {
-        let mut log = self.view_log();
+        let mut log = self.feed.view_log.lock();
         let (current_at, position) = (self.view.borrow().at, (download.at, download.at_ms));
         if download.at < current_at || (download.at == current_at && log.version > 0 && !log.needs_whole) {
             // A position that does not advance still completes a postponed save.
@@ -182,7 +178,7 @@ impl Inner {
 
     /// Changes the view and the partial state that readers see, then notifies the tasks that wait for the view.
     fn publish_view(&self, changes_records: bool, change: Box<dyn FnOnce(&mut FeedView)>) {
-        let has_full_copy = self.replica().is_some();
+        let has_full_copy = self.replica.lock().is_some();
         self.view.send_modify(|view| {
             change(Arc::make_mut(view));
             match self.view_state().filter(|_| !changes_records) {
@@ -192,7 +188,7 @@ impl Inner {
                     (state.settings.epoch, state.settings.index) = view.at;
                     state.settings.at_ms = view.at_ms;
                     let copy = Replica { position: view.at, state: Arc::new(state), ..*old };
-                    *self.view_state.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(copy));
+                    *self.view_state.lock() = Some(Arc::new(copy));
                 }
                 None => self.update_view_state(view),
             }

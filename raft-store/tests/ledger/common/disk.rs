@@ -4,9 +4,10 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use fabric::Disk;
+use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
@@ -172,13 +173,9 @@ impl MemoryDisk {
         MemoryDisk { inner: Arc::new(Mutex::new(inner)), boot: 0 }
     }
 
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap()
-    }
-
     /// Returns a handle for the next start. All earlier handles fail from now on.
     pub(crate) fn reboot(&self) -> Self {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         inner.boot += 1;
         inner.planned_cut = None;
         for file in inner.files.values_mut() {
@@ -189,35 +186,35 @@ impl MemoryDisk {
     }
 
     pub(crate) fn cut_power(&self, loss: Loss) {
-        self.inner().cut_power(loss);
+        self.inner.lock().cut_power(loss);
     }
 
     /// Cuts the power after this many further writes and syncs, in the middle of an operation.
     pub(crate) fn cut_power_after(&self, writes: u64, loss: Loss) {
-        self.inner().planned_cut = Some((writes, loss));
+        self.inner.lock().planned_cut = Some((writes, loss));
     }
 
     /// From now on syncs are acknowledged without being carried out.
     pub(crate) fn ignore_syncs(&self) {
-        self.inner().ignores_syncs = true;
+        self.inner.lock().ignores_syncs = true;
     }
 
     pub(crate) fn set_full(&self, full: bool) {
-        self.inner().full = full;
+        self.inner.lock().full = full;
     }
 
     /// Whether the power was cut since this handle was created.
     pub(crate) fn is_off(&self) -> bool {
-        self.inner().boot != self.boot
+        self.inner.lock().boot != self.boot
     }
 
     pub(crate) fn syncs(&self) -> u64 {
-        self.inner().syncs
+        self.inner.lock().syncs
     }
 
     /// Overwrites the start of every occurrence of `from` in a file with `to`. Returns whether there was one.
     pub(crate) fn corrupt(&self, name: &str, from: &[u8], to: &[u8]) -> bool {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         let Some(file) = inner.files.get_mut(name) else { return false };
         let mut found = false;
         for bytes in [&mut file.durable, &mut file.cached] {
@@ -233,19 +230,19 @@ impl MemoryDisk {
     }
 
     pub(crate) fn bytes(&self, name: &str) -> Vec<u8> {
-        self.inner().files[name].cached.clone()
+        self.inner.lock().files[name].cached.clone()
     }
 
     /// Replaces the content of a file, and syncs it.
     pub(crate) fn set_bytes(&self, name: &str, bytes: Vec<u8>) {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         let file = inner.files.get_mut(name).unwrap();
         file.pending.clear();
         (file.durable, file.cached) = (bytes.clone(), bytes);
     }
 
     fn if_powered<T>(&self, act: impl FnOnce(&mut Inner) -> io::Result<T>) -> io::Result<T> {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         if inner.boot == self.boot { act(&mut inner) } else { Err(io::Error::other("power cut")) }
     }
 
@@ -310,7 +307,7 @@ struct Storage {
 
 impl Storage {
     fn file<'a>(&self, inner: &'a mut Inner) -> io::Result<&'a mut File> {
-        let mut name = self.name.lock().unwrap();
+        let mut name = self.name.lock();
         if !inner.files.contains_key(&*name) {
             let renamed = name.trim_end_matches(".new").to_owned();
             *name = renamed;

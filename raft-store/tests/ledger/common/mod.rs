@@ -6,7 +6,7 @@ pub(crate) mod disk;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -16,6 +16,7 @@ use fabric::{
     CallError, Clock, ClusterId, Digest, Entropy, HostUdp, KernelClock, MachineId, NodeId, Peer, Rpc, RpcKind,
     RpcRouter, Seams, TokenId, testing,
 };
+use parking_lot::Mutex;
 use raft_store::command::{Actor, Ca, Command, PlaceItem};
 use raft_store::ledger::{
     GossipHints, Ledger, LedgerConfig, LedgerError, LedgerRole, LedgerStatus, Registration, StartError,
@@ -67,15 +68,15 @@ pub(crate) struct Net {
 
 impl Net {
     fn route(&self, from: NodeId, to: NodeId) -> Option<RpcRouter> {
-        if self.cut_links.lock().unwrap().contains(&(from, to)) {
+        if self.cut_links.lock().contains(&(from, to)) {
             return None;
         }
-        self.routers.lock().unwrap().get(&to).cloned()
+        self.routers.lock().get(&to).cloned()
     }
 
     /// Cuts all links between `one` and the others.
     pub(crate) fn isolate(&self, one: NodeId, others: &[NodeId]) {
-        let mut cut = self.cut_links.lock().unwrap();
+        let mut cut = self.cut_links.lock();
         for other in others.iter().filter(|other| **other != one) {
             cut.insert((one, *other));
             cut.insert((*other, one));
@@ -84,11 +85,11 @@ impl Net {
 
     /// Drops all traffic from `from` to `to`.
     pub(crate) fn cut_direction(&self, from: NodeId, to: NodeId) {
-        self.cut_links.lock().unwrap().insert((from, to));
+        self.cut_links.lock().insert((from, to));
     }
 
     pub(crate) fn heal(&self) {
-        self.cut_links.lock().unwrap().clear();
+        self.cut_links.lock().clear();
     }
 }
 
@@ -101,23 +102,23 @@ pub(crate) struct Link {
 #[async_trait]
 impl Rpc for Link {
     async fn call(&self, to: NodeId, kind: RpcKind, body: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, CallError> {
-        if self.net.unreachable.lock().unwrap().contains(&(self.me, to)) {
+        if self.net.unreachable.lock().contains(&(self.me, to)) {
             return Err(CallError::Unreachable { node: to, cause: "no connection".into() });
         }
         let lost = || CallError::Timeout { node: to, after: timeout };
         let serve = async {
-            let muted = || self.net.muted.lock().unwrap().contains(&(self.me, kind));
+            let muted = || self.net.muted.lock().contains(&(self.me, kind));
             let Some(router) = self.net.route(self.me, to).filter(|_| !muted()) else {
                 return std::future::pending().await;
             };
-            self.net.called.lock().unwrap().insert((to, kind));
+            self.net.called.lock().insert((to, kind));
             {
-                let mut traffic = self.net.traffic.lock().unwrap();
+                let mut traffic = self.net.traffic.lock();
                 let count = traffic.entry(kind).or_default();
                 *count = (count.0 + 1, count.1 + body.len() as u64);
             }
             tokio::task::yield_now().await;
-            let role = self.net.roles.lock().unwrap().get(&self.me).copied().unwrap_or(Role::Voter);
+            let role = self.net.roles.lock().get(&self.me).copied().unwrap_or(Role::Voter);
             // A handler continues after its caller has given up, as on a real network.
             let peer = Peer { id: self.me, role };
             let response = tokio::spawn(async move { router.serve(peer, kind, body).await }).await;
@@ -136,7 +137,7 @@ struct SeededEntropy(Mutex<SmallRng>);
 
 impl Entropy for SeededEntropy {
     fn fill(&self, out: &mut [u8]) {
-        self.0.lock().unwrap().fill_bytes(out);
+        self.0.lock().fill_bytes(out);
     }
 }
 
@@ -146,7 +147,7 @@ struct TestGossip {
 
 impl GossipHints for TestGossip {
     fn alive(&self) -> BTreeSet<NodeId> {
-        self.net.routers.lock().unwrap().keys().copied().collect()
+        self.net.routers.lock().keys().copied().collect()
     }
     fn ledger_nodes(&self) -> Vec<NodeId> {
         self.alive().into_iter().collect()
@@ -318,7 +319,7 @@ impl Cluster {
 
     pub(crate) async fn admit(&self, number: u8, role: Role) {
         let certified = if role == Role::Witness { Role::Worker } else { role };
-        self.net.roles.lock().unwrap().insert(id_of(number), certified);
+        self.net.roles.lock().insert(id_of(number), certified);
         let first = self.ledger(0);
         let token = TokenId([number; 8]);
         let secret_hash = fabric::Digest([number; 32]);
@@ -355,7 +356,7 @@ impl Cluster {
         };
         let mut router = RpcRouter::default();
         let registration: Registration = Ledger::register(&mut router).snapshot_every(300);
-        net.routers.lock().unwrap().insert(host.id, router);
+        net.routers.lock().insert(host.id, router);
         let config = LedgerConfig {
             node: host.id,
             address: format!("10.0.0.{}:7420", at + 1),
@@ -371,7 +372,7 @@ impl Cluster {
                 Ok(())
             }
             Err(error) => {
-                net.routers.lock().unwrap().remove(&host.id);
+                net.routers.lock().remove(&host.id);
                 Err(error)
             }
         }
@@ -380,7 +381,7 @@ impl Cluster {
     /// Stops a host as SIGKILL would: unsynced writes stay in the kernel, so nothing is lost.
     pub(crate) async fn kill(&mut self, at: usize) {
         let host = &mut self.hosts[at];
-        self.net.routers.lock().unwrap().remove(&host.id);
+        self.net.routers.lock().remove(&host.id);
         if let Some(ledger) = host.ledger.take() {
             ledger.close().await;
         }

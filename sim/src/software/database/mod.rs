@@ -9,11 +9,12 @@ mod max_loss;
 mod script;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{Desired, Name};
 use fabric::{MachineId, NodeId};
+use parking_lot::Mutex;
 use raft_store::command::{Actor, Command};
 use raft_store::ledger::Ledger;
 use raft_store::state::State;
@@ -210,13 +211,9 @@ impl Database {
         Database(Arc::new(Mutex::new(workload)))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Workload> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Runs on one node until its daemon exits.
     pub async fn run(&self, boot: &Boot, ledger: &Ledger, roster: &Roster) {
-        self.lock().triggers.insert(ledger.node(), boot.fault_trigger.clone());
+        self.0.lock().triggers.insert(ledger.node(), boot.fault_trigger.clone());
         tokio::join!(self.check_new_states(boot, ledger), self.run_operator(boot, ledger, roster));
     }
 
@@ -224,7 +221,7 @@ impl Database {
     pub async fn check_new_states(&self, boot: &Boot, ledger: &Ledger) {
         let mut changes = ledger.changed();
         while changes.changed().await.is_ok() {
-            let mut workload = self.lock();
+            let mut workload = self.0.lock();
             if ledger.read(|state| state.settings.index) <= workload.max_applied || !is_full_replica(ledger) {
                 continue;
             }
@@ -243,7 +240,7 @@ impl Database {
             if ledger.status().leader != Some(ledger.node()) {
                 continue;
             }
-            let Some(command) = ledger.read(|state| self.lock().next_command(boot, state)) else { continue };
+            let Some(command) = ledger.read(|state| self.0.lock().next_command(boot, state)) else { continue };
             let verb = command.verb();
             let result = ledger.write(Actor::system(ledger.node()), None, command).await.map(|applied| applied.index);
             boot.recorder.event(format_args!("database {verb}: {result:?}"));
@@ -255,14 +252,14 @@ impl Database {
 
     /// Returns a violation if the database is running, and its volumes are out of step with each other.
     pub fn check(&self, running: &[(HostId, RunningMachine)], roster: &Roster) -> Option<String> {
-        let mut workload = self.lock();
+        let mut workload = self.0.lock();
         workload.host = running.iter().find(|(_, it)| workload.machines.contains(&it.id)).map(|(host, _)| *host);
         workload.volume_store.check_database(roster.node(workload.host?)?)
     }
 
     /// Checks that the database runs on one of the `expected` hosts or, without any, nowhere.
     pub fn check_host(&self, expected: Option<&[HostId]>) -> Option<String> {
-        match self.lock().host {
+        match self.0.lock().host {
             Some(host) => (!expected.unwrap_or_default().contains(&host)).then(|| format!("it runs on {host}")),
             None => expected.map(|_| "it is not running".to_owned()),
         }

@@ -2,12 +2,13 @@
 //! on the seed, so a scenario keeps reaching its situation when the code changes.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{Desired, MachineRecord, Name, Quota, Role};
 use fabric::{NodeId, Refusal};
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use raft_store::command::{Actor, Command, VolumeCommand};
 use raft_store::ledger::{Ledger, LedgerError};
 use raft_store::state::{State, may_have_run};
@@ -62,22 +63,18 @@ impl ScriptedOperator {
         ScriptedOperator { layout, roster, volume_store, requests: Arc::default() }
     }
 
-    fn requests(&self) -> MutexGuard<'_, Requests> {
-        self.requests.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn enqueue(&self, request: Request) {
-        self.requests().pending.push_back(request);
+        self.requests.lock().pending.push_back(request);
     }
 
     pub fn take_faults(&self) -> Vec<Action> {
-        std::mem::take(&mut self.requests().faults)
+        std::mem::take(&mut self.requests.lock().faults)
     }
 
     fn cut_if_starting(&self, boot: &Boot, ledger: &Ledger) {
         let is_starting = |it: MachineRecord| may_have_run(&it) && it.placement.is_some_and(|at| !at.confirmed);
         let is_due = |node: &mut NodeId| *node == ledger.node() && local_machine(boot, ledger).is_some_and(is_starting);
-        let mut requests = self.requests();
+        let mut requests = self.requests.lock();
         if requests.cut_on_start.take_if(is_due).is_some() {
             let others = (1..=boot.host_count).map(HostId).filter(|other| *other != boot.host);
             requests.faults.push(Action::Cut(others.flat_map(|it| [(it, boot.host), (boot.host, it)]).collect()));
@@ -93,10 +90,10 @@ impl ScriptedOperator {
             Request::Host(HostRequest::MoveTo, _) => local_machine(boot, ledger).is_some(),
             _ => ledger.status().leader == Some(ledger.node()),
         };
-        while boot.recorder.world_us() < boot.calm_us || !self.requests().pending.is_empty() {
+        while boot.recorder.world_us() < boot.calm_us || !self.requests.lock().pending.is_empty() {
             sleep(POLL_INTERVAL).await;
             self.cut_if_starting(boot, ledger);
-            let Some(request) = self.requests().pending.pop_front_if(is_local) else { continue };
+            let Some(request) = self.requests.lock().pending.pop_front_if(is_local) else { continue };
             let result = match request {
                 Request::Database(request) => self.change_database(node, request).await,
                 Request::Host(request, host) => match self.roster.node(host) {
@@ -152,7 +149,7 @@ impl ScriptedOperator {
                 return node.cluster().submit(Command::Volume(Box::new(report))).await.map(drop);
             }
             HostRequest::CutOnStart => {
-                self.requests().cut_on_start = Some(target);
+                self.requests.lock().cut_on_start = Some(target);
                 Ok(())
             }
             HostRequest::Write => {
@@ -175,7 +172,7 @@ impl ScriptedOperator {
         let mut view = started.map_err(|failure| *failure.refusal)?;
         while view.state == OperationState::Running {
             sleep(POLL_INTERVAL).await;
-            view = node.requests().operations().get(view.id).ok_or_else(no_effect)?;
+            view = node.requests.lock().operations().get(view.id).ok_or_else(no_effect)?;
         }
         self.record_outcome(boot, "drain", view.error.as_ref());
         Ok(())
@@ -186,7 +183,8 @@ impl ScriptedOperator {
         if record.placement.is_some_and(|placement| !placement.confirmed) {
             self.roster.record_coverage("move-before-confirmation");
         }
-        let progress = node.requests().operations().begin("move", Some(record.tenant.clone()), record.name.as_str())?;
+        let progress =
+            node.requests.lock().operations().begin("move", Some(record.tenant.clone()), record.name.as_str())?;
         let result = node.migrator().migrate(&record, to, &progress).await;
         self.record_outcome(boot, "move", result.as_ref().err());
         progress.finish(result);
@@ -200,12 +198,12 @@ impl ScriptedOperator {
         boot.recorder.event(format_args!("create-tenant {name}: {result:?}"));
         if matches!(result, Err(LedgerError::Refused(_))) {
             self.roster.record_coverage("write-rejected");
-            self.requests().rejected.push(name);
+            self.requests.lock().rejected.push(name);
         }
     }
 
     pub fn final_violation(&self, state: &State) -> Option<String> {
-        let requests = self.requests();
+        let requests = self.requests.lock();
         match requests.rejected.iter().find(|name| state.tenants.contains_key(*name)) {
             Some(name) => Some(format!("I2: tenant {name} exists although its creation was rejected")),
             None => requests.pending.front().map(|request| format!("scenario: no node ran {request:?}")),

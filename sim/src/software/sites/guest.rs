@@ -39,7 +39,7 @@ impl Client<'_> {
         while self.site == Site::Lon && !self.is_calm() {
             sleep(Duration::from_millis(rng.random_range(PAUSE_MS))).await;
             if let Ok(Some(outcome)) = timeout(PROBE_TIMEOUT, self.probe(&mut rng)).await {
-                self.workload.records().observer.count(outcome);
+                self.workload.records.lock().observer.count(outcome);
             }
         }
     }
@@ -57,7 +57,7 @@ impl Client<'_> {
         link_id().filter(|now| *now == id)?;
         sleep(Duration::from_millis(rng.random_range(IDLE_MS))).await;
         let probe = {
-            let Records { observer, desk, .. } = &mut *self.workload.records();
+            let Records { observer, desk, .. } = &mut *self.workload.records.lock();
             desk.probe_count += 1;
             let probe = format!("{PROBE_PREFIX}{}", desk.probe_count);
             if observer.state(Site::Ams)?.site_link(Site::Lon.name()).is_none_or(|link| link.id != id) {

@@ -4,9 +4,10 @@
 //! an odd number of hosts, the last one is `lon`, whose link to `ams` has a narrow grant and is revoked repeatedly.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use fabric::BoxFuture;
+use parking_lot::Mutex;
 use smartnode_daemon::Node;
 
 pub use self::faults::Driver;
@@ -48,10 +49,6 @@ pub struct SiteWorkload {
 }
 
 impl SiteWorkload {
-    fn records(&self) -> MutexGuard<'_, Records> {
-        self.records.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn site_of(&self, host: HostId) -> Site {
         Site::of(host, self.host_count)
     }
@@ -64,7 +61,7 @@ impl SiteWorkload {
     /// Runs on one node until its daemon exits.
     pub(super) async fn run(&self, boot: &Boot, node: &Node) {
         let client = operators::Client::new(self, boot, node);
-        self.records().observer.nodes.insert(boot.host, node.cluster().me());
+        self.records.lock().observer.nodes.insert(boot.host, node.cluster().me());
         tokio::join!(
             self.observe(boot, node),
             client.set_up(),
@@ -79,7 +76,7 @@ impl SiteWorkload {
         let mut changed = ledger.changed();
         loop {
             if super::history::is_full_replica(ledger) {
-                let Records { observer, faults, .. } = &mut *self.records();
+                let Records { observer, faults, .. } = &mut *self.records.lock();
                 let steps = ledger.read_at(|index, state| observer.observe(&boot.recorder, site, index, state));
                 steps.into_iter().for_each(|step| faults.reach(step, observer));
             }
@@ -129,7 +126,7 @@ impl Software for Sites {
     }
 
     fn due_actions(&self, now_us: u64) -> Vec<Action> {
-        let Records { observer, faults, .. } = &mut *self.workload.records();
+        let Records { observer, faults, .. } = &mut *self.workload.records.lock();
         if faults.is_calm(now_us) {
             observer.begin_calm();
         }
@@ -138,7 +135,7 @@ impl Software for Sites {
 
     fn on_action(&self, action: &Action) {
         let is_wan = |from: HostId, to: HostId| self.workload.site_of(from) != self.workload.site_of(to);
-        let Records { observer, faults, desk } = &mut *self.workload.records();
+        let Records { observer, faults, desk } = &mut *self.workload.records.lock();
         if let Action::FillDisk(host, ..) = action {
             observer.full_disks.insert(self.workload.site_of(*host));
         }
@@ -167,18 +164,18 @@ impl Software for Sites {
         _: &[DestroyedCopy],
         _: &[Takeover],
     ) -> Option<String> {
-        self.workload.records().observer.step(running)
+        self.workload.records.lock().observer.step(running)
     }
 
     fn final_violations(&self, _: &[HostId]) -> Vec<String> {
-        self.workload.records().observer.final_violations()
+        self.workload.records.lock().observer.final_violations()
     }
 
     fn check_expectation(&self, expectation: &Expectation, _: &CheckContext<'_>) -> Option<String> {
         let Expectation::Primary(site) = expectation else {
             return Some("a run with sites supports only `expect primary`".to_owned());
         };
-        let records = self.workload.records();
+        let records = self.workload.records.lock();
         if records.faults.is_armed() || !records.desk.scripted.is_empty() {
             return Some("an earlier request or interrupt has not taken effect".to_owned());
         }
@@ -186,11 +183,11 @@ impl Software for Sites {
     }
 
     fn state_summary(&self, _: &[HostId]) -> String {
-        format!("interrupted transfers: {}", self.workload.records().faults.interrupt_count())
+        format!("interrupted transfers: {}", self.workload.records.lock().faults.interrupt_count())
     }
 
     fn counts(&self) -> BTreeMap<String, u64> {
-        let records = self.workload.records();
+        let records = self.workload.records.lock();
         records.observer.counts.clone().into_iter().chain(records.faults.counts.clone()).collect()
     }
 }

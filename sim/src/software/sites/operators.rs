@@ -97,7 +97,7 @@ impl<'a> Client<'a> {
     }
 
     fn next_setup_request(&self) -> Option<Request> {
-        let Records { observer, desk, .. } = &*self.workload.records();
+        let Records { observer, desk, .. } = &*self.workload.records.lock();
         let (site, host_count) = (self.site, self.workload.host_count);
         let state = observer.state(site).filter(|state| state.nodes.len() == site.hosts(host_count).len())?;
         if let Some(command) = self.ledger.read(|state| setup::next_command(state, site)) {
@@ -153,7 +153,7 @@ impl<'a> Client<'a> {
     }
 
     fn scripted_request(&self) -> Option<Request> {
-        let Records { observer, desk, .. } = &mut *self.workload.records();
+        let Records { observer, desk, .. } = &mut *self.workload.records.lock();
         let (group, phase) = (DATABASE, observer.group(DATABASE).view(self.site).phase()?);
         let request = match (desk.scripted.front()?, phase) {
             (SiteStep::Transfer(_), Phase::Primary) => Request::Move { group, to: self.site.peer() },
@@ -164,7 +164,7 @@ impl<'a> Client<'a> {
     }
 
     fn random_request(&self, rng: &mut StdRng, may_force: bool) -> Option<Request> {
-        let Records { observer, faults, desk } = &mut *self.workload.records();
+        let Records { observer, faults, desk } = &mut *self.workload.records.lock();
         let (group, _) = GROUPS[usize::from(rng.random_bool(0.3))];
         let (site, view) = (self.site, observer.group(group).view(self.site));
         let is_owner = view.phase().is_none_or(Phase::is_owner);
@@ -230,10 +230,10 @@ impl<'a> Client<'a> {
             Request::Invite(peer) => {
                 let (granted, volumes) = if peer == Site::Fra { (SHARED_TENANT, true) } else { (GUEST_TENANT, false) };
                 let grant = Some(SiteGrant { tenants: vec![granted.to_owned()], volumes, ..SiteGrant::default() });
-                self.workload.records().desk.tokens.remove(&peer);
+                self.workload.records.lock().desk.tokens.remove(&peer);
                 let invitation =
                     sites.invite_site(write, &name(peer.name()), InviteSite { grant, ..Default::default() }).await?;
-                self.workload.records().desk.tokens.insert(peer, invitation.token);
+                self.workload.records.lock().desk.tokens.insert(peer, invitation.token);
             }
             Request::Link(token) => {
                 let request = LinkSite { token, mutual: self.site == Site::Fra, ..LinkSite::default() };
@@ -252,12 +252,12 @@ impl<'a> Client<'a> {
             Request::DeleteStandby(group) => sites.delete_standby(write, tenant, &name(group), true).await?,
             Request::Move { group, to } => {
                 let operation = sites.move_to_site(write, tenant, &name(group), to.name()).await?;
-                let Records { observer, faults, .. } = &mut *self.workload.records();
+                let Records { observer, faults, .. } = &mut *self.workload.records.lock();
                 faults.reach(ReachedStep { group, source: to.peer(), step: TransferStep::Copying }, observer);
                 return Ok(Some(operation));
             }
             Request::Force(group) => {
-                self.workload.records().observer.request_force(group, self.site);
+                self.workload.records.lock().observer.request_force(group, self.site);
                 let request = PromoteStandby { site: None, force: true };
                 return sites.promote_standby(write, tenant, &name(group), request).await.map(Some);
             }
@@ -268,7 +268,7 @@ impl<'a> Client<'a> {
     /// Writes to the site's own ledger for as long as all faults are between sites.
     pub(super) async fn write_locally(&self) {
         let is_writer = self.site.hosts(self.workload.host_count).last() == Some(&self.boot.host);
-        while is_writer && !self.is_calm() && !self.workload.records().observer.isolation.has_local_faults {
+        while is_writer && !self.is_calm() && !self.workload.records.lock().observer.isolation.has_local_faults {
             sleep(LOCAL_WRITE_INTERVAL).await;
             let machine = self.ledger.read(|state| Some(setup::machine(state, PRIVATE_TENANT, UNLINKED_MACHINE)?.id));
             let Some(machine) = machine else { continue };
@@ -276,7 +276,7 @@ impl<'a> Client<'a> {
                 Command::SetDesired { machine, desired: Desired::Running, exited_run: None, expected_revision: None };
             let written =
                 timeout(WRITE_TIME_MAX, self.ledger.write(Actor::system(self.ledger.node()), None, command)).await;
-            let observer = &mut self.workload.records().observer;
+            let observer = &mut self.workload.records.lock().observer;
             observer.count("local-writes");
             let violation = observer.isolation.check_write(self.site.name(), matches!(written, Ok(Ok(_))));
             violation.iter().for_each(|violation| self.boot.recorder.violation(violation));

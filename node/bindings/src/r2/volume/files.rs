@@ -9,12 +9,13 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use futures_util::stream;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
+use parking_lot::Mutex;
 
 use crate::http::Body;
 use crate::local_db::{DiskError, blocking, create_directory, random_id, remove_file, sync_directory};
@@ -81,7 +82,7 @@ impl Files {
         create_directory(&self.incoming)?;
         create_directory(&self.content)?;
         let name = random_id()?;
-        let _creation = self.creation.lock().unwrap_or_else(PoisonError::into_inner);
+        let _creation = self.creation.lock();
         let file = File::create_new(self.incoming.join(&name))?;
         let new = NewFile { file, name, files: self.clone(), is_kept: false };
         new.file.lock()?;
@@ -114,7 +115,7 @@ impl Files {
         if !self.incoming.is_dir() {
             return Ok(());
         }
-        let _creation = self.creation.lock().unwrap_or_else(PoisonError::into_inner);
+        let _creation = self.creation.lock();
         for entry in fs::read_dir(&self.incoming)? {
             let (path, name) = entry.map(|entry| (entry.path(), entry.file_name()))?;
             if !File::open(&path).is_ok_and(|file| file.try_lock().is_ok()) {
@@ -144,14 +145,14 @@ impl Files {
     }
 
     pub(super) fn is_being_read(&self, version: &str) -> bool {
-        let readers = self.readers.lock().unwrap_or_else(PoisonError::into_inner);
+        let readers = self.readers.lock();
         readers.iter().any(|reader| reader.upgrade().is_some_and(|read| &*read == version))
     }
 
     /// Streams a range of an object. Call this while the index is locked, so that no deletion intervenes.
     pub(super) fn read(self: Arc<Self>, version: &str, segments: Vec<Segment>, range: Range) -> io::Result<Body> {
         let version: Arc<str> = version.into();
-        let mut readers = self.readers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut readers = self.readers.lock();
         readers.retain(|reader| reader.strong_count() > 0);
         readers.push(Arc::downgrade(&version));
         drop(readers);

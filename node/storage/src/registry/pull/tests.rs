@@ -1,11 +1,11 @@
 //! Pulls from a small registry on loopback that can misbehave like real ones.
 
 use std::collections::VecDeque;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::NodeId;
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -98,9 +98,9 @@ async fn handle_request(fake: Arc<FakeRegistry>, mut stream: TcpStream) -> io::R
         lines.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.to_owned())
     };
     let range = header("range").filter(|_| fake.supports_ranges);
-    fake.requests.lock().unwrap().push(format!("{path} {}", header("range").unwrap_or_default()));
+    fake.requests.lock().push(format!("{path} {}", header("range").unwrap_or_default()));
     let fault = {
-        let mut faults = fake.faults.lock().unwrap();
+        let mut faults = fake.faults.lock();
         let size = fake.files.get(&path).map_or(0, Vec::len);
         let applies = |fault: &InjectedFault| !matches!(fault, InjectedFault::Truncate(bytes) if *bytes >= size);
         let found = faults.iter().position(|(part, fault)| path.contains(part) && applies(fault));
@@ -170,9 +170,9 @@ async fn an_image_is_pulled_once_for_all_its_names() {
     let ((_dir, store), fake) = (temp_store(), start_registry(|fake| fake.needs_login = true).await);
     let last = Arc::new(Mutex::new(None));
     let recorder = last.clone();
-    let on_progress: ProgressFn = Arc::new(move |progress| *recorder.lock().unwrap() = Some(progress));
+    let on_progress: ProgressFn = Arc::new(move |progress| *recorder.lock() = Some(progress));
     let (digest, image) = pull(&store, &request(&fake, "app:1", true), timeouts(), on_progress).await.unwrap();
-    let progress = last.lock().unwrap().unwrap();
+    let progress = last.lock().unwrap();
     assert!(progress.bytes_done == progress.bytes_total && progress.bytes_total > 300_000);
     assert_eq!(store.local_images().unwrap(), [digest].into());
     let tree = store.read_tree(&image).unwrap();
@@ -188,9 +188,9 @@ async fn an_image_is_pulled_once_for_all_its_names() {
     let newest = resolve_digest(&request(&fake, "app", true)).await.unwrap();
     assert_eq!(newest, origin.resolved_digest);
 
-    fake.requests.lock().unwrap().clear();
+    fake.requests.lock().clear();
     let (_, again) = run_pull(&store, &request(&fake, "app", true)).await.unwrap();
-    assert!(!fake.requests.lock().unwrap().iter().any(|path| path.contains("blobs")), "nothing is fetched twice");
+    assert!(!fake.requests.lock().iter().any(|path| path.contains("blobs")), "nothing is fetched twice");
     assert_eq!(again.rootfs_name(&digest), image.rootfs_name(&digest));
 
     // The image is local, but does not run on another architecture.
@@ -237,9 +237,9 @@ async fn shared_layers_are_not_fetched_again() {
     let mut versions = Vec::new();
     for store in [puller, other] {
         store.collect_garbage().unwrap();
-        fake.requests.lock().unwrap().clear();
+        fake.requests.lock().clear();
         let (digest, image) = run_pull(&store, &request(&fake, "app:2", false)).await.unwrap();
-        let fetched = fake.requests.lock().unwrap().iter().filter(|path| path.contains("/blobs/")).count();
+        let fetched = fake.requests.lock().iter().filter(|path| path.contains("/blobs/")).count();
         assert_eq!(fetched, 2, "its configuration and one layer");
         let tree = store.read_tree(&image).unwrap();
         assert_eq!(tree.entries.len(), 4);
@@ -266,10 +266,10 @@ async fn layers_of_other_tenants_are_not_reused() {
     // Each image has three blobs: a configuration and two layers. `app:2` shares one layer with `app:1`.
     for (name, own, fetched) in [("app:1", &nothing, 3), ("app:1", &own, 0), ("app:2", &nothing, 3), ("app:2", &own, 2)]
     {
-        fake.requests.lock().unwrap().clear();
+        fake.requests.lock().clear();
         let pull = PullRequest { reusable: Some(own.clone()), ..request(&fake, name, false) };
         run_pull(&store, &pull).await.unwrap();
-        let blobs = fake.requests.lock().unwrap().iter().filter(|path| path.contains("/blobs/")).count();
+        let blobs = fake.requests.lock().iter().filter(|path| path.contains("/blobs/")).count();
         assert_eq!(blobs, fetched, "{name} for a tenant with {own:?}");
     }
 }
@@ -290,7 +290,7 @@ async fn broken_stream_resumes_at_its_offset() {
         let ((_dir, store), fake) = (temp_store(), start_registry(change).await);
         let (_, image) = run_pull(&store, &request(&fake, "app:1", false)).await.unwrap();
         assert_eq!(store.read_tree(&image).unwrap().entries.len(), 4);
-        assert!(fake.requests.lock().unwrap().iter().any(|path| path.contains("bytes=")), "a range was asked for");
+        assert!(fake.requests.lock().iter().any(|path| path.contains("bytes=")), "a range was asked for");
     }
 }
 
@@ -308,11 +308,11 @@ async fn stalled_or_busy_registry_is_retried() {
     pull(&store, &request(&fake, "app:1", false), short_timeouts, Arc::new(|_| ())).await.unwrap();
     let hour =
         InjectedFault::Respond("429 Busy\r\nRetry-After: 3600", br#"{"errors":[{"message":"log in"}]}"#.to_vec());
-    fake.faults.lock().unwrap().push_back(("/1", hour));
+    fake.faults.lock().push_back(("/1", hour));
     let error = run_pull(&store, &request(&fake, "app:1", false)).await.unwrap_err().to_string();
     assert!(error.contains("log in") && error.contains("retry after 1h"), "{error}");
 
-    fake.faults.lock().unwrap().push_back(("/1", InjectedFault::Stall));
+    fake.faults.lock().push_back(("/1", InjectedFault::Stall));
     let short_timeouts = Timeouts { stall: Duration::from_millis(200), ..short_timeouts };
     let error =
         pull(&store, &request(&fake, "app:1", false), short_timeouts, Arc::new(|_| ())).await.unwrap_err().to_string();

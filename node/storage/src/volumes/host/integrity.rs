@@ -1,7 +1,6 @@
 //! Keeps damaged content from being sent or used.
 
 use std::io;
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 use async_trait::async_trait;
@@ -43,7 +42,7 @@ impl HostVolumes {
     }
 
     pub(super) async fn find_damage(&self, volume: VolumeId) -> io::Result<Option<Damage>> {
-        let unrepairable = self.state(volume).unrepairable.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let unrepairable = self.state(volume).unrepairable.lock().clone();
         let dir = self.dir(volume);
         let found = blocking(move || match unrepairable {
             Some((at, reason)) if image_mtime(&dir).ok() == Some(at) => {
@@ -134,7 +133,7 @@ impl VolumeIntegrity for HostVolumes {
     async fn scrub(&self, volume: VolumeId) -> Result<ScrubResult, VolumeError> {
         let state = self.state(volume);
         let mut progress = state.scrub_progress.lock().await;
-        let throttle = || self.throttle.lock().unwrap_or_else(PoisonError::into_inner);
+        let throttle = || self.throttle.lock();
         if !progress.values().any(ScrubProgress::is_urgent) && !throttle().is_due(boottime()) {
             return Ok(ScrubResult::default());
         }

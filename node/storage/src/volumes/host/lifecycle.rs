@@ -1,7 +1,6 @@
 //! Creates, attaches, grows and removes volume images.
 
 use std::os::fd::AsFd;
-use std::sync::PoisonError;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -64,7 +63,7 @@ impl VolumeLifecycle for HostVolumes {
         let (device, live) = attached.await?;
         // Keep this mount open: the machine's own mount then reuses it instead of loading the file system again.
         let root = self.mount(volume, &device).await?;
-        let repairs = self.state(volume).repairs.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let repairs = self.state(volume).repairs.lock().take();
         Ok(AttachedVolume { device: device.path.clone(), repairs, guard: Box::new((root, live)) })
     }
 

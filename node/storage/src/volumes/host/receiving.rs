@@ -1,10 +1,11 @@
 //! The receiving side of a sync: applies the primary's messages to a copy.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use fabric::Digest;
 use fabric::wire::{self, Record};
+use parking_lot::Mutex;
 
 use crate::images::Pipe;
 use crate::stream::{self, StreamError, blocking, read_block, write_record};
@@ -39,7 +40,7 @@ impl ReceivingCopy {
     /// Sends the digests of `chunks`, if the scrub throttle allows it.
     async fn send_digests(self, chunks: Vec<u64>, primary: &mut Pipe) -> Result<Self, VolumeError> {
         let throttle = self.throttle.clone();
-        let throttle = || throttle.lock().unwrap_or_else(PoisonError::into_inner);
+        let throttle = || throttle.lock();
         let started = boottime();
         let is_due = chunks.len() <= RECHECK_CHUNKS || throttle().is_due(started);
         let wanted = if is_due { chunks } else { Vec::new() };

@@ -3,7 +3,6 @@
 //! To avoid deadlocks, a set's volumes are locked in id order, the same order that a machine start uses.
 
 use std::collections::BTreeMap;
-use std::sync::PoisonError;
 
 use fabric::VolumeId;
 use fabric::wire::{self, Record};
@@ -140,7 +139,7 @@ impl HostVolumes {
             decision.members.iter().map(|member| (member.volume, member.stamp)).collect();
         let (mut locked, mut dirs) = (Vec::new(), Vec::new());
         for (volume, stamp) in members {
-            let state = self.states.lock().unwrap_or_else(PoisonError::into_inner).get(&volume).cloned();
+            let state = self.states.lock().get(&volume).cloned();
             let Some(state) = state else { return Ok(()) };
             let live = state.live.clone().lock_owned().await;
             if live.prepared != Some(stamp) {

@@ -5,7 +5,7 @@ use std::io;
 use std::thread;
 use std::time::Duration;
 
-use super::{BlockRun, VolumeHandles, lock_watch};
+use super::{BlockRun, VolumeHandles};
 use crate::volumes::blocks::{BLOCK, BlockSet};
 use crate::volumes::boottime;
 use crate::volumes::device::Device;
@@ -83,7 +83,7 @@ pub(super) fn capture(mut targets: Vec<Target>, is_idle: bool) -> io::Result<Cap
             // Flush now. Otherwise the freeze would have to flush all dirty pages while writers are blocked.
             rustix::fs::syncfs(device.mount_root()?)?;
         }
-        let watch = lock_watch(watch);
+        let watch = watch.lock();
         limit = limit.max(watch.changes.pause_max());
         are_traced &= watch.changes.is_traced();
     }
@@ -127,7 +127,7 @@ fn pause_all(targets: &[Target], limit: Duration) -> io::Result<Vec<Paused>> {
 fn add_latest_writes(targets: &mut [Target]) -> io::Result<bool> {
     let mut total = 0;
     for Target { handles: (_, image, watch), missing } in targets {
-        let mut watch = lock_watch(watch);
+        let mut watch = watch.lock();
         watch.collect_changes(image)?;
         missing.union_with(&watch.pending);
         if watch.overflowed || missing.count() > VOLUME_BLOCKS_MAX {
@@ -158,7 +158,7 @@ fn read_unfrozen(targets: &[Target]) -> io::Result<Option<Vec<Delta>>> {
         deltas.push(read_delta(target, false)?);
     }
     for Target { handles: (_, image, watch), .. } in targets {
-        if lock_watch(watch).collect_changes(image)? {
+        if watch.lock().collect_changes(image)? {
             return Ok(None);
         }
     }

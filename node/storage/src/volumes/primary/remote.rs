@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::pause::{self, Capture, Delta, Target};
-use super::{LiveVolume, Replica, lock_watch};
+use super::{LiveVolume, Replica};
 use crate::stream::blocking;
 use crate::volumes::blocks::BlockSet;
 use crate::volumes::dir::VolumeDir;
@@ -65,7 +65,7 @@ impl RemoteSource<'_> {
             (live.detach(node)?, handles.1, Arc::downgrade(&handles.2), chunks)
         };
         let record_read = |chunk, digest: &_| {
-            watch.upgrade().into_iter().for_each(|watch| lock_watch(&watch).changes.record_read(chunk, digest));
+            watch.upgrade().into_iter().for_each(|watch| watch.lock().changes.record_read(chunk, digest));
         };
         let outcome = replica.run_pass(image, &record_read, chunks, set.pass_time_limit).await;
         let replica = replica.or_error(outcome).await?;

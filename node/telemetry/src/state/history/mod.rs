@@ -6,10 +6,11 @@
 mod ring;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use fabric::MachineId;
 use fabric::model::Name;
+use parking_lot::{Mutex, MutexGuard};
 use smartnode_runtime::Meters;
 
 use self::ring::Ring;
@@ -77,7 +78,7 @@ pub(crate) fn add_values(sum: &mut UsageValues, values: UsageValues) {
 
 impl History {
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Records sample number `sample`. `groups` returns a machine's tenant and service.

@@ -38,5 +38,5 @@ async fn discord_requests_wait_until_the_message_is_saved() {
     let mut sink = target(&format!("http://127.0.0.1:{port}/hook?wait=false&thread_id=7"), None);
     sink.address.format = Format::Discord;
     assert_eq!(HostSinkTransport.send(&sink, &[message(1)]).await.done, 1);
-    assert!(requests.lock().unwrap()[0].starts_with("POST /hook?thread_id=7&wait=true "));
+    assert!(requests.lock()[0].starts_with("POST /hook?thread_id=7&wait=true "));
 }
