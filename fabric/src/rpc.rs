@@ -250,6 +250,17 @@ impl RpcRouter {
         assert!(self.handlers.insert(kind, boxed).is_none(), "duplicate handler for request kind {kind}");
     }
 
+    /// Like [`RpcRouter::on`], and passes a clone of `state` to each call of the handler.
+    pub fn on_with<S, F, Fut>(&mut self, kind: RpcKind, state: &S, handler: F)
+    where
+        S: Clone + Send + Sync + 'static,
+        F: Fn(S, Peer, Vec<u8>) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<Vec<u8>, Refusal>> + Send + 'static,
+    {
+        let state = state.clone();
+        self.on(kind, move |peer, body| handler(state.clone(), peer, body));
+    }
+
     /// Dispatches one request.
     ///
     /// # Errors

@@ -229,6 +229,17 @@ impl StreamRouter {
         assert!(self.streams.insert(kind, boxed).is_none(), "duplicate handler for stream kind {kind}");
     }
 
+    /// Like [`StreamRouter::on`], and passes a clone of `state` to each call of the handler.
+    pub fn on_with<S, F, Fut>(&mut self, kind: RpcKind, state: &S, handler: F)
+    where
+        S: Clone + Send + Sync + 'static,
+        F: Fn(S, StreamRequest) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = ()> + Send + 'static,
+    {
+        let state = state.clone();
+        self.on(kind, move |request| handler(state.clone(), request));
+    }
+
     /// Registers the handler of a kind of one-way message ([`super::Transport::send_uni`]).
     ///
     /// # Panics

@@ -28,8 +28,7 @@ records!(DataAgesV1 = (635, 1));
 
 /// Serves [`DATA_AGES`].
 pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Agent>) {
-    let starting = starting.clone();
-    router.on(DATA_AGES, move |peer, _| serve(starting.clone(), peer));
+    router.on_with(DATA_AGES, starting, |starting, peer, _| serve(starting, peer));
 }
 
 async fn serve(starting: Starting<Agent>, peer: Peer) -> Result<Vec<u8>, Refusal> {

@@ -55,12 +55,9 @@ records!(DisksV1 = (380, 1), RestoreRequestV1 = (381, 1), DeleteRequestV1 = (382
 
 /// Registers the disk RPC handlers.
 pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Agent>) {
-    let handle = starting.clone();
-    router.on(LIST_DISKS, move |peer, _| serve_list(handle.clone(), peer));
-    let handle = starting.clone();
-    router.on(RESTORE, move |peer, body| serve_restore(handle.clone(), peer, body));
-    let handle = starting.clone();
-    router.on(DELETE, move |peer, body| serve_delete(handle.clone(), peer, body));
+    router.on_with(LIST_DISKS, starting, |handle, peer, _| serve_list(handle, peer));
+    router.on_with(RESTORE, starting, serve_restore);
+    router.on_with(DELETE, starting, serve_delete);
 }
 
 async fn serve_list(starting: Starting<Agent>, peer: Peer) -> Result<Vec<u8>, Refusal> {

@@ -69,8 +69,7 @@ pub mod messages {
 pub fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<Agent>) {
     disks::register(router, starting);
     data_age::register(router, starting);
-    let handle = starting.clone();
-    router.on(STATUS_RPC, move |peer, body| rpc_handlers::serve_status(handle.clone(), peer, body));
+    router.on_with(STATUS_RPC, starting, rpc_handlers::serve_status);
     rpc_handlers::register(streams, starting);
     sessions::register(streams, starting);
 }

@@ -23,10 +23,8 @@ use crate::ports;
 
 /// Registers the exec, log and port stream handlers.
 pub(crate) fn register(streams: &mut StreamRouter, starting: &Starting<Agent>) {
-    let handle = starting.clone();
-    streams.on(EXEC_STREAM, move |request| serve_exec(handle.clone(), request));
-    let handle = starting.clone();
-    streams.on(LOGS_STREAM, move |request| serve_logs(handle.clone(), request));
+    streams.on_with(EXEC_STREAM, starting, serve_exec);
+    streams.on_with(LOGS_STREAM, starting, serve_logs);
     for kind in [CONNECT_STREAM, CONNECT_WHEN_READY_STREAM, DATAGRAMS_STREAM] {
         let handle = starting.clone();
         streams.on(kind, move |request| {

@@ -88,8 +88,7 @@ async fn query_voters(cluster: &Cluster) -> Vec<BootingNodesV1> {
 
 /// Serves [`BOOTING_NODES`].
 pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Cluster>) {
-    let starting = starting.clone();
-    router.on(BOOTING_NODES, move |peer, _| serve(starting.clone(), peer));
+    router.on_with(BOOTING_NODES, starting, |starting, peer, _| serve(starting, peer));
 }
 
 async fn serve(starting: Starting<Cluster>, peer: Peer) -> Result<Vec<u8>, Refusal> {

@@ -53,10 +53,8 @@ records!(UploadedChunkV1 = (570, 1), ChunkListV1 = (862, 1));
 
 /// Registers the RPCs for chunks.
 pub fn register(router: &mut RpcRouter, _streams: &mut StreamRouter, starting: &Starting<Deployer>) {
-    let deployer = starting.clone();
-    router.on(CHUNK, move |peer, body| serve(deployer.clone(), peer, body));
-    let deployer = starting.clone();
-    router.on(MISSING_CHUNKS, move |peer, body| serve_missing(deployer.clone(), peer, body));
+    router.on_with(CHUNK, starting, serve);
+    router.on_with(MISSING_CHUNKS, starting, serve_missing);
 }
 
 async fn serve(starting: Starting<Deployer>, peer: Peer, body: Vec<u8>) -> std::result::Result<Vec<u8>, Refusal> {

@@ -51,12 +51,9 @@ pub(crate) type Archive = BoxStream<'static, io::Result<Bytes>>;
 
 /// Registers the image RPC handlers.
 pub(crate) fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<ImageService>) {
-    let handle = starting.clone();
-    router.on(STORED_IMAGES_RPC, move |_, body| serve_stored(handle.clone(), body));
-    let handle = starting.clone();
-    streams.on(PREFETCH_STREAM, move |request| serve_prefetch(handle.clone(), request));
-    let handle = starting.clone();
-    streams.on(ARCHIVE_STREAM, move |request| serve_archive(handle.clone(), request));
+    router.on_with(STORED_IMAGES_RPC, starting, |handle, _, body| serve_stored(handle, body));
+    streams.on_with(PREFETCH_STREAM, starting, serve_prefetch);
+    streams.on_with(ARCHIVE_STREAM, starting, serve_archive);
 }
 
 /// Authorizes and decodes a peer's request.

@@ -32,12 +32,9 @@ pub mod messages {
 /// Registers the RPC and stream handlers for images.
 pub fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<ImageService>) {
     distribution::register(router, streams, starting);
-    let handle = starting.clone();
-    router.on(IMAGE_REFS_RPC, move |_, body| references::serve_image_refs(handle.clone(), body));
-    let handle = starting.clone();
-    router.on(logins::REGISTRY_PASSWORD_RPC, move |peer, body| logins::serve_password(handle.clone(), peer, body));
-    let handle = starting.clone();
-    streams.on(IMAGE_STREAM, move |request| serving::serve_image(handle.clone(), request));
+    router.on_with(IMAGE_REFS_RPC, starting, |handle, _, body| references::serve_image_refs(handle, body));
+    router.on_with(logins::REGISTRY_PASSWORD_RPC, starting, logins::serve_password);
+    streams.on_with(IMAGE_STREAM, starting, serving::serve_image);
 }
 
 impl ImageService {

@@ -31,8 +31,7 @@ records!(AuthCheckRequestV1 = (587, 1), AuthCheckResponseV1 = (588, 1));
 
 /// Serves [`AUTH_CHECK`].
 pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Ingress>) {
-    let ingress = starting.clone();
-    router.on(AUTH_CHECK, move |_, body| serve(ingress.clone(), body));
+    router.on_with(AUTH_CHECK, starting, |ingress, _, body| serve(ingress, body));
 }
 
 async fn serve(starting: Starting<Ingress>, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {

@@ -132,8 +132,7 @@ impl<K: Ord + Clone> RateMeter<K> {
 
 /// Serves [`RATES`].
 pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Ingress>) {
-    let ingress = starting.clone();
-    router.on(RATES, move |peer, body| serve(ingress.clone(), peer, body));
+    router.on_with(RATES, starting, serve);
 }
 
 async fn serve(starting: Starting<Ingress>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {

@@ -127,8 +127,7 @@ fn candidate_nodes(ingress: &Ingress, machine: &MachineRecord) -> Vec<NodeId> {
 
 /// Serves [`WAKE`].
 pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Ingress>) {
-    let ingress = starting.clone();
-    router.on(WAKE, move |_, body| serve(ingress.clone(), body));
+    router.on_with(WAKE, starting, |ingress, _, body| serve(ingress, body));
 }
 
 /// Accepts any peer, since workers may run an ingress too. A caller can only start services that their tenant has

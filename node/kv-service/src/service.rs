@@ -91,8 +91,7 @@ impl KvBackend for KvService {
 pub fn register(router: &mut RpcRouter, _streams: &mut StreamRouter, starting: &Starting<KvService>) {
     let service = starting.clone();
     smartnode_kv::register(router, move || Ok(require_started(&service)?.replica.clone()));
-    let service = starting.clone();
-    router.on(STORE_REQUEST, move |peer, body| serve(service.clone(), peer, body));
+    router.on_with(STORE_REQUEST, starting, serve);
 }
 
 fn has_replica(cluster: &Cluster) -> bool {

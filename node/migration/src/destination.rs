@@ -194,10 +194,8 @@ async fn find_destination_local(migrator: &Migrator, machine: MachineId, node: N
 
 /// Serves [`FIND_NODE_RPC`] and [`ESTIMATE_MOVE`].
 pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Migrator>) {
-    let handle = starting.clone();
-    router.on(FIND_NODE_RPC, move |peer, body| serve_find_node(handle.clone(), peer, body));
-    let handle = starting.clone();
-    router.on(ESTIMATE_MOVE, move |peer, body| serve_estimate(handle.clone(), peer, body));
+    router.on_with(FIND_NODE_RPC, starting, serve_find_node);
+    router.on_with(ESTIMATE_MOVE, starting, serve_estimate);
 }
 
 async fn serve_find_node(starting: Starting<Migrator>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {

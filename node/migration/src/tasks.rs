@@ -16,12 +16,8 @@ impl Migrator {
 
 pub fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<Migrator>) {
     destination::register(router, starting);
-    let handle = starting.clone();
-    router.on(budget_driver::ADVANCE_EVICTION, move |peer, body| budget_driver::serve(handle.clone(), peer, body));
-    let handle = starting.clone();
-    streams.on(LAYER_STREAM, move |request| incoming::serve(handle.clone(), request));
-    let handle = starting.clone();
-    streams.on(MEMORY_STREAM, move |request| live_incoming::serve(handle.clone(), request));
-    let handle = starting.clone();
-    streams.on(MOVE_STREAM, move |request| driver::serve(handle.clone(), request));
+    router.on_with(budget_driver::ADVANCE_EVICTION, starting, budget_driver::serve);
+    streams.on_with(LAYER_STREAM, starting, incoming::serve);
+    streams.on_with(MEMORY_STREAM, starting, live_incoming::serve);
+    streams.on_with(MOVE_STREAM, starting, driver::serve);
 }

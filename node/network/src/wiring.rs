@@ -20,8 +20,7 @@ use crate::vpn;
 /// Registers the RPCs that other nodes call.
 pub fn register(router: &mut RpcRouter, _streams: &mut StreamRouter, starting: &Starting<Network>) {
     conflicts::register(router, starting);
-    let starting = starting.clone();
-    router.on(NETWORK_RPC, move |peer, body| serve_report(starting.clone(), peer, body));
+    router.on_with(NETWORK_RPC, starting, serve_report);
 }
 
 /// Reports this node's view of a network. Workers must not see the networks of other nodes.

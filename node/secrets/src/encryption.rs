@@ -72,10 +72,8 @@ impl Secrets {
 
 /// Serves other nodes' requests about secrets.
 pub fn register(router: &mut RpcRouter, _: &mut StreamRouter, starting: &Starting<Secrets>) {
-    let handle = starting.clone();
-    router.on(DECRYPT, move |peer, body| serve_decrypt(handle.clone(), peer, body));
-    let handle = starting.clone();
-    router.on(ENCRYPT, move |peer, body| serve_encrypt(handle.clone(), peer, body));
+    router.on_with(DECRYPT, starting, serve_decrypt);
+    router.on_with(ENCRYPT, starting, serve_encrypt);
 }
 
 /// Derives the encryption keys for key `number`: one per CA key, newest first. Empty without a CA key.

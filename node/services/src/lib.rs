@@ -24,8 +24,7 @@ pub use self::handle::{RequestRates, ServiceController, ServiceControllerParts};
 
 /// Serves the service API connections that other nodes forward.
 pub fn register(_router: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<ServiceController>) {
-    let starting = starting.clone();
-    streams.on(service_api::SERVICE_API, move |request| service_api::serve_forwarded(starting.clone(), request));
+    streams.on_with(service_api::SERVICE_API, starting, service_api::serve_forwarded);
 }
 
 impl ServiceController {

@@ -18,8 +18,7 @@ const SITE_STREAM: RpcKind = 751;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub fn register(_: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<Sites>) {
-    let starting = starting.clone();
-    streams.on(SITE_STREAM, move |request| serve(starting.clone(), request));
+    streams.on_with(SITE_STREAM, starting, serve);
 }
 
 async fn serve(starting: Starting<Sites>, stream: StreamRequest) {

@@ -100,8 +100,7 @@ async fn local_coverage(telemetry: &Telemetry) -> Result<Coverage, Refusal> {
 }
 
 pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Telemetry>) {
-    let handle = starting.clone();
-    router.on(COPY_AUDIT, move |peer, body| serve(handle.clone(), peer, body));
+    router.on_with(COPY_AUDIT, starting, serve);
 }
 
 async fn serve(starting: Starting<Telemetry>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {

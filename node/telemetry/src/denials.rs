@@ -99,10 +99,8 @@ pub(crate) async fn persist(telemetry: Arc<Telemetry>) {
 
 /// Serves [`DENIALS`] and [`KEEP_DENIALS`].
 pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Telemetry>) {
-    let handle = starting.clone();
-    router.on(KEEP_DENIALS, move |peer, body| serve_keep(handle.clone(), peer, body));
-    let starting = starting.clone();
-    router.on(DENIALS, move |peer, body| serve(starting.clone(), peer, body));
+    router.on_with(KEEP_DENIALS, starting, serve_keep);
+    router.on_with(DENIALS, starting, serve);
 }
 
 async fn serve(starting: Starting<Telemetry>, peer: Peer, body: Vec<u8>) -> std::result::Result<Vec<u8>, Refusal> {

@@ -69,8 +69,7 @@ pub(crate) async fn run_sampler(telemetry: Arc<Telemetry>, latest: watch::Sender
 
 /// Serves [`HISTORY`].
 pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Telemetry>) {
-    let handle = starting.clone();
-    router.on(HISTORY, move |peer, body| serve(handle.clone(), peer, body));
+    router.on_with(HISTORY, starting, serve);
 }
 
 async fn serve(starting: Starting<Telemetry>, peer: Peer, body: Vec<u8>) -> std::result::Result<Vec<u8>, Refusal> {

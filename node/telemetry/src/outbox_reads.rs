@@ -43,8 +43,7 @@ records!(OutboxRequestV1 = (823, 1), OutboxResponseV1 = (824, 1));
 
 /// Serves [`READ_OUTBOX`].
 pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Telemetry>) {
-    let starting = starting.clone();
-    router.on(READ_OUTBOX, move |peer, body| serve(starting.clone(), peer, body));
+    router.on_with(READ_OUTBOX, starting, serve);
 }
 
 async fn serve(starting: Starting<Telemetry>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {

@@ -60,12 +60,9 @@ pub(crate) fn validated_hooks(before: &[String], after: &[String]) -> Result<Hoo
 
 /// Registers the backup RPC handlers.
 pub(crate) fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<VolumeManager>) {
-    let handle = starting.clone();
-    router.on(secrets::FETCH_SECRETS, move |peer, body| secrets::serve(handle.clone(), peer, body));
-    let handle = starting.clone();
-    streams.on(remote::BACKUP, move |request| remote::serve(handle.clone(), request));
-    let handle = starting.clone();
-    streams.on(staging::STAGE_BACKUP, move |request| staging::serve(handle.clone(), request));
+    router.on_with(secrets::FETCH_SECRETS, starting, secrets::serve);
+    streams.on_with(remote::BACKUP, starting, remote::serve);
+    streams.on_with(staging::STAGE_BACKUP, starting, staging::serve);
 }
 
 /// Parses the key for writing to a backup target.

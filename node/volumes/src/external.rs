@@ -56,8 +56,7 @@ enum NfsError {
 
 /// Serves [`RESOLVE_FOLDER`].
 pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<VolumeManager>) {
-    let handle = starting.clone();
-    router.on(RESOLVE_FOLDER, move |peer, body| serve(handle.clone(), peer, body));
+    router.on_with(RESOLVE_FOLDER, starting, serve);
 }
 
 async fn serve(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {

@@ -82,14 +82,10 @@ records!(ListRetainedResponseV1 = (536, 1), RemoveRetainedRequestV1 = (537, 1), 
 
 /// Registers the RPC handlers for retained content.
 pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<VolumeManager>) {
-    let handle = starting.clone();
-    router.on(LIST_RETAINED, move |peer, _| serve_list(handle.clone(), peer));
-    let handle = starting.clone();
-    router.on(REMOVE_RETAINED, move |peer, body| serve_remove(handle.clone(), peer, body));
-    let handle = starting.clone();
-    router.on(RETAINED_RECORD, move |peer, body| serve_record(handle.clone(), peer, body));
-    let handle = starting.clone();
-    router.on(CHECK_UNUSED_COPY, move |_, body| serve_unused_copy(handle.clone(), body));
+    router.on_with(LIST_RETAINED, starting, |handle, peer, _| serve_list(handle, peer));
+    router.on_with(REMOVE_RETAINED, starting, serve_remove);
+    router.on_with(RETAINED_RECORD, starting, serve_record);
+    router.on_with(CHECK_UNUSED_COPY, starting, |handle, _, body| serve_unused_copy(handle, body));
 }
 
 async fn serve_unused_copy(starting: Starting<VolumeManager>, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {

@@ -27,23 +27,16 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves requests and streams about volumes.
 pub fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<VolumeManager>) {
-    let handle = starting.clone();
-    router.on(VOLUMES, move |peer, body| serve_status(handle.clone(), peer, body));
-    let handle = starting.clone();
-    router.on(LIST_DEGRADED, move |peer, body| serve_degraded(handle.clone(), peer, body));
-    let handle = starting.clone();
-    router.on(HOLDERS, move |peer, body| serve_holders(handle.clone(), peer, body));
-    let handle = starting.clone();
-    router.on(VOLUME_SENDER, move |peer, body| serve_sender(handle.clone(), peer, body));
-    let handle = starting.clone();
-    streams.on(COPY, move |request| serve_copy(handle.clone(), request));
+    router.on_with(VOLUMES, starting, serve_status);
+    router.on_with(LIST_DEGRADED, starting, serve_degraded);
+    router.on_with(HOLDERS, starting, serve_holders);
+    router.on_with(VOLUME_SENDER, starting, serve_sender);
+    streams.on_with(COPY, starting, serve_copy);
     crate::failover::register(router, starting);
     sizes::register(router, starting);
     external::register(router, starting);
-    let handle = starting.clone();
-    router.on(VOLUME_TARGETS, move |peer, body| evacuation::serve(handle.clone(), peer, body));
-    let handle = starting.clone();
-    streams.on(MOVE_VOLUME, move |request| volume_move::serve(handle.clone(), request));
+    router.on_with(VOLUME_TARGETS, starting, evacuation::serve);
+    streams.on_with(MOVE_VOLUME, starting, volume_move::serve);
     retained::register(router, starting);
     handover::register(router, streams, starting);
     backup::register(router, streams, starting);

@@ -32,8 +32,7 @@ records!(SizeRequestV1 = (562, 1), SizeResponseV1 = (563, 1));
 
 /// Serves [`SIZE`].
 pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<VolumeManager>) {
-    let handle = starting.clone();
-    router.on(SIZE, move |peer, body| serve(handle.clone(), peer, body));
+    router.on_with(SIZE, starting, serve);
 }
 
 async fn serve(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {

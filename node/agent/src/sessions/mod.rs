@@ -59,10 +59,8 @@ static CONSOLES: LazyLock<Arc<Shares<MachineId>>> = LazyLock::new(|| Shares::new
 
 /// Registers the session and log stream handlers.
 pub(crate) fn register(streams: &mut StreamRouter, starting: &Starting<Agent>) {
-    let handle = starting.clone();
-    streams.on(SESSION_STREAM, move |request| serve(handle.clone(), request));
-    let handle = starting.clone();
-    streams.on(logs::LOG_CHUNKS_STREAM, move |request| logs::serve(handle.clone(), request));
+    streams.on_with(SESSION_STREAM, starting, serve);
+    streams.on_with(logs::LOG_CHUNKS_STREAM, starting, logs::serve);
 }
 
 /// A session in a local machine. Counts towards the session limits until dropped.

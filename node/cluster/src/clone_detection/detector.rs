@@ -34,8 +34,7 @@ impl CloneDetector {
         let mut router = RpcRouter::default();
         let (detector, me) = (self.clone(), transport.id());
         router.on(IDENTIFY, move |peer, body| std::future::ready(detector.serve_identify(peer.id == me, &body)));
-        let here = starting.clone();
-        router.on(PROBE, move |peer, body| serve_probe(here.clone(), peer, body));
+        router.on_with(PROBE, starting, serve_probe);
         let detector = self.clone();
         router.on(DEPOSIT, move |peer, body| std::future::ready(detector.serve_deposit(peer.id, &body)));
         transport.set_unpooled_router(router);

@@ -33,8 +33,7 @@ records!(OperationRequestV1 = (340, 1), OperationResponseV1 = (341, 1));
 
 /// Registers the operation RPC handler.
 pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Requests>) {
-    let handle = starting.clone();
-    router.on(OPERATION, move |peer, body| serve(handle.clone(), peer, body));
+    router.on_with(OPERATION, starting, serve);
 }
 
 async fn serve(starting: Starting<Requests>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {

@@ -40,8 +40,7 @@ records!(PortConflictRequestV1 = (560, 1), PortConflictResponseV1 = (561, 1));
 
 /// Serves [`PORT_CONFLICT`].
 pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Network>) {
-    let network = starting.clone();
-    router.on(PORT_CONFLICT, move |peer, body| serve(network.clone(), peer, body));
+    router.on_with(PORT_CONFLICT, starting, serve);
 }
 
 async fn serve(starting: Starting<Network>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {

@@ -89,8 +89,7 @@ pub(super) fn writable_store(telemetry: &Telemetry) -> Result<Arc<LogStore>, Ref
 }
 
 pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Telemetry>) {
-    let handle = starting.clone();
-    router.on(COPY_LOGS, move |peer, body| serve(handle.clone(), peer, body));
+    router.on_with(COPY_LOGS, starting, serve);
 }
 
 async fn serve(starting: Starting<Telemetry>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {

@@ -43,11 +43,9 @@ fn root_tenant(state: &State, tenant_dir: &str) -> Option<Name> {
 /// Serves [`STORE_LOGS`], [`RETAIN_LOGS`] and [`SEARCH_LOGS`].
 pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Telemetry>) {
     for kind in [STORE_LOGS, RETAIN_LOGS] {
-        let handle = starting.clone();
-        router.on(kind, move |peer, body| serve_retain(handle.clone(), kind, peer, body));
+        router.on_with(kind, starting, move |handle, peer, body| serve_retain(handle, kind, peer, body));
     }
-    let handle = starting.clone();
-    router.on(SEARCH_LOGS, move |peer, body| serve_search(handle.clone(), peer, body));
+    router.on_with(SEARCH_LOGS, starting, serve_search);
 }
 
 async fn serve_retain(

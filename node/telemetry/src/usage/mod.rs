@@ -58,10 +58,8 @@ pub struct UnsentUsageV1(Vec<UsageBatchV1>, bool);
 records!(UnsentUsageV1 = (589, 1));
 
 pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<Telemetry>) {
-    let handle = starting.clone();
-    router.on(UNSENT, move |peer, _| serve(handle.clone(), peer));
-    let handle = starting.clone();
-    router.on(intake::REPORT_USAGE, move |peer, body| serve_report(handle.clone(), peer, body));
+    router.on_with(UNSENT, starting, |handle, peer, _| serve(handle, peer));
+    router.on_with(intake::REPORT_USAGE, starting, serve_report);
 }
 
 async fn serve_report(

@@ -43,10 +43,8 @@ pub struct TimesResponseV1 {
 records!(TimesRequestV1 = (902, 1), TimesResponseV1 = (903, 1));
 
 pub(crate) fn register(router: &mut RpcRouter, starting: &Starting<VolumeManager>) {
-    let handle = starting.clone();
-    router.on(CONFIRM_SYNC, move |peer, body| serve_confirm(handle.clone(), peer, body));
-    let handle = starting.clone();
-    router.on(FAILOVER_TIMES, move |peer, body| serve_times(handle.clone(), peer, body));
+    router.on_with(CONFIRM_SYNC, starting, serve_confirm);
+    router.on_with(FAILOVER_TIMES, starting, serve_times);
 }
 
 async fn serve_confirm(starting: Starting<VolumeManager>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {

@@ -24,14 +24,10 @@ pub(crate) fn is_enabled(state: &State) -> bool {
 }
 
 pub(crate) fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &Starting<VolumeManager>) {
-    let handle = starting.clone();
-    router.on(standbys::STANDBY_VOLUMES, move |_, body| standbys::serve_volumes(handle.clone(), body));
-    let handle = starting.clone();
-    streams.on(standbys::RECEIVE_STANDBY, move |request| standbys::serve(handle.clone(), request));
-    let handle = starting.clone();
-    router.on(retained::RETAINED_TARGETS, move |peer, body| retained::serve_targets(handle.clone(), peer, body));
-    let handle = starting.clone();
-    streams.on(retained::RECEIVE_RETAINED, move |request| retained::serve(handle.clone(), request));
+    router.on_with(standbys::STANDBY_VOLUMES, starting, |handle, _, body| standbys::serve_volumes(handle, body));
+    streams.on_with(standbys::RECEIVE_STANDBY, starting, standbys::serve);
+    router.on_with(retained::RETAINED_TARGETS, starting, retained::serve_targets);
+    streams.on_with(retained::RECEIVE_RETAINED, starting, retained::serve);
 }
 
 async fn receive(manager: &VolumeManager, content: ContentId, pipe: &mut Pipe) -> Result<(), Refusal> {
