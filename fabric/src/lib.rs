@@ -53,7 +53,7 @@ pub use reason::{
 };
 pub use removal::remove_tree;
 pub use rpc::{BoxFuture, CallError, Peer, Refusal, Rpc, RpcKind, RpcRouter};
-pub use seams::real::{HostDirectory, HostUdp, KernelClock, KernelEntropy, host_seams};
+pub use seams::real::{HostDirectory, HostUdp, KernelClock, KernelEntropy, host_seams, run_blocking};
 pub use seams::{Clock, Disk, Entropy, Seams, StorageBackend, Udp, open_database, random_bytes};
 pub use shares::{LeakyBucket, LoadSource, RateLimiter, Share, Shares, TenantLoad};
 pub use smartnode_retry::{Backoff, retry};

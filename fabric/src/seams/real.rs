@@ -110,8 +110,8 @@ impl HostDirectory {
 }
 
 /// Runs blocking IO via `block_in_place` where the runtime supports it, so that an fsync never stalls membership or
-/// Raft tasks.
-fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
+/// Raft tasks. The single-threaded simulator runs it inline, which takes no simulated time.
+pub fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     use tokio::runtime::{Handle, RuntimeFlavor};
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use fabric::{Disk, NodeId, Refusal, Rpc, codes, wire};
 use parking_lot::Mutex;
-use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
@@ -91,14 +90,10 @@ enum StorageError {
 
 /// Runs disk I/O without blocking other tasks on this thread. Converts redb's panics on damaged files into errors.
 fn run_blocking<T>(work: impl FnOnce() -> Result<T, redb::Error>) -> Result<T, StorageError> {
-    let work = || match catch_unwind(AssertUnwindSafe(work)) {
+    fabric::run_blocking(|| match catch_unwind(AssertUnwindSafe(work)) {
         Ok(done) => done.map_err(StorageError::Database),
         Err(_) => Err(StorageError::DamagedPage),
-    };
-    match Handle::try_current().map(|handle| handle.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
-        _ => work(),
-    }
+    })
 }
 
 fn storage_error(cause: &StorageError) -> Refusal {

@@ -22,11 +22,6 @@ impl TenantChangeV1 {
     pub fn requires_operator(&self) -> bool {
         self.ports.is_some() || self.allowed_ranges.is_some() || self.is_restricted.is_some()
     }
-
-    /// Whether only the quota changes, which feature level 3 already supports.
-    pub fn is_quota_only(&self) -> bool {
-        self.limits.is_empty() && !self.requires_operator()
-    }
 }
 
 /// How a tenant's ownership of a domain was established.

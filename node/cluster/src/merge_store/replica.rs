@@ -5,10 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use fabric::{Disk, NodeId, Refusal, Rpc, codes};
+use fabric::{Disk, NodeId, Refusal, Rpc, codes, run_blocking};
 use parking_lot::{Mutex, MutexGuard};
 use raft_store::ledger::RaftGroup;
-use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -65,14 +64,6 @@ pub(super) struct Shared {
 /// This node's handle to the merge store. Clones share it.
 #[derive(Clone)]
 pub struct MergeStore(pub(super) Arc<Shared>);
-
-/// Runs disk I/O without stalling the other tasks of this thread.
-fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
-    match Handle::try_current().map(|handle| handle.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
-        _ => work(),
-    }
-}
 
 pub(super) fn check_sizes(entries: &[StoreEntry]) -> Result<(), Refusal> {
     let fits = |it: &StoreEntry| (1..=KEY_BYTES_MAX).contains(&it.key.len()) && it.value.len() <= STORE_VALUE_BYTES_MAX;
