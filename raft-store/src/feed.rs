@@ -447,8 +447,7 @@ mod tests {
 
     #[test]
     fn view_includes_every_port_kind() {
-        let mut world = World::new();
-        world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
+        let mut world = World::at_level(FEATURE_LEVEL);
         let port = Publish { ip: None, host_port: 53, machine_port: 53 };
         let other = Publish { host_port: 80, ..port };
         let options =
@@ -463,8 +462,7 @@ mod tests {
 
     #[test]
     fn view_includes_service_addresses() {
-        let mut world = World::new();
-        world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
+        let mut world = World::at_level(FEATURE_LEVEL);
         let (tenant, subnets) = (name("default"), vec!["10.0.0.0/24".parse().unwrap()]);
         world.ok(Command::CreateNetwork { tenant, name: name("lan"), subnets, mtu: None, firewall: vec![] });
         let networks = vec![Attachment { network: name("lan"), addresses: vec![] }];

@@ -263,7 +263,7 @@ impl Migrator {
 
 #[cfg(test)]
 mod tests {
-    use fabric::model::{Capacity, Labels, Role};
+    use fabric::model::Role;
 
     use super::*;
 
@@ -277,19 +277,9 @@ mod tests {
     #[test]
     fn balancing_pauses_while_a_node_is_unavailable() {
         let node = NodeRecord {
-            id: NodeId([1; 32]),
-            name: "n1".parse().unwrap(),
-            public_key: [1; 32],
-            role: Role::Voter,
-            zone: String::new(),
-            labels: Labels::new(),
-            capacity: Capacity::default(),
-            address: String::new(),
             cordoned: true,
-            draining: false,
             absent_until_ms: Some(5),
-            admitted_ms: 0,
-            revision: 0,
+            ..NodeRecord::new((NodeId([1; 32]), [1; 32]), "n1".parse().unwrap(), Role::Voter)
         };
         assert_eq!(unavailable_reason(&node, false, 5), None, "it takes no new machines, and is back");
         assert_eq!(unavailable_reason(&node, false, 4).unwrap(), "n1 is offline for planned maintenance");

@@ -287,7 +287,7 @@ mod tests {
     use std::time::Duration;
 
     use fabric::VolumeId;
-    use fabric::model::{EpochOrigin, VolumeCopy, VolumeOptions, VolumePrimary};
+    use fabric::model::{EpochOrigin, VolumeCopy, VolumePrimary};
 
     use super::*;
 
@@ -306,22 +306,10 @@ mod tests {
             lost: false,
             since_ms: 0,
         };
-        VolumeRecord {
-            id: VolumeId([1; 16]),
-            tenant: "default".parse().unwrap(),
-            name: "data".parse().unwrap(),
-            size_bytes: 1 << 30,
-            desired_copies: copies_wanted,
-            interval_ms: 1_000,
-            snapshot_of: None,
-            primary: Some(primary),
-            copies: copies.iter().map(|node| VolumeCopy { node: *node, epoch: 1 }).collect(),
-            backup: None,
-            deleted: false,
-            created_ms: 0,
-            revision: 1,
-            options: VolumeOptions::default(),
-        }
+        let key = (VolumeId([1; 16]), "default".parse().unwrap(), "data".parse().unwrap());
+        let base = VolumeRecord::new(key, 1 << 30, (copies_wanted, 1_000), 0);
+        let copies = copies.iter().map(|node| VolumeCopy { node: *node, epoch: 1 }).collect();
+        VolumeRecord { primary: Some(primary), copies, revision: 1, ..base }
     }
 
     fn name_of(node: NodeId) -> String {

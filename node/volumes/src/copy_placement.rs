@@ -315,22 +315,10 @@ mod tests {
         let (origin, from) = (EpochOrigin::Empty, None);
         let primary =
             VolumePrimary { node, epoch: 1, origin, previous_node: from, settled: true, lost: false, since_ms: 0 };
-        VolumeRecord {
-            id: VolumeId([1; 16]),
-            tenant: "default".parse().unwrap(),
-            name: "data".parse().unwrap(),
-            size_bytes: 1 << 30,
-            desired_copies: copies_wanted,
-            interval_ms: 10_000,
-            snapshot_of: None,
-            primary: Some(primary),
-            copies: copies.iter().map(|n| VolumeCopy { node: NodeId([*n; 32]), epoch: 1 }).collect(),
-            backup: None,
-            deleted: false,
-            created_ms: 0,
-            revision: 1,
-            options: VolumeOptions::default(),
-        }
+        let key = (VolumeId([1; 16]), "default".parse().unwrap(), "data".parse().unwrap());
+        let base = VolumeRecord::new(key, 1 << 30, (copies_wanted, 10_000), 0);
+        let copies = copies.iter().map(|n| VolumeCopy { node: NodeId([*n; 32]), epoch: 1 }).collect();
+        VolumeRecord { primary: Some(primary), copies, revision: 1, ..base }
     }
 
     #[test]

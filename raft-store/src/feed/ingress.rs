@@ -199,8 +199,7 @@ mod tests {
 
     #[test]
     fn view_has_routes_and_omits_keys_for_workers() {
-        let mut world = World::new();
-        world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
+        let mut world = World::at_level(FEATURE_LEVEL);
         let domains = vec!["a.example/api=8080 sticky".to_owned()];
         let options = MachineOptions { domains, ..MachineOptions::default() };
         world.run(1, MachineSpec { options: options.clone(), ..spec(GIB) }, 2);
@@ -223,8 +222,7 @@ mod tests {
 
     #[test]
     fn routes_of_apps_are_marked_once_all_nodes_know_options() {
-        let mut world = World::new();
-        world.ok(Command::SetFeatureLevel { level: 4 });
+        let mut world = World::at_level(4);
         let options = MachineOptions { domains: vec!["a.example".into()], engine: true, ..MachineOptions::default() };
         world.run(1, MachineSpec { options, ..spec(GIB) }, 2);
         let options = |world: &World| IngressView::from_state(&world.state, (1, 9), CaKeys::Without).options;
@@ -235,8 +233,7 @@ mod tests {
 
     #[test]
     fn sleeping_service_keeps_its_route() {
-        let mut world = World::new();
-        world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
+        let mut world = World::at_level(FEATURE_LEVEL);
         let options = MachineOptions { domains: vec!["a.example".to_owned()], ..MachineOptions::default() };
         let machine = MachineSpec { options, ..spec(GIB) };
         let spec = ServiceSpec { machine, scaling: Some(Scaling::between(0, 2, 60)), ..service_spec(0) };
@@ -253,8 +250,7 @@ mod tests {
 
     #[test]
     fn route_remains_while_the_only_machine_is_replaced() {
-        let mut world = World::new();
-        world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
+        let mut world = World::at_level(FEATURE_LEVEL);
         let options = MachineOptions { domains: vec!["a.example/api".to_owned()], ..MachineOptions::default() };
         let spec = ServiceSpec { machine: MachineSpec { options, ..spec(GIB) }, ..service_spec(1) };
         world.ok(service_command(

@@ -41,8 +41,7 @@ fn snapshot_round_trips() {
 /// test until it is populated.
 #[test]
 fn every_record_type_round_trips() {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 4 });
+    let mut world = World::at_level(4);
     world.ok(alert_command("n3", true));
     world.ok(put_sink(Some("default"), crate::command::Topic::Usage));
     world.ok(report_usage(1, "default", 0));
@@ -161,8 +160,7 @@ fn snapshot_without_keys_omits_all_secrets() {
     assert!(read.is_initialized());
     assert_ne!(read.digest(), small_state().digest());
 
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
+    let mut world = World::at_level(FEATURE_LEVEL);
     world.ok(certificate_command("default", "a.example", CertificateCommand::Upload(Box::new(certificate(1)))));
     world.ok(put_acme_account("https://acme.example"));
     world.ok(Command::Secret(Box::new(SecretCommand::Rotate(secret_key(1)))));

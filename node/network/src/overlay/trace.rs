@@ -255,21 +255,13 @@ mod tests {
     use std::time::Duration;
 
     use fabric::NodeId;
-    use fabric::model::{FirewallProtocol, Interface, Placement};
+    use fabric::model::{FirewallProtocol, Interface};
 
     use super::*;
     use smartnode_cluster::fixtures;
 
     fn machine(n: u8, vni: u32) -> MachineRecord {
-        let placement = Placement {
-            node: NodeId([n; 32]),
-            epoch: 1,
-            since_ms: 0,
-            confirmed: true,
-            needs_new_disk: false,
-            previous: None,
-            active_move: None,
-        };
+        let placement = fixtures::placement_on(NodeId([n; 32]), 1);
         let mut record = fixtures::machine(n, Some(placement));
         let addresses = vec![IpAddr::from([10, 0, vni as u8, 10 + n])];
         record.interfaces = vec![Interface { vni: Vni::new(vni).unwrap(), addresses }];

@@ -17,14 +17,9 @@ use parking_lot::Mutex;
 use super::manifest::ImageKindV1;
 use super::pack::from_root;
 use super::*;
+use crate::oci::fixtures::temp_store;
 use crate::tree::entry::{Layer, LayerEntryV1, LayerKindV1};
 use crate::tree::scan::Scanner;
-
-fn temp_store() -> (tempfile::TempDir, Store) {
-    let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(&dir.path().join("images")).unwrap();
-    (dir, store)
-}
 
 fn pack_options(paths: &[&str]) -> PackOptions {
     PackOptions { paths: paths.iter().map(PathBuf::from).collect(), ..Default::default() }

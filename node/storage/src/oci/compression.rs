@@ -154,15 +154,8 @@ pub(crate) fn decompress<'a>(mut from: impl Read + 'a, budget: &'a Budget) -> io
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write;
-
     use super::*;
-
-    fn gzip(bytes: &[u8]) -> Vec<u8> {
-        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
-        encoder.write_all(bytes).unwrap();
-        encoder.finish().unwrap()
-    }
+    use crate::oci::fixtures::gzip;
 
     fn read(packed: &[u8]) -> io::Result<Vec<u8>> {
         let (budget, mut all) = (Budget::default(), Vec::new());

@@ -4,8 +4,7 @@ use std::time::Duration;
 use fabric::Digest;
 use fabric::model::{
     BackupPlan, Capacity, Desired, EpochOrigin, Health, Job, JobRun, MachineRecord, MachineState, NodeRecord, RaftRole,
-    Role, RolloutState, ServiceMember, ServiceSpec, TenantRecord, VolumeCopy, VolumeOptions, VolumePrimary,
-    VolumeRecord,
+    Role, RolloutState, ServiceMember, ServiceSpec, TenantRecord, VolumeCopy, VolumePrimary, VolumeRecord,
 };
 use raft_store::command::Certificate;
 use raft_store::state::{CertificateRecord, FormerNodeRecord};
@@ -274,22 +273,10 @@ fn volume(copies: &[u8]) -> VolumeRecord {
     let (origin, from) = (EpochOrigin::Empty, None);
     let primary =
         VolumePrimary { node: node(1), epoch: 1, origin, previous_node: from, settled: true, lost: false, since_ms: 0 };
-    VolumeRecord {
-        id: VolumeId([1; 16]),
-        tenant: "default".parse().unwrap(),
-        name: "data".parse().unwrap(),
-        size_bytes: 1 << 30,
-        desired_copies: 1,
-        interval_ms: 1_000,
-        snapshot_of: None,
-        primary: Some(primary),
-        copies: copies.iter().map(|number| VolumeCopy { node: node(*number), epoch: 1 }).collect(),
-        backup: None,
-        deleted: false,
-        created_ms: 0,
-        revision: 1,
-        options: VolumeOptions::default(),
-    }
+    let key = (VolumeId([1; 16]), "default".parse().unwrap(), "data".parse().unwrap());
+    let base = VolumeRecord::new(key, 1 << 30, (1, 1_000), 0);
+    let copies = copies.iter().map(|number| VolumeCopy { node: node(*number), epoch: 1 }).collect();
+    VolumeRecord { primary: Some(primary), copies, revision: 1, ..base }
 }
 
 #[test]

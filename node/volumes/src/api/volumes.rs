@@ -341,7 +341,7 @@ fn change_command(
 
 #[cfg(test)]
 mod tests {
-    use fabric::model::{EpochOrigin, VolumeOptions, VolumePrimary};
+    use fabric::model::{EpochOrigin, VolumePrimary};
 
     use super::*;
     use crate::copy_lag::{CopyStatus, Lag};
@@ -360,22 +360,10 @@ mod tests {
             lost: false,
             since_ms: 0,
         };
-        let volume = VolumeRecord {
-            id: VolumeId([1; 16]),
-            tenant: "default".parse().unwrap(),
-            name: "data".parse().unwrap(),
-            size_bytes: 1 << 30,
-            desired_copies: 2,
-            interval_ms: 10_000,
-            snapshot_of: None,
-            primary: Some(primary),
-            copies: vec![fabric::model::VolumeCopy { node: node(2), epoch: 2 }],
-            backup: None,
-            deleted: false,
-            created_ms: 0,
-            revision: 1,
-            options: VolumeOptions::default(),
-        };
+        let key = (VolumeId([1; 16]), "default".parse().unwrap(), "data".parse().unwrap());
+        let base = VolumeRecord::new(key, 1 << 30, (2, 10_000), 0);
+        let copies = vec![fabric::model::VolumeCopy { node: node(2), epoch: 2 }];
+        let volume = VolumeRecord { primary: Some(primary), copies, revision: 1, ..base };
         let report = |at_ms, copies| {
             let report = VolumeStatusV1 { volume: volume.id, epoch: 2, at_ms, bytes: 0, copies: vec![] };
             vec![VolumeStatus { copies, ..report.into() }]

@@ -4,16 +4,10 @@ fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-fn create_network_command(text: &str, subnets: &[&str]) -> Command {
-    let subnets = subnets.iter().map(|subnet| subnet.parse().unwrap()).collect();
-    Command::CreateNetwork { tenant: name("default"), name: name(text), subnets, mtu: None, firewall: vec![] }
-}
-
 /// A cluster at this feature level with a dual-stack network `lan`.
 fn world(level: u32) -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level });
-    world.ok(create_network_command("lan", &["10.0.0.0/24", "fd00::/64"]));
+    let mut world = World::at_level(level);
+    world.ok(create_network("default", "lan", &["10.0.0.0/24", "fd00::/64"]));
     world
 }
 
@@ -85,7 +79,7 @@ fn older_service_gets_an_address_on_update() {
 #[test]
 fn deleting_a_network_releases_service_addresses() {
     let mut world = world(4);
-    world.ok(create_network_command("wan", &["10.1.0.0/24"]));
+    world.ok(create_network("default", "wan", &["10.1.0.0/24"]));
     world.ok(create("web", spec_in_networks(1, &["lan", "wan"], &[])));
     assert_eq!(service_addresses(&world, "web").len(), 3);
     let delete = Command::DeleteNetwork { tenant: name("default"), name: name("wan"), expected_revision: None };
@@ -99,8 +93,8 @@ fn deleting_a_network_releases_service_addresses() {
 #[test]
 fn machines_take_priority_in_small_subnets() {
     let mut world = world(4);
-    world.ok(create_network_command("tiny", &["10.1.0.0/30"]));
-    world.ok(create_network_command("small", &["10.2.0.0/28"]));
+    world.ok(create_network("default", "tiny", &["10.1.0.0/30"]));
+    world.ok(create_network("default", "small", &["10.2.0.0/28"]));
     world.ok(create("alone", spec_in_networks(1, &["tiny"], &[])));
     assert!(service_addresses(&world, "alone").is_empty(), "its machine needs the only one");
     for service in ["a", "b", "c"] {

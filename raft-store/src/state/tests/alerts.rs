@@ -2,9 +2,7 @@ use super::*;
 use crate::state::{ALERTS_MAX, ALERTS_PER_ENTRY_MAX};
 
 fn world_at_level_4() -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 4 });
-    world
+    World::at_level(4)
 }
 
 #[test]

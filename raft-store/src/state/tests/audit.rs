@@ -3,13 +3,7 @@ use super::*;
 const KEY: Option<IdempotencyKey> = Some(IdempotencyKey([5; 16]));
 
 fn create(id: u8, text: &str) -> Command {
-    Command::CreateMachine {
-        id: machine_id(id),
-        tenant: name("default"),
-        name: name(text),
-        spec: Box::new(spec(GIB)),
-        desired: Desired::Running,
-    }
+    create_named(id, "default", text, spec(GIB))
 }
 
 fn actor(subject: &str) -> Actor {

@@ -78,13 +78,7 @@ fn tenant_token_is_limited_to_its_subtree() {
     let backups =
         VolumeCommand::Schedule { tenant: name("top"), name: name("data"), plan: None, expected_revision: None };
     assert_eq!(send(Command::Volume(Box::new(backups))), denied, "they leave the cluster");
-    let create = |tenant| Command::CreateMachine {
-        id: machine_id(2),
-        tenant: name(tenant),
-        name: name("m"),
-        spec: Box::new(spec(GIB)),
-        desired: Desired::Running,
-    };
+    let create = |tenant| create_named(2, tenant, "m", spec(GIB));
     assert_eq!(send(create("default")), denied);
     assert!(send(create("sub")).is_ok());
     assert!(send(set_desired(2, Desired::Stopped)).is_ok());
@@ -95,8 +89,7 @@ fn tenant_token_is_limited_to_its_subtree() {
 
 #[test]
 fn tenant_creates_subtenants_with_a_volume_limit() {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
+    let mut world = World::at_level(FEATURE_LEVEL);
     for tenant in ["top", "other"] {
         world.ok(Command::CreateTenant { name: name(tenant), parent: None, quota: Quota::default() });
     }

@@ -4,8 +4,7 @@ use crate::limits::FEATURE_LEVEL;
 const HOST: &str = "shop.example.org";
 
 fn world() -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
+    let mut world = World::at_level(FEATURE_LEVEL);
     world.ok(Command::CreateTenant { name: name("other"), parent: None, quota: Quota::default() });
     world.ok(put_image("other", "shell", 1));
     world
@@ -16,19 +15,14 @@ fn with_domains(domains: &[&str]) -> MachineSpec {
     MachineSpec { options: MachineOptions { domains, ..MachineOptions::default() }, ..spec(GIB) }
 }
 
-fn create_in_other(n: u8, spec: MachineSpec) -> Command {
-    let (tenant, name) = (name("other"), name(&format!("m{n}")));
-    Command::CreateMachine { id: machine_id(n), tenant, name, spec: Box::new(spec), desired: Desired::Running }
-}
-
 #[test]
 fn domain_is_used_by_one_tenant_at_a_time() {
     let mut world = world();
     world.create(1, with_domains(&[HOST]));
     world.create(2, with_domains(&["shop.example.org/api=8080", "www.example.org"]));
     assert_eq!(world.state.machines_with_domains().count(), 2);
-    assert_eq!(world.err(create_in_other(3, with_domains(&["shop.example.org/other"]))), codes::EXISTS);
-    world.ok(create_in_other(3, with_domains(&["example.org"])));
+    assert_eq!(world.err(create_in("other", 3, with_domains(&["shop.example.org/other"]))), codes::EXISTS);
+    world.ok(create_in("other", 3, with_domains(&["example.org"])));
     let revision = world.machine(3).revision;
     assert_eq!(world.err(update(3, with_domains(&["www.example.org"]), revision)), codes::EXISTS);
 
@@ -36,7 +30,7 @@ fn domain_is_used_by_one_tenant_at_a_time() {
     world.ok(update(2, with_domains(&[]), revision));
     let revision = world.machine(3).revision;
     world.ok(update(3, with_domains(&["www.example.org"]), revision));
-    assert_eq!(world.err(create_in_other(4, with_domains(&["Not.One.Form"]))), codes::INVALID);
+    assert_eq!(world.err(create_in("other", 4, with_domains(&["Not.One.Form"]))), codes::INVALID);
 }
 
 #[test]
@@ -49,14 +43,14 @@ fn a_service_without_machines_keeps_its_domain() {
     let replicas =
         |world: &World| world.state.scale_to_zero_services_at(HOST).map(ServiceRecord::replicas).collect::<Vec<_>>();
     assert_eq!(replicas(&world), [0]);
-    assert_eq!(world.err(create_in_other(1, with_domains(&[HOST]))), codes::EXISTS);
+    assert_eq!(world.err(create_in("other", 1, with_domains(&[HOST]))), codes::EXISTS);
 
     // An update scales up to one machine to test the new template, even without requests.
     let machine = MachineSpec { command: vec!["/bin/other".into()], ..with_domains(&[HOST]) };
     world.ok(change_service("web", ServiceChange::Spec(request(ServiceSpec { machine, ..scaled_to_zero }))));
     assert_eq!(replicas(&world), [1]);
     world.ok(service_command("web", ServiceCommand::Delete { expected_revision: None }));
-    world.ok(create_in_other(1, with_domains(&[HOST])));
+    world.ok(create_in("other", 1, with_domains(&[HOST])));
 }
 
 #[test]
@@ -73,7 +67,7 @@ fn rollback_to_published_ports_keeps_one_replica() {
     assert_eq!(replicas(&world), Some(0));
 
     let roll_back = || change_service("web", ServiceChange::RollBack(None));
-    world.ok(create_in_other(1, with_domains(&[HOST])));
+    world.ok(create_in("other", 1, with_domains(&[HOST])));
     assert_eq!(world.err(roll_back()), codes::EXISTS, "the domain is another tenant's by now");
     world.ok(set_desired(1, Desired::Deleted));
     world.ok(roll_back());

@@ -58,8 +58,7 @@ fn spec_in(network: &str) -> MachineSpec {
 
 /// Machine 1 runs on node 1 in the network `lan`, and machine 2 on node 2 in `wan`.
 fn two_networks() -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 5 });
+    let mut world = World::at_level(5);
     for (n, network, subnet) in [(1, "lan", "10.0.0.0/16"), (2, "wan", "10.1.0.0/16")] {
         let (tenant, subnets) = (name("default"), vec![subnet.parse().unwrap()]);
         world.ok(Command::CreateNetwork { tenant, name: name(network), subnets, mtu: None, firewall: vec![] });

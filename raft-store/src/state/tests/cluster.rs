@@ -19,8 +19,7 @@ fn init_must_come_first_and_only_once() {
 
 #[test]
 fn feature_level_never_decreases_and_unknown_levels_halt() {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 1 });
+    let mut world = World::at_level(1);
     assert_eq!(world.err(Command::SetFeatureLevel { level: 0 }), codes::INVALID);
     assert!(Command::SetFeatureLevel { level: 2 }.halt_reason(1).is_some());
     assert_eq!(Command::SetFeatureLevel { level: 1 }.halt_reason(1), None);

@@ -4,8 +4,7 @@ use crate::limits::FEATURE_LEVEL;
 
 /// Tenants `default` and `acme` have two networks each. `acme/twin` uses the same subnet as `default/back`.
 fn world() -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
+    let mut world = World::at_level(FEATURE_LEVEL);
     world.ok(Command::CreateTenant { name: name("acme"), parent: None, quota: Quota::default() });
     for (tenant, it, number) in
         [("default", "front", 1), ("default", "back", 2), ("acme", "lan", 3), ("acme", "twin", 2)]

@@ -22,9 +22,7 @@ pub(crate) fn configure_volume(
 }
 
 fn world() -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 5 });
-    world
+    World::at_level(5)
 }
 
 fn constrained(constraint: &str) -> MachineSpec {

@@ -20,8 +20,7 @@ fn send_report(world: &mut World, node: u8, volume_name: &str, command: impl FnO
 
 /// Machine 1 runs on node 2 with the volumes `data` and `wal`. Node 3 has copies of the volumes listed in `copied`.
 fn database_world(level: u32, copied: &[&str]) -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level });
+    let mut world = World::at_level(level);
     let options = MachineOptions { volumes: vec!["data:/data".into(), "wal:/wal".into()], ..MachineOptions::default() };
     world.run(1, MachineSpec { options, ..spec(GIB) }, 2);
     for volume_name in copied {
@@ -47,7 +46,7 @@ fn report_loss(world: &mut World, node: u8, keep_on_node: bool) {
 
 fn repair(accept_damage: bool, to: u8) -> Command {
     let (tenant, name, to) = (name("default"), name("data"), Some(node_id(to)));
-    Command::Volume(Box::new(VolumeCommand::Repair { tenant, name, accept_damage, to, expected_revision: None }))
+    volume_command(VolumeCommand::Repair { tenant, name, accept_damage, to, expected_revision: None })
 }
 
 #[test]
@@ -118,14 +117,14 @@ fn a_delayed_settlement_keeps_the_last_good_copy() {
 #[test]
 fn copies_that_a_repair_needs_cannot_be_removed() {
     let set_copies = |volume_name: &str, copies| {
-        Command::Volume(Box::new(VolumeCommand::Change {
+        volume_command(VolumeCommand::Change {
             tenant: name("default"),
             name: name(volume_name),
             size_bytes: None,
             copies: Some(copies),
             sync_interval_ms: None,
             expected_revision: None,
-        }))
+        })
     };
     let mut world = database_world(6, &["data", "wal"]);
     report_damage(&mut world, true);

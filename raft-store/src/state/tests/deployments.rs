@@ -2,9 +2,7 @@ use super::*;
 use crate::limits::FEATURE_LEVEL;
 
 fn world() -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
-    world
+    World::at_level(FEATURE_LEVEL)
 }
 
 fn shop_deployment(world: &World) -> &DeploymentRecord {

@@ -2,8 +2,7 @@ use super::*;
 
 /// Machine 1 runs on node 2 with `OnLoss::Wait`.
 fn world_with_waiting_machine() -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 3 });
+    let mut world = World::at_level(3);
     let options = MachineOptions { on_loss: OnLoss::Wait, ..MachineOptions::default() };
     world.run(1, MachineSpec { options, ..spec(GIB) }, 2);
     world
@@ -78,8 +77,7 @@ fn takeover_records_only_a_disk_that_was_in_use() {
 
 #[test]
 fn volume_backed_disk_is_not_abandoned() {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 3 });
+    let mut world = World::at_level(3);
     let volumes = vec!["disk:/".to_owned()];
     let options = MachineOptions { on_loss: OnLoss::Wait, volumes, ..MachineOptions::default() };
     world.run(1, MachineSpec { options, ..spec(GIB) }, 2);

@@ -3,33 +3,18 @@
 use super::*;
 use crate::state::{Ineligible, Purpose};
 
-fn world(level: u32) -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level });
-    world
-}
-
-fn spec_with_mounts(mounts: &[&str]) -> MachineSpec {
-    let mut spec = spec(GIB);
-    spec.options.volumes = mounts.iter().map(|mount| (*mount).to_owned()).collect();
-    spec
-}
-
 fn dedicate(node: u8) -> Command {
     tenant_policy(TenantPolicyCommand::Dedicate { node: node_id(node), tenant: Some(name("default")) })
 }
 
 fn copy_to_n3(world: &mut World, volume: &str) {
     let volume = world.state.volume_by_name(&name("default"), &name(volume)).unwrap().id;
-    world.ok_from(
-        2,
-        Command::Volume(Box::new(VolumeCommand::ReportCopies { volume, epoch: 1, copies: vec![node_id(3)] })),
-    );
+    world.ok_from(2, volume_command(VolumeCommand::ReportCopies { volume, epoch: 1, copies: vec![node_id(3)] }));
 }
 
 /// The service `db` with one machine and the volume `v` on n2.
 fn world_with_service(level: u32) -> World {
-    let mut world = world(level);
+    let mut world = World::at_level(level);
     let request = ServiceSpecUpdate { spec: ServiceSpec::new(spec_with_mounts(&["v:/v"])), pull: false };
     world.ok(service_command("db", ServiceCommand::Create(Box::new(request))));
     let add = ServiceStep::Add { number: 1, template: 1, node: None, run: 0 };
@@ -49,7 +34,7 @@ fn resize(memory_bytes: u64) -> Command {
 
 #[test]
 fn each_purpose_adds_requirements() {
-    let mut world = world(5);
+    let mut world = World::at_level(5);
     world.ok(dedicate(3));
     world.ok(cordon(3));
     let check = |node, tenant, purpose| world.state.check_eligibility(node_id(node), &name(tenant), purpose).err();
@@ -87,7 +72,7 @@ fn a_blocked_failover_names_the_volume_without_a_copy_from_level_5() {
     for (level, expected) in
         [(4, "waits for n2, which has its volume a"), (5, "volume nc is on n2, which is unavailable; nc has no copy")]
     {
-        let mut world = world(level);
+        let mut world = World::at_level(level);
         world.run(1, spec_with_mounts(&["a:/a", "nc:/nc"]), 2);
         copy_to_n3(&mut world, "a");
         world.takeover(1, 2, &[3], 1).unwrap();

@@ -6,14 +6,9 @@ use super::*;
 use crate::feed::FeedView;
 use crate::snapshot::{CaKeys, from_records, to_records};
 
-fn spec_with_mounts(mounts: &[&str]) -> MachineSpec {
-    let volumes = mounts.iter().map(|mount| (*mount).to_owned()).collect();
-    MachineSpec { options: MachineOptions { volumes, ..MachineOptions::default() }, ..spec(GIB) }
-}
-
 fn create_external(n: u8, volume: &str, external: ExternalSource) -> Command {
     let request = MountVolume { id: VolumeId([n; 16]), tenant: name("default"), name: name(volume), external };
-    Command::Volume(Box::new(VolumeCommand::Mount(Box::new(request))))
+    volume_command(VolumeCommand::Mount(Box::new(request)))
 }
 
 fn host_dir(n: u8) -> ExternalSource {
@@ -115,7 +110,7 @@ fn external_volume_has_no_copies_snapshots_or_backups() {
     let token = Actor { node: node_id(1), subject: "token 1".into(), tenant: Some(tenant.clone()) };
     let denied = world.apply_as(token, None, create_external(3, "more", host_dir(3))).unwrap_err();
     assert_eq!(denied.code, codes::DENIED, "only operators reach into hosts");
-    world.ok(Command::Volume(Box::new(VolumeCommand::Delete { tenant, name: media, expected_revision: None })));
+    world.ok(volume_command(VolumeCommand::Delete { tenant, name: media, expected_revision: None }));
 
     let envelope = Envelope {
         actor: Actor::system(node_id(1)),
@@ -133,8 +128,7 @@ fn replacement_replica_reuses_its_predecessors_volume() {
         spec.machine.options.volumes = vec!["web-data-#:/data".into()];
         service_command("web", ServiceCommand::Create(Box::new(ServiceSpecUpdate { spec, pull: false })))
     };
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 3 });
+    let mut world = World::at_level(3);
     assert_eq!(world.err(create()), codes::FEATURE_LEVEL);
     world.ok(Command::SetFeatureLevel { level: 4 });
     world.ok(create());

@@ -22,8 +22,7 @@ fn volume<'a>(world: &'a World, volume: &str) -> &'a VolumeRecord {
 
 /// Two machines share their volumes on node 2. The copies on node 3 lack `loss_ms` of writes.
 fn assessed(loss_ms: u64) -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 6 });
+    let mut world = World::at_level(6);
     for number in [1, 2] {
         let mut spec = spec(GIB);
         spec.options.volumes = vec!["data:/data".into(), "wal:/wal".into()];
@@ -40,7 +39,7 @@ fn assessed(loss_ms: u64) -> World {
 }
 
 fn resume(world: &World, of: &str) -> Command {
-    Command::Volume(Box::new(VolumeCommand::Resume { volume: volume(world, of).id, epoch: 2, as_of_ms: 5 }))
+    volume_command(VolumeCommand::Resume { volume: volume(world, of).id, epoch: 2, as_of_ms: 5 })
 }
 
 fn cancel(world: &World, epoch: u64) -> Command {

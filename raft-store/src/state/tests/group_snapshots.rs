@@ -2,8 +2,7 @@ use super::*;
 use crate::command::{GroupAction, GroupCommand};
 
 fn database_world() -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 4 });
+    let mut world = World::at_level(4);
     let options = MachineOptions { volumes: vec!["data:/data".into(), "wal:/wal".into()], ..Default::default() };
     world.run(1, MachineSpec { options, ..spec(GIB) }, 2);
     assert!(world.apply(snapshot("before")).is_err(), "older nodes cannot apply the command");
@@ -13,7 +12,7 @@ fn database_world() -> World {
 
 fn group_command(volume_name: &str, action: GroupAction) -> Command {
     let command = GroupCommand { tenant: name("default"), name: name(volume_name), action };
-    Command::Volume(Box::new(VolumeCommand::Group(Box::new(command))))
+    volume_command(VolumeCommand::Group(Box::new(command)))
 }
 
 fn snapshot(volume_name: &str) -> Command {
@@ -26,7 +25,7 @@ fn restore() -> Command {
 }
 
 fn report_settled(id: u8) -> Command {
-    Command::Volume(Box::new(VolumeCommand::ReportCopies { volume: VolumeId([id; 16]), epoch: 1, copies: vec![] }))
+    volume_command(VolumeCommand::ReportCopies { volume: VolumeId([id; 16]), epoch: 1, copies: vec![] })
 }
 
 #[test]

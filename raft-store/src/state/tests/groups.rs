@@ -38,19 +38,12 @@ fn report_copies(world: &mut World, nodes: &[u8]) {
     let (owner, epoch, _) = volume_primary(world);
     let volume = world.state.volume_by_name(&name("default"), &name("up")).unwrap().id;
     let copies = nodes.iter().map(|n| node_id(*n)).collect();
-    let report = Command::Volume(Box::new(VolumeCommand::ReportCopies { volume, epoch, copies }));
+    let report = volume_command(VolumeCommand::ReportCopies { volume, epoch, copies });
     world.apply_as(Actor::system(owner), None, report).unwrap();
 }
 
 fn owners(world: &World, machines: [u8; 3]) -> [Option<NodeId>; 3] {
     machines.map(|n| world.machine(n).placement.map(|placement| placement.node))
-}
-
-fn refusal_message(result: PlaceResult) -> String {
-    match result {
-        PlaceResult::Refused { refusal, .. } => refusal.message,
-        placed => panic!("{placed:?}"),
-    }
 }
 
 #[test]

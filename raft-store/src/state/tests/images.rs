@@ -1,9 +1,7 @@
 use super::*;
 
 fn world() -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: IMAGE_RETENTION_LEVEL });
-    world
+    World::at_level(IMAGE_RETENTION_LEVEL)
 }
 
 pub(crate) fn image_command(image: &str, action: ImageAction) -> Command {

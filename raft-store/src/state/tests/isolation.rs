@@ -5,9 +5,7 @@ use super::*;
 const HOST: &str = "wiki.example.org";
 
 fn world_at_level(level: u32) -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level });
-    world
+    World::at_level(level)
 }
 
 fn service_request(api: bool) -> Box<ServiceSpecUpdate> {

@@ -22,8 +22,7 @@ fn give_back(world: &World) -> Command {
 
 /// Runs machine 1 with a waiver on the worker.
 fn waived(spec: MachineSpec) -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 4 });
+    let mut world = World::at_level(4);
     world.run(1, spec, 4);
     assert_eq!(world.err_from(4, request()), codes::FEATURE_LEVEL);
     world.ok(Command::SetFeatureLevel { level: 5 });
@@ -92,8 +91,7 @@ fn deleted_machine_stays_until_its_node_is_removed() {
 
 #[test]
 fn recreated_service_waits_for_its_predecessor() {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 5 });
+    let mut world = World::at_level(5);
     let deploy = |world: &mut World, node: u8| {
         let spec = ServiceSpec::new(MachineSpec { pinned: Some(node_id(node)), ..pinned(spec(GIB)) });
         world.ok(service_command("db", ServiceCommand::Create(Box::new(ServiceSpecUpdate { spec, pull: false }))));

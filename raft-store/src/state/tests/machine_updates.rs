@@ -4,9 +4,7 @@ use super::*;
 
 /// A cluster at the feature level that `UpdateMachine` needs.
 fn world() -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 3 });
-    world
+    World::at_level(3)
 }
 
 /// Updates machine `n` by applying `change` to its current spec.

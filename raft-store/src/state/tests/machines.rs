@@ -1,13 +1,7 @@
 use super::*;
 
 fn create(n: u8, text: &str, spec: MachineSpec) -> Command {
-    Command::CreateMachine {
-        id: machine_id(n),
-        tenant: name("default"),
-        name: name(text),
-        spec: Box::new(spec),
-        desired: Desired::Running,
-    }
+    create_named(n, "default", text, spec)
 }
 
 #[test]

@@ -141,6 +141,13 @@ impl World {
         world
     }
 
+    /// Like [`World::new`], with the feature level raised to `level`.
+    pub(crate) fn at_level(level: u32) -> Self {
+        let mut world = World::new();
+        world.ok(Command::SetFeatureLevel { level });
+        world
+    }
+
     /// Applies a command as `actor` and checks every invariant.
     pub(crate) fn apply_as(
         &mut self,
@@ -324,8 +331,51 @@ pub(crate) fn forget_lost(n: u8, epoch: u64, from: u8, leader_term: u64) -> Comm
 
 /// Creates machine `n` with the name `m<n>`.
 pub(crate) fn create(n: u8, spec: MachineSpec) -> Command {
-    let (tenant, name) = (name("default"), name(&format!("m{n}")));
+    create_in("default", n, spec)
+}
+
+pub(crate) fn create_in(tenant: &str, n: u8, spec: MachineSpec) -> Command {
+    create_named(n, tenant, &format!("m{n}"), spec)
+}
+
+pub(crate) fn create_named(n: u8, tenant: &str, machine: &str, spec: MachineSpec) -> Command {
+    let (tenant, name) = (name(tenant), name(machine));
     Command::CreateMachine { id: machine_id(n), tenant, name, spec: Box::new(spec), desired: Desired::Running }
+}
+
+pub(crate) fn spec_with_mounts(mounts: &[&str]) -> MachineSpec {
+    let volumes = mounts.iter().map(|mount| (*mount).to_owned()).collect();
+    MachineSpec { options: MachineOptions { volumes, ..MachineOptions::default() }, ..spec(GIB) }
+}
+
+pub(crate) fn create_network(tenant: &str, network: &str, subnets: &[&str]) -> Command {
+    let subnets = subnets.iter().map(|subnet| subnet.parse().unwrap()).collect();
+    Command::CreateNetwork { tenant: name(tenant), name: name(network), subnets, mtu: None, firewall: vec![] }
+}
+
+pub(crate) fn refusal_message(result: PlaceResult) -> String {
+    match result {
+        PlaceResult::Refused { refusal, .. } => refusal.message,
+        placed => panic!("{placed:?}"),
+    }
+}
+
+pub(crate) fn volume_command(command: VolumeCommand) -> Command {
+    Command::Volume(Box::new(command))
+}
+
+/// Creates an empty volume of 1 GiB in the tenant `default`.
+pub(crate) fn empty_volume(id: VolumeId, volume: &str, copies: u32) -> Command {
+    volume_command(VolumeCommand::Create {
+        id,
+        tenant: name("default"),
+        name: name(volume),
+        size_bytes: GIB,
+        copies,
+        sync_interval_ms: 10_000,
+        source: None,
+        snapshot: false,
+    })
 }
 
 /// Updates the spec of machine `n`, based on `revision`.

@@ -2,22 +2,8 @@ use fabric::limits::NETWORKS_PER_TENANT_MAX;
 
 use super::*;
 
-fn subnet(text: &str) -> Subnet {
-    text.parse().unwrap()
-}
-
 fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
-}
-
-fn create_network(tenant: &str, text: &str, subnets: &[&str]) -> Command {
-    Command::CreateNetwork {
-        tenant: name(tenant),
-        name: name(text),
-        subnets: subnets.iter().map(|text| subnet(text)).collect(),
-        mtu: None,
-        firewall: vec![],
-    }
 }
 
 fn delete_network(tenant: &str, text: &str) -> Command {
@@ -29,13 +15,7 @@ fn attach(text: &str, addresses: &[&str]) -> Attachment {
 }
 
 fn create_machine(n: u8, tenant: &str, networks: Vec<Attachment>) -> Command {
-    Command::CreateMachine {
-        id: machine_id(n),
-        tenant: name(tenant),
-        name: name(&format!("m{n}")),
-        spec: Box::new(MachineSpec { networks, ..spec(GIB / 16) }),
-        desired: Desired::Running,
-    }
+    create_in(tenant, n, MachineSpec { networks, ..spec(GIB / 16) })
 }
 
 fn addresses(world: &World, n: u8) -> Vec<IpAddr> {

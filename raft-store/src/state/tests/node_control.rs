@@ -5,8 +5,7 @@ use super::*;
 const WORKER: u8 = 4;
 
 fn world(level: u32) -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level });
+    let mut world = World::at_level(level);
     world.ok(Command::CreateTenant { name: name("acme"), parent: None, quota: Default::default() });
     world
 }

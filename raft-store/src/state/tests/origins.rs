@@ -13,7 +13,7 @@ fn a_manifest_is_replaced_atomically_and_deleted_with_its_volume() {
     world.ok(Command::SetFeatureLevel { level: 4 });
     let external = ExternalSource::Nfs("nas:/data".into());
     let volume = MountVolume { id, tenant: name("default"), name: name("data"), external };
-    world.ok(Command::Volume(Box::new(VolumeCommand::Mount(Box::new(volume)))));
+    world.ok(volume_command(VolumeCommand::Mount(Box::new(volume))));
     assert_eq!(world.err(upload_manifest(0, 3, b"old")), codes::FEATURE_LEVEL);
     world.ok(Command::SetFeatureLevel { level: 5 });
     world.ok(upload_manifest(0, 3, b"old"));

@@ -303,8 +303,7 @@ fn node_with_a_failed_start_ranks_last_regardless_of_zone() {
     let zone = |zone: &str| NodePatch { zone: Some(zone.into()), ..NodePatch::default() };
     // Below level 4, failed starts do not affect the ranking, to match older binaries.
     for (level, second) in [(3, 3), (4, 2)] {
-        let mut world = World::new();
-        world.ok(Command::SetFeatureLevel { level });
+        let mut world = World::at_level(level);
         world.ok(patch_node(3, zone("z2")));
         world.ok(create_service("web", 2));
         let add = |number| ServiceStep::Add { number, template: 1, node: None, run: 0 };
@@ -337,8 +336,7 @@ fn node_with_a_failed_start_ranks_last_regardless_of_zone() {
 
 #[test]
 fn machine_without_candidates_shows_the_proposers_reason() {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 4 });
+    let mut world = World::at_level(4);
     world.run(1, MachineSpec { exclusive: true, ..spec(GIB) }, 2);
     let why = "its volume data is on n3 alone: the disk of n3 is nearly full";
     let Command::Takeover { machine, epoch, from, candidates, leader_term, .. } = takeover(1, 1, 2, &[], 1) else {

@@ -4,8 +4,7 @@ use super::*;
 use crate::limits::FEATURE_LEVEL;
 
 fn world(level: u32) -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level });
+    let mut world = World::at_level(level);
     for (tenant, parent) in [("acme", None), ("sub", Some("acme")), ("other", None)] {
         world.ok(Command::CreateTenant { name: name(tenant), parent: parent.map(name), quota: Quota::default() });
     }

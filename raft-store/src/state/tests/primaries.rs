@@ -4,8 +4,7 @@ use super::*;
 
 /// Node 2 has the volume `data`, whose only writer was deleted; the nodes in `copies` have good copies.
 fn unused_volume_world(copies: &[u8]) -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 4 });
+    let mut world = World::at_level(4);
     let options = MachineOptions { volumes: vec!["data:/srv".into()], ..MachineOptions::default() };
     world.run(1, MachineSpec { options, ..spec(GIB) }, 2);
     let report = report_copies(&world, copies);
@@ -21,10 +20,6 @@ fn data_volume(world: &World) -> &VolumeRecord {
 
 fn primary(world: &World) -> VolumePrimary {
     data_volume(world).primary.unwrap()
-}
-
-fn volume_command(command: VolumeCommand) -> Command {
-    Command::Volume(Box::new(command))
 }
 
 fn report_copies(world: &World, copies: &[u8]) -> Command {
@@ -76,8 +71,7 @@ fn removal_error_lists_machines_and_last_copies() {
     let refusal = world.apply(remove_node(2, false)).unwrap_err();
     assert_eq!(refusal.message, "node n2 has 1 machine and the only copy of volume default/data");
     // An unused, empty volume does not block the removal.
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 4 });
+    let mut world = World::at_level(4);
     let (id, tenant, name) = (VolumeId([1; 16]), name("default"), name("new"));
     let (size_bytes, copies, sync_interval_ms, source, snapshot) = (GIB, 0, 10_000, None, false);
     world.ok(volume_command(VolumeCommand::Create {
@@ -145,8 +139,7 @@ fn volume_is_restored_from_retained_content() {
 
 #[test]
 fn lost_volume_is_restored_while_its_machine_waits() {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 4 });
+    let mut world = World::at_level(4);
     let options = MachineOptions { volumes: vec!["data:/srv".into()], ..MachineOptions::default() };
     world.run(1, MachineSpec { options, ..spec(GIB) }, 2);
     assert_eq!(world.err(restore_retained("data", 3)), codes::IN_USE, "its machine runs");

@@ -3,9 +3,7 @@ use fabric::{Reason, ReasonCode, reason};
 use super::*;
 
 fn world_at(level: u32) -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level });
-    world
+    World::at_level(level)
 }
 
 /// Sends a command twice with the same idempotency key. Returns the rejection, both as returned and as stored.

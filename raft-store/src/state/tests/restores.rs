@@ -6,15 +6,6 @@ use crate::command::Undelete;
 const DATA: VolumeId = VolumeId([1; 16]);
 const SNAPSHOT: VolumeId = VolumeId([2; 16]);
 
-fn volume_command(request: VolumeCommand) -> Command {
-    Command::Volume(Box::new(request))
-}
-
-fn spec_with_mounts(mounts: &[&str]) -> MachineSpec {
-    let volumes = mounts.iter().map(|mount| (*mount).to_owned()).collect();
-    MachineSpec { options: MachineOptions { volumes, ..MachineOptions::default() }, ..spec(GIB) }
-}
-
 fn primary(world: &World) -> VolumePrimary {
     world.state.volumes[&DATA].primary.unwrap()
 }
@@ -25,8 +16,7 @@ fn report_copies(volume: VolumeId, epoch: u64, copies: &[u8]) -> Command {
 
 /// Node 2 has the volume `data` and its snapshot `before`. Node 3 has a copy of `data`.
 fn copied_volume_world(level: u32) -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level });
+    let mut world = World::at_level(level);
     let (tenant, size_bytes, sync_interval_ms) = (name("default"), GIB, 5_000);
     let import = VolumeCommand::Import {
         id: DATA,

@@ -7,9 +7,7 @@ use crate::feed::FeedView;
 use crate::snapshot::{CaKeys, from_records, to_records};
 
 fn world() -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 5 });
-    world
+    World::at_level(5)
 }
 
 fn role_step(node: u8, step: RoleStep) -> Command {
@@ -51,8 +49,7 @@ fn demotion_revokes_earlier_voter_certificates_for_good() {
 #[test]
 fn denied_request_of_a_worker_stays_denied_after_its_promotion() {
     for (level, is_applied) in [(5, true), (6, false)] {
-        let mut world = World::new();
-        world.ok(Command::SetFeatureLevel { level });
+        let mut world = World::at_level(level);
         let send = |world: &mut World, key| {
             let command =
                 Command::SetQuota { name: name("default"), quota: Default::default(), expected_revision: None };

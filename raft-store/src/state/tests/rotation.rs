@@ -5,9 +5,7 @@ use crate::snapshot::{CaKeys, from_records, to_records};
 use crate::state::encryption::{BACKUPS_CONTEXT, KeyScope, POLICIES_CONTEXT};
 
 fn world() -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: CA_ROTATION_LEVEL });
-    world
+    World::at_level(CA_ROTATION_LEVEL)
 }
 
 fn current_ca(world: &World) -> CaRecord {
@@ -104,16 +102,7 @@ fn count_decryptable(state: &State, ca: &CaRecord) -> usize {
 fn ca_rotation_reencrypts_every_value() {
     let mut world = world();
     world.ok(Command::Secret(Box::new(SecretCommand::Rotate(secret_key(1)))));
-    world.ok(Command::Volume(Box::new(VolumeCommand::Create {
-        id: VOLUME,
-        tenant: name("default"),
-        name: name("data"),
-        size_bytes: 1 << 30,
-        copies: 1,
-        sync_interval_ms: 10_000,
-        source: None,
-        snapshot: false,
-    })));
+    world.ok(empty_volume(VOLUME, "data", 1));
     for number in [7, 8] {
         let old = current_ca(&world);
         for step in [CaCommand::Rotate(ca(number)).into(), retire(&old, true)] {

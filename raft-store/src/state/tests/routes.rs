@@ -15,9 +15,7 @@ fn serve(name: &str, routes: &[&str]) -> Command {
 }
 
 fn world() -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 5 });
-    world
+    World::at_level(5)
 }
 
 #[test]

@@ -10,8 +10,7 @@ fn networked_spec() -> MachineSpec {
 
 /// A ledger with a limited tenant, and `count` machines named `x0000` and so on in one network.
 fn filled_world(count: u32) -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: crate::limits::FEATURE_LEVEL });
+    let mut world = World::at_level(crate::limits::FEATURE_LEVEL);
     world.ok(Command::CreateTenant { name: name("other"), parent: None, quota: Quota::default() });
     let subnets = vec!["10.9.0.0/16".parse().unwrap()];
     world.ok(Command::CreateNetwork {

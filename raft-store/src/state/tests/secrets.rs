@@ -2,8 +2,7 @@ use super::*;
 use crate::limits::FEATURE_LEVEL;
 
 fn world() -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
+    let mut world = World::at_level(FEATURE_LEVEL);
     world.ok(set_secret("default", "db", 0));
     world
 }

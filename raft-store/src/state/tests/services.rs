@@ -2,8 +2,7 @@ use super::*;
 
 /// A cluster at feature level 3, with a service `web` that wants `replicas` machines.
 fn world(replicas: u32) -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 3 });
+    let mut world = World::at_level(3);
     world.ok(create_service("web", replicas));
     world
 }
@@ -132,8 +131,7 @@ fn service_and_machine_cannot_share_a_name() {
 
 #[test]
 fn retired_machine_is_removed_from_published_ports() {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 3 });
+    let mut world = World::at_level(3);
     let mut spec = service_spec(2);
     spec.machine.publish = vec![Publish { ip: None, host_port: 8080, machine_port: 80 }];
     let command = ServiceCommand::Create(Box::new(ServiceSpecUpdate { spec, pull: false }));
@@ -198,8 +196,7 @@ fn scaling_keeps_the_template_and_invalidates_plans() {
 
 #[test]
 fn job_run_starts_once_per_scheduled_time() {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 3 });
+    let mut world = World::at_level(3);
     let mut spec = service_spec(1);
     spec.machine.restart = Restart::Never;
     spec.job = Some(Job { schedule: Some("0 3 * * *".into()), ..Job::default() });

@@ -39,8 +39,7 @@ fn machine_is_rebalanced_at_most_once_an_hour() {
 
 #[test]
 fn rebalance_moves_per_hour_are_limited() {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 3 });
+    let mut world = World::at_level(3);
     world.ok(set_balancing(Some(60_000)));
     let machines = |count: usize| {
         let all = (0..count as u128).map(|n| MachineId(n.to_be_bytes())).collect();
@@ -53,8 +52,7 @@ fn rebalance_moves_per_hour_are_limited() {
 
 #[test]
 fn cluster_backup_status_resets_when_the_target_changes() {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 3 });
+    let mut world = World::at_level(3);
     let plan = |to: &str| setting(SettingCommand::BackUp { plan: Some(Box::new(backup_plan(to))) });
     assert_eq!(world.err(plan("s3://b")), codes::FEATURE_LEVEL);
     world.ok(Command::SetFeatureLevel { level: 4 });

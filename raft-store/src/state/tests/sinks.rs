@@ -3,8 +3,7 @@ use fabric::limits::AUDIT_ENTRIES_MAX;
 use super::*;
 
 fn world(level: u32) -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level });
+    let mut world = World::at_level(level);
     world.ok(put_sink(None, Topic::Events));
     world
 }

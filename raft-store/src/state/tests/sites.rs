@@ -32,8 +32,7 @@ fn peer(generation: u64, phase: Phase) -> Ownership {
 
 /// A site with a standby of the service `db`, whose volume is `data`.
 fn standby(copies: u32) -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 5 });
+    let mut world = World::at_level(5);
     let link = SiteLink {
         id: TokenId::default(),
         own_name: name("fra"),
@@ -97,7 +96,7 @@ fn a_standby_service_cannot_run_or_lend_its_volume() {
 #[test]
 fn only_its_node_moves_a_standby_and_only_between_transfers() {
     let volume = VolumeId([1; 16]);
-    let move_to = |epoch, to| Command::Volume(Box::new(VolumeCommand::SetPrimary { volume, epoch, to: node_id(to) }));
+    let move_to = |epoch, to| volume_command(VolumeCommand::SetPrimary { volume, epoch, to: node_id(to) });
     assert_eq!(standby(0).err(move_to(1, 2)), codes::IN_USE);
 
     let mut world = upgraded(standby(0));
@@ -163,24 +162,11 @@ fn from_site(world: &mut World, command: Command) -> Option<String> {
 }
 
 fn new_volume(volume: &str, id: u8) -> Command {
-    Command::Volume(Box::new(VolumeCommand::Create {
-        id: VolumeId([id; 16]),
-        tenant: name("default"),
-        name: name(volume),
-        size_bytes: GIB,
-        copies: 0,
-        sync_interval_ms: 10_000,
-        source: None,
-        snapshot: false,
-    }))
+    empty_volume(VolumeId([id; 16]), volume, 0)
 }
 
 fn remove_volume(volume: &str) -> Command {
-    Command::Volume(Box::new(VolumeCommand::Delete {
-        tenant: name("default"),
-        name: name(volume),
-        expected_revision: None,
-    }))
+    volume_command(VolumeCommand::Delete { tenant: name("default"), name: name(volume), expected_revision: None })
 }
 
 fn remove_service(service: &str) -> Command {
@@ -342,14 +328,10 @@ fn a_move_continues_a_lineage_and_a_restore_starts_a_new_one() {
         Some(world.state.volume_by_name(&name("default"), &name("data"))?.options.site.as_ref()?.lineage?.first_epoch)
     };
     let [mut moved, mut restored] = [promoted(), promoted()].map(upgraded);
-    moved.ok(Command::Volume(Box::new(VolumeCommand::SetPrimary {
-        volume: VolumeId([1; 16]),
-        epoch: 2,
-        to: node_id(2),
-    })));
+    moved.ok(volume_command(VolumeCommand::SetPrimary { volume: VolumeId([1; 16]), epoch: 2, to: node_id(2) }));
     assert_eq!(first_epoch(&moved), Some(2));
     restored.ok(remove_service("db"));
-    restored.ok(Command::Volume(Box::new(VolumeCommand::RestoreRetained(Box::new(RestoreRetained {
+    restored.ok(volume_command(VolumeCommand::RestoreRetained(Box::new(RestoreRetained {
         tenant: name("default"),
         name: name("data"),
         node: node_id(1),
@@ -359,7 +341,7 @@ fn a_move_continues_a_lineage_and_a_restore_starts_a_new_one() {
         copies: 0,
         sync_interval_ms: 10_000,
         expected_revision: None,
-    })))));
+    }))));
     assert_eq!(first_epoch(&restored), Some(3));
 }
 

@@ -20,9 +20,7 @@ fn holders(world: &World) -> Vec<NodeId> {
 }
 
 fn current_world() -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 6 });
-    world
+    World::at_level(6)
 }
 
 /// `count` machines have just switched from node 2 to node 3.

@@ -4,8 +4,7 @@ use super::*;
 
 /// The services `a` and `b` with one machine of 1 GiB each, and a quota of 2 GiB.
 fn world(level: u32) -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level });
+    let mut world = World::at_level(level);
     let quota = Quota { memory_bytes: Some(2 * GIB), ..Quota::default() };
     world.ok(Command::SetQuota { name: name("default"), quota, expected_revision: None });
     for service in ["a", "b"] {

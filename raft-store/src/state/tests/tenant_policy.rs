@@ -4,8 +4,7 @@ use super::*;
 
 /// A cluster with the tenants `a` and `b`, each with an image.
 fn world() -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: crate::limits::FEATURE_LEVEL });
+    let mut world = World::at_level(crate::limits::FEATURE_LEVEL);
     for tenant in ["a", "b"] {
         world.ok(Command::CreateTenant { name: name(tenant), parent: None, quota: Quota::default() });
         world.ok(put_image(tenant, "shell", 1));
@@ -17,11 +16,6 @@ fn world() -> World {
 fn apply_with_token(world: &mut World, tenant: &str, command: Command) -> String {
     let actor = Actor { node: node_id(1), subject: "token".into(), tenant: Some(name(tenant)) };
     world.apply_as(actor, None, command).map_or_else(|it| format!("{}: {}", it.code, it.message), |_| "ok".into())
-}
-
-fn create_machine(tenant: &str, n: u8, spec: MachineSpec) -> Command {
-    let (id, name, tenant) = (machine_id(n), name(&format!("m{n}")), name(tenant));
-    Command::CreateMachine { id, tenant, name, spec: Box::new(spec), desired: Desired::Running }
 }
 
 fn tenant_service_command(tenant: &str, service: &str, command: ServiceCommand) -> Command {
@@ -53,7 +47,7 @@ fn set_limit(tenant: &str, bound: Bound, max: u64) -> Command {
 fn token_publishes_only_granted_non_ingress_ports() {
     let world = &mut world();
     assert_eq!(
-        apply_with_token(world, "a", create_machine("a", 1, spec_with_port(None, 81))),
+        apply_with_token(world, "a", create_in("a", 1, spec_with_port(None, 81))),
         "denied: port 81 is not granted to tenant a"
     );
     assert!(apply_with_token(world, "a", grant_ports("a", "1-1000")).starts_with("denied"));
@@ -61,17 +55,16 @@ fn token_publishes_only_granted_non_ingress_ports() {
     world.ok_from(4, tenant_policy(TenantPolicyCommand::IngressPorts { node: node_id(4), ports: vec![80, 443] }));
     for (ip, port) in [None, Some("127.0.0.1"), Some("192.0.2.1")].into_iter().flat_map(|ip| [(ip, 80), (ip, 443)]) {
         assert!(
-            apply_with_token(world, "a", create_machine("a", 1, spec_with_port(ip, port)))
+            apply_with_token(world, "a", create_in("a", 1, spec_with_port(ip, port)))
                 .ends_with("is reserved for the ingress")
         );
     }
     assert!(
-        apply_with_token(world, "a", create_machine("a", 1, spec_with_port(Some("127.0.0.1"), 81)))
-            .starts_with("denied")
+        apply_with_token(world, "a", create_in("a", 1, spec_with_port(Some("127.0.0.1"), 81))).starts_with("denied")
     );
-    assert_eq!(apply_with_token(world, "a", create_machine("a", 1, spec_with_port(None, 81))), "ok");
-    assert_eq!(world.err(create_machine("b", 2, spec_with_port(None, 82))), "exists", "not even for an operator");
-    world.ok(create_machine("b", 2, spec_with_port(None, 2_000)));
+    assert_eq!(apply_with_token(world, "a", create_in("a", 1, spec_with_port(None, 81))), "ok");
+    assert_eq!(world.err(create_in("b", 2, spec_with_port(None, 82))), "exists", "not even for an operator");
+    world.ok(create_in("b", 2, spec_with_port(None, 2_000)));
     assert_eq!([world.err(grant_ports("b", "1000")), world.err(grant_ports("a", "2000"))], ["in-use"; 2]);
 }
 
@@ -101,14 +94,12 @@ fn revoked_port_keeps_working_and_cannot_be_regranted() {
 #[test]
 fn domain_ownership_survives_machine_deletion_and_lapsed_proof() {
     let world = &mut world();
-    assert!(
-        apply_with_token(world, "b", create_machine("b", 1, spec_with_domain("b.example"))).starts_with("unproven")
-    );
+    assert!(apply_with_token(world, "b", create_in("b", 1, spec_with_domain("b.example"))).starts_with("unproven"));
     assert!(
         apply_with_token(world, "b", claim_domain("b", "b.example", OwnershipProof::Granted)).starts_with("denied")
     );
     assert_eq!(apply_with_token(world, "b", claim_domain("b", "b.example", OwnershipProof::Dns)), "ok");
-    assert_eq!(apply_with_token(world, "b", create_machine("b", 1, spec_with_domain("www.b.example/api"))), "ok");
+    assert_eq!(apply_with_token(world, "b", create_in("b", 1, spec_with_domain("www.b.example/api"))), "ok");
     world.ok(set_desired(1, Desired::Deleted));
     world.ok(tenant_policy(TenantPolicyCommand::ProofLost { tenant: name("b"), host: "b.example".into() }));
     for host in ["b.example", "www.b.example"] {
@@ -116,17 +107,17 @@ fn domain_ownership_survives_machine_deletion_and_lapsed_proof() {
             apply_with_token(world, "a", claim_domain("a", host, OwnershipProof::Dns))
                 .ends_with("belongs to another tenant")
         );
-        assert!(apply_with_token(world, "a", create_machine("a", 2, spec_with_domain(host))).starts_with("unproven"));
-        assert_eq!(world.err(create_machine("a", 2, spec_with_domain(host))), "exists");
+        assert!(apply_with_token(world, "a", create_in("a", 2, spec_with_domain(host))).starts_with("unproven"));
+        assert_eq!(world.err(create_in("a", 2, spec_with_domain(host))), "exists");
     }
     let release =
         |tenant| tenant_policy(TenantPolicyCommand::Release { tenant: name(tenant), host: "b.example".into() });
     assert!(apply_with_token(world, "a", release("a")).starts_with("not-found"));
     assert_eq!(apply_with_token(world, "b", release("b")), "ok");
     assert_eq!(apply_with_token(world, "a", claim_domain("a", "b.example", OwnershipProof::Http)), "ok");
-    assert_eq!(apply_with_token(world, "a", create_machine("a", 2, spec_with_domain("b.example"))), "ok");
+    assert_eq!(apply_with_token(world, "a", create_in("a", 2, spec_with_domain("b.example"))), "ok");
     assert!(
-        apply_with_token(world, "a", create_machine("a", 3, spec_with_domain("www.b.example"))).starts_with("unproven"),
+        apply_with_token(world, "a", create_in("a", 3, spec_with_domain("www.b.example"))).starts_with("unproven"),
         "a page proves one name"
     );
 }
@@ -140,8 +131,8 @@ fn limit_error_names_the_limit_and_affects_one_tenant() {
         }),
         (Bound::Secrets, 2, |tenant, n| set_secret(tenant, &format!("s{n}"), 0)),
         (Bound::Images, 3, |tenant, n| put_image(tenant, &format!("i{n}"), n)),
-        (Bound::Processes, 2_048, |tenant, n| create_machine(tenant, n, spec(GIB))),
-        (Bound::LedgerBytes, 20 << 10, |tenant, n| create_machine(tenant, n, spec(GIB))),
+        (Bound::Processes, 2_048, |tenant, n| create_in(tenant, n, spec(GIB))),
+        (Bound::LedgerBytes, 20 << 10, |tenant, n| create_in(tenant, n, spec(GIB))),
         (Bound::Domains, 2, |tenant, n| claim_domain(tenant, &format!("d{n}.example"), OwnershipProof::Dns)),
         (Bound::Certificates, 2, |tenant, n| {
             certificate_command(tenant, &format!("d{n}.example"), CertificateCommand::Upload(Box::new(certificate(n))))
@@ -222,7 +213,7 @@ fn token_cannot_restore_privileges_or_change_a_privileged_workload() {
     let world = &mut world();
     let options = MachineOptions { cap_add: vec!["NET_ADMIN".into()], ..Default::default() };
     let privileged = MachineSpec { options, ..spec(GIB) };
-    assert!(apply_with_token(world, "a", create_machine("a", 1, privileged.clone())).starts_with("denied"));
+    assert!(apply_with_token(world, "a", create_in("a", 1, privileged.clone())).starts_with("denied"));
     world.ok(tenant_service_command("a", "web", ServiceCommand::Create(spec_update(privileged.clone()))));
     let other = MachineSpec { command: vec!["/other".into()], ..privileged.clone() };
     assert!(apply_with_token(world, "a", change_web(ServiceChange::Spec(spec_update(other)))).starts_with("denied"));
@@ -237,7 +228,7 @@ fn dedicated_node_and_its_tenant_use_only_each_other() {
     let world = &mut world();
     world.ok(tenant_policy(TenantPolicyCommand::Dedicate { node: node_id(3), tenant: Some(name("a")) }));
     for (n, tenant, on) in [(1, "a", 3), (2, "b", 2)] {
-        world.ok(create_machine(tenant, n, spec(GIB)));
+        world.ok(create_in(tenant, n, spec(GIB)));
         assert!(matches!(world.place(n, &[5 - on]), PlaceResult::Refused { .. }), "{tenant}");
         assert!(matches!(world.place(n, &[5 - on, on]), PlaceResult::Placed { node, .. } if node == node_id(on)));
     }

@@ -13,14 +13,7 @@ fn delete_tenant(text: &str) -> Command {
 }
 
 fn create(n: u8, tenant: &str, memory_bytes: u64) -> Command {
-    let machine = name(&format!("m{n}"));
-    Command::CreateMachine {
-        id: machine_id(n),
-        tenant: name(tenant),
-        name: machine,
-        spec: Box::new(spec(memory_bytes)),
-        desired: Desired::Running,
-    }
+    create_in(tenant, n, spec(memory_bytes))
 }
 
 #[test]
@@ -77,8 +70,7 @@ fn quotas_of_all_ancestors_apply() {
 
 #[test]
 fn lowered_quota_rejects_growth_but_stops_nothing() {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 3 });
+    let mut world = World::at_level(3);
     let limit = |limits: Vec<Limit>| {
         setting(SettingCommand::Quota { tenant: name("default"), limits, expected_revision: None })
     };

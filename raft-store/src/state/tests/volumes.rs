@@ -1,14 +1,8 @@
 use super::*;
 
-fn spec_with_mounts(mounts: &[&str]) -> MachineSpec {
-    let volumes = mounts.iter().map(|mount| (*mount).to_owned()).collect();
-    MachineSpec { options: MachineOptions { volumes, ..MachineOptions::default() }, ..spec(GIB) }
-}
-
 /// A machine that writes to the volume `data` runs on node 2.
 fn writer_world() -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 3 });
+    let mut world = World::at_level(3);
     world.run(1, spec_with_mounts(&["data:/srv"]), 2);
     world
 }
@@ -20,10 +14,6 @@ fn volume<'a>(world: &'a World, volume_name: &str) -> &'a VolumeRecord {
 fn primary(world: &World) -> (NodeId, u64, EpochOrigin, bool) {
     let primary = volume(world, "data").primary.unwrap();
     (primary.node, primary.epoch, primary.origin, primary.settled)
-}
-
-fn volume_command(command: VolumeCommand) -> Command {
-    Command::Volume(Box::new(command))
 }
 
 fn report_copies(world: &World, copies: &[u8]) -> Command {
@@ -46,13 +36,6 @@ fn create_volume(volume_name: &str, source: Option<&str>, copies: u32) -> Comman
 
 fn delete_volume(volume_name: &str) -> Command {
     volume_command(VolumeCommand::Delete { tenant: name("default"), name: name(volume_name), expected_revision: None })
-}
-
-fn refusal_message(result: PlaceResult) -> String {
-    match result {
-        PlaceResult::Refused { refusal, .. } => refusal.message,
-        placed => panic!("{placed:?}"),
-    }
 }
 
 #[test]

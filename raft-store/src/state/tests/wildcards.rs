@@ -5,8 +5,7 @@ const WILDCARD: &str = "*.example.org";
 const HOST: &str = "shop.example.org";
 
 fn world() -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
+    let mut world = World::at_level(FEATURE_LEVEL);
     world.ok(Command::CreateTenant { name: name("other"), parent: None, quota: Quota::default() });
     world.ok(put_image("other", "shell", 1));
     world
@@ -17,8 +16,7 @@ fn with_domain(domain: &str) -> MachineSpec {
 }
 
 fn machine(n: u8, tenant: &str, domain: &str) -> Command {
-    let (tenant, name, spec) = (name(tenant), name(&format!("m{n}")), Box::new(with_domain(domain)));
-    Command::CreateMachine { id: machine_id(n), tenant, name, spec, desired: Desired::Running }
+    create_in(tenant, n, with_domain(domain))
 }
 
 fn service(tenant: &str, domain: &str) -> Command {
@@ -78,8 +76,7 @@ fn token_needs_a_dns_proof_for_a_wildcard() {
 
 #[test]
 fn wildcards_and_dns_challenges_need_level_5() {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: 4 });
+    let mut world = World::at_level(4);
     let retry = certificate_command("default", HOST, CertificateCommand::Retry);
     let zone = set_zone("acme.example.org", HOST, 53);
     for command in [machine(1, "default", WILDCARD), service("default", WILDCARD), zone, retry] {

@@ -55,17 +55,8 @@ pub(crate) fn add_replicas(count: u32, template: u64) -> Vec<ServiceStep> {
     (1..=count).map(|number| ServiceStep::Add { number, template, node: None, run: 0 }).collect()
 }
 
-pub(crate) fn new_network(network: &str, subnets: &[&str]) -> Command {
-    let subnets = subnets.iter().map(|subnet| subnet.parse().unwrap()).collect();
-    Command::CreateNetwork { tenant: name("default"), name: name(network), subnets, mtu: None, firewall: vec![] }
-}
-
 pub(crate) fn order_certificate(tenant: &str, domain: &str) -> Command {
     certificate_command(tenant, domain, CertificateCommand::Order { thumbprint: "t".repeat(2_000), timeout_ms: 1_000 })
-}
-
-fn volume_command(command: VolumeCommand) -> Command {
-    Command::Volume(Box::new(command))
 }
 
 fn new_volume(source: Option<&str>, snapshot: bool) -> Command {
@@ -92,7 +83,7 @@ fn machine_cases(revision: u64) -> Vec<GrowthCase> {
     vec![
         case("machine create", MACHINE_RESOURCES, create(2, large_machine("new"))),
         case("machine update", &MACHINE_RESOURCES["Machines ".len()..], update(1, larger, revision))
-            .with_setup(new_network("second", &["10.2.0.0/24"])),
+            .with_setup(create_network("default", "second", &["10.2.0.0/24"])),
         case("machine label", "LedgerBytes", Command::UpdateLabels { machine, patch, expected_revision }),
         case(
             "machine firewall",
@@ -250,7 +241,7 @@ fn other_cases() -> Vec<GrowthCase> {
         case("layered image", "Images ImageBytes LedgerBytes", crate::state::tests::images::register_image("new", 2)),
         case("image import", "Images ImageBytes LedgerBytes", put_image("default", "new", 2)),
         case("image pull", "Images ImageBytes LedgerBytes", put_pulled_image("default", "new", 2, "example.org/a:1")),
-        case("network create", "Networks LedgerBytes", new_network("new", &["10.9.0.0/24"])),
+        case("network create", "Networks LedgerBytes", create_network("default", "new", &["10.9.0.0/24"])),
         case("network on a LAN", "Networks LedgerBytes", policy(attach)),
         case("network firewall", "LedgerBytes", firewall),
         case("secret", "Secrets SecretBytes LedgerBytes", set_secret("default", "new", 0)),
@@ -278,7 +269,7 @@ fn deployment_cases(kind: DeploymentKind) -> Vec<GrowthCase> {
         deployed("deployed service", "Services LedgerBytes", create_service("web", 1)),
         deployed("deployed machine", MACHINE_RESOURCES, create(2, large_machine("new"))),
         deployed("deployed volume", VOLUME_RESOURCES, new_volume(None, false)),
-        deployed("deployed network", "Networks LedgerBytes", new_network("new", &["10.9.0.0/24"])),
+        deployed("deployed network", "Networks LedgerBytes", create_network("default", "new", &["10.9.0.0/24"])),
         deployed("deployed secret", "Secrets SecretBytes LedgerBytes", set_secret("default", "new", 0)),
         deployed("deployed image", "Images ImageBytes LedgerBytes", put_image("default", "new", 2)),
         case("deployed replicas", MACHINE_RESOURCES, reconcile("web", 0, add_replicas(3, 1)))

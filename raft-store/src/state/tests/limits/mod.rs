@@ -12,15 +12,14 @@ use crate::state::shares::{SHARED_TABLES, SharedTable};
 
 /// A cluster with the top-level tenants `top` and `other`. `default` is a sub-tenant of `top`.
 fn world() -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: crate::limits::FEATURE_LEVEL });
+    let mut world = World::at_level(crate::limits::FEATURE_LEVEL);
     world.ok(Command::DeleteImage { tenant: name("default"), name: name("shell"), expected_revision: None });
     world.ok(Command::DeleteTenant { name: name("default"), expected_revision: None });
     for (tenant, parent) in [("top", None), ("default", Some("top")), ("other", None)] {
         world.ok(Command::CreateTenant { name: name(tenant), parent: parent.map(name), quota: Quota::default() });
     }
     world.ok(put_image("default", "shell", 1));
-    world.ok(cases::new_network("lan", &["10.1.0.0/24", "fd00:1::/64"]));
+    world.ok(create_network("default", "lan", &["10.1.0.0/24", "fd00:1::/64"]));
     world.run(1, cases::large_machine("old"), 2);
     world
 }

@@ -55,8 +55,7 @@ fn exposed(network: &str, host_port: u16) -> MachineSpec {
 
 /// Machines 1 and 4 run in `lan` and machine 2 in `wan`, each on the node of its number. Node 3 runs a replica in `lan`.
 fn busy_world() -> World {
-    let mut world = World::new();
-    world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
+    let mut world = World::at_level(FEATURE_LEVEL);
     for (network, subnet) in [("lan", "10.0.0.0/16"), ("wan", "10.1.0.0/16")] {
         let (tenant, subnets) = (name("default"), vec![subnet.parse().unwrap()]);
         world.ok(Command::CreateNetwork { tenant, name: name(network), subnets, mtu: None, firewall: vec![] });
