@@ -9,7 +9,6 @@
 //! based on them.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -27,18 +26,13 @@ const MESSAGE_BYTES_MAX: usize = 1024;
 const DATA_PAIRS_MAX: usize = 16;
 
 /// Position of an event in the stream of one daemon. Also a cursor: the client has seen everything up to here.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{:x}-{:x}", self.boot, self.sequence)]
 pub struct EventId {
     /// Boot stamp of the daemon.
     pub boot: u64,
     /// Counts from 1; 0 is the cursor before the first event.
     pub sequence: u64,
-}
-
-impl fmt::Display for EventId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:x}-{:x}", self.boot, self.sequence)
-    }
 }
 
 #[derive(Debug, Error, PartialEq, Eq)]

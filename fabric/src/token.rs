@@ -23,19 +23,14 @@ const TOKEN_BYTES: usize = 8 + 16 + 32 + CHECKSUM_BYTES;
 const CHARS: usize = TOKEN_BYTES * 8 / 5;
 
 /// Authorizes a node to join a cluster.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("JoinToken({:?})", self.id)]
 pub struct JoinToken {
     /// The public identifier in the ledger.
     pub id: TokenId,
     pub secret: [u8; 16],
     /// blake3 of the CA certificate of the cluster.
     pub ca: Digest,
-}
-
-impl fmt::Debug for JoinToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "JoinToken({:?})", self.id)
-    }
 }
 
 /// A join token parse error. Never includes the token, which is secret.

@@ -172,7 +172,8 @@ impl fmt::Debug for Budgets {
 }
 
 /// A tenant's budget. The default account is free. Accounts compare equal, since they are not configuration.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("Account")]
 pub struct Account(Option<Arc<Handle>>);
 
 struct Handle {
@@ -208,12 +209,6 @@ impl Account {
             handle.tenant.bucket.lock().throttled += now - since;
             handle.budgets.review(now);
         }
-    }
-}
-
-impl fmt::Debug for Account {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Account")
     }
 }
 

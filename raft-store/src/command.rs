@@ -31,8 +31,6 @@ mod volume;
 mod volume_failover;
 mod volume_group;
 
-use std::fmt;
-
 use fabric::extension::Extensible;
 use fabric::human::count;
 use fabric::limits::{ENV_MAX_LEVEL_4, PUBLISHED_PORTS_MAX_LEVEL_2};
@@ -66,7 +64,9 @@ pub use volume_failover::{FailoverCommand, FailoverCommandV1};
 pub use volume_group::{GroupAction, GroupActionV1, GroupCommand, GroupCommandV1};
 
 /// A cluster CA: certificate and private key.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq)]
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, derive_more::Debug)]
+// The key must never be printed to a log.
+#[debug("Ca({:?})", Digest::of(&self.cert_der))]
 pub struct CaV1 {
     /// Certificate, DER.
     pub cert_der: Vec<u8>,
@@ -74,13 +74,6 @@ pub struct CaV1 {
     pub key_pkcs8: Vec<u8>,
 }
 pub type Ca = CaV1;
-
-impl fmt::Debug for CaV1 {
-    /// The key must never be printed to a log.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Ca({:?})", Digest::of(&self.cert_der))
-    }
-}
 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct LabelPatchV1 {

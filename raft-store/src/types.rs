@@ -33,14 +33,9 @@ impl fmt::Debug for Member {
 }
 
 /// An encoded `Envelope`: a command and its metadata. The leader encodes it once, for both its log and its followers.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Display)]
+#[display("{} bytes", self.0.len())]
 pub(crate) struct Proposal(pub(crate) Bytes);
-
-impl fmt::Display for Proposal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} bytes", self.0.len())
-    }
-}
 
 impl fmt::Debug for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

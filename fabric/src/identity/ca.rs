@@ -1,7 +1,6 @@
 //! The cluster's certificate authority. It signs node certificates and tombstones (records of a node's removal). Voters
 //! and standbys hold its key.
 
-use std::fmt;
 use std::time::Duration;
 
 use rcgen::{
@@ -22,15 +21,11 @@ const CA_TTL: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
 const TIME_MAX: Duration = Duration::from_secs(253_000_000_000);
 
 /// A CA's key and its self-signed certificate.
+#[derive(derive_more::Debug)]
+#[debug("CaKey({:?})", self.fingerprint())]
 pub struct CaKey {
     pair: KeyPair,
     certificate: Vec<u8>,
-}
-
-impl fmt::Debug for CaKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "CaKey({:?})", self.fingerprint())
-    }
 }
 
 /// A public key whose private key is on another node.

@@ -1,6 +1,5 @@
 //! Ed25519 keys, generated from the injected entropy source and stored as 32-byte seeds.
 
-use std::fmt;
 use std::sync::Arc;
 
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
@@ -70,14 +69,9 @@ impl rcgen::SigningKey for KeyPair {
 }
 
 /// A node's key. It is the node's identity for as long as the node's data directory exists.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("NodeKey({:?})", self.id())]
 pub struct NodeKey(Arc<KeyPair>);
-
-impl fmt::Debug for NodeKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "NodeKey({:?})", self.id())
-    }
-}
 
 impl NodeKey {
     pub fn generate(entropy: &dyn Entropy) -> Self {

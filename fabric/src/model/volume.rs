@@ -94,7 +94,10 @@ pub const BACKUP_TARGET_BYTES_MAX: usize = 1_024;
 const SEALED_BYTES_MAX: usize = 16 << 10;
 
 /// Scheduled backups of a volume or of the cluster itself, with the result of the last one.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(
+    Archive, Serialize, Deserialize, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize, derive_more::Debug,
+)]
+#[debug("BackupPlan({:?}, last: {:?}, problem: {:?})", self.target, self.last_ms, self.problem)]
 pub struct BackupPlanV1 {
     /// A directory or `s3://BUCKET/PREFIX`.
     #[serde(rename = "to")]
@@ -126,12 +129,6 @@ impl BackupPlanV1 {
 
     pub fn is_paused(&self) -> bool {
         self.last_attempt_ms == u64::MAX
-    }
-}
-
-impl std::fmt::Debug for BackupPlanV1 {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "BackupPlan({:?}, last: {:?}, problem: {:?})", self.target, self.last_ms, self.problem)
     }
 }
 

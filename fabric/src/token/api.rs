@@ -22,19 +22,14 @@ const TOKEN_BYTES: usize = 8 + SECRET_BYTES + CLUSTER_BYTES + CHECKSUM_BYTES;
 pub(super) const CHARS: usize = TOKEN_BYTES * 8 / 5;
 
 /// Authorizes access to the admin API.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("ApiToken({:?})", self.id)]
 pub struct ApiToken {
     /// The public identifier in the ledger.
     pub id: TokenId,
     pub secret: [u8; SECRET_BYTES],
     /// A prefix of the issuing cluster's id.
     pub cluster_prefix: [u8; CLUSTER_BYTES],
-}
-
-impl fmt::Debug for ApiToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ApiToken({:?})", self.id)
-    }
 }
 
 /// An API token parse error. Never includes the input, which may be secret.

@@ -17,19 +17,14 @@ pub(super) const CHARS_MIN: usize = 64;
 const CHARS_MAX: usize = 2_048;
 
 /// Authorizes one cluster to link itself to the cluster that issued the token.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("SiteToken({})", self.link)]
 pub struct SiteToken {
     pub link: TokenId,
     pub secret: [u8; 32],
     /// The issuer's name for the invited site.
     pub invitee: Name,
     pub addresses: Vec<SocketAddr>,
-}
-
-impl fmt::Debug for SiteToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "SiteToken({})", self.link)
-    }
 }
 
 /// Never includes the token, which is secret.

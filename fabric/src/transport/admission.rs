@@ -10,7 +10,8 @@ use crate::model::{Capacity, Labels, Name};
 use crate::records;
 use crate::rpc::{BoxFuture, Peer, Refusal};
 
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq)]
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("JoinRequest({:?} with token {:?})", self.name, self.token)]
 pub struct JoinRequestV1 {
     pub token: TokenId,
     pub secret: [u8; 16],
@@ -31,12 +32,6 @@ pub struct JoinRequestV1 {
     pub proof: Vec<u8>,
 }
 pub type JoinRequest = JoinRequestV1;
-
-impl std::fmt::Debug for JoinRequestV1 {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "JoinRequest({:?} with token {:?})", self.name, self.token)
-    }
-}
 
 /// The response to a successful join.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]

@@ -8,7 +8,6 @@
 //! number of bytes that may be written to that stream. Writers are unlimited until the peer opens that stream, which
 //! release 0.4 never does.
 
-use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -185,17 +184,13 @@ impl Drop for ReadCredit {
     }
 }
 
+#[derive(derive_more::Debug)]
+#[debug("WriteCredit(written={})", self.written)]
 pub(super) struct WriteCredit {
     credits: Arc<Credits>,
     stream: u64,
     written: u64,
     stopped: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
-}
-
-impl fmt::Debug for WriteCredit {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "WriteCredit(written={})", self.written)
-    }
 }
 
 impl WriteCredit {

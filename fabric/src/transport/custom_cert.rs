@@ -1,6 +1,5 @@
 //! An operator-supplied certificate for the admin port, for clients that trust public CAs instead of the cluster CA.
 
-use std::fmt;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
@@ -26,13 +25,9 @@ pub enum CustomCertError {
 }
 
 /// A certificate and its key, which can be replaced without restarting the listener.
+#[derive(derive_more::Debug)]
+#[debug("GivenCertificate")]
 pub struct CustomCertificate(RwLock<Arc<CertifiedKey>>);
-
-impl fmt::Debug for CustomCertificate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("GivenCertificate")
-    }
-}
 
 impl CustomCertificate {
     /// Parses a PEM certificate chain (leaf first) and its PEM key.

@@ -1,6 +1,5 @@
 //! One authenticated connection, and its keep-alive while it is in use.
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -32,6 +31,8 @@ pub(super) const DATAGRAM_CONTENT: u8 = 1;
 const MISSED_CHECKS_MAX: u32 = 4;
 
 /// A connection with an authenticated peer.
+#[derive(derive_more::Debug)]
+#[debug("Link({:?} {:?} dialled={})", self.peer.id, self.class, self.dialled)]
 pub(super) struct Link {
     pub(super) connection: Connection,
     pub(super) peer: Peer,
@@ -59,12 +60,6 @@ pub(super) struct Link {
     pub(super) memory: Arc<Semaphore>,
     /// Only for [`ConnectionClass::Published`].
     pub(super) credits: Option<Arc<Credits>>,
-}
-
-impl fmt::Debug for Link {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Link({:?} {:?} dialled={})", self.peer.id, self.class, self.dialled)
-    }
 }
 
 /// Keeps a connection alive until this is dropped.

@@ -55,7 +55,6 @@ mod unpooled;
 mod write_pacer;
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -141,16 +140,11 @@ pub struct PeerConnection {
 }
 
 /// A node's transport. Clones share it.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Transport({:?})", self.shared.me.id)]
 pub struct Transport {
     shared: Arc<Shared>,
     datagram_receiver: Arc<Mutex<Option<Datagrams>>>,
-}
-
-impl fmt::Debug for Transport {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Transport({:?})", self.shared.me.id)
-    }
 }
 
 impl Transport {

@@ -4,7 +4,6 @@
 //! task in `relay`. Other nodes' channels are forwarded here, in whole batches and without reaching quinn.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::Pin;
@@ -124,6 +123,8 @@ impl RelayedPeers {
 }
 
 /// State that the endpoint's socket shares with the task that relays packets.
+#[derive(derive_more::Debug)]
+#[debug("Relay")]
 pub(super) struct Relay {
     outbound: mpsc::Sender<RelayPacket>,
     inbound: mpsc::Sender<(RecvMeta, Bytes)>,
@@ -131,12 +132,6 @@ pub(super) struct Relay {
     allocations: Mutex<Allocations>,
     /// On a dual-stack socket, IPv4 addresses appear as IPv4-mapped IPv6.
     is_dual_stack: bool,
-}
-
-impl fmt::Debug for Relay {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Relay")
-    }
 }
 
 /// The outbound queue, drained by the relay task once the endpoint exists.

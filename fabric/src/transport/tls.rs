@@ -4,7 +4,6 @@
 //! Session resumption is disabled: a ticket would let a removed node reconnect, and tickets use randomness that does
 //! not come from the injected entropy source.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,13 +41,9 @@ impl quinn::TimeSource for WallClock {
 }
 
 /// The certificate that this node presents. It can be replaced after a renewal without restarting the endpoint.
+#[derive(derive_more::Debug)]
+#[debug("Shown")]
 pub(super) struct NodeCertificate(RwLock<Arc<CertifiedKey>>);
-
-impl fmt::Debug for NodeCertificate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Shown")
-    }
-}
 
 impl NodeCertificate {
     pub(super) fn new(credentials: &Credentials) -> Self {

@@ -18,7 +18,6 @@ mod receive;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::fmt;
 use std::io;
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock, Weak};
@@ -126,14 +125,9 @@ struct Inner {
 }
 
 /// The overlay networks of a node. Clones share it.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Plane({})", self.0.me.short())]
 pub struct Plane(Arc<Inner>);
-
-impl fmt::Debug for Plane {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Plane({})", self.0.me.short())
-    }
-}
 
 impl Plane {
     /// Creates the data plane of node `me`, without networks. It receives frames from other nodes as a [`DataService`],

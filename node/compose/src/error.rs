@@ -4,7 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 
 /// A position in a file.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{}:{}:{}", self.file, self.line, self.column)]
 pub struct Location {
     /// The file's path, as it is shown to the user.
     pub file: Arc<str>,
@@ -12,12 +13,6 @@ pub struct Location {
     pub line: usize,
     /// Counted from 1, in characters.
     pub column: usize,
-}
-
-impl fmt::Display for Location {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}:{}", self.file, self.line, self.column)
-    }
 }
 
 /// An error that makes a file unusable.

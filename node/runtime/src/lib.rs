@@ -36,7 +36,7 @@ mod sys;
 pub mod terminal;
 pub mod traits;
 
-use std::fmt::{self, Debug};
+use std::fmt::Debug;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
@@ -276,6 +276,8 @@ impl From<RuntimeError> for Refusal {
 }
 
 /// A process started by [`traits::MachineSessions::exec`]. Dropping this kills the process.
+#[derive(derive_more::Debug)]
+#[debug("ExecStream")]
 pub struct ExecStream {
     /// Shut this down to send EOF.
     pub stdin: Box<dyn AsyncWrite + Send + Unpin>,
@@ -283,12 +285,6 @@ pub struct ExecStream {
     pub stderr: Box<dyn AsyncRead + Send + Unpin>,
     /// Exit code, or 128 + signal (137 if the machine stopped first).
     pub exit: oneshot::Receiver<i32>,
-}
-
-impl Debug for ExecStream {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ExecStream")
-    }
 }
 
 /// The output to which a line was written.

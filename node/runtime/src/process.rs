@@ -4,7 +4,8 @@
 use nix::unistd::Pid;
 
 /// A process that cannot be mistaken for a later one with the same pid.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
+#[display("{} {}", self.pid, self.start_ticks)]
 pub struct Process {
     pub pid: u32,
     /// The process's start time, in clock ticks since boot.
@@ -32,12 +33,6 @@ impl Process {
     pub fn parse(text: &str) -> Option<Self> {
         let (pid, start) = text.trim_end().split_once(' ')?;
         Some(Process { pid: pid.parse().ok()?, start_ticks: start.parse().ok()? })
-    }
-}
-
-impl std::fmt::Display for Process {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} {}", self.pid, self.start_ticks)
     }
 }
 

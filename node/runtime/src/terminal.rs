@@ -1,7 +1,6 @@
 //! Terminals: the system calls that nix does not wrap, and the initial settings of every new terminal.
 #![expect(unsafe_code, reason = "makes raw system calls")]
 
-use std::fmt;
 use std::io::{self, IsTerminal};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::str::FromStr;
@@ -15,7 +14,8 @@ use nix::unistd::{Uid, dup2_stderr, dup2_stdin, dup2_stdout, fchown};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Size of a terminal in characters.
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{}x{}", self.rows, self.columns)]
 pub struct WindowSizeV1 {
     pub rows: u16,
     pub columns: u16,
@@ -25,12 +25,6 @@ pub type WindowSize = WindowSizeV1;
 impl Default for WindowSizeV1 {
     fn default() -> Self {
         WindowSizeV1 { rows: 24, columns: 80 }
-    }
-}
-
-impl fmt::Display for WindowSizeV1 {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}x{}", self.rows, self.columns)
     }
 }
 

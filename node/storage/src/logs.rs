@@ -164,7 +164,10 @@ pub struct Retention {
 }
 
 /// Identifies a segment of a tenant on all nodes.
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(
+    Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, derive_more::Display,
+)]
+#[display("{}-{:016x}", self.number, self.origin)]
 pub struct SegmentIdV1 {
     /// Creation time in Unix milliseconds, raised where necessary to be unique at the origin.
     pub number: u64,
@@ -194,12 +197,6 @@ impl SegmentIdV1 {
     pub fn parse(text: &str) -> Option<Self> {
         let (number, origin) = text.split_once('-')?;
         Some(SegmentId { number: number.parse().ok()?, origin: u64::from_str_radix(origin, 16).ok()? })
-    }
-}
-
-impl std::fmt::Display for SegmentIdV1 {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(formatter, "{}-{:016x}", self.number, self.origin)
     }
 }
 

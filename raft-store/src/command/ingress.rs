@@ -1,12 +1,12 @@
 //! Ingress commands: TLS certificates and the ACME accounts used to order them.
 
-use std::fmt;
-
 use fabric::model::Name;
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// A certificate with its key.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq)]
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, derive_more::Debug)]
+// The key must never be printed to a log.
+#[debug("Certificate(until {}, key: {})", self.not_after_ms, self.key.is_some())]
 pub struct CertificateV1 {
     /// The certificate and its issuers, in PEM.
     pub chain: String,
@@ -19,13 +19,6 @@ pub struct CertificateV1 {
     pub not_after_ms: u64,
 }
 pub type Certificate = CertificateV1;
-
-impl fmt::Debug for CertificateV1 {
-    /// The key must never be printed to a log.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Certificate(until {}, key: {})", self.not_after_ms, self.key.is_some())
-    }
-}
 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum CertificateCommandV1 {
@@ -75,7 +68,9 @@ impl CertificateCommandV1 {
 }
 
 /// An ACME account shared by all ingress nodes.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq)]
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, derive_more::Debug)]
+// The key must never be printed to a log.
+#[debug("AcmeAccount({:?}, key: {})", self.directory, self.credentials.is_some())]
 pub struct AcmeAccountV1 {
     /// URL of the ACME directory.
     pub directory: String,
@@ -84,13 +79,6 @@ pub struct AcmeAccountV1 {
     pub credentials: Option<String>,
 }
 pub type AcmeAccount = AcmeAccountV1;
-
-impl fmt::Debug for AcmeAccountV1 {
-    /// The key must never be printed to a log.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "AcmeAccount({:?}, key: {})", self.directory, self.credentials.is_some())
-    }
-}
 
 /// A DNS zone that is delegated to the ingress nodes.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]

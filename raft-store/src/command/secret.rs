@@ -1,12 +1,12 @@
 //! Secret commands. The receiving node encrypts each value before it proposes the command.
 
-use std::fmt;
-
 use fabric::model::Name;
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// The rotating input to the key that encrypts secrets. That key is derived from this random part and the CA key.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq)]
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, derive_more::Debug)]
+// The key must never be printed to a log.
+#[debug("SecretKey({}, part: {})", self.number, self.part.is_some())]
 pub struct SecretKeyV1 {
     /// The key's version, starting at 1.
     pub number: u64,
@@ -14,13 +14,6 @@ pub struct SecretKeyV1 {
     pub part: Option<[u8; 32]>,
 }
 pub type SecretKey = SecretKeyV1;
-
-impl fmt::Debug for SecretKeyV1 {
-    /// The key must never be printed to a log.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "SecretKey({}, part: {})", self.number, self.part.is_some())
-    }
-}
 
 /// A value that was encrypted again with a newer key.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]

@@ -117,15 +117,10 @@ pub struct Registration {
 ///
 /// Async methods return boxed futures to save build time: an `async fn` is recompiled in every binary that calls it,
 /// and openraft's futures take a minute to compile.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Ledger({:?})", self.inner.me)]
 pub struct Ledger {
     inner: Arc<Inner>,
-}
-
-impl std::fmt::Debug for Ledger {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Ledger({:?})", self.inner.me)
-    }
 }
 
 /// State that all parts of the ledger share.

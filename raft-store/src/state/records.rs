@@ -1,7 +1,6 @@
 //! Records that only the ledger uses. Records shared with other packages are in `fabric::model`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use fabric::extension::Extensible;
 use fabric::model::{BackupPlan, Name, Role};
@@ -150,7 +149,9 @@ impl Extensible for SettingsV1 {
 }
 
 /// A trusted CA.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq)]
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, derive_more::Debug)]
+// The key must never be printed to a log.
+#[debug("Ca({:?}, key: {})", Digest::of(&self.cert_der), self.key_pkcs8.is_some())]
 pub struct CaRecordV1 {
     /// Certificate, DER.
     pub cert_der: Vec<u8>,
@@ -162,13 +163,6 @@ pub struct CaRecordV1 {
     pub revision: u64,
 }
 pub type CaRecord = CaRecordV1;
-
-impl fmt::Debug for CaRecordV1 {
-    /// The key must never be printed to a log.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Ca({:?}, key: {})", Digest::of(&self.cert_der), self.key_pkcs8.is_some())
-    }
-}
 
 /// A join token, without its secret.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]

@@ -29,8 +29,6 @@
 //! For write-ahead logging, see Mohan et al., ARIES, ACM TODS 17:1, 1992. For distinguishing a corrupt tail from a torn
 //! one, see Alagappan et al., Protocol-Aware Recovery for Consensus-Based Storage, FAST 2018.
 
-use std::fmt;
-
 use fabric::Disk;
 use fabric::wire::{self, HEADER_BYTES};
 use redb::{StorageBackend, WriteTransaction};
@@ -62,6 +60,8 @@ const FLIPPED_BITS_MAX: u32 = 8;
 const RECORD_BYTES_MAX: usize = JOURNAL_BYTES / 4;
 
 /// The open file, and the entries that are not in the database yet.
+#[derive(derive_more::Debug)]
+#[debug("Journal({} records, {} bytes)", self.record_count, self.write_offset)]
 pub(super) struct Journal {
     file: Box<dyn StorageBackend>,
     head: JournalEpochV1,
@@ -80,12 +80,6 @@ pub(super) struct Journal {
 pub(super) struct JournalPosition {
     head: JournalEpochV1,
     commit: CommitV1,
-}
-
-impl fmt::Debug for Journal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Journal({} records, {} bytes)", self.record_count, self.write_offset)
-    }
 }
 
 impl Journal {

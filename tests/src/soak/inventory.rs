@@ -1,7 +1,6 @@
 //! The resources that both sites list at one time.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use serde_json::Value;
 
@@ -21,7 +20,8 @@ pub(super) const TENANT_KINDS: [(&str, &str); 7] = [
 pub(super) const CLUSTER_KINDS: [(&str, &str); 4] =
     [("node", "nodes"), ("tenant", "tenants"), ("site", "sites"), ("retained", "kept-volumes")];
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{} {}/{} at {}", self.kind, self.tenant, self.name, SITE_NAMES[self.site])]
 pub(super) struct Key {
     pub site: usize,
     pub tenant: String,
@@ -53,12 +53,6 @@ impl Key {
 
     pub(super) fn at_other_site(&self) -> Self {
         Key { site: other_site(self.site), ..self.clone() }
-    }
-}
-
-impl fmt::Display for Key {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}/{} at {}", self.kind, self.tenant, self.name, SITE_NAMES[self.site])
     }
 }
 

@@ -1,13 +1,12 @@
 //! The interface between the runner and the oracles.
 
-use std::fmt;
-
 use super::inventory::{Inventory, Key};
 use super::step::{Clause, Step, Target};
 use super::world::World;
 use crate::CommandOutput;
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, derive_more::Display)]
+#[display("{}: {}", self.kind, self.details)]
 pub struct Failure {
     /// Names the symptom but no resource, so that a shorter run can be recognized as failing in the same way.
     pub kind: String,
@@ -17,12 +16,6 @@ pub struct Failure {
 impl Failure {
     pub(super) fn new(kind: impl Into<String>, details: impl Into<String>) -> Self {
         Failure { kind: kind.into(), details: details.into() }
-    }
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.kind, self.details)
     }
 }
 

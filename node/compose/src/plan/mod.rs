@@ -15,7 +15,6 @@ mod routes;
 mod volume_options;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use serde::Serialize;
 
@@ -138,7 +137,8 @@ impl Volume {
     }
 }
 
-#[derive(Clone, PartialEq, Eq, Serialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, derive_more::Debug)]
+#[debug("Secret({}, external: {})", self.name, self.external)]
 pub struct Secret {
     /// The secret's name in the cluster.
     pub name: String,
@@ -148,12 +148,6 @@ pub struct Secret {
     /// The secret's content, which is never printed or serialized.
     #[serde(skip)]
     pub content: Vec<u8>,
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Secret({}, external: {})", self.name, self.external)
-    }
 }
 
 /// A group of identical machines.

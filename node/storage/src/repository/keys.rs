@@ -45,18 +45,13 @@ impl fmt::Debug for BlockName {
 }
 
 /// The key with which a node writes backups. Its `Debug` output does not reveal it.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("WriteKey")]
 pub struct WriteKey {
     recipient: x25519::Recipient,
     secret: [u8; 32],
     name_key: [u8; 32],
     metadata_key: [u8; 32],
-}
-
-impl fmt::Debug for WriteKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("WriteKey")
-    }
 }
 
 impl WriteKey {
@@ -107,16 +102,11 @@ impl WriteKey {
 }
 
 /// The operator's key. Its `Debug` output does not reveal it.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("BackupKey")]
 pub struct BackupKey {
     identity: x25519::Identity,
     write: WriteKey,
-}
-
-impl fmt::Debug for BackupKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("BackupKey")
-    }
 }
 
 impl From<x25519::Identity> for BackupKey {

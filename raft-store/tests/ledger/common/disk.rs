@@ -146,16 +146,11 @@ impl Inner {
 }
 
 /// Clones share the same disk.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("MemoryDisk(boot {})", self.boot)]
 pub(crate) struct MemoryDisk {
     inner: Arc<Mutex<Inner>>,
     boot: u64,
-}
-
-impl std::fmt::Debug for MemoryDisk {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "MemoryDisk(boot {})", self.boot)
-    }
 }
 
 impl MemoryDisk {
