@@ -1,7 +1,5 @@
 //! Data plane tests with two or three nodes over real QUIC on loopback. The bridges only record frames.
 
-use std::time::Duration;
-
 use fabric::limits::CERTIFICATE_TTL;
 use fabric::model::{Mac, Role};
 use fabric::{
@@ -17,7 +15,6 @@ use super::*;
 use crate::directory::Tenant;
 use crate::fixtures::{self, arp, data_frame, endpoint, network, nic_addresses};
 use crate::superframe::ChunkHeader;
-use crate::vnet::VNET_BYTES;
 
 /// A clock that stands still, so that no test depends on the host's speed.
 #[derive(Debug)]

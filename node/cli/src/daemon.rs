@@ -336,7 +336,6 @@ mod tests {
 
     use super::super::Cli;
     use super::*;
-    use smartnode_settings::error::Exit;
 
     #[test]
     fn detach_fails_if_the_data_directory_is_locked() {

@@ -1,10 +1,8 @@
 //! Tests the disk under power cuts, with small files and with redb, which every node uses.
 
-use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use fabric::open_database;
-use rand::RngExt;
 use redb::{Database, Durability, ReadableDatabase, TableDefinition};
 
 use super::*;

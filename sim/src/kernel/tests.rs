@@ -1,7 +1,6 @@
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use fabric::Digest;
 use fabric::limits::LEASE_TTL;
 use fabric::model::{ImageConfig, MachineSpec};
 use smartnode_runtime::SecretFiles;

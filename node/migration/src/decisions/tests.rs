@@ -1,7 +1,5 @@
-use fabric::MachineId;
 use fabric::model::{MachineState, MoveV1, Placement};
 use smartnode_cluster::fixtures;
-use smartnode_runtime::ObservedMachine;
 
 use super::*;
 

@@ -1,8 +1,6 @@
 mod http;
 mod smtp;
 
-use std::sync::Arc;
-
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -1,6 +1,5 @@
 //! Tests reading valid and malformed layers.
 
-use fabric::limits::CHUNK_BYTES;
 use tar::EntryType;
 
 use super::*;
