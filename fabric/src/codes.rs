@@ -67,7 +67,6 @@ pub const NOT_DELETED: &str = "not-deleted";
 pub const NODE_REMOVED: &str = "node-removed";
 /// The token does not exist, or its secret is wrong. The error does not reveal which.
 pub const TOKEN_WRONG: &str = "token-wrong";
-/// The token has expired.
 pub const TOKEN_EXPIRED: &str = "token-expired";
 /// The token has reached its maximum number of uses.
 pub const TOKEN_USED_UP: &str = "token-used-up";

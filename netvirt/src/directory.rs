@@ -229,7 +229,6 @@ impl Network {
         }
     }
 
-    /// The MACs of a node's machines.
     pub fn macs_on(&self, node: NodeId) -> impl Iterator<Item = Mac> + '_ {
         self.macs_by_node.range((node, Mac([0; 6]))..=(node, Mac::BROADCAST)).map(|(_, mac)| *mac)
     }

@@ -107,7 +107,6 @@ impl Drops {
         self.0[reason as usize] += 1;
     }
 
-    /// The count of one reason.
     pub fn get(&self, reason: Reason) -> u64 {
         self.0[reason as usize]
     }

@@ -122,7 +122,6 @@ impl Boot {
 pub struct CheckContext<'a> {
     /// World time, in microseconds.
     pub now_us: u64,
-    /// Hosts that are up.
     pub up: &'a [HostId],
     /// All hosts and the leader.
     pub roles: HostRoles<'a>,

@@ -99,7 +99,6 @@ impl SupplementV2 {
     }
 }
 
-/// Signs a supplement of this node.
 pub(super) fn sign_and_encode(key: &NodeKey, sequence: u64, supplement: &Supplement) -> String {
     let unready = supplement.unready.iter().take(UNREADY_MAX).copied().collect();
     let (pressure, public_key, condition) = (supplement.pressure, key.public_key(), &supplement.condition);

@@ -17,7 +17,6 @@ const PROBE_WINDOW: usize = 8;
 /// Once probes of this many different members have failed lately, the fault is more likely on this node.
 const FAILED_MEMBERS_THRESHOLD: usize = 3;
 
-/// Health of this node.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Health {
     multiplier: u8,

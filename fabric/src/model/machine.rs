@@ -428,7 +428,6 @@ pub struct QuotaExtension {
 pub struct QuotaV1 {
     /// Thousandths of a core.
     pub cpu_millis: Option<u64>,
-    /// Bytes of memory.
     pub memory_bytes: Option<u64>,
     pub machines: Option<u32>,
     /// Extension fields.

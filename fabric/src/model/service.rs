@@ -232,7 +232,6 @@ pub struct ServiceSpecUpdateV1 {
 }
 pub type ServiceSpecUpdate = ServiceSpecUpdateV1;
 
-/// A change of a service.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum ServiceChangeV1 {
     Spec(Box<ServiceSpecUpdate>),

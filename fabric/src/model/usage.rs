@@ -82,7 +82,6 @@ impl Meter {
     }
 }
 
-/// Adds amounts to a sum.
 pub fn add_amounts(sum: &mut Amounts, amounts: &Amounts) {
     sum.iter_mut().zip(amounts).for_each(|(sum, amount)| *sum = sum.saturating_add(*amount));
 }

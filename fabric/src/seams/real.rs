@@ -22,7 +22,6 @@ use super::{Clock, Disk, Entropy, Seams, Udp};
 /// Largest file that [`Disk::read`] reads into memory.
 const SMALL_FILE_BYTES_MAX: u64 = 16 << 20;
 
-/// Kernel clocks.
 #[derive(Debug, Default)]
 pub struct KernelClock;
 

@@ -202,7 +202,6 @@ impl Transport {
         self.shared.endpoint.local_addr()
     }
 
-    /// The id of this node.
     pub fn id(&self) -> NodeId {
         self.shared.me.id
     }

@@ -216,7 +216,6 @@ pub(super) async fn respond(send: &mut SendStream, response: Result<&[u8], &Refu
     }
 }
 
-/// Sends one message.
 pub(super) async fn send_message(
     connection: &quinn::Connection,
     kind: RpcKind,

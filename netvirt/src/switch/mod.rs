@@ -72,7 +72,6 @@ use crate::tap::{self, Tap};
 const BRIDGE: &str = "br0";
 /// The `br_netfilter` settings that pass the bridge's packets to the `inet` family.
 const BRIDGE_NF_FAMILIES: [&str; 2] = ["iptables", "ip6tables"];
-/// Prefix of the names of machines' ports.
 const PORT_PREFIX: &str = "m-";
 
 /// Name prefix of a node's network namespaces. Includes the node id, since several nodes may share a host.

@@ -36,7 +36,6 @@ pub struct Service {
     pub machines: Vec<ServiceMachine>,
 }
 
-/// A machine of a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceMachine {
     /// The id from which the conntrack mark is derived. A machine that backs several services must be given a different

@@ -6,7 +6,6 @@ use fabric::{CallError, ConnectionClass, NodeId, Refusal, Rpc, RpcKind, Stream};
 
 use crate::cluster::Cluster;
 
-/// Digits of a short id.
 const SHORT_ID_DIGITS: usize = 10;
 
 impl Cluster {
@@ -21,7 +20,6 @@ impl Cluster {
         self.transport().call(node, kind, body, timeout).await.map_err(|error| self.to_refusal(error))
     }
 
-    /// Opens a stream to a node.
     pub async fn open_stream(
         &self,
         node: NodeId,

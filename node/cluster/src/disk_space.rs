@@ -163,7 +163,6 @@ pub fn machine_to_stop_for_space(layers: &BTreeMap<MachineId, u64>, total: u64) 
     found.map(|(id, _)| *id)
 }
 
-/// A tenant's disk usage on one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TenantDiskUsage {
     /// `None` if the tenant has no disk share.

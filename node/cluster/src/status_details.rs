@@ -60,7 +60,6 @@ pub fn encode_status_request(machines: &[MachineId], extras: &StatusExtras) -> V
     request
 }
 
-/// Decodes a status request.
 pub fn decode_status_request(request: &[u8]) -> Result<(Vec<MachineId>, StatusExtras), WireError> {
     let (base, extras) = split_extension(request)?;
     Ok((wire::decode::<StatusRequestV1>(base)?.machines, extras))

@@ -137,7 +137,6 @@ impl Node {
         self.get(key).and_then(Node::text)
     }
 
-    /// Whether a key is true.
     pub fn is_true(&self, key: &str) -> bool {
         self.get(key).is_some_and(|node| node.value == Value::Flag(true))
     }

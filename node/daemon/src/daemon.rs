@@ -679,7 +679,6 @@ mod tests {
         (NodeOptions::resolve(&paths, args).unwrap(), fabric::host_seams(data).unwrap())
     }
 
-    /// A member's cluster file.
     fn member_file() -> ClusterFile {
         let local = smartnode_cluster::MemberOptions {
             name: "n1".parse().unwrap(),

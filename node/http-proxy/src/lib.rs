@@ -52,7 +52,6 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 /// Connects to machines, on whatever node they run.
 #[async_trait]
 pub trait Upstreams: Send + Sync + 'static {
-    /// Connects to a port of a machine.
     async fn connect(&self, endpoint: MachinePort) -> io::Result<Box<dyn Duplex>>;
 
     /// Connects to a machine that is starting. Its node delays the connection until the machine is ready.

@@ -97,7 +97,6 @@ impl IngressMetrics {
         metrics.clone()
     }
 
-    /// The billing counter for a tenant's host.
     pub fn billing_counter(&self, tenant: &Name, host: &str) -> Arc<AtomicU64> {
         self.unbilled.lock().entry((tenant.clone(), host.to_owned())).or_default().clone()
     }

@@ -76,7 +76,6 @@ pub struct Launch {
     /// The runtime treats a resource cap of `None` as unlimited, so the caller must fill in missing caps from the
     /// node's capacity.
     pub spec: MachineSpec,
-    /// Digest of the image.
     pub image: Digest,
     /// The unpacked image: a directory that does not change while the machine exists. File owners are unshifted (root
     /// is UID 0).

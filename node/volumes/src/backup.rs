@@ -65,7 +65,6 @@ pub(crate) fn register(router: &mut RpcRouter, streams: &mut StreamRouter, start
     streams.on_with(staging::STAGE_BACKUP, starting, staging::serve);
 }
 
-/// Parses the key for writing to a backup target.
 pub fn parse_write_key(target: &BackupTarget) -> Result<WriteKey, Refusal> {
     let refused = |_| Refusal::new("invalid", "invalid backup keys").field("recipient", &target.recipient);
     WriteKey::from_parts(&target.recipient, &target.write_key).map_err(refused)

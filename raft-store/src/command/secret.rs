@@ -20,7 +20,6 @@ pub type SecretKey = SecretKeyV1;
 pub struct ResealedV1 {
     pub tenant: Name,
     pub name: Name,
-    /// Version of the value.
     pub version: u64,
     /// The encrypted value.
     pub sealed: Vec<u8>,

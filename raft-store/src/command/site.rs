@@ -149,7 +149,6 @@ pub struct SiteDeploymentV1 {
 }
 pub type SiteDeployment = SiteDeploymentV1;
 
-/// A volume of a standby.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct StandbyVolumeV1 {
     /// Used only if the volume is created.

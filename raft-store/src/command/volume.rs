@@ -54,7 +54,6 @@ pub enum VolumeCommandV1 {
         volume: VolumeId,
         /// The primary's epoch.
         epoch: u64,
-        /// The nodes with copies.
         copies: Vec<NodeId>,
     },
     /// A node reports that it has removed all data of a deleted volume.

@@ -86,7 +86,6 @@ impl State {
             .find(|name| self.requires_dedicated(name) || self.dedicated_count(name) > 0)
     }
 
-    /// Whether a node is in a tenant's pool.
     pub fn is_in_pool(&self, node: NodeId, tenant: &Name) -> bool {
         !self.has_pools() || self.dedicated_to(node) == self.pool_of(tenant).as_ref()
     }

@@ -32,7 +32,6 @@ use crate::command::DeploymentKey;
 /// Resources reserved for machines on one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeClaims {
-    /// Machines that the node owns.
     pub owned: OrdSet<MachineId>,
     /// Machines that another node owns, but that are moving to or from this node.
     pub reserved: OrdSet<MachineId>,

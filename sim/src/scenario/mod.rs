@@ -38,7 +38,6 @@ pub enum HostGroup {
     Others,
 }
 
-/// An action of a script.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ScriptAction {
     /// Blocks packets from the first group to the second, or in both directions.

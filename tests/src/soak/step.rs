@@ -103,7 +103,6 @@ impl Step {
     }
 }
 
-/// The index of the host with this name.
 pub(super) fn host_index(name: &str) -> Option<usize> {
     name.strip_prefix('n')?.parse::<usize>().ok()?.checked_sub(1).filter(|at| *at < smartnode_lab::HOSTS_MAX)
 }

@@ -18,7 +18,6 @@ fn has_original_disk(cluster: &Cluster, name: &str) -> bool {
     cluster.exec(1, name, &["/bin/cat", "/word"]).stdout == "kept\n"
 }
 
-/// Id of a machine's quarantined disk.
 fn quarantined_disk_id(cluster: &Cluster, machine: &str) -> Option<String> {
     let disks = cluster.get(1, "/v1/disks")?;
     let disk = disks["items"].as_array()?.iter().find(|disk| disk["machine"] == machine)?;

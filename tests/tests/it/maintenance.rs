@@ -28,7 +28,6 @@ fn freezer_cgroup(id: &str) -> Option<PathBuf> {
     groups.map(|prefix| prefix.path().join(id)).find(|group| group.is_dir())
 }
 
-/// The mount namespace of a process.
 fn mount_namespace(process: &Path) -> Option<PathBuf> {
     fs::read_link(process.join("ns/mnt")).ok()
 }

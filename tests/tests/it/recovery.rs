@@ -12,7 +12,6 @@ pub(crate) const RECIPIENT: &str = "age1t7rxyev2z3rw82stdlrrepyc39nvn86l5078zqkf
 pub(crate) const KEY: &str = "AGE-SECRET-KEY-1GQ9778VQXMMJVE8SK7J6VT8UJ4HDQAJUVSFCWCM02D8GEWQ72PVQ2Y5J33";
 const OTHER_KEY: &str = "AGE-SECRET-KEY-1QURSWPC8QURSWPC8QURSWPC8QURSWPC8QURSWPC8QURSWPC8QURSKMP32K";
 
-/// The host index of the node with this name.
 fn host_index(name: &Value) -> Option<usize> {
     name.as_str()?.strip_prefix('n')?.parse::<usize>().ok().map(|number| number - 1)
 }

@@ -125,7 +125,6 @@ fn is_mount_path(path: &str) -> bool {
 /// A device of the host for a machine: `/dev/fuse`, `/dev/fuse:/dev/other` or `/dev/fuse:/dev/fuse:rw`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Device {
-    /// Path on the host.
     pub host_path: String,
     /// Path in the machine, under `/dev`.
     pub machine_path: String,

@@ -23,14 +23,12 @@ pub struct TemplateV1 {
     pub number: u64,
     #[rkyv(with = WithExtension)]
     pub machine: MachineSpec,
-    /// Digest of its image.
     pub image: Digest,
     /// When this template was superseded, Unix milliseconds.
     pub until_ms: u64,
 }
 pub type Template = TemplateV1;
 
-/// One machine of a service.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServiceMemberV1 {
     /// Appended to the service name to form the machine name.
@@ -76,7 +74,6 @@ pub struct RolloutV1 {
 }
 pub type Rollout = RolloutV1;
 
-/// One run of a job.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct JobRunV1 {
     /// Sequence number within the job, starting at 1.
@@ -85,7 +82,6 @@ pub struct JobRunV1 {
     pub due_ms: u64,
     /// Start time, Unix milliseconds.
     pub started_ms: u64,
-    /// Number of attempts.
     pub attempts: u32,
     /// No retry before this time, Unix milliseconds.
     pub not_before_ms: u64,

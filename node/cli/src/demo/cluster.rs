@@ -65,7 +65,6 @@ impl DemoCluster {
         self.lab.host(index).name.clone()
     }
 
-    /// The index of the node with this name.
     pub(crate) fn node_index(&self, name: &str) -> Result<usize, CliError> {
         let found = self.lab.hosts().iter().position(|host| host.name == name);
         found.ok_or_else(|| CliError::new(Exit::Failed, format!("the cluster reported an unknown node {name:?}")))

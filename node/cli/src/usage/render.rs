@@ -113,7 +113,6 @@ pub(crate) fn format_rounded(micros: u64) -> String {
     format_money(micros.saturating_add(5_000) / 10_000 * 10_000)
 }
 
-/// The budgets of a report as a table.
 pub(crate) fn budget_table(report: &UsageReport) -> String {
     let rows = report.budgets.iter().map(|it| {
         let [budget, spent] =

@@ -65,7 +65,6 @@ impl BuiltImages {
     }
 }
 
-/// The build of a service, if it has one.
 pub(crate) fn plan_build(project: &Project, key: &str, service: &Node) -> Option<Build> {
     let build = service.get("build")?;
     let text = |key: &str| build.text_of(key).unwrap_or_default().to_owned();

@@ -129,7 +129,6 @@ pub struct Publish {
     pub ip: Option<String>,
     /// Port on every node.
     pub host_port: u16,
-    /// Port in the machine.
     pub machine_port: u16,
     /// `udp`, or `proxy` for TCP with the PROXY protocol. Empty for plain TCP.
     #[serde(default, skip_serializing_if = "is_default")]

@@ -33,7 +33,6 @@ pub(crate) enum Support {
 /// Turns a short form into the long one.
 pub(crate) type ExpandFn = fn(Node, &ParseContext<'_>) -> Result<Node>;
 
-/// The shape of a value.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Shape {
     Any,

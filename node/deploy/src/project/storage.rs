@@ -82,7 +82,6 @@ fn add_image_volumes(service: &mut Service, declared: &[String]) -> Vec<plan::Vo
     added
 }
 
-/// The mounts of an existing service.
 fn mounts_of(deployed: &ExistingService) -> Vec<&str> {
     let mounts = deployed.spec["machine"]["volumes"].as_array();
     mounts.into_iter().flatten().filter_map(|mount| mount.as_str()).collect()

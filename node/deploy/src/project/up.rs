@@ -59,7 +59,6 @@ struct ProjectState {
     freed_ports: BTreeSet<u16>,
 }
 
-/// The label selector for a project's machines.
 pub(crate) fn label_selector(project: &str) -> String {
     format!("{PROJECT_LABEL}={project}")
 }

@@ -111,7 +111,6 @@ pub enum Fault {
     EngineExited,
 }
 
-/// A request to an app.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AppRequest {
     /// The method, such as `GET`.

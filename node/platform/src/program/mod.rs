@@ -103,7 +103,6 @@ pub fn locate_main(path: &Path) -> Result<(PathBuf, String), ProgramError> {
     main.map(|main| (path.clone(), main)).ok_or(ProgramError::NoMain(path))
 }
 
-/// Whether a package is installed for a folder.
 pub fn is_installed(folder: &Path, package: &str) -> bool {
     folder.ancestors().any(|folder| folder.join("node_modules").join(package).is_dir())
 }

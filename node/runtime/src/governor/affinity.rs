@@ -23,7 +23,6 @@ const INSPECTED_THREADS_MAX: usize = 128;
 /// A thread that starts during a pass inherits the old affinity, so passes repeat up to this many times.
 const PASSES_MAX: usize = 8;
 
-/// The node's cores.
 #[derive(Debug)]
 pub(super) struct Cores {
     all: CpuSet,

@@ -33,7 +33,6 @@ pub use run::supervise;
 
 /// argv[0] of a supervisor; the only argument is the machine's directory.
 pub const ARGV0: &str = "smartnode-supervisor";
-/// argv[0] of the fork server.
 pub const ARGV0_FORK_SERVER: &str = "smartnode-nursery";
 /// argv[0] of the exec helper.
 pub const ARGV0_EXEC: &str = "smartnode-exec";

@@ -91,7 +91,6 @@ async fn follow(mut events: Pipe, progress: &Progress) -> Result<()> {
 }
 
 impl Sites {
-    /// The group with this name, or with a machine of this name.
     pub(super) fn find_group(&self, tenant: &Name, name: &Name) -> Result<Group> {
         self.read(|state| {
             let key = state.site_group_containing(tenant, name).map_or(group_key(tenant, name), |it| it.key.clone());

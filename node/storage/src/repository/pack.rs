@@ -63,7 +63,6 @@ pub(crate) struct FinishedPack {
 }
 
 impl Pack {
-    /// Adds an encrypted block.
     pub(crate) fn add(&mut self, name: BlockName, encrypted: &[u8]) {
         self.table.push((name, Extent { offset: self.content.len() as u32, bytes: encrypted.len() as u32 }));
         self.content.extend_from_slice(encrypted);

@@ -210,7 +210,6 @@ impl State {
         self.machines_on(node).filter(is_in_move).map(|other| other.id).collect()
     }
 
-    /// Aborts a move for all machines in the group.
     pub(super) fn abort_group_move(&mut self, machine: MachineId, placement: &Placement) {
         let Some(moving) = placement.active_move.filter(|_| self.has_groups()) else { return };
         for other in self.machines_in_move(placement.node, (machine, moving.id)) {

@@ -9,7 +9,6 @@ use crate::codes;
 use crate::command::{Outcome, Phase, PolicyKind, SiteGroup};
 
 impl State {
-    /// The group of a standby volume.
     pub fn standby_group(&self, volume: &VolumeRecord) -> Option<&SiteGroup> {
         if volume.deleted || !volume.options.is_standby() {
             return None;

@@ -38,7 +38,6 @@ struct WriteAck {
 
 /// A database whose machine is called `db` and has its data on the volume `data`.
 trait Database {
-    /// Creates the machine.
     fn create(&self, cluster: &Cluster);
     /// Starts clients on a host, which write until their connections end.
     fn start_writers(&self, cluster: &Cluster, at: usize, run: u32) -> JoinHandle<Vec<WriteAck>>;

@@ -72,7 +72,6 @@ impl NodeLoad<'_> {
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Step {
-    /// Index of the machine.
     pub index: usize,
     pub from: NodeId,
     pub to: NodeId,

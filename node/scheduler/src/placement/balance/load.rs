@@ -3,7 +3,6 @@
 use fabric::model::{Capacity, Desired, MachineRecord, MachineStatus, Name};
 use fabric::{MachineId, NodeId};
 
-/// The load of a machine on its node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MachineLoad {
     pub machine: MachineId,
