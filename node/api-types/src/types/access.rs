@@ -30,31 +30,7 @@ pub enum AccessRole {
     Auditor,
 }
 
-impl From<model::AccessRole> for AccessRole {
-    fn from(role: model::AccessRole) -> Self {
-        match role {
-            model::AccessRole::Viewer => AccessRole::Viewer,
-            model::AccessRole::Deployer => AccessRole::Deployer,
-            model::AccessRole::Member => AccessRole::Member,
-            model::AccessRole::Admin => AccessRole::Admin,
-            model::AccessRole::Operator => AccessRole::Operator,
-            model::AccessRole::Auditor => AccessRole::Auditor,
-        }
-    }
-}
-
-impl From<AccessRole> for model::AccessRole {
-    fn from(role: AccessRole) -> Self {
-        match role {
-            AccessRole::Viewer => model::AccessRole::Viewer,
-            AccessRole::Deployer => model::AccessRole::Deployer,
-            AccessRole::Member => model::AccessRole::Member,
-            AccessRole::Admin => model::AccessRole::Admin,
-            AccessRole::Operator => model::AccessRole::Operator,
-            AccessRole::Auditor => model::AccessRole::Auditor,
-        }
-    }
-}
+convert_variants!(model::AccessRole => AccessRole, and back: Viewer, Deployer, Member, Admin, Operator, Auditor);
 
 /// A member of a tenant.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]

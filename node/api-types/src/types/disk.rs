@@ -22,23 +22,7 @@ impl OnLoss {
     }
 }
 
-impl From<OnLoss> for model::OnLoss {
-    fn from(on_loss: OnLoss) -> Self {
-        match on_loss {
-            OnLoss::Restart => model::OnLoss::Restart,
-            OnLoss::Wait => model::OnLoss::Wait,
-        }
-    }
-}
-
-impl From<model::OnLoss> for OnLoss {
-    fn from(on_loss: model::OnLoss) -> Self {
-        match on_loss {
-            model::OnLoss::Restart => OnLoss::Restart,
-            model::OnLoss::Wait => OnLoss::Wait,
-        }
-    }
-}
+convert_variants!(OnLoss => model::OnLoss, and back: Restart, Wait);
 
 /// A disk that a machine left on a dead node when it restarted with a new one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]

@@ -585,50 +585,13 @@ impl From<(PortKind, model::Publish)> for Publish {
     }
 }
 
-impl From<Restart> for model::Restart {
-    fn from(restart: Restart) -> Self {
-        match restart {
-            Restart::Always => model::Restart::Always,
-            Restart::OnFailure => model::Restart::OnFailure,
-            Restart::Never => model::Restart::Never,
-        }
-    }
-}
+convert_variants!(Restart => model::Restart, and back: Always, OnFailure, Never);
 
-impl From<model::Restart> for Restart {
-    fn from(restart: model::Restart) -> Self {
-        match restart {
-            model::Restart::Always => Restart::Always,
-            model::Restart::OnFailure => Restart::OnFailure,
-            model::Restart::Never => Restart::Never,
-        }
-    }
-}
+convert_variants!(model::Desired => Desired: Running, Stopped, Deleted);
 
-impl From<model::Desired> for Desired {
-    fn from(desired: model::Desired) -> Self {
-        match desired {
-            model::Desired::Running => Desired::Running,
-            model::Desired::Stopped => Desired::Stopped,
-            model::Desired::Deleted => Desired::Deleted,
-        }
-    }
-}
-
-impl From<model::MachineState> for MachineState {
-    fn from(state: model::MachineState) -> Self {
-        match state {
-            model::MachineState::Pending => MachineState::Pending,
-            model::MachineState::Preparing => MachineState::Preparing,
-            model::MachineState::Running => MachineState::Running,
-            model::MachineState::Frozen => MachineState::Frozen,
-            model::MachineState::Restarting => MachineState::Restarting,
-            model::MachineState::Stopped => MachineState::Stopped,
-            model::MachineState::Exited => MachineState::Exited,
-            model::MachineState::Failed => MachineState::Failed,
-        }
-    }
-}
+convert_variants!(
+    model::MachineState => MachineState: Pending, Preparing, Running, Frozen, Restarting, Stopped, Exited, Failed
+);
 
 pub(super) fn spec_from_model(spec: model::MachineSpec, pinned: Option<String>) -> MachineSpec {
     let publish = spec.ports().map(Into::into).collect();

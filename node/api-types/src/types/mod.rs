@@ -4,6 +4,23 @@
 //! between them. Unknown input fields are rejected. Times are Unix milliseconds, sizes are bytes, and ids are
 //! hexadecimal.
 
+/// Implements `From` between two enums whose variants have the same names and no fields.
+macro_rules! convert_variants {
+    ($from:ty => $to:ty : $($variant:ident),+) => {
+        impl From<$from> for $to {
+            fn from(value: $from) -> Self {
+                match value {
+                    $(<$from>::$variant => Self::$variant,)+
+                }
+            }
+        }
+    };
+    ($from:ty => $to:ty, and back: $($variant:ident),+) => {
+        convert_variants!($from => $to: $($variant),+);
+        convert_variants!($to => $from: $($variant),+);
+    };
+}
+
 mod access;
 mod app;
 mod ca;

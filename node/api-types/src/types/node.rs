@@ -241,47 +241,11 @@ pub struct UpdateNode {
     pub approve: bool,
 }
 
-impl From<Role> for model::Role {
-    fn from(role: Role) -> Self {
-        match role {
-            Role::Voter => model::Role::Voter,
-            Role::Worker => model::Role::Worker,
-            Role::Witness => model::Role::Witness,
-        }
-    }
-}
+convert_variants!(Role => model::Role, and back: Voter, Worker, Witness);
 
-impl From<model::Role> for Role {
-    fn from(role: model::Role) -> Self {
-        match role {
-            model::Role::Voter => Role::Voter,
-            model::Role::Worker => Role::Worker,
-            model::Role::Witness => Role::Witness,
-        }
-    }
-}
+convert_variants!(model::RaftRole => RaftRole: Leader, Voter, Standby, Spare);
 
-impl From<model::RaftRole> for RaftRole {
-    fn from(role: model::RaftRole) -> Self {
-        match role {
-            model::RaftRole::Leader => RaftRole::Leader,
-            model::RaftRole::Voter => RaftRole::Voter,
-            model::RaftRole::Standby => RaftRole::Standby,
-            model::RaftRole::Spare => RaftRole::Spare,
-        }
-    }
-}
-
-impl From<views::Liveness> for Liveness {
-    fn from(liveness: views::Liveness) -> Self {
-        match liveness {
-            views::Liveness::Alive => Liveness::Alive,
-            views::Liveness::Suspect => Liveness::Suspect,
-            views::Liveness::Down => Liveness::Down,
-            views::Liveness::Unknown => Liveness::Unknown,
-        }
-    }
-}
+convert_variants!(views::Liveness => Liveness: Alive, Suspect, Down, Unknown);
 
 impl From<model::Capacity> for Capacity {
     fn from(capacity: model::Capacity) -> Self {

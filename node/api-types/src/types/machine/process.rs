@@ -53,27 +53,7 @@ impl Init {
     }
 }
 
-impl From<Init> for model::Init {
-    fn from(init: Init) -> Self {
-        match init {
-            Init::Auto => model::Init::Auto,
-            Init::Reaper => model::Init::Reaper,
-            Init::Program => model::Init::Program,
-            Init::Systemd => model::Init::Systemd,
-        }
-    }
-}
-
-impl From<model::Init> for Init {
-    fn from(init: model::Init) -> Self {
-        match init {
-            model::Init::Auto => Init::Auto,
-            model::Init::Reaper => Init::Reaper,
-            model::Init::Program => Init::Program,
-            model::Init::Systemd => Init::Systemd,
-        }
-    }
-}
+convert_variants!(Init => model::Init, and back: Auto, Reaper, Program, Systemd);
 
 /// A machine's health check. Unset fields use the image's values.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -137,15 +117,7 @@ pub enum Health {
     Unhealthy,
 }
 
-impl From<model::Health> for Health {
-    fn from(health: model::Health) -> Self {
-        match health {
-            model::Health::Starting => Health::Starting,
-            model::Health::Healthy => Health::Healthy,
-            model::Health::Unhealthy => Health::Unhealthy,
-        }
-    }
-}
+convert_variants!(model::Health => Health: Starting, Healthy, Unhealthy);
 
 /// A finished run of a machine's main process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
