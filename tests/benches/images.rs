@@ -47,8 +47,7 @@ fn wait_for_image(cluster: &Cluster, at: usize, kind: &str, digest: &str) {
 
 /// A voter and a worker. Workers fetch images only on demand.
 fn cluster_with_worker() -> Result<Cluster> {
-    let mut cluster = Cluster::with_hosts(2, "bimage");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(2, "bimage");
     let created = cluster.cli(0, &["token", "create", "--role", "worker", "-o", "json"]).ok().json();
     cluster.join(1, created["token"].as_str().context("missing token in the response")?);
     until("the worker is schedulable", || is_schedulable(&cluster, 0, 1).then_some(()));

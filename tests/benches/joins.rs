@@ -28,8 +28,7 @@ pub(crate) fn bench_sequential(log: &ProgressLog) -> Result<Vec<Row>> {
          --preseed` to ONLINE, excluding daemon startup",
     );
     for fabric in 0..CLUSTERS {
-        let mut cluster = Cluster::with_hosts(NODES, &format!("bj{fabric}"));
-        cluster.init();
+        let mut cluster = Cluster::with_first_node(NODES, &format!("bj{fabric}"));
         let token = cluster.create_token(NODES as u32 - 1);
         for at in 1..NODES {
             let start = Instant::now();
@@ -56,8 +55,7 @@ pub(crate) fn bench_concurrent(log: &ProgressLog) -> Result<Vec<Row>> {
         Row::new("join-ten", "Concurrent join of 10 nodes, until all are schedulable and ready", "ms", &goals);
     row.add_note("serf provides only membership, without node identity or consensus");
     for round in 0..CONCURRENT_ROUNDS {
-        let mut cluster = Cluster::with_hosts(NODES + 1, &format!("bt{round}"));
-        cluster.init();
+        let mut cluster = Cluster::with_first_node(NODES + 1, &format!("bt{round}"));
         let token = cluster.create_token(NODES as u32);
         let start = Instant::now();
         for at in 1..=NODES {

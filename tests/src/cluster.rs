@@ -133,6 +133,13 @@ impl Cluster {
         cluster
     }
 
+    /// Creates `count` hosts and initializes a cluster on the first. The other hosts run no daemon yet.
+    pub fn with_first_node(count: usize, tag: &str) -> Self {
+        let mut cluster = Cluster::with_hosts(count, tag);
+        cluster.init();
+        cluster
+    }
+
     /// Forms a cluster of `count` nodes with ingress on the first.
     pub fn with_ingress(count: usize, tag: &str) -> Self {
         let mut cluster = Cluster::with_hosts(count, tag);

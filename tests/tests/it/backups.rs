@@ -147,8 +147,7 @@ pub(crate) fn kv_request(cluster: &Cluster, at: usize, curl_args: &[&str]) -> St
 #[test]
 #[ignore = "needs root and namespaces"]
 fn cluster_backup_includes_app_kv_data() {
-    let mut cluster = Cluster::with_hosts(2, "itself");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(2, "itself");
     kv_request(&cluster, 0, &["-X", "PUT", "--data-binary", "three apples"]);
     let (to, listen) = {
         let target = BackupBucket::new(&cluster, ServerOptions { page_size: 3, ..ServerOptions::default() });

@@ -34,8 +34,7 @@ fn wait_pending_nodes(cluster: &Cluster, at: usize, nodes: &[&str]) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn ca_rotates_twice_with_witness_worker_and_crashes() {
-    let mut cluster = Cluster::with_hosts(4, "carot");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(4, "carot");
     let tokens = ["voter", "witness", "worker"].map(|role| create_join_token(&cluster, role));
     cluster.join(1, &tokens[0]);
     cluster.join(WITNESS, &tokens[1]);

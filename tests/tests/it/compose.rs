@@ -261,8 +261,7 @@ fn check_up_and_down(cluster: &Cluster, folder: &Path, file: &Value) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn project_follows_its_compose_file() {
-    let cluster = &Cluster::new(3, "apps");
-    cluster.pack_image(0);
+    let cluster = &Cluster::with_image(3, "apps");
     check_updates(cluster);
     check_errors(cluster);
 }

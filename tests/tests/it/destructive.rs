@@ -149,8 +149,7 @@ fn commands_during_an_outage_keep_the_last_copy() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_cluster_restore_warns_about_credentials_and_missing_usage() {
-    let mut cluster = Cluster::with_hosts(2, "revived");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(2, "revived");
     let [key, target] = ["key", "repository"].map(|name| cluster.path(name).display().to_string());
     cluster.run_on(0, "mkdir", &[&target]).ok();
     cluster.run_ok(&format!("volume backups key {key}"));

@@ -156,8 +156,7 @@ fn check_host_path(cluster: &Cluster) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn project_folders_and_host_paths_keep_their_files() {
-    let cluster = &Cluster::new(2, "folders");
-    cluster.pack_image(0);
+    let cluster = &Cluster::with_image(2, "folders");
     check_project_files(cluster);
     check_host_path(cluster);
 }

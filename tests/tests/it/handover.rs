@@ -114,8 +114,7 @@ fn removing_a_dead_node_with_the_only_image_needs_force() {
 #[ignore = "needs root and namespaces"]
 #[expect(clippy::disallowed_methods, reason = "writes a project and reads the files of real nodes")]
 fn demotion_hands_over_the_uploads_of_a_running_deployment() {
-    let mut cluster = Cluster::with_hosts(2, "upld");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(2, "upld");
     cluster.pack_image(0);
     // The deployment keeps running, because `setup` never completes.
     let compose = serde_json::json!({ "name": "site", "services": {

@@ -94,8 +94,7 @@ fn wait_reachable_at(cluster: &Cluster, address: &str) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn node_is_reachable_after_address_change() {
-    let mut cluster = Cluster::with_hosts(3, "dhcp");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(3, "dhcp");
     let (token, peer) = (cluster.create_token(2), format!("{}:7420", cluster.lab.host(0).address));
     let anywhere = ["--listen", "0.0.0.0:7420"];
     let join = [&["join", &peer, "--token", &token][..], &anywhere].concat();

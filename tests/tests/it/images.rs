@@ -88,8 +88,7 @@ fn check_authenticated_pull(cluster: &Cluster) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn registry_image_runs_on_any_node() {
-    let cluster = &Cluster::new(2, "image");
-    cluster.pack_image(0);
+    let cluster = &Cluster::with_image(2, "image");
     check_default_network(cluster);
 
     // Export the image, modify it with skopeo and umoci, push it to the registry, and run it from there.

@@ -36,8 +36,7 @@ fn three_nodes_join_and_tolerate_one() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn five_nodes_join_at_once() {
-    let mut cluster = Cluster::with_hosts(5, "five");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(5, "five");
     let token = cluster.create_token(4);
     (1..5).for_each(|at| cluster.join(at, &token));
     (1..5).for_each(|at| cluster.wait_ready(at));
@@ -64,8 +63,7 @@ fn expect_not_joined(cluster: &mut Cluster, at: usize) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn invalid_join_tokens_are_rejected() {
-    let mut cluster = Cluster::with_hosts(4, "token");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(4, "token");
     let peer = format!("{}:7420", cluster.lab.host(0).address);
     expect_not_joined(&mut cluster, 1);
 
@@ -117,8 +115,7 @@ fn invalid_join_tokens_are_rejected() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn failed_join_reports_the_cause() {
-    let mut cluster = Cluster::with_hosts(3, "badjn");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(3, "badjn");
     let token = cluster.create_token(2);
 
     // Join through an address where no node is listening.
@@ -176,8 +173,7 @@ fn failed_join_reports_the_cause() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn join_skips_unreachable_peers() {
-    let mut cluster = Cluster::with_hosts(4, "gone");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(4, "gone");
     let token = cluster.create_token(1);
     let peers = [2, 3, 0].map(|at| format!("{}:7420", cluster.lab.host(at).address));
     let arguments = [&["join"], &peers.each_ref().map(String::as_str)[..], &["--token", &token]].concat();
@@ -191,8 +187,7 @@ fn join_skips_unreachable_peers() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn join_waits_for_a_peer_that_starts_later() {
-    let mut cluster = Cluster::with_hosts(2, "early");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(2, "early");
     let token = cluster.create_token(1);
     cluster.stop(0);
     cluster.join(1, &token);
@@ -206,8 +201,7 @@ fn join_waits_for_a_peer_that_starts_later() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_directory_of_another_cluster_or_version_is_refused() {
-    let mut cluster = Cluster::with_hosts(2, "dirs");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(2, "dirs");
     cluster.lab.start_daemon(1, &["init"]).unwrap();
     cluster.wait_ready(1);
     let (token, peer) = (cluster.create_token(1), format!("{}:7420", cluster.lab.host(0).address));

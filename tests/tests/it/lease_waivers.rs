@@ -39,8 +39,7 @@ fn unpinned_machine_keeps_running_in_a_partition_until_its_node_is_removed() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn machines_start_after_a_reboot_without_a_quorum() {
-    let mut cluster = Cluster::with_hosts(3, "wboot");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(3, "wboot");
     for (at, role) in [(1, "voter"), (2, "worker")] {
         let created = cluster.cli(0, &["token", "create", "--role", role, "-o", "json"]).ok().json();
         cluster.join(at, created["token"].as_str().unwrap());

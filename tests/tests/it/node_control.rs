@@ -7,8 +7,7 @@ use smartnode_tests::{Cluster, http, poll};
 
 /// A cluster with the voter n1 and the worker n2.
 fn cluster_with_worker(tag: &str) -> Cluster {
-    let mut cluster = Cluster::with_hosts(2, tag);
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(2, tag);
     let created = cluster.run("token create --role worker -o json").ok().json();
     cluster.join(1, created["token"].as_str().unwrap());
     cluster.wait_ready(1);

@@ -75,8 +75,7 @@ fn survivor_recovers_from_permanent_quorum_loss() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn backup_restores_a_cluster_with_no_nodes_left() {
-    let mut cluster = Cluster::with_hosts(2, "backup");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(2, "backup");
     cluster.pack_image(0);
     cluster.create_machine(0, "m", &[], IDLE);
     let [file, truncated, key, other_key] =

@@ -29,8 +29,7 @@ fn expect_not_joined(cluster: &mut Cluster, at: usize) {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn crash_after_admission_does_not_waste_the_token() {
-    let mut cluster = Cluster::with_hosts(3, "crash");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(3, "crash");
     let token = cluster.create_token(1);
     // Drop QUIC short-header packets, so that the handshake succeeds but the join response is lost.
     let drop_responses = "add table ip story; add chain ip story door { type filter hook input priority 0; }; \
@@ -55,8 +54,7 @@ fn crash_after_admission_does_not_waste_the_token() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn clock_skew_is_reported_without_consuming_the_token() {
-    let mut cluster = Cluster::with_hosts(2, "clock");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(2, "clock");
     let token = cluster.create_token(1);
     // With the clock a year ahead, the peer's certificate appears expired, so the error differs.
     let year = 365 * 24;
@@ -77,8 +75,7 @@ fn clock_skew_is_reported_without_consuming_the_token() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn join_with_busy_port_or_wrong_peer_leaves_no_state() {
-    let mut cluster = Cluster::with_hosts(3, "taken");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(3, "taken");
     let token = cluster.create_token(1);
     let peer = format!("{}:7420", cluster.lab.host(0).address);
     let join = ["join", peer.as_str(), "--token", &token];

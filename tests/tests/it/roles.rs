@@ -22,8 +22,7 @@ fn has_ca_key(cluster: &Cluster, at: usize) -> bool {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn voter_and_worker_swap_roles_while_machines_run() {
-    let mut cluster = Cluster::with_hosts(2, "roles");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(2, "roles");
     let token = cluster.run_ok("token create --role worker -o json").json();
     cluster.join(1, token["token"].as_str().unwrap());
     cluster.wait_alive(0, 2);

@@ -70,8 +70,7 @@ fn floating_address_fails_over_when_a_host_dies() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn lan_address_moves_with_its_machine() {
-    let mut cluster = Cluster::with_hosts(3, "lan");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(3, "lan");
     let token = cluster.create_token(1);
     cluster.join(1, &token);
     cluster.wait_members(2);

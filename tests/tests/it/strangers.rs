@@ -36,8 +36,7 @@ fn memory_kib(cluster: &Cluster, at: usize) -> u64 {
 fn half_open_handshakes_do_not_starve_the_node() {
     let (_, max) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, max, max).unwrap();
-    let mut cluster = Cluster::with_hosts(3, "half");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(3, "half");
     let text = cluster.create_token(1);
     let token: JoinToken = text.parse().unwrap();
     let peer = (cluster.lab.host(0).address, 7420).into();

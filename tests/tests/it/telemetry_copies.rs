@@ -67,8 +67,7 @@ fn find_segment(cluster: &Cluster, at: usize) -> Option<String> {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn logs_usage_and_denials_survive_leave_and_demotion() {
-    let mut cluster = Cluster::with_hosts(3, "handed");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(3, "handed");
     cluster.pack_image(0);
     let (web, is_up) = create_sink(&cluster, "out", LOG_SINK);
     run(&cluster, 0, "volume create data --size 64m").ok();

@@ -171,8 +171,7 @@ const KERNEL_PROBE: &str = r#"ls /sys/block; cat /proc/diskstats; ulimit -c 0; p
 #[test]
 #[ignore = "needs root and namespaces"]
 fn restricted_tenant_on_dedicated_worker_reaches_only_allowed_hosts() {
-    let mut cluster = Cluster::with_hosts(2, "reach");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(2, "reach");
     let created = cluster.cli(0, &words("token create --role worker -o json")).ok().json();
     cluster.join(1, created["token"].as_str().expect("a token"));
     cluster.wait_ready(1);

@@ -11,8 +11,7 @@ const PRIVATE_KEY_PREFIX: &[u8] = &[0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x
 #[test]
 #[ignore = "needs root and namespaces"]
 fn witness_keeps_quorum_without_storing_secrets() {
-    let mut cluster = Cluster::with_hosts(3, "witn");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(3, "witn");
     let token = cluster.create_token(1);
     cluster.join(1, &token);
     cluster.wait_members(2);

@@ -19,8 +19,7 @@ fn has_whole_audit_log(cluster: &Cluster, at: usize) -> bool {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn audit_archive_is_handed_over_and_copied_by_new_nodes() {
-    let mut cluster = Cluster::with_hosts(3, "archive");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(3, "archive");
     write_entries(&cluster, AUDIT_ENTRIES_MAX + 1_500);
     join(&mut cluster, 1, 0);
     run(&cluster, 0, "leave --yes").ok();

@@ -128,8 +128,7 @@ fn nodes_outside_raft_serve_alert_events_and_sink_positions() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn backlog_of_a_dead_sink_survives_a_failover_and_a_restore() {
-    let mut cluster = Cluster::with_hosts(4, "resume");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(4, "resume");
     let token = cluster.create_token(2);
     (1..3).for_each(|at| cluster.join(at, &token));
     cluster.wait_tolerance(0);

@@ -54,8 +54,7 @@ fn three_hundred_deployments_use_a_fixed_amount_of_disk() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn up_waits_for_a_health_check_that_passes_after_the_default_timeout() {
-    let cluster = &Cluster::new(1, "slow");
-    cluster.pack_image(0);
+    let cluster = &Cluster::with_image(1, "slow");
     let check = json!({ "test": ["CMD", "/bin/ls", "/ready"], "interval": "1s", "start_period": "5m" });
     let services = json!({
         "db": { "image": IMAGE, "command": ["/bin/sh", "-c", "sleep 75; : > /ready; sleep 999"], "healthcheck": check },
