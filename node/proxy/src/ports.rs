@@ -14,6 +14,7 @@ use fabric::model::PortKind;
 use fabric::{MachineId, Shares};
 use netvirt::budget::{self, Account};
 use netvirt::limits::{ACCEPT_RETRY_DELAY, CONNECT_TIMEOUT, DRAIN_TIMEOUT};
+use netvirt::proxy::{ProxyTimeouts, copy_bidirectional};
 use netvirt::udp_proxy::UdpProxy;
 use nix::sys::resource::{Resource, getrlimit};
 use smartnode_runtime::Duplex;
@@ -26,7 +27,6 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use crate::context::Context;
 use crate::protocol::{self, CLIENT, ConnectV1, ListenerV1, ProtocolV1, StreamKindV1};
-use crate::relay::copy;
 use crate::relayed_stream::RelayedStream;
 use crate::table::{PortRoute, PortTarget, proxy_header};
 
@@ -159,7 +159,7 @@ impl Port {
         match upstream {
             Upstream::Local(mut machine) => {
                 machine.write_all(header.as_bytes()).await?;
-                copy(Box::new(client), machine).await
+                copy_bidirectional(client, machine, ProxyTimeouts::DEFAULT).await
             }
             Upstream::Remote(mut daemon) => {
                 protocol::send(&mut daemon.socket, CLIENT, header.as_bytes(), Some(client.as_fd())).await?;

@@ -95,20 +95,15 @@ async fn serve(shared: &Shared, mut proxy: UnixStream) -> io::Result<()> {
     protocol::send(&mut proxy, OK, &[], None).await?;
     if request.kind != StreamKindV1::Client {
         let _upstream = (request.kind != StreamKindV1::Datagrams).then(|| shared.upstreams.token());
-        return copy(Box::new(RelayedStream::new(proxy)), machine).await;
+        return copy_bidirectional(RelayedStream::new(proxy), machine, ProxyTimeouts::DEFAULT).await;
     }
     let mut message = protocol::receive(&mut proxy).await?;
     let client = TcpStream::from_std(message.take_descriptor()?.into())?;
     machine.write_all(&message.body).await?;
     tokio::select! {
         biased;
-        result = copy(Box::new(client), machine) => result,
+        result = copy_bidirectional(client, machine, ProxyTimeouts::DEFAULT) => result,
         // The port is no longer published.
         () = protocol::closed(&mut proxy) => Ok(()),
     }
-}
-
-/// Takes boxes, so that the copy loop is compiled once.
-pub(crate) async fn copy(client: Box<dyn Duplex>, machine: Box<dyn Duplex>) -> io::Result<()> {
-    copy_bidirectional(client, machine, ProxyTimeouts::DEFAULT).await
 }
