@@ -109,11 +109,6 @@ pub(crate) fn pair() -> (Pipe, Pipe) {
     (Pipe { reader: Box::new(a_in), writer: Box::new(a_out) }, Pipe { reader: Box::new(b_in), writer: Box::new(b_out) })
 }
 
-pub(crate) fn from_duplex(stream: Duplex) -> Pipe {
-    let (reader, writer) = tokio::io::split(stream);
-    Pipe { reader: Box::new(reader), writer: Box::new(writer) }
-}
-
 pub(crate) fn into_duplex(pipe: Pipe) -> Duplex {
     Box::new(tokio::io::join(pipe.reader, pipe.writer))
 }

@@ -60,7 +60,7 @@ impl Sites {
         for attempt in 0..backends.len().min(ATTEMPTS_MAX) {
             let (node, machine, port) = backends[(first + attempt) % backends.len()];
             let connected = match node == self.cluster.me() {
-                true => self.parts.agent.connect_port(machine, port).await.map(|it| pipe::from_duplex(Box::new(it))),
+                true => self.parts.agent.connect_port(machine, port).await.map(Pipe::split),
                 false => {
                     let header = wire::encode(&ConnectRequestV1 { machine, port });
                     self.cluster

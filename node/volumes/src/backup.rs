@@ -24,6 +24,7 @@ use raft_store::state::{State, Topic};
 use smartnode_api_types::types::{BackUpVolume, BackupTarget};
 use smartnode_backup::targets::{StoredBackup, merge_warnings};
 use smartnode_cluster::{Cluster, Progress, Starting};
+use smartnode_storage::images::Pipe;
 use smartnode_storage::repository::{
     Backup, BackupEnv, BackupGroup, BackupKey, BackupWriter, LockEpoch, LockHolder, ObjectStore, RepoError, Repository,
     S3Credentials, StoreConfig, VolumeCheckpoint, WriteKey, pre_copy, read_checkpoint,
@@ -33,7 +34,7 @@ use smartnode_storage::stream::StreamError;
 use smartnode_storage::volumes::pseudo_node_id;
 
 use self::hooks::Hooks;
-use crate::controller::{PIPE_BYTES, local_pipe};
+use crate::controller::PIPE_BYTES;
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
 use crate::sets;
@@ -290,12 +291,13 @@ async fn try_capture(
     let (mut senders, mut receivers) = (Vec::new(), Vec::new());
     for source in sources {
         let (tx, rx) = tokio::io::duplex(PIPE_BYTES);
-        senders.push(((source.volume.id, source.epoch), local_pipe(tx)));
+        senders.push(((source.volume.id, source.epoch), Pipe::split(tx)));
         receivers.push(async move {
             let mut claim = manager.agent.incoming_bytes().claim();
             let mut reserve =
                 |needed| manager.agent.host().disk().map(|disk| claim.try_reserve(needed, usable_bytes(disk)));
-            read_checkpoint(&source.writer, local_pipe(rx), &source.path.with_file_name(SPOOL_FILE), &mut reserve).await
+            read_checkpoint(&source.writer, Pipe::split(rx), &source.path.with_file_name(SPOOL_FILE), &mut reserve)
+                .await
         });
     }
     // Abort if any primary has changed since the backup began: a restore or move may have replaced only some of the

@@ -12,7 +12,6 @@ use smartnode_agent::QUARANTINE;
 use smartnode_storage::images::Pipe;
 use smartnode_storage::space::usable_bytes;
 use smartnode_storage::volumes::{LocalVolume, VolumeError, percent_used, pseudo_node_id};
-use tokio::io::DuplexStream;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -242,12 +241,6 @@ async fn apply_step(manager: &VolumeManager, step: &Step, sizes: &mut BTreeMap<V
     }
 }
 
-/// One end of the connection between a volume and a copy on this node.
-pub(crate) fn local_pipe(end: DuplexStream) -> Pipe {
-    let (reader, writer) = tokio::io::split(end);
-    Pipe { reader: Box::new(reader), writer: Box::new(writer) }
-}
-
 /// Sends a point-in-time capture of a volume to a local receiver, as long as it is `wanted`.
 ///
 /// # Errors
@@ -271,11 +264,11 @@ async fn clone_content(manager: &VolumeManager, to: VolumeId, from: VolumeId, ep
     let is_wanted =
         |volume: &VolumeRecord| !volume.deleted && volume.primary.is_some_and(|primary| primary.epoch == epoch);
     let wanted = || manager.cluster.ledger().read(|state| state.volumes.get(&to).is_some_and(is_wanted));
-    let sending = send_capture(manager, (from, source.epoch), (copy, local_pipe(tx)), &wanted);
+    let sending = send_capture(manager, (from, source.epoch), (copy, Pipe::split(tx)), &wanted);
     let _incoming = manager.replication.mark_incoming(to);
     let mut claim = manager.agent.incoming_bytes().claim();
     let mut reserve = |needed| manager.agent.host().disk().map(|disk| claim.try_reserve(needed, usable_bytes(disk)));
-    let (sent, received) = tokio::join!(sending, volumes.receive(to, local_pipe(rx), &mut reserve));
+    let (sent, received) = tokio::join!(sending, volumes.receive(to, Pipe::split(rx), &mut reserve));
     // Return the receiver's error first, since it causes the sender's error.
     received?;
     sent?;

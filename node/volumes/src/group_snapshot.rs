@@ -7,10 +7,11 @@
 use fabric::model::{EpochOrigin, VolumeRecord};
 use fabric::{Refusal, VolumeId};
 use futures_util::future::join_all;
+use smartnode_storage::images::Pipe;
 use smartnode_storage::space::usable_bytes;
 use smartnode_storage::volumes::pseudo_node_id;
 
-use crate::controller::{PIPE_BYTES, local_pipe};
+use crate::controller::PIPE_BYTES;
 use crate::lookup::local_primary;
 use crate::manager::VolumeManager;
 use crate::settle::settle;
@@ -92,13 +93,13 @@ async fn capture(manager: &VolumeManager, group: VolumeId, members: &[VolumeReco
             Refusal::new("volume", format!("the source volume of snapshot {} is not ready on this node", member.name))
         };
         let (tx, rx) = tokio::io::duplex(PIPE_BYTES);
-        sources.push((source.ok_or_else(unavailable)?, local_pipe(tx)));
+        sources.push((source.ok_or_else(unavailable)?, Pipe::split(tx)));
         receivers.push(async move {
             let _incoming = manager.replication.mark_incoming(member.id);
             let mut claim = manager.agent.incoming_bytes().claim();
             let mut reserve =
                 |needed| manager.agent.host().disk().map(|disk| claim.try_reserve(needed, usable_bytes(disk)));
-            manager.store.receive(member.id, local_pipe(rx), &mut reserve).await
+            manager.store.receive(member.id, Pipe::split(rx), &mut reserve).await
         });
     }
     let (sent, received) =

@@ -32,6 +32,14 @@ pub struct Pipe {
     pub writer: Box<dyn AsyncWrite + Send + Unpin>,
 }
 
+impl Pipe {
+    /// Splits a stream that both reads and writes.
+    pub fn split(stream: impl AsyncRead + AsyncWrite + Send + 'static) -> Self {
+        let (reader, writer) = tokio::io::split(stream);
+        Pipe { reader: Box::new(reader), writer: Box::new(writer) }
+    }
+}
+
 impl From<fabric::Stream> for Pipe {
     fn from(stream: fabric::Stream) -> Self {
         Pipe { reader: Box::new(stream.reader), writer: Box::new(stream.writer) }

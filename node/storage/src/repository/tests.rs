@@ -57,11 +57,7 @@ fn apply_writes(content: &mut [u8], writes: &Writes) {
 
 fn pipe_pair() -> (Pipe, Pipe) {
     let (near, far) = tokio::io::duplex(1 << 16);
-    let pipe = |end| {
-        let (reader, writer) = tokio::io::split(end);
-        Pipe { reader: Box::new(reader), writer: Box::new(writer) }
-    };
-    (pipe(near), pipe(far))
+    (Pipe::split(near), Pipe::split(far))
 }
 
 async fn send(pipe: &mut Pipe, content: &[u8], first: usize, count: usize) {

@@ -252,18 +252,14 @@ mod tests {
 
     const STAMP: Option<Stamp> = Some(Stamp { epoch: 3, at_ms: 5, nonce: 7 });
 
-    fn pipe(end: tokio::io::DuplexStream) -> Pipe {
-        let (reader, writer) = tokio::io::split(end);
-        Pipe { reader: Box::new(reader), writer: Box::new(writer) }
-    }
-
     /// Returns whether the sender and the receiver succeeded.
     async fn transfer(from: &Path, to: &Path, content: ContentId, free_bytes: u64) -> (bool, bool) {
         let (near, far) = tokio::io::duplex(1 << 16);
         let (receiver, mut space) = (HostVolumes::new(to.to_owned(), "test".into()), |_: u64| Some(free_bytes));
-        let sending = async { send(from, content, &mut pipe(near)).await.is_ok() };
-        let receiving =
-            async { receiver.receive_content(content, VolumeId([9; 16]), &mut pipe(far), &mut space).await.is_ok() };
+        let sending = async { send(from, content, &mut Pipe::split(near)).await.is_ok() };
+        let receiving = async {
+            receiver.receive_content(content, VolumeId([9; 16]), &mut Pipe::split(far), &mut space).await.is_ok()
+        };
         tokio::join!(sending, receiving)
     }
 

@@ -62,11 +62,7 @@ fn write_randomly(directory: &Path, stop: &AtomicBool) {
 
 fn pipes() -> (Pipe, Pipe) {
     let (near, far) = tokio::io::duplex(1 << 20);
-    let pipe = |end| {
-        let (reader, writer) = tokio::io::split(end);
-        Pipe { reader: Box::new(reader), writer: Box::new(writer) }
-    };
-    (pipe(near), pipe(far))
+    (Pipe::split(near), Pipe::split(far))
 }
 
 /// Asserts that a node without disk space reports `disk-full` and keeps no partial copy.

@@ -223,8 +223,7 @@ impl Dial for Peer {
             let (mut reader, mut writer) = tokio::io::split(far);
             let _ = server.serve(&mut reader, &mut writer, &Default::default()).await;
         });
-        let (reader, writer) = tokio::io::split(near);
-        Ok(Pipe { reader: Box::new(reader), writer: Box::new(writer) })
+        Ok(Pipe::split(near))
     }
 }
 

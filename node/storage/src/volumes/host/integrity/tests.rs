@@ -77,10 +77,7 @@ impl Pair {
     }
 
     async fn sync(&mut self, scrub_steps: usize) -> Result<(), VolumeError> {
-        let [near, far] = <[_; 2]>::from(tokio::io::duplex(1 << 20)).map(|end| {
-            let (reader, writer) = tokio::io::split(end);
-            Pipe { reader: Box::new(reader), writer: Box::new(writer) }
-        });
+        let [near, far] = <[_; 2]>::from(tokio::io::duplex(1 << 20)).map(Pipe::split);
         let sending = async {
             self.primary.connect_copy(VOLUME, COPY, near).await?;
             loop {

@@ -26,10 +26,7 @@ fn second_decision() -> DecideV1 {
 }
 
 async fn connect(node: Arc<HostVolumes>, volume: VolumeId) -> Pipe {
-    let [mut near, far] = <[_; 2]>::from(tokio::io::duplex(1 << 20)).map(|end| {
-        let (reader, writer) = tokio::io::split(end);
-        Pipe { reader: Box::new(reader), writer: Box::new(writer) }
-    });
+    let [mut near, far] = <[_; 2]>::from(tokio::io::duplex(1 << 20)).map(Pipe::split);
     tokio::spawn(async move { node.receive(volume, far, &mut |_| None).await });
     read_record::<CopyHelloV1>(&mut near.reader, IDLE_TIMEOUT).await.unwrap();
     near
