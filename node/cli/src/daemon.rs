@@ -7,13 +7,13 @@ use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use clap::Args;
 use fabric::BoxFuture;
 use futures_util::future::LocalBoxFuture;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use parking_lot::Mutex;
 use smartnode_api_types::client::{Address, Client};
 use smartnode_api_types::ops;
 use smartnode_api_types::types::Status;
@@ -336,6 +336,7 @@ mod tests {
 
     use super::super::Cli;
     use super::*;
+    use smartnode_settings::error::Exit;
 
     #[test]
     fn detach_fails_if_the_data_directory_is_locked() {
