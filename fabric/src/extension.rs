@@ -63,6 +63,24 @@ pub trait Extensible: Record {
     }
 }
 
+/// Implements [`Extensible`] for a record that always has its extension fields, at the given path.
+#[macro_export]
+macro_rules! extensible {
+    ($record:ty, $($field:ident).+ : $extension:ty) => {
+        impl $crate::extension::Extensible for $record {
+            type Extension = $extension;
+
+            fn extension(&self) -> Option<&$extension> {
+                Some(&self.$($field).+)
+            }
+
+            fn extension_mut(&mut self) -> Option<&mut $extension> {
+                Some(&mut self.$($field).+)
+            }
+        }
+    };
+}
+
 /// Encodes the record's frame, followed by its extension frame, if any.
 pub fn encode<T: Extensible>(record: &T) -> Vec<u8> {
     let mut out = wire::encode(record);

@@ -9,7 +9,6 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::firewall::FirewallRule;
 use super::{Attachment, Interface, Labels, MachineOptions, Name, StatusDetails};
-use crate::extension::Extensible;
 use crate::ids::{Digest, MachineId, MoveId, NodeId};
 use crate::reason::ReasonCode;
 use crate::records;
@@ -269,15 +268,7 @@ impl MachineRecordV1 {
     }
 }
 
-impl Extensible for MachineRecordV1 {
-    type Extension = MachineOptions;
-    fn extension(&self) -> Option<&MachineOptions> {
-        Some(&self.spec.options)
-    }
-    fn extension_mut(&mut self) -> Option<&mut MachineOptions> {
-        Some(&mut self.spec.options)
-    }
-}
+crate::extensible!(MachineRecordV1, spec.options: MachineOptions);
 
 /// State of a machine as the owning node observes it.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -401,15 +392,7 @@ pub struct ImageRecordV1 {
 }
 pub type ImageRecord = ImageRecordV1;
 
-impl Extensible for ImageRecordV1 {
-    type Extension = ImageSource;
-    fn extension(&self) -> Option<&ImageSource> {
-        Some(&self.source)
-    }
-    fn extension_mut(&mut self) -> Option<&mut ImageSource> {
-        Some(&mut self.source)
-    }
-}
+crate::extensible!(ImageRecordV1, source: ImageSource);
 
 /// Extension fields of a quota. Older versions drop unknown fields here, so each new field needs a new feature level.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -475,14 +458,6 @@ pub struct TenantRecordV1 {
 }
 pub type TenantRecord = TenantRecordV1;
 
-impl Extensible for TenantRecordV1 {
-    type Extension = QuotaExtension;
-    fn extension(&self) -> Option<&QuotaExtension> {
-        Some(&self.quota.later)
-    }
-    fn extension_mut(&mut self) -> Option<&mut QuotaExtension> {
-        Some(&mut self.quota.later)
-    }
-}
+crate::extensible!(TenantRecordV1, quota.later: QuotaExtension);
 
 records!(MachineRecordV1 = (20, 1), MachineStatusV1 = (21, 1), ImageRecordV1 = (22, 1), TenantRecordV1 = (23, 1));

@@ -16,7 +16,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::check::rule::invalid;
 use super::check::{Invalid, check_spec};
 use super::{MachineOptions, MachineSpec, MachineSpecV1, PortKind, Restart, Vni};
-use crate::extension::{Extensible, WithExtension};
+use crate::extension::WithExtension;
 use crate::reason;
 use crate::records;
 
@@ -260,25 +260,9 @@ pub type ServiceChange = ServiceChangeV1;
 
 records!(MachineSpecV1 = (25, 1), ServiceSpecV1 = (26, 1));
 
-impl Extensible for MachineSpecV1 {
-    type Extension = MachineOptions;
-    fn extension(&self) -> Option<&MachineOptions> {
-        Some(&self.options)
-    }
-    fn extension_mut(&mut self) -> Option<&mut MachineOptions> {
-        Some(&mut self.options)
-    }
-}
+crate::extensible!(MachineSpecV1, options: MachineOptions);
 
-impl Extensible for ServiceSpecV1 {
-    type Extension = ServiceOptions;
-    fn extension(&self) -> Option<&ServiceOptions> {
-        Some(&self.options)
-    }
-    fn extension_mut(&mut self) -> Option<&mut ServiceOptions> {
-        Some(&mut self.options)
-    }
-}
+crate::extensible!(ServiceSpecV1, options: ServiceOptions);
 
 impl ServiceSpecV1 {
     /// A service of one machine, with defaults for everything else.

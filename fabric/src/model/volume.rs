@@ -17,7 +17,6 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::check::Invalid;
 use super::check::rule::{check_list, invalid};
 use super::{MachineOptions, Name, TmpfsMount};
-use crate::extension::Extensible;
 use crate::human;
 use crate::ids::{NodeId, VolumeId};
 use crate::reason;
@@ -167,15 +166,7 @@ pub type VolumeRecord = VolumeRecordV1;
 
 records!(VolumeRecordV1 = (28, 1));
 
-impl Extensible for VolumeRecordV1 {
-    type Extension = VolumeOptions;
-    fn extension(&self) -> Option<&VolumeOptions> {
-        Some(&self.options)
-    }
-    fn extension_mut(&mut self) -> Option<&mut VolumeOptions> {
-        Some(&mut self.options)
-    }
-}
+crate::extensible!(VolumeRecordV1, options: VolumeOptions);
 
 impl VolumeRecordV1 {
     /// The damage report for the current epoch, if any.

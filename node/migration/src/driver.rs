@@ -7,7 +7,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::extension::{self, Extensible};
+use fabric::extension;
 use fabric::model::{Desired, MachineRecord, Placement};
 use fabric::{
     CallError, ConnectionClass, IdempotencyKey, MachineId, MoveId, NodeId, Refusal, StreamRequest, random_bytes,
@@ -76,15 +76,7 @@ pub struct MoveRequestV1 {
     pub options: MoveExtension,
 }
 
-impl Extensible for MoveRequestV1 {
-    type Extension = MoveExtension;
-    fn extension(&self) -> Option<&MoveExtension> {
-        Some(&self.options)
-    }
-    fn extension_mut(&mut self) -> Option<&mut MoveExtension> {
-        Some(&mut self.options)
-    }
-}
+fabric::extensible!(MoveRequestV1, options: MoveExtension);
 
 /// A progress message from the owner.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]

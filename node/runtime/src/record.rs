@@ -29,7 +29,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
-use fabric::extension::Extensible;
 use fabric::model::{
     GATEWAY_PORT, INTERNAL_DOMAIN, Init, MachineOptions, MachineSpec, Name, VolumeMount, signal_number,
 };
@@ -143,15 +142,7 @@ pub struct LaunchRecordV1 {
 }
 pub(crate) type LaunchRecord = LaunchRecordV1;
 
-impl Extensible for LaunchRecordV1 {
-    type Extension = MachineOptions;
-    fn extension(&self) -> Option<&MachineOptions> {
-        Some(&self.spec.options)
-    }
-    fn extension_mut(&mut self) -> Option<&mut MachineOptions> {
-        Some(&mut self.spec.options)
-    }
-}
+fabric::extensible!(LaunchRecordV1, spec.options: MachineOptions);
 
 records!(LaunchRecordV1 = (300, 1));
 

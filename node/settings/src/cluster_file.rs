@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 
-use fabric::extension::{self, Extensible};
+use fabric::extension;
 use fabric::model::{Labels, Name, Role};
 use fabric::wire::{self, WireError};
 use fabric::{ClusterId, Disk, NodeId, records};
@@ -124,15 +124,7 @@ pub type HostRecord = HostRecordV1;
 
 records!(ClusterFileV1 = (360, 1), HostRecordV1 = (390, 1));
 
-impl Extensible for ClusterFileV1 {
-    type Extension = SavedOptionsExtension;
-    fn extension(&self) -> Option<&SavedOptionsExtension> {
-        Some(&self.saved.extension)
-    }
-    fn extension_mut(&mut self) -> Option<&mut SavedOptionsExtension> {
-        Some(&mut self.saved.extension)
-    }
-}
+fabric::extensible!(ClusterFileV1, saved.extension: SavedOptionsExtension);
 
 #[derive(Debug, Error)]
 pub enum DataDirError {

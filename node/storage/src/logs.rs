@@ -85,17 +85,7 @@ pub struct LogPage {
     pub before: Option<LineKey>,
 }
 
-impl fabric::extension::Extensible for LogQueryV1 {
-    type Extension = LogPage;
-
-    fn extension(&self) -> Option<&LogPage> {
-        Some(&self.page)
-    }
-
-    fn extension_mut(&mut self) -> Option<&mut LogPage> {
-        Some(&mut self.page)
-    }
-}
+fabric::extensible!(LogQueryV1, page: LogPage);
 
 /// Matching lines, in chronological order.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fabric::extension::Extensible;
 use fabric::model::{BackupPlan, Name, Role};
 use fabric::{ClusterId, Digest, IdempotencyKey, MachineId, NodeId, TokenId, records};
 use rkyv::with::Skip;
@@ -138,15 +137,7 @@ pub struct SettingsV1 {
 }
 pub type Settings = SettingsV1;
 
-impl Extensible for SettingsV1 {
-    type Extension = SettingsExtension;
-    fn extension(&self) -> Option<&SettingsExtension> {
-        Some(&self.extension)
-    }
-    fn extension_mut(&mut self) -> Option<&mut SettingsExtension> {
-        Some(&mut self.extension)
-    }
-}
+fabric::extensible!(SettingsV1, extension: SettingsExtension);
 
 /// A trusted CA.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, derive_more::Debug)]

@@ -6,7 +6,7 @@ use rkyv::with::Skip;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{ServiceOptions, ServiceSpec, UpdateOrder};
-use crate::extension::{Extensible, WithExtension};
+use crate::extension::WithExtension;
 use crate::ids::{Digest, MachineId, NodeId};
 use crate::model::{MachineSpec, Name};
 use crate::records;
@@ -143,15 +143,7 @@ pub type ServiceRecord = ServiceRecordV1;
 
 records!(ServiceRecordV1 = (27, 1));
 
-impl Extensible for ServiceRecordV1 {
-    type Extension = ServiceOptions;
-    fn extension(&self) -> Option<&ServiceOptions> {
-        Some(&self.options)
-    }
-    fn extension_mut(&mut self) -> Option<&mut ServiceOptions> {
-        Some(&mut self.options)
-    }
-}
+crate::extensible!(ServiceRecordV1, options: ServiceOptions);
 
 impl ServiceRecordV1 {
     /// A new service. The ledger assigns its revision.
