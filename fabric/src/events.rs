@@ -9,10 +9,10 @@
 //! based on them.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::str::FromStr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde::{Serialize, Serializer};
 use thiserror::Error;
 use tokio::sync::watch;
@@ -26,18 +26,13 @@ const MESSAGE_BYTES_MAX: usize = 1024;
 const DATA_PAIRS_MAX: usize = 16;
 
 /// Position of an event in the stream of one daemon. Also a cursor: the client has seen everything up to here.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{:x}-{:x}", self.boot, self.sequence)]
 pub struct EventId {
     /// Boot stamp of the daemon.
     pub boot: u64,
     /// Counts from 1; 0 is the cursor before the first event.
     pub sequence: u64,
-}
-
-impl fmt::Display for EventId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:x}-{:x}", self.boot, self.sequence)
-    }
 }
 
 #[derive(Debug, Error, PartialEq, Eq)]
@@ -121,7 +116,7 @@ impl Events {
     /// Records an event and wakes followers. Never waits. Returns the event's id.
     pub fn record(&self, event: NewEvent) -> EventId {
         let at_ms = self.shared.clock.wall().as_millis() as u64;
-        let mut ring = self.ring();
+        let mut ring = self.shared.ring.lock();
         let id = EventId { boot: self.shared.boot, sequence: self.shared.latest.borrow().sequence + 1 };
         let NewEvent { kind, subject, mut message, mut data } = event;
         message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
@@ -140,7 +135,7 @@ impl Events {
     /// # Errors
     /// [`ExpiredCursor`] if the ring no longer has every event after the cursor.
     pub fn since(&self, cursor: EventId, limit: usize) -> Result<Vec<Event>, ExpiredCursor> {
-        let ring = self.ring();
+        let ring = self.shared.ring.lock();
         let latest = *self.shared.latest.borrow();
         let oldest = ring.front().map_or(latest.sequence, |event| event.id.sequence - 1);
         let oldest = EventId { boot: self.shared.boot, sequence: oldest };
@@ -153,7 +148,7 @@ impl Events {
 
     /// The cursor before the oldest event that the ring has.
     pub fn oldest(&self) -> EventId {
-        let ring = self.ring();
+        let ring = self.shared.ring.lock();
         let latest = *self.shared.latest.borrow();
         ring.front().map_or(latest, |event| EventId { sequence: event.id.sequence - 1, ..event.id })
     }
@@ -166,11 +161,6 @@ impl Events {
     /// Returns a receiver that is updated with [`Self::latest`] on every new event.
     pub fn changed(&self) -> watch::Receiver<EventId> {
         self.shared.latest.subscribe()
-    }
-
-    fn ring(&self) -> MutexGuard<'_, VecDeque<Event>> {
-        // Poisoning is harmless: every mutation is a single push or pop.
-        self.shared.ring.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -16,7 +16,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::check::rule::invalid;
 use super::check::{Invalid, check_spec};
 use super::{MachineOptions, MachineSpec, MachineSpecV1, PortKind, Restart, Vni};
-use crate::extension::{Extensible, WithExtension};
+use crate::extension::WithExtension;
 use crate::reason;
 use crate::records;
 
@@ -232,7 +232,6 @@ pub struct ServiceSpecUpdateV1 {
 }
 pub type ServiceSpecUpdate = ServiceSpecUpdateV1;
 
-/// A change of a service.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum ServiceChangeV1 {
     Spec(Box<ServiceSpecUpdate>),
@@ -261,25 +260,9 @@ pub type ServiceChange = ServiceChangeV1;
 
 records!(MachineSpecV1 = (25, 1), ServiceSpecV1 = (26, 1));
 
-impl Extensible for MachineSpecV1 {
-    type Extension = MachineOptions;
-    fn extension(&self) -> Option<&MachineOptions> {
-        Some(&self.options)
-    }
-    fn extension_mut(&mut self) -> Option<&mut MachineOptions> {
-        Some(&mut self.options)
-    }
-}
+crate::extensible!(MachineSpecV1, options: MachineOptions);
 
-impl Extensible for ServiceSpecV1 {
-    type Extension = ServiceOptions;
-    fn extension(&self) -> Option<&ServiceOptions> {
-        Some(&self.options)
-    }
-    fn extension_mut(&mut self) -> Option<&mut ServiceOptions> {
-        Some(&mut self.options)
-    }
-}
+crate::extensible!(ServiceSpecV1, options: ServiceOptions);
 
 impl ServiceSpecV1 {
     /// A service of one machine, with defaults for everything else.

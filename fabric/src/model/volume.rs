@@ -17,7 +17,6 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::check::Invalid;
 use super::check::rule::{check_list, invalid};
 use super::{MachineOptions, Name, TmpfsMount};
-use crate::extension::Extensible;
 use crate::human;
 use crate::ids::{NodeId, VolumeId};
 use crate::reason;
@@ -94,7 +93,10 @@ pub const BACKUP_TARGET_BYTES_MAX: usize = 1_024;
 const SEALED_BYTES_MAX: usize = 16 << 10;
 
 /// Scheduled backups of a volume or of the cluster itself, with the result of the last one.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(
+    Archive, Serialize, Deserialize, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize, derive_more::Debug,
+)]
+#[debug("BackupPlan({:?}, last: {:?}, problem: {:?})", self.target, self.last_ms, self.problem)]
 pub struct BackupPlanV1 {
     /// A directory or `s3://BUCKET/PREFIX`.
     #[serde(rename = "to")]
@@ -126,12 +128,6 @@ impl BackupPlanV1 {
 
     pub fn is_paused(&self) -> bool {
         self.last_attempt_ms == u64::MAX
-    }
-}
-
-impl std::fmt::Debug for BackupPlanV1 {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "BackupPlan({:?}, last: {:?}, problem: {:?})", self.target, self.last_ms, self.problem)
     }
 }
 
@@ -170,15 +166,7 @@ pub type VolumeRecord = VolumeRecordV1;
 
 records!(VolumeRecordV1 = (28, 1));
 
-impl Extensible for VolumeRecordV1 {
-    type Extension = VolumeOptions;
-    fn extension(&self) -> Option<&VolumeOptions> {
-        Some(&self.options)
-    }
-    fn extension_mut(&mut self) -> Option<&mut VolumeOptions> {
-        Some(&mut self.options)
-    }
-}
+crate::extensible!(VolumeRecordV1, options: VolumeOptions);
 
 impl VolumeRecordV1 {
     /// The damage report for the current epoch, if any.

@@ -1,8 +1,8 @@
 //! An operator-supplied certificate for the admin port, for clients that trust public CAs instead of the cluster CA.
 
-use std::fmt;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use rustls::client::verify_server_name;
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::{self, PemObject};
@@ -25,13 +25,9 @@ pub enum CustomCertError {
 }
 
 /// A certificate and its key, which can be replaced without restarting the listener.
+#[derive(derive_more::Debug)]
+#[debug("GivenCertificate")]
 pub struct CustomCertificate(RwLock<Arc<CertifiedKey>>);
-
-impl fmt::Debug for CustomCertificate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("GivenCertificate")
-    }
-}
 
 impl CustomCertificate {
     /// Parses a PEM certificate chain (leaf first) and its PEM key.
@@ -45,13 +41,13 @@ impl CustomCertificate {
     }
 
     fn current(&self) -> Arc<CertifiedKey> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.read().clone()
     }
 
     /// Presents another certificate from now on.
     pub fn replace(&self, new: &Self) {
         let new = new.current();
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = new;
+        *self.0.write() = new;
     }
 
     /// Whether the certificate is valid for a hostname or IP address.

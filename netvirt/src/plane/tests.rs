@@ -1,14 +1,12 @@
 //! Data plane tests with two or three nodes over real QUIC on loopback. The bridges only record frames.
 
-use std::sync::RwLock as StdRwLock;
-use std::time::Duration;
-
 use fabric::limits::CERTIFICATE_TTL;
 use fabric::model::{Mac, Role};
 use fabric::{
     CaKey, Credentials, KernelClock, KernelEntropy, NodeKey, TransportConfig, TransportHandlers, Trust, host_seams,
     testing,
 };
+use parking_lot::RwLock as StdRwLock;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -17,7 +15,6 @@ use super::*;
 use crate::directory::Tenant;
 use crate::fixtures::{self, arp, data_frame, endpoint, network, nic_addresses};
 use crate::superframe::ChunkHeader;
-use crate::vnet::VNET_BYTES;
 
 /// A clock that stands still, so that no test depends on the host's speed.
 #[derive(Debug)]

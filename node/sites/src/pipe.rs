@@ -2,11 +2,12 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use fabric::LeakyBucket;
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::{Duplex, Result};
@@ -108,11 +109,6 @@ pub(crate) fn pair() -> (Pipe, Pipe) {
     (Pipe { reader: Box::new(a_in), writer: Box::new(a_out) }, Pipe { reader: Box::new(b_in), writer: Box::new(b_out) })
 }
 
-pub(crate) fn from_duplex(stream: Duplex) -> Pipe {
-    let (reader, writer) = tokio::io::split(stream);
-    Pipe { reader: Box::new(reader), writer: Box::new(writer) }
-}
-
 pub(crate) fn into_duplex(pipe: Pipe) -> Duplex {
     Box::new(tokio::io::join(pipe.reader, pipe.writer))
 }
@@ -139,7 +135,7 @@ impl Budget {
     /// Returns when the stream may continue.
     fn charge(&self, bytes: usize, bytes_per_s: u64) -> Instant {
         let cost = Duration::from_secs_f64(bytes as f64 / bytes_per_s as f64);
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).charge_with_slack(cost, Instant::now(), TURN)
+        self.0.lock().charge_with_slack(cost, Instant::now(), TURN)
     }
 }
 

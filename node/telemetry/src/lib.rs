@@ -23,9 +23,10 @@ mod status;
 mod transport;
 mod usage;
 
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use fabric::{BoxFuture, RpcRouter, StreamRouter};
+use parking_lot::Mutex;
 use smartnode_api::handler::Route;
 use smartnode_cluster::Starting;
 use smartnode_storage::logs::LogStore;

@@ -12,7 +12,6 @@ pub(crate) const RECIPIENT: &str = "age1t7rxyev2z3rw82stdlrrepyc39nvn86l5078zqkf
 pub(crate) const KEY: &str = "AGE-SECRET-KEY-1GQ9778VQXMMJVE8SK7J6VT8UJ4HDQAJUVSFCWCM02D8GEWQ72PVQ2Y5J33";
 const OTHER_KEY: &str = "AGE-SECRET-KEY-1QURSWPC8QURSWPC8QURSWPC8QURSWPC8QURSWPC8QURSWPC8QURSKMP32K";
 
-/// The host index of the node with this name.
 fn host_index(name: &Value) -> Option<usize> {
     name.as_str()?.strip_prefix('n')?.parse::<usize>().ok().map(|number| number - 1)
 }
@@ -76,8 +75,7 @@ fn survivor_recovers_from_permanent_quorum_loss() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn backup_restores_a_cluster_with_no_nodes_left() {
-    let mut cluster = Cluster::with_hosts(2, "backup");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(2, "backup");
     cluster.pack_image(0);
     cluster.create_machine(0, "m", &[], IDLE);
     let [file, truncated, key, other_key] =

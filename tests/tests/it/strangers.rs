@@ -1,7 +1,7 @@
 //! Tests misbehaving peers on the node-to-node port: unfinished handshakes, and a member that sends garbage.
 #![expect(clippy::disallowed_methods, reason = "runs a peer of its own beside the daemons")]
 
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::model::{Capacity, Labels};
@@ -10,6 +10,7 @@ use fabric::{
     TransportHandlers, Trust, wire,
 };
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use parking_lot::RwLock;
 use smartnode_tests::{Cluster, poll};
 
 /// Total number of unfinished handshakes, started in batches of `BATCH_SIZE`.
@@ -35,8 +36,7 @@ fn memory_kib(cluster: &Cluster, at: usize) -> u64 {
 fn half_open_handshakes_do_not_starve_the_node() {
     let (_, max) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, max, max).unwrap();
-    let mut cluster = Cluster::with_hosts(3, "half");
-    cluster.init();
+    let mut cluster = Cluster::with_first_node(3, "half");
     let text = cluster.create_token(1);
     let token: JoinToken = text.parse().unwrap();
     let peer = (cluster.lab.host(0).address, 7420).into();

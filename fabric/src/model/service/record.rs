@@ -6,7 +6,7 @@ use rkyv::with::Skip;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{ServiceOptions, ServiceSpec, UpdateOrder};
-use crate::extension::{Extensible, WithExtension};
+use crate::extension::WithExtension;
 use crate::ids::{Digest, MachineId, NodeId};
 use crate::model::{MachineSpec, Name};
 use crate::records;
@@ -23,14 +23,12 @@ pub struct TemplateV1 {
     pub number: u64,
     #[rkyv(with = WithExtension)]
     pub machine: MachineSpec,
-    /// Digest of its image.
     pub image: Digest,
     /// When this template was superseded, Unix milliseconds.
     pub until_ms: u64,
 }
 pub type Template = TemplateV1;
 
-/// One machine of a service.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServiceMemberV1 {
     /// Appended to the service name to form the machine name.
@@ -76,7 +74,6 @@ pub struct RolloutV1 {
 }
 pub type Rollout = RolloutV1;
 
-/// One run of a job.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct JobRunV1 {
     /// Sequence number within the job, starting at 1.
@@ -85,7 +82,6 @@ pub struct JobRunV1 {
     pub due_ms: u64,
     /// Start time, Unix milliseconds.
     pub started_ms: u64,
-    /// Number of attempts.
     pub attempts: u32,
     /// No retry before this time, Unix milliseconds.
     pub not_before_ms: u64,
@@ -147,15 +143,7 @@ pub type ServiceRecord = ServiceRecordV1;
 
 records!(ServiceRecordV1 = (27, 1));
 
-impl Extensible for ServiceRecordV1 {
-    type Extension = ServiceOptions;
-    fn extension(&self) -> Option<&ServiceOptions> {
-        Some(&self.options)
-    }
-    fn extension_mut(&mut self) -> Option<&mut ServiceOptions> {
-        Some(&mut self.options)
-    }
-}
+crate::extensible!(ServiceRecordV1, options: ServiceOptions);
 
 impl ServiceRecordV1 {
     /// A new service. The ledger assigns its revision.

@@ -1,13 +1,13 @@
 //! One node's replica of the merge store, and the operations that need no peer.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use fabric::{Disk, NodeId, Refusal, Rpc, codes};
+use fabric::{Disk, NodeId, Refusal, Rpc, codes, run_blocking};
+use parking_lot::{Mutex, MutexGuard};
 use raft_store::ledger::RaftGroup;
-use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -65,14 +65,6 @@ pub(super) struct Shared {
 #[derive(Clone)]
 pub struct MergeStore(pub(super) Arc<Shared>);
 
-/// Runs disk I/O without stalling the other tasks of this thread.
-fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
-    match Handle::try_current().map(|handle| handle.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
-        _ => work(),
-    }
-}
-
 pub(super) fn check_sizes(entries: &[StoreEntry]) -> Result<(), Refusal> {
     let fits = |it: &StoreEntry| (1..=KEY_BYTES_MAX).contains(&it.key.len()) && it.value.len() <= STORE_VALUE_BYTES_MAX;
     if entries.iter().all(fits) {
@@ -105,17 +97,17 @@ impl MergeStore {
     }
 
     pub(super) fn cursors(&self) -> MutexGuard<'_, Vec<Cursor>> {
-        self.0.cursors.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.cursors.lock()
     }
 
     pub(super) fn in_sync(&self) -> MutexGuard<'_, Vec<NodeId>> {
-        self.0.in_sync.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.in_sync.lock()
     }
 
     fn lock_log(&self) -> io::Result<MutexGuard<'_, Option<Log>>> {
-        let wait = || self.0.log.lock().unwrap_or_else(PoisonError::into_inner);
+        let wait = || self.0.log.lock();
         // The holder may be waiting for the disk.
-        let mut log = self.0.log.try_lock().ok().unwrap_or_else(|| run_blocking(wait));
+        let mut log = self.0.log.try_lock().unwrap_or_else(|| run_blocking(wait));
         if log.is_none() {
             let disk = &*self.0.disk;
             *log = Some(if disk.exists(STORE_FILE)? { run_blocking(|| Log::open(disk))? } else { Log::default() });
