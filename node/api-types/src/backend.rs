@@ -22,7 +22,7 @@ pub mod views;
 use std::net::IpAddr;
 
 use async_trait::async_trait;
-use fabric::model::{Desired, Labels, MachineRecord, Name, Quota, ServiceChange, ServiceSpec, TenantRecord};
+use fabric::model::{Desired, Labels, MachineRecord, Name, ServiceChange, ServiceSpec, TenantRecord};
 use fabric::{NodeId, OperationId, TokenId};
 use futures_util::stream::BoxStream;
 use smartnode_kv::request::{KvRequestV1, KvResponseV1};
@@ -180,8 +180,6 @@ pub trait IngressBackend: Send + Sync {
         upload: PutCertificate,
     ) -> Result<Certificate>;
     async fn delete_certificate(&self, write: &Write, tenant: &Name, domain: &str) -> Result<()>;
-    /// The certificate that serves a domain, or is pending for it.
-    async fn certificate(&self, read: &Read, tenant: &Name, domain: &str) -> Result<Certificate>;
 }
 
 #[async_trait]
@@ -238,20 +236,9 @@ pub trait AuthBackend: Send + Sync {
 
 #[async_trait]
 pub trait TenantBackend: Send + Sync {
-    async fn create_tenant(
-        &self,
-        write: &Write,
-        name: Name,
-        parent: Option<Name>,
-        quota: Quota,
-    ) -> Result<TenantRecord>;
     /// Lists tenants, sorted by name.
     async fn list_tenants(&self, read: &Read, query: &Query) -> Result<Page<TenantRecord>>;
     async fn tenant(&self, read: &Read, name: &Name) -> Result<One<TenantRecord>>;
-    /// Starts to delete a tenant with its subtenants and resources. The returned operation's notes list them.
-    async fn purge_tenant(&self, write: &Write, name: &Name) -> Result<OperationView>;
-    /// Deletes an empty tenant.
-    async fn delete_tenant(&self, write: &Write, name: &Name) -> Result<()>;
 }
 
 /// Moves, drains and node shutdown.

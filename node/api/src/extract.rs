@@ -24,7 +24,7 @@ use crate::limits::*;
 use crate::operations;
 use crate::ops::{self, Accepts, Key, LongPoll};
 use crate::respond::{ApiError, ApiResult};
-use crate::shared::ApiState;
+use crate::shared::{ApiState, ResourcePath, TenantPath};
 
 impl FromRequestParts<ApiState> for ApiState {
     type Rejection = Infallible;
@@ -254,6 +254,21 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for PathPar
             Ok(Path(value)) => Ok(PathParams(value)),
             Err(error) => Err(Failure::malformed("path", parts.uri.path(), error.to_string()).into()),
         }
+    }
+}
+
+impl FromRequestParts<ApiState> for ResourcePath {
+    type Rejection = ApiError;
+    async fn from_request_parts(parts: &mut Parts, state: &ApiState) -> ApiResult<Self> {
+        let PathParams((tenant, name)) = PathParams::<(String, String)>::from_request_parts(parts, state).await?;
+        Ok(ResourcePath(tenant, name))
+    }
+}
+
+impl FromRequestParts<ApiState> for TenantPath {
+    type Rejection = ApiError;
+    async fn from_request_parts(parts: &mut Parts, state: &ApiState) -> ApiResult<Self> {
+        Ok(TenantPath(PathParams::<String>::from_request_parts(parts, state).await?.0))
     }
 }
 

@@ -275,33 +275,11 @@ fn sample_volume(tenant: &Name, volume: &Name) -> Volume {
         name: volume.to_string(),
         id: "0a".repeat(16),
         size_bytes: VOLUME_BYTES_DEFAULT,
-        host_path: None,
-        nfs: None,
-        damage: None,
-        present_bytes: None,
-        on_delete: None,
-        epoch: None,
-        problem: None,
-        used_bytes: None,
-        node: None,
         ready: true,
-        lost: false,
-        copies_wanted: 0,
         every_ms: VOLUME_SYNC_INTERVAL_MS,
-        max_loss: None,
-        max_loss_ms: None,
-        failover: None,
-        losses: vec![],
-        copies: vec![],
-        snapshot_of: None,
-        snapshot_group: vec![],
-        backup_group: false,
-        constraints: Vec::new(),
-        preferences: Vec::new(),
-        backups: None,
-        machines: vec![],
         created_ms: 1,
         revision: 1,
+        ..Volume::default()
     }
 }
 
@@ -359,13 +337,6 @@ impl NetworkBackend for Fake {
             NetworkNodeView { node: "n1".into(), drops: vec![("flood".into(), 3)], paths: vec![path], problem: None };
         Ok(single_item(NetworkView { members: vec![member], nodes: vec![node], ..network_view(record) }))
     }
-    async fn trace(&self, _: &Read, _: &Name, machine: &Name, to: &str, probe: TraceProbe) -> Result<TraceView> {
-        let hop = HopView { location: machine.to_string(), detail: format!("{to} {probe:?}"), passes: true };
-        Ok(TraceView { reaches_target: true, hops: vec![hop] })
-    }
-    async fn delete_network(&self, _: &Write, _: &Name, network: &Name) -> Result<()> {
-        Err(Failure::new(codes::IN_USE, format!("network {network} is used by 1 machine")))
-    }
     async fn set_network_firewall(
         &self,
         _: &Write,
@@ -377,15 +348,6 @@ impl NetworkBackend for Fake {
         let record = state.networks.get_mut(network).ok_or_else(|| Failure::not_found("network", network))?;
         record.firewall = rules;
         Ok(network_view(record.clone()))
-    }
-    async fn set_machine_firewall(
-        &self,
-        write: &Write,
-        _: &Name,
-        machine: &Name,
-        rules: Vec<FirewallRule>,
-    ) -> Result<MachineView> {
-        self.write_machine(write, machine, |record| record.spec.firewall = rules)
     }
 }
 
@@ -515,10 +477,6 @@ impl IngressBackend for Fake {
     async fn delete_certificate(&self, _: &Write, _: &Name, domain: &str) -> Result<()> {
         let deleted = self.state.lock().unwrap().certificates.remove(domain);
         deleted.map(drop).ok_or_else(|| Failure::not_found("certificate", domain))
-    }
-    async fn certificate(&self, _: &Read, _: &Name, domain: &str) -> Result<Certificate> {
-        let found = self.state.lock().unwrap().certificates.get(domain).cloned();
-        found.ok_or_else(|| Failure::not_found("certificate", domain))
     }
 }
 

@@ -14,4 +14,4 @@ pub use crate::handlers::update::retry_on_conflict;
 pub use crate::respond::{Accepted, DeployResponse, Json, OrNoContent, WithEtag};
 pub use crate::rights::{check_cluster_read, check_node_choice, require_operator, require_operator_or_tenant};
 pub use crate::route::{Route, bind_method};
-pub use crate::shared::{ApiState, ResourcePath};
+pub use crate::shared::{ApiState, ResourcePath, TenantPath};

@@ -17,7 +17,7 @@ use crate::failure::Failure;
 use crate::ops::content::{self, Binary, Download, Empty, Events, JsonContent, Lines, OpenMetrics, Text, Upgrade};
 use crate::ops::{Accepts, DryRun, ListOptions, Operation, Spec};
 use crate::respond::{Accepted, ApiError, ApiResult, DeployResponse, Json, OrNoContent, WithEtag};
-use crate::shared::ApiState;
+use crate::shared::{ApiState, ResourcePath, TenantPath};
 use crate::types;
 
 pub(crate) fn bind<O, H, Args, T>(_: O, handler: H) -> Route
@@ -116,6 +116,8 @@ impl<O: DryRun> Argument<O> for Write {}
 impl<O: Accepts<ListOptions>> Argument<O> for Query {}
 impl<O> Argument<O> for Params<O> {}
 impl<O: Operation<Path = T>, T> Argument<O> for PathParams<T> {}
+impl<O: Operation<Path = (String, String)>> Argument<O> for ResourcePath {}
+impl<O: Operation<Path = String>> Argument<O> for TenantPath {}
 
 impl<O, A: Argument<O>> LastArgument<O, Empty> for A {}
 impl<O, T> LastArgument<O, content::Json<T>> for JsonBody<T> {}

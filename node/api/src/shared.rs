@@ -16,7 +16,18 @@ use crate::sessions::Sessions;
 use crate::types::parse_name;
 
 /// The tenant name and resource name from a URL path.
-pub type ResourcePath = (String, String);
+pub struct ResourcePath(pub String, pub String);
+
+/// The tenant name from a URL path that has no other parameter.
+pub struct TenantPath(pub String);
+
+impl std::ops::Deref for TenantPath {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        &self.0
+    }
+}
 
 /// Error message for long-running work that is aborted because the caller lost access.
 pub(crate) const ACCESS_REVOKED: &str = "the token expired, was revoked or changed role during the request";

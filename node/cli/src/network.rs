@@ -215,13 +215,13 @@ async fn trace(session: &mut Session, args: &TraceArgs) -> Result<(), CliError> 
     let trace = session.client.call(call).await?;
     output::print_object(session.global.output, &trace, if trace.reaches { "reaches" } else { "ends" }, || {
         let row = |hop: &smartnode_api_types::types::Hop| {
-            vec![if hop.passes { "passed" } else { "dropped" }.to_owned(), hop.at.clone(), hop.what.clone()]
+            vec![if hop.passes { "passed" } else { "dropped" }.to_owned(), hop.location.clone(), hop.detail.clone()]
         };
         output::format_table(&["packet", "hop", "details"], &trace.hops.iter().map(row).collect::<Vec<_>>())
     })?;
     if trace.reaches {
         return Ok(());
     }
-    let end = trace.hops.last().map(|hop| format!("{}: {}", hop.at, hop.what)).unwrap_or_default();
+    let end = trace.hops.last().map(|hop| format!("{}: {}", hop.location, hop.detail)).unwrap_or_default();
     Err(CliError::new(Exit::Failed, format!("{} cannot reach {} ({end})", args.from, args.to)))
 }

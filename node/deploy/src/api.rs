@@ -189,7 +189,7 @@ impl Deployer {
         api: ApiState,
         read: Read,
         query: Query,
-        PathParams(tenant): PathParams<String>,
+        tenant: TenantPath,
     ) -> Result<Json<List<Project>>> {
         let tenant = &api.authorize_tenant(&read.caller, &tenant)?;
         let ctx = self.deploy_context(&read, tenant).await?;
@@ -211,7 +211,7 @@ impl Deployer {
         self: Arc<Self>,
         api: ApiState,
         read: Read,
-        PathParams((tenant, name)): PathParams<ResourcePath>,
+        ResourcePath(tenant, name): ResourcePath,
     ) -> Result<WithEtag<ItemResponse<Project>>> {
         let (tenant, name) = (&api.authorize_tenant(&read.caller, &tenant)?, name.as_str());
         let (key, ctx) = (project_key(tenant, name)?, self.deploy_context(&read, tenant).await?);
@@ -282,7 +282,7 @@ impl Deployer {
         api: ApiState,
         write: Write,
         params: Params<ops::PutProject>,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
         BulkBody(request): BulkBody<PutProject>,
     ) -> Result<DeployResponse> {
         self.deploy_project(api, write, params, path, ProjectChange::Up(Box::new(request))).await
@@ -293,7 +293,7 @@ impl Deployer {
         api: ApiState,
         write: Write,
         params: Params<ops::RollBackProject>,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
         JsonBody(request): JsonBody<RollBackProject>,
     ) -> Result<DeployResponse> {
         self.deploy_project(api, write, params, path, ProjectChange::RollBack(request)).await
@@ -304,7 +304,7 @@ impl Deployer {
         api: ApiState,
         write: Write,
         params: Params<ops::DownProject>,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
         BulkBody(request): BulkBody<DownProject>,
     ) -> Result<DeployResponse> {
         self.deploy_project(api, write, params, path, ProjectChange::Down(request)).await
@@ -315,7 +315,7 @@ impl Deployer {
         api: ApiState,
         write: Write,
         params: Params<ops::DeleteProject>,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
     ) -> Result<DeployResponse> {
         self.deploy_project(api, write, params, path, ProjectChange::Down(DownProject::default())).await
     }
@@ -325,7 +325,7 @@ impl Deployer {
         api: ApiState,
         write: Write,
         params: Params<ops::RestartProject>,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
     ) -> Result<DeployResponse> {
         self.deploy_project(api, write, params, path, lifecycle(LifecycleAction::Restart)).await
     }
@@ -335,7 +335,7 @@ impl Deployer {
         api: ApiState,
         write: Write,
         params: Params<ops::StopProject>,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
     ) -> Result<DeployResponse> {
         self.deploy_project(api, write, params, path, lifecycle(LifecycleAction::Stop)).await
     }
@@ -345,7 +345,7 @@ impl Deployer {
         api: ApiState,
         write: Write,
         params: Params<ops::StartProject>,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
     ) -> Result<DeployResponse> {
         self.deploy_project(api, write, params, path, lifecycle(LifecycleAction::Start)).await
     }
@@ -355,7 +355,7 @@ impl Deployer {
         api: ApiState,
         read: Read,
         query: Query,
-        PathParams(tenant): PathParams<String>,
+        tenant: TenantPath,
     ) -> Result<Json<List<App>>> {
         let tenant = &api.authorize_tenant(&read.caller, &tenant)?;
         let ctx = self.deploy_context(&read, tenant).await?;
@@ -368,7 +368,7 @@ impl Deployer {
         self: Arc<Self>,
         api: ApiState,
         read: Read,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
     ) -> Result<Json<ItemResponse<App>>> {
         let (tenant, name) = &api.authorize_resource(&read.caller, "app", &path)?;
         let ctx = self.deploy_context(&read, tenant).await?;
@@ -394,7 +394,7 @@ impl Deployer {
         api: ApiState,
         write: Write,
         params: Params<ops::PutApp>,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
         BulkBody(request): BulkBody<PutApp>,
     ) -> Result<DeployResponse> {
         self.deploy_app(api, write, params, path, AppChange::Deploy(Box::new(request))).await
@@ -405,7 +405,7 @@ impl Deployer {
         api: ApiState,
         write: Write,
         params: Params<ops::RollBackApp>,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
         JsonBody(request): JsonBody<RollBackApp>,
     ) -> Result<DeployResponse> {
         self.deploy_app(api, write, params, path, AppChange::RollBack(request)).await
@@ -416,7 +416,7 @@ impl Deployer {
         api: ApiState,
         write: Write,
         params: Params<ops::SetAppTraffic>,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
         JsonBody(request): JsonBody<AppTraffic>,
     ) -> Result<DeployResponse> {
         self.deploy_app(api, write, params, path, AppChange::Traffic(request)).await
@@ -427,7 +427,7 @@ impl Deployer {
         api: ApiState,
         write: Write,
         params: Params<ops::SetAppSchedules>,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
         JsonBody(request): JsonBody<AppSchedules>,
     ) -> Result<DeployResponse> {
         self.deploy_app(api, write, params, path, AppChange::Schedules(request)).await
@@ -441,7 +441,7 @@ impl Deployer {
         PathParams((tenant, name, key)): PathParams<(String, String, String)>,
         JsonBody(request): JsonBody<SetSecret>,
     ) -> Result<DeployResponse> {
-        self.deploy_app(api, write, params, (tenant, name), AppChange::Secret(key, Some(request))).await
+        self.deploy_app(api, write, params, ResourcePath(tenant, name), AppChange::Secret(key, Some(request))).await
     }
 
     async fn delete_app_secret(
@@ -451,7 +451,7 @@ impl Deployer {
         params: Params<ops::DeleteAppSecret>,
         PathParams((tenant, name, key)): PathParams<(String, String, String)>,
     ) -> Result<DeployResponse> {
-        self.deploy_app(api, write, params, (tenant, name), AppChange::Secret(key, None)).await
+        self.deploy_app(api, write, params, ResourcePath(tenant, name), AppChange::Secret(key, None)).await
     }
 
     async fn delete_app(
@@ -459,7 +459,7 @@ impl Deployer {
         api: ApiState,
         write: Write,
         params: Params<ops::DeleteApp>,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
     ) -> Result<DeployResponse> {
         self.deploy_app(api, write, params, path, AppChange::Delete).await
     }
@@ -468,7 +468,7 @@ impl Deployer {
         self: Arc<Self>,
         api: ApiState,
         read: Read,
-        PathParams(tenant): PathParams<String>,
+        tenant: TenantPath,
     ) -> Result<Json<AppEngines>> {
         self.list_engines(&read, &api.authorize_tenant(&read.caller, &tenant)?).await.map(Json)
     }
@@ -477,10 +477,11 @@ impl Deployer {
         self: Arc<Self>,
         api: ApiState,
         write: Write,
-        PathParams(tenant): PathParams<String>,
+        tenant: TenantPath,
         JsonBody(request): JsonBody<InstallAppEngine>,
     ) -> Result<Json<InstalledAppEngine>> {
-        let (tenant, _) = api.authorize_resource(&write.caller, "engine", &(tenant, "workerd".to_owned()))?;
+        let (tenant, _) =
+            api.authorize_resource(&write.caller, "engine", &ResourcePath(tenant.0, "workerd".to_owned()))?;
         let context = NodeDeployContext::new(&self, &write.caller, &tenant, None)?;
         self.install_engine(&write, &tenant, &context, request).await.map(Json)
     }
@@ -489,7 +490,7 @@ impl Deployer {
         self: Arc<Self>,
         api: ApiState,
         write: Write,
-        PathParams(tenant): PathParams<String>,
+        tenant: TenantPath,
         BulkBody(request): BulkBody<Chunks>,
     ) -> Result<Json<Chunks>> {
         let tenant = &api.authorize_tenant(&write.caller, &tenant)?;
@@ -501,7 +502,7 @@ impl Deployer {
         self: Arc<Self>,
         api: ApiState,
         write: Write,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
         body: Body,
     ) -> Result<StatusCode> {
         let tenant = &api.authorize_tenant(&write.caller, &path.0)?;
@@ -520,7 +521,7 @@ impl Deployer {
         self: Arc<Self>,
         api: ApiState,
         write: Write,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
         BulkBody(request): BulkBody<Chunks>,
     ) -> Result<WithEtag<Image>> {
         let (tenant, name) = api.authorize_resource(&write.caller, "image", &path)?;

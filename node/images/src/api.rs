@@ -516,7 +516,7 @@ impl ImageService {
         self: Arc<Self>,
         api: ApiState,
         write: Write,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
         JsonBody(request): JsonBody<PrefetchImage>,
     ) -> Result<Accepted> {
         let (tenant, name) = &api.authorize_resource(&write.caller, "image", &path)?;
@@ -542,7 +542,7 @@ impl ImageService {
         self: Arc<Self>,
         api: ApiState,
         write: Write,
-        PathParams(tenant): PathParams<String>,
+        tenant: TenantPath,
         JsonBody(request): JsonBody<PruneImages>,
     ) -> Result<Json<PrunedImages>> {
         let tenant = &api.authorize_tenant(&write.caller, &tenant)?;
@@ -554,7 +554,7 @@ impl ImageService {
         api: ApiState,
         read: Read,
         query: Query,
-        PathParams(tenant): PathParams<String>,
+        tenant: TenantPath,
     ) -> Result<Json<List<StoredRegistryLogin>>> {
         let tenant = &api.authorize_tenant(&read.caller, &tenant)?;
         self.requests.prepare_read(&read).await?;
@@ -568,7 +568,7 @@ impl ImageService {
         self: Arc<Self>,
         api: ApiState,
         write: Write,
-        PathParams((tenant, registry)): PathParams<ResourcePath>,
+        ResourcePath(tenant, registry): ResourcePath,
         JsonBody(login): JsonBody<SetRegistryLogin>,
     ) -> Result<StatusCode> {
         let tenant = &api.authorize_tenant(&write.caller, &tenant)?;
@@ -580,7 +580,7 @@ impl ImageService {
         self: Arc<Self>,
         api: ApiState,
         write: Write,
-        PathParams((tenant, registry)): PathParams<ResourcePath>,
+        ResourcePath(tenant, registry): ResourcePath,
     ) -> Result<StatusCode> {
         let tenant = &api.authorize_tenant(&write.caller, &tenant)?;
         self.store_login(&write, (tenant, &registry), None).await?;

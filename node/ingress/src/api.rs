@@ -200,22 +200,12 @@ impl IngressBackend for Ingress {
     async fn delete_certificate(&self, write: &Write, tenant: &Name, domain: &str) -> Result<()> {
         self.write_certificate(write, tenant, &normalize_host(domain), CertificateCommand::Delete).await.map(drop)
     }
-
-    async fn certificate(&self, read: &Read, tenant: &Name, domain: &str) -> Result<Certificate> {
-        self.requests.prepare_read(read).await?;
-        self.requests.check_tenant(tenant)?;
-        let (domain, now_ms) = (normalize_host(domain), self.cluster.ledger().now_ms());
-        let found = self.cluster.ledger().read(|state| match state.certificate_for(tenant, &domain) {
-            Some(record) => Some(certificate_view(state, tenant, &record.domain, now_ms)),
-            None => state.has_route_at(tenant, &domain).then(|| certificate_view(state, tenant, &domain, now_ms)),
-        });
-        found.ok_or_else(|| Failure::not_found("certificate", domain).hint("smartnode certificate list"))
-    }
 }
 
 /// The admin API routes that this package serves.
 pub fn routes(handle: &Weak<Ingress>) -> Vec<Route> {
     vec![
+        bind_method(ops::GetCertificate, handle, Ingress::get_certificate),
         bind_method(ops::GetAcmeDns, handle, Ingress::get_acme_dns),
         bind_method(ops::SetAcmeDns, handle, Ingress::set_acme_dns),
         bind_method(ops::DeleteAcmeDns, handle, Ingress::delete_acme_dns),
@@ -223,6 +213,25 @@ pub fn routes(handle: &Weak<Ingress>) -> Vec<Route> {
 }
 
 impl Ingress {
+    async fn get_certificate(
+        self: Arc<Self>,
+        api: ApiState,
+        read: Read,
+        ResourcePath(tenant, domain): ResourcePath,
+    ) -> Result<WithEtag<Certificate>> {
+        let tenant = &api.authorize_tenant(&read.caller, &tenant)?;
+        self.requests.prepare_read(&read).await?;
+        self.requests.check_tenant(tenant)?;
+        let (domain, now_ms) = (normalize_host(&domain), self.cluster.ledger().now_ms());
+        let found = self.cluster.ledger().read(|state| match state.certificate_for(tenant, &domain) {
+            Some(record) => Some(certificate_view(state, tenant, &record.domain, now_ms)),
+            None => state.has_route_at(tenant, &domain).then(|| certificate_view(state, tenant, &domain, now_ms)),
+        });
+        let found =
+            found.ok_or_else(|| Failure::not_found("certificate", domain).hint("smartnode certificate list"))?;
+        Ok(WithEtag::ok(found.revision, found))
+    }
+
     async fn get_acme_dns(self: Arc<Self>, read: Read) -> Result<Json<AcmeDnsZone>> {
         require_operator(&read.caller)?;
         self.requests.prepare_read(&read).await?;

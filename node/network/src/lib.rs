@@ -11,7 +11,7 @@ mod publish;
 mod vpn;
 mod wiring;
 
-pub use api::connectivity::routes;
+pub use api::routes;
 pub use error::NetworkError;
 pub use handle::{Network, NetworkParts};
 pub use overlay::driver::Overlay;

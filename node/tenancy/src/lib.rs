@@ -31,5 +31,5 @@ pub use oidc::{LoginError, Oidc, OidcUser, Registration, pkce_verifier, state_pa
 
 /// The admin API routes that this package serves.
 pub fn routes(handle: &Weak<Tenancy>) -> Vec<Route> {
-    [logins::routes(handle), policy::routes(handle)].concat()
+    [logins::routes(handle), policy::routes(handle), tenants::routes(handle)].concat()
 }

@@ -307,7 +307,7 @@ impl Tenancy {
         self: Arc<Self>,
         api: ApiState,
         write: Write,
-        PathParams((tenant, domain)): PathParams<ResourcePath>,
+        ResourcePath(tenant, domain): ResourcePath,
         JsonBody(request): JsonBody<SetIngressLogin>,
     ) -> Result<Json<SetIngressLogin>> {
         let tenant = &api.authorize_tenant(&write.caller, &tenant)?;

@@ -124,7 +124,7 @@ impl Tenancy {
         api: ApiState,
         read: Read,
         query: Query,
-        PathParams(tenant): PathParams<String>,
+        tenant: TenantPath,
     ) -> Result<Json<List<OwnedDomain>>> {
         let tenant = &api.authorize_tenant(&read.caller, &tenant)?;
         self.requests.prepare_read(&read).await?;
@@ -141,7 +141,7 @@ impl Tenancy {
         self: Arc<Self>,
         api: ApiState,
         write: Write,
-        PathParams((tenant, domain)): PathParams<ResourcePath>,
+        ResourcePath(tenant, domain): ResourcePath,
     ) -> Result<Json<OwnedDomain>> {
         let tenant = &api.authorize_tenant(&write.caller, &tenant)?;
         let host = parse_host(&domain)?;
@@ -153,7 +153,7 @@ impl Tenancy {
         self: Arc<Self>,
         api: ApiState,
         write: Write,
-        PathParams((tenant, domain)): PathParams<ResourcePath>,
+        ResourcePath(tenant, domain): ResourcePath,
     ) -> Result<StatusCode> {
         let (tenant, host) = (api.authorize_tenant(&write.caller, &tenant)?, parse_host(&domain)?);
         self.requests.write(&write, policy_command(TenantPolicyCommand::Release { tenant, host })).await?;

@@ -64,7 +64,7 @@ mod tasks;
 mod unfinished_clones;
 mod volume_move;
 
-pub use api::backups::routes;
+pub use api::routes;
 pub use backup::schedule::backup_lineages;
 pub use backup::secrets::{ScheduleSecrets, load_cluster_backup_secrets};
 pub use backup::{

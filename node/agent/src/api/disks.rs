@@ -231,7 +231,7 @@ impl Agent {
         self: Arc<Self>,
         api: ApiState,
         write: Write,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
     ) -> Result<WithEtag<Machine>> {
         let (tenant, name) = &api.authorize_resource(&write.caller, "machine", &path)?;
         let record = self.requests.machine_record(tenant, name)?;

@@ -4,9 +4,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::model::{FirewallProtocol, FirewallRule, Mac, Name, NetworkRecord, Subnet};
+use fabric::model::{FirewallRule, Mac, Name, NetworkRecord, Subnet};
 
-use super::{MachineView, One, Page, Query, Read, Result, Write};
+use super::{One, Page, Query, Read, Result, Write};
 use crate::types::NetworkReach;
 
 #[derive(Debug, Clone)]
@@ -75,34 +75,6 @@ pub struct PathView {
     pub lost: u64,
 }
 
-/// A packet to be traced.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TraceProbe {
-    /// TCP, UDP or ICMP.
-    pub protocol: FirewallProtocol,
-    /// The target's port; ICMP has none.
-    pub port: Option<u16>,
-}
-
-/// One hop in a packet trace.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HopView {
-    /// A machine, a firewall, a network, or a pair of nodes.
-    pub location: String,
-    /// Describes what happens to the packet.
-    pub detail: String,
-    /// Whether the packet gets past this hop.
-    pub passes: bool,
-}
-
-/// The path that a packet would take.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TraceView {
-    pub reaches_target: bool,
-    /// All hops up to the one that delivers or drops the packet.
-    pub hops: Vec<HopView>,
-}
-
 /// Networks and firewall rules.
 #[async_trait]
 pub trait NetworkBackend: Send + Sync {
@@ -110,10 +82,6 @@ pub trait NetworkBackend: Send + Sync {
     /// Lists a tenant's networks, sorted by name.
     async fn list_networks(&self, read: &Read, tenant: &Name, query: &Query) -> Result<Page<NetworkView>>;
     async fn network(&self, read: &Read, tenant: &Name, name: &Name) -> Result<One<NetworkView>>;
-    /// Traces a packet that a machine would send; `to` is the name of another machine, or an address.
-    async fn trace(&self, read: &Read, tenant: &Name, name: &Name, to: &str, probe: TraceProbe) -> Result<TraceView>;
-    /// Deletes a network that no machine is in.
-    async fn delete_network(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()>;
     /// Replaces the rules of a network.
     async fn set_network_firewall(
         &self,
@@ -122,12 +90,4 @@ pub trait NetworkBackend: Send + Sync {
         name: &Name,
         rules: Vec<FirewallRule>,
     ) -> Result<NetworkView>;
-    /// Replaces the rules of a machine.
-    async fn set_machine_firewall(
-        &self,
-        write: &Write,
-        tenant: &Name,
-        name: &Name,
-        rules: Vec<FirewallRule>,
-    ) -> Result<MachineView>;
 }

@@ -1,4 +1,4 @@
-//! Backend trait for retained volume data and volume moves.
+//! Backend trait for retained volume data.
 
 use async_trait::async_trait;
 use fabric::model::Name;
@@ -18,6 +18,4 @@ pub trait RetainedBackend: Send + Sync {
     /// Imports volumes as retained data from `directory`, the data directory of a former node on this host. Returns the
     /// number of volumes.
     async fn adopt_volumes(&self, write: &Write, directory: &str) -> Result<u32>;
-    /// Moves a volume that no machine uses to another node.
-    async fn move_volume(&self, write: &Write, tenant: &Name, name: &Name, to: Option<&str>) -> Result<OperationView>;
 }

@@ -7,7 +7,7 @@ use fabric::model::{self, FirewallRuleError, Name, Subnet};
 use serde::{Deserialize, Serialize};
 
 use super::{NetworkReach, NodeList, NodeName, parse_name};
-use crate::backend::{HopView, MemberView, NetworkNodeView, NetworkView, NewNetwork, PathView, TraceView};
+use crate::backend::{MemberView, NetworkNodeView, NetworkView, NewNetwork, PathView};
 use crate::failure::Failure;
 
 /// A machine's requested network attachment.
@@ -231,9 +231,11 @@ impl From<NetworkNodeView> for NetworkNode {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Hop {
     /// Where the hop is: a machine, a firewall, a network or a pair of nodes.
-    pub at: String,
+    #[serde(rename = "at")]
+    pub location: String,
     /// What happens to the packet at this hop.
-    pub what: String,
+    #[serde(rename = "what")]
+    pub detail: String,
     /// Whether the packet passes.
     pub passes: bool,
 }
@@ -245,13 +247,6 @@ pub struct Trace {
     pub reaches: bool,
     /// All hops, up to delivery or drop.
     pub hops: Vec<Hop>,
-}
-
-impl From<TraceView> for Trace {
-    fn from(view: TraceView) -> Self {
-        let hop = |HopView { location: at, detail: what, passes }| Hop { at, what, passes };
-        Trace { reaches: view.reaches_target, hops: view.hops.into_iter().map(hop).collect() }
-    }
 }
 
 /// A network.

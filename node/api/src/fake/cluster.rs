@@ -89,20 +89,11 @@ impl ClusterBackend for Fake {
 
 #[async_trait]
 impl TenantBackend for Fake {
-    async fn create_tenant(&self, _: &Write, name: Name, parent: Option<Name>, quota: Quota) -> Result<TenantRecord> {
-        Ok(TenantRecord { name, parent, quota, created_ms: 1, revision: 2 })
-    }
     async fn list_tenants(&self, _: &Read, query: &Query) -> Result<Page<TenantRecord>> {
         Ok(paginate(std::iter::empty(), query))
     }
     async fn tenant(&self, _: &Read, tenant: &Name) -> Result<One<TenantRecord>> {
         Err(Failure::not_found("tenant", tenant))
-    }
-    async fn purge_tenant(&self, _: &Write, tenant: &Name) -> Result<OperationView> {
-        Ok(Self::operation_view("delete-tenant", tenant.as_str()))
-    }
-    async fn delete_tenant(&self, _: &Write, tenant: &Name) -> Result<()> {
-        Err(Failure::new(codes::IN_USE, format!("tenant {tenant} has machines")))
     }
 }
 

@@ -34,7 +34,4 @@ impl RetainedBackend for Fake {
     async fn adopt_volumes(&self, _: &Write, _: &str) -> Result<u32> {
         Ok(2)
     }
-    async fn move_volume(&self, _: &Write, _: &Name, name: &Name, _: Option<&str>) -> Result<OperationView> {
-        Ok(Self::operation_view("move", name.as_str()))
-    }
 }

@@ -1,17 +1,11 @@
 //! Tenant members, API tokens and permission checks.
 
-use axum::http::StatusCode;
 use fabric::TokenId;
-use fabric::model::Name;
 
-use super::{ApiState, RemoteAddress, ResourcePath};
-use crate::backend::{IssuedApiToken, Query, Read, Rights, Write};
-use crate::extract::{JsonBody, Params, PathParams};
-use crate::failure::{Class, Failure};
-use crate::ops;
-use crate::respond::{ApiResult, Json, WithEtag};
-use crate::rights::{self, roles};
-use crate::route::{Route, bind};
+use super::*;
+use crate::backend::IssuedApiToken;
+use crate::failure::Class;
+use crate::rights::roles;
 use crate::types::{
     AccessDecision, ApiToken, CreateApiToken, List, NewApiTokenResponse, PutMember, TenantMember, WhoAmI, parse_name,
 };
@@ -33,7 +27,7 @@ async fn list_members(
     shared: ApiState,
     read: Read,
     query: Query,
-    PathParams(tenant): PathParams<String>,
+    tenant: TenantPath,
 ) -> ApiResult<Json<List<TenantMember>>> {
     let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
     let page = shared.backends.access.list_members(&read, &tenant, &query).await?;
@@ -43,7 +37,7 @@ async fn list_members(
 async fn put_member(
     shared: ApiState,
     write: Write,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
     JsonBody(member): JsonBody<PutMember>,
 ) -> ApiResult<WithEtag<TenantMember>> {
     let (tenant, name) = shared.authorize_resource(&write.caller, "member", &path)?;
@@ -51,11 +45,7 @@ async fn put_member(
     Ok(WithEtag::ok(member.revision, member))
 }
 
-async fn remove_member(
-    shared: ApiState,
-    write: Write,
-    PathParams(path): PathParams<ResourcePath>,
-) -> ApiResult<StatusCode> {
+async fn remove_member(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<StatusCode> {
     let (tenant, name) = shared.authorize_resource(&write.caller, "member", &path)?;
     shared.backends.access.remove_member(&write, &tenant, &name).await?;
     Ok(StatusCode::NO_CONTENT)

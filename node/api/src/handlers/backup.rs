@@ -7,14 +7,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
 
-use super::{ApiState, StreamSlot};
-use crate::backend::{Read, Write};
-use crate::extract::JsonBody;
-use crate::failure::Failure;
-use crate::ops;
-use crate::respond::{ApiResult, Json};
-use crate::rights;
-use crate::route::{Route, bind};
+use super::*;
 use crate::types::{CreateBackup, RecoverLedger, Recovery, VolumeBackups};
 
 pub(crate) fn routes() -> Vec<Route> {

@@ -5,16 +5,11 @@ use axum::http::header::CONTENT_TYPE;
 use fabric::limits::{ABSENCE_MAX, OPERATIONS_MAX};
 use fabric::{OperationId, TokenId};
 
-use super::ApiState;
-use crate::backend::{Caller, OperationView, Query, Read, Result, Rights, Write};
-use crate::extract::{JsonBody, Params, PathParams};
-use crate::failure::Failure;
-use crate::ops;
-use crate::respond::{Accepted, ApiResult, Json};
-use crate::route::{Route, bind};
+use super::*;
+use crate::backend::OperationView;
+use crate::metrics;
 use crate::types::*;
 use crate::waiting::{self, Waiter};
-use crate::{metrics, rights};
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
@@ -74,7 +69,7 @@ async fn status(shared: ApiState, read: Read, params: Params<ops::GetStatus>) ->
     }
 }
 
-async fn stop(shared: ApiState, write: Write, JsonBody(stop): JsonBody<StopNode>) -> ApiResult<axum::http::StatusCode> {
+async fn stop(shared: ApiState, write: Write, JsonBody(stop): JsonBody<StopNode>) -> ApiResult<StatusCode> {
     rights::check_daemon_access(&write.caller)?;
     if stop.absence_ms > ABSENCE_MAX.as_millis() as u64 {
         return Err(Failure::invalid("absence_ms", stop.absence_ms, "at most one hour").into());
@@ -82,7 +77,7 @@ async fn stop(shared: ApiState, write: Write, JsonBody(stop): JsonBody<StopNode>
     if !write.dry_run {
         shared.backends.migration.stop(&write.caller, stop.absence_ms).await?;
     }
-    Ok(axum::http::StatusCode::ACCEPTED)
+    Ok(StatusCode::ACCEPTED)
 }
 
 async fn leave(shared: ApiState, write: Write, JsonBody(leave): JsonBody<LeaveCluster>) -> ApiResult<Accepted> {
@@ -100,22 +95,18 @@ async fn create_token(
     shared: ApiState,
     write: Write,
     JsonBody(token): JsonBody<CreateToken>,
-) -> ApiResult<(axum::http::StatusCode, Json<NewTokenResponse>)> {
+) -> ApiResult<(StatusCode, Json<NewTokenResponse>)> {
     rights::require_operator(&write.caller)?;
     let created = shared.backends.cluster.create_token(&write, token.validate()?).await?;
-    let status = if write.dry_run { axum::http::StatusCode::OK } else { axum::http::StatusCode::CREATED };
+    let status = if write.dry_run { StatusCode::OK } else { StatusCode::CREATED };
     Ok((status, Json(created.into())))
 }
 
-async fn revoke_token(
-    shared: ApiState,
-    write: Write,
-    PathParams(id): PathParams<String>,
-) -> ApiResult<axum::http::StatusCode> {
+async fn revoke_token(shared: ApiState, write: Write, PathParams(id): PathParams<String>) -> ApiResult<StatusCode> {
     rights::require_operator(&write.caller)?;
     let id: TokenId = id.parse().map_err(|_| Failure::invalid("token", &id, "16 hexadecimal digits"))?;
     shared.backends.cluster.revoke_token(&write, id).await?;
-    Ok(axum::http::StatusCode::NO_CONTENT)
+    Ok(StatusCode::NO_CONTENT)
 }
 
 fn parse_operation_id(text: &str) -> Result<OperationId> {

@@ -1,16 +1,7 @@
 //! Endpoints for quarantined disks. The backend checks tenant permissions, because a disk's tenant is not known until
 //! the disk is looked up.
 
-use axum::http::StatusCode;
-use fabric::model::Name;
-
-use super::ApiState;
-use crate::backend::{Query, Read, Write};
-use crate::extract::{JsonBody, Params, PathParams};
-use crate::ops;
-use crate::respond::{Accepted, ApiResult, Json};
-use crate::rights;
-use crate::route::{Route, bind};
+use super::*;
 use crate::types::{Disk, List, RestoreDisk, parse_name};
 
 pub(crate) fn routes() -> Vec<Route> {

@@ -2,13 +2,8 @@
 
 use fabric::{Clock, KernelClock};
 
-use super::{ApiState, ResourcePath};
-use crate::backend::{HistoryScope, Read, Result};
-use crate::extract::{Params, PathParams};
-use crate::ops;
-use crate::respond::{ApiResult, Json};
-use crate::rights;
-use crate::route::{Route, bind};
+use super::*;
+use crate::backend::HistoryScope;
 use crate::types::{History, TimeArg};
 
 pub(crate) fn routes() -> Vec<Route> {
@@ -55,7 +50,7 @@ async fn for_tenant(
     shared: ApiState,
     read: Read,
     params: Params<ops::GetTenantHistory>,
-    PathParams(tenant): PathParams<String>,
+    tenant: TenantPath,
 ) -> ApiResult<Json<History>> {
     let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
     Ok(query_history(&shared, &read, &params, HistoryScope::Tenant(tenant)).await?)
@@ -65,7 +60,7 @@ async fn for_service(
     shared: ApiState,
     read: Read,
     params: Params<ops::GetServiceHistory>,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
 ) -> ApiResult<Json<History>> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "service", &path)?;
     Ok(query_history(&shared, &read, &params, HistoryScope::Service(tenant, name)).await?)
@@ -75,7 +70,7 @@ async fn for_machine(
     shared: ApiState,
     read: Read,
     params: Params<ops::GetMachineHistory>,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
 ) -> ApiResult<Json<History>> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "machine", &path)?;
     Ok(query_history(&shared, &read, &params, HistoryScope::Machine(tenant, name)).await?)

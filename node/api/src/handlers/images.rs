@@ -7,25 +7,17 @@ use std::pin::pin;
 use std::time::Duration;
 
 use axum::body::{Body, BodyDataStream, Bytes};
-use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use fabric::human;
-use fabric::model::Name;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::io::StreamReader;
 
-use super::{ACCESS_REVOKED, ApiState, ResourcePath, StreamSlot};
-use crate::backend::{Archive, ImportImage, Query, Read, Result, Write};
-use crate::extract::{JsonBody, Params, PathParams};
-use crate::failure::Failure;
-use crate::ops;
-use crate::respond::{Accepted, ApiResult, Json, WithEtag};
-use crate::rights;
-use crate::route::{Route, bind};
+use super::*;
+use crate::backend::{Archive, ImportImage};
 use crate::types::{CheckImage, CreateImage, Image, InspectedImage, ItemResponse, List, PullImage, parse_name};
 
 pub(crate) fn routes() -> Vec<Route> {
@@ -55,7 +47,7 @@ async fn list(
     read: Read,
     query: Query,
     params: Params<ops::ListImages>,
-    PathParams(tenant): PathParams<String>,
+    tenant: TenantPath,
 ) -> ApiResult<Json<List<Image>>> {
     let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
     let reference = params.get::<String>(ops::ListImagesQuery::REFERENCE, "an image name")?;
@@ -66,7 +58,7 @@ async fn list(
 async fn create(
     shared: ApiState,
     write: Write,
-    PathParams(tenant): PathParams<String>,
+    tenant: TenantPath,
     JsonBody(image): JsonBody<CreateImage>,
 ) -> ApiResult<WithEtag<Image>> {
     rights::require_operator(&write.caller)?;
@@ -99,14 +91,14 @@ fn with_node_name(mut failure: Failure, node: &Name) -> Failure {
 async fn inspect(
     shared: ApiState,
     read: Read,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
 ) -> ApiResult<WithEtag<ItemResponse<InspectedImage>>> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "image", &path)?;
     let one = shared.backends.image.image(&read, &tenant, &name).await?;
     Ok(WithEtag::ok(one.item.image.revision, ItemResponse::from_one(one)))
 }
 
-async fn delete(shared: ApiState, write: Write, PathParams(path): PathParams<ResourcePath>) -> ApiResult<StatusCode> {
+async fn delete(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<StatusCode> {
     let (tenant, name) = shared.authorize_resource(&write.caller, "image", &path)?;
     shared.backends.image.delete_image(&write, &tenant, &name).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -115,7 +107,7 @@ async fn delete(shared: ApiState, write: Write, PathParams(path): PathParams<Res
 async fn pull(
     shared: ApiState,
     write: Write,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
     JsonBody(pull): JsonBody<PullImage>,
 ) -> ApiResult<Accepted> {
     let (tenant, name) = shared.authorize_resource(&write.caller, "image", &path)?;
@@ -125,14 +117,14 @@ async fn pull(
 async fn check(
     shared: ApiState,
     read: Read,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
     JsonBody(check): JsonBody<CheckImage>,
 ) -> ApiResult<Json<Image>> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "image", &path)?;
     Ok(Json(shared.backends.image.check_image(&read, &tenant, &name, check.login).await?))
 }
 
-async fn export(shared: ApiState, read: Read, PathParams(path): PathParams<ResourcePath>) -> ApiResult<Response> {
+async fn export(shared: ApiState, read: Read, path: ResourcePath) -> ApiResult<Response> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "image", &path)?;
     let slot = shared.stream_slot(&read.caller)?;
     let archive = shared.backends.image.export_image(&read, &tenant, &name).await?;
@@ -161,7 +153,7 @@ async fn import(
     shared: ApiState,
     write: Write,
     params: Params<ops::ImportImage>,
-    PathParams(tenant): PathParams<String>,
+    tenant: TenantPath,
     body: Body,
 ) -> ApiResult<WithEtag<Image>> {
     let tenant = shared.authorize_tenant(&write.caller, &tenant)?;

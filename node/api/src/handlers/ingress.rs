@@ -1,13 +1,6 @@
 //! Tenant domains and their certificates.
 
-use axum::http::StatusCode;
-
-use super::{ApiState, ResourcePath};
-use crate::backend::{Query, Read, Write};
-use crate::extract::{JsonBody, PathParams};
-use crate::ops;
-use crate::respond::{ApiResult, Json, WithEtag};
-use crate::route::{Route, bind};
+use super::*;
 use crate::types::{Certificate, Domain, List, PutCertificate};
 
 pub(crate) fn routes() -> Vec<Route> {
@@ -16,16 +9,10 @@ pub(crate) fn routes() -> Vec<Route> {
         bind(ops::ListCertificates, list_certificates),
         bind(ops::PutCertificate, put_certificate),
         bind(ops::DeleteCertificate, delete_certificate),
-        bind(ops::GetCertificate, get_certificate),
     ]
 }
 
-async fn list(
-    shared: ApiState,
-    read: Read,
-    query: Query,
-    PathParams(tenant): PathParams<String>,
-) -> ApiResult<Json<List<Domain>>> {
+async fn list(shared: ApiState, read: Read, query: Query, tenant: TenantPath) -> ApiResult<Json<List<Domain>>> {
     let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
     let page = shared.backends.ingress.list_domains(&read, &tenant, &query).await?;
     Ok(Json(List::from_page(page, |domain| domain.domain.clone())))
@@ -35,7 +22,7 @@ async fn list_certificates(
     shared: ApiState,
     read: Read,
     query: Query,
-    PathParams(tenant): PathParams<String>,
+    tenant: TenantPath,
 ) -> ApiResult<Json<List<Certificate>>> {
     let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
     let page = shared.backends.ingress.list_certificates(&read, &tenant, &query).await?;
@@ -45,7 +32,7 @@ async fn list_certificates(
 async fn put_certificate(
     shared: ApiState,
     write: Write,
-    PathParams((tenant, domain)): PathParams<ResourcePath>,
+    ResourcePath(tenant, domain): ResourcePath,
     JsonBody(request): JsonBody<PutCertificate>,
 ) -> ApiResult<WithEtag<Certificate>> {
     let tenant = shared.authorize_tenant(&write.caller, &tenant)?;
@@ -56,21 +43,11 @@ async fn put_certificate(
 async fn delete_certificate(
     shared: ApiState,
     write: Write,
-    PathParams((tenant, domain)): PathParams<ResourcePath>,
+    ResourcePath(tenant, domain): ResourcePath,
 ) -> ApiResult<StatusCode> {
     let tenant = shared.authorize_tenant(&write.caller, &tenant)?;
     shared.backends.ingress.delete_certificate(&write, &tenant, &domain).await?;
     Ok(StatusCode::NO_CONTENT)
-}
-
-async fn get_certificate(
-    shared: ApiState,
-    read: Read,
-    PathParams((tenant, domain)): PathParams<ResourcePath>,
-) -> ApiResult<WithEtag<Certificate>> {
-    let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
-    let certificate = shared.backends.ingress.certificate(&read, &tenant, &domain).await?;
-    Ok(WithEtag::ok(certificate.revision, certificate))
 }
 
 #[cfg(test)]

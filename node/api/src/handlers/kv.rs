@@ -1,19 +1,12 @@
 //! Access to the key-value stores of apps, for users and tools. Apps use a separate socket.
 
 use axum::body::Bytes;
-use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use smartnode_kv::limits::LIST_MAX;
 use smartnode_kv::request::{ExpiryV1, KvRequestV1, KvResponseV1};
 
-use super::{ApiState, ResourcePath};
-use crate::backend::{Caller, Read, Result, Write};
-use crate::extract::{Params, PathParams};
-use crate::failure::Failure;
-use crate::ops;
-use crate::respond::{ApiResult, Json};
-use crate::route::{Route, bind};
+use super::*;
 use crate::types::{List, StoredKey};
 
 pub(crate) fn routes() -> Vec<Route> {
@@ -50,7 +43,7 @@ async fn list(
     shared: ApiState,
     read: Read,
     params: Params<ops::ListKeys>,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
 ) -> ApiResult<Json<List<StoredKey>>> {
     let request = KvRequestV1::List {
         prefix: params.get(ops::ListKeysQuery::PREFIX, "a string")?.unwrap_or_default(),
@@ -64,12 +57,7 @@ async fn list(
     Ok(Json(List { items, next_cursor: page.next, staleness_ms: 0, unreachable: Default::default(), partial: false }))
 }
 
-async fn get(
-    shared: ApiState,
-    read: Read,
-    params: Params<ops::GetKey>,
-    PathParams(path): PathParams<ResourcePath>,
-) -> ApiResult<Response> {
+async fn get(shared: ApiState, read: Read, params: Params<ops::GetKey>, path: ResourcePath) -> ApiResult<Response> {
     let key: String = params.get(ops::GetKeyQuery::KEY, "a key")?.unwrap_or_default();
     let list_hint = format!("smartnode app kv list {}", path.1);
     match store_request(&shared, &read.caller, path, KvRequestV1::Get { key: key.clone() }).await? {
@@ -85,7 +73,7 @@ async fn put(
     shared: ApiState,
     write: Write,
     params: Params<ops::PutKey>,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
     body: Bytes,
 ) -> ApiResult<StatusCode> {
     let expiry = params.get(ops::PutKeyQuery::TTL, "seconds")?.map(ExpiryV1::After);
@@ -98,7 +86,7 @@ async fn delete(
     shared: ApiState,
     write: Write,
     params: Params<ops::DeleteKey>,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
 ) -> ApiResult<StatusCode> {
     let key = params.get(ops::DeleteKeyQuery::KEY, "a key")?.unwrap_or_default();
     Ok(write_to_store(&shared, &write, path, KvRequestV1::Delete { key }).await?)

@@ -3,12 +3,7 @@
 use fabric::model::ServiceChange;
 
 use super::service::change_service;
-use super::{ApiState, ResourcePath};
-use crate::backend::Write;
-use crate::extract::{Params, PathParams};
-use crate::ops;
-use crate::respond::{ApiResult, WithEtag};
-use crate::route::{Route, bind};
+use super::*;
 use crate::types::Service;
 
 pub(crate) fn routes() -> Vec<Route> {
@@ -23,7 +18,7 @@ async fn restart_service(
     shared: ApiState,
     write: Write,
     params: Params<ops::RestartService>,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
 ) -> ApiResult<WithEtag<Service>> {
     let change =
         ServiceChange::Restart { update_secrets: !params.flag(ops::RestartServiceQuery::KEEP_SECRETS, false)? };
@@ -34,16 +29,12 @@ async fn stop_service(
     shared: ApiState,
     write: Write,
     params: Params<ops::StopService>,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
 ) -> ApiResult<WithEtag<Service>> {
     let change = ServiceChange::Stop { force: params.flag(ops::StopServiceQuery::FORCE, false)? };
     Ok(change_service(shared, write, path, change).await?)
 }
 
-async fn start_service(
-    shared: ApiState,
-    write: Write,
-    PathParams(path): PathParams<ResourcePath>,
-) -> ApiResult<WithEtag<Service>> {
+async fn start_service(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Service>> {
     Ok(change_service(shared, write, path, ServiceChange::Start).await?)
 }

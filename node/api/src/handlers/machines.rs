@@ -1,17 +1,9 @@
 //! Machine endpoints, except streams.
 
-use axum::http::StatusCode;
-
 use fabric::model;
 
-use super::{ApiState, ResourcePath, resolve_node, update};
-use crate::backend::{MachineView, Query, Read, Result, Write};
-use crate::extract::{JsonBody, Params, PathParams};
-use crate::failure::Failure;
-use crate::ops;
-use crate::respond::{Accepted, ApiResult, Json, OrNoContent, WithEtag};
-use crate::rights;
-use crate::route::{Route, bind};
+use super::*;
+use crate::backend::MachineView;
 use crate::types::*;
 use crate::waiting::{self, AwaitedState, Waiter};
 
@@ -34,12 +26,7 @@ fn machine_response(view: MachineView) -> WithEtag<Machine> {
     WithEtag::ok(view.record.revision, view.into())
 }
 
-async fn list(
-    shared: ApiState,
-    read: Read,
-    query: Query,
-    PathParams(tenant): PathParams<String>,
-) -> ApiResult<Json<List<Machine>>> {
+async fn list(shared: ApiState, read: Read, query: Query, tenant: TenantPath) -> ApiResult<Json<List<Machine>>> {
     let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
     rights::check_node_choice(&read.caller, query.node.is_some())?;
     let page = shared.backends.machine.list_machines(&read, &tenant, &query).await?;
@@ -49,7 +36,7 @@ async fn list(
 async fn create(
     shared: ApiState,
     write: Write,
-    PathParams(tenant): PathParams<String>,
+    tenant: TenantPath,
     JsonBody(machine): JsonBody<CreateMachine>,
 ) -> ApiResult<WithEtag<Machine>> {
     let tenant = shared.authorize_tenant(&write.caller, &tenant)?;
@@ -68,7 +55,7 @@ async fn inspect(
     shared: ApiState,
     read: Read,
     params: Params<ops::GetMachine>,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
 ) -> ApiResult<OrNoContent<WithEtag<ItemResponse<Machine>>>> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "machine", &path)?;
     let backends = &shared.backends;
@@ -108,7 +95,7 @@ async fn inspect(
 async fn update(
     shared: ApiState,
     write: Write,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
     JsonBody(mut request): JsonBody<UpdateMachine>,
 ) -> ApiResult<WithEtag<UpdatedMachine>> {
     let (tenant, name) = shared.authorize_resource(&write.caller, "machine", &path)?;
@@ -132,20 +119,12 @@ async fn set_desired(
     shared.backends.machine.set_desired(&write, &tenant, &name, desired).await
 }
 
-async fn delete(
-    shared: ApiState,
-    write: Write,
-    PathParams(path): PathParams<ResourcePath>,
-) -> ApiResult<WithEtag<Machine>> {
+async fn delete(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Machine>> {
     let view = set_desired(shared, write, path, model::Desired::Deleted).await?;
     Ok(WithEtag { status: StatusCode::ACCEPTED, revision: view.record.revision, body: view.into() })
 }
 
-async fn start(
-    shared: ApiState,
-    write: Write,
-    PathParams(path): PathParams<ResourcePath>,
-) -> ApiResult<WithEtag<Machine>> {
+async fn start(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Machine>> {
     Ok(machine_response(set_desired(shared, write, path, model::Desired::Running).await?))
 }
 
@@ -153,7 +132,7 @@ async fn stop(
     shared: ApiState,
     write: Write,
     params: Params<ops::StopMachine>,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
 ) -> ApiResult<WithEtag<Machine>> {
     if params.flag(ops::StopMachineQuery::FORCE, false)? {
         let (tenant, name) = shared.authorize_resource(&write.caller, "machine", &path)?;
@@ -162,11 +141,7 @@ async fn stop(
     Ok(machine_response(set_desired(shared, write, path, model::Desired::Stopped).await?))
 }
 
-async fn restart(
-    shared: ApiState,
-    write: Write,
-    PathParams(path): PathParams<ResourcePath>,
-) -> ApiResult<WithEtag<Machine>> {
+async fn restart(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Machine>> {
     let (tenant, name) = shared.authorize_resource(&write.caller, "machine", &path)?;
     Ok(machine_response(shared.backends.machine.restart(&write, &tenant, &name).await?))
 }
@@ -174,7 +149,7 @@ async fn restart(
 async fn move_machine(
     shared: ApiState,
     write: Write,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
     JsonBody(request): JsonBody<MoveMachine>,
 ) -> ApiResult<Accepted> {
     let (tenant, name) = shared.authorize_resource(&write.caller, "machine", &path)?;
@@ -192,11 +167,7 @@ async fn move_machine(
     Ok(Accepted(view.into()))
 }
 
-async fn cancel_move(
-    shared: ApiState,
-    write: Write,
-    PathParams(path): PathParams<ResourcePath>,
-) -> ApiResult<WithEtag<Machine>> {
+async fn cancel_move(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Machine>> {
     let (tenant, name) = shared.authorize_resource(&write.caller, "machine", &path)?;
     Ok(machine_response(shared.backends.migration.cancel_move(&write, &tenant, &name).await?))
 }

@@ -1,5 +1,5 @@
 //! The handlers that the server binds itself. Each parses a request, checks permissions, calls a backend and builds the
-//! response. The declarations in [`crate::ops`] describe their behaviour.
+//! response. The declarations in [`crate::ops`] describe their behaviour. The modules share the imports of this file.
 
 pub(crate) mod access;
 pub(crate) mod backup;
@@ -23,14 +23,18 @@ pub(crate) mod terminals;
 pub(crate) mod update;
 pub(crate) mod volumes;
 
+use axum::http::StatusCode;
 use fabric::NodeId;
 use fabric::model::Name;
 
-use crate::backend::{Caller, ClusterBackend, Read, Result, Rights};
-use crate::extract::Params;
-use crate::ops::{Accepts, TenantScope};
+use crate::backend::{Caller, ClusterBackend, Query, Read, Result, Rights, Write};
+use crate::extract::{JsonBody, Params, PathParams};
+use crate::failure::Failure;
+use crate::ops::{self, Accepts, TenantScope};
+use crate::respond::{Accepted, ApiResult, Json, OrNoContent, WithEtag};
 use crate::rights;
-use crate::shared::{ACCESS_REVOKED, ResourcePath, StreamSlot};
+use crate::route::{Route, bind};
+use crate::shared::{ACCESS_REVOKED, ResourcePath, StreamSlot, TenantPath};
 pub(crate) use crate::shared::{ApiState, HandlerState, RemoteAddress};
 use crate::types::NodeName;
 

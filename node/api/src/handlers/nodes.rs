@@ -2,14 +2,7 @@
 
 use fabric::limits::BALANCE_AFTER_MS;
 
-use super::ApiState;
-use crate::backend::{Query, Read, Result, Write};
-use crate::extract::{JsonBody, Params, PathParams};
-use crate::failure::Failure;
-use crate::ops;
-use crate::respond::{Accepted, ApiResult, Json, OrNoContent, WithEtag};
-use crate::rights;
-use crate::route::{Route, bind};
+use super::*;
 use crate::types::{BalanceNodes, DataLoss, DrainNode, ItemResponse, List, Node, SetNodeRole};
 
 pub(crate) fn routes() -> Vec<Route> {

@@ -1,17 +1,8 @@
 //! Endpoints for retained volumes: data that nodes keep for a while after a volume is deleted or replaced. The backend
 //! checks tenant permissions, because the tenant is not known until the data is looked up.
 
-use axum::http::StatusCode;
-use fabric::model::Name;
-
-use super::{ApiState, ResourcePath};
-use crate::backend::{Query, Read, Write};
-use crate::extract::{JsonBody, Params, PathParams};
-use crate::ops;
-use crate::respond::{Accepted, ApiResult, Json};
-use crate::rights;
-use crate::route::{Route, bind};
-use crate::types::{AdoptVolumes, AdoptedVolumes, List, MoveVolume, RestoreRetainedVolume, RetainedVolume, parse_name};
+use super::*;
+use crate::types::{AdoptVolumes, AdoptedVolumes, List, RestoreRetainedVolume, RetainedVolume, parse_name};
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
@@ -19,7 +10,6 @@ pub(crate) fn routes() -> Vec<Route> {
         bind(ops::AdoptVolumes, adopt),
         bind(ops::RestoreRetainedVolume, restore),
         bind(ops::DeleteRetainedVolume, delete),
-        bind(ops::MoveVolume, move_volume),
     ]
 }
 
@@ -60,17 +50,6 @@ async fn delete(shared: ApiState, write: Write, PathParams(id): PathParams<Strin
     rights::require_operator_or_tenant(&write.caller)?;
     shared.backends.retained.delete_retained(&write, &id).await?;
     Ok(StatusCode::NO_CONTENT)
-}
-
-async fn move_volume(
-    shared: ApiState,
-    write: Write,
-    PathParams(path): PathParams<ResourcePath>,
-    JsonBody(request): JsonBody<MoveVolume>,
-) -> ApiResult<Accepted> {
-    let (tenant, name) = shared.authorize_resource(&write.caller, "volume", &path)?;
-    rights::check_node_choice(&write.caller, request.to.is_some())?;
-    Ok(Accepted(shared.backends.retained.move_volume(&write, &tenant, &name, request.to.as_deref()).await?.into()))
 }
 
 #[cfg(test)]

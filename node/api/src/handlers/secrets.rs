@@ -1,14 +1,6 @@
 //! Secrets of tenants.
 
-use axum::http::StatusCode;
-
-use super::{ApiState, ResourcePath};
-use crate::backend::{Query, Read, Write};
-use crate::extract::{JsonBody, PathParams};
-use crate::ops;
-use crate::respond::{ApiResult, Json, WithEtag};
-use crate::rights;
-use crate::route::{Route, bind};
+use super::*;
 use crate::types::{ItemResponse, List, RotatedSecrets, Secret, SetSecret};
 
 pub(crate) fn routes() -> Vec<Route> {
@@ -21,22 +13,13 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn list(
-    shared: ApiState,
-    read: Read,
-    query: Query,
-    PathParams(tenant): PathParams<String>,
-) -> ApiResult<Json<List<Secret>>> {
+async fn list(shared: ApiState, read: Read, query: Query, tenant: TenantPath) -> ApiResult<Json<List<Secret>>> {
     let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
     let page = shared.backends.secret.list_secrets(&read, &tenant, &query).await?;
     Ok(Json(List::from_page(page, |secret| secret.name.clone())))
 }
 
-async fn inspect(
-    shared: ApiState,
-    read: Read,
-    PathParams(path): PathParams<ResourcePath>,
-) -> ApiResult<WithEtag<ItemResponse<Secret>>> {
+async fn inspect(shared: ApiState, read: Read, path: ResourcePath) -> ApiResult<WithEtag<ItemResponse<Secret>>> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "secret", &path)?;
     let one = shared.backends.secret.secret(&read, &tenant, &name).await?;
     Ok(WithEtag::ok(one.item.revision, ItemResponse::from_one(one)))
@@ -45,7 +28,7 @@ async fn inspect(
 async fn set(
     shared: ApiState,
     write: Write,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
     JsonBody(request): JsonBody<SetSecret>,
 ) -> ApiResult<WithEtag<Secret>> {
     let (tenant, name) = shared.authorize_resource(&write.caller, "secret", &path)?;
@@ -53,7 +36,7 @@ async fn set(
     Ok(WithEtag::ok(secret.revision, secret))
 }
 
-async fn delete(shared: ApiState, write: Write, PathParams(path): PathParams<ResourcePath>) -> ApiResult<StatusCode> {
+async fn delete(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<StatusCode> {
     let (tenant, name) = shared.authorize_resource(&write.caller, "secret", &path)?;
     shared.backends.secret.delete_secret(&write, &tenant, &name).await?;
     Ok(StatusCode::NO_CONTENT)

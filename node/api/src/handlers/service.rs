@@ -1,18 +1,10 @@
 //! Services and jobs.
 
-use axum::http::StatusCode;
+use fabric::model::{self, ServiceChange, ServiceSpecUpdate};
 
-use fabric::model::{self, Name, ServiceChange, ServiceSpecUpdate};
-
-use super::{ApiState, ResourcePath, resolve_node, update};
-use crate::backend::{Query, Read, Result, Write};
+use super::*;
 use crate::backends::Backends;
-use crate::extract::{JsonBody, Params, PathParams, invalid_json};
-use crate::failure::Failure;
-use crate::ops;
-use crate::respond::{ApiResult, Json, WithEtag};
-use crate::rights;
-use crate::route::{Route, bind};
+use crate::extract::invalid_json;
 use crate::types::*;
 use crate::waiting::{Waiter, check_service_ports};
 
@@ -30,12 +22,7 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn list(
-    shared: ApiState,
-    read: Read,
-    query: Query,
-    PathParams(tenant): PathParams<String>,
-) -> ApiResult<Json<List<Service>>> {
+async fn list(shared: ApiState, read: Read, query: Query, tenant: TenantPath) -> ApiResult<Json<List<Service>>> {
     let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
     let page = shared.backends.service.list_services(&read, &tenant, &query).await?;
     Ok(Json(List::from_page(page, |view| view.record.name.to_string())))
@@ -44,7 +31,7 @@ async fn list(
 async fn create(
     shared: ApiState,
     write: Write,
-    PathParams(tenant): PathParams<String>,
+    tenant: TenantPath,
     JsonBody(service): JsonBody<CreateService>,
 ) -> ApiResult<WithEtag<Service>> {
     let tenant = shared.authorize_tenant(&write.caller, &tenant)?;
@@ -60,7 +47,7 @@ pub(crate) async fn inspect(
     shared: ApiState,
     read: Read,
     params: Params<ops::GetService>,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
 ) -> ApiResult<WithEtag<ItemResponse<Service>>> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "service", &path)?;
     let backends = &shared.backends;
@@ -139,7 +126,7 @@ pub(crate) fn pending_reason(service: &Service) -> Result<Option<String>> {
 pub(crate) async fn update(
     shared: ApiState,
     write: Write,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
     JsonBody(request): JsonBody<UpdateService>,
 ) -> ApiResult<WithEtag<UpdatedService>> {
     let (tenant, name) = shared.authorize_resource(&write.caller, "service", &path)?;
@@ -192,7 +179,7 @@ pub(super) async fn change_service(
 async fn roll_back(
     shared: ApiState,
     write: Write,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
     JsonBody(request): JsonBody<RollBackService>,
 ) -> ApiResult<WithEtag<Service>> {
     let (tenant, name) = shared.authorize_resource(&write.caller, "service", &path)?;
@@ -226,31 +213,19 @@ async fn try_roll_back(
     Ok(WithEtag::ok(after.record.revision, after.into()))
 }
 
-async fn resume(
-    shared: ApiState,
-    write: Write,
-    PathParams(path): PathParams<ResourcePath>,
-) -> ApiResult<WithEtag<Service>> {
+async fn resume(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Service>> {
     Ok(change_service(shared, write, path, ServiceChange::Resume).await?)
 }
 
-async fn rotate_token(
-    shared: ApiState,
-    write: Write,
-    PathParams(path): PathParams<ResourcePath>,
-) -> ApiResult<WithEtag<Service>> {
+async fn rotate_token(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Service>> {
     Ok(change_service(shared, write, path, ServiceChange::RotateToken).await?)
 }
 
-async fn run(
-    shared: ApiState,
-    write: Write,
-    PathParams(path): PathParams<ResourcePath>,
-) -> ApiResult<WithEtag<Service>> {
+async fn run(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Service>> {
     Ok(change_service(shared, write, path, ServiceChange::Run).await?)
 }
 
-async fn delete(shared: ApiState, write: Write, PathParams(path): PathParams<ResourcePath>) -> ApiResult<StatusCode> {
+async fn delete(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<StatusCode> {
     let (tenant, name) = shared.authorize_resource(&write.caller, "service", &path)?;
     shared.backends.service.delete_service(&write, &tenant, &name).await?;
     Ok(StatusCode::NO_CONTENT)

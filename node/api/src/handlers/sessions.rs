@@ -1,17 +1,11 @@
 //! Starts and ends browser sessions.
 
 use axum::Extension;
-use axum::http::HeaderName;
 use axum::http::header::{CACHE_CONTROL, ORIGIN, SET_COOKIE};
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::{HeaderMap, HeaderName};
 
-use super::ApiState;
-use crate::backend::{Caller, Read, Result, Rights};
-use crate::failure::Failure;
+use super::*;
 use crate::limits::{SESSION_CODE_TTL, SESSION_TTL};
-use crate::ops;
-use crate::respond::{ApiResult, Json};
-use crate::route::{Route, bind};
 use crate::sessions::Credential;
 use crate::types::{NewSession, SessionCode};
 

@@ -10,11 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use axum::body::{Body, Bytes};
 use axum::extract::Request;
 use axum::http::header::{CONNECTION, CONTENT_TYPE, UPGRADE};
-use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::http::{HeaderMap, HeaderValue};
 use axum::response::sse::{Event as SseEvent, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
-use fabric::model::Name;
-use fabric::{Clock, KernelClock, NodeId};
+use fabric::{Clock, KernelClock};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt};
 use hyper::upgrade::{OnUpgrade, Upgraded};
@@ -25,18 +24,12 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_util::io::InspectWriter;
 
-use super::{ApiState, ResourcePath, StreamSlot};
-use crate::backend::{Caller, ClusterBackend, Duplex, EventView, LogQuery, Read, Result, Rights};
+use super::*;
+use crate::backend::{Duplex, EventView, LogQuery};
 use crate::backends::Backends;
-use crate::extract::{JsonBody, Params, PathParams};
-use crate::failure::Failure;
 use crate::frames::UPGRADE_PROTOCOL;
 use crate::limits::{FORWARD_DRAIN_TIMEOUT, FORWARD_POLL_INTERVAL, MERGED_LOG_MACHINES_MAX};
-use crate::ops;
 use crate::redact::{self, Redaction};
-use crate::respond::ApiResult;
-use crate::rights;
-use crate::route::{Route, bind};
 use crate::shared::access_revoked;
 use crate::types::{CopyFiles, Event, Exec, LogLine, TimeArg};
 
@@ -135,7 +128,7 @@ async fn logs(
     shared: ApiState,
     read: Read,
     params: Params<ops::GetMachineLogs>,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
 ) -> ApiResult<Response> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "machine", &path)?;
     let slot = shared.stream_slot(&read.caller)?;
@@ -147,7 +140,7 @@ async fn service_logs(
     shared: ApiState,
     read: Read,
     params: Params<ops::GetServiceLogs>,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
 ) -> ApiResult<Response> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "service", &path)?;
     shared.backends.service.service(&read, &tenant, &name).await?;
@@ -158,7 +151,7 @@ async fn project_logs(
     shared: ApiState,
     read: Read,
     params: Params<ops::GetProjectLogs>,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
 ) -> ApiResult<Response> {
     Ok(logs_by_label(&shared, &read, &params, &path, "project").await?)
 }
@@ -167,7 +160,7 @@ async fn app_logs(
     shared: ApiState,
     read: Read,
     params: Params<ops::GetAppLogs>,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
 ) -> ApiResult<Response> {
     Ok(logs_by_label(&shared, &read, &params, &path, "app").await?)
 }
@@ -366,12 +359,7 @@ async fn wait_for_hangup(client: OwnedFd, progressed: &AtomicBool) {
     }
 }
 
-async fn exec(
-    shared: ApiState,
-    read: Read,
-    PathParams(path): PathParams<ResourcePath>,
-    mut request: Request,
-) -> ApiResult<Response> {
+async fn exec(shared: ApiState, read: Read, path: ResourcePath, mut request: Request) -> ApiResult<Response> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "machine", &path)?;
     let upgrade = take_upgrade(&mut request)?;
     let JsonBody(exec) = <JsonBody<Exec> as axum::extract::FromRequest<()>>::from_request(request, &()).await?;
@@ -380,12 +368,7 @@ async fn exec(
     Ok(switch_protocols(upgrade, slot, |upgraded| relay_session(upgraded, machine)))
 }
 
-async fn console(
-    shared: ApiState,
-    read: Read,
-    PathParams(path): PathParams<ResourcePath>,
-    mut request: Request,
-) -> ApiResult<Response> {
+async fn console(shared: ApiState, read: Read, path: ResourcePath, mut request: Request) -> ApiResult<Response> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "machine", &path)?;
     let upgrade = take_upgrade(&mut request)?;
     let slot = shared.stream_slot(&read.caller)?;
@@ -393,12 +376,7 @@ async fn console(
     Ok(switch_protocols(upgrade, slot, |upgraded| relay_session(upgraded, machine)))
 }
 
-async fn copy(
-    shared: ApiState,
-    read: Read,
-    PathParams(path): PathParams<ResourcePath>,
-    mut request: Request,
-) -> ApiResult<Response> {
+async fn copy(shared: ApiState, read: Read, path: ResourcePath, mut request: Request) -> ApiResult<Response> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "machine", &path)?;
     let upgrade = take_upgrade(&mut request)?;
     let JsonBody(files) = <JsonBody<CopyFiles> as axum::extract::FromRequest<()>>::from_request(request, &()).await?;
@@ -411,7 +389,7 @@ async fn forward(
     shared: ApiState,
     read: Read,
     params: Params<ops::ForwardPort>,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
     mut request: Request,
 ) -> ApiResult<Response> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "machine", &path)?;

@@ -1,26 +1,14 @@
 //! Tenants.
 
-use axum::http::StatusCode;
 use fabric::model::TenantRecord;
 
-use super::ApiState;
-use crate::backend::{Query, Read, TenantPolicyChange, Write};
-use crate::extract::{JsonBody, PathParams, invalid_json};
-use crate::ops;
-use crate::respond::{Accepted, ApiResult, Json, WithEtag};
-use crate::rights;
-use crate::route::{Route, bind};
-use crate::types::{CreateTenant, ItemResponse, List, Tenant, UpdateTenant, parse_name};
+use super::*;
+use crate::backend::TenantPolicyChange;
+use crate::extract::invalid_json;
+use crate::types::{ItemResponse, List, Tenant, UpdateTenant};
 
 pub(crate) fn routes() -> Vec<Route> {
-    vec![
-        bind(ops::ListTenants, list),
-        bind(ops::GetTenant, inspect),
-        bind(ops::CreateTenant, create),
-        bind(ops::UpdateTenant, update),
-        bind(ops::PurgeTenant, purge),
-        bind(ops::DeleteTenant, delete),
-    ]
+    vec![bind(ops::ListTenants, list), bind(ops::GetTenant, inspect), bind(ops::UpdateTenant, update)]
 }
 
 fn tenant_view(shared: &ApiState, record: TenantRecord) -> Tenant {
@@ -39,11 +27,7 @@ async fn list(shared: ApiState, read: Read, query: Query) -> ApiResult<Json<List
     Ok(Json(list))
 }
 
-async fn inspect(
-    shared: ApiState,
-    read: Read,
-    PathParams(tenant): PathParams<String>,
-) -> ApiResult<WithEtag<ItemResponse<Tenant>>> {
+async fn inspect(shared: ApiState, read: Read, tenant: TenantPath) -> ApiResult<WithEtag<ItemResponse<Tenant>>> {
     let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
     let one = shared.backends.tenant.tenant(&read, &tenant).await?;
     let mut response: ItemResponse<Tenant> = ItemResponse::from_one(one);
@@ -52,40 +36,10 @@ async fn inspect(
     Ok(WithEtag::ok(response.item.revision, response))
 }
 
-async fn create(
-    shared: ApiState,
-    write: Write,
-    JsonBody(tenant): JsonBody<CreateTenant>,
-) -> ApiResult<WithEtag<Tenant>> {
-    let name = parse_name("name", &tenant.name)?;
-    let parent = tenant.parent.map(|parent| parse_name("parent", &parent)).transpose()?;
-    match &parent {
-        Some(parent) => rights::check_tenant(&*shared.backends.auth, &write.caller, parent)?,
-        None => {
-            rights::require_operator_or_tenant(&write.caller)?;
-            rights::require_operator(&write.caller)
-                .map_err(|failure| failure.hint("select a parent tenant with --parent NAME"))?;
-        }
-    }
-    let record = match TenantPolicyChange::parse(tenant.limits, [tenant.ports, tenant.reach], tenant.guarded)? {
-        change if change == TenantPolicyChange::default() => {
-            shared.backends.tenant.create_tenant(&write, name, parent, tenant.quota.into()).await?
-        }
-        change => {
-            shared
-                .backends
-                .tenant_policy
-                .change_tenant_policy(&write, (&name, Some(parent)), tenant.quota.limits().into(), change)
-                .await?
-        }
-    };
-    Ok(WithEtag::created(write.dry_run, record.revision, tenant_view(&shared, record)))
-}
-
 async fn update(
     shared: ApiState,
     write: Write,
-    PathParams(tenant): PathParams<String>,
+    tenant: TenantPath,
     JsonBody(update): JsonBody<UpdateTenant>,
 ) -> ApiResult<WithEtag<Tenant>> {
     let tenant = shared.authorize_tenant(&write.caller, &tenant)?;
@@ -99,17 +53,6 @@ async fn update(
         change => shared.backends.tenant_policy.change_tenant_policy(&write, (&tenant, None), limits, change).await?,
     };
     Ok(WithEtag::ok(record.revision, tenant_view(&shared, record)))
-}
-
-async fn purge(shared: ApiState, write: Write, PathParams(tenant): PathParams<String>) -> ApiResult<Accepted> {
-    let tenant = shared.authorize_tenant(&write.caller, &tenant)?;
-    Ok(Accepted(shared.backends.tenant.purge_tenant(&write, &tenant).await?.into()))
-}
-
-async fn delete(shared: ApiState, write: Write, PathParams(tenant): PathParams<String>) -> ApiResult<StatusCode> {
-    let tenant = shared.authorize_tenant(&write.caller, &tenant)?;
-    shared.backends.tenant.delete_tenant(&write, &tenant).await?;
-    Ok(StatusCode::NO_CONTENT)
 }
 
 #[cfg(test)]

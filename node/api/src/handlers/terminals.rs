@@ -1,7 +1,6 @@
 //! `exec` and `console` for browsers, which can upgrade only to WebSocket.
 
 use axum::extract::Request;
-use axum::http::StatusCode;
 use axum::http::header::{CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, UPGRADE};
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
@@ -15,15 +14,10 @@ use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::{Message, Role, WebSocketConfig};
 
 use super::streams::serve_upgraded;
-use super::{ApiState, ResourcePath, StreamSlot};
-use crate::backend::{Duplex, Read, Result};
-use crate::extract::{Params, PathParams};
-use crate::failure::Failure;
+use super::*;
+use crate::backend::Duplex;
 use crate::frames::{ExecFrame, FRAME_PAYLOAD_BYTES_MAX, UPGRADE_PROTOCOL};
-use crate::ops;
 use crate::redact::{self, Redaction};
-use crate::respond::ApiResult;
-use crate::route::{Route, bind};
 use crate::types::{Exec, Window};
 
 pub(crate) fn routes() -> Vec<Route> {
@@ -108,7 +102,7 @@ async fn exec_by_websocket(
     shared: ApiState,
     read: Read,
     params: Params<ops::ExecByWebsocket>,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
     mut request: Request,
 ) -> ApiResult<Response> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "machine", &path)?;
@@ -134,7 +128,7 @@ async fn exec_by_websocket(
 async fn console_by_websocket(
     shared: ApiState,
     read: Read,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
     mut request: Request,
 ) -> ApiResult<Response> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "machine", &path)?;

@@ -2,15 +2,7 @@
 //!
 //! Only operators may choose a backup target, which can be any directory or server that the node can reach.
 
-use axum::http::StatusCode;
-
-use super::{ApiState, ResourcePath};
-use crate::backend::{Query, Read, Write};
-use crate::extract::{JsonBody, PathParams};
-use crate::ops;
-use crate::respond::{ApiResult, Json, WithEtag};
-use crate::rights;
-use crate::route::{Route, bind};
+use super::*;
 use crate::types::{
     CreateVolume, ItemResponse, List, RepairVolume, RestoreVolume, ScheduleBackups, UpdateVolume, Volume, VolumeChange,
     parse_name,
@@ -30,12 +22,7 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn list(
-    shared: ApiState,
-    read: Read,
-    query: Query,
-    PathParams(tenant): PathParams<String>,
-) -> ApiResult<Json<List<Volume>>> {
+async fn list(shared: ApiState, read: Read, query: Query, tenant: TenantPath) -> ApiResult<Json<List<Volume>>> {
     let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
     let page = shared.backends.volume.list_volumes(&read, &tenant, &query).await?;
     Ok(Json(List::from_page(page, |volume: &Volume| volume.name.clone())))
@@ -44,7 +31,7 @@ async fn list(
 async fn create(
     shared: ApiState,
     write: Write,
-    PathParams(tenant): PathParams<String>,
+    tenant: TenantPath,
     JsonBody(volume): JsonBody<CreateVolume>,
 ) -> ApiResult<WithEtag<Volume>> {
     let tenant = shared.authorize_tenant(&write.caller, &tenant)?;
@@ -56,11 +43,7 @@ async fn create(
     Ok(WithEtag::created(write.dry_run, volume.revision, volume))
 }
 
-async fn inspect(
-    shared: ApiState,
-    read: Read,
-    PathParams(path): PathParams<ResourcePath>,
-) -> ApiResult<WithEtag<ItemResponse<Volume>>> {
+async fn inspect(shared: ApiState, read: Read, path: ResourcePath) -> ApiResult<WithEtag<ItemResponse<Volume>>> {
     let (tenant, name) = shared.authorize_resource(&read.caller, "volume", &path)?;
     let one = shared.backends.volume.volume(&read, &tenant, &name).await?;
     Ok(WithEtag::ok(one.item.revision, ItemResponse::from_one(one)))
@@ -69,7 +52,7 @@ async fn inspect(
 async fn update(
     shared: ApiState,
     write: Write,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
     JsonBody(update): JsonBody<UpdateVolume>,
 ) -> ApiResult<WithEtag<Volume>> {
     let (tenant, name) = shared.authorize_resource(&write.caller, "volume", &path)?;
@@ -80,7 +63,7 @@ async fn update(
 async fn restore(
     shared: ApiState,
     write: Write,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
     JsonBody(request): JsonBody<RestoreVolume>,
 ) -> ApiResult<WithEtag<Volume>> {
     let (tenant, name) = shared.authorize_resource(&write.caller, "volume", &path)?;
@@ -92,7 +75,7 @@ async fn restore(
 async fn repair(
     shared: ApiState,
     write: Write,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
     JsonBody(request): JsonBody<RepairVolume>,
 ) -> ApiResult<WithEtag<Volume>> {
     let (tenant, name) = shared.authorize_resource(&write.caller, "volume", &path)?;
@@ -100,17 +83,13 @@ async fn repair(
     Ok(WithEtag::ok(volume.revision, volume))
 }
 
-async fn accept_loss(
-    shared: ApiState,
-    write: Write,
-    PathParams(path): PathParams<ResourcePath>,
-) -> ApiResult<WithEtag<Volume>> {
+async fn accept_loss(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Volume>> {
     let (tenant, name) = shared.authorize_resource(&write.caller, "volume", &path)?;
     let volume = shared.backends.volume.change_volume(&write, &tenant, &name, VolumeChange::AcceptLoss).await?;
     Ok(WithEtag::ok(volume.revision, volume))
 }
 
-async fn delete(shared: ApiState, write: Write, PathParams(path): PathParams<ResourcePath>) -> ApiResult<StatusCode> {
+async fn delete(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<StatusCode> {
     let (tenant, name) = shared.authorize_resource(&write.caller, "volume", &path)?;
     shared.backends.volume.change_volume(&write, &tenant, &name, VolumeChange::Delete).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -119,7 +98,7 @@ async fn delete(shared: ApiState, write: Write, PathParams(path): PathParams<Res
 async fn set_backup_schedule(
     shared: ApiState,
     write: Write,
-    PathParams(path): PathParams<ResourcePath>,
+    path: ResourcePath,
     JsonBody(request): JsonBody<ScheduleBackups>,
 ) -> ApiResult<WithEtag<Volume>> {
     rights::require_operator(&write.caller)?;

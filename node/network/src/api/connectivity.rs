@@ -135,8 +135,7 @@ impl Network {
     }
 }
 
-/// The admin API routes that this package serves.
-pub fn routes(handle: &Weak<Network>) -> Vec<Route> {
+pub(super) fn routes(handle: &Weak<Network>) -> Vec<Route> {
     vec![
         bind_method(ops::ListVpnClients, handle, Network::list_vpn_clients),
         bind_method(ops::CreateVpnClient, handle, Network::create_vpn_client),
@@ -153,7 +152,7 @@ impl Network {
         api: ApiState,
         read: Read,
         query: Query,
-        PathParams(tenant): PathParams<String>,
+        tenant: TenantPath,
     ) -> Result<Json<List<VpnClient>>> {
         let tenant = &api.authorize_tenant(&read.caller, &tenant)?;
         self.requests.prepare_read(&read).await?;
@@ -170,7 +169,7 @@ impl Network {
         self: Arc<Self>,
         api: ApiState,
         write: Write,
-        PathParams(tenant): PathParams<String>,
+        tenant: TenantPath,
         JsonBody(new): JsonBody<CreateVpnClient>,
     ) -> Result<Json<VpnClient>> {
         let tenant = &api.authorize_tenant(&write.caller, &tenant)?;
@@ -197,12 +196,7 @@ impl Network {
         .map(Json)
     }
 
-    async fn delete_vpn_client(
-        self: Arc<Self>,
-        api: ApiState,
-        write: Write,
-        PathParams(path): PathParams<ResourcePath>,
-    ) -> Result<StatusCode> {
+    async fn delete_vpn_client(self: Arc<Self>, api: ApiState, write: Write, path: ResourcePath) -> Result<StatusCode> {
         let (tenant, name) = &api.authorize_resource(&write.caller, "vpn", &path)?;
         if write.caller.role == AccessRole::Member {
             self.cluster.ledger().linearizable().await.map_err(fabric::Refusal::from)?;
@@ -221,7 +215,7 @@ impl Network {
         self: Arc<Self>,
         api: ApiState,
         write: Write,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
         JsonBody(new): JsonBody<PutFloating>,
     ) -> Result<Json<FloatingAddress>> {
         let (tenant, name) = &api.authorize_resource(&write.caller, "floating", &path)?;
@@ -244,12 +238,7 @@ impl Network {
         .map(Json)
     }
 
-    async fn delete_floating(
-        self: Arc<Self>,
-        api: ApiState,
-        write: Write,
-        PathParams(path): PathParams<ResourcePath>,
-    ) -> Result<StatusCode> {
+    async fn delete_floating(self: Arc<Self>, api: ApiState, write: Write, path: ResourcePath) -> Result<StatusCode> {
         let (tenant, name) = &api.authorize_resource(&write.caller, "floating", &path)?;
         self.requests.set_policy(&write, connectivity::set_floating_address(tenant, name.as_str(), None)).await?;
         Ok(StatusCode::NO_CONTENT)
@@ -259,7 +248,7 @@ impl Network {
         self: Arc<Self>,
         api: ApiState,
         write: Write,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
         JsonBody(request): JsonBody<SetRoutes>,
     ) -> Result<Json<NetworkReach>> {
         let (tenant, name) = &api.authorize_resource(&write.caller, "network", &path)?;

@@ -1,4 +1,13 @@
 //! The admin API for networks.
 
-pub(crate) mod connectivity;
+mod connectivity;
 mod networks;
+
+use std::sync::Weak;
+
+use smartnode_api::handler::Route;
+
+/// The admin API routes that this package serves.
+pub fn routes(handle: &Weak<crate::handle::Network>) -> Vec<Route> {
+    [connectivity::routes(handle), networks::routes(handle)].concat()
+}

@@ -2,22 +2,25 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::model::{FirewallRule, MachineRecord, Name, NetworkRecord, Vni};
+use fabric::model::{FirewallProtocol, FirewallRule, MachineRecord, Name, NetworkRecord, Vni};
 use fabric::{NodeId, Rpc, wire};
 use futures_util::future::join_all;
 use raft_store::command::{Command, Outcome};
 use raft_store::state::State;
+use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::parse_name;
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{Firewall, Hop, Machine, Trace, parse_name, parse_rules};
 use smartnode_cluster::{NETWORK_RPC, NetworkPathV1, NetworkRequestV1, NetworkResponseV1, liveness};
 
 use super::connectivity;
 use crate::handle::Network;
-use crate::overlay::trace::{self, NodeLink, TraceTarget};
+use crate::overlay::trace::{self, NodeLink, TraceProbe, TraceTarget};
 
 /// Timeout for querying a node's network status.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
@@ -157,7 +160,62 @@ impl NetworkBackend for Network {
         Ok(One { unreachable, staleness_ms: age.ms(), ..self.requests.single_item(NetworkView { nodes, ..view }) })
     }
 
-    async fn trace(&self, read: &Read, tenant: &Name, name: &Name, to: &str, probe: TraceProbe) -> Result<TraceView> {
+    async fn set_network_firewall(
+        &self,
+        write: &Write,
+        tenant: &Name,
+        name: &Name,
+        rules: Vec<FirewallRule>,
+    ) -> Result<NetworkView> {
+        let command = Command::SetNetworkFirewall {
+            tenant: tenant.clone(),
+            name: name.clone(),
+            rules,
+            expected_revision: write.if_revision,
+        };
+        let outcome = self.requests.write(write, command).await?;
+        self.written_network(&outcome, tenant, name)
+    }
+}
+
+pub(super) fn routes(handle: &Weak<Network>) -> Vec<Route> {
+    vec![
+        bind_method(ops::TraceMachine, handle, Network::trace_machine),
+        bind_method(ops::DeleteNetwork, handle, Network::delete_network),
+        bind_method(ops::SetMachineFirewall, handle, Network::set_machine_firewall),
+    ]
+}
+
+impl Network {
+    async fn trace_machine(
+        self: Arc<Self>,
+        api: ApiState,
+        read: Read,
+        params: Params<ops::TraceMachine>,
+        path: ResourcePath,
+    ) -> Result<Json<Trace>> {
+        let (tenant, name) = api.authorize_resource(&read.caller, "machine", &path)?;
+        let to: String = params.get(ops::TraceMachineQuery::TO, "a machine or an address")?.unwrap_or_default();
+        let rule = "tcp, udp or icmp";
+        let protocol = match params.get::<String>(ops::TraceMachineQuery::PROTOCOL, rule)?.as_deref() {
+            Some("tcp") => FirewallProtocol::Tcp,
+            Some("udp") => FirewallProtocol::Udp,
+            Some("icmp") | None => FirewallProtocol::Icmp,
+            Some(other) => return Err(Failure::invalid("protocol", other, rule)),
+        };
+        let port = params.get::<u16>(ops::TraceMachineQuery::PORT, "1 to 65535")?;
+        if port.is_some() == (protocol == FirewallProtocol::Icmp) {
+            return Err(Failure::invalid(
+                "port",
+                port.unwrap_or_default(),
+                "a port for tcp and udp, and none for icmp",
+            ));
+        }
+        self.trace(&read, &tenant, &name, &to, TraceProbe { protocol, port }).await.map(Json)
+    }
+
+    /// Traces a packet that a machine would send. `to` is the name of another machine, or an address.
+    async fn trace(&self, read: &Read, tenant: &Name, name: &Name, to: &str, probe: TraceProbe) -> Result<Trace> {
         self.requests.prepare_read(read).await?;
         let from = self.requests.machine_record(tenant, name)?;
         let to = match to.parse::<IpAddr>() {
@@ -175,12 +233,12 @@ impl NetworkBackend for Network {
         };
         let endpoints = match self.cluster.ledger().read(|state| trace::resolve_endpoints(state, &from, &to)) {
             Ok(endpoints) => endpoints,
-            Err(hop) => return Ok(TraceView { reaches_target: hop.passes, hops: vec![hop] }),
+            Err(hop) => return Ok(Trace { reaches: hop.passes, hops: vec![hop] }),
         };
         if endpoints.vni().is_none() && self.cluster.node_addresses(&*self.host).contains(&endpoints.target()) {
             let detail = "traffic from machine networks to cluster nodes is blocked";
-            let hop = HopView { location: endpoints.target().to_string(), detail: detail.into(), passes: false };
-            return Ok(TraceView { reaches_target: false, hops: vec![hop] });
+            let hop = Hop { location: endpoints.target().to_string(), detail: detail.into(), passes: false };
+            return Ok(Trace { reaches: false, hops: vec![hop] });
         }
         let owner = |machine: &MachineRecord| machine.placement.map(|placement| placement.node);
         let nodes = [owner(&from), endpoints.machine().and_then(owner)];
@@ -189,44 +247,30 @@ impl NetworkBackend for Network {
         Ok(trace::trace_hops(&from, &endpoints, probe, [names[0].as_deref(), names[1].as_deref()], &link))
     }
 
-    async fn delete_network(&self, write: &Write, tenant: &Name, name: &Name) -> Result<()> {
-        let expected_revision = write.if_revision;
-        let command = Command::DeleteNetwork { tenant: tenant.clone(), name: name.clone(), expected_revision };
-        self.requests.write(write, command).await.map(drop)
-    }
-
-    async fn set_network_firewall(
-        &self,
-        write: &Write,
-        tenant: &Name,
-        name: &Name,
-        rules: Vec<FirewallRule>,
-    ) -> Result<NetworkView> {
-        let command = Command::SetNetworkFirewall {
-            tenant: tenant.clone(),
-            name: name.clone(),
-            rules,
-            expected_revision: write.if_revision,
-        };
-        let outcome = self.requests.write(write, command).await?;
-        self.written_network(&outcome, tenant, name)
+    async fn delete_network(self: Arc<Self>, api: ApiState, write: Write, path: ResourcePath) -> Result<StatusCode> {
+        let (tenant, name) = api.authorize_resource(&write.caller, "network", &path)?;
+        let command = Command::DeleteNetwork { tenant, name, expected_revision: write.if_revision };
+        self.requests.write(&write, command).await.map(|_| StatusCode::NO_CONTENT)
     }
 
     async fn set_machine_firewall(
-        &self,
-        write: &Write,
-        tenant: &Name,
-        name: &Name,
-        rules: Vec<FirewallRule>,
-    ) -> Result<MachineView> {
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        path: ResourcePath,
+        JsonBody(firewall): JsonBody<Firewall>,
+    ) -> Result<WithEtag<Machine>> {
+        let (tenant, name) = &api.authorize_resource(&write.caller, "machine", &path)?;
+        let rules = parse_rules(firewall.rules)?;
         let record = self.requests.machine_record(tenant, name)?;
         let mut spec = record.spec.clone();
         spec.firewall.clone_from(&rules);
         self.tenancy.check_protections(tenant, Some(&record.spec), &spec)?;
         let command = Command::SetMachineFirewall { machine: record.id, rules, expected_revision: write.if_revision };
-        let outcome = self.requests.write(write, command).await?;
+        let outcome = self.requests.write(&write, command).await?;
         // Firewall rules are stored only in the ledger, so there is no need to query the machine's node for the
         // response.
-        Ok(smartnode_agent::machine_view(&self.cluster, self.requests.written_record(&outcome, &record), None))
+        let view = smartnode_agent::machine_view(&self.cluster, self.requests.written_record(&outcome, &record), None);
+        Ok(WithEtag::ok(view.record.revision, view.into()))
     }
 }

@@ -4,11 +4,12 @@
 use std::net::IpAddr;
 
 use fabric::model::{
-    Desired, FirewallAction, FirewallDirection, FirewallRule, Labels, MachineRecord, Name, NetworkRecord, NewFlow,
-    ServiceRecord, Vni,
+    Desired, FirewallAction, FirewallDirection, FirewallProtocol, FirewallRule, Labels, MachineRecord, Name,
+    NetworkRecord, NewFlow, ServiceRecord, Vni,
 };
 use raft_store::state::State;
-use smartnode_api_types::backend::{HopView, PathView, TraceProbe, TraceView};
+use smartnode_api_types::backend::PathView;
+use smartnode_api_types::types::{Hop, Trace};
 
 use super::members::service_aliases;
 
@@ -18,6 +19,15 @@ pub(crate) enum TraceTarget {
     Machine(Box<MachineRecord>),
     /// Any IP address.
     Address(IpAddr),
+}
+
+/// A packet to be traced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct TraceProbe {
+    /// TCP, UDP or ICMP.
+    pub protocol: FirewallProtocol,
+    /// The target's port; ICMP has none.
+    pub port: Option<u16>,
 }
 
 /// How the sender's node reaches the target's node.
@@ -46,12 +56,12 @@ pub(crate) struct TraceEndpoints {
     machine: Option<Box<MachineRecord>>,
 }
 
-fn passed(at: impl Into<String>, detail: impl Into<String>) -> HopView {
-    HopView { location: at.into(), detail: detail.into(), passes: true }
+fn passed(at: impl Into<String>, detail: impl Into<String>) -> Hop {
+    Hop { location: at.into(), detail: detail.into(), passes: true }
 }
 
-fn dropped(at: impl Into<String>, detail: impl Into<String>) -> HopView {
-    HopView { location: at.into(), detail: detail.into(), passes: false }
+fn dropped(at: impl Into<String>, detail: impl Into<String>) -> Hop {
+    Hop { location: at.into(), detail: detail.into(), passes: false }
 }
 
 fn is_routable_unicast(address: IpAddr) -> bool {
@@ -66,11 +76,7 @@ fn is_routable_unicast(address: IpAddr) -> bool {
 ///
 /// # Errors
 /// Returns the trace's only hop if the outcome is already clear, for example because the machines share no network.
-pub(crate) fn resolve_endpoints(
-    state: &State,
-    from: &MachineRecord,
-    to: &TraceTarget,
-) -> Result<TraceEndpoints, HopView> {
+pub(crate) fn resolve_endpoints(state: &State, from: &MachineRecord, to: &TraceTarget) -> Result<TraceEndpoints, Hop> {
     let name = from.name.as_str();
     if from.interfaces.is_empty() {
         return Err(dropped(name, "not attached to a network"));
@@ -127,7 +133,7 @@ pub(crate) fn resolve_endpoints(
     }
 }
 
-fn service_hop(state: &State, vni: Vni, service: &ServiceRecord) -> HopView {
+fn service_hop(state: &State, vni: Vni, service: &ServiceRecord) -> Hop {
     // A machine that is being replaced finishes its connections, and gets no new ones.
     let is_active =
         |machine: &&MachineRecord| service.members.get(&machine.id).is_some_and(|it| it.drain_start_ms.is_none());
@@ -164,7 +170,7 @@ fn firewall_hop<'a>(
     direction: FirewallDirection,
     probe: TraceProbe,
     (peer, labels): (IpAddr, Option<&Labels>),
-) -> HopView {
+) -> Hop {
     let opening = NewFlow { direction, protocol: probe.protocol, port: probe.port, peer, labels };
     let at = format!("firewall of {}", machine.name);
     match firewall_rules(machine, network).find(|rule| rule.matches(&opening)) {
@@ -175,7 +181,7 @@ fn firewall_hop<'a>(
 }
 
 /// The hop that checks whether a machine can send or receive.
-fn machine_hop(machine: &MachineRecord, node: Option<&str>, ip: IpAddr) -> HopView {
+fn machine_hop(machine: &MachineRecord, node: Option<&str>, ip: IpAddr) -> Hop {
     let at = node.map_or_else(|| machine.name.to_string(), |node| format!("{} on {node}", machine.name));
     let down = || dropped(&at, "stopped; run `smartnode machine start NAME`");
     match machine.placement {
@@ -186,7 +192,7 @@ fn machine_hop(machine: &MachineRecord, node: Option<&str>, ip: IpAddr) -> HopVi
     }
 }
 
-fn link_hop(nodes: [&str; 2], link: &NodeLink) -> HopView {
+fn link_hop(nodes: [&str; 2], link: &NodeLink) -> Hop {
     let at = format!("{} to {}", nodes[0], nodes[1]);
     match link {
         NodeLink::Bridge => passed(nodes[0], "via the local bridge"),
@@ -210,7 +216,7 @@ pub(crate) fn trace_hops(
     probe: TraceProbe,
     nodes: [Option<&str>; 2],
     link: &NodeLink,
-) -> TraceView {
+) -> Trace {
     let TraceEndpoints { network, source, target, machine, .. } = endpoints;
     let network = network.as_ref();
     let labels = |machine: &MachineRecord| machine.spec.labels.clone();
@@ -231,7 +237,7 @@ pub(crate) fn trace_hops(
     }
     let end = hops.iter().position(|hop| !hop.passes);
     hops.truncate(end.map_or(hops.len(), |end| end + 1));
-    TraceView { reaches_target: end.is_none(), hops }
+    Trace { reaches: end.is_none(), hops }
 }
 
 impl TraceEndpoints {
@@ -255,7 +261,7 @@ mod tests {
     use std::time::Duration;
 
     use fabric::NodeId;
-    use fabric::model::{FirewallProtocol, Interface};
+    use fabric::model::Interface;
 
     use super::*;
     use smartnode_cluster::fixtures;
@@ -304,7 +310,7 @@ mod tests {
             Err(hop) => (hop.passes, hop.detail),
             Ok(endpoints) => {
                 let trace = trace_hops(from, &endpoints, probe, [Some("n1"), Some("n2")], link);
-                (trace.reaches_target, trace.hops.last().unwrap().detail.clone())
+                (trace.reaches, trace.hops.last().unwrap().detail.clone())
             }
         }
     }

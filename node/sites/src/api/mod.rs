@@ -164,7 +164,7 @@ impl Sites {
         api: ApiState,
         read: Read,
         query: Query,
-        PathParams(tenant): PathParams<String>,
+        tenant: TenantPath,
     ) -> Result<Json<List<SiteDeployment>>> {
         let tenant = &api.authorize_tenant(&read.caller, &tenant)?;
         self.parts.requests.prepare_read(&read).await?;
@@ -210,7 +210,7 @@ impl Sites {
         self: Arc<Self>,
         api: ApiState,
         read: Read,
-        PathParams((tenant, domain)): PathParams<ResourcePath>,
+        ResourcePath(tenant, domain): ResourcePath,
     ) -> Result<Json<DomainSites>> {
         let tenant = &api.authorize_tenant(&read.caller, &tenant)?;
         self.parts.requests.prepare_read(&read).await?;
@@ -223,7 +223,7 @@ impl Sites {
         self: Arc<Self>,
         api: ApiState,
         write: Write,
-        PathParams((tenant, domain)): PathParams<ResourcePath>,
+        ResourcePath(tenant, domain): ResourcePath,
         JsonBody(request): JsonBody<DomainSites>,
     ) -> Result<Json<DomainSites>> {
         let tenant = &api.authorize_tenant(&write.caller, &tenant)?;
@@ -235,7 +235,7 @@ impl Sites {
         api: ApiState,
         read: Read,
         query: Query,
-        PathParams(tenant): PathParams<String>,
+        tenant: TenantPath,
     ) -> Result<Json<List<Standby>>> {
         let tenant = &api.authorize_tenant(&read.caller, &tenant)?;
         self.parts.requests.prepare_read(&read).await?;
@@ -256,7 +256,7 @@ impl Sites {
         self: Arc<Self>,
         api: ApiState,
         read: Read,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
     ) -> Result<Json<ItemResponse<Standby>>> {
         let (tenant, name) = &api.authorize_resource(&read.caller, "standby", &path)?;
         self.parts.requests.prepare_read(&read).await?;
@@ -268,7 +268,7 @@ impl Sites {
         self: Arc<Self>,
         api: ApiState,
         write: Write,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
         JsonBody(request): JsonBody<PutStandby>,
     ) -> Result<Accepted> {
         let (tenant, name) = &api.authorize_resource(&write.caller, "standby", &path)?;
@@ -279,7 +279,7 @@ impl Sites {
         self: Arc<Self>,
         api: ApiState,
         write: Write,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
         JsonBody(request): JsonBody<PromoteStandby>,
     ) -> Result<Accepted> {
         let (tenant, name) = &api.authorize_resource(&write.caller, "standby", &path)?;
@@ -291,7 +291,7 @@ impl Sites {
         api: ApiState,
         write: Write,
         params: Params<ops::DeleteStandby>,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
     ) -> Result<StatusCode> {
         let (tenant, name) = &api.authorize_resource(&write.caller, "standby", &path)?;
         self.end_standby(&write, tenant, name, params.flag(ops::DeleteStandbyQuery::FORCE, false)?).await?;

@@ -96,7 +96,7 @@ impl Telemetry {
         api: ApiState,
         read: Read,
         params: Params<ops::SearchLogs>,
-        PathParams(tenant): PathParams<String>,
+        tenant: TenantPath,
     ) -> Result<Json<LogMatches>> {
         const TIME_RULE: &str = "a duration such as 3d, or a time such as 2026-01-31T12:00:00Z";
         let (tenant, rule) = (api.authorize_tenant(&read.caller, &tenant)?, format!("1 to {}", LINE_LIMITS[1]));
@@ -167,7 +167,7 @@ impl Telemetry {
         self: Arc<Self>,
         api: ApiState,
         read: Read,
-        PathParams(tenant): PathParams<String>,
+        tenant: TenantPath,
     ) -> Result<Json<LogRetention>> {
         self.log_retention(&read, &api.authorize_tenant(&read.caller, &tenant)?).await.map(Json)
     }
@@ -183,7 +183,7 @@ impl Telemetry {
         self: Arc<Self>,
         api: ApiState,
         write: Write,
-        PathParams(tenant): PathParams<String>,
+        tenant: TenantPath,
         JsonBody(update): JsonBody<UpdateLogRetention>,
     ) -> Result<Json<LogRetention>> {
         let tenant = &api.authorize_tenant(&write.caller, &tenant)?;

@@ -219,7 +219,7 @@ impl Telemetry {
         self: Arc<Self>,
         api: ApiState,
         write: Write,
-        PathParams(tenant): PathParams<String>,
+        tenant: TenantPath,
         JsonBody(request): JsonBody<SetBudget>,
     ) -> Result<Json<SetBudget>> {
         let tenant = &api.authorize_tenant(&write.caller, &tenant)?;
@@ -236,12 +236,7 @@ impl Telemetry {
         Ok(Json(request))
     }
 
-    async fn delete_budget(
-        self: Arc<Self>,
-        api: ApiState,
-        write: Write,
-        PathParams(tenant): PathParams<String>,
-    ) -> Result<StatusCode> {
+    async fn delete_budget(self: Arc<Self>, api: ApiState, write: Write, tenant: TenantPath) -> Result<StatusCode> {
         let tenant = &api.authorize_tenant(&write.caller, &tenant)?;
         self.requests.set_policy(&write, billing::set_budget(tenant, None)).await?;
         Ok(StatusCode::NO_CONTENT)

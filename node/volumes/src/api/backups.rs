@@ -121,8 +121,7 @@ impl VolumeManager {
     }
 }
 
-/// The admin API routes that this package serves.
-pub fn routes(handle: &Weak<VolumeManager>) -> Vec<Route> {
+pub(super) fn routes(handle: &Weak<VolumeManager>) -> Vec<Route> {
     vec![
         bind_method(ops::BackUpVolume, handle, VolumeManager::back_up),
         bind_method(ops::ListVolumeBackups, handle, VolumeManager::list_backups),
@@ -141,7 +140,7 @@ impl VolumeManager {
         self: Arc<Self>,
         api: ApiState,
         write: Write,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
         JsonBody(request): JsonBody<BackUpVolume>,
     ) -> Result<Accepted> {
         require_operator(&write.caller)?;
@@ -195,7 +194,7 @@ impl VolumeManager {
         api: ApiState,
         read: Read,
         query: Query,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
     ) -> Result<Json<List<VolumeBackup>>> {
         let (tenant, name) = &api.authorize_resource(&read.caller, "volume", &path)?;
         let _slot = api.stream_slot(&read.caller)?;
@@ -205,12 +204,7 @@ impl VolumeManager {
         Ok(Json(List::from_page(page, |backup| backup.id.clone())))
     }
 
-    async fn create_backup(
-        self: Arc<Self>,
-        api: ApiState,
-        write: Write,
-        PathParams(path): PathParams<ResourcePath>,
-    ) -> Result<Accepted> {
+    async fn create_backup(self: Arc<Self>, api: ApiState, write: Write, path: ResourcePath) -> Result<Accepted> {
         let (tenant, name) = &api.authorize_resource(&write.caller, "volume", &path)?;
         self.cluster.ledger().linearizable().await?;
         let (volume, request) = self.scheduled_request(tenant, name).await?;
@@ -225,7 +219,7 @@ impl VolumeManager {
         self: Arc<Self>,
         api: ApiState,
         write: Write,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
         JsonBody(request): JsonBody<RestoreBackup>,
     ) -> Result<Accepted> {
         let (tenant, name) = &api.authorize_resource(&write.caller, "volume", &path)?;
@@ -236,7 +230,7 @@ impl VolumeManager {
         self: Arc<Self>,
         api: ApiState,
         write: Write,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
         JsonBody(update): JsonBody<UpdateBackupSchedule>,
     ) -> Result<WithEtag<Volume>> {
         require_operator(&write.caller)?;
@@ -282,7 +276,7 @@ impl VolumeManager {
         api: ApiState,
         write: Write,
         params: Params<ops::ImportVolume>,
-        PathParams(path): PathParams<ResourcePath>,
+        path: ResourcePath,
         body: Body,
     ) -> Result<WithEtag<Volume>> {
         require_operator(&write.caller)?;

@@ -1,6 +1,6 @@
 //! Implements the admin API for volumes, backups and retained data.
 
-pub(crate) mod backups;
+mod backups;
 mod deletion_forecast;
 mod failover;
 mod group_snapshots;
@@ -9,3 +9,12 @@ mod retained;
 mod scheduled_backups;
 mod snapshot_restore;
 mod volumes;
+
+use std::sync::Weak;
+
+use smartnode_api::handler::Route;
+
+/// The admin API routes that this package serves.
+pub fn routes(handle: &Weak<crate::manager::VolumeManager>) -> Vec<Route> {
+    [backups::routes(handle), retained::routes(handle)].concat()
+}

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -14,9 +14,11 @@ use raft_store::codes;
 use raft_store::command::{Command, RestoreRetained, UNDELETE_LEVEL, Undelete, VolumeCommand};
 use raft_store::state::State;
 use smartnode_agent::{Orphan, QUARANTINE};
+use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::RetainedVolume;
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{MoveVolume, RetainedVolume};
 use smartnode_cluster::{BeginOutcome, IdempotentRequest, Progress, find_node, liveness};
 use smartnode_storage::volumes::RetainedContent;
 
@@ -404,13 +406,28 @@ impl RetainedBackend for VolumeManager {
         let adopted = self.store.adopt(directory, retained::new_retention(self, ADOPTED)).await;
         Ok(adopted.map_err(Refusal::from)? as u32)
     }
+}
 
-    async fn move_volume(&self, write: &Write, tenant: &Name, name: &Name, to: Option<&str>) -> Result<OperationView> {
+pub(super) fn routes(handle: &Weak<VolumeManager>) -> Vec<Route> {
+    vec![bind_method(ops::MoveVolume, handle, VolumeManager::start_volume_move)]
+}
+
+impl VolumeManager {
+    async fn start_volume_move(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        path: ResourcePath,
+        JsonBody(target): JsonBody<MoveVolume>,
+    ) -> Result<Accepted> {
+        let (tenant, name) = &api.authorize_resource(&write.caller, "volume", &path)?;
+        let to = target.to.as_deref();
+        check_node_choice(&write.caller, to.is_some())?;
         let text = ["move volume", tenant.as_str(), name.as_str(), to.unwrap_or_default()];
         let request = write.idempotency.map(|key| IdempotentRequest::new(&write.caller.subject, key, &text));
         let previous = self.requests.operations().find_by_request(request)?;
         if let Some(view) = previous.filter(|view| view.state != OperationState::Failed) {
-            return Ok(view);
+            return Ok(Accepted(view.into()));
         }
         let found = self.cluster.ledger().read(|state| {
             let volume = state.volume_by_name(tenant, name)?;
@@ -435,14 +452,15 @@ impl RetainedBackend for VolumeManager {
             self.cluster.ledger().read(|state| state.check_volume_node(tenant, to))?;
         }
         let manager = self.shared();
-        self.requests.spawn_operation(
-            (write, request),
+        let operation = self.requests.spawn_operation(
+            (&write, request),
             ("move-volume", Some(tenant), name.as_str()),
             move |progress| async move {
                 progress.set_phase("sync", 100);
                 let result = move_volume(&manager, &volume, to).await;
                 progress.finish(result);
             },
-        )
+        )?;
+        Ok(Accepted(operation.into()))
     }
 }
