@@ -28,8 +28,8 @@ use futures_util::stream::BoxStream;
 use smartnode_kv::request::{KvRequestV1, KvResponseV1};
 
 use super::types::{
-    Certificate, DeniedRequest, Disk, Domain, LeaveCluster, MachineChange, MoveMachine, PutCertificate, Recovery,
-    ServiceView, Volume, VolumeBackups, VolumeChange,
+    Certificate, CopyFiles, DeniedRequest, Disk, Domain, Exec, LeaveCluster, MachineChange, MoveMachine,
+    NewTokenResponse, PutCertificate, Recovery, ServiceView, Token, Volume, VolumeBackups, VolumeChange,
 };
 
 pub use access::*;
@@ -89,11 +89,11 @@ pub trait StreamBackend: Send + Sync {
     ) -> Result<BoxStream<'static, Result<LogLine>>>;
     /// Runs a command in a machine. The stream carries [`super::frames`]: stdin and EOF to the machine, and stdout,
     /// stderr and finally the exit code from it. Dropping the stream terminates the command.
-    async fn exec(&self, read: &Read, tenant: &Name, name: &Name, query: ExecQuery) -> Result<Duplex>;
+    async fn exec(&self, read: &Read, tenant: &Name, name: &Name, query: Exec) -> Result<Duplex>;
     /// Attaches to the input and new output of the machine's main process, using the same frames as `exec`.
     async fn console(&self, read: &Read, tenant: &Name, name: &Name) -> Result<Duplex>;
     /// Copies files out of or into a machine. The archive is carried as stdout or stdin frames.
-    async fn copy(&self, read: &Read, tenant: &Name, name: &Name, query: CopyQuery) -> Result<Duplex>;
+    async fn copy(&self, read: &Read, tenant: &Name, name: &Name, query: CopyFiles) -> Result<Duplex>;
     /// Connects to a TCP port inside a machine.
     async fn connect(&self, read: &Read, tenant: &Name, name: &Name, port: u16) -> Result<Duplex>;
 }
@@ -136,9 +136,9 @@ pub trait ClusterBackend: Send + Sync {
     /// Starts to promote or demote a node. Does nothing if the node already has the role.
     async fn set_role(&self, write: &Write, node: &str, role: fabric::model::Role) -> Result<One<NodeView>>;
     /// Creates a join token.
-    async fn create_token(&self, write: &Write, token: NewToken) -> Result<IssuedJoinToken>;
+    async fn create_token(&self, write: &Write, token: NewToken) -> Result<NewTokenResponse>;
     /// Lists the join tokens that are still valid.
-    async fn list_tokens(&self, read: &Read, query: &Query) -> Result<Page<TokenView>>;
+    async fn list_tokens(&self, read: &Read, query: &Query) -> Result<Page<Token>>;
     async fn revoke_token(&self, write: &Write, id: TokenId) -> Result<()>;
     /// Lists the cluster's nodes, sorted by name. Supports the query's `after`, `limit` and `labels`.
     async fn list_nodes(&self, read: &Read, query: &Query) -> Result<Page<NodeView>>;

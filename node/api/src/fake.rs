@@ -16,7 +16,6 @@ mod tenant_policy;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::model::FirewallRule;
@@ -37,8 +36,9 @@ use crate::frames::ExecFrame;
 use crate::port::{AdminPort, PortConfig};
 use crate::route::Route;
 use crate::types::{
-    Certificate, DeniedRequest, Disk, Domain, DomainMachine, LeaveCluster, MachineChange, MachineMove, MoveMachine,
-    PutCertificate, Recovery, Secret, Volume, VolumeBackups, VolumeChange,
+    Certificate, CopyFiles, DeniedRequest, Disk, Domain, DomainMachine, Exec, LeaveCluster, MachineChange, MachineMove,
+    Member, MoveMachine, NetworkNode, NetworkPath, PutCertificate, Recovery, Secret, Volume, VolumeBackups,
+    VolumeChange,
 };
 
 pub const OPERATOR_TOKEN: &str = "operator-token";
@@ -325,16 +325,11 @@ impl NetworkBackend for Fake {
     async fn network(&self, _: &Read, _: &Name, network: &Name) -> Result<One<NetworkView>> {
         let record = self.state.lock().unwrap().networks.get(network).cloned();
         let record = record.ok_or_else(|| Failure::not_found("network", network))?;
-        let member = MemberView {
-            machine: name("web"),
-            mac: Mac::for_interface(MachineId([1; 16]), record.vni),
-            addresses: vec!["10.0.0.2".parse().unwrap()],
-            node: Some(name("n1")),
-        };
-        let path =
-            PathView { to: "n2".into(), via: None, rtt: Some(Duration::from_millis(1)), mtu: 1400, sent: 9, lost: 0 };
-        let node =
-            NetworkNodeView { node: "n1".into(), drops: vec![("flood".into(), 3)], paths: vec![path], problem: None };
+        let mac = Mac::for_interface(MachineId([1; 16]), record.vni).to_string();
+        let member = Member { machine: "web".into(), mac, addresses: vec!["10.0.0.2".into()], node: Some("n1".into()) };
+        let path = NetworkPath { to: "n2".into(), kind: "direct".into(), rtt_us: Some(1_000), ..Default::default() };
+        let drops = [("flood".into(), 3)].into();
+        let node = NetworkNode { node: "n1".into(), drops, paths: vec![path], egress_problem: None };
         Ok(single_item(NetworkView { members: vec![member], nodes: vec![node], ..network_view(record) }))
     }
     async fn set_network_firewall(
@@ -520,7 +515,7 @@ impl StreamBackend for Fake {
         let lost = query.follow.then(|| Err(Failure::unreachable("node n1 is not responding")));
         Ok(stream::iter(lines).chain(stream::iter(lost)).boxed())
     }
-    async fn exec(&self, _: &Read, _: &Name, machine: &Name, query: ExecQuery) -> Result<Duplex> {
+    async fn exec(&self, _: &Read, _: &Name, machine: &Name, query: Exec) -> Result<Duplex> {
         Self::find_machine(&mut self.state.lock().unwrap(), machine)?;
         let (client, mut server) = tokio::io::duplex(4096);
         tokio::spawn(async move {
@@ -537,10 +532,10 @@ impl StreamBackend for Fake {
         Ok(Box::new(client))
     }
     async fn console(&self, read: &Read, tenant: &Name, machine: &Name) -> Result<Duplex> {
-        self.exec(read, tenant, machine, ExecQuery::default()).await
+        self.exec(read, tenant, machine, Exec::default()).await
     }
-    async fn copy(&self, read: &Read, tenant: &Name, machine: &Name, _: CopyQuery) -> Result<Duplex> {
-        self.exec(read, tenant, machine, ExecQuery::default()).await
+    async fn copy(&self, read: &Read, tenant: &Name, machine: &Name, _: CopyFiles) -> Result<Duplex> {
+        self.exec(read, tenant, machine, Exec::default()).await
     }
     async fn connect(&self, _: &Read, _: &Name, machine: &Name, port: u16) -> Result<Duplex> {
         Self::find_machine(&mut self.state.lock().unwrap(), machine)?;

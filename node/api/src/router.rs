@@ -12,8 +12,8 @@ use fabric::Refusal;
 use super::failure::{Class, Failure};
 use super::gate::OPENAPI_PATH;
 use super::handlers::{
-    ApiState, access, backup, cluster, disks, history, images, ingress, kv, lifecycle, machines, networks, nodes,
-    retained, secrets, service, sessions, streams, tenants, terminals, volumes,
+    ApiState, access, backup, cluster, disks, history, images, ingress, kv, machines, networks, nodes, retained,
+    secrets, service, sessions, streams, tenants, terminals, volumes,
 };
 use crate::respond::ApiError;
 use crate::route::Route;
@@ -29,7 +29,6 @@ pub fn server_routes() -> Vec<Route> {
         images::routes(),
         ingress::routes(),
         kv::routes(),
-        lifecycle::routes(),
         machines::routes(),
         networks::routes(),
         nodes::routes(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use fabric::limits::CERTIFICATE_TTL;
 use fabric::model::{Capacity, NodeRecord, Role};
-use fabric::{JoinToken, NodeId, random_bytes};
+use fabric::{JoinToken, NodeId, TokenId, random_bytes};
 use parking_lot::Mutex;
 use raft_store::codes;
 use raft_store::command::{Actor, Command, SettingCommand};
@@ -151,7 +151,7 @@ impl Admins {
         let created = backends.cluster.create_token(&root_write(backends), token).await;
         boot.recorder.event(format_args!(
             "admin create token for {host}: {:?}",
-            created.as_ref().map(|created| created.view.id)
+            created.as_ref().map(|created| created.id.parse::<TokenId>().expect("a valid token id"))
         ));
         match created.map(|created| created.token.parse::<JoinToken>()) {
             Ok(Ok(token)) => self.roster.set_token(host, token),

@@ -9,6 +9,7 @@ use futures_util::stream::{self, BoxStream, StreamExt};
 use raft_store::command::MachineAccess;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{CopyFiles, Exec, Window};
 use smartnode_cluster::{CONNECT_STREAM, ConnectRequestV1};
 use smartnode_runtime::log::Selection;
 use smartnode_runtime::session::{CopySpec, ExecSpec, Request};
@@ -97,10 +98,10 @@ impl StreamBackend for Agent {
         Ok(lines.boxed())
     }
 
-    async fn exec(&self, read: &Read, tenant: &Name, name: &Name, query: ExecQuery) -> Result<Duplex> {
-        let ExecQuery { argv, stdin, env, user, workdir, terminal } = query;
-        let terminal = terminal.map(|(rows, columns)| WindowSize { rows, columns });
-        let command = ExecSpec { argv, stdin, env, user, workdir, terminal };
+    async fn exec(&self, read: &Read, tenant: &Name, name: &Name, query: Exec) -> Result<Duplex> {
+        let Exec { argv, stdin, env, user, workdir, terminal } = query;
+        let terminal = terminal.map(|Window { rows, columns }| WindowSize { rows, columns });
+        let command = ExecSpec { argv, stdin, env: env.into_iter().collect(), user, workdir, terminal };
         self.open_session(read, tenant, name, Request::Exec(command)).await
     }
 
@@ -108,15 +109,10 @@ impl StreamBackend for Agent {
         self.open_session(read, tenant, name, Request::Console).await
     }
 
-    async fn copy(&self, read: &Read, tenant: &Name, name: &Name, query: CopyQuery) -> Result<Duplex> {
-        let CopyQuery { path, upload: into, follow_symlink: follow, unpack, keep_owners: owners } = query;
-        self.open_session(
-            read,
-            tenant,
-            name,
-            Request::CopyFiles(CopySpec { path, upload: into, follow, unpack, keep_owners: owners }),
-        )
-        .await
+    async fn copy(&self, read: &Read, tenant: &Name, name: &Name, query: CopyFiles) -> Result<Duplex> {
+        let CopyFiles { path, into: upload, follow, unpack, owners: keep_owners } = query;
+        let files = CopySpec { path, upload, follow, unpack, keep_owners };
+        self.open_session(read, tenant, name, Request::CopyFiles(files)).await
     }
 
     async fn connect(&self, read: &Read, tenant: &Name, name: &Name, port: u16) -> Result<Duplex> {

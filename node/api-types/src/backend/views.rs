@@ -301,31 +301,6 @@ pub struct NewToken {
     pub uses: u32,
 }
 
-/// A newly created join token. This is the only time that its secret is available.
-#[derive(Debug, Clone)]
-pub struct IssuedJoinToken {
-    /// The token's metadata.
-    pub view: TokenView,
-    /// The full token, including its secret.
-    pub token: String,
-    /// Addresses of up to three peers for the join command.
-    pub peers: Vec<String>,
-}
-
-/// A token, without its secret.
-#[derive(Debug, Clone)]
-pub struct TokenView {
-    pub id: TokenId,
-    /// The role given to admitted nodes.
-    pub role: Role,
-    /// Unix milliseconds.
-    pub expires_ms: u64,
-    /// Number of nodes that may still join with the token.
-    pub uses_left: u32,
-    /// Unix milliseconds.
-    pub created_ms: u64,
-}
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OperationState {
     Running,
@@ -414,37 +389,6 @@ pub struct LogQuery {
     pub since_ms: Option<u64>,
     /// Exclusive, in Unix milliseconds.
     pub until_ms: Option<u64>,
-}
-
-/// A command to run inside a machine. Empty fields default to those of its main process.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ExecQuery {
-    /// The command and its arguments. Not empty.
-    pub argv: Vec<String>,
-    /// Whether the client sends standard input. Otherwise the input is empty.
-    pub stdin: bool,
-    /// Variables in addition to the machine's.
-    pub env: Vec<(String, String)>,
-    /// `USER` or `USER:GROUP`, names or numbers.
-    pub user: String,
-    pub workdir: String,
-    /// Initial terminal size as (rows, columns). `None` for no terminal.
-    pub terminal: Option<(u16, u16)>,
-}
-
-/// Files to copy, as a tar archive.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CopyQuery {
-    /// The source or destination path in the machine.
-    pub path: String,
-    /// Whether to copy into the machine rather than out of it.
-    pub upload: bool,
-    /// When copying out: follow a symbolic link at `path` instead of copying it.
-    pub follow_symlink: bool,
-    /// When copying in: extract the archive into the directory `path`, keeping the entry names.
-    pub unpack: bool,
-    /// When copying in: preserve file owners.
-    pub keep_owners: bool,
 }
 
 /// A two-way byte stream.

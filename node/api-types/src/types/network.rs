@@ -7,7 +7,7 @@ use fabric::model::{self, FirewallRuleError, Name, Subnet};
 use serde::{Deserialize, Serialize};
 
 use super::{NetworkReach, NodeList, NodeName, parse_name};
-use crate::backend::{MemberView, NetworkNodeView, NetworkView, NewNetwork, PathView};
+use crate::backend::{NetworkView, NewNetwork};
 use crate::failure::Failure;
 
 /// A machine's requested network attachment.
@@ -173,7 +173,7 @@ pub struct NetworkNode {
 }
 
 /// The path from one node to another.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct NetworkPath {
     /// Name of the peer node.
     #[schema(value_type = String)]
@@ -194,37 +194,6 @@ pub struct NetworkPath {
     pub packets: u64,
     /// Packets lost.
     pub lost: u64,
-}
-
-impl From<PathView> for NetworkPath {
-    fn from(view: PathView) -> Self {
-        let kind = match (&view.via, view.rtt) {
-            (_, None) => "unused",
-            (None, _) => "direct",
-            (Some(_), _) => "relayed",
-        };
-        NetworkPath {
-            to: view.to.into(),
-            kind: kind.into(),
-            via: view.via.map(Into::into),
-            rtt_us: view.rtt.map(|rtt| rtt.as_micros() as u64),
-            mtu: view.mtu,
-            packets: view.sent,
-            lost: view.lost,
-        }
-    }
-}
-
-impl From<NetworkNodeView> for NetworkNode {
-    fn from(view: NetworkNodeView) -> Self {
-        let paths = view.paths.into_iter().map(Into::into).collect();
-        NetworkNode {
-            node: view.node.into(),
-            drops: view.drops.into_iter().collect(),
-            paths,
-            egress_problem: view.problem,
-        }
-    }
 }
 
 /// One hop of a packet trace.
@@ -280,17 +249,6 @@ pub struct Network {
     pub revision: u64,
 }
 
-impl From<MemberView> for Member {
-    fn from(view: MemberView) -> Self {
-        Member {
-            machine: view.machine.to_string(),
-            mac: view.mac.to_string(),
-            addresses: view.addresses.iter().map(ToString::to_string).collect(),
-            node: view.node.map(|node| node.as_str().into()),
-        }
-    }
-}
-
 impl From<NetworkView> for Network {
     fn from(NetworkView { record, members, nodes, connectivity: reach }: NetworkView) -> Self {
         Network {
@@ -300,8 +258,8 @@ impl From<NetworkView> for Network {
             subnets: record.subnets.iter().map(ToString::to_string).collect(),
             mtu: record.mtu,
             firewall: format_rules(&record.firewall),
-            members: members.into_iter().map(Into::into).collect(),
-            nodes: nodes.into_iter().map(Into::into).collect(),
+            members,
+            nodes: nodes.into(),
             reach,
             created_ms: record.created_ms,
             revision: record.revision,

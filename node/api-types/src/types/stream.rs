@@ -6,7 +6,7 @@ use std::str::FromStr;
 use fabric::limits::{COMMAND_ARGS_MAX, COMMAND_BYTES_MAX, ENV_MAX, PATH_BYTES_MAX};
 use serde::{Deserialize, Serialize};
 
-use crate::backend::views::{self, CopyQuery, EventView, ExecQuery};
+use crate::backend::views::{self, EventView};
 use crate::failure::Failure;
 use crate::limits::EXEC_ENV_BYTES_MAX;
 
@@ -207,7 +207,7 @@ pub struct Exec {
 }
 
 impl Exec {
-    pub fn validate(self) -> Result<ExecQuery, Failure> {
+    pub fn validate(self) -> Result<Self, Failure> {
         if self.argv.first().is_none_or(String::is_empty) || self.argv.len() > COMMAND_ARGS_MAX {
             let rule = format!("a command with at most {COMMAND_ARGS_MAX} arguments");
             return Err(Failure::invalid("argv", self.argv.len(), rule));
@@ -235,9 +235,7 @@ impl Exec {
         if !self.workdir.is_empty() {
             check_machine_path("workdir", &self.workdir)?;
         }
-        let Exec { argv, stdin, env, user, workdir, terminal } = self;
-        let terminal = terminal.map(|window| (window.rows, window.columns));
-        Ok(ExecQuery { argv, stdin, env: env.into_iter().collect(), user, workdir, terminal })
+        Ok(self)
     }
 }
 
@@ -270,10 +268,9 @@ pub struct CopyFiles {
 }
 
 impl CopyFiles {
-    pub fn validate(self) -> Result<CopyQuery, Failure> {
+    pub fn validate(self) -> Result<Self, Failure> {
         check_machine_path("path", &self.path)?;
-        let CopyFiles { path, into, follow, unpack, owners } = self;
-        Ok(CopyQuery { path, upload: into, follow_symlink: follow, unpack, keep_owners: owners })
+        Ok(self)
     }
 }
 

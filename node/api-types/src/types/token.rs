@@ -4,7 +4,7 @@ use fabric::limits::{TOKEN_TTL_MAX, TOKEN_USES_MAX};
 use serde::{Deserialize, Serialize};
 
 use super::Role;
-use crate::backend::views::{IssuedJoinToken, NewToken, TokenView};
+use crate::backend::views::NewToken;
 use crate::failure::Failure;
 
 /// A request to create a join token.
@@ -57,18 +57,6 @@ pub struct Token {
     pub created_ms: u64,
 }
 
-impl From<TokenView> for Token {
-    fn from(view: TokenView) -> Self {
-        Token {
-            id: view.id.to_string(),
-            role: view.role.into(),
-            expires_ms: view.expires_ms,
-            uses_left: view.uses_left,
-            created_ms: view.created_ms,
-        }
-    }
-}
-
 /// A new token. This is the only response that contains its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[schema(as = NewTokenAnswer)]
@@ -87,17 +75,10 @@ pub struct NewTokenResponse {
     pub uses_left: u32,
 }
 
-impl From<IssuedJoinToken> for NewTokenResponse {
-    fn from(created: IssuedJoinToken) -> Self {
-        let join = format!("smartnode join {} --token {}", created.peers.join(" "), created.token);
-        let view = Token::from(created.view);
-        NewTokenResponse {
-            token: created.token,
-            join,
-            id: view.id,
-            role: view.role,
-            expires_ms: view.expires_ms,
-            uses_left: view.uses_left,
-        }
+impl NewTokenResponse {
+    /// `token` includes the secret. `peers` are the addresses for the join command.
+    pub fn new(Token { id, role, expires_ms, uses_left, .. }: Token, token: String, peers: &[String]) -> Self {
+        let join = format!("smartnode join {} --token {token}", peers.join(" "));
+        NewTokenResponse { token, join, id, role, expires_ms, uses_left }
     }
 }

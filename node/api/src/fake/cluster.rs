@@ -1,6 +1,7 @@
 //! Fake nodes, tenants, status and recovery.
 
 use super::*;
+use crate::types::{NewTokenResponse, Token};
 
 #[async_trait]
 impl AuthBackend for Fake {
@@ -30,16 +31,12 @@ impl ClusterBackend for Fake {
     fn node_name(&self, node: NodeId) -> Option<Name> {
         (node == NodeId([0x11; 32])).then(|| name("n1"))
     }
-    async fn create_token(&self, _: &Write, token: NewToken) -> Result<IssuedJoinToken> {
-        let view =
-            TokenView { id: TokenId([7; 8]), role: token.role, expires_ms: 1, uses_left: token.uses, created_ms: 0 };
-        Ok(IssuedJoinToken {
-            view,
-            token: "sn1-secret".into(),
-            peers: vec!["10.0.0.1:7420".into(), "10.0.0.2:7420".into()],
-        })
+    async fn create_token(&self, _: &Write, token: NewToken) -> Result<NewTokenResponse> {
+        let (id, role) = (TokenId([7; 8]).to_string(), token.role.into());
+        let view = Token { id, role, expires_ms: 1, uses_left: token.uses, created_ms: 0 };
+        Ok(NewTokenResponse::new(view, "sn1-secret".into(), &["10.0.0.1:7420".into(), "10.0.0.2:7420".into()]))
     }
-    async fn list_tokens(&self, _: &Read, query: &Query) -> Result<Page<TokenView>> {
+    async fn list_tokens(&self, _: &Read, query: &Query) -> Result<Page<Token>> {
         Ok(paginate(std::iter::empty(), query))
     }
     async fn revoke_token(&self, _: &Write, id: TokenId) -> Result<()> {

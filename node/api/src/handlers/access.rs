@@ -24,62 +24,62 @@ pub(crate) fn routes() -> Vec<Route> {
 }
 
 async fn list_members(
-    shared: ApiState,
+    api: ApiState,
     read: Read,
     query: Query,
     tenant: TenantPath,
 ) -> ApiResult<Json<List<TenantMember>>> {
-    let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
-    let page = shared.backends.access.list_members(&read, &tenant, &query).await?;
+    let tenant = api.authorize_tenant(&read.caller, &tenant)?;
+    let page = api.backends.access.list_members(&read, &tenant, &query).await?;
     Ok(Json(List::from_page(page, |member| member.name.clone())))
 }
 
 async fn put_member(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     path: ResourcePath,
     JsonBody(member): JsonBody<PutMember>,
 ) -> ApiResult<WithEtag<TenantMember>> {
-    let (tenant, name) = shared.authorize_resource(&write.caller, "member", &path)?;
-    let member = shared.backends.access.put_member(&write, &tenant, &name, member.role.into()).await?;
+    let (tenant, name) = api.authorize_resource(&write.caller, "member", &path)?;
+    let member = api.backends.access.put_member(&write, &tenant, &name, member.role.into()).await?;
     Ok(WithEtag::ok(member.revision, member))
 }
 
-async fn remove_member(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<StatusCode> {
-    let (tenant, name) = shared.authorize_resource(&write.caller, "member", &path)?;
-    shared.backends.access.remove_member(&write, &tenant, &name).await?;
+async fn remove_member(api: ApiState, write: Write, path: ResourcePath) -> ApiResult<StatusCode> {
+    let (tenant, name) = api.authorize_resource(&write.caller, "member", &path)?;
+    api.backends.access.remove_member(&write, &tenant, &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn list_tokens(
-    shared: ApiState,
+    api: ApiState,
     read: Read,
     query: Query,
     params: Params<ops::ListApiTokens>,
 ) -> ApiResult<Json<List<ApiToken>>> {
     let tenant = params.get::<Name>(ops::ListApiTokensQuery::TENANT, "a tenant name")?;
     match &tenant {
-        Some(tenant) => rights::check_tenant(&*shared.backends.auth, &read.caller, tenant)?,
+        Some(tenant) => rights::check_tenant(&*api.backends.auth, &read.caller, tenant)?,
         None => rights::require_operator_or_tenant(&read.caller)?,
     }
-    let page = shared.backends.access.list_api_tokens(&read, &query, tenant.as_ref()).await?;
+    let page = api.backends.access.list_api_tokens(&read, &query, tenant.as_ref()).await?;
     Ok(Json(List::from_page(page, |token| token.id.clone())))
 }
 
 async fn create_token(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     JsonBody(token): JsonBody<CreateApiToken>,
 ) -> ApiResult<(StatusCode, Json<NewApiTokenResponse>)> {
     let new = token.validate()?;
     match &new.tenant {
-        Some(tenant) => rights::check_tenant(&*shared.backends.auth, &write.caller, tenant)?,
+        Some(tenant) => rights::check_tenant(&*api.backends.auth, &write.caller, tenant)?,
         None => rights::require_operator(&write.caller)
             .map_err(|failure| failure.hint("select a tenant with --tenant NAME"))?,
     }
-    let created = shared.backends.access.create_api_token(&write, new).await?;
+    let created = api.backends.access.create_api_token(&write, new).await?;
     let status = if write.dry_run { StatusCode::OK } else { StatusCode::CREATED };
-    Ok((status, Json(token_response(created, shared.remote_address.as_ref()))))
+    Ok((status, Json(token_response(created, api.remote_address.as_ref()))))
 }
 
 fn token_response(created: IssuedApiToken, remote: Option<&RemoteAddress>) -> NewApiTokenResponse {
@@ -91,19 +91,19 @@ fn token_response(created: IssuedApiToken, remote: Option<&RemoteAddress>) -> Ne
     NewApiTokenResponse { token, id: view.id, expires_ms: view.expires_ms, fingerprint, login }
 }
 
-async fn revoke_token(shared: ApiState, write: Write, PathParams(id): PathParams<String>) -> ApiResult<StatusCode> {
+async fn revoke_token(api: ApiState, write: Write, PathParams(id): PathParams<String>) -> ApiResult<StatusCode> {
     rights::require_operator_or_tenant(&write.caller)?;
     let id: TokenId = id.parse().map_err(|_| Failure::invalid("token", &id, "16 hexadecimal digits"))?;
     let read = Read { caller: write.caller.clone(), linearizable: false };
     // Look the token up first: the lookup fails with `not-found` if the caller may not see it.
-    shared.backends.access.api_token(&read, id).await?;
-    shared.backends.access.revoke_api_token(&write, id).await?;
+    api.backends.access.api_token(&read, id).await?;
+    api.backends.access.revoke_api_token(&write, id).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn who_am_i(shared: ApiState, read: Read) -> ApiResult<Json<WhoAmI>> {
+async fn who_am_i(api: ApiState, read: Read) -> ApiResult<Json<WhoAmI>> {
     let token = match read.caller.token {
-        Some(id) => Some(shared.backends.access.api_token(&read, id).await?.item),
+        Some(id) => Some(api.backends.access.api_token(&read, id).await?.item),
         None => None,
     };
     let tenant = match &read.caller.rights {
@@ -111,12 +111,12 @@ async fn who_am_i(shared: ApiState, read: Read) -> ApiResult<Json<WhoAmI>> {
         _ => None,
     };
     let role = (!matches!(read.caller.rights, Rights::Node(_))).then(|| read.caller.role.into());
-    let login = shared.backends.auth.sso_login(&read.caller);
+    let login = api.backends.auth.sso_login(&read.caller);
     let (user_id, grants) = login.map(|login| (Some(login.user_id), login.grants)).unwrap_or_default();
     Ok(Json(WhoAmI { subject: read.caller.subject, role, tenant, token, user_id, grants }))
 }
 
-async fn can_i(shared: ApiState, read: Read, params: Params<ops::CanI>) -> ApiResult<Json<AccessDecision>> {
+async fn can_i(api: ApiState, read: Read, params: Params<ops::CanI>) -> ApiResult<Json<AccessDecision>> {
     let verb = params.get::<String>(ops::CanIQuery::VERB, "a verb")?.unwrap_or_default();
     let resource = params.get::<String>(ops::CanIQuery::RESOURCE, "a resource kind")?.unwrap_or_default();
     let (kind, name) = resource.split_once('/').map_or((&*resource, None), |(kind, name)| (kind, Some(name)));
@@ -125,9 +125,9 @@ async fn can_i(shared: ApiState, read: Read, params: Params<ops::CanI>) -> ApiRe
     let tenant = params.get::<Name>(ops::CanIQuery::TENANT, "a tenant name")?;
     let decision = roles::check_permission(&read.caller, verb, kind).and_then(|()| match (&tenant, &name) {
         (Some(tenant), name) => {
-            rights::check_tenant(&*shared.backends.auth, &read.caller, tenant)?;
+            rights::check_tenant(&*api.backends.auth, &read.caller, tenant)?;
             let item = name.as_ref().map(|name| (kind, name));
-            item.map_or(Ok(()), |item| rights::check_resource(&*shared.backends.auth, &read.caller, tenant, item))
+            item.map_or(Ok(()), |item| rights::check_resource(&*api.backends.auth, &read.caller, tenant, item))
         }
         (None, _) => Ok(()),
     });

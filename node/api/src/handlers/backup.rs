@@ -18,22 +18,18 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn recover(
-    shared: ApiState,
-    write: Write,
-    JsonBody(request): JsonBody<RecoverLedger>,
-) -> ApiResult<Json<Recovery>> {
+async fn recover(api: ApiState, write: Write, JsonBody(request): JsonBody<RecoverLedger>) -> ApiResult<Json<Recovery>> {
     rights::require_operator(&write.caller)?;
     if request.dead.is_empty() {
         return Err(Failure::invalid("dead", "[]", "at least one permanently lost node").into());
     }
-    Ok(Json(shared.backends.recovery.recover(&write, &request.dead).await?))
+    Ok(Json(api.backends.recovery.recover(&write, &request.dead).await?))
 }
 
-async fn backup(shared: ApiState, read: Read, JsonBody(request): JsonBody<CreateBackup>) -> ApiResult<Response> {
+async fn backup(api: ApiState, read: Read, JsonBody(request): JsonBody<CreateBackup>) -> ApiResult<Response> {
     rights::require_operator(&read.caller)?;
-    let StreamSlot { permit, revoked } = shared.stream_slot(&read.caller)?;
-    let frames = shared.backends.recovery.backup(request.images).await?;
+    let StreamSlot { permit, revoked } = api.stream_slot(&read.caller)?;
+    let frames = api.backends.recovery.backup(request.images).await?;
     let body = Body::from_stream(frames.take_until(revoked).map(move |frame| {
         let _permit = &permit;
         Ok::<_, Infallible>(frame)
@@ -41,7 +37,7 @@ async fn backup(shared: ApiState, read: Read, JsonBody(request): JsonBody<Create
     Ok(([(CONTENT_TYPE, "application/octet-stream")], body).into_response())
 }
 
-async fn get_schedule(shared: ApiState, read: Read) -> ApiResult<Json<VolumeBackups>> {
+async fn get_schedule(api: ApiState, read: Read) -> ApiResult<Json<VolumeBackups>> {
     rights::require_operator(&read.caller)?;
-    Ok(Json(shared.backends.recovery.backup_schedule().await?))
+    Ok(Json(api.backends.recovery.backup_schedule().await?))
 }

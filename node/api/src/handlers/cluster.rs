@@ -33,16 +33,16 @@ async fn healthz() -> &'static str {
     "ok\n"
 }
 
-async fn readyz(shared: ApiState) -> ApiResult<&'static str> {
-    shared.backends.status.ready().await?;
+async fn readyz(api: ApiState) -> ApiResult<&'static str> {
+    api.backends.status.ready().await?;
     Ok("ready\n")
 }
 
-async fn metrics_text(shared: ApiState, read: Read) -> ApiResult<([(HeaderName, &'static str); 1], String)> {
+async fn metrics_text(api: ApiState, read: Read) -> ApiResult<([(HeaderName, &'static str); 1], String)> {
     rights::check_cluster_read(&read.caller)?;
-    let mut node_metrics = shared.backends.status.metrics().await?;
-    shared.backends.budgets.encode_metrics(&mut node_metrics);
-    let text = shared.metrics.encode(&node_metrics);
+    let mut node_metrics = api.backends.status.metrics().await?;
+    api.backends.budgets.encode_metrics(&mut node_metrics);
+    let text = api.metrics.encode(&node_metrics);
     Ok(([(CONTENT_TYPE, metrics::OPENMETRICS)], text))
 }
 
@@ -50,8 +50,8 @@ async fn version(_: Params<ops::GetVersion>) -> Json<Version> {
     Json(Version::current())
 }
 
-async fn status(shared: ApiState, read: Read, params: Params<ops::GetStatus>) -> ApiResult<Json<Status>> {
-    let backends = &shared.backends;
+async fn status(api: ApiState, read: Read, params: Params<ops::GetStatus>) -> ApiResult<Json<Status>> {
+    let backends = &api.backends;
     let tolerance = params.get::<u32>(ops::GetStatusQuery::WAIT_TOLERANCE, "a number of voters")?;
     let wait_healthy =
         params.flag(ops::GetStatusQuery::WAIT_HEALTHY, params.flag(ops::GetStatusQuery::WAIT_WELL, false)?)?;
@@ -69,43 +69,43 @@ async fn status(shared: ApiState, read: Read, params: Params<ops::GetStatus>) ->
     }
 }
 
-async fn stop(shared: ApiState, write: Write, JsonBody(stop): JsonBody<StopNode>) -> ApiResult<StatusCode> {
+async fn stop(api: ApiState, write: Write, JsonBody(stop): JsonBody<StopNode>) -> ApiResult<StatusCode> {
     rights::check_daemon_access(&write.caller)?;
     if stop.absence_ms > ABSENCE_MAX.as_millis() as u64 {
         return Err(Failure::invalid("absence_ms", stop.absence_ms, "at most one hour").into());
     }
     if !write.dry_run {
-        shared.backends.migration.stop(&write.caller, stop.absence_ms).await?;
+        api.backends.migration.stop(&write.caller, stop.absence_ms).await?;
     }
     Ok(StatusCode::ACCEPTED)
 }
 
-async fn leave(shared: ApiState, write: Write, JsonBody(leave): JsonBody<LeaveCluster>) -> ApiResult<Accepted> {
+async fn leave(api: ApiState, write: Write, JsonBody(leave): JsonBody<LeaveCluster>) -> ApiResult<Accepted> {
     rights::check_daemon_access(&write.caller)?;
-    Ok(Accepted(shared.backends.migration.leave(&write, leave).await?.into()))
+    Ok(Accepted(api.backends.migration.leave(&write, leave).await?.into()))
 }
 
-async fn list_tokens(shared: ApiState, read: Read, query: Query) -> ApiResult<Json<List<Token>>> {
+async fn list_tokens(api: ApiState, read: Read, query: Query) -> ApiResult<Json<List<Token>>> {
     rights::require_operator(&read.caller)?;
-    let page = shared.backends.cluster.list_tokens(&read, &query).await?;
-    Ok(Json(List::from_page(page, |token| token.id.to_string())))
+    let page = api.backends.cluster.list_tokens(&read, &query).await?;
+    Ok(Json(List::from_page(page, |token| token.id.clone())))
 }
 
 async fn create_token(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     JsonBody(token): JsonBody<CreateToken>,
 ) -> ApiResult<(StatusCode, Json<NewTokenResponse>)> {
     rights::require_operator(&write.caller)?;
-    let created = shared.backends.cluster.create_token(&write, token.validate()?).await?;
+    let created = api.backends.cluster.create_token(&write, token.validate()?).await?;
     let status = if write.dry_run { StatusCode::OK } else { StatusCode::CREATED };
-    Ok((status, Json(created.into())))
+    Ok((status, Json(created)))
 }
 
-async fn revoke_token(shared: ApiState, write: Write, PathParams(id): PathParams<String>) -> ApiResult<StatusCode> {
+async fn revoke_token(api: ApiState, write: Write, PathParams(id): PathParams<String>) -> ApiResult<StatusCode> {
     rights::require_operator(&write.caller)?;
     let id: TokenId = id.parse().map_err(|_| Failure::invalid("token", &id, "16 hexadecimal digits"))?;
-    shared.backends.cluster.revoke_token(&write, id).await?;
+    api.backends.cluster.revoke_token(&write, id).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -113,8 +113,8 @@ fn parse_operation_id(text: &str) -> Result<OperationId> {
     text.parse().map_err(|_| Failure::invalid("operation", text, "32 hexadecimal digits"))
 }
 
-fn check_visible(shared: &ApiState, caller: &Caller, view: &OperationView) -> Result<()> {
-    let is_own = |tenant| rights::check_tenant(&*shared.backends.auth, caller, tenant).is_ok();
+fn check_visible(api: &ApiState, caller: &Caller, view: &OperationView) -> Result<()> {
+    let is_own = |tenant| rights::check_tenant(&*api.backends.auth, caller, tenant).is_ok();
     // Image pulls are the only operations that a service-scoped token can start.
     let is_in_scope = caller.services.is_empty() || view.kind == "pull";
     match &caller.rights {
@@ -124,24 +124,24 @@ fn check_visible(shared: &ApiState, caller: &Caller, view: &OperationView) -> Re
     }
 }
 
-async fn list_operations(shared: ApiState, read: Read, query: Query) -> ApiResult<Json<List<Operation>>> {
+async fn list_operations(api: ApiState, read: Read, query: Query) -> ApiResult<Json<List<Operation>>> {
     // Fetch all operations, so that pagination applies after filtering by permission.
     let all = Query { limit: OPERATIONS_MAX, ..query.clone() };
-    let mut page = shared.backends.operation.list_operations(&all).await?;
-    page.items.retain(|view| check_visible(&shared, &read.caller, view).is_ok());
+    let mut page = api.backends.operation.list_operations(&all).await?;
+    page.items.retain(|view| check_visible(&api, &read.caller, view).is_ok());
     page.has_more = page.items.len() > query.limit;
     page.items.truncate(query.limit);
     Ok(Json(List::from_page(page, |view| view.id.to_string())))
 }
 
 async fn operation(
-    shared: ApiState,
+    api: ApiState,
     read: Read,
     params: Params<ops::GetOperation>,
     PathParams(id): PathParams<String>,
 ) -> ApiResult<Json<Operation>> {
     let id = parse_operation_id(&id)?;
-    let backends = &shared.backends;
+    let backends = &api.backends;
     let wait = match params.get::<String>(ops::WaitOptions::WAIT, "done")?.as_deref() {
         None => false,
         Some("done") => true,
@@ -150,7 +150,7 @@ async fn operation(
     let mut waiter = Waiter::new(backends, params.wait_timeout()?);
     loop {
         let view = backends.operation.operation(id).await?;
-        check_visible(&shared, &read.caller, &view)?;
+        check_visible(&api, &read.caller, &view)?;
         match waiting::operation_wait_reason(&view).filter(|_| wait) {
             None => return Ok(Json(view.into())),
             Some(reason) => waiter.wait(&reason).await?,
@@ -158,13 +158,13 @@ async fn operation(
     }
 }
 
-async fn cancel_operation(shared: ApiState, write: Write, PathParams(id): PathParams<String>) -> ApiResult<Accepted> {
+async fn cancel_operation(api: ApiState, write: Write, PathParams(id): PathParams<String>) -> ApiResult<Accepted> {
     let id = parse_operation_id(&id)?;
-    let view = shared.backends.operation.operation(id).await?;
-    check_visible(&shared, &write.caller, &view)?;
+    let view = api.backends.operation.operation(id).await?;
+    check_visible(&api, &write.caller, &view)?;
     match &view.tenant {
-        Some(tenant) => rights::check_tenant(&*shared.backends.auth, &write.caller, tenant)?,
+        Some(tenant) => rights::check_tenant(&*api.backends.auth, &write.caller, tenant)?,
         None => rights::check_cluster_read(&write.caller)?,
     }
-    Ok(Accepted(shared.backends.operation.cancel_operation(&write, id).await?.into()))
+    Ok(Accepted(api.backends.operation.cancel_operation(&write, id).await?.into()))
 }

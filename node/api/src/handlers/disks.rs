@@ -8,32 +8,27 @@ pub(crate) fn routes() -> Vec<Route> {
     vec![bind(ops::ListDisks, list), bind(ops::RestoreDisk, restore), bind(ops::DeleteDisk, delete)]
 }
 
-async fn list(
-    shared: ApiState,
-    read: Read,
-    query: Query,
-    params: Params<ops::ListDisks>,
-) -> ApiResult<Json<List<Disk>>> {
+async fn list(api: ApiState, read: Read, query: Query, params: Params<ops::ListDisks>) -> ApiResult<Json<List<Disk>>> {
     rights::require_operator_or_tenant(&read.caller)?;
     let tenant = params.get::<Name>(ops::ListDisksQuery::TENANT, "a tenant name")?;
-    let page = shared.backends.disk.list_disks(&read, &query, tenant.as_ref()).await?;
+    let page = api.backends.disk.list_disks(&read, &query, tenant.as_ref()).await?;
     Ok(Json(List::from_page(page, Disk::sort_key)))
 }
 
 async fn restore(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     PathParams(id): PathParams<String>,
     JsonBody(request): JsonBody<RestoreDisk>,
 ) -> ApiResult<Accepted> {
     rights::require_operator_or_tenant(&write.caller)?;
     let to = request.to.map(|to| parse_name("to", &to)).transpose()?;
-    Ok(Accepted(shared.backends.disk.restore_disk(&write, &id, to.as_ref()).await?.into()))
+    Ok(Accepted(api.backends.disk.restore_disk(&write, &id, to.as_ref()).await?.into()))
 }
 
-async fn delete(shared: ApiState, write: Write, PathParams(id): PathParams<String>) -> ApiResult<StatusCode> {
+async fn delete(api: ApiState, write: Write, PathParams(id): PathParams<String>) -> ApiResult<StatusCode> {
     rights::require_operator_or_tenant(&write.caller)?;
-    shared.backends.disk.delete_disk(&write, &id).await?;
+    api.backends.disk.delete_disk(&write, &id).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -19,7 +19,7 @@ pub(crate) fn routes() -> Vec<Route> {
 const DEFAULT_SINCE: TimeArg = TimeArg::Ago(3_600_000);
 
 async fn query_history(
-    shared: &ApiState,
+    api: &ApiState,
     read: &Read,
     params: &Params<impl ops::Accepts<ops::HistoryOptions>>,
     scope: HistoryScope,
@@ -27,51 +27,51 @@ async fn query_history(
     let since = params
         .get::<TimeArg>(ops::HistoryOptions::SINCE, "a duration such as 24h, or a time such as 2026-01-31T12:00:00Z")?;
     let from_ms = since.unwrap_or(DEFAULT_SINCE).to_unix_ms(KernelClock.wall().as_millis() as u64);
-    Ok(Json(shared.backends.history.history(read, &scope, from_ms).await?))
+    Ok(Json(api.backends.history.history(read, &scope, from_ms).await?))
 }
 
-async fn for_cluster(shared: ApiState, read: Read, params: Params<ops::GetClusterHistory>) -> ApiResult<Json<History>> {
+async fn for_cluster(api: ApiState, read: Read, params: Params<ops::GetClusterHistory>) -> ApiResult<Json<History>> {
     rights::require_operator(&read.caller)?;
-    Ok(query_history(&shared, &read, &params, HistoryScope::Cluster).await?)
+    Ok(query_history(&api, &read, &params, HistoryScope::Cluster).await?)
 }
 
 async fn for_node(
-    shared: ApiState,
+    api: ApiState,
     read: Read,
     params: Params<ops::GetNodeHistory>,
     PathParams(node): PathParams<String>,
 ) -> ApiResult<Json<History>> {
     rights::require_operator(&read.caller)?;
-    let node = shared.backends.cluster.node(&read, &node).await?.item.record.id;
-    Ok(query_history(&shared, &read, &params, HistoryScope::Node(node)).await?)
+    let node = api.backends.cluster.node(&read, &node).await?.item.record.id;
+    Ok(query_history(&api, &read, &params, HistoryScope::Node(node)).await?)
 }
 
 async fn for_tenant(
-    shared: ApiState,
+    api: ApiState,
     read: Read,
     params: Params<ops::GetTenantHistory>,
     tenant: TenantPath,
 ) -> ApiResult<Json<History>> {
-    let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
-    Ok(query_history(&shared, &read, &params, HistoryScope::Tenant(tenant)).await?)
+    let tenant = api.authorize_tenant(&read.caller, &tenant)?;
+    Ok(query_history(&api, &read, &params, HistoryScope::Tenant(tenant)).await?)
 }
 
 async fn for_service(
-    shared: ApiState,
+    api: ApiState,
     read: Read,
     params: Params<ops::GetServiceHistory>,
     path: ResourcePath,
 ) -> ApiResult<Json<History>> {
-    let (tenant, name) = shared.authorize_resource(&read.caller, "service", &path)?;
-    Ok(query_history(&shared, &read, &params, HistoryScope::Service(tenant, name)).await?)
+    let (tenant, name) = api.authorize_resource(&read.caller, "service", &path)?;
+    Ok(query_history(&api, &read, &params, HistoryScope::Service(tenant, name)).await?)
 }
 
 async fn for_machine(
-    shared: ApiState,
+    api: ApiState,
     read: Read,
     params: Params<ops::GetMachineHistory>,
     path: ResourcePath,
 ) -> ApiResult<Json<History>> {
-    let (tenant, name) = shared.authorize_resource(&read.caller, "machine", &path)?;
-    Ok(query_history(&shared, &read, &params, HistoryScope::Machine(tenant, name)).await?)
+    let (tenant, name) = api.authorize_resource(&read.caller, "machine", &path)?;
+    Ok(query_history(&api, &read, &params, HistoryScope::Machine(tenant, name)).await?)
 }

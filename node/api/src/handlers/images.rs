@@ -43,20 +43,20 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const BUFFERED_CHUNKS: usize = 16;
 
 async fn list(
-    shared: ApiState,
+    api: ApiState,
     read: Read,
     query: Query,
     params: Params<ops::ListImages>,
     tenant: TenantPath,
 ) -> ApiResult<Json<List<Image>>> {
-    let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
+    let tenant = api.authorize_tenant(&read.caller, &tenant)?;
     let reference = params.get::<String>(ops::ListImagesQuery::REFERENCE, "an image name")?;
-    let page = shared.backends.image.list_images(&read, &tenant, &query, reference.as_deref()).await?;
+    let page = api.backends.image.list_images(&read, &tenant, &query, reference.as_deref()).await?;
     Ok(Json(List::from_page(page, |view| view.record.name.to_string())))
 }
 
 async fn create(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     tenant: TenantPath,
     JsonBody(image): JsonBody<CreateImage>,
@@ -64,11 +64,11 @@ async fn create(
     rights::require_operator(&write.caller)?;
     let tenant = parse_name("tenant", &tenant)?;
     let (name, paths) = image.validate()?;
-    match shared.backends.image.image_from_host(&write, &tenant, name, paths).await {
+    match api.backends.image.image_from_host(&write, &tenant, name, paths).await {
         Ok(record) => Ok(WithEtag::created(write.dry_run, record.revision, record.into())),
         Err(failure) => {
             let read = Read { caller: write.caller, linearizable: false };
-            Err(match shared.backends.status.status(&read).await {
+            Err(match api.backends.status.status(&read).await {
                 Ok(status) => with_node_name(failure, &status.name),
                 Err(_) => failure,
             }
@@ -88,46 +88,42 @@ fn with_node_name(mut failure: Failure, node: &Name) -> Failure {
     failure
 }
 
-async fn inspect(
-    shared: ApiState,
-    read: Read,
-    path: ResourcePath,
-) -> ApiResult<WithEtag<ItemResponse<InspectedImage>>> {
-    let (tenant, name) = shared.authorize_resource(&read.caller, "image", &path)?;
-    let one = shared.backends.image.image(&read, &tenant, &name).await?;
+async fn inspect(api: ApiState, read: Read, path: ResourcePath) -> ApiResult<WithEtag<ItemResponse<InspectedImage>>> {
+    let (tenant, name) = api.authorize_resource(&read.caller, "image", &path)?;
+    let one = api.backends.image.image(&read, &tenant, &name).await?;
     Ok(WithEtag::ok(one.item.image.revision, ItemResponse::from_one(one)))
 }
 
-async fn delete(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<StatusCode> {
-    let (tenant, name) = shared.authorize_resource(&write.caller, "image", &path)?;
-    shared.backends.image.delete_image(&write, &tenant, &name).await?;
+async fn delete(api: ApiState, write: Write, path: ResourcePath) -> ApiResult<StatusCode> {
+    let (tenant, name) = api.authorize_resource(&write.caller, "image", &path)?;
+    api.backends.image.delete_image(&write, &tenant, &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn pull(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     path: ResourcePath,
     JsonBody(pull): JsonBody<PullImage>,
 ) -> ApiResult<Accepted> {
-    let (tenant, name) = shared.authorize_resource(&write.caller, "image", &path)?;
-    Ok(Accepted(shared.backends.image.pull_image(&write, &tenant, &name, pull).await?.into()))
+    let (tenant, name) = api.authorize_resource(&write.caller, "image", &path)?;
+    Ok(Accepted(api.backends.image.pull_image(&write, &tenant, &name, pull).await?.into()))
 }
 
 async fn check(
-    shared: ApiState,
+    api: ApiState,
     read: Read,
     path: ResourcePath,
     JsonBody(check): JsonBody<CheckImage>,
 ) -> ApiResult<Json<Image>> {
-    let (tenant, name) = shared.authorize_resource(&read.caller, "image", &path)?;
-    Ok(Json(shared.backends.image.check_image(&read, &tenant, &name, check.login).await?))
+    let (tenant, name) = api.authorize_resource(&read.caller, "image", &path)?;
+    Ok(Json(api.backends.image.check_image(&read, &tenant, &name, check.login).await?))
 }
 
-async fn export(shared: ApiState, read: Read, path: ResourcePath) -> ApiResult<Response> {
-    let (tenant, name) = shared.authorize_resource(&read.caller, "image", &path)?;
-    let slot = shared.stream_slot(&read.caller)?;
-    let archive = shared.backends.image.export_image(&read, &tenant, &name).await?;
+async fn export(api: ApiState, read: Read, path: ResourcePath) -> ApiResult<Response> {
+    let (tenant, name) = api.authorize_resource(&read.caller, "image", &path)?;
+    let slot = api.stream_slot(&read.caller)?;
+    let archive = api.backends.image.export_image(&read, &tenant, &name).await?;
     Ok(download("application/x-tar", archive, slot))
 }
 
@@ -150,13 +146,13 @@ pub fn download(
 }
 
 async fn import(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     params: Params<ops::ImportImage>,
     tenant: TenantPath,
     body: Body,
 ) -> ApiResult<WithEtag<Image>> {
-    let tenant = shared.authorize_tenant(&write.caller, &tenant)?;
+    let tenant = api.authorize_tenant(&write.caller, &tenant)?;
     let name = params
         .get::<String>(ops::ImportImageQuery::NAME, "a name")?
         .map(|name| parse_name("name", &name))
@@ -166,9 +162,8 @@ async fn import(
         image: params.get(ops::ImportImageQuery::IMAGE, "an image name in the archive")?,
         platform: params.get(ops::ImportImageQuery::PLATFORM, "a platform")?,
     };
-    let slot = shared.stream_slot(&write.caller)?;
-    let consume =
-        |archive| slot.run_until_revoked(shared.backends.image.import_image(&write, &tenant, import, archive));
+    let slot = api.stream_slot(&write.caller)?;
+    let consume = |archive| slot.run_until_revoked(api.backends.image.import_image(&write, &tenant, import, archive));
     let record = stream_body(body, ARCHIVE_BYTES_MAX, consume).await?;
     Ok(WithEtag::created(write.dry_run, record.revision, record.into()))
 }

@@ -12,41 +12,41 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn list(shared: ApiState, read: Read, query: Query, tenant: TenantPath) -> ApiResult<Json<List<Domain>>> {
-    let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
-    let page = shared.backends.ingress.list_domains(&read, &tenant, &query).await?;
+async fn list(api: ApiState, read: Read, query: Query, tenant: TenantPath) -> ApiResult<Json<List<Domain>>> {
+    let tenant = api.authorize_tenant(&read.caller, &tenant)?;
+    let page = api.backends.ingress.list_domains(&read, &tenant, &query).await?;
     Ok(Json(List::from_page(page, |domain| domain.domain.clone())))
 }
 
 async fn list_certificates(
-    shared: ApiState,
+    api: ApiState,
     read: Read,
     query: Query,
     tenant: TenantPath,
 ) -> ApiResult<Json<List<Certificate>>> {
-    let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
-    let page = shared.backends.ingress.list_certificates(&read, &tenant, &query).await?;
+    let tenant = api.authorize_tenant(&read.caller, &tenant)?;
+    let page = api.backends.ingress.list_certificates(&read, &tenant, &query).await?;
     Ok(Json(List::from_page(page, |certificate| certificate.domain.clone())))
 }
 
 async fn put_certificate(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     ResourcePath(tenant, domain): ResourcePath,
     JsonBody(request): JsonBody<PutCertificate>,
 ) -> ApiResult<WithEtag<Certificate>> {
-    let tenant = shared.authorize_tenant(&write.caller, &tenant)?;
-    let certificate = shared.backends.ingress.put_certificate(&write, &tenant, &domain, request).await?;
+    let tenant = api.authorize_tenant(&write.caller, &tenant)?;
+    let certificate = api.backends.ingress.put_certificate(&write, &tenant, &domain, request).await?;
     Ok(WithEtag::ok(certificate.revision, certificate))
 }
 
 async fn delete_certificate(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     ResourcePath(tenant, domain): ResourcePath,
 ) -> ApiResult<StatusCode> {
-    let tenant = shared.authorize_tenant(&write.caller, &tenant)?;
-    shared.backends.ingress.delete_certificate(&write, &tenant, &domain).await?;
+    let tenant = api.authorize_tenant(&write.caller, &tenant)?;
+    api.backends.ingress.delete_certificate(&write, &tenant, &domain).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

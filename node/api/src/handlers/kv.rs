@@ -14,33 +14,28 @@ pub(crate) fn routes() -> Vec<Route> {
 }
 
 async fn store_request(
-    shared: &ApiState,
+    api: &ApiState,
     caller: &Caller,
     path: ResourcePath,
     request: KvRequestV1,
 ) -> Result<KvResponseV1> {
-    let (tenant, name) = shared.authorize_resource(caller, "store", &path)?;
-    shared.backends.kv.kv_request(&tenant, &name, request).await
+    let (tenant, name) = api.authorize_resource(caller, "store", &path)?;
+    api.backends.kv.kv_request(&tenant, &name, request).await
 }
 
 /// Sends a write to the store. A dry run only validates it.
-async fn write_to_store(
-    shared: &ApiState,
-    write: &Write,
-    path: ResourcePath,
-    change: KvRequestV1,
-) -> Result<StatusCode> {
+async fn write_to_store(api: &ApiState, write: &Write, path: ResourcePath, change: KvRequestV1) -> Result<StatusCode> {
     if write.dry_run {
-        shared.authorize_resource(&write.caller, "store", &path)?;
+        api.authorize_resource(&write.caller, "store", &path)?;
         change.check(0)?;
     } else {
-        store_request(shared, &write.caller, path, change).await?;
+        store_request(api, &write.caller, path, change).await?;
     }
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn list(
-    shared: ApiState,
+    api: ApiState,
     read: Read,
     params: Params<ops::ListKeys>,
     path: ResourcePath,
@@ -50,17 +45,17 @@ async fn list(
         after: params.get(ops::ListKeysQuery::CURSOR, "a cursor")?,
         limit: params.get(ops::ListKeysQuery::LIMIT, "1 to 1000")?.unwrap_or(LIST_MAX),
     };
-    let KvResponseV1::Page(page) = store_request(&shared, &read.caller, path, request).await? else {
+    let KvResponseV1::Page(page) = store_request(&api, &read.caller, path, request).await? else {
         return Err(Failure::internal("unexpected response to a list request").into());
     };
     let items = page.keys.into_iter().map(Into::into).collect();
     Ok(Json(List { items, next_cursor: page.next, staleness_ms: 0, unreachable: Default::default(), partial: false }))
 }
 
-async fn get(shared: ApiState, read: Read, params: Params<ops::GetKey>, path: ResourcePath) -> ApiResult<Response> {
+async fn get(api: ApiState, read: Read, params: Params<ops::GetKey>, path: ResourcePath) -> ApiResult<Response> {
     let key: String = params.get(ops::GetKeyQuery::KEY, "a key")?.unwrap_or_default();
     let list_hint = format!("smartnode app kv list {}", path.1);
-    match store_request(&shared, &read.caller, path, KvRequestV1::Get { key: key.clone() }).await? {
+    match store_request(&api, &read.caller, path, KvRequestV1::Get { key: key.clone() }).await? {
         KvResponseV1::Value(Some(value)) => {
             Ok(([(CONTENT_TYPE, "application/octet-stream")], value.bytes).into_response())
         }
@@ -70,7 +65,7 @@ async fn get(shared: ApiState, read: Read, params: Params<ops::GetKey>, path: Re
 }
 
 async fn put(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     params: Params<ops::PutKey>,
     path: ResourcePath,
@@ -79,17 +74,17 @@ async fn put(
     let expiry = params.get(ops::PutKeyQuery::TTL, "seconds")?.map(ExpiryV1::After);
     let metadata = params.get(ops::PutKeyQuery::METADATA, "JSON")?;
     let key = params.get(ops::PutKeyQuery::KEY, "a key")?.unwrap_or_default();
-    Ok(write_to_store(&shared, &write, path, KvRequestV1::Put { key, value: body.into(), metadata, expiry }).await?)
+    Ok(write_to_store(&api, &write, path, KvRequestV1::Put { key, value: body.into(), metadata, expiry }).await?)
 }
 
 async fn delete(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     params: Params<ops::DeleteKey>,
     path: ResourcePath,
 ) -> ApiResult<StatusCode> {
     let key = params.get(ops::DeleteKeyQuery::KEY, "a key")?.unwrap_or_default();
-    Ok(write_to_store(&shared, &write, path, KvRequestV1::Delete { key }).await?)
+    Ok(write_to_store(&api, &write, path, KvRequestV1::Delete { key }).await?)
 }
 
 #[cfg(test)]

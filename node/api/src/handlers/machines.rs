@@ -26,39 +26,39 @@ fn machine_response(view: MachineView) -> WithEtag<Machine> {
     WithEtag::ok(view.record.revision, view.into())
 }
 
-async fn list(shared: ApiState, read: Read, query: Query, tenant: TenantPath) -> ApiResult<Json<List<Machine>>> {
-    let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
+async fn list(api: ApiState, read: Read, query: Query, tenant: TenantPath) -> ApiResult<Json<List<Machine>>> {
+    let tenant = api.authorize_tenant(&read.caller, &tenant)?;
     rights::check_node_choice(&read.caller, query.node.is_some())?;
-    let page = shared.backends.machine.list_machines(&read, &tenant, &query).await?;
+    let page = api.backends.machine.list_machines(&read, &tenant, &query).await?;
     Ok(Json(List::from_page(page, |view| view.record.name.to_string())))
 }
 
 async fn create(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     tenant: TenantPath,
     JsonBody(machine): JsonBody<CreateMachine>,
 ) -> ApiResult<WithEtag<Machine>> {
-    let tenant = shared.authorize_tenant(&write.caller, &tenant)?;
-    let pinned = resolve_node(&*shared.backends.cluster, &write.caller, machine.spec.node.as_ref()).await?;
+    let tenant = api.authorize_tenant(&write.caller, &tenant)?;
+    let pinned = resolve_node(&*api.backends.cluster, &write.caller, machine.spec.node.as_ref()).await?;
     let machine = machine.into_model(pinned)?;
     check_host_name(&machine.name)?;
     if machine.spec.options.api {
         return Err(Failure::invalid("api", true, "false, since only services support this option").into());
     }
     rights::check_privileges(&write.caller, &Default::default(), &machine.spec.options)?;
-    let view = shared.backends.machine.create_machine(&write, &tenant, machine).await?;
+    let view = api.backends.machine.create_machine(&write, &tenant, machine).await?;
     Ok(WithEtag::created(write.dry_run, view.record.revision, view.into()))
 }
 
 async fn inspect(
-    shared: ApiState,
+    api: ApiState,
     read: Read,
     params: Params<ops::GetMachine>,
     path: ResourcePath,
 ) -> ApiResult<OrNoContent<WithEtag<ItemResponse<Machine>>>> {
-    let (tenant, name) = shared.authorize_resource(&read.caller, "machine", &path)?;
-    let backends = &shared.backends;
+    let (tenant, name) = api.authorize_resource(&read.caller, "machine", &path)?;
+    let backends = &api.backends;
     let respond = |one: crate::backend::One<MachineView>| {
         OrNoContent(Some(WithEtag::ok(one.item.record.revision, ItemResponse::from_one(one))))
     };
@@ -93,66 +93,61 @@ async fn inspect(
 }
 
 async fn update(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     path: ResourcePath,
     JsonBody(mut request): JsonBody<UpdateMachine>,
 ) -> ApiResult<WithEtag<UpdatedMachine>> {
-    let (tenant, name) = shared.authorize_resource(&write.caller, "machine", &path)?;
+    let (tenant, name) = api.authorize_resource(&write.caller, "machine", &path)?;
     if request.is_labels_only()
         && let Some(labels) = request.labels.take()
     {
-        return Ok(update::update_labels(&shared.backends, &write, (&tenant, &name), labels).await?);
+        return Ok(update::update_labels(&api.backends, &write, (&tenant, &name), labels).await?);
     }
-    let attempt = |read, write| update::try_update_machine(&shared.backends, (read, write), (&tenant, &name), &request);
+    let attempt = |read, write| update::try_update_machine(&api.backends, (read, write), (&tenant, &name), &request);
     // Boxed, because this future holds several specs, and every request would copy it.
     Ok(Box::pin(update::retry_on_conflict(&write, attempt)).await?)
 }
 
-async fn set_desired(
-    shared: ApiState,
-    write: Write,
-    path: ResourcePath,
-    desired: model::Desired,
-) -> Result<MachineView> {
-    let (tenant, name) = shared.authorize_resource(&write.caller, "machine", &path)?;
-    shared.backends.machine.set_desired(&write, &tenant, &name, desired).await
+async fn set_desired(api: ApiState, write: Write, path: ResourcePath, desired: model::Desired) -> Result<MachineView> {
+    let (tenant, name) = api.authorize_resource(&write.caller, "machine", &path)?;
+    api.backends.machine.set_desired(&write, &tenant, &name, desired).await
 }
 
-async fn delete(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Machine>> {
-    let view = set_desired(shared, write, path, model::Desired::Deleted).await?;
+async fn delete(api: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Machine>> {
+    let view = set_desired(api, write, path, model::Desired::Deleted).await?;
     Ok(WithEtag { status: StatusCode::ACCEPTED, revision: view.record.revision, body: view.into() })
 }
 
-async fn start(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Machine>> {
-    Ok(machine_response(set_desired(shared, write, path, model::Desired::Running).await?))
+async fn start(api: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Machine>> {
+    Ok(machine_response(set_desired(api, write, path, model::Desired::Running).await?))
 }
 
 async fn stop(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     params: Params<ops::StopMachine>,
     path: ResourcePath,
 ) -> ApiResult<WithEtag<Machine>> {
     if params.flag(ops::StopMachineQuery::FORCE, false)? {
-        let (tenant, name) = shared.authorize_resource(&write.caller, "machine", &path)?;
-        return Ok(machine_response(shared.backends.machine.force_stop(&write, &tenant, &name).await?));
+        let (tenant, name) = api.authorize_resource(&write.caller, "machine", &path)?;
+        return Ok(machine_response(api.backends.machine.force_stop(&write, &tenant, &name).await?));
     }
-    Ok(machine_response(set_desired(shared, write, path, model::Desired::Stopped).await?))
+    Ok(machine_response(set_desired(api, write, path, model::Desired::Stopped).await?))
 }
 
-async fn restart(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Machine>> {
-    let (tenant, name) = shared.authorize_resource(&write.caller, "machine", &path)?;
-    Ok(machine_response(shared.backends.machine.restart(&write, &tenant, &name).await?))
+async fn restart(api: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Machine>> {
+    let (tenant, name) = api.authorize_resource(&write.caller, "machine", &path)?;
+    Ok(machine_response(api.backends.machine.restart(&write, &tenant, &name).await?))
 }
 
 async fn move_machine(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     path: ResourcePath,
     JsonBody(request): JsonBody<MoveMachine>,
 ) -> ApiResult<Accepted> {
-    let (tenant, name) = shared.authorize_resource(&write.caller, "machine", &path)?;
+    let (tenant, name) = api.authorize_resource(&write.caller, "machine", &path)?;
     if let Some(site) = &request.site {
         if request.to.is_some() || request.max_outage_ms.is_some() || request.graceful {
             let message = "a move between sites accepts no node and no downtime option";
@@ -160,14 +155,14 @@ async fn move_machine(
                 .hint("omit --to, --max-outage and --graceful")
                 .into());
         }
-        return Ok(Accepted(shared.backends.site.move_to_site(&write, &tenant, &name, site).await?.into()));
+        return Ok(Accepted(api.backends.site.move_to_site(&write, &tenant, &name, site).await?.into()));
     }
     rights::check_node_choice(&write.caller, request.to.is_some())?;
-    let view = shared.backends.migration.move_machine(&write, &tenant, &name, &request).await?;
+    let view = api.backends.migration.move_machine(&write, &tenant, &name, &request).await?;
     Ok(Accepted(view.into()))
 }
 
-async fn cancel_move(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Machine>> {
-    let (tenant, name) = shared.authorize_resource(&write.caller, "machine", &path)?;
-    Ok(machine_response(shared.backends.migration.cancel_move(&write, &tenant, &name).await?))
+async fn cancel_move(api: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Machine>> {
+    let (tenant, name) = api.authorize_resource(&write.caller, "machine", &path)?;
+    Ok(machine_response(api.backends.migration.cancel_move(&write, &tenant, &name).await?))
 }

@@ -9,7 +9,6 @@ pub(crate) mod history;
 pub(crate) mod images;
 pub(crate) mod ingress;
 pub(crate) mod kv;
-pub(crate) mod lifecycle;
 pub(crate) mod machines;
 pub(crate) mod networks;
 pub(crate) mod nodes;

@@ -19,68 +19,63 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn list(shared: ApiState, read: Read, query: Query) -> ApiResult<Json<List<Node>>> {
+async fn list(api: ApiState, read: Read, query: Query) -> ApiResult<Json<List<Node>>> {
     rights::check_cluster_read(&read.caller)?;
-    let page = shared.backends.cluster.list_nodes(&read, &query).await?;
+    let page = api.backends.cluster.list_nodes(&read, &query).await?;
     Ok(Json(List::from_page(page, |view| view.record.name.to_string())))
 }
 
 async fn inspect(
-    shared: ApiState,
+    api: ApiState,
     read: Read,
     PathParams(node): PathParams<String>,
 ) -> ApiResult<WithEtag<ItemResponse<Node>>> {
     rights::check_cluster_read(&read.caller)?;
-    let one = shared.backends.cluster.node(&read, &node).await?;
+    let one = api.backends.cluster.node(&read, &node).await?;
     Ok(WithEtag::ok(one.item.record.revision, ItemResponse::from_one(one)))
 }
 
-async fn set_cordon(
-    shared: ApiState,
-    write: Write,
-    node: String,
-    cordoned: bool,
-) -> Result<WithEtag<ItemResponse<Node>>> {
-    rights::check_node_write(&*shared.backends.cluster, &write.caller, &node).await?;
-    let one = shared.backends.cluster.cordon(&write, &node, cordoned).await?;
+async fn set_cordon(api: ApiState, write: Write, node: String, cordoned: bool) -> Result<WithEtag<ItemResponse<Node>>> {
+    rights::check_node_write(&*api.backends.cluster, &write.caller, &node).await?;
+    let one = api.backends.cluster.cordon(&write, &node, cordoned).await?;
     Ok(WithEtag::ok(one.item.record.revision, ItemResponse::from_one(one)))
 }
 
 async fn cordon(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     PathParams(node): PathParams<String>,
 ) -> ApiResult<WithEtag<ItemResponse<Node>>> {
-    Ok(set_cordon(shared, write, node, true).await?)
+    Ok(set_cordon(api, write, node, true).await?)
 }
 
 async fn uncordon(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     PathParams(node): PathParams<String>,
 ) -> ApiResult<WithEtag<ItemResponse<Node>>> {
-    Ok(set_cordon(shared, write, node, false).await?)
+    Ok(set_cordon(api, write, node, false).await?)
 }
 
 async fn drain(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     PathParams(node): PathParams<String>,
     JsonBody(options): JsonBody<Option<DrainNode>>,
 ) -> ApiResult<Accepted> {
-    rights::check_node_write(&*shared.backends.cluster, &write.caller, &node).await?;
+    rights::check_node_write(&*api.backends.cluster, &write.caller, &node).await?;
     let options = options.unwrap_or_default();
     options.check()?;
-    Ok(Accepted(shared.backends.migration.drain(&write, &node, options).await?.into()))
+    Ok(Accepted(api.backends.migration.drain(&write, &node, options).await?.into()))
 }
 
-async fn balance(shared: ApiState, write: Write) -> ApiResult<Accepted> {
+async fn balance(api: ApiState, write: Write) -> ApiResult<Accepted> {
     rights::require_operator(&write.caller)?;
-    Ok(Accepted(shared.backends.migration.balance(&write).await?.into()))
+    Ok(Accepted(api.backends.migration.balance(&write).await?.into()))
 }
 
 async fn set_auto_balance(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     JsonBody(request): JsonBody<BalanceNodes>,
 ) -> ApiResult<Json<BalanceNodes>> {
@@ -90,12 +85,12 @@ async fn set_auto_balance(
     if let Some(after_ms) = request.after_ms.filter(|after_ms| !BALANCE_AFTER_MS.contains(after_ms)) {
         return Err(Failure::invalid("after_ms", after_ms, "1 second to 1 day").into());
     }
-    shared.backends.setting.set_auto_balance(&write, request.after_ms).await?;
+    api.backends.setting.set_auto_balance(&write, request.after_ms).await?;
     Ok(Json(request))
 }
 
 async fn remove(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     params: Params<ops::RemoveNode>,
     PathParams(node): PathParams<String>,
@@ -103,17 +98,17 @@ async fn remove(
     rights::require_operator(&write.caller)?;
     let (force, report) =
         (params.flag(ops::RemoveNodeQuery::FORCE, false)?, params.flag(ops::RemoveNodeQuery::REPORT, false)?);
-    let loss = shared.backends.cluster.remove_node(&write, &node, force).await?;
+    let loss = api.backends.cluster.remove_node(&write, &node, force).await?;
     Ok(OrNoContent(report.then_some(Json(loss))))
 }
 
 async fn set_role(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     PathParams(node): PathParams<String>,
     JsonBody(request): JsonBody<SetNodeRole>,
 ) -> ApiResult<WithEtag<ItemResponse<Node>>> {
     rights::require_operator(&write.caller)?;
-    let one = shared.backends.cluster.set_role(&write, &node, request.role.into()).await?;
+    let one = api.backends.cluster.set_role(&write, &node, request.role.into()).await?;
     Ok(WithEtag::ok(one.item.record.revision, ItemResponse::from_one(one)))
 }

@@ -14,41 +14,41 @@ pub(crate) fn routes() -> Vec<Route> {
 }
 
 async fn list(
-    shared: ApiState,
+    api: ApiState,
     read: Read,
     query: Query,
     params: Params<ops::ListRetainedVolumes>,
 ) -> ApiResult<Json<List<RetainedVolume>>> {
     rights::require_operator_or_tenant(&read.caller)?;
     let tenant = params.get::<Name>(ops::ListRetainedVolumesQuery::TENANT, "a tenant name")?;
-    let page = shared.backends.retained.list_retained(&read, &query, tenant.as_ref()).await?;
+    let page = api.backends.retained.list_retained(&read, &query, tenant.as_ref()).await?;
     Ok(Json(List::from_page(page, RetainedVolume::sort_key)))
 }
 
 async fn adopt(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     JsonBody(request): JsonBody<AdoptVolumes>,
 ) -> ApiResult<Json<AdoptedVolumes>> {
     rights::require_operator(&write.caller)?;
-    let volumes = shared.backends.retained.adopt_volumes(&write, &request.directory).await?;
+    let volumes = api.backends.retained.adopt_volumes(&write, &request.directory).await?;
     Ok(Json(AdoptedVolumes { volumes }))
 }
 
 async fn restore(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     PathParams(id): PathParams<String>,
     JsonBody(request): JsonBody<RestoreRetainedVolume>,
 ) -> ApiResult<Accepted> {
     rights::require_operator_or_tenant(&write.caller)?;
     let to = request.to.map(|to| parse_name("to", &to)).transpose()?;
-    Ok(Accepted(shared.backends.retained.restore_retained(&write, &id, to.as_ref()).await?.into()))
+    Ok(Accepted(api.backends.retained.restore_retained(&write, &id, to.as_ref()).await?.into()))
 }
 
-async fn delete(shared: ApiState, write: Write, PathParams(id): PathParams<String>) -> ApiResult<StatusCode> {
+async fn delete(api: ApiState, write: Write, PathParams(id): PathParams<String>) -> ApiResult<StatusCode> {
     rights::require_operator_or_tenant(&write.caller)?;
-    shared.backends.retained.delete_retained(&write, &id).await?;
+    api.backends.retained.delete_retained(&write, &id).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -13,38 +13,38 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn list(shared: ApiState, read: Read, query: Query, tenant: TenantPath) -> ApiResult<Json<List<Secret>>> {
-    let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
-    let page = shared.backends.secret.list_secrets(&read, &tenant, &query).await?;
+async fn list(api: ApiState, read: Read, query: Query, tenant: TenantPath) -> ApiResult<Json<List<Secret>>> {
+    let tenant = api.authorize_tenant(&read.caller, &tenant)?;
+    let page = api.backends.secret.list_secrets(&read, &tenant, &query).await?;
     Ok(Json(List::from_page(page, |secret| secret.name.clone())))
 }
 
-async fn inspect(shared: ApiState, read: Read, path: ResourcePath) -> ApiResult<WithEtag<ItemResponse<Secret>>> {
-    let (tenant, name) = shared.authorize_resource(&read.caller, "secret", &path)?;
-    let one = shared.backends.secret.secret(&read, &tenant, &name).await?;
+async fn inspect(api: ApiState, read: Read, path: ResourcePath) -> ApiResult<WithEtag<ItemResponse<Secret>>> {
+    let (tenant, name) = api.authorize_resource(&read.caller, "secret", &path)?;
+    let one = api.backends.secret.secret(&read, &tenant, &name).await?;
     Ok(WithEtag::ok(one.item.revision, ItemResponse::from_one(one)))
 }
 
 async fn set(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     path: ResourcePath,
     JsonBody(request): JsonBody<SetSecret>,
 ) -> ApiResult<WithEtag<Secret>> {
-    let (tenant, name) = shared.authorize_resource(&write.caller, "secret", &path)?;
-    let secret = shared.backends.secret.set_secret(&write, &tenant, &name, request.decode()?).await?;
+    let (tenant, name) = api.authorize_resource(&write.caller, "secret", &path)?;
+    let secret = api.backends.secret.set_secret(&write, &tenant, &name, request.decode()?).await?;
     Ok(WithEtag::ok(secret.revision, secret))
 }
 
-async fn delete(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<StatusCode> {
-    let (tenant, name) = shared.authorize_resource(&write.caller, "secret", &path)?;
-    shared.backends.secret.delete_secret(&write, &tenant, &name).await?;
+async fn delete(api: ApiState, write: Write, path: ResourcePath) -> ApiResult<StatusCode> {
+    let (tenant, name) = api.authorize_resource(&write.caller, "secret", &path)?;
+    api.backends.secret.delete_secret(&write, &tenant, &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn rotate(shared: ApiState, write: Write) -> ApiResult<Json<RotatedSecrets>> {
+async fn rotate(api: ApiState, write: Write) -> ApiResult<Json<RotatedSecrets>> {
     rights::require_operator(&write.caller)?;
-    Ok(Json(shared.backends.secret.rotate_secrets(&write).await?))
+    Ok(Json(api.backends.secret.rotate_secrets(&write).await?))
 }
 
 #[cfg(test)]

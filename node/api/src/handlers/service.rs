@@ -18,39 +18,42 @@ pub(crate) fn routes() -> Vec<Route> {
         bind(ops::ResumeService, resume),
         bind(ops::RotateServiceToken, rotate_token),
         bind(ops::RunService, run),
+        bind(ops::RestartService, restart),
+        bind(ops::StopService, stop),
+        bind(ops::StartService, start),
         bind(ops::DeleteService, delete),
     ]
 }
 
-async fn list(shared: ApiState, read: Read, query: Query, tenant: TenantPath) -> ApiResult<Json<List<Service>>> {
-    let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
-    let page = shared.backends.service.list_services(&read, &tenant, &query).await?;
+async fn list(api: ApiState, read: Read, query: Query, tenant: TenantPath) -> ApiResult<Json<List<Service>>> {
+    let tenant = api.authorize_tenant(&read.caller, &tenant)?;
+    let page = api.backends.service.list_services(&read, &tenant, &query).await?;
     Ok(Json(List::from_page(page, |view| view.record.name.to_string())))
 }
 
 async fn create(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     tenant: TenantPath,
     JsonBody(service): JsonBody<CreateService>,
 ) -> ApiResult<WithEtag<Service>> {
-    let tenant = shared.authorize_tenant(&write.caller, &tenant)?;
-    let pinned = resolve_node(&*shared.backends.cluster, &write.caller, service.spec.machine.node.as_ref()).await?;
+    let tenant = api.authorize_tenant(&write.caller, &tenant)?;
+    let pinned = resolve_node(&*api.backends.cluster, &write.caller, service.spec.machine.node.as_ref()).await?;
     let (name, spec) = service.into_model(pinned)?;
     check_host_name(&name)?;
     rights::check_privileges(&write.caller, &Default::default(), &spec.machine.options)?;
-    let view = shared.backends.service.create_service(&write, &tenant, &name, spec).await?;
+    let view = api.backends.service.create_service(&write, &tenant, &name, spec).await?;
     Ok(WithEtag::created(write.dry_run, view.record.revision, view.into()))
 }
 
 pub(crate) async fn inspect(
-    shared: ApiState,
+    api: ApiState,
     read: Read,
     params: Params<ops::GetService>,
     path: ResourcePath,
 ) -> ApiResult<WithEtag<ItemResponse<Service>>> {
-    let (tenant, name) = shared.authorize_resource(&read.caller, "service", &path)?;
-    let backends = &shared.backends;
+    let (tenant, name) = api.authorize_resource(&read.caller, "service", &path)?;
+    let backends = &api.backends;
     let wait: Option<String> = params.get(ops::WaitOptions::WAIT, "ready or stopped")?;
     if let Some(other) = wait.as_ref().filter(|wait| *wait != "ready" && *wait != "stopped") {
         return Err(Failure::invalid("wait", other, "ready or stopped").into());
@@ -124,13 +127,13 @@ pub(crate) fn pending_reason(service: &Service) -> Result<Option<String>> {
 }
 
 pub(crate) async fn update(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     path: ResourcePath,
     JsonBody(request): JsonBody<UpdateService>,
 ) -> ApiResult<WithEtag<UpdatedService>> {
-    let (tenant, name) = shared.authorize_resource(&write.caller, "service", &path)?;
-    let attempt = |read, write| try_update(&shared.backends, (read, write), (&tenant, &name), &request);
+    let (tenant, name) = api.authorize_resource(&write.caller, "service", &path)?;
+    let attempt = |read, write| try_update(&api.backends, (read, write), (&tenant, &name), &request);
     Ok(update::retry_on_conflict(&write, attempt).await?)
 }
 
@@ -165,25 +168,25 @@ async fn try_update(
     Ok(WithEtag::ok(after.record.revision, UpdatedService { service: after.into(), changes }))
 }
 
-pub(super) async fn change_service(
-    shared: ApiState,
+async fn change_service(
+    api: ApiState,
     write: Write,
     path: ResourcePath,
     change: ServiceChange,
 ) -> Result<WithEtag<Service>> {
-    let (tenant, name) = shared.authorize_resource(&write.caller, "service", &path)?;
-    let view = shared.backends.service.change_service(&write, &tenant, &name, change).await?;
+    let (tenant, name) = api.authorize_resource(&write.caller, "service", &path)?;
+    let view = api.backends.service.change_service(&write, &tenant, &name, change).await?;
     Ok(WithEtag::ok(view.record.revision, view.into()))
 }
 
 async fn roll_back(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     path: ResourcePath,
     JsonBody(request): JsonBody<RollBackService>,
 ) -> ApiResult<WithEtag<Service>> {
-    let (tenant, name) = shared.authorize_resource(&write.caller, "service", &path)?;
-    let attempt = |read, write| try_roll_back(&shared.backends, (read, write), (&tenant, &name), request.to);
+    let (tenant, name) = api.authorize_resource(&write.caller, "service", &path)?;
+    let attempt = |read, write| try_roll_back(&api.backends, (read, write), (&tenant, &name), request.to);
     Ok(update::retry_on_conflict(&write, attempt).await?)
 }
 
@@ -213,21 +216,46 @@ async fn try_roll_back(
     Ok(WithEtag::ok(after.record.revision, after.into()))
 }
 
-async fn resume(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Service>> {
-    Ok(change_service(shared, write, path, ServiceChange::Resume).await?)
+async fn restart(
+    api: ApiState,
+    write: Write,
+    params: Params<ops::RestartService>,
+    path: ResourcePath,
+) -> ApiResult<WithEtag<Service>> {
+    let change =
+        ServiceChange::Restart { update_secrets: !params.flag(ops::RestartServiceQuery::KEEP_SECRETS, false)? };
+    Ok(change_service(api, write, path, change).await?)
 }
 
-async fn rotate_token(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Service>> {
-    Ok(change_service(shared, write, path, ServiceChange::RotateToken).await?)
+async fn stop(
+    api: ApiState,
+    write: Write,
+    params: Params<ops::StopService>,
+    path: ResourcePath,
+) -> ApiResult<WithEtag<Service>> {
+    let change = ServiceChange::Stop { force: params.flag(ops::StopServiceQuery::FORCE, false)? };
+    Ok(change_service(api, write, path, change).await?)
 }
 
-async fn run(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Service>> {
-    Ok(change_service(shared, write, path, ServiceChange::Run).await?)
+async fn start(api: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Service>> {
+    Ok(change_service(api, write, path, ServiceChange::Start).await?)
 }
 
-async fn delete(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<StatusCode> {
-    let (tenant, name) = shared.authorize_resource(&write.caller, "service", &path)?;
-    shared.backends.service.delete_service(&write, &tenant, &name).await?;
+async fn resume(api: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Service>> {
+    Ok(change_service(api, write, path, ServiceChange::Resume).await?)
+}
+
+async fn rotate_token(api: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Service>> {
+    Ok(change_service(api, write, path, ServiceChange::RotateToken).await?)
+}
+
+async fn run(api: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Service>> {
+    Ok(change_service(api, write, path, ServiceChange::Run).await?)
+}
+
+async fn delete(api: ApiState, write: Write, path: ResourcePath) -> ApiResult<StatusCode> {
+    let (tenant, name) = api.authorize_resource(&write.caller, "service", &path)?;
+    api.backends.service.delete_service(&write, &tenant, &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

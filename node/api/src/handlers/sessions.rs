@@ -19,8 +19,8 @@ pub(crate) fn no_console_on_worker() -> Failure {
 }
 
 /// Checks that the caller may start a session, and returns the key under which its sessions are counted.
-fn session_holder_key(shared: &ApiState, caller: &Caller) -> Result<String> {
-    if shared.backends.auth.root_caller().rights != Rights::Operator {
+fn session_holder_key(api: &ApiState, caller: &Caller) -> Result<String> {
+    if api.backends.auth.root_caller().rights != Rights::Operator {
         return Err(no_console_on_worker());
     }
     match caller.session {
@@ -29,33 +29,33 @@ fn session_holder_key(shared: &ApiState, caller: &Caller) -> Result<String> {
             Err(Failure::denied("a console login session cannot create another session")
                 .hint("authenticate with a token"))
         }
-        None => Ok(shared.slot_key(caller)),
+        None => Ok(api.slot_key(caller)),
     }
 }
 
 async fn create_code(
-    shared: ApiState,
+    api: ApiState,
     read: Read,
     Extension(credential): Extension<Credential>,
 ) -> ApiResult<Json<SessionCode>> {
-    let address = shared.tcp_url.clone().filter(|_| read.caller.client_ip.is_none());
-    let code = shared.sessions.create_code(credential, session_holder_key(&shared, &read.caller)?);
+    let address = api.tcp_url.clone().filter(|_| read.caller.client_ip.is_none());
+    let code = api.sessions.create_code(credential, session_holder_key(&api, &read.caller)?);
     Ok(Json(SessionCode { code, ttl_ms: SESSION_CODE_TTL.as_millis() as u64, address }))
 }
 
 async fn begin(
-    shared: ApiState,
+    api: ApiState,
     read: Read,
     Extension(credential): Extension<Credential>,
     headers: HeaderMap,
 ) -> ApiResult<([(HeaderName, String); 2], Json<NewSession>)> {
     // Take the scheme from `Origin` rather than from this connection, since a proxy may have terminated TLS.
     let is_https = headers.get(ORIGIN).is_some_and(|origin| origin.as_bytes().starts_with(b"https:"));
-    let (key, cookie) = shared.sessions.begin(credential, session_holder_key(&shared, &read.caller)?, is_https);
+    let (key, cookie) = api.sessions.begin(credential, session_holder_key(&api, &read.caller)?, is_https);
     let session = NewSession { key, ttl_ms: SESSION_TTL.as_millis() as u64 };
     Ok(([(SET_COOKIE, cookie), (CACHE_CONTROL, "no-store".to_owned())], Json(session)))
 }
 
-async fn end(shared: ApiState, read: Read) -> ([(HeaderName, String); 1], StatusCode) {
-    ([(SET_COOKIE, shared.sessions.end(read.caller.session))], StatusCode::NO_CONTENT)
+async fn end(api: ApiState, read: Read) -> ([(HeaderName, String); 1], StatusCode) {
+    ([(SET_COOKIE, api.sessions.end(read.caller.session))], StatusCode::NO_CONTENT)
 }

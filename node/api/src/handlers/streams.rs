@@ -48,26 +48,25 @@ pub(crate) fn routes() -> Vec<Route> {
 }
 
 async fn events(
-    shared: ApiState,
+    api: ApiState,
     read: Read,
     params: Params<ops::StreamEvents>,
     headers: HeaderMap,
 ) -> ApiResult<Sse<impl Stream<Item = std::result::Result<SseEvent, Infallible>>>> {
-    let StreamSlot { permit, revoked } = shared.event_stream_slot(&read.caller)?;
+    let StreamSlot { permit, revoked } = api.event_stream_slot(&read.caller)?;
     let last_id = headers.get("last-event-id").map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
     let since = last_id
         .or(params.get::<String>(ops::StreamEventsQuery::SINCE, "a cursor")?)
         .filter(|cursor| !cursor.is_empty());
     let tenant_filter = params.get::<Name>(ops::StreamEventsQuery::TENANT, "a tenant name")?;
     if let Some(tenant) = &tenant_filter {
-        rights::check_tenant(&*shared.backends.auth, &read.caller, tenant)?;
+        rights::check_tenant(&*api.backends.auth, &read.caller, tenant)?;
     }
     let recent = params
         .get::<u32>(ops::StreamEventsQuery::RECENT, "a number of events")?
         .map_or(usize::MAX, |recent| recent as usize);
-    let events =
-        shared.backends.event.events(since, recent, params.flag(ops::StreamEventsQuery::FOLLOW, true)?).await?;
-    let backends = shared.backends.clone();
+    let events = api.backends.event.events(since, recent, params.flag(ops::StreamEventsQuery::FOLLOW, true)?).await?;
+    let backends = api.backends.clone();
     let caller = read.caller;
     let is_within = |backends: &Backends, tenant: &Option<Name>, root: &Name| {
         tenant.as_ref().is_some_and(|tenant| tenant == root || backends.auth.is_in_subtree(tenant, root))
@@ -79,7 +78,7 @@ async fn events(
         (Some(tenant), _) => rights::check_tenant(&*backends.auth, caller, tenant).is_ok(),
         (None, Rights::Tenant(_)) => false,
     };
-    let stream_backends = shared.backends.clone();
+    let stream_backends = api.backends.clone();
     let stream = events.filter_map(move |event| {
         let _permit = &permit;
         std::future::ready(match event {
@@ -125,58 +124,58 @@ fn with_node_name(cluster: &dyn ClusterBackend, mut event: Event) -> Event {
 }
 
 async fn logs(
-    shared: ApiState,
+    api: ApiState,
     read: Read,
     params: Params<ops::GetMachineLogs>,
     path: ResourcePath,
 ) -> ApiResult<Response> {
-    let (tenant, name) = shared.authorize_resource(&read.caller, "machine", &path)?;
-    let slot = shared.stream_slot(&read.caller)?;
-    let lines = shared.backends.stream.logs(&read, &tenant, &name, parse_log_query(&params)?).await?;
-    Ok(log_response(&shared, &read, lines.map(|line| line.map(LogLine::from)).boxed(), slot))
+    let (tenant, name) = api.authorize_resource(&read.caller, "machine", &path)?;
+    let slot = api.stream_slot(&read.caller)?;
+    let lines = api.backends.stream.logs(&read, &tenant, &name, parse_log_query(&params)?).await?;
+    Ok(log_response(&api, &read, lines.map(|line| line.map(LogLine::from)).boxed(), slot))
 }
 
 async fn service_logs(
-    shared: ApiState,
+    api: ApiState,
     read: Read,
     params: Params<ops::GetServiceLogs>,
     path: ResourcePath,
 ) -> ApiResult<Response> {
-    let (tenant, name) = shared.authorize_resource(&read.caller, "service", &path)?;
-    shared.backends.service.service(&read, &tenant, &name).await?;
-    Ok(logs_by_label(&shared, &read, &params, &path, fabric::model::SERVICE_LABEL).await?)
+    let (tenant, name) = api.authorize_resource(&read.caller, "service", &path)?;
+    api.backends.service.service(&read, &tenant, &name).await?;
+    Ok(logs_by_label(&api, &read, &params, &path, fabric::model::SERVICE_LABEL).await?)
 }
 
 async fn project_logs(
-    shared: ApiState,
+    api: ApiState,
     read: Read,
     params: Params<ops::GetProjectLogs>,
     path: ResourcePath,
 ) -> ApiResult<Response> {
-    Ok(logs_by_label(&shared, &read, &params, &path, "project").await?)
+    Ok(logs_by_label(&api, &read, &params, &path, "project").await?)
 }
 
 async fn app_logs(
-    shared: ApiState,
+    api: ApiState,
     read: Read,
     params: Params<ops::GetAppLogs>,
     path: ResourcePath,
 ) -> ApiResult<Response> {
-    Ok(logs_by_label(&shared, &read, &params, &path, "app").await?)
+    Ok(logs_by_label(&api, &read, &params, &path, "app").await?)
 }
 
 /// Streams the interleaved logs of the machines whose label `key` equals the name in the path.
 async fn logs_by_label(
-    shared: &ApiState,
+    api: &ApiState,
     read: &Read,
     params: &Params<impl ops::Accepts<ops::LogsQuery>>,
     path: &ResourcePath,
     key: &str,
 ) -> Result<Response> {
-    let (tenant, slot) = (shared.authorize_tenant(&read.caller, &path.0)?, shared.stream_slot(&read.caller)?);
+    let (tenant, slot) = (api.authorize_tenant(&read.caller, &path.0)?, api.stream_slot(&read.caller)?);
     let labels = vec![(key.to_owned(), Some(path.1.clone()))];
     let query = crate::backend::Query { labels, limit: MERGED_LOG_MACHINES_MAX, ..Default::default() };
-    let machines = shared.backends.machine.list_machines(read, &tenant, &query).await?;
+    let machines = api.backends.machine.list_machines(read, &tenant, &query).await?;
     if machines.has_more {
         let message = format!("the {key} has more than {MERGED_LOG_MACHINES_MAX} machines");
         return Err(Failure::new("limit", message).hint("read the log of each machine: smartnode machine logs NAME"));
@@ -184,14 +183,14 @@ async fn logs_by_label(
     let mut logs = Vec::new();
     for name in machines.items.into_iter().filter(|view| view.status.is_some()).map(|view| view.record.name) {
         // Authorize each machine, since machines outside a service can also have its label.
-        if rights::check_resource(&*shared.backends.auth, &read.caller, &tenant, ("machine", &name)).is_err() {
+        if rights::check_resource(&*api.backends.auth, &read.caller, &tenant, ("machine", &name)).is_err() {
             continue;
         }
-        let lines = shared.backends.stream.logs(read, &tenant, &name, parse_log_query(params)?).await?;
+        let lines = api.backends.stream.logs(read, &tenant, &name, parse_log_query(params)?).await?;
         let with_machine = move |line| LogLine { machine: Some(name.to_string()), ..LogLine::from(line) };
         logs.push(lines.map(move |line| line.map(&with_machine)));
     }
-    Ok(log_response(shared, read, stream::select_all(logs).boxed(), slot))
+    Ok(log_response(api, read, stream::select_all(logs).boxed(), slot))
 }
 
 fn parse_log_query(params: &Params<impl ops::Accepts<ops::LogsQuery>>) -> Result<LogQuery> {
@@ -208,13 +207,8 @@ fn parse_log_query(params: &Params<impl ops::Accepts<ops::LogsQuery>>) -> Result
     })
 }
 
-fn log_response(
-    shared: &ApiState,
-    read: &Read,
-    lines: BoxStream<'static, Result<LogLine>>,
-    slot: StreamSlot,
-) -> Response {
-    let body = Body::from_stream(json_lines(lines, slot, Redaction::for_caller(&*shared.backends.auth, &read.caller)));
+fn log_response(api: &ApiState, read: &Read, lines: BoxStream<'static, Result<LogLine>>, slot: StreamSlot) -> Response {
+    let body = Body::from_stream(json_lines(lines, slot, Redaction::for_caller(&*api.backends.auth, &read.caller)));
     ([(CONTENT_TYPE, "application/x-ndjson")], body).into_response()
 }
 
@@ -359,45 +353,45 @@ async fn wait_for_hangup(client: OwnedFd, progressed: &AtomicBool) {
     }
 }
 
-async fn exec(shared: ApiState, read: Read, path: ResourcePath, mut request: Request) -> ApiResult<Response> {
-    let (tenant, name) = shared.authorize_resource(&read.caller, "machine", &path)?;
+async fn exec(api: ApiState, read: Read, path: ResourcePath, mut request: Request) -> ApiResult<Response> {
+    let (tenant, name) = api.authorize_resource(&read.caller, "machine", &path)?;
     let upgrade = take_upgrade(&mut request)?;
     let JsonBody(exec) = <JsonBody<Exec> as axum::extract::FromRequest<()>>::from_request(request, &()).await?;
-    let slot = shared.stream_slot(&read.caller)?;
-    let machine = shared.backends.stream.exec(&read, &tenant, &name, exec.validate()?).await?;
+    let slot = api.stream_slot(&read.caller)?;
+    let machine = api.backends.stream.exec(&read, &tenant, &name, exec.validate()?).await?;
     Ok(switch_protocols(upgrade, slot, |upgraded| relay_session(upgraded, machine)))
 }
 
-async fn console(shared: ApiState, read: Read, path: ResourcePath, mut request: Request) -> ApiResult<Response> {
-    let (tenant, name) = shared.authorize_resource(&read.caller, "machine", &path)?;
+async fn console(api: ApiState, read: Read, path: ResourcePath, mut request: Request) -> ApiResult<Response> {
+    let (tenant, name) = api.authorize_resource(&read.caller, "machine", &path)?;
     let upgrade = take_upgrade(&mut request)?;
-    let slot = shared.stream_slot(&read.caller)?;
-    let machine = shared.backends.stream.console(&read, &tenant, &name).await?;
+    let slot = api.stream_slot(&read.caller)?;
+    let machine = api.backends.stream.console(&read, &tenant, &name).await?;
     Ok(switch_protocols(upgrade, slot, |upgraded| relay_session(upgraded, machine)))
 }
 
-async fn copy(shared: ApiState, read: Read, path: ResourcePath, mut request: Request) -> ApiResult<Response> {
-    let (tenant, name) = shared.authorize_resource(&read.caller, "machine", &path)?;
+async fn copy(api: ApiState, read: Read, path: ResourcePath, mut request: Request) -> ApiResult<Response> {
+    let (tenant, name) = api.authorize_resource(&read.caller, "machine", &path)?;
     let upgrade = take_upgrade(&mut request)?;
     let JsonBody(files) = <JsonBody<CopyFiles> as axum::extract::FromRequest<()>>::from_request(request, &()).await?;
-    let slot = shared.stream_slot(&read.caller)?;
-    let machine = shared.backends.stream.copy(&read, &tenant, &name, files.validate()?).await?;
+    let slot = api.stream_slot(&read.caller)?;
+    let machine = api.backends.stream.copy(&read, &tenant, &name, files.validate()?).await?;
     Ok(switch_protocols(upgrade, slot, |upgraded| relay_session(upgraded, machine)))
 }
 
 async fn forward(
-    shared: ApiState,
+    api: ApiState,
     read: Read,
     params: Params<ops::ForwardPort>,
     path: ResourcePath,
     mut request: Request,
 ) -> ApiResult<Response> {
-    let (tenant, name) = shared.authorize_resource(&read.caller, "machine", &path)?;
+    let (tenant, name) = api.authorize_resource(&read.caller, "machine", &path)?;
     let upgrade = take_upgrade(&mut request)?;
     let port = params.get::<u16>(ops::ForwardPortQuery::PORT, "1 to 65535")?.filter(|port| *port > 0);
     let port = port.ok_or_else(|| Failure::invalid("port", "absent", "1 to 65535"))?;
-    let slot = shared.stream_slot(&read.caller)?;
-    let machine = shared.backends.stream.connect(&read, &tenant, &name, port).await?;
+    let slot = api.stream_slot(&read.caller)?;
+    let machine = api.backends.stream.connect(&read, &tenant, &name, port).await?;
     Ok(switch_protocols(upgrade, slot, |upgraded| relay_forward(upgraded, machine)))
 }
 

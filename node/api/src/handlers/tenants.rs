@@ -11,48 +11,48 @@ pub(crate) fn routes() -> Vec<Route> {
     vec![bind(ops::ListTenants, list), bind(ops::GetTenant, inspect), bind(ops::UpdateTenant, update)]
 }
 
-fn tenant_view(shared: &ApiState, record: TenantRecord) -> Tenant {
+fn tenant_view(api: &ApiState, record: TenantRecord) -> Tenant {
     Tenant {
-        used: shared.backends.setting.quota_usage(&record.name),
-        policy: shared.backends.tenant_policy.tenant_policy(&record.name),
+        used: api.backends.setting.quota_usage(&record.name),
+        policy: api.backends.tenant_policy.tenant_policy(&record.name),
         ..record.into()
     }
 }
 
-async fn list(shared: ApiState, read: Read, query: Query) -> ApiResult<Json<List<Tenant>>> {
+async fn list(api: ApiState, read: Read, query: Query) -> ApiResult<Json<List<Tenant>>> {
     rights::require_operator_or_tenant(&read.caller)?;
-    let page = shared.backends.tenant.list_tenants(&read, &query).await?;
-    let items = page.items.iter().map(|record| tenant_view(&shared, record.clone())).collect();
+    let page = api.backends.tenant.list_tenants(&read, &query).await?;
+    let items = page.items.iter().map(|record| tenant_view(&api, record.clone())).collect();
     let list = List { items, ..List::<Tenant>::from_page(page, |record| record.name.to_string()) };
     Ok(Json(list))
 }
 
-async fn inspect(shared: ApiState, read: Read, tenant: TenantPath) -> ApiResult<WithEtag<ItemResponse<Tenant>>> {
-    let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
-    let one = shared.backends.tenant.tenant(&read, &tenant).await?;
+async fn inspect(api: ApiState, read: Read, tenant: TenantPath) -> ApiResult<WithEtag<ItemResponse<Tenant>>> {
+    let tenant = api.authorize_tenant(&read.caller, &tenant)?;
+    let one = api.backends.tenant.tenant(&read, &tenant).await?;
     let mut response: ItemResponse<Tenant> = ItemResponse::from_one(one);
     (response.item.used, response.item.policy) =
-        (shared.backends.setting.quota_usage(&tenant), shared.backends.tenant_policy.tenant_policy(&tenant));
+        (api.backends.setting.quota_usage(&tenant), api.backends.tenant_policy.tenant_policy(&tenant));
     Ok(WithEtag::ok(response.item.revision, response))
 }
 
 async fn update(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     tenant: TenantPath,
     JsonBody(update): JsonBody<UpdateTenant>,
 ) -> ApiResult<WithEtag<Tenant>> {
-    let tenant = shared.authorize_tenant(&write.caller, &tenant)?;
+    let tenant = api.authorize_tenant(&write.caller, &tenant)?;
     let limits = update.changed_limits().map_err(|error| invalid_json(&error))?;
     let mut change = TenantPolicyChange::parse(update.limits, [update.ports, update.reach], update.guarded)?;
     change.require_dedicated = update.require_dedicated;
     let record = match change {
         change if change == TenantPolicyChange::default() => {
-            shared.backends.setting.set_tenant_limits(&write, &tenant, limits).await?
+            api.backends.setting.set_tenant_limits(&write, &tenant, limits).await?
         }
-        change => shared.backends.tenant_policy.change_tenant_policy(&write, (&tenant, None), limits, change).await?,
+        change => api.backends.tenant_policy.change_tenant_policy(&write, (&tenant, None), limits, change).await?,
     };
-    Ok(WithEtag::ok(record.revision, tenant_view(&shared, record)))
+    Ok(WithEtag::ok(record.revision, tenant_view(&api, record)))
 }
 
 #[cfg(test)]

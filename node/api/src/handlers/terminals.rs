@@ -73,14 +73,14 @@ async fn relay(upgraded: Upgraded, mut machine: Duplex) {
 
 /// Responds with 101. Browsers hide the reason for a failed handshake from the page, so errors are sent as a frame.
 fn switch_protocols(
-    (shared, read): (&ApiState, &Read),
+    (api, read): (&ApiState, &Read),
     (upgrade, accept): (OnUpgrade, String),
     slot: StreamSlot,
     machine: Result<Duplex>,
 ) -> Response {
     let machine = machine.map_err(|failure| {
         let problem =
-            redact::redacted_problem(Redaction::for_caller(&*shared.backends.auth, &read.caller).as_ref(), &failure);
+            redact::redacted_problem(Redaction::for_caller(&*api.backends.auth, &read.caller).as_ref(), &failure);
         ExecFrame::Failed(problem["detail"].as_str().unwrap_or_default().to_owned())
     });
     serve_upgraded(upgrade, slot, |upgraded| async {
@@ -99,13 +99,13 @@ fn switch_protocols(
 }
 
 async fn exec_by_websocket(
-    shared: ApiState,
+    api: ApiState,
     read: Read,
     params: Params<ops::ExecByWebsocket>,
     path: ResourcePath,
     mut request: Request,
 ) -> ApiResult<Response> {
-    let (tenant, name) = shared.authorize_resource(&read.caller, "machine", &path)?;
+    let (tenant, name) = api.authorize_resource(&read.caller, "machine", &path)?;
     let size = |key, default| params.get::<u16>(key, "0 to 65535").map(|size| size.unwrap_or(default));
     let exec = Exec {
         argv: vec![
@@ -119,20 +119,19 @@ async fn exec_by_websocket(
         }),
         ..Exec::default()
     };
-    let (upgrade, exec, slot) =
-        (websocket_handshake(&mut request)?, exec.validate()?, shared.stream_slot(&read.caller)?);
-    let machine = shared.backends.stream.exec(&read, &tenant, &name, exec).await;
-    Ok(switch_protocols((&shared, &read), upgrade, slot, machine))
+    let (upgrade, exec, slot) = (websocket_handshake(&mut request)?, exec.validate()?, api.stream_slot(&read.caller)?);
+    let machine = api.backends.stream.exec(&read, &tenant, &name, exec).await;
+    Ok(switch_protocols((&api, &read), upgrade, slot, machine))
 }
 
 async fn console_by_websocket(
-    shared: ApiState,
+    api: ApiState,
     read: Read,
     path: ResourcePath,
     mut request: Request,
 ) -> ApiResult<Response> {
-    let (tenant, name) = shared.authorize_resource(&read.caller, "machine", &path)?;
-    let (upgrade, slot) = (websocket_handshake(&mut request)?, shared.stream_slot(&read.caller)?);
-    let machine = shared.backends.stream.console(&read, &tenant, &name).await;
-    Ok(switch_protocols((&shared, &read), upgrade, slot, machine))
+    let (tenant, name) = api.authorize_resource(&read.caller, "machine", &path)?;
+    let (upgrade, slot) = (websocket_handshake(&mut request)?, api.stream_slot(&read.caller)?);
+    let machine = api.backends.stream.console(&read, &tenant, &name).await;
+    Ok(switch_protocols((&api, &read), upgrade, slot, machine))
 }

@@ -22,87 +22,87 @@ pub(crate) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn list(shared: ApiState, read: Read, query: Query, tenant: TenantPath) -> ApiResult<Json<List<Volume>>> {
-    let tenant = shared.authorize_tenant(&read.caller, &tenant)?;
-    let page = shared.backends.volume.list_volumes(&read, &tenant, &query).await?;
+async fn list(api: ApiState, read: Read, query: Query, tenant: TenantPath) -> ApiResult<Json<List<Volume>>> {
+    let tenant = api.authorize_tenant(&read.caller, &tenant)?;
+    let page = api.backends.volume.list_volumes(&read, &tenant, &query).await?;
     Ok(Json(List::from_page(page, |volume: &Volume| volume.name.clone())))
 }
 
 async fn create(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     tenant: TenantPath,
     JsonBody(volume): JsonBody<CreateVolume>,
 ) -> ApiResult<WithEtag<Volume>> {
-    let tenant = shared.authorize_tenant(&write.caller, &tenant)?;
+    let tenant = api.authorize_tenant(&write.caller, &tenant)?;
     if volume.is_external() {
         rights::require_operator(&write.caller)?;
     }
     let (name, change) = volume.into_model()?;
-    let volume = shared.backends.volume.change_volume(&write, &tenant, &name, change).await?;
+    let volume = api.backends.volume.change_volume(&write, &tenant, &name, change).await?;
     Ok(WithEtag::created(write.dry_run, volume.revision, volume))
 }
 
-async fn inspect(shared: ApiState, read: Read, path: ResourcePath) -> ApiResult<WithEtag<ItemResponse<Volume>>> {
-    let (tenant, name) = shared.authorize_resource(&read.caller, "volume", &path)?;
-    let one = shared.backends.volume.volume(&read, &tenant, &name).await?;
+async fn inspect(api: ApiState, read: Read, path: ResourcePath) -> ApiResult<WithEtag<ItemResponse<Volume>>> {
+    let (tenant, name) = api.authorize_resource(&read.caller, "volume", &path)?;
+    let one = api.backends.volume.volume(&read, &tenant, &name).await?;
     Ok(WithEtag::ok(one.item.revision, ItemResponse::from_one(one)))
 }
 
 async fn update(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     path: ResourcePath,
     JsonBody(update): JsonBody<UpdateVolume>,
 ) -> ApiResult<WithEtag<Volume>> {
-    let (tenant, name) = shared.authorize_resource(&write.caller, "volume", &path)?;
-    let volume = shared.backends.volume.change_volume(&write, &tenant, &name, VolumeChange::Update(update)).await?;
+    let (tenant, name) = api.authorize_resource(&write.caller, "volume", &path)?;
+    let volume = api.backends.volume.change_volume(&write, &tenant, &name, VolumeChange::Update(update)).await?;
     Ok(WithEtag::ok(volume.revision, volume))
 }
 
 async fn restore(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     path: ResourcePath,
     JsonBody(request): JsonBody<RestoreVolume>,
 ) -> ApiResult<WithEtag<Volume>> {
-    let (tenant, name) = shared.authorize_resource(&write.caller, "volume", &path)?;
+    let (tenant, name) = api.authorize_resource(&write.caller, "volume", &path)?;
     let change = VolumeChange::Restore { snapshot: parse_name("snapshot", &request.snapshot)?, group: request.group };
-    let volume = shared.backends.volume.change_volume(&write, &tenant, &name, change).await?;
+    let volume = api.backends.volume.change_volume(&write, &tenant, &name, change).await?;
     Ok(WithEtag::ok(volume.revision, volume))
 }
 
 async fn repair(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     path: ResourcePath,
     JsonBody(request): JsonBody<RepairVolume>,
 ) -> ApiResult<WithEtag<Volume>> {
-    let (tenant, name) = shared.authorize_resource(&write.caller, "volume", &path)?;
-    let volume = shared.backends.volume.change_volume(&write, &tenant, &name, VolumeChange::Repair(request)).await?;
+    let (tenant, name) = api.authorize_resource(&write.caller, "volume", &path)?;
+    let volume = api.backends.volume.change_volume(&write, &tenant, &name, VolumeChange::Repair(request)).await?;
     Ok(WithEtag::ok(volume.revision, volume))
 }
 
-async fn accept_loss(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Volume>> {
-    let (tenant, name) = shared.authorize_resource(&write.caller, "volume", &path)?;
-    let volume = shared.backends.volume.change_volume(&write, &tenant, &name, VolumeChange::AcceptLoss).await?;
+async fn accept_loss(api: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Volume>> {
+    let (tenant, name) = api.authorize_resource(&write.caller, "volume", &path)?;
+    let volume = api.backends.volume.change_volume(&write, &tenant, &name, VolumeChange::AcceptLoss).await?;
     Ok(WithEtag::ok(volume.revision, volume))
 }
 
-async fn delete(shared: ApiState, write: Write, path: ResourcePath) -> ApiResult<StatusCode> {
-    let (tenant, name) = shared.authorize_resource(&write.caller, "volume", &path)?;
-    shared.backends.volume.change_volume(&write, &tenant, &name, VolumeChange::Delete).await?;
+async fn delete(api: ApiState, write: Write, path: ResourcePath) -> ApiResult<StatusCode> {
+    let (tenant, name) = api.authorize_resource(&write.caller, "volume", &path)?;
+    api.backends.volume.change_volume(&write, &tenant, &name, VolumeChange::Delete).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn set_backup_schedule(
-    shared: ApiState,
+    api: ApiState,
     write: Write,
     path: ResourcePath,
     JsonBody(request): JsonBody<ScheduleBackups>,
 ) -> ApiResult<WithEtag<Volume>> {
     rights::require_operator(&write.caller)?;
-    let (tenant, name) = shared.authorize_resource(&write.caller, "volume", &path)?;
-    let volume = shared.backends.volume.change_volume(&write, &tenant, &name, VolumeChange::Schedule(request)).await?;
+    let (tenant, name) = api.authorize_resource(&write.caller, "volume", &path)?;
+    let volume = api.backends.volume.change_volume(&write, &tenant, &name, VolumeChange::Schedule(request)).await?;
     Ok(WithEtag::ok(volume.revision, volume))
 }

@@ -11,7 +11,7 @@ use raft_store::command::{Command, NodePatch, Outcome, RoleCommand, RoleStep};
 use raft_store::state::{State, TokenRecord};
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::DataLoss;
+use smartnode_api_types::types::{DataLoss, NewTokenResponse, Token};
 use tokio::time::Instant;
 
 use super::views::{find_node, node_view};
@@ -121,7 +121,7 @@ impl Requests {
 
 #[async_trait]
 impl ClusterBackend for Requests {
-    async fn create_token(&self, write: &Write, new: NewToken) -> Result<IssuedJoinToken> {
+    async fn create_token(&self, write: &Write, new: NewToken) -> Result<NewTokenResponse> {
         let entropy = &*self.cluster().seams().entropy;
         let ca = self.newest_ca()?;
         let token = JoinToken { id: TokenId(random_bytes(entropy)), secret: random_bytes(entropy), ca };
@@ -140,26 +140,26 @@ impl ClusterBackend for Requests {
         if recorded.is_none() && applied.outcome != (Outcome::Done { revision: applied.index }) {
             return Err(token_already_issued().into());
         }
-        let view = recorded.unwrap_or(TokenView {
-            id: token.id,
-            role: new.role,
+        let view = recorded.unwrap_or(Token {
+            id: token.id.to_string(),
+            role: new.role.into(),
             expires_ms: now_ms + new.ttl_ms,
             uses_left: new.uses,
             created_ms: now_ms,
         });
         // Read the CA again, in case a rotation started while the token was being written.
         let token = JoinToken { ca: self.newest_ca()?, ..token };
-        Ok(IssuedJoinToken { view, token: token.to_string(), peers: self.join_peers() })
+        Ok(NewTokenResponse::new(view, token.to_string(), &self.join_peers()))
     }
 
-    async fn list_tokens(&self, read: &Read, query: &Query) -> Result<Page<TokenView>> {
+    async fn list_tokens(&self, read: &Read, query: &Query) -> Result<Page<Token>> {
         self.prepare_read(read).await?;
         let now_ms = self.cluster().ledger().now_ms();
-        let live: Vec<TokenView> = self
+        let live: Vec<Token> = self
             .cluster()
             .ledger()
             .read(|state| state.tokens.values().filter(|token| token.expires_ms > now_ms).map(token_view).collect());
-        Ok(self.paginate(query, live.into_iter().map(|token| (token.id.to_string(), token))))
+        Ok(self.paginate(query, live.into_iter().map(|token| (token.id.clone(), token))))
     }
 
     async fn revoke_token(&self, write: &Write, id: TokenId) -> Result<()> {
@@ -232,10 +232,10 @@ pub fn token_already_issued() -> Refusal {
     .hint("retry with a new idempotency key, and revoke the unused token (see `smartnode token list`)")
 }
 
-fn token_view(token: &TokenRecord) -> TokenView {
-    TokenView {
-        id: token.id,
-        role: token.role,
+fn token_view(token: &TokenRecord) -> Token {
+    Token {
+        id: token.id.to_string(),
+        role: token.role.into(),
         expires_ms: token.expires_ms,
         uses_left: token.max_uses.saturating_sub(token.admitted.len() as u32),
         created_ms: token.created_ms,

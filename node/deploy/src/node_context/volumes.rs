@@ -7,7 +7,7 @@ use fabric::Digest;
 use raft_store::command::OriginChange;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::frames::{ExecFrame, FRAME_PAYLOAD_BYTES_MAX};
-use smartnode_api_types::types::parse_name;
+use smartnode_api_types::types::{CopyFiles, parse_name};
 use smartnode_project::Claims;
 
 use super::{NodeDeployContext, wait_for_exit};
@@ -57,8 +57,7 @@ impl DeployVolumes for NodeDeployContext<'_> {
     }
 
     async fn unpack_archive(&self, machine: &str, path: &str, archive: &[Digest]) -> Result<()> {
-        let query =
-            CopyQuery { path: path.to_owned(), upload: true, follow_symlink: false, unpack: false, keep_owners: true };
+        let query = CopyFiles { path: path.to_owned(), into: true, follow: false, unpack: false, owners: true };
         let stream = self
             .deployer
             .agent

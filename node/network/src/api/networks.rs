@@ -15,7 +15,9 @@ use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{Firewall, Hop, Machine, Trace, parse_name, parse_rules};
+use smartnode_api_types::types::{
+    Firewall, Hop, Machine, Member, NetworkNode, NetworkPath, Trace, parse_name, parse_rules,
+};
 use smartnode_cluster::{NETWORK_RPC, NetworkPathV1, NetworkRequestV1, NetworkResponseV1, liveness};
 
 use super::connectivity;
@@ -31,13 +33,13 @@ fn view_without_members(state: &State, record: NetworkRecord) -> NetworkView {
 }
 
 fn view_with_members(state: &State, record: NetworkRecord) -> NetworkView {
-    let members = state.members_of(record.vni).map(|(machine, interface)| MemberView {
-        machine: machine.name.clone(),
-        mac: interface.mac(machine.id),
-        addresses: interface.addresses.clone(),
-        node: machine.placement.and_then(|placement| Some(state.nodes.get(&placement.node)?.name.clone())),
+    let members = state.members_of(record.vni).map(|(machine, interface)| Member {
+        machine: machine.name.to_string(),
+        mac: interface.mac(machine.id).to_string(),
+        addresses: interface.addresses.iter().map(ToString::to_string).collect(),
+        node: machine.placement.and_then(|placement| Some(state.nodes.get(&placement.node)?.name.as_str().into())),
     });
-    let mut members: Vec<MemberView> = members.collect();
+    let mut members: Vec<Member> = members.collect();
     members.sort_by(|a, b| a.machine.cmp(&b.machine));
     NetworkView { members, ..view_without_members(state, record) }
 }
@@ -57,7 +59,7 @@ impl Network {
     }
 
     /// A network's status on each node that has machines in it, and the names of nodes that did not respond.
-    async fn query_node_reports(&self, vni: Vni) -> (Vec<NetworkNodeView>, Vec<Name>) {
+    async fn query_node_reports(&self, vni: Vni) -> (Vec<NetworkNode>, Vec<Name>) {
         let nodes: BTreeSet<NodeId> = self.cluster.ledger().read(|state| {
             let placements = state.members_of(vni).filter_map(|(machine, _)| machine.placement);
             placements.map(|placement| placement.node).collect()
@@ -88,17 +90,23 @@ impl Network {
         wire::decode(&response).ok()
     }
 
-    fn node_report_view(&self, node: String, response: NetworkResponseV1) -> NetworkNodeView {
-        let path = |path: NetworkPathV1| PathView {
-            to: self.cluster.node_name(path.to),
-            via: path.via.map(|relay| self.cluster.node_name(relay)),
-            rtt: path.rtt_us.map(Duration::from_micros),
+    fn node_report_view(&self, node: String, response: NetworkResponseV1) -> NetworkNode {
+        let path = |path: NetworkPathV1| NetworkPath {
+            to: self.cluster.node_name(path.to).into(),
+            kind: match (path.via, path.rtt_us) {
+                (_, None) => "unused".into(),
+                (None, _) => "direct".into(),
+                (Some(_), _) => "relayed".into(),
+            },
+            via: path.via.map(|relay| self.cluster.node_name(relay).into()),
+            rtt_us: path.rtt_us,
             mtu: path.mtu,
-            sent: path.sent,
+            packets: path.sent,
             lost: path.lost,
         };
         let paths = response.paths.into_iter().map(path).collect();
-        NetworkNodeView { node, drops: response.drops, paths, problem: response.egress_problem }
+        let drops = response.drops.into_iter().collect();
+        NetworkNode { node: node.into(), drops, paths, egress_problem: response.egress_problem }
     }
 
     /// The path from the sender's node to the receiver's.

@@ -2,14 +2,14 @@
 //! ledger's records, and the path that the sender's node reports.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use fabric::model::{
     Desired, FirewallAction, FirewallDirection, FirewallProtocol, FirewallRule, Labels, MachineRecord, Name,
     NetworkRecord, NewFlow, ServiceRecord, Vni,
 };
 use raft_store::state::State;
-use smartnode_api_types::backend::PathView;
-use smartnode_api_types::types::{Hop, Trace};
+use smartnode_api_types::types::{Hop, NetworkPath, Trace};
 
 use super::members::service_aliases;
 
@@ -36,7 +36,7 @@ pub(crate) enum NodeLink {
     /// Both machines are on one node.
     Bridge,
     /// Through this overlay path.
-    Path(PathView),
+    Path(NetworkPath),
     /// The sender's node does not respond.
     SourceUnreachable,
     /// Membership reports the target's node as down.
@@ -198,7 +198,7 @@ fn link_hop(nodes: [&str; 2], link: &NodeLink) -> Hop {
         NodeLink::Bridge => passed(nodes[0], "via the local bridge"),
         NodeLink::SourceUnreachable => dropped(nodes[0], "node is not responding"),
         NodeLink::TargetDown => dropped(at, format!("{} is not responding", nodes[1])),
-        NodeLink::Path(PathView { via, rtt, mtu, .. }) => match rtt {
+        NodeLink::Path(NetworkPath { via, rtt_us, mtu, .. }) => match rtt_us.map(Duration::from_micros) {
             None => passed(at, "not connected yet; connects on the first packet"),
             Some(rtt) => {
                 let link = via.as_ref().map_or_else(|| "direct".into(), |via| format!("via {via}"));
@@ -258,8 +258,6 @@ impl TraceEndpoints {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use fabric::NodeId;
     use fabric::model::Interface;
 
@@ -319,8 +317,7 @@ mod tests {
     fn trace_stops_at_the_first_obstacle() {
         let (one, two, other) = (machine(1, 1), machine(2, 1), machine(3, 2));
         let state = state_with(&[one.clone(), two.clone(), other.clone()]);
-        let path =
-            PathView { to: "n2".into(), via: None, rtt: Some(Duration::from_micros(300)), mtu: 1400, sent: 9, lost: 0 };
+        let path = NetworkPath { rtt_us: Some(300), mtu: 1400, ..NetworkPath::default() };
         let (to, link) = (TraceTarget::Machine(two.clone().into()), NodeLink::Path(path));
         let trace = |to: &TraceTarget, probe, link: &NodeLink| outcome(&one, to, &state, probe, link);
         assert_eq!(trace(&to, WEB, &link), (true, "10.0.1.12".into()));
