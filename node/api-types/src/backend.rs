@@ -28,7 +28,7 @@ use futures_util::stream::BoxStream;
 use smartnode_kv::request::{KvRequestV1, KvResponseV1};
 
 use super::types::{
-    Certificate, CopyFiles, DeniedRequest, Disk, Domain, Exec, LeaveCluster, MachineChange, MoveMachine,
+    Certificate, CopyFiles, DeniedRequest, Disk, Domain, Exec, LeaveCluster, LogLine, MachineChange, MoveMachine,
     NewTokenResponse, PutCertificate, Recovery, ServiceView, Token, Volume, VolumeBackups, VolumeChange,
 };
 
@@ -71,8 +71,7 @@ pub trait MachineBackend: Send + Sync {
     async fn restart(&self, write: &Write, tenant: &Name, name: &Name) -> Result<MachineView>;
     /// Describes which nodes failed to open the machine's published ports, and why. Returns `None` if all are open.
     /// Waits for nodes that are still opening them.
-    async fn closed_ports(&self, machine: &MachineRecord) -> Option<ClosedPorts> {
-        let _ = machine;
+    async fn closed_ports(&self, _machine: &MachineRecord) -> Option<ClosedPorts> {
         None
     }
 }
@@ -200,34 +199,28 @@ pub trait AuthBackend: Send + Sync {
     /// Resolves a bearer token to its caller. Fails with `unauthenticated` for an unknown token. `client_ip` is `None`
     /// for the Unix socket.
     async fn authenticate(&self, token: &str, client_ip: Option<IpAddr>) -> Result<Caller>;
-    /// Like [`AuthBackend::authenticate`]. If the token has several grants, uses the one for `tenant`.
-    async fn authenticate_in(&self, token: &str, client_ip: Option<IpAddr>, tenant: Option<&Name>) -> Result<Caller> {
-        let _ = tenant;
+    /// Like [`AuthBackend::authenticate`]. If the token has several grants, uses the one for the given tenant.
+    async fn authenticate_in(&self, token: &str, client_ip: Option<IpAddr>, _tenant: Option<&Name>) -> Result<Caller> {
         self.authenticate(token, client_ip).await
     }
     /// The SSO login that issued the caller's token.
-    fn sso_login(&self, caller: &Caller) -> Option<SsoLogin> {
-        let _ = caller;
+    fn sso_login(&self, _caller: &Caller) -> Option<SsoLogin> {
         None
     }
     /// Whether a caller who authenticated with an API token still has the same rights.
-    async fn is_valid(&self, caller: &Caller) -> bool {
-        let _ = caller;
+    async fn is_valid(&self, _caller: &Caller) -> bool {
         true
     }
     /// The service that a machine belongs to.
-    fn service_of(&self, tenant: &Name, machine: &Name) -> Option<Name> {
-        let _ = (tenant, machine);
+    fn service_of(&self, _tenant: &Name, _machine: &Name) -> Option<Name> {
         None
     }
     /// The names to redact from responses to this tenant.
-    fn names_hidden_from(&self, tenant: &Name) -> HiddenNames {
-        let _ = tenant;
+    fn names_hidden_from(&self, _tenant: &Name) -> HiddenNames {
         HiddenNames::default()
     }
     /// When a tenant was created, in Unix milliseconds. Anything older belongs to an earlier tenant with the same name.
-    fn tenant_created_ms(&self, tenant: &Name) -> u64 {
-        let _ = tenant;
+    fn tenant_created_ms(&self, _tenant: &Name) -> u64 {
         0
     }
     /// Whether `tenant` is `root` or one of its descendants.

@@ -36,9 +36,9 @@ use crate::frames::ExecFrame;
 use crate::port::{AdminPort, PortConfig};
 use crate::route::Route;
 use crate::types::{
-    Certificate, CopyFiles, DeniedRequest, Disk, Domain, DomainMachine, Exec, LeaveCluster, MachineChange, MachineMove,
-    Member, MoveMachine, NetworkNode, NetworkPath, PutCertificate, Recovery, Secret, Volume, VolumeBackups,
-    VolumeChange,
+    Certificate, CopyFiles, DeniedRequest, Disk, Domain, DomainMachine, Exec, LeaveCluster, LogLine, MachineChange,
+    MachineMove, Member, MoveMachine, NetworkNode, NetworkPath, PutCertificate, Recovery, Secret, Volume,
+    VolumeBackups, VolumeChange,
 };
 
 pub const OPERATOR_TOKEN: &str = "operator-token";
@@ -509,8 +509,7 @@ impl StreamBackend for Fake {
         query: LogQuery,
     ) -> Result<BoxStream<'static, Result<LogLine>>> {
         Self::find_machine(&mut self.state.lock().unwrap(), machine)?;
-        let lines = (0..10u64)
-            .map(|at| Ok(LogLine { at_ms: at, stderr: at == 9, text: format!("line {at}"), continues: false }));
+        let lines = (0..10u64).map(|at| Ok(LogLine::new(at, at == 9, format!("line {at}"), false)));
         let lines: Vec<_> = lines.skip(10 - query.tail.unwrap_or(10).min(10)).collect();
         let lost = query.follow.then(|| Err(Failure::unreachable("node n1 is not responding")));
         Ok(stream::iter(lines).chain(stream::iter(lost)).boxed())

@@ -1,8 +1,8 @@
 //! What a package needs to serve its own routes.
 //!
 //! A handler is a method of the package's handle, and [`bind_method`] binds it to its operation. The handler must take
-//! a `Read` or a `Write`, which checks the caller's role. It then authorizes the path through [`ApiState`], or with
-//! one of the `require_` and `check_` functions.
+//! a `Read` or a `Write`, which checks the caller's role. It then authorizes its [`TenantPath`] or
+//! [`ResourcePath`] through [`ApiState`], or calls one of the `require_` and `check_` functions.
 
 pub use axum::body::Body;
 pub use axum::http::{HeaderMap, StatusCode, header};

@@ -8,9 +8,9 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use raft_store::ledger::LedgerStatus;
-use smartnode_api_types::backend::{Liveness, Read, StatusBackend, StatusView, VoterView};
+use smartnode_api_types::backend::{Liveness, Read, StatusBackend, StatusView};
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{AlertKind, AlertSummary};
+use smartnode_api_types::types::{AlertKind, AlertSummary, Voter};
 use smartnode_cluster::{Cluster, clock_ahead_ms, liveness, staleness_ms};
 
 use crate::alerts::{Alert, collector, identity};
@@ -98,7 +98,7 @@ fn status_view(telemetry: &Telemetry) -> StatusView {
         .voters
         .iter()
         .chain(&ledger.witnesses)
-        .map(|voter| VoterView { name: name(*voter), alive: alive(*voter) })
+        .map(|voter| Voter { name: name(*voter).to_string(), alive: alive(*voter) })
         .collect();
     voters.sort_by(|a, b| a.name.cmp(&b.name));
     let nat_view = |(node, nat): (_, &fabric::model::NatInfo)| smartnode_api_types::types::BehindNat {

@@ -9,7 +9,7 @@ use futures_util::stream::{self, BoxStream, StreamExt};
 use raft_store::command::MachineAccess;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{CopyFiles, Exec, Window};
+use smartnode_api_types::types::{CopyFiles, Exec, LogLine, Window};
 use smartnode_cluster::{CONNECT_STREAM, ConnectRequestV1};
 use smartnode_runtime::log::Selection;
 use smartnode_runtime::session::{CopySpec, ExecSpec, Request};

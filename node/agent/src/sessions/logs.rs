@@ -6,8 +6,8 @@ use std::time::Duration;
 use fabric::model::{Desired, MachineRecord};
 use fabric::{ConnectionClass, MachineId, NodeId, Peer, Refusal, RpcKind, Stream, StreamRequest, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
-use smartnode_api_types::backend::LogLine;
 use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::LogLine;
 use smartnode_cluster::{
     Cluster, LOGS_STREAM, LogLineV1, LogsRequestV1, Starting, accept_or_refuse, decode_message, read_frame,
     require_started, require_voter,
@@ -177,7 +177,7 @@ impl LogFollower {
     pub(crate) async fn next(&mut self) -> Option<Result<LogLine, Failure>> {
         loop {
             if let Some(Line { at_ms, stderr, continues, text }) = self.lines.pop() {
-                return Some(Ok(LogLine { at_ms, stderr, continues, text }));
+                return Some(Ok(LogLine::new(at_ms, stderr, text, continues)));
             }
             let Some(source) = &mut self.source else {
                 if !self.selection.follow {

@@ -9,7 +9,7 @@ use fabric::{ClusterId, IdempotencyKey, NodeId, OperationId, Refusal, TokenId};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::failure::Failure;
-use crate::types::{AlertSummary, Balancing, MachineMove, VolumeMove};
+use crate::types::{AlertSummary, Balancing, MachineMove, VolumeMove, Voter};
 
 pub type Result<T> = std::result::Result<T, Failure>;
 
@@ -229,14 +229,6 @@ pub struct MachineView {
     pub status: Option<MachineStatus>,
 }
 
-/// A voter, as `status` shows it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct VoterView {
-    pub name: Name,
-    /// Whether gossip membership reports the voter as alive.
-    pub alive: bool,
-}
-
 /// The status of this node and its view of the cluster.
 #[derive(Debug, Clone)]
 pub struct StatusView {
@@ -260,7 +252,7 @@ pub struct StatusView {
     pub fault_tolerance: u32,
     /// Explains `fault_tolerance` and recommends an action.
     pub tolerance_message: String,
-    pub voters: Vec<VoterView>,
+    pub voters: Vec<Voter>,
     pub standbys: Vec<Name>,
     /// Live nodes behind NAT.
     pub behind_nat: Vec<crate::types::BehindNat>,
@@ -364,18 +356,6 @@ pub struct EventView {
     pub actor: Option<String>,
     /// Human-readable.
     pub message: String,
-}
-
-/// A line that a machine printed.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LogLine {
-    /// Unix milliseconds, or 0 if unknown.
-    pub at_ms: u64,
-    pub stderr: bool,
-    /// Without the line terminator.
-    pub text: String,
-    /// The line was too long and continues in the next entry from the same stream.
-    pub continues: bool,
 }
 
 /// The selection of lines from a log.

@@ -313,14 +313,12 @@ fn status_summary(tolerance: String, writable: bool, voters: &[Voter]) -> String
 impl From<StatusView> for Status {
     fn from(view: StatusView) -> Self {
         let writable = view.leader.is_some();
-        let voters: Vec<Voter> =
-            view.voters.iter().map(|voter| Voter { name: voter.name.to_string(), alive: voter.alive }).collect();
         Status {
             // A spare (a node outside Raft) may not have learned the leader yet, so do not report a missing leader.
             summary: status_summary(
                 view.tolerance_message,
                 writable || view.raft == fabric::model::RaftRole::Spare,
-                &voters,
+                &view.voters,
             ),
             tolerance: view.fault_tolerance,
             writable,
@@ -335,7 +333,7 @@ impl From<StatusView> for Status {
             term: view.term,
             applied: view.applied_index,
             epoch: view.epoch,
-            voters,
+            voters: view.voters,
             standbys: view.standbys.iter().map(ToString::to_string).collect(),
             behind_nat: view.behind_nat,
             nodes: NodeCounts { alive: view.node_counts[0], suspect: view.node_counts[1], down: view.node_counts[2] },

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use fabric::limits::{COMMAND_ARGS_MAX, COMMAND_BYTES_MAX, ENV_MAX, PATH_BYTES_MAX};
 use serde::{Deserialize, Serialize};
 
-use crate::backend::views::{self, EventView};
+use crate::backend::views::EventView;
 use crate::failure::Failure;
 use crate::limits::EXEC_ENV_BYTES_MAX;
 
@@ -75,10 +75,9 @@ pub struct LogLine {
     pub continues: bool,
 }
 
-impl From<views::LogLine> for LogLine {
-    fn from(line: views::LogLine) -> Self {
-        let stream = if line.stderr { "stderr" } else { "stdout" };
-        LogLine { machine: None, at_ms: line.at_ms, stream: stream.into(), text: line.text, continues: line.continues }
+impl LogLine {
+    pub fn new(at_ms: u64, is_stderr: bool, text: String, continues: bool) -> Self {
+        LogLine { machine: None, at_ms, stream: if is_stderr { "stderr" } else { "stdout" }.into(), text, continues }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Fake nodes, tenants, status and recovery.
 
 use super::*;
-use crate::types::{NewTokenResponse, Token};
+use crate::types::{NewTokenResponse, Token, Voter};
 
 #[async_trait]
 impl AuthBackend for Fake {
@@ -117,7 +117,7 @@ impl StatusBackend for Fake {
             epoch: 1,
             fault_tolerance: self.state.lock().unwrap().fault_tolerance,
             tolerance_message: "losing n1 stops writes: add two nodes".into(),
-            voters: vec![VoterView { name: name("n1"), alive: true }],
+            voters: vec![Voter { name: "n1".into(), alive: true }],
             standbys: vec![],
             node_counts: [1, 0, 0],
             machine_counts: [0, 0],

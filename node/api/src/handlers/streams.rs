@@ -132,7 +132,7 @@ async fn logs(
     let (tenant, name) = api.authorize_resource(&read.caller, "machine", &path)?;
     let slot = api.stream_slot(&read.caller)?;
     let lines = api.backends.stream.logs(&read, &tenant, &name, parse_log_query(&params)?).await?;
-    Ok(log_response(&api, &read, lines.map(|line| line.map(LogLine::from)).boxed(), slot))
+    Ok(log_response(&api, &read, lines, slot))
 }
 
 async fn service_logs(
@@ -187,7 +187,7 @@ async fn logs_by_label(
             continue;
         }
         let lines = api.backends.stream.logs(read, &tenant, &name, parse_log_query(params)?).await?;
-        let with_machine = move |line| LogLine { machine: Some(name.to_string()), ..LogLine::from(line) };
+        let with_machine = move |line: LogLine| LogLine { machine: Some(name.to_string()), ..line };
         logs.push(lines.map(move |line| line.map(&with_machine)));
     }
     Ok(log_response(api, read, stream::select_all(logs).boxed(), slot))

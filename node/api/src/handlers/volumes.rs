@@ -49,15 +49,19 @@ async fn inspect(api: ApiState, read: Read, path: ResourcePath) -> ApiResult<Wit
     Ok(WithEtag::ok(one.item.revision, ItemResponse::from_one(one)))
 }
 
+async fn apply(api: ApiState, write: Write, path: ResourcePath, change: VolumeChange) -> ApiResult<WithEtag<Volume>> {
+    let (tenant, name) = api.authorize_resource(&write.caller, "volume", &path)?;
+    let volume = api.backends.volume.change_volume(&write, &tenant, &name, change).await?;
+    Ok(WithEtag::ok(volume.revision, volume))
+}
+
 async fn update(
     api: ApiState,
     write: Write,
     path: ResourcePath,
     JsonBody(update): JsonBody<UpdateVolume>,
 ) -> ApiResult<WithEtag<Volume>> {
-    let (tenant, name) = api.authorize_resource(&write.caller, "volume", &path)?;
-    let volume = api.backends.volume.change_volume(&write, &tenant, &name, VolumeChange::Update(update)).await?;
-    Ok(WithEtag::ok(volume.revision, volume))
+    apply(api, write, path, VolumeChange::Update(update)).await
 }
 
 async fn restore(
@@ -78,15 +82,11 @@ async fn repair(
     path: ResourcePath,
     JsonBody(request): JsonBody<RepairVolume>,
 ) -> ApiResult<WithEtag<Volume>> {
-    let (tenant, name) = api.authorize_resource(&write.caller, "volume", &path)?;
-    let volume = api.backends.volume.change_volume(&write, &tenant, &name, VolumeChange::Repair(request)).await?;
-    Ok(WithEtag::ok(volume.revision, volume))
+    apply(api, write, path, VolumeChange::Repair(request)).await
 }
 
 async fn accept_loss(api: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Volume>> {
-    let (tenant, name) = api.authorize_resource(&write.caller, "volume", &path)?;
-    let volume = api.backends.volume.change_volume(&write, &tenant, &name, VolumeChange::AcceptLoss).await?;
-    Ok(WithEtag::ok(volume.revision, volume))
+    apply(api, write, path, VolumeChange::AcceptLoss).await
 }
 
 async fn delete(api: ApiState, write: Write, path: ResourcePath) -> ApiResult<StatusCode> {
@@ -102,7 +102,5 @@ async fn set_backup_schedule(
     JsonBody(request): JsonBody<ScheduleBackups>,
 ) -> ApiResult<WithEtag<Volume>> {
     rights::require_operator(&write.caller)?;
-    let (tenant, name) = api.authorize_resource(&write.caller, "volume", &path)?;
-    let volume = api.backends.volume.change_volume(&write, &tenant, &name, VolumeChange::Schedule(request)).await?;
-    Ok(WithEtag::ok(volume.revision, volume))
+    apply(api, write, path, VolumeChange::Schedule(request)).await
 }
