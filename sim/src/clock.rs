@@ -118,43 +118,33 @@ impl Clock for HostClock {
 mod tests {
     use super::*;
 
-    fn in_runtime<T>(work: impl Future<Output = T>) -> T {
-        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(work)
+    #[tokio::test(start_paused = true)]
+    async fn drifting_clock_converts_back_to_world_time() {
+        let clock = HostClock::start(5_000, 1_000, 0, Duration::from_secs(7));
+        let second_later = clock.to_local(1_005_000);
+        clock.begin_step(1_004_000, 1_006_000);
+        tokio::time::advance(second_later - Instant::now()).await;
+        assert_eq!(clock.boottime(), Duration::from_micros(7_000_000 + 1_001_000));
+        assert!(clock.world_us().abs_diff(1_005_000) <= 1, "{}", clock.world_us());
     }
 
-    #[test]
-    fn drifting_clock_converts_back_to_world_time() {
-        in_runtime(async {
-            let clock = HostClock::start(5_000, 1_000, 0, Duration::from_secs(7));
-            let second_later = clock.to_local(1_005_000);
-            clock.begin_step(1_004_000, 1_006_000);
-            tokio::time::advance(second_later - Instant::now()).await;
-            assert_eq!(clock.boottime(), Duration::from_micros(7_000_000 + 1_001_000));
-            assert!(clock.world_us().abs_diff(1_005_000) <= 1, "{}", clock.world_us());
-        });
+    #[tokio::test(start_paused = true)]
+    async fn pause_and_wall_offset_shift_the_clocks() {
+        let clock = HostClock::start(0, 0, 0, Duration::ZERO);
+        let before = clock.to_local(1_000_000);
+        clock.record_pause(400_000);
+        assert_eq!(clock.to_local(1_000_000), before - Duration::from_micros(400_000));
+        let true_wall = clock.wall();
+        clock.set_wall_offset(-3_600_000_000);
+        assert_eq!(clock.wall(), true_wall - Duration::from_secs(3600));
     }
 
-    #[test]
-    fn pause_and_wall_offset_shift_the_clocks() {
-        in_runtime(async {
-            let clock = HostClock::start(0, 0, 0, Duration::ZERO);
-            let before = clock.to_local(1_000_000);
-            clock.record_pause(400_000);
-            assert_eq!(clock.to_local(1_000_000), before - Duration::from_micros(400_000));
-            let true_wall = clock.wall();
-            clock.set_wall_offset(-3_600_000_000);
-            assert_eq!(clock.wall(), true_wall - Duration::from_secs(3600));
-        });
-    }
-
-    #[test]
-    fn world_time_is_clamped_to_the_step() {
-        in_runtime(async {
-            let clock = HostClock::start(0, 0, 0, Duration::ZERO);
-            clock.begin_step(10, 20);
-            assert_eq!(clock.world_us(), 10);
-            tokio::time::advance(Duration::from_millis(1)).await;
-            assert_eq!(clock.world_us(), 20);
-        });
+    #[tokio::test(start_paused = true)]
+    async fn world_time_is_clamped_to_the_step() {
+        let clock = HostClock::start(0, 0, 0, Duration::ZERO);
+        clock.begin_step(10, 20);
+        assert_eq!(clock.world_us(), 10);
+        tokio::time::advance(Duration::from_millis(1)).await;
+        assert_eq!(clock.world_us(), 20);
     }
 }

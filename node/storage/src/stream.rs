@@ -184,38 +184,30 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn run<T>(work: impl Future<Output = T>) -> T {
-        tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(work)
+    #[tokio::test]
+    async fn refusal_frame_is_read_as_an_error() {
+        let mut bytes = Vec::new();
+        write_record(&mut bytes, &Refusal::new("no", "not here")).await.unwrap();
+        let error = read_record::<Refusal>(&mut bytes.as_slice(), IDLE_TIMEOUT).await.unwrap_err();
+        assert!(matches!(error, StreamError::Refused(refusal) if refusal.code == "no"));
     }
 
-    #[test]
-    fn refusal_frame_is_read_as_an_error() {
-        run(async {
-            let mut bytes = Vec::new();
-            write_record(&mut bytes, &Refusal::new("no", "not here")).await.unwrap();
-            let error = read_record::<Refusal>(&mut bytes.as_slice(), IDLE_TIMEOUT).await.unwrap_err();
-            assert!(matches!(error, StreamError::Refused(refusal) if refusal.code == "no"));
-        });
-    }
-
-    #[test]
-    fn corrupt_block_is_detected() {
-        run(async {
-            let mut bytes = Vec::new();
-            write_block(&mut bytes, Some(b"abc")).await.unwrap();
-            write_block(&mut bytes, None).await.unwrap();
-            let mut from = bytes.as_slice();
-            assert_eq!(read_block(&mut from, &Digest::of(b"abc")).await.unwrap().unwrap(), b"abc");
-            assert!(read_block(&mut from, &Digest::of(b"abc")).await.unwrap().is_none());
-            let error = read_block(&mut bytes.as_slice(), &Digest::of(b"abd")).await.unwrap_err();
-            assert!(matches!(error, StreamError::Corrupt { .. }));
-        });
+    #[tokio::test]
+    async fn corrupt_block_is_detected() {
+        let mut bytes = Vec::new();
+        write_block(&mut bytes, Some(b"abc")).await.unwrap();
+        write_block(&mut bytes, None).await.unwrap();
+        let mut from = bytes.as_slice();
+        assert_eq!(read_block(&mut from, &Digest::of(b"abc")).await.unwrap().unwrap(), b"abc");
+        assert!(read_block(&mut from, &Digest::of(b"abc")).await.unwrap().is_none());
+        let error = read_block(&mut bytes.as_slice(), &Digest::of(b"abd")).await.unwrap_err();
+        assert!(matches!(error, StreamError::Corrupt { .. }));
     }
 
     proptest! {
         #[test]
         fn arbitrary_streams_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
-            run(async {
+            tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(async {
                 let _ = read_frame(&mut bytes.as_slice(), IDLE_TIMEOUT).await;
                 let _ = read_block(&mut bytes.as_slice(), &Digest::default()).await;
             });

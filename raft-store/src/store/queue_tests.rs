@@ -24,10 +24,6 @@ async fn append(log: &mut LogStore, entries: Vec<Entry>) -> (std::io::Result<()>
     (log.append(entries, IOFlushed::signal(ack_tx)).await, ack)
 }
 
-fn on_a_paused_clock(test: impl Future<Output = ()>) {
-    tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(test);
-}
-
 fn sync_count(store: &Store) -> u64 {
     store.syncs_counter().load(std::sync::atomic::Ordering::Relaxed)
 }
@@ -37,163 +33,145 @@ fn open(disk: &MemoryDisk) -> (Store, LogStore, Halt) {
     (store.clone(), LogStore::new(store, std::sync::Arc::new(disk.clone()), halt.clone()), halt)
 }
 
-#[test]
-fn appends_are_readable_at_once_and_share_one_sync() {
-    on_a_paused_clock(async {
-        let (store, mut log, _) = open(&MemoryDisk::new(1));
-        let before = sync_count(&store);
-        let mut ack = Vec::new();
-        for index in 0..10 {
-            ack.push(append(&mut log, vec![entry(index, 50)]).await);
-        }
-        assert_eq!(log.try_get_log_entries(0..10).await.unwrap().len(), 10);
-        assert_eq!(sync_count(&store), before, "nothing was written yet");
-        for (result, ack) in ack {
-            result.unwrap();
-            ack.await.unwrap().unwrap();
-        }
-        assert_eq!(sync_count(&store), before + 1, "one sync for all");
-    });
+#[tokio::test(start_paused = true)]
+async fn appends_are_readable_at_once_and_share_one_sync() {
+    let (store, mut log, _) = open(&MemoryDisk::new(1));
+    let before = sync_count(&store);
+    let mut ack = Vec::new();
+    for index in 0..10 {
+        ack.push(append(&mut log, vec![entry(index, 50)]).await);
+    }
+    assert_eq!(log.try_get_log_entries(0..10).await.unwrap().len(), 10);
+    assert_eq!(sync_count(&store), before, "nothing was written yet");
+    for (result, ack) in ack {
+        result.unwrap();
+        ack.await.unwrap().unwrap();
+    }
+    assert_eq!(sync_count(&store), before + 1, "one sync for all");
 }
 
-#[test]
-fn vote_and_earlier_entries_share_one_sync() {
-    on_a_paused_clock(async {
-        let disk = MemoryDisk::new(2);
-        let (store, mut log, _) = open(&disk);
-        let before = sync_count(&store);
-        let (_, ack) = append(&mut log, vec![entry(0, 50)]).await;
-        let vote = Vote::from(VoteV1 { term: 3, node: Default::default(), committed: false });
-        log.save_vote(&vote).await.unwrap();
-        assert!(matches!(ack.now_or_never(), Some(Ok(Ok(())))));
-        assert_eq!(sync_count(&store), before + 1);
-        drop((store, log));
-        let (_, mut log, _) = open(&disk.reboot());
-        assert_eq!(log.read_vote().await.unwrap(), Some(vote));
-        assert_eq!(log.try_get_log_entries(0..1).await.unwrap().len(), 1);
-    });
+#[tokio::test(start_paused = true)]
+async fn vote_and_earlier_entries_share_one_sync() {
+    let disk = MemoryDisk::new(2);
+    let (store, mut log, _) = open(&disk);
+    let before = sync_count(&store);
+    let (_, ack) = append(&mut log, vec![entry(0, 50)]).await;
+    let vote = Vote::from(VoteV1 { term: 3, node: Default::default(), committed: false });
+    log.save_vote(&vote).await.unwrap();
+    assert!(matches!(ack.now_or_never(), Some(Ok(Ok(())))));
+    assert_eq!(sync_count(&store), before + 1);
+    drop((store, log));
+    let (_, mut log, _) = open(&disk.reboot());
+    assert_eq!(log.read_vote().await.unwrap(), Some(vote));
+    assert_eq!(log.try_get_log_entries(0..1).await.unwrap().len(), 1);
 }
 
-#[test]
-fn entries_evicted_from_the_tail_stay_readable() {
-    on_a_paused_clock(async {
-        let (store, mut log, _) = open(&MemoryDisk::new(3));
-        let big = crate::tuning::LOG_TAIL_BYTES / 4;
-        for index in 0..7 {
-            append(&mut log, vec![entry(index, big)]).await.0.unwrap();
-        }
-        let indexes = |found: Vec<Entry>| found.into_iter().map(|entry| entry.log_id.index).collect::<Vec<_>>();
-        assert_eq!(indexes(log.try_get_log_entries(0..7).await.unwrap()), Vec::from_iter(0..7));
+#[tokio::test(start_paused = true)]
+async fn entries_evicted_from_the_tail_stay_readable() {
+    let (store, mut log, _) = open(&MemoryDisk::new(3));
+    let big = crate::tuning::LOG_TAIL_BYTES / 4;
+    for index in 0..7 {
+        append(&mut log, vec![entry(index, big)]).await.0.unwrap();
+    }
+    let indexes = |found: Vec<Entry>| found.into_iter().map(|entry| entry.log_id.index).collect::<Vec<_>>();
+    assert_eq!(indexes(log.try_get_log_entries(0..7).await.unwrap()), Vec::from_iter(0..7));
+    store.flush_for_test().unwrap();
+    // This entry evicts the oldest ones from memory, so the next read combines disk and memory.
+    append(&mut log, vec![entry(7, big)]).await.0.unwrap();
+    assert_eq!(indexes(log.try_get_log_entries(0..8).await.unwrap()), Vec::from_iter(0..8));
+    assert_eq!(indexes(log.limited_get_log_entries(0, 8).await.unwrap()), [0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn journal_only_entries_are_never_evicted() {
+    let (store, mut log, _) = open(&MemoryDisk::new(9));
+    for index in 0..2 {
+        append(&mut log, vec![entry(index, 50)]).await.0.unwrap();
         store.flush_for_test().unwrap();
-        // This entry evicts the oldest ones from memory, so the next read combines disk and memory.
-        append(&mut log, vec![entry(7, big)]).await.0.unwrap();
-        assert_eq!(indexes(log.try_get_log_entries(0..8).await.unwrap()), Vec::from_iter(0..8));
-        assert_eq!(indexes(log.limited_get_log_entries(0, 8).await.unwrap()), [0]);
-    });
+    }
+    let big = crate::tuning::LOG_TAIL_BYTES / 4;
+    for index in 2..8 {
+        append(&mut log, vec![entry(index, big)]).await.0.unwrap();
+    }
+    assert_eq!(log.limited_get_log_entries(0, 1).await.unwrap().len(), 1, "it was acknowledged");
 }
 
-#[test]
-fn journal_only_entries_are_never_evicted() {
-    on_a_paused_clock(async {
-        let (store, mut log, _) = open(&MemoryDisk::new(9));
-        for index in 0..2 {
-            append(&mut log, vec![entry(index, 50)]).await.0.unwrap();
-            store.flush_for_test().unwrap();
-        }
-        let big = crate::tuning::LOG_TAIL_BYTES / 4;
-        for index in 2..8 {
-            append(&mut log, vec![entry(index, big)]).await.0.unwrap();
-        }
-        assert_eq!(log.limited_get_log_entries(0, 1).await.unwrap().len(), 1, "it was acknowledged");
-    });
+#[tokio::test(start_paused = true)]
+async fn missing_committed_entry_is_an_error() {
+    let disk = MemoryDisk::new(10);
+    let (store, mut log, _) = open(&disk);
+    append(&mut log, vec![entry(0, 50), entry(1, 50)]).await.1.await.unwrap().unwrap();
+    log.save_committed(Some(log_id(1, 0))).await.unwrap();
+    let action = |transaction: &redb::WriteTransaction| {
+        transaction.open_table(super::LOG).unwrap().retain(|_, _| false).unwrap();
+        Ok(())
+    };
+    store.write("losing entries", action).unwrap();
+    assert!(store.entries_for_test().unwrap_err().to_string().contains("log entry 0"));
+    let read = log.limited_get_log_entries(1, 2).await.unwrap();
+    assert!(read.is_empty(), "uncommitted entries could be truncated during the read");
 }
 
-#[test]
-fn missing_committed_entry_is_an_error() {
-    on_a_paused_clock(async {
-        let disk = MemoryDisk::new(10);
-        let (store, mut log, _) = open(&disk);
-        append(&mut log, vec![entry(0, 50), entry(1, 50)]).await.1.await.unwrap().unwrap();
-        log.save_committed(Some(log_id(1, 0))).await.unwrap();
-        let action = |transaction: &redb::WriteTransaction| {
-            transaction.open_table(super::LOG).unwrap().retain(|_, _| false).unwrap();
-            Ok(())
-        };
-        store.write("losing entries", action).unwrap();
-        assert!(store.entries_for_test().unwrap_err().to_string().contains("log entry 0"));
-        let read = log.limited_get_log_entries(1, 2).await.unwrap();
-        assert!(read.is_empty(), "uncommitted entries could be truncated during the read");
-    });
+#[tokio::test(start_paused = true)]
+async fn appender_flushes_an_oversized_queue() {
+    let (store, mut log, _) = open(&MemoryDisk::new(4));
+    let before = sync_count(&store);
+    let (_, ack) =
+        append(&mut log, (0..3).map(|index| entry(index, crate::tuning::LOG_QUEUE_BYTES / 3)).collect()).await;
+    assert_eq!(sync_count(&store), before + 1);
+    assert!(matches!(ack.now_or_never(), Some(Ok(Ok(())))));
 }
 
-#[test]
-fn appender_flushes_an_oversized_queue() {
-    on_a_paused_clock(async {
-        let (store, mut log, _) = open(&MemoryDisk::new(4));
-        let before = sync_count(&store);
-        let (_, ack) =
-            append(&mut log, (0..3).map(|index| entry(index, crate::tuning::LOG_QUEUE_BYTES / 3)).collect()).await;
-        assert_eq!(sync_count(&store), before + 1);
-        assert!(matches!(ack.now_or_never(), Some(Ok(Ok(())))));
-    });
+#[tokio::test(start_paused = true)]
+async fn a_failed_sync_fails_every_callback_and_halts() {
+    let disk = MemoryDisk::new(5);
+    let (_, mut log, halt) = open(&disk);
+    disk.set_full(true);
+    let (first, second) = (append(&mut log, vec![entry(0, 50)]).await, append(&mut log, vec![entry(1, 50)]).await);
+    for (result, ack) in [first, second] {
+        result.unwrap();
+        assert!(ack.await.unwrap().is_err());
+    }
+    assert!(halt.reason().is_some());
+    disk.set_full(false);
+    let (result, ack) = append(&mut log, vec![entry(2, 50)]).await;
+    assert!(result.is_err() && ack.await.unwrap().is_err(), "there would be a hole");
 }
 
-#[test]
-fn a_failed_sync_fails_every_callback_and_halts() {
-    on_a_paused_clock(async {
-        let disk = MemoryDisk::new(5);
-        let (_, mut log, halt) = open(&disk);
-        disk.set_full(true);
-        let (first, second) = (append(&mut log, vec![entry(0, 50)]).await, append(&mut log, vec![entry(1, 50)]).await);
-        for (result, ack) in [first, second] {
-            result.unwrap();
-            assert!(ack.await.unwrap().is_err());
-        }
-        assert!(halt.reason().is_some());
-        disk.set_full(false);
-        let (result, ack) = append(&mut log, vec![entry(2, 50)]).await;
-        assert!(result.is_err() && ack.await.unwrap().is_err(), "there would be a hole");
-    });
+#[tokio::test(start_paused = true)]
+async fn database_panic_fails_pending_and_later_writes() {
+    let disk = MemoryDisk::new(7);
+    let (store, mut log, _) = open(&disk);
+    append(&mut log, vec![entry(0, 50)]).await.1.await.unwrap().unwrap();
+    let (_, ack) = append(&mut log, vec![entry(1, 50)]).await;
+    let error = store.write("testing", |_| -> Result<(), _> { panic!("a page has rotted") }).unwrap_err();
+    assert!(error.to_string().contains("a page has rotted"), "{error}");
+    assert!(ack.await.unwrap().is_err(), "its entry went with the panic");
+    assert!(append(&mut log, vec![entry(2, 50)]).await.0.is_err() && store.checkpoint_for_test().is_err());
+    drop((store, log));
+    let (_, mut log, _) = open(&disk.reboot());
+    assert_eq!(log.try_get_log_entries(0..3).await.unwrap().len(), 1);
 }
 
-#[test]
-fn database_panic_fails_pending_and_later_writes() {
-    on_a_paused_clock(async {
-        let disk = MemoryDisk::new(7);
-        let (store, mut log, _) = open(&disk);
-        append(&mut log, vec![entry(0, 50)]).await.1.await.unwrap().unwrap();
-        let (_, ack) = append(&mut log, vec![entry(1, 50)]).await;
-        let error = store.write("testing", |_| -> Result<(), _> { panic!("a page has rotted") }).unwrap_err();
-        assert!(error.to_string().contains("a page has rotted"), "{error}");
-        assert!(ack.await.unwrap().is_err(), "its entry went with the panic");
-        assert!(append(&mut log, vec![entry(2, 50)]).await.0.is_err() && store.checkpoint_for_test().is_err());
-        drop((store, log));
-        let (_, mut log, _) = open(&disk.reboot());
-        assert_eq!(log.try_get_log_entries(0..3).await.unwrap().len(), 1);
-    });
-}
-
-#[test]
-fn purged_entries_vanish_at_once_and_are_swept_in_batches() {
-    on_a_paused_clock(async {
-        let disk = MemoryDisk::new(6);
-        let (store, mut log, _) = open(&disk);
-        let batches = 3;
-        let last = batches * crate::tuning::SWEPT_PER_TRANSACTION;
-        append(&mut log, (0..=last).map(|index| entry(index, 1)).collect()).await.1.await.unwrap().unwrap();
-        log.purge(log_id(1, last - 1)).await.unwrap();
-        let on_disk = |store: &Store| store.db_entry_count_for_test().unwrap();
-        assert_eq!(on_disk(&store), last + 1, "later transactions remove them");
-        assert_eq!(log.try_get_log_entries(0..last + 1).await.unwrap().len(), 1);
-        drop((store, log));
-        let (store, mut log, _) = open(&disk.reboot());
-        assert_eq!(log.try_get_log_entries(0..last + 1).await.unwrap().len(), 1);
-        for index in 1..=batches {
-            append(&mut log, vec![entry(last + index, 1)]).await.1.await.unwrap().unwrap();
-            store.checkpoint_for_test().unwrap();
-        }
-        assert_eq!(on_disk(&store), 1 + batches);
-    });
+#[tokio::test(start_paused = true)]
+async fn purged_entries_vanish_at_once_and_are_swept_in_batches() {
+    let disk = MemoryDisk::new(6);
+    let (store, mut log, _) = open(&disk);
+    let batches = 3;
+    let last = batches * crate::tuning::SWEPT_PER_TRANSACTION;
+    append(&mut log, (0..=last).map(|index| entry(index, 1)).collect()).await.1.await.unwrap().unwrap();
+    log.purge(log_id(1, last - 1)).await.unwrap();
+    let on_disk = |store: &Store| store.db_entry_count_for_test().unwrap();
+    assert_eq!(on_disk(&store), last + 1, "later transactions remove them");
+    assert_eq!(log.try_get_log_entries(0..last + 1).await.unwrap().len(), 1);
+    drop((store, log));
+    let (store, mut log, _) = open(&disk.reboot());
+    assert_eq!(log.try_get_log_entries(0..last + 1).await.unwrap().len(), 1);
+    for index in 1..=batches {
+        append(&mut log, vec![entry(last + index, 1)]).await.1.await.unwrap().unwrap();
+        store.checkpoint_for_test().unwrap();
+    }
+    assert_eq!(on_disk(&store), 1 + batches);
 }
 
 /// A named write to the log or snapshot.

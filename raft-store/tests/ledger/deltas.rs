@@ -10,7 +10,7 @@ use raft_store::ledger::{FeedStats, LedgerRole};
 use raft_store::limits::FEATURE_LEVEL;
 use raft_store::snapshot::{CaKeys, to_records};
 
-use crate::common::{Cluster, create_tenant, eventually, id_of, machine_commands, name, place, run};
+use crate::common::{Cluster, create_tenant, eventually, id_of, machine_commands, name, place};
 
 const WORKER: usize = 3;
 
@@ -56,90 +56,84 @@ async fn checked_view(cluster: &Cluster) -> FeedView {
     view
 }
 
-#[test]
-fn writes_build_no_views_and_unrelated_writes_send_nothing() {
-    run(async {
-        let cluster = Cluster::with_worker().await;
-        prepare(&cluster, WORKER).await;
-        add_machine(&cluster, 1, 4).await;
-        checked_view(&cluster).await;
-        let mut ingress = cluster.ledger(WORKER).next_ingress_view(Arc::default()).await;
-        let built = |it: FeedStats| it.whole_views + it.whole_states + it.whole_ingress_views;
-        let (views, bytes) = (total(&cluster, built), total(&cluster, |it| it.bytes_sent));
-        for number in 0..50 {
-            cluster.write(0, create_tenant(number)).await.unwrap();
-            catch_up(&cluster, WORKER).await;
+#[tokio::test]
+async fn writes_build_no_views_and_unrelated_writes_send_nothing() {
+    let cluster = Cluster::with_worker().await;
+    prepare(&cluster, WORKER).await;
+    add_machine(&cluster, 1, 4).await;
+    checked_view(&cluster).await;
+    let mut ingress = cluster.ledger(WORKER).next_ingress_view(Arc::default()).await;
+    let built = |it: FeedStats| it.whole_views + it.whole_states + it.whole_ingress_views;
+    let (views, bytes) = (total(&cluster, built), total(&cluster, |it| it.bytes_sent));
+    for number in 0..50 {
+        cluster.write(0, create_tenant(number)).await.unwrap();
+        catch_up(&cluster, WORKER).await;
+    }
+    // A long poll from before these writes may still deliver the machine.
+    let sent = total(&cluster, |it| it.bytes_sent) - bytes;
+    assert!(sent < 8_000, "{sent} bytes");
+    for number in 2..10 {
+        add_machine(&cluster, number, 1).await;
+        while ingress.routes.iter().filter(|route| route.node.is_some()).count() < usize::from(number) {
+            ingress = cluster.ledger(WORKER).next_ingress_view(ingress).await;
         }
-        // A long poll from before these writes may still deliver the machine.
-        let sent = total(&cluster, |it| it.bytes_sent) - bytes;
-        assert!(sent < 8_000, "{sent} bytes");
-        for number in 2..10 {
-            add_machine(&cluster, number, 1).await;
-            while ingress.routes.iter().filter(|route| route.node.is_some()).count() < usize::from(number) {
-                ingress = cluster.ledger(WORKER).next_ingress_view(ingress).await;
-            }
-        }
-        assert_eq!(checked_view(&cluster).await.machines.len(), 1);
-        assert_eq!(ingress.routes, cluster.ledger(0).current_ingress_view(0).await.unwrap().routes);
-        assert_eq!(total(&cluster, built), views);
-    });
+    }
+    assert_eq!(checked_view(&cluster).await.machines.len(), 1);
+    assert_eq!(ingress.routes, cluster.ledger(0).current_ingress_view(0).await.unwrap().routes);
+    assert_eq!(total(&cluster, built), views);
 }
 
-#[test]
-fn returning_worker_gets_a_whole_view_and_then_saves_only_deltas() {
-    run(async {
-        let mut cluster = Cluster::with_worker().await;
-        prepare(&cluster, WORKER).await;
-        add_machine(&cluster, 1, 4).await;
+#[tokio::test]
+async fn returning_worker_gets_a_whole_view_and_then_saves_only_deltas() {
+    let mut cluster = Cluster::with_worker().await;
+    prepare(&cluster, WORKER).await;
+    add_machine(&cluster, 1, 4).await;
+    checked_view(&cluster).await;
+    cluster.kill(WORKER).await;
+    for number in 2..270 {
+        add_machine(&cluster, number, (number % 3) as u8 + 1).await;
+    }
+    cluster.start(WORKER).await.unwrap();
+    assert_eq!(checked_view(&cluster).await.networks[0].neighbours.len(), 269);
+    // The first response may come from a member that lags, so the view can have been small until now.
+    add_machine(&cluster, 299, 4).await;
+    checked_view(&cluster).await;
+    let file = cluster.hosts[WORKER].disk.read("feed").unwrap();
+    for (number, node) in [(300, 1), (301, 4)] {
+        add_machine(&cluster, number, node).await;
         checked_view(&cluster).await;
-        cluster.kill(WORKER).await;
-        for number in 2..270 {
-            add_machine(&cluster, number, (number % 3) as u8 + 1).await;
-        }
-        cluster.start(WORKER).await.unwrap();
-        assert_eq!(checked_view(&cluster).await.networks[0].neighbours.len(), 269);
-        // The first response may come from a member that lags, so the view can have been small until now.
-        add_machine(&cluster, 299, 4).await;
-        checked_view(&cluster).await;
-        let file = cluster.hosts[WORKER].disk.read("feed").unwrap();
-        for (number, node) in [(300, 1), (301, 4)] {
-            add_machine(&cluster, number, node).await;
-            checked_view(&cluster).await;
-        }
-        let view = cluster.ledger(WORKER).local_view();
-        assert!(cluster.hosts[WORKER].disk.read("feed").unwrap() == file, "the whole view was saved again");
-        cluster.kill(WORKER).await;
-        cluster.isolate(WORKER);
-        cluster.start(WORKER).await.unwrap();
-        let loaded = cluster.ledger(WORKER).local_view();
-        assert_eq!((loaded.machines, loaded.networks), (view.machines, view.networks));
-    });
+    }
+    let view = cluster.ledger(WORKER).local_view();
+    assert!(cluster.hosts[WORKER].disk.read("feed").unwrap() == file, "the whole view was saved again");
+    cluster.kill(WORKER).await;
+    cluster.isolate(WORKER);
+    cluster.start(WORKER).await.unwrap();
+    let loaded = cluster.ledger(WORKER).local_view();
+    assert_eq!((loaded.machines, loaded.networks), (view.machines, view.networks));
 }
 
-#[test]
-fn spare_downloads_the_state_once_even_if_its_member_fails() {
-    run(async {
-        let cluster = Cluster::bootstrap(8).await;
-        cluster.wait_for_voters(5).await;
-        let spare = eventually("one spare", || {
-            let spares: Vec<_> = (0..8).filter(|at| cluster.ledger(*at).status().role == LedgerRole::Spare).collect();
-            (spares.len() == 1).then(|| spares[0])
-        })
-        .await;
-        prepare(&cluster, spare).await;
-        let states = total(&cluster, |it| it.whole_states);
-        for number in 1..=10 {
-            if number == 5 {
-                let source = (0..8).max_by_key(|at| cluster.ledger(*at).feed_stats().deltas).unwrap();
-                cluster.net.isolate(cluster.hosts[spare].id, &[cluster.hosts[source].id]);
-            }
-            add_machine(&cluster, number, 1).await;
-            catch_up(&cluster, spare).await;
+#[tokio::test]
+async fn spare_downloads_the_state_once_even_if_its_member_fails() {
+    let cluster = Cluster::bootstrap(8).await;
+    cluster.wait_for_voters(5).await;
+    let spare = eventually("one spare", || {
+        let spares: Vec<_> = (0..8).filter(|at| cluster.ledger(*at).status().role == LedgerRole::Spare).collect();
+        (spares.len() == 1).then(|| spares[0])
+    })
+    .await;
+    prepare(&cluster, spare).await;
+    let states = total(&cluster, |it| it.whole_states);
+    for number in 1..=10 {
+        if number == 5 {
+            let source = (0..8).max_by_key(|at| cluster.ledger(*at).feed_stats().deltas).unwrap();
+            cluster.net.isolate(cluster.hosts[spare].id, &[cluster.hosts[source].id]);
         }
-        catch_up(&cluster, 0).await;
-        let records = |at| cluster.read(at, |state| to_records(state, CaKeys::Without).collect::<Vec<_>>());
-        assert!(records(spare) == records(0));
-        assert_eq!(total(&cluster, |it| it.whole_states), states);
-        assert!(total(&cluster, |it| it.replayed_entries) > 0);
-    });
+        add_machine(&cluster, number, 1).await;
+        catch_up(&cluster, spare).await;
+    }
+    catch_up(&cluster, 0).await;
+    let records = |at| cluster.read(at, |state| to_records(state, CaKeys::Without).collect::<Vec<_>>());
+    assert!(records(spare) == records(0));
+    assert_eq!(total(&cluster, |it| it.whole_states), states);
+    assert!(total(&cluster, |it| it.replayed_entries) > 0);
 }

@@ -34,10 +34,6 @@ const CHUNK_BYTES: usize = (BLOCK * CHUNK_BLOCKS) as usize;
 /// Blocks to write, each with the byte that fills it.
 type Writes = Vec<(usize, u8)>;
 
-fn run<T>(work: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work)
-}
-
 fn test_env() -> BackupEnv {
     BackupEnv { clock: Arc::new(KernelClock), entropy: Arc::new(KernelEntropy) }
 }
@@ -172,7 +168,7 @@ proptest! {
         let fit = |writes: Writes| -> Writes {
             writes.into_iter().map(|(block, byte)| (block % (chunks * CHUNK_BLOCKS as usize), byte)).collect()
         };
-        run(async {
+        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
             let mut expected = Vec::new();
             for (at, (before, concurrent)) in steps.into_iter().enumerate() {
                 apply_writes(&mut content, &fit(before));
@@ -196,20 +192,18 @@ fn writes() -> impl Strategy<Value = Writes> {
     proptest::collection::vec((prop_oneof![0usize..8, 0usize..1024], 0u8..4), 0..12)
 }
 
-#[test]
-fn stored_blocks_are_not_uploaded_again() {
-    run(async {
-        let (target, scratch) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (store, operator) = (directory(target.path()), Operator::new(scratch.path()));
-        let mut content: Vec<u8> = (0..3 * CHUNK_BYTES).map(|at| (at / BLOCK_BYTES * 7) as u8).collect();
-        let first = operator.back_up(&store, &mut content, (&vec![], 1, 9)).await.unwrap();
-        let second = operator.back_up(&store, &mut content, (&vec![], 2, 9)).await.unwrap();
-        assert!(first.sent_bytes > 0 && second.sent_bytes == 0, "{first:?} {second:?}");
-        // Only one block of a stored chunk has changed, so only that block is sent.
-        let third = operator.back_up(&store, &mut content, (&vec![(300, 9)], 3, 9)).await.unwrap();
-        assert!((1..2_000).contains(&third.sent_bytes), "{third:?}");
-        assert!(operator.restore(&store, &third).await == content);
-    });
+#[tokio::test]
+async fn stored_blocks_are_not_uploaded_again() {
+    let (target, scratch) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (store, operator) = (directory(target.path()), Operator::new(scratch.path()));
+    let mut content: Vec<u8> = (0..3 * CHUNK_BYTES).map(|at| (at / BLOCK_BYTES * 7) as u8).collect();
+    let first = operator.back_up(&store, &mut content, (&vec![], 1, 9)).await.unwrap();
+    let second = operator.back_up(&store, &mut content, (&vec![], 2, 9)).await.unwrap();
+    assert!(first.sent_bytes > 0 && second.sent_bytes == 0, "{first:?} {second:?}");
+    // Only one block of a stored chunk has changed, so only that block is sent.
+    let third = operator.back_up(&store, &mut content, (&vec![(300, 9)], 3, 9)).await.unwrap();
+    assert!((1..2_000).contains(&third.sent_bytes), "{third:?}");
+    assert!(operator.restore(&store, &third).await == content);
 }
 
 /// A store that fails after a number of requests.
@@ -244,71 +238,67 @@ impl ObjectStore for FailingStore {
     }
 }
 
-#[test]
-fn interrupted_backup_leaves_earlier_ones_intact() {
-    run(async {
-        let scratch = tempfile::tempdir().unwrap();
-        let operator = Operator::new(scratch.path());
-        for requests in 0.. {
-            assert!(requests < 100, "it never succeeds");
-            let target = tempfile::tempdir().unwrap();
-            let store = directory(target.path());
-            let mut content = vec![1; CHUNK_BYTES];
-            operator.back_up(&store, &mut content, (&vec![], 1, 1)).await.unwrap();
-            let failing: Arc<dyn ObjectStore> =
-                Arc::new(FailingStore { store: store.clone(), requests_left: requests.into() });
-            let result = operator.back_up(&failing, &mut content, (&vec![(3, 9)], 2, 1)).await;
-            let repository = operator.repository(&store).await.unwrap();
-            let report = repository.verify(&operator.key, &|_, _| ()).await.unwrap();
-            assert!(!report.good.is_empty() && report.errors.is_empty(), "after {requests}: {report:?}");
-            let next = operator.back_up(&store, &mut content, (&vec![(5, 9)], 3, 1)).await.unwrap();
-            assert!(operator.restore(&store, &next).await == content, "after {requests}");
-            let lists = store.list(&repository.object_name("pieces")).await.unwrap().len();
-            assert!(lists <= 2, "after {requests}: {lists} lists of blocks for one backup");
-            if result.is_ok() {
-                return assert!(requests > 10, "{requests} are too few to mean anything");
-            }
+#[tokio::test]
+async fn interrupted_backup_leaves_earlier_ones_intact() {
+    let scratch = tempfile::tempdir().unwrap();
+    let operator = Operator::new(scratch.path());
+    for requests in 0.. {
+        assert!(requests < 100, "it never succeeds");
+        let target = tempfile::tempdir().unwrap();
+        let store = directory(target.path());
+        let mut content = vec![1; CHUNK_BYTES];
+        operator.back_up(&store, &mut content, (&vec![], 1, 1)).await.unwrap();
+        let failing: Arc<dyn ObjectStore> =
+            Arc::new(FailingStore { store: store.clone(), requests_left: requests.into() });
+        let result = operator.back_up(&failing, &mut content, (&vec![(3, 9)], 2, 1)).await;
+        let repository = operator.repository(&store).await.unwrap();
+        let report = repository.verify(&operator.key, &|_, _| ()).await.unwrap();
+        assert!(!report.good.is_empty() && report.errors.is_empty(), "after {requests}: {report:?}");
+        let next = operator.back_up(&store, &mut content, (&vec![(5, 9)], 3, 1)).await.unwrap();
+        assert!(operator.restore(&store, &next).await == content, "after {requests}");
+        let lists = store.list(&repository.object_name("pieces")).await.unwrap().len();
+        assert!(lists <= 2, "after {requests}: {lists} lists of blocks for one backup");
+        if result.is_ok() {
+            return assert!(requests > 10, "{requests} are too few to mean anything");
         }
-    });
+    }
 }
 
-#[test]
-fn wrong_key_lock_and_damage_are_reported() {
-    run(async {
-        let (target, scratch) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (store, operator) = (directory(target.path()), Operator::new(scratch.path()));
-        let mut content = vec![5; CHUNK_BYTES];
-        let backup = operator.back_up(&store, &mut content, (&vec![], 1, 9)).await.unwrap();
-        let repository = operator.repository(&store).await.unwrap();
-        let other = Operator::new(scratch.path());
-        assert!(matches!(other.repository(&store).await, Err(RepoError::WrongKey)));
-        let held = BackupWriter::begin(repository.clone(), &holder("n2")).await.unwrap();
-        let locked = BackupWriter::begin(repository.clone(), &holder("n1")).await.err().unwrap();
-        assert!(locked.to_string().starts_with("the backup repository is locked by n2"), "{locked}");
-        held.close().await.unwrap();
+#[tokio::test]
+async fn wrong_key_lock_and_damage_are_reported() {
+    let (target, scratch) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (store, operator) = (directory(target.path()), Operator::new(scratch.path()));
+    let mut content = vec![5; CHUNK_BYTES];
+    let backup = operator.back_up(&store, &mut content, (&vec![], 1, 9)).await.unwrap();
+    let repository = operator.repository(&store).await.unwrap();
+    let other = Operator::new(scratch.path());
+    assert!(matches!(other.repository(&store).await, Err(RepoError::WrongKey)));
+    let held = BackupWriter::begin(repository.clone(), &holder("n2")).await.unwrap();
+    let locked = BackupWriter::begin(repository.clone(), &holder("n1")).await.err().unwrap();
+    assert!(locked.to_string().starts_with("the backup repository is locked by n2"), "{locked}");
+    held.close().await.unwrap();
 
-        let path_of = |folder: &str| target.path().join(VOLUME.to_string()).join(folder);
-        let first_in = |folder: &str| fs::read_dir(path_of(folder)).unwrap().next().unwrap().unwrap().path();
-        fs::remove_file(first_in("index")).unwrap();
-        assert!(operator.restore(&store, &backup).await == content, "the packs record block locations");
+    let path_of = |folder: &str| target.path().join(VOLUME.to_string()).join(folder);
+    let first_in = |folder: &str| fs::read_dir(path_of(folder)).unwrap().next().unwrap().unwrap().path();
+    fs::remove_file(first_in("index")).unwrap();
+    assert!(operator.restore(&store, &backup).await == content, "the packs record block locations");
 
-        let pack = first_in("packs");
-        let mut bytes = fs::read(&pack).unwrap();
-        bytes[100] ^= 1;
-        fs::write(&pack, bytes).unwrap();
-        let report = repository.verify(&operator.key, &|_, _| ()).await.unwrap();
-        assert_eq!((report.damaged, report.good), (vec![backup], vec![]));
-        let name = pack.file_name().unwrap().to_str().unwrap();
-        assert!(report.errors.iter().any(|fault| fault.contains(name) && fault.contains("corrupt")));
-        fs::remove_file(&pack).unwrap();
-        assert!(operator.back_up(&store, &mut content, (&vec![], 2, 9)).await.unwrap().sent_bytes > 0);
-        let report = repository.verify(&operator.key, &|_, _| ()).await.unwrap();
-        assert_eq!((report.good.len(), report.damaged.len()), (2, 0), "blocks still in the volume are uploaded again");
+    let pack = first_in("packs");
+    let mut bytes = fs::read(&pack).unwrap();
+    bytes[100] ^= 1;
+    fs::write(&pack, bytes).unwrap();
+    let report = repository.verify(&operator.key, &|_, _| ()).await.unwrap();
+    assert_eq!((report.damaged, report.good), (vec![backup], vec![]));
+    let name = pack.file_name().unwrap().to_str().unwrap();
+    assert!(report.errors.iter().any(|fault| fault.contains(name) && fault.contains("corrupt")));
+    fs::remove_file(&pack).unwrap();
+    assert!(operator.back_up(&store, &mut content, (&vec![], 2, 9)).await.unwrap().sent_bytes > 0);
+    let report = repository.verify(&operator.key, &|_, _| ()).await.unwrap();
+    assert_eq!((report.good.len(), report.damaged.len()), (2, 0), "blocks still in the volume are uploaded again");
 
-        let format = fs::read_to_string(path_of("format")).unwrap().replace("backups\":1", "backups\":2");
-        fs::write(path_of("format"), format).unwrap();
-        assert!(matches!(operator.repository(&store).await, Err(RepoError::NewerFormat(2))));
-    });
+    let format = fs::read_to_string(path_of("format")).unwrap().replace("backups\":1", "backups\":2");
+    fs::write(path_of("format"), format).unwrap();
+    assert!(matches!(operator.repository(&store).await, Err(RepoError::NewerFormat(2))));
 }
 
 /// Backs up the volume during a write whose position and content derive from `at_ms`.
@@ -322,87 +312,78 @@ async fn write_and_back_up(
     operator.back_up(store, content, (&vec![(at_ms as usize % 200, at_ms as u8)], at_ms, keep)).await.unwrap()
 }
 
-#[test]
-fn future_timestamp_does_not_change_backup_order() {
-    run(async {
-        let (target, scratch) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (store, operator) = (directory(target.path()), Operator::new(scratch.path()));
-        let mut content = vec![5; CHUNK_BYTES];
-        for at_ms in [1_000, 9_000_000_000_000, 2_000] {
-            write_and_back_up(&operator, &store, &mut content, at_ms, 9).await;
-        }
-        let last = write_and_back_up(&operator, &store, &mut content, 3_000, 2).await;
-        let (found, _) = operator.repository(&store).await.unwrap().list_backups().await.unwrap();
-        assert_eq!(found.iter().map(|backup| backup.made_ms).collect::<Vec<_>>(), [2_000, 3_000]);
-        assert!(operator.restore(&store, &last).await == content);
-    });
+#[tokio::test]
+async fn future_timestamp_does_not_change_backup_order() {
+    let (target, scratch) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (store, operator) = (directory(target.path()), Operator::new(scratch.path()));
+    let mut content = vec![5; CHUNK_BYTES];
+    for at_ms in [1_000, 9_000_000_000_000, 2_000] {
+        write_and_back_up(&operator, &store, &mut content, at_ms, 9).await;
+    }
+    let last = write_and_back_up(&operator, &store, &mut content, 3_000, 2).await;
+    let (found, _) = operator.repository(&store).await.unwrap().list_backups().await.unwrap();
+    assert_eq!(found.iter().map(|backup| backup.made_ms).collect::<Vec<_>>(), [2_000, 3_000]);
+    assert!(operator.restore(&store, &last).await == content);
 }
 
-#[test]
-fn blocks_of_a_manually_deleted_backup_are_retained() {
-    run(async {
-        let (target, scratch) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (store, operator) = (directory(target.path()), Operator::new(scratch.path()));
-        let mut content = vec![5; CHUNK_BYTES];
-        let first = write_and_back_up(&operator, &store, &mut content, 1, 9).await;
-        let original = content.clone();
-        let (object, stashed) =
-            (target.path().join(VOLUME.to_string()).join("backups").join(&first.id), scratch.path().join("note"));
-        fs::rename(&object, &stashed).unwrap();
-        for at_ms in 2..6 {
-            write_and_back_up(&operator, &store, &mut content, at_ms, 1).await;
-        }
-        fs::rename(&stashed, &object).unwrap();
-        assert!(operator.restore(&store, &first).await == original);
-    });
+#[tokio::test]
+async fn blocks_of_a_manually_deleted_backup_are_retained() {
+    let (target, scratch) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (store, operator) = (directory(target.path()), Operator::new(scratch.path()));
+    let mut content = vec![5; CHUNK_BYTES];
+    let first = write_and_back_up(&operator, &store, &mut content, 1, 9).await;
+    let original = content.clone();
+    let (object, stashed) =
+        (target.path().join(VOLUME.to_string()).join("backups").join(&first.id), scratch.path().join("note"));
+    fs::rename(&object, &stashed).unwrap();
+    for at_ms in 2..6 {
+        write_and_back_up(&operator, &store, &mut content, at_ms, 1).await;
+    }
+    fs::rename(&stashed, &object).unwrap();
+    assert!(operator.restore(&store, &first).await == original);
 }
 
-#[test]
-fn backup_fails_if_its_blocks_are_deleted_meanwhile() {
-    run(async {
-        let (target, scratch) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (store, operator) = (directory(target.path()), Operator::new(scratch.path()));
-        let mut content = vec![5; CHUNK_BYTES];
-        write_and_back_up(&operator, &store, &mut content, 1, 9).await;
-        let repository = operator.repository(&store).await.unwrap();
-        let mut writer = BackupWriter::begin(repository.clone(), &holder("n1")).await.unwrap();
-        let name = writer.put(&digest(&content), content.clone()).await.unwrap();
-        fs::remove_dir_all(target.path().join(VOLUME.to_string()).join("packs")).unwrap();
-        let result = writer.commit(Backup::default(), &BackupContent { chunks: vec![name], patches: vec![] }).await;
-        assert!(matches!(result, Err(RepoError::BlocksDeleted)), "{result:?}");
+#[tokio::test]
+async fn backup_fails_if_its_blocks_are_deleted_meanwhile() {
+    let (target, scratch) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (store, operator) = (directory(target.path()), Operator::new(scratch.path()));
+    let mut content = vec![5; CHUNK_BYTES];
+    write_and_back_up(&operator, &store, &mut content, 1, 9).await;
+    let repository = operator.repository(&store).await.unwrap();
+    let mut writer = BackupWriter::begin(repository.clone(), &holder("n1")).await.unwrap();
+    let name = writer.put(&digest(&content), content.clone()).await.unwrap();
+    fs::remove_dir_all(target.path().join(VOLUME.to_string()).join("packs")).unwrap();
+    let result = writer.commit(Backup::default(), &BackupContent { chunks: vec![name], patches: vec![] }).await;
+    assert!(matches!(result, Err(RepoError::BlocksDeleted)), "{result:?}");
+    writer.close().await.unwrap();
+    assert_eq!(repository.list_backups().await.unwrap().0.len(), 1);
+    let next = write_and_back_up(&operator, &store, &mut content, 2, 9).await;
+    assert!(operator.restore(&store, &next).await == content, "missing blocks were uploaded again");
+}
+
+#[tokio::test]
+async fn archive_round_trips_and_deduplicates_frames() {
+    let (target, scratch) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (store, operator) = (directory(target.path()), Operator::new(scratch.path()));
+    let mut frames: Vec<Vec<u8>> = (0..400u32).map(|n| n.to_le_bytes().repeat(2_000)).collect();
+    frames.push(vec![7; 3 << 20]);
+    let mut sent = Vec::new();
+    for at_ms in 1..3 {
+        // A few incompressible bytes in the middle.
+        frames.insert(150, noise(at_ms));
+        let mut writer = BackupWriter::begin(operator.repository(&store).await.unwrap(), &holder("n1")).await.unwrap();
+        let mut archive = ArchiveBuilder::default();
+        for frame in &frames {
+            archive.add(&mut writer, frame).await.unwrap();
+        }
+        let backup = archive.finish(&mut writer, Backup { made_ms: at_ms, ..Backup::default() }).await.unwrap();
         writer.close().await.unwrap();
-        assert_eq!(repository.list_backups().await.unwrap().0.len(), 1);
-        let next = write_and_back_up(&operator, &store, &mut content, 2, 9).await;
-        assert!(operator.restore(&store, &next).await == content, "missing blocks were uploaded again");
-    });
-}
-
-#[test]
-fn archive_round_trips_and_deduplicates_frames() {
-    run(async {
-        let (target, scratch) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (store, operator) = (directory(target.path()), Operator::new(scratch.path()));
-        let mut frames: Vec<Vec<u8>> = (0..400u32).map(|n| n.to_le_bytes().repeat(2_000)).collect();
-        frames.push(vec![7; 3 << 20]);
-        let mut sent = Vec::new();
-        for at_ms in 1..3 {
-            // A few incompressible bytes in the middle.
-            frames.insert(150, noise(at_ms));
-            let mut writer =
-                BackupWriter::begin(operator.repository(&store).await.unwrap(), &holder("n1")).await.unwrap();
-            let mut archive = ArchiveBuilder::default();
-            for frame in &frames {
-                archive.add(&mut writer, frame).await.unwrap();
-            }
-            let backup = archive.finish(&mut writer, Backup { made_ms: at_ms, ..Backup::default() }).await.unwrap();
-            writer.close().await.unwrap();
-            let mut extracted = Vec::new();
-            operator.repository(&store).await.unwrap().extract(&operator.key, &backup, &mut extracted).await.unwrap();
-            assert!(extracted == frames.concat() && backup.size_bytes == extracted.len() as u64);
-            sent.push(backup.sent_bytes);
-        }
-        assert!(sent[1] * 3 < sent[0], "{sent:?}");
-    });
+        let mut extracted = Vec::new();
+        operator.repository(&store).await.unwrap().extract(&operator.key, &backup, &mut extracted).await.unwrap();
+        assert!(extracted == frames.concat() && backup.size_bytes == extracted.len() as u64);
+        sent.push(backup.sent_bytes);
+    }
+    assert!(sent[1] * 3 < sent[0], "{sent:?}");
 }
 
 fn noise(seed: u64) -> Vec<u8> {

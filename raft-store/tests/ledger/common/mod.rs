@@ -5,7 +5,6 @@
 pub(crate) mod disk;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,11 +26,6 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 /// Runs a test on one thread, in real time.
-pub(crate) fn run(test: impl Future<Output = ()>) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(test);
-}
-
 /// Pauses between two checks.
 pub(crate) async fn poll_pause() {
     tokio::time::sleep(Duration::from_millis(5)).await;
