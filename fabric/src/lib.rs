@@ -21,6 +21,7 @@ mod gossip;
 mod identity;
 mod ids;
 mod membership;
+mod not_found;
 mod prices;
 mod reason;
 mod removal;
@@ -46,6 +47,7 @@ pub use membership::{
     BOOT_FILE, Member, MemberState, Members, Membership, MembershipConfig, MembershipCore, MembershipCounters,
     MembershipInput, MembershipTime, PROBE_PERIOD, PeerContact, QuietNode, QuietNodes, boot_stamp,
 };
+pub use not_found::{if_found, ignore_not_found};
 pub use prices::{parse_price_amount, parse_price_list};
 pub use reason::{
     HIDDEN, NodeCapacity, OUTPUT_MARKER, REASON_CODES_LEVEL, Reason, ReasonArgument, ReasonCode, ReasonParameter,

@@ -74,11 +74,7 @@ impl Netns {
     /// Lists the named namespaces that start with `prefix`.
     pub fn list_names(prefix: &str) -> io::Result<Vec<String>> {
         #[expect(clippy::disallowed_methods, reason = "network namespaces are not simulated")]
-        let listing = match fs::read_dir(DIRECTORY) {
-            Ok(listing) => listing,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(error) => return Err(error),
-        };
+        let Some(listing) = fabric::if_found(fs::read_dir(DIRECTORY))? else { return Ok(Vec::new()) };
         let mut names = Vec::new();
         for entry in listing {
             names.extend(entry?.file_name().into_string().ok().filter(|name| name.starts_with(prefix)));

@@ -118,17 +118,9 @@ pub fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     }
 }
 
-fn none_if_absent<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Ok(value) => Ok(Some(value)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
-    }
-}
-
 impl Disk for HostDirectory {
     fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
-        let Some(file) = none_if_absent(File::open(self.resolve_name(name)?))? else { return Ok(None) };
+        let Some(file) = crate::if_found(File::open(self.resolve_name(name)?))? else { return Ok(None) };
         let mut content = Vec::new();
         file.take(SMALL_FILE_BYTES_MAX + 1).read_to_end(&mut content)?;
         if content.len() as u64 > SMALL_FILE_BYTES_MAX {
@@ -152,7 +144,7 @@ impl Disk for HostDirectory {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let path = self.resolve_name(name)?;
-        run_blocking(|| match none_if_absent(std::fs::remove_file(&path))? {
+        run_blocking(|| match crate::if_found(std::fs::remove_file(&path))? {
             Some(()) => Self::sync_parent(&path),
             None => Ok(()),
         })

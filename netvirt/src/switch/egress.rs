@@ -260,10 +260,8 @@ impl EgressGateway {
             .ok_or_else(|| SwitchError::MissingInterface { name: host_veth.clone() })?;
         let prepare = |name: &str| {
             disable_dad(name)?;
-            match read_sysctl(&format!("ipv6/conf/{name}/disable_ipv6")) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-                disabled => Ok(disabled? == "0"),
-            }
+            let disabled = fabric::if_found(read_sysctl(&format!("ipv6/conf/{name}/disable_ipv6")))?;
+            Ok(disabled.is_some_and(|disabled| disabled == "0"))
         };
         let with_v6 = self
             .host
@@ -335,10 +333,7 @@ impl Family {
 
     /// Whether IP forwarding is disabled for this version. False if the host does not support the version at all.
     fn is_forwarding_off(self) -> io::Result<bool> {
-        match read_sysctl(self.sysctl()) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            value => Ok(value? == "0"),
-        }
+        Ok(fabric::if_found(read_sysctl(self.sysctl()))?.is_some_and(|value| value == "0"))
     }
 
     fn table(self) -> &'static str {

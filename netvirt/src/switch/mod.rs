@@ -516,7 +516,7 @@ async fn enable_br_netfilter(namespace: &Netns) -> Result<(), SwitchError> {
 fn configure_gateway() -> io::Result<()> {
     // Let the DNS server bind the addresses before the kernel has finished setting them up.
     write_sysctl("ipv4/ip_nonlocal_bind", "1")?;
-    ignore_not_found(write_sysctl("ipv6/ip_nonlocal_bind", "1"))?;
+    fabric::ignore_not_found(write_sysctl("ipv6/ip_nonlocal_bind", "1"))?;
     // Without forwarding, the kernel drops packets for service addresses, even though they stay within the bridge.
     write_sysctl("ipv4/ip_forward", "1")?;
     allow_localnet(BRIDGE)?;
@@ -538,19 +538,12 @@ fn disable_dad(interface: &str) -> io::Result<()> {
 /// Sets an interface's IPv6 sysctl. Does nothing if the interface has no IPv6, which happens if its MTU is below 1,280
 /// (RFC 8200, 5) or IPv6 is disabled on the host.
 fn set_ipv6_conf(interface: &str, name: &str, value: &str) -> io::Result<()> {
-    ignore_not_found(write_sysctl(&format!("ipv6/conf/{interface}/{name}"), value))
+    fabric::ignore_not_found(write_sysctl(&format!("ipv6/conf/{interface}/{name}"), value))
 }
 
 /// Whether the host supports the address's family. It may have booted without IPv6.
 fn is_family_supported(ip: &IpAddr) -> bool {
     ip.is_ipv4() || read_sysctl("ipv6/conf/all/disable_ipv6").is_ok()
-}
-
-fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result,
-    }
 }
 
 /// Writes a `net` sysctl (see `ip-sysctl.rst`) in the calling thread's network namespace.

@@ -268,10 +268,7 @@ impl Host for ThisHost {
     fn set_reserve(&self, bytes: u64) -> std::io::Result<()> {
         use std::os::unix::fs::OpenOptionsExt;
         let path = self.data_dir.join(RESERVE_FILE);
-        let removed = match std::fs::remove_file(&path) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        };
+        let removed = fabric::ignore_not_found(std::fs::remove_file(&path));
         if bytes == 0 {
             return removed;
         }

@@ -99,10 +99,8 @@ pub(crate) fn is_unused(dir: &Path) -> bool {
 
 /// Flushes the launch record of a new disk, which is written without waiting for the disk. The caller flushes `dir`.
 pub(crate) fn flush_if_new(dir: &Path) -> io::Result<()> {
-    match fs::metadata(dir.join(UNUSED_MARKER)).and_then(|_| fs::File::open(dir.join(LAUNCH_FILE))) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        opened => opened?.sync_all(),
-    }
+    let launch = fs::metadata(dir.join(UNUSED_MARKER)).and_then(|_| fs::File::open(dir.join(LAUNCH_FILE)));
+    fabric::if_found(launch)?.map_or(Ok(()), |file| file.sync_all())
 }
 
 /// Flushes the launch record and durably removes [`UNUSED_MARKER`]. Must be called before the first write to the disk.

@@ -161,9 +161,8 @@ impl AuditArchive {
     }
 
     fn reader(&self, name: &str, offset: u64) -> io::Result<LineReader> {
-        let mut file = match File::open(self.directory.join(name)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(LineReader(None)),
-            file => file?,
+        let Some(mut file) = fabric::if_found(File::open(self.directory.join(name)))? else {
+            return Ok(LineReader(None));
         };
         file.seek(SeekFrom::Start(offset))?;
         Ok(LineReader(Some(BufReader::new(file))))
@@ -247,10 +246,9 @@ impl AuditArchive {
     }
 
     pub(crate) fn discard_staged(&self) -> io::Result<()> {
-        [STAGED, MERGED].iter().try_for_each(|name| match fs::remove_file(self.directory.join(name)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            result => result,
-        })
+        let remove = |name| fabric::ignore_not_found(fs::remove_file(self.directory.join(name)));
+        remove(STAGED)?;
+        remove(MERGED)
     }
 
     /// Inserts the staged entries. Fails if one differs from the archived entry with the same index.

@@ -20,8 +20,7 @@ use crate::switch::host_names::{MTU, PORT_LINK_TAG, port_link_addresses, veth_pr
 use crate::switch::links::{Links, Route};
 use crate::switch::netlink::Netlink;
 use crate::switch::{
-    BRIDGE_NF_FAMILIES, SwitchError, host_namespace, ignore_not_found, kernel_error, nft, read_sysctl, set_ipv6_conf,
-    write_sysctl,
+    BRIDGE_NF_FAMILIES, SwitchError, host_namespace, kernel_error, nft, read_sysctl, set_ipv6_conf, write_sysctl,
 };
 
 /// The machine's routing table for replies.
@@ -130,7 +129,7 @@ impl MachinePorts {
         }
         // Keep the guest's bridged traffic out of conntrack.
         for family in BRIDGE_NF_FAMILIES {
-            ignore_not_found(write_sysctl(&format!("bridge/bridge-nf-call-{family}"), "0"))?;
+            fabric::ignore_not_found(write_sysctl(&format!("bridge/bridge-nf-call-{family}"), "0"))?;
         }
         write_sysctl("ipv4/ip_forward", "1")
     }

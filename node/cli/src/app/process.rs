@@ -123,10 +123,7 @@ pub(crate) fn load_variables(folder: Option<&Path>) -> Result<BTreeMap<String, S
 
 /// Reads an app's secrets, each from the file with its name. The folder does not exist if the app has no secrets.
 fn read_secrets(folder: &Path) -> Result<BTreeMap<String, String>> {
-    let files = match std::fs::read_dir(folder) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
-        files => files?,
-    };
+    let Some(files) = fabric::if_found(std::fs::read_dir(folder))? else { return Ok(BTreeMap::new()) };
     let mut secrets = BTreeMap::new();
     for file in files {
         let file = file?;

@@ -121,10 +121,7 @@ pub(crate) fn set_current(directory: &Path, name: Option<&str>) -> Result<(), Cl
             create_dir(directory)?;
             write_private_file(&path, &format!("{name}\n"))
         }
-        None => match fs::remove_file(&path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(file_error("remove", &path, &error)),
-            _ => Ok(()),
-        },
+        None => fabric::ignore_not_found(fs::remove_file(&path)).map_err(|error| file_error("remove", &path, &error)),
     }
 }
 

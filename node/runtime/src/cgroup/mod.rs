@@ -325,10 +325,7 @@ fn create_group(directory: &Path) -> io::Result<()> {
 /// Removes the group of a machine, and those above it that are empty now.
 fn remove_group(directory: &Path) -> io::Result<()> {
     remove_subgroups(directory);
-    match std::fs::remove_dir(directory) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(with_path(directory, &error)),
-        _ => {}
-    }
+    fabric::ignore_not_found(std::fs::remove_dir(directory)).map_err(|error| with_path(directory, &error))?;
     let (tenant, all) = parents(directory);
     for parent in tenant.into_iter().chain([all]) {
         let _ = std::fs::remove_dir(parent);

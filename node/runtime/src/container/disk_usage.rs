@@ -28,7 +28,7 @@ const BLOCK_BYTES: u64 = 512;
 /// directory paths exceed [`QUEUED_PATH_BYTES_MAX`], or a path is too long to open. A partial sum would let a machine
 /// hide its usage, and other machines would be stopped when the disk fills.
 pub(crate) fn tree_bytes(root: &Path) -> io::Result<u64> {
-    let Some(tree) = if_found(fs::File::open(root))? else { return Ok(0) };
+    let Some(tree) = fabric::if_found(fs::File::open(root))? else { return Ok(0) };
     let min_bytes = min_file_bytes(root);
     let (mut bytes, mut left) = (0u64, LAYER_ENTRIES_MAX);
     let (mut pending, mut pending_bytes, mut linked) = (vec![PathBuf::from(".")], 0, BTreeSet::new());
@@ -107,15 +107,7 @@ pub(crate) fn unlinked_bytes(pids: &[u32]) -> u64 {
 }
 
 pub(crate) fn is_empty(dir: &Path) -> io::Result<bool> {
-    Ok(if_found(fs::read_dir(dir))?.is_none_or(|mut listing| listing.next().is_none()))
-}
-
-fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Ok(value) => Ok(Some(value)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
-    }
+    Ok(fabric::if_found(fs::read_dir(dir))?.is_none_or(|mut listing| listing.next().is_none()))
 }
 
 #[cfg(test)]

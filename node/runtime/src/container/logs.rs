@@ -72,10 +72,7 @@ struct Tail {
 
 impl Tail {
     fn open(path: &Path) -> io::Result<Self> {
-        let mut file = match File::open(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Tail::default()),
-            opened => opened?,
-        };
+        let Some(mut file) = fabric::if_found(File::open(path))? else { return Ok(Tail::default()) };
         let mut head = vec![];
         (&mut file).take(32).read_to_end(&mut head)?;
         file.seek(SeekFrom::Start(0))?;

@@ -33,10 +33,8 @@ pub(crate) fn rename(from: &Path, to: &Path) -> Result<bool, RuntimeError> {
 pub(crate) async fn remove_tree(dir: PathBuf) -> Result<(), RuntimeError> {
     let name = dir.display().to_string();
     let removed = tokio::task::spawn_blocking(move || fabric::remove_tree(&dir)).await;
-    match removed.unwrap_or_else(|panic| Err(io::Error::other(panic))) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(format!("remove {name}"))(error)),
-        _ => Ok(()),
-    }
+    fabric::ignore_not_found(removed.unwrap_or_else(|panic| Err(io::Error::other(panic))))
+        .map_err(io_error(format!("remove {name}")))
 }
 
 impl Shared {

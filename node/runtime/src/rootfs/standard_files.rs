@@ -56,10 +56,7 @@ fn replace(path: &str, content: &str) -> io::Result<()> {
     if fs::symlink_metadata(path).is_ok_and(|meta| meta.is_file()) && read_text(path) == content {
         return Ok(());
     }
-    let replaced = match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => ensure_file(path, content),
-    };
+    let replaced = fabric::ignore_not_found(fs::remove_file(path)).and_then(|()| ensure_file(path, content));
     io_context(path, replaced)
 }
 

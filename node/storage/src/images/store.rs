@@ -261,10 +261,7 @@ impl Store {
     /// files. The image must not be in use.
     pub fn remove_record(&self, digest: &Digest) -> Result<(), StoreError> {
         let path = self.manifest_path(digest);
-        match fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error(&path)(error)),
-            _ => {}
-        }
+        fabric::ignore_not_found(fs::remove_file(&path)).map_err(io_error(&path))?;
         sync_path(&self.inner.root.join("manifests"))
     }
 

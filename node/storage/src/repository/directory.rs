@@ -25,14 +25,6 @@ fn with_context<T>(what: &str, path: &Path, result: io::Result<T>) -> Result<T, 
     result.map_err(|source| StoreError::Io { what: format!("{what} {}", path.display()), source })
 }
 
-/// Maps a `NotFound` error to `Ok(None)`.
-fn if_found<T>(found: io::Result<T>) -> io::Result<Option<T>> {
-    match found {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        found => found.map(Some),
-    }
-}
-
 fn write_atomically(path: &Path, content: &[u8]) -> io::Result<()> {
     let folder = path.parent().unwrap_or(path);
     DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
@@ -59,13 +51,14 @@ fn read(path: &Path, part: Option<Range<u64>>) -> io::Result<Vec<u8>> {
 }
 
 fn list(root: &Path, folder: &str) -> io::Result<Vec<Object>> {
-    let Some(entries) = if_found(fs::read_dir(root.join(folder)))? else { return Ok(Vec::new()) };
+    let Some(entries) = fabric::if_found(fs::read_dir(root.join(folder)))? else { return Ok(Vec::new()) };
     let mut objects = Vec::new();
     for entry in entries {
         let entry = entry?;
         let Some(name) = entry.file_name().to_str().map(|name| format!("{folder}/{name}")) else { continue };
         // Skip files that were just removed or are still being written.
-        let Some(meta) = if_found(entry.metadata())?.filter(|meta| meta.is_file() && !name.ends_with(TEMP_SUFFIX))
+        let Some(meta) =
+            fabric::if_found(entry.metadata())?.filter(|meta| meta.is_file() && !name.ends_with(TEMP_SUFFIX))
         else {
             continue;
         };
@@ -116,7 +109,7 @@ impl ObjectStore for Directory {
     }
 
     async fn get(&self, name: &str, part: Option<Range<u64>>) -> Result<Option<Vec<u8>>, StoreError> {
-        self.run_blocking("read", name, move |path| if_found(read(path, part))).await
+        self.run_blocking("read", name, move |path| fabric::if_found(read(path, part))).await
     }
 
     async fn list(&self, folder: &str) -> Result<Vec<Object>, StoreError> {
@@ -129,7 +122,7 @@ impl ObjectStore for Directory {
     }
 
     async fn remove(&self, name: &str) -> Result<(), StoreError> {
-        match self.run_blocking("remove", name, |path| if_found(fs::remove_file(path)).map(drop)).await {
+        match self.run_blocking("remove", name, |path| fabric::ignore_not_found(fs::remove_file(path))).await {
             // For example, the file was made immutable with `chattr`.
             Err(StoreError::Io { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => {
                 Err(StoreError::Protected { name: name.to_owned(), message: source.to_string() })

@@ -242,20 +242,14 @@ impl Staging {
 }
 
 fn remove_file(path: &Path) -> Result<(), StagingError> {
-    match std::fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(path)(error)),
-        _ => Ok(()),
-    }
+    fabric::ignore_not_found(std::fs::remove_file(path)).map_err(io_error(path))
 }
 
 /// The digest of the layer that is prepared for a move, if there is one. The destination calls this after a restart.
 pub fn read_prepared_digest(root: &Path, id: MoveId) -> Result<Option<Digest>, StagingError> {
     let marker = staging_dir(root, id).join(PREPARED_MARKER);
-    match std::fs::read_to_string(&marker) {
-        Ok(text) => Ok(text.parse().ok()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(io_error(&marker)(error)),
-    }
+    let text = fabric::if_found(std::fs::read_to_string(&marker)).map_err(io_error(&marker))?;
+    Ok(text.and_then(|text| text.parse().ok()))
 }
 
 /// Whether a layer is staged for a move. False once a machine has adopted it.
@@ -297,10 +291,8 @@ pub fn abort(root: &Path, id: MoveId) -> Result<(), StagingError> {
 
 /// The moves with a staged layer.
 pub fn staged_moves(root: &Path) -> Result<BTreeSet<MoveId>, StagingError> {
-    let listing = match std::fs::read_dir(root) {
-        Ok(listing) => listing,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
-        Err(error) => return Err(io_error(root)(error)),
+    let Some(listing) = fabric::if_found(std::fs::read_dir(root)).map_err(io_error(root))? else {
+        return Ok(BTreeSet::new());
     };
     let mut found = BTreeSet::new();
     for item in listing {

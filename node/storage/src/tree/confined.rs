@@ -149,10 +149,7 @@ impl ConfinedDir {
     /// Removes `path` with everything below it, if it exists.
     pub fn remove(&self, path: &[u8]) -> io::Result<()> {
         let (dir, name) = self.open_parent(path)?;
-        match remove_at(dir.as_fd(), name, 0) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            other => other,
-        }
+        fabric::ignore_not_found(remove_at(dir.as_fd(), name, 0))
     }
 
     /// Sets mode, owner, times and attributes of a file or directory (the empty path is the root).
@@ -203,11 +200,7 @@ impl ConfinedDir {
         let found = self
             .open_parent(path)
             .and_then(|(dir, name)| rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).map_err(io::Error::from));
-        match found {
-            Ok(stat) => Ok(Some(stat)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
+        fabric::if_found(found)
     }
 
     /// Flushes `paths` to disk and, if given, an `extra` file outside this directory.

@@ -30,10 +30,7 @@ pub(crate) fn commit(dirs: &[VolumeDir], decision: &DecideV1) -> io::Result<()> 
 
 /// Whether the sync prepared with this stamp is committed.
 pub(crate) fn is_committed(dir: &VolumeDir, stamp: Stamp) -> io::Result<bool> {
-    let mut file = match File::open(dir.file(DECISION)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        opened => opened?,
-    };
+    let Some(mut file) = fabric::if_found(File::open(dir.file(DECISION)))? else { return Ok(false) };
     let mut frame = Vec::new();
     file.read_to_end(&mut frame)?;
     // The daemon that wrote the file may have been killed before it flushed it.
@@ -44,8 +41,5 @@ pub(crate) fn is_committed(dir: &VolumeDir, stamp: Stamp) -> io::Result<bool> {
 
 /// Removes a member's link to the decision.
 pub(crate) fn remove(dir: &VolumeDir) -> io::Result<()> {
-    match fs::remove_file(dir.file(DECISION)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    dir.remove(DECISION)
 }

@@ -144,10 +144,8 @@ impl Device {
 
     /// The existing device of a file, if there is one.
     pub(crate) fn find(image: &Path) -> io::Result<Option<Self>> {
-        match fs::metadata(image) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            found => Self::find_attached(image, &found?),
-        }
+        let Some(found) = fabric::if_found(fs::metadata(image))? else { return Ok(None) };
+        Self::find_attached(image, &found)
     }
 
     fn find_attached(image: &Path, meta: &Metadata) -> io::Result<Option<Self>> {

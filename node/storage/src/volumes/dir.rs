@@ -159,10 +159,7 @@ impl VolumeDir {
             read => read?,
         };
         let (Some(meta), commit) = meta else { return Ok(None) };
-        let (length, found) = match self.read_superblock() {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            found => found?,
-        };
+        let Some((length, found)) = fabric::if_found(self.read_superblock())? else { return Ok(None) };
         // Check the superblock strictly only if the image is at a checkpoint. Otherwise an interrupted update may have
         // left it partly written.
         let is_at_rest = meta.stamp.is_some() && commit.is_none();
@@ -220,10 +217,7 @@ impl VolumeDir {
 
     /// Removes a file if it exists.
     pub(crate) fn remove(&self, name: &str) -> io::Result<()> {
-        match fs::remove_file(self.file(name)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        }
+        fabric::ignore_not_found(fs::remove_file(self.file(name)))
     }
 
     /// Requires a comparison with a copy before the next sync.

@@ -86,10 +86,7 @@ fn content_dir(root: &Path, ContentId { volume, retained }: ContentId) -> Volume
 fn read_manifest(dir: &VolumeDir) -> io::Result<ContentManifestV1> {
     let (mut files, mut disk_bytes, mut created) = (Vec::new(), 0, fs::metadata(dir.file(IMAGE))?.created().ok());
     for name in FILES {
-        let metadata = match fs::metadata(dir.file(name)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            found => found?,
-        };
+        let Some(metadata) = fabric::if_found(fs::metadata(dir.file(name)))? else { continue };
         let modified = metadata.modified()?;
         if name == IDENTITY_FILE {
             created = Some(created.map_or(modified, |created| created.min(modified)));

@@ -168,10 +168,7 @@ impl HostVolumes {
     }
 
     fn volume_ids(&self) -> io::Result<Vec<VolumeId>> {
-        let entries = match fs::read_dir(&self.root) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            entries => entries?,
-        };
+        let Some(entries) = fabric::if_found(fs::read_dir(&self.root))? else { return Ok(Vec::new()) };
         let names = entries.map(|entry| entry.map(|entry| entry.file_name())).collect::<io::Result<Vec<_>>>()?;
         Ok(names.iter().filter_map(|name| name.to_str()?.parse().ok()).collect())
     }

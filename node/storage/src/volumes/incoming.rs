@@ -8,7 +8,7 @@
 //! moving machine is down until its destination has acknowledged.
 #![expect(clippy::disallowed_methods, reason = "volume files are not simulated")]
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 
@@ -70,16 +70,9 @@ pub(crate) fn replay(dir: &VolumeDir) -> io::Result<()> {
     if let Some(commit) = commit {
         let image = OpenOptions::new().write(true).open(dir.file(IMAGE))?;
         apply_journal(dir, image, &mut Checksums::open(dir, dir.meta()?.stamp)?, &commit)?;
-        remove_commit(dir)?;
+        dir.remove(COMMIT)?;
     }
     Ok(())
-}
-
-fn remove_commit(dir: &VolumeDir) -> io::Result<()> {
-    match fs::remove_file(dir.file(COMMIT)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
 }
 
 /// Applies a sealed journal to an image.
@@ -101,7 +94,7 @@ impl IncomingCopy {
         if damage.is_some() || !dir.file(IMAGE).try_exists()? {
             // Stale metadata would misdescribe the new content.
             dir.set_meta(VolumeMeta::default())?;
-            remove_commit(&dir)?;
+            dir.remove(COMMIT)?;
             journal::remove(&dir)?;
         }
         recover(&dir)?;
@@ -377,7 +370,7 @@ mod tests {
 
         // Recovery also works with the files of version 0.3.
         let journal = [&5u64.to_le_bytes()[..], &1u64.to_le_bytes(), &bytes].concat();
-        fs::write(dir.file("round"), journal).unwrap();
+        std::fs::write(dir.file("round"), journal).unwrap();
         dir.write(COMMIT, &CommitV1 { stamp: stamp(3), size_bytes: 1 << 20 }).unwrap();
         assert_eq!(IncomingCopy::open(dir.clone()).unwrap().stamp(), Some(stamp(3)));
         assert_eq!((first_byte_of(&dir, 5), dir.file(COMMIT).exists()), (7, false));
@@ -390,7 +383,7 @@ mod tests {
         for damage in ["cut off", "without its note", "cut off while a round was put into it"] {
             drop(complete_copy(&dir));
             if damage.contains("note") {
-                fs::write(dir.file("note"), b"SMRT").unwrap();
+                std::fs::write(dir.file("note"), b"SMRT").unwrap();
             } else {
                 OpenOptions::new().write(true).open(dir.file(IMAGE)).unwrap().set_len(16 << 10).unwrap();
             }
@@ -401,7 +394,7 @@ mod tests {
             assert_eq!(dir.meta().unwrap(), VolumeMeta::default(), "{damage}");
             let copy = IncomingCopy::open(dir.clone()).unwrap();
             assert_eq!(copy.stamp(), None, "{damage}");
-            let length = fs::metadata(dir.file(IMAGE)).unwrap().len();
+            let length = std::fs::metadata(dir.file(IMAGE)).unwrap().len();
             assert_eq!(length == 16 << 10, !damage.contains("note"), "{damage}: nothing is filled with zeros");
         }
     }

@@ -9,7 +9,7 @@
 //! after the seal is ignored.
 #![expect(clippy::disallowed_methods, reason = "volume files are not simulated")]
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
 use std::os::unix::fs::OpenOptionsExt;
 
@@ -128,10 +128,8 @@ impl Journal {
 
 /// Removes the journal and the volume's link to the set commit record.
 pub(crate) fn remove(dir: &VolumeDir) -> io::Result<()> {
-    match fs::remove_file(dir.file(JOURNAL_FILE)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => decision::remove(dir),
-    }
+    dir.remove(JOURNAL_FILE)?;
+    decision::remove(dir)
 }
 
 enum Entry {
@@ -145,10 +143,8 @@ struct Entries(BufReader<File>);
 
 impl Entries {
     fn open(dir: &VolumeDir) -> io::Result<Option<Self>> {
-        match File::open(dir.file(JOURNAL_FILE)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            opened => Ok(Some(Entries(BufReader::with_capacity(BUFFER_BYTES, opened?)))),
-        }
+        let Some(opened) = fabric::if_found(File::open(dir.file(JOURNAL_FILE)))? else { return Ok(None) };
+        Ok(Some(Entries(BufReader::with_capacity(BUFFER_BYTES, opened))))
     }
 
     /// The next entry; `None` at the end or at invalid data.
@@ -281,7 +277,7 @@ mod tests {
         assert_eq!(sealed_commit(&dir, Some(stamp(2))).unwrap().unwrap().stamp, stamp(3));
         let image = File::options().read(true).write(true).create_new(true).open(dir.file("image")).unwrap();
         apply(&dir, &image, &commit, |_, _, _| Ok(())).unwrap();
-        let content = fs::read(dir.file("image")).unwrap();
+        let content = std::fs::read(dir.file("image")).unwrap();
         assert_eq!((content.len(), content[9 * BLOCK as usize], content[0]), (1 << 20, 8, 0));
 
         // Simulate disk corruption inside a block run.

@@ -124,10 +124,8 @@ pub(super) fn retained_path(root: &Path, volume: VolumeId, id: VolumeId) -> Path
 }
 
 fn list_dir(root: &Path) -> io::Result<Vec<PathBuf>> {
-    match fs::read_dir(root) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        entries => entries?.map(|entry| entry.map(|entry| entry.path())).collect(),
-    }
+    let Some(entries) = fabric::if_found(fs::read_dir(root))? else { return Ok(Vec::new()) };
+    entries.map(|entry| entry.map(|entry| entry.path())).collect()
 }
 
 pub(super) fn sync_dir(directory: &Path) -> io::Result<()> {
