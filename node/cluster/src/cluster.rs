@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use fabric::limits::CALL_TIMEOUT;
 use fabric::model::{MachineRecord, Name, Role};
-use fabric::wire::Record;
+use fabric::wire::{Readable, Record};
 use fabric::{
     CallError, Clock, ClusterId, Digest, Events, Gossip, GossipStates, IdempotencyKey, MachineId, Membership, NodeId,
     Refusal, Rpc, RpcKind, Seams, SharedTrust, Transport,
@@ -299,8 +299,7 @@ impl Cluster {
     /// Returns the first refusal other than `not-ready`, or `unreachable` if no voter handles the request.
     pub async fn call_voters<T: Record>(&self, kind: RpcKind, request: Vec<u8>) -> Result<T, Refusal>
     where
-        T::Archived: for<'a> rkyv::bytecheck::CheckBytes<rkyv::api::high::HighValidator<'a, rkyv::rancor::Error>>
-            + rkyv::Deserialize<T, rkyv::api::high::HighDeserializer<rkyv::rancor::Error>>,
+        T::Archived: Readable<T>,
     {
         let alive = self.membership().active();
         let mut voters = self.ledger().status().voters;

@@ -234,8 +234,7 @@ records!(
 /// `garbled` if the frame does not hold a `T`.
 pub fn decode_message<T: Record>(frame: &[u8]) -> Result<T, Refusal>
 where
-    T::Archived: for<'a> rkyv::bytecheck::CheckBytes<rkyv::api::high::HighValidator<'a, rkyv::rancor::Error>>
-        + rkyv::Deserialize<T, rkyv::api::high::HighDeserializer<rkyv::rancor::Error>>,
+    T::Archived: wire::Readable<T>,
 {
     wire::decode(frame).map_err(|error| {
         Refusal::new("garbled", error.to_string())

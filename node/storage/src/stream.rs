@@ -9,9 +9,6 @@ use std::time::Duration;
 use fabric::limits::CHUNK_BYTES;
 use fabric::wire::{self, HEADER_BYTES, Record, WireError};
 use fabric::{Digest, Refusal};
-use rkyv::api::high::{HighDeserializer, HighValidator};
-use rkyv::bytecheck::CheckBytes;
-use rkyv::{Deserialize, rancor};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -119,7 +116,7 @@ pub async fn read_frame(
 /// Reads one record, or the refusal that the peer sent instead.
 pub async fn read_record<T: Record>(from: &mut (impl AsyncRead + Unpin), timeout: Duration) -> Result<T, StreamError>
 where
-    T::Archived: for<'a> CheckBytes<HighValidator<'a, rancor::Error>> + Deserialize<T, HighDeserializer<rancor::Error>>,
+    T::Archived: wire::Readable<T>,
 {
     let frame = read_frame(from, timeout).await?.ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?;
     decode(&frame)
@@ -128,7 +125,7 @@ where
 /// Decodes a frame that may be a refusal instead.
 pub fn decode<T: Record>(frame: &[u8]) -> Result<T, StreamError>
 where
-    T::Archived: for<'a> CheckBytes<HighValidator<'a, rancor::Error>> + Deserialize<T, HighDeserializer<rancor::Error>>,
+    T::Archived: wire::Readable<T>,
 {
     check_not_refused(frame)?;
     Ok(wire::decode::<T>(frame)?)

@@ -191,8 +191,7 @@ impl Store {
     fn read_meta<T>(&self, key: &'static str) -> Result<Option<T>, StoreError>
     where
         T: wire::Record,
-        T::Archived: for<'a> rkyv::bytecheck::CheckBytes<rkyv::api::high::HighValidator<'a, rkyv::rancor::Error>>
-            + rkyv::Deserialize<T, rkyv::api::high::HighDeserializer<rkyv::rancor::Error>>,
+        T::Archived: wire::Readable<T>,
     {
         read_record(&self.database, key)
     }

@@ -9,8 +9,7 @@ use super::layout::META;
 pub(super) fn read_record<T>(database: &Database, key: &'static str) -> Result<Option<T>, StoreError>
 where
     T: wire::Record,
-    T::Archived: for<'a> rkyv::bytecheck::CheckBytes<rkyv::api::high::HighValidator<'a, rkyv::rancor::Error>>
-        + rkyv::Deserialize<T, rkyv::api::high::HighDeserializer<rkyv::rancor::Error>>,
+    T::Archived: wire::Readable<T>,
 {
     read_record_in(&database.begin_read().during("reading a record")?, key)
 }
@@ -19,8 +18,7 @@ where
 pub(super) fn read_record_in<T>(read: &ReadTransaction, key: &'static str) -> Result<Option<T>, StoreError>
 where
     T: wire::Record,
-    T::Archived: for<'a> rkyv::bytecheck::CheckBytes<rkyv::api::high::HighValidator<'a, rkyv::rancor::Error>>
-        + rkyv::Deserialize<T, rkyv::api::high::HighDeserializer<rkyv::rancor::Error>>,
+    T::Archived: wire::Readable<T>,
 {
     let table = read.open_table(META).during("reading a record")?;
     let Some(frame) = table.get(key).during("reading a record")? else { return Ok(None) };
