@@ -167,21 +167,10 @@ impl Events {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
-
-    #[derive(Debug)]
-    struct FixedClock;
-    impl Clock for FixedClock {
-        fn boottime(&self) -> Duration {
-            Duration::ZERO
-        }
-        fn wall(&self) -> Duration {
-            Duration::from_secs(43_200)
-        }
-    }
+    use crate::testing::FixedClock;
 
     fn ring_with(count: usize) -> Events {
-        let events = Events::new(Arc::new(FixedClock), 7);
+        let events = Events::new(Arc::new(FixedClock(43_200_000)), 7);
         for at in 1..=count {
             events.record(NewEvent { kind: "node-up", subject: format!("n{at}"), ..NewEvent::default() });
         }

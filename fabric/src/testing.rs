@@ -1,10 +1,12 @@
-//! Time limits for tests that wait in real time.
+//! Time limits for tests that wait in real time, and a fixed clock for tests that do not.
 //!
 //! A deadline only ends a test that would otherwise hang, so it is far longer than any expected wait. On a very slow
 //! host, such as an emulator, set `SMARTNODE_TEST_TIME_SCALE` to multiply it.
 
 use std::ffi::OsStr;
 use std::time::Duration;
+
+use crate::seams::Clock;
 
 const SCALE_VARIABLE: &str = "SMARTNODE_TEST_TIME_SCALE";
 const SCALE_MAX: f64 = 1000.0;
@@ -35,6 +37,19 @@ fn parse_scale(value: &OsStr) -> f64 {
     match value.to_str().and_then(|text| text.parse::<f64>().ok()) {
         Some(scale) if scale > 0.0 && scale <= SCALE_MAX => scale,
         _ => panic!("invalid {SCALE_VARIABLE} {value:?}: expected a number greater than 0 and at most {SCALE_MAX}"),
+    }
+}
+
+/// A clock that stands still at this Unix time in milliseconds, one second after boot.
+#[derive(Debug)]
+pub struct FixedClock(pub u64);
+
+impl Clock for FixedClock {
+    fn boottime(&self) -> Duration {
+        Duration::from_secs(1)
+    }
+    fn wall(&self) -> Duration {
+        Duration::from_millis(self.0)
     }
 }
 

@@ -11,19 +11,9 @@ use crate::ids::MachineId;
 use crate::membership::{Member, MemberState};
 use crate::model::Pressure;
 use crate::rpc::CallError;
-use crate::seams::Clock;
 use crate::seams::real::{HostDirectory, HostUdp};
+use crate::testing::FixedClock;
 
-#[derive(Debug)]
-struct FixedClock;
-impl Clock for FixedClock {
-    fn boottime(&self) -> Duration {
-        Duration::ZERO
-    }
-    fn wall(&self) -> Duration {
-        Duration::from_millis(WALL_MS)
-    }
-}
 const WALL_MS: u64 = 1_700_000_000_000;
 
 #[derive(Debug, Default)]
@@ -74,7 +64,7 @@ impl TestCluster {
     fn new(keys: &[u8]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let seams = Seams {
-            clock: Arc::new(FixedClock),
+            clock: Arc::new(FixedClock(WALL_MS)),
             entropy: Arc::new(SeededEntropy::default()),
             disk: Arc::new(HostDirectory::open(directory.path()).unwrap()),
             udp: Arc::new(HostUdp),

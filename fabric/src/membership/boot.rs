@@ -44,18 +44,7 @@ pub fn boot_stamp(disk: &dyn Disk, clock: &dyn Clock) -> io::Result<u64> {
 mod tests {
     use super::*;
     use crate::seams::real::HostDirectory;
-    use std::time::Duration;
-
-    #[derive(Debug)]
-    struct FixedClock(u64);
-    impl Clock for FixedClock {
-        fn boottime(&self) -> Duration {
-            Duration::ZERO
-        }
-        fn wall(&self) -> Duration {
-            Duration::from_millis(self.0)
-        }
-    }
+    use crate::testing::FixedClock;
 
     #[test]
     fn stamps_grow_even_when_the_clock_goes_back() {

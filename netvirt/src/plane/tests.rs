@@ -16,19 +16,6 @@ use crate::directory::Tenant;
 use crate::fixtures::{self, arp, data_frame, endpoint, network, nic_addresses};
 use crate::superframe::ChunkHeader;
 
-/// A clock that stands still, so that no test depends on the host's speed.
-#[derive(Debug)]
-struct FixedClock;
-
-impl Clock for FixedClock {
-    fn boottime(&self) -> Duration {
-        Duration::from_secs(1)
-    }
-    fn wall(&self) -> Duration {
-        Duration::from_secs(1)
-    }
-}
-
 /// A bridge that sends each frame to the test.
 struct RecordingBridge(mpsc::UnboundedSender<Vec<u8>>);
 
@@ -55,7 +42,7 @@ impl Node {
         let certificate = ca.issue(&key.public_key(), Role::Worker, KernelClock.wall(), CERTIFICATE_TTL);
         let credentials = Credentials::new(key, certificate, ca.cert_der().to_vec()).unwrap();
         let trust = Arc::new(StdRwLock::new(Trust::new([ca.cert_der().to_vec()]).unwrap()));
-        let plane = Plane::new(credentials.id(), Arc::new(FixedClock));
+        let plane = Plane::new(credentials.id(), Arc::new(testing::FixedClock(1_000)));
         let handlers = TransportHandlers { data: Some(Arc::new(plane.clone())), ..TransportHandlers::default() };
         let config = TransportConfig { listen: ([127, 0, 0, 1], 0).into() };
         let transport = Transport::start(&config, &seams, &credentials, trust, handlers).unwrap();
