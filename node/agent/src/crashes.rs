@@ -131,11 +131,7 @@ pub(crate) async fn watch(cluster: Cluster, runtime: Arc<dyn MachineTelemetry>, 
                 report_crash(&cluster, &*runtime, &events, crash).await;
             }
         }
-        tokio::select! {
-            biased;
-            () = cluster.shutdown().cancelled() => return,
-            changed = machines.changed() => if changed.is_err() { return },
-        }
+        let Some(Ok(())) = cluster.unless_shutdown(machines.changed()).await else { return };
         sleep(DEBOUNCE).await;
     }
 }

@@ -40,10 +40,8 @@ pub(crate) async fn run(agent: Arc<Agent>) {
         if let Some(disk) = monitor.agent.host.disk() {
             monitor.check(disk, &mut retry_at).await;
         }
-        tokio::select! {
-            biased;
-            () = monitor.agent.cluster.shutdown().cancelled() => return,
-            () = smartnode_cluster::poll_delay(&monitor.agent.cluster, DISK_POLL_INTERVAL) => {}
+        if !smartnode_cluster::sleep_or_shutdown(&monitor.agent.cluster, DISK_POLL_INTERVAL).await {
+            return;
         }
     }
 }

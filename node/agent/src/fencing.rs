@@ -92,11 +92,7 @@ pub(crate) async fn run(runtime: Arc<dyn MachineLeases>, clock: Arc<dyn Clock>) 
 pub(crate) async fn freeze_on_revival(cluster: Cluster, lease: Lease) {
     let mut revivals = cluster.membership().rejoins();
     loop {
-        tokio::select! {
-            biased;
-            () = cluster.shutdown().cancelled() => return,
-            revived = revivals.changed() => if revived.is_err() { return },
-        }
+        let Some(Ok(())) = cluster.unless_shutdown(revivals.changed()).await else { return };
         lease.invalidate().await;
     }
 }

@@ -101,11 +101,7 @@ struct Inner {
 ///
 /// A duration of whole seconds is rounded by up to half a second, so that all polling loops wake together.
 pub async fn sleep_or_shutdown(cluster: &Cluster, duration: Duration) -> bool {
-    tokio::select! {
-        biased;
-        () = cluster.shutdown().cancelled() => false,
-        () = poll_delay(cluster, duration) => true,
-    }
+    cluster.unless_shutdown(poll_delay(cluster, duration)).await.is_some()
 }
 
 /// The timer of [`sleep_or_shutdown`], for loops that also wait for other events.
@@ -243,6 +239,15 @@ impl Cluster {
         &self.0.shutdown
     }
 
+    /// Runs `work`, or returns `None` once the node shuts down. If both are ready, the shutdown wins.
+    pub async fn unless_shutdown<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            () = self.shutdown().cancelled() => None,
+            output = work => Some(output),
+        }
+    }
+
     /// The wall clock, Unix milliseconds.
     pub fn now_ms(&self) -> u64 {
         self.clock().wall().as_millis() as u64
@@ -278,10 +283,8 @@ impl Cluster {
     /// down first.
     pub async fn wait_for_index(&self, index: u64) -> bool {
         while self.ledger().wait_applied(index).await.is_err() {
-            tokio::select! {
-                biased;
-                () = self.shutdown().cancelled() => return false,
-                () = tokio::time::sleep(LEDGER_RETRY_DELAY) => {}
+            if self.unless_shutdown(tokio::time::sleep(LEDGER_RETRY_DELAY)).await.is_none() {
+                return false;
             }
         }
         true

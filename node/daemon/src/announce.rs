@@ -98,11 +98,7 @@ pub(crate) async fn announce(cluster: Cluster, lease: Lease, offered: Capacity, 
                     // Apply the configured zone and labels only once per start, so that later changes by an operator
                     // are not overwritten.
                     declared = DeclaredSettings::default();
-                    tokio::select! {
-                        biased;
-                        () = cluster.shutdown().cancelled() => return,
-                        changed = addresses.changed() => if changed.is_err() { return },
-                    }
+                    let Some(Ok(())) = cluster.unless_shutdown(addresses.changed()).await else { return };
                     continue;
                 }
                 // The delay is long: each attempt adds a ledger entry, and the result will not change soon.

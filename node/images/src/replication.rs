@@ -88,11 +88,7 @@ pub(crate) async fn run(service: Arc<ImageService>) {
                     false => service.store.download(*digest, cluster.image_sources(*digest)).await,
                 }
             };
-            let fetched = tokio::select! {
-                biased;
-                () = cluster.shutdown().cancelled() => return,
-                fetched = fetch => fetched,
-            };
+            let Some(fetched) = cluster.unless_shutdown(fetch).await else { return };
             match fetched {
                 Ok(()) => drop(stored.insert(*digest)),
                 Err(failure) => {

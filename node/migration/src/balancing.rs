@@ -137,11 +137,7 @@ async fn free_capacity(
 /// Rebalances the nodes whenever automatic balancing is enabled and this node is the leader. Returns when the node
 /// stops.
 pub(crate) async fn run(migrator: Arc<Migrator>) {
-    tokio::select! {
-        biased;
-        () = migrator.cluster.shutdown().cancelled() => {}
-        () = balance_loop(&migrator) => {}
-    }
+    migrator.cluster.unless_shutdown(balance_loop(&migrator)).await;
 }
 
 async fn balance_loop(migrator: &Arc<Migrator>) {

@@ -597,11 +597,7 @@ async fn await_verdict(migrator: &Migrator, markers: &[MarkerV1]) -> Option<(Ver
                 return Some((found, index));
             }
         }
-        tokio::select! {
-            biased;
-            () = migrator.cluster.shutdown().cancelled() => return None,
-            () = tokio::time::sleep(LEDGER_RETRY_DELAY) => {}
-        }
+        migrator.cluster.unless_shutdown(tokio::time::sleep(LEDGER_RETRY_DELAY)).await?;
     }
 }
 
@@ -688,11 +684,7 @@ pub(crate) async fn reservation_cleanup_loop(migrator: Arc<Migrator>) {
             abort_stale_reservations(&migrator).await;
         }
     };
-    tokio::select! {
-        biased;
-        () = migrator.cluster.shutdown().cancelled() => {}
-        () = scan => {}
-    }
+    migrator.cluster.unless_shutdown(scan).await;
 }
 
 async fn abort_stale_reservations(migrator: &Migrator) {

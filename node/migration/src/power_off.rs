@@ -132,10 +132,8 @@ pub struct UndrainTask(AbortOnDropHandle<()>);
 async fn undrain_with_retries(cluster: Cluster) {
     while let Err(refusal) = try_undrain(&cluster).await {
         tracing::debug!(reason = %refusal, "failed to check whether this node is still cordoned after a power-off, or to uncordon it; retrying");
-        tokio::select! {
-            biased;
-            () = cluster.shutdown().cancelled() => return,
-            () = tokio::time::sleep(UNDRAIN_RETRY_DELAY) => {}
+        if cluster.unless_shutdown(tokio::time::sleep(UNDRAIN_RETRY_DELAY)).await.is_none() {
+            return;
         }
     }
 }

@@ -69,10 +69,8 @@ pub(crate) async fn run(controller: Arc<ServiceController>) {
         let (poll, pause) =
             if history.is_quick { (QUICK_INTERVAL, QUICK_INTERVAL) } else { (POLL_INTERVAL, MIN_INTERVAL) };
         next = if is_busy { next_sweep.min(Instant::now() + poll) } else { next_sweep };
-        tokio::select! {
-            biased;
-            () = cluster.shutdown().cancelled() => return,
-            () = sleep(pause) => {}
+        if cluster.unless_shutdown(sleep(pause)).await.is_none() {
+            return;
         }
     }
 }

@@ -31,10 +31,8 @@ pub fn quarantine_time(cluster: &Cluster) -> DualTimestamp {
 pub(crate) async fn run(agent: Arc<Agent>) {
     let mut pause = INITIAL_DELAY;
     loop {
-        tokio::select! {
-            biased;
-            () = agent.cluster.shutdown().cancelled() => return,
-            () = tokio::time::sleep(pause) => {}
+        if agent.cluster.unless_shutdown(tokio::time::sleep(pause)).await.is_none() {
+            return;
         }
         pause = GC_INTERVAL;
         collect_layers(&agent, &agent.markers).await;

@@ -90,11 +90,7 @@ async fn give_up(
 /// Whether the ledger shows the machine as confirmed on this node in the marker's epoch. If so, it was not given up:
 /// this node starts a machine only after verifying that it is still the owner. `None` on shutdown.
 async fn is_confirmed_here(cluster: &Cluster, marker: MarkerV1) -> Option<bool> {
-    tokio::select! {
-        biased;
-        () = cluster.shutdown().cancelled() => return None,
-        () = wait_until_caught_up(cluster.clone()) => {}
-    }
+    cluster.unless_shutdown(wait_until_caught_up(cluster.clone())).await?;
     let placement =
         cluster.ledger().read(|state| state.machines.get(&marker.machine).and_then(|record| record.placement));
     Some(placement.is_some_and(|now| now.node == cluster.me() && now.epoch == marker.epoch && now.confirmed))

@@ -208,11 +208,7 @@ impl LogFollower {
 
     /// Reopens the log at the machine's current owner after a delay. Returns `None` if no more output is expected.
     async fn reopen(&mut self) -> Option<()> {
-        tokio::select! {
-            biased;
-            () = self.agent.cluster.shutdown().cancelled() => return None,
-            () = tokio::time::sleep(REOPEN_DELAY) => {}
-        }
+        self.agent.cluster.unless_shutdown(tokio::time::sleep(REOPEN_DELAY)).await?;
         let now_ms = self.agent.cluster.clock().wall().as_millis() as u64;
         let record = self.agent.cluster.ledger().read(|state| state.machines.get(&self.machine).cloned())?;
         if !expects_output(&record) || self.selection.until_ms.is_some_and(|until| now_ms >= until) {

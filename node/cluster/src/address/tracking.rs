@@ -39,10 +39,6 @@ pub(crate) async fn track_peers(cluster: Cluster) {
             }
         }
         addresses.retain(|node, _| current.contains_key(node));
-        tokio::select! {
-            biased;
-            () = cluster.shutdown().cancelled() => return,
-            changed = members.changed() => if changed.is_err() { return },
-        }
+        let Some(Ok(())) = cluster.unless_shutdown(members.changed()).await else { return };
     }
 }

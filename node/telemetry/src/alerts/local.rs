@@ -97,10 +97,8 @@ pub(crate) async fn watch_host(telemetry: Arc<Telemetry>) {
     let cluster = &telemetry.cluster;
     let (mut checked_at, mut was_skewed) = (cluster.clock().boottime(), false);
     loop {
-        tokio::select! {
-            biased;
-            () = cluster.shutdown().cancelled() => return,
-            () = smartnode_cluster::poll_delay(cluster, SKEW_INTERVAL) => {}
+        if !smartnode_cluster::sleep_or_shutdown(cluster, SKEW_INTERVAL).await {
+            return;
         }
         let skew = Some(cluster.ledger().clock_skew_ms()).filter(|ms| ms.abs() > SKEW_MAX_MS);
         if skew.is_some() == was_skewed && cluster.clock().boottime() < checked_at + HOST_CHECK_INTERVAL {
