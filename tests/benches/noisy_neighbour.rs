@@ -190,8 +190,8 @@ pub(crate) fn bench_noisy_neighbour(log: &ProgressLog) -> Result<Vec<Row>> {
     for (name, ..) in HOGS {
         greedy.cli(&format!("service delete {name} --yes")).ok();
     }
-    poll::until("the noisy tenant's machines are deleted", || {
-        greedy.cli("machine list -o name").ok().stdout.is_empty().then_some(())
+    poll::until_true("the noisy tenant's machines are deleted", || {
+        greedy.cli("machine list -o name").ok().stdout.is_empty()
     });
     for _ in 0..ROUNDS[2] {
         alone.push(measure_p99(cluster)?);

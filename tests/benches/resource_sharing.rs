@@ -172,9 +172,9 @@ pub(crate) fn bench_idle_machines(log: &ProgressLog) -> Result<Vec<Row>> {
         let head = ["machine", "create", &name, "--image", IMAGE, "--network", "none", "--cpu", "5m", "--memory", "8m"];
         cluster.cli(0, &[&head[..], &["--", "/bin/sleep", "1000000"]].concat()).ok();
     }
-    poll::until("all machines are running", || {
+    poll::until_true("all machines are running", || {
         let running = cluster.cli(0, &["machine", "list", "--state", "running", "-o", "name"]).ok().stdout;
-        (running.lines().count() == IDLE_MACHINES).then_some(())
+        running.lines().count() == IDLE_MACHINES
     });
     time.ours = vec![ms_since(start) / 1e3];
     pause("the machines settle", Duration::from_secs(10));

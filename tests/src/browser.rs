@@ -178,11 +178,11 @@ impl Browser {
     pub fn open_after_warning(&self, url: &str) {
         const ERROR: &str = "ERR_CERT_AUTHORITY_INVALID";
         self.open(url);
-        poll::until("the certificate warning", || self.text().contains(ERROR).then_some(()));
+        poll::until_true("the certificate warning", || self.text().contains(ERROR));
         // The link works only after the warning page has run its scripts.
-        poll::until("the page behind the warning", || {
+        poll::until_true("the page behind the warning", || {
             self.eval("document.querySelector('#proceed-link').click()");
-            (self.eval("location.protocol") == "https:").then_some(())
+            self.eval("location.protocol") == "https:"
         });
         self.errors.borrow_mut().retain(|error| !error.contains(ERROR));
     }

@@ -229,9 +229,9 @@ impl Cluster {
             return;
         }
         let socket = self.lab.host(at).admin_socket();
-        poll::until(&format!("n{} serves a linearizable read (use stale reads without a quorum)", at + 1), || {
+        poll::until_true(&format!("n{} serves a linearizable read (use stale reads without a quorum)", at + 1), || {
             let response = http::try_request(&socket, "GET", "/v1/tenants/default?consistency=linearizable", &[], "");
-            (!response.is_ok_and(|response| matches!(response.status, 503 | 504))).then_some(())
+            !response.is_ok_and(|response| matches!(response.status, 503 | 504))
         });
     }
 

@@ -190,11 +190,11 @@ impl Cluster {
 
     /// Asserts that the counter wrote each number once, and waits until it is past `min`.
     pub fn expect_count_past(&self, at: usize, name: &str, min: u64) {
-        poll::until(&format!("{name} counts past {min}"), || {
+        poll::until_true(&format!("{name} counts past {min}"), || {
             let numbers = self.counter_values(at, name);
             let mismatch = (1..).zip(&numbers).find(|(want, actual)| want != *actual);
             assert!(mismatch.is_none(), "{name}: want {:?}, found {:?}", mismatch.map(|f| f.0), mismatch.map(|f| f.1));
-            (numbers.len() as u64 > min).then_some(())
+            numbers.len() as u64 > min
         });
     }
 }

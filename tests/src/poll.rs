@@ -42,6 +42,11 @@ pub fn until<T>(what: &str, condition: impl FnMut() -> Option<T>) -> (T, Duratio
     within(what, deadline(), condition)
 }
 
+/// Like [`until`], for a condition that yields no value.
+pub fn until_true(what: &str, mut condition: impl FnMut() -> bool) {
+    until(what, || condition().then_some(()));
+}
+
 /// Like [`until`], with an explicit timeout. Use it to test a time limit that smartnode guarantees, or to wait longer
 /// than the default deadline.
 pub fn within<T>(what: &str, limit: Duration, condition: impl FnMut() -> Option<T>) -> (T, Duration) {

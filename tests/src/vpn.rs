@@ -51,10 +51,10 @@ impl Cluster {
         let output = std::fs::File::create(&log).expect("a file");
         command.stdout(output.try_clone().expect("a descriptor")).stderr(output);
         let mut tunnel = Tunnel { name: name.clone(), process: command.spawn().expect("wireguard-go runs") };
-        poll::until("wireguard-go listens", || {
+        poll::until_true("wireguard-go listens", || {
             let status = tunnel.process.try_wait().expect("the process's status");
             assert!(status.is_none(), "wireguard-go exited: {}", std::fs::read_to_string(&log).unwrap_or_default());
-            is_listening(&name).then_some(())
+            is_listening(&name)
         });
         let file = self.path(&format!("{name}.conf"));
         std::fs::write(&file, configuration).expect("a file");

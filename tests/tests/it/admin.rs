@@ -34,9 +34,9 @@ impl EventFollower {
 
     /// Collects events until the one about tenant `last` arrives.
     fn read_until(&self, last: &str, received: &mut Vec<Value>) {
-        poll::until(&format!("the event of {last}"), || {
+        poll::until_true(&format!("the event of {last}"), || {
             received.extend(self.events.try_iter());
-            received.iter().any(|event| event["subject"] == last).then_some(())
+            received.iter().any(|event| event["subject"] == last)
         });
     }
 }

@@ -89,15 +89,13 @@ fn every_node_reports_alerts_until_they_resolve() {
         let matches = |line: &&str| line.contains(kind) && line.contains("machine/default/pinned:node-removed");
         events.lines().filter(matches).count()
     };
-    poll::until("the alert-firing event is recorded", || (count_events(&cluster, "alert-firing") > 0).then_some(()));
+    poll::until_true("the alert-firing event is recorded", || count_events(&cluster, "alert-firing") > 0);
     cluster.cli(0, &["machine", "update", "pinned", "--node", "none"]).ok();
     cluster.cli(0, &["machine", "delete", "hog", "--yes", "--wait"]).ok();
     for observer in 0..3 {
         poll::until("no alerts are active", || alerts(&cluster, observer)?.is_empty().then_some(()));
     }
-    poll::until("the alert-resolved event is recorded", || {
-        (count_events(&cluster, "alert-resolved") > 0).then_some(())
-    });
+    poll::until_true("the alert-resolved event is recorded", || count_events(&cluster, "alert-resolved") > 0);
     assert_eq!((count_events(&cluster, "alert-firing"), count_events(&cluster, "alert-resolved")), (1, 1));
 }
 

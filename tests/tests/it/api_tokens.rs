@@ -85,9 +85,9 @@ fn remote_member_works_within_its_token_permissions() {
     let service = ["service", "create", "api", "--image", "base", "--network", "none", "--wait"];
     run_remote(&cluster, &[&service[..], &["--", "/bin/sh", "-c", IDLE]].concat()).ok();
     run_remote(&cluster, &["service", "scale", "api=2"]).ok();
-    poll::until("the service has grown", || {
+    poll::until_true("the service has grown", || {
         let api = run_remote(&cluster, &["service", "inspect", "api", "-o", "json"]).ok().json();
-        (api["ready"] == 2).then_some(())
+        api["ready"] == 2
     });
 
     for (line, code) in [
@@ -145,9 +145,7 @@ fn revoked_or_expired_token_is_rejected_and_ends_sessions() {
     run_remote(&cluster, &["whoami"]).expect(4, &["revoked"]);
 
     let short = create_api_token(&cluster, &["--tenant", "acme", "--role", "viewer", "--ttl", "1s"]);
-    poll::until("the token expires", || {
-        log_in(&cluster, &short, &secret(&short)).stderr.contains("has expired").then_some(())
-    });
+    poll::until_true("the token expires", || log_in(&cluster, &short, &secret(&short)).stderr.contains("has expired"));
     let elsewhere = create_api_token(&cluster, &["--tenant", "acme", "--role", "viewer", "--from", "203.0.113.0/24"]);
     log_in(&cluster, &elsewhere, &secret(&elsewhere)).expect(4, &["is not accepted from 10.77.0.2"]);
     let join = cluster.create_token(1);
@@ -178,7 +176,7 @@ fn spare_node_honours_tokens_and_revocations() {
     let created = create_api_token(&cluster, &["--role", "auditor"]);
     let secret = created["token"].as_str().expect("a token");
     let whoami = || run_with_token(cluster.client(spare, &["whoami", "--token-file", "-"]), secret);
-    poll::until("the node accepts the new token", || (whoami().code == 0).then_some(()));
+    poll::until_true("the node accepts the new token", || whoami().code == 0);
     cluster.cli(0, &["token", "revoke", created["id"].as_str().expect("an id")]).ok();
-    poll::until("the node rejects the revoked token", || (whoami().code == 4).then_some(()));
+    poll::until_true("the node rejects the revoked token", || whoami().code == 4);
 }

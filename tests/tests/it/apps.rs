@@ -57,14 +57,14 @@ fn app_dev_works_without_a_cluster() {
     command.args(["app", "dev", path, "--listen", &listen]).stdin(Stdio::null()).stderr(Stdio::null());
     let running = ChildGuard(command.spawn().unwrap());
     let responds = |text: &str| http::get(&socket, "/?name=Ada").as_deref() == Some(text);
-    poll::until("the server responds", || responds("Hello, Ada!\n").then_some(()));
+    poll::until_true("the server responds", || responds("Hello, Ada!\n"));
     assert_eq!(
         http::get(&socket, "/").as_deref(),
         Some("Hello, everybody!\n"),
         "the app uses the variables from its directory"
     );
     replace_in_source(&app, "Hello", "Goodbye");
-    poll::until("the changed app responds", || responds("Goodbye, Ada!\n").then_some(()));
+    poll::until_true("the changed app responds", || responds("Goodbye, Ada!\n"));
     replace_in_source(&app, "export default {", "export default {{");
     poll::holds_for("the previous version keeps running", Duration::from_millis(500), || responds("Goodbye, Ada!\n"));
     drop(running);
@@ -159,9 +159,9 @@ fn app_deploys_and_rolls_back() {
         .expect(5, &["requires a domain, but app shop has none"]);
     cluster.cli(0, &["service", "update", "shop", "--domain", "shop.example.org=8080", "--wait"]).ok();
     cluster.cli(0, &["app", "traffic", "shop", "1=50", "3=50"]).ok();
-    poll::until("both versions respond at the domain", || {
+    poll::until_true("both versions respond at the domain", || {
         let bodies: BTreeSet<String> = (0..20).filter_map(|_| ingress_body(&cluster, "shop.example.org")).collect();
-        bodies.iter().map(String::as_str).eq(["Goodbye, all!\n", "Hello, all!\n"]).then_some(())
+        bodies.iter().map(String::as_str).eq(["Goodbye, all!\n", "Hello, all!\n"])
     });
     cluster.cli(0, &["app", "traffic", "shop", "3=100"]).ok();
     poll::until("the preview replaces the app", || responds("Goodbye, all!\n"));

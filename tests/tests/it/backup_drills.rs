@@ -77,7 +77,7 @@ impl Drill {
         });
         self.cluster.pack_image(DRILL);
         for name in ["db", "pinned"] {
-            poll::until("the machine runs", || (self.cluster.exec(DRILL, name, &["/bin/ls"]).code == 0).then_some(()));
+            poll::until_true("the machine runs", || self.cluster.exec(DRILL, name, &["/bin/ls"]).code == 0);
         }
     }
 
@@ -153,7 +153,7 @@ fn a_new_primary_takes_over_the_lock_of_a_crashed_backup() {
     cluster.wait_synced(other, "data");
     let back_up = ["volume", "backup", "data", "--to", &target, "--key", &key];
     cluster.cli(other, &[&back_up[..], &["--every", "1d", "--before", "echo > /locked; sleep 999"]].concat()).ok();
-    poll::until("the backup runs", || (cluster.exec(other, "db", &["/bin/ls", "/locked"]).code == 0).then_some(()));
+    poll::until_true("the backup runs", || cluster.exec(other, "db", &["/bin/ls", "/locked"]).code == 0);
     cluster.run_ok("volume backup data --every never");
 
     cluster.kill_host(primary);

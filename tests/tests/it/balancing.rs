@@ -18,7 +18,7 @@ fn balance_spreads_a_service_and_frees_capacity_for_a_pending_machine() {
         cluster.run_ok(&format!("node balance {flag} -o json")).json()["moves"].as_array().map_or(0, Vec::len)
     };
     let balance = || {
-        poll::until("one move is planned", || (moves("--dry-run") == 1).then_some(()));
+        poll::until_true("one move is planned", || moves("--dry-run") == 1);
         assert_eq!((moves("--wait"), moves("--dry-run")), (1, 0));
     };
     cluster.run_ok("node cordon n2");

@@ -41,9 +41,9 @@ fn moved_machine_is_billed_once_and_stopped_by_budget() {
             .stdout
             == "hi"
     };
-    poll::until("the shop responds", || is_served().then_some(()));
+    poll::until_true("the shop responds", || is_served());
     let report = || acme.cli("usage -o json").ok().json();
-    poll::until("usage is recorded", || (quantity(&report(), "web", "machine") * 3_600.0 > 5.0).then_some(()));
+    poll::until_true("usage is recorded", || quantity(&report(), "web", "machine") * 3_600.0 > 5.0);
     cluster.cli(0, &words("--tenant acme machine move web --wait")).ok();
     let record = || {
         web.accepted()
@@ -74,11 +74,9 @@ fn moved_machine_is_billed_once_and_stopped_by_budget() {
 
     // At 3600 EUR per hour, each machine costs one euro per second, so this budget is already exceeded.
     cluster.cli(0, &words("--tenant acme budget set 2 --stop")).ok();
-    poll::until("the tenant's machines stop", || {
-        acme.status("web")["reason"].to_string().contains("budget").then_some(())
-    });
-    poll::until("the budget alert is delivered", || {
-        web.accepted().iter().any(|it| it.body.contains("budget of 2.00 EUR; machines are stopped")).then_some(())
+    poll::until_true("the tenant's machines stop", || acme.status("web")["reason"].to_string().contains("budget"));
+    poll::until_true("the budget alert is delivered", || {
+        web.accepted().iter().any(|it| it.body.contains("budget of 2.00 EUR; machines are stopped"))
     });
     acme.cli("budget set 1000000").expect(4, &[]);
     cluster.cli(0, &words("--tenant acme budget set 1000000 --stop")).ok();
@@ -95,7 +93,7 @@ fn logs_are_searchable_after_machine_and_node_are_gone() {
     cluster.pack_image(0);
     cluster.create_machine(0, "foreign", &["--node", "n3"], &format!("echo Needle of another; {IDLE}"));
     acme.create_machine("brief", "--wait", "trap 'echo last NEEDLE >&2; exit' TERM; echo same needle; echo same needle; echo hay; while :; do sleep 0.1; done").ok();
-    poll::until("the machine has logged", || acme.cli("machine logs brief").stdout.contains("hay").then_some(()));
+    poll::until_true("the machine has logged", || acme.cli("machine logs brief").stdout.contains("hay"));
     acme.cli("machine delete brief --yes --wait").ok();
     let search = |cluster: &Cluster, tenant: &str| {
         let search = cluster.get(0, &format!("/v1/tenants/{tenant}/logs?search=needle&since=3d")).unwrap_or_default();
@@ -107,27 +105,21 @@ fn logs_are_searchable_after_machine_and_node_are_gone() {
             .collect::<Vec<_>>()
     };
     let all = ["same needle", "same needle", "last NEEDLE"];
-    poll::until("all lines are retained", || {
-        (search(&cluster, "acme") == all && search(&cluster, "default").len() == 1).then_some(())
+    poll::until_true("all lines are retained", || {
+        search(&cluster, "acme") == all && search(&cluster, "default").len() == 1
     });
     let printed = acme.cli("logs brief --search last --since 1h").ok().stdout;
     assert!(printed.ends_with("  brief  last NEEDLE\n") && printed.lines().count() == 1, "{printed}");
     let sent = || web.accepted().iter().map(|it| it.body.clone()).collect::<String>();
-    poll::until("the sink has the logs", || sent().contains("last NEEDLE").then_some(()));
+    poll::until_true("the sink has the logs", || sent().contains("last NEEDLE"));
     assert!(sent().contains(r#""stringValue":"brief""#) && !sent().contains("another"), "{}", sent());
 
     let copies = |tenant: &str| (0..3).filter(|at| has_logs(&cluster, *at, tenant)).count();
-    poll::until("two nodes have the logs", || (copies("default") >= 2).then_some(()));
+    poll::until_true("two nodes have the logs", || copies("default") >= 2);
     cluster.kill_host(2);
-    poll::until("the logs survive a node failure", || {
-        (search(&cluster, "default") == ["Needle of another"]).then_some(())
-    });
-    poll::until("the ledger accepts a write", || {
-        (cluster.cli(0, &words("log-retention --size 0")).code == 0).then_some(())
-    });
-    poll::until("the logs are deleted", || {
-        (!has_logs(&cluster, 0, "default") && !has_logs(&cluster, 1, "default")).then_some(())
-    });
+    poll::until_true("the logs survive a node failure", || search(&cluster, "default") == ["Needle of another"]);
+    poll::until_true("the ledger accepts a write", || cluster.cli(0, &words("log-retention --size 0")).code == 0);
+    poll::until_true("the logs are deleted", || !has_logs(&cluster, 0, "default") && !has_logs(&cluster, 1, "default"));
 }
 
 fn has_logs(cluster: &Cluster, at: usize, tenant: &str) -> bool {

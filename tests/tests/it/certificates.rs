@@ -77,8 +77,8 @@ fn start_pebble(cluster: &Cluster) -> KillOnDrop {
     let mut pebble = outside(cluster, "exec pebble -config pebble.json -dnsserver 10.77.0.254:53 >pebble.log");
     let server = KillOnDrop(pebble.env("PEBBLE_VA_NOSLEEP", "1").env("PEBBLE_WFE_NONCEREJECT", "0").spawn().unwrap());
     let fetch_root = "curl -fs --cacert pebble.pem -o root.pem https://10.77.0.254:15000/roots/0";
-    poll::until("Pebble responds (install it with scripts/setup tutorial)", || {
-        outside(cluster, fetch_root).status().unwrap().success().then_some(())
+    poll::until_true("Pebble responds (install it with scripts/setup tutorial)", || {
+        outside(cluster, fetch_root).status().unwrap().success()
     });
     server
 }
@@ -167,10 +167,10 @@ fn check_console(cluster: &Cluster, records: &[String]) {
     browser.fill("Port", "5353");
     browser.wait_text("Needs the record acme.example.org. NS");
     browser.click("Save");
-    poll::until("the DNS server changes its port", || (is_open(5353) && !is_open(53)).then_some(()));
+    poll::until_true("the DNS server changes its port", || is_open(5353) && !is_open(53));
     browser.navigate("do/acme-dns-off");
     browser.click("Disable DNS validation");
-    poll::until("the DNS server stops", || (!is_open(5353)).then_some(()));
+    poll::until_true("the DNS server stops", || !is_open(5353));
     cluster.run("machine update exact --domain *.new.example.org").ok();
     browser.navigate("domains?tenant=default");
     browser.wait_text("wildcards need DNS validation");

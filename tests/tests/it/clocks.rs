@@ -56,7 +56,7 @@ fn wrong_leader_clock_alerts_without_moving_cluster_time() {
     shift_clock(&cluster, leader, SKEW_S);
     assert!(is_near_now(&new_entry_time(&cluster, "during")));
     let status = || cluster.cli(cluster.other_than(&[leader]), &["status"]).stdout;
-    poll::until("an alert names the clock", || status().contains("ahead of cluster time").then_some(()));
+    poll::until_true("an alert names the clock", || status().contains("ahead of cluster time"));
 
     // Restart all daemons, so that none can extrapolate cluster time from its monotonic clock.
     (0..3).for_each(|at| cluster.kill_daemon(at));
@@ -120,7 +120,7 @@ fn a_repeated_write_returns_its_first_result_on_every_node() {
     }
     let delete = || idempotent_write(&cluster, 0, ("DELETE", MACHINE_PATH), "delete", "")["revision"].clone();
     let first = delete();
-    poll::until("the machine is gone", || cluster.get(0, MACHINE_PATH).is_none().then_some(()));
+    poll::until_true("the machine is gone", || cluster.get(0, MACHINE_PATH).is_none());
     assert_eq!(delete(), first);
 }
 

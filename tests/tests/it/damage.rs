@@ -136,7 +136,7 @@ fn corrupt_log_record_is_reported_and_fixed_by_rejoining() {
         for name in std::iter::once(name.clone()).chain((0..4).map(|at| format!("later-{round}-{at}"))) {
             assert!(create_tenant(&cluster, 0, &name), "{name}");
             let message = format!("{name} is in the database");
-            poll::until(&message, || file_contains(&database, &name).then_some(()));
+            poll::until_true(&message, || file_contains(&database, &name));
             created.insert(name);
         }
         expect_tenants(&cluster, victim, &created);

@@ -117,7 +117,7 @@ fn machine_of_dead_host_fails_over_and_runs_once() {
     assert_eq!(machine["placement"]["fresh"], true, "{machine}");
     cluster.start_and_wait(origin);
     cluster.wait_members(3);
-    poll::until("the old disk is quarantined", || cluster.has_quarantined(origin, &id).then_some(()));
+    poll::until_true("the old disk is quarantined", || cluster.has_quarantined(origin, &id));
     assert_eq!(cluster.expect_single_instance(origin, "m"), next);
     poll::holds_for("one copy runs", Duration::from_secs(3), || cluster.supervisor_hosts(&id) == [next]);
 }
@@ -135,11 +135,11 @@ fn dead_hosts_disk_is_quarantined_even_after_later_moves() {
     cluster.cli(next, &["machine", "move", "m", "--to", &format!("n{}", last + 1), "--wait"]).ok();
     // The source of a completed move deletes its disk instead of quarantining it.
     let disk = cluster.lab.host(next).data_dir.join("machines").join(&id);
-    poll::until("the moved copy is gone", || (!disk.exists()).then_some(()));
+    poll::until_true("the moved copy is gone", || !disk.exists());
     assert!(!cluster.has_quarantined(next, &id));
     cluster.start_and_wait(origin);
     cluster.wait_members(3);
-    poll::until("the old disk is quarantined", || cluster.has_quarantined(origin, &id).then_some(()));
+    poll::until_true("the old disk is quarantined", || cluster.has_quarantined(origin, &id));
     assert_eq!(cluster.expect_single_instance(origin, "m"), last);
 }
 
@@ -164,16 +164,16 @@ fn exclusive_machine_runs_once_while_its_daemon_is_dead() {
     let created = cluster.create_machine(0, "m", &["--exclusive"], HEARTBEAT);
     let (id, origin) = (created["id"].as_str().unwrap().to_owned(), owner(&created).unwrap());
     let other = cluster.other_than(&[origin]);
-    poll::until("heartbeats start", || (cluster.heartbeats(origin, &id).len() > 5).then_some(()));
+    poll::until_true("heartbeats start", || cluster.heartbeats(origin, &id).len() > 5);
     cluster.kill_daemon(origin);
     let (next, took) = cluster.wait_elsewhere(other, "m", origin);
     eprintln!("runs elsewhere after {took:?}");
-    poll::until("heartbeats start on the new node", || (cluster.heartbeats(next, &id).len() > 20).then_some(()));
+    poll::until_true("heartbeats start on the new node", || cluster.heartbeats(next, &id).len() > 20);
     // The supervisor is alive and has frozen the machine by itself.
     let last = expect_no_overlap(&cluster, &id, origin);
     cluster.start_and_wait(origin);
     cluster.wait_members(3);
-    poll::until("the old disk is quarantined", || cluster.has_quarantined(origin, &id).then_some(()));
+    poll::until_true("the old disk is quarantined", || cluster.has_quarantined(origin, &id));
     assert_eq!(cluster.expect_single_instance(origin, "m"), next);
     assert_eq!(cluster.heartbeats(origin, &id).last(), Some(&last), "the old instance kept running after the failover");
 }
@@ -189,12 +189,12 @@ fn exclusive_machine_never_runs_twice_in_a_partition() {
     let control = cluster.create_machine(0, "control", &[], HEARTBEAT);
     cluster.cli(0, &["machine", "move", "control", "--to", &format!("n{}", origin + 1), "--wait"]);
     cluster.wait_running_on(0, "control", origin);
-    poll::until("heartbeats start", || (cluster.heartbeats(origin, &id).len() > 5).then_some(()));
+    poll::until_true("heartbeats start", || cluster.heartbeats(origin, &id).len() > 5);
     let other = cluster.other_than(&[origin]);
     cluster.isolate(origin);
     let (next, took) = cluster.wait_elsewhere(other, "m", origin);
     eprintln!("runs elsewhere after {took:?}");
-    poll::until("heartbeats start on the new node", || (cluster.heartbeats(next, &id).len() > 20).then_some(()));
+    poll::until_true("heartbeats start on the new node", || cluster.heartbeats(next, &id).len() > 20);
     let last = expect_no_overlap(&cluster, &id, origin);
     let control = control["id"].as_str().unwrap();
     let (elsewhere, _) = cluster.wait_elsewhere(other, "control", origin);
@@ -204,7 +204,7 @@ fn exclusive_machine_never_runs_twice_in_a_partition() {
     });
     cluster.heal();
     cluster.wait_members(3);
-    poll::until("the old disk is quarantined", || cluster.has_quarantined(origin, &id).then_some(()));
+    poll::until_true("the old disk is quarantined", || cluster.has_quarantined(origin, &id));
     assert_eq!(cluster.expect_single_instance(origin, "m"), next);
     assert_eq!(
         cluster.heartbeats(origin, &id).last(),
@@ -225,17 +225,17 @@ fn exclusive_machine_freezes_without_quorum_and_resumes() {
     // Heartbeats come every 50 ms and polls are at least 20 ms apart, so 30 unchanged polls mean that the machine is
     // frozen.
     let (mut last, mut unchanged) = (count(&cluster), 0);
-    poll::until("the machine freezes", || {
+    poll::until_true("the machine freezes", || {
         let now = count(&cluster);
         unchanged = if now == last { unchanged + 1 } else { 0 };
         last = now;
-        (unchanged > 30).then_some(())
+        unchanged > 30
     });
     let frozen = count(&cluster);
     others.iter().for_each(|at| cluster.start(*at));
     let (after, _) = cluster.wait_running_on(origin, "m", origin);
     assert_eq!(pid(&after), pid(&created), "paused, not killed");
-    poll::until("heartbeats continue", || (count(&cluster) > frozen + 10).then_some(()));
+    poll::until_true("heartbeats continue", || count(&cluster) > frozen + 10);
     assert_eq!(cluster.expect_single_instance(origin, "m"), origin);
 }
 
@@ -246,7 +246,7 @@ fn hung_daemon_causes_no_second_owner() {
     let created = cluster.create_machine(0, "m", &["--exclusive"], HEARTBEAT);
     let (id, origin) = (created["id"].as_str().unwrap().to_owned(), owner(&created).unwrap());
     let other = cluster.other_than(&[origin]);
-    poll::until("heartbeats start", || (cluster.heartbeats(origin, &id).len() > 5).then_some(()));
+    poll::until_true("heartbeats start", || cluster.heartbeats(origin, &id).len() > 5);
     cluster.lab.signal_daemon(origin, Signal::SIGSTOP);
     let (next, took) = cluster.wait_elsewhere(other, "m", origin);
     poll::holds_for(
@@ -330,7 +330,7 @@ fn hung_supervisor_in_partition_causes_no_second_owner() {
     let created = cluster.create_machine(0, "m", &["--exclusive"], HEARTBEAT);
     let (id, origin) = (created["id"].as_str().unwrap().to_owned(), owner(&created).unwrap());
     let other = cluster.other_than(&[origin]);
-    poll::until("heartbeats start", || (cluster.heartbeats(origin, &id).len() > 5).then_some(()));
+    poll::until_true("heartbeats start", || cluster.heartbeats(origin, &id).len() > 5);
     let supervisors = processes::supervisors_of(&cluster.lab.host(origin).data_dir.join("machines").join(&id));
     // Take the lowest pid: the other process is the supervisor's child, the log writer.
     let supervisor = *supervisors.iter().min().expect("a supervisor");
@@ -338,14 +338,14 @@ fn hung_supervisor_in_partition_causes_no_second_owner() {
     kill(Pid::from_raw(supervisor), Signal::SIGSTOP).expect("SIGSTOP");
     let (next, took) = cluster.wait_elsewhere(other, "m", origin);
     eprintln!("runs elsewhere after {took:?}");
-    poll::until("heartbeats start on the new node", || (cluster.heartbeats(next, &id).len() > 20).then_some(()));
+    poll::until_true("heartbeats start on the new node", || cluster.heartbeats(next, &id).len() > 20);
     let last = expect_no_overlap(&cluster, &id, origin);
     // The supervisor was suspended, so it must have been the daemon that stopped the machine.
     let message = "was still running when its lease expired";
     assert!(cluster.log(origin).contains(message), "the daemon did not fence it");
     cluster.heal();
     cluster.wait_members(3);
-    poll::until("the old disk is quarantined", || cluster.has_quarantined(origin, &id).then_some(()));
+    poll::until_true("the old disk is quarantined", || cluster.has_quarantined(origin, &id));
     assert_eq!(cluster.expect_single_instance(origin, "m"), next);
     assert_eq!(
         cluster.heartbeats(origin, &id).last(),

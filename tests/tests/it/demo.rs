@@ -119,7 +119,7 @@ fn interrupted_demo_cleans_up() {
     let mut demo = demo.arg("demo").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     let pid = demo.id();
     let daemons = || demo_resources(pid).iter().filter(|trace| trace.starts_with("process")).count();
-    poll::until("two nodes run", || (daemons() >= 2).then_some(()));
+    poll::until_true("two nodes run", || daemons() >= 2);
     kill(Pid::from_raw(pid as i32), Signal::SIGINT).unwrap();
     let ended = || demo.try_wait().unwrap();
     let (status, _) = poll::until("the process exits", ended);

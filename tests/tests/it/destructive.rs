@@ -57,8 +57,8 @@ fn check_undelete_settings(cluster: &Cluster) {
 fn check_new_volumes_get_copies(cluster: &Cluster) {
     cluster.create_machine(0, "app", &["--node", "n1", "--copies", "1", "-v", "logs:/logs"], IDLE);
     let mounts = r#"volumes=["app-disk:/","logs:/logs","later:/later"]"#;
-    poll::until("the machine accepts another volume", || {
-        (cluster.cli(0, &["machine", "update", "app", "--set", mounts]).code == 0).then_some(())
+    poll::until_true("the machine accepts another volume", || {
+        cluster.cli(0, &["machine", "update", "app", "--set", mounts]).code == 0
     });
     for name in ["logs", "later"] {
         assert_eq!(inspect_volume(cluster, name)["copies_wanted"], 1, "{name}");
@@ -91,9 +91,9 @@ fn snapshots_and_protection_survive_moves_deletion_and_a_full_disk() {
     let data = cluster.lab.host(1).data_dir.display();
     let fill = format!("fallocate -l $(($(stat -f -c '%a * %S' {data}) - 4194304)) {data}/filler");
     cluster.run_on(1, "sh", &["-c", &fill]).ok();
-    poll::until("the full disk is reported", || {
+    poll::until_true("the full disk is reported", || {
         let reply = cluster.run("snapshot delete before --dry-run");
-        reply.stderr.contains("cannot be restored after deletion: the disk of n2 is nearly full").then_some(())
+        reply.stderr.contains("cannot be restored after deletion: the disk of n2 is nearly full")
     });
     cluster.run_ok("volume delete db --yes");
     undelete(&cluster, "db", "n1");
@@ -126,7 +126,7 @@ fn commands_during_an_outage_keep_the_last_copy() {
     // The volume gets a new copy elsewhere, so no sync will reach n3 when it returns. n3 must detect by itself that its
     // data is outdated, and retain it.
     cluster.wait_elsewhere(0, "live", 2);
-    poll::until("the failover is complete", || (inspect_volume(&cluster, "live")["ready"] == true).then_some(()));
+    poll::until_true("the failover is complete", || inspect_volume(&cluster, "live")["ready"] == true);
     cluster.wait_copy(0, "live", 0);
     cluster.start_and_wait(2);
     cluster.wait_alive(0, 3);
@@ -134,7 +134,7 @@ fn commands_during_an_outage_keep_the_last_copy() {
     assert!((0..5).any(|_| retained_id(&cluster, "live", "n3").is_some()), "the last writes are not listed");
 
     cluster.create_machine(0, "single", &["--node", "n3", "-v", "single:/data"], IDLE);
-    poll::until("the volume is ready", || (inspect_volume(&cluster, "single")["ready"] == true).then_some(()));
+    poll::until_true("the volume is ready", || inspect_volume(&cluster, "single")["ready"] == true);
     cluster.kill_host(1);
     cluster.kill_host(2);
     let recover = ["recover", "--quorum-lost", "--dead", "n2", "--dead", "n3", "--dry-run"];

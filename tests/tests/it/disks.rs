@@ -68,7 +68,7 @@ fn machine_disks_are_never_lost_silently() {
     assert!(!has_original_disk(&cluster, "db"), "the machine has a new disk");
     let (old, _) = poll::until("the old disk is listed", || quarantined_disk_id(&cluster, "db"));
     cluster.cli(0, &["disk", "restore", &old, "--wait"]).ok();
-    poll::until("the original disk is restored", || has_original_disk(&cluster, "db").then_some(()));
+    poll::until_true("the original disk is restored", || has_original_disk(&cluster, "db"));
     assert_eq!(cluster.expect_single_instance(0, "db"), victim);
     assert!(cluster.inspect(0, "db").unwrap()["left_disk"].is_null());
     // The restore has quarantined the disk that the machine used since the failover.
@@ -82,5 +82,5 @@ fn machine_disks_are_never_lost_silently() {
     let hint = format!("smartnode disk restore {old} --to gone");
     cluster.cli(0, &["disk", "restore", &old]).expect(3, &["which was deleted", &hint]);
     cluster.cli(0, &["disk", "restore", &old, "--to", "gone", "--wait"]).ok();
-    poll::until("the deleted machine's disk is restored", || has_original_disk(&cluster, "gone").then_some(()));
+    poll::until_true("the deleted machine's disk is restored", || has_original_disk(&cluster, "gone"));
 }

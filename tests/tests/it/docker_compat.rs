@@ -55,7 +55,7 @@ fn names_and_one_off_commands_match_docker() {
     let address = service["addresses"][0]["addresses"][0].as_str().expect("the service has an address");
     for name in ["prosody", "xmpp.meet.jitsi", "prosody.default.internal"] {
         let resolve = || cluster.exec(0, "meet-web-1", &["/usr/bin/perl", "-e", DNS_QUERY, name]).stdout;
-        poll::until(&format!("{name} is found"), || (resolve() == format!("{address}\n")).then_some(()));
+        poll::until_true(&format!("{name} is found"), || resolve() == format!("{address}\n"));
     }
 
     let once = cli(&["run", "--like", "web", "--", "/bin/sh", "-c", "echo $WORD; echo trouble >&2; exit 7"]);

@@ -83,7 +83,7 @@ fn check_log_placement(cluster: &Cluster) {
         let mut entries = std::fs::read_dir(cluster.lab.host(at).data_dir.join("logs")).into_iter().flatten().flatten();
         entries.any(|entry| entry.file_name().to_string_lossy().starts_with("default."))
     };
-    poll::until("both shared nodes retain the logs", || (has_logs(0) && has_logs(1)).then_some(()));
+    poll::until_true("both shared nodes retain the logs", || has_logs(0) && has_logs(1));
 }
 
 #[test]

@@ -139,7 +139,7 @@ impl Runner {
             let path = self.directory.join(format!("stream-{index}"));
             let mut command = self.command(case, flags);
             let child = command.stdout(File::create(&path).unwrap()).stderr(Stdio::piped()).spawn().unwrap();
-            poll::until(case.line, || (fs::metadata(&path).unwrap().len() > 0).then_some(()));
+            poll::until_true(case.line, || fs::metadata(&path).unwrap().len() > 0);
             child
         };
         let children: Vec<_> = cases.iter().enumerate().map(start).collect();

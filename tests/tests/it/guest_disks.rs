@@ -59,9 +59,9 @@ fn cluster_with_host_folder(name: &str) -> Cluster {
     import(&cluster, "one").ok();
     cluster.run_ok(&format!("volume create media --host-path {} --node n1", cluster.path("media").display()));
     cluster.run_ok("machine create nas --kind vm --image one --memory 128MiB --disk 64MiB -v media:/media");
-    poll::until("the monitor has run", || {
+    poll::until_true("the monitor has run", || {
         let log = cluster.cli(0, &words("machine logs nas")).stdout;
-        (log.contains("volume media is a directory") || cluster.path("media/disk.raw").exists()).then_some(())
+        log.contains("volume media is a directory") || cluster.path("media/disk.raw").exists()
     });
     cluster
 }

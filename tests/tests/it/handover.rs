@@ -20,7 +20,7 @@ fn put(cluster: &Cluster, at: usize, key: &str) -> CommandOutput {
 }
 
 fn wait_key(cluster: &Cluster, at: usize, key: &str) {
-    poll::until(&format!("key {key} is readable"), || (kv_request(cluster, at, key, &[]).stdout == key).then_some(()));
+    poll::until_true(&format!("key {key} is readable"), || kv_request(cluster, at, key, &[]).stdout == key);
 }
 
 /// Writes a key and an image to a single node that sends at `rate`, then joins the other hosts.
@@ -77,10 +77,10 @@ fn a_removal_and_a_concurrent_leave_keep_all_data() {
 fn recovery_on_the_standby_keeps_keys_and_names_a_lost_image() {
     let mut cluster = grow_single_host(2, "half", "1Mbit");
     poll::until("n2 is a standby", || (cluster.get(1, "/v1/status")?["raft"] == "standby").then_some(()));
-    poll::until("the standby has all keys", || {
+    poll::until_true("the standby has all keys", || {
         let plan = cluster.cli(1, &words("node remove n1 --force --dry-run")).ok();
         let has_file = cluster.lab.host(1).data_dir.join("kv.redb").exists();
-        (has_file && !plan.stderr.contains("key-value")).then_some(())
+        has_file && !plan.stderr.contains("key-value")
     });
     put(&cluster, 0, "last").ok();
     cluster.run_ok("image from-host large /usr/bin/curl");

@@ -88,7 +88,7 @@ fn wait_reachable_at(cluster: &Cluster, address: &str) {
             nodes.any(|node| node["name"] == "n2" && node["address"] == address && node["liveness"] == "alive");
         is_listed.then_some(())
     });
-    poll::until("the machine is reachable", || (cluster.exec(0, "m", &["/bin/ls", "/"]).code == 0).then_some(()));
+    poll::until_true("the machine is reachable", || cluster.exec(0, "m", &["/bin/ls", "/"]).code == 0);
 }
 
 #[test]

@@ -151,7 +151,7 @@ fn up_survives_a_prune_between_its_builds() {
     let script = format!("case $* in *shop-b*) : > {reached:?}; while [ -e {gate:?} ]; do sleep 0.1; done; esac");
     let mut up = up_with_builder(cluster, json!({ "a": service, "b": service }), &script);
     let up = up.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    poll::until("the second build starts", || reached.exists().then_some(()));
+    poll::until_true("the second build starts", || reached.exists());
     assert_eq!(cluster.run_ok("image prune --all --yes").stdout, "");
     assert!(cluster.run_ok("image prune --all --yes --min-age 0s").stdout.contains("shop-a"));
     fs::remove_file(gate).unwrap();

@@ -91,9 +91,9 @@ fn shop_cluster() -> Cluster {
 #[ignore = "needs root and namespaces"]
 fn domain_routes_to_any_node_and_survives_node_loss() {
     let mut cluster = shop_cluster();
-    poll::until("both machines respond", || {
+    poll::until_true("both machines respond", || {
         let names: BTreeSet<String> = (0..4).filter_map(|_| responder(&request(&cluster, "GET /", b""))).collect();
-        (names.len() == 2).then_some(())
+        names.len() == 2
     });
 
     let sent = vec![b'y'; 32 << 20];
@@ -138,8 +138,8 @@ fn domain_routes_to_any_node_and_survives_node_loss() {
     let add = |domain: &str| cluster.cli(1, &[&["certificate", "add", domain][..], &files].concat());
     add("other.example.org").expect(1, &["shop.example.org"]);
     add(HOST).ok();
-    poll::until("HTTP redirects to HTTPS", || {
+    poll::until_true("HTTP redirects to HTTPS", || {
         let response = request(&cluster, "GET /a", b"").to_lowercase();
-        response.contains(&format!("location: https://{HOST}/a\r\n")).then_some(())
+        response.contains(&format!("location: https://{HOST}/a\r\n"))
     });
 }

@@ -193,7 +193,7 @@ fn a_new_tenant_sees_nothing_of_a_deleted_one() {
         // A machine that runs without a lease cannot be deleted while its node is down.
         as_root(&cluster, &format!("--tenant {tenant} machine stop db --force --wait")).ok();
         let inspect = || as_root(&cluster, &format!("--tenant {tenant} machine inspect db -o json")).ok().json();
-        poll::until("the waiver is returned", || inspect()["lease_waived"].is_null().then_some(()));
+        poll::until_true("the waiver is returned", || inspect()["lease_waived"].is_null());
     }
     // Take the node down, so that it quarantines the data only after the tenant name has been reused.
     cluster.kill_host(2);
@@ -225,7 +225,7 @@ fn a_new_tenant_sees_nothing_of_a_deleted_one() {
     let header = format!("Authorization: Bearer {new}");
     let whoami = |at| http::request(&cluster.lab.host(at).admin_socket(), "GET", "/v1/whoami", &[&header], "");
     let accepts_tokens = || (0..3).all(|at| whoami(at).status == 200);
-    poll::until("all nodes have the token", || accepts_tokens().then_some(()));
+    poll::until_true("all nodes have the token", || accepts_tokens());
     cluster.isolate(1);
     cluster.isolate(2);
     run_all(&[

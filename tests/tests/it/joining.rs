@@ -83,7 +83,7 @@ fn invalid_join_tokens_are_rejected() {
     let short = cluster.cli(0, &["token", "create", "--ttl", "1s", "-o", "json"]).ok().json();
     let expires_ms = short["expires_ms"].as_u64().unwrap();
     let now_ms = || std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
-    poll::until("the token expires", || (now_ms() > expires_ms + 100).then_some(()));
+    poll::until_true("the token expires", || now_ms() > expires_ms + 100);
     let expired = cluster.run_failing_daemon(1, &["join", &peer, "--token", short["token"].as_str().unwrap()]);
     expect_exit(&expired, 4, &["has expired", "smartnode token create"]);
     expect_not_joined(&mut cluster, 1);

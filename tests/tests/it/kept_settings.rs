@@ -79,7 +79,7 @@ fn secrets_are_stored_whole(cluster: &Cluster) {
     }
     let url = format!("http://{}:8080/", cluster.lab.host(0).address);
     let response = || cluster.run_on(0, "curl", &["-s", "--noproxy", "*", &url]).stdout;
-    poll::until("the app has the whole key", || (response() == key).then_some(()));
+    poll::until_true("the app has the whole key", || response() == key);
     cluster.run("machine update db --secret a=- --secret b=-").expect(2, &["only one secret"]);
 }
 

@@ -31,7 +31,7 @@ fn writes_continue_after_leader_death() {
     cluster.start_and_wait(leader);
     cluster.wait_members(3);
     let exists = || cluster.cli(leader, &["tenant", "inspect", "later"]).code == 0;
-    poll::until("the old leader has it", || exists().then_some(()));
+    poll::until_true("the old leader has it", || exists());
     cluster.cli(leader, &["status", "--wait-tolerance", "1"]).ok();
 }
 
@@ -51,7 +51,7 @@ fn cluster_survives_majority_loss_and_full_restart() {
     others.iter().for_each(|at| cluster.start(*at));
     others.iter().for_each(|at| cluster.wait_ready(*at));
     let written = || cluster.cli(node, &["tenant", "create", "found"]).code;
-    poll::until("writes are back", || matches!(written(), 0 | 5).then_some(()));
+    poll::until_true("writes are back", || matches!(written(), 0 | 5));
 
     (0..3).for_each(|at| cluster.kill_daemon(at));
     (0..3).for_each(|at| cluster.start(at));
@@ -167,7 +167,7 @@ fn no_acknowledged_write_is_lost_when_all_are_killed_at_once() {
     });
     let all: BTreeSet<u64> = (1..=WRITES).collect();
     for at in 0..3 {
-        poll::until("all thousand are there", || (tenant_numbers(&cluster, at) == all).then_some(()));
+        poll::until_true("all thousand are there", || tenant_numbers(&cluster, at) == all);
     }
     cluster.wait_tolerance(0);
 }

@@ -9,13 +9,13 @@ fn create_pinned(cluster: &Cluster, at: usize, flags: &[&str]) -> String {
     let flags = [flags, &["--exclusive", "--node"]].concat();
     let node = format!("n{}", at + 1);
     let created = cluster.create_machine(0, &format!("on-{node}"), &[&flags[..], &[node.as_str()]].concat(), HEARTBEAT);
-    poll::until("the waiver is saved", || cluster.lab.host(at).data_dir.join("lease-waivers").exists().then_some(()));
+    poll::until_true("the waiver is saved", || cluster.lab.host(at).data_dir.join("lease-waivers").exists());
     created["id"].as_str().unwrap().to_owned()
 }
 
 fn expect_heartbeats(cluster: &Cluster, at: usize, id: &str) {
     let before = cluster.heartbeats(at, id).len();
-    poll::until("heartbeats continue", || (cluster.heartbeats(at, id).len() > before + 5).then_some(()));
+    poll::until_true("heartbeats continue", || cluster.heartbeats(at, id).len() > before + 5);
 }
 
 #[test]

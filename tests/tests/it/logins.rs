@@ -96,8 +96,8 @@ fn protected_domain_admits_members_and_forwards_their_identity() {
         );
         cluster.run_on(0, "curl", &[&words(&head)[..], extra].concat()).stdout
     };
-    poll::until("the ingress requires a login", || {
-        curl("/", &["-H", "X-Forwarded-User: root"]).starts_with("HTTP/1.1 401").then_some(())
+    poll::until_true("the ingress requires a login", || {
+        curl("/", &["-H", "X-Forwarded-User: root"]).starts_with("HTTP/1.1 401")
     });
     assert!(curl("/a?b", &["-H", "Accept: text/html", "-L"]).contains("action='/.smartnode/login?back=%2Fa%3Fb'"));
 
@@ -117,7 +117,7 @@ fn protected_domain_admits_members_and_forwards_their_identity() {
         "{echoed}"
     );
     cluster.cli(0, &words("member remove ben --yes")).ok();
-    poll::until("a removed member is denied", || curl("/", &[]).starts_with("HTTP/1.1 401").then_some(()));
+    poll::until_true("a removed member is denied", || curl("/", &[]).starts_with("HTTP/1.1 401"));
 
     let next = start_provider(&cluster, &["cn=devs", "Büro"]);
     let redirect = curl("/.smartnode/login?back=/b", &[]);
@@ -136,7 +136,7 @@ fn protected_domain_admits_members_and_forwards_their_identity() {
     curl("/.smartnode/logout", &[]);
     assert!(curl("/", &[]).starts_with("HTTP/1.1 401"));
     cluster.cli(0, &["door", "update", HOST, "--login", "none"]).ok();
-    poll::until("no login is required", || curl("/", &[]).contains(" 200 ").then_some(()));
+    poll::until_true("no login is required", || curl("/", &[]).contains(" 200 "));
 }
 
 fn check_bearer_tokens(cluster: &Cluster, curl: &dyn Fn(&str, &[&str]) -> String) {
@@ -147,6 +147,6 @@ fn check_bearer_tokens(cluster: &Cluster, curl: &dyn Fn(&str, &[&str]) -> String
     let get = |header: &str| curl("/", &["-H", header]).to_lowercase();
     assert!(get(&member).starts_with("http/1.1 401"));
     cluster.cli(0, &["machine", "update", "wiki", "--domain", &format!("{HOST}=80 bearer")]).ok();
-    poll::until("the route accepts tokens", || get(&member).contains("x-forwarded-user: ben\r").then_some(()));
+    poll::until_true("the route accepts tokens", || get(&member).contains("x-forwarded-user: ben\r"));
     assert!(!get(&member).contains("authorization") && get(&operator).contains("www-authenticate: bearer"));
 }

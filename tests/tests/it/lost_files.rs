@@ -158,9 +158,7 @@ fn failing_machine_keeps_its_disk_and_can_be_moved() {
     let cluster = Cluster::with_image(3, "stays");
     let created = cluster.create_machine(0, "m", &[], &format!("echo once >> /kept; {IDLE}"));
     let (node, third) = (owner(&created).unwrap(), cluster.other_than(&[owner(&created).unwrap()]));
-    poll::until("the file is written", || {
-        (cluster.exec(0, "m", &["/bin/cat", "/kept"]).stdout == "once\n").then_some(())
-    });
+    poll::until_true("the file is written", || cluster.exec(0, "m", &["/bin/cat", "/kept"]).stdout == "once\n");
     cluster.cli(0, &["machine", "stop", "m", "--wait"]).ok();
     // Replace the mount point with a file, so that the image can no longer be mounted on this node.
     let lower = data_dir(&cluster, node).join("machines").join(created["id"].as_str().unwrap()).join("lower");
@@ -178,8 +176,8 @@ fn failing_machine_keeps_its_disk_and_can_be_moved() {
     let to = format!("n{}", third + 1);
     cluster.cli(0, &["machine", "move", "m", "--to", &to, "--wait"]).ok();
     cluster.wait_running_on(0, "m", third);
-    poll::until("the machine resumes with its disk", || {
-        (cluster.exec(0, "m", &["/bin/cat", "/kept"]).stdout == "once\nonce\n").then_some(())
+    poll::until_true("the machine resumes with its disk", || {
+        cluster.exec(0, "m", &["/bin/cat", "/kept"]).stdout == "once\nonce\n"
     });
 }
 
@@ -199,8 +197,8 @@ fn move_rolls_back_and_reports_failed_start() {
     let moved = cluster.cli(0, &["machine", "move", "m", "--to", &format!("n{}", to + 1), "--wait"]);
     moved.expect(5, &["failed to start on the destination", "sh"]);
     cluster.wait_running_on(0, "m", node);
-    poll::until("the machine resumes with its volume", || {
-        (cluster.exec(0, "m", &["/bin/cat", "/data/kept"]).stdout == "once\nonce\n").then_some(())
+    poll::until_true("the machine resumes with its volume", || {
+        cluster.exec(0, "m", &["/bin/cat", "/data/kept"]).stdout == "once\nonce\n"
     });
 }
 
@@ -212,7 +210,7 @@ fn disk_with_corrupt_launch_record_is_kept_but_unused() {
     let node = owner(&created).unwrap();
     let machine = data_dir(&cluster, node).join("machines").join(created["id"].as_str().unwrap());
     let content = || fs::read_to_string(machine.join("upper/kept")).unwrap_or_default();
-    poll::until("the file is written", || (content() == "once\n").then_some(()));
+    poll::until_true("the file is written", || content() == "once\n");
     cluster.kill_host(node);
     let good = corrupt(&machine.join("launch"));
     cluster.start_and_wait(node);
@@ -232,7 +230,7 @@ fn disk_with_corrupt_launch_record_is_kept_but_unused() {
     fs::write(machine.join("launch"), good).unwrap();
     cluster.start_and_wait(node);
     cluster.wait_running_on(node, "m", node);
-    poll::until("the file is written again", || (content() == "once\nonce\n").then_some(()));
+    poll::until_true("the file is written again", || content() == "once\nonce\n");
     // With a corrupt record, the machine can still be moved to another node with its disk.
     cluster.kill_host(node);
     corrupt(&machine.join("launch"));

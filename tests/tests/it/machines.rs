@@ -67,7 +67,7 @@ fn check_lifecycle(cluster: &Cluster, created: &serde_json::Value, image: &str, 
     cluster.cli(1, &["machine", "delete", "web", "--yes", "--wait"]).ok();
     let is_gone = |at| cluster.cli(at, &["machine", "inspect", "web"]).code == 3;
     assert!(is_gone(1));
-    poll::until("another node reports the deletion", || is_gone(2).then_some(()));
+    poll::until_true("another node reports the deletion", || is_gone(2));
     poll::until("no supervisor remains", || cluster.supervisor_hosts(created["id"].as_str()?).is_empty().then_some(()));
     cluster.cli(0, &["image", "delete", image, "--yes"]).ok();
 }
@@ -194,8 +194,8 @@ fn move_transfers_the_disk_and_resumes_the_machine() {
     cluster.wait_machine(third, "count", "reports its downtime", measured);
     cluster.expect_count_past(third, "count", last + 10);
     assert_eq!(cluster.expect_single_instance(third, "count"), to);
-    poll::until("the source has cleaned up", || {
-        (!cluster.lab.host(from).data_dir.join("machines").join(&id).exists()).then_some(())
+    poll::until_true("the source has cleaned up", || {
+        !cluster.lab.host(from).data_dir.join("machines").join(&id).exists()
     });
     // Move the machine back.
     let last = *cluster.counter_values(0, "count").last().expect("the counter has a value");
@@ -329,7 +329,7 @@ fn a_drained_node_is_empty_until_it_is_uncordoned() {
     cluster.cli(0, &["machine", "move", "a", "--to", &there, "--wait"]).ok();
     cluster.cli(2, &["node", "balance", "--auto", "1s"]).ok();
     assert!(cluster.cli(2, &["status"]).ok().stdout.contains("balancing automatic"));
-    poll::until("the nodes are balanced", || (owners().len() == 3).then_some(()));
+    poll::until_true("the nodes are balanced", || owners().len() == 3);
     let events = cluster.cli(1, &["events"]).ok().stdout;
     assert!(events.contains("to balance the nodes"), "{events}");
 }

@@ -64,10 +64,10 @@ fn leftovers_of_a_crashed_machine_are_removed() {
         is_running(machine) && pid(machine).is_some_and(|pid| pid.to_string() != old_pid)
     });
     assert_eq!(again["status"]["restarts"], 0, "no start attempt failed: {again}");
-    poll::until("its mounts are gone with its processes", || (!is_in_use(&namespace)).then_some(()));
+    poll::until_true("its mounts are gone with its processes", || !is_in_use(&namespace));
     drop(pinned);
     cluster.cli(0, &["machine", "delete", "m", "--yes", "--wait"]).ok();
-    poll::until("its control group is gone", || freezer_cgroup(&id).is_none().then_some(()));
+    poll::until_true("its control group is gone", || freezer_cgroup(&id).is_none());
 }
 
 #[test]
@@ -81,15 +81,15 @@ fn deleted_image_is_collected_and_used_image_stays() {
     let count = |what: &str| -> Vec<usize> {
         images.iter().map(|images| fs::read_dir(images.join(what)).map_or(0, Iterator::count)).collect()
     };
-    poll::until("each node has both", || (count("manifests") == [2, 2, 2]).then_some(()));
+    poll::until_true("each node has both", || count("manifests") == [2, 2, 2]);
     let chunks = |at: usize| list_files(&images[at].join("chunks")).len();
     let before: Vec<usize> = (0..3).map(chunks).collect();
     // A restarted daemon must not garbage-collect the images of its machines.
     cluster.restart(origin);
     cluster.cli(origin, &["image", "delete", "other", "--yes"]).ok();
-    poll::until("one image is left", || (count("manifests") == [1, 1, 1]).then_some(()));
-    poll::until("its chunks are gone", || (0..3).all(|at| chunks(at) < before[at]).then_some(()));
-    poll::until("its files are gone", || count("rootfs").iter().all(|n| *n <= 1).then_some(()));
+    poll::until_true("one image is left", || count("manifests") == [1, 1, 1]);
+    poll::until_true("its chunks are gone", || (0..3).all(|at| chunks(at) < before[at]));
+    poll::until_true("its files are gone", || count("rootfs").iter().all(|n| *n <= 1));
     let (after, _) = cluster.wait_running_on(origin, "m", origin);
     assert_eq!(pid(&after), pid(&created));
     cluster.cli(0, &["machine", "restart", "m", "--wait"]).ok();
@@ -97,8 +97,8 @@ fn deleted_image_is_collected_and_used_image_stays() {
 
     cluster.cli(0, &["machine", "delete", "m", "--yes", "--wait"]).ok();
     cluster.cli(0, &["image", "delete", IMAGE, "--yes"]).ok();
-    poll::until("no chunk is left", || (0..3).all(|at| chunks(at) == 0).then_some(()));
-    poll::until("no image is left", || (count("manifests") == [0; 3] && count("rootfs") == [0; 3]).then_some(()));
+    poll::until_true("no chunk is left", || (0..3).all(|at| chunks(at) == 0));
+    poll::until_true("no image is left", || count("manifests") == [0; 3] && count("rootfs") == [0; 3]);
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn exclusive_machine_keeps_running_during_announced_stop() {
     let created = cluster.create_machine(0, "m", &["--exclusive"], HEARTBEAT);
     let (id, origin) = (created["id"].as_str().unwrap().to_owned(), owner(&created).unwrap());
     let other = cluster.other_than(&[origin]);
-    poll::until("heartbeats start", || (cluster.heartbeats(origin, &id).len() > 5).then_some(()));
+    poll::until_true("heartbeats start", || cluster.heartbeats(origin, &id).len() > 5);
     // Announce a downtime far longer than the test deadline, so that no wait below can succeed merely because the
     // downtime expired.
     cluster.cli(origin, &["stop", "--absence", "30m"]).ok();
@@ -121,9 +121,9 @@ fn exclusive_machine_keeps_running_during_announced_stop() {
         let node = cluster.cli(origin, &["node", "inspect", &format!("n{}", origin + 1), "-o", "json"]);
         node.code != 0 || node.stdout.contains("absent_until_ms")
     };
-    poll::until("the absence is ended", || (!absent(&cluster)).then_some(()));
+    poll::until_true("the absence is ended", || !absent(&cluster));
     let count = cluster.heartbeats(origin, &id).len();
-    poll::until("heartbeats continue", || (cluster.heartbeats(origin, &id).len() > count + 20).then_some(()));
+    poll::until_true("heartbeats continue", || cluster.heartbeats(origin, &id).len() > count + 20);
     let (after, _) = cluster.wait_running_on(origin, "m", origin);
     assert_eq!((pid(&after), &after["placement"]["epoch"]), (pid(&created), &created["placement"]["epoch"]), "{after}");
     let beats = cluster.heartbeats(origin, &id);
@@ -135,7 +135,7 @@ fn exclusive_machine_keeps_running_during_announced_stop() {
     cluster.isolate(origin);
     let (next, took) = cluster.wait_elsewhere(other, "m", origin);
     eprintln!("runs elsewhere after {took:?}");
-    poll::until("heartbeats start on the new node", || (cluster.heartbeats(next, &id).len() > 5).then_some(()));
+    poll::until_true("heartbeats start on the new node", || cluster.heartbeats(next, &id).len() > 5);
     let (last, first) = (*cluster.heartbeats(origin, &id).last().unwrap(), cluster.heartbeats(next, &id)[0]);
     assert!(last < first, "last heartbeat on the old node at {last}, first on the new node at {first} (centiseconds)");
 }
@@ -147,12 +147,12 @@ fn expired_absence_freezes_machine_before_failover() {
     let created = cluster.create_machine(0, "m", &["--exclusive"], HEARTBEAT);
     let (id, origin) = (created["id"].as_str().unwrap().to_owned(), owner(&created).unwrap());
     let other = cluster.other_than(&[origin]);
-    poll::until("heartbeats start", || (cluster.heartbeats(origin, &id).len() > 5).then_some(()));
+    poll::until_true("heartbeats start", || cluster.heartbeats(origin, &id).len() > 5);
     cluster.cli(origin, &["stop", "--absence", "15s"]).ok();
     assert_eq!(cluster.wait_exit(origin), 0);
     let stopped = *cluster.heartbeats(origin, &id).last().unwrap();
     let (next, _) = cluster.wait_elsewhere(other, "m", origin);
-    poll::until("heartbeats start on the new node", || (cluster.heartbeats(next, &id).len() > 5).then_some(()));
+    poll::until_true("heartbeats start on the new node", || cluster.heartbeats(next, &id).len() > 5);
     let (last, first) = (*cluster.heartbeats(origin, &id).last().unwrap(), cluster.heartbeats(next, &id)[0]);
     assert!(last < first, "last heartbeat on the old node at {last}, first on the new node at {first} (centiseconds)");
     assert!(last - stopped > 1_000, "heartbeats lasted {} centiseconds of a 15 s absence", last - stopped);
@@ -169,15 +169,15 @@ fn a_stopped_machine_is_moved_with_its_disk() {
     let created = cluster.create_machine(0, "count", &[], COUNTER);
     let from = owner(&created).unwrap();
     let to = cluster.other_than(&[from]);
-    poll::until("the counter advances", || (cluster.counter_values(0, "count").len() > 5).then_some(()));
+    poll::until_true("the counter advances", || cluster.counter_values(0, "count").len() > 5);
     cluster.cli(0, &["machine", "stop", "count", "--wait"]).ok();
     let disk = |at: usize| cluster.lab.host(at).data_dir.join("machines").join(created["id"].as_str().unwrap());
     let last = fs::read_to_string(disk(from).join("upper/count")).unwrap().lines().count() as u64;
     cluster.cli(0, &["machine", "move", "count", "--to", &format!("n{}", to + 1), "--wait"]).ok();
-    poll::until("the source has cleaned up", || (!disk(from).exists()).then_some(()));
-    poll::until("nothing is staged", || {
+    poll::until_true("the source has cleaned up", || !disk(from).exists());
+    poll::until_true("nothing is staged", || {
         let staged = fs::read_dir(cluster.lab.host(to).data_dir.join("staging")).map_or(0, Iterator::count);
-        (staged == 0).then_some(())
+        staged == 0
     });
     assert!(disk(to).join("upper/count").exists());
     cluster.cli(0, &["machine", "start", "count", "--wait"]).ok();

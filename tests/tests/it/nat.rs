@@ -41,7 +41,7 @@ fn hosts_behind_single_and_double_nat_work_through_relay() {
     );
 
     for line in [CHANNEL_OPENED, "reduced probes and gossip behind NAT"] {
-        poll::until(line, || [1, 2].iter().all(|at| cluster.log(*at).contains(line)).then_some(()));
+        poll::until_true(line, || [1, 2].iter().all(|at| cluster.log(*at).contains(line)));
     }
 
     // Published ports work on the public server and behind NAT.
@@ -72,7 +72,7 @@ fn hosts_behind_single_and_double_nat_work_through_relay() {
     let before = deaths(&cluster);
     cluster.kill_host(2);
     cluster.wait_alive(0, 2);
-    poll::until("n2 learns of the death", || (deaths(&cluster) > before).then_some(()));
+    poll::until_true("n2 learns of the death", || deaths(&cluster) > before);
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn release_0_4_works_as_relay_and_behind_nat() {
             wait_eq(&format!("{peer} 10.9.0.2"), || cluster.fetch("one", peer));
             for (client, server) in [("one", peer), (peer, "one")] {
                 let upload = ["/usr/bin/iperf3", "--client", server, "--bytes", "1M", "--window", "128K"];
-                poll::until("a stream completes", || (cluster.exec(0, client, &upload).code == 0).then_some(()));
+                poll::until_true("a stream completes", || cluster.exec(0, client, &upload).code == 0);
             }
         }
     };
@@ -106,7 +106,7 @@ fn release_0_4_works_as_relay_and_behind_nat() {
     cluster.lab.host_mut(0).binary = current;
     cluster.start_and_wait(0);
     exchange_streams(&cluster);
-    poll::until(CHANNEL_OPENED, || cluster.log(1).contains(CHANNEL_OPENED).then_some(()));
+    poll::until_true(CHANNEL_OPENED, || cluster.log(1).contains(CHANNEL_OPENED));
     cluster.wait_alive(0, 4);
 }
 

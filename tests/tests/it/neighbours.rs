@@ -22,14 +22,14 @@ fn wait_reason(tenant: &Tenant<'_>, machine: &str, reason: &str) {
 }
 
 fn wait_event(tenant: &Tenant<'_>, kind: &str) {
-    poll::until(kind, || tenant.cli("events").ok().stdout.contains(kind).then_some(()));
+    poll::until_true(kind, || tenant.cli("events").ok().stdout.contains(kind));
 }
 
 /// Starts the machine `db` and waits for its first log line, which `script` must print after allocating its resources.
 /// Returns the process id.
 fn start_db(tenant: &Tenant<'_>, flags: &str, script: &str) -> Value {
     tenant.create_machine("db", &format!("{flags} --wait"), script).ok();
-    poll::until("db is ready", || tenant.cli("machine logs db").ok().stdout.contains('\n').then_some(()));
+    poll::until_true("db is ready", || tenant.cli("machine logs db").ok().stdout.contains('\n'));
     tenant.status("db")["pid"].take()
 }
 
@@ -52,13 +52,13 @@ fn full_disk_stops_the_offender_not_the_largest_machine() {
     wait_reason(&a, "large", "maximum of 8 MiB (machine_disk_bytes)");
     wait_event(&a, "machine-over-limit");
     cluster.cli(0, &words("tenant update a --limit machine-disk=64MiB")).ok();
-    poll::until("the machine restarts", || (a.status("large")["state"] == "running").then_some(()));
+    poll::until_true("the machine restarts", || a.status("large")["state"] == "running");
 
     let mut number = 0;
-    poll::until("one of its small machines is stopped", || {
+    poll::until_true("one of its small machines is stopped", || {
         number += 1;
         a.create_machine(&format!("m{number}"), "--wait --timeout 2s", &disk_writer_script(8));
-        a.cli("events").ok().stdout.contains("machine-disk-full").then_some(())
+        a.cli("events").ok().stdout.contains("machine-disk-full")
     });
     assert_eq!(b.status("db")["pid"], db);
     assert!(!b.cli("events").ok().stdout.contains(" stopped: "));
@@ -98,7 +98,7 @@ fn memory_borrower_hits_its_own_cap_first() {
     start_db(&b, "--memory 320MiB", &allocate_script(300));
     a.create_machine("small", "--memory 8MiB --wait", IDLE).ok();
     let cap = || cgroup_value(&cluster, 0, "memory", ["tenant-a/memory.limit_in_bytes", "tenant-a/memory.max"]);
-    poll::until("memory used by b is not lent", || (cap() == Some(320 << 20)).then_some(()));
+    poll::until_true("memory used by b is not lent", || cap() == Some(320 << 20));
     a.create_machine("large", "--memory 8MiB --restart never", &allocate_script(325)).ok();
     wait_event(&a, "out of memory: killed at the node's burst limit");
     b.cli("machine delete db --yes --wait").ok();

@@ -44,11 +44,11 @@ fn can_ping(cluster: &Cluster, from: &str, to: &str) -> bool {
 }
 
 fn wait_ping(cluster: &Cluster, from: &str, to: &str, what: &str) {
-    poll::until(what, || can_ping(cluster, from, to).then_some(()));
+    poll::until_true(what, || can_ping(cluster, from, to));
 }
 
 fn wait_no_ping(cluster: &Cluster, from: &str, to: &str, what: &str) {
-    poll::until(what, || (!can_ping(cluster, from, to)).then_some(()));
+    poll::until_true(what, || !can_ping(cluster, from, to));
 }
 
 #[test]
@@ -91,9 +91,9 @@ fn machines_in_a_network_connect_across_nodes() {
         cluster.cli(0, &["machine", "delete", name, "--yes", "--wait"]).ok();
     }
     cluster.cli(0, &["network", "delete", "lan", "--yes"]).ok();
-    poll::until("a host without networks has no rules for them", || {
+    poll::until_true("a host without networks has no rules for them", || {
         let tables = cluster.run_on(0, "nft", &["list", "tables"]).ok().stdout;
-        (!tables.contains("inet smartnode-")).then_some(())
+        !tables.contains("inet smartnode-")
     });
 }
 
@@ -304,16 +304,14 @@ fn published_port_balances_from_every_node() {
     }
     for host in 0..3 {
         let all = || (served_by(&cluster, host), served_by(&cluster, host));
-        poll::until("both machines respond in turn", || {
+        poll::until_true("both machines respond in turn", || {
             let (one, other) = all();
-            (one.is_some() && other.is_some() && one != other).then_some(())
+            one.is_some() && other.is_some() && one != other
         });
     }
     cluster.kill_host(1);
     for host in [0, 2] {
-        poll::until("the remaining machine keeps serving", || {
-            (served_by(&cluster, host).as_deref() == Some("a")).then_some(())
-        });
+        poll::until_true("the remaining machine keeps serving", || served_by(&cluster, host).as_deref() == Some("a"));
     }
 }
 
@@ -339,12 +337,12 @@ fn partitioned_nodes_relay_through_a_third() {
     );
     cluster.use_stale_reads();
     cluster.run_on(0, "nft", &[&cut]).ok();
-    poll::until("the third node relays packets", || {
-        (can_ping(&cluster, "one", &address) && first_path(&cluster)["via"] == "n3").then_some(())
+    poll::until_true("the third node relays packets", || {
+        can_ping(&cluster, "one", &address) && first_path(&cluster)["via"] == "n3"
     });
     cluster.cli(2, &["network", "trace", "one", "two"]).ok();
     cluster.run_on(0, "nft", &["delete table inet cut"]).ok();
-    poll::until("the direct path is restored", || {
-        (can_ping(&cluster, "one", &address) && first_path(&cluster)["way"] == "direct").then_some(())
+    poll::until_true("the direct path is restored", || {
+        can_ping(&cluster, "one", &address) && first_path(&cluster)["way"] == "direct"
     });
 }

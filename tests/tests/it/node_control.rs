@@ -37,13 +37,11 @@ fn a_worker_cannot_override_an_operator() {
     assert_eq!(cluster.cli(1, &words("node update n2 --zone own")).code, 4);
 
     let saved = cluster.lab.host(1).data_dir.join("denied.jsonl");
-    poll::until("the worker saves its denied requests", || saved.exists().then_some(()));
+    poll::until_true("the worker saves its denied requests", || saved.exists());
     cluster.stop(1);
     expect_text(&cluster, "audit denied", "no response from n2");
     cluster.lab.start_daemon(1, &words("start --zone own --label disk=hdd")).unwrap();
-    poll::until("the worker's labels are refused", || {
-        cluster.log(1).contains("labels set by an operator").then_some(())
-    });
+    poll::until_true("the worker's labels are refused", || cluster.log(1).contains("labels set by an operator"));
     let node = cluster.get(0, "/v1/nodes/n2").unwrap();
     assert!(node["zone"] == "rack-1" && node["labels"]["disk"] == "ssd" && node["cordoned"] == true, "{node}");
     poll::until("the voter reads the worker's audit from before the restart", || {
@@ -172,8 +170,6 @@ fn dedicated_nodes_report_every_loss_of_isolation() {
     cluster.run("--tenant acme machine create new --image base --network none --cpu 0.01 -- /bin/sleep 999").ok();
     assert!(node_of(&cluster, "acme", "new").is_null());
     cluster.run("tenant update acme --require-dedicated=false").ok();
-    poll::until("the machine is scheduled on the shared node", || {
-        (node_of(&cluster, "acme", "new") == "n1").then_some(())
-    });
+    poll::until_true("the machine is scheduled on the shared node", || node_of(&cluster, "acme", "new") == "n1");
     assert!(!cluster.run("status").stdout.contains("isolation ended"));
 }

@@ -32,9 +32,9 @@ fn a_full_partition_heals() {
         let names = || cluster.cli(at, &["tenant", "list", "-o", "name"]).stdout;
         // The isolated leader's write had an unknown outcome. It may or may not have been applied, but all nodes must
         // agree.
-        poll::until("all agree", || {
+        poll::until_true("all agree", || {
             let (local, remote) = (names(), cluster.cli(other, &["tenant", "list", "-o", "name"]).stdout);
-            (local == remote && local.contains("majority")).then_some(())
+            local == remote && local.contains("majority")
         });
     }
     cluster.cli(0, &["status", "--wait-tolerance", "1"]).ok();
@@ -97,7 +97,7 @@ fn removed_node_is_locked_out_despite_partition() {
         let list = cluster.cli(at, &["node", "list", "-o", "name"]);
         list.code == 0 && !list.stdout.lines().any(|line| line == name)
     };
-    poll::until("all others have dropped it", || [leader, peer, third].iter().all(|at| is_dropped(*at)).then_some(()));
+    poll::until_true("all others have dropped it", || [leader, peer, third].iter().all(|at| is_dropped(*at)));
     let denied = || {
         let write = cluster.cli_stale(removed, &["tenant", "create", "intruder", "--timeout", "5s"]);
         (write.code != 0).then_some(write)

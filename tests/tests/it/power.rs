@@ -93,7 +93,7 @@ fn power_off_loses_no_request() {
     cluster.run_ok("node uncordon n1");
     shut_down(&mut cluster, 1, &jobs, "poweroff.target");
     under_load(&cluster, || {
-        poll::until("n2 has no machines", || (!cluster.run_ok("machine list").stdout.contains(" n2 ")).then_some(()));
+        poll::until_true("n2 has no machines", || !cluster.run_ok("machine list").stdout.contains(" n2 "));
     });
     assert_eq!(cluster.wait_exit(1), 0);
 }

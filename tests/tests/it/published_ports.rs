@@ -96,13 +96,13 @@ fn check_replicas(cluster: &Cluster) {
         let stream = connect(cluster, port).expect("a replica responds");
         (reply(&stream)[..1].to_owned(), is_in_kernel(cluster, &stream))
     };
-    poll::until("replicas take turns, the local ones in the kernel", || {
+    poll::until_true("replicas take turns, the local ones in the kernel", || {
         let turns: Vec<_> = (0..6).map(|_| next()).collect();
         let count = |name: &str| turns.iter().filter(|turn| **turn == (name.to_owned(), name != "c")).count();
-        (["a", "b", "c"].map(count) == [2; 3]).then_some(())
+        ["a", "b", "c"].map(count) == [2; 3]
     });
     cluster.run_ok("machine delete c --yes");
-    poll::until("only the local replicas remain", || (0..3).all(|_| next().1).then_some(()));
+    poll::until_true("only the local replicas remain", || (0..3).all(|_| next().1));
 
     // While the daemon is paused, the rules still include the replica that has stopped listening.
     let stream = connect_in_kernel(cluster, port);
@@ -200,9 +200,7 @@ fn tenants_reach_only_open_cluster_ports_and_floods_stop_at_their_limit() {
     assert_eq!(fetch(remote, 80), "exit 7");
     let from_remote = format!("exec far -- /usr/bin/curl -s --max-time 20 -H Host:shop.example.org http://{local}/");
     create_server(&cluster, "far", "--tenant a --node n2");
-    poll::until("another node's ingress responds", || {
-        tenant.cli(&from_remote).stdout.starts_with("web ").then_some(())
-    });
+    poll::until_true("another node's ingress responds", || tenant.cli(&from_remote).stdout.starts_with("web "));
     for host in [local, remote] {
         wait_eq("own", || fetch(host, 8000));
         assert_eq!([8080, 8081, 8082, 9999].map(|port| fetch(host, port)), ["exit 7"; 4], "{host}");
@@ -240,10 +238,10 @@ fn reloaded_host_firewall_is_repaired_and_not_bypassed() {
     let stream = connect_in_kernel(&cluster, open);
 
     cluster.run_on(0, "nft", &[HOST_FIREWALLS]).ok();
-    poll::until("the rules are restored", || {
+    poll::until_true("the rules are restored", || {
         connect(&cluster, open).expect("the open port stays open");
         assert!(connect(&cluster, closed).is_err(), "the host firewall was bypassed");
-        cluster.run_on(0, "nft", &["list ruleset"]).stdout.contains("chain admit").then_some(())
+        cluster.run_on(0, "nft", &["list ruleset"]).stdout.contains("chain admit")
     });
     connect_in_kernel(&cluster, open);
     assert!((0..3).all(|_| connect(&cluster, closed).is_err()));

@@ -36,7 +36,7 @@ fn crash_after_admission_does_not_waste_the_token() {
          add rule ip story door udp sport 7420 @th,64,1 0 drop";
     cluster.run_on(1, "nft", &[drop_responses]).ok();
     cluster.join(1, &token);
-    poll::until("the ledger has admitted n2", || node_names(&cluster).contains(&"n2".to_owned()).then_some(()));
+    poll::until_true("the ledger has admitted n2", || node_names(&cluster).contains(&"n2".to_owned()));
     cluster.kill_daemon(1);
     expect_not_joined(&mut cluster, 1);
     assert_eq!(uses_left(&cluster), [0]);

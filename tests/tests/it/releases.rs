@@ -165,7 +165,7 @@ fn expect_written(cluster: &Cluster, machine: &str, file: &str, line: &str) {
 /// Waits until the cluster reaches the newest feature level.
 pub(crate) fn wait_feature_level(cluster: &Cluster, at: usize) {
     let newest = Some(u64::from(raft_store::limits::FEATURE_LEVEL));
-    poll::until("the feature level rises", || (feature_level(cluster, at) == newest).then_some(()));
+    poll::until_true("the feature level rises", || feature_level(cluster, at) == newest);
 }
 
 #[test]
@@ -210,9 +210,7 @@ fn data_of_release_0_5_opens_intact() {
 
 /// Checks the app and the member's token that releases since 0.4 have stored.
 fn expect_app_and_member(cluster: &Cluster, release: &str) {
-    poll::until("the app responds", || {
-        (cluster.fetch_on(0, "http://127.0.0.1:8282/7").trim() == "kept 7 1.234,5").then_some(())
-    });
+    poll::until_true("the app responds", || cluster.fetch_on(0, "http://127.0.0.1:8282/7").trim() == "kept 7 1.234,5");
 
     let token = std::fs::read_to_string(fixture_path(release, "anna.token")).unwrap();
     let header = format!("Authorization: Bearer {}", token.trim());
@@ -253,7 +251,7 @@ fn create_tenant(sockets: &[PathBuf], name: &str) {
     let done = |socket: &PathBuf| {
         http::try_request(socket, "POST", "/v1/tenants", &[&key], &body).is_ok_and(|response| response.status == 201)
     };
-    poll::until("a write is acknowledged", || sockets.iter().any(done).then_some(()));
+    poll::until_true("a write is acknowledged", || sockets.iter().any(done));
 }
 
 /// Creates tenants until `stop` is set, and counts them in `written`. Returns the acknowledged ones.
@@ -288,7 +286,7 @@ fn expect_replication(cluster: &mut Cluster, leader: usize, follower: usize) {
     let third = cluster.other_than(&[leader, follower]);
     let mut created = Vec::new();
     // On a busy host, an extra election may pick another leader, so repeat until the chosen node stays leader.
-    poll::until("the chosen node leads", || {
+    poll::until_true("the chosen node leads", || {
         let mut write = |cluster: &Cluster, at: usize| {
             let name = format!("leader{leader}-{}", created.len());
             create_tenant(&[cluster.lab.host(at).admin_socket()], &name);
@@ -308,7 +306,7 @@ fn expect_replication(cluster: &mut Cluster, leader: usize, follower: usize) {
         }
         let has_led = cluster.leader(follower) == leader;
         cluster.start_and_wait(third);
-        has_led.then_some(())
+        has_led
     });
     expect_tenants(cluster, third, &created);
     cluster.wait_members(3);
@@ -342,7 +340,7 @@ fn check_rolling_upgrade(mut cluster: Cluster, old_level: u64, new_option: Optio
         for (at, binary) in [(0, &new), (0, &old), (0, &new), (1, &new)] {
             restart_with(&mut cluster, at, binary);
             let before = written.load(Ordering::Relaxed);
-            poll::until("writes resume", || (written.load(Ordering::Relaxed) >= before + 2).then_some(()));
+            poll::until_true("writes resume", || written.load(Ordering::Relaxed) >= before + 2);
             assert_eq!(poll::until("the node reports its level", || feature_level(&cluster, at)).0, old_level);
         }
         drop(writing);
@@ -444,7 +442,7 @@ fn nodes_of_release_0_4_exchange_traffic_with_new_ones() {
     let data_dir = cluster.lab.host(1).data_dir.clone();
     assert_eq!(proxies_of(&data_dir).len(), 1);
     restart_with(&mut cluster, 1, &old);
-    poll::until("the proxy exits", || proxies_of(&data_dir).is_empty().then_some(()));
+    poll::until_true("the proxy exits", || proxies_of(&data_dir).is_empty());
     expect_traffic(&cluster);
 }
 
@@ -452,9 +450,7 @@ fn nodes_of_release_0_4_exchange_traffic_with_new_ones() {
 fn append_and_copy(cluster: &Cluster, at: usize, line: &str) {
     let script = format!("echo {line} >> /data/lines && echo {line} >> /wal/lines");
     cluster.exec(at, "db", &["/bin/sh", "-c", &script]).ok();
-    poll::until("one node has both copies", || {
-        (cluster.wait_synced(at, "data") == cluster.wait_synced(at, "wal")).then_some(())
-    });
+    poll::until_true("one node has both copies", || cluster.wait_synced(at, "data") == cluster.wait_synced(at, "wal"));
 }
 
 /// Kills the host of `db`, and asserts that both volumes have these lines after the failover. Returns the new host.

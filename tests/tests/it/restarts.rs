@@ -125,11 +125,11 @@ fn counted_requests(cluster: &Cluster) -> u64 {
 /// Waits until the port responds while the proxy is paused, which shows that the kernel forwards it.
 fn wait_dnat(cluster: &Cluster, proxy: i32, port: &Endpoint) {
     let line = format!("-sf --noproxy * --max-time 1 http://{}/", port.address);
-    poll::until("the kernel forwards the port", || {
+    poll::until_true("the kernel forwards the port", || {
         kill(Pid::from_raw(proxy), Signal::SIGSTOP).unwrap();
         let status = cluster.in_network(None, || std::process::Command::new("curl").args(words(&line)).status());
         kill(Pid::from_raw(proxy), Signal::SIGCONT).unwrap();
-        status.unwrap().success().then_some(())
+        status.unwrap().success()
     });
 }
 
@@ -163,7 +163,7 @@ fn ten_restarts_and_an_upgrade_fail_no_request() {
     std::fs::copy(smartnode_tests::smartnode(), &upgraded).unwrap();
     cluster.lab.host_mut(0).binary = upgraded.clone();
     restart(&mut cluster, 0, Signal::SIGTERM, &clients);
-    poll::until("keep-alive clients move to the new proxy", || (clients.closed_by_server() >= 3).then_some(()));
+    poll::until_true("keep-alive clients move to the new proxy", || clients.closed_by_server() >= 3);
     // The new proxy needs the daemon to verify the session once.
     clients.expect_progress("after the handover");
     // The draining proxy keeps its connections through the next restart too.
@@ -203,7 +203,7 @@ fn proxy_of_a_worker_survives_outages_and_ends_with_its_membership() {
     // The daemon holds the listeners while it replaces a crashed proxy, so no client is refused.
     let crashed = wait_proxies(&cluster, 1, 1)[0];
     processes::kill(crashed);
-    poll::until("the proxy exits", || (!proxies(&cluster, 1).contains(&crashed)).then_some(()));
+    poll::until_true("the proxy exits", || !proxies(&cluster, 1).contains(&crashed));
     for endpoint in local.iter().chain(&remote) {
         request(&cluster, endpoint).expect("the next proxy responds");
     }

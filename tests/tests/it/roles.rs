@@ -49,7 +49,7 @@ fn voter_and_worker_swap_roles_while_machines_run() {
         assert!(!cluster.lab.host(0).data_dir.join(file).exists(), "{file}");
     }
     cluster.cli(0, &words("token create")).expect(4, &[]);
-    poll::until("the new voter has the key", || (kv_request(&cluster, 1, &[]) == "three apples").then_some(()));
+    poll::until_true("the new voter has the key", || kv_request(&cluster, 1, &[]) == "three apples");
 
     cluster.cli(1, &words("node promote n1 --wait")).ok();
     cluster.run_ok("token create");

@@ -60,9 +60,7 @@ fn service_address_stays_valid_while_machines_are_replaced() {
     }
     let only_vip = BTreeSet::from([vip.to_owned()]);
     for name in ["web", "web.default.internal", "shop"] {
-        poll::until("the names resolve to the service address", || {
-            (resolve(&cluster, "client", name) == only_vip).then_some(())
-        });
+        poll::until_true("the names resolve to the service address", || resolve(&cluster, "client", name) == only_vip);
     }
     let (machines, _) = poll::until("one name resolves to both machines", || {
         Some(resolve(&cluster, "client", "tasks.web")).filter(|machines| machines.len() == 2)
@@ -80,23 +78,19 @@ fn service_address_stays_valid_while_machines_are_replaced() {
 
     let octets: Vec<&str> = vip.split('.').collect();
     let udp_client = [&["/usr/bin/perl", "-e", UDP_CLIENT][..], &octets[..]].concat();
-    poll::until("the service responds over UDP", || {
-        (cluster.exec(0, "client", &udp_client).stdout == "hello").then_some(())
-    });
+    poll::until_true("the service responds over UDP", || cluster.exec(0, "client", &udp_client).stdout == "hello");
     assert_eq!(cluster.exec(0, "client", &["/usr/bin/ping", "-c", "1", "-W", "2", vip]).code, 0);
     let machine = updated["machines"].as_array().and_then(|machines| machines.last()?["name"].as_str());
     let machine = machine.unwrap_or_else(|| panic!("{updated}"));
-    poll::until("a machine of the service reaches itself there", || {
+    poll::until_true("a machine of the service reaches itself there", || {
         let response = fetch(&cluster, machine, vip).stdout;
-        (response.split_whitespace().last() == Some(machine)).then_some(())
+        response.split_whitespace().last() == Some(machine)
     });
     cluster.cli(1, &["network", "trace", "client", vip]).ok();
 
     cluster.cli(0, &["service", "scale", "web=0", "--wait"]).ok();
     // curl exits with 7 for a refused connection, and with 28 on a timeout.
-    poll::until("connections are refused without machines", || {
-        (fetch(&cluster, "client", vip).code == 7).then_some(())
-    });
+    poll::until_true("connections are refused without machines", || fetch(&cluster, "client", vip).code == 7);
     assert_eq!(resolve(&cluster, "client", "web"), only_vip);
     cluster.cli(0, &["network", "trace", "client", vip]).expect(1, &["service web", "no running machines"]);
 }

@@ -41,7 +41,7 @@ fn projects_stop_and_start_in_order_and_keep_their_disks() {
     inside("up").expect(0, &["shop-web-1 has lower ulimits than requested (nofile="]);
     inside("exec web dd count=0 of=/kept").ok();
     for line in ["logs shop-web", "logs my_shop", "service logs db"] {
-        poll::until(line, || outside(line).ok().stdout.contains("| complaint").then_some(()));
+        poll::until_true(line, || outside(line).ok().stdout.contains("| complaint"));
     }
     let steps = |output: CommandOutput| {
         let text = output.ok().stderr;
@@ -55,9 +55,7 @@ fn projects_stop_and_start_in_order_and_keep_their_disks() {
     outside("exec my_shop ls /kept").ok();
     inside("stop web --wait").ok();
     let list = |path: &str| cluster.get(0, &format!("/v1/tenants/default/{path}")).unwrap()["items"].clone();
-    poll::until("the steady service is skipped", || {
-        (list("services?steady=false")[0]["name"] == "shop-web").then_some(())
-    });
+    poll::until_true("the steady service is skipped", || list("services?steady=false")[0]["name"] == "shop-web");
     inside("up").expect(0, &["service shop-web started"]);
     outside("exec shop-web ls /kept").ok();
 

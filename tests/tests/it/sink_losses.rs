@@ -87,9 +87,7 @@ fn run_on_terminal(cluster: &Cluster, line: &str) -> String {
 }
 
 fn control_characters_are_escaped_on_terminals(cluster: &Cluster) {
-    poll::until("the line is searchable", || {
-        run_on_terminal(cluster, "logs --search forged").contains("forged").then_some(())
-    });
+    poll::until_true("the line is searchable", || run_on_terminal(cluster, "logs --search forged").contains("forged"));
     for line in ["logs --search forged", "machine logs -t noisy"] {
         let screen = run_on_terminal(cluster, line);
         assert!(screen.contains("a\\u{1b}[2K\\rforged \u{1b}[31mred\u{1b}[m"), "{line}: {screen:?}");

@@ -119,9 +119,7 @@ fn ingress_falls_back_to_the_other_site_and_serves_when_that_site_dies() {
         });
         let wait_requests = || {
             let goal = served.load(Ordering::Relaxed) + 20;
-            poll::until("ams serves", || {
-                (client.is_finished() || served.load(Ordering::Relaxed) >= goal).then_some(())
-            });
+            poll::until_true("ams serves", || client.is_finished() || served.load(Ordering::Relaxed) >= goal);
         };
         wait_requests();
         sites.kill_host(FRA);
@@ -167,7 +165,7 @@ fn check_full_disk_leaves_the_machine_running(sites: &TwoSites) {
     assert!(is_running(&after) && pid(&after) == pid(&before), "{after}");
     // Proxies and apps need space for a copy of the unoptimized binary.
     shell(&format!("mount -o remount,size=2g {}", disk.display()));
-    poll::until("ams keeps nothing of the failed move", || names(sites, AMS, "standbys").is_empty().then_some(()));
+    poll::until_true("ams keeps nothing of the failed move", || names(sites, AMS, "standbys").is_empty());
 }
 
 fn check_export(sites: &TwoSites) {

@@ -87,8 +87,8 @@ fn ssh_adds_hosts_and_upgrade_stops_at_first_failure() {
     cluster.wait_alive(0, 4);
     cluster.wait_tolerance(0);
     let kernel = shell("uname -r");
-    poll::until("all nodes report their kernel", || {
-        (cluster.run_ok("node list").stdout.matches(kernel.trim()).count() == 4).then_some(())
+    poll::until_true("all nodes report their kernel", || {
+        cluster.run_ok("node list").stdout.matches(kernel.trim()).count() == 4
     });
     cluster.pack_image(0);
     if owner(&cluster.create_machine(0, "web", &[], IDLE)) != Some(1) {

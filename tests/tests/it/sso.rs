@@ -102,7 +102,7 @@ pub(crate) fn serve_domain(cluster: &Cluster) {
     cluster.cli(0, &["door", "update", DOMAIN, "--login", "members"]).ok();
     cluster.cli(0, &["certificate", "add", DOMAIN, "--cert", &chain, "--key", &key]).ok();
     let url = format!("https://{DOMAIN}/");
-    poll::until("the domain requires a login", || curl(cluster, &[&url]).contains("/.smartnode/login").then_some(()));
+    poll::until_true("the domain requires a login", || curl(cluster, &[&url]).contains("/.smartnode/login"));
 }
 
 /// A cluster with the mock provider. Collects mismatches instead of panicking, so that one run reports all failing

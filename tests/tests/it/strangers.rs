@@ -66,10 +66,10 @@ fn half_open_handshakes_do_not_starve_the_node() {
     };
     std::thread::scope(|scope| {
         let strangers = scope.spawn(|| cluster.in_network(Some(2), flood));
-        poll::until("the handshake flood ends", || {
+        poll::until_true("the handshake flood ends", || {
             // The node must keep serving API requests during the flood.
             cluster.cli(0, &["status"]).ok();
-            strangers.is_finished().then_some(())
+            strangers.is_finished()
         });
         strangers.join().unwrap();
     });

@@ -44,9 +44,9 @@ fn log_followers_release_slots_and_cannot_starve_others() {
     cluster.cli(0, &[&create[..], &["--wait", "--", "/bin/sh", "-c", IDLE]].concat()).ok();
     let socket = cluster.lab.host(0).admin_socket();
     for round in 0..3 {
-        poll::until(&format!("followers are served in round {round}"), || {
+        poll::until_true(&format!("followers are served in round {round}"), || {
             let followers: Vec<_> = (0..STREAM_SLOTS * 3 / 8).map(|_| follow_logs(&socket, "default")).collect();
-            followers.iter().all(|(_, status)| status == "200").then_some(())
+            followers.iter().all(|(_, status)| status == "200")
         });
     }
 
@@ -69,7 +69,7 @@ fn log_followers_release_slots_and_cannot_starve_others() {
         cluster.create_machine(at, &format!("new{at}"), &[], IDLE);
     }
     drop(held);
-    poll::until("exec works again", || (cluster.exec(0, "quiet", &["/bin/sh", "-c", "true"]).code == 0).then_some(()));
+    poll::until_true("exec works again", || cluster.exec(0, "quiet", &["/bin/sh", "-c", "true"]).code == 0);
 }
 
 /// Whether a process with exactly this command line runs on this host.
@@ -99,7 +99,7 @@ fn killed_client_ends_exec_despite_blocked_stdin() {
         let zeroes = fs::File::open("/dev/zero").expect("zeroes");
         let mut client = cluster.client(at, &args).stdin(zeroes).spawn().expect("the CLI");
         let command_line = format!("/bin/sleep {seconds}");
-        poll::until("run the command", || process_exists(&command_line).then_some(()));
+        poll::until_true("run the command", || process_exists(&command_line));
         let mut before = 0;
         poll::until_every(
             Duration::from_millis(500),
@@ -112,6 +112,6 @@ fn killed_client_ends_exec_despite_blocked_stdin() {
         );
         client.kill().expect("SIGKILL");
         client.wait().expect("it is dead");
-        poll::until("the process has exited", || (!process_exists(&command_line)).then_some(()));
+        poll::until_true("the process has exited", || !process_exists(&command_line));
     }
 }

@@ -77,7 +77,7 @@ fn logs_usage_and_denials_survive_leave_and_demotion() {
     log_line(&cluster, 0, "queued-line");
     assert_eq!(http::request(&cluster.lab.host(0).admin_socket(), "POST", "/v1/alarms/mute", &[], "{").status, 422);
     let usage = |cluster: &Cluster, at: usize| ["billed", "data"].map(|name| metered(cluster, at, name));
-    poll::until("the machine and its volume are metered", || (!usage(&cluster, 0).contains(&0.0)).then_some(()));
+    poll::until_true("the machine and its volume are metered", || !usage(&cluster, 0).contains(&0.0));
     for name in ["billed", "queued-line"] {
         run(&cluster, 0, &format!("machine stop {name} --wait")).ok();
     }
@@ -113,7 +113,7 @@ fn lost_log_copy_is_replaced_and_loss_of_the_last_is_reported() {
     is_up.store(true, Ordering::Relaxed);
     wait_delivered(&web, "kept-line");
     let copies = || others.iter().filter(|at| find_segment(&cluster, **at).as_ref() == Some(&segment)).count();
-    poll::until("the copy is replaced", || (copies() >= 2).then_some(()));
+    poll::until_true("the copy is replaced", || copies() >= 2);
     expect(run(&cluster, at, &format!("node remove n{} --yes", origin + 1)), 0, &["may have lost", "usage"]);
     expect(run(&cluster, at, "logs --search line"), 0, &["kept-line"]);
     cluster.wait_tolerance(at);
@@ -168,8 +168,8 @@ fn lines_that_expire_before_delivery_are_counted() {
     for name in ["a", "b", "c"] {
         cluster.create_machine(0, name, &[], &script);
     }
-    poll::until("the oldest lines expire", || {
-        run(&cluster, 0, "logs first-line --search line").ok().stdout.is_empty().then_some(())
+    poll::until_true("the oldest lines expire", || {
+        run(&cluster, 0, "logs first-line --search line").ok().stdout.is_empty()
     });
     is_up.store(true, Ordering::Relaxed);
     wait_delivered(&web, "expired before delivery");

@@ -32,7 +32,7 @@ fn ports_routes_and_api_requests_are_charged_to_their_tenant() {
     let tenant = Tenant::create(&cluster, "a", "--ports 9000");
     assert!(metric(&cluster, 0, "api_cpu_seconds_total", "a") == 0.0, "an operator's requests were charged");
     tenant.cli("machine list").ok();
-    poll::until("the request is charged", || (metric(&cluster, 0, "api_cpu_seconds_total", "a") > 0.0).then_some(()));
+    poll::until_true("the request is charged", || metric(&cluster, 0, "api_cpu_seconds_total", "a") > 0.0);
 
     let create = "--tenant a machine create web --image base --node n1 -p 9000:80 --domain a.example.org=80 --wait";
     cluster.cli(0, &[&words(create)[..], &["--", "/bin/sh", "-c", SERVER]].concat()).ok();
@@ -41,9 +41,9 @@ fn ports_routes_and_api_requests_are_charged_to_their_tenant() {
     {
         let used = || metric(&cluster, charged_at, &format!("{work}_cpu_seconds_total"), "a");
         let (before, url) = (used(), format!("http://127.0.0.1:{port}/[1-30]"));
-        poll::until(&format!("host {charged_at} charges {work} time for port {port}"), || {
+        poll::until_true(&format!("host {charged_at} charges {work} time for port {port}"), || {
             let curl = cluster.run_on(client_at, "curl", &["-sf", "--noproxy", "*", "-H", "Host: a.example.org", &url]);
-            (curl.code == 0 && used() > before).then_some(())
+            curl.code == 0 && used() > before
         });
     }
 }
@@ -63,16 +63,16 @@ fn heavy_disk_user_is_limited_until_its_neighbour_or_the_daemon_stops() {
         !fs::read(v1).or_else(|_| fs::read(v2)).unwrap().is_empty()
     };
     let limit = |tenant| metric(&cluster, 0, "tenant_disk_limit_bytes_per_second", tenant);
-    poll::until("the heavy tenant is limited", || (limit("heavy") > 0.0 && is_limited()).then_some(()));
-    poll::until("light IO is counted", || (metric(&cluster, 0, "tenant_disk_io_bytes", "light") > 0.0).then_some(()));
+    poll::until_true("the heavy tenant is limited", || limit("heavy") > 0.0 && is_limited());
+    poll::until_true("light IO is counted", || metric(&cluster, 0, "tenant_disk_io_bytes", "light") > 0.0);
     assert!(limit("light") == 0.0);
 
     cluster.kill_daemon(0);
-    poll::until("the limit ends with the daemon", || (!is_limited()).then_some(()));
+    poll::until_true("the limit ends with the daemon", || !is_limited());
     cluster.start_and_wait(0);
-    poll::until("the limit returns", || is_limited().then_some(()));
+    poll::until_true("the limit returns", || is_limited());
     cluster.cli(0, &words("--tenant light machine delete db --yes --wait")).ok();
-    poll::until("a tenant that is alone is not limited", || (!is_limited()).then_some(()));
+    poll::until_true("a tenant that is alone is not limited", || !is_limited());
 }
 
 #[test]
@@ -88,14 +88,14 @@ fn cpu_borrower_leaves_a_core_free_until_the_daemon_stops() {
     };
     let (db, hog) = (light.status("db")["pid"].to_string(), heavy.status("hog")["pid"].to_string());
     let pool = pool_of(&heavy, "hog");
-    poll::until("the borrower yields", || {
+    poll::until_true("the borrower yields", || {
         // On a busy host, the node's own weight would leave no CPU time to borrow.
         let v1 = fs::write(format!("/sys/fs/cgroup/cpu/{pool}/cpu.shares"), "4096");
         v1.or_else(|_| fs::write(format!("/sys/fs/cgroup/{pool}/cpu.weight"), "400")).unwrap();
-        (cores(&hog) != cores("self") && metric(&cluster, 0, "tenant_cpu_yielding", "heavy") > 0.0).then_some(())
+        cores(&hog) != cores("self") && metric(&cluster, 0, "tenant_cpu_yielding", "heavy") > 0.0
     });
     assert_eq!(cores(&db), cores("self"));
     heavy.create_machine("second", "--cpu 0.01 --wait", "exec sleep 999").ok();
     cluster.kill_daemon(0);
-    poll::until("the borrower has all cores again", || (cores(&hog) == cores("self")).then_some(()));
+    poll::until_true("the borrower has all cores again", || cores(&hog) == cores("self"));
 }

@@ -80,21 +80,18 @@ fn cluster_with_mock_dns() -> Cluster {
 }
 
 fn wait_event(tenant: &Tenant<'_>, text: &str) {
-    poll::until(text, || tenant.cli("events").ok().stdout.contains(text).then_some(()));
+    poll::until_true(text, || tenant.cli("events").ok().stdout.contains(text));
 }
 
 fn check_port_grants(cluster: &Cluster, a: &Tenant<'_>, b: &Tenant<'_>) {
-    poll::until("the ledger has the ingress ports", || {
-        a.create_machine("door", "--dry-run --publish 443:80", IDLE)
-            .stderr
-            .contains("is reserved for the ingress")
-            .then_some(())
+    poll::until_true("the ledger has the ingress ports", || {
+        a.create_machine("door", "--dry-run --publish 443:80", IDLE).stderr.contains("is reserved for the ingress")
     });
     for port in ["80:80", "127.0.0.1:80:80", "10.77.0.1:443:80"] {
         a.create_machine("door", &format!("--publish {port}"), IDLE).expect(4, &["is reserved for the ingress"]);
     }
     let curl_args = ["-s", "--noproxy", "*", "-o", "/dev/null", "-w", "%{http_code}", "http://10.77.0.1/"];
-    poll::until("the ingress responds", || (cluster.run_on(0, "curl", &curl_args).stdout == "404").then_some(()));
+    poll::until_true("the ingress responds", || cluster.run_on(0, "curl", &curl_args).stdout == "404");
     b.create_machine("web", "--publish 81:80", IDLE).expect(4, &["port 81 is not granted to tenant b", "--ports"]);
     a.create_machine("web", "--publish 81:80 --wait", IDLE).ok();
     cluster.cli(0, &words("tenant update a --ports none")).ok();
@@ -199,7 +196,7 @@ fn restricted_tenant_on_dedicated_worker_reaches_only_allowed_hosts() {
     // curl exits with 7 if it cannot connect, and with 28 on a timeout.
     let wait_exit_code = |code: i32, what: &str| {
         let fetch = || a.cli(&format!("exec one -- /usr/bin/curl -so /dev/null --max-time 2 http://{LAN_HOST}/")).code;
-        poll::until(what, || (fetch() == code).then_some(()));
+        poll::until_true(what, || fetch() == code);
     };
     wait_exit_code(7, "the LAN host is blocked");
     cluster.cli(0, &words("tenant update a --reach 10.77.0.0/24")).ok();

@@ -112,7 +112,7 @@ fn check_console_detach(cluster: &Cluster, at: usize, node: usize) {
     for word in ["one", "two"] {
         let pty = Pty::new(24, 80);
         let mut console = pty.spawn(cluster.client(at, &["machine", "console", "parrot"]));
-        poll::until("the terminal is in raw mode", || (!pty.is_cooked()).then_some(()));
+        poll::until_true("the terminal is in raw mode", || !pty.is_cooked());
         pty.type_keys(&format!("{word}\n"));
         pty.wait_text(&format!("heard {word}"));
         pty.type_keys(CTRL_P_CTRL_Q);

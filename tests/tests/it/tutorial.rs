@@ -118,8 +118,8 @@ impl Environment {
         let mut pebble = environment.external_shell("PEBBLE_VA_NOSLEEP=1 exec pebble -config pebble.json");
         environment.pebble = Some(pebble.env("PEBBLE_WFE_NONCEREJECT", "0").spawn().unwrap());
         let fetch_root = "curl -fs --cacert pebble.pem -o root.pem https://10.77.0.254:15000/roots/0";
-        poll::until("Pebble responds (install it with scripts/setup tutorial)", || {
-            environment.external_shell(fetch_root).status().unwrap().success().then_some(())
+        poll::until_true("Pebble responds (install it with scripts/setup tutorial)", || {
+            environment.external_shell(fetch_root).status().unwrap().success()
         });
         environment
     }

@@ -60,7 +60,7 @@ fn machine_updates_apply_live_or_with_one_restart() {
     assert!(dry_run.stderr.contains("env (with a restart)"), "{dry_run:?}");
     assert_eq!(read_run_log(&cluster), "run blue\n");
     update(0, &["-e", "COLOUR=red", "--wait"]).ok();
-    poll::until("the machine has restarted", || (read_run_log(&cluster) == "run blue\nrun red\n").then_some(()));
+    poll::until_true("the machine has restarted", || read_run_log(&cluster) == "run blue\nrun red\n");
 
     // Two updates at once, through two nodes: both take effect.
     let both = [(0, "ONE=1"), (1, "TWO=2")].map(|(at, variable)| {

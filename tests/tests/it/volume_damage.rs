@@ -183,15 +183,15 @@ fn corrupt_copy_of_an_unused_volume_is_rejected_after_its_former_primary_returns
     fs::create_dir(&journal).unwrap();
     cluster.run_ok("node uncordon n1");
     cluster.run_ok("node drain n2 --yes");
-    poll::until("the copy is promoted", || (get_volume(&cluster, 0, "db")["node"] == "n2").then_some(()));
+    poll::until_true("the copy is promoted", || get_volume(&cluster, 0, "db")["node"] == "n2");
     cluster.start_and_wait(2);
     cluster.wait_members(3);
     fs::remove_dir(&journal).unwrap();
 
-    poll::until("the copy is rejected, or n3 takes the volume back", || {
+    poll::until_true("the copy is rejected, or n3 takes the volume back", || {
         let view = get_volume(&cluster, 0, "db");
         assert!(view["node"] == "n3" || view["ready"] == false, "the corrupt copy was activated: {view}");
-        (view["damage"].is_object() || view["ready"] == true).then_some(())
+        view["damage"].is_object() || view["ready"] == true
     });
     cluster.run_ok("node cordon n1");
     cluster.create_machine(0, "db", &["--volume=db:/data"], IDLE);
@@ -234,7 +234,7 @@ fn the_console_names_the_cost_of_a_repair_and_performs_it() {
     browser.wait_text("rolls back all later writes to db, db-wal");
     browser.fill("Type db to confirm", "db");
     browser.click("Resume db from a copy");
-    poll::until("the copy is the primary", || (get_volume(&cluster, 0, "db")["node"] == "n2").then_some(()));
+    poll::until_true("the copy is the primary", || get_volume(&cluster, 0, "db")["node"] == "n2");
     cluster.run_ok("machine start db");
     expect_good_data(&cluster, "db", 1);
     cluster.run_ok("machine delete db --yes --wait");

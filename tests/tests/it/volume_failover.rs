@@ -66,8 +66,8 @@ fn idle_volume_fails_over_and_its_alert_lasts_until_acknowledged() {
     .0;
     cluster.wait_output(copy, "volume retained list", &id);
     assert!(wait_alert(&cluster, copy, "writes-lost").to_string().contains(&id));
-    poll::until("the sink is notified", || {
-        web.accepted().iter().any(|it| it.json()["data"]["alert"]["key"] == key).then_some(())
+    poll::until_true("the sink is notified", || {
+        web.accepted().iter().any(|it| it.json()["data"]["alert"]["key"] == key)
     });
     cluster.cli(copy, &["alert", "ack", key]).ok();
     assert_eq!(alert(&cluster, copy, "writes-lost"), None);
@@ -112,7 +112,7 @@ fn old_copy_needs_acceptance_and_a_returning_primary_wins() {
     fs::remove_file(&journal).unwrap();
     drop(unblock);
     assert_eq!(read(&cluster, copy), "unsynced");
-    poll::until("the failover ends", || volume(&cluster, copy)["failover"].is_null().then_some(()));
+    poll::until_true("the failover ends", || volume(&cluster, copy)["failover"].is_null());
     assert_eq!(alert(&cluster, copy, "writes-lost"), None);
 }
 
@@ -131,7 +131,7 @@ fn copy_keeps_syncing_after_a_demotion_and_keeps_its_age_after_a_restart() {
     let file = cluster.lab.host(0).data_dir.join("sync-times");
     let saved = || fs::metadata(&file).ok()?.modified().ok();
     let earlier = saved();
-    poll::until("the sync times are saved", || (saved() > earlier).then_some(()));
+    poll::until_true("the sync times are saved", || saved() > earlier);
     let synced = volume(&cluster, 0)["copies"][0]["as_of_ms"].take();
     cluster.restart(0);
     assert_eq!(volume(&cluster, 0)["copies"][0]["as_of_ms"], synced);
@@ -198,7 +198,7 @@ fn stop_warns_of_a_running_writer_and_a_stopped_one_loses_nothing() {
     });
     cluster.create_machine(copy, "db", &["--volume", "data:/data"], IDLE);
     assert_eq!(read(&cluster, copy), "synced");
-    poll::until("the failover ends", || volume(&cluster, copy)["failover"].is_null().then_some(()));
+    poll::until_true("the failover ends", || volume(&cluster, copy)["failover"].is_null());
     assert_eq!(volume(&cluster, copy)["losses"], Value::Null);
 }
 
@@ -209,7 +209,7 @@ fn machine_that_never_ran_leaves_no_retained_volume() {
     cluster.run_ok("volume create data --size 32MiB");
     let image = smartnode_tests::machines::IMAGE;
     cluster.run_ok(&format!("machine create db --image {image} --volume data:/data -- /bin/missing"));
-    poll::until("the machine is rescheduled", || (volume(&cluster, 0)["epoch"].as_u64() > Some(1)).then_some(()));
+    poll::until_true("the machine is rescheduled", || volume(&cluster, 0)["epoch"].as_u64() > Some(1));
     let retained: Value = cluster.get(0, "/v1/kept-volumes").unwrap();
     assert_eq!(retained["items"], json!([]));
 }

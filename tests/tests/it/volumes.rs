@@ -95,15 +95,15 @@ fn volume_follows_its_machine_through_moves_and_failures() {
     cluster.wait_elsewhere(observer, "db", new_primary);
     assert!(db_lines(&cluster, observer) >= written);
     assert_eq!(cluster.exec(observer, "db", &["/bin/cat", "/word"]).ok().stdout, "kept\n");
-    poll::until("all volume failovers are reported", || {
+    poll::until_true("all volume failovers are reported", || {
         let events = cluster.cli(observer, &["events"]).ok().stdout;
-        (events.matches("volume-failed-over").count() >= 3).then_some(())
+        events.matches("volume-failed-over").count() >= 3
     });
 
     // A volume added later must also become ready, or a failover could replace it with an empty one.
     let both = r#"volumes=["data:/data","more:/more"]"#;
-    poll::until("the machine accepts another volume after the move", || {
-        (cluster.cli(observer, &["machine", "update", "db", "--set", both]).code == 0).then_some(())
+    poll::until_true("the machine accepts another volume after the move", || {
+        cluster.cli(observer, &["machine", "update", "db", "--set", both]).code == 0
     });
     poll::until("the added volume is ready", || {
         let volume: Value = cluster.get(observer, "/v1/tenants/default/volumes/more")?;

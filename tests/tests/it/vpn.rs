@@ -90,8 +90,8 @@ fn vpn_client_is_confined_and_survives_gateway_loss() {
     let files = || cluster.fetch_on(LAPTOP_HOST, "10.9.0.7");
     let rest: Vec<String> = lines.collect();
     assert!(download.wait().expect("the process exits").success(), "{rest:#?}");
-    poll::until("n2 is listed as the active gateway", || {
-        (cluster.run_ok("vpn list -o json").json()["items"][0]["gateways"][0]["node"] == "n2").then_some(())
+    poll::until_true("n2 is listed as the active gateway", || {
+        cluster.run_ok("vpn list -o json").json()["items"][0]["gateways"][0]["node"] == "n2"
     });
 
     // Reconnecting must also work, although the configuration lists the dead gateway first.

@@ -92,7 +92,7 @@ fn stall_feed(cluster: &mut Cluster, worker: usize, machine: &str) -> usize {
         cluster.heal();
         cluster.kill_daemon(leader);
         let other = cluster.other_than(&[leader, worker]);
-        poll::until("a new leader is elected", || (cluster.leader(other) != leader).then_some(()));
+        poll::until_true("a new leader is elected", || cluster.leader(other) != leader);
         cluster.start_and_wait(leader);
         // Query only the voters, since the worker has a partial view.
         for at in 0..worker {

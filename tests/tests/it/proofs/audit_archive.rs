@@ -25,5 +25,5 @@ fn audit_archive_is_handed_over_and_copied_by_new_nodes() {
     run(&cluster, 0, "leave --yes").ok();
     assert!(has_whole_audit_log(&cluster, 1));
     join(&mut cluster, 2, 1);
-    poll::until("the new node has copied the archive", || has_whole_audit_log(&cluster, 2).then_some(()));
+    poll::until_true("the new node has copied the archive", || has_whole_audit_log(&cluster, 2));
 }

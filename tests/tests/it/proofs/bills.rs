@@ -68,7 +68,7 @@ fn bills_of_release_0_4_survive_an_upgrade_new_voters_and_a_restore() {
 
     cluster.isolate(2);
     let isolated = lines(&cluster, 2, "after");
-    poll::until("the isolated node counts usage", || (lines(&cluster, 2, "after") != isolated).then_some(()));
+    poll::until_true("the isolated node counts usage", || lines(&cluster, 2, "after") != isolated);
     expect_lines(&cluster, 2, &bills[0]);
     cluster.heal();
     cluster.wait_members(3);

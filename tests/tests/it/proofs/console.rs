@@ -216,5 +216,5 @@ fn remote_tenant_opens_console_and_worker_serves_none() {
     cluster.wait_ready(1);
     cluster.cli(1, &["ui"]).expect(4, &["not available on workers"]);
     let page = || cluster.run_on(1, "curl", &["-s", "--noproxy", "*", "http://127.0.0.1:7421/"]).stdout;
-    poll::until("the worker refuses", || page().contains("not available on workers").then_some(()));
+    poll::until_true("the worker refuses", || page().contains("not available on workers"));
 }

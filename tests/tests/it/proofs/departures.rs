@@ -74,7 +74,7 @@ fn a_node_of_release_0_5_leaves_only_after_its_upgrade() {
     restart_with(&mut cluster, 0, &smartnode());
     poll::until("the feature level rises", || cluster.get(0, "/v1/status").filter(|it| it["feature_level"] != 5));
     cluster.cli_stale(0, &words("leave --yes")).ok();
-    poll::until("n2 has the key", || (request(&cluster, 1, "-X GET").stdout == "kept").then_some(()));
+    poll::until_true("n2 has the key", || request(&cluster, 1, "-X GET").stdout == "kept");
 }
 
 #[test]

@@ -52,9 +52,7 @@ fn both_sides_of_a_partition_send_alerts_and_all_resolve() {
     assert!(received(&web, "alarm.unwell", "ALERT ").is_empty(), "an audit entry repeated an alert");
     let events = |at: usize, flags: &str| cluster.cli(at, &words(&format!("events {flags}"))).ok().stdout;
     for at in 0..3 {
-        poll::until("all alert events are listed", || {
-            (events(at, "-o json").matches(":node-down").count() == 6).then_some(())
-        });
+        poll::until_true("all alert events are listed", || events(at, "-o json").matches(":node-down").count() == 6);
     }
     let cursors = events(0, "-o name");
     assert!(!events(1, &format!("-o json --since {}", cursors.lines().last().unwrap())).contains(":node-down"));
@@ -91,7 +89,7 @@ fn sink_positions_and_open_alerts_of_release_0_4_survive_an_upgrade() {
         cluster.cli(at, &words("sink test pager")).ok();
     }
     let resume = || cluster.cli(0, &["events", "--since", cursors.lines().last().unwrap()]);
-    poll::until("the ledger discards the backlog", || resume().stderr.contains("has expired").then_some(()));
+    poll::until_true("the ledger discards the backlog", || resume().stderr.contains("has expired"));
     wait_for_sink(&cluster, "slow", |sink| sink["trouble"].to_string().contains("503"));
 
     // The next leader has only the replicated backlog.
@@ -144,7 +142,7 @@ fn backlog_of_a_dead_sink_survives_a_failover_and_a_restore() {
     let (survivor, key) = ((leader + 1) % 3, format!("node/n{}:node-down", leader + 1));
     cluster.kill_host(leader);
     let run = |line: &str| cluster.cli(survivor, &words(line));
-    poll::until("the next leader reports the failure", || run("events -o json").stdout.contains(&key).then_some(()));
+    poll::until_true("the next leader reports the failure", || run("events -o json").stdout.contains(&key));
     run("tenant create late").ok();
     let [secret, file] = ["secret", "backup"].map(|name| cluster.path(name).display().to_string());
     run(&format!("volume backups key {secret}")).ok();

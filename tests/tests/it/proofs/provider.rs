@@ -76,7 +76,7 @@ fn login_works_with_a_real_oidc_provider() {
     let secret = cluster.path("secret").display().to_string();
     std::fs::write(&secret, "\u{feff}a secret+/\r\n").unwrap();
     let set = format!("sso set --issuer http://127.0.0.1:9000 --client-id lab --client-secret-file {secret}");
-    poll::until("the provider responds", || (cluster.cli(0, &words(&set)).code == 0).then_some(()));
+    poll::until_true("the provider responds", || cluster.cli(0, &words(&set)).code == 0);
     cluster.cli(0, &words("sso set --grant devs=member@default")).ok();
     assert!(!cluster.cli(0, &words("sso show")).ok().stdout.contains("a secret"));
 

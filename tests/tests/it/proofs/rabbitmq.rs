@@ -49,9 +49,9 @@ fn create_backlog(cluster: &Cluster) -> String {
 
 fn assert_receives(cluster: &Cluster, queue: &str, expected: &str) {
     let mut received = String::new();
-    poll::until("the backlog arrives", || {
+    poll::until_true("the backlog arrives", || {
         received += &queue_command(cluster, &format!("drain {queue}")).ok().stdout;
-        (received.len() >= expected.len()).then_some(())
+        received.len() >= expected.len()
     });
     assert_eq!(received, expected);
 }
@@ -119,7 +119,7 @@ fn rabbitmq_loses_no_record_and_its_refusals_are_explained() {
     // Start epmd explicitly. Otherwise the broker starts its own, which would outlive the test.
     let _epmd = start_server(&cluster, "epmd", "", &[]);
     let _broker = start_server(&cluster, "/usr/lib/rabbitmq/bin/rabbitmq-server", "", &environment(&cluster));
-    poll::until("the broker starts", || (queue_command(&cluster, "bind smartnode #").code == 0).then_some(()));
+    poll::until_true("the broker starts", || queue_command(&cluster, "bind smartnode #").code == 0);
     run_all(
         &cluster,
         &[

@@ -48,9 +48,9 @@ fn pack_image(cluster: &Cluster) -> String {
 
 /// Waits until the response contains `expected`.
 fn wait_response(cluster: &Cluster, url: &str, expected: &str) {
-    poll::until(&format!("{url} returns {expected:?}"), || {
+    poll::until_true(&format!("{url} returns {expected:?}"), || {
         let response = cluster.run_on(0, "curl", &["-si", "--noproxy", "*", "--max-time", "20", url]).stdout;
-        response.contains(expected).then_some(())
+        response.contains(expected)
     });
 }
 
@@ -113,7 +113,7 @@ fn browser_keeps_its_machine_logs_in_and_edits_a_route() {
                 .then((it) => it.text()))).then((all) => new Set(all.map((it) => it.split(' ')[0])).size)"
         )
     };
-    poll::until("requests without the cookie are balanced", || (browser.eval(&machines("omit")) == 2).then_some(()));
+    poll::until_true("requests without the cookie are balanced", || browser.eval(&machines("omit")) == 2);
     assert_eq!(browser.eval(&machines("include")), 1);
     assert_eq!(browser.eval("fetch('/').then((it) => it.headers.get('content-encoding'))"), "gzip");
     check_login(&cluster, &browser);
@@ -140,5 +140,5 @@ fn check_login(cluster: &Cluster, browser: &Browser) {
     browser.open("http://shop.localhost/back");
     browser.wait_text("served /back");
     cluster.cli(0, &words("member remove anna --yes")).ok();
-    poll::until("the removed member's token is rejected", || fetch(&member).contains("401 Unauthorized").then_some(()));
+    poll::until_true("the removed member's token is rejected", || fetch(&member).contains("401 Unauthorized"));
 }

@@ -43,7 +43,7 @@ fn expect_response(cluster: &Cluster, mut command: Command, port: u16, expected:
     let _running = ChildGuard(command.stdin(Stdio::null()).process_group(0).spawn().expect("it starts"));
     let url = format!("http://127.0.0.1:{port}/");
     let fetch = || cluster.run_on(0, "curl", &["-s", &url]).stdout;
-    poll::until(&format!("{command:?} responds"), || (fetch() == expected).then_some(()));
+    poll::until_true(&format!("{command:?} responds"), || fetch() == expected);
 }
 
 #[test]

@@ -123,9 +123,9 @@ impl Clients {
     pub(super) fn expect_progress(&self, when: &str) {
         let before: Vec<usize> = self.0.iter().map(|(it, _)| it.responses.load(Ordering::Relaxed)).collect();
         for ((progress, thread), before) in self.0.iter().zip(before) {
-            poll::until(&format!("a client makes progress {when}"), || {
+            poll::until_true(&format!("a client makes progress {when}"), || {
                 assert!(!thread.is_finished(), "a client failed {when}");
-                (progress.responses.load(Ordering::Relaxed) >= before + 3).then_some(())
+                progress.responses.load(Ordering::Relaxed) >= before + 3
             });
         }
     }

@@ -40,7 +40,7 @@ fn postgresql_with_a_wal_volume_survives_20_failovers() {
         let clients = start_clients(&cluster, &database, at, run);
         let mut copied_ms = 0;
         for _ in 0..=run % 2 {
-            poll::until("a checkpoint completes", || checkpoint(&cluster, at).then_some(()));
+            poll::until_true("a checkpoint completes", || checkpoint(&cluster, at));
             copied_ms = wait_copy(&cluster, at, now_ms());
         }
         // Run a varying number of checkpoints, so that the host dies at different points of the sync cycle.
