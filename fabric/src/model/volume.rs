@@ -119,6 +119,11 @@ pub struct BackupPlanV1 {
 pub type BackupPlan = BackupPlanV1;
 
 impl BackupPlanV1 {
+    /// A schedule that has never run.
+    pub fn new(target: String, interval_ms: u64, keep: u32, sealed: Vec<u8>) -> Self {
+        BackupPlanV1 { target, interval_ms, keep, sealed, last_ms: None, last_attempt_ms: 0, problem: None }
+    }
+
     /// Stops the schedule until it is saved again. The released format has no field for this, so a pause is a failure
     /// whose retry is never due.
     pub fn pause(&mut self) {
@@ -446,15 +451,7 @@ mod tests {
 
     #[test]
     fn backup_plan_is_validated_and_debug_hides_secrets() {
-        let plan = BackupPlan {
-            target: "/mnt/backup".into(),
-            interval_ms: 86_400_000,
-            keep: 7,
-            sealed: vec![211; 9],
-            last_ms: None,
-            last_attempt_ms: 0,
-            problem: None,
-        };
+        let plan = BackupPlan::new("/mnt/backup".into(), 86_400_000, 7, vec![211; 9]);
         assert_eq!(check_backup(&plan), Ok(()));
         assert!(!format!("{plan:?}").contains("211"));
         let field = |plan: BackupPlan| check_backup(&plan).unwrap_err().field;

@@ -1,8 +1,8 @@
 //! Ledger records and machine statuses shared by unit tests.
 
 use fabric::model::{
-    MachineRecord, MachineSpec, MachineState, MachineStatus, Placement, Rollout, ServiceRecord, ServiceSpec,
-    VolumePrimary, VolumeRecord,
+    EpochOrigin, MachineRecord, MachineSpec, MachineState, MachineStatus, Placement, Rollout, ServiceRecord,
+    ServiceSpec, VolumeCopy, VolumePrimary, VolumeRecord,
 };
 use fabric::{Digest, MachineId, NodeId, VolumeId};
 use smartnode_runtime::{FreezeReasons, ObservedMachine};
@@ -32,6 +32,17 @@ pub fn volume(name: &str, primary: Option<VolumePrimary>) -> VolumeRecord {
     id.0.copy_from_slice(&Digest::of(name.as_bytes()).0[..16]);
     let key = (id, "default".parse().unwrap(), name.parse().unwrap());
     VolumeRecord { primary, revision: 1, ..VolumeRecord::new(key, 1 << 30, (0, 10_000), 0) }
+}
+
+/// The volume `data`, whose settled primary is on the node `[1; 32]`.
+pub fn replicated_volume(copies: impl IntoIterator<Item = NodeId>, wanted: u32, interval_ms: u64) -> VolumeRecord {
+    let (node, origin) = (NodeId([1; 32]), EpochOrigin::Empty);
+    let primary =
+        VolumePrimary { node, epoch: 1, origin, previous_node: None, settled: true, lost: false, since_ms: 0 };
+    let key = (VolumeId([1; 16]), "default".parse().unwrap(), "data".parse().unwrap());
+    let base = VolumeRecord::new(key, 1 << 30, (wanted, interval_ms), 0);
+    let copies = copies.into_iter().map(|node| VolumeCopy { node, epoch: 1 }).collect();
+    VolumeRecord { primary: Some(primary), copies, revision: 1, ..base }
 }
 
 /// The status of a machine that has never exited.

@@ -27,26 +27,10 @@ pub fn choose<'a>(targets: &'a [Target], failed: &[MachinePort], request_number:
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use fabric::{MachineId, NodeId};
-
     use super::*;
 
     fn targets(ready: &[bool]) -> Vec<Target> {
-        let target = |(index, is_ready): (usize, &bool)| {
-            let port = MachinePort { machine: MachineId([index as u8; 16]), node: NodeId::default(), port: None };
-            Target {
-                rank: 0,
-                endpoint: port,
-                is_ready: *is_ready,
-                is_app: false,
-                share: [0, 100],
-                load: Arc::default(),
-                options: Arc::default(),
-            }
-        };
-        ready.iter().enumerate().map(target).collect()
+        (0..).zip(ready).map(|(number, &is_ready)| Target { is_ready, ..Target::numbered(number) }).collect()
     }
 
     fn chosen(targets: &[Target], failed: &[MachinePort], request_number: usize) -> Option<u8> {

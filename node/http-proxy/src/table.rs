@@ -138,26 +138,23 @@ pub fn normalize_host(authority: &str) -> String {
 }
 
 #[cfg(test)]
+impl Target {
+    /// A ready machine with the ID `[number; 16]` that takes all requests.
+    pub(crate) fn numbered(number: u8) -> Self {
+        let endpoint = MachinePort { machine: MachineId([number; 16]), node: NodeId::default(), port: None };
+        let (load, options) = (Arc::default(), Arc::default());
+        Target { endpoint, is_ready: true, is_app: false, rank: 0, share: [0, 100], load, options }
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use super::*;
 
-    fn target(machine: u8) -> Target {
-        let endpoint = MachinePort { machine: MachineId([machine; 16]), node: NodeId::default(), port: None };
-        Target {
-            endpoint,
-            is_ready: true,
-            is_app: false,
-            rank: 0,
-            share: [0, 100],
-            load: Arc::default(),
-            options: Arc::default(),
-        }
-    }
-
     #[test]
     fn longest_prefix_matches_by_whole_segments() {
-        let paths =
-            [("", 1), ("/api", 2), ("/api/v2", 3)].map(|(path, machine)| (path.to_owned(), vec![target(machine)]));
+        let paths = [("", 1), ("/api", 2), ("/api/v2", 3)]
+            .map(|(path, machine)| (path.to_owned(), vec![Target::numbered(machine)]));
         let vhost = VirtualHost { paths: paths.into(), ..VirtualHost::default() };
         let routed = |path: &str| vhost.route(path).map(|(_, targets)| targets[0].endpoint.machine.0[0]);
         for (path, machine) in

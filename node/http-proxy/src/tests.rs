@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use async_trait::async_trait;
-use fabric::{MachineId, NodeId};
 use parking_lot::Mutex;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -134,19 +133,7 @@ fn world_with_proxies(behaviors: &[Behavior], proxies: &[&str]) -> Fixture {
     let (shared, connections) = (Mutex::new(behaviors.to_vec()), AtomicUsize::new(0));
     let (woken, started) = (Notify::new(), Notify::new());
     let machines = Arc::new(FakeMachines { behaviors: shared, connections, woken, started });
-    let target = |number: usize| {
-        let endpoint = MachinePort { machine: MachineId([number as u8; 16]), node: NodeId::default(), port: None };
-        Target {
-            endpoint,
-            is_ready: true,
-            is_app: false,
-            rank: 0,
-            share: [0, 100],
-            load: Arc::default(),
-            options: Arc::default(),
-        }
-    };
-    let targets = (0..behaviors.len()).map(target).collect();
+    let targets = (0..behaviors.len() as u8).map(Target::numbered).collect();
     let vhost = VirtualHost { name: HOST.into(), paths: [(String::new(), targets)].into(), ..VirtualHost::default() };
     let table = Table { hosts: [(HOST.to_owned(), vhost)].into(), https_port: None };
     let (tables, table_rx) = watch::channel(Arc::new(table));

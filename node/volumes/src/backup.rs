@@ -444,15 +444,7 @@ pub fn build_backup_plan(
     parse_write_key(&config.target)?;
     let to = config.target.to.clone();
     let sealed = secrets::seal(cluster, owner_id, config, &*cluster.seams().entropy)?;
-    let plan = BackupPlan {
-        target: to,
-        interval_ms: every_ms,
-        keep,
-        sealed,
-        last_ms: None,
-        last_attempt_ms: 0,
-        problem: None,
-    };
+    let plan = BackupPlan::new(to, every_ms, keep, sealed);
     check_backup(&plan)?;
     Ok(Box::new(plan))
 }
@@ -463,15 +455,7 @@ mod tests {
 
     #[test]
     fn backup_is_due_after_interval_or_sooner_on_failure() {
-        let plan = BackupPlan {
-            target: "/mnt".into(),
-            interval_ms: 86_400_000,
-            keep: 7,
-            sealed: vec![],
-            last_ms: None,
-            last_attempt_ms: 0,
-            problem: None,
-        };
+        let plan = BackupPlan::new("/mnt".into(), 86_400_000, 7, vec![]);
         assert_eq!(next_backup_due_ms(&plan, 9), 0, "at once");
         let succeeded = BackupPlan { last_ms: Some(1_000), ..plan.clone() };
         assert_eq!(next_backup_due_ms(&succeeded, 2_000), 86_401_000);

@@ -286,30 +286,13 @@ impl Shortfall {
 mod tests {
     use std::time::Duration;
 
-    use fabric::VolumeId;
-    use fabric::model::{EpochOrigin, VolumeCopy, VolumePrimary};
-
     use super::*;
 
-    const PRIMARY: NodeId = NodeId([1; 32]);
     const NEAR: NodeId = NodeId([2; 32]);
     const FAR: NodeId = NodeId([3; 32]);
 
     fn volume(copies: &[NodeId], copies_wanted: u32) -> VolumeRecord {
-        let (origin, from) = (EpochOrigin::Empty, None);
-        let primary = VolumePrimary {
-            node: PRIMARY,
-            epoch: 1,
-            origin,
-            previous_node: from,
-            settled: true,
-            lost: false,
-            since_ms: 0,
-        };
-        let key = (VolumeId([1; 16]), "default".parse().unwrap(), "data".parse().unwrap());
-        let base = VolumeRecord::new(key, 1 << 30, (copies_wanted, 1_000), 0);
-        let copies = copies.iter().map(|node| VolumeCopy { node: *node, epoch: 1 }).collect();
-        VolumeRecord { primary: Some(primary), copies, revision: 1, ..base }
+        smartnode_cluster::fixtures::replicated_volume(copies.iter().copied(), copies_wanted, 1_000)
     }
 
     fn name_of(node: NodeId) -> String {

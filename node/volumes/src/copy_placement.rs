@@ -291,7 +291,7 @@ fn candidates(cluster: &Cluster, volumes: &[VolumeRecord], unfit: &BTreeSet<Node
 
 #[cfg(test)]
 mod tests {
-    use fabric::model::{EpochOrigin, ExternalSource, VolumeCopy, VolumeOptions, VolumePrimary};
+    use fabric::model::{ExternalSource, VolumeOptions};
     use raft_store::snapshot::{CaKeys, from_records, to_records};
     use smartnode_cluster::fixtures;
 
@@ -311,14 +311,7 @@ mod tests {
     }
 
     fn volume(copies_wanted: u32, copies: &[u8]) -> VolumeRecord {
-        let node = NodeId([1; 32]);
-        let (origin, from) = (EpochOrigin::Empty, None);
-        let primary =
-            VolumePrimary { node, epoch: 1, origin, previous_node: from, settled: true, lost: false, since_ms: 0 };
-        let key = (VolumeId([1; 16]), "default".parse().unwrap(), "data".parse().unwrap());
-        let base = VolumeRecord::new(key, 1 << 30, (copies_wanted, 10_000), 0);
-        let copies = copies.iter().map(|n| VolumeCopy { node: NodeId([*n; 32]), epoch: 1 }).collect();
-        VolumeRecord { primary: Some(primary), copies, revision: 1, ..base }
+        smartnode_cluster::fixtures::replicated_volume(copies.iter().map(|n| NodeId([*n; 32])), copies_wanted, 10_000)
     }
 
     #[test]

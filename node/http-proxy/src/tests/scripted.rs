@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::{MachineId, NodeId};
 use tokio::io::{AsyncReadExt, DuplexStream, duplex};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
@@ -69,16 +68,7 @@ impl Scripted {
     }
 
     pub(super) fn with_machine(is_app: bool) -> Self {
-        let endpoint = MachinePort { machine: MachineId([0; 16]), node: NodeId::default(), port: None };
-        let target = Target {
-            endpoint,
-            is_ready: true,
-            is_app,
-            rank: 0,
-            share: [0, 100],
-            load: Arc::default(),
-            options: Arc::default(),
-        };
+        let target = Target { is_app, ..Target::numbered(0) };
         let vhost = VirtualHost { paths: [(String::new(), vec![target.clone()])].into(), ..VirtualHost::default() };
         let table = Table { hosts: [("a".to_owned(), vhost.clone())].into(), ..Table::default() };
         let (dialer, dialed) = mpsc::unbounded_channel();

@@ -2,8 +2,8 @@ use std::time::Duration;
 
 use fabric::Digest;
 use fabric::model::{
-    BackupPlan, Capacity, Desired, EpochOrigin, Health, Job, JobRun, MachineRecord, MachineState, NodeRecord, RaftRole,
-    Role, RolloutState, ServiceMember, ServiceSpec, TenantRecord, VolumeCopy, VolumePrimary, VolumeRecord,
+    BackupPlan, Capacity, Desired, Health, Job, JobRun, MachineRecord, MachineState, NodeRecord, RaftRole, Role,
+    RolloutState, ServiceMember, ServiceSpec, TenantRecord, VolumeRecord,
 };
 use raft_store::command::Certificate;
 use raft_store::state::{CertificateRecord, FormerNodeRecord};
@@ -269,13 +269,7 @@ fn failed_or_late_job_raises_alert() {
 }
 
 fn volume(copies: &[u8]) -> VolumeRecord {
-    let (origin, from) = (EpochOrigin::Empty, None);
-    let primary =
-        VolumePrimary { node: node(1), epoch: 1, origin, previous_node: from, settled: true, lost: false, since_ms: 0 };
-    let key = (VolumeId([1; 16]), "default".parse().unwrap(), "data".parse().unwrap());
-    let base = VolumeRecord::new(key, 1 << 30, (1, 1_000), 0);
-    let copies = copies.iter().map(|number| VolumeCopy { node: node(*number), epoch: 1 }).collect();
-    VolumeRecord { primary: Some(primary), copies, revision: 1, ..base }
+    smartnode_cluster::fixtures::replicated_volume(copies.iter().copied().map(node), 1, 1_000)
 }
 
 #[test]
@@ -303,15 +297,8 @@ fn lost_volume_or_stale_copy_raises_alert() {
 #[test]
 fn failed_or_late_backup_raises_alert() {
     let (mut ledger, observed) = cluster();
-    let plan = BackupPlan {
-        target: "/mnt".into(),
-        interval_ms: 60 * MINUTE,
-        keep: 7,
-        sealed: vec![],
-        last_ms: Some(NOW - 60 * MINUTE),
-        last_attempt_ms: 0,
-        problem: None,
-    };
+    let plan =
+        BackupPlan { last_ms: Some(NOW - 60 * MINUTE), ..BackupPlan::new("/mnt".into(), 60 * MINUTE, 7, vec![]) };
     let mut alert_for = |plan: BackupPlan| {
         let volume = VolumeRecord { backup: Some(Box::new(plan)), ..volume(&[2]) };
         ledger.volumes.insert(volume.id, volume);

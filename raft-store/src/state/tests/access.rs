@@ -3,11 +3,7 @@ use crate::limits::FEATURE_LEVEL;
 
 /// A cluster with the tenants `acme` and `other`. `acme` has the sub-tenant `sub`.
 fn world() -> World {
-    let mut world = World::at_level(FEATURE_LEVEL);
-    for (tenant, parent) in [("acme", None), ("sub", Some("acme")), ("other", None)] {
-        world.ok(Command::CreateTenant { name: name(tenant), parent: parent.map(name), quota: Quota::default() });
-    }
-    world
+    super::policies::world(FEATURE_LEVEL)
 }
 
 fn create_token_command(spec: ApiTokenSpec) -> Command {

@@ -3,7 +3,7 @@ use crate::limits::FEATURE_LEVEL;
 
 const HOST: &str = "shop.example.org";
 
-fn world() -> World {
+pub(super) fn world() -> World {
     let mut world = World::at_level(FEATURE_LEVEL);
     world.ok(Command::CreateTenant { name: name("other"), parent: None, quota: Quota::default() });
     world.ok(put_image("other", "shell", 1));

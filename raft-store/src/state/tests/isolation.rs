@@ -1,5 +1,6 @@
 //! Service tokens, domain logins, and tenants that reuse a name.
 
+use super::services::web_service;
 use super::*;
 
 const HOST: &str = "wiki.example.org";
@@ -12,10 +13,6 @@ fn service_request(api: bool) -> Box<ServiceSpecUpdate> {
     let mut spec = service_spec(1);
     spec.machine.options.api = api;
     Box::new(ServiceSpecUpdate { spec, pull: false })
-}
-
-fn web_service(world: &World) -> &ServiceRecord {
-    world.state.service(&name("default"), &name("web")).unwrap()
 }
 
 fn apply_step(world: &mut World, step: ServiceStep) {

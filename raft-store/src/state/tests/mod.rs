@@ -436,15 +436,7 @@ pub(crate) fn secret_key(number: u64) -> SecretKey {
 
 /// A plan for daily backups.
 pub(crate) fn backup_plan(to: &str) -> BackupPlan {
-    BackupPlan {
-        target: to.into(),
-        interval_ms: 86_400_000,
-        keep: 7,
-        sealed: vec![1, 2],
-        last_ms: None,
-        last_attempt_ms: 0,
-        problem: None,
-    }
+    BackupPlan::new(to.into(), 86_400_000, 7, vec![1, 2])
 }
 
 pub(crate) fn setting(command: SettingCommand) -> Command {

@@ -3,7 +3,7 @@ use fabric::model::{HOUR_MS, month_of};
 use super::*;
 use crate::limits::FEATURE_LEVEL;
 
-fn world(level: u32) -> World {
+pub(super) fn world(level: u32) -> World {
     let mut world = World::at_level(level);
     for (tenant, parent) in [("acme", None), ("sub", Some("acme")), ("other", None)] {
         world.ok(Command::CreateTenant { name: name(tenant), parent: parent.map(name), quota: Quota::default() });

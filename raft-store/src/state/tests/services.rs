@@ -7,7 +7,7 @@ fn world(replicas: u32) -> World {
     world
 }
 
-fn web_service(world: &World) -> &ServiceRecord {
+pub(super) fn web_service(world: &World) -> &ServiceRecord {
     world.state.service(&name("default"), &name("web")).unwrap()
 }
 

@@ -1,15 +1,8 @@
+use super::certificates::world;
 use super::*;
-use crate::limits::FEATURE_LEVEL;
 
 const WILDCARD: &str = "*.example.org";
 const HOST: &str = "shop.example.org";
-
-fn world() -> World {
-    let mut world = World::at_level(FEATURE_LEVEL);
-    world.ok(Command::CreateTenant { name: name("other"), parent: None, quota: Quota::default() });
-    world.ok(put_image("other", "shell", 1));
-    world
-}
 
 fn with_domain(domain: &str) -> MachineSpec {
     MachineSpec { options: MachineOptions { domains: vec![domain.to_owned()], ..Default::default() }, ..spec(GIB) }
