@@ -1,10 +1,12 @@
-//! Raw HTTP requests to an admin socket, including malformed ones.
+//! Raw HTTP requests to an admin socket or a TCP port, including malformed ones.
 
 use std::io::{self, Read, Write};
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::time::Duration;
 
-use fabric::testing::deadline;
+use fabric::testing::{deadline, scaled};
 use serde_json::Value;
 
 #[derive(Debug)]
@@ -75,4 +77,12 @@ pub fn get(socket: &Path, path: &str) -> Option<String> {
     stream.read_to_string(&mut text).ok()?;
     let (head, body) = text.split_once("\r\n\r\n")?;
     head.starts_with("HTTP/1.1 200 ").then(|| body.to_owned())
+}
+
+/// Sends `request` over TCP and reads until the connection closes. Both timeouts are in seconds, and are [`scaled`].
+pub fn exchange(address: SocketAddr, request: &[u8], connect_secs: u64, read_secs: u64) -> io::Result<String> {
+    let mut stream = TcpStream::connect_timeout(&address, scaled(Duration::from_secs(connect_secs)))?;
+    stream.set_read_timeout(Some(scaled(Duration::from_secs(read_secs))))?;
+    stream.write_all(request)?;
+    io::read_to_string(stream)
 }

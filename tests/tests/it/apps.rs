@@ -3,13 +3,12 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-use fabric::testing::scaled;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
@@ -72,12 +71,7 @@ fn app_dev_works_without_a_cluster() {
 }
 
 fn send(address: SocketAddr, request: &[u8]) -> io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&address, scaled(Duration::from_secs(1)))?;
-    stream.set_read_timeout(Some(scaled(READ_TIMEOUT)))?;
-    stream.write_all(request)?;
-    let mut text = String::new();
-    stream.read_to_string(&mut text)?;
-    Ok(text)
+    http::exchange(address, request, 1, READ_TIMEOUT.as_secs())
 }
 
 /// Sends a request to a node's port and returns the response head and body.

@@ -41,7 +41,7 @@ fn moved_machine_is_billed_once_and_stopped_by_budget() {
             .stdout
             == "hi"
     };
-    poll::until_true("the shop responds", || is_served());
+    poll::until_true("the shop responds", is_served);
     let report = || acme.cli("usage -o json").ok().json();
     poll::until_true("usage is recorded", || quantity(&report(), "web", "machine") * 3_600.0 > 5.0);
     cluster.cli(0, &words("--tenant acme machine move web --wait")).ok();

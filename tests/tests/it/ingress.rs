@@ -63,9 +63,7 @@ fn request(cluster: &Cluster, line: &str, body: &[u8]) -> String {
     let response = connect(cluster).and_then(|mut stream| {
         stream.write_all(head.as_bytes())?;
         stream.write_all(body)?;
-        let mut response = String::new();
-        stream.read_to_string(&mut response)?;
-        Ok(response)
+        io::read_to_string(stream)
     });
     response.unwrap_or_default()
 }

@@ -225,7 +225,7 @@ fn a_new_tenant_sees_nothing_of_a_deleted_one() {
     let header = format!("Authorization: Bearer {new}");
     let whoami = |at| http::request(&cluster.lab.host(at).admin_socket(), "GET", "/v1/whoami", &[&header], "");
     let accepts_tokens = || (0..3).all(|at| whoami(at).status == 200);
-    poll::until_true("all nodes have the token", || accepts_tokens());
+    poll::until_true("all nodes have the token", accepts_tokens);
     cluster.isolate(1);
     cluster.isolate(2);
     run_all(&[

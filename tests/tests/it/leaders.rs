@@ -31,7 +31,7 @@ fn writes_continue_after_leader_death() {
     cluster.start_and_wait(leader);
     cluster.wait_members(3);
     let exists = || cluster.cli(leader, &["tenant", "inspect", "later"]).code == 0;
-    poll::until_true("the old leader has it", || exists());
+    poll::until_true("the old leader has it", exists);
     cluster.cli(leader, &["status", "--wait-tolerance", "1"]).ok();
 }
 

@@ -1,13 +1,11 @@
 //! The environment inside machines, and the errors for machines that do not stay up.
 
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io::Write;
+use std::net::SocketAddr;
 use std::process::Stdio;
-use std::time::Duration;
 
-use fabric::testing::scaled;
 use smartnode_tests::machines::{IDLE, IMAGE};
-use smartnode_tests::{Cluster, poll};
+use smartnode_tests::{Cluster, http, poll};
 
 /// Perl server that greets every client on the port and address in its arguments.
 const GREETING_SERVER: &str = "socket(S, 2, 1, 0) && bind(S, pack('S n C4 x8', 2, @ARGV)) && listen(S, 5) or die $!; \
@@ -20,14 +18,7 @@ const ECHO_SERVER: &str = "socket(S, 2, 1, 0) && bind(S, pack('S n x12', 2, 80))
 /// Reads the greeting from a published port, as an external client.
 fn read_greeting(cluster: &Cluster, port: u16) -> Option<String> {
     let address = SocketAddr::new(cluster.lab.host(0).address, port);
-    let read = || -> std::io::Result<String> {
-        let mut stream = TcpStream::connect_timeout(&address, scaled(Duration::from_secs(1)))?;
-        stream.set_read_timeout(Some(scaled(Duration::from_secs(6))))?;
-        let mut text = String::new();
-        stream.read_to_string(&mut text)?;
-        Ok(text)
-    };
-    cluster.in_network(None, read).ok().filter(|text| !text.is_empty())
+    cluster.in_network(None, || http::exchange(address, b"", 1, 6)).ok().filter(|text| !text.is_empty())
 }
 
 #[test]

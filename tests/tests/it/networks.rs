@@ -1,15 +1,14 @@
 //! Machines in a network reach each other across nodes, and no other machine can reach them.
 
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::time::Duration;
 
-use fabric::testing::scaled;
 use serde_json::Value;
 use smartnode_lab::external_client::REQUEST;
 use smartnode_tests::machines::{HTTP_SERVER, IDLE, is_running, owner};
 use smartnode_tests::shared::SharedCluster;
-use smartnode_tests::{Cluster, poll};
+use smartnode_tests::{Cluster, http, poll};
 
 /// An image with network tools.
 const TOOLS_IMAGE: &str = "tools";
@@ -244,14 +243,7 @@ fn egress_is_masqueraded_and_cannot_reach_nodes() {
 /// Sends an external request to a published port. Returns the name of the machine that responded.
 fn served_by(cluster: &Cluster, host: usize) -> Option<String> {
     let target = SocketAddr::new(cluster.lab.host(host).address, 8080);
-    let request = || -> std::io::Result<String> {
-        let mut stream = TcpStream::connect_timeout(&target, scaled(Duration::from_secs(1)))?;
-        stream.set_read_timeout(Some(scaled(Duration::from_secs(6))))?;
-        stream.write_all(REQUEST)?;
-        let mut text = String::new();
-        stream.read_to_string(&mut text)?;
-        Ok(text)
-    };
+    let request = || http::exchange(target, REQUEST, 1, 6);
     let response = cluster.in_network(None, request).ok()?;
     response.split_whitespace().last().map(str::to_owned)
 }

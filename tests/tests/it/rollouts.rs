@@ -3,15 +3,14 @@
 #![expect(clippy::disallowed_methods, reason = "writes compose files")]
 
 use std::fs;
-use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use fabric::testing::scaled;
 use serde_json::{Value, json};
 use smartnode_tests::machines::pid;
 use smartnode_tests::registry::Registry;
-use smartnode_tests::{Cluster, CommandOutput};
+use smartnode_tests::{Cluster, CommandOutput, http};
 
 const HOST: &str = "shop.example.org";
 /// Client read timeout. Longer than the ingress ever holds a request.
@@ -59,11 +58,8 @@ fn up(cluster: &Cluster, service: Value, flags: &[&str]) -> CommandOutput {
 }
 
 fn fetch_version(address: SocketAddr) -> io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&address, scaled(Duration::from_secs(2)))?;
-    stream.set_read_timeout(Some(scaled(READ_TIMEOUT)))?;
-    stream.write_all(format!("GET / HTTP/1.1\r\nHost: {HOST}\r\nConnection: close\r\n\r\n").as_bytes())?;
-    let mut text = String::new();
-    stream.read_to_string(&mut text)?;
+    let request = format!("GET / HTTP/1.1\r\nHost: {HOST}\r\nConnection: close\r\n\r\n");
+    let text = http::exchange(address, request.as_bytes(), 2, READ_TIMEOUT.as_secs())?;
     match text.split_once("\r\n\r\n") {
         Some((head, body)) if head.starts_with("HTTP/1.1 200 ") => Ok(body.to_owned()),
         _ => Err(io::Error::other(format!("{text:?}"))),

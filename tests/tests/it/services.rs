@@ -1,13 +1,11 @@
 //! Services keep the requested number of machines, updates do not affect clients, and a job runs once.
 
-use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpStream};
-use std::time::Duration;
+use std::io;
+use std::net::SocketAddr;
 
-use fabric::testing::scaled;
 use serde_json::Value;
 use smartnode_lab::external_client::REQUEST;
-use smartnode_tests::{Cluster, CommandOutput, poll, smartnode};
+use smartnode_tests::{Cluster, CommandOutput, http, poll, smartnode};
 
 fn get_service(cluster: &Cluster, name: &str) -> Option<Value> {
     cluster.get(0, &format!("/v1/tenants/default/services/{name}"))
@@ -23,11 +21,7 @@ fn ready_nodes(service: &Value) -> Vec<&str> {
 
 /// Sends one request to a published port.
 pub(crate) fn probe(address: SocketAddr) -> io::Result<()> {
-    let mut stream = TcpStream::connect_timeout(&address, scaled(Duration::from_secs(2)))?;
-    stream.set_read_timeout(Some(scaled(Duration::from_secs(6))))?;
-    stream.write_all(REQUEST)?;
-    let mut text = String::new();
-    stream.read_to_string(&mut text)?;
+    let text = http::exchange(address, REQUEST, 2, 6)?;
     if text.starts_with("HTTP/1.1 200 ") { Ok(()) } else { Err(io::Error::other(format!("{text:?}"))) }
 }
 

@@ -70,7 +70,7 @@ fn heavy_disk_user_is_limited_until_its_neighbour_or_the_daemon_stops() {
     cluster.kill_daemon(0);
     poll::until_true("the limit ends with the daemon", || !is_limited());
     cluster.start_and_wait(0);
-    poll::until_true("the limit returns", || is_limited());
+    poll::until_true("the limit returns", is_limited);
     cluster.cli(0, &words("--tenant light machine delete db --yes --wait")).ok();
     poll::until_true("a tenant that is alone is not limited", || !is_limited());
 }
