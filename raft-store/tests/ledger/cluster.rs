@@ -7,9 +7,7 @@ use raft_store::command::Actor;
 async fn single_node_cluster_survives_a_restart() {
     let mut cluster = Cluster::new(1).await;
     cluster.init().await;
-    for number in 0..20 {
-        cluster.write(0, create_tenant(number)).await.unwrap();
-    }
+    cluster.write_all(0, (0..20).map(create_tenant)).await;
     cluster.kill(0).await;
     cluster.start(0).await.unwrap();
     cluster.ledger(0).linearizable().await.unwrap();
@@ -20,8 +18,7 @@ async fn single_node_cluster_survives_a_restart() {
 
 #[tokio::test]
 async fn concurrent_writes_share_syncs_and_survive_their_leader() {
-    let mut cluster = Cluster::bootstrap(3).await;
-    cluster.wait_for_voters(3).await;
+    let mut cluster = Cluster::bootstrap(3, 3).await;
     let leader = cluster.leader().await;
     let before = cluster.ledger(leader).disk_sync_count();
     // Each wave is large enough for the leader to pace its appends.
@@ -51,8 +48,7 @@ async fn rejected_write_is_not_reported_as_timeout() {
 
 #[tokio::test]
 async fn three_nodes_become_three_voters_and_any_of_them_accepts_writes() {
-    let cluster = Cluster::bootstrap(3).await;
-    cluster.wait_for_voters(3).await;
+    let cluster = Cluster::bootstrap(3, 3).await;
     for number in 0..30 {
         cluster.write(number % 3, create_tenant(number)).await.unwrap();
     }
@@ -66,8 +62,7 @@ async fn three_nodes_become_three_voters_and_any_of_them_accepts_writes() {
 
 #[tokio::test]
 async fn a_lost_leader_is_replaced_and_no_acknowledged_write_is_lost() {
-    let mut cluster = Cluster::bootstrap(3).await;
-    cluster.wait_for_voters(3).await;
+    let mut cluster = Cluster::bootstrap(3, 3).await;
     let mut acknowledged = Vec::new();
     for number in 0..1_000 {
         if number % 250 == 125 {
@@ -90,8 +85,7 @@ async fn a_lost_leader_is_replaced_and_no_acknowledged_write_is_lost() {
 
 #[tokio::test]
 async fn isolated_leader_fails_reads_and_rejoins_after_healing() {
-    let cluster = Cluster::bootstrap(3).await;
-    cluster.wait_for_voters(3).await;
+    let cluster = Cluster::bootstrap(3, 3).await;
     let old = cluster.leader().await;
     cluster.isolate(old);
     let other = (old + 1) % 3;
@@ -107,15 +101,12 @@ async fn isolated_leader_fails_reads_and_rejoins_after_healing() {
 
 #[tokio::test]
 async fn lagging_follower_catches_up_from_a_snapshot() {
-    let mut cluster = Cluster::bootstrap(3).await;
-    cluster.wait_for_voters(3).await;
+    let mut cluster = Cluster::bootstrap(3, 3).await;
     let leader = cluster.leader().await;
     let lagging = (leader + 1) % 3;
     cluster.kill(lagging).await;
     // Hosts take a snapshot every 300 entries and retain the 150 entries before it.
-    for number in 0..1_000 {
-        cluster.write(leader, create_tenant(number)).await.unwrap();
-    }
+    cluster.write_all(leader, (0..1_000).map(create_tenant)).await;
     cluster.start(lagging).await.unwrap();
     eventually("the follower has caught up", || {
         (cluster.read(lagging, |state| state.tenants.len()) == 1_001).then_some(())
@@ -136,8 +127,7 @@ async fn lagging_follower_catches_up_from_a_snapshot() {
 
 #[tokio::test]
 async fn large_rejected_commands_do_not_fill_voter_disks() {
-    let cluster = Cluster::bootstrap(3).await;
-    cluster.wait_for_voters(3).await;
+    let cluster = Cluster::bootstrap(3, 3).await;
     cluster.write(0, create_tenant(1)).await.unwrap();
     let verbose = Actor { subject: "x".repeat(200_000), ..Actor::system(crate::common::id_of(1)) };
     // Too few entries to trigger a snapshot by count, but a hundred times the byte limit.
@@ -152,8 +142,7 @@ async fn large_rejected_commands_do_not_fill_voter_disks() {
 
 #[tokio::test]
 async fn five_voters_tolerate_two_failures_but_not_three() {
-    let mut cluster = Cluster::bootstrap(7).await;
-    cluster.wait_for_voters(5).await;
+    let mut cluster = Cluster::bootstrap(7, 5).await;
     let leader = cluster.leader().await;
     assert_eq!(cluster.ledger(leader).status().tolerance, Some(2));
     let voters = cluster.ledger(leader).status().voters;
@@ -177,8 +166,7 @@ async fn five_voters_tolerate_two_failures_but_not_three() {
 
 #[tokio::test]
 async fn asymmetric_partition_of_the_leader_does_not_stop_writes() {
-    let cluster = Cluster::bootstrap(3).await;
-    cluster.wait_for_voters(3).await;
+    let cluster = Cluster::bootstrap(3, 3).await;
     let leader = cluster.leader().await;
     // The leader can send, but receives no responses.
     for at in (0..3).filter(|at| *at != leader) {
@@ -192,8 +180,7 @@ async fn asymmetric_partition_of_the_leader_does_not_stop_writes() {
 
 #[tokio::test]
 async fn voter_with_a_full_disk_halts_and_reports_it() {
-    let mut cluster = Cluster::bootstrap(3).await;
-    cluster.wait_for_voters(3).await;
+    let mut cluster = Cluster::bootstrap(3, 3).await;
     let leader = cluster.leader().await;
     cluster.hosts[leader].disk.set_full(true);
     // The write may succeed through the others, or its outcome may stay unknown. But it is never acknowledged and
@@ -213,11 +200,8 @@ async fn voter_with_a_full_disk_halts_and_reports_it() {
 /// A voter that lost its log normally refuses to start. If it starts anyway, the leader must not halt.
 #[tokio::test]
 async fn voter_with_a_lost_log_halts_no_other_node() {
-    let mut cluster = Cluster::bootstrap(3).await;
-    cluster.wait_for_voters(3).await;
-    for number in 0..20 {
-        cluster.write(0, create_tenant(number)).await.unwrap();
-    }
+    let mut cluster = Cluster::bootstrap(3, 3).await;
+    cluster.write_all(0, (0..20).map(create_tenant)).await;
     let leader = cluster.leader().await;
     let victim = (leader + 1) % 3;
     cluster.kill(victim).await;

@@ -114,8 +114,7 @@ async fn returning_worker_gets_a_whole_view_and_then_saves_only_deltas() {
 
 #[tokio::test]
 async fn spare_downloads_the_state_once_even_if_its_member_fails() {
-    let cluster = Cluster::bootstrap(8).await;
-    cluster.wait_for_voters(5).await;
+    let cluster = Cluster::bootstrap(8, 5).await;
     let spare = eventually("one spare", || {
         let spares: Vec<_> = (0..8).filter(|at| cluster.ledger(*at).status().role == LedgerRole::Spare).collect();
         (spares.len() == 1).then(|| spares[0])

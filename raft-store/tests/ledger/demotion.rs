@@ -12,8 +12,7 @@ const PRE_VOTE: fabric::RpcKind = 102;
 
 #[tokio::test]
 async fn former_member_writes_after_a_leader_change() {
-    let mut cluster = Cluster::bootstrap(4).await;
-    cluster.wait_for_voters(3).await;
+    let mut cluster = Cluster::bootstrap(4, 3).await;
     let leader = cluster.leader().await;
     let has_role = |at: usize, role| cluster.ledger(at).status().role == role;
     let is_raised = || cluster.read(leader, |state| state.settings.feature_level == FEATURE_LEVEL);
@@ -34,8 +33,7 @@ async fn former_member_writes_after_a_leader_change() {
 
 #[tokio::test]
 async fn demoted_node_does_not_elect_a_voter_that_missed_the_demotion() {
-    let mut cluster = Cluster::bootstrap(3).await;
-    cluster.wait_for_voters(3).await;
+    let mut cluster = Cluster::bootstrap(3, 3).await;
     let leader = cluster.leader().await;
     let (stale, demoted) = ((leader + 1) % 3, (leader + 2) % 3);
     let is_ready = || {

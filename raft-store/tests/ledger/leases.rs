@@ -19,11 +19,8 @@ fn takeover(from: u8, to: u8) -> Command {
 
 #[tokio::test]
 async fn lease_blocks_takeover_until_it_expires() {
-    let mut cluster = Cluster::bootstrap(3).await;
-    cluster.wait_for_voters(3).await;
-    for command in machine_commands(1, true) {
-        cluster.write(0, command).await.unwrap();
-    }
+    let mut cluster = Cluster::bootstrap(3, 3).await;
+    cluster.write_all(0, machine_commands(1, true)).await;
     let leader = cluster.leader().await;
     let (owner, successor) = ((leader + 1) % 3, (leader + 2) % 3);
     let (owner_number, successor_number) = (owner as u8 + 1, successor as u8 + 1);
@@ -65,11 +62,8 @@ async fn lease_blocks_takeover_until_it_expires() {
 
 #[tokio::test]
 async fn confirm_command_alone_keeps_the_owner_alive() {
-    let mut cluster = Cluster::bootstrap(3).await;
-    cluster.wait_for_voters(3).await;
-    for command in machine_commands(1, false) {
-        cluster.write(0, command).await.unwrap();
-    }
+    let mut cluster = Cluster::bootstrap(3, 3).await;
+    cluster.write_all(0, machine_commands(1, false)).await;
     let leader = cluster.leader().await;
     let owner = (leader + 1) % 3;
     let id = id_of(owner as u8 + 1);
@@ -89,8 +83,7 @@ async fn confirm_command_alone_keeps_the_owner_alive() {
 
 #[tokio::test]
 async fn isolated_leader_grants_no_lease() {
-    let cluster = Cluster::bootstrap(3).await;
-    cluster.wait_for_voters(3).await;
+    let cluster = Cluster::bootstrap(3, 3).await;
     let leader = cluster.leader().await;
     cluster.isolate(leader);
     assert!(cluster.ledger(leader).renew_lease().await.is_err());

@@ -112,9 +112,7 @@ async fn survivor_recovers_and_revoked_voters_are_ignored() {
 #[tokio::test]
 async fn new_node_starts_from_a_restored_backup() {
     let mut cluster = bootstrap(1).await;
-    for number in 0..5 {
-        cluster.write(0, create_tenant(number)).await.unwrap();
-    }
+    cluster.write_all(0, (0..5).map(create_tenant)).await;
     let (state, term) = (cluster.read(0, Clone::clone), cluster.ledger(0).status().term);
     cluster.kill(0).await;
 

@@ -13,9 +13,7 @@ async fn follower_cut_off_from_the_leader_writes_through_a_relay() {
     let leader = cluster.leader().await;
     let cut_off = (leader + 1) % 3;
     cluster.net.cut_direction(cluster.hosts[leader].id, cluster.hosts[cut_off].id);
-    for number in 0..5 {
-        cluster.write(cut_off, create_tenant(number)).await.unwrap();
-    }
+    cluster.write_all(cut_off, (0..5).map(create_tenant)).await;
     // The leader was not deposed, and every write was applied once.
     assert_eq!(cluster.ledger(leader).status().role, LedgerRole::Leader);
     cluster.ledger(leader).linearizable().await.unwrap();
@@ -75,9 +73,7 @@ async fn relayed_lease_counts_from_the_first_request() {
 async fn relayed_worker_writes_only_its_own_records() {
     let cluster = Cluster::with_worker().await;
     let leader = cluster.leader().await;
-    for command in machine_commands(1, false) {
-        cluster.write(leader, command).await.unwrap();
-    }
+    cluster.write_all(leader, machine_commands(1, false)).await;
     cluster.write(leader, place(machine_id(1), 0, id_of(4))).await.unwrap();
     eventually("the worker knows its machine", || (cluster.ledger(3).local_view().machines.len() == 1).then_some(()))
         .await;

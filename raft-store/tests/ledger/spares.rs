@@ -17,9 +17,7 @@ fn cordon(cordoned: bool) -> Command {
 #[tokio::test]
 async fn worker_receives_its_machines_and_keeps_them_across_restarts() {
     let mut cluster = Cluster::with_worker().await;
-    for command in machine_commands(1, false) {
-        cluster.write(0, command).await.unwrap();
-    }
+    cluster.write_all(0, machine_commands(1, false)).await;
     cluster.write(1, place(machine_id(1), 0, id_of(4))).await.unwrap();
     let view = eventually("the worker knows its machine", || {
         let view = cluster.ledger(3).local_view();
@@ -50,9 +48,7 @@ async fn worker_receives_its_machines_and_keeps_them_across_restarts() {
 #[tokio::test]
 async fn watchers_wake_on_voters_and_workers() {
     let cluster = Cluster::with_worker().await;
-    for command in machine_commands(1, false) {
-        cluster.write(0, command).await.unwrap();
-    }
+    cluster.write_all(0, machine_commands(1, false)).await;
     let mut watchers = Vec::new();
     for node in [1, 3] {
         cluster.ledger(node).linearizable().await.unwrap();
@@ -96,9 +92,7 @@ async fn worker_uses_cluster_time_despite_a_wrong_clock() {
 #[tokio::test]
 async fn worker_switches_away_from_a_partitioned_feed_source() {
     let cluster = Cluster::with_worker().await;
-    for command in machine_commands(1, false) {
-        cluster.write(0, command).await.unwrap();
-    }
+    cluster.write_all(0, machine_commands(1, false)).await;
     cluster.write(0, place(machine_id(1), 0, id_of(4))).await.unwrap();
     // The worker may be polling any member, so partition each follower in turn from the other members. The worker
     // can still reach that follower.
@@ -122,9 +116,7 @@ const PAGE: u16 = 391;
 async fn linearizable_read_on_a_worker_shows_machine_changes() {
     let cluster = Cluster::with_worker().await;
     for number in [1, 2] {
-        for command in machine_commands(number, false) {
-            cluster.write(0, command).await.unwrap();
-        }
+        cluster.write_all(0, machine_commands(number, false)).await;
         cluster.write(0, place(machine_id(number), 0, id_of(4))).await.unwrap();
     }
     let owned = |cluster: &Cluster| cluster.read(3, |state| state.machines_on(id_of(4)).count());
@@ -151,9 +143,7 @@ async fn linearizable_read_on_a_worker_shows_machine_changes() {
 #[tokio::test]
 async fn worker_without_a_feed_treats_its_view_as_stale() {
     let cluster = Cluster::with_worker().await;
-    for command in machine_commands(1, false) {
-        cluster.write(0, command).await.unwrap();
-    }
+    cluster.write_all(0, machine_commands(1, false)).await;
     cluster.write(0, place(machine_id(1), 0, id_of(4))).await.unwrap();
     cluster.ledger(3).linearizable().await.unwrap();
     // Block the worker's feed, but not its writes.
@@ -171,9 +161,7 @@ async fn worker_without_a_feed_treats_its_view_as_stale() {
 #[tokio::test]
 async fn worker_lease_depends_only_on_its_own_machines() {
     let cluster = Cluster::with_worker().await;
-    for command in machine_commands(1, true) {
-        cluster.write(0, command).await.unwrap();
-    }
+    cluster.write_all(0, machine_commands(1, true)).await;
     let placed = cluster.write(0, place(machine_id(1), 0, id_of(4))).await.unwrap();
     cluster.ledger(3).linearizable().await.unwrap();
     // Block the feed. Unrelated writes must not raise the revision that a grant requires.
@@ -205,8 +193,7 @@ async fn worker_cannot_impersonate_nodes_or_read_all_state() {
 #[tokio::test]
 async fn a_spare_reads_everything_but_the_ca_keys() {
     // Eight admitted nodes: five voters, two standbys, and the eighth is a spare.
-    let cluster = Cluster::bootstrap(8).await;
-    cluster.wait_for_voters(5).await;
+    let cluster = Cluster::bootstrap(8, 5).await;
     eventually("two standbys", || {
         let at =
             cluster.hosts.iter().position(|host| host.ledger.as_ref().unwrap().status().role == LedgerRole::Leader)?;

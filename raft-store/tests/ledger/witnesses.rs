@@ -21,16 +21,12 @@ async fn add_witness(cluster: &Cluster) {
 async fn witness_replicates_missed_writes_to_the_other_voter() {
     let mut cluster = Cluster::with_two_voters().await;
     // Write enough that the witness starts from a snapshot.
-    for number in 0..700 {
-        cluster.write(0, create_tenant(number)).await.unwrap();
-    }
+    cluster.write_all(0, (0..700).map(create_tenant)).await;
     add_witness(&cluster).await;
     let leader = cluster.leader().await;
     let other = 1 - leader;
     cluster.kill(other).await;
-    for number in 700..720 {
-        cluster.write(leader, create_tenant(number)).await.unwrap();
-    }
+    cluster.write_all(leader, (700..720).map(create_tenant)).await;
     cluster.kill(leader).await;
     cluster.kill(WITNESS).await;
     cluster.start(WITNESS).await.unwrap();
@@ -64,9 +60,7 @@ async fn voter_needing_a_snapshot_waits_for_the_other_voter() {
     let leader = cluster.leader().await;
     let other = 1 - leader;
     cluster.kill(other).await;
-    for number in 0..900 {
-        cluster.write(leader, create_tenant(number)).await.unwrap();
-    }
+    cluster.write_all(leader, (0..900).map(create_tenant)).await;
     cluster.kill(leader).await;
     cluster.start(other).await.unwrap();
     assert!(cluster.write(other, create_tenant(900)).await.is_err());
@@ -84,9 +78,7 @@ fn a_voter_catches_up_from_the_witness_across_a_ca_retirement() {
             add_witness(&cluster).await;
             let leader = cluster.leader().await;
             let other = 1 - leader;
-            for number in 0..40 {
-                cluster.write(leader, create_tenant(number)).await.unwrap();
-            }
+            cluster.write_all(leader, (0..40).map(create_tenant)).await;
             let old = cluster.read(leader, |state| *state.current_ca().unwrap().0);
             let rotate = CaCommand::Rotate(Ca { cert_der: vec![3; 64], key_pkcs8: vec![4; 64] });
             let revision = cluster.write(leader, rotate.into()).await.unwrap();

@@ -272,13 +272,14 @@ impl Cluster {
         cluster
     }
 
-    /// Starts `count` hosts, initializes a cluster on the first and admits the others.
-    pub(crate) async fn bootstrap(count: u8) -> Self {
+    /// Starts `count` hosts, initializes a cluster on the first, admits the others and waits until `voters` vote.
+    pub(crate) async fn bootstrap(count: u8, voters: usize) -> Self {
         let cluster = Cluster::new(count).await;
         cluster.init().await;
         for number in 2..=count {
             cluster.admit(number, Role::Voter).await;
         }
+        cluster.wait_for_voters(voters).await;
         cluster
     }
 
@@ -413,6 +414,13 @@ impl Cluster {
     pub(crate) async fn write(&self, at: usize, command: Command) -> Result<u64, LedgerError> {
         let ledger = self.ledger(at);
         ledger.write(Actor::system(ledger.node()), None, command).await.map(|applied| applied.index)
+    }
+
+    /// Writes the commands in order, and asserts that each succeeds.
+    pub(crate) async fn write_all(&self, at: usize, commands: impl IntoIterator<Item = Command>) {
+        for command in commands {
+            self.write(at, command).await.unwrap();
+        }
     }
 
     pub(crate) fn read<T>(&self, at: usize, query: impl FnOnce(&State) -> T) -> T {
