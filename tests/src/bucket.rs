@@ -42,20 +42,19 @@ pub struct ServerOptions {
     pub has_content_range: bool,
 }
 
-impl Default for ServerOptions {
-    fn default() -> Self {
-        ServerOptions {
-            page_size: 1000,
-            fails_every: 0,
-            list_v1_only: false,
-            is_locked: false,
-            md5_only: false,
-            may_delete: true,
-            stops_early: false,
-            range_status: 206,
-            has_content_range: true,
-        }
-    }
+impl ServerOptions {
+    /// A server without quirks.
+    pub const STANDARD: Self = ServerOptions {
+        page_size: 1000,
+        fails_every: 0,
+        list_v1_only: false,
+        is_locked: false,
+        md5_only: false,
+        may_delete: true,
+        stops_early: false,
+        range_status: 206,
+        has_content_range: true,
+    };
 }
 
 /// The content of the bucket, and the server's behaviour.

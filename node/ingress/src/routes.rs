@@ -202,15 +202,9 @@ mod tests {
         let certificate =
             command::Certificate { chain: "x".into(), key: Some("x".into()), not_before_ms: 0, not_after_ms };
         CertificateRecord {
-            tenant: "default".parse().unwrap(),
-            domain: domain.into(),
             certificate: Some(certificate),
-            is_uploaded: false,
             order: Some(AcmeOrder { node: NodeId([1; 32]), thumbprint: "print".into(), until_ms: 500 }),
-            last_error: None,
-            failures: 0,
-            not_before_ms: 0,
-            revision: 1,
+            ..CertificateRecord::new("default".parse().unwrap(), domain, 1)
         }
     }
 

@@ -58,6 +58,21 @@ pub type CertificateRecord = CertificateRecordV1;
 records!(CertificateRecordV1 = (130, 1), AcmeAccountV1 = (131, 1));
 
 impl CertificateRecordV1 {
+    /// The record of a domain without a certificate or an order.
+    pub fn new(tenant: Name, domain: &str, revision: u64) -> Self {
+        CertificateRecord {
+            tenant,
+            domain: domain.to_owned(),
+            certificate: None,
+            is_uploaded: false,
+            order: None,
+            last_error: None,
+            failures: 0,
+            not_before_ms: 0,
+            revision,
+        }
+    }
+
     /// A copy for nodes that must not have the key.
     pub fn without_key(&self) -> Self {
         let certificate = self.certificate.clone().map(|certificate| Certificate { key: None, ..certificate });
@@ -138,17 +153,7 @@ impl State {
             let message = reason!(CertificateLimit, CERTIFICATES_MAX);
             return Err(Refusal::new(codes::LIMIT, message));
         }
-        let blank = || CertificateRecord {
-            tenant: tenant.clone(),
-            domain: domain.to_owned(),
-            certificate: None,
-            is_uploaded: false,
-            order: None,
-            last_error: None,
-            failures: 0,
-            not_before_ms: 0,
-            revision,
-        };
+        let blank = || CertificateRecord::new(tenant.clone(), domain, revision);
         let mut record = existing.map_or_else(blank, |existing| (**existing).clone());
         let is_idle = !record.is_uploaded && record.order.as_ref().is_none_or(|order| order.until_ms <= now_ms);
         match command {

@@ -106,7 +106,7 @@ fn pruning_a_bucket_keeps_remaining_backups_intact() {
     cluster.create_machine(0, "db", &["--volume", "data:/data"], WRITER_SCRIPT);
     let target = BackupBucket::new(
         &cluster,
-        ServerOptions { page_size: 3, is_locked: true, fails_every: 50, ..ServerOptions::default() },
+        ServerOptions { page_size: 3, is_locked: true, fails_every: 50, ..ServerOptions::STANDARD },
     );
     let back_up =
         |flags: &[&str]| target.cli(&[&["volume", "backup", "data", "--to", &target.url][..], flags].concat());
@@ -157,7 +157,7 @@ fn cluster_backup_includes_app_kv_data() {
     let mut cluster = Cluster::with_first_node(2, "itself");
     kv_request(&cluster, 0, &["-X", "PUT", "--data-binary", "three apples"]);
     let (to, listen) = {
-        let target = BackupBucket::new(&cluster, ServerOptions { page_size: 3, ..ServerOptions::default() });
+        let target = BackupBucket::new(&cluster, ServerOptions { page_size: 3, ..ServerOptions::STANDARD });
         target.cli(&["backup", "--to", &target.url]).ok();
         target.cli(&["backup", "--to", &target.url, "--every", "1d", "--keep", "1"]).ok();
         let last_backup = || {

@@ -26,17 +26,7 @@ fn record(domain: &str, valid: Option<[u64; 2]>) -> CertificateRecord {
         not_before_ms,
         not_after_ms,
     });
-    CertificateRecord {
-        tenant: "default".parse().unwrap(),
-        domain: domain.into(),
-        certificate,
-        is_uploaded: false,
-        order: None,
-        last_error: None,
-        failures: 0,
-        not_before_ms: 0,
-        revision: 1,
-    }
+    CertificateRecord { certificate, ..CertificateRecord::new("default".parse().unwrap(), domain, 1) }
 }
 
 #[test]

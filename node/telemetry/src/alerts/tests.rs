@@ -389,15 +389,10 @@ fn expiring_certificate_raises_alert_only_if_used() {
             not_after_ms: NOW + left_days * day,
         };
         let record = CertificateRecord {
-            tenant: "default".parse().unwrap(),
-            domain: domain.into(),
             certificate: Some(certificate),
-            is_uploaded: false,
-            order: None,
             last_error: error.map(str::to_owned),
             failures: 1,
-            not_before_ms: 0,
-            revision: 1,
+            ..CertificateRecord::new("default".parse().unwrap(), domain, 1)
         };
         ledger.certificates = [((record.tenant.clone(), domain.to_owned()), Arc::new(record))].into_iter().collect();
         alert_lines(&ledger, &observed).pop().unwrap_or_default()

@@ -9,17 +9,7 @@ use super::*;
 use crate::registry::Timeouts;
 
 /// A server whose listing pages hold only a few names.
-const SMALL_PAGES: ServerOptions = ServerOptions {
-    page_size: 3,
-    fails_every: 0,
-    list_v1_only: false,
-    is_locked: false,
-    md5_only: false,
-    may_delete: true,
-    stops_early: false,
-    range_status: 206,
-    has_content_range: true,
-};
+const SMALL_PAGES: ServerOptions = ServerOptions { page_size: 3, ..ServerOptions::STANDARD };
 
 fn serve(options: ServerOptions) -> Server {
     Server::start(TcpListener::bind("127.0.0.1:0").unwrap(), options)

@@ -62,10 +62,7 @@ fn start_bucket(cluster: &Cluster) -> Server {
     let address = (cluster.lab.host(0).address, 9000);
     let listener = cluster.in_network(Some(0), || TcpListener::bind(address).expect("a free port"));
     cluster.cli(0, &["volume", "backups", "key", cluster.path("key").to_str().expect("a text")]).ok();
-    Server::start(
-        listener,
-        ServerOptions { page_size: 3, is_locked: true, fails_every: 50, ..ServerOptions::default() },
-    )
+    Server::start(listener, ServerOptions { page_size: 3, is_locked: true, fails_every: 50, ..ServerOptions::STANDARD })
 }
 
 /// Runs a command that uses the bucket.
