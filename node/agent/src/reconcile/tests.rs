@@ -181,22 +181,14 @@ fn run_that_missed_its_stop_is_stopped_for_a_restore() {
 
 #[test]
 fn takeover_stops_the_machine_and_quarantines_its_disk() {
-    let taken_over = Placement {
-        needs_new_disk: true,
-        previous: Some(PreviousOwnerV1 { node: ME, epoch: 1 }),
-        ..placement_on(OTHER, 2)
-    };
+    let taken_over = Placement { needs_new_disk: true, previous: previous(ME, 1), ..placement_on(OTHER, 2) };
     assert_eq!(actions(Some(record(Some(taken_over))), Some(local(1, Phase::Up)), true), [Action::Stop(ID)]);
     assert_eq!(actions(Some(record(Some(taken_over))), Some(local(1, Phase::Down)), true), [Action::Quarantine(ID)]);
 }
 
 #[test]
 fn a_moved_machine_is_kept_until_the_destination_runs_it() {
-    let switched = Placement {
-        confirmed: false,
-        previous: Some(PreviousOwnerV1 { node: ME, epoch: 1 }),
-        ..placement_on(OTHER, 2)
-    };
+    let switched = Placement { confirmed: false, previous: previous(ME, 1), ..placement_on(OTHER, 2) };
     let down = local(1, Phase::Down);
     assert_eq!(decide_after_move(1, record(Some(switched)), down), []);
     let running = Placement { confirmed: true, previous: None, ..switched };

@@ -388,17 +388,17 @@ async fn endless_request_does_not_affect_other_requests() {
     engine.close().await;
 }
 
+/// 32 MiB of memory, and enough time that no other limit is reached first.
+fn memory_limit_only() -> Limits {
+    let time = fabric::testing::deadline();
+    Limits { memory_bytes: 32 << 20, cpu: time, wall_time: time, ..Limits::default() }
+}
+
 #[tokio::test]
 async fn memory_is_bounded() {
     let body = "if (new URL(request.url).pathname === '/') return new Response('well');
                 const all = []; for (;;) all.push(new Array(1000).fill(0));";
-    let limits = Limits {
-        memory_bytes: 32 << 20,
-        cpu: fabric::testing::deadline(),
-        wall_time: fabric::testing::deadline(),
-        ..Limits::default()
-    };
-    let (engine, lines) = start_app(body, limits).await;
+    let (engine, lines) = start_app(body, memory_limit_only()).await;
     let fault = engine.fetch(request("/all")).await.unwrap_err();
     assert!(matches!(fault, Fault::Memory { limit: 32, .. }), "{fault:?}");
     assert_eq!(fetch_text(&engine, "/").await.as_deref(), Ok("well"));
@@ -411,13 +411,7 @@ async fn thrown_null_is_not_reported_as_out_of_memory() {
                 if (pathname === '/null') throw null;
                 if (pathname === '/undefined') throw undefined;
                 let all = null; for (;;) all = { all };";
-    let limits = Limits {
-        memory_bytes: 32 << 20,
-        cpu: fabric::testing::deadline(),
-        wall_time: fabric::testing::deadline(),
-        ..Limits::default()
-    };
-    let (engine, _) = start_app(body, limits).await;
+    let (engine, _) = start_app(body, memory_limit_only()).await;
     assert_eq!(fetch_text(&engine, "/null").await, Err(Fault::App("thrown: null".into())));
     assert_eq!(fetch_text(&engine, "/undefined").await, Err(Fault::App("thrown: undefined".into())));
     // Small objects leave no memory for an error, so the engine throws null.

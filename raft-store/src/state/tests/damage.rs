@@ -116,16 +116,7 @@ fn a_delayed_settlement_keeps_the_last_good_copy() {
 
 #[test]
 fn copies_that_a_repair_needs_cannot_be_removed() {
-    let set_copies = |volume_name: &str, copies| {
-        volume_command(VolumeCommand::Change {
-            tenant: name("default"),
-            name: name(volume_name),
-            size_bytes: None,
-            copies: Some(copies),
-            sync_interval_ms: None,
-            expected_revision: None,
-        })
-    };
+    let set_copies = |volume_name: &str, copies| volume_command(change_copies(volume_name, copies));
     let mut world = database_world(6, &["data", "wal"]);
     report_damage(&mut world, true);
     for volume_name in ["data", "wal"] {
@@ -235,16 +226,7 @@ fn loss_affects_one_volume_below_level_5() {
 fn volumes_of_a_deleted_machine_are_repaired_together() {
     let mut world = database_world(5, &["data", "wal"]);
     for volume_name in ["data", "wal"] {
-        let (tenant, name, copies) = (name("default"), name(volume_name), Some(1));
-        let change = VolumeCommand::Change {
-            tenant,
-            name,
-            size_bytes: None,
-            copies,
-            sync_interval_ms: None,
-            expected_revision: None,
-        };
-        world.ok(Command::Volume(Box::new(change)));
+        world.ok(volume_command(change_copies(volume_name, 1)));
     }
     let (machine, epoch) = (machine_id(1), world.machine(1).epoch);
     world.ok(Command::SetDesired { machine, desired: Desired::Deleted, exited_run: None, expected_revision: None });

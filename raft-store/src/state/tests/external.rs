@@ -74,14 +74,7 @@ fn external_volume_has_no_copies_snapshots_or_backups() {
     let mut world = world();
     let (tenant, media) = (name("default"), name("media"));
     let refused = [
-        VolumeCommand::Change {
-            tenant: tenant.clone(),
-            name: media.clone(),
-            size_bytes: None,
-            copies: Some(1),
-            sync_interval_ms: None,
-            expected_revision: None,
-        },
+        change_copies("media", 1),
         VolumeCommand::Create {
             id: VolumeId([9; 16]),
             tenant: tenant.clone(),

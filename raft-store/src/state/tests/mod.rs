@@ -119,20 +119,8 @@ impl World {
     pub(crate) fn new() -> Self {
         let mut world = World::empty();
         world.ok(init(1));
-        world.ok(Command::CreateToken {
-            id: TokenId([1; 8]),
-            secret_hash: Digest([1; 32]),
-            role: Role::Voter,
-            uses: 10,
-            ttl_ms: 3_600_000,
-        });
-        world.ok(Command::CreateToken {
-            id: TokenId([2; 8]),
-            secret_hash: Digest([2; 32]),
-            role: Role::Worker,
-            uses: 10,
-            ttl_ms: 3_600_000,
-        });
+        world.ok(create_join_token(1, Role::Voter, 10, 3_600_000));
+        world.ok(create_join_token(2, Role::Worker, 10, 3_600_000));
         for n in [2, 3] {
             world.ok(admit(1, n));
         }
@@ -432,6 +420,15 @@ pub(crate) fn set_secret(tenant: &str, secret: &str, key: u64) -> Command {
 
 pub(crate) fn secret_key(number: u64) -> SecretKey {
     SecretKey { number, part: Some([5; 32]) }
+}
+
+pub(crate) fn change_copies(volume: &str, copies: u32) -> VolumeCommand {
+    let (tenant, name, copies) = (name("default"), name(volume), Some(copies));
+    VolumeCommand::Change { tenant, name, size_bytes: None, copies, sync_interval_ms: None, expected_revision: None }
+}
+
+pub(crate) fn create_join_token(number: u8, role: Role, uses: u32, ttl_ms: u64) -> Command {
+    Command::CreateToken { id: TokenId([number; 8]), secret_hash: Digest([number; 32]), role, uses, ttl_ms }
 }
 
 /// A plan for daily backups.

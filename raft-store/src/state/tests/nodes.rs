@@ -17,13 +17,7 @@ fn join_token_sets_the_role_and_counts_one_use() {
 #[test]
 fn wrong_used_up_and_expired_tokens_have_distinct_errors() {
     let mut world = World::new();
-    world.ok(Command::CreateToken {
-        id: TokenId([5; 8]),
-        secret_hash: Digest([5; 32]),
-        role: Role::Voter,
-        uses: 1,
-        ttl_ms: 60_000,
-    });
+    world.ok(create_join_token(5, Role::Voter, 1, 60_000));
     assert_eq!(world.err(admit(6, 5)), codes::TOKEN_WRONG);
     let mut wrong = admit(5, 5);
     if let Command::AdmitNode { secret_hash, .. } = &mut wrong {
