@@ -39,8 +39,7 @@ fn ca_count_is_limited() {
 }
 
 fn create_token_command(n: u8, uses: u32, ttl_ms: u64) -> Command {
-    let (id, secret_hash) = (TokenId([n; 8]), Digest([n; 32]));
-    Command::CreateToken { id, secret_hash, role: Role::Voter, uses, ttl_ms }
+    create_join_token(n, Role::Voter, uses, ttl_ms)
 }
 
 #[test]
