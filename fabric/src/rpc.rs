@@ -133,7 +133,7 @@ impl From<crate::model::Invalid> for RefusalV1 {
 
 /// Why an RPC failed. Distinguishes a definite rejection from an unknown outcome, where the request may have been
 /// executed.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::From)]
 pub enum CallError {
     /// Nothing was sent, or the connection broke before the peer could have served the request.
     Unreachable { node: NodeId, cause: String },
@@ -142,6 +142,7 @@ pub enum CallError {
     /// The connection broke after sending: the outcome is unknown.
     ConnectionLost { node: NodeId, cause: String },
     /// The peer refused the request.
+    #[from]
     Refused(Refusal),
     /// The response could not be decoded.
     Malformed { node: NodeId, cause: String },
@@ -182,12 +183,6 @@ impl fmt::Display for CallError {
 }
 
 impl std::error::Error for CallError {}
-
-impl From<Refusal> for CallError {
-    fn from(refusal: Refusal) -> Self {
-        CallError::Refused(refusal)
-    }
-}
 
 impl From<CallError> for RefusalV1 {
     fn from(error: CallError) -> Self {

@@ -68,15 +68,11 @@ impl NodeCapacity {
 }
 
 /// A value passed to [`reason!`](crate::reason!).
+#[derive(derive_more::From)]
 pub enum ReasonArgument {
+    #[from]
     Other(Reason),
     Capacity(NodeCapacity),
-}
-
-impl From<Reason> for ReasonArgument {
-    fn from(reason: Reason) -> Self {
-        ReasonArgument::Other(reason)
-    }
 }
 
 impl ReasonCode {

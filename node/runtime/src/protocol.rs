@@ -66,10 +66,11 @@ pub(crate) enum Request {
 }
 
 /// The response to an invalid request line.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::From)]
 pub(crate) enum BadRequest {
     /// This version has no request of that name.
     Unknown(String),
+    #[from]
     Malformed(String),
 }
 
@@ -79,12 +80,6 @@ impl fmt::Display for BadRequest {
             BadRequest::Unknown(name) => write!(f, "unknown {name:?}"),
             BadRequest::Malformed(reason) => write!(f, "err {reason}"),
         }
-    }
-}
-
-impl From<String> for BadRequest {
-    fn from(reason: String) -> Self {
-        BadRequest::Malformed(reason)
     }
 }
 

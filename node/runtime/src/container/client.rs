@@ -22,21 +22,16 @@ use crate::{RuntimeError, fd_passing};
 const LEGACY_UNKNOWN_REQUEST: &str = " is unknown to this supervisor";
 
 /// Why a request to a supervisor has failed.
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 pub(crate) enum ClientError {
     /// The supervisor is gone.
+    #[from]
     Gone(io::Error),
     /// The supervisor rejected the request, for this reason.
     Refused(String),
     /// The supervisor is an older version that does not support the request.
     Unsupported,
     Timeout,
-}
-
-impl From<io::Error> for ClientError {
-    fn from(error: io::Error) -> Self {
-        ClientError::Gone(error)
-    }
 }
 
 /// Connects to the supervisor's socket in the machine directory `dir`. Works with paths of any length.

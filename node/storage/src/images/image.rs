@@ -84,10 +84,12 @@ pub struct ImageV2 {
 records!(ImageV2 = (330, 2));
 
 /// An image that a node holds.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::From)]
 pub enum Image {
     /// Format 1: the record has everything except the content of files.
+    #[from]
     V1(ImageManifestV1),
+    #[from(ImageV2)]
     V2(Box<ImageV2>),
 }
 
@@ -174,18 +176,6 @@ impl Image {
             Image::V1(_) => None,
             Image::V2(image) => image.origin.as_ref(),
         }
-    }
-}
-
-impl From<ImageManifestV1> for Image {
-    fn from(manifest: ImageManifestV1) -> Self {
-        Image::V1(manifest)
-    }
-}
-
-impl From<ImageV2> for Image {
-    fn from(image: ImageV2) -> Self {
-        Image::V2(Box::new(image))
     }
 }
 
