@@ -9,9 +9,6 @@ use std::time::Duration;
 use fabric::limits::CHUNK_BYTES;
 use fabric::wire::{self, HEADER_BYTES, Record, WireError};
 use fabric::{Digest, Refusal};
-use rkyv::api::high::{HighDeserializer, HighValidator};
-use rkyv::bytecheck::CheckBytes;
-use rkyv::{Deserialize, rancor};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -119,7 +116,7 @@ pub async fn read_frame(
 /// Reads one record, or the refusal that the peer sent instead.
 pub async fn read_record<T: Record>(from: &mut (impl AsyncRead + Unpin), timeout: Duration) -> Result<T, StreamError>
 where
-    T::Archived: for<'a> CheckBytes<HighValidator<'a, rancor::Error>> + Deserialize<T, HighDeserializer<rancor::Error>>,
+    T::Archived: wire::Readable<T>,
 {
     let frame = read_frame(from, timeout).await?.ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?;
     decode(&frame)
@@ -128,7 +125,7 @@ where
 /// Decodes a frame that may be a refusal instead.
 pub fn decode<T: Record>(frame: &[u8]) -> Result<T, StreamError>
 where
-    T::Archived: for<'a> CheckBytes<HighValidator<'a, rancor::Error>> + Deserialize<T, HighDeserializer<rancor::Error>>,
+    T::Archived: wire::Readable<T>,
 {
     check_not_refused(frame)?;
     Ok(wire::decode::<T>(frame)?)
@@ -184,38 +181,30 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn run<T>(work: impl Future<Output = T>) -> T {
-        tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(work)
+    #[tokio::test]
+    async fn refusal_frame_is_read_as_an_error() {
+        let mut bytes = Vec::new();
+        write_record(&mut bytes, &Refusal::new("no", "not here")).await.unwrap();
+        let error = read_record::<Refusal>(&mut bytes.as_slice(), IDLE_TIMEOUT).await.unwrap_err();
+        assert!(matches!(error, StreamError::Refused(refusal) if refusal.code == "no"));
     }
 
-    #[test]
-    fn refusal_frame_is_read_as_an_error() {
-        run(async {
-            let mut bytes = Vec::new();
-            write_record(&mut bytes, &Refusal::new("no", "not here")).await.unwrap();
-            let error = read_record::<Refusal>(&mut bytes.as_slice(), IDLE_TIMEOUT).await.unwrap_err();
-            assert!(matches!(error, StreamError::Refused(refusal) if refusal.code == "no"));
-        });
-    }
-
-    #[test]
-    fn corrupt_block_is_detected() {
-        run(async {
-            let mut bytes = Vec::new();
-            write_block(&mut bytes, Some(b"abc")).await.unwrap();
-            write_block(&mut bytes, None).await.unwrap();
-            let mut from = bytes.as_slice();
-            assert_eq!(read_block(&mut from, &Digest::of(b"abc")).await.unwrap().unwrap(), b"abc");
-            assert!(read_block(&mut from, &Digest::of(b"abc")).await.unwrap().is_none());
-            let error = read_block(&mut bytes.as_slice(), &Digest::of(b"abd")).await.unwrap_err();
-            assert!(matches!(error, StreamError::Corrupt { .. }));
-        });
+    #[tokio::test]
+    async fn corrupt_block_is_detected() {
+        let mut bytes = Vec::new();
+        write_block(&mut bytes, Some(b"abc")).await.unwrap();
+        write_block(&mut bytes, None).await.unwrap();
+        let mut from = bytes.as_slice();
+        assert_eq!(read_block(&mut from, &Digest::of(b"abc")).await.unwrap().unwrap(), b"abc");
+        assert!(read_block(&mut from, &Digest::of(b"abc")).await.unwrap().is_none());
+        let error = read_block(&mut bytes.as_slice(), &Digest::of(b"abd")).await.unwrap_err();
+        assert!(matches!(error, StreamError::Corrupt { .. }));
     }
 
     proptest! {
         #[test]
         fn arbitrary_streams_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
-            run(async {
+            tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(async {
                 let _ = read_frame(&mut bytes.as_slice(), IDLE_TIMEOUT).await;
                 let _ = read_block(&mut bytes.as_slice(), &Digest::default()).await;
             });
