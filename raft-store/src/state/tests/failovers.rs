@@ -111,6 +111,18 @@ fn takeover_that_races_with_a_cancellation_is_still_reported() {
 }
 
 #[test]
+fn placement_that_races_with_a_cancellation_is_refused() {
+    let (mut world, mut spec) = (assessed(9_000), spec(GIB));
+    spec.options.volumes = vec!["data:/data".into()];
+    world.create(3, spec);
+    let proposal = Command::Place { items: vec![place_item(3, world.machine(3).epoch, &[3])] };
+    world.ok_from(2, cancel(&world, 1));
+    let Outcome::Placed { items } = world.ok(proposal) else { unreachable!() };
+    assert!(matches!(&items[0], PlaceResult::Refused { refusal, .. } if refusal.code == codes::STALE_EPOCH));
+    assert!(matches!(world.place(3, &[2]), PlaceResult::Placed { .. }));
+}
+
+#[test]
 fn volumes_return_after_their_machines_failed_to_start_on_the_copy() {
     let mut world = assessed(9_000);
     world.takeover(1, 2, &[3], 1).unwrap();

@@ -4,8 +4,10 @@
 //! `Cancel`. No machine starts before `Resume`, so the order of these two entries decides. The loss is recorded in the
 //! entry that settles the new primary.
 
+use std::collections::BTreeSet;
+
 use fabric::model::{
-    MAX_LOSS_LEVEL, MachineRecord, Name, PendingFailover, PreviousOwnerV1 as Previous, Role, VolumeRecord,
+    Desired, MAX_LOSS_LEVEL, MachineRecord, Name, PendingFailover, PreviousOwnerV1 as Previous, Role, VolumeRecord,
 };
 use fabric::{MachineId, NodeId, Reason, Refusal, VolumeId, reason};
 
@@ -185,6 +187,7 @@ impl State {
             return Err(too_late);
         }
         if volume.promoted_failover().is_none() {
+            self.invalidate_placement_proposals(&volume);
             volume.options.failover = None;
             return Ok(self.put_changed_volumes(vec![volume]));
         }
@@ -197,6 +200,17 @@ impl State {
             self.change_owner(machine, actor, Some(previous), true);
         }
         Ok(Outcome::Done { revision: self.revision() })
+    }
+
+    /// Raises the epochs of the unscheduled machines in a volume's placement group. A proposal that relied on a
+    /// cancelled assessment would otherwise promote a copy with no record of the loss.
+    fn invalidate_placement_proposals(&mut self, volume: &VolumeRecord) {
+        let members = self.users_of(volume).into_iter().flat_map(|user| self.group_members(user));
+        let waiting = members.filter(|member| member.placement.is_none() && member.desired == Desired::Running);
+        let waiting: BTreeSet<MachineId> = waiting.map(|member| member.id).collect();
+        for id in waiting {
+            self.change_machine(id, |machine| machine.epoch += 1);
+        }
     }
 
     /// An unused volume and its placement group, with `node` as their primary again.
