@@ -110,16 +110,58 @@ fn takeover_that_races_with_a_cancellation_is_still_reported() {
     assert_eq!(volume(&world, "data").open_losses().count(), 1);
 }
 
-#[test]
-fn placement_that_races_with_a_cancellation_is_refused() {
-    let (mut world, mut spec) = (assessed(9_000), spec(GIB));
-    spec.options.volumes = vec!["data:/data".into()];
-    world.create(3, spec);
-    let proposal = Command::Place { items: vec![place_item(3, world.machine(3).epoch, &[3])] };
+/// No machine uses the volumes any more, and node 2 has just cancelled the assessment of `data`.
+fn cancelled() -> World {
+    let mut world = assessed(9_000);
+    for number in [1, 2] {
+        world.ok(set_desired(number, Desired::Deleted));
+        world.ok_from(2, Command::Forget { machine: machine_id(number), epoch: 1 });
+    }
     world.ok_from(2, cancel(&world, 1));
-    let Outcome::Placed { items } = world.ok(proposal) else { unreachable!() };
-    assert!(matches!(&items[0], PlaceResult::Refused { refusal, .. } if refusal.code == codes::STALE_EPOCH));
-    assert!(matches!(world.place(3, &[2]), PlaceResult::Placed { .. }));
+    world
+}
+
+/// Settles `data` on node 3, and returns the two nodes of each loss.
+fn settled_losses(mut world: World) -> Vec<(NodeId, NodeId)> {
+    world.ok_from(3, volume_command(VolumeCommand::Settle { volume: volume(&world, "data").id, epoch: 2 }));
+    volume(&world, "data").open_losses().map(|it| (it.from, it.to)).collect()
+}
+
+#[test]
+fn placement_that_races_with_a_cancellation_is_still_reported() {
+    let mut world = cancelled();
+    world.create(3, spec_with_mounts(&["data:/data"]));
+    assert!(matches!(world.place(3, &[3]), PlaceResult::Placed { epoch: 1, .. }));
+    world.ok_from(3, resume(&world, "data"));
+    assert_eq!(volume(&world, "data").promoted_failover().map(|it| it.synced_ms), Some(5));
+    assert_eq!(settled_losses(world), [(node_id(2), node_id(3))]);
+}
+
+#[test]
+fn service_placement_that_races_with_a_cancellation_is_still_reported() {
+    let mut world = cancelled();
+    let request = ServiceSpecUpdate { spec: ServiceSpec::new(spec_with_mounts(&["data:/data"])), pull: false };
+    world.ok(service_command("db", ServiceCommand::Create(Box::new(request))));
+    let add = ServiceStep::Add { number: 1, template: 1, node: None, run: 0 };
+    world.ok(reconcile("db", 0, vec![add, ServiceStep::Place { number: 1, candidates: vec![node_id(3)] }]));
+    assert_eq!(settled_losses(world), [(node_id(2), node_id(3))]);
+}
+
+#[test]
+fn unused_volume_reports_a_loss_after_a_promotion_but_not_after_a_handover() {
+    for (actor, expected) in [(1, vec![(node_id(2), node_id(3))]), (2, vec![])] {
+        let mut world = cancelled();
+        let command = VolumeCommand::SetPrimary { volume: volume(&world, "data").id, epoch: 1, to: node_id(3) };
+        world.ok_from(actor, volume_command(command));
+        assert_eq!(settled_losses(world), expected);
+    }
+}
+
+#[test]
+fn primary_can_take_back_an_unassessed_promotion() {
+    let mut world = cancelled();
+    world.ok(volume_command(VolumeCommand::SetPrimary { volume: volume(&world, "data").id, epoch: 1, to: node_id(3) }));
+    assert!(world.state.can_cancel_failover(volume(&world, "data"), node_id(2)));
 }
 
 #[test]

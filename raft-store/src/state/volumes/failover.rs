@@ -4,10 +4,8 @@
 //! `Cancel`. No machine starts before `Resume`, so the order of these two entries decides. The loss is recorded in the
 //! entry that settles the new primary.
 
-use std::collections::BTreeSet;
-
 use fabric::model::{
-    Desired, MAX_LOSS_LEVEL, MachineRecord, Name, PendingFailover, PreviousOwnerV1 as Previous, Role, VolumeRecord,
+    MAX_LOSS_LEVEL, MachineRecord, Name, PendingFailover, PreviousOwnerV1 as Previous, Role, VolumeRecord, VolumeRepair,
 };
 use fabric::{MachineId, NodeId, Reason, Refusal, VolumeId, reason};
 
@@ -15,6 +13,11 @@ use super::super::{Purpose, State, may_have_run, unsettled_move};
 use super::{next_primary, volume_error};
 use crate::codes;
 use crate::command::{FailoverCommand, Outcome};
+
+/// A failover to a copy of unknown age.
+fn unassessed(from: NodeId, to: NodeId, until_ms: u64) -> PendingFailover {
+    PendingFailover { assessed_epoch: 0, resumed_epoch: None, from, to, synced_ms: 0, until_ms, accepted_ms: 0 }
+}
 
 impl State {
     pub(super) fn apply_failover(&mut self, actor: NodeId, command: &FailoverCommand) -> Result<Outcome, Refusal> {
@@ -136,6 +139,30 @@ impl State {
         Ok(std::iter::once(volume).chain(self.sibling_volumes(volume)).filter_map(accept).collect())
     }
 
+    /// The volume with `to` as its primary, after a change that is neither a handover nor a repair.
+    ///
+    /// A returning primary may clear the assessment while the promotion is in flight. The loss is then recorded here,
+    /// at its upper bound, so that it is still reported. `Resume` narrows it to the age of the copy.
+    pub(super) fn failed_over(&self, volume: &VolumeRecord, to: NodeId) -> VolumeRecord {
+        let mut moved = self.handed_over(volume, to);
+        if let Some(from) = self.last_writer(volume).filter(|_| self.is_unassessed_copy(volume, to)) {
+            moved.options.failover = Some(Box::new(unassessed(from, to, self.now_ms())));
+            // A return to the last writer loses nothing.
+            moved.options.failover = moved.promoted_failover().map(Box::new);
+        }
+        moved
+    }
+
+    /// Whether `node` has a copy whose promotion needs an assessment, and none is on record.
+    fn is_unassessed_copy(&self, volume: &VolumeRecord, node: NodeId) -> bool {
+        let is_requested = |member: &VolumeRecord| member.repair() == Some(VolumeRepair::FromCopy);
+        self.settings.feature_level >= MAX_LOSS_LEVEL
+            && volume.snapshot_of.is_none()
+            && volume.options.failover.is_none()
+            && volume.copies.iter().any(|copy| copy.node == node)
+            && !std::iter::once(volume).chain(self.sibling_volumes(volume)).any(is_requested)
+    }
+
     /// Commits the new primary to its copy, which was last synced at `synced_ms`.
     pub(super) fn resume_from_copy(
         &mut self,
@@ -153,22 +180,14 @@ impl State {
         Ok(self.put_changed_volumes(vec![volume]))
     }
 
-    /// A takeover has no assessment if the primary cancelled it just before, or the feature level has just risen.
+    /// A takeover has no assessment on record if the feature level has risen since.
     fn unassessed_takeover(&self, volume: &VolumeRecord) -> Option<PendingFailover> {
         let applies = self.settings.feature_level >= MAX_LOSS_LEVEL && volume.snapshot_of.is_none();
         let primary = volume.primary.filter(|_| applies)?;
         let from = primary.previous_node.filter(|from| *from != primary.node)?;
         let mut placements = self.users_of(volume).into_iter().filter_map(|user| user.placement);
         placements.find(|at| at.needs_new_disk && at.previous.is_some_and(|previous| previous.node == from))?;
-        Some(PendingFailover {
-            assessed_epoch: 0,
-            resumed_epoch: None,
-            from,
-            to: primary.node,
-            synced_ms: 0,
-            until_ms: primary.since_ms,
-            accepted_ms: 0,
-        })
+        Some(unassessed(from, primary.node, primary.since_ms))
     }
 
     /// Whether `node`, the old primary, can still cancel the volume's failover.
@@ -187,7 +206,6 @@ impl State {
             return Err(too_late);
         }
         if volume.promoted_failover().is_none() {
-            self.invalidate_placement_proposals(&volume);
             volume.options.failover = None;
             return Ok(self.put_changed_volumes(vec![volume]));
         }
@@ -200,17 +218,6 @@ impl State {
             self.change_owner(machine, actor, Some(previous), true);
         }
         Ok(Outcome::Done { revision: self.revision() })
-    }
-
-    /// Raises the epochs of the unscheduled machines in a volume's placement group. A proposal that relied on a
-    /// cancelled assessment would otherwise promote a copy with no record of the loss.
-    fn invalidate_placement_proposals(&mut self, volume: &VolumeRecord) {
-        let members = self.users_of(volume).into_iter().flat_map(|user| self.group_members(user));
-        let waiting = members.filter(|member| member.placement.is_none() && member.desired == Desired::Running);
-        let waiting: BTreeSet<MachineId> = waiting.map(|member| member.id).collect();
-        for id in waiting {
-            self.change_machine(id, |machine| machine.epoch += 1);
-        }
     }
 
     /// An unused volume and its placement group, with `node` as their primary again.

@@ -4,8 +4,7 @@ use fabric::model::{Desired, EpochOrigin, MachineRecord, Role, VolumePrimary, Vo
 use fabric::{NodeId, Reason, Refusal, VolumeId, reason};
 
 use super::super::{State, check_revision};
-use super::restore::failover_primary;
-use super::{good_copies, next_primary, total_bytes, volume_error};
+use super::{good_copies, total_bytes, volume_error};
 use crate::codes;
 use crate::command::{Outcome, RestoreRetained};
 
@@ -61,8 +60,7 @@ impl State {
         let mut moved = Vec::new();
         for volume in [volume].into_iter().chain(siblings) {
             self.check_not_clone_source(volume)?;
-            let primary = Some(next_primary(failover_primary(volume), to, self.now_ms()));
-            moved.push(VolumeRecord { primary, ..volume.clone() });
+            moved.push(if is_handover { self.handed_over(volume, to) } else { self.failed_over(volume, to) });
         }
         Ok(self.put_changed_volumes(moved))
     }
