@@ -225,6 +225,10 @@ async fn apply_step(manager: &VolumeManager, step: &Step, sizes: &mut BTreeMap<V
     match step {
         Step::Activate(volume, primary) => {
             damage::verify_group(manager, volume).await?;
+            // Without an assessment, only this node can tell the ledger how old its copy is.
+            if volume.promoted_failover().is_some_and(|pending| pending.synced_ms == 0) {
+                crate::failover::commit(manager, volume, *primary).await?;
+            }
             volumes.begin_epoch(volume.id, primary.epoch, primary.origin, volume.size_bytes).await?;
             settle(manager, volume.id, primary.epoch).await
         }
