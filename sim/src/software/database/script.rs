@@ -172,7 +172,7 @@ impl ScriptedOperator {
         let mut view = started.map_err(|failure| *failure.refusal)?;
         while view.state == OperationState::Running {
             sleep(POLL_INTERVAL).await;
-            view = node.requests.lock().operations().get(view.id).ok_or_else(no_effect)?;
+            view = node.requests().operations().get(view.id).ok_or_else(no_effect)?;
         }
         self.record_outcome(boot, "drain", view.error.as_ref());
         Ok(())
@@ -183,8 +183,7 @@ impl ScriptedOperator {
         if record.placement.is_some_and(|placement| !placement.confirmed) {
             self.roster.record_coverage("move-before-confirmation");
         }
-        let progress =
-            node.requests.lock().operations().begin("move", Some(record.tenant.clone()), record.name.as_str())?;
+        let progress = node.requests().operations().begin("move", Some(record.tenant.clone()), record.name.as_str())?;
         let result = node.migrator().migrate(&record, to, &progress).await;
         self.record_outcome(boot, "move", result.as_ref().err());
         progress.finish(result);

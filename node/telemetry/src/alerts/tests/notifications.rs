@@ -1,3 +1,5 @@
+use fabric::model::{EpochOrigin, VolumePrimary};
+
 use super::*;
 use crate::alerts::transitions::Transitions;
 use crate::outbox::alerts::AlertEvent;
