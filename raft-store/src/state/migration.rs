@@ -114,7 +114,7 @@ impl State {
         let moved = members.into_iter().filter_map(|other| Some((other, self.switch_owner(other)?)));
         let moved: Vec<(MachineId, NodeId)> = moved.collect();
         // Do this last: a volume's primary does not move while any of its writers is still elsewhere.
-        moved.into_iter().for_each(|(other, to)| self.hand_over_primaries(other, to));
+        moved.into_iter().for_each(|(other, to)| self.move_primaries(other, to));
         Ok(self.owner_outcome(machine))
     }
 

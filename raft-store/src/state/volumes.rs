@@ -341,15 +341,14 @@ impl State {
     /// Makes a machine's new owner the primary of its volumes. Machines that share those volumes must already have been
     /// assigned to that node.
     pub(super) fn move_primaries(&mut self, id: MachineId, node: NodeId) {
-        for volume in self.following_volumes(id, node) {
-            self.clear_start_backoffs(&volume);
-            self.put_volume(self.failed_over(&volume, node));
-        }
-    }
-
-    /// Like [`State::move_primaries`], for a migration. The source has sent its writes, so none are recorded as lost.
-    pub(super) fn hand_over_primaries(&mut self, id: MachineId, node: NodeId) {
-        for volume in self.following_volumes(id, node) {
+        let Some(machine) = self.machines.get(&id) else { return };
+        let is_elsewhere = |volume: &&VolumeRecord| {
+            volume.options.outside.is_none() && volume.primary.is_none_or(|primary| primary.node != node)
+        };
+        let volumes = self.mounts_of(machine).map(|(_, volume)| volume);
+        let moved = volumes.filter(is_elsewhere).filter(|volume| self.primary_follows(machine, volume, node));
+        let moved: Vec<VolumeRecord> = moved.cloned().collect();
+        for volume in moved {
             self.clear_start_backoffs(&volume);
             self.put_volume(self.handed_over(&volume, node));
         }
@@ -358,17 +357,6 @@ impl State {
     fn handed_over(&self, volume: &VolumeRecord, to: NodeId) -> VolumeRecord {
         let primary = next_primary(restore::failover_primary(volume), to, self.now_ms());
         VolumeRecord { primary: Some(primary), ..volume.clone() }
-    }
-
-    /// The volumes whose primary moves to `node` with a machine.
-    fn following_volumes(&self, id: MachineId, node: NodeId) -> Vec<VolumeRecord> {
-        let Some(machine) = self.machines.get(&id) else { return Vec::new() };
-        let is_elsewhere = |volume: &&VolumeRecord| {
-            volume.options.outside.is_none() && volume.primary.is_none_or(|primary| primary.node != node)
-        };
-        let volumes = self.mounts_of(machine).map(|(_, volume)| volume);
-        let moved = volumes.filter(is_elsewhere).filter(|volume| self.primary_follows(machine, volume, node));
-        moved.cloned().collect()
     }
 
     /// Marks a machine's volumes as settled when its node confirms that the machine runs. Also clears `lost`, since the

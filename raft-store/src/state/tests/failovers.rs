@@ -128,23 +128,15 @@ fn settled_losses(mut world: World) -> Vec<(NodeId, NodeId)> {
 }
 
 #[test]
-fn placement_that_races_with_a_cancellation_is_still_reported() {
-    let mut world = cancelled();
-    world.create(3, spec_with_mounts(&["data:/data"]));
-    assert!(matches!(world.place(3, &[3]), PlaceResult::Placed { epoch: 1, .. }));
-    world.ok_from(3, resume(&world, "data"));
-    assert_eq!(volume(&world, "data").promoted_failover().map(|it| it.synced_ms), Some(5));
-    assert_eq!(settled_losses(world), [(node_id(2), node_id(3))]);
-}
-
-#[test]
-fn service_placement_that_races_with_a_cancellation_is_still_reported() {
-    let mut world = cancelled();
-    let request = ServiceSpecUpdate { spec: ServiceSpec::new(spec_with_mounts(&["data:/data"])), pull: false };
-    world.ok(service_command("db", ServiceCommand::Create(Box::new(request))));
-    let add = ServiceStep::Add { number: 1, template: 1, node: None, run: 0 };
-    world.ok(reconcile("db", 0, vec![add, ServiceStep::Place { number: 1, candidates: vec![node_id(3)] }]));
-    assert_eq!(settled_losses(world), [(node_id(2), node_id(3))]);
+fn placement_that_races_with_a_cancellation_is_refused() {
+    let (mut world, mut spec) = (assessed(9_000), spec(GIB));
+    spec.options.volumes = vec!["data:/data".into()];
+    world.create(3, spec);
+    let proposal = Command::Place { items: vec![place_item(3, world.machine(3).epoch, &[3])] };
+    world.ok_from(2, cancel(&world, 1));
+    let Outcome::Placed { items } = world.ok(proposal) else { unreachable!() };
+    assert!(matches!(&items[0], PlaceResult::Refused { refusal, .. } if refusal.code == codes::STALE_EPOCH));
+    assert!(matches!(world.place(3, &[2]), PlaceResult::Placed { .. }));
 }
 
 #[test]

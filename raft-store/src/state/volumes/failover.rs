@@ -4,8 +4,11 @@
 //! `Cancel`. No machine starts before `Resume`, so the order of these two entries decides. The loss is recorded in the
 //! entry that settles the new primary.
 
+use std::collections::BTreeSet;
+
 use fabric::model::{
-    MAX_LOSS_LEVEL, MachineRecord, Name, PendingFailover, PreviousOwnerV1 as Previous, Role, VolumeRecord, VolumeRepair,
+    Desired, MAX_LOSS_LEVEL, MachineRecord, Name, PendingFailover, PreviousOwnerV1 as Previous, Role, VolumeRecord,
+    VolumeRepair,
 };
 use fabric::{MachineId, NodeId, Reason, Refusal, VolumeId, reason};
 
@@ -139,7 +142,7 @@ impl State {
         Ok(std::iter::once(volume).chain(self.sibling_volumes(volume)).filter_map(accept).collect())
     }
 
-    /// The volume with `to` as its primary, after a change that is neither a handover nor a repair.
+    /// An unused volume with `to` as its primary, after a voter has declared the old primary dead.
     ///
     /// A returning primary may clear the assessment while the promotion is in flight. The loss is then recorded here,
     /// at its upper bound, so that it is still reported. `Resume` narrows it to the age of the copy.
@@ -180,7 +183,7 @@ impl State {
         Ok(self.put_changed_volumes(vec![volume]))
     }
 
-    /// A takeover has no assessment on record if the feature level has risen since.
+    /// A takeover has no assessment on record if the primary cancelled it just before, or the feature level has risen.
     fn unassessed_takeover(&self, volume: &VolumeRecord) -> Option<PendingFailover> {
         let applies = self.settings.feature_level >= MAX_LOSS_LEVEL && volume.snapshot_of.is_none();
         let primary = volume.primary.filter(|_| applies)?;
@@ -206,6 +209,7 @@ impl State {
             return Err(too_late);
         }
         if volume.promoted_failover().is_none() {
+            self.invalidate_placement_proposals(&volume);
             volume.options.failover = None;
             return Ok(self.put_changed_volumes(vec![volume]));
         }
@@ -218,6 +222,18 @@ impl State {
             self.change_owner(machine, actor, Some(previous), true);
         }
         Ok(Outcome::Done { revision: self.revision() })
+    }
+
+    /// Raises the epochs of the unscheduled machines in a volume's placement group. A proposal that relied on a
+    /// cancelled assessment would otherwise promote a copy with no record of the loss. The ledger cannot tell that
+    /// from a planned placement on a current copy, which has no assessment either.
+    fn invalidate_placement_proposals(&mut self, volume: &VolumeRecord) {
+        let members = self.users_of(volume).into_iter().flat_map(|user| self.group_members(user));
+        let waiting = members.filter(|member| member.placement.is_none() && member.desired == Desired::Running);
+        let waiting: BTreeSet<MachineId> = waiting.map(|member| member.id).collect();
+        for id in waiting {
+            self.change_machine(id, |machine| machine.epoch += 1);
+        }
     }
 
     /// An unused volume and its placement group, with `node` as their primary again.
