@@ -329,6 +329,7 @@ async fn move_from_here(
             );
             return Err(Refusal::new(codes::MOVING, message).hint("try again"));
         }
+        migrator.cluster.ledger().read(|state| group::check_volumes_unchanged(state, &group.machines))?;
         // The local replica may have learned of a restore only now. Drains retry after this code.
         migrator.cluster.ledger().read(|state| group::check_populated(state, record, codes::MOVING))?;
         for marker in &group.markers {

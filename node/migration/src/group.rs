@@ -115,3 +115,14 @@ pub(crate) fn matches_ledger(cluster: &Cluster, markers: &[MarkerV1]) -> bool {
     let is_same = announced.len() == markers.len() && announced.iter().all(|marker| markers.contains(marker));
     announced.is_empty() || is_same
 }
+
+/// Fails if a machine's volumes differ from those in the ledger. The records may come from an outdated replica, and
+/// the switch would then move volumes that were not sent. The volumes cannot change once the move has begun.
+pub(crate) fn check_volumes_unchanged(state: &State, machines: &[MachineRecord]) -> Result<(), Refusal> {
+    let has_changed = |record: &&MachineRecord| {
+        state.machines.get(&record.id).is_some_and(|it| it.spec.options.volumes != record.spec.options.volumes)
+    };
+    let Some(record) = machines.iter().find(has_changed) else { return Ok(()) };
+    let message = format!("the volumes of machine {} have just changed", record.name);
+    Err(Refusal::new(codes::MOVING, message).hint("try again"))
+}
