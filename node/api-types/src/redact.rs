@@ -6,7 +6,7 @@
 //! - Every message loses the names, ids and addresses of known nodes, whatever its wording and its field. This covers
 //!   older nodes, stored text and messages outside the catalogue.
 //!
-//! A tenant's own text is exempt only where its position is certain. A marker alone is no evidence: a constraint can
+//! A tenant's own text is exempt only where its position is certain. A marker is not enough: a constraint can
 //! contain one, and node names can follow it.
 
 mod legacy_text;

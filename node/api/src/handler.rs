@@ -1,4 +1,4 @@
-//! What a package needs to serve its own routes.
+//! The types and functions with which a package serves its own routes.
 //!
 //! A handler is a method of the package's handle, and [`bind_method`] binds it to its operation. The handler must take
 //! a `Read` or a `Write`, which checks the caller's role. It then authorizes its [`TenantPath`] or

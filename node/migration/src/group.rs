@@ -117,7 +117,7 @@ pub(crate) fn matches_ledger(cluster: &Cluster, markers: &[MarkerV1]) -> bool {
 }
 
 /// Fails if a machine's volumes differ from those in the ledger. The records may come from an outdated replica, and
-/// the switch would then move volumes that were not sent. The volumes cannot change once the move has begun.
+/// the switch would then move volumes that were not sent. The volumes cannot change after the move starts.
 pub(crate) fn check_volumes_unchanged(state: &State, machines: &[MachineRecord]) -> Result<(), Refusal> {
     let has_changed = |record: &&MachineRecord| {
         state.machines.get(&record.id).is_some_and(|it| it.spec.options.volumes != record.spec.options.volumes)
