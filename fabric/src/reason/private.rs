@@ -179,7 +179,8 @@ fn leading_name(value: &str) -> Option<&str> {
     let word = value.split(' ').next()?;
     let name = word.trim_end_matches(PUNCTUATION);
     let is_name = !name.is_empty() && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
-    (is_name && (word == value || name != word)).then_some(name)
+    // A deployment's messages are redacted twice, and `node` is then the end of the stand-in.
+    (is_name && name != "node" && (word == value || name != word)).then_some(name)
 }
 
 fn addresses_in(text: &str) -> impl Iterator<Item = &str> {
@@ -218,6 +219,8 @@ mod tests {
             ("{0} is on {1:node}", "n1 is on n9, and db is on n8", "n1 is on a node, and db is on n8"),
             ("try {0:node}", "try n9, or try n8; or try a voter", "try a node, or try a node; or try a voter"),
             ("try {0:node}", "try NODE", "try NODE"),
+            ("{0:node} is full", "n9 is full", "a node is full"),
+            ("{0:node} is full", "a node is full", "a node is full"),
             ("lost: {0:transport}", "lost: [2001:db8::9]:7420: reset after 3s", "lost: a node: reset after 3s"),
         ] {
             assert_eq!(redact(template, text).as_deref(), Some(expected));
