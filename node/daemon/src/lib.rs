@@ -207,7 +207,6 @@ impl Node {
         let identity = Identity::new(cluster.clone(), cluster.seams().disk.clone(), inputs.credentials);
         servers.set(&components, &identity);
 
-        // Tasks are boxed, so that tokio's task code is compiled once for all of them.
         let mut tasks = components.tasks(inputs.reserved_ports);
         tasks.push(Box::pin(state_gossip::run(agent.clone(), components.telemetry.clone())));
         tasks.push(Box::pin(announce::announce(

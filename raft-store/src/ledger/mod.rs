@@ -292,13 +292,6 @@ impl Ledger {
     /// Like [`Ledger::read`], but also passes the state's log index. Lease decisions must use this index, not the one
     /// from [`Ledger::changed`], which can be ahead while a new Raft member catches up.
     pub fn read_at<T>(&self, f: impl FnOnce(u64, &State) -> T) -> T {
-        let (mut f, mut result) = (Some(f), None);
-        self.with_state(&mut |index, state| result = f.take().map(|f| f(index, state)));
-        result.expect("the callback runs exactly once")
-    }
-
-    /// Not generic, so that it is compiled once and not for each of several hundred callers.
-    fn with_state(&self, f: &mut dyn FnMut(u64, &State)) {
         let copies = self.inner.copies();
         let machine = self.inner.shared.read();
         match self.inner.newer_copy(copies, &machine) {
