@@ -26,7 +26,7 @@ pub(crate) const LINK_REVOKED: &str = "link-revoked";
 pub(crate) const LINK_VERSION: &str = "link-version";
 pub(crate) const ADDRESSES_MAX: usize = 8;
 const HELLO_BYTES_MAX: usize = 1_024;
-/// How long a refused connection stays open, so that the peer receives the reason. Also the time to [`withdraw`].
+/// How long a refused connection stays open, so that the peer receives the reason.
 const REFUSAL_LINGER: Duration = Duration::from_secs(1);
 /// The other lanes close with the control lane, so only that one has to notice a dead peer quickly.
 const CONTROL_KEEPALIVE: Duration = Duration::from_secs(2);
@@ -77,7 +77,9 @@ pub async fn accept_connection(starting: Starting<Sites>, connection: SiteConnec
     });
     pipe::finish(pipe, response).await;
     if !is_link {
-        let withdrawal = timeout(REFUSAL_LINGER, connection.accept_stream()).await;
+        // The peer checks the grant against its ledger before it can withdraw.
+        let linger = if undo.is_some() { WRITE_TIMEOUT } else { REFUSAL_LINGER };
+        let withdrawal = timeout(linger, connection.accept_stream()).await;
         if let (Ok(Ok(_)), Some(Undo { key, action })) = (withdrawal, undo)
             && let Err(failure) = sites.submit(&key, action).await
         {
