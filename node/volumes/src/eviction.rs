@@ -82,8 +82,7 @@ async fn candidate(manager: &VolumeManager, content: RetainedContent) -> Candida
             Some(state.sibling_volumes(volume).iter().map(|sibling| sibling.id).collect())
         })
     };
-    let is_protected =
-        retained::is_lost(manager, content.volume) || ledger.read(|state| retained::is_restore_source(state, id));
+    let is_protected = retained::is_protected(manager, &content);
     let has_open_loss = ledger.read(|state| {
         state.volumes.get(&content.volume).is_some_and(|it| it.open_losses().any(|loss| loss.epoch == content.epoch))
     });

@@ -354,6 +354,13 @@ pub(crate) fn is_restore_source(state: &State, retained: VolumeId) -> bool {
     })
 }
 
+/// Whether the content must outlast its retention period and a full disk: it may be the volume's last good data, or a
+/// restore is about to use it.
+pub(crate) fn is_protected(manager: &VolumeManager, content: &RetainedContent) -> bool {
+    is_lost(manager, content.volume)
+        || manager.cluster.ledger().read(|state| is_restore_source(state, content.retention.id))
+}
+
 pub(crate) fn name_of(retained: &RetainedContent) -> String {
     retained.identity.as_ref().map_or_else(|| retained.volume.short(), |meta| format!("{}/{}", meta.tenant, meta.name))
 }
@@ -368,7 +375,7 @@ pub(crate) async fn remove_expired(manager: &VolumeManager) {
             ledger: Duration::from_millis(retained.retention.since_ms),
         };
         let id = retained.retention.id;
-        if !now.has_elapsed(since, QUARANTINE) || cluster.ledger().read(|state| is_restore_source(state, id)) {
+        if !now.has_elapsed(since, QUARANTINE) || is_protected(manager, &retained) {
             continue;
         }
         match volumes.remove_retained(id).await {

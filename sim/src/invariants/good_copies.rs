@@ -5,6 +5,9 @@
 //! intact. It counts as destroyed when it is overwritten, deleted or no longer listed. A restore targets only the
 //! primary's content. Removed nodes are covered by [`super::last_copies`]. Injected corruption always leaves one good
 //! copy.
+//!
+//! A volume rolls back together with a damaged sibling, and its copy is verified only afterwards. Until the rollback
+//! settles, the former primary counts as good while its data is on disk, from where `volume retained restore` gets it.
 
 use std::collections::BTreeSet;
 

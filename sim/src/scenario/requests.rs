@@ -39,6 +39,8 @@ pub enum HostRequest {
     Corrupt,
     /// Truncates that content.
     Truncate,
+    /// Corrupts the host's content of the second volume.
+    CorruptWal,
     /// Moves the database to the host, as soon as it starts on another.
     MoveTo,
     /// Sends a batch of ledger writes through the host.
@@ -50,7 +52,7 @@ pub enum HostRequest {
 }
 
 impl HostRequest {
-    pub const ALL: [(Self, &str); 11] = [
+    pub const ALL: [(Self, &str); 12] = [
         (Self::Cordon, "cordon"),
         (Self::Uncordon, "uncordon"),
         (Self::Drain, "drain"),
@@ -58,6 +60,7 @@ impl HostRequest {
         (Self::Promote, "promote"),
         (Self::Corrupt, "corrupt"),
         (Self::Truncate, "truncate"),
+        (Self::CorruptWal, "corrupt-wal"),
         (Self::MoveTo, "move-to"),
         (Self::Write, "write"),
         (Self::CutOnStart, "cut-on-start"),

@@ -19,6 +19,8 @@ const HISTORY_MAX: usize = 24;
 #[derive(Debug, Default)]
 pub(super) struct VolumeTracker {
     volumes: BTreeMap<VolumeId, (VolumeRecord, GoodCopies)>,
+    /// The node and epoch of each intact primary that is rolling back with a damaged sibling.
+    rolled_back: BTreeMap<VolumeId, (NodeId, u64)>,
     sequence: u64,
     history: VecDeque<String>,
     /// Only the first violation is reported, since later ones follow from it.
@@ -67,6 +69,25 @@ impl AllVolumes {
         nodes
     }
 
+    /// The former primary of a volume that is rolling back with a damaged sibling, while its intact data still exists.
+    fn rolled_back_primary(&mut self, volume: &VolumeRecord, group: &[&VolumeRecord]) -> Option<NodeId> {
+        let usable = |record: &VolumeRecord| record.primary.filter(|primary| primary.settled && !primary.lost);
+        let before = self.observer.volumes.get(&volume.id).and_then(|(record, _)| usable(record));
+        let is_damaged = |node, other: &VolumeRecord| self.stored(node, other.id).is_none_or(|it| it.damage.is_some());
+        if usable(volume).is_some() {
+            self.observer.rolled_back.remove(&volume.id);
+        } else if let Some(primary) = before
+            && volume.primary.is_some_and(|now| now.previous_node != Some(primary.node) || now.lost)
+            && group.iter().any(|other| is_damaged(primary.node, other))
+        {
+            self.observer.rolled_back.insert(volume.id, (primary.node, primary.epoch));
+        }
+        let (node, epoch) = *self.observer.rolled_back.get(&volume.id)?;
+        let retained = self.retained.values().flat_map(BTreeMap::values).filter(|it| it.volume == volume.id);
+        let mut contents = retained.map(|it| &it.stored).chain(self.stored(node, volume.id));
+        contents.any(|it| it.epoch == epoch && it.damage.is_none()).then_some(node)
+    }
+
     fn report_first(&mut self, violation: Option<String>) -> Option<String> {
         let violation = violation.filter(|_| !self.observer.has_failed)?;
         self.observer.has_failed = true;
@@ -91,7 +112,11 @@ impl VolumeStore {
     pub fn check_good_copies(&self, state: &State, volumes: &[&VolumeRecord]) -> Option<String> {
         let (mut all, mut violation) = (self.lock(), None);
         for &volume in volumes {
-            let good = all.good_nodes(state, volume);
+            let mut good = all.good_nodes(state, volume);
+            if let Some(node) = all.rolled_back_primary(volume, volumes).filter(|_| good.is_empty()) {
+                all.record_coverage("only-former-primary-intact");
+                good.insert(node);
+            }
             let entry = all.observer.volumes.entry(volume.id);
             let (record, copies) = entry.or_insert_with(|| (volume.clone(), GoodCopies::default()));
             violation = violation.or(copies.check(volume, good, |node| state.nodes.contains_key(&node)));

@@ -133,10 +133,10 @@ impl ScriptedOperator {
             HostRequest::Promote => backends.cluster.set_role(&write, &name, Role::Voter).await.map(drop),
             HostRequest::Drain => return self.drain(boot, node, &name).await,
             HostRequest::MoveTo => return self.move_database(boot, node, target).await,
-            HostRequest::Corrupt | HostRequest::Truncate => {
+            HostRequest::Corrupt | HostRequest::CorruptWal | HostRequest::Truncate => {
                 let truncates = request == HostRequest::Truncate;
                 let is_damaged = ledger.read(|state| {
-                    let volume = commands::volumes(state).into_iter().next();
+                    let volume = commands::volumes(state).into_iter().nth(usize::from(request == HostRequest::CorruptWal));
                     volume.is_some_and(|volume| self.volume_store.inject_damage(state, volume, target, truncates))
                 });
                 return if is_damaged { Ok(()) } else { Err(no_effect()) };
