@@ -1,5 +1,6 @@
 //! Alert events, and the open alerts that follow from them.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use fabric::model::Name;
@@ -120,4 +121,17 @@ impl ReportedAlerts {
 
 fn opening_event(events: &[Arc<AlertEvent>]) -> Option<&AlertEvent> {
     events.iter().map(|event| &**event).filter(|event| event.is_firing).max_by_key(|event| event.id)
+}
+
+/// The number of the first event whose writer lacked an earlier event of another writer. `events` are sorted by id.
+///
+/// Both writers then usually use the same number, but a failed append skips numbers.
+pub(crate) fn first_fork(events: &[AlertEvent]) -> Option<u64> {
+    let (mut latest, mut last_number) = (BTreeMap::new(), None);
+    let fork = events.iter().find(|event| {
+        let previous = latest.insert(&event.update.key, event.id);
+        last_number.replace(event.id.number) == Some(event.id.number)
+            || previous.is_some_and(|id| id.writer != event.id.writer && !event.replaces.contains(&id))
+    });
+    fork.map(|event| event.id.number)
 }

@@ -32,6 +32,7 @@ use crate::alerts::identity::key_text;
 use crate::alerts::policies::{ACKNOWLEDGED_PREFIX, acknowledgement, muted_until};
 use crate::alerts::{Alert, api_alert};
 use crate::handle::Telemetry;
+use crate::outbox::alerts::first_fork;
 use crate::outbox::{Outbox, View};
 use crate::outbox_reads;
 use crate::state::usage::UsageBatchV1;
@@ -88,7 +89,7 @@ pub struct SinkProgress {
     /// The message ids of the alert events that count as delivered.
     pub delivered_alerts: Vec<String>,
     pub queued_alerts: Vec<String>,
-    /// The first number that two nodes gave to different alert events, because they could not reach each other.
+    /// The first alert event that a node wrote without having an earlier event of another node.
     pub first_fork: Option<u64>,
     pub has_queued_usage: bool,
 }
@@ -102,11 +103,10 @@ pub fn sink_progress(state: &State, store: &MergeStore, record: &SinkRecord) -> 
         true => state.needs_sink_handover() || !position.usage.covers_all(&view.usage.end),
         false => state.metering.undelivered.back().is_some_and(|last| last.index > position.index),
     };
-    let first_fork =
-        view.alerts.items.windows(2).find(|it| it[0].id.number == it[1].id.number).map(|it| it[0].id.number);
+    let events: Vec<_> = view.alerts.items.iter().filter_map(|item| outbox.read_alert(&view.alerts, item)).collect();
+    let first_fork = first_fork(&events);
     let mut progress = SinkProgress { index: position.index, first_fork, has_queued_usage, ..SinkProgress::default() };
-    let events = view.alerts.items.iter().filter_map(|item| outbox.read_alert(&view.alerts, item));
-    for event in events.filter(|it| it.index >= record.watermark && !it.is_silent && it.only_for.is_none()) {
+    for event in events.iter().filter(|it| it.index >= record.watermark && !it.is_silent && it.only_for.is_none()) {
         match position.alerts.covers(event.id) {
             true => progress.delivered_alerts.push(event.id.alert_id()),
             false => progress.queued_alerts.push(event.id.alert_id()),
