@@ -91,7 +91,8 @@ async fn assess(manager: &VolumeManager, volume: &VolumeRecord, candidates: &[No
     let synced_ms = synced_ms.min(until_ms);
     let recorded = volume.options.failover.as_ref().map(|it| (it.assessed_epoch, it.to, it.synced_ms, it.until_ms));
     if recorded != Some((primary.epoch, to, synced_ms, until_ms)) {
-        let command = FailoverCommand::Assess { volume: volume.id, epoch: primary.epoch, to, synced_ms, until_ms };
+        let (epoch, revision) = (primary.epoch, volume.revision);
+        let command = FailoverCommand::Assess { volume: volume.id, epoch, revision, to, synced_ms, until_ms };
         cluster.submit(command.into()).await.ok()?;
     }
     let is_split = cluster.ledger().read(|state| split::waiting_reason(state, volume).is_some());

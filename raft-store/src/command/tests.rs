@@ -340,7 +340,7 @@ fn failover_commands_require_level_6_and_keep_their_encoding() {
         crate::state::tests::failovers::set_max_loss("data", None, fabric::model::MaxLoss::Millis(7)),
         FailoverCommand::AcceptLoss { tenant: name("sub"), name: name("data"), expected_revision: Some(5) }.into(),
         FailoverCommand::Acknowledge { tenant: name("sub"), name: name("data"), epoch }.into(),
-        FailoverCommand::Assess { volume, epoch, to: node_id(2), synced_ms: 4, until_ms: 5 }.into(),
+        FailoverCommand::Assess { volume, epoch, revision: 6, to: node_id(2), synced_ms: 4, until_ms: 5 }.into(),
         FailoverCommand::Cancel { volume, epoch }.into(),
         FailoverCommand::Retained { volume, epoch, retained: Some(volume) }.into(),
     ];

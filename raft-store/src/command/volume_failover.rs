@@ -14,7 +14,8 @@ pub enum FailoverCommandV1 {
     /// Closes the alert for the losses up to and including `epoch`.
     Acknowledge { tenant: Name, name: Name, epoch: u64 },
     /// A voter reports what a failover to the best usable copy would lose. The times are cluster time.
-    Assess { volume: VolumeId, epoch: u64, to: NodeId, synced_ms: u64, until_ms: u64 },
+    /// `revision` is that of the volume in the voter's replica.
+    Assess { volume: VolumeId, epoch: u64, revision: u64, to: NodeId, synced_ms: u64, until_ms: u64 },
     /// The old primary is back. If a copy was promoted but not used yet, the placement group returns.
     Cancel { volume: VolumeId, epoch: u64 },
     /// A voter reports whether the old primary retains the writes that were lost in `epoch`.

@@ -23,6 +23,7 @@ struct TrackedVolume {
     log: WriteLog,
     epoch: u64,
     settled_epoch: u64,
+    revision: u64,
 }
 
 #[derive(Debug, Default)]
@@ -69,6 +70,11 @@ impl Writes {
             if is_restore || state.settings.feature_level < REPORT_LEVEL {
                 tracked.log.exempt_epochs.insert(primary.epoch.saturating_sub(1));
             }
+        }
+        if std::mem::replace(&mut tracked.revision, volume.revision) != volume.revision {
+            let VolumeRecord { revision, copies, options, .. } = volume;
+            let (name, failover, losses) = (&tracked.name, &options.failover, &options.losses);
+            tracing::info!(name, revision, ?primary, ?copies, ?failover, ?losses, "volume changed");
         }
         if primary.settled {
             tracked.settled_epoch = primary.epoch;

@@ -28,14 +28,17 @@ fn assessed(loss_ms: u64) -> World {
         spec.options.volumes = vec!["data:/data".into(), "wal:/wal".into()];
         world.run(number, spec, 2);
     }
-    for volume in VOLUMES.map(|it| volume(&world, it).id) {
-        let report = VolumeCommand::ReportCopies { volume, epoch: 1, copies: vec![node_id(3)] };
+    for of in VOLUMES {
+        let report = VolumeCommand::ReportCopies { volume: volume(&world, of).id, epoch: 1, copies: vec![node_id(3)] };
         world.ok_from(2, Command::Volume(Box::new(report)));
-        world
-            .ok(FailoverCommand::Assess { volume, epoch: 1, to: node_id(3), synced_ms: 5, until_ms: 5 + loss_ms }
-                .into());
+        world.ok(assess(&world, of, loss_ms));
     }
     world
+}
+
+fn assess(world: &World, of: &str, loss_ms: u64) -> Command {
+    let &VolumeRecord { id: volume, revision, .. } = volume(world, of);
+    FailoverCommand::Assess { volume, epoch: 1, revision, to: node_id(3), synced_ms: 5, until_ms: 5 + loss_ms }.into()
 }
 
 fn resume(world: &World, of: &str) -> Command {
@@ -71,6 +74,17 @@ fn acceptance_covers_the_group_but_no_larger_or_later_loss() {
     assert!(volume(&world, "wal").allows_loss(90_000) && !volume(&world, "wal").allows_loss(90_001));
     world.ok_from(2, cancel(&world, 1));
     assert!(!volume(&world, "data").allows_loss(90_000));
+}
+
+#[test]
+fn assessment_of_an_outdated_record_cannot_shorten_or_revive_a_loss() {
+    let mut world = assessed(9_000);
+    let [shorter, first, longer] = [0, 10_000, 11_000].map(|loss_ms| assess(&world, "data", loss_ms));
+    world.ok(first);
+    assert_eq!(world.err(shorter), codes::REVISION);
+    world.ok(longer.clone());
+    world.ok_from(2, cancel(&world, 1));
+    assert_eq!(world.err(longer), codes::REVISION);
 }
 
 #[test]

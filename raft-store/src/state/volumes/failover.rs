@@ -12,7 +12,7 @@ use fabric::model::{
 };
 use fabric::{MachineId, NodeId, Reason, Refusal, VolumeId, reason};
 
-use super::super::{Purpose, State, may_have_run, unsettled_move};
+use super::super::{Purpose, State, check_revision, may_have_run, unsettled_move};
 use super::{next_primary, volume_error};
 use crate::codes;
 use crate::command::{FailoverCommand, Outcome};
@@ -20,6 +20,16 @@ use crate::command::{FailoverCommand, Outcome};
 /// A failover to a copy of unknown age.
 fn unassessed(from: NodeId, to: NodeId, until_ms: u64) -> PendingFailover {
     PendingFailover { assessed_epoch: 0, resumed_epoch: None, from, to, synced_ms: 0, until_ms, accepted_ms: 0 }
+}
+
+/// Refuses an assessment of an outdated record, which may miss a later period of writes. Voters assess concurrently, so
+/// one is accepted if its loss ends no earlier than the one on record.
+fn check_assessment(volume: &VolumeRecord, epoch: u64, revision: u64, until_ms: u64) -> Result<(), Refusal> {
+    let recorded = volume.options.failover.as_ref().filter(|pending| pending.assessed_epoch == epoch);
+    if recorded.is_some_and(|pending| pending.until_ms <= until_ms) {
+        return Ok(());
+    }
+    check_revision(Some(revision), volume.revision)
 }
 
 impl State {
@@ -39,7 +49,7 @@ impl State {
                 volume.options.losses.iter_mut().for_each(|loss| loss.is_acknowledged |= loss.epoch <= *epoch);
                 vec![volume]
             }
-            &FailoverCommand::Assess { volume, epoch, to, synced_ms, until_ms } => {
+            &FailoverCommand::Assess { volume, epoch, revision, to, synced_ms, until_ms } => {
                 self.check_voter_report(actor)?;
                 let mut volume = self.volume_in_epoch(volume, Some(epoch))?.clone();
                 // Such a volume is about to settle where it is, which makes its copies obsolete.
@@ -47,6 +57,7 @@ impl State {
                 if is_unsettled && self.users_of(&volume).into_iter().any(may_have_run) {
                     return Ok(Outcome::Done { revision: volume.revision });
                 }
+                check_assessment(&volume, epoch, revision, until_ms)?;
                 let (earlier, from) = (volume.options.failover.as_deref(), self.last_writer(&volume).unwrap_or(to));
                 let (resumed_epoch, accepted_ms) = earlier.map_or((None, 0), |it| (it.resumed_epoch, it.accepted_ms));
                 let pending = PendingFailover {
