@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::model::{Role, VolumeRecord};
+use fabric::model::{EpochOrigin, Role, VolumeRecord};
 use fabric::{ConnectionClass, NodeId, Refusal, RpcKind, StreamRequest, VolumeId, records, wire};
 use raft_store::codes;
 use raft_store::command::{Command, VolumeCommand};
@@ -54,17 +54,31 @@ fn set_primary_command(params: VolumeMoveRequestV1) -> Command {
     Command::Volume(Box::new(VolumeCommand::SetPrimary { volume, epoch, to }))
 }
 
+/// Fails if a moved or promoted volume cannot settle until a volume of its placement group is repaired.
+fn check_can_settle(state: &State, id: VolumeId) -> Result<(), Refusal> {
+    let is_arriving = |volume: &&VolumeRecord| {
+        volume.primary.is_some_and(|primary| !primary.settled && matches!(primary.origin, EpochOrigin::Epoch(_)))
+    };
+    let Some(volume) = state.volumes.get(&id).filter(is_arriving) else { return Ok(()) };
+    let mut group = std::iter::once(volume).chain(state.sibling_volumes(volume));
+    let damaged = group.find(|member| member.damage().is_some() && member.repair().is_none());
+    let Some(VolumeRecord { tenant, name, .. }) = damaged else { return Ok(()) };
+    Err(Refusal::new("damaged", format!("volume {name} is damaged"))
+        .hint(format!("smartnode --tenant {tenant} volume repair {name}")))
+}
+
 /// Waits, with a timeout, until a volume has settled on its primary.
 pub(crate) async fn wait_settled(cluster: &Cluster, volume: &VolumeRecord) -> Result<(), Refusal> {
-    let is_settled = |state: &State| {
+    let is_decided = |state: &State| {
         let primary = state.volumes.get(&volume.id).and_then(|volume| volume.primary);
-        primary.is_none_or(|primary| primary.settled)
+        primary.is_none_or(|primary| primary.settled) || check_can_settle(state, volume.id).is_err()
     };
     let limit = SETTLE_TIMEOUT + Duration::from_secs(volume.size_bytes / VERIFY_BYTES_PER_SECOND);
-    timeout(limit, wait_for_ledger(cluster, is_settled)).await.map_err(|_| {
+    timeout(limit, wait_for_ledger(cluster, is_decided)).await.map_err(|_| {
         Refusal::new("timeout", format!("timed out waiting for the data of volume {} to reach its node", volume.name))
             .hint(format!("smartnode volume inspect {}", volume.name))
-    })
+    })?;
+    cluster.ledger().read(|state| check_can_settle(state, volume.id))
 }
 
 /// Moves a volume to another node. Dropping the future cancels the move. On error the volume stays in place.

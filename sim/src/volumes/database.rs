@@ -149,12 +149,10 @@ impl VolumeStore {
         &per_volume.reduce(|common, nodes| &common & &nodes).unwrap_or_default() - &all.lost_nodes
     }
 
-    /// Truncates or corrupts a volume on a node, provided that another node has good copies of all volumes. Corruption
-    /// of a primary is marked as detected at once, because the block comparison that would find it is not simulated.
-    /// Returns whether the volume was damaged.
-    pub fn inject_damage(&self, state: &State, volume: &VolumeRecord, node: NodeId, truncates: bool) -> bool {
-        if self.intact_nodes(state).iter().all(|other| *other == node) || self.lock().stored(node, volume.id).is_none()
-        {
+    /// Truncates or corrupts a volume on a node. Corruption of a primary is marked as detected at once, because the
+    /// block comparison that would find it is not simulated. Returns whether the volume was damaged.
+    pub fn inject_damage(&self, volume: &VolumeRecord, node: NodeId, truncates: bool) -> bool {
+        if self.lock().stored(node, volume.id).is_none() {
             return false;
         }
         let is_primary = volume.primary.is_some_and(|primary| primary.node == node);

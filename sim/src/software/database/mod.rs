@@ -171,7 +171,10 @@ impl Workload {
                 // copy and its first use, and would be undetectable.
                 let node = choose(target)
                     .filter(|node| is_steady(state) && state.nodes_with_good_copy(volume).contains(node))?;
-                self.volume_store.inject_damage(state, volume, node, self.rng.random_bool(0.3));
+                let truncates = self.rng.random_bool(0.3);
+                if self.volume_store.intact_nodes(state).iter().any(|other| *other != node) {
+                    self.volume_store.inject_damage(volume, node, truncates);
+                }
                 None
             }
             Step::Cordon(target) => Some(commands::cordon(choose(target)?)),

@@ -136,8 +136,9 @@ impl ScriptedOperator {
             HostRequest::Corrupt | HostRequest::CorruptWal | HostRequest::Truncate => {
                 let truncates = request == HostRequest::Truncate;
                 let is_damaged = ledger.read(|state| {
-                    let volume = commands::volumes(state).into_iter().nth(usize::from(request == HostRequest::CorruptWal));
-                    volume.is_some_and(|volume| self.volume_store.inject_damage(state, volume, target, truncates))
+                    let volume =
+                        commands::volumes(state).into_iter().nth(usize::from(request == HostRequest::CorruptWal));
+                    volume.is_some_and(|volume| self.volume_store.inject_damage(volume, target, truncates))
                 });
                 return if is_damaged { Ok(()) } else { Err(no_effect()) };
             }
