@@ -193,7 +193,10 @@ pub(crate) async fn reject_damaged(
         // A repair or failover has promoted a damaged copy.
         (false, is_mountable) if !primary.settled => {
             let accept = is_mountable.then(|| format!(", or run `smartnode volume repair {name} --accept-damage`"));
-            format!("restore retained data (`smartnode volume retained list`) or a backup{}", accept.unwrap_or_default())
+            format!(
+                "restore retained data (`smartnode volume retained list`) or a backup{}",
+                accept.unwrap_or_default()
+            )
         }
         (false, false) => "no other node has a copy, so restore a snapshot or a backup".to_owned(),
         (false, true) => {

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use fabric::model::Role;
 use fabric::{Backoff, Refusal};
 use raft_store::state::Topic;
 
@@ -13,6 +14,8 @@ use crate::manager::VolumeManager;
 /// Initial retry delay after a failed move. Short, because the destination is often only briefly unavailable.
 const RETRY_DELAY_INITIAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+/// A worker's view has no other nodes, so only a retry shows that one has become eligible.
+const WORKER_RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// Runs until shutdown.
 pub(crate) async fn run(manager: &Arc<VolumeManager>) {
@@ -46,6 +49,7 @@ async fn back_off(manager: &VolumeManager, pause: Duration) {
         let me = manager.cluster.me();
         manager.cluster.ledger().read(|state| state.volumes_on(me).filter(|it| it.blocked_failover().is_some()).count())
     };
+    let pause = if manager.cluster.role() == Role::Worker { pause.min(WORKER_RETRY_DELAY_MAX) } else { pause };
     let (before, deadline) = ((nodes(), blocked()), tokio::time::Instant::now() + pause);
     while tokio::time::Instant::now() < deadline && (nodes(), blocked()) == before {
         tokio::time::sleep(RETRY_DELAY_INITIAL).await;
