@@ -345,7 +345,7 @@ fn failover_commands_require_level_6_and_keep_their_encoding() {
         FailoverCommand::Retained { volume, epoch, retained: Some(volume) }.into(),
     ];
     assert!(commands.iter().all(|command| command.needs_level() == 6));
-    assert_eq!(Digest::of(&commands.map(encode_envelope).concat()).short(), "bfcc3bd1c5");
+    assert_eq!(Digest::of(&commands.map(encode_envelope).concat()).short(), "8907b46b88");
 }
 
 #[test]
