@@ -9,10 +9,10 @@ use raft_store::codes;
 use smartnode_cluster::{DataStore, Departure, Handover, LastCopy};
 
 use crate::evacuation::Selection;
+use crate::final_sync;
 use crate::handover::retained;
 use crate::manager::VolumeManager;
 
-mod final_sync;
 mod holders;
 
 /// Moves the volumes of a node that is removed without a drain.
@@ -63,6 +63,6 @@ impl DataStore for VolumeManager {
             };
             volumes.and(retained::hand_over(self, handover.departure).await)
         };
-        join(work, final_sync::run(self, handover)).await.0
+        join(work, final_sync::before_removal(self, handover)).await.0
     }
 }

@@ -41,6 +41,7 @@ mod evacuation;
 mod eviction;
 mod external;
 mod failover;
+mod final_sync;
 mod fs_errors;
 mod group_snapshot;
 mod handover;

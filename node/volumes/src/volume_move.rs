@@ -22,8 +22,8 @@ use tokio::time::timeout;
 
 use crate::handover::standbys::{self, StandbyMoveV1};
 use crate::lookup::local_primary;
-use crate::machine_move;
 use crate::manager::VolumeManager;
+use crate::{final_sync, machine_move};
 
 /// Requests that a volume's primary move it to another node.
 pub(crate) const MOVE_VOLUME: RpcKind = 368;
@@ -162,18 +162,12 @@ async fn check_siblings(manager: &VolumeManager, volume: &VolumeRecord) -> Resul
     Ok(())
 }
 
-async fn move_local(manager: &Arc<VolumeManager>, params: VolumeMoveRequestV1) -> Result<(), Refusal> {
-    let cluster = &manager.cluster;
-    // The requesting node may have a newer ledger replica than this one.
-    cluster.ledger().linearizable().await?;
+/// The volume's record, if it is settled on this node and no machine uses it.
+fn movable_volume(cluster: &Cluster, params: VolumeMoveRequestV1) -> Result<VolumeRecord, Refusal> {
     let found = cluster.ledger().read(|state| {
         let volume = state.volumes.get(&params.volume)?;
         Some((volume.clone(), state.pinning_machine(volume).map(|user| user.name.clone())))
     });
-    if found.as_ref().is_some_and(|(volume, _)| volume.options.is_standby()) {
-        let VolumeMoveRequestV1 { volume, epoch, to } = params;
-        return standbys::move_local(manager, StandbyMoveV1 { volume, epoch, from: cluster.me(), to }).await;
-    }
     let is_ours = |volume: &VolumeRecord| {
         local_primary(cluster, volume)
             .is_some_and(|primary| primary.epoch == params.epoch && primary.settled && !primary.lost)
@@ -186,6 +180,22 @@ async fn move_local(manager: &Arc<VolumeManager>, params: VolumeMoveRequestV1) -
         return Err(Refusal::new(codes::IN_USE, format!("volume {} is in use by machine {user}", volume.name))
             .hint(format!("smartnode machine move {user}")));
     }
+    Ok(volume)
+}
+
+async fn move_local(manager: &Arc<VolumeManager>, params: VolumeMoveRequestV1) -> Result<(), Refusal> {
+    let cluster = &manager.cluster;
+    // The requesting node may have a newer ledger replica than this one.
+    cluster.ledger().linearizable().await?;
+    if cluster.ledger().read(|state| state.volumes.get(&params.volume).is_some_and(|it| it.options.is_standby())) {
+        let VolumeMoveRequestV1 { volume, epoch, to } = params;
+        return standbys::move_local(manager, StandbyMoveV1 { volume, epoch, from: cluster.me(), to }).await;
+    }
+    let volume = movable_volume(cluster, params)?;
+    check_siblings(manager, &volume).await?;
+    // The copier skips the destination of an outgoing volume, so this must come first.
+    final_sync::before_move(manager, &volume).await;
+    let volume = movable_volume(cluster, params)?;
     // No machine may attach the volume during the transfer, or its writes would be left behind.
     let _guard = manager.replication.mark_outgoing(params.volume, params.to);
     let to_refusal = |error: SendError| match error {
@@ -193,7 +203,6 @@ async fn move_local(manager: &Arc<VolumeManager>, params: VolumeMoveRequestV1) -
         error => Refusal::new("volume", fabric::human::with_causes(&error)),
     };
     let mut transfer = machine_move::volume_transfer(manager, params.volume, params.epoch, params.to);
-    check_siblings(manager, &volume).await?;
     transfer.sync().await.map_err(to_refusal)?;
     check_siblings(manager, &volume).await?;
     transfer.finish().await.map_err(to_refusal)?;
