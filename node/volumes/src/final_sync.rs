@@ -27,13 +27,14 @@ fn has_stale_copy(manager: &VolumeManager, is_selected: impl Fn(VolumeId) -> boo
     })
 }
 
-/// Starts a sync, and waits up to [`SYNC_TIMEOUT`] for the selected volumes.
-async fn sync_now(manager: &VolumeManager, is_selected: impl Fn(VolumeId) -> bool + Copy) {
+/// Starts a sync, and waits up to [`SYNC_TIMEOUT`] for the selected volumes. Returns whether they were synced.
+async fn sync_now(manager: &VolumeManager, is_selected: impl Fn(VolumeId) -> bool + Copy) -> bool {
     let (since_ms, deadline) = (manager.cluster.ledger().stamp_ms(), Instant::now() + SYNC_TIMEOUT);
     manager.replication.sync_signal().notify_waiters();
     while has_stale_copy(manager, is_selected, since_ms) && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;
     }
+    Instant::now() < deadline
 }
 
 /// Machines keep writing, so the caller reports a possible loss even if the sync completes.
@@ -55,7 +56,12 @@ pub(crate) async fn before_move(manager: &VolumeManager, volume: &VolumeRecord) 
         state.sibling_volumes(volume).into_iter().filter(may_have_writes).map(|sibling| sibling.id).collect()
     });
     // A damaged group does not sync.
-    if !unsynced.is_empty() && manager.store.damage(volume.id).await.is_none() {
-        sync_now(manager, |id| unsynced.contains(&id)).await;
+    if unsynced.is_empty() || manager.store.damage(volume.id).await.is_some() {
+        return;
+    }
+    let is_selected = |id| unsynced.contains(&id);
+    if sync_now(manager, is_selected).await {
+        // Only a sync that starts from a checkpoint confirms that the copies stay current.
+        sync_now(manager, is_selected).await;
     }
 }
