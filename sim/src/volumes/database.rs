@@ -88,6 +88,17 @@ impl AllVolumes {
         contents.any(|it| it.epoch == epoch && it.damage.is_none()).then_some(node)
     }
 
+    /// Counts the changes that scenarios reach only by exact timing, so that they fail once their timing is outdated.
+    fn record_situations(&mut self, before: &VolumeRecord, volume: &VolumeRecord, group: &[&VolumeRecord]) {
+        let node_of = |record: &VolumeRecord| record.primary.map(|primary| primary.node);
+        if before.primary.is_some_and(|primary| !primary.settled) && node_of(before) != node_of(volume) {
+            self.record_coverage("unsettled-primary-replaced");
+        }
+        if volume.options.failover.is_some() && group.iter().any(|other| node_of(other) != node_of(volume)) {
+            self.record_coverage("split-group-assessed");
+        }
+    }
+
     fn report_first(&mut self, violation: Option<String>) -> Option<String> {
         let violation = violation.filter(|_| !self.observer.has_failed)?;
         self.observer.has_failed = true;
@@ -121,7 +132,8 @@ impl VolumeStore {
             let (record, copies) = entry.or_insert_with(|| (volume.clone(), GoodCopies::default()));
             violation = violation.or(copies.check(volume, good, |node| state.nodes.contains_key(&node)));
             if record.revision != volume.revision {
-                *record = volume.clone();
+                let before = std::mem::replace(record, volume.clone());
+                all.record_situations(&before, volume, volumes);
                 all.observer.log(describe_volume(volume));
             }
         }
