@@ -12,6 +12,7 @@ fn cluster_with_worker(tag: &str) -> Cluster {
     cluster.join(1, created["token"].as_str().unwrap());
     cluster.wait_ready(1);
     cluster.wait_alive(0, 2);
+    poll::until("the worker receives its own record", || cluster.get_stale(1, "/v1/nodes/n2"));
     cluster
 }
 
