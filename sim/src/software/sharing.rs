@@ -61,7 +61,18 @@ pub fn takeovers(state: &State, machine: MachineId) -> Vec<Takeover> {
     let Some(named) = state.machines.get(&machine) else { return Vec::new() };
     let owner_and_time =
         |record: &MachineRecord| record.placement.map(|placement| (placement.node, placement.since_ms));
-    let taken_over = state.group_members(named).into_iter().filter_map(|other| {
+    let origin = |record: &MachineRecord| Some(record.placement.filter(|at| at.needs_new_disk)?.previous?.node);
+    // A takeover can dissolve the group, for example by forgetting its deleted writer.
+    let was_member = |other: &&MachineRecord| {
+        let is_shared = |id| state.mounts_of(named).any(|(_, volume)| volume.id == id);
+        origin(named).is_some_and(|node| origin(other) == Some(node))
+            && state.mounts_of(other).any(|(_, volume)| is_shared(volume.id))
+    };
+    let mut members = state.group_members(named);
+    members.extend(state.machines.values().filter(was_member));
+    members.sort_by_key(|member| member.id);
+    members.dedup_by_key(|member| member.id);
+    let taken_over = members.into_iter().filter_map(|other| {
         let epoch = match other.placement {
             Some(own) if named.placement.is_none() => own.needs_new_disk.then_some(other.epoch),
             Some(_) => (owner_and_time(other) == owner_and_time(named)).then_some(other.epoch),
