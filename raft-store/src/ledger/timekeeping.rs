@@ -59,6 +59,16 @@ impl Ledger {
         Duration::from_millis(reading.confirmed_ms.saturating_sub(reading.offset_ms))
     }
 
+    /// Cluster time on the leader, if it responds. After this host was suspended with its clocks, [`Ledger::now_ms`]
+    /// lags until the next entry arrives.
+    pub async fn leader_time_ms(&self) -> Option<u64> {
+        if self.inner.is_leader() {
+            return Some(self.now_ms());
+        }
+        let (response, _) = self.inner.request_time(self.inner.leader_target()?).await?;
+        Some(self.time_of(response.stamp_ms?))
+    }
+
     /// The timestamp that a log entry would get now, for ordering and ages. Time corrections do not move it back, so it
     /// may be far ahead of cluster time.
     pub fn stamp_ms(&self) -> u64 {

@@ -230,6 +230,9 @@ pub(super) async fn last_write_ms(
         }
         may_hold_lease = primary.settled && !matches!(verdict, Ok(Ok(LeaseVerdict::Expired { .. })));
     }
+    // An expired lease bounds the last write only by a time that the leader has reached since.
+    let leader_ms = tokio::time::timeout(QUERY_TIMEOUT, ledger.leader_time_ms()).await.ok().flatten();
+    may_hold_lease |= leader_ms.is_none() && has_writer && primary.settled && !primary.lost;
     let status = ledger.status();
     // A majority of the old and new voters together may be a majority of only one of the two sets.
     if status.is_reconfiguring {
@@ -242,7 +245,7 @@ pub(super) async fn last_write_ms(
     let renewed_ms = last_renewal_ms(manager, responses);
     let synced_ms = responses.values().filter_map(|response| response.synced_ms).max();
     let evidence = Evidence {
-        now_ms: if primary.settled { ledger.now_ms() } else { primary.since_ms },
+        now_ms: if primary.settled { ledger.now_ms().max(leader_ms.unwrap_or(0)) } else { primary.since_ms },
         seen_ms: seen_ms.max(ledger.time_of(renewed_ms)).max(unleased_until_ms),
         synced_ms: synced_ms.filter(|_| has_writer && primary.settled && !primary.lost).map(|ms| ledger.time_of(ms)),
         is_conclusive: has_majority && is_covered && !is_waived,
