@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fabric::{NewEvent, VolumeId};
+use futures_util::future::join_all;
 use smartnode_api_types::types::DataLoss;
 use smartnode_storage::volumes::RetainedContent;
 
@@ -82,7 +83,8 @@ async fn candidate(manager: &VolumeManager, content: RetainedContent) -> Candida
             Some(state.sibling_volumes(volume).iter().map(|sibling| sibling.id).collect())
         })
     };
-    let is_protected = retained::is_protected(manager, &content);
+    // A full disk cannot wait for a voter to return.
+    let is_protected = retained::is_protected(manager, &content).await.unwrap_or(false);
     let has_open_loss = ledger.read(|state| {
         state.volumes.get(&content.volume).is_some_and(|it| it.open_losses().any(|loss| loss.epoch == content.epoch))
     });
@@ -104,10 +106,8 @@ fn removal_event(node: &str, removed: &[&RetainedContent]) -> Option<NewEvent> {
 
 /// Deletes one group. Returns the event to record, if anything was deleted.
 pub(crate) async fn evict_next(manager: &VolumeManager) -> Option<NewEvent> {
-    let mut all = Vec::new();
-    for content in manager.store.list_retained().await.ok()? {
-        all.push(candidate(manager, content).await);
-    }
+    let contents = manager.store.list_retained().await.ok()?;
+    let all = join_all(contents.into_iter().map(|content| candidate(manager, content))).await;
     let mut removed = Vec::new();
     for Candidate { content, .. } in next_group(&all)? {
         let name = retained::name_of(content);

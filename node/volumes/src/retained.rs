@@ -96,8 +96,9 @@ async fn serve_unused_copy(starting: Starting<VolumeManager>, body: Vec<u8>) -> 
         return Err(Refusal::new("not-ready", "this node has no current ledger replica"));
     }
     let has_newer_writes = |volume: &VolumeRecord| is_discarded(volume, request.epoch, request.at_ms);
-    let is_needed = is_lost(&manager, request.volume)
-        || ledger.read(|state| state.volumes.get(&request.volume).is_some_and(has_newer_writes));
+    let is_needed = ledger.read(|state| {
+        may_need_restore(state, request.volume) || state.volumes.get(&request.volume).is_some_and(has_newer_writes)
+    });
     Ok(wire::encode(&UnusedCopyResponseV1 { is_needed }))
 }
 
@@ -354,11 +355,29 @@ pub(crate) fn is_restore_source(state: &State, retained: VolumeId) -> bool {
     })
 }
 
-/// Whether the content must outlast its retention period and a full disk: it may be the volume's last good data, or a
-/// restore is about to use it.
-pub(crate) fn is_protected(manager: &VolumeManager, content: &RetainedContent) -> bool {
-    is_lost(manager, content.volume)
-        || manager.cluster.ledger().read(|state| is_restore_source(state, content.retention.id))
+/// Whether a volume of the placement group is damaged or lost. Its copies are verified only when a repair uses them,
+/// and a consistent restore needs the data of every sibling.
+fn may_need_restore(state: &State, id: VolumeId) -> bool {
+    let Some(volume) = state.volumes.get(&id).filter(|volume| !volume.deleted) else { return false };
+    let mut group = std::iter::once(volume).chain(state.sibling_volumes(volume));
+    group.any(|member| state.is_lost(member) || member.damage_or_loss().is_some())
+}
+
+/// Whether the content must outlast its retention period and a full disk: it may be its group's last good data, or a
+/// restore is about to use it. `None` on a worker whose view omits the volume, if no voter responds.
+pub(crate) async fn is_protected(manager: &VolumeManager, content: &RetainedContent) -> Option<bool> {
+    let (cluster, ledger, volume) = (&manager.cluster, manager.cluster.ledger(), content.volume);
+    if ledger.read(|state| may_need_restore(state, volume) || is_restore_source(state, content.retention.id)) {
+        return Some(true);
+    }
+    let is_known = cluster.role() != Role::Worker || ledger.read(|state| state.volumes.contains_key(&volume));
+    if is_known || content.retention.reason == DELETED {
+        return Some(false);
+    }
+    // Discarded writes do expire, and no failover has discarded those of this epoch.
+    let request = UnusedCopyRequestV1 { volume, epoch: u64::MAX, at_ms: 0 };
+    let call = cluster.call_voters::<UnusedCopyResponseV1>(CHECK_UNUSED_COPY, wire::encode(&request));
+    Some(tokio::time::timeout(CALL_TIMEOUT, call).await.ok()?.ok()?.is_needed)
 }
 
 pub(crate) fn name_of(retained: &RetainedContent) -> String {
@@ -375,7 +394,7 @@ pub(crate) async fn remove_expired(manager: &VolumeManager) {
             ledger: Duration::from_millis(retained.retention.since_ms),
         };
         let id = retained.retention.id;
-        if !now.has_elapsed(since, QUARANTINE) || is_protected(manager, &retained) {
+        if !now.has_elapsed(since, QUARANTINE) || is_protected(manager, &retained).await.unwrap_or(true) {
             continue;
         }
         match volumes.remove_retained(id).await {

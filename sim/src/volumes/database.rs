@@ -7,13 +7,15 @@ use fabric::model::VolumeRecord;
 use fabric::{NodeId, VolumeId};
 use raft_store::state::State;
 
-use super::{AllVolumes, COUNTER_BITS, Damage, StoredVolume, VolumeStore};
+use super::{AllVolumes, COUNTER_BITS, Damage, RetainedEntry, StoredVolume, VolumeStore};
 use crate::invariants::good_copies::GoodCopies;
 use crate::invariants::lost_writes::WRITE_INTERVAL_MS;
 use crate::invariants::write_order;
 
 /// Maximum number of recent changes listed in a violation message.
 const HISTORY_MAX: usize = 24;
+/// The retention period of seven days, and three sweeps.
+const OVERDUE_MS: u64 = (7 * 24 * 3600 + 90) * 1000;
 
 /// Tracks the database's volumes. The low bits of their content hold the time of the last write.
 #[derive(Debug, Default)]
@@ -122,6 +124,12 @@ impl VolumeStore {
     /// Checks that no database volume has lost its last good copy (I12). `state` must be the newest ledger state.
     pub fn check_good_copies(&self, state: &State, volumes: &[&VolumeRecord]) -> Option<String> {
         let (mut all, mut violation) = (self.lock(), None);
+        let is_overdue = |entry: &&RetainedEntry| entry.retention.since_ms + OVERDUE_MS < state.settings.at_ms;
+        let overdue = all.retained.values().flat_map(BTreeMap::values).filter(is_overdue);
+        let overdue: BTreeSet<VolumeId> = overdue.map(|entry| entry.volume).collect();
+        if !volumes.is_empty() && volumes.iter().all(|volume| overdue.contains(&volume.id)) {
+            all.record_coverage("group-retained-past-expiry");
+        }
         for &volume in volumes {
             let mut good = all.good_nodes(state, volume);
             if let Some(node) = all.rolled_back_primary(volume, volumes).filter(|_| good.is_empty()) {
