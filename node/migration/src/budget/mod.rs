@@ -107,7 +107,7 @@ pub(crate) fn is_running_job(state: &State, machine: &MachineRecord) -> bool {
 
 pub(crate) fn has_budget(state: &State, service: &ServiceRecord) -> bool {
     let is_replicated = service.spec.job.is_none() && !service.spec.every_node;
-    is_replicated && !service.options.stopped && state.settings.feature_level >= EVICTION_LEVEL
+    is_replicated && state.settings.feature_level >= EVICTION_LEVEL
 }
 
 fn should_run(machine: &MachineRecord) -> bool {
@@ -138,6 +138,7 @@ pub(crate) fn is_protected(state: &State, machine: &MachineRecord) -> bool {
 
 pub(crate) fn decide(facts: &Facts<'_>) -> Decision {
     match facts.request.stage {
+        StageV1::Prepare if facts.service.options.stopped => facts.record_stopped(),
         StageV1::Prepare => match facts.held().find_map(|held| Some((held, held.replacement?))) {
             Some((held, number)) => facts.await_replacement(held, number),
             None => facts.prepare(),
@@ -267,6 +268,13 @@ impl Facts<'_> {
             was_ready: self.may_be_ready(machine),
             ..ReplicaEviction::default()
         }
+    }
+
+    /// A stopped replica moves at once. If its service starts before the move begins, other moves must not rely on it.
+    fn record_stopped(&self) -> Decision {
+        let unrecorded = self.leaving().filter(|machine| self.held().all(|held| held.machine != machine.id));
+        let steps = unrecorded.map(|machine| ServiceStep::Evict(Box::new(self.eviction_of(machine))));
+        Decision { status: Proceed, steps: steps.collect() }
     }
 
     fn withdraw(&self, is_forced: bool) -> Decision {

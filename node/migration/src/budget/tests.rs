@@ -132,3 +132,14 @@ fn overdue_replacement_is_deleted() {
     assert!(matches!(world.advance(0, StageV1::Prepare), Failed(_)));
     assert_eq!(world.steps[0], ServiceStep::Remove { machine: world.machines[1].id });
 }
+
+#[test]
+fn move_of_a_stopped_replica_stays_on_record_when_its_service_starts() {
+    let mut world = World::new(2, UpdateOrder::StopFirst, 1);
+    (world.service.options.stopped, world.machines[0].desired) = (true, Desired::Stopped);
+    assert_eq!(world.advance(0, StageV1::Prepare), Proceed);
+    (world.service.options.stopped, world.machines[0].desired) = (false, Desired::Running);
+    assert!(world.is_blocked(1));
+    assert_eq!(world.advance(0, StageV1::Moved), Proceed);
+    assert!(!world.is_blocked(1));
+}
