@@ -94,6 +94,17 @@ fn service_command(command: ServiceCommand) -> Command {
     Command::Service { tenant: name(TENANT), name: name(SERVICE), command: Box::new(command) }
 }
 
+/// A pin reserves no capacity, so other machines may fill the node before the replica is scheduled.
+fn unpin_from_full_node(state: &State) -> Option<Command> {
+    let service = state.service(&name(TENANT), &name(SERVICE))?;
+    let node = service.spec.machine.pinned.filter(|node| state.nodes.contains_key(node))?;
+    let is_waiting = service.members.keys().filter_map(|id| state.machines.get(id)).any(|it| it.placement.is_none());
+    let spec = ServiceSpec { machine: base_spec(None), ..service.spec.clone() };
+    let change = ServiceChange::Spec(Box::new(ServiceSpecUpdate { spec, pull: false }));
+    (is_waiting && state.free_capacity(node).cpu_millis == 0)
+        .then(|| service_command(ServiceCommand::Change { change, expected_revision: None }))
+}
+
 fn base_spec(pinned: Option<NodeId>) -> MachineSpec {
     let resources = Resources { cpu_millis: 1, memory_bytes: 4 << 20, ..Resources::default() };
     MachineSpec { resources, exclusive: true, pinned, ..MachineSpec::new(name(TENANT)) }
@@ -154,7 +165,10 @@ impl Workload {
 
     fn next_command(&mut self, boot: &Boot, state: &State) -> Option<Command> {
         let now_us = boot.recorder.world_us();
-        if state.settings.feature_level < LEASE_WAIVER_LEVEL || now_us >= boot.calm_us || state.nodes.len() < 2 {
+        if now_us >= boot.calm_us {
+            return unpin_from_full_node(state);
+        }
+        if state.settings.feature_level < LEASE_WAIVER_LEVEL || state.nodes.len() < 2 {
             return None;
         }
         if let Some(command) = self.deploy(state) {
