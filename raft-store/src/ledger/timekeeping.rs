@@ -9,6 +9,7 @@ use std::time::Duration;
 use fabric::{NodeId, wire};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
@@ -212,7 +213,9 @@ impl Inner {
 /// Keeps this node's clock synchronized until the ledger stops.
 pub(super) async fn clock_sync_loop(inner: Weak<Inner>, clock_sync: Arc<ClockSync>) {
     let mut filter = StepFilter::default();
+    let Some(mut metrics) = inner.upgrade().map(|ledger| ledger.raft.server_metrics()) else { return };
     loop {
+        let was_leader = metrics.borrow_watched().state.is_leader();
         let Some(ledger) = inner.upgrade() else { return };
         let interval = if ledger.feature_level() < TIME_LEVEL {
             None
@@ -225,6 +228,17 @@ pub(super) async fn clock_sync_loop(inner: Weak<Inner>, clock_sync: Arc<ClockSyn
         if interval.is_some() {
             clock_sync.synchronized.send_replace(true);
         }
-        let _ = timeout(interval.unwrap_or(RETRY_INTERVAL), clock_sync.poll_now.notified()).await;
+        // A new leader must not wait out a follower's interval, since it may have inherited a wrong time.
+        let elected = async {
+            while !metrics.borrow_watched().state.is_leader() {
+                metrics.changed().await.ok()?;
+            }
+            Some(())
+        };
+        tokio::select! {
+            biased;
+            _ = timeout(interval.unwrap_or(RETRY_INTERVAL), clock_sync.poll_now.notified()) => {}
+            Some(()) = elected, if !was_leader && interval.is_some() => {}
+        }
     }
 }
