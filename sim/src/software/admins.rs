@@ -78,6 +78,14 @@ impl Admins {
         tokio::join!(self.drains.run(boot, node), self.follow_ledger(boot, node));
     }
 
+    /// Only lets the hosts that have left join again.
+    pub async fn readmit(&self, boot: &Boot, node: &Node) {
+        loop {
+            sleep(Duration::from_secs(1)).await;
+            self.issue_token(boot, &node.backends(), false).await;
+        }
+    }
+
     /// Records the machine steps that become due, and checks the disruption budgets.
     async fn follow_ledger(&self, boot: &Boot, node: &Node) {
         let ledger = node.cluster().ledger();

@@ -452,7 +452,8 @@ impl Nodes {
                 tokio::join!(
                     script.run(boot, node),
                     database.check_new_states(boot, ledger),
-                    self.admins.watch(boot, node)
+                    self.admins.watch(boot, node),
+                    self.admins.readmit(boot, node)
                 );
                 return;
             }

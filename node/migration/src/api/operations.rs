@@ -142,7 +142,8 @@ impl Migrator {
         self.cluster.ledger().linearizable().await?;
         match check() {
             (_, Ok(())) => Ok(false),
-            (true, Err(_)) => Ok(true),
+            // The view of a worker that is being promoted also lists it as the only node and voter.
+            (true, Err(_)) => Ok(self.cluster.ledger().status().leader == Some(me)),
             (false, Err(refusal)) => Err(refusal.hint(LAST_VOTER_HINT).into()),
         }
     }

@@ -42,10 +42,12 @@ fn describe_volumes<'a>(volumes: impl Iterator<Item = &'a VolumeRecord>) -> Opti
 
 impl State {
     /// Whether the node of a listed copy is still in the cluster. A worker's view has only the worker's own node record,
-    /// so it relies on the ledger to delist the copies of removed nodes. A full ledger always has a voter.
+    /// so it relies on the ledger to delist the copies of removed nodes. A full ledger always has a voter whose
+    /// promotion has finished.
     pub(super) fn is_holder_admitted(&self, node: NodeId) -> bool {
         self.nodes.contains_key(&node)
-            || (self.nodes.len() == 1 && self.nodes.values().all(|it| it.role == Role::Worker))
+            || (self.nodes.len() == 1
+                && self.nodes.values().all(|it| it.role == Role::Worker || self.pending_role(it.id).is_some()))
     }
 
     /// The cluster nodes with a good copy of a volume, including its primary. Empty if it has no content.
