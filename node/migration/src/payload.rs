@@ -22,6 +22,7 @@ use smartnode_agent::MarkerV1;
 use smartnode_cluster::{Cluster, LAYER_STREAM, Progress, wait_for_ledger};
 use smartnode_runtime::RuntimeError;
 use smartnode_runtime::traits::MachineLifecycle;
+use smartnode_storage::stream::StreamError;
 use smartnode_storage::transfer::limits::READY_TIMEOUT;
 use smartnode_storage::transfer::{self, LayerSender, ProgressCallback};
 use tokio::sync::watch;
@@ -339,6 +340,12 @@ async fn stop_machine(runtime: &dyn MachineLifecycle, machine: MachineId) -> Res
 }
 
 fn transfer_error(error: transfer::SendError) -> Refusal {
+    if let transfer::SendError::Stream(StreamError::Refused(refusal)) = &error
+        && refusal.code == "damaged"
+    {
+        let hint = refusal.hint.as_deref().unwrap_or("find the damaged volume and repair it: smartnode status");
+        return refusal.clone().hint(hint);
+    }
     if error.is_disk_full() {
         return Refusal::new("disk-full", with_causes(&error))
             .hint("free up disk space on the destination, or choose another node with --to NODE");
