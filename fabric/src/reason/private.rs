@@ -132,7 +132,7 @@ impl Private {
         text.match_indices(anchor).map_while(occurrence).collect()
     }
 
-    fn redact(&self, text: String, is_ancestor: &dyn Fn(&str) -> bool) -> Option<String> {
+    fn redact(&self, text: String, own_words: &[&str], is_ancestor: &dyn Fn(&str) -> bool) -> Option<String> {
         let found = self.find(&text);
         let Some((start, first)) = found.first() else { return Some(text) };
         if found.iter().any(|(_, values)| self.indexes_of(Kind::Tenant).any(|index| is_ancestor(values[index]))) {
@@ -145,6 +145,7 @@ impl Private {
         let mut lengths = BTreeMap::new();
         for (_, values) in &found {
             let names = self.indexes_of(Kind::Node).filter_map(|index| leading_name(values[index]));
+            let names = names.filter(|name| !own_words.contains(name));
             let addresses = self.indexes_of(Kind::Transport).flat_map(|index| addresses_in(values[index]));
             // Each word is a slice of `text`.
             lengths
@@ -196,8 +197,10 @@ pub fn push_hidden_node(text: &mut String) {
 }
 
 /// Renders the reasons within `text` for a tenant. Returns `None` if one reports the usage of the tenant's ancestor.
-pub fn render_reason_for_tenant(text: &str, is_ancestor: &dyn Fn(&str) -> bool) -> Option<String> {
-    PRIVATE.iter().try_fold(text.to_owned(), |text, private| private.redact(text, is_ancestor))
+///
+/// The tenant's own text may resemble a template, so `own_words` are not taken for node names.
+pub fn render_reason_for_tenant(text: &str, own_words: &[&str], is_ancestor: &dyn Fn(&str) -> bool) -> Option<String> {
+    PRIVATE.iter().try_fold(text.to_owned(), |text, private| private.redact(text, own_words, is_ancestor))
 }
 
 #[cfg(test)]
@@ -206,7 +209,7 @@ mod tests {
     use crate::reason;
 
     fn redact(template: &'static str, text: &str) -> Option<String> {
-        Private { template, for_tenants: template }.redact(text.to_owned(), &|name| name == "corp")
+        Private { template, for_tenants: template }.redact(text.to_owned(), &[], &|name| name == "corp")
     }
 
     #[test]
@@ -248,7 +251,7 @@ mod tests {
                 let private = if typed.kind == Kind::Transport { "192.0.2.9:7420" } else { "corp" };
                 let value = |index| Reason::from(if index == typed.index { private } else { "x" });
                 let text = format!("cannot start: {}", Reason::Coded(*code, (0..5).map(value).collect()));
-                let shown = render_reason_for_tenant(&text, &|name| name == "corp").unwrap_or_default();
+                let shown = render_reason_for_tenant(&text, &[], &|name| name == "corp").unwrap_or_default();
                 assert!(text.contains(private) && !shown.contains(private), "{shown}");
             }
         }

@@ -32,6 +32,8 @@ const OPERATOR: &str = "an operator";
 
 /// Released text: must not change. Marks the start of quoted process output in an operation's notes and errors.
 pub const LAST_LINES_MARKER: &str = "The last lines of ";
+/// Precedes the output of a health check.
+const HEALTH_CHECK_MARKER: &str = "health check failed ";
 
 /// Fields that always hold a message, even a single word.
 const TEXT_FIELDS: [&str; 14] = [
@@ -76,6 +78,13 @@ fn log_lines_start(text: &str) -> Option<usize> {
     let marker = text.find(LAST_LINES_MARKER)?;
     let start = marker + text[marker..].find('\n')?;
     text[start..].split('\n').skip(1).all(|line| line.starts_with("  ")).then_some(start)
+}
+
+/// The words of a quoted value and of process output. A marker can be forged, so known nodes are hidden among them too.
+fn own_words<'a>(text: &'a str, quoted: Option<&'a str>) -> Vec<&'a str> {
+    let output_start = [OUTPUT_MARKER, HEALTH_CHECK_MARKER].into_iter().filter_map(|mark| text.find(mark)).min();
+    let parts = quoted.into_iter().chain(output_start.map(|at| &text[at..]));
+    parts.flat_map(|part| part.split(|c: char| !c.is_alphanumeric() && c != '-')).collect()
 }
 
 /// Whether the word after `before` is the name of a tenant resource, as in `machine "web1"`, `service acme/web1` or
@@ -217,7 +226,8 @@ impl Redaction {
             return text[..cut.unwrap_or(text.len())].trim_end().to_owned();
         }
         let is_ancestor = |word: &str| self.ancestors.iter().any(|name| name.as_str() == word);
-        match render_reason_for_tenant(text, &is_ancestor).map(|text| legacy_text::strip_capacity(&text)) {
+        let rendered = render_reason_for_tenant(text, &own_words(text, quoted), &is_ancestor);
+        match rendered.map(|text| legacy_text::strip_capacity(&text)) {
             Some(text) if !legacy_text::named_tenants(&text).any(is_ancestor) => match quoted {
                 Some(own) => text.split(own).map(|part| self.hide_known_nodes(part)).collect::<Vec<_>>().join(own),
                 None => self.hide_known_nodes(&text),
@@ -335,6 +345,14 @@ mod tests {
     }
 
     #[test]
+    fn own_text_that_resembles_a_reason_loses_only_known_nodes() {
+        let check = |node: &str| format!("health check failed 3 times: volume a is on tmpfs, pinned to {node}: bad");
+        assert_eq!(for_tenant().redact_text(&check("n1")), check("a node"));
+        let problem = redacted_problem(Some(&for_tenant()), &Failure::not_found("key", "pinned to v12: x"));
+        assert_eq!(problem["detail"], r#"key "pinned to v12: x" not found"#);
+    }
+
+    #[test]
     fn only_deployments_keep_quoted_log_lines() {
         let text = |node: &str, log: &str| format!("web failed on {node}. {LAST_LINES_MARKER}its log:\n  ping {log}");
         let operation = |kind: &str, text: String| json!({ "kind": kind, "phase": "done", "notes": [text], "error": { "detail": text } });
@@ -429,7 +447,7 @@ mod tests {
             [NoSchedulableNode, NoRuntime, DiskFullStopped, DiskFullNotStarted, NoSpaceOnNode, NoSpaceOnDestination];
         for code in capacity.into_iter().chain(others) {
             let text = format!("cannot start: {}", Reason::Coded(code, vec!["n1".into(); 4]));
-            let by_type = render_reason_for_tenant(&text, &|_| false).unwrap();
+            let by_type = render_reason_for_tenant(&text, &[], &|_| false).unwrap();
             let by_phrase = legacy_text::strip_capacity(&text);
             assert_eq!(for_tenant().hide_known_nodes(&by_type), for_tenant().hide_known_nodes(&by_phrase));
         }
