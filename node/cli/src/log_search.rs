@@ -71,18 +71,17 @@ pub(crate) async fn run_retention(session: &mut Session, RetentionArgs { size, l
     let mut policy = session.client.call(ops::GetLogRetention::at(session.tenant())).await?;
     if size.is_some() || length.is_some() {
         let update = UpdateLogRetention { size_bytes: size, for_ms: length.map(|length| length.as_millis() as u64) };
-        policy = match session.write(ops::SetLogRetention::at(session.tenant()).body(&update)).await {
+        let call = || ops::SetLogRetention::at(session.tenant()).dry_run(session.global.dry_run);
+        let (partial, full) = (call().body(&update), call());
+        policy = match session.client.call(partial).await {
             // Nodes before 0.6 require both fields.
-            Err(error) if error.exit == Exit::Usage && (size.is_none() || length.is_none()) => {
+            Err(failure) if failure.refusal.code == "invalid" && (size.is_none() || length.is_none()) => {
                 let (size_bytes, for_ms) = (size.unwrap_or(policy.size_bytes), update.for_ms.unwrap_or(policy.for_ms));
-                session
-                    .write(
-                        ops::SetLogRetention::at(session.tenant()).partial_body(&LogRetention { size_bytes, for_ms }),
-                    )
-                    .await?
+                session.client.call(full.partial_body(&LogRetention { size_bytes, for_ms })).await?
             }
             result => result?,
         };
+        session.report_dry_run();
     }
     let summary =
         format!("{} for {}", human::bytes(policy.size_bytes), human::duration(Duration::from_millis(policy.for_ms)));

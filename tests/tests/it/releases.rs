@@ -388,7 +388,12 @@ fn a_cluster_of_release_0_4_is_upgraded_node_by_node() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn a_cluster_of_release_0_5_is_upgraded_node_by_node() {
-    check_mixed_quorum_and_upgrade(released_cluster(RELEASE_0_5, "from5"), 5);
+    let mut cluster = released_cluster(RELEASE_0_5, "from5");
+    // Only the CLI changes until the daemon restarts.
+    cluster.lab.host_mut(0).binary = smartnode_tests::smartnode();
+    cluster.cli(0, &["log-retention", "--size", "64MiB"]).ok();
+    assert!(cluster.cli(0, &["log-retention", "--for", "2d"]).ok().stdout.starts_with("64 MiB for 2d"));
+    check_mixed_quorum_and_upgrade(cluster, 5);
 }
 
 fn check_mixed_quorum_and_upgrade(mut cluster: Cluster, old_level: u64) {
