@@ -15,6 +15,9 @@ pub(super) fn content_type(name: &str) -> Option<String> {
         "m4a" => "audio/mp4",
         "m4v" => "video/mp4",
         "ts" => "video/mp2t",
+        "rpm" => "application/x-rpm",
+        // These have several unrelated uses.
+        "mod" | "aspx" => return None,
         extension => mime_guess::from_ext(extension).first_raw()?,
     };
     Some(if essence.starts_with("text/") { format!("{essence}; charset=utf-8") } else { essence.to_owned() })
@@ -29,6 +32,6 @@ mod tests {
         assert_eq!(content_type("/a.b/INDEX.HTML").as_deref(), Some("text/html; charset=utf-8"));
         assert_eq!(content_type("/a.cjs").as_deref(), Some("text/javascript; charset=utf-8"));
         assert_eq!(content_type("/a.wasm").as_deref(), Some("application/wasm"));
-        assert_eq!(["/html", "/a.html/b", "/a.", "/a.unknown"].map(content_type), [None, None, None, None]);
+        assert_eq!(["/html", "/a.html/b", "/a.", "/a.unknown", "/go.mod"].map(content_type), [const { None }; 5]);
     }
 }
