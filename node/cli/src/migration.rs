@@ -133,7 +133,10 @@ pub(crate) async fn follow_and_print(session: &mut Session, operation: Operation
 
 fn describe_destination(migration: &MachineMove, state: OperationState) -> Option<String> {
     let (machine, to) = (&migration.machine, migration.to.as_ref()?);
+    let is_hidden = *to == fabric::HIDDEN;
+    let to = if is_hidden { "another node".to_owned() } else { to.to_string() };
     match state {
+        OperationState::Running if is_hidden => Some(format!("moving {machine} to {to}")),
         OperationState::Running => Some(format!("moving {machine} from {} to {to}", migration.from)),
         OperationState::Done => Some(match &migration.replaced_by {
             Some(new) => format!("{machine} was replaced by {new} on {to}"),

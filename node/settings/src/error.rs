@@ -137,7 +137,10 @@ impl std::error::Error for CliError {}
 impl From<Failure> for CliError {
     fn from(failure: Failure) -> Self {
         // Drop `FIELDS_HINT`, which only makes sense to direct API users.
-        let hint = failure.refusal.hint.filter(|hint| hint != FIELDS_HINT);
+        let hint = match failure.refusal.code.as_str() {
+            "unknown-field" => Some("the node may be too old for this option; compare: smartnode node list".to_owned()),
+            _ => failure.refusal.hint.filter(|hint| hint != FIELDS_HINT),
+        };
         CliError { hint, ..CliError::new(failure.class.into(), failure.refusal.message) }
     }
 }

@@ -1,5 +1,7 @@
 //! Checks a caller's role against the declared permissions. Does no I/O.
 
+use std::collections::BTreeSet;
+
 use axum::http::Method;
 use fabric::model::AccessRole;
 
@@ -73,12 +75,14 @@ pub(crate) fn check_permission(caller: &Caller, verb: &str, kind: &str) -> Resul
     let kind_rules: Vec<&Permission> = permissions().filter(|rule| rule.kind == kind).collect();
     if kind_rules.is_empty() {
         let mut kinds: Vec<&str> = permissions().map(|rule| rule.kind).collect();
-        kinds.dedup();
+        let mut seen = BTreeSet::new();
+        kinds.retain(|name| seen.insert(*name));
         return Err(Failure::invalid("resource", kind, format!("one of {}", kinds.join(", "))));
     }
     let Some(rule) = kind_rules.iter().find(|rule| rule.verb == verb) else {
         let mut verbs: Vec<&str> = kind_rules.iter().map(|rule| rule.verb).collect();
-        verbs.dedup();
+        let mut seen = BTreeSet::new();
+        verbs.retain(|name| seen.insert(*name));
         return Err(Failure::invalid("verb", verb, format!("one of {} for {kind} resources", verbs.join(", "))));
     };
     let is_allowed = match caller.rights {
