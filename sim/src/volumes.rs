@@ -100,11 +100,12 @@ struct AllVolumes {
 }
 
 impl AllVolumes {
-    /// Whether another node has undamaged data for this volume.
+    /// Whether another node has undamaged data for this volume. No failover uses an earlier epoch's data.
     fn is_good_elsewhere(&self, volume: VolumeId, node: NodeId) -> bool {
         let others = self.disks.iter().filter(|(other, _)| **other != node && !self.lost_nodes.contains(other));
         let mut stored = others.filter_map(|(_, disk)| disk.get(&volume));
-        stored.any(|stored| stored.epoch > 0 && stored.damage.is_none())
+        let own = self.disks.get(&node).and_then(|disk| disk.get(&volume)).map_or(0, |stored| stored.epoch);
+        stored.any(|stored| stored.epoch >= own.max(1) && stored.damage.is_none())
     }
 
     fn set_damage(&mut self, node: NodeId, volume: VolumeId, damage: Option<Damage>) {
