@@ -20,6 +20,8 @@ use crate::context::DeployContext;
 
 /// Maximum duration of one long poll. The operation's phase is updated after each poll.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Prevents a busy loop if long polls time out at once.
+const LONG_POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 /// An API client for one deployment, within one tenant.
 #[derive(Clone, Copy)]
@@ -330,11 +332,13 @@ impl DeployJob<'_> {
         let deadline = Instant::now() + self.timeout;
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
+            let next_poll = Instant::now() + LONG_POLL_INTERVAL_MIN;
             match self.call_only(call.clone().timeout(remaining.min(LONG_POLL_TIMEOUT))).await {
                 Err(mut failure) if failure.class == Class::Timeout => {
                     let reason = wait_reason(&failure.refusal.message);
                     if !remaining.is_zero() {
                         self.context.set_phase(reason);
+                        tokio::time::sleep_until(next_poll).await;
                         continue;
                     }
                     failure.refusal.message =
