@@ -73,6 +73,7 @@ impl Drop for DevServer {
 }
 
 #[test]
+#[ignore = "needs workerd"]
 fn bindings_conform_and_an_endless_loop_is_ended() {
     let folder = tempfile::tempdir().unwrap();
     let project = copy_project("bindings", folder.path());
@@ -92,6 +93,7 @@ fn bindings_conform_and_an_endless_loop_is_ended() {
 }
 
 #[test]
+#[ignore = "needs workerd"]
 fn projects_of_each_shape_run_in_app_dev() {
     let folder = tempfile::tempdir().unwrap();
     let [service_worker, wasm, framework, site] =

@@ -324,6 +324,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs ../shared/compose"]
     fn keys_match_the_compose_specification() {
         for (part, keys) in [
             ("/properties", FILE),

@@ -63,6 +63,7 @@ fn corpus_dir() -> PathBuf {
 }
 
 #[test]
+#[ignore = "needs ../shared/compose"]
 fn reference_parser_files_resolve_or_fail_as_expected() {
     let refused = [
         ("compose-depends-on-cycle.yaml", "dependency cycle"),
@@ -90,6 +91,7 @@ fn reference_parser_files_resolve_or_fail_as_expected() {
 }
 
 #[test]
+#[ignore = "needs ../shared/compose"]
 fn public_files_are_planned_or_fail_as_expected() {
     let refused = [
         ("elasticsearch-logstash-kibana", "not found"),
