@@ -107,7 +107,7 @@ struct Shared {
 }
 
 impl Events {
-    /// Creates an empty ring for the given boot stamp (see [`crate::membership`]).
+    /// Creates an empty ring for the given boot stamp (see `crate::membership`).
     pub fn new(clock: Arc<dyn Clock>, boot: u64) -> Self {
         let latest = watch::Sender::new(EventId { boot, sequence: 0 });
         Events { shared: Arc::new(Shared { clock, boot, ring: Mutex::default(), latest }) }

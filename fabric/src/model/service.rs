@@ -189,7 +189,7 @@ pub struct ServiceOptions {
     /// record, never in a spec.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub surge: Option<crate::ids::MachineId>,
-    /// See [`ServiceSpecV1::max_unavailable`].
+    /// See `ServiceSpecV1::max_unavailable`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_unavailable: Option<u32>,
     /// Planned moves in progress. Set in the service record, never in a spec.

@@ -8,7 +8,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{Name, Publish, Subnet};
 
-/// The default of [`BoundV1::Connections`].
+/// The default of `BoundV1::Connections`.
 pub const CONNECTIONS_DEFAULT: u64 = 16_384;
 
 /// A kind of per-tenant resource limit. Discriminants are persisted in the Raft log, so do not reorder the variants.

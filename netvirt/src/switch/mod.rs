@@ -7,13 +7,13 @@
 //! ```
 //!
 //! Local machines communicate through the bridge alone. Address learning is off: each port has its machine's MAC, and
-//! all other frames go to the daemon. [`rules`] restricts what machines may send, [`firewall`] filters their
-//! connections, [`egress`] connects them to external networks, [`loopback`] routes them to DNS, and [`host_firewall`]
+//! all other frames go to the daemon. `rules` restricts what machines may send, `firewall` filters their
+//! connections, `egress` connects them to external networks, `loopback` routes them to DNS, and `host_firewall`
 //! handles third-party firewalls. The namespace outlives the daemon, so local traffic continues while it is down. The
 //! next daemon reopens the switch with a new TAP device.
 //!
-//! The bridge also holds the addresses of [`services`] and forwards their connections to machines on any node.
-//! Published [`ports`] bypass it.
+//! The bridge also holds the addresses of `services` and forwards their connections to machines on any node.
+//! Published `ports` bypass it.
 
 mod access;
 mod conntrack;

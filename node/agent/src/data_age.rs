@@ -17,7 +17,7 @@ pub(crate) const DATA_AGES: RpcKind = 394;
 /// The feature level at which all nodes serve [`DATA_AGES`].
 pub(crate) const DATA_AGES_LEVEL: u32 = 5;
 
-/// The response to [`DATA_AGES`].
+/// The response to `DATA_AGES`.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Default, PartialEq, Eq)]
 pub struct DataAgesV1 {
     /// For each quarantined disk and retained volume: its id, and the milliseconds since it was created on the node.

@@ -34,7 +34,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of the restore RPC. It is long because every file on a large disk may need a `chown`.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The response to [`LIST_DISKS`].
+/// The response to `LIST_DISKS`.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct DisksV1 {
     pub disks: Vec<QuarantinedDisk>,

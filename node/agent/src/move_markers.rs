@@ -39,7 +39,7 @@ pub struct MarkerV1 {
 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct MarkersV1 {
-    /// At most [`MARKERS_MAX`].
+    /// At most `MARKERS_MAX`.
     pub markers: Vec<MarkerV1>,
 }
 

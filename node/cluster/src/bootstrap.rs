@@ -43,7 +43,7 @@ pub struct MemberOptions {
     /// Failure domain, or empty.
     pub zone: String,
     pub labels: Labels,
-    /// Initial feature level of a new cluster: [`FEATURE_LEVEL`], or lower in the simulator.
+    /// Initial feature level of a new cluster: `FEATURE_LEVEL`, or lower in the simulator.
     pub feature_level: u32,
 }
 

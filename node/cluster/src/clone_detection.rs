@@ -75,7 +75,7 @@ pub struct IncarnationV1 {
 }
 pub(crate) type Incarnation = IncarnationV1;
 
-/// The response to [`IDENTIFY`] and the request of [`DEPOSIT`].
+/// The response to `IDENTIFY` and the request of `DEPOSIT`.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct SignedIncarnationV1 {
     requester: IncarnationV1,
@@ -84,7 +84,7 @@ pub struct SignedIncarnationV1 {
     signature: Vec<u8>,
 }
 
-/// The response to [`PROBE`]. The request is the requester's incarnation.
+/// The response to `PROBE`. The request is the requester's incarnation.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct ProbeResponseV1 {
     /// Whether the peer was able to probe an address for the requesting node.

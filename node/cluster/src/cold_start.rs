@@ -29,7 +29,7 @@ pub const COLD_START_GRACE: Duration = Duration::from_secs(90);
 /// Poll interval and request timeout.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// The response to [`BOOTING_NODES`].
+/// The response to `BOOTING_NODES`.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct BootingNodesV1 {
     /// Empty once the grace period has ended.

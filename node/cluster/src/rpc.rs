@@ -62,7 +62,7 @@ pub struct StatusResponseV1 {
     pub statuses: Vec<MachineStatus>,
 }
 
-/// The response to [`TOMBSTONES_RPC`].
+/// The response to `TOMBSTONES_RPC`.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct TombstonesV1 {
     /// The receiver verifies each of them.

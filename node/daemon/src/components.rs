@@ -31,7 +31,7 @@ use tokio::sync::watch;
 /// Creates the image store once the transport is available.
 pub type ImageStoreFactory = Box<dyn FnOnce(&Transport) -> Arc<dyn Images> + Send>;
 
-/// Interfaces to the host that a node needs besides [`Seams`].
+/// Interfaces to the host that a node needs besides `Seams`.
 pub struct HostServices {
     /// Reports the host's capacity and usage.
     pub host: Arc<dyn Host>,

@@ -23,7 +23,7 @@ use crate::components::Components;
 /// How long another node may take to connect to its machine.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs the proxy process if argv[0] selects it, and returns its exit code.
+/// Runs the proxy process if `argv[0]` selects it, and returns its exit code.
 pub fn dispatch(args: &[OsString], init_logging: fn(LogFormat)) -> Option<i32> {
     let [name, data_dir, fingerprint, node, log_format] = args else { return None };
     if name != ARGV0 {

@@ -33,7 +33,7 @@ const UPLOADS_DIR: &str = "uploads";
 /// How long a measurement of a tenant's uploads is used.
 const USAGE_TTL: Duration = Duration::from_secs(60);
 
-/// Request and response of [`CHUNK`].
+/// Request and response of `CHUNK`.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct UploadedChunkV1 {
     pub tenant: Name,

@@ -1,11 +1,11 @@
 //! The ingress, an HTTP reverse proxy: accepts HTTP and HTTPS and forwards each request to a machine by domain and
 //! path.
 //!
-//! [`table`], [`rules`], [`headers`], [`forwarded`] and [`balancer`] are pure. [`gateway`] forwards requests over
-//! connections from [`pool`], and [`server`] listens. The caller supplies the routing table and the [`Upstreams`] that
+//! [`table`], [`rules`], [`headers`], [`forwarded`] and [`balancer`] are pure. `gateway` forwards requests over
+//! connections from `pool`, and [`server`] listens. The caller supplies the routing table and the [`Upstreams`] that
 //! connect to machines. [`certificates`] parses certificates, and [`acme`] orders them.
 //!
-//! [`direct`] forwards ordinary HTTP/1.1 requests without hyper, and leaves all others to the gateway.
+//! `direct` forwards ordinary HTTP/1.1 requests without hyper, and leaves all others to the gateway.
 //!
 //! This package does not use the ledger or locate machines.
 

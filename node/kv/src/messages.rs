@@ -17,7 +17,7 @@ pub(crate) const EXCHANGE: RpcKind = 344;
 /// Requests a [`HistoryStartV1`]; the request is empty.
 pub(crate) const HISTORY_START: RpcKind = 966;
 
-/// The request of [`PUSH`].
+/// The request of `PUSH`.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct PushV1 {
     pub store: String,

@@ -1,4 +1,4 @@
-//! Websockets. The engine holds a [`SocketHandle`]; the matching [`Socket`] is attached to a connection.
+//! Websockets. The engine holds a `SocketHandle`; the matching [`Socket`] is attached to a connection.
 
 use std::cell::Cell;
 use std::future::poll_fn;

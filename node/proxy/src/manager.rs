@@ -25,7 +25,7 @@ use crate::relay::{Backend, Relay};
 use crate::socket::{self, PROXY_SOCKET};
 use crate::table::Section;
 
-/// argv[0] of the proxy. The data directory, the fingerprint and the daemon's own arguments follow.
+/// `argv[0]` of the proxy. The data directory, the fingerprint and the daemon's own arguments follow.
 pub const ARGV0: &str = "smartnode-proxy";
 /// This binary, even if an upgrade has replaced its file.
 const EXECUTABLE: &str = "/proc/self/exe";

@@ -42,7 +42,7 @@ pub struct EncryptRequestV1 {
     pub value: Vec<u8>,
 }
 
-/// The response to [`ENCRYPT`].
+/// The response to `ENCRYPT`.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq)]
 pub struct EncryptResponseV1 {
     /// The secret's current version, if the new value is identical.

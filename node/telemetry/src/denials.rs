@@ -48,7 +48,7 @@ pub struct DenialsRequestV1 {
     last: u32,
 }
 
-/// The response to [`DENIALS`], in the format of [`FILE`].
+/// The response to `DENIALS`, in the format of [`FILE`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct DenialsResponseV1(Vec<u8>);
 

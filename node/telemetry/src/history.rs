@@ -25,7 +25,7 @@ pub(crate) const HISTORY: RpcKind = 377;
 /// How long a client waits for nodes.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Request for [`HISTORY`]. It selects the most specific of tenant, service and machine that is set, or all machines.
+/// Request for `HISTORY`. It selects the most specific of tenant, service and machine that is set, or all machines.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Default, PartialEq, Eq)]
 pub struct HistoryRequestV1 {
     tenant: Option<Name>,

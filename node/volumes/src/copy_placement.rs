@@ -25,7 +25,7 @@ pub struct HoldersRequestV1 {
     pub volume: VolumeId,
 }
 
-/// [`HOLDERS`], from feature level 4 on.
+/// `HOLDERS`, from feature level 4 on.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct HoldersRequestV2 {
     pub volume: VolumeId,

@@ -17,7 +17,7 @@ use crate::status::{QUERY_TIMEOUT, VOLUMES_MAX, VolumeStatus, VolumesResponseV2,
 /// Requests the degraded volumes for which a node is the primary.
 pub(crate) const LIST_DEGRADED: RpcKind = 374;
 
-/// Request for [`LIST_DEGRADED`]. The response is a [`VolumesResponseV2`].
+/// Request for `LIST_DEGRADED`. The response is a [`VolumesResponseV2`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DegradedRequestV1 {
     pub limit: u32,

@@ -23,7 +23,7 @@ pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct VolumesRequestV1 {
-    /// At most [`VOLUMES_MAX`].
+    /// At most `VOLUMES_MAX`.
     pub volumes: Vec<VolumeId>,
 }
 
@@ -55,7 +55,7 @@ pub struct VolumeStatusV1 {
     pub copies: Vec<CopyStatusV1>,
 }
 
-/// The response to [`VOLUMES`]. Omits volumes without content on the node.
+/// The response to `VOLUMES`. Omits volumes without content on the node.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct VolumesResponseV1 {
     pub statuses: Vec<VolumeStatusV1>,
@@ -64,7 +64,7 @@ pub struct VolumesResponseV1 {
 /// Sent by nodes that accept [`VolumesResponseV2`].
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct VolumesRequestV2 {
-    /// At most [`VOLUMES_MAX`].
+    /// At most `VOLUMES_MAX`.
     pub volumes: Vec<VolumeId>,
 }
 

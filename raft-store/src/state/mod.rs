@@ -3,7 +3,7 @@
 //! `apply` is deterministic. It reads no clock (the entry carries the leader's timestamp), draws no random numbers (ids
 //! come with the command) and does not depend on hash map order. A rejected command changes only the audit log and the
 //! idempotency records. Derived data that would cost more than O(log n) to compute is maintained incrementally in
-//! [`index`], and [`invariants`] verifies it.
+//! `index`, and `invariants` verifies it.
 //!
 //! Wait reasons and error messages are part of the replicated state, so they are built from the codes in
 //! [`fabric::ReasonCode`], never from free text.

@@ -40,7 +40,7 @@ pub enum Verdict {
     Linearizable,
     /// Not linearizable, with the reason.
     Violation(String),
-    /// The search exceeded [`STEPS_MAX`].
+    /// The search exceeded `STEPS_MAX`.
     Undecided,
 }
 

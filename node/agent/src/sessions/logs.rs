@@ -32,7 +32,7 @@ const IMPORT_BYTES_MAX: u64 = 4 << 20;
 /// Timeouts for the former owner to start and to finish sending the log.
 const IMPORT_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
 
-/// Header of [`LOG_CHUNKS_STREAM`].
+/// Header of `LOG_CHUNKS_STREAM`.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct LogRequestV1 {
     pub machine: MachineId,

@@ -42,7 +42,7 @@ const COPY_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a file copy waits for the reconciler's current action on its machine.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Header of [`SESSION_STREAM`].
+/// Header of `SESSION_STREAM`.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct SessionRequestV1 {
     pub machine: MachineId,

@@ -31,7 +31,7 @@ pub struct Project {
     pub name: String,
     /// The folder that relative paths start from.
     pub folder: String,
-    /// The merged files. [`FILE`] describes their keys.
+    /// The merged files. `FILE` describes their keys.
     pub root: Node,
     /// Services that are left out because none of their profiles is enabled, each with its profiles.
     pub disabled_services: BTreeMap<String, Vec<String>>,

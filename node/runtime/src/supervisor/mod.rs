@@ -1,11 +1,11 @@
 //! The process that owns one machine: its namespaces, cgroup, output, restarts and lease deadline.
 //!
-//! A supervisor is forked from the [`fork_server`] and detached from the daemon, which may die, hang or be upgraded
+//! A supervisor is forked from the `fork_server` and detached from the daemon, which may die, hang or be upgraded
 //! while machines run. It has one thread and no async runtime, and does no disk IO while its machine runs (a child
 //! writes the log), so a slow disk cannot delay a freeze on lease expiry. If it dies, so does the machine: PID 1 gets a
 //! parent-death signal and sees its socket close.
 //!
-//! Its only decisions are those in [`restart_policy`](super::restart_policy) and [`lease`](super::lease).
+//! Its only decisions are those in [`restart_policy`](super::restart_policy) and `lease`.
 
 mod clock;
 pub(crate) mod control;
@@ -31,19 +31,19 @@ use std::path::Path;
 use nix::sys::signal::Signal;
 pub use run::supervise;
 
-/// argv[0] of a supervisor; the only argument is the machine's directory.
+/// `argv[0]` of a supervisor; the only argument is the machine's directory.
 pub const ARGV0: &str = "smartnode-supervisor";
 pub const ARGV0_FORK_SERVER: &str = "smartnode-nursery";
-/// argv[0] of the exec helper.
+/// `argv[0]` of the exec helper.
 pub const ARGV0_EXEC: &str = "smartnode-exec";
 
-/// argv[0] of the file copy helper.
+/// `argv[0]` of the file copy helper.
 pub const ARGV0_COPY: &str = "smartnode-copy";
 
-/// argv[0] of the file system probe; the only argument is the directory.
+/// `argv[0]` of the file system probe; the only argument is the directory.
 pub const ARGV0_PROBE: &str = "smartnode-probe";
 
-/// Runs the helper selected by argv[0], if any. `main` calls this first.
+/// Runs the helper selected by `argv[0]`, if any. `main` calls this first.
 ///
 /// Returns the exit code, or `None` for an ordinary invocation.
 pub fn dispatch(args: &[std::ffi::OsString]) -> Option<i32> {

@@ -190,7 +190,7 @@ pub fn count_zone_siblings(inventory: &mut Inventory) {
 /// Nodes where the machine failed to start come last. Before them come nodes that lack KVM for a VM, or may lack disk
 /// space for the image. The rest are ordered by preferred constraints, then by
 /// the number of the service's machines in the zone, then on the node, and
-/// then by [`score`], because spreading over failure domains matters more than free capacity.
+/// then by `score`, because spreading over failure domains matters more than free capacity.
 pub fn rank_nodes(machine: MachineId, spec: &MachineSpec, inventory: &Inventory) -> Result<Vec<NodeId>, ScheduleError> {
     if let Some(pinned) = spec.pinned {
         return match inventory.get(&pinned) {

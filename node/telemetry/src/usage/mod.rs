@@ -52,7 +52,7 @@ const REFRESH_PASSES: u64 = 6;
 /// Maximum price or budget: one billion currency units, expressed in millionths.
 const MICROS_MAX: u64 = 1_000_000_000_000_000;
 
-/// The response to [`UNSENT`]: the batches, and whether they are complete.
+/// The response to `UNSENT`: the batches, and whether they are complete.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
 pub struct UnsentUsageV1(Vec<UsageBatchV1>, bool);
 
