@@ -12,6 +12,9 @@ use super::{
     DetectError, Group, Usage, create_group, parents, read_field, read_number, read_pids, remove_group, write,
 };
 
+/// The allocation that fails is not charged, so the peak usage can stay this far below the limit.
+const PEAK_MARGIN_BYTES: u64 = 256 << 10;
+
 /// Where the controllers are mounted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mounts {
@@ -194,7 +197,7 @@ impl Group for V1Group {
     }
 
     fn has_hit_cap(&self) -> bool {
-        ["memory.failcnt", "memory.memsw.failcnt"].iter().any(|file| read_number(&self.memory.join(file)) > Some(0))
+        ["memory", "memory.memsw"].iter().any(|counter| has_reached_limit(&self.memory, counter))
     }
 
     fn remove(&self) -> io::Result<()> {
@@ -208,9 +211,29 @@ impl Group for V1Group {
     }
 }
 
+/// Also checks the peak usage, because some kernels, such as Linux 6.18, count no failures at the `memsw` limit.
+fn has_reached_limit(group: &Path, counter: &str) -> bool {
+    let read = |name: &str| read_number(&group.join(format!("{counter}.{name}")));
+    let peak_and_limit = read("max_usage_in_bytes").zip(read("limit_in_bytes"));
+    read("failcnt") > Some(0) || peak_and_limit.is_some_and(|(peak, limit)| peak + PEAK_MARGIN_BYTES >= limit)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reached_limit_is_detected_without_a_failure_count() {
+        let group = tempfile::tempdir().unwrap();
+        assert!(!has_reached_limit(group.path(), "memory.memsw"));
+        let limit: u64 = 64 << 20;
+        for (failures, peak, expected) in [(0, limit, true), (0, limit - 4096, true), (0, 4096, false), (1, 0, true)] {
+            for (name, value) in [("failcnt", failures), ("max_usage_in_bytes", peak), ("limit_in_bytes", limit)] {
+                write(&group.path().join(format!("memory.memsw.{name}")), value.to_string()).unwrap();
+            }
+            assert_eq!(has_reached_limit(group.path(), "memory.memsw"), expected, "{failures} failures, peak {peak}");
+        }
+    }
 
     #[test]
     fn mounts_are_found_by_their_controllers() {
