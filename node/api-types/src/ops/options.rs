@@ -146,11 +146,11 @@ impl<O, Missing> Call<O, Missing> {
         self.with(WaitOptions::WAIT, state)
     }
 
-    /// Limits the wait.
+    /// Limits the wait. The limit is rounded up to milliseconds, so that a wait never ends before the caller's deadline.
     pub fn timeout(self, timeout: std::time::Duration) -> Self
     where
         O: LongPoll,
     {
-        self.append(WaitOptions::TIMEOUT_MS.name, &timeout.as_millis().to_string())
+        self.append(WaitOptions::TIMEOUT_MS.name, &timeout.as_nanos().div_ceil(1_000_000).to_string())
     }
 }

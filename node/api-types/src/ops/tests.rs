@@ -22,6 +22,14 @@ fn parameters_take_borrowed_and_optional_values() {
 }
 
 #[test]
+fn timeouts_are_rounded_up_to_milliseconds() {
+    for (nanos, millis) in [(0, 0), (1, 1), (1_000_000, 1), (1_000_001, 2)] {
+        let call = GetMachine::at("acme", "web").timeout(std::time::Duration::from_nanos(nanos));
+        assert_eq!(call.target(), format!("/v1/tenants/acme/machines/web?timeout_ms={millis}"));
+    }
+}
+
+#[test]
 fn only_reads_are_sent_without_a_body() {
     assert_eq!(GetMachine::at("acme", "web").http_body(), "");
     let stop = StopMachine::at("acme", "web").with(StopMachineQuery::FORCE, true).dry_run(true);
