@@ -4,28 +4,55 @@ use std::path::{Path, PathBuf};
 
 use crate::runs::{expect_all_succeed, spawn_sim};
 
-fn shipped_scenarios() -> Vec<PathBuf> {
+/// Scenarios that run the random workload on many nodes, which takes minutes without optimization.
+const LONG: [&str; 10] = [
+    "behind-nat",
+    "disk-lost",
+    "half-paused",
+    "isolated-node",
+    "leader-deaf",
+    "node-leaves",
+    "sites-node-crash",
+    "supervisors-hang",
+    "volumes-moved",
+    "worker-behind-nat-dies",
+];
+
+/// Returns the long scenarios and the others.
+fn shipped_scenarios() -> (Vec<PathBuf>, Vec<PathBuf>) {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios");
     #[expect(clippy::disallowed_methods, reason = "a directory of the sources")]
     let entries = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
     let mut scripts: Vec<PathBuf> =
         entries.filter(|path| path.extension().is_some_and(|extension| extension == "scenario")).collect();
     scripts.sort();
-    scripts
+    scripts.into_iter().partition(|path| LONG.iter().any(|name| path.file_stem().unwrap() == *name))
 }
 
-/// Checks every sixth scenario, starting at index `first`. The full set would exceed the time limit of one test.
-fn check_shard(first: usize) {
+fn check_scenarios(scripts: impl Iterator<Item = PathBuf>) {
     let check = match std::env::var_os("SMARTNODE_UPDATE_SNAPSHOTS") {
         // The recordings depend on this cfg. An explicit seed checks a scenario's expectations without its recording.
         _ if cfg!(not(tokio_unstable)) => "--seed 1",
         Some(_) => "",
         None => "--check",
     };
-    let scripts = shipped_scenarios().into_iter().skip(first).step_by(6);
     let commands: Vec<String> = scripts.map(|path| format!("scenario {} {check}", path.display())).collect();
     assert!(commands.len() >= 6, "{} scenarios", commands.len());
     expect_all_succeed(&commands);
+}
+
+/// Checks every sixth short scenario, starting at index `first`. The full set would exceed the time limit of one test.
+fn check_shard(first: usize) {
+    let (long, short) = shipped_scenarios();
+    assert_eq!(long.len(), LONG.len(), "LONG names an unknown scenario");
+    check_scenarios(short.into_iter().skip(first).step_by(6));
+}
+
+#[test]
+#[ignore = "takes about ten minutes; run `make proofs`"]
+fn long_scenarios_pass() {
+    let (long, _) = shipped_scenarios();
+    check_scenarios(long.into_iter());
 }
 
 #[test]
