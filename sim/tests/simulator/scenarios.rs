@@ -49,7 +49,7 @@ fn check_shard(first: usize) {
 }
 
 #[test]
-#[ignore = "takes about ten minutes; run `make proofs`"]
+#[ignore = "needs about ten minutes on two cores"]
 fn long_scenarios_pass() {
     let (long, _) = shipped_scenarios();
     check_scenarios(long.into_iter());
