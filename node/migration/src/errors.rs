@@ -9,6 +9,8 @@ use fabric::model::Name;
 pub(crate) const RUNNING_TIMEOUT: Duration = Duration::from_secs(60);
 /// The error message for an aborted move.
 pub(crate) const ABORTED_MESSAGE: &str = "the move was aborted; the machine remains on the source node";
+/// Other nodes match this text. Do not change it.
+const LIVE_MIGRATION: &str = "the live migration";
 
 /// This node is stopping before the move's outcome is known.
 pub(crate) fn unknown_outcome(name: &Name) -> Refusal {
@@ -20,6 +22,16 @@ pub(crate) fn unknown_outcome(name: &Name) -> Refusal {
 pub(crate) fn not_running_yet(name: &Name) -> Refusal {
     Refusal::timeout("the machine to start on the destination node", RUNNING_TIMEOUT)
         .hint(format!("the machine has already moved; check it with `smartnode machine inspect {name}`"))
+}
+
+/// The move was aborted because the guest stayed paused for longer than `limit`.
+pub(crate) fn pause_exceeded(limit: Duration) -> Refusal {
+    Refusal::timeout(LIVE_MIGRATION, limit).hint("try again; the machine is still running on the source node")
+}
+
+/// Recognizes a [`pause_exceeded`], which may come from another node.
+pub(crate) fn is_pause_exceeded(refusal: &Refusal) -> bool {
+    refusal.code == "timeout" && refusal.message.contains(LIVE_MIGRATION)
 }
 
 /// The move was rolled back because the machine failed to start at its destination.

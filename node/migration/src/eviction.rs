@@ -19,7 +19,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use crate::destination::{self, find_destination};
-use crate::errors::is_start_failure;
+use crate::errors::{is_pause_exceeded, is_start_failure};
 use crate::graceful::{Pacer, Policy};
 use crate::migrator::Migrator;
 
@@ -164,11 +164,14 @@ async fn evict(
     (name, result)
 }
 
-/// Whether a failed move may succeed later: the machine failed to start at its destination, its previous move has not
-/// settled, or a daemon restart may have interrupted it.
+/// Whether a failed move may succeed later: the machine failed to start at its destination, a guest's pause took too
+/// long, the previous move has not settled, or a daemon restart may have interrupted it.
 fn is_retryable(refusal: &Refusal, is_peer_restarting: bool) -> bool {
     let is_interrupted = matches!(refusal.code.as_str(), "unreachable" | "timeout" | "not-ready" | "transfer");
-    is_start_failure(refusal) || refusal.code == codes::MOVING || (is_interrupted && is_peer_restarting)
+    is_start_failure(refusal)
+        || is_pause_exceeded(refusal)
+        || refusal.code == codes::MOVING
+        || (is_interrupted && is_peer_restarting)
 }
 
 /// Whether another node has announced downtime, as a daemon does before it restarts in a new role. Any node counts,
@@ -317,6 +320,12 @@ mod tests {
         }
         assert!(is_retryable(&Refusal::new(codes::MOVING, "cause"), false));
         assert!(!is_retryable(&Refusal::new(codes::NO_NODE, "cause"), true));
+    }
+
+    #[test]
+    fn live_migration_that_exceeds_its_pause_is_retried() {
+        assert!(is_retryable(&crate::errors::pause_exceeded(Duration::from_millis(3500)), false));
+        assert!(!is_retryable(&crate::errors::not_running_yet(&"db".parse().unwrap()), false));
     }
 
     #[test]

@@ -29,6 +29,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::decisions::{Verdict, verdict};
+use crate::errors::pause_exceeded;
 use crate::group::MoveGroup;
 use crate::live::{self, MemoryProgress, OutgoingGuest};
 use crate::migrator::Migrator;
@@ -294,7 +295,7 @@ async fn send_live(
     let (since, ()) = tokio::select! {
         biased;
         result = async { tokio::try_join!(biased; volumes, guest.send(&sent)) } => result?,
-        () = too_long => return Err(Refusal::timeout("the live migration", limit).hint("try again; the machine is still running on the source node")),
+        () = too_long => return Err(pause_exceeded(limit)),
     };
     Ok(StoppedMachines { since, sync: since.elapsed(), were_running: vec![record.id], is_live: true })
 }
