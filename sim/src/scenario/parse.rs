@@ -230,6 +230,10 @@ fn parse_request(tokens: &mut Tokens<'_>, verb: &str, nodes: u64) -> Result<Opti
         None if verb != "database" => None,
         _ if !tokens.has_database => return Err(tokens.error(format!("{verb:?} needs the setting \"database\""))),
         None => Some(ScriptAction::Database(tokens.parse_choice("request", &DatabaseRequest::ALL)?)),
+        Some((HostRequest::CrashOnSwitch { .. }, _)) => {
+            let group = tokens.parse_group(nodes)?;
+            Some(ScriptAction::Host(HostRequest::CrashOnSwitch { down_us: parse_duration(tokens)? }, group))
+        }
         Some((request, _)) => Some(ScriptAction::Host(request, tokens.parse_group(nodes)?)),
     })
 }

@@ -49,10 +49,14 @@ pub enum HostRequest {
     LateReport,
     /// Cuts the host off when the database next starts on it, before the start is confirmed.
     CutOnStart,
+    /// Cuts the host's power when a volume of the database next gets a new primary, before that one confirms it.
+    CrashOnSwitch {
+        down_us: u64,
+    },
 }
 
 impl HostRequest {
-    pub const ALL: [(Self, &str); 12] = [
+    pub const ALL: [(Self, &str); 13] = [
         (Self::Cordon, "cordon"),
         (Self::Uncordon, "uncordon"),
         (Self::Drain, "drain"),
@@ -64,6 +68,7 @@ impl HostRequest {
         (Self::MoveTo, "move-to"),
         (Self::Write, "write"),
         (Self::CutOnStart, "cut-on-start"),
+        (Self::CrashOnSwitch { down_us: 0 }, "crash-on-switch"),
         (Self::LateReport, "late-report"),
     ];
 }

@@ -451,6 +451,7 @@ impl Nodes {
             if let (Some(script), Some(database)) = (&self.script, &self.database) {
                 tokio::join!(
                     script.run(boot, node),
+                    script.watch_switches(ledger),
                     database.check_new_states(boot, ledger),
                     self.admins.watch(boot, node),
                     self.admins.readmit(boot, node)

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::model::{Desired, MachineRecord, Name, Quota, Role};
+use fabric::model::{Desired, MachineRecord, Name, Quota, Role, VolumeRecord};
 use fabric::{NodeId, Refusal};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -19,6 +19,7 @@ use tokio::time::sleep;
 
 use super::commands;
 use crate::actor::{Boot, HostId};
+use crate::disk::WriteLoss;
 use crate::faults::Action;
 use crate::scenario::{DatabaseRequest, HostRequest, Layout, Request};
 use crate::software::handles::root_write;
@@ -35,6 +36,7 @@ struct Requests {
     /// Tenants whose creation was rejected. None of them may ever exist.
     rejected: Vec<Name>,
     cut_on_start: Option<NodeId>,
+    crash_on_switch: Vec<Action>,
     faults: Vec<Action>,
 }
 
@@ -82,6 +84,18 @@ impl ScriptedOperator {
         }
     }
 
+    /// Triggers the pending power cuts on the first node that applies a volume's switch to another primary.
+    pub async fn watch_switches(&self, ledger: &Ledger) {
+        let is_unsettled = |volume: &&VolumeRecord| volume.primary.is_some_and(|primary| !primary.settled);
+        let mut changes = ledger.changed();
+        while changes.changed().await.is_ok() {
+            let Requests { crash_on_switch, faults, .. } = &mut *self.requests.lock();
+            if !crash_on_switch.is_empty() && ledger.read(|state| commands::volumes(state).iter().any(is_unsettled)) {
+                faults.append(crash_on_switch);
+            }
+        }
+    }
+
     /// Runs on one node until the script has no more requests.
     pub async fn run(&self, boot: &Boot, node: &Node) {
         let ledger = node.cluster().ledger();
@@ -96,6 +110,10 @@ impl ScriptedOperator {
             let Some(request) = self.requests.lock().pending.pop_front_if(is_local) else { continue };
             let result = match request {
                 Request::Database(request) => self.change_database(node, request).await,
+                Request::Host(HostRequest::CrashOnSwitch { down_us }, host) => {
+                    self.requests.lock().crash_on_switch.push(Action::Crash(host, WriteLoss::DropAll, down_us));
+                    Ok(())
+                }
                 Request::Host(request, host) => match self.roster.node(host) {
                     Some(target) => self.change_node(boot, node, request, target).await,
                     None => Err(no_effect()),
@@ -153,6 +171,7 @@ impl ScriptedOperator {
                 self.requests.lock().cut_on_start = Some(target);
                 Ok(())
             }
+            HostRequest::CrashOnSwitch { .. } => return Err(no_effect()),
             HostRequest::Write => {
                 join_all((0..BATCH_WRITES).map(|number| self.create_tenant(boot, ledger, number))).await;
                 Ok(())
