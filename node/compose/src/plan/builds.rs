@@ -9,7 +9,7 @@ use super::names::sanitize;
 use crate::load::Project;
 use crate::yaml::Node;
 
-/// Image build tools, in order of preference. All accept the same options.
+/// Image build tools, in order of preference.
 pub const BUILDERS: [&str; 3] = ["buildah", "podman", "docker"];
 
 /// The build of a service's image. Services that share an image each have one, with the same `image`.
@@ -130,6 +130,18 @@ impl Build {
         args.extend(dockerfile.into_iter().flat_map(|path| ["--file".to_owned(), path.to_owned()]));
         args.extend(self.arguments.iter().cloned());
         args.push(self.context.clone());
+        args
+    }
+
+    /// [`Build::builder_args`], plus the options that make `builder` behave like Docker: the OCI format drops
+    /// `HEALTHCHECK`, and buildah caches no step by default.
+    pub fn args_for(&self, builder: &str, dockerfile: Option<&str>) -> Vec<String> {
+        let options: &[&str] = match builder {
+            "buildah" | "podman" => &["--format", "docker", "--layers"],
+            _ => &[],
+        };
+        let mut args = self.builder_args(dockerfile);
+        drop(args.splice(1..1, options.iter().copied().map(str::to_owned)));
         args
     }
 }

@@ -266,6 +266,14 @@ services:
 }
 
 #[test]
+fn buildah_and_podman_keep_health_checks_and_cache_steps() {
+    let plan = plan_for("services: {web: {build: .}}");
+    let command = |builder: &str| plan.builds[0].args_for(builder, None).join(" ");
+    assert_eq!(command("docker"), "build --tag shop-web /p");
+    assert_eq!(["buildah", "podman"].map(command), ["build --format docker --layers --tag shop-web /p"; 2]);
+}
+
+#[test]
 fn no_key_is_silently_ignored() {
     let text = "
 services:
