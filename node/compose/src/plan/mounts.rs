@@ -9,6 +9,7 @@ use super::names::{self, sanitize};
 use super::{Secret, Service, Volume, VolumeOptions};
 use crate::error::{Diagnostic, Level, Location};
 use crate::files::FileKind;
+use crate::schema::short::UNKNOWN_OPTION_KEY;
 use crate::yaml::Node;
 
 const SECRET_BYTES_MAX: usize = 64 << 10;
@@ -65,6 +66,11 @@ impl ServiceContext<'_> {
     ) {
         machine.tmpfs = self.service.texts_of("tmpfs");
         for mount in self.service.items("volumes") {
+            if let Some(option) = mount.text_of(UNKNOWN_OPTION_KEY) {
+                let effect = if mount.is_true("read_only") { "" } else { ", so the mount is writable" };
+                let message = format!("unknown mount option {option:?} is ignored{effect}; expected ro, rw or nocopy");
+                diagnostics.push(Diagnostic::at(Level::Warning, &mount.location, self.key_path("volumes"), message));
+            }
             self.add_mount(mount, self.key, mount.is_true("read_only"), machine, storage, diagnostics);
         }
         for from in self.service.texts_of("volumes_from") {

@@ -2,6 +2,7 @@
 
 use serde::ser::{Serialize, SerializeMap, SerializeSeq, Serializer};
 
+use super::short::UNKNOWN_OPTION_KEY;
 use super::{Key, Shape};
 use crate::yaml::{Node, Value};
 
@@ -65,7 +66,8 @@ pub(crate) fn to_ordered(shape: &Shape, node: &Node) -> OrderedValue {
 fn ordered_entries(keys: &[Key], node: &Node) -> Vec<(String, OrderedValue)> {
     let standard =
         keys.iter().filter_map(|(key, shape, _)| Some(((*key).to_owned(), to_ordered(shape, node.get(key)?))));
-    let extensions = node.map().into_iter().flatten().filter(|(key, _)| key.starts_with("x-"));
+    let extensions =
+        node.map().into_iter().flatten().filter(|(key, _)| key.starts_with("x-") && key.as_str() != UNKNOWN_OPTION_KEY);
     let extensions = extensions.map(|(key, node)| (key.clone(), to_ordered(&Shape::Any, node)));
     let is_non_empty = |(_, item): &(String, OrderedValue)| *item != OrderedValue::List(vec![]);
     standard.chain(extensions).filter(is_non_empty).collect()

@@ -9,6 +9,8 @@ use crate::yaml::{Map, MergeTag, Node, Value};
 
 /// Maximum number of ports that a service can publish.
 pub(crate) const PORTS_MAX: usize = 256;
+/// Carries the last unknown option of a mount to the plan, which warns about it. Never printed.
+pub(crate) const UNKNOWN_OPTION_KEY: &str = "x-smartnode-unknown-option";
 
 fn entry(location: &Location, key: &str, value: Value) -> (String, Node) {
     (key.to_owned(), Node::new(location, value))
@@ -294,12 +296,8 @@ fn parse_mount(location: &Location, line: &str) -> Result<Map> {
             // meaning for a volume of the cluster.
             "rw" | "z" | "Z" | "cached" | "delegated" | "consistent" | "private" | "rprivate" | "shared"
             | "rshared" | "slave" | "rslave" => {}
-            _ => {
-                return Err(ComposeError::at(
-                    location,
-                    format!("invalid mount option {option:?}: expected ro, rw or nocopy"),
-                ));
-            }
+            // Docker Compose ignores unknown options.
+            _ => entries.extend([text_entry(location, UNKNOWN_OPTION_KEY, option)]),
         }
     }
     Ok(entries)
@@ -434,9 +432,7 @@ mod tests {
         ] {
             assert_eq!(mount(line).as_deref(), Ok(expected), "{line}");
         }
-        for (bad, cause) in
-            [("a:b", "expected an absolute path"), ("a:/b:ro:x", "colons"), (":/b", "empty"), ("a:/b:rox", "rox")]
-        {
+        for (bad, cause) in [("a:b", "expected an absolute path"), ("a:/b:ro:x", "colons"), (":/b", "empty")] {
             assert!(mount(bad).unwrap_err().message.contains(cause), "{bad}");
         }
     }

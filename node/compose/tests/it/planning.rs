@@ -274,6 +274,14 @@ fn buildah_and_podman_keep_health_checks_and_cache_steps() {
 }
 
 #[test]
+fn unknown_mount_option_is_ignored_with_a_warning() {
+    let plan = plan_for("services: {web: {image: a, volumes: ['v:/d:roz']}}\nvolumes: {v: {}}");
+    assert_eq!((plan.errors().count(), plan.services[0].machine.volumes.len()), (0, 1));
+    let warnings = messages(&plan, Level::Warning).join("\n");
+    assert!(warnings.contains(r#"option "roz" is ignored, so the mount is writable"#), "{warnings}");
+}
+
+#[test]
 fn no_key_is_silently_ignored() {
     let text = "
 services:
