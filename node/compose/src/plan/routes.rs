@@ -1,5 +1,7 @@
 //! Reads a service's ingress routes from `x-domains` and the label `domain`. The cluster validates their values.
 
+mod hints;
+
 use crate::error::{Diagnostic, Level, Location};
 use crate::yaml::{Node, Value};
 
@@ -26,6 +28,9 @@ pub(super) fn read(service: &Node, key_path: &str, diagnostics: &mut Vec<Diagnos
             Ok(route) => routes.push(route),
             Err(error) => diagnostics.push(Diagnostic::at(Level::Refused, error.location, key_path, error.message)),
         }
+    }
+    if routes.is_empty() && service.get("x-domains").is_none() {
+        diagnostics.extend(hints::suggest(service, key_path));
     }
     routes
 }

@@ -282,6 +282,26 @@ fn unknown_mount_option_is_ignored_with_a_warning() {
 }
 
 #[test]
+fn routes_for_other_proxies_get_a_matching_x_domains_line() {
+    let warnings = |keys: &str| {
+        messages(&plan_for(&format!("services: {{web: {{image: a, {keys}}}}}")), Level::Warning).join("\n")
+    };
+    let rule = "'traefik.http.routers.web.rule=Host(`a.example`) || Host(`b.example`) && PathPrefix(`/api`)'";
+    let port = "traefik.http.services.web.loadbalancer.server.port=3000";
+    for (keys, routes) in [
+        (format!("labels: [{rule}, {port}]"), r#"["a.example=3000", "b.example/api=3000"]"#),
+        (format!("deploy: {{labels: [{rule}]}}"), r#"["a.example", "b.example/api"]"#),
+        ("environment: [SERVICE_FQDN_WEB_80]".to_owned(), r#"["example.org=80"]"#),
+        ("environment: ['SERVICE_FQDN_WEB=https://c.example/v1']".to_owned(), r#"["c.example/v1"]"#),
+    ] {
+        let line = format!("x-domains: {routes}");
+        assert!(warnings(&keys).contains(&line), "{}", warnings(&keys));
+        assert!(!warnings(&format!("{keys}, {line}")).contains("x-domains"));
+    }
+    assert!(!warnings(&format!("labels: [{rule}, traefik.enable=false]")).contains("x-domains"));
+}
+
+#[test]
 fn no_key_is_silently_ignored() {
     let text = "
 services:
