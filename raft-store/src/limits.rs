@@ -55,6 +55,10 @@ pub const ALERT_NOTICE_LEVEL: u32 = 5;
 pub const LEASE_WAIVER_LEVEL: u32 = 5;
 /// From this feature level on, an owner announces a machine's start, which rules out a return to older data.
 pub const STARTING_LEVEL: u32 = 6;
+/// From this feature level on, project versions record image digests, and a service update can select one.
+pub const RELEASE_LEVEL: u32 = 6;
+/// The feature level from which operators cannot publish an ingress port by accident, and nodes gossip closed ones.
+pub const INGRESS_PORTS_LEVEL: u32 = 6;
 /// The feature level from which a job's machine is stopped at its deadline instead of deleted.
 pub const JOB_STOP_LEVEL: u32 = 5;
 /// The feature level from which planned moves respect the disruption budgets of services.

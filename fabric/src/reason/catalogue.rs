@@ -253,6 +253,9 @@ catalogue! {
     IsGrantedToTenant "is granted to tenant {0}"
     IsIngressPort "is reserved for the ingress"
     UseDomain "route a domain to the machine instead: --domain NAME"
+    UseDomainOrReplaceIngress "route a domain instead of publishing the port: --domain example.org={0}, or \
+         `x-domains: [example.org={0}]` in a compose file; to close the ingress on this port, an operator can set the \
+         label {1}=true"
     RequestPorts "ask an operator to run: smartnode tenant update {0} --ports FIRST-LAST"
     UseGrantedPort "use a granted port: {0}"
     IsNotGranted "is not granted to tenant {0}"

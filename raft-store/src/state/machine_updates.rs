@@ -40,6 +40,7 @@ impl State {
             self.check_pin(&machine, spec.pinned)?;
         }
         self.check_quota(&machine.tenant, &spec.resources, Some(&machine.spec.resources))?;
+        self.check_ingress_ports(Some(&machine.spec), &spec)?;
         self.check_ports(id, &machine.tenant, &spec)?;
         self.check_ingress_routes(RouteChange { tenant: &machine.tenant, name: &machine.name, spec: &spec })?;
         self.check_new_constraints(&machine, &spec)?;

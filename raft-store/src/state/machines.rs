@@ -74,6 +74,7 @@ impl State {
         if spec.service().is_none() {
             self.check_no_service(tenant, name)?;
         }
+        self.check_ingress_ports(None, spec)?;
         let image = self.image_of(tenant, &spec.image)?.digest;
         self.check_ingress_routes(RouteChange { tenant, name, spec })?;
         let spec = self.pin_secret_versions(tenant, spec)?;

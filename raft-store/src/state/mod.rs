@@ -35,6 +35,7 @@ mod groups;
 mod image_uses;
 mod images;
 mod index;
+mod ingress_ports;
 mod invariants;
 mod lease_waivers;
 mod lists;

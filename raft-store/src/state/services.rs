@@ -20,7 +20,7 @@ use fabric::model::{
     Desired, JobRun, MachineHistory, MachineRecord, Name, Rollout, RolloutState, SERVICE_LABEL, ServiceChange,
     ServiceRecord, ServiceSpec, ServiceSpecUpdate,
 };
-use fabric::{MachineId, NodeId, Refusal, reason};
+use fabric::{Digest, MachineId, NodeId, Refusal, reason};
 
 use super::routes::RouteChange;
 use super::service_tokens::issue_token_if_enabled;
@@ -143,6 +143,7 @@ impl State {
                 .field("network", network)
                 .hint(reason!(CreateNetwork)));
         }
+        self.check_ingress_ports(self.service(tenant, name).map(|old| &old.spec.machine), &spec.machine)?;
         self.check_ports(MachineId::default(), tenant, &spec.machine)?;
         self.check_ingress_routes(RouteChange { tenant, name, spec: &spec.machine })?;
         spec.machine = self.pin_secret_versions(tenant, &spec.machine)?.into_owned();
@@ -231,6 +232,7 @@ impl State {
                 let restored = with_rollback(service, *to, now_ms)?;
                 // An old template does not reserve its secrets, ports or domains, so check them again.
                 self.pin_secret_versions(tenant, &restored.spec.machine)?;
+                self.check_ingress_ports(Some(&service.spec.machine), &restored.spec.machine)?;
                 self.check_ports(MachineId::default(), tenant, &restored.spec.machine)?;
                 self.check_ingress_routes(RouteChange { tenant, name, spec: &restored.spec.machine })?;
                 restored
@@ -270,7 +272,7 @@ impl State {
         service: &ServiceRecord,
         request: &ServiceSpecUpdate,
     ) -> Result<ServiceRecord, Refusal> {
-        let spec = self.validated_service_spec(&service.tenant, &service.name, &request.spec)?;
+        let mut spec = self.validated_service_spec(&service.tenant, &service.name, &request.spec)?;
         let kind = |spec: &ServiceSpec| (spec.job.is_some(), spec.every_node);
         if kind(&spec) != kind(&service.spec) {
             let message = reason!(ServiceKindFixed);
@@ -278,9 +280,10 @@ impl State {
                 .field("service", &service.name)
                 .hint(reason!(RecreateService)));
         }
-        let image = match spec.machine.image == service.spec.machine.image && !request.pull {
-            true => service.image,
-            false => self.image_of(&service.tenant, &spec.machine.image)?.digest,
+        let image = match spec.options.image_digest.take() {
+            Some(digest) => self.retained_image(service, &spec.machine.image, digest)?,
+            None if spec.machine.image == service.spec.machine.image && !request.pull => service.image,
+            None => self.image_of(&service.tenant, &spec.machine.image)?.digest,
         };
         let (mut changed, now_ms) = (service.clone(), self.now_ms());
         if spec.machine != service.spec.machine || image != service.image {
@@ -301,6 +304,18 @@ impl State {
             changed.rollout.since_ms = now_ms;
         }
         Ok(changed)
+    }
+
+    /// Accepts only the named image and those of the service's templates. Any other digest may be another tenant's, or
+    /// deleted.
+    fn retained_image(&self, service: &ServiceRecord, name: &Name, digest: Digest) -> Result<Digest, Refusal> {
+        let named = self.image_of(&service.tenant, name)?.digest;
+        if [named, service.image].contains(&digest) || service.history.iter().any(|it| it.image == digest) {
+            return Ok(digest);
+        }
+        Err(Refusal::new(codes::NOT_FOUND, reason!(ImageNotFound, service.tenant, format!("{name}@{}", digest.short())))
+            .field("image_digest", digest)
+            .hint(reason!(ListTemplates, service.name)))
     }
 
     fn delete_service(&mut self, tenant: &Name, name: &Name, expected: Option<u64>) -> Result<Outcome, Refusal> {

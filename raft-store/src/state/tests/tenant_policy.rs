@@ -68,6 +68,50 @@ fn token_publishes_only_granted_non_ingress_ports() {
     assert_eq!([world.err(grant_ports("b", "1000")), world.err(grant_ports("a", "2000"))], ["in-use"; 2]);
 }
 
+fn enable_ingress(world: &mut World) {
+    world.ok_from(4, tenant_policy(TenantPolicyCommand::IngressPorts { node: node_id(4), ports: vec![80, 443] }));
+}
+
+#[test]
+fn operator_needs_a_label_to_publish_an_ingress_port() {
+    let world = &mut world();
+    enable_ingress(world);
+    let mut web = spec_with_port(None, 80);
+    assert_eq!(world.err(create_in("a", 1, web.clone())), "denied");
+    assert_eq!(world.err(create_in("a", 1, spec_with_port(Some("127.0.0.1"), 443))), "denied");
+    let create = ServiceCommand::Create(spec_update(web.clone()));
+    assert_eq!(world.err(tenant_service_command("a", "web", create)), "denied");
+
+    let mut udp = spec(GIB);
+    udp.options.publish_udp.clone_from(&web.publish);
+    world.ok(create_in("a", 2, udp));
+    assert!(world.state.tcp_port_publisher(80).is_none());
+
+    web.labels.insert("replace-ingress".into(), "true".into());
+    assert!(apply_with_token(world, "a", create_in("a", 1, web.clone())).ends_with("is reserved for the ingress"));
+    world.ok(create_in("a", 1, web));
+    assert!(world.state.is_ingress_replaced(80) && !world.state.is_ingress_replaced(443));
+}
+
+#[test]
+fn service_keeps_an_ingress_port_until_it_releases_it() {
+    let world = &mut world();
+    let update = |ip: Option<&str>, port: u16| change_web(ServiceChange::Spec(spec_update(spec_with_port(ip, port))));
+    world.ok(tenant_service_command("a", "web", ServiceCommand::Create(spec_update(spec_with_port(None, 80)))));
+    enable_ingress(world);
+    world.ok(update(Some("192.0.2.1"), 80));
+    assert_eq!(world.err(update(None, 443)), "denied");
+    world.ok(update(None, 81));
+    assert_eq!(world.err(update(None, 80)), "denied");
+}
+
+#[test]
+fn operator_may_publish_an_ingress_port_at_older_levels() {
+    let world = &mut World::at_level(crate::limits::INGRESS_PORTS_LEVEL - 1);
+    enable_ingress(world);
+    assert!(world.state.check_ingress_ports(None, &spec_with_port(None, 80)).is_ok());
+}
+
 #[test]
 fn revoked_port_keeps_working_and_cannot_be_regranted() {
     let world = &mut world();
