@@ -28,8 +28,10 @@ const CONTEXT: &[u8] = b"smartnode gossip supplement v1";
 const UNREADY_MAX: usize = 64;
 const UNHEALTHY_MACHINES_MAX: usize = 32;
 const UNHEALTHY_VOLUMES_MAX: usize = 16;
+/// HTTP and HTTPS.
+const INGRESS_PORTS_MAX: usize = 2;
 /// Maximum encoded size: machine and volume ids, host facts, key, signature and framing.
-const BYTES_MAX: usize = 16 * (UNREADY_MAX + UNHEALTHY_MACHINES_MAX + UNHEALTHY_VOLUMES_MAX) + 1_152;
+const BYTES_MAX: usize = 16 * (UNREADY_MAX + UNHEALTHY_MACHINES_MAX + UNHEALTHY_VOLUMES_MAX) + 1_184;
 
 /// Information that a node publishes in addition to its state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -73,7 +75,14 @@ pub(super) struct SupplementV2 {
     /// Covers [`CONTEXT`] and this record's frame with an empty signature.
     signature: Vec<u8>,
 }
-records!(SupplementV1 = (51, 1), SupplementV2 = (51, 2));
+/// Used only while an ingress port is closed.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub(super) struct SupplementV3 {
+    /// The signature in here covers the whole record.
+    base: SupplementV2,
+    closed_ingress_ports: Vec<u16>,
+}
+records!(SupplementV1 = (51, 1), SupplementV2 = (51, 2), SupplementV3 = (51, 3));
 
 impl SupplementV1 {
     fn signing_input(&self) -> Vec<u8> {
@@ -88,14 +97,23 @@ impl SupplementV2 {
         [CONTEXT, &wire::encode(&unsigned)].concat()
     }
 
-    fn condition(&self) -> NodeCondition {
+    fn condition(&self, closed_ingress_ports: Vec<u16>) -> NodeCondition {
         NodeCondition {
             machines: self.unhealthy_machines.iter().copied().collect(),
             omitted_machines: self.omitted_machine_count,
             volumes: self.unhealthy_volumes.iter().copied().collect(),
             clock_ahead_ms: self.clock_ahead_ms,
             certificate_expiry_ms: self.certificate_ends_ms,
+            closed_ingress_ports,
         }
+    }
+}
+
+impl SupplementV3 {
+    fn signing_input(&self) -> Vec<u8> {
+        let mut unsigned = self.clone();
+        unsigned.base.signature.clear();
+        [CONTEXT, &wire::encode(&unsigned)].concat()
     }
 }
 
@@ -122,6 +140,11 @@ pub(super) fn sign_and_encode(key: &NodeKey, sequence: u64, supplement: &Supplem
         public_key,
         signature: vec![],
     };
+    if !condition.closed_ingress_ports.is_empty() {
+        let mut record = SupplementV3 { base: record, closed_ingress_ports: condition.closed_ingress_ports.clone() };
+        record.base.signature = key.sign(&record.signing_input());
+        return hex(&wire::encode(&record));
+    }
     record.signature = key.sign(&record.signing_input());
     hex(&wire::encode(&record))
 }
@@ -132,15 +155,22 @@ fn decode_and_verify(node: NodeId, text: &str) -> Result<(u64, Supplement), Stat
         return Err(StatementError::Oversized(text.len().div_ceil(2)));
     }
     let frame = unhex(text).ok_or(StatementError::InvalidHex)?;
-    let (sequence, public_key, is_signed, supplement) = if wire::verify(&frame)?.0.version == SupplementV1::VERSION {
+    let version = wire::verify(&frame)?.0.version;
+    let (sequence, public_key, is_signed, supplement) = if version == SupplementV1::VERSION {
         let record: SupplementV1 = wire::decode(&frame)?;
         let is_signed = verify_signature(&record.public_key, &record.signing_input(), &record.signature);
         let (unready, pressure) = (record.unready.into_iter().collect(), record.pressure);
         (record.sequence, record.public_key, is_signed, Supplement { unready, pressure, ..Supplement::default() })
     } else {
-        let record: SupplementV2 = wire::decode(&frame)?;
-        let is_signed = verify_signature(&record.public_key, &record.signing_input(), &record.signature);
-        let (condition, pressure) = (record.condition(), record.pressure);
+        let (signed, record, closed_ports) = if version == SupplementV3::VERSION {
+            let record: SupplementV3 = wire::decode(&frame)?;
+            (record.signing_input(), record.base, record.closed_ingress_ports)
+        } else {
+            let record: SupplementV2 = wire::decode(&frame)?;
+            (record.signing_input(), record, Vec::new())
+        };
+        let is_signed = verify_signature(&record.public_key, &signed, &record.signature);
+        let (condition, pressure) = (record.condition(closed_ports), record.pressure);
         let supplement =
             Supplement { unready: record.unready.into_iter().collect(), pressure, condition, host: record.host };
         (record.sequence, record.public_key, is_signed, supplement)
@@ -153,6 +183,7 @@ fn decode_and_verify(node: NodeId, text: &str) -> Result<(u64, Supplement), Stat
     let is_too_long = |it: &NatInfo| it.anchors.len() > ANCHORS_MAX || it.relayed.len() > RELAYED_REPORTED_MAX;
     let is_valid = kernel.len() <= KERNEL_BYTES_MAX && kernel.bytes().all(|byte| byte.is_ascii_graphic());
     let is_valid = is_valid && hypervisor.as_ref().is_none_or(Hypervisor::is_valid);
+    let is_valid = is_valid && supplement.condition.closed_ingress_ports.len() <= INGRESS_PORTS_MAX;
     if cpu_percent.max(memory_percent).max(io_percent) > 100 || !is_valid || nat_info.as_ref().is_some_and(is_too_long)
     {
         return Err(StatementError::OutOfBounds);
@@ -290,6 +321,7 @@ mod tests {
             volumes,
             clock_ahead_ms,
             certificate_expiry_ms: certificate_ends_ms,
+            closed_ingress_ports: vec![],
         };
         let text = sign_and_encode(
             &a,
@@ -314,6 +346,18 @@ mod tests {
     }
 
     #[test]
+    fn closed_ingress_ports_are_published_and_signed() {
+        let (a, mut cache) = (key(1), Supplements::default());
+        let condition = NodeCondition { closed_ingress_ports: vec![80], ..NodeCondition::default() };
+        let text = sign_and_encode(&a, 1, &Supplement { condition: condition.clone(), ..Supplement::default() });
+        assert_eq!(cache.update(a.id(), Some(&text)), Ok(true));
+        assert_eq!(cache.condition(a.id()), Some(&condition));
+        let mut forged: SupplementV3 = wire::decode(&unhex(&text).unwrap()).unwrap();
+        forged.closed_ingress_ports.push(443);
+        assert_eq!(cache.update(a.id(), Some(&hex(&wire::encode(&forged)))), Err(StatementError::Forged));
+    }
+
+    #[test]
     fn largest_host_facts_fit_and_invalid_kernel_is_rejected() {
         let (a, other) = (key(1), NodeId([2; 32]));
         let (anchors, relayed) = (vec![other; ANCHORS_MAX], vec![(other, other); RELAYED_REPORTED_MAX]);
@@ -328,7 +372,8 @@ mod tests {
             }),
         };
         let (machines, volumes) = (0..99).map(|id| (MachineId([id; 16]), VolumeId([id; 16]))).unzip();
-        let condition = NodeCondition { machines, volumes, ..NodeCondition::default() };
+        let condition =
+            NodeCondition { machines, volumes, closed_ingress_ports: vec![80, 443], ..NodeCondition::default() };
         let mut full = Supplement { host, condition, ..unready(&(0..=u8::MAX).collect::<Vec<_>>()) };
         let mut cache = Supplements::default();
         assert_eq!(cache.update(a.id(), Some(&sign_and_encode(&a, 1, &full))), Ok(true));

@@ -159,6 +159,8 @@ pub struct NodeCondition {
     pub clock_ahead_ms: Option<i64>,
     /// Certificate expiry, Unix milliseconds; `None` unless renewal is overdue.
     pub certificate_expiry_ms: Option<u64>,
+    /// Ingress ports on which the node fails to listen. Nodes below feature level 6 cannot decode these.
+    pub closed_ingress_ports: Vec<u16>,
 }
 
 /// How a node behind NAT is reached.

@@ -75,8 +75,7 @@ impl Ingress {
     }
 }
 
-/// Records this node's ingress ports (possibly none) in the ledger, so that API token holders cannot publish machines
-/// on them.
+/// Records this node's ingress ports (possibly none) in the ledger, so that machines cannot take them over.
 async fn record_ports(cluster: Cluster, ports: Vec<u16>) {
     let (node, command) = (
         cluster.me(),
@@ -292,6 +291,7 @@ impl Controller {
                 }
             }
         }
+        *self.ingress.closed_ports.lock() = closed.keys().copied().collect();
         self.report_port_errors(closed);
     }
 

@@ -34,6 +34,7 @@ pub struct Ingress {
     pub(crate) oidc: Oidc,
     /// The routes to other sites in the proxy's table.
     pub(crate) site_routes: Mutex<BTreeMap<MachineId, SiteRoute>>,
+    pub(crate) closed_ports: Mutex<Vec<u16>>,
 }
 
 impl Ingress {
@@ -49,6 +50,7 @@ impl Ingress {
             proxy: OnceLock::new(),
             oidc: Oidc::default(),
             site_routes: Mutex::default(),
+            closed_ports: Mutex::default(),
         })
     }
 
@@ -65,6 +67,11 @@ impl Ingress {
     /// Starts a machine for each service on this route that has scaled to zero.
     pub async fn wake(&self, host: &str, path: &str) {
         crate::scale_from_zero::wake(self, host, path).await;
+    }
+
+    /// The ingress ports on which this node fails to listen.
+    pub fn closed_ports(&self) -> Vec<u16> {
+        self.closed_ports.lock().clone()
     }
 
     /// Request rates of all ingress nodes.

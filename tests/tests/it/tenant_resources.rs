@@ -98,6 +98,33 @@ fn check_port_grants(cluster: &Cluster, a: &Tenant<'_>, b: &Tenant<'_>) {
     wait_event(a, "port 81");
     cluster.cli(0, &words("tenant update b --ports 81")).expect(5, &["port 81 is published by tenant a"]);
     assert_eq!(a.status("web")["state"], "running");
+    check_ingress_takeover(cluster);
+}
+
+fn check_ingress_takeover(cluster: &Cluster) {
+    let run = |line: &str| cluster.cli(0, &words(&format!("--tenant a {line}")));
+    let flags = "--image base --network none --cpu 0.01 --publish 443:3000";
+    let file = cluster.path("takeover.yaml");
+    fs::write(&file, "name: edge\nservices: {proxy: {image: base, command: sh, ports: ['443:3000']}}").expect("a file");
+    for line in [
+        format!("machine create proxy {flags} -- /bin/sh"),
+        format!("service create proxy {flags} -- /bin/sh"),
+        "machine update web --publish 443:3000".to_owned(),
+        format!("up -f {} --dry-run", file.display()),
+    ] {
+        run(&line).expect(4, &["port 443 is reserved for the ingress", "x-domains: [example.org=3000]"]);
+    }
+    let alert = || {
+        let alerts = cluster.get(0, "/v1/alerts").expect("the node responds");
+        alerts["items"].as_array()?.iter().find(|alert| alert["code"] == "ingress-closed").cloned()
+    };
+    run(&format!("machine create proxy {flags} --label replace-ingress=true --wait -- /bin/sleep 999")).ok();
+    run("machine update proxy --label replace-ingress=false").ok();
+    let closed = poll::until("the closed port raises an alert", alert).0;
+    assert!(closed["severity"] == "critical" && closed.to_string().contains("machine a/proxy"), "{closed}");
+    run("machine update proxy --label replace-ingress=true").ok();
+    poll::until_true("the label ends the alert", || alert().is_none());
+    run("machine delete proxy --yes --wait").ok();
 }
 
 /// Extracts the domain verification challenge from an error.

@@ -9,7 +9,7 @@ use smartnode_api_types::backend::Liveness;
 use smartnode_api_types::types::{AlertKind, VOTERS_ALERT};
 use smartnode_cluster::{has_planned_absence, reports_disk_full, reports_unreachable};
 
-use super::{Alert, NodeView, Observed, Quorum};
+use super::{Alert, NodeView, Observed, Quorum, tenant_command};
 
 /// Runnable tasks per core, in thousandths, at which a host counts as overloaded.
 const OVERLOAD_MILLIS: u32 = 3_000;
@@ -104,6 +104,20 @@ fn node_problems(name: &str, view: &NodeView, now_ms: u64) -> Vec<(&'static str,
     alerts
 }
 
+/// Code, reason and hint for the first ingress port that is closed unintentionally.
+fn ingress_problem(state: &State, name: &str, view: &NodeView) -> Option<(&'static str, String, String)> {
+    let port = view.condition.closed_ingress_ports.iter().copied().find(|port| !state.is_ingress_replaced(*port))?;
+    let (cause, hint) = match state.tcp_port_publisher(port) {
+        Some(machine) => {
+            let inspect = tenant_command(&machine.tenant, &format!("machine inspect {}", machine.name));
+            let hint = format!("replace the published port with --domain or x-domains; see: {inspect}");
+            (format!("machine {}/{} publishes it", machine.tenant, machine.name), hint)
+        }
+        None => ("another process may be using it".to_owned(), format!("on {name}: ss -ltnp sport = :{port}")),
+    };
+    Some(("ingress-closed", format!("ingress port {port} is closed: {cause}"), hint))
+}
+
 fn down_reason(record: &NodeRecord, view: &NodeView, observed: &Observed) -> String {
     let Some(public) = view.nat_address else { return format!("down, not responding at {}", record.address) };
     let mut neighbours = observed.nodes.iter().filter(|(_, other)| other.nat_address == Some(public));
@@ -114,7 +128,7 @@ fn down_reason(record: &NodeRecord, view: &NodeView, observed: &Observed) -> Str
     }
 }
 
-fn node_alerts(record: &NodeRecord, view: &NodeView, observed: &Observed, now_ms: u64) -> Vec<Alert> {
+fn node_alerts(state: &State, record: &NodeRecord, view: &NodeView, observed: &Observed, now_ms: u64) -> Vec<Alert> {
     let name = record.name.to_string();
     let alert = |code, reason, since_ms, hint| Alert {
         kind: AlertKind::Node,
@@ -135,11 +149,16 @@ fn node_alerts(record: &NodeRecord, view: &NodeView, observed: &Observed, now_ms
         let message = down_reason(record, view, observed);
         return vec![alert("node-down", message, Some(view.since_ms), hint)];
     }
-    node_problems(&name, view, now_ms).into_iter().map(|(code, reason, hint)| alert(code, reason, None, hint)).collect()
+    let mut problems = node_problems(&name, view, now_ms);
+    // A worker may lack the record of a machine that replaces the ingress on purpose.
+    if observed.quorum.is_some() {
+        problems.extend(ingress_problem(state, &name, view));
+    }
+    problems.into_iter().map(|(code, reason, hint)| alert(code, reason, None, hint)).collect()
 }
 
 /// Returns the alerts for all nodes. Planned downtime raises no alert.
 pub(crate) fn all_node_alerts(state: &State, observed: &Observed, now_ms: u64) -> Vec<Alert> {
     let view = state.nodes.values().filter_map(|record| Some((record, observed.nodes.get(&record.id)?)));
-    view.flat_map(|(record, view)| node_alerts(record, view, observed, now_ms)).collect()
+    view.flat_map(|(record, view)| node_alerts(state, record, view, observed, now_ms)).collect()
 }

@@ -19,6 +19,7 @@ const CRITICAL: &[&str] = &[
     "node-down",
     "node-removed",
     "disk",
+    "ingress-closed",
     "waiting",
     "not-started",
     "crashes",

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use fabric::model::{MachineRecord, MachineState, MachineStatus, NodeCondition};
 use fabric::{Credentials, Disk, MachineId, NodeKey};
+use raft_store::limits::INGRESS_PORTS_LEVEL;
 use raft_store::state::unsettled_move;
 use smartnode_cluster::clock_ahead_ms;
 use smartnode_runtime::ObservedMachine;
@@ -79,16 +80,22 @@ impl Telemetry {
         let now = cluster.clock().boottime();
         let mut machines = downtime.update((now, cluster.now_ms()), &wanted, &statuses);
         machines.extend(wanted.keys().filter(|machine| self.logs.has_lost_lines(**machine, now)));
+        let closed_ingress_ports = self.ingress.closed_ports();
         self.conditions.send_if_modified(|current| {
-            let updated = NodeCondition { machines, volumes, ..current.clone() };
+            let updated = NodeCondition { machines, volumes, closed_ingress_ports, ..current.clone() };
             std::mem::replace(current, updated) != *current
         });
     }
 
     /// The node condition to gossip.
     pub fn gossiped_condition(&self) -> NodeCondition {
-        let can_read = self.cluster.ledger().read(|state| state.settings.feature_level >= ALERTS_LEVEL);
-        if can_read { self.conditions.borrow().clone() } else { NodeCondition::default() }
+        let level = self.cluster.ledger().read(|state| state.settings.feature_level);
+        let mut condition =
+            if level >= ALERTS_LEVEL { self.conditions.borrow().clone() } else { NodeCondition::default() };
+        if level < INGRESS_PORTS_LEVEL {
+            condition.closed_ingress_ports.clear();
+        }
+        condition
     }
 }
 

@@ -359,6 +359,15 @@ fn node_alert_names_the_problem() {
 }
 
 #[test]
+fn closed_ingress_port_raises_an_alert() {
+    let (ledger, mut observed) = cluster();
+    observed.quorum = Some(super::Quorum { tolerance: Some(1), ..Default::default() });
+    observed.nodes.get_mut(&node(1)).unwrap().condition.closed_ingress_ports = vec![443];
+    let line = alert_lines(&ledger, &observed).pop().unwrap_or_default();
+    assert!(line.contains("ingress port 443 is closed: another process"), "{line}");
+}
+
+#[test]
 fn critical_alerts_are_listed_first() {
     let (ledger, mut observed) = cluster();
     let message = "losing n1 stops writes: bring n3 back".to_owned();
