@@ -70,7 +70,11 @@ fn drain_loses_no_request_and_names_what_it_waits_for() {
     // The kernel forwards the first port, and the proxy the second.
     create_service(&cluster, "web --replicas 2 --network default --publish 8080:80", 1);
     create_service(&cluster, "solo --publish 8081:80", 1);
-    create_job(&cluster, "until [ -e /done ]; do /bin/sleep 0.2; done");
+    let until_done = "until [ -e /done ]; do /bin/sleep 0.2; done";
+    create_job(&cluster, until_done);
+    let one_shot = "service create migrate --label one-shot=true --restart on-failure --image counter --network none \
+                    --cpu 0.05 -- /bin/sh -c";
+    cluster.cli(0, &[&words(one_shot)[..], &[until_done]].concat()).ok();
     create_service(&cluster, "db --update-order stop-first", 0);
     cluster.run_ok("machine create pin --node n2 --image counter --network none --cpu 0.05 --wait -- /bin/sleep 999");
     cluster.run_ok("node uncordon n1");
@@ -78,15 +82,18 @@ fn drain_loses_no_request_and_names_what_it_waits_for() {
 
     under_load(&cluster, || {
         let path = format!("/v1/operations/{}", cluster.run_ok("node drain n2 --keep-pinned").stdout.trim());
-        smartnode_tests::poll::until("only the database and the job are left", || {
+        smartnode_tests::poll::until("only the database and the jobs are left", || {
             let operation = cluster.get(0, &path)?;
             let phase = operation["phase"].as_str()?;
-            let causes = ["db would lose its last ready replica", "report is still running"];
+            let causes =
+                ["db would lose its last ready replica", "report is still running", "migrate is still running"];
             (operation["moves"].as_array()?.len() == 3 && causes.iter().all(|it| phase.contains(it))).then_some(())
         });
         cluster.exec(0, "report-1", &["/bin/sh", "-c", "echo > /done"]);
+        cluster.exec(0, "migrate-1", &["/bin/sh", "-c", "echo > /done"]);
         cluster.cli(1, &words("node drain n2 --keep-pinned --force --wait")).expect(0, &["pin is pinned"]);
     });
     assert_job_ran_once(&cluster);
+    assert!(cluster.inspect(0, "migrate-1").is_some() && cluster.inspect(0, "migrate-2").is_none());
     assert_eq!(cluster.run_ok("machine list").stdout.matches(" n2 ").count(), 1);
 }

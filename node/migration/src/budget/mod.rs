@@ -12,14 +12,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fabric::model::{
-    Desired, EVICTION_TTL_MS, MachineRecord, MachineState, MachineStatus, ReplicaEviction, RolloutState, ServiceRecord,
-    UpdateOrder,
+    Desired, EVICTION_TTL_MS, MachineRecord, MachineSpec, MachineState, MachineStatus, ONE_SHOT_LABEL, ReplicaEviction,
+    Restart, RolloutState, ServiceRecord, UpdateOrder,
 };
 use fabric::{MachineId, NodeId, OperationId, Refusal, human, records};
 use raft_store::command::ServiceStep;
 use raft_store::limits::EVICTION_LEVEL;
 use raft_store::state::State;
 use rkyv::{Archive, Deserialize, Serialize};
+use smartnode_settings::ALIASES_LABEL;
 
 /// A replica must stay ready for at least this long, so that gossip has reported it to every node.
 const SETTLE_MS_MIN: u64 = 2_000;
@@ -101,12 +102,22 @@ pub(crate) struct Decision {
     pub steps: Vec<ServiceStep>,
 }
 
+/// Whether the service is a job or a one-shot compose service, such as a database migration.
+fn runs_to_completion(service: &ServiceRecord) -> bool {
+    service.spec.job.is_some() || service.spec.machine.labels.get(ONE_SHOT_LABEL).is_some_and(|value| value == "true")
+}
+
+/// Version 0.5 did not label one-shot services, so any compose service that never restarts may be one.
+fn may_be_one_shot(spec: &MachineSpec) -> bool {
+    spec.restart == Restart::Never && spec.labels.contains_key(ALIASES_LABEL)
+}
+
 pub(crate) fn is_running_job(state: &State, machine: &MachineRecord) -> bool {
-    should_run(machine) && state.service_of(machine.id).is_some_and(|service| service.spec.job.is_some())
+    should_run(machine) && state.service_of(machine.id).is_some_and(runs_to_completion)
 }
 
 pub(crate) fn has_budget(state: &State, service: &ServiceRecord) -> bool {
-    let is_replicated = service.spec.job.is_none() && !service.spec.every_node;
+    let is_replicated = !runs_to_completion(service) && !service.spec.every_node;
     is_replicated && state.settings.feature_level >= EVICTION_LEVEL
 }
 
@@ -118,7 +129,7 @@ fn should_run(machine: &MachineRecord) -> bool {
 fn is_replaceable(service: &ServiceRecord, machine: &MachineRecord) -> bool {
     let options = &machine.spec.options;
     let may_overlap = service.spec.update_order() == UpdateOrder::StartFirst && !machine.spec.exclusive;
-    may_overlap && options.volumes.is_empty() && !options.is_vm()
+    may_overlap && options.volumes.is_empty() && !options.is_vm() && !may_be_one_shot(&machine.spec)
 }
 
 /// Whether moving the machine exceeds its service's budget even while all replicas are ready.

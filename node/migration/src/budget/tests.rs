@@ -125,6 +125,27 @@ fn single_replica_retires_after_its_replacement_is_ready() {
 }
 
 #[test]
+fn labelled_one_shot_service_counts_as_a_job() {
+    let mut service = World::new(1, UpdateOrder::StartFirst, 1).service;
+    assert!(!runs_to_completion(&service));
+    service.spec.machine.labels.insert(ONE_SHOT_LABEL.into(), "true".into());
+    assert!(runs_to_completion(&service));
+}
+
+#[test]
+fn unlabelled_one_shot_service_gets_no_replacement() {
+    for (force, exit_code) in [(true, None), (false, Some(0))] {
+        let mut world = World::new(1, UpdateOrder::StartFirst, 1);
+        world.machines[0].spec.restart = Restart::Never;
+        world.machines[0].spec.labels.insert(ALIASES_LABEL.into(), "migrate".into());
+        assert!(world.is_blocked(0));
+        (world.request.force, world.machines[0].exit_code) = (force, exit_code);
+        assert!(!world.is_blocked(0));
+        assert_eq!((world.advance(0, StageV1::Prepare), world.machines.len()), (Proceed, 1));
+    }
+}
+
+#[test]
 fn overdue_replacement_is_deleted() {
     let mut world = World::new(1, UpdateOrder::StartFirst, 1);
     assert!(!world.is_blocked(0));
