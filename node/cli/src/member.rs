@@ -1,5 +1,7 @@
 //! `member`: users and service accounts with a role in a tenant. Also `whoami` and `can-i`.
 
+mod removal;
+
 use clap::{Args, Subcommand};
 use fabric::human;
 use fabric::model::AccessRole;
@@ -33,6 +35,12 @@ pub enum MemberCommand {
     Remove {
         /// Name of the member.
         name: String,
+        /// Also revoke the other tokens, VPN clients and sinks that the member created
+        #[arg(long)]
+        revoke_created: bool,
+        /// Also remove members with this name from all other tenants that you manage
+        #[arg(long)]
+        all_tenants: bool,
     },
 }
 
@@ -63,10 +71,8 @@ pub(crate) async fn run(session: &mut Session, command: MemberCommand) -> Result
             output::print_name(output, &member, &member.name)
         }
         MemberCommand::List(_) => print_all(session, ops::ListMembers::at(session.tenant()).full_page()).await,
-        MemberCommand::Remove { name } => {
-            session.confirm(&format!("Remove member {name} and revoke all their tokens"))?;
-            session.write_no_response(ops::RemoveMember::at(session.tenant(), &name)).await?;
-            session.report_done(&format!("member {name} removed"))
+        MemberCommand::Remove { name, revoke_created, all_tenants } => {
+            removal::remove(session, &removal::Removal { name, revoke_created, all_tenants }).await
         }
     }
 }
@@ -126,6 +132,7 @@ mod tests {
             "member add anna --tenant acme --role deployer",
             "member ls",
             "member rm anna --yes",
+            "member remove anna --revoke-created --all-tenants",
             "whoami -o json",
             "can-i exec machine/web",
             &format!("context login https://cluster.example.org --fingerprint {fingerprint} --name lab"),

@@ -10,6 +10,7 @@ use smartnode_tests::connectivity::wait_eq;
 use smartnode_tests::routers::Nat;
 use smartnode_tests::tenants::words;
 use smartnode_tests::vpn::config_values;
+use smartnode_tests::web::WebServer;
 use smartnode_tests::{Cluster, poll};
 
 const LAPTOP_HOST: usize = 3;
@@ -129,4 +130,26 @@ fn members_manage_own_vpn_clients_until_removed() {
     run_as(0, "network create home --attach eth0 --subnet 10.77.0.0/24").expect_failure("");
     cluster.run_ok("--tenant acme member remove anna --yes");
     assert_eq!(run_as(2, "vpn list -o name").ok().stdout, "tablet\n");
+
+    cluster.run_ok("--tenant acme member add ben --role admin");
+    cluster.run_ok("--tenant default member add ben --role viewer");
+    let spare = run_as(1, "token create --api --role admin --name spare").ok().stdout;
+    let mut file = tempfile::NamedTempFile::new().expect("a file");
+    std::io::Write::write_all(&mut file, spare.as_bytes()).expect("it is written");
+    let run_with_spare =
+        |line: &str| cluster.cli(0, &words(&format!("--tenant acme --token-file {} {line}", file.path().display())));
+    run_with_spare("vpn create desktop --network lan").ok();
+    let web = WebServer::start(&cluster, None, |_| (200, String::new()));
+    cluster.run_ok("tenant update acme --allow-egress 10.77.0.0/24");
+    run_as(1, &format!("sink create private {}", web.url("/"))).ok();
+    cluster.run_ok(&format!("--tenant acme sink create team {}", web.url("/")));
+    let listed = ["(spare)", "VPN client tablet", "VPN client desktop", "sink private", "ben in tenant default"];
+    cluster.run_ok("--tenant acme member remove ben --revoke-created --dry-run").expect(0, &listed);
+    run_with_spare("whoami").ok();
+    cluster.run_ok("--tenant acme member remove ben --revoke-created --all-tenants --yes").expect(0, &["3 revoked"]);
+    run_with_spare("whoami").expect(4, &["revoked"]);
+    assert_eq!(run_as(2, "vpn list -o name").ok().stdout, "");
+    let sinks = run_as(2, "sink list -o name").ok().stdout;
+    assert!(sinks.contains("team") && !sinks.contains("private"), "{sinks}");
+    assert_eq!(cluster.run_ok("--tenant default member list -o name").stdout, "");
 }
