@@ -16,7 +16,8 @@ use crate::secret::SecretFlags;
 use crate::site::deployments::{ExportArgs, ServiceSitesArgs};
 use crate::systemd_unit::UnitArgs;
 use crate::update_helpers::{
-    OrNone, domain_or_none, list_patch, map_patch, or_none, parse_json_or_string, ports_or_none, ports_patch,
+    OrNone, cores_or_none, domain_or_none, list_patch, map_patch, or_none, parse_json_or_string, ports_or_none,
+    ports_patch, size_or_none,
 };
 
 #[derive(Debug, Subcommand)]
@@ -364,6 +365,12 @@ pub struct UpdateServiceArgs {
     /// Guaranteed memory per machine, such as 256MiB, 512m or 1g
     #[arg(long, value_name = "SIZE", value_parser = units::parse_size)]
     memory: Option<u64>,
+    /// CPU limit per machine, or "none"
+    #[arg(long, value_name = "CORES", value_parser = cores_or_none)]
+    burst_cpu: Option<OrNone<u32>>,
+    /// Memory limit per machine, or "none"
+    #[arg(long, value_name = "SIZE", value_parser = size_or_none)]
+    burst_memory: Option<OrNone<u64>>,
     /// Replace the published ports; "none" removes them (repeatable)
     #[arg(short, long, value_name = "[IP:]HOST:PORT[/udp]", value_parser = ports_or_none)]
     publish: Vec<OrNone<Ports>>,
@@ -411,6 +418,8 @@ impl UpdateServiceArgs {
             ("image", self.image.map(Value::from)),
             ("cpu_millis", self.cpu.map(Value::from)),
             ("memory_bytes", self.memory.map(Value::from)),
+            ("burst_cpu_millis", self.burst_cpu.map(|limit| json!(limit.0))),
+            ("burst_memory_bytes", self.burst_memory.map(|limit| json!(limit.0))),
             ("publish", ports_patch(&self.publish)),
             ("domains", list_patch(self.domains)),
             ("constraints", self.placement.required().map(Value::from)),
@@ -512,6 +521,8 @@ mod tests {
             other => panic!("{other:?}"),
         };
         assert_eq!(body(&[]), json!({}));
+        let limits = json!({"spec": {"machine": {"burst_cpu_millis": null, "burst_memory_bytes": 512 << 20}}});
+        assert_eq!(body(&["--burst-cpu", "none", "--burst-memory", "512m"]), limits);
         let image = json!({"spec": {"machine": {"image": "next", "env": {"A": "1", "B": null}}}});
         assert_eq!(body(&["--image", "next", "-e", "A=1", "--remove-env", "B"]), image);
         let policy =
