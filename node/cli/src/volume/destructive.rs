@@ -19,7 +19,10 @@ fn deletion_impact(volume: &Volume, snapshots: &[&str], now_ms: u64) -> String {
     if let Some(location) = external_location(volume) {
         return format!("volume {} refers to {location}; the files there will not be deleted", volume.name);
     }
-    let bytes = human::bytes(volume.used_bytes.unwrap_or(volume.size_bytes));
+    let data = match volume.used_bytes {
+        Some(bytes) => format!("{} of data", human::bytes(bytes)),
+        None => format!("a size of {}, an unknown amount of data", human::bytes(volume.size_bytes)),
+    };
     let copies = match volume.copies.iter().filter(|copy| copy.complete).count() {
         1 => "1 copy".to_owned(),
         number => format!("{number} copies"),
@@ -34,7 +37,7 @@ fn deletion_impact(volume: &Volume, snapshots: &[&str], now_ms: u64) -> String {
         names => format!(" (snapshots are kept: {})", names.join(", ")),
     };
     let forecast = volume.on_delete.as_ref().map(|forecast| format!(". {}", forecast.message)).unwrap_or_default();
-    format!("{} has {bytes} of data, {copies} and {backup}{snapshots}{forecast}", volume.name)
+    format!("{} has {data}, {copies} and {backup}{snapshots}{forecast}", volume.name)
 }
 
 async fn fetch_deletion_impact(session: &mut Session, name: &str) -> Result<String> {
@@ -125,8 +128,8 @@ mod tests {
         });
         assert_eq!(
             deletion_impact(&serde_json::from_value(volume).unwrap(), &["before"], 0),
-            "data has 1 GiB of data, 0 copies and no scheduled backups (snapshots are kept: before). The content \
-             cannot be restored"
+            "data has a size of 1 GiB, an unknown amount of data, 0 copies and no scheduled backups (snapshots are \
+             kept: before). The content cannot be restored"
         );
     }
 }
