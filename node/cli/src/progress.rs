@@ -9,6 +9,8 @@ use smartnode_api_types::types::{INITIAL_PHASE, Operation, OperationState};
 
 /// Number of printed lines that are remembered, to avoid repeating them.
 const REMEMBERED_LINES_MAX: usize = 64;
+/// Starts the phase of an operation whose moves are blocked. The causes follow, separated by semicolons.
+const WAITING_PHASE: &str = "waiting: ";
 
 /// A progress indicator on stderr. Cleared when dropped.
 pub(crate) struct Progress {
@@ -66,12 +68,32 @@ impl Progress {
         let measured = operation.outage_ms.map(|ms| format!(", downtime {}", span(ms))).unwrap_or_default();
         let (kind, subject) = (operation.kind.trim_start_matches("site-"), &operation.subject);
         let phase = phase_label(&operation.phase);
+        if self.bar.is_none() && operation.state == OperationState::Running && phase.starts_with(WAITING_PHASE) {
+            // One line per cause, so that a lasting cause is not repeated whenever another one changes.
+            for cause in wait_causes(phase) {
+                self.update(&format!("{kind} {subject}: {WAITING_PHASE}{cause}"));
+            }
+            return;
+        }
         self.update(&match operation.state {
             OperationState::Running => format!("{kind} {subject}: {phase}, {percent}%{outage}"),
             OperationState::Done => format!("{kind} {subject}: done{measured}"),
             OperationState::Failed => format!("{kind} {subject}: failed (phase: {phase})"),
             OperationState::Cancelled => format!("{kind} {subject}: cancelled (phase: {phase})"),
         });
+    }
+}
+
+fn wait_causes(phase: &str) -> Vec<&str> {
+    phase.strip_prefix(WAITING_PHASE).map(|causes| causes.split("; ").collect()).unwrap_or_default()
+}
+
+/// The next step after a wait for an operation has timed out.
+pub(crate) fn timeout_hint(kind: &str, phase: &str) -> &'static str {
+    if kind == "drain" && phase.starts_with(WAITING_PHASE) {
+        "the drain continues in the background; to accept downtime for a service that blocks it, repeat it with --force"
+    } else {
+        "the operation continues in the background; use --timeout 10m to wait longer"
     }
 }
 
@@ -102,7 +124,16 @@ impl Drop for Progress {
 
 #[cfg(test)]
 mod tests {
-    use super::{Progress, phase_label, stable_words};
+    use super::{Progress, phase_label, stable_words, timeout_hint, wait_causes};
+
+    #[test]
+    fn blocked_drain_shows_each_cause_once_and_suggests_force() {
+        let progress = Progress::new(true);
+        let phases = ["waiting: db is blocked; web is starting", "moving", "waiting: db is blocked"];
+        let shown: Vec<&str> = phases.into_iter().flat_map(wait_causes).filter(|it| progress.is_new(it)).collect();
+        assert_eq!(shown, ["db is blocked", "web is starting"]);
+        assert_eq!(phases.map(|phase| timeout_hint("drain", phase).contains("--force")), [true, false, true]);
+    }
 
     #[test]
     fn initial_phase_is_shown_as_starting() {

@@ -20,7 +20,7 @@ use super::daemon_process::DaemonProcess;
 use super::files::check_private;
 use super::flags::{Global, Output};
 use super::output;
-use super::progress::{Progress, phase_label};
+use super::progress::{Progress, phase_label, timeout_hint};
 use super::stdin::read_stdin_line;
 
 const TOKEN_FILE_BYTES_MAX: u64 = 4096;
@@ -339,8 +339,7 @@ impl Session {
             if deadline.is_some_and(|deadline| tokio::time::Instant::now() >= deadline) {
                 let phase = phase_label(&current.phase);
                 let message = format!("timed out waiting for {} of {} (phase: {phase})", current.kind, current.subject);
-                return Err(CliError::new(Exit::Timeout, message)
-                    .hint("the operation continues in the background; use --timeout 10m to wait longer"));
+                return Err(CliError::new(Exit::Timeout, message).hint(timeout_hint(&current.kind, phase)));
             }
             let get = ops::GetOperation::at(&current.id);
             current = match self.client.call(get.clone().wait("done").with(ops::WaitOptions::TIMEOUT_MS, 200)).await {
