@@ -149,8 +149,13 @@ fn describe_destination(migration: &MachineMove, state: OperationState) -> Optio
 /// Describes a planned move, with the results of all its checks.
 fn describe_plan(planned: &MachineMove) -> String {
     let outage = planned.predicted_outage_ms.map(|ms| human::duration(Duration::from_millis(ms)));
-    let mut text = format!("{} would move from {}", planned.machine, planned.from);
-    text.extend(planned.to.iter().map(|to| format!(" to {to}")));
+    let mut text = format!("{} would move", planned.machine);
+    if planned.from == fabric::HIDDEN {
+        text.push_str(" to another node");
+    } else {
+        text.push_str(&format!(" from {}", planned.from));
+        text.extend(planned.to.iter().map(|to| format!(" to {to}")));
+    }
     text.extend(planned.transfer_bytes.map(|bytes| format!(": {} to transfer", human::bytes(bytes))));
     text.extend(outage.map(|outage| format!(", about {outage} of downtime")));
     text.push('\n');
@@ -214,6 +219,8 @@ mod tests {
         };
         let expected = "db would move from n1 to n2: 3 GiB to transfer, about 60ms of downtime\n  ok  room     so it is\n  no  path     so it is\n";
         assert_eq!(describe_plan(&db_move), expected);
+        let hidden = MachineMove { from: fabric::HIDDEN.into(), ..planned_move(Some(fabric::HIDDEN)) };
+        assert_eq!(describe_plan(&hidden), "db would move to another node\n");
     }
 
     #[test]
