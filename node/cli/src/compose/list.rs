@@ -2,8 +2,9 @@
 
 use clap::Args;
 use fabric::human;
+use smartnode_api_types::failure::Class;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{ItemResponse, OperationState, Project};
+use smartnode_api_types::types::{ItemResponse, OperationState, Project, ProjectVersion};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::lifecycle::{self, LifecycleCommand};
@@ -21,7 +22,7 @@ pub struct ProjectsArgs {
 
 impl ProjectsArgs {
     pub(crate) fn is_list(&self) -> bool {
-        self.name.is_none() && self.command.is_none()
+        matches!(self.name.as_deref(), None | Some("ls" | "list")) && self.command.is_none()
     }
 }
 
@@ -53,6 +54,34 @@ impl Row for Project {
     }
 }
 
+/// The project's summary, its versions and the error of its last operation.
+fn describe(project: &Project, now_ms: u64) -> String {
+    let mut text = output::format_table(Project::COLUMNS, &[project.cells(now_ms)]);
+    let row = |version: &ProjectVersion| {
+        let operation = project.operation.as_ref().filter(|operation| operation.version == Some(version.number));
+        let result = match operation.map(|operation| operation.state) {
+            _ if version.worked => "succeeded",
+            Some(OperationState::Running) => "deploying",
+            Some(OperationState::Failed) => "failed",
+            Some(OperationState::Cancelled) => "cancelled",
+            Some(OperationState::Done) | None => "incomplete",
+        };
+        vec![
+            version.number.to_string(),
+            result.to_owned(),
+            version.made_by.clone(),
+            human::age(now_ms, version.created_ms),
+        ]
+    };
+    let rows: Vec<_> = project.versions.iter().map(row).collect();
+    text.push('\n');
+    text.push_str(&output::format_table(&["version", "result", "deployed by", "created"], &rows));
+    if let Some(problem) = project.operation.as_ref().and_then(|operation| operation.error.as_ref()) {
+        text.push_str(&format!("\nlast error: {}\n", problem.detail));
+    }
+    text
+}
+
 pub(crate) async fn projects(session: &mut Session, args: ProjectsArgs) -> Result<()> {
     if let Some(command) = args.command {
         if args.name.is_some() {
@@ -61,9 +90,15 @@ pub(crate) async fn projects(session: &mut Session, args: ProjectsArgs) -> Resul
         }
         return lifecycle::run(session, command).await;
     }
-    if let Some(name) = args.name {
-        let ItemResponse { item, .. } = session.client.call(ops::GetProject::at(session.tenant(), &name)).await?;
-        return output::print_details(session.global.output, &item, &name);
+    if let Some(name) = &args.name {
+        match session.client.call(ops::GetProject::at(session.tenant(), name)).await {
+            // `ls` is a verb only if no project has that name.
+            Err(failure) if failure.class == Class::NotFound && args.is_list() => {}
+            response => {
+                let ItemResponse { item, .. } = response?;
+                return output::print_object(session.global.output, &item, name, || describe(&item, output::now_ms()));
+            }
+        }
     }
     print_all(session, ops::ListProjects::at(session.tenant()).full_page()).await
 }
