@@ -6,9 +6,10 @@
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{ArgMatches, Command, CommandFactory, Error};
+use clap::{ArgMatches, Args, Command, CommandFactory, Error, FromArgMatches};
 
 use super::commands::Cli;
+use super::flags::{Global, ProjectFlags};
 use super::help;
 
 /// Top-level commands that are searched, in this order, for a subcommand typed on its own.
@@ -40,10 +41,36 @@ const EQUIVALENTS: [(&str, &str); 20] = [
 
 /// Parses a command line, including `argv[0]`. A request for help is also returned as an error.
 pub(crate) fn parse(line: &[OsString]) -> Result<ArgMatches, Error> {
+    let expanded = apply_project_flags(line);
+    let line = expanded.as_deref().unwrap_or(line);
     parse_with(Cli::command, line).or_else(|error| match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => parse_with(help::pages, line),
         _ => Err(error),
     })
+}
+
+/// Passes leading project flags, as in `-f FILE ps`, to a command that has the same flags, and makes a bare `stop`,
+/// `start` or `restart` after them act on the project. Other commands read the flags from [`Global`].
+fn apply_project_flags(line: &[OsString]) -> Option<Vec<OsString>> {
+    let is_flag = |word: &OsString| word.as_encoded_bytes().starts_with(b"-");
+    if !line.get(1).is_some_and(is_flag) {
+        return None;
+    }
+    let root = Global::augment_args(Command::new("smartnode")).allow_external_subcommands(true);
+    let matches = root.try_get_matches_from(line).ok()?;
+    let flags = ProjectFlags::from_arg_matches(&matches).ok().filter(ProjectFlags::is_set)?;
+    let (command, arguments) = matches.subcommand()?;
+    let (head, tail) = line.split_at(line.len() - arguments.get_many::<OsString>("").map_or(0, Iterator::count));
+    let mut expanded = head.to_vec();
+    match command {
+        "up" | "down" | "ps" | "config" | "export" => {
+            expanded.extend(flags.to_arguments().into_iter().map(OsString::from))
+        }
+        "stop" | "start" | "restart" if tail.iter().all(is_flag) => expanded.insert(head.len() - 1, "projects".into()),
+        _ => return None,
+    }
+    expanded.extend_from_slice(tail);
+    Some(expanded)
 }
 
 pub(crate) fn parse_with(parser: fn() -> Command, line: &[OsString]) -> Result<ArgMatches, Error> {

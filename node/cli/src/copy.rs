@@ -56,13 +56,18 @@ enum Location {
     Archive,
 }
 
+/// Splits `MACHINE:PATH`.
+pub(crate) fn split_machine(text: &str) -> Option<(&str, &str)> {
+    text.split_once(':').filter(|(name, _)| !name.is_empty() && !name.contains('/'))
+}
+
 impl Location {
     /// Parses an argument as `docker cp` does. An argument with a colon is a local path only if a slash comes before
     /// the colon, as in `./a:b`.
     fn parse(text: &str) -> Self {
-        match text.split_once(':') {
+        match split_machine(text) {
             _ if text == "-" => Location::Archive,
-            Some((name, path)) if !name.is_empty() && !name.contains('/') => {
+            Some((name, path)) => {
                 let slash = if path.starts_with('/') { "" } else { "/" };
                 Location::Machine { name: name.to_owned(), path: format!("{slash}{path}") }
             }

@@ -17,8 +17,8 @@ use super::site;
 use super::tenant::TenantCommand;
 use super::token::TokenCommand;
 use super::{
-    app, backup, cluster, compose, daemon, debug, demo, disk, doctor, image, ingress, login, member, network, node,
-    output, recover, run, secret, service, streams, systemd_unit, tenant, token, volume,
+    app, backup, cluster, compose, daemon, debug, demo, disk, doctor, image, ingress, login, member, node, output,
+    recover, run, secret, service, streams, systemd_unit, tenant, token, volume,
 };
 
 /// Runs a command and returns the exit code. For `exec`, this is the exit code of the remote process.
@@ -43,12 +43,34 @@ pub(crate) fn dispatch(cli: Cli, daemon: Daemon) -> Result<u8, CliError> {
         return Err(CliError::new(Exit::Usage, "this command does not accept --site; nothing was done")
             .hint("run it on a host of that site"));
     }
+    if cli.global.project.is_set() && !uses_project_flags(&cli.command) {
+        return Err(CliError::new(Exit::Usage, "this command does not accept compose project flags; nothing was done")
+            .hint(
+                "omit -f, -p and similar flags before the command; to stop a project, run `smartnode projects stop`",
+            ));
+    }
     let (output, is_done, is_stream) = (cli.global.output, !cli.global.dry_run, is_stream(&cli.command));
     let code = run_command(cli, daemon)?;
     if code == 0 && !is_stream {
         output::ensure_document(output, is_done)?;
     }
     Ok(code)
+}
+
+/// Whether the command acts on a project or resolves service names. Others would silently ignore the selected project.
+fn uses_project_flags(command: &Command) -> bool {
+    use Command::*;
+    use service::ServiceCommand;
+    match command {
+        Machine(MachineCommand::Top(args)) | Top(args) => !args.names.is_empty(),
+        Machine(command) => !matches!(command, MachineCommand::Create(_) | MachineCommand::List(_)),
+        Service(command) => !matches!(command, ServiceCommand::Create(_) | ServiceCommand::List(_)),
+        Standby(command) => !matches!(command, site::standbys::StandbyCommand::List),
+        Network(command) => matches!(command, NetworkCommand::Trace(_)),
+        Projects(args) => !args.is_list(),
+        Up(_) | Down(_) | Ps(_) | Logs(_) | Config(_) | Export(_) | Run(_) => true,
+        _ => false,
+    }
 }
 
 /// Whether the command acts on this host or cluster without going through a link.
@@ -216,6 +238,11 @@ async fn list_at_all_sites(session: &mut Session, command: Command) -> Result<()
     }
 }
 
+async fn top(session: &mut Session, mut args: super::top::TopArgs) -> Result<(), CliError> {
+    super::targets::resolve_top(session, &mut args).await?;
+    super::overview::run(session, args).await
+}
+
 /// Runs a command that talks to a node.
 pub(crate) async fn run_client(mut session: Session, command: Command) -> Result<u8, CliError> {
     let session = &mut session;
@@ -233,7 +260,7 @@ pub(crate) async fn run_client(mut session: Session, command: Command) -> Result
         Command::SiteProxy { .. } => Ok(()),
         Command::Status(status) => cluster::status(session, status).await,
         Command::Ui(args) => super::ui::run(session, args).await,
-        Command::Top(args) => super::overview::run(session, args).await,
+        Command::Top(args) => top(session, args).await,
         Command::Stop(stop) => {
             super::absence::warn_of_blocked_failovers(session, stop.absence).await;
             cluster::stop(session, stop).await
@@ -269,7 +296,7 @@ pub(crate) async fn run_client(mut session: Session, command: Command) -> Result
         Command::Ingress(command) => ingress::run(session, command).await,
         Command::Domain(command) => super::domain::run(session, command).await,
         Command::Certificate(certificate) => super::certificate::run(session, certificate).await,
-        Command::Network(network) => network::run(session, network).await,
+        Command::Network(network) => super::targets::run_network(session, network).await,
         Command::Ca(command) => super::ca::run(session, command).await,
         Command::Secret(secret) => secret::run(session, secret).await,
         Command::Volume(volume) => volume::run(session, volume).await,

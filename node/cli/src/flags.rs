@@ -36,6 +36,8 @@ pub enum Output {
 pub struct Global {
     #[command(flatten)]
     pub place: PathArgs,
+    #[command(flatten)]
+    pub project: ProjectFlags,
     /// Cluster context to use, from context login or ~/.config/smartnode/contexts.toml
     #[arg(long, global = true, env = "SMARTNODE_CONTEXT", value_name = "NAME")]
     pub context: Option<String>,
@@ -89,6 +91,48 @@ pub struct Global {
     /// a random key]
     #[arg(long, global = true, value_name = "KEY", value_parser = parse_idempotency_key)]
     pub idempotency_key: Option<String>,
+}
+
+// The flags that `docker compose` takes before its command. They are not global in clap's sense, since `-f` and `-p`
+// have other meanings after a command.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
+pub struct ProjectFlags {
+    /// Compose file
+    #[arg(short, long = "file", value_name = "FILE", hide = true)]
+    pub files: Vec<String>,
+    /// Compose profile
+    #[arg(long = "profile", value_name = "NAME", hide = true)]
+    pub profiles: Vec<String>,
+    /// File with variables for the compose file
+    #[arg(long = "env-file", value_name = "FILE", hide = true)]
+    pub env_files: Vec<String>,
+    /// Name of the project
+    #[arg(short, long, value_name = "NAME", hide = true)]
+    pub project_name: Option<String>,
+    /// Base directory of the project
+    #[arg(long, value_name = "PATH", hide = true)]
+    pub project_directory: Option<String>,
+}
+
+impl ProjectFlags {
+    pub(crate) fn is_set(&self) -> bool {
+        *self != Self::default()
+    }
+
+    /// The flags as command-line arguments.
+    pub(crate) fn to_arguments(&self) -> Vec<String> {
+        let flags = [
+            ("file", self.files.as_slice()),
+            ("profile", self.profiles.as_slice()),
+            ("env-file", self.env_files.as_slice()),
+            ("project-name", self.project_name.as_slice()),
+            ("project-directory", self.project_directory.as_slice()),
+        ];
+        flags
+            .into_iter()
+            .flat_map(|(flag, values)| values.iter().map(move |value| format!("--{flag}={value}")))
+            .collect()
+    }
 }
 
 fn parse_idempotency_key(text: &str) -> Result<String, ArgError> {

@@ -51,7 +51,7 @@ impl BudgetArgs {
     }
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub struct MoveArgs {
     /// Name of the machine.
     pub name: String,

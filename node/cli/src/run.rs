@@ -51,7 +51,14 @@ fn generate_name(image: &str, key: Option<&str>) -> String {
 }
 
 /// Returns the exit code. With `--like`, this is the exit code of the one-off command.
-pub(crate) async fn run(session: &mut Session, args: RunArgs) -> Result<u8, CliError> {
+pub(crate) async fn run(session: &mut Session, mut args: RunArgs) -> Result<u8, CliError> {
+    // After a project flag, as in `-f FILE run worker CMD`, the first word can only be a service.
+    if session.global.project.is_set() && args.once.like.is_none() {
+        let mut words = std::mem::take(&mut args.argv).into_iter().peekable();
+        args.once.like = words.next();
+        words.next_if(|word| word == "--");
+        args.argv = words.collect();
+    }
     if let Some(service) = args.once.like {
         let name = args.name.unwrap_or_else(|| generate_name(&format!("{service}-run"), None));
         return one_off::run(session, &service, &name, (args.flags, args.argv), args.once.detach).await;

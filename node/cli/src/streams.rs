@@ -30,7 +30,7 @@ pub struct EventsArgs {
     pub since: Option<String>,
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub struct LogsArgs {
     /// Name of the machine.
     pub name: String,

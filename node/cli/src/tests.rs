@@ -347,6 +347,12 @@ fn docker_kubectl_and_incus_aliases_are_accepted() {
         ("pull nginx", "image pull nginx"),
         ("drain n1", "node drain n1"),
         ("scale web=3", "service scale web=3"),
+        ("-f a.yaml --tenant ps -p up up -f b.yaml web", "up -f a.yaml -f b.yaml -p up web"),
+        ("--env-file x --profile y -pshop ps", "ps -p shop --env-file x --profile y"),
+        ("-f a.yaml logs -f web", "logs --follow web"),
+        ("-p shop stop --wait", "projects stop"),
+        ("-p shop restart", "projects restart"),
+        ("-p shop stop web", "machine stop web"),
         (
             "machine create web --image i --memory 512m -p 8080:80 -e A=b -l c=d -- sh",
             "machine create web --image i --memory 512MiB --publish 8080:80 --env A=b --label c=d -- sh",
@@ -375,6 +381,15 @@ fn unsupported_command_or_flag_suggests_an_alternative() {
     }
     for line in ["help", "help run", "machine help create", "help rm", "rm --help"] {
         assert_eq!(parse(line).unwrap_err().kind(), ErrorKind::DisplayHelp, "{line}");
+    }
+}
+
+#[test]
+fn project_flags_are_refused_where_they_would_be_ignored() {
+    for line in ["-p shop stop --absence 5s", "-f a.yaml machine list", "-p shop volume list"] {
+        let cli = parse(&format!("--admin unix:/nonexistent/admin.sock {line}")).unwrap();
+        let error = dispatch::dispatch(cli, NO_DAEMON).unwrap_err();
+        assert!(error.exit == Exit::Usage && error.cause.contains("project flags"), "{line}: {error}");
     }
 }
 

@@ -32,9 +32,12 @@ const COLUMNS: [&str; 8] = ["name", "node", "cpu", "guaranteed", "limit", "memor
 
 #[derive(Debug, Args)]
 pub struct TopArgs {
-    /// Names of the machines [default: all running machines]
+    /// Machine or service names [default: all running machines]
     #[arg(value_name = "NAME")]
-    names: Vec<String>,
+    pub names: Vec<String>,
+    /// The services among the names, once `targets` has moved them here.
+    #[arg(skip)]
+    pub services: Vec<String>,
     #[command(flatten)]
     list: ListArgs,
     /// Refresh interval
@@ -51,7 +54,19 @@ pub struct TopArgs {
 impl TopArgs {
     /// Whether no machine filter or measurement option was given.
     pub fn has_no_options(&self) -> bool {
-        self.names.is_empty() && self.list.labels.is_empty() && !self.once && self.since.is_none()
+        self.has_no_names() && self.list.labels.is_empty() && !self.once && self.since.is_none()
+    }
+
+    fn has_no_names(&self) -> bool {
+        self.names.is_empty() && self.services.is_empty()
+    }
+
+    /// Whether the names select a machine. Service names refer to `tenant`.
+    fn selects(&self, tenant: &str, machine: &Machine) -> bool {
+        let service = machine.spec.labels.get(fabric::model::SERVICE_LABEL).filter(|_| machine.tenant == tenant);
+        self.has_no_names()
+            || self.names.contains(&machine.name)
+            || service.is_some_and(|it| self.services.contains(it))
     }
 }
 
@@ -139,7 +154,7 @@ pub(crate) async fn run(session: &mut Session, args: TopArgs) -> Result<(), CliE
 /// Runs until it is interrupted, or until the reader closes the pipe.
 pub(crate) async fn print_usage(session: &mut Session, args: TopArgs) -> Result<(), CliError> {
     if let Some(since) = args.since {
-        return super::usage_history::run(session, &args.names, since).await;
+        return super::usage_history::run(session, &args.names, &args.services, since).await;
     }
     let redraw_in_place = !args.once && session.global.output == Output::Table && std::io::stdout().is_terminal();
     let (mut before, mut sampled_at, mut first) = (BTreeMap::new(), Instant::now(), true);
@@ -151,7 +166,7 @@ pub(crate) async fn print_usage(session: &mut Session, args: TopArgs) -> Result<
         if let Some(missing) = args.names.iter().find(is_missing).filter(|_| check_names) {
             return Err(Failure::not_found("machine", missing).into());
         }
-        machines.retain(|machine| args.names.is_empty() || args.names.contains(&machine.name));
+        machines.retain(|machine| args.selects(session.tenant(), machine));
         let since = sampled_at.elapsed();
         sampled_at = Instant::now();
         let usage = compute_usage(&machines, &before, since);

@@ -45,12 +45,15 @@ fn rows(name: &str, history: &History) -> Vec<Vec<String>> {
     ]
 }
 
-/// Prints the history of these machines, or the tenant's total if `names` is empty.
-pub(crate) async fn run(session: &mut Session, names: &[String], since: Duration) -> Result<()> {
+/// Prints the history of these machines and services, or the tenant's total if there are none.
+pub(crate) async fn run(session: &mut Session, names: &[String], services: &[String], since: Duration) -> Result<()> {
     let for_machine = |name: &String| {
         (name.clone(), ops::GetMachineHistory::at(session.tenant(), name).accepting::<ops::HistoryOptions>())
     };
     let mut targets: Vec<_> = names.iter().map(for_machine).collect();
+    for name in services {
+        targets.push((name.clone(), ops::GetServiceHistory::at(session.tenant(), name).accepting()));
+    }
     if targets.is_empty() {
         targets.push((session.tenant().to_owned(), ops::GetTenantHistory::at(session.tenant()).accepting()));
     }

@@ -64,4 +64,29 @@ fn names_and_one_off_commands_match_docker() {
     let machines = || cluster.cli(0, &["machine", "list", "-o", "name"]).ok().stdout;
     let is_gone = || (machines() == "meet-prosody-1\nmeet-web-1\n").then_some(());
     poll::until("the one-off machine is deleted", is_gone);
+
+    let inside = |line: &str| cli(&line.split(' ').collect::<Vec<_>>());
+    short_names_resolve(cluster, &inside);
+}
+
+/// `inside` runs a command line in the project's directory.
+fn short_names_resolve(cluster: &Cluster, inside: &dyn Fn(&str) -> CommandOutput) {
+    for (line, name) in [
+        ("service inspect web", "meet-web"),
+        ("service update web --burst-memory 512m --dry-run", "meet-web"),
+        ("inspect web", "meet-web-1"),
+        ("top web --once", "meet-web-1"),
+        ("top web --since 1h", "meet-web"),
+        ("-f compose.yaml ps web", "meet-web-1"),
+    ] {
+        assert_eq!(inside(&format!("{line} -o name")).ok().stdout.trim(), name, "{line}");
+    }
+    inside("machine logs web").ok();
+    inside("cp compose.yaml web:/copied").ok();
+    assert!(inside("cp web:/copied -").ok().stdout.contains("prosody"));
+    assert!(cluster.run_ok("-p meet exec web /bin/cat /copied").stdout.contains("prosody"));
+    inside("rm -f web").expect(3, &["service delete meet-web"]);
+    inside("-p other inspect web").expect(3, &[]);
+    inside("service delete web --dry-run").ok();
+    cluster.run("service delete web --dry-run").expect(3, &[]);
 }

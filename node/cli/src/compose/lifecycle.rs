@@ -35,7 +35,7 @@ pub(super) async fn run(session: &mut Session, command: LifecycleCommand) -> Res
     };
     let name = match name {
         Some(name) => name,
-        None => ProjectArgs::default().resolve()?.0,
+        None => ProjectArgs::current(&session.global).resolve()?.0,
     };
     match action {
         LifecycleAction::Start => apply(session, action, ops::StartProject::at(session.tenant(), &name)).await?,

@@ -67,8 +67,9 @@ pub(crate) async fn logs(session: &mut Session, args: LogsArgs) -> Result<()> {
             .with_each(ops::SearchLogsQuery::BEFORE, before.as_deref());
         return search(session, call).await;
     }
-    let project =
-        ProjectArgs { files: args.files.clone(), project_name: args.project_name.clone(), ..ProjectArgs::default() };
+    let mut project = ProjectArgs::current(&session.global);
+    project.files.extend_from_slice(&args.files);
+    project.project_name = args.project_name.clone().or(project.project_name);
     let mut not_found = None;
     if let [name] = &args.names[..] {
         match session.client.call_as::<Value>(ops::GetMachine::at(session.tenant(), name)).await {

@@ -29,7 +29,7 @@ pub(crate) use self::list::{ProjectsArgs, projects};
 use self::local_files::LocalFiles;
 pub(crate) use self::logs::{LogsArgs, logs};
 use self::project::{ProjectArgs, belongs_to, print_diagnostics, project_label};
-pub(crate) use self::service_names::{exists, find_service};
+pub(crate) use self::service_names::{exists, find_service, is_in_project};
 pub(crate) use self::up::{UpArgs, up};
 use super::flags::{Global, Output};
 use super::lists::list_all;
@@ -78,12 +78,12 @@ pub(crate) fn config(global: &Global, args: &ConfigArgs) -> Result<()> {
 
 /// The cluster-side name of a service in the current directory's project; `None` if there is no such project or
 /// service.
-pub(crate) fn service_name(service: &str) -> Result<Option<String>> {
-    let project = ProjectArgs::default();
+pub(crate) fn service_name(global: &Global, service: &str) -> Result<Option<String>> {
+    let project = ProjectArgs::current(global);
     if !project.load_options()?.identifies_project(&LocalFiles) {
         return Ok(None);
     }
-    let project = project.load(&[])?;
+    let (_, Some(project)) = project.resolve()? else { return Ok(None) };
     Ok(Some(names::service_name(&project, service)).filter(|name| names::service_names(&project).contains(name)))
 }
 
@@ -101,7 +101,9 @@ pub struct PsArgs {
 
 /// `ps`: lists the machines of a project or, outside of a project, all machines, like `docker ps`.
 pub(crate) async fn ps(session: &mut Session, args: PsArgs) -> Result<()> {
-    if args.all || args.services.is_empty() && !args.project.load_options()?.identifies_project(&LocalFiles) {
+    // As in Docker Compose, `-p NAME ps -a` stays within the project.
+    let lists_all = args.all && !session.global.project.is_set();
+    if lists_all || args.services.is_empty() && !args.project.load_options()?.identifies_project(&LocalFiles) {
         return machine::list(session, MachineListArgs::default()).await;
     }
     let (name, _) = args.project.resolve()?;

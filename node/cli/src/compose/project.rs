@@ -9,6 +9,7 @@ use smartnode_project::{PROJECT_LABEL, source_of};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::local_files::LocalFiles;
+use crate::flags::{Global, ProjectFlags};
 use crate::output;
 
 #[derive(Debug, Clone, Default, Args)]
@@ -43,6 +44,12 @@ pub(crate) fn with_location(project: &Project, keys: &[&str], item: &str, error:
 }
 
 impl ProjectArgs {
+    /// The project that the flags before the command select, or else that of the current directory.
+    pub(crate) fn current(global: &Global) -> Self {
+        let ProjectFlags { files, profiles, env_files, project_name, project_directory } = global.project.clone();
+        ProjectArgs { files, profiles, env_files, project_name, project_directory }
+    }
+
     /// Builds the compose loader's options, including the working directory and environment.
     pub(crate) fn load_options(&self) -> Result<LoadOptions> {
         let cwd = std::env::current_dir()?;

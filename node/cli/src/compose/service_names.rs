@@ -9,6 +9,7 @@ use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::local_files::LocalFiles;
 use super::project::{ProjectArgs, has_alias, project_label};
+use crate::flags::Global;
 use crate::lists::list_all;
 use crate::session::Session;
 
@@ -22,12 +23,16 @@ pub(crate) async fn exists(session: &mut Session, get: Call<impl Sized>) -> Resu
     }
 }
 
+/// Whether a flag, a variable or the current directory selects a project.
+pub(crate) fn is_in_project(global: &Global) -> bool {
+    ProjectArgs::current(global).load_options().is_ok_and(|options| options.identifies_project(&LocalFiles))
+}
+
 /// The cluster name of the service that `name` refers to. In a project's directory, that project's names come first,
 /// and the short names of other projects do not count.
 pub(crate) async fn find_service(session: &mut Session, name: &str) -> Result<Option<String>> {
-    let args = ProjectArgs::default();
-    let is_in_project = args.load_options().is_ok_and(|options| options.identifies_project(&LocalFiles));
-    let project = is_in_project.then(|| args.load(&[]).map(|project| project.name));
+    let args = ProjectArgs::current(&session.global);
+    let project = is_in_project(&session.global).then(|| args.resolve().map(|(name, _)| name));
     if let Some(Ok(project)) = &project {
         let full_name = sanitize(&format!("{project}-{name}"));
         match find_alias(session, &project_label(project), name, &full_name).await {

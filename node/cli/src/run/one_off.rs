@@ -64,9 +64,9 @@ pub(crate) async fn run(
 }
 
 /// Fetches a service's machine spec. `service` is tried first as a name in the current directory's Compose project,
-/// then as a service name in the tenant.
+/// then as a service name in the tenant, then as any other short name.
 async fn service_template(session: &mut Session, service: &str) -> Result<MachineSpec> {
-    let project_name = compose::service_name(service);
+    let project_name = compose::service_name(&session.global, service);
     let planned = project_name.as_ref().ok().cloned().flatten();
     for name in planned.iter().map(String::as_str).chain([service]) {
         match session.client.call(ops::GetService::at(session.tenant(), name)).await {
@@ -74,6 +74,11 @@ async fn service_template(session: &mut Session, service: &str) -> Result<Machin
             Err(failure) if matches!(failure.class, Class::NotFound | Class::Invalid) => {}
             found => return Ok(found?.item.spec.machine),
         }
+    }
+    if project_name.is_ok()
+        && let Some(name) = compose::find_service(session, service).await?
+    {
+        return Ok(session.client.call(ops::GetService::at(session.tenant(), &name)).await?.item.spec.machine);
     }
     // Report unreadable compose files, since they may define the service.
     let hint = match project_name? {

@@ -55,7 +55,7 @@ impl ServiceSitesArgs {
 #[derive(Debug, Args)]
 pub struct ExportArgs {
     /// Name of the service or machine
-    name: String,
+    pub name: String,
     /// Sites that can connect; replaces the current list
     #[arg(long, value_name = "SITE,...", value_delimiter = ',', required = true)]
     to: Vec<String>,
