@@ -124,9 +124,14 @@ fn run_command(cli: Cli, daemon: Daemon) -> Result<u8, CliError> {
             // A token may lack the rights for a command that an error hint suggests, so hints are checked against it.
             // Without a token, the caller is root or owns the node.
             let restricted = session.global.token_file.is_some().then(|| session.client.duplicate());
+            let lookup = session.global.site.is_none().then(|| session.client.duplicate());
             block_on(async {
                 match (Box::pin(run_client(session, command)).await, restricted) {
                     (Err(error), Some(client)) => Err(super::hints::restrict(&client, error).await),
+                    (Ok(0), _) => match lookup.filter(|_| output::has_empty_list()) {
+                        Some(client) => super::tenant_scope::check_tenant(client).await.map(|()| 0),
+                        None => Ok(0),
+                    },
                     (result, _) => result,
                 }
             })

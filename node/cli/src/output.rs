@@ -15,6 +15,8 @@ use super::{details, hints};
 
 /// Whether the command has produced its output.
 static HAS_OUTPUT: AtomicBool = AtomicBool::new(false);
+/// Whether the command has printed a list without entries.
+static HAS_EMPTY_LIST: AtomicBool = AtomicBool::new(false);
 
 /// A type that can be printed as a row of a table, or by its name.
 pub(crate) trait Row {
@@ -67,6 +69,14 @@ pub(crate) fn try_print_coloured(text: &str) -> Result<bool, CliError> {
 /// Records that the command writes its own output, so that [`ensure_document`] appends nothing.
 pub(crate) fn mark_stdout_used() {
     HAS_OUTPUT.store(true, Ordering::Relaxed);
+}
+
+pub(crate) fn record_list(is_empty: bool) {
+    HAS_EMPTY_LIST.store(is_empty, Ordering::Relaxed);
+}
+
+pub(crate) fn has_empty_list() -> bool {
+    HAS_EMPTY_LIST.load(Ordering::Relaxed)
 }
 
 pub(crate) fn is_structured(output: Output) -> bool {
@@ -185,6 +195,7 @@ pub(crate) fn print_compose_file<T: Serialize>(output: Output, value: &T, name: 
 
 /// Prints a list, with a warning on stderr if it is incomplete.
 pub(crate) fn print_list<T: Row + Serialize>(output: Output, list: &List<T>) -> Result<(), CliError> {
+    record_list(list.items.is_empty());
     match output {
         Output::Table => {
             let now_ms = now_ms();

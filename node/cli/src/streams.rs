@@ -101,7 +101,10 @@ pub(crate) async fn run_events(session: &mut Session, args: EventsArgs) -> Resul
         let failure = match read_events(session, call.clone(), &mut cursor, &mut lost_since).await? {
             StreamEnd::PipeClosed => return Ok(()),
             // Revoking the token also ends the stream without an error, so check that the token is still valid.
-            StreamEnd::Complete if !args.follow => return check_token(session).await,
+            StreamEnd::Complete if !args.follow => {
+                output::record_list(cursor.is_none());
+                return check_token(session).await;
+            }
             StreamEnd::Complete => Failure::unreachable("the node closed the stream"),
             StreamEnd::Broken(failure) => failure,
         };

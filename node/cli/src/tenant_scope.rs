@@ -1,5 +1,7 @@
 //! The tenants that a command covers when `--tenant` is not given.
 
+use smartnode_api_types::client::Client;
+use smartnode_api_types::failure::Class;
 use smartnode_api_types::ops;
 use smartnode_settings::error::Result;
 
@@ -15,6 +17,20 @@ pub(crate) async fn use_token_tenant(session: &mut Session) -> Result<()> {
         session.client.site = site;
     }
     Ok(())
+}
+
+/// Fails if the client's tenant does not exist. Lists that merely filter by tenant do not check that, since events and
+/// disks outlive their tenant.
+pub(crate) async fn check_tenant(mut client: Client) -> Result<()> {
+    let Some(get) = client.tenant.as_deref().map(ops::GetTenant::at) else { return Ok(()) };
+    if !client.call(get.clone()).await.is_err_and(|failure| failure.class == Class::NotFound) {
+        return Ok(());
+    }
+    // The tenant may have just been created.
+    match client.call(get.linearizable()).await {
+        Err(failure) if failure.class == Class::NotFound => Err(failure.into()),
+        _ => Ok(()),
+    }
 }
 
 /// The tenants whose resources of one kind `top` lists: all, unless a flag, context or token selects one.

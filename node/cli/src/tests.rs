@@ -554,6 +554,8 @@ async fn commands_return_the_expected_exit_codes() {
         ("top web --since 1h", Exit::Ok),
         ("ui --print", Exit::Ok),
         ("machine top web none --once", Exit::NotFound),
+        ("top none --once -l a=b", Exit::NotFound),
+        ("ps none", Exit::NotFound),
         ("node inspect n9", Exit::NotFound),
         ("node remove n1 --yes", Exit::Conflict),
         ("node remove n1", Exit::Usage),

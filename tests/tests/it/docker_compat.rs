@@ -67,6 +67,7 @@ fn names_and_one_off_commands_match_docker() {
 
     let inside = |line: &str| cli(&line.split(' ').collect::<Vec<_>>());
     short_names_resolve(cluster, &inside);
+    unknown_names_are_reported(&inside);
 }
 
 /// `inside` runs a command line in the project's directory.
@@ -81,6 +82,8 @@ fn short_names_resolve(cluster: &Cluster, inside: &dyn Fn(&str) -> CommandOutput
     ] {
         assert_eq!(inside(&format!("{line} -o name")).ok().stdout.trim(), name, "{line}");
     }
+    assert_eq!(cluster.run_ok("ps web -o name").stdout, "meet-web-1\n");
+    inside("logs web --search absent").ok();
     inside("machine logs web").ok();
     inside("cp compose.yaml web:/copied").ok();
     assert!(inside("cp web:/copied -").ok().stdout.contains("prosody"));
@@ -89,4 +92,23 @@ fn short_names_resolve(cluster: &Cluster, inside: &dyn Fn(&str) -> CommandOutput
     inside("-p other inspect web").expect(3, &[]);
     inside("service delete web --dry-run").ok();
     cluster.run("service delete web --dry-run").expect(3, &[]);
+}
+
+fn unknown_names_are_reported(inside: &dyn Fn(&str) -> CommandOutput) {
+    for line in [
+        "ps typo",
+        "ps web typo",
+        "ps -p typo",
+        "logs web typo",
+        "logs --project-name typo",
+        "logs typo --search x",
+        "top typo --once -l a=b",
+        "top typo --since 1h",
+        "export -p typo",
+        "app kv list typo",
+        "events --tenant typo",
+        "disk list --tenant typo",
+    ] {
+        inside(line).expect(3, &["typo"]);
+    }
 }

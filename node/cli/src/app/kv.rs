@@ -172,6 +172,7 @@ fn delete_key(session: &Session, store: &str, key: &str) -> Call<ops::DeleteKey>
 pub(crate) async fn run(session: &mut Session, command: KvCommand) -> Result<()> {
     match command {
         KvCommand::List { store, prefix } => {
+            namespaces::check_app(session, &store).await?;
             namespaces::check(session, &store).await?;
             let call = list_keys(session, &store.name()?).with(ops::ListKeysQuery::PREFIX, &prefix);
             print_all(session, call).await

@@ -50,6 +50,9 @@ pub(crate) async fn export(session: &mut Session, args: ExportArgs) -> Result<()
         list_all_as::<Resource>(session, ops::ListMachines::at(session.tenant()).full_page().labels(&labels))
             .await?
             .items;
+    if let Some(name) = args.project_name.as_ref().filter(|_| services.is_empty() && machines.is_empty()) {
+        session.client.call(ops::GetProject::at(session.tenant(), name)).await?;
+    }
     let images = list_all(session, ops::ListImages::at(session.tenant()).full_page()).await?.items;
     let networks = list_all(session, ops::ListNetworks::at(session.tenant()).full_page()).await?.items;
     let in_service: BTreeSet<&String> =

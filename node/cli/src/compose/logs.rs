@@ -2,13 +2,13 @@
 
 use clap::Args;
 use serde_json::Value;
-use smartnode_api_types::failure::Class;
+use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::ops;
 use smartnode_api_types::types::Machine;
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::project::{ProjectArgs, belongs_to, project_label};
-use super::service_names::{exists, find_service};
+use super::service_names::{check_names, check_project, exists, find_service};
 use crate::lists::list_all;
 use crate::log_search::search;
 use crate::merged_logs::{LogSelection, print_logs};
@@ -58,9 +58,13 @@ pub(crate) async fn logs(session: &mut Session, args: LogsArgs) -> Result<()> {
                 "--search accepts at most one name; omit it to search all machines",
             ));
         }
+        let name = match names.first() {
+            Some(name) => Some(search_name(session, name).await?),
+            None => None,
+        };
         let call = ops::SearchLogs::at(session.tenant())
             .with(ops::SearchLogsQuery::SEARCH, &text)
-            .with_each(ops::SearchLogsQuery::NAME, names.first().map(String::as_str))
+            .with_each(ops::SearchLogsQuery::NAME, name.as_deref())
             .with_each(ops::SearchLogsQuery::SINCE, since.as_deref())
             .with_each(ops::SearchLogsQuery::UNTIL, until.as_deref())
             .with_each(ops::SearchLogsQuery::LINES, tail.map(|lines| u32::try_from(lines).unwrap_or(u32::MAX)))
@@ -93,8 +97,44 @@ pub(crate) async fn logs(session: &mut Session, args: LogsArgs) -> Result<()> {
         }
     }
     // Without a project the name can only be a machine, so report that the machine was not found.
-    let (name, _) = project.resolve().map_err(|error| not_found.take().unwrap_or(error))?;
+    let (name, file) = project.resolve().map_err(|error| not_found.take().unwrap_or(error))?;
+    if not_found.is_none() {
+        let list = ops::ListMachines::at(session.tenant()).full_page().labels(&[project_label(&name)]);
+        let machines = list_all(session, list).await?.items;
+        // `--follow` may be waiting for the project's first deployment.
+        let is_waiting = args.follow && machines.is_empty();
+        if !is_waiting {
+            if machines.is_empty() {
+                check_project(session, &project).await?;
+            }
+            check_names(session, &name, file.as_ref(), &machines, &args.names).await?;
+        }
+    }
     service_logs(session, &name, args, not_found).await
+}
+
+/// The name to search for. A deleted machine or service keeps its name for as long as it has retained lines.
+async fn search_name(session: &mut Session, name: &str) -> Result<String> {
+    // The search itself reports a denial or an unreachable node.
+    if exists(session, ops::GetService::at(session.tenant(), name)).await.unwrap_or(true)
+        || exists(session, ops::GetMachine::at(session.tenant(), name)).await.unwrap_or(true)
+    {
+        return Ok(name.to_owned());
+    }
+    let any_line = ops::SearchLogs::at(session.tenant())
+        .with(ops::SearchLogsQuery::NAME, name)
+        .with(ops::SearchLogsQuery::LINES, 1);
+    let may_have_lines = match session.client.call(any_line).await {
+        Ok(found) if !found.lines.is_empty() => return Ok(name.to_owned()),
+        Ok(found) => found.partial || found.more_before_ms.is_some(),
+        Err(failure) if failure.class == Class::Invalid => false,
+        Err(failure) => return Err(failure.into()),
+    };
+    match find_service(session, name).await? {
+        Some(service) => Ok(service),
+        None if may_have_lines => Ok(name.to_owned()),
+        None => Err(Failure::not_found("machine", name).into()),
+    }
 }
 
 #[derive(Default)]

@@ -18,6 +18,7 @@ mod service_names;
 mod up;
 
 use clap::Args;
+use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_compose::Level;
 use smartnode_compose::plan::{names, plan};
@@ -29,6 +30,7 @@ pub(crate) use self::list::{ProjectsArgs, projects};
 use self::local_files::LocalFiles;
 pub(crate) use self::logs::{LogsArgs, logs};
 use self::project::{ProjectArgs, belongs_to, print_diagnostics, project_label};
+use self::service_names::{check_names, check_project};
 pub(crate) use self::service_names::{exists, find_service, is_in_project};
 pub(crate) use self::up::{UpArgs, up};
 use super::flags::{Global, Output};
@@ -103,12 +105,17 @@ pub struct PsArgs {
 pub(crate) async fn ps(session: &mut Session, args: PsArgs) -> Result<()> {
     // As in Docker Compose, `-p NAME ps -a` stays within the project.
     let lists_all = args.all && !session.global.project.is_set();
-    if lists_all || args.services.is_empty() && !args.project.load_options()?.identifies_project(&LocalFiles) {
-        return machine::list(session, MachineListArgs::default()).await;
+    let has_project = !lists_all && args.project.load_options()?.identifies_project(&LocalFiles);
+    if !has_project {
+        return list_outside_project(session, &args.services).await;
     }
-    let (name, _) = args.project.resolve()?;
+    let (name, file) = args.project.resolve()?;
     let mut machines =
         list_all(session, ops::ListMachines::at(session.tenant()).full_page().labels(&[project_label(&name)])).await?;
+    if machines.items.is_empty() {
+        check_project(session, &args.project).await?;
+    }
+    check_names(session, &name, file.as_ref(), &machines.items, &args.services).await?;
     machines
         .items
         .retain(|machine| args.services.is_empty() || args.services.iter().any(|service| belongs_to(machine, service)));
@@ -119,5 +126,24 @@ pub(crate) async fn ps(session: &mut Session, args: PsArgs) -> Result<()> {
         let message = crate::hints::restrict_text(&session.client, message.trim_end()).await;
         session.info(&message);
     }
+    output::print_list(session.global.output, &machines)
+}
+
+/// Lists the machines of these services, or all machines if there are no names.
+async fn list_outside_project(session: &mut Session, names: &[String]) -> Result<()> {
+    if names.is_empty() {
+        return machine::list(session, MachineListArgs::default()).await;
+    }
+    let mut machines = list_all(session, ops::ListMachines::at(session.tenant()).full_page()).await?;
+    let mut services = Vec::new();
+    for name in names {
+        if machines.items.iter().all(|machine| machine.name != *name) {
+            services.push(find_service(session, name).await?.ok_or_else(|| Failure::not_found("service", name))?);
+        }
+    }
+    machines.items.retain(|machine| {
+        let service = machine.spec.labels.get(fabric::model::SERVICE_LABEL);
+        names.contains(&machine.name) || service.is_some_and(|service| services.contains(service))
+    });
     output::print_list(session.global.output, &machines)
 }

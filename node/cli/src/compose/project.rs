@@ -118,10 +118,11 @@ pub(crate) fn print_diagnostics(quiet: bool, diagnostics: &[Diagnostic], min_lev
     }
 }
 
-/// Whether a machine belongs to the service that has this name in the cluster or in the compose file.
+/// Whether a machine has this name, or belongs to the service that has it in the cluster or in the compose file.
 pub(crate) fn belongs_to(machine: &Machine, service: &str) -> bool {
     machine.spec.labels.get(fabric::model::SERVICE_LABEL).is_some_and(|name| name == service)
         || has_alias(&machine.spec, service)
+        || machine.name == service
 }
 
 pub(crate) fn has_alias(spec: &MachineSpec, service: &str) -> bool {

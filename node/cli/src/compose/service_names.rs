@@ -1,14 +1,16 @@
 //! Finds a service by its cluster name, its key in a compose file or its `container_name`.
 
 use serde_json::Value;
-use smartnode_api_types::failure::Class;
+use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::ops::{self, Call};
-use smartnode_compose::plan::names::sanitize;
+use smartnode_api_types::types::Machine;
+use smartnode_compose::Project;
+use smartnode_compose::plan::names::{sanitize, service_name, service_names};
 use smartnode_settings::ALIASES_LABEL;
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::local_files::LocalFiles;
-use super::project::{ProjectArgs, has_alias, project_label};
+use super::project::{ProjectArgs, belongs_to, has_alias, project_label};
 use crate::flags::Global;
 use crate::lists::list_all;
 use crate::session::Session;
@@ -60,6 +62,41 @@ pub(crate) async fn find_service(session: &mut Session, name: &str) -> Result<Op
             found => found,
         },
     }
+}
+
+/// The cluster name of a deployed service of this project.
+pub(super) async fn project_service(session: &mut Session, project: &str, name: &str) -> Result<String> {
+    for preferred in [sanitize(&format!("{project}-{name}")), name.to_owned()] {
+        if let Some(service) = find_alias(session, &project_label(project), name, &preferred).await? {
+            return Ok(service);
+        }
+    }
+    Err(Failure::not_found("service", name).into())
+}
+
+/// Fails if a name matches none of a project's `machines`, and no service in its `file` or in the cluster.
+pub(super) async fn check_names(
+    session: &mut Session,
+    project: &str,
+    file: Option<&Project>,
+    machines: &[Machine],
+    names: &[String],
+) -> Result<()> {
+    for name in names {
+        let is_declared = file.is_some_and(|file| service_names(file).contains(&service_name(file, name)));
+        if !is_declared && !machines.iter().any(|machine| belongs_to(machine, name)) {
+            project_service(session, project, name).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Fails if the project is selected only by a name that the cluster does not have.
+pub(super) async fn check_project(session: &mut Session, args: &ProjectArgs) -> Result<()> {
+    if let Some(name) = args.project_name.as_ref().filter(|_| args.files.is_empty()) {
+        session.client.call(ops::GetProject::at(session.tenant(), name)).await?;
+    }
+    Ok(())
 }
 
 /// Among the services that `label` selects, the one named `preferred`, or else the only one that has the alias.

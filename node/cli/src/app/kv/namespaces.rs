@@ -44,6 +44,14 @@ pub(super) async fn check(session: &mut Session, store: &StoreArgs) -> Result<()
     if checked.is_err() && has_keys(session, store).await? { Ok(()) } else { checked }
 }
 
+/// Refuses an app that does not exist, unless it has left keys in the store.
+pub(super) async fn check_app(session: &mut Session, store: &StoreArgs) -> Result<()> {
+    if !has_keys(session, store).await? {
+        get_app(session, &store.app).await?;
+    }
+    Ok(())
+}
+
 /// Names the stores of a deleted app that still have keys, since no command lists them afterwards.
 pub(in crate::app) async fn report_kept_stores(session: &mut Session, app: &App) {
     for namespace in bound(app) {
