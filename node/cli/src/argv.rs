@@ -16,7 +16,7 @@ use super::help;
 const NOUNS: [&str; 4] = ["machine", "image", "node", "service"];
 
 /// Commands and flags of other tools, with their equivalents.
-const EQUIVALENTS: [(&str, &str); 20] = [
+const EQUIVALENTS: [(&str, &str); 23] = [
     ("apply", "smartnode up, for a compose file"),
     ("build", "smartnode up --build, for a compose file"),
     ("compose", "smartnode up, down, ps, logs, config, projects"),
@@ -31,12 +31,15 @@ const EQUIVALENTS: [(&str, &str); 20] = [
     ("save", "smartnode image export NAME FILE"),
     ("shell", "smartnode exec -it NAME /bin/sh"),
     ("--cpus", "--cpu sets the guaranteed number of cores, --burst-cpu sets the maximum"),
+    ("--format", "-o json, -o yaml or -o name"),
     ("--gpus", "--device /dev/NAME"),
+    ("--index", "use the name of a machine, as listed by `smartnode ps`"),
     ("--mount", "--volume NAME:/PATH"),
     ("--privileged", "--cap-add and --device grant individual privileges"),
     ("--publish-all", "--publish HOST:PORT"),
     ("-P", "--publish HOST:PORT"),
     ("--rm", "smartnode machine delete NAME; machines are deleted on exit only with `run --like SERVICE`"),
+    ("--rmi", "smartnode image prune"),
 ];
 
 /// Parses a command line, including `argv[0]`. A request for help is also returned as an error.

@@ -141,6 +141,19 @@ fn parse_idempotency_key(text: &str) -> Result<String, ArgError> {
     is_valid.then(|| text.to_owned()).ok_or(ArgError::IdempotencyKey)
 }
 
+/// The value of `--tail`. `None` means `all`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Tail(pub Option<u64>);
+
+pub(crate) fn parse_tail(text: &str) -> Result<Tail, ArgError> {
+    match text {
+        "all" => Ok(Tail(None)),
+        lines => {
+            lines.parse().map(|lines| Tail(Some(lines))).map_err(|_| ArgError::Expected("a number of lines, or all"))
+        }
+    }
+}
+
 /// Converts a flag's duration to the API's milliseconds.
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)

@@ -14,7 +14,7 @@ use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::limits::FORWARDS_MAX;
 use tokio::net::TcpListener;
 
-use super::flags::Output;
+use super::flags::{Output, Tail, parse_tail};
 use super::output;
 use super::session::Session;
 use super::terminal::check_token;
@@ -25,8 +25,9 @@ pub struct EventsArgs {
     /// Stream new events
     #[arg(short, long)]
     pub follow: bool,
-    /// Show events after this cursor; -o name prints cursors, which are valid on every node
-    #[arg(long, value_name = "CURSOR")]
+    /// Show events after this age (10m), time (2026-01-31T12:00:00Z) or cursor; -o name prints cursors, which are valid
+    /// on every node
+    #[arg(long, value_name = "TIME|CURSOR")]
     pub since: Option<String>,
 }
 
@@ -38,8 +39,8 @@ pub struct LogsArgs {
     #[arg(short, long)]
     pub follow: bool,
     /// Number of lines to show from the end of the log
-    #[arg(short = 'n', long, value_name = "LINES")]
-    pub tail: Option<u64>,
+    #[arg(short = 'n', long, value_name = "LINES", default_value = "all", value_parser = parse_tail)]
+    pub tail: Tail,
     /// Show lines newer than this age (10m) or time (2026-01-31T12:00:00Z)
     #[arg(long, value_name = "TIME", value_parser = validate_time)]
     pub since: Option<String>,
@@ -90,15 +91,22 @@ enum StreamEnd {
     Broken(Failure),
 }
 
+/// The time in `events --since`, or `None` for a cursor. A bare date has the form of a cursor, so it counts as one.
+fn start_time_ms(since: &str, now_ms: u64) -> Option<u64> {
+    let time = since.parse::<TimeArg>().ok()?;
+    (matches!(time, TimeArg::Ago(_)) || since.contains(':')).then(|| time.to_unix_ms(now_ms))
+}
+
 /// `events`. With `--follow` it reconnects after a lost connection, and continues after the last event.
 pub(crate) async fn run_events(session: &mut Session, args: EventsArgs) -> Result<()> {
-    let mut cursor = args.since;
+    let start_ms = args.since.as_deref().and_then(|since| start_time_ms(since, output::now_ms()));
+    let mut cursor = args.since.filter(|_| start_ms.is_none());
     let call = ops::StreamEvents::at()
         .with(ops::StreamEventsQuery::FOLLOW, args.follow)
         .with_each(ops::StreamEventsQuery::TENANT, session.global.tenant.as_deref());
     let mut lost_since: Option<tokio::time::Instant> = None;
     loop {
-        let failure = match read_events(session, call.clone(), &mut cursor, &mut lost_since).await? {
+        let failure = match read_events(session, call.clone(), start_ms, &mut cursor, &mut lost_since).await? {
             StreamEnd::PipeClosed => return Ok(()),
             // Revoking the token also ends the stream without an error, so check that the token is still valid.
             StreamEnd::Complete if !args.follow => {
@@ -128,6 +136,7 @@ pub(crate) async fn run_events(session: &mut Session, args: EventsArgs) -> Resul
 async fn read_events(
     session: &mut Session,
     call: Call<ops::StreamEvents>,
+    start_ms: Option<u64>,
     cursor: &mut Option<String>,
     lost_since: &mut Option<tokio::time::Instant>,
 ) -> Result<StreamEnd> {
@@ -139,7 +148,9 @@ async fn read_events(
         match lines.next_event::<Event>().await {
             Ok(Some(event)) => {
                 *lost_since = None;
-                if !print_event(session.global.output, &event)? {
+                if start_ms.is_none_or(|start_ms| event.at_ms >= start_ms)
+                    && !print_event(session.global.output, &event)?
+                {
                     return Ok(StreamEnd::PipeClosed);
                 }
                 *cursor = Some(event.cursor);
@@ -155,7 +166,7 @@ pub(crate) async fn run_logs(session: &mut Session, args: LogsArgs) -> Result<()
         .with(ops::LogsQuery::FOLLOW, args.follow)
         .with_each(ops::LogsQuery::SINCE, args.since.as_deref())
         .with_each(ops::LogsQuery::UNTIL, args.until.as_deref())
-        .with_each(ops::LogsQuery::TAIL, args.tail);
+        .with_each(ops::LogsQuery::TAIL, args.tail.0);
     match print_log(&mut session.client, call, session.global.output, args.timestamps).await {
         Err(error) if session.is_reachable().await => Err(suggest_stored_log(error, &args.name)),
         result => result,
@@ -247,5 +258,19 @@ pub(crate) async fn run_forward(session: &mut Session, name: &str, (local, port)
                 Err(failure) => output::print_error(&failure.into(), quiet),
             }
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn events_since_distinguishes_times_from_cursors() {
+        assert_eq!(start_time_ms("10m", 700_000), Some(100_000));
+        assert_eq!(start_time_ms("2026-01-01T00:00:00Z", 0), Some(1_767_225_600_000));
+        for cursor in ["1", "1d-5", "2026-10-11", "0-7-2.1d-3"] {
+            assert_eq!(start_time_ms(cursor, 0), None, "{cursor}");
+        }
     }
 }

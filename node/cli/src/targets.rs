@@ -234,7 +234,7 @@ async fn logs(session: &mut Session, args: LogsArgs) -> Result<()> {
     let machines = async |session: &mut Session| -> Result<Vec<String>> {
         Ok(get_service(session, &service).await?.machines.into_iter().map(|machine| machine.name).collect())
     };
-    print_logs(session, &LogSelection { follow, timestamps, tail, since, until }, machines).await
+    print_logs(session, &LogSelection { follow, timestamps, tail: tail.0, since, until }, machines).await
 }
 
 async fn move_machine(session: &mut Session, args: MoveArgs) -> Result<()> {

@@ -42,6 +42,9 @@ pub struct ExecArgs {
     /// Allocate a terminal if standard input is one; Ctrl-P Ctrl-Q detaches
     #[arg(short, long)]
     pub tty: bool,
+    /// Do not allocate a terminal, even with --tty
+    #[arg(short = 'T', long, alias = "no-TTY")]
+    pub no_tty: bool,
     /// Set an environment variable; K alone copies it from your environment (repeatable)
     #[arg(short, long = "env", value_name = "K[=V]", value_parser = parse_variable)]
     pub environment: Vec<(String, String)>,
@@ -59,10 +62,11 @@ pub struct ExecArgs {
 
 /// `machine exec`: forwards stdin, stdout and stderr, and returns the command's exit code.
 pub(crate) async fn exec(session: &mut Session, args: ExecArgs) -> Result<u8> {
+    let wants_tty = args.tty && !args.no_tty;
     // Allocate a TTY only if stdin is a terminal. A remote process on a TTY would not see the EOF of piped input, and
     // would hang.
-    let has_terminal = args.tty && io::stdin().is_terminal();
-    if args.tty && !has_terminal {
+    let has_terminal = wants_tty && io::stdin().is_terminal();
+    if wants_tty && !has_terminal {
         session.info("stdin is not a terminal; running without a TTY");
     }
     let mut env: BTreeMap<String, String> = args.environment.into_iter().collect();

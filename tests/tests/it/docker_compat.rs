@@ -68,6 +68,7 @@ fn names_and_one_off_commands_match_docker() {
     let inside = |line: &str| cli(&line.split(' ').collect::<Vec<_>>());
     short_names_resolve(cluster, &inside);
     unknown_names_are_reported(&inside);
+    script_forms_are_accepted(&inside);
 }
 
 /// `inside` runs a command line in the project's directory.
@@ -111,4 +112,13 @@ fn unknown_names_are_reported(inside: &dyn Fn(&str) -> CommandOutput) {
     ] {
         inside(line).expect(3, &["typo"]);
     }
+}
+
+fn script_forms_are_accepted(inside: &dyn Fn(&str) -> CommandOutput) {
+    inside("exec -T web /bin/cat /etc/hosts").ok();
+    inside("logs -p meet --tail all").ok();
+    inside("-p meet run --dry-run web /bin/cat").ok();
+    inside("-p meet stop --dry-run").expect(0, &["meet-web would be stopped"]);
+    assert!(inside("events --since 1h").ok().stdout.contains("meet-web"));
+    assert_eq!(inside("events --since 2099-01-01T00:00:00Z").ok().stdout, "");
 }

@@ -8,7 +8,7 @@ use smartnode_api_types::types::{APP_LABEL, App};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use crate::deployment::explain_old_node;
-use crate::flags::ListArgs;
+use crate::flags::{ListArgs, Tail, parse_tail};
 use crate::lists::list_all;
 use crate::merged_logs::{LogSelection, print_logs};
 use crate::output::{self, Row};
@@ -22,8 +22,8 @@ pub struct AppLogsArgs {
     #[arg(short, long)]
     pub follow: bool,
     /// Number of lines to show from the end of each instance's log
-    #[arg(short = 'n', long, value_name = "LINES")]
-    pub tail: Option<u64>,
+    #[arg(short = 'n', long, value_name = "LINES", default_value = "all", value_parser = parse_tail)]
+    pub tail: Tail,
 }
 
 /// Stands for any node of another site, whose addresses a link does not reveal.
@@ -109,7 +109,7 @@ pub(crate) async fn logs(session: &mut Session, AppLogsArgs { name, follow, tail
         }
         Ok(machines.into_iter().map(|machine| machine.name).collect())
     };
-    print_logs(session, &LogSelection { follow, tail, ..LogSelection::default() }, machines).await
+    print_logs(session, &LogSelection { follow, tail: tail.0, ..LogSelection::default() }, machines).await
 }
 
 #[cfg(test)]

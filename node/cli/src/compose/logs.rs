@@ -9,6 +9,7 @@ use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::project::{ProjectArgs, belongs_to, project_label};
 use super::service_names::{check_names, check_project, exists, find_service};
+use crate::flags::{Tail, parse_tail};
 use crate::lists::list_all;
 use crate::log_search::search;
 use crate::merged_logs::{LogSelection, print_logs};
@@ -30,8 +31,8 @@ pub struct LogsArgs {
     #[arg(long, value_name = "CURSOR", requires = "search")]
     before: Option<String>,
     /// Number of lines to show from the end of each machine's log
-    #[arg(short = 'n', long, value_name = "LINES")]
-    tail: Option<u64>,
+    #[arg(short = 'n', long, value_name = "LINES", default_value = "all", value_parser = parse_tail)]
+    tail: Tail,
     /// Show lines newer than this age (10m) or time (2026-01-31T12:00:00Z)
     #[arg(long, value_name = "TIME", value_parser = validate_time)]
     since: Option<String>,
@@ -45,7 +46,7 @@ pub struct LogsArgs {
     #[arg(long = "file", value_name = "FILE")]
     files: Vec<String>,
     /// Name of the project
-    #[arg(long, value_name = "NAME")]
+    #[arg(short, long, value_name = "NAME")]
     project_name: Option<String>,
 }
 
@@ -67,7 +68,7 @@ pub(crate) async fn logs(session: &mut Session, args: LogsArgs) -> Result<()> {
             .with_each(ops::SearchLogsQuery::NAME, name.as_deref())
             .with_each(ops::SearchLogsQuery::SINCE, since.as_deref())
             .with_each(ops::SearchLogsQuery::UNTIL, until.as_deref())
-            .with_each(ops::SearchLogsQuery::LINES, tail.map(|lines| u32::try_from(lines).unwrap_or(u32::MAX)))
+            .with_each(ops::SearchLogsQuery::LINES, tail.0.map(|lines| u32::try_from(lines).unwrap_or(u32::MAX)))
             .with_each(ops::SearchLogsQuery::BEFORE, before.as_deref());
         return search(session, call).await;
     }
@@ -171,7 +172,7 @@ async fn merged_logs(session: &mut Session, sources: LogSources, args: LogsArgs)
         }
         Ok(machines)
     };
-    print_logs(session, &LogSelection { follow, timestamps, tail, since, until }, machines).await
+    print_logs(session, &LogSelection { follow, timestamps, tail: tail.0, since, until }, machines).await
 }
 
 async fn service_logs(
@@ -194,5 +195,5 @@ async fn service_logs(
             None => Ok(selected),
         }
     };
-    print_logs(session, &LogSelection { follow, timestamps, tail, since, until }, machines).await
+    print_logs(session, &LogSelection { follow, timestamps, tail: tail.0, since, until }, machines).await
 }

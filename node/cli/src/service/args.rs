@@ -10,7 +10,7 @@ use smartnode_settings::units::{self, Ports};
 
 use crate::arg_error::ArgError;
 use crate::environment::parse_variable;
-use crate::flags::{ListArgs, millis};
+use crate::flags::{ListArgs, Tail, millis, parse_tail};
 use crate::machine::create::CreateArgs;
 use crate::secret::SecretFlags;
 use crate::site::deployments::{ExportArgs, ServiceSitesArgs};
@@ -129,8 +129,8 @@ pub struct ServiceLogsArgs {
     #[arg(short, long)]
     pub follow: bool,
     /// Number of lines to show from the end of each machine's log
-    #[arg(short = 'n', long, value_name = "LINES")]
-    pub tail: Option<u64>,
+    #[arg(short = 'n', long, value_name = "LINES", default_value = "all", value_parser = parse_tail)]
+    pub tail: Tail,
     /// Show timestamps
     #[arg(short, long)]
     pub timestamps: bool,

@@ -9,7 +9,7 @@ use crate::session::Session;
 
 pub(crate) async fn run(session: &mut Session, args: ServiceLogsArgs) -> Result<(), CliError> {
     let ServiceLogsArgs { name, follow, tail, timestamps } = args;
-    let selection = LogSelection { follow, tail, timestamps, ..LogSelection::default() };
+    let selection = LogSelection { follow, tail: tail.0, timestamps, ..LogSelection::default() };
     let machines = async |session: &mut Session| -> Result<Vec<String>, CliError> {
         let service = session.client.call(ops::GetService::at(session.tenant(), &name)).await?;
         Ok(service.item.machines.into_iter().map(|machine| machine.name).collect())
