@@ -267,6 +267,7 @@ pub(crate) async fn run_client(mut session: Session, command: Command) -> Result
         Command::Ui(args) => super::ui::run(session, args).await,
         Command::Top(args) => top(session, args).await,
         Command::Stop(stop) => {
+            compose::confirm_daemon_stop(session)?;
             super::absence::warn_of_blocked_failovers(session, stop.absence).await;
             cluster::stop(session, stop).await
         }

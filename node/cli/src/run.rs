@@ -8,6 +8,7 @@ use smartnode_settings::error::CliError;
 use smartnode_storage::registry::Reference;
 
 use self::one_off::OneOffArgs;
+use super::compose;
 use super::machine::create::{self, MachineFlags};
 use super::session::Session;
 
@@ -65,6 +66,9 @@ pub(crate) async fn run(session: &mut Session, mut args: RunArgs) -> Result<u8, 
     }
     let mut argv = args.argv.into_iter();
     let image = argv.next().unwrap_or_default();
+    if !image.contains([':', '/']) && matches!(compose::service_name(&session.global, &image), Ok(Some(_))) {
+        compose::confirm_image(session, &image).await?;
+    }
     let command: Vec<String> = argv.enumerate().filter(|(at, word)| *at > 0 || word != "--").map(|it| it.1).collect();
     let name = args.name.unwrap_or_else(|| generate_name(&image, session.global.idempotency_key.as_deref()));
     let is_shell = args.flags.inside.tty && args.flags.inside.interactive && !args.once.detach;

@@ -116,6 +116,9 @@ fn unknown_names_are_reported(inside: &dyn Fn(&str) -> CommandOutput) {
 
 fn script_forms_are_accepted(inside: &dyn Fn(&str) -> CommandOutput) {
     inside("exec -T web /bin/cat /etc/hosts").ok();
+    inside("stop --dry-run").expect(0, &["projects stop"]);
+    inside("run --pull never web /bin/cat").expect(3, &["run --like web"]);
+    assert!(inside("ps -q").ok().stdout.starts_with("NAME"));
     inside("logs -p meet --tail all").ok();
     inside("-p meet run --dry-run web /bin/cat").ok();
     inside("-p meet stop --dry-run").expect(0, &["meet-web would be stopped"]);

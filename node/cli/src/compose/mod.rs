@@ -3,6 +3,7 @@
 //! The compose files exist only on the client, so the client resolves them with `smartnode-compose`. The cluster stores
 //! the resolved project and deploys it (`smartnode-deploy`).
 
+mod ambiguous;
 mod build;
 mod down;
 mod export;
@@ -24,6 +25,7 @@ use smartnode_compose::Level;
 use smartnode_compose::plan::{names, plan};
 use smartnode_settings::error::Result;
 
+pub(crate) use self::ambiguous::{confirm_daemon_stop, confirm_image};
 pub(crate) use self::down::{DownArgs, down};
 pub(crate) use self::export::{ExportArgs, export};
 pub(crate) use self::list::{ProjectsArgs, projects};
@@ -103,6 +105,7 @@ pub struct PsArgs {
 
 /// `ps`: lists the machines of a project or, outside of a project, all machines, like `docker ps`.
 pub(crate) async fn ps(session: &mut Session, args: PsArgs) -> Result<()> {
+    ambiguous::explain_quiet_ps(&session.global);
     // As in Docker Compose, `-p NAME ps -a` stays within the project.
     let lists_all = args.all && !session.global.project.is_set();
     let has_project = !lists_all && args.project.load_options()?.identifies_project(&LocalFiles);
