@@ -124,4 +124,8 @@ fn script_forms_are_accepted(inside: &dyn Fn(&str) -> CommandOutput) {
     inside("-p meet stop --dry-run").expect(0, &["meet-web would be stopped"]);
     assert!(inside("events --since 1h").ok().stdout.contains("meet-web"));
     assert_eq!(inside("events --since 2099-01-01T00:00:00Z").ok().stdout, "");
+    inside("down web typo --yes").expect(3, &["typo"]);
+    inside("down web --yes").expect(0, &["service meet-web deleted"]);
+    assert_eq!(inside("service list -o name").ok().stdout, "meet-prosody\n");
+    inside("ps web").expect(0, &["has no machines for web"]);
 }

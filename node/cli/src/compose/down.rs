@@ -7,8 +7,10 @@ use smartnode_settings::error::Result;
 
 use super::local_files::LocalFiles;
 use super::project::{ProjectArgs, bundle_source};
+use super::service_names::project_service;
 use super::up::{longest_stop_timeout_ms, print_changes};
 use crate::deployment;
+use crate::service::{self, ServiceCommand};
 use crate::session::Session;
 
 #[derive(Debug, Args)]
@@ -21,10 +23,16 @@ pub struct DownArgs {
     /// No effect: services that are no longer in the compose file are always removed
     #[arg(long)]
     remove_orphans: bool,
+    /// Delete only these services, as service delete does [default: the whole project]
+    #[arg(value_name = "SERVICE", conflicts_with = "volumes")]
+    services: Vec<String>,
 }
 
 pub(crate) async fn down(session: &mut Session, args: DownArgs) -> Result<()> {
     let (name, project) = args.project.resolve()?;
+    if !args.services.is_empty() {
+        return delete_services(session, &name, &args.services).await;
+    }
     let plan = project.as_ref().and_then(|project| smartnode_compose::plan::plan(&LocalFiles, project).ok());
     session.global.allow_for_shutdown(plan.as_ref().and_then(longest_stop_timeout_ms));
     let request =
@@ -44,4 +52,14 @@ pub(crate) async fn down(session: &mut Session, args: DownArgs) -> Result<()> {
         deployment::execute(session, call, "smartnode projects").await?;
     }
     session.report_done(&format!("project {name} is down"))
+}
+
+async fn delete_services(session: &mut Session, project: &str, services: &[String]) -> Result<()> {
+    let mut names = Vec::new();
+    for name in services {
+        names.push(project_service(session, project, name).await?);
+    }
+    // `down` returns once the machines are gone.
+    session.global.wait = true;
+    service::run(session, ServiceCommand::Delete { names, force: false }).await
 }
