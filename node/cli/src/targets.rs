@@ -119,10 +119,8 @@ async fn change_state(session: &mut Session, mut command: MachineCommand) -> Res
 
 pub(crate) async fn run_network(session: &mut Session, mut command: NetworkCommand) -> Result<()> {
     if let NetworkCommand::Trace(args) = &mut command {
+        // The node resolves the destination, as the source's DNS would.
         resolve_machine(session, &mut args.from, pick_machine).await?;
-        if args.to.parse::<std::net::IpAddr>().is_err() {
-            resolve_machine(session, &mut args.to, pick_machine).await?;
-        }
     }
     network::run(session, command).await
 }
