@@ -59,6 +59,12 @@ pub(crate) async fn logs(session: &mut Session, args: LogsArgs) -> Result<()> {
                 "--search accepts at most one name; omit it to search all machines",
             ));
         }
+        if names.is_empty() && session.global.project.is_set() {
+            return Err(CliError::new(
+                Exit::Usage,
+                "--search cannot be limited to a project; name one of its services",
+            ));
+        }
         let name = match names.first() {
             Some(name) => Some(search_name(session, name).await?),
             None => None,
