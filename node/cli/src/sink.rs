@@ -270,6 +270,7 @@ pub(crate) async fn run_alert(session: &mut Session, command: AlertCommand) -> R
             let alarms: Alarms = session.client.call(scoped(session, ops::ListAlerts::at())).await?;
             let names: Vec<String> =
                 alarms.items.iter().map(|it| format!("{}/{}", it.alert.kind.as_str(), it.alert.name)).collect();
+            output::record_list(names.is_empty());
             return output::print_object(session.global.output, &alarms, &names.join("\n"), || alerts_table(&alarms));
         }
         AlertCommand::Ack { key } => {

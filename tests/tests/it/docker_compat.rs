@@ -31,6 +31,7 @@ fn names_and_one_off_commands_match_docker() {
     let (mut prosody, mut web) = (service.clone(), service);
     prosody["hostname"] = json!("mail.example.org");
     prosody["networks"] = json!({ "default": { "aliases": ["xmpp.meet.jitsi"] } });
+    web["stop_grace_period"] = json!("1s");
     web["environment"] = json!({ "WORD": "hello" });
     let file = json!({ "services": { "prosody": prosody, "web": web } });
     fs::write(folder.join("compose.yaml"), file.to_string()).expect("a compose file");
@@ -109,6 +110,8 @@ fn unknown_names_are_reported(inside: &dyn Fn(&str) -> CommandOutput) {
         "app kv list typo",
         "events --tenant typo",
         "disk list --tenant typo",
+        "alert list --tenant typo",
+        "usage --tenant typo",
     ] {
         inside(line).expect(3, &["typo"]);
     }

@@ -92,6 +92,7 @@ async fn fetch_report(session: &mut Session, month: Option<String>) -> Result<Us
 
 pub(crate) async fn run(session: &mut Session, args: UsageArgs) -> Result<()> {
     let report = fetch_report(session, args.month).await?;
+    output::record_list(report.lines.is_empty());
     if let Some(hours) = report.missing_hours {
         let hours = fabric::human::count(hours as usize, "hour");
         session.info(&format!("warning: usage is missing for about {hours}: the cluster was restored from a backup"));
@@ -174,6 +175,7 @@ pub(crate) async fn run_budget(session: &mut Session, command: BudgetCommand) ->
         BudgetCommand::List => {
             let report = fetch_report(session, None).await?;
             let names: Vec<&str> = report.budgets.iter().map(|budget| &budget.tenant[..]).collect();
+            output::record_list(names.is_empty());
             output::print_object(session.global.output, &json!({ "items": report.budgets }), &names.join("\n"), || {
                 render::budget_table(&report)
             })
