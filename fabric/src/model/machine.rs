@@ -121,6 +121,10 @@ pub type MachineSpec = MachineSpecV1;
 /// Machines of a tenant with the same value of this label form a service: they are spread over nodes, and share ports
 /// and a name.
 pub const SERVICE_LABEL: &str = "service";
+/// Has the value `true` on the machines of a compose service that runs to completion, such as a migration.
+pub const ONE_SHOT_LABEL: &str = "one-shot";
+/// With the value `true`, a service never returns to an earlier image by itself.
+pub const NO_DOWNGRADE_LABEL: &str = "no-downgrade";
 
 impl MachineSpecV1 {
     /// A spec with this image and defaults for everything else.

@@ -33,8 +33,8 @@ pub use guest::{
 pub use image_usage::total_image_bytes;
 pub use machine::{
     Desired, ImageRecord, ImageSource, Limit, MachineRecord, MachineSpec, MachineState, MachineStatus, MoveV1,
-    Placement, PortKind, PreviousOwnerV1, Publish, Quota, QuotaExtension, Resources, Restart, SERVICE_LABEL,
-    TenantRecord, is_host_interruption,
+    NO_DOWNGRADE_LABEL, ONE_SHOT_LABEL, Placement, PortKind, PreviousOwnerV1, Publish, Quota, QuotaExtension,
+    Resources, Restart, SERVICE_LABEL, TenantRecord, is_host_interruption,
 };
 pub use names::{INTERNAL_DOMAIN, Name, NameError};
 pub use network::{Mac, Subnet, SubnetError, Vni};

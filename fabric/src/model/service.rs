@@ -195,6 +195,9 @@ pub struct ServiceOptions {
     /// Planned moves in progress. Set in the service record, never in a spec.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub evictions: Vec<ReplicaEviction>,
+    /// The image that an update selects, instead of resolving the image name. Set only in a request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub image_digest: Option<crate::Digest>,
     /// Fields written by newer versions.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,

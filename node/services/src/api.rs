@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use async_trait::async_trait;
-use fabric::MachineId;
 use fabric::model::{
     Desired, MachineRecord, MachineStatus, Name, RolloutState, ServiceChange, ServiceRecord, ServiceSpec,
     ServiceSpecUpdate,
 };
+use fabric::{Digest, MachineId};
 use raft_store::command::{Command, ServiceCommand};
 use raft_store::state::State;
 use smartnode_agent::check_new_image;
@@ -30,6 +30,17 @@ impl ServiceController {
     fn service_record(&self, tenant: &Name, name: &Name) -> Result<ServiceRecord> {
         let found = self.cluster.ledger().read(|state| state.service(tenant, name).cloned());
         found.ok_or_else(|| Failure::not_found("service", name))
+    }
+
+    fn image_after(&self, record: &ServiceRecord, update: &ServiceSpecUpdate) -> Digest {
+        let name = &update.spec.machine.image;
+        match update.spec.options.image_digest {
+            Some(digest) => digest,
+            None if update.pull || *name != record.spec.machine.image => {
+                self.requests.image_digest(&record.tenant, name)
+            }
+            None => record.image,
+        }
     }
 
     /// Fetches the status of each service's machines. Also returns the names of the nodes that did not respond.
@@ -192,9 +203,7 @@ impl ServiceBackend for ServiceController {
         let mut record = self.service_record(tenant, name)?;
         if let ServiceChange::Spec(request) = &mut change {
             let (before, after) = (&record.spec.machine, &request.spec.machine);
-            if (request.pull || after.image != before.image)
-                && self.requests.image_digest(tenant, &after.image) != record.image
-            {
+            if self.image_after(&record, request) != record.image {
                 check_new_image("service", name.as_str(), before, after)?;
             }
             self.tenancy.check_protections(tenant, Some(before), after)?;
@@ -208,9 +217,7 @@ impl ServiceBackend for ServiceController {
         match change {
             // After a dry run the ledger still has the old spec.
             ServiceChange::Spec(request) if write.dry_run => {
-                if request.pull || request.spec.machine.image != record.spec.machine.image {
-                    record.image = self.requests.image_digest(tenant, &request.spec.machine.image);
-                }
+                record.image = self.image_after(&record, &request);
                 record.spec = request.spec;
             }
             _ => {

@@ -91,6 +91,15 @@ pub enum DeployActionV1 {
     End { token: FencingToken, result: DeploymentResult },
     /// Cancels a request, whichever node is executing it. Completed steps are not rolled back.
     Cancel { request: OperationId },
+    /// Completes the request's version with facts that only its execution finds, such as image digests.
+    Resolve {
+        token: FencingToken,
+        /// Whether the facts contradict the version. It then stays as it is, and the request deploys a new one.
+        is_new_version: bool,
+        /// `bytes` replace the version's spec from this position on.
+        offset: u32,
+        bytes: Vec<u8>,
+    },
 }
 pub type DeployAction = DeployActionV1;
 
@@ -112,6 +121,7 @@ impl DeployCommandV1 {
             DeployActionV1::End { result: DeploymentResult { error: None, .. }, .. } => "end-order",
             DeployActionV1::End { .. } => "fail-order",
             DeployActionV1::Cancel { .. } => "cancel-order",
+            DeployActionV1::Resolve { .. } => "resolve-version",
         }
     }
 

@@ -113,6 +113,11 @@ impl ServiceCommandV1 {
         let is_eviction = |step: &ServiceStep| matches!(step, ServiceStep::Evict(_) | ServiceStep::EndEviction { .. });
         match self {
             ServiceCommandV1::Reconcile(plan) if plan.steps.iter().any(is_eviction) => crate::limits::EVICTION_LEVEL,
+            ServiceCommandV1::Change { change: ServiceChange::Spec(update), .. }
+                if update.spec.options.image_digest.is_some() =>
+            {
+                crate::limits::RELEASE_LEVEL
+            }
             ServiceCommandV1::Create(update) | ServiceCommandV1::Change { change: ServiceChange::Spec(update), .. }
                 if update.spec.machine.env.len() > fabric::limits::ENV_MAX_LEVEL_4 =>
             {

@@ -349,6 +349,15 @@ fn failover_commands_require_level_6_and_keep_their_encoding() {
 }
 
 #[test]
+fn resolving_a_version_requires_level_6_and_keeps_its_encoding() {
+    let token = crate::state::tests::fencing_token(1, 2);
+    let action = DeployAction::Resolve { token, is_new_version: true, offset: 3, bytes: vec![4] };
+    let command = crate::state::tests::deploy("shop", action);
+    assert_eq!(command.needs_level(), 6);
+    assert_eq!(Digest::of(&encode_envelope(command)).short(), "68edbda8c4");
+}
+
+#[test]
 fn every_command_round_trips() {
     for command in samples() {
         let frame = encode_envelope(command.clone());

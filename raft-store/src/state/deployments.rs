@@ -261,7 +261,23 @@ impl State {
             DeployAction::Cancel { request } if record.running().is_some_and(|running| running.id == *request) => {
                 record.finish_request(cancelled_result(self.reason_text(reason!(DeploymentCancelled))), now_ms);
             }
-            DeployAction::End { .. } | DeployAction::Cancel { .. } => return Err(fenced_error()),
+            DeployAction::Resolve { token, is_new_version, offset, bytes } if record.accepts_token(*token) => {
+                let mut version = record.versions.pop().ok_or_else(fenced_error)?;
+                if *is_new_version {
+                    record.versions.push(version.clone());
+                    let (number, created_by) =
+                        (version.number.saturating_add(1), truncate(&actor.subject, SUBJECT_BYTES_MAX));
+                    version = ProjectVersion { number, created_by, created_ms: now_ms, succeeded: false, ..version };
+                }
+                version.spec.truncate(*offset as usize);
+                version.spec.extend(bytes);
+                check_size(version.spec.len())?;
+                record.running_mut().ok_or_else(fenced_error)?.version = version.number;
+                record.add_version(version);
+            }
+            DeployAction::End { .. } | DeployAction::Cancel { .. } | DeployAction::Resolve { .. } => {
+                return Err(fenced_error());
+            }
         }
         record.changed_ms = now_ms;
         let revision = record.revision;

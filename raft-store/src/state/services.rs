@@ -313,9 +313,12 @@ impl State {
         if [named, service.image].contains(&digest) || service.history.iter().any(|it| it.image == digest) {
             return Ok(digest);
         }
-        Err(Refusal::new(codes::NOT_FOUND, reason!(ImageNotFound, service.tenant, format!("{name}@{}", digest.short())))
-            .field("image_digest", digest)
-            .hint(reason!(ListTemplates, service.name)))
+        Err(Refusal::new(
+            codes::NOT_FOUND,
+            reason!(ImageNotFound, service.tenant, format!("{name}@{}", digest.short())),
+        )
+        .field("image_digest", digest)
+        .hint(reason!(ListTemplates, service.name)))
     }
 
     fn delete_service(&mut self, tenant: &Name, name: &Name, expected: Option<u64>) -> Result<Outcome, Refusal> {

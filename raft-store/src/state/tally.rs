@@ -142,7 +142,7 @@ fn may_grow_usage(command: &Command) -> bool {
         Access(request) => matches!(**request, AccessCommand::PutMember { .. } | AccessCommand::CreateToken(_)),
         Deploy(deploy) => match &deploy.action {
             DeployAction::Begin(new) => !new.is_removal,
-            request => matches!(request, DeployAction::Stage { .. }),
+            request => matches!(request, DeployAction::Stage { .. } | DeployAction::Resolve { .. }),
         },
         Policy(request) => match &**request {
             PolicyCommand::Site { action, .. } => {

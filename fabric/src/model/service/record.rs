@@ -250,6 +250,13 @@ impl ServiceRecordV1 {
         }
     }
 
+    /// The last good template, unless its image must not find data that the current one may have converted.
+    pub fn fallback_template(&self) -> Option<u64> {
+        let keeps_image = self.spec.machine.labels.get(crate::model::NO_DOWNGRADE_LABEL).is_some_and(|it| it == "true");
+        let has_same_image = |number: &u64| self.find_template(*number).is_some_and(|(_, image)| image == self.image);
+        self.last_good_template.filter(|number| !keeps_image || has_same_image(number))
+    }
+
     /// Returns false if the template is no longer in the history.
     pub fn roll_back_to(&mut self, template: u64, now_ms: u64) -> bool {
         let Some(earlier) = self.history.iter().find(|earlier| earlier.number == template).cloned() else {

@@ -242,6 +242,10 @@ pub struct UpdateService {
     /// Resolve the image name again, even if it is unchanged.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pull: bool,
+    /// Use this image, even if its name now refers to another. It must be the named image or one in the service's
+    /// `history`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image_digest: Option<String>,
 }
 
 impl UpdateService {
@@ -685,9 +689,9 @@ mod tests {
             (changes.at_once.join(" "), changes.by_replacement.join(" ")),
             ("replicas".into(), "env image".into())
         );
-        let sum = UpdateService { spec: [("compose_sum".to_owned(), json!(7))].into(), pull: false };
+        let sum = UpdateService { spec: [("compose_sum".to_owned(), json!(7))].into(), ..UpdateService::default() };
         assert_eq!(ServiceChanges::between(&old, &sum.applied_to(&old).unwrap()), ServiceChanges::default());
-        let unknown = UpdateService { spec: [("colour".to_owned(), json!("red"))].into(), pull: false };
+        let unknown = UpdateService { spec: [("colour".to_owned(), json!("red"))].into(), ..UpdateService::default() };
         assert!(unknown.applied_to(&old).is_err());
     }
 }

@@ -155,6 +155,9 @@ async fn try_update(
         false => resolve_node(&*backends.cluster, &write.caller, desired.machine.node.as_ref()).await?,
     };
     let mut spec: model::ServiceSpec = desired.into_model(&record.name, pinned)?;
+    let parse_digest =
+        |text: &String| text.parse().map_err(|_| Failure::invalid("image_digest", text, "64 hex digits"));
+    spec.options.image_digest = update.image_digest.as_ref().map(parse_digest).transpose()?;
     // Keep the fields of the old spec that the API does not show.
     spec.options.unknown.clone_from(&record.spec.options.unknown);
     spec.machine.options.unknown.clone_from(&record.spec.machine.options.unknown);

@@ -441,7 +441,7 @@ impl UpdateServiceArgs {
             ("job", self.schedule.map(|schedule| json!({ "schedule": (schedule != "none").then_some(schedule) }))),
         ];
         let spec = fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect();
-        UpdateService { spec, pull: self.pull }
+        UpdateService { spec, pull: self.pull, image_digest: None }
     }
 }
 
@@ -494,7 +494,10 @@ impl ScaleArgs {
                 [("scaling", self.metric.to_patch((min, max), self.cpu, self.requests.as_ref()))].to_vec()
             }
         };
-        UpdateService { spec: spec.into_iter().map(|(name, value)| (name.to_owned(), value)).collect(), pull: false }
+        UpdateService {
+            spec: spec.into_iter().map(|(name, value)| (name.to_owned(), value)).collect(),
+            ..UpdateService::default()
+        }
     }
 }
 

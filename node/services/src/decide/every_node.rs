@@ -44,7 +44,7 @@ pub(crate) fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
     let mut budget = (service.spec.update.parallelism as usize).saturating_sub(pending.count());
     let template = match service.rollout.state {
         // While an update is paused, create machines from the last good template, since the new one may be broken.
-        RolloutState::Paused => service.last_good_template.unwrap_or(service.template),
+        RolloutState::Paused => service.fallback_template().unwrap_or(service.template),
         _ => service.template,
     };
     let mut numbers = facts.free_numbers();

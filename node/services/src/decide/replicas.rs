@@ -15,7 +15,7 @@ pub(crate) fn decide(facts: &Facts<'_>) -> Vec<ServiceStep> {
     let active = facts.active_machines();
     if service.rollout.state == RolloutState::Paused {
         // Existing machines stay as they are. Missing ones are created from the last template that worked.
-        let template = service.last_good_template.unwrap_or(service.template);
+        let template = service.fallback_template().unwrap_or(service.template);
         steps.extend(add_steps(facts, template, desired.saturating_sub(active.len())));
         steps.extend(scale_down(facts, &active, active.len().saturating_sub(desired)));
         return steps;

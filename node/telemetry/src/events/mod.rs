@@ -202,7 +202,8 @@ fn describe_entry<'a>(
         "remove-node" if !details.is_empty() => {
             ("remove-node", format!("{} removed node {subject}, {details}", entry.subject))
         }
-        "stage-order" | "claim-order" | "step-order" | "note-door" | "note-policies" | "report-usage" => return None,
+        "stage-order" | "claim-order" | "step-order" | "resolve-version" | "note-door" | "note-policies"
+        | "report-usage" => return None,
         "begin-order" => ("deployment-begun", format!("{} started a deployment of {subject}", entry.subject)),
         "end-order" => ("deployment-done", format!("deployment of {subject} completed")),
         "fail-order" => ("deployment-failed", format!("deployment of {subject} failed")),

@@ -115,7 +115,7 @@ impl State {
                 // Reindex the domains, because a rollback may restore a template with different ones.
                 self.index.index_domains(service, false);
                 let had_token = service.spec.machine.options.api;
-                if finish_update(service, failure.as_deref(), now_ms) {
+                if finish_update(service, failure.as_deref(), now_ms, level) {
                     issue_token_if_enabled(service, had_token, token_generation, now_ms);
                     service.revision = revision;
                 }
@@ -277,14 +277,18 @@ impl State {
 }
 
 /// Records that an update completed or failed. Returns true if that rolls back the spec.
-fn finish_update(service: &mut ServiceRecord, failure: Option<&str>, now_ms: u64) -> bool {
+fn finish_update(service: &mut ServiceRecord, failure: Option<&str>, now_ms: u64, level: u32) -> bool {
     let mut rolls_back = false;
     let state = match (service.rollout.state, failure) {
         (RolloutState::Running, None) => RolloutState::Done,
         (RolloutState::RollingBack, None) => RolloutState::RolledBack,
         (RolloutState::Running, Some(_)) => {
-            let last_good =
-                service.last_good_template.filter(|_| service.spec.update.on_failure == OnFailure::RollBack);
+            let last_good = if level >= crate::limits::RELEASE_LEVEL {
+                service.fallback_template()
+            } else {
+                service.last_good_template
+            };
+            let last_good = last_good.filter(|_| service.spec.update.on_failure == OnFailure::RollBack);
             rolls_back = last_good.is_some_and(|template| service.roll_back_to(template, now_ms));
             if rolls_back { RolloutState::RollingBack } else { RolloutState::Paused }
         }

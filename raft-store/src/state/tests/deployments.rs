@@ -78,6 +78,22 @@ fn new_request_supersedes_the_running_one_unless_stale() {
 }
 
 #[test]
+fn resolving_completes_a_version_or_adds_one() {
+    let mut world = world();
+    begin_request(&mut world, 1);
+    let resolve = |number, is_new_version, offset, bytes: &[u8]| {
+        let (token, bytes) = (fencing_token(1, number), bytes.to_vec());
+        deploy("my_shop", DeployAction::Resolve { token, is_new_version, offset, bytes })
+    };
+    world.ok(resolve(1, false, 0, b"file one"));
+    assert_eq!(world.err(resolve(2, false, 0, b"fenced")), codes::ORDER_OVER);
+    world.ok(resolve(1, true, 5, b"two"));
+    world.ok(end_command(fencing_token(1, 1), None));
+    let versions = shop_deployment(&world).versions.iter().map(|it| (it.number, &it.spec[..], it.succeeded));
+    assert_eq!(versions.collect::<Vec<_>>(), [(1, &b"file one"[..], false), (2, &b"file two"[..], true)]);
+}
+
+#[test]
 fn successful_version_outlives_failed_ones() {
     let mut world = world();
     begin_request(&mut world, 1);

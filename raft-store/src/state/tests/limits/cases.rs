@@ -263,7 +263,10 @@ fn deployment_cases(kind: DeploymentKind) -> Vec<GrowthCase> {
     let as_step = |command| deploy(deploy_step(fencing_token(1, 1), command));
     let deployed = |name, grows, command| case(name, grows, as_step(command)).with_setup(begin());
     let stage = DeployAction::Stage { request: fencing_token(1, 1).request, offset: 0, bytes: vec![0; 4_000] };
+    let resolve =
+        DeployAction::Resolve { token: fencing_token(1, 1), is_new_version: true, offset: 0, bytes: vec![0; 4_000] };
     vec![
+        case("resolved version", "LedgerBytes", deploy(resolve)).with_setup(begin()),
         case("deployment", "Projects Deployments LedgerBytes", begin()),
         case("large deployment", "Deployments LedgerBytes", deploy(stage)),
         deployed("deployed service", "Services LedgerBytes", create_service("web", 1)),
