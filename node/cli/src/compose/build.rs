@@ -65,7 +65,7 @@ pub(crate) async fn build(session: &mut Session, build: &Build) -> Result<()> {
     let dockerfile = dockerfile.as_deref().and_then(Path::to_str);
     // Send the builder's output to stderr, to keep stdout for this command's result.
     let status = Command::new(&binary)
-        .args(build.builder_args(dockerfile))
+        .args(build.args_for(name, dockerfile))
         .stdin(Stdio::null())
         .stdout(std::io::stderr())
         .kill_on_drop(true)
