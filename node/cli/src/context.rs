@@ -97,6 +97,7 @@ pub(crate) fn current(global: &Global) -> Option<String> {
 /// `usage` if the context does not exist or the file is invalid.
 pub(crate) fn apply(global: Global) -> Result<Global, CliError> {
     let Some(name) = global.context.clone().or_else(|| current(&global)) else { return Ok(global) };
+    let global = Global { context: Some(name.clone()), ..global };
     let directory = directory()?;
     if let Some((path, text)) = saved::read(&directory, &name)? {
         let context = text::parse(&text)

@@ -25,7 +25,7 @@ use crate::deployer::Deployer;
 use crate::encoding::unpack;
 use crate::executor::{should_replan, stored_view};
 use crate::node_context::NodeDeployContext;
-use crate::project::{self, ProjectSpec, Version};
+use crate::project::{self, ProjectSpec};
 use crate::request::PreparedDeployment;
 
 /// Maximum attempts to plan a change.
@@ -80,9 +80,8 @@ async fn prepare_deployment(
 ) -> Result<PreparedDeployment> {
     match change {
         Change::Project(change) => {
-            let versions = existing.iter().flat_map(|existing| &existing.versions);
-            let versions = versions.map(|it| Version { number: it.number, spec: &it.spec, succeeded: it.succeeded });
-            project::prepare(job, name, &versions.collect::<Vec<_>>(), change.clone(), dry_run).await
+            let versions = existing.map_or(&[][..], |existing| &existing.versions);
+            project::prepare(job, name, versions, change.clone(), dry_run).await
         }
         Change::App(change) => {
             let last = existing.and_then(DeploymentRecord::running).map_or(0, |request| request.version);

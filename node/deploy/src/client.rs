@@ -11,8 +11,8 @@ use smartnode_api_types::failure::{Class, Failure, wait_reason};
 use smartnode_api_types::ops::{self, Any, Call, JsonOperation, ListOptions, LongPoll, Paginated};
 use smartnode_api_types::types::{
     CreateMachine, CreateNetwork, CreateService, CreateVolume, Domain, Image, InspectedImage, ItemResponse,
-    LifecycleAction, List, LogLine, Machine, Network, Operation, Project, PullImage, Secret, ServiceChanges, SetSecret,
-    Tenant, UpdateMachine, UpdateVolume, Volume,
+    LifecycleAction, List, LogLine, Machine, Network, Operation, Project, PullImage, RollBackService, Secret,
+    ServiceChanges, SetSecret, Tenant, UpdateMachine, UpdateVolume, Volume,
 };
 use tokio::time::Instant;
 
@@ -123,6 +123,8 @@ pub(crate) enum ServiceWrite {
     Update {
         spec: Value,
         pull: bool,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        image_digest: Option<String>,
     },
     /// Resumes a paused update.
     Resume {},
@@ -263,6 +265,11 @@ impl DeployJob<'_> {
         self.call_only(call.dry_run(dry_run)).await
     }
 
+    pub(crate) async fn roll_back_service(&self, name: &str, template: u64) -> Result<()> {
+        let request = RollBackService { to: Some(template) };
+        self.call_only(ops::RollBackService::at(self.tenant_name(), name).body(&request)).await
+    }
+
     pub(crate) async fn wait_stopped(&self, service: &str) -> Result<()> {
         self.wait_for(ops::GetService::at(self.tenant_name(), service).wait("stopped")).await
     }
@@ -363,7 +370,10 @@ mod tests {
             body(ServiceWrite::Create { name: "a".into(), spec: spec() }),
             r#"{"name":"a","spec":{"replicas":2}}"#
         );
-        assert_eq!(body(ServiceWrite::Update { spec: spec(), pull: true }), r#"{"spec":{"replicas":2},"pull":true}"#);
+        assert_eq!(
+            body(ServiceWrite::Update { spec: spec(), pull: true, image_digest: None }),
+            r#"{"spec":{"replicas":2},"pull":true}"#
+        );
         assert_eq!(body(ServiceWrite::Resume {}), "{}");
     }
 }

@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use fabric::Digest;
 use fabric::model::{Name, ServiceSpec};
+use raft_store::state::ProjectVersion;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::{Method, Result};
 use smartnode_project::Claims;
@@ -48,7 +49,7 @@ pub(crate) struct ActiveEngine {
 
 /// The node functions available to a deployment, scoped to one caller and one tenant.
 #[async_trait]
-pub(crate) trait DeployContext: DeployImages + DeployVolumes {
+pub(crate) trait DeployContext: DeployImages + DeployVersions + DeployVolumes {
     fn tenant(&self) -> &Name;
     fn feature_level(&self) -> u32;
     fn node_count(&self) -> usize;
@@ -66,6 +67,23 @@ pub(crate) trait DeployContext: DeployImages + DeployVolumes {
     fn set_phase(&self, message: &str);
     /// The current time, in Unix milliseconds.
     fn now_ms(&self) -> u64;
+}
+
+/// Reads and completes the history of projects and services.
+#[async_trait]
+pub(crate) trait DeployVersions: Send + Sync {
+    /// A project's versions, oldest first. During a deployment, they include the deployed one.
+    fn project_versions(&self, project: &str) -> Result<Vec<ProjectVersion>>;
+    /// See [`raft_store::command::DeployAction::Resolve`].
+    async fn resolve_version(&self, is_new_version: bool, offset: u32, bytes: Vec<u8>) -> Result<()>;
+    fn last_good_template(&self, service: &str) -> Option<GoodTemplate>;
+}
+
+/// The last template of a service whose rollout completed.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct GoodTemplate {
+    pub number: u64,
+    pub image_digest: String,
 }
 
 /// Stores chunks, and packs, reads and deletes images.

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 
 use flate2::Compression;
-use flate2::read::DeflateDecoder;
+use flate2::bufread::DeflateDecoder;
 use flate2::write::DeflateEncoder;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -45,4 +45,13 @@ pub(crate) fn unpack<T: DeserializeOwned>(packed: &[u8]) -> Result<T> {
     let mut text = Vec::new();
     DeflateDecoder::new(packed).take(UNPACKED_BYTES_MAX).read_to_end(&mut text).map_err(|error| unreadable(&error))?;
     serde_json::from_slice(&text).map_err(|error| unreadable(&error))
+}
+
+/// Splits data after its first packed value. [`unpack`] ignores the rest.
+pub(crate) fn split_packed(data: &[u8]) -> (&[u8], &[u8]) {
+    let mut rest = data;
+    match std::io::copy(&mut DeflateDecoder::new(&mut rest).take(UNPACKED_BYTES_MAX), &mut std::io::sink()) {
+        Ok(_) => data.split_at(data.len() - rest.len()),
+        Err(_) => (data, &[]),
+    }
 }

@@ -24,6 +24,7 @@ use crate::context::{BorrowedFile, DeployContext, ImageFile};
 use crate::deployer::Deployer;
 
 mod images;
+mod versions;
 mod volumes;
 
 /// Delay before retrying a request while the ledger has no leader.
@@ -79,8 +80,12 @@ impl<'a> NodeDeployContext<'a> {
     async fn set_origin(&self, volume: &str, change: OriginChange) -> Result<()> {
         let request = SetOrigin { tenant: self.tenant.clone(), name: parse_name("volume", volume)?, change };
         let command = Command::Volume(Box::new(VolumeCommand::SetOrigin(Box::new(request))));
+        self.write_with_retries(self.caller.clone(), command).await
+    }
+
+    async fn write_with_retries(&self, caller: Caller, command: Command) -> Result<()> {
         let key = fabric::IdempotencyKey(random_bytes(&*self.deployer.cluster.seams().entropy));
-        let write = Write { idempotency: Some(key), ..self.write_options() };
+        let write = Write { caller, idempotency: Some(key), ..self.write_options() };
         loop {
             match self.deployer.requests.write(&write, command.clone()).await {
                 Err(failure) if is_transient(&failure) || failure.class == Class::Timeout => sleep(RETRY_DELAY).await,

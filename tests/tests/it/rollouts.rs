@@ -93,7 +93,11 @@ fn scaling_replaces_no_machine(cluster: &Cluster) {
 
 /// Checks that the service keeps serving when its health check always fails, because the check's binary is missing.
 fn failing_health_check_keeps_service_up(cluster: &Cluster) {
-    let check = json!({ "healthcheck": { "test": ["CMD", "/no/such/tool"], "interval": "1s", "retries": 2 } });
+    let mut check = json!({ "healthcheck": { "test": ["CMD", "/no/such/tool"], "interval": "1s", "retries": 2 } });
+    let (path, node) = (write_compose(cluster, "shop", web_service("2", &check)), cluster.lab.host(1).address);
+    let only_old = || fetch_version(SocketAddr::new(node, 8080)).map(|version| assert_eq!(version, "1"));
+    cluster.cli_without_downtime(&["up", "--file", &path], only_old).expect(1, &["health check failed"]);
+    check["x-health-gate"] = false.into();
     let updated = up(cluster, web_service("2", &check), &[]).ok();
     assert!(updated.stderr.contains("health check"), "{updated:?}");
     expect_version(cluster, "2");
@@ -131,6 +135,8 @@ fn up_uses_the_pulled_image(cluster: &Cluster) {
     cluster.cli(0, &["image", "pull", app]).ok();
     run();
     expect_version(cluster, "7");
+    cluster.run_ok("up -p shop --rollback");
+    expect_version(cluster, "6");
 }
 
 /// Checks that the ingress holds requests while no machine is running. The service writes to a volume, so its old

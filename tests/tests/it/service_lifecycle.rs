@@ -76,7 +76,9 @@ fn a_rolled_back_secret_returns_only_with_a_restart() {
         write_project(&cluster, "shop", value);
         cli("up --wait");
     }
-    cli("up --rollback --wait");
+    cli("up --rollback --wait").expect(0, &["secret shop-word keeps its current value"]);
+    assert_eq!(secret(), "two");
+    cli("up --rollback --restore-secrets --wait");
     write_project(&cluster, "shop", "one");
     let token = cli("token create --api --role deployer --tenant default").stdout;
     fs::write(cluster.path("token"), token).expect("a token file");

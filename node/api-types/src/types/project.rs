@@ -99,6 +99,18 @@ pub struct UpOptions {
     /// In a dry run, assume that the client builds the missing images of services with a `build` section.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub assume_built: bool,
+    /// With `services`, neither change their dependencies nor wait for them.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub no_deps: bool,
+    /// Replace the machines of `services`, or of all services, even if nothing has changed.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub force_recreate: bool,
+    /// Replica counts by service, overriding the file.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub scale: BTreeMap<String, u32>,
+    /// Also reset the machine settings that were changed outside the file.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub overwrite: bool,
     /// Set by the server if the request has no timeout. Waits then allow for health checks and stop timeouts.
     #[serde(skip)]
     pub has_default_timeout: bool,
@@ -129,9 +141,12 @@ pub struct PutProject {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RollBackProject {
-    /// The target version. Defaults to the last successful version before the current one.
+    /// The target version. Defaults to the last successful version that was not rolled back.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub to: Option<u64>,
+    /// Also return to the secret values of that version, where they are still stored.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub restore_secrets: bool,
     /// Deployment options.
     pub options: UpOptions,
 }

@@ -8,7 +8,7 @@ use smartnode_settings::error::Result;
 use super::local_files::LocalFiles;
 use super::project::{ProjectArgs, bundle_source};
 use super::service_names::project_service;
-use super::up::{longest_stop_timeout_ms, print_changes};
+use super::up::{longest_stop_timeout_ms, print_changes, print_target};
 use crate::deployment;
 use crate::service::{self, ServiceCommand};
 use crate::session::Session;
@@ -30,6 +30,7 @@ pub struct DownArgs {
 
 pub(crate) async fn down(session: &mut Session, args: DownArgs) -> Result<()> {
     let (name, project) = args.project.resolve()?;
+    print_target(session, &name);
     if !args.services.is_empty() {
         return delete_services(session, &name, &args.services).await;
     }

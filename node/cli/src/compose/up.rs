@@ -46,6 +46,21 @@ pub struct UpArgs {
     /// Roll back to the last successful version, or to VERSION, and ignore the local files
     #[arg(long, value_name = "VERSION", num_args = 0..=1, require_equals = true, conflicts_with_all = ["build", "sync", "sites"])]
     rollback: Option<Option<u64>>,
+    /// With --rollback, also return to the secret values of that version
+    #[arg(long, requires = "rollback")]
+    restore_secrets: bool,
+    /// Deploy the named services without their dependencies
+    #[arg(long)]
+    no_deps: bool,
+    /// Replace the machines of the named services, or of all, even if nothing has changed
+    #[arg(long)]
+    force_recreate: bool,
+    /// Override the replica count of a service (repeatable)
+    #[arg(long, value_name = "SERVICE=N", value_parser = parse_scale)]
+    scale: Vec<(String, u32)>,
+    /// Also reset machine settings that were changed outside the compose file
+    #[arg(long)]
+    overwrite: bool,
     #[command(flatten)]
     sites: SitesArgs,
     /// No effect: services always run in the background
@@ -54,6 +69,11 @@ pub struct UpArgs {
     /// Services to deploy, with their dependencies [default: all in the project]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
+}
+
+fn parse_scale(text: &str) -> std::result::Result<(String, u32), &'static str> {
+    let parsed = text.split_once('=').and_then(|(service, count)| Some((service.to_owned(), count.parse().ok()?)));
+    parsed.ok_or("expected SERVICE=N, such as web=3")
 }
 
 impl UpArgs {
@@ -67,6 +87,10 @@ impl UpArgs {
             }),
             remove_orphans: self.remove_orphans,
             sync: self.sync.is_some(),
+            no_deps: self.no_deps,
+            force_recreate: self.force_recreate,
+            scale: self.scale.iter().cloned().collect(),
+            overwrite: self.overwrite,
             wait: session.global.wait,
             ..UpOptions::default()
         }
@@ -105,6 +129,7 @@ pub(crate) async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
     if session.global.dry_run {
         return dry_run(session, (&project, &plan), request, &args).await;
     }
+    print_target(session, &project.name);
     request.images = ensure_built_images(session, &project, &plan, (args.pull, args.build)).await?;
     restore_deleted_images(session, (&project, &plan), (args.pull, args.build), &mut request.images).await?;
     let mut uploads = FolderUploads::default();
@@ -124,6 +149,12 @@ pub(crate) async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
     rollout.finish(session, true).await?;
     let names: Vec<String> = plan.services.iter().map(|service| service.name.clone()).collect();
     output::print_names(session.global.output, &names, &names)
+}
+
+/// Names the tenant and context before a change, since both can come from the environment.
+pub(super) fn print_target(session: &Session, project: &str) {
+    let context = session.global.context.as_ref().map(|name| format!(", context {name}")).unwrap_or_default();
+    session.info(&format!("project {project}, tenant {}{context}", session.tenant()));
 }
 
 /// Submits a request and waits for it. If it would lose data, asks for confirmation, applies `accept` and resubmits.
@@ -235,11 +266,14 @@ pub(crate) fn print_changes(session: &Session, plan: &DeploymentPlan) {
 
 async fn roll_back(session: &mut Session, args: &UpArgs, to: Option<u64>) -> Result<()> {
     let (name, _) = args.project.resolve()?;
-    let (call, request) =
-        (ops::RollBackProject::at(session.tenant(), &name), RollBackProject { to, options: args.options(session) });
+    let (call, request) = (
+        ops::RollBackProject::at(session.tenant(), &name),
+        RollBackProject { to, restore_secrets: args.restore_secrets, options: args.options(session) },
+    );
     if session.global.dry_run {
         print_changes(session, &deployment::fetch_plan(session, call.body(&request)).await?);
     } else {
+        print_target(session, &name);
         let accept = |request: &mut RollBackProject| request.options.accept_loss = true;
         execute_with_confirmation(session, call, (request, accept), &name, None).await?;
     }

@@ -165,10 +165,15 @@ pub struct Service {
     /// How machines are replaced when the service changes.
     #[serde(skip_serializing_if = "is_default")]
     pub update: UpdateConfig,
-    /// Whether a rolling update waits for health checks. True only if the service has `update_config`, since Docker
-    /// Compose does not wait.
+    /// Whether the service has `update_config`. Its updates then wait for health checks even without the health gate.
     #[serde(skip_serializing_if = "is_default")]
     pub heeds_health: bool,
+    /// Whether a failing health check fails an update, and a failed update rolls back the project.
+    #[serde(skip)]
+    pub has_health_gate: bool,
+    /// Whether another service waits for this one to complete.
+    #[serde(skip)]
+    pub is_one_shot: bool,
     /// Dependencies, each with the condition that it has to meet before this service starts.
     #[serde(skip_serializing_if = "is_default")]
     pub after: BTreeMap<String, WaitCondition>,
@@ -298,7 +303,7 @@ pub fn plan_services(disk: &dyn Files, full_project: &Project, services: &[Strin
         let planned = plan_service(&context, machine, after, &mut findings);
         // Services that share an image must agree on whether it is pulled or built.
         let pull = builder.map_or(planned.pull, |builder| pull_policy(&builder, &mut Vec::new()));
-        services.insert(key.clone(), Service { pull, ..planned });
+        services.insert(key.clone(), Service { pull, is_one_shot: one_shots.contains(key), ..planned });
     }
     storage.check_writers(&services, &mut findings);
     check_ports(project, &services, &mut findings);
@@ -381,10 +386,26 @@ fn plan_service(
         every_node: mode == "global",
         update: deploy_key("update_config").map(update_policy).unwrap_or_default(),
         heeds_health: deploy_key("update_config").is_some(),
+        has_health_gate: has_health_gate(context, diagnostics),
+        is_one_shot: false,
         after,
         pull: pull_policy(context, diagnostics),
         unnamed: VolumeOptions::parse(service, &format!("services.{}", context.key), diagnostics),
         machine,
+    }
+}
+
+fn has_health_gate(context: &machine::ServiceContext<'_>, diagnostics: &mut Vec<Diagnostic>) -> bool {
+    const KEY: &str = "x-health-gate";
+    let Some(node) = context.service.get(KEY) else { return true };
+    match (&node.value, node.text().map(str::to_ascii_lowercase).as_deref()) {
+        (Value::Flag(flag), _) => *flag,
+        (_, Some("true" | "yes" | "on")) => true,
+        (_, Some("false" | "no" | "off")) => false,
+        _ => {
+            context.report(diagnostics, Level::Refused, KEY, "expected true or false");
+            true
+        }
     }
 }
 

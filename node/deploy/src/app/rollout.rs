@@ -123,7 +123,9 @@ pub(crate) async fn find_free_port(job: &DeployJob<'_>) -> Result<u16> {
 
 /// Changes fields of a service's spec.
 pub(crate) async fn patch_service(job: &DeployJob<'_>, service: &str, spec: ServicePatch) -> Result<()> {
-    job.write_service(service, &ServiceWrite::Update { spec: to_json(&spec), pull: false }, false).await.map(drop)
+    job.write_service(service, &ServiceWrite::Update { spec: to_json(&spec), pull: false, image_digest: None }, false)
+        .await
+        .map(drop)
 }
 
 /// The service spec patch that changes the machine template from `old` to `new`.

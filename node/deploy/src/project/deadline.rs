@@ -38,6 +38,11 @@ impl WaitDeadline {
         WaitDeadline { at: now + timeout, started: now, timeout, longest_check: longest_check(health) }
     }
 
+    /// Restarts the timeout while a one-shot service runs, which may take any time.
+    pub(super) fn extend_for_run(&mut self, now: Instant) {
+        self.at = now + self.timeout;
+    }
+
     /// Restarts the timeout while a check is pending. The total is bounded, since each crash restarts the check. An
     /// update may start the `replicas` one after another.
     pub(super) fn extend_for_health(&mut self, replicas: u32, now: Instant) {

@@ -11,18 +11,24 @@ mod deadline;
 mod down;
 mod edit;
 mod fill;
+mod history;
 mod images;
 mod layout;
 mod lifecycle;
+mod merge;
+mod release;
+mod revert;
 mod services;
 mod spec;
 mod steps;
 mod storage;
 mod up;
+mod update_rules;
 mod uploads;
 
 use std::collections::BTreeMap;
 
+use raft_store::state::ProjectVersion;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::types::{
@@ -33,6 +39,7 @@ use smartnode_compose::plan::{self, Plan};
 use smartnode_project::PROJECT_LABEL;
 
 pub(crate) use self::down::Down;
+use self::history::{History, Resolved};
 pub(crate) use self::lifecycle::Lifecycle;
 pub(crate) use self::spec::ProjectSpec;
 use self::spec::{check_supported, compose_error, load, with_location};
@@ -43,22 +50,12 @@ use crate::client::{DeployJob, Kind};
 use crate::encoding::{pack, unpack};
 use crate::request::{DeploymentRequest, PreparedDeployment};
 
-/// A project version stored in the ledger.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Version<'a> {
-    pub number: u64,
-    /// The packed [`ProjectSpec`].
-    pub spec: &'a [u8],
-    /// Whether this version was deployed successfully.
-    pub succeeded: bool,
-}
-
 /// Validates and plans a change to the project `name`. Unless this is a dry run, it also stores the secret values,
 /// because the deployment request must not contain them. Running machines keep their old values until they are updated.
 pub(crate) async fn prepare(
     job: &DeployJob<'_>,
     name: &str,
-    versions: &[Version<'_>],
+    versions: &[ProjectVersion],
     change: ProjectChange,
     dry_run: bool,
 ) -> Result<PreparedDeployment> {
@@ -71,7 +68,7 @@ pub(crate) async fn prepare(
         ProjectChange::Down(request) => return prepare_down(job, name, versions, request).await,
     };
     let last = versions.last();
-    prepared.version = last.map_or(1, |last| last.number + u64::from(last.spec != prepared.spec));
+    prepared.version = last.map_or(1, |last| last.number + u64::from(!last.spec.starts_with(&prepared.spec)));
     Ok(prepared)
 }
 
@@ -83,13 +80,13 @@ pub(crate) fn version_not_found(name: &str, number: u64) -> Failure {
 async fn prepare_up(
     job: &DeployJob<'_>,
     name: &str,
-    versions: &[Version<'_>],
+    versions: &[ProjectVersion],
     request: PutProject,
     dry_run: bool,
 ) -> Result<PreparedDeployment> {
     let PutProject { mut source, base, images, logins, mut options } = request;
     let find = |number| versions.iter().find(|it| it.number == number).ok_or_else(|| version_not_found(name, number));
-    let base = base.map(|number| unpack::<ProjectSpec>(find(number)?.spec)).transpose()?;
+    let base = base.map(|number| unpack::<ProjectSpec>(&find(number)?.spec)).transpose()?;
     if let Some(base) = &base {
         spec::check_paths(&source)?;
         edit::inherit_files(&mut source, &base.source);
@@ -111,7 +108,9 @@ async fn prepare_up(
         }
         planned.secrets.retain(|secret| !is_inherited(secret));
     }
-    let mut up = Up::new(options);
+    let mut up = Up::new(job, options)?;
+    let last_good = |it: &plan::Service| Some((it.name.clone(), job.context.last_good_template(&it.name)?));
+    up.last_good = planned.services.iter().filter_map(last_good).collect();
     let secrets = set_secrets(job, &planned, &mut spec, true, &mut up.notes).await?;
     let new = secrets.iter().filter(|secret| secret.action != PlannedAction::Keep).map(|secret| secret.name.clone());
     let mut plan = up.plan(job, name, &spec, &new.collect::<Vec<_>>()).await?;
@@ -128,6 +127,8 @@ async fn prepare_up(
         set_secrets(job, &planned, &mut spec, false, &mut vec![]).await?;
     }
     up.notes.clone_from(&plan.notes);
+    let replaced = plan.changes.iter().filter(|it| it.kind == "secret" && it.action == PlannedAction::Update);
+    up.notes.extend(replaced.map(|secret| format!("secret {} updated", secret.name)));
     Ok(PreparedDeployment {
         spec: pack(&spec),
         logins,
@@ -188,45 +189,58 @@ async fn deployed_secret_version(job: &DeployJob<'_>, project: &str, secret: &st
 async fn prepare_rollback(
     job: &DeployJob<'_>,
     name: &str,
-    versions: &[Version<'_>],
-    RollBackProject { to, mut options }: RollBackProject,
+    versions: &[ProjectVersion],
+    RollBackProject { to, restore_secrets, mut options }: RollBackProject,
     dry_run: bool,
 ) -> Result<PreparedDeployment> {
-    let earlier = versions.iter().rev().skip(1).find(|version| version.succeeded);
-    let found = to.map_or(earlier, |to| versions.iter().find(|version| version.number == to));
-    let found = found.ok_or_else(|| {
+    let history = History::of(versions);
+    let target = to.or_else(|| history.rollback_target());
+    let found = versions.iter().zip(history.0).find(|(version, _)| Some(version.number) == target);
+    let (found, release) = found.ok_or_else(|| {
         let message = match to {
             Some(to) => format!("version {to} of project {name} not found"),
             None => format!("project {name} has no earlier successful version"),
         };
         Failure::new(fabric::codes::NOT_FOUND, message).hint(format!("smartnode projects {name}"))
     })?;
-    let mut spec: ProjectSpec = unpack(found.spec)?;
+    let mut spec: ProjectSpec = unpack(&found.spec)?;
+    let mut notes = vec![format!("rolling back project {name} to version {}", found.number)];
     for (secret, version) in &mut spec.secrets {
-        *version = secret_version(job, secret, Some(*version)).await?;
+        let chosen = secret_version(job, secret, restore_secrets.then_some(*version)).await?;
+        if std::mem::replace(version, chosen) != chosen {
+            let why = if restore_secrets { "the old one is no longer stored" } else { "--restore-secrets reverts it" };
+            notes.push(format!("secret {secret} keeps its current value; {why}"));
+        }
     }
     (options.sync_delete, options.assume_built) = (false, false);
     // Pull only missing images by default: pulling a tag again would fetch the newest image instead of the one being
     // restored.
     options.pull = options.pull.or(Some(ImagePullPolicy::Missing));
-    let mut up = Up::new(options);
-    let plan = up.plan(job, name, &spec, &[]).await?;
+    let mut up = Up::new(job, options)?;
+    if release.resolved.is_none() {
+        notes.push(format!(
+            "warning: version {} has no image digests; using the current image of each name",
+            found.number
+        ));
+    }
+    let (restores, images) = (Some(release.origin()), release.resolved.unwrap_or_default().images);
+    up.restored = Some(Resolved { restores, images, ..Resolved::default() });
+    let mut plan = up.plan(job, name, &spec, &[]).await?;
     if !dry_run {
         check_losses(&plan.losses, &up.options)?;
     }
-    up.notes = std::iter::once(format!("rolling back project {name} to version {}", found.number))
-        .chain(plan.notes.clone())
-        .collect();
+    plan.notes.splice(..0, notes);
+    up.notes.clone_from(&plan.notes);
     Ok(PreparedDeployment { spec: pack(&spec), ..PreparedDeployment::new("up", DeploymentRequest::Up(up), plan) })
 }
 
 async fn prepare_down(
     job: &DeployJob<'_>,
     name: &str,
-    versions: &[Version<'_>],
+    versions: &[ProjectVersion],
     request: DownProject,
 ) -> Result<PreparedDeployment> {
-    let stored = versions.last().map(|last| unpack::<ProjectSpec>(last.spec)).transpose()?;
+    let stored = versions.last().map(|last| unpack::<ProjectSpec>(&last.spec)).transpose()?;
     let loaded = match request.source {
         Some(source) => Some(load(&source, name)?),
         // Ignore load errors: a source stored by an older smartnode may exceed the current limits, and the project must
@@ -253,11 +267,11 @@ async fn prepare_down(
 async fn prepare_lifecycle(
     job: &DeployJob<'_>,
     name: &str,
-    versions: &[Version<'_>],
+    versions: &[ProjectVersion],
     action: LifecycleAction,
     extends_waits: bool,
 ) -> Result<PreparedDeployment> {
-    let stored = versions.last().map(|last| unpack::<ProjectSpec>(last.spec)).transpose()?;
+    let stored = versions.last().map(|last| unpack::<ProjectSpec>(&last.spec)).transpose()?;
     // Without a usable compose file, the services change in no particular order.
     let loaded = stored.and_then(|spec| load(&spec.source, name).ok());
     let planned = loaded.and_then(|loaded| plan::plan(&loaded.bundle, &loaded.project).ok());

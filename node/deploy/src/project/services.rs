@@ -1,53 +1,52 @@
 //! Validates all of a project's services before changing any, then creates or updates them.
 
-use std::collections::BTreeSet;
+mod waits;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use fabric::{Backoff, codes};
+use fabric::codes;
+use fabric::model::{NO_DOWNGRADE_LABEL, ONE_SHOT_LABEL};
 use serde_json::{Map, Value};
-use smartnode_api_types::LAST_LINES_MARKER;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::types::{
-    Health, LifecycleAction, Machine, MachineState, PlannedAction, PlannedChange, Rollout, RolloutState,
-    ServiceChanges, ServiceMachine, ServiceSpec, create_merge_patch, describe_progress,
+    LifecycleAction, Machine, PlannedAction, PlannedChange, Rollout, RolloutState, ServiceChanges, ServiceSpec,
+    create_merge_patch,
 };
-use smartnode_compose::plan::{Service, WaitCondition};
+use smartnode_compose::plan::Service;
 use tokio::time::{Instant, sleep};
 
-use super::deadline::WaitDeadline;
+pub(super) use self::waits::report_problems;
+use super::history::{History, PinnedImage, Resolved};
 use super::images::Images;
+use super::merge::{hash_fields, merge};
 use super::spec::with_location;
-use super::steps::{
-    CHECKSUM_FIELD, CHECKSUM_LABEL, DesiredService, ExistingService, RolloutProgress, desired_service,
-    is_condition_met, rollout_progress, service_patch,
-};
+use super::steps::{CHECKSUM_FIELD, CHECKSUM_LABEL, DesiredService, ExistingService, desired_service, service_patch};
+use super::update_rules;
 use crate::client::{DeployJob, ServiceWrite, not_found_as_none};
 use crate::context::DEPLOY_LEVEL;
-use crate::output::{FailedMachineLog, last_lines};
 
-/// Initial and maximum poll interval. The interval doubles after each poll.
-const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), POLL_INTERVAL_MAX);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(300);
-/// How long to keep waiting on a stuck rollout. If the cluster can roll it back, it does so within this time.
-const STUCK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of crashing machines whose output is shown.
-const LOGS_SHOWN_MAX: usize = 3;
 
 /// Reconciles a project's services with its plan.
-pub(crate) struct ServiceReconciler<'a> {
-    job: DeployJob<'a>,
+pub(super) struct ServiceReconciler<'a> {
+    pub job: DeployJob<'a>,
     /// Images in the cluster, by service.
-    images: &'a Images,
+    pub images: &'a Images,
+    /// The images of the version that a rollback restores, by service name.
+    pub restored_images: Option<&'a BTreeMap<String, PinnedImage>>,
     /// The services that existed before this deployment.
-    before: &'a [ExistingService],
+    pub before: &'a [ExistingService],
+    pub history: &'a History,
     /// Ports that other machines of the project will release.
-    freed_ports: &'a BTreeSet<u16>,
-    /// Services whose machines already match the compose file and differ only in a checksum label written by an older
-    /// smartnode.
-    checksum_only_changes: BTreeSet<String>,
-    /// Whether a pending health check extends the timeout.
-    pub waits_for_health: bool,
+    pub freed_ports: &'a BTreeSet<u16>,
+    /// Services whose machines already match the compose file and differ only in their checksum label.
+    pub checksum_only_changes: BTreeSet<String>,
+    /// Whether a pending health check or a running one-shot service extends the timeout.
+    pub extends_waits: bool,
+    /// Whether the file also replaces manual changes.
+    pub overwrites: bool,
 }
 
 /// Networks and secret versions that services need but that do not exist yet.
@@ -80,22 +79,6 @@ impl PendingResources {
 }
 
 impl<'a> ServiceReconciler<'a> {
-    pub(crate) fn new(
-        job: DeployJob<'a>,
-        images: &'a Images,
-        before: &'a [ExistingService],
-        freed_ports: &'a BTreeSet<u16>,
-    ) -> Self {
-        ServiceReconciler {
-            job,
-            images,
-            before,
-            freed_ports,
-            checksum_only_changes: BTreeSet::new(),
-            waits_for_health: false,
-        }
-    }
-
     fn existing_service(&self, service: &Service) -> Option<&'a ExistingService> {
         self.before.iter().find(|existing| existing.name == service.name)
     }
@@ -106,8 +89,8 @@ impl<'a> ServiceReconciler<'a> {
 
     /// Whether an interrupted attempt at this deployment already updated the service. The update must not be repeated,
     /// even if it has since been rolled back.
-    fn was_updated(&self, service: &Service) -> bool {
-        self.has_written("update-service", service) || self.has_written("resume-service", service)
+    pub(super) fn was_updated(&self, service: &Service) -> bool {
+        ["update-service", "resume-service", "restart-service"].iter().any(|verb| self.has_written(verb, service))
     }
 
     /// The service's rollout state when this deployment started, or `None` if the deployment created the service.
@@ -131,26 +114,96 @@ impl<'a> ServiceReconciler<'a> {
         Ok(desired)
     }
 
+    /// The patch that applies the file's changes to a service.
+    fn file_patch(&self, existing: &ExistingService, desired: &DesiredService) -> Map<String, Value> {
+        let mut patch =
+            service_patch(&existing.spec, desired).and_then(|it| it.as_object().cloned()).unwrap_or_default();
+        let (current, desired) = (&existing.spec["machine"], &desired.spec["machine"]);
+        let machine = match self.history.fields(&existing.name, existing.checksum()) {
+            _ if self.checksum_only_changes.contains(&existing.name) => None,
+            _ if self.overwrites => Some(machine_patch(current, desired)),
+            Some(applied) if *applied == hash_fields(desired) => None,
+            Some(applied) => Some(machine_patch(current, &merge(current, applied, desired))),
+            None => patch.contains_key("machine").then(|| machine_patch(current, desired)),
+        };
+        patch.remove("machine");
+        patch.extend(machine.map(|machine| ("machine".to_owned(), machine)));
+        patch
+    }
+
+    fn restored_image(&self, service: &Service) -> Option<&'a PinnedImage> {
+        self.restored_images?.get(&service.name)
+    }
+
+    /// The image that a service will run. `None` if it is not pulled or built yet.
+    fn target_image(&self, service: &Service) -> Result<Option<PinnedImage>> {
+        let (None, Some(image)) = (self.restored_image(service), self.images.get(&service.key)) else {
+            return Ok(self.restored_image(service).cloned());
+        };
+        let desired = self.desired_spec(service)?;
+        let has_manual_image = |existing: &&ExistingService| {
+            let is_edited =
+                || self.file_patch(existing, &desired).get("machine").is_some_and(|it| !it["image"].is_null());
+            existing.image().name != image.name && !is_edited()
+        };
+        let from_file = PinnedImage { name: image.name.clone(), digest: image.digest.clone() };
+        Ok(Some(self.existing_service(service).filter(has_manual_image).map_or(from_file, ExistingService::image)))
+    }
+
+    /// The images and fields of the project once `services` are deployed.
+    pub(super) fn resolve(&self, services: &[&Service]) -> Result<Resolved> {
+        let mut resolved = Resolved::default();
+        for existing in self.before {
+            let (name, checksum) = (&existing.name, existing.checksum());
+            let applied = self.history.fields(name, checksum).map(|fields| (checksum.to_owned(), fields.clone()));
+            resolved.fields.insert(name.clone(), applied.into_iter().collect());
+            resolved.images.insert(name.clone(), existing.image());
+        }
+        for service in services {
+            let (name, mut machine) = (&service.name, self.desired_spec(service)?.spec["machine"].take());
+            if let Some(image) = self.restored_image(service) {
+                // A later `up` must not take this image for a manual change.
+                machine["image"] = image.name.as_str().into();
+            }
+            let checksum = match self.existing_service(service) {
+                Some(existing) if self.checksum_only_changes.contains(name) => existing.checksum(),
+                _ => machine["labels"][CHECKSUM_LABEL].as_str().unwrap_or_default(),
+            };
+            resolved.fields.entry(name.clone()).or_default().insert(checksum.to_owned(), hash_fields(&machine));
+            resolved.images.extend(self.target_image(service)?.map(|image| (name.clone(), image)));
+        }
+        Ok(resolved)
+    }
+
     /// The request that creates or updates a service, or `None` if it is up to date.
     fn required_write(&self, service: &Service) -> Result<Option<ServiceWrite>> {
         if self.was_updated(service) || self.has_written("create-service", service) {
             return Ok(None);
         }
-        let desired = self.desired_spec(service)?;
+        let (desired, restored) = (self.desired_spec(service)?, self.restored_image(service));
         let Some(existing) = self.existing_service(service) else {
+            if restored.zip(self.images.get(&service.key)).is_some_and(|(old, new)| old.digest != new.digest) {
+                return Err(image_gone(service));
+            }
             return Ok(Some(ServiceWrite::Create { name: service.name.clone(), spec: desired.spec }));
         };
-        let mut change = service_patch(&existing.spec, &desired).unwrap_or_else(|| Map::new().into());
-        if let Some(fields) = change.as_object_mut().filter(|_| self.checksum_only_changes.contains(&service.name)) {
-            fields.remove("machine");
+        let mut change = self.file_patch(existing, &desired);
+        if let Some(image) = restored.filter(|it| it.name != existing.image().name || change.contains_key("machine")) {
+            change.entry("machine").or_insert(Value::Null)["image"] = image.name.as_str().into();
+        }
+        let is_paused = existing.rollout.state == RolloutState::Paused;
+        let ignores_health = |spec: &Value| spec["update"]["ignore_health"] == true;
+        if is_paused && ignores_health(&desired.spec) && !ignores_health(&existing.spec) {
+            // The gate that paused this update was turned off.
+            change.entry("update").or_insert(Value::Null)["ignore_health"] = true.into();
         }
         // After a pull or build, the same name may refer to a different image.
-        let has_new_image = self.images.get(&service.key).is_some_and(|image| existing.image_digest != image.digest);
-        if change.as_object().is_some_and(|fields| !fields.is_empty()) || has_new_image {
-            return Ok(Some(ServiceWrite::Update { spec: change, pull: has_new_image }));
+        let pull = self.target_image(service)?.is_some_and(|image| existing.image_digest != image.digest);
+        if !change.is_empty() || pull {
+            let image_digest = restored.map(|image| image.digest.clone());
+            return Ok(Some(ServiceWrite::Update { spec: change.into(), pull, image_digest }));
         }
         // Resume a paused update even though nothing changed, since the cause of the failure may be gone.
-        let is_paused = existing.rollout.state == RolloutState::Paused;
         Ok((is_paused || self.has_rollback_alert(service)).then_some(ServiceWrite::Resume {}))
     }
 
@@ -220,26 +273,30 @@ impl<'a> ServiceReconciler<'a> {
         }
     }
 
-    /// Returns a note listing the service's manually changed fields, if its compose definition is unchanged since the
-    /// last `up`.
+    /// Returns a note that lists the manual changes which this deployment keeps.
     pub(crate) async fn drift_note(&self, service: &Service) -> Option<String> {
         let (existing, desired) = (self.existing_service(service)?, self.desired_spec(service).ok()?);
         let (actual, expected) = (&existing.spec["machine"], &desired.spec["machine"]);
-        if actual["labels"][CHECKSUM_LABEL] != expected["labels"][CHECKSUM_LABEL] {
-            return None;
-        }
-        let mut spec = Value::from_iter([("machine", create_merge_patch(actual, expected))]);
+        let mut kept = match self.history.fields(&existing.name, existing.checksum()) {
+            _ if self.overwrites => return None,
+            Some(applied) => machine_patch(&merge(actual, applied, expected), expected),
+            None if expected["labels"][CHECKSUM_LABEL] == existing.checksum() => machine_patch(actual, expected),
+            None => return None,
+        };
+        kept.get_mut("labels").and_then(Value::as_object_mut).map(|labels| labels.remove(CHECKSUM_LABEL));
+        kept.as_object_mut().filter(|_| self.restored_image(service).is_some()).map(|kept| kept.remove("image"));
+        let mut spec = Value::from_iter([("machine", kept)]);
         if existing.spec[CHECKSUM_FIELD] == desired.spec[CHECKSUM_FIELD] {
             spec["replicas"] = service.replicas.into();
         }
-        let request = ServiceWrite::Update { spec, pull: false };
+        let request = ServiceWrite::Update { spec, pull: false, image_digest: None };
         let changes = self.job.write_service(&service.name, &request, true).await.ok()?;
         let fields = [changes.by_replacement, changes.at_once].concat().join(", ");
         let name = &service.name;
         (!fields.is_empty()).then(|| {
             format!(
-                "service {name} was modified manually ({fields}); the changes are kept until its definition in the \
-                 compose file changes"
+                "service {name} was modified manually ({fields}); each change stays until the compose file changes that \
+                 field"
             )
         })
     }
@@ -266,10 +323,10 @@ impl<'a> ServiceReconciler<'a> {
         Some(format!("some machines will not be created: {reason}"))
     }
 
-    /// Creates a service, or changes it if its files or its image have changed.
-    pub(crate) async fn apply(&self, service: &Service) -> Result<()> {
+    /// Creates a service, or changes it if its files or its image have changed. `fields` are from its plan.
+    pub(crate) async fn apply(&self, service: &Service, fields: Vec<String>) -> Result<()> {
         let name = &service.name;
-        let Some(request) = self.required_write(service)? else {
+        let Some(mut request) = self.required_write(service)? else {
             let outcome = match self.has_written("create-service", service) {
                 true => "created",
                 false if self.was_updated(service) => "updated",
@@ -278,6 +335,15 @@ impl<'a> ServiceReconciler<'a> {
             self.job.note(format!("service {name} {outcome}"));
             return Ok(());
         };
+        let (existing, image) = (self.existing_service(service), self.target_image(service)?);
+        if let ServiceWrite::Create { spec, .. } | ServiceWrite::Update { spec, .. } = &mut request
+            && self.job.context.feature_level() >= DEPLOY_LEVEL
+        {
+            let good = self.job.context.last_good_template(name);
+            let has_new_image = good.zip(image.as_ref()).is_some_and(|(good, new)| good.image_digest != new.digest);
+            update_rules::apply(spec, existing.map_or(&Value::Null, |it| &it.spec), service, has_new_image);
+        }
+        self.wait_for_earlier_run(service).await?;
         let deadline = Instant::now() + self.job.timeout;
         let changes = loop {
             match self.job.write_service(name, &request, false).await {
@@ -289,15 +355,42 @@ impl<'a> ServiceReconciler<'a> {
                 Err(failure) => return Err(with_service_location(service, failure)),
             }
         };
+        if matches!(request, ServiceWrite::Update { .. })
+            && existing.is_some_and(|it| it.rollout.state == RolloutState::Paused)
+        {
+            // An update that replaces no machine leaves the rollout paused.
+            self.job.write_service(name, &ServiceWrite::Resume {}, false).await?;
+        }
         self.job.note(match request {
             ServiceWrite::Update { .. } if changes == ServiceChanges::default() => {
                 format!("service {name} unchanged")
             }
-            ServiceWrite::Update { .. } => format!("service {name} updated"),
+            ServiceWrite::Update { .. } if fields.is_empty() => format!("service {name} updated"),
+            ServiceWrite::Update { .. } => {
+                format!(
+                    "service {name} updated: {}",
+                    describe_changes(fields, existing.map(|it| it.image()).zip(image))
+                )
+            }
             ServiceWrite::Resume {} if self.has_rollback_alert(service) => format!("service {name} unchanged"),
             ServiceWrite::Resume {} => format!("resumed the update of service {name}"),
             ServiceWrite::Create { .. } => format!("service {name} created"),
         });
+        Ok(())
+    }
+
+    /// Replaces a service's machines, unless this deployment has done so.
+    pub(crate) async fn recreate(&self, service: &Service) -> Result<()> {
+        let has_run =
+            self.was_updated(service) || self.is_stopped(service) || self.has_written("start-service", service);
+        let is_done = (service.is_one_shot && has_run)
+            || ["create-service", "restart-service"].iter().any(|verb| self.has_written(verb, service));
+        let Some(before) = self.existing_service(service).filter(|_| !is_done) else { return Ok(()) };
+        if self.job.inspect::<ExistingService>(&service.name).await?.template == before.template {
+            self.wait_for_earlier_run(service).await?;
+            self.job.switch_service(&service.name, LifecycleAction::Restart, false).await?;
+            self.job.note(format!("replacing the machines of service {}", service.name));
+        }
         Ok(())
     }
 
@@ -315,7 +408,7 @@ impl<'a> ServiceReconciler<'a> {
 
     /// Starts exited machines of a service again, unless this `up` creates or replaces them.
     pub(crate) async fn restart_exited(&self, service: &Service, exited: &[&Machine]) -> Result<()> {
-        let is_new = self.has_written("create-service", service);
+        let is_new = self.has_written("create-service", service) || (service.is_one_shot && self.was_updated(service));
         let Some(before) = self.existing_service(service).filter(|it| !exited.is_empty() && !is_new && !it.stopped)
         else {
             return Ok(());
@@ -341,87 +434,39 @@ impl<'a> ServiceReconciler<'a> {
             && refusal.field.as_deref() == Some("publish")
             && port.is_some_and(|port: u16| self.freed_ports.contains(&port))
     }
-
-    /// Polls a service until it meets the condition `until`. With `await_rollout`, also waits until no old machine
-    /// serves traffic.
-    pub(crate) async fn wait_for(&self, service: &Service, until: WaitCondition, await_rollout: bool) -> Result<()> {
-        let (job, name) = (&self.job, &service.name);
-        let inspect_hint = format!("smartnode service inspect {name}");
-        let (mut deadline, before) =
-            (WaitDeadline::new(&service.machine.health, job.timeout, Instant::now()), self.rollout_before(service));
-        let (mut output, mut stuck_since, mut backoff) = (FailedMachineLog::default(), None::<Instant>, POLL_BACKOFF);
-        let failed =
-            |output: &FailedMachineLog, failure| output.add_to(with_location(&["services", &service.key], "", failure));
-        loop {
-            let existing: ExistingService = job.inspect(name).await?;
-            output.capture(job, &existing.rollout, existing.template, &existing.machines).await;
-            let reached = match is_condition_met(&existing, before.as_ref(), until) {
-                Ok(reached) => reached,
-                Err(why) => {
-                    return Err(failed(&output, Failure::new(codes::FAILED, why.to_string()).hint(inspect_hint)));
-                }
-            };
-            let progress =
-                if await_rollout { rollout_progress(&existing, before.as_ref()) } else { RolloutProgress::Done };
-            stuck_since = stuck_since.or_else(|| Some(Instant::now())).filter(|_| progress == RolloutProgress::Stuck);
-            let is_stuck = stuck_since.is_some_and(|since| since.elapsed() >= STUCK_TIMEOUT);
-            if reached && (progress == RolloutProgress::Done || is_stuck) {
-                let created = existing.machines.len();
-                if let Some(reason) =
-                    existing.waiting.as_ref().filter(|_| await_rollout && created < existing.wanted as usize)
-                {
-                    job.note(format!("service {name} has only {created}/{} machines: {reason}", existing.wanted));
-                }
-                report_pending_health(job, &existing, before.as_ref().filter(|_| await_rollout));
-                if await_rollout && until == WaitCondition::Healthy && !service.machine.publish.is_empty() {
-                    return check_ports(job, &existing)
-                        .await
-                        .map_err(|failure| with_service_location(service, failure));
-                }
-                return Ok(());
-            }
-            let message = describe_progress(
-                name,
-                existing.template,
-                existing.wanted,
-                &existing.machines,
-                existing.waiting.as_deref(),
-            );
-            let is_checking =
-                |it: &ServiceMachine| it.template == existing.template && it.health == Some(Health::Starting);
-            if self.waits_for_health && existing.machines.iter().any(is_checking) {
-                deadline.extend_for_health(existing.wanted, Instant::now());
-            }
-            if Instant::now() >= deadline.at && reached && until == WaitCondition::Started {
-                job.note(format!("{message}; check progress with `{inspect_hint}`"));
-                return Ok(());
-            }
-            if Instant::now() >= deadline.at {
-                let hint = format!("run `{inspect_hint}`, or wait longer with --timeout 10m");
-                let message = format!("timed out waiting for service {message}");
-                return Err(failed(&output, Failure::new("timeout", message).hint(hint)));
-            }
-            job.context.set_phase(&message);
-            sleep(backoff.advance()).await;
-        }
-    }
 }
 
-/// Fails if no node could open the published ports of a ready service.
-async fn check_ports(job: &DeployJob<'_>, service: &ExistingService) -> Result<()> {
-    let Some(machine) = service.machines.iter().rfind(|machine| machine.ready && !machine.leaving) else {
-        return Ok(());
-    };
-    match job.check_machine_ready(&machine.name).await {
-        Err(failure) if failure.refusal.field.as_deref() == Some("publish") => Err(failure),
-        _ => Ok(()),
+/// Keeps the labels that [`update_rules`] manages.
+fn machine_patch(current: &Value, target: &Value) -> Value {
+    let mut patch = create_merge_patch(current, target);
+    if let Some(Value::Object(labels)) = patch.get_mut("labels") {
+        labels
+            .retain(|label, value| ![ONE_SHOT_LABEL, NO_DOWNGRADE_LABEL].contains(&label.as_str()) || !value.is_null());
     }
+    patch
+}
+
+/// Lists the changed fields, with the old and the new image. Other values may be confidential.
+fn describe_changes(mut fields: Vec<String>, images: Option<(PinnedImage, PinnedImage)>) -> String {
+    if let Some((field, (old, new))) = fields.iter_mut().find(|field| *field == "image").zip(images) {
+        *field = match old.name == new.name {
+            true => format!("image {} ({:.10} -> {:.10})", new.name, old.digest, new.digest),
+            false => format!("image {} -> {}", old.name, new.name),
+        };
+    }
+    fields.join(", ")
+}
+
+fn image_gone(service: &Service) -> Failure {
+    let message = format!("the image that service {} ran in that version is no longer stored", service.name);
+    Failure::new(codes::NOT_FOUND, message).hint("roll back to a later version, or build or pull that image again")
 }
 
 /// Adds the compose file location to an error. Most API fields have the same name there.
 fn with_service_location(service: &Service, failure: Failure) -> Failure {
     let (field, value) = (failure.refusal.field.clone(), failure.refusal.value.clone());
     let key = match field.as_deref().unwrap_or_default() {
+        "image_digest" => return image_gone(service),
         "publish" => "ports",
         "env" => "environment",
         "network" => "networks",
@@ -430,43 +475,4 @@ fn with_service_location(service: &Service, failure: Failure) -> Failure {
     };
     let failure = with_location(&["services", &service.key, key], &value.unwrap_or_default(), failure);
     if failure.class == Class::Invalid { failure.hint("fix the compose file and retry") } else { failure }
-}
-
-/// Adds a note to the operation for each machine that is restarting, has failed or has a warning.
-pub(crate) async fn report_problems(job: &DeployJob<'_>, machines: Vec<Machine>) {
-    let mut shown = 0;
-    for Machine { name, status, .. } in machines {
-        status.ulimit_warning(&name).into_iter().for_each(|warning| job.note(warning));
-        let message = match (status.state, status.reason, status.exit_code) {
-            (MachineState::Running, Some(why), _) => {
-                job.note(format!("machine {name} is running with a warning: {why}"));
-                continue;
-            }
-            (MachineState::Restarting, Some(why), _) if fabric::model::is_host_interruption(&why) => {
-                job.note(format!("machine {name} is restarting: {why}"));
-                continue;
-            }
-            (MachineState::Restarting, Some(why), _) => format!("machine {name} keeps restarting: {why}"),
-            (MachineState::Exited, _, Some(code)) if code != 0 => format!("machine {name} exited with code {code}"),
-            _ => continue,
-        };
-        shown += 1;
-        let last = if shown <= LOGS_SHOWN_MAX { last_lines(job, &name).await } else { String::new() };
-        match last.is_empty() {
-            true => job.note(format!("{message}; see `smartnode logs {name}`")),
-            false => job.note(format!("{message}. {LAST_LINES_MARKER}its log:{last}")),
-        }
-    }
-}
-
-/// Reports new machines that replaced old ones before passing a health check. `before` is the rollout state when this
-/// `up` started.
-fn report_pending_health(job: &DeployJob<'_>, service: &ExistingService, before: Option<&Rollout>) {
-    let is_updated = before.is_some_and(|before| *before != service.rollout);
-    let is_pending = |machine: &&ServiceMachine| {
-        machine.template == service.template && !machine.ready && machine.health == Some(Health::Starting)
-    };
-    for ServiceMachine { name, .. } in service.machines.iter().filter(is_pending).filter(|_| is_updated) {
-        job.note(format!("new machine {name} is running but has not passed its health check yet"));
-    }
 }

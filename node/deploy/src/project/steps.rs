@@ -10,6 +10,7 @@ use smartnode_compose::plan::names::fnv1a;
 use smartnode_compose::plan::{DependencyGraph, Plan, Service, UpdateConfig, WaitCondition};
 
 use super::deadline::ready_within_ms;
+use super::history::PinnedImage;
 use crate::client::{Kind, Resource};
 
 /// The machine label that holds a checksum of the machine settings in the compose file.
@@ -47,6 +48,15 @@ impl ExistingService {
     /// Whether `up` created this service.
     pub(crate) fn is_composed(&self) -> bool {
         self.spec["machine"]["labels"].get(smartnode_project::COMPOSED_LABEL).is_some()
+    }
+
+    pub(super) fn checksum(&self) -> &str {
+        self.spec["machine"]["labels"][CHECKSUM_LABEL].as_str().unwrap_or_default()
+    }
+
+    pub(super) fn image(&self) -> PinnedImage {
+        let name = self.spec["machine"]["image"].as_str().unwrap_or_default().to_owned();
+        PinnedImage { name, digest: self.image_digest.clone() }
     }
 }
 
@@ -99,6 +109,11 @@ pub(crate) fn desired_service(service: &Service, image: &str) -> serde_json::Res
     }
     let rest = serde_json::to_string(&(replicas, every_node, &spec["update"]))?;
     spec[CHECKSUM_FIELD] = (fnv1a(&rest) as u32).into();
+    // The checksum excludes the gate. A checksum that differs from that of version 0.5 would undo manual scaling.
+    if let Some(update) = spec["update"].as_object_mut().filter(|_| service.has_health_gate) {
+        update.remove("ignore_health");
+        update.extend(ready_within_ms(&service.machine.health).map(|it| ("ready_within_ms".to_owned(), it.into())));
+    }
     let labels = &mut spec["machine"]["labels"];
     labels[CHECKSUM_LABEL] = machine_checksum.into();
     // The cluster always adds this label. Omitting it here would show up as a change to the machines.
@@ -132,6 +147,8 @@ pub(crate) enum WaitError {
     Unhealthy { machine: String, reason: String },
     #[error("machine {machine}: {reason}")]
     Exited { machine: String, reason: String },
+    #[error("service {service} was stopped before it completed")]
+    Stopped { service: String },
 }
 
 /// Whether a service has reached the state that its dependents wait for. `before` is the rollout state when this `up`
@@ -171,10 +188,13 @@ pub(crate) fn is_condition_met(
             }
             _ => Ok(new.iter().filter(|machine| machine.ready).count() >= service.wanted as usize),
         },
+        WaitCondition::Completed if service.stopped => Err(WaitError::Stopped { service: service.name.clone() }),
         // An exited machine is `ready` if it succeeded, and has a `reason` if it failed. It has neither until its exit
         // code reaches the ledger.
         WaitCondition::Completed => {
-            match new.iter().find_map(|it| Some((&it.name, it.reason.as_ref().filter(|_| has_exited(it))?))) {
+            let is_updated = before.is_some_and(|before| *before != service.rollout);
+            let has_ended = |it: &&ServiceMachine| has_exited(it) || (is_updated && keeps_crashing(it));
+            match new.iter().find_map(|it| Some((&it.name, it.reason.as_ref().filter(|_| has_ended(it))?))) {
                 Some((failed, why)) => Err(WaitError::Exited { machine: failed.clone(), reason: why.clone() }),
                 None => Ok(!new.is_empty() && new.iter().all(|machine| has_exited(machine) && machine.ready)),
             }
@@ -203,6 +223,10 @@ fn is_failing(machine: &ServiceMachine) -> bool {
         && !is_resuming
         && machine.reason.is_some()
         && matches!(machine.state, Running | Restarting | Exited | Failed)
+}
+
+pub(super) fn keeps_crashing(machine: &ServiceMachine) -> bool {
+    machine.state == MachineState::Restarting && is_failing(machine)
 }
 
 /// The progress of the rollout that this `up` started. `before` is the rollout state at that time.
@@ -239,7 +263,7 @@ pub(crate) fn hand_over_ports(plan: &mut Plan, published: &[(String, u16)], remo
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::collections::BTreeMap;
 
     use serde_json::json;
@@ -274,7 +298,7 @@ mod tests {
         }
     }
 
-    fn service(keys: &str) -> Service {
+    pub(crate) fn service(keys: &str) -> Service {
         only_service(format!("services: {{web: {{image: x, {keys}}}}}"))
     }
 
@@ -330,9 +354,12 @@ mod tests {
     }
 
     #[test]
-    fn update_ignores_health_without_update_config() {
+    fn update_ignores_health_only_on_request() {
         let update = |keys: &str| desired_service(&service(keys), "x").unwrap().spec["update"].clone();
-        assert_eq!(update("scale: 1")["ignore_health"], true);
+        assert_eq!(update("scale: 1"), json!({ "monitor_ms": MONITOR_MS }));
+        assert_eq!(update("x-health-gate: false")["ignore_health"], true);
+        let sum = |keys: &str| desired_service(&service(keys), "x").unwrap().spec[CHECKSUM_FIELD].clone();
+        assert_eq!(sum("scale: 1"), sum("x-health-gate: false"));
         assert_eq!(update("deploy: {update_config: {order: stop-first}}"), json!({ "order": "stop-first" }));
     }
 

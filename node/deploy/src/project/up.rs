@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use fabric::codes;
 use fabric::model::SERVICE_LABEL;
+use raft_store::limits::RELEASE_LEVEL;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -17,9 +18,9 @@ use smartnode_api_types::types::{
 use smartnode_compose::plan::{self, Plan, WaitCondition, names};
 use smartnode_project::{Layout, PROJECT_LABEL, mount_source};
 
-use super::claims;
 use super::down::delete_services;
 use super::fill::VolumeFiller;
+use super::history::{History, Resolved};
 use super::images::{ImageResolver, Images};
 use super::layout::split_folder_notes;
 use super::services::{PendingResources, ServiceReconciler, report_problems};
@@ -27,8 +28,9 @@ use super::spec::{ProjectSpec, compose_error, load, with_location};
 use super::steps::{ExistingService, hand_over_ports};
 use super::storage::{self, StorageReport, Volumes};
 use super::uploads::FolderUpload;
+use super::{claims, release, revert, update_rules};
 use crate::client::DeployJob;
-use crate::context::DEPLOY_LEVEL;
+use crate::context::{DEPLOY_LEVEL, GoodTemplate};
 
 /// Maximum number of retries when a concurrently created network takes the chosen subnet.
 const SUBNET_RETRIES_MAX: u32 = 8;
@@ -43,11 +45,18 @@ pub(crate) struct Up {
     /// See [`UpOptions::has_default_timeout`]. Stored here, since version 0.4 rejects unknown options.
     #[serde(default)]
     extends_waits: bool,
+    /// For a rollback, the version to restore.
+    #[serde(default)]
+    pub(super) restored: Option<Resolved>,
+    /// The templates to which services return if the deployment fails. Empty for a rollback.
+    #[serde(default)]
+    pub(super) last_good: BTreeMap<String, GoodTemplate>,
 }
 
 /// The project's current resources, and a plan adapted to them.
 struct ProjectState {
     plan: Plan,
+    history: History,
     images: Images,
     pulled: Vec<String>,
     before: Vec<ExistingService>,
@@ -99,8 +108,48 @@ fn adapt_plan(plan: &mut Plan, images: &Images, secrets: &BTreeMap<String, u64>,
 }
 
 impl Up {
-    pub(super) fn new(options: UpOptions) -> Self {
-        Up { extends_waits: options.has_default_timeout, options, ..Up::default() }
+    pub(super) fn new(job: &DeployJob<'_>, options: UpOptions) -> Result<Self> {
+        let has_new_option =
+            options.no_deps || options.force_recreate || options.overwrite || !options.scale.is_empty();
+        if has_new_option && job.context.feature_level() < RELEASE_LEVEL {
+            let message = "--no-deps, --force-recreate, --overwrite and --scale require smartnode 0.6 on every node";
+            return Err(Failure::new(codes::FEATURE_LEVEL, message).hint("smartnode node list"));
+        }
+        Ok(Up { extends_waits: options.has_default_timeout, options, ..Up::default() })
+    }
+
+    fn is_selected(&self, service: &plan::Service) -> bool {
+        self.options.services.is_empty() || self.options.services.contains(&service.key)
+    }
+
+    /// An old migration would run on the new schema, so a rollback runs it only by name.
+    fn skips_one_shot(&self, service: &plan::Service) -> bool {
+        self.restored.is_some() && service.is_one_shot && !self.options.services.contains(&service.key)
+    }
+
+    fn recreates(&self, service: &plan::Service) -> bool {
+        self.options.force_recreate && self.is_selected(service)
+    }
+
+    /// The services to change, in their starting order.
+    fn deployed<'a>(&self, plan: &'a Plan) -> Vec<&'a plan::Service> {
+        let is_deployed =
+            |it: &&plan::Service| !self.skips_one_shot(it) && (self.is_selected(it) || !self.options.no_deps);
+        plan.services.iter().filter(is_deployed).collect()
+    }
+
+    fn reconciler<'a>(&'a self, job: &DeployJob<'a>, state: &'a ProjectState) -> ServiceReconciler<'a> {
+        ServiceReconciler {
+            job: *job,
+            images: &state.images,
+            restored_images: self.restored.as_ref().map(|restored| &restored.images),
+            before: &state.before,
+            history: &state.history,
+            freed_ports: &state.freed_ports,
+            checksum_only_changes: BTreeSet::new(),
+            extends_waits: self.extends_waits,
+            overwrites: self.options.overwrite,
+        }
     }
 
     /// Reads the project's state from the cluster. Also pulls images if `logins` is set.
@@ -115,6 +164,12 @@ impl Up {
         let mut plan =
             plan::plan_services(&loaded.bundle, &loaded.project, &options.services).map_err(compose_error)?;
         let full_plan = plan::plan(&loaded.bundle, &loaded.project).map_err(compose_error)?;
+        for (key, replicas) in &options.scale {
+            let service = plan.services.iter_mut().find(|service| service.key == *key && !service.every_node);
+            service
+                .ok_or_else(|| Failure::invalid("scale", key, "a replicated service of this deployment"))?
+                .replicas = *replicas;
+        }
         let resolver =
             ImageResolver { overrides: &spec.images, pull: options.pull, logins, assume_built: options.assume_built };
         let (images, pulled) = resolver.resolve_all(job, &plan).await?;
@@ -150,7 +205,8 @@ impl Up {
         let published: Vec<(String, u16)> = machines.iter().flat_map(ports).collect();
         let removed = orphans.iter().filter(|_| options.remove_orphans).map(|orphan| orphan.name.as_str()).collect();
         let freed_ports = hand_over_ports(&mut plan, &published, &removed);
-        Ok(ProjectState { plan, images, pulled, before, orphans, machines, volumes, report, freed_ports })
+        let history = History::of(&job.context.project_versions(name)?);
+        Ok(ProjectState { plan, history, images, pulled, before, orphans, machines, volumes, report, freed_ports })
     }
 
     /// Plans the deployment and validates it as far as possible. `new_secrets` are those whose version does not exist
@@ -162,12 +218,12 @@ impl Up {
         spec: &ProjectSpec,
         new_secrets: &[String],
     ) -> Result<DeploymentPlan> {
-        let ProjectState { plan, images, pulled, before, orphans, machines, volumes, report, freed_ports } =
-            self.load_state(job, name, spec, None).await?;
-        let StorageReport { losses, mut notes } = report;
+        let state = self.load_state(job, name, spec, None).await?;
+        let ProjectState { plan, images, pulled, orphans, machines, volumes, report, .. } = &state;
+        let (losses, mut notes) = (report.losses.clone(), report.notes.clone());
         let mut changes: Vec<_> =
-            pulled.into_iter().map(|it| PlannedChange::new(PlannedAction::Pull, "image", it)).collect();
-        let missing = missing_networks(job, &plan).await?;
+            pulled.iter().map(|it| PlannedChange::new(PlannedAction::Pull, "image", it)).collect();
+        let missing = missing_networks(job, plan).await?;
         for network in &plan.networks {
             let is_new = missing.contains(&network);
             if is_new {
@@ -176,18 +232,25 @@ impl Up {
             let action = if is_new { PlannedAction::Create } else { PlannedAction::Keep };
             changes.push(PlannedChange::new(action, "network", &network.name));
         }
-        changes.extend(storage::planned_changes(&plan, &volumes, &mut notes)?);
+        changes.extend(storage::planned_changes(plan, volumes, &mut notes)?);
         let secrets = spec.secrets.iter().filter(|(name, _)| new_secrets.contains(name));
         let pending = PendingResources {
             networks: missing.iter().map(|network| network.name.clone()).collect(),
             secrets: secrets.map(|(name, version)| format!("{name}@{version}")).collect(),
         };
-        let mut reconciler = ServiceReconciler::new(*job, &images, &before, &freed_ports);
-        for service in &plan.services {
-            let change = reconciler.plan_change(service, &pending).await?;
-            if change.action == PlannedAction::Keep && !self.machines_to_rerun(&plan, service, &machines).is_empty() {
-                notes
-                    .push(format!("service {} has exited and will run again after its files are synced", service.name));
+        let mut reconciler = self.reconciler(job, &state);
+        let skipped = plan.services.iter().filter(|service| self.skips_one_shot(service));
+        notes
+            .extend(skipped.map(|it| format!("skipping one-shot service {}; name it to run its old version", it.name)));
+        for service in self.deployed(plan) {
+            let mut change = reconciler.plan_change(service, &pending).await?;
+            if change.action == PlannedAction::Keep && self.recreates(service) {
+                change = PlannedChange { action: PlannedAction::Update, fields: vec!["restart".to_owned()], ..change };
+            } else if change.action == PlannedAction::Keep
+                && !self.machines_to_rerun(plan, service, machines).is_empty()
+            {
+                let when = if self.options.sync { " after its files are synced" } else { "" };
+                notes.push(format!("service {} has exited and will run again{when}", service.name));
             }
             changes.push(change);
             if reconciler.is_stopped(service) {
@@ -195,7 +258,7 @@ impl Up {
             }
             notes.extend(reconciler.drift_note(service).await);
         }
-        for ExistingService { name, .. } in &orphans {
+        for ExistingService { name, .. } in orphans {
             match self.options.remove_orphans {
                 true => changes.push(PlannedChange::new(PlannedAction::Delete, "service", name)),
                 false => notes.push(format!(
@@ -203,25 +266,25 @@ impl Up {
                 )),
             }
         }
-        match reconciler.limit_note(&plan.services, if self.options.remove_orphans { &orphans } else { &[] }) {
+        match reconciler.limit_note(&plan.services, if self.options.remove_orphans { orphans } else { &[] }) {
             Some(note) if self.options.wait => {
                 return Err(Failure::new(codes::QUOTA, note).hint("reduce the replicas, or ask for a higher quota"));
             }
             note => notes.extend(note),
         }
-        let folders = VolumeFiller { job: *job, plan: &plan, images: &images, existing: &volumes, machines: &machines }
-            .planned_folders();
-        let mounts = plan.services.into_iter().map(|service| (service.name, service.machine.volumes)).collect();
+        let folders = VolumeFiller { job: *job, plan, images, existing: volumes, machines }.planned_folders();
+        let mounts = plan.services.iter().map(|it| (it.name.clone(), it.machine.volumes.clone())).collect();
         Ok(DeploymentPlan { changes, folders, mounts, losses, notes, ..DeploymentPlan::default() })
     }
 
-    /// The service's exited machines that `up --sync` runs again, such as a database migration. They are rerun whether
-    /// or not files changed, so that retrying an interrupted sync does not skip them.
+    /// The service's exited machines that run again: failed ones of a one-shot service, and with `--sync` all that
+    /// mount a folder. Those are rerun even if no file changed, so that a retried sync does not skip them.
     fn machines_to_rerun<'a>(&self, plan: &Plan, service: &plan::Service, machines: &'a [Machine]) -> Vec<&'a Machine> {
         let is_folder =
             |mount: &String| plan.volumes.iter().any(|it| it.filled_from.is_some() && it.name == mount_source(mount));
         let is_synced = self.options.sync && service.machine.volumes.iter().any(is_folder);
-        let own = machines.iter().filter(|it| is_synced && it.spec.labels.get(SERVICE_LABEL) == Some(&service.name));
+        let is_due = |it: &Machine| is_synced || (service.is_one_shot && it.status.exit_code.is_some_and(|it| it != 0));
+        let own = machines.iter().filter(|it| is_due(it) && it.spec.labels.get(SERVICE_LABEL) == Some(&service.name));
         own.filter(|it| it.status.state == MachineState::Exited && it.desired != Desired::Deleted).collect()
     }
 
@@ -234,57 +297,105 @@ impl Up {
         logins: &BTreeMap<String, RegistryLogin>,
     ) -> Result<()> {
         self.notes.iter().for_each(|note| job.note(note));
-        let ProjectState { plan, images, before, orphans, machines, mut volumes, report, freed_ports, .. } =
-            self.load_state(job, name, spec, Some(logins)).await?;
-        check_losses(&report.losses, &self.options)?;
-        check_images(&plan, &images, &before)?;
+        let state = self.load_state(job, name, spec, Some(logins)).await?;
+        let ProjectState { plan, history, images, before, orphans, machines, .. } = &state;
+        let (services, mut volumes) = (self.deployed(plan), state.volumes.clone());
+        if revert::has_started(job, &services) {
+            let reconciler = self.reconciler(job, &state);
+            let changed: Vec<_> = services.into_iter().filter(|service| reconciler.was_updated(service)).collect();
+            revert::revert(job, &changed, &self.last_good).await;
+            return Err(Failure::new(codes::FAILED, "a service failed during the deployment").hint("smartnode events"));
+        }
+        check_losses(&state.report.losses, &self.options)?;
+        check_images(plan, images, before)?;
         let stop_ms = plan.services.iter().filter_map(|service| service.machine.stop_timeout_ms).max();
         let stop_timeout = Duration::from_millis(stop_ms.filter(|_| self.extends_waits).unwrap_or(0));
         let job = &DeployJob { timeout: DEPLOY_TIMEOUT_MAX.min(job.timeout + stop_timeout), ..*job };
-        for network in missing_networks(job, &plan).await? {
+        for network in missing_networks(job, plan).await? {
             create_network(job, network, false).await?;
             job.note(format!("network {} created", network.name));
         }
-        let mut reconciler = ServiceReconciler::new(*job, &images, &before, &freed_ports);
-        reconciler.waits_for_health = self.extends_waits;
-        for service in &plan.services {
-            reconciler.plan_change(service, &PendingResources::default()).await?;
+        let (mut reconciler, mut changes) = (self.reconciler(job, &state), vec![]);
+        for service in &services {
+            changes.push(reconciler.plan_change(service, &PendingResources::default()).await?);
         }
+        let restores = self.restored.as_ref().and_then(|restored| restored.restores);
+        let version =
+            release::record(job, history, before, Resolved { restores, ..reconciler.resolve(&services)? }).await?;
         if self.options.remove_orphans {
-            delete_services(job, &orphans).await?;
+            delete_services(job, orphans).await?;
         }
-        storage::reconcile(job, &plan, &mut volumes).await?;
-        storage::create_named(job, &plan, &volumes).await?;
-        claims::record(job, &plan).await?;
-        let filler = VolumeFiller { job: *job, plan: &plan, images: &images, existing: &volumes, machines: &machines };
+        storage::reconcile(job, plan, &mut volumes).await?;
+        storage::create_named(job, plan, &volumes).await?;
+        claims::record(job, plan).await?;
+        let filler = VolumeFiller { job: *job, plan, images, existing: &volumes, machines };
         filler.fill_all(&self.folders, self.options.sync).await?;
-        for service in &plan.services {
-            for (key, until) in &service.after {
-                if let Some(dependency) = plan.services.iter().find(|service| service.key == *key) {
-                    reconciler.wait_for(dependency, *until, false).await?;
-                }
-            }
-            reconciler.apply(service).await?;
-            reconciler.start_if_stopped(service).await?;
-            reconciler.restart_exited(service, &self.machines_to_rerun(&plan, service, &machines)).await?;
-        }
-        for service in &plan.services {
-            reconciler
-                .wait_for(
-                    service,
-                    if self.options.wait { WaitCondition::Healthy } else { WaitCondition::Started },
-                    true,
-                )
-                .await?;
-        }
+        self.roll_out(&reconciler, &state, changes).await?;
         let machines: Vec<Machine> = job.list(Some(&label_selector(name))).await?;
         // Record claims again, since machines may have created volumes in the meantime.
-        claims::record(job, &plan).await?;
+        claims::record(job, plan).await?;
         if self.options.services.is_empty() && self.options.left_out.is_empty() {
-            claims::release_unused(job, &plan, &machines).await?;
+            claims::release_unused(job, plan, &machines).await?;
         }
         report_problems(job, machines).await;
+        if let Some(version) = version {
+            job.note(release::summary(name, version, &services, &job.list(Some(&label_selector(name))).await?));
+        }
         Ok(())
+    }
+
+    /// Changes the services in order, and waits for them. If one fails, the others are rolled back.
+    async fn roll_out(
+        &self,
+        reconciler: &ServiceReconciler<'_>,
+        state: &ProjectState,
+        changes: Vec<PlannedChange>,
+    ) -> Result<()> {
+        let (services, mut changed) = (self.deployed(&state.plan), vec![]);
+        for (service, change) in services.iter().zip(changes) {
+            for (key, until) in &service.after {
+                if let Some(dependency) = services.iter().find(|service| service.key == *key) {
+                    let result = reconciler.wait_for(dependency, *until, false).await;
+                    self.revert_on_failure(&reconciler.job, &changed, dependency, result).await?;
+                }
+            }
+            changed
+                .extend((change.action != PlannedAction::Keep || reconciler.was_updated(service)).then_some(*service));
+            reconciler.apply(service, change.fields).await?;
+            reconciler.start_if_stopped(service).await?;
+            match self.recreates(service) {
+                true => reconciler.recreate(service).await?,
+                false => {
+                    reconciler
+                        .restart_exited(service, &self.machines_to_rerun(&state.plan, service, &state.machines))
+                        .await?
+                }
+            }
+        }
+        for service in &services {
+            let until = match self.options.wait {
+                _ if service.is_one_shot && service.replicas > 0 => WaitCondition::Completed,
+                true => WaitCondition::Healthy,
+                false => WaitCondition::Started,
+            };
+            let result = reconciler.wait_for(service, until, true).await;
+            self.revert_on_failure(&reconciler.job, &changed, service, result).await?;
+        }
+        Ok(())
+    }
+
+    /// A timeout is not a failure here: that update continues in the background.
+    async fn revert_on_failure(
+        &self,
+        job: &DeployJob<'_>,
+        services: &[&plan::Service],
+        awaited: &plan::Service,
+        result: Result<()>,
+    ) -> Result<()> {
+        if result.as_ref().is_err_and(|it| it.refusal.code == codes::FAILED) && update_rules::rolls_back(awaited) {
+            revert::revert(job, services, &self.last_good).await;
+        }
+        result
     }
 }
 
