@@ -178,13 +178,21 @@ pub(crate) async fn find_destination(
     find_destination_local(migrator, record.id, node).await
 }
 
+/// For this long after a start, healthy peers may still look unreachable.
+const DISCOVERY_TIME: Duration = Duration::from_secs(3);
+
 async fn find_destination_local(migrator: &Migrator, machine: MachineId, node: NodeId) -> Result<NodeId, Refusal> {
     let cluster = &migrator.cluster;
     let record = cluster.ledger().read(|state| state.machines.get(&machine).cloned());
     let owned = record.filter(|record| record.placement.is_some_and(|placement| placement.node == node));
     let record =
         owned.ok_or_else(|| Refusal::new("not-found", "the machine is not assigned to the source node of the move"))?;
-    let ranked = ranked_candidates(cluster, &record, node, None, &PlannedUsage::default())?;
+    let ranked = loop {
+        match ranked_candidates(cluster, &record, node, None, &PlannedUsage::default()) {
+            Err(_) if migrator.started.elapsed() < DISCOVERY_TIME => tokio::time::sleep(DISCOVERY_TIME / 10).await,
+            ranked => break ranked?,
+        }
+    };
     let volumes = group_volumes(cluster, &record);
     if !volumes.iter().any(|volume| volume.primary.is_some_and(|primary| primary.lost)) {
         return Ok(ranked[0]);

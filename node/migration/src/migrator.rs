@@ -7,6 +7,7 @@ use smartnode_cluster::{Cluster, Requests};
 use smartnode_images::ImageService;
 use smartnode_runtime::traits::MoveRuntime;
 use smartnode_volumes::VolumeManager;
+use tokio::time::Instant;
 
 /// Moves machines between nodes, and drains and balances nodes.
 pub struct Migrator {
@@ -17,6 +18,7 @@ pub struct Migrator {
     pub(crate) volumes: Arc<VolumeManager>,
     pub(crate) images: Arc<ImageService>,
     pub(crate) purge_on_exit: OnceLock<bool>,
+    pub(crate) started: Instant,
     this: Weak<Self>,
 }
 
@@ -36,6 +38,7 @@ impl Migrator {
             volumes,
             images,
             purge_on_exit: OnceLock::new(),
+            started: Instant::now(),
             this: this.clone(),
         })
     }
