@@ -1,6 +1,6 @@
 # Two commands do all their own set-up on a fresh Debian 12 with Rust: `make demo` and `make test`.
 
-.PHONY: help demo demo-release test test-e2e unit lint lint-workflows check-arm64 test-all proofs test-console test-api test-guests chaos chaos-vm soak bench bench-check bench-overlay peers build package release audit test-package sim swarm mutants fuzz docs fmt setup tools browser clients virtual clean
+.PHONY: help demo demo-release test test-e2e test-long unit lint lint-workflows check-arm64 test-all proofs test-console test-api test-guests chaos chaos-vm soak bench bench-check bench-overlay peers build package release audit test-package sim swarm mutants fuzz docs fmt setup tools browser clients virtual clean
 
 # Checks the host, then installs the given groups of scripts/setup.
 prepare = @./scripts/preflight $@ $(1) && ./scripts/setup $(1)
@@ -23,12 +23,16 @@ test: ## formatting, lints, licences, unit tests, the simulator and core end-to-
 	$(call prepare,packages tools linters clients workerd)
 	./scripts/test quick
 
-test-e2e: ## the other cluster tests, Chromium and QEMU (root)
+test-e2e: ## most other cluster tests, Chromium and QEMU (root)
 	$(call prepare,packages nextest clients workerd $(call unless_rootless,browser virtual tutorial))
 	./scripts/test e2e
 
+test-long: ## the simulator's scenarios and swarms, and cluster tests that take minutes (root)
+	$(call prepare,packages nextest clients workerd $(call unless_rootless,browser virtual tutorial))
+	./scripts/test long
+
 test-all: export SMARTNODE_TEST_ALL = 1
-test-all: ## test, test-e2e and proofs, with the longest tests at full size (root)
+test-all: ## test, test-e2e, test-long and proofs, with the longest tests at full size (root)
 	$(call prepare,packages tools linters clients workerd $(call unless_rootless,browser releases databases runtimes outside images cloud tutorial))
 	./scripts/test all
 

@@ -39,8 +39,9 @@ fn every_test_named_in_the_configuration_exists() {
 }
 
 #[test]
-fn e2e_is_the_complement_of_quick() {
-    assert_eq!(profile_filter("e2e"), format!("all()-{}-({})", profile_filter("proofs"), profile_filter("quick")));
+fn e2e_is_the_complement_of_the_other_profiles() {
+    let [proofs, quick, long] = ["proofs", "quick", "long"].map(profile_filter);
+    assert_eq!(profile_filter("e2e"), format!("all()-{proofs}-({quick})-({long})"));
 }
 
 #[test]
