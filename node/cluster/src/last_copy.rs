@@ -96,6 +96,11 @@ impl DataStores {
         Seal { _count: self.seal.clone() }
     }
 
+    /// Seals this node until its daemon exits.
+    pub fn seal_permanently(&self) {
+        std::mem::forget(self.seal());
+    }
+
     /// Adds a store. Stores hand over concurrently, and the merge store follows, since others write to it.
     pub fn register(&self, store: Weak<dyn DataStore>) {
         self.stores.lock().push(store);

@@ -261,6 +261,7 @@ async fn wait_for_stop(
             return Err(CliError { is_disk_full: agent.cluster().ledger().is_disk_full(), ..stopped });
         }
         () = agent.cluster().transport().wait_removed() => {
+            agent.cluster().data_stores().seal_permanently();
             // With `smartnode leave`, the node is removed shortly before the stop request arrives, so wait for that
             // request.
             let left = tokio::time::timeout(LEAVE_GRACE, agent.cluster().shutdown().cancelled()).await;

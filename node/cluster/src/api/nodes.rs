@@ -68,16 +68,22 @@ impl Requests {
             cluster.ledger().linearizable().await?;
             self.remove_when_demoted(&Write { dry_run: true, ..write.clone() }, node, force).await?;
         }
-        let (_handover, loss) = Box::pin(cluster.prepare_removal(node, force)).await?;
+        let (handover, loss) = Box::pin(cluster.prepare_removal(node, force)).await?;
         if node == cluster.me() {
             cluster.announce_data_loss(&loss).await;
         }
         // Peers disconnect a removed node immediately, so the response to its own removal may never arrive.
-        tokio::select! {
+        let removed = tokio::select! {
             biased;
-            () = cluster.transport().wait_removed(), if node == cluster.me() => {}
-            removed = self.remove_when_demoted(write, node, force) => removed?,
+            () = cluster.transport().wait_removed(), if node == cluster.me() => Ok(()),
+            removed = self.remove_when_demoted(write, node, force) => removed,
+        };
+        if let (Err(failure), Some(handover)) = (&removed, handover)
+            && failure.refusal.code != "timeout"
+        {
+            handover.removal_refused();
         }
+        removed?;
         cluster.report_data_loss(&name, &loss);
         Ok(loss)
     }

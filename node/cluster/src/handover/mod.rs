@@ -8,6 +8,7 @@
 mod losses;
 mod notice;
 mod passes;
+mod release;
 mod remote;
 
 pub(crate) use self::passes::hand_over_locally;

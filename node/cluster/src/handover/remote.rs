@@ -1,14 +1,15 @@
-//! Requests a handover from any node. That node stays sealed while the request's stream is open.
+//! Requests a handover from any node. That node stays sealed at least while the request's stream is open.
 
 use std::time::Duration;
 
-use fabric::limits::{CALL_TIMEOUT, WRITE_TIMEOUT};
+use fabric::limits::CALL_TIMEOUT;
 use fabric::{ConnectionClass, NodeId, Refusal, RpcKind, RpcRouter, StreamRequest, StreamRouter, records, wire};
 use rkyv::{Archive, Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::passes::{RETRY_DELAY, RETRY_TIME, STAYING_RPC, StoreFailureV1, hand_over_locally};
+use super::release::PendingRemoval;
 use crate::cluster::Cluster;
 use crate::last_copy::Departure;
 use crate::rpc::{decode_message, require_voter};
@@ -38,17 +39,32 @@ impl HandoverRequestV1 {
     fn departure(self) -> Departure {
         if self.is_removal { Departure::Removal } else { Departure::Drain }
     }
+
+    async fn run_locally(self, cluster: &Cluster) -> HandedOver {
+        let (seal, failures) = hand_over_locally(cluster, self.departure(), self.force).await;
+        let seal = seal.filter(|_| self.force || failures.is_empty());
+        HandedOver { failures, removal: seal.map(|seal| PendingRemoval::begin(cluster.clone(), seal)), _stream: None }
+    }
 }
 
-/// The result of a handover. Dropping it unseals the node.
+/// The result of a handover. Once it is dropped, the node is unsealed if it turns out to be still a member.
 pub(crate) struct HandedOver {
     pub(super) failures: Vec<StoreFailureV1>,
-    _seal: Box<dyn Send>,
+    /// Set if this node is the sealed one.
+    removal: Option<PendingRemoval>,
+    _stream: Option<Box<dyn Send>>,
 }
 
 impl HandedOver {
     pub(super) fn failed(cause: Refusal) -> Self {
-        HandedOver { failures: vec![StoreFailureV1::of_all_stores(cause)], _seal: Box::new(()) }
+        HandedOver { failures: vec![StoreFailureV1::of_all_stores(cause)], removal: None, _stream: None }
+    }
+
+    /// Reports that the removal was refused, so that this node need not wait for it to commit.
+    pub(crate) fn removal_refused(self) {
+        if let Some(removal) = self.removal {
+            removal.refused();
+        }
     }
 }
 
@@ -68,18 +84,15 @@ async fn serve(starting: Starting<Cluster>, request: StreamRequest) {
         .and_then(|()| Ok((require_started(&starting)?, decode_message::<HandoverRequestV1>(&request.header)?)));
     let Some((mut stream, (cluster, params))) = accept_or_refuse(request, prepared).await else { return };
     let abandoned = stream.writer.abandoned();
-    let (seal, failures) = tokio::select! {
+    let HandedOver { failures, removal, .. } = tokio::select! {
         biased;
-        result = hand_over_locally(&cluster, params.departure(), params.force) => result,
+        result = params.run_locally(&cluster) => result,
         () = abandoned => return,
     };
-    let may_be_removed = seal.is_some() && (params.force || failures.is_empty());
     let _ = stream.write_all(&wire::encode(&HandoverResponseV1 { failures })).await;
     let _ = stream.shutdown().await;
-    if may_be_removed {
+    if removal.is_some() {
         let _ = timeout(SEAL_TIMEOUT, read_frame(&mut stream)).await;
-        // The removal may still commit after the stream has ended.
-        sleep(2 * WRITE_TIMEOUT).await;
     }
 }
 
@@ -95,14 +108,13 @@ impl Cluster {
             return Err(Refusal::new("unreachable", "the connection was lost"));
         };
         let HandoverResponseV1 { failures } = decode_message(&frame)?;
-        Ok(HandedOver { failures, _seal: Box::new(stream) })
+        Ok(HandedOver { failures, removal: None, _stream: Some(Box::new(stream)) })
     }
 
     /// Returns `None` if the node is down, or may be too old for the request.
     pub(super) async fn hand_over(&self, node: NodeId, request: HandoverRequestV1) -> Option<HandedOver> {
         if node == self.me() {
-            let (seal, failures) = hand_over_locally(self, request.departure(), request.force).await;
-            return Some(HandedOver { failures, _seal: Box::new(seal) });
+            return Some(request.run_locally(self).await);
         }
         let deadline = Instant::now() + RETRY_TIME;
         while self.can_hand_over(node) {

@@ -162,6 +162,7 @@ impl Migrator {
         let (id, view) = (progress.id(), progress.view());
         progress.succeed();
         if !write.dry_run {
+            self.cluster.data_stores().seal_permanently();
             let _ = self.purge_on_exit.set(purge);
             self.schedule_shutdown();
         }
