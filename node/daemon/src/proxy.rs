@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::{ConnectionClass, NodeId, wire};
+use fabric::model::MachineState;
+use fabric::{ConnectionClass, MachineId, NodeId, wire};
 use smartnode_agent::{Agent, READY_TIMEOUT};
 use smartnode_cluster::{
     CLIENT_ADDRESS_LEVEL, CONNECT_STREAM, CONNECT_WHEN_READY_STREAM, ConnectRequestV1, ConnectRequestV2,
-    DATAGRAMS_STREAM,
+    DATAGRAMS_STREAM, STATUS_RPC, StatusRequestV1, decode_status_response, is_unready,
 };
 use smartnode_ingress::{IngressServer, ProxyCalls};
 use smartnode_proxy::{ARGV0, Backend, ConnectV1, Context, Manager, RunningManager, StreamKindV1};
@@ -88,6 +89,18 @@ impl Backend for DaemonBackend {
         // Not earlier: other tenants may be waiting for the same dial.
         self.agent.tunnel_budgets().account(request.payer.as_ref()).charge_task();
         Ok(Box::new(opened.map_err(io::Error::other)?))
+    }
+
+    async fn is_healthy(&self, node: NodeId, machine: MachineId) -> io::Result<bool> {
+        // Another site selects the machine itself.
+        if node == smartnode_ingress::REMOTE_NODE {
+            return Ok(true);
+        }
+        let request = wire::encode(&StatusRequestV1 { machines: vec![machine] });
+        let response = self.agent.cluster().call(node, STATUS_RPC, request, CONNECT_TIMEOUT).await;
+        let statuses = decode_status_response(&response.map_err(io::Error::other)?).map_err(io::Error::other)?;
+        let has_process = |state| matches!(state, MachineState::Running | MachineState::Frozen);
+        Ok(statuses.iter().any(|status| has_process(status.state) && !is_unready(status)))
     }
 
     async fn call(&self, request: &[u8]) -> io::Result<Vec<u8>> {

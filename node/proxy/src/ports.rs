@@ -2,6 +2,7 @@
 //!
 //! A client waits while no machine accepts it, so that a move or a restart appears as a delay rather than a refusal.
 
+use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -185,14 +186,8 @@ impl Port {
             let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
             let targets = routing.borrow_and_update().route.round_robin(rotation, client.ip());
             let attempt = async move {
-                for target in targets {
-                    match self.connect_target(target, client).await {
-                        Ok(upstream) => return Some((upstream, target)),
-                        Err(error) => {
-                            let (machine, reason) = (target.machine.short(), with_causes(&error));
-                            tracing::debug!(machine, reason, "failed to connect to a machine");
-                        }
-                    }
+                if let Some(connected) = self.connect_any(targets, client).await {
+                    return Some(connected);
                 }
                 sleep((since.elapsed() / BACKOFF_DIVISOR).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX)).await;
                 None
@@ -206,6 +201,30 @@ impl Port {
                 _ = routing.changed() => since = Instant::now(),
             }
         }
+    }
+
+    /// Tries each machine once. One of unknown health follows the ready ones, and an unhealthy one all on live nodes.
+    async fn connect_any(&self, targets: Vec<PortTarget>, client: SocketAddr) -> Option<(Upstream, PortTarget)> {
+        let is_ready = |target: &PortTarget| target.is_node_up && target.is_ready;
+        let mut queue = VecDeque::from(targets);
+        while let Some(target) = queue.pop_front() {
+            if is_ready(&target) && !queue.is_empty() {
+                let health = self.context.confirm_health(target.node, target.machine).await;
+                if health != Some(true) {
+                    let at = queue.partition_point(|it| if health.is_none() { is_ready(it) } else { it.is_node_up });
+                    queue.insert(at, PortTarget { is_ready: false, ..target });
+                    continue;
+                }
+            }
+            match self.connect_target(target, client).await {
+                Ok(upstream) => return Some((upstream, target)),
+                Err(error) => {
+                    let (machine, reason) = (target.machine.short(), with_causes(&error));
+                    tracing::debug!(machine, reason, "failed to connect to a machine");
+                }
+            }
+        }
+        None
     }
 
     async fn connect_target(&self, target: PortTarget, client: SocketAddr) -> io::Result<Upstream> {

@@ -36,6 +36,9 @@ pub(crate) const CONNECT: u8 = 9;
 pub(crate) const CLIENT: u8 = 10;
 /// A request of the ingress. The body is a frame.
 pub(crate) const CALL: u8 = 11;
+/// Requests the health of a machine on another node. The body is the node's id, then the machine's. The response is one
+/// byte, which is 1 for a healthy machine.
+pub(crate) const HEALTH: u8 = 12;
 
 const HEADER_BYTES: usize = 5;
 /// The largest message is the ingress table, which includes all certificates.
@@ -99,6 +102,12 @@ pub(crate) struct Message {
 impl Message {
     pub(crate) fn decode<T: Record<Archived: Readable<T>>>(&self) -> io::Result<T> {
         wire::decode(&self.body).map_err(io::Error::other)
+    }
+
+    /// Decodes the body of [`HEALTH`].
+    pub(crate) fn decode_ids(&self) -> Option<(NodeId, MachineId)> {
+        let (node, machine) = self.body.split_first_chunk()?;
+        Some((NodeId(*node), MachineId(machine.try_into().ok()?)))
     }
 
     pub(crate) fn take_descriptor(&mut self) -> io::Result<OwnedFd> {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use fabric::{MachineId, NodeId};
 use netvirt::proxy::{ProxyTimeouts, copy_bidirectional};
 use smartnode_runtime::Duplex;
 use tokio::io::AsyncWriteExt;
@@ -14,7 +15,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-use crate::protocol::{self, CALL, CONNECT, ConnectV1, OK, StreamKindV1};
+use crate::protocol::{self, CALL, CONNECT, ConnectV1, HEALTH, OK, StreamKindV1};
 use crate::relayed_stream::RelayedStream;
 use crate::socket::{self, RELAY_SOCKET};
 
@@ -26,6 +27,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 pub trait Backend: Send + Sync {
     /// Opens a stream to a machine on another node. The calling task then copies its data.
     async fn connect(&self, request: &ConnectV1) -> io::Result<Box<dyn Duplex>>;
+
+    /// Whether a machine on another node runs and passes its health check, if it has one.
+    async fn is_healthy(&self, node: NodeId, machine: MachineId) -> io::Result<bool>;
 
     /// Handles a request of the ingress.
     async fn call(&self, request: &[u8]) -> io::Result<Vec<u8>>;
@@ -84,6 +88,11 @@ async fn serve(shared: &Shared, mut proxy: UnixStream) -> io::Result<()> {
     let message = protocol::receive(&mut proxy).await?;
     let request: ConnectV1 = match message.tag {
         CALL => return protocol::send(&mut proxy, OK, &shared.backend.call(&message.body).await?, None).await,
+        HEALTH => {
+            let (node, machine) = message.decode_ids().ok_or_else(|| message.unexpected())?;
+            let is_healthy = shared.backend.is_healthy(node, machine).await?;
+            return protocol::send(&mut proxy, OK, &[u8::from(is_healthy)], None).await;
+        }
         CONNECT => message.decode()?,
         _ => return Err(message.unexpected()),
     };

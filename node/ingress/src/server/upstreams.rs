@@ -72,6 +72,9 @@ impl NodeUpstreams {
 #[async_trait]
 impl Upstreams for NodeUpstreams {
     async fn connect(&self, target: MachinePort) -> io::Result<Box<dyn Duplex>> {
+        if self.context.confirm_health(target.node, target.machine).await == Some(false) {
+            return Err(io::Error::other("the machine is not healthy"));
+        }
         if target.node != self.context.node {
             return self.connect_remote(target, StreamKindV1::Upstream).await;
         }
@@ -87,9 +90,7 @@ impl Upstreams for NodeUpstreams {
         }
         let start = Instant::now();
         while start.elapsed() < READY_TIMEOUT {
-            if self.context.machines.is_healthy(target.machine).await
-                && let Ok(stream) = self.connect(target).await
-            {
+            if let Ok(stream) = self.connect(target).await {
                 return Ok(stream);
             }
             sleep((start.elapsed() / BACKOFF_DIVISOR).clamp(POLL_DELAY_MIN, POLL_DELAY_MAX)).await;

@@ -7,6 +7,9 @@ use super::*;
 use crate::relay::{Backend, Relay};
 
 const CLOSED_PORT: u16 = 9;
+const HEALTHY: MachineId = MachineId([1; 16]);
+const UNHEALTHY: MachineId = MachineId([2; 16]);
+const UNKNOWN: MachineId = MachineId([3; 16]);
 
 /// Machines on another node that echo their input.
 struct Echo;
@@ -23,6 +26,10 @@ impl Backend for Echo {
             tokio::io::copy(&mut reader, &mut writer).await
         });
         Ok(Box::new(near))
+    }
+
+    async fn is_healthy(&self, _: NodeId, machine: MachineId) -> io::Result<bool> {
+        if machine == UNKNOWN { Err(io::ErrorKind::TimedOut.into()) } else { Ok(machine == HEALTHY) }
     }
 
     async fn call(&self, _: &[u8]) -> io::Result<Vec<u8>> {
@@ -65,6 +72,24 @@ async fn connect(port: &Port) -> io::Result<TcpStream> {
     let mut client = TcpStream::connect(port.listener.address).await?;
     echo(&mut client).await?;
     Ok(client)
+}
+
+#[tokio::test]
+async fn unhealthy_machine_that_the_table_lists_as_ready_is_the_last_resort() {
+    let mut node = Node::new();
+    let port = node.publish("acme", false);
+    let target = |(machine, port)| PortTarget { machine, port, is_node_up: true, is_ready: true, ..Default::default() };
+    for (targets, expected) in [
+        ([(UNHEALTHY, 80), (HEALTHY, 80)], HEALTHY),
+        ([(UNKNOWN, 80), (HEALTHY, 80)], HEALTHY),
+        ([(UNHEALTHY, 80), (UNKNOWN, 80)], UNKNOWN),
+        ([(UNHEALTHY, 80), (HEALTHY, CLOSED_PORT)], UNHEALTHY),
+    ] {
+        port.set_route(&PortRoute { targets: targets.map(target).into(), ..PortRoute::default() });
+        for _ in 0..2 {
+            assert_eq!(port.connect(port.listener.address).await.1.machine, expected, "{targets:?}");
+        }
+    }
 }
 
 #[tokio::test]
