@@ -98,7 +98,8 @@ fn unhealthy_reason(status: &Status) -> Option<String> {
 pub(crate) fn upgrade_blocker(mut status: Status) -> Option<String> {
     let listed = status.alerts.len();
     for alerts in [&mut status.alerts, &mut status.legacy_alerts] {
-        alerts.retain(|alert| !["overload", "spread-lost", "logs-lost", "job-stuck"].contains(&alert.code.as_str()));
+        let ignored = ["overload", "spread-lost", "logs-lost", "job-stuck", "release-failed"];
+        alerts.retain(|alert| !ignored.contains(&alert.code.as_str()));
     }
     status.alert_count = status.alert_count.saturating_sub((listed - status.alerts.len()) as u32);
     let first = status.all_alerts().first().map(|it| format!("{} {}: {}", it.kind.as_str(), it.name, it.reason));

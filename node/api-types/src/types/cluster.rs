@@ -78,6 +78,8 @@ pub enum AlertKind {
     Certificate,
     /// A port or a domain of a tenant.
     Tenant,
+    /// A Compose project.
+    Project,
     /// A kind added in a later version.
     #[serde(other)]
     Other,
@@ -85,11 +87,12 @@ pub enum AlertKind {
 
 impl AlertKind {
     /// All known kinds, most urgent first.
-    pub const ALL: [AlertKind; 7] = [
+    pub const ALL: [AlertKind; 8] = [
         AlertKind::Cluster,
         AlertKind::Node,
         AlertKind::Machine,
         AlertKind::Service,
+        AlertKind::Project,
         AlertKind::Volume,
         AlertKind::Certificate,
         AlertKind::Tenant,
@@ -105,6 +108,7 @@ impl AlertKind {
             AlertKind::Volume => "volume",
             AlertKind::Certificate => "certificate",
             AlertKind::Tenant => "tenant",
+            AlertKind::Project => "project",
             AlertKind::Other => "other",
         }
     }
