@@ -96,7 +96,7 @@ fn decode_as_all_types(body: &[u8]) {
     feed!(PortConflictRequestV1, PortConflictResponseV1);
     feed!(VolumesRequestV2, VolumesResponseV2, HoldersRequestV2, DegradedRequestV1);
     feed!(BackupRequestV1, BackupProgressV1, TargetRequestV1, TargetResponseV1);
-    feed!(DecryptRequestV1, EncryptRequestV1, EncryptResponseV1, smartnode_runtime::SecretFiles);
+    feed!(DecryptRequestV1, EncryptRequestV1, EncryptResponseV1, MatchingVersionsV1, smartnode_runtime::SecretFiles);
     feed!(RatesV1, WakeRequestV1, ClockResponseV1);
 }
 
