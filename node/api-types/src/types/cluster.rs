@@ -282,6 +282,9 @@ pub struct Status {
     /// Automatic balancing. Absent if it is disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balancing: Option<Balancing>,
+    /// The reasons why draining nodes still have machines, at most 20.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub blocked_drains: Vec<BlockedDrain>,
     /// Feature level of the cluster.
     pub feature_level: u32,
     /// When this daemon started.
@@ -290,6 +293,15 @@ pub struct Status {
     pub staleness_ms: u64,
     /// Live nodes that did not report the health of their resources in time.
     pub unreachable: Vec<String>,
+}
+
+/// One reason why a drain cannot finish.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct BlockedDrain {
+    /// Name of the draining node.
+    pub node: String,
+    /// The cause.
+    pub reason: String,
 }
 
 impl Status {
@@ -351,6 +363,7 @@ impl From<StatusView> for Status {
             alert_count: view.alerts.total_count,
             no_machines: view.no_machines_reason,
             balancing: view.balancing,
+            blocked_drains: Vec::new(),
             feature_level: view.feature_level,
             started_ms: view.started_ms,
             staleness_ms: view.staleness_ms,
