@@ -363,7 +363,7 @@ impl From<StatusView> for Status {
             alert_count: view.alerts.total_count,
             no_machines: view.no_machines_reason,
             balancing: view.balancing,
-            blocked_drains: Vec::new(),
+            blocked_drains: view.blocked_drains,
             feature_level: view.feature_level,
             started_ms: view.started_ms,
             staleness_ms: view.staleness_ms,

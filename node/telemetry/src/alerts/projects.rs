@@ -1,4 +1,4 @@
-//! The alert for a project whose latest release failed.
+//! The alert for a project or an app whose latest release failed.
 
 use fabric::render_reason;
 use raft_store::codes;
@@ -19,7 +19,10 @@ fn last_conclusive(requests: &[DeploymentRequest]) -> Option<&DeploymentRequest>
             requests.get(at + 1).is_some_and(|next| next.kind == MONITOR_KIND && next.version == request.version);
         let is_conclusive = match &request.result.as_ref()?.error {
             Some(error) => is_release && error.code != codes::CANCELLED,
-            None => (is_release && !is_monitored) || request.kind == "down",
+            None => {
+                ((is_release || request.kind == "deploy") && !is_monitored)
+                    || matches!(request.kind.as_str(), "down" | "rollback" | "delete")
+            }
         };
         is_conclusive.then_some(request)
     })
@@ -27,15 +30,15 @@ fn last_conclusive(requests: &[DeploymentRequest]) -> Option<&DeploymentRequest>
 
 pub(super) fn alert(record: &DeploymentRecord) -> Option<Alert> {
     let key = &record.key;
-    if key.kind != DeploymentKind::Project {
-        return None;
-    }
     let request = last_conclusive(&record.requests)?;
     let message = render_reason(&request.result.as_ref()?.error.as_ref()?.message);
     // The lines after the first quote machine logs.
     let error: String = message.chars().take_while(|c| *c != '\n').take(ERROR_CHARS_MAX).collect();
-    let reason = format!("deployment of version {} failed: {error}", request.version);
-    let command = format!("projects {}", key.name);
+    let reason = match request.kind == MONITOR_KIND {
+        true => error,
+        false => format!("deployment of version {} failed: {error}", request.version),
+    };
+    let command = format!("{} {}", if key.kind == DeploymentKind::App { "app inspect" } else { "projects" }, key.name);
     let alert = Alert::in_tenant(AlertKind::Project, &key.tenant, key.name.clone(), RELEASE_FAILED, reason, &command);
     Some(Alert { since_ms: Some(request.changed_ms), ..alert })
 }

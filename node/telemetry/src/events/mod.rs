@@ -229,6 +229,9 @@ fn describe_entry<'a>(
         "stage-order" | "claim-order" | "step-order" | "resolve-version" | "note-door" | "note-policies"
         | "report-usage" => return None,
         "begin-order" => ("deployment-begun", format!("{} started a deployment of {subject}", entry.subject)),
+        "monitor-version" => ("deployment-pending", format!("{subject} is deployed, and must stay healthy")),
+        "lock-project" => ("project-locked", format!("{} locked {subject}", entry.subject)),
+        "unlock-project" => ("project-unlocked", format!("{} unlocked {subject}", entry.subject)),
         "end-order" => ("deployment-done", format!("deployment of {subject} completed")),
         "fail-order" => ("deployment-failed", format!("deployment of {subject} failed")),
         "cancel-order" => ("deployment-cancelled", format!("{} cancelled the deployment of {subject}", entry.subject)),
