@@ -16,7 +16,7 @@ use crate::{app, project};
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum DeploymentRequest {
     /// Deploys a version of a project.
-    Up(project::Up),
+    Up(Box<project::Up>),
     /// Takes a project down.
     Down(project::Down),
     App(app::Change),

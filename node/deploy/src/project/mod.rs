@@ -156,7 +156,7 @@ async fn prepare_up(
     Ok(PreparedDeployment {
         spec: pack(&spec),
         logins,
-        ..PreparedDeployment::new("up", DeploymentRequest::Up(up), plan)
+        ..PreparedDeployment::new("up", DeploymentRequest::Up(Box::new(up)), plan)
     })
 }
 
@@ -209,7 +209,10 @@ async fn prepare_rollback(
     }
     plan.notes.splice(..0, notes);
     up.notes.clone_from(&plan.notes);
-    Ok(PreparedDeployment { spec: pack(&spec), ..PreparedDeployment::new("up", DeploymentRequest::Up(up), plan) })
+    Ok(PreparedDeployment {
+        spec: pack(&spec),
+        ..PreparedDeployment::new("up", DeploymentRequest::Up(Box::new(up)), plan)
+    })
 }
 
 async fn prepare_down(
