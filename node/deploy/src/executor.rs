@@ -299,8 +299,9 @@ impl Deployer {
                 }
                 sleep(POLL_INTERVAL).await;
             }
+            // The end of a monitor's token does not show that its version has failed.
             Failure::new(
-                "unauthenticated",
+                if progress.view().kind == MONITOR_KIND { codes::CANCELLED } else { "unauthenticated" },
                 "the token that started this deployment is no longer valid, or its role has changed",
             )
         };

@@ -37,8 +37,10 @@ impl Deployer {
         let read = |state: &State| {
             let record = state.deployments.get(&key).filter(|_| state.settings.feature_level >= RELEASE_LEVEL)?;
             let services = state.services_of(&key.tenant).filter(|service| project_of(service) == Some(name));
-            // A new request would cancel a running deployment halfway.
-            let is_idle = record.running().is_none_or(|request| request.kind == MONITOR_KIND);
+            // A new request would cancel a running deployment halfway. A token that is limited to some services must
+            // not take over the monitor of others.
+            let is_idle =
+                record.running().is_none_or(|request| request.kind == MONITOR_KIND && write.caller.services.is_empty());
             is_idle.then(|| (record.clone(), services.cloned().collect::<Vec<_>>()))
         };
         let mut tries = 1;

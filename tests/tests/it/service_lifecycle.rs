@@ -74,7 +74,7 @@ fn a_rolled_back_secret_returns_only_with_a_restart() {
     let secret = || cli("exec web cat /run/secrets/word").stdout;
     for value in ["one", "two"] {
         write_project(&cluster, "shop", value);
-        cli("up --wait");
+        cli("up --wait --stable-for=0s");
     }
     cli("up --rollback --wait").expect(0, &["secret shop-word keeps its current value"]);
     assert_eq!(secret(), "two");

@@ -5,7 +5,8 @@
 use fabric::codes;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
-use smartnode_api_types::types::{APP_LABEL, Machine, MachineSpec, Scaling};
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{APP_LABEL, Machine, MachineSpec, RolloutState, Scaling};
 
 use super::rollout::{ScalingPatch, ServicePatch, is_rollout_started, machine_patch, patch_service};
 use super::service::{Service, find_app, image_name, require_app};
@@ -82,6 +83,11 @@ impl Pending {
         let was_reverting =
             is_rollout_started(job, name) && Some(require_app(job, name).await?.version()) == self.good_version();
         let result = if was_reverting { Err(interrupted_failure()) } else { self.monitor(name).run(job).await };
+        let was_restored =
+            |app: Service| app.rollout.state == RolloutState::RolledBack && app.version() == self.version;
+        if result.is_err() && find_app(job, name).await?.is_some_and(was_restored) {
+            return Err(Failure::new(codes::CANCELLED, "a later update of the app's service failed"));
+        }
         if result.as_ref().is_err_and(|failure| failure.refusal.code == codes::FAILED)
             && let Some(good) = &self.good
             && let Err(failure) = self.revert(job, name, good).await

@@ -69,8 +69,11 @@ impl Monitor {
     pub(crate) fn inherit(&mut self, earlier: &Monitor) {
         self.undo.retain(|step| earlier.undo.iter().all(|it| it.service != step.service));
         self.undo.splice(..0, earlier.undo.iter().cloned());
-        for service in &mut self.services {
-            service.is_updated |= earlier.services.iter().any(|it| it.name == service.name && it.is_updated);
+        for service in &earlier.services {
+            match self.services.iter_mut().find(|own| own.name == service.name) {
+                Some(own) => own.is_updated |= service.is_updated,
+                None => self.services.push(service.clone()),
+            }
         }
     }
 
@@ -101,8 +104,9 @@ impl Monitor {
                     services.push((watched, service));
                 }
             }
-            if services.is_empty() {
-                return Err(Failure::new(codes::CANCELLED, "the monitored services were stopped or deleted"));
+            let is_gone = |it: &Watched| it.is_updated && services.iter().all(|(_, found)| found.name != it.name);
+            if services.is_empty() || self.services.iter().any(is_gone) {
+                return Err(Failure::new(codes::CANCELLED, "a monitored service was stopped or deleted"));
             }
             match watch.observe(&services, std::mem::replace(&mut polled, Instant::now()).elapsed()) {
                 Verdict::Stable => break,

@@ -65,6 +65,11 @@ impl Undo {
         }
         if current.template != good.number {
             job.roll_back_service(name, good.number).await?;
+            if job.inspect::<ExistingService>(name).await?.spec["machine"]["secrets"]
+                != current.spec["machine"]["secrets"]
+            {
+                job.note(format!("service {name} uses its earlier secrets again; `smartnode service restart {name}` applies the current ones"));
+            }
         }
         if let Some(spec) = self.scale.clone().filter(|scale| scale["replicas"] != current.spec["replicas"]) {
             job.note(format!("service {name} scaled back to {}", spec["replicas"]));

@@ -99,7 +99,8 @@ impl History {
         let (last, earlier) = self.0.split_last()?;
         let is_left = |it: &Release| self.0.iter().any(|later| later.origin() < it.number && it.number < later.number);
         let is_running = |it: &Release| !last_has_failed && it.origin() == last.origin();
-        let replaced = || self.0.iter().filter_map(|later| later.resolved.as_ref()?.replaces_healthy);
+        let is_sound = |later: &&Release| later.succeeded || (later.number == last.number && !last_has_failed);
+        let replaced = || self.0.iter().filter(is_sound).filter_map(|later| later.resolved.as_ref()?.replaces_healthy);
         let has_worked = |it: &Release| it.succeeded || replaced().any(|number| number == it.number);
         earlier.iter().rfind(|it| has_worked(it) && !is_left(it) && !is_running(it)).map(|it| it.number)
     }

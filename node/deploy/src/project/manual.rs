@@ -42,7 +42,8 @@ pub(crate) fn prepare_manual_version(
         Monitor { subject: format!("version {version} of project {}", record.key.name), ..Monitor::default() };
     let after = services.iter().find(|service| service.name == before.name)?;
     if !after.spec.options.ignores_health {
-        let reverts = after.spec.update.on_failure == OnFailure::RollBack;
+        // A failure must not undo a rollback.
+        let reverts = after.spec.update.on_failure == OnFailure::RollBack && after.template > before.template;
         monitor.services.push(Watched { name: name.clone(), is_updated: true, reverts });
         if let good @ Some(_) = GoodTemplate::of(before).filter(|_| reverts) {
             let downgrade_command = writes_volumes(&after.spec.machine.options.volumes)
@@ -51,7 +52,6 @@ pub(crate) fn prepare_manual_version(
         }
     }
     if let Some(DeploymentRequest::Monitor(earlier)) = running_monitor(record) {
-        monitor.services.extend(earlier.services.iter().filter(|service| service.name != name).cloned());
         monitor.inherit(&earlier);
     }
     let spec = [&base.spec[..release.spec_bytes as usize], &resolved.pack()].concat();

@@ -55,16 +55,20 @@ impl Up {
                 reconciler.existing_service(service).filter(|_| !reconciler.has_written("create-service", service));
             let is_changed = changed.iter().any(|it| it.name == service.name);
             let is_updated = is_changed && before.is_some_and(|it| !it.stopped);
-            (is_changed || changed.is_empty() || before.is_none_or(is_healthy)).then(|| Watched {
-                name: service.name.clone(),
-                is_updated,
-                reverts: rolls_back(service),
-            })
+            (is_changed || (changed.is_empty() && self.superseded.is_none()) || before.is_none_or(is_healthy))
+                .then(|| Watched { name: service.name.clone(), is_updated, reverts: rolls_back(service) })
         };
-        let services = services.iter().filter(|it| it.has_health_gate && !it.is_one_shot).filter_map(watched).collect();
+        let (gated, exempt): (Vec<&Service>, Vec<&Service>) =
+            services.iter().partition(|it| it.has_health_gate && !it.is_one_shot);
+        let services = gated.iter().filter_map(watched).collect();
         let mut monitor =
             Monitor { stable_ms: self.options.stable_ms, services, undo: self.undo(changed), ..Monitor::default() };
         self.superseded.iter().for_each(|earlier| monitor.inherit(earlier));
+        let is_kept = |name: &String| {
+            reconciler.before.iter().any(|it| it.name == *name && !it.stopped)
+                && exempt.iter().all(|it| it.name != *name)
+        };
+        monitor.services.retain(|watched| gated.iter().any(|it| it.name == watched.name) || is_kept(&watched.name));
         monitor
     }
 
@@ -117,7 +121,9 @@ impl Up {
         result: Result<()>,
     ) -> Result<()> {
         if result.as_ref().is_err_and(|it| it.refusal.code == codes::FAILED) && rolls_back(awaited) {
-            monitor::revert(job, &self.undo(services)).await;
+            let mut failed = Monitor { undo: self.undo(services), ..Monitor::default() };
+            self.superseded.iter().for_each(|earlier| failed.inherit(earlier));
+            monitor::revert(job, &failed.undo).await;
         }
         result
     }
