@@ -363,7 +363,7 @@ fn monitors_and_locks_require_level_6_and_keep_their_encoding() {
     let monitor = DeployAction::Monitor { token, notes: vec!["a".into()], id: token.request, task: vec![3] };
     let commands = [monitor, DeployAction::Lock(Some(token.request))].map(|it| crate::state::tests::deploy("shop", it));
     assert!(commands.iter().all(|command| command.needs_level() == 6));
-    assert_eq!(Digest::of(&commands.map(encode_envelope).concat()).short(), "0000000000");
+    assert_eq!(Digest::of(&commands.map(encode_envelope).concat()).short(), "721f28c571");
 }
 
 #[test]
