@@ -26,7 +26,6 @@ const CRITICAL: &[&str] = &[
     "unhealthy",
     "stopped",
     "machines",
-    "service-down",
     "lost",
     "damaged",
     "failover-blocked",

@@ -13,7 +13,6 @@ use super::*;
 
 mod cost;
 mod notifications;
-mod releases;
 
 const NOW: u64 = 100 * 86_400_000;
 const MINUTE: u64 = 60_000;

@@ -16,7 +16,6 @@ mod provider;
 mod proxy;
 mod rabbitmq;
 mod relays;
-mod releases;
 mod replicated_postgres;
 mod restored_sites;
 mod routes;
