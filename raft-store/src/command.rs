@@ -643,7 +643,14 @@ impl CommandV1 {
             CommandV1::Setting(ask) => ask.needs_level(),
             CommandV1::TenantPolicy(ask) if ask.sets_level_5_limit() => 5,
             CommandV1::TenantPolicy(ask) if matches!(**ask, TenantPolicyCommand::RequireDedicated { .. }) => 5,
-            CommandV1::Deploy(it) if matches!(it.action, DeployAction::Resolve { .. }) => crate::limits::RELEASE_LEVEL,
+            CommandV1::Deploy(it)
+                if matches!(
+                    it.action,
+                    DeployAction::Resolve { .. } | DeployAction::Monitor { .. } | DeployAction::Lock(_)
+                ) =>
+            {
+                crate::limits::RELEASE_LEVEL
+            }
             CommandV1::Alert(_) | CommandV1::Access(_) | CommandV1::Deploy(_) | CommandV1::TenantPolicy(_) => 4,
             CommandV1::Policy(ask) if matches!(**ask, PolicyCommand::HandOverSinks { .. }) => 5,
             CommandV1::Policy(ask) if matches!(**ask, PolicyCommand::ReleaseUsage { .. }) => 5,

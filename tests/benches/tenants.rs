@@ -101,7 +101,7 @@ pub(crate) fn bench_deployments(log: &ProgressLog) -> Result<Vec<Row>> {
         let services: serde_json::Map<_, _> =
             (0..SERVICES_PER_PROJECT).map(|number| (format!("s{number}"), service.clone())).collect();
         std::fs::write(&path, json!({ "name": format!("p{project}"), "services": services }).to_string())?;
-        cluster.cli(0, &["up", "--file", &path, "--wait"]).ok();
+        cluster.cli(0, &["up", "--file", &path, "--wait", "--stable-for", "0s"]).ok();
     }
     cluster.cli(0, &["app", "init", &app]).ok();
     cluster.cli(0, &["app", "deploy", &app]).ok();

@@ -35,7 +35,7 @@ fn nested_reasons_follow_the_feature_level() {
     let reason = reason!(AbandonDisk, reason!(DiskUnavailable, "n2"), "db");
     let released = "waits for n2, which has its disk; to start it without: smartnode disk abandon db";
     let current =
-        "the machine's disk is on n2, which is unavailable; to start with a new disk: smartnode disk abandon db";
+        "the machine's disk is unavailable: its node n2 is down; to start with a new disk: smartnode disk abandon db";
     assert_eq!(reason.encode(4, 512), released);
     assert_eq!([render_reason(released), render_reason(&reason.encode(5, 512)), render_reason(current)], [current; 3]);
 }

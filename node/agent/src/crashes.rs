@@ -72,7 +72,7 @@ fn exit_count(status: &MachineStatus) -> u32 {
 
 /// The exit reason, without a suffix such as `restart 1 in 100ms`.
 pub fn exit_reason(status: &MachineStatus) -> String {
-    let reason = status.reason.as_deref().map(restart_reason::cause);
+    let reason = status.reason.as_deref().map(restart_reason::cause).or(status.details.last_exit.as_deref());
     let code = || status.exit_code.map_or_else(|| "exited".to_owned(), describe_exit);
     reason.filter(|reason| !reason.is_empty()).map_or_else(code, str::to_owned)
 }
@@ -144,7 +144,10 @@ async fn report_crash(cluster: &Cluster, runtime: &dyn MachineTelemetry, events:
     // A machine without a record is being removed.
     let Some((tenant, name)) = names else { return };
     let times = if crash.count > 1 { format!(" {} times", crash.count) } else { String::new() };
-    let mut message = format!("{name} crashed{times} on {}: {}", cluster.name(), crash.reason);
+    // A listed status lacks the cause if the machine has already restarted.
+    let status = runtime.status(crash.machine).await.ok().filter(|status| status.exit_code == crash.exit_code);
+    let reason = status.and_then(|status| status.details.last_exit).unwrap_or(crash.reason);
+    let mut message = format!("{name} crashed{times} on {}: {reason}", cluster.name());
     if let Some(line) = last_log_line(runtime, crash.machine).await {
         message.push_str(&format!("{}{line}", fabric::OUTPUT_MARKER));
     }

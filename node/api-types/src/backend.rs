@@ -104,6 +104,8 @@ pub trait OperationBackend: Send + Sync {
     async fn operation(&self, id: OperationId) -> Result<OperationView>;
     /// This node's running and recent operations.
     async fn list_operations(&self, query: &Query) -> Result<Page<OperationView>>;
+    /// Records and monitors a project version, if the changed service belongs to a project.
+    async fn monitor_service_change(&self, write: &Write, before: &ServiceView, after: &ServiceView);
     /// Requests cancellation. Fails with `conflict` if it is too late.
     async fn cancel_operation(&self, write: &Write, id: OperationId) -> Result<OperationView>;
 }

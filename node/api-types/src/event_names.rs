@@ -1,6 +1,9 @@
 //! Maps legacy event kinds to their current names. For compatibility, an event keeps the legacy value in `kind` and has
 //! the current name in `name`.
 
+/// The kind of the warning in an event stream that lacks the local events of some nodes.
+pub const INCOMPLETE: &str = "events-incomplete";
+
 /// Pairs of (legacy kind, current name).
 const RENAMED: &[(&str, &str)] = &[
     ("unwell", "alert-firing"),

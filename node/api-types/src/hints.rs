@@ -23,7 +23,8 @@ const PERMISSIONS: &str = "\
     image from-host=create image,leave=stop node,logs=logs machine,node add=create join-token,\
     node demote=promote node,\
     node uncordon=cordon node,node upgrade=drain node,price set=update price,projects=see project,ps=list machine,\
-    recover=recover cluster,run=create machine,service scale=update service,snapshot list=see volume,\
+    recover=recover cluster,run --like=run machine,run=create machine,\
+    service scale=update service,snapshot list=see volume,\
     snapshot=create volume,sso set=update sso,status=see cluster,stop=stop node,token create --api=create token,\
     token create=create join-token,up=deploy project,usage=see usage,volume clone=create volume,\
     volume copies=update volume,volume grow=update volume,volume restore=import volume,\

@@ -49,10 +49,11 @@ const USER_MAPS: [&str; 10] =
 /// with a space is a message.
 #[rustfmt::skip]
 const VERBATIM_FIELDS: &[&str] = &[
-    "after", "before", "cloud_init", "cmd", "command", "constraints", "devices", "domains", "entrypoint", "firewall",
-    "group", "health_check", "host_path", "hosts", "key", "last_lines", "login", "made_by", "name", "next_cursor",
-    "nfs", "options", "path", "pem", "preferences", "project", "rules", "schedule", "schedules", "ssh_keys", "subject",
-    "test", "text", "tmpfs", "to", "unset_env", "used_by", "user", "user_id", "volumes", "why", "workdir",
+    "after", "before", "changes", "cloud_init", "cmd", "command", "constraints", "devices", "domains", "entrypoint",
+    "firewall", "group", "health_check", "host_path", "hosts", "key", "last_lines", "login", "made_by", "name",
+    "next_cursor", "nfs", "options", "path", "pem", "preferences", "project", "rules", "schedule", "schedules",
+    "ssh_keys", "subject", "test", "text", "tmpfs", "to", "unset_env", "used_by", "user", "user_id", "volumes", "why",
+    "workdir",
 ];
 
 /// Kinds of tenant resources, as they appear in messages.
@@ -63,7 +64,7 @@ const RESOURCE_KINDS: [&str; 12] = [
 /// Besides resource kinds, the request fields whose value a problem may repeat.
 const USER_FIELDS: [&str; 7] = ["command", "entrypoint", "env", "hostname", "key", "labels", "name"];
 /// The operations whose notes and errors can end with log lines.
-const DEPLOYMENT_KINDS: [&str; 3] = ["deploy", "rollback", "up"];
+const DEPLOYMENT_KINDS: [&str; 4] = ["deploy", "monitor", "rollback", "up"];
 
 /// The tenant's own text that the messages of a JSON object quote.
 #[derive(Clone, Copy, Default)]

@@ -161,7 +161,7 @@ fn labels_schema() -> Value {
 
 fn cursor_schema() -> Value {
     let position = "[0-9a-f]{1,16}-[0-9a-f]{1,16}";
-    json!({ "pattern": format!("^({position}([.]{position})?)?$") })
+    json!({ "pattern": format!("^({position}(-[0-9a-f]{{1,16}})?([.]{position})?(_[0-9a-f]{{1,16}})?)?$") })
 }
 
 /// The bounds of a parameter that its type does not express.

@@ -4,6 +4,7 @@
 //! commands and flags, the error suggests the equivalent.
 
 use std::ffi::OsString;
+use std::path::{Path, PathBuf};
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{ArgMatches, Args, Command, CommandFactory, Error, FromArgMatches};
@@ -74,6 +75,23 @@ fn apply_project_flags(line: &[OsString]) -> Option<Vec<OsString>> {
     }
     expanded.extend_from_slice(tail);
     Some(expanded)
+}
+
+/// The directory of the compose project that flags, before or after the command, or `COMPOSE_FILE` select.
+pub(crate) fn compose_directory(matches: &ArgMatches) -> Option<PathBuf> {
+    let has_own_flags =
+        matches!(matches.subcommand_name(), Some("up" | "down" | "ps" | "logs" | "export" | "projects"));
+    let value = |id: &str| {
+        let mut level = matches;
+        loop {
+            if let Ok(Some(mut values)) = level.try_get_raw(id) {
+                return values.next().map(PathBuf::from);
+            }
+            level = level.subcommand().filter(|_| has_own_flags)?.1;
+        }
+    };
+    let from_env = || std::env::split_paths(&std::env::var_os("COMPOSE_FILE")?).next();
+    value("project_directory").or_else(|| value("files").or_else(from_env)?.parent().map(Path::to_owned))
 }
 
 pub(crate) fn parse_with(parser: fn() -> Command, line: &[OsString]) -> Result<ArgMatches, Error> {

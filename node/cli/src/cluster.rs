@@ -57,6 +57,12 @@ pub(crate) fn version(output: Output) -> Result<()> {
 }
 
 pub(crate) async fn status(session: &mut Session, args: StatusArgs) -> Result<()> {
+    if session.has_api_token && args.wait_tolerance.is_none() && session.global.site.is_none() {
+        session.global.default_tenant = session.client.call(ops::WhoAmI::at()).await?.tenant;
+        if session.global.default_tenant.is_some() {
+            return crate::tenant_status::run(session, args.check).await;
+        }
+    }
     let healthy = (args.check && session.global.wait).then_some(true);
     let status: Status = match (args.wait_tolerance, healthy) {
         (None, None) => session.client.call(ops::GetStatus::at()).await?,
@@ -98,7 +104,8 @@ fn unhealthy_reason(status: &Status) -> Option<String> {
 pub(crate) fn upgrade_blocker(mut status: Status) -> Option<String> {
     let listed = status.alerts.len();
     for alerts in [&mut status.alerts, &mut status.legacy_alerts] {
-        alerts.retain(|alert| !["overload", "spread-lost", "logs-lost", "job-stuck"].contains(&alert.code.as_str()));
+        let ignored = ["overload", "spread-lost", "logs-lost", "job-stuck", "release-failed"];
+        alerts.retain(|alert| !ignored.contains(&alert.code.as_str()));
     }
     status.alert_count = status.alert_count.saturating_sub((listed - status.alerts.len()) as u32);
     let first = status.all_alerts().first().map(|it| format!("{} {}: {}", it.kind.as_str(), it.name, it.reason));
@@ -129,6 +136,7 @@ fn status_text(status: &Status, limit: usize, tenant: &str) -> String {
     rows.extend(status.behind_nat.iter().map(|node| ("NAT", nat_text(node))));
     let machines = &status.machines;
     rows.push(("machines", format!("{} total, {} unscheduled", machines.total, machines.waiting)));
+    rows.extend(status.blocked_drains.iter().map(|it| ("drain", format!("{} is waiting: {}", it.node, it.reason))));
     rows.extend(status.balancing.as_ref().map(|balancing| ("balancing", balancing_text(balancing))));
     rows.extend(status.no_machines.as_ref().map(|why| ("warning", format!("this node cannot run machines: {why}"))));
     rows.push(("ledger", format!("{} entries, epoch {}", status.applied, status.epoch)));
@@ -428,6 +436,12 @@ mod tests {
         // Nodes of earlier versions use another field, and later versions may send unknown kinds.
         let earlier = status(json!({ "troubles": [{ "kind": "moon", "name": "it", "reason": "it is full" }] }));
         assert_eq!(alerts_text(&earlier, 9, "default", 0), "other it: it is full\n");
+    }
+
+    #[test]
+    fn status_shows_why_a_drain_is_blocked() {
+        let blocked = status(json!({ "blocked_drains": [{ "node": "n2", "reason": "db needs --force" }] }));
+        assert!(status_text(&blocked, 9, "default").contains("drain     n2 is waiting: db needs --force\n"));
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! A context is either a table in `contexts.toml` in the user's configuration directory, or was saved by `context
 //! login` (see [`saved`]). Flags and their environment variables override the context.
 
+pub(crate) mod binding;
 pub(crate) mod endpoints;
 pub(crate) mod saved;
 
@@ -81,14 +82,38 @@ pub(crate) fn load_all(directory: &Path) -> Result<BTreeMap<String, Context>, Cl
     Ok(all)
 }
 
-/// Returns the name of the current context. Returns `None` if a flag selects a node or if this host is itself a cluster
-/// member.
-pub(crate) fn current(global: &Global) -> Option<String> {
-    if global.admin.is_some() || global.place.data_dir.is_some() || global.place.config.is_some() {
-        return None;
+/// The context that a command uses: the one named by a flag, else the directory's, else the default. Returns `None` if
+/// a flag selects a node. On a cluster member, the local node replaces the default.
+///
+/// # Errors
+/// `usage` if the directory's binding is invalid or names an unknown context.
+pub(crate) fn current(global: &Global) -> Result<Option<String>, CliError> {
+    let selects_node = global.admin.is_some() || global.place.data_dir.is_some() || global.place.config.is_some();
+    if global.context.is_some() || selects_node {
+        return Ok(global.context.clone());
     }
-    let (data_dir, _) = global.place.resolve().ok()?;
-    if is_member(&data_dir) { None } else { saved::current(&directory().ok()?) }
+    let Ok((data_dir, _)) = global.place.resolve() else { return Ok(None) };
+    let is_node = is_member(&data_dir);
+    let here = binding::find(Path::new("."));
+    let bound = global.compose_directory.as_deref().and_then(binding::find).or_else(|| here.clone());
+    if let Some(path) = bound.filter(|_| !(is_node && global.prefers_local_node)) {
+        let name = bound_context(&path, &directory()?)?;
+        if here != Some(path) {
+            crate::hints::set_context(&name);
+        }
+        return Ok(Some(name));
+    }
+    Ok(directory().ok().filter(|_| !is_node).and_then(|directory| saved::current(&directory)))
+}
+
+/// The context that the binding at `path` names, which must be one of those in `directory`.
+fn bound_context(path: &Path, directory: &Path) -> Result<String, CliError> {
+    let name = binding::read(path)?;
+    if load_all(directory)?.contains_key(&name) {
+        return Ok(name);
+    }
+    Err(CliError::new(Exit::Usage, format!("context {name:?} not found, but {} requires it", path.display()))
+        .hint(format!("smartnode context login https://HOST --name {name}, or select another with --context NAME")))
 }
 
 /// Fills in unset flags from the context.
@@ -96,7 +121,7 @@ pub(crate) fn current(global: &Global) -> Option<String> {
 /// # Errors
 /// `usage` if the context does not exist or the file is invalid.
 pub(crate) fn apply(global: Global) -> Result<Global, CliError> {
-    let Some(name) = global.context.clone().or_else(|| current(&global)) else { return Ok(global) };
+    let Some(name) = current(&global)? else { return Ok(global) };
     let global = Global { context: Some(name.clone()), ..global };
     let directory = directory()?;
     if let Some((path, text)) = saved::read(&directory, &name)? {
@@ -191,6 +216,24 @@ mod tests {
         assert_eq!((merged.ca, merged.tenant.as_deref()), (Some("/ca.pem".into()), Some("acme")));
         let merged = merge(global(&["--tenant", "t", "--admin", "unix:/a"]), "lab", TEXT).unwrap();
         assert_eq!((merged.ca, merged.tenant.as_deref()), (None, Some("t")));
+    }
+
+    #[test]
+    fn binding_to_an_unknown_context_fails_unless_a_flag_overrides_it() {
+        let project = tempfile::tempdir().unwrap();
+        let path = binding::write(project.path(), "production").unwrap();
+        assert!(bound_context(&path, project.path()).unwrap_err().cause.contains("\"production\" not found"));
+        let bound = |flags: &[&str]| Global { compose_directory: Some(project.path().into()), ..global(flags) };
+        assert_eq!(current(&bound(&["--context", "lab"])).unwrap().as_deref(), Some("lab"));
+        assert_eq!(current(&bound(&["--admin", "unix:/a"])).unwrap(), None);
+    }
+
+    #[test]
+    fn binding_is_searched_beside_the_compose_file() {
+        for line in ["up -f shop/a.yaml", "-f shop/a.yaml logs -f", "down -f a.yaml --project-directory shop"] {
+            let cli = crate::parse(std::iter::once("smartnode").chain(line.split(' ')).map(Into::into)).unwrap();
+            assert_eq!(cli.global.compose_directory, Some("shop".into()), "{line}");
+        }
     }
 
     #[test]

@@ -41,6 +41,12 @@ pub struct Global {
     /// Cluster context to use, from context login or ~/.config/smartnode/contexts.toml
     #[arg(long, global = true, env = "SMARTNODE_CONTEXT", value_name = "NAME")]
     pub context: Option<String>,
+    /// The directory of an explicitly selected compose project. Its context binding precedes the working directory's.
+    #[arg(skip)]
+    pub compose_directory: Option<PathBuf>,
+    /// Whether the command is about this host's daemon, if there is one, regardless of a context binding.
+    #[arg(skip)]
+    pub prefers_local_node: bool,
     /// API address: unix:PATH, http://HOST:PORT or https://HOST:PORT[/PATH] [default: the local node's socket]
     #[arg(long, global = true, env = "SMARTNODE_ADMIN", value_name = "URL")]
     pub admin: Option<Address>,

@@ -15,6 +15,12 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 const PERMISSION_CHECKS_MAX: usize = 4;
 
 static OPTIONS: OnceLock<Options> = OnceLock::new();
+static BOUND_CONTEXT: OnceLock<Options> = OnceLock::new();
+
+/// Saves a context that another directory's binding selected, since a suggested command would not inherit it.
+pub(crate) fn set_context(name: &str) {
+    BOUND_CONTEXT.get_or_init(|| Options { connection: vec![format!("--context {name}")], ..Options::default() });
+}
 
 /// Saves the global options given on the command line. Options from the environment or a context are skipped, since a
 /// suggested command inherits them.
@@ -43,7 +49,7 @@ fn quote(word: &str) -> String {
 
 /// Adds this invocation's options to the commands in `text`.
 pub(crate) fn with_global_options(text: &str) -> String {
-    OPTIONS.get().map_or_else(|| text.to_owned(), |options| options.apply(text))
+    OPTIONS.get().into_iter().chain(BOUND_CONTEXT.get()).fold(text.to_owned(), |text, options| options.apply(&text))
 }
 
 /// Adds `--tenant` to the commands in an error's hint. Used when the user named the tenant as a positional argument.

@@ -74,6 +74,7 @@ mod systemd_unit;
 mod targets;
 mod tenant;
 mod tenant_scope;
+mod tenant_status;
 mod terminal;
 #[cfg(test)]
 mod tests;
@@ -111,10 +112,16 @@ fn parse(arguments: impl Iterator<Item = OsString>) -> Result<Cli, clap::Error> 
         hints::init(&matches);
     }
     let tenant_is_typed = matches.value_source("tenant") == Some(ValueSource::CommandLine);
+    let compose_directory = argv::compose_directory(&matches);
     let mut cli = Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut Cli::command()))?;
     cli.global.default_timeout = (!has_timeout_flag).then_some(cli.global.timeout);
     cli.global.tenant_is_typed = tenant_is_typed;
     cli.command = cli.command.expand();
+    cli.global.compose_directory = compose_directory;
+    cli.global.prefers_local_node = matches!(
+        cli.command,
+        Command::Stop(_) | Command::Leave(_) | Command::Recover(_) | Command::Doctor | Command::Debug(_)
+    );
     Ok(cli)
 }
 

@@ -1,6 +1,7 @@
 //! `context`: logs in to clusters from hosts that are not nodes, and switches between them.
 
 use std::io::{IsTerminal, stdin};
+use std::path::Path;
 
 use clap::{Args, Subcommand};
 use fabric::Digest;
@@ -12,7 +13,7 @@ use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::context::endpoints::{Endpoints, LoginUrl};
 use super::context::saved::{self, Login};
-use super::context::{SYSTEM_CAS, current, directory, load_all};
+use super::context::{SYSTEM_CAS, binding, current, directory, load_all};
 use super::flags::Global;
 use super::member;
 use super::output::{self, Row};
@@ -34,6 +35,15 @@ pub enum ContextCommand {
         /// Name of the context
         name: String,
     },
+    /// Use a context for all commands in this directory and below
+    ///
+    /// Writes the name to the file .smartnode-context. Flags and environment variables override it.
+    Bind {
+        /// Name of the context
+        name: String,
+    },
+    /// Remove this directory's context binding
+    Unbind,
     /// Remove a context and its saved token
     #[command(visible_aliases = ["rm", "logout"])]
     Remove {
@@ -98,7 +108,11 @@ pub(crate) async fn run(global: &Global, command: ContextCommand) -> Result<()> 
     match command {
         ContextCommand::Login(args) => login(global, args).await,
         ContextCommand::List => {
-            let (used, contexts) = (global.context.clone().or_else(|| current(global)), load_all(&directory()?)?);
+            let contexts = load_all(&directory()?)?;
+            let used = current(global).unwrap_or_else(|error| {
+                print_info(global, &format!("warning: {}", error.cause));
+                None
+            });
             let rows = contexts.into_iter().map(|(name, context)| ContextRow {
                 in_use: used.as_ref() == Some(&name),
                 name,
@@ -109,20 +123,19 @@ pub(crate) async fn run(global: &Global, command: ContextCommand) -> Result<()> 
             output::print_items(global.output, rows.collect())
         }
         ContextCommand::Use { name } => {
-            let directory = directory()?;
-            let known = load_all(&directory)?;
-            if !known.contains_key(&name) || !saved::is_valid_name(&name) {
-                let names = known.into_keys().collect::<Vec<_>>().join(", ");
-                return Err(CliError::new(Exit::NotFound, format!("context {name:?} not found")).hint(
-                    if names.is_empty() {
-                        "smartnode context login https://HOST".into()
-                    } else {
-                        format!("use one of: {names}")
-                    },
-                ));
-            }
-            saved::set_current(&directory, Some(&name))?;
-            print_info(global, &selection_note(global, &name));
+            check_exists(&name)?;
+            print_info(global, &set_default(global, &name)?);
+            Ok(())
+        }
+        ContextCommand::Bind { name } => {
+            check_exists(&name)?;
+            let path = binding::write(&std::env::current_dir()?, &name)?;
+            print_info(global, &format!("commands in this directory now use context {name} ({})", path.display()));
+            Ok(())
+        }
+        ContextCommand::Unbind => {
+            binding::remove(&std::env::current_dir()?)?;
+            print_info(global, "context binding removed");
             Ok(())
         }
         ContextCommand::Remove { name } => {
@@ -142,14 +155,39 @@ fn print_info(global: &Global, message: &str) {
     }
 }
 
-/// Explains the effect of selecting a context on this host.
-fn selection_note(global: &Global, name: &str) -> String {
-    match global.place.resolve() {
-        Ok((data_dir, _)) if is_member(&data_dir) => {
+fn check_exists(name: &str) -> Result<()> {
+    let known = load_all(&directory()?)?;
+    if known.contains_key(name) && saved::is_valid_name(name) {
+        return Ok(());
+    }
+    let names = known.into_keys().collect::<Vec<_>>().join(", ");
+    let hint = match names.is_empty() {
+        true => "smartnode context login https://HOST".to_owned(),
+        false => format!("use one of: {names}"),
+    };
+    Err(CliError::new(Exit::NotFound, format!("context {name:?} not found")).hint(hint))
+}
+
+/// Makes a context the default, and returns a description of the effect on this host.
+fn set_default(global: &Global, name: &str) -> Result<String> {
+    let directory = directory()?;
+    let previous = saved::current(&directory);
+    saved::set_current(&directory, Some(name))?;
+    let mut note = match previous {
+        _ if global.place.resolve().is_ok_and(|(data_dir, _)| is_member(&data_dir)) => {
             format!("commands on this host still use the local node; pass --context {name} to use this context")
         }
-        _ => format!("switched to context {name}"),
+        Some(previous) if previous == name => format!("context {name} remains the default"),
+        Some(previous) => {
+            format!("switched the default context from {previous} to {name}; to undo: smartnode context use {previous}")
+        }
+        None => format!("switched to context {name}"),
+    };
+    let bound = binding::find(Path::new(".")).and_then(|path| binding::read(&path).ok());
+    if let Some(bound) = bound.filter(|bound| bound != name) {
+        note.push_str(&format!("\nwarning: this directory stays bound to context {bound}"));
     }
+    Ok(note)
 }
 
 async fn login(global: &Global, LoginArgs { urls, name, fingerprint, sso, sso_flow }: LoginArgs) -> Result<()> {
@@ -196,8 +234,7 @@ async fn login(global: &Global, LoginArgs { urls, name, fingerprint, sso, sso_fl
         }
     }
     saved::save(&directory, &name, &login)?;
-    saved::set_current(&directory, Some(&name))?;
-    print_info(global, &format!("logged in as {}; {}", member::describe_caller(&me), selection_note(global, &name)));
+    print_info(global, &format!("logged in as {}; {}", member::describe_caller(&me), set_default(global, &name)?));
     Ok(())
 }
 

@@ -152,7 +152,7 @@ fn parse_state(text: &str) -> Result<MachineState, ArgError> {
 
 impl Row for Machine {
     const COLUMNS: &'static [&'static str] =
-        &["name", "state", "node", "image", "cpu", "memory", "used", "burst", "restarts", "created", "ports"];
+        &["name", "state", "health", "node", "image", "reserved", "memory", "restarts", "created", "ports"];
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let mut state = format!("{:?}", display_state(self)).to_lowercase();
         if let Some(to) = self.placement.as_ref().and_then(|placement| placement.moving_to.as_ref()) {
@@ -161,21 +161,28 @@ impl Row for Machine {
             // The reason for an earlier wait no longer applies to a running machine.
             self.waiting.as_ref().filter(|_| self.status.state != MachineState::Running)
         }) {
-            state.push_str(&format!(" ({})", truncate_reason(why)));
+            state = match why.starts_with(&format!("{state} ")) {
+                true => truncate_reason(why),
+                false => format!("{state} ({})", truncate_reason(why)),
+            };
         }
         if let Some(note) = disk::state_note(self, now_ms) {
             state.push_str(&format!(" ({note})"));
         }
+        let health = self.status.health.filter(|_| self.status.state == MachineState::Running);
+        let limit = self.spec.burst_memory_bytes.map(|limit| format!("/{}", human::bytes(limit)));
+        // The state already has the cause while the machine is down.
+        let last_exit = self.status.last_exit.as_deref().filter(|_| self.status.state == MachineState::Running);
+        let last_exit = last_exit.map(|why| format!(" ({})", truncate_reason(why)));
         vec![
             self.name.clone(),
             state,
+            health.map_or_else(|| "-".into(), |health| format!("{health:?}").to_lowercase()),
             self.placement.as_ref().map_or_else(|| "-".into(), |placement| placement.node.to_string()),
             self.image_reference.as_deref().map_or_else(|| self.spec.image.clone(), image::short_reference),
-            human::cpu(self.spec.cpu_millis.into()),
-            human::bytes(self.spec.memory_bytes),
-            Some(self.status.memory_bytes).filter(|used| *used > 0).map_or_else(|| "-".into(), human::bytes),
-            format_burst_limits(&self.spec),
-            self.status.restarts.to_string(),
+            format!("{}, {}", human::cpu(self.spec.cpu_millis.into()), human::bytes(self.spec.memory_bytes)),
+            format!("{}{}", format_used_memory(self), limit.unwrap_or_default()),
+            format!("{}{}", self.status.restarts, last_exit.unwrap_or_default()),
             human::age(now_ms, self.created_ms),
             format_ports(&self.spec),
         ]
@@ -206,11 +213,9 @@ pub(crate) fn format_ports(spec: &MachineSpec) -> String {
     if ports.is_empty() { "-".into() } else { ports.join(", ") }
 }
 
-/// Formats the CPU and memory limits up to which a machine may burst, or `-` if it has none.
-fn format_burst_limits(spec: &MachineSpec) -> String {
-    let cpu = spec.burst_cpu_millis.map(|millis| human::cpu(millis.into()));
-    let caps: Vec<String> = cpu.into_iter().chain(spec.burst_memory_bytes.map(human::bytes)).collect();
-    if caps.is_empty() { "-".into() } else { caps.join(", ") }
+/// The memory in use, or `-` if the machine is not running.
+pub(crate) fn format_used_memory(machine: &Machine) -> String {
+    Some(machine.status.memory_bytes).filter(|used| *used > 0).map_or_else(|| "-".into(), human::bytes)
 }
 
 /// Returns the exit code, which for `exec` is the remote command's.
@@ -378,8 +383,7 @@ mod tests {
 
     use super::*;
 
-    /// The `state` column of a scheduled machine.
-    fn state_cell(confirmed: bool, state: &str, reason: Option<&str>) -> String {
+    fn scheduled(confirmed: bool, state: &str, reason: Option<&str>) -> Machine {
         let placement =
             json!({"node": "n1", "node_id": "", "epoch": 1, "since_ms": 1, "confirmed": confirmed, "fresh": false});
         let status = json!({
@@ -389,7 +393,23 @@ mod tests {
             "id": "", "tenant": "default", "name": "web", "spec": {"image": "http"}, "image_digest": "",
             "desired": "running", "placement": placement, "status": status, "created_ms": 1, "revision": 1
         });
-        serde_json::from_value::<Machine>(machine).unwrap().cells(2)[1].clone()
+        serde_json::from_value(machine).unwrap()
+    }
+
+    fn state_cell(confirmed: bool, state: &str, reason: Option<&str>) -> String {
+        scheduled(confirmed, state, reason).cells(2)[1].clone()
+    }
+
+    #[test]
+    fn row_shows_health_memory_and_last_exit() {
+        let mut machine = scheduled(true, "running", None);
+        machine.status.health = Some(smartnode_api_types::types::Health::Starting);
+        (machine.status.memory_bytes, machine.spec.burst_memory_bytes) = (100 << 20, Some(128 << 20));
+        (machine.status.restarts, machine.status.last_exit) = (3, Some("out of memory".into()));
+        let cells = machine.cells(2);
+        assert_eq!(cells[1..3], ["running", "starting"]);
+        assert_eq!(cells[6..8], ["100 MiB/128 MiB", "3 (out of memory)"]);
+        assert_eq!(state_cell(true, "exited", Some("exited with code 0")), "exited with code 0");
     }
 
     #[test]

@@ -128,7 +128,27 @@ pub(crate) async fn follow_and_print(session: &mut Session, operation: Operation
         [first, ..] if !first.checks.is_empty() => describe_plan(first),
         moves => plan_table(moves, &operation.volumes),
     })?;
-    if dry_run { super::dry_run::check_moves(&operation) } else { Ok(()) }
+    if dry_run {
+        return super::dry_run::check_moves(&operation);
+    }
+    let has_moves = operation.moves.iter().any(|it| it.reason.is_none());
+    if let Some(outcome) = describe_outcome(&operation.kind, &operation.subject, operation.state, has_moves) {
+        session.info(&crate::hints::with_global_options(&outcome));
+    }
+    Ok(())
+}
+
+/// The last line of a drain or a rebalancing.
+fn describe_outcome(kind: &str, node: &str, state: OperationState, has_moves: bool) -> Option<String> {
+    use OperationState::{Done, Running};
+    Some(match (kind, state) {
+        ("drain", Done) => format!("{node} is drained; to use it again: smartnode node uncordon {node}"),
+        ("drain", Running) => format!("draining {node} in the background; to see what blocks it: smartnode status"),
+        ("balance", Done) if has_moves => "balancing finished; to see the result: smartnode node list".to_owned(),
+        ("balance", Done) => "balancing finished; no machine was moved".to_owned(),
+        ("balance", Running) => "balancing in the background; to see the result: smartnode node list".to_owned(),
+        _ => return None,
+    })
 }
 
 fn describe_destination(migration: &MachineMove, state: OperationState) -> Option<String> {
@@ -195,6 +215,14 @@ mod tests {
             to: to.map(Into::into),
             ..MachineMove::default()
         }
+    }
+
+    #[test]
+    fn drain_is_reported_as_finished_only_when_it_is() {
+        let describe = |state| describe_outcome("drain", "n2", state, true);
+        assert!(describe(OperationState::Done).unwrap().starts_with("n2 is drained"));
+        assert!(describe(OperationState::Running).unwrap().starts_with("draining n2 in the background"));
+        assert_eq!(describe(OperationState::Failed), None);
     }
 
     #[test]

@@ -4,7 +4,9 @@ mod one_off;
 
 use clap::Args;
 use fabric::{Digest, KernelEntropy, random_bytes};
-use smartnode_settings::error::CliError;
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{AccessRole, one_off_name};
+use smartnode_settings::error::{CliError, Exit};
 use smartnode_storage::registry::Reference;
 
 use self::one_off::OneOffArgs;
@@ -35,7 +37,7 @@ pub struct RunArgs {
 impl RunArgs {
     /// Whether the command is a single create request. With `--like`, it sends several requests.
     pub fn is_one_request(&self) -> bool {
-        self.once.like.is_none()
+        self.once.like.is_none() && !self.once.rm
     }
 }
 
@@ -51,17 +53,37 @@ fn generate_name(image: &str, key: Option<&str>) -> String {
     format!("{}-{}", label.trim_end_matches('-'), &suffix[..SUFFIX_DIGITS])
 }
 
+/// A deployer can create and delete only machines with a reserved name. A detached machine would outlive the command,
+/// so it requires the member role.
+async fn one_off_machine_name(session: &mut Session, service: &str, detach: bool) -> Result<String, CliError> {
+    let may_be_deployer = session.has_api_token && !detach && session.global.site.is_none();
+    if may_be_deployer && session.client.call(ops::WhoAmI::at()).await?.role == Some(AccessRole::Deployer) {
+        return Ok(one_off_name(random_bytes(&KernelEntropy)));
+    }
+    Ok(generate_name(&format!("{service}-run"), None))
+}
+
 /// Returns the exit code. With `--like`, this is the exit code of the one-off command.
 pub(crate) async fn run(session: &mut Session, mut args: RunArgs) -> Result<u8, CliError> {
-    // After a project flag, as in `-f FILE run worker CMD`, the first word can only be a service.
-    if session.global.project.is_set() && args.once.like.is_none() {
+    if args.once.rm && args.once.like.is_none() {
+        let is_image = args.argv.first().is_some_and(|word| word.contains([':', '/']));
+        if is_image || !compose::is_in_project(&session.global) {
+            return Err(CliError::new(Exit::Usage, "--rm requires a service of a compose project, or --like SERVICE")
+                .hint("for an image, omit --rm and delete the machine afterwards: smartnode machine delete NAME"));
+        }
+    }
+    // With `--rm` or after a project flag, as in `-f FILE run worker CMD`, the first word can only be a service.
+    if (args.once.rm || session.global.project.is_set()) && args.once.like.is_none() {
         let mut words = std::mem::take(&mut args.argv).into_iter().peekable();
         args.once.like = words.next();
         words.next_if(|word| word == "--");
         args.argv = words.collect();
     }
     if let Some(service) = args.once.like {
-        let name = args.name.unwrap_or_else(|| generate_name(&format!("{service}-run"), None));
+        let name = match args.name {
+            Some(name) => name,
+            None => one_off_machine_name(session, &service, args.once.detach).await?,
+        };
         return one_off::run(session, &service, &name, (args.flags, args.argv), args.once.detach).await;
     }
     let mut argv = args.argv.into_iter();

@@ -229,7 +229,7 @@ pub(crate) async fn run(session: &mut Session, command: SinkCommand) -> Result<(
     }
 }
 
-fn alerts_table(Alarms { items, count, mutes, resolving }: &Alarms) -> String {
+pub(crate) fn alerts_table(Alarms { items, count, mutes, resolving }: &Alarms) -> String {
     let now_ms = output::now_ms();
     let time_left =
         |until_ms: u64| human::duration(Duration::from_secs(until_ms.saturating_sub(now_ms).div_ceil(60_000) * 60));

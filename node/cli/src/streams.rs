@@ -146,6 +146,10 @@ async fn read_events(
     };
     loop {
         match lines.next_event::<Event>().await {
+            Ok(Some(event)) if event.kind == smartnode_api_types::event_names::INCOMPLETE => {
+                *lost_since = None;
+                output::print_diagnostic(&format!("warning: {}", event.message));
+            }
             Ok(Some(event)) => {
                 *lost_since = None;
                 if start_ms.is_none_or(|start_ms| event.at_ms >= start_ms)

@@ -372,7 +372,7 @@ fn docker_kubectl_and_incus_aliases_are_accepted() {
 fn unsupported_command_or_flag_suggests_an_alternative() {
     for (line, expected) in [
         ("images", "smartnode image list"),
-        ("run --rm nginx", "smartnode machine delete"),
+        ("machine create web --rm", "smartnode machine delete"),
         ("run --cpus 2 nginx", "--burst-cpu"),
         ("rm", "Usage: smartnode machine delete"),
         ("image rename a b", "unrecognized subcommand 'rename'"),

@@ -6,6 +6,9 @@ use smartnode_api_types::backend::Liveness;
 use crate::address::reports_unreachable;
 use crate::cluster::Cluster;
 
+/// A daemon discovers the running nodes within this time after its start.
+const DISCOVERY_MS: u64 = 30_000;
+
 /// A node's liveness according to membership, and the time of its last change. This node counts as alive. A live node
 /// that no peer can connect to is suspect.
 pub fn liveness(cluster: &Cluster, node: NodeId) -> (Liveness, u64) {
@@ -29,4 +32,14 @@ pub fn liveness(cluster: &Cluster, node: NodeId) -> (Liveness, u64) {
             (liveness, member.since_ms)
         }
     }
+}
+
+/// Like [`liveness`], for display: a node that was already running when this daemon started has been alive since its
+/// own start. That time is by the other node's clock, so no decision may depend on it.
+pub(crate) fn displayed_liveness(cluster: &Cluster, node: NodeId) -> (Liveness, u64) {
+    let (state, since_ms) = liveness(cluster, node);
+    let was_discovered = state == Liveness::Alive && since_ms.saturating_sub(cluster.started_ms()) < DISCOVERY_MS;
+    // An incarnation starts at the node's boot stamp, which is its wall clock.
+    let boot_ms = cluster.membership().members().borrow().get(&node).map(|member| member.incarnation);
+    (state, boot_ms.filter(|_| was_discovered).map_or(since_ms, |boot_ms| boot_ms.min(since_ms)))
 }

@@ -6,7 +6,8 @@
 //   request(values, changed): [method, path, body]; it throws a Mistake for what cannot be sent
 //   line(values, changed), button(values, answer), says(answer, values): the command, the label, and sentences about the dry run
 //   revision: of the thing, or a function of the dry run's answer;  confirm: a name to type;  result(answer): what to show at the end
-import { S, change, get, io, refusal } from './state.js';
+//   deletesFirst: [{ label, path }]: resources to delete before the request is sent
+import { S, change, get, io, refusal, seesCluster } from './state.js';
 import { h, action, acts, button, command, icon, mark, note, page, progress, told } from './parts.js';
 import { Mistake, capital, span } from './words.js';
 
@@ -42,8 +43,9 @@ export function operation(begun) {
   return [h('ul.checks', (op.notes || []).slice(-50).map((text) => line('', text)), (op.moves || []).slice(-50).map(move), line(...end)),
     op.state === 'running' && op.progress_permille > 0 && progress(op.progress_permille / 1000, 'Progress')];
 }
-export function move({ machine, from, to, reason, predicted_outage_ms: outage, checks = [] }) {
-  return [line(to ? '' : 'warn', to ? `${machine}: ${from} → ${to}${outage == null ? '' : `, about ${outage} ms of downtime`}` : `${machine} cannot move: ${reason}`),
+export function move({ tenant, machine, from, to, reason, predicted_outage_ms: outage, checks = [] }) {
+  const name = seesCluster() ? `${tenant}/${machine}` : machine, route = seesCluster() ? `${from} → ${to}` : 'to another node';
+  return [line(to && !reason ? '' : 'warn', to ? [`${name}: ${route}`, outage != null && `, about ${outage} ms of downtime`, reason && `; ${reason}`] : `${name} cannot move: ${reason}`),
     checks.filter((check) => !check.passed).map((check) => line('warn', check.reason))];
 }
 // The sentences of a plan for a project or an app.
@@ -79,7 +81,7 @@ export function form(described) {
   const { answer, problem } = request && state.rehearsal?.key === request.key ? state.rehearsal : {};
   const why = refusal(role) || mistake || problem?.detail || (others.length > 0 && 'the resource changed while you were editing') || (!answer && 'the change has not been validated yet')
     || described.against?.(answer, values) || (described.confirm && state.values.confirm !== described.confirm && `type ${described.confirm} to confirm`) || undefined;
-  const send = () => io.send(typeof described.revision === 'function' ? described.revision(answer) : described.revision, described.followUps?.(values));
+  const send = () => io.send(typeof described.revision === 'function' ? described.revision(answer) : described.revision, described.followUps?.(values), described.deletesFirst);
   const label = typeof described.button === 'function' ? described.button(values, answer) : described.button;
   const field = (f) => h('div.field', { key: f.id, class: f.check && 'check' }, h('label', { for: `field-${f.id}` }, f.label, changed.includes(f) && h('span.end.changed', 'changed')),
     control(f, shown[f.id] ?? '', put(f.id)), f.help && h('p.note', { id: `help-${f.id}` }, f.help));

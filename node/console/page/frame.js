@@ -25,22 +25,23 @@ import * as backups from './backups.js';
 import * as lifecycle from './lifecycle.js';
 import * as maintenance from './maintenance.js';
 import * as registries from './registries.js';
+import * as releases from './releases.js';
 import * as secretForms from './secret-forms.js';
 import * as tenantPolicy from './tenant-policy.js';
 import { allTenantsPage } from './all-tenants.js';
-import { tenantSwitcher } from './tenant-switcher.js';
+import { tenantBanner, tenantSwitcher } from './tenant-switcher.js';
 import { invalidDataPage, siteBadge, siteHref, siteProblemPage, siteSwitcher } from './site-switcher.js';
 import { sitesPage } from './sites.js';
 import { groupedMenu } from './menu.js';
 
 const PAGES = new Map(Object.entries({ // label, view, the kind of its troubles
   overview: ['Overview', overview], sites: ['Sites', sitesPage], machines: ['Machines', (name, tab) => (name ? machine.machine(name, tab) : machineList()), 'machine'],
-  services: ['Services', services.services, 'service'], projects: ['Projects', projects.projects], apps: ['Apps', apps.apps], volumes: ['Volumes', volumes.volumes, 'volume'],
+  services: ['Services', services.services, 'service'], projects: ['Projects', projects.projects, 'project'], apps: ['Apps', apps.apps], volumes: ['Volumes', volumes.volumes, 'volume'],
   networks: ['Networks', networks.networks], domains: ['Domains', domains.domains, 'certificate'], images: ['Images', images.images], secrets: ['Secrets', secrets.secrets],
   nodes: ['Nodes', nodes.nodesPage, 'node'], alerts: ['Alerts', alarms.alarms], events: ['Events', events], logs: ['Logs', search], usage: ['Usage', usage.usage],
   tenants: ['Tenants', people.tenants, 'tenant'], people: ['Members', people.people] }));
 export const FORMS = new Map([alarms, apps, certificates, domains, images, machine, networks, nodes, people, projects, secrets, services, usage, volumes,
-  backups, lifecycle, maintenance, registries, routes, secretForms, tenantPolicy].flatMap((part) => Object.entries(part.forms)));
+  backups, lifecycle, maintenance, registries, releases, routes, secretForms, tenantPolicy].flatMap((part) => Object.entries(part.forms)));
 export const pages = () => [...PAGES].filter(([kind]) => (kind !== 'nodes' || seesCluster()) && (kind !== 'sites' || items(SITES)?.length > 0));
 
 function view() {
@@ -102,11 +103,11 @@ function layout() {
   const body = view(), menu = side(), above = banner() || (isSiteReady() && hitch() && h('div', { key: 'hitch', role: 'status' }, answer('unknown', 'This page is out of date: ', told(hitch()))));
   return [h('button.skip', { key: 'skip', onclick: () => io.focusTitle() }, 'Skip to content'), menu,
     h('main', { key: 'main', onscroll: (e) => Math.abs(e.target.scrollTop - S.top) > 140 && change({ top: e.target.scrollTop }) },
-      h('div.page', { key: JSON.stringify([S.site, T(), S.path.slice(0, S.path[0] === 'do' ? 4 : 2)]) }, above, body), h('div.said', { key: 'said', role: 'status' }, S.said && h('p', S.said)))];
+      tenantBanner(), h('div.page', { key: JSON.stringify([S.site, T(), S.path.slice(0, S.path[0] === 'do' ? 4 : 2)]) }, above, body), h('div.said', { key: 'said', role: 'status' }, S.said && h('p', S.said)))];
 }
 
 export function title() {
   if (!S.me) return 'smartnode';
   const count = activeAlerts()?.count, name = S.path[0] === 'do' ? S.form?.described?.title : S.path[1] || PAGES.get(S.path[0])?.[0];
-  return `${S.lost || staleness() != null ? 'Out of date: ' : count ? `(${count}) ` : ''}${name ? `${name} · ` : ''}${S.site ? `${S.site} · ` : ''}smartnode`;
+  return `${S.lost || staleness() != null ? 'Out of date: ' : count ? `(${count}) ` : ''}${name ? `${name} · ` : ''}${S.me.tenant ? `${S.tenant} · ` : ''}${S.site ? `${S.site} · ` : ''}smartnode`;
 }

@@ -17,11 +17,28 @@ for (const kind of ['keydown', 'pointerdown', 'pointermove']) addEventListener(k
 export const clock = () => Date.now() + node.ahead;
 const machineList = () => paged(T('machines'));
 
+/** @type {(lines: string[]) => object[]} */
+const parseEvents = (lines) => lines.filter((line) => line.startsWith('data:')).map((line) => parseUntrusted(line.slice(5)));
+
+/**
+ * Reads a resource, the plan of a drain, or the stored events as a list.
+ * @type {(path: string) => Promise<object>}
+ */
+async function load(path) {
+  if (/^v1\/nodes\/[^/?#]+\/drain\?dry_run=true$/.test(path)) return ask('POST', path, { body: {} });
+  if (!path.startsWith('v1/events?follow=false')) return ask('GET', path);
+  const items = [];
+  await follow(path, {}, (lines) => items.push(...parseEvents(lines)));
+  const problem = items.find((event) => !event.kind);
+  if (problem) throw problem;
+  return { items };
+}
+
 async function read(path, entry) {
   Object.assign(entry, { busy: true, stale: false, asked: clock() });
   if (path === machineList()) { touched.clear(); entry.singly = null; }
   try {
-    let value = await ask('GET', path);
+    let value = await load(path);
     while (value.next_cursor) {
       if (!entry.at) change(() => { entry.value = value; }); // the first part is shown at once
       const more = await ask('GET', `${path}&cursor=${encodeURIComponent(value.next_cursor)}`);
@@ -61,7 +78,7 @@ async function mend(entry, slow) {
  * @type {(path: string, event: {kind: string}) => boolean}
  */
 const isUnaffected = (path, { kind }) => (/\/backups\?/.test(path) && !/back/.test(kind)) || (/\/versions\/\d+$/.test(path) && !/deployment/.test(kind))
-  || (path.startsWith(SITES) && !/site/.test(kind));
+  || (path.startsWith(SITES) && !/site/.test(kind)) || (path.startsWith('v1/events?') && !/sink/.test(kind)) || (/\/members\?/.test(path) && !/member|tenant/.test(kind));
 
 // Marks as out of date what an event may have changed. What was read after it has it already.
 function outdate(event) {
@@ -90,7 +107,7 @@ async function listen() {
   const take = (lines) => {
     heard = Date.now();
     S.deaf = null;
-    const found = lines.filter((line) => line.startsWith('data:')).map((line) => parseUntrusted(line.slice(5)));
+    const found = parseEvents(lines);
     for (const event of found) {
       if (!event.kind) throw event; // a problem
       cursor = event.cursor;

@@ -14,6 +14,7 @@ const volumesOf = (m) => (m.spec.volumes || []).map((mount) => mount.split(':')[
 
 // The facts that machines and services share.
 export const specFacts = (s) => [['CPU', `${cores(s.cpu_millis)} guaranteed`], ['Memory', `${bytes(s.memory_bytes)} guaranteed`],
+  ['Memory limit', s.burst_memory_bytes && bytes(s.burst_memory_bytes)],
   ['Command', s.command?.map(quote).join(' ')], ['Ports', s.publish?.map(portText).join(', ')], ['Domains', joined((s.domains || []).map(domainLink))],
   ['Volumes', joined(volumesOf({ spec: s }).map((name) => to('volumes', name)))], ['Project', s.labels?.project && to('projects', s.labels.project)], ['App', s.labels?.app && to('apps', s.labels.app)],
   ['Labels', Object.entries(s.labels || {}).filter(([k]) => !['service', 'project', 'app'].includes(k)).map((pair) => pair.join('=')).join(', ')],

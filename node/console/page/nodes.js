@@ -7,6 +7,7 @@ import { allTenantsTable } from './all-tenants.js';
 import { plots } from './plots.js';
 import { bytes, capital, cores, env, envText, many } from './words.js';
 import { drainForm } from './maintenance.js';
+import { drainNotice } from './drain-status.js';
 
 const NODES_SHOWN_MAX = 48;
 const path = (name, rest = '') => `v1/nodes/${encodeURIComponent(name)}${rest}`;
@@ -51,6 +52,7 @@ function node(name) {
       n.role === 'worker' && opens('Promote', 'operator', ['node-promote', name]), n.role === 'voter' && opens('Demote', 'operator', ['node-demote', name]),
       opens('Drain', 'operator', ['node-drain', name]), opens('Remove', 'operator', ['node-remove', name])] },
   n.unapproved?.length > 0 && answer('warn', `Constraints ignore these values until an operator approves them: ${n.unapproved.join(', ')}`),
+  drainNotice(n),
   wrong.map((t) => answer(alertTone(t), t.severity && `${capital(t.severity)}: `, t.reason, t.next && `\nhint: ${t.next}`)),
   h('div.split', { key: 'split' }, h('div', section('Host', 'all processes', meters(n, ['CPU', 'Memory']),
     n.gossip && h('p.note', `Load: ${(n.gossip.load_millis / 1000).toFixed(1)} per core`)), use, combined ? section('Machines', null, combined)
@@ -73,7 +75,7 @@ export function nodesPage(name) {
 }
 
 const moves = ({ moves: machines = [], volumes = [] }) => (machines.length + volumes.length
-  ? [machines.slice(0, 100).map(move), volumes.map((v) => (v.to ? sentences(`Volume ${v.volume}: ${v.from} → ${v.to}`) : warning(`Volume ${v.volume} cannot move: ${v.reason}`)))] : sentences('No machines need to move'));
+  ? [[...machines].sort((a, b) => !a.reason - !b.reason).slice(0, 100).map(move), volumes.map((v) => (v.to ? sentences(`Volume ${v.tenant}/${v.volume}: ${v.from} → ${v.to}`) : warning(`Volume ${v.tenant}/${v.volume} cannot move: ${v.reason}`)))] : sentences('No machines need to move'));
 const verb = (word, intro, more) => (name) => simple(`${capital(word)} ${name}`, ['nodes', name], 'operator', ['POST', path(name, `/${word}`)], bare('node', word, name), { intro, ...more });
 
 /** @param {string} name */

@@ -9,7 +9,7 @@ import { plots } from './plots.js';
 import { serviceState } from './services.js';
 import { capital, many } from './words.js';
 
-const PAGES = { machine: 'machines', node: 'nodes', service: 'services', volume: 'volumes', tenant: 'tenants' };
+const PAGES = { machine: 'machines', node: 'nodes', project: 'projects', service: 'services', volume: 'volumes', tenant: 'tenants' };
 // The form that resolves an alert, by the alert's code.
 const HELPS = new Map([['update', ['Roll back', 'deployer', (name) => ['service-rollback', name]]],
   ['failover-blocked', ['Accept loss', 'member', (name) => ['volume-accept-loss', name]]],

@@ -2,6 +2,7 @@
 import { S, T, bare, cli, get, href, items, may, one, seesCluster } from './state.js';
 import { h, acts, age, command, copy, facts, listing, meter, missing, opens, page, section, table, to } from './parts.js';
 import { deleteTenantForm } from './tenant-delete.js';
+import { removeMemberForm } from './member-removal.js';
 import { simple } from './form.js';
 import { bytes, cores, duration, exact, millis, named, number, size, whole, words } from './words.js';
 import { ACCESS_FIELDS, accessBody, accessFlags, limitLabel } from './tenant-policy.js';
@@ -71,7 +72,7 @@ export const forms = {
   'member-add': (start) => ({ title: start ? `Change role of ${start}` : 'Add member', up: ['people'], role: 'admin', button: start ? 'Save' : 'Add member',
     fields: [{ id: 'name', label: 'Name', needed: true, start }, { id: 'role', label: 'Role', list: ROLES }],
     request: (v) => ['PUT', one('members', named(v.name)), { role: v.role }], line: (v) => cli('member', 'add', v.name, '--role', v.role) }),
-  'member-remove': (name) => simple(`Remove ${name}`, ['people'], 'admin', ['DELETE', one('members', name)], cli('member', 'remove', name), { intro: 'The member\'s own tokens and VPN clients are revoked immediately. Other tokens and sinks that they created stay active, as do their roles in other tenants. To list and revoke those too, use the command with --revoke-created and --all-tenants instead.' }),
+  'member-remove': removeMemberForm,
   'token-revoke': (id) => simple('Revoke token', ['people'], 'admin', ['DELETE', `v1/api-tokens/${encodeURIComponent(id)}`], bare('token', 'revoke', id), { intro: 'All sessions, streams and terminals that use this token will be closed.' }),
   'token-create': (member) => ({ title: member ? `New token for ${member}` : `New token for ${S.tenant}`, up: ['people'], role: 'admin', button: 'Create token',
     fields: [...member ? [] : [{ id: 'role', label: 'Role', list: ROLES }], { id: 'name', label: 'Name', help: 'Optional. Example: ci-deploy' }, { id: 'ttl', label: 'Valid for', needed: true, start: '90d' },

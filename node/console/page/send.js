@@ -24,14 +24,27 @@ export function rehearse() {
   }, PAUSE);
 }
 
+/**
+ * Deletes resources in order, and stops at the first failure.
+ * @type {(resources: {label: string, path: string}[], target: object) => Promise<void>}
+ */
+async function deleteAll(resources, target) {
+  for (const { label, path } of resources) {
+    await ask('DELETE', path, target).catch((problem) => {
+      if (problem.status !== 404) throw { ...problem, detail: `Failed to delete ${label}, so the remaining changes were not applied: ${problem.detail}` };
+    });
+  }
+}
+
 // `revision` is that of the thing as the form has shown it.
-export async function send(revision, followUps = []) {
+export async function send(revision, followUps = [], deletesFirst = []) {
   const form = S.form, { method, path, body, key } = form.request, target = currentTarget();
   // A request whose answer was lost is repeated with its key, and so takes effect once.
   if (form.once?.key !== key) form.once = { key, id: crypto.getRandomValues(new Uint32Array(4)).join('-') };
   const headers = { 'Idempotency-Key': form.once.id, ...revision != null && { 'If-Match': `"${revision}"` } };
   change(() => Object.assign(form, { sent: {}, problem: null }));
   try {
+    await deleteAll(deletesFirst, target);
     form.sent = { answer: await ask(method, path, { body, headers, ...target }), followUps: await sendFollowUps(followUps, target) };
   } catch (problem) {
     Object.assign(form, { sent: null, problem, rehearsal: null }, problem.code !== 'silent' && problem.status !== 504 && { once: null });

@@ -1,6 +1,6 @@
 // Services and jobs: their machines, their updates, and their forms.
 import { T, cli, get, items, one, seesCluster } from './state.js';
-import { h, acts, age, answer, cells, command, facts, joined, listing, mark, missing, note, onNode, opens, page, section, state, stateOfStatus, table, tabs, to, worstFirst } from './parts.js';
+import { h, acts, age, answer, cells, command, facts, joined, listing, mark, missing, note, opens, page, section, state, stateOfStatus, table, tabs, to, worstFirst } from './parts.js';
 import { sentences, simple } from './form.js';
 import { log } from './log.js';
 import { specFacts } from './machine.js';
@@ -9,6 +9,7 @@ import * as spec from './spec.js';
 import { familiar, imageOf, many, portText, span, whole, withoutColours } from './words.js';
 import { lifecycleButtons } from './lifecycle.js';
 import { domainLink } from './links.js';
+import { alertNotice, replicaTable, serviceAlerts, withAlerts } from './service-health.js';
 
 export function serviceState({ spec: { job }, runs = [], rollout, ready, wanted, machines, template, stopped }) {
   const last = runs.reduce((a, b) => (a?.number > b.number ? a : b), null), count = `${ready}/${wanted} ready`;
@@ -28,7 +29,7 @@ export function serviceList() {
 }
 
 export const serviceHeads = ['Service', 'State', 'Machines', 'Image', 'Endpoints', ''];
-export const serviceRow = (s) => [to('services', s.name), state(...serviceState(s)), cells(s.machines.map((m) => [m.name, ...stateOfStatus(m)])), imageOf(s, s.spec.machine),
+export const serviceRow = (s) => [to('services', s.name), state(...withAlerts(serviceState(s), serviceAlerts(s))), cells(s.machines.map((m) => [m.name, ...stateOfStatus(m)])), imageOf(s, s.spec.machine),
   s.spec.job ? note(s.spec.job.schedule || 'on demand') : joined([...(s.spec.machine.domains || []).map(domainLink), ...(s.spec.machine.publish || []).map(portText)]),
   acts(opens('Edit', 'deployer', ['service-change', s.name]))];
 
@@ -48,8 +49,7 @@ function figures(s) {
   const { job, scaling, machine } = s.spec, times = (key) => machine[key] * s.wanted;
   const runs = job && section('Runs', job.schedule, table('Runs', ['Run', 'State', 'Started', '#Duration', '~Last output'], [...s.runs || []].sort((a, b) => b.number - a.number), (r) => [r.number,
     !r.ended_ms ? state('busy', 'running') : r.failure ? state('bad', 'failed') : state('off', 'succeeded'), age(r.begun_ms, ' ago'), r.ended_ms ? span(r.ended_ms - r.begun_ms) : '', [r.failure, h('p.note.lines', r.last_lines?.map(withoutColours).join('\n'))]]));
-  return h('div.split', h('div', runs, s.machines.length > 0 && section('Machines', null, table('Machines', ['Machine', 'State', seesCluster() && 'Node', '#Version', '~Reason'], worstFirst(s.machines, stateOfStatus),
-    (m) => [to('machines', m.name), state(...stateOfStatus(m)), onNode(m.node), m.template, m.reason])), plots(one('services', s.name), { cpu_millis: times('cpu_millis'), memory_bytes: times('memory_bytes') })),
+  return h('div.split', h('div', runs, plots(one('services', s.name), { cpu_millis: times('cpu_millis'), memory_bytes: times('memory_bytes') })),
   h('div', section('Details', null, facts([['Version', s.template], scaling && ['Autoscaling', `${scaling.min} to ${scaling.max} machines`], ...specFacts(machine),
     ['Addresses', joined((s.addresses || []).map((a) => [to('networks', a.network), ` ${a.addresses.join(' ')}`]))]]), command(cli('service', 'inspect', s.name)))));
 }
@@ -59,12 +59,12 @@ function service(name, tab = '') {
   if (!s) return page(name, { up: ['services'] }, missing(path));
   get(path, pace(s));
   const why = s.waiting || (s.rollout.state === 'rolled-back' && s.rollout.reason), running = s.machines.filter((m) => m.state === 'running').map((m) => m.name);
-  return page(name, { up: ['services'], mood: serviceState(s), sub: `${s.spec.job ? 'Job' : 'Service'}, image ${imageOf(s, s.spec.machine)}`,
+  return page(name, { up: ['services'], mood: withAlerts(serviceState(s), serviceAlerts(s)), sub: `${s.spec.job ? 'Job' : 'Service'}, image ${imageOf(s, s.spec.machine)}`,
     acts: [!s.spec.job && lifecycleButtons('service', name, [s]), s.spec.job && opens('Run now', 'deployer', ['service-run', name]), s.history?.length > 0 && opens('Roll back', 'deployer', ['service-rollback', name]),
       s.spec.machine.api && opens('Rotate token', 'deployer', ['service-rotate-token', name]),
       opens('Delete', 'member', ['service-delete', name]), opens(s.spec.job ? 'Edit' : 'Edit or scale', 'deployer', ['service-change', name], 'main')] },
-  why && answer('warn', why), rollout(s), tabs(['services', name], { '': 'Overview', log: 'Logs' }, tab),
-  h('div', { key: `tab ${tab}` }, tab === 'log' ? log(`${path}/logs`, cli('service', 'logs', '--follow', name), running) : figures(s)));
+  serviceAlerts(s).map(alertNotice), why && answer('warn', why), rollout(s), tabs(['services', name], { '': 'Overview', log: 'Logs' }, tab),
+  h('div', { key: `tab ${tab}` }, tab === 'log' ? log(`${path}/logs`, cli('service', 'logs', '--follow', name), running) : [replicaTable(s), figures(s)]));
 }
 
 export function services(name, tab) {
@@ -96,7 +96,7 @@ export const forms = {
     if (!fields) return undefined;
     const number = { ...replicas, now: String(s.spec.replicas ?? s.wanted), help: s.spec.scaling ? 'Changing this number disables autoscaling' : 'Machines are spread across zones, then across nodes' };
     return { title: `Edit ${name}`, up: ['services', name], role: 'deployer', after: () => ['services', name], revision: s.revision, fields: s.spec.job || s.spec.every_node ? fields : [number, ...fields],
-      intro: s.spec.machine.labels?.project && `The next deployment of project ${s.spec.machine.labels.project} may overwrite this change.`,
+      intro: s.spec.machine.labels?.project && `Deployments of project ${s.spec.machine.labels.project} keep this change, unless the compose file changes the same setting.`,
       button: (v, dry) => (dry?.changes.by_replacement.length ? `Replace ${many(s.wanted, 'machine')}` : 'Apply'),
       request: (v, changed) => ['PATCH', one('services', name), { spec: { machine: spec.patch(changed, v), ...scales(changed) && { replicas: whole(v.replicas), scaling: null } } }],
       line: (v, changed) => cli('service', 'update', name, scales(changed) && ['--replicas', v.replicas], spec.flags(changed, v)),

@@ -22,6 +22,8 @@ export function fields(had) {
     { id: 'image', label: 'Image', needed: true, list, help: link(['do', 'image-pull'], 'Pull another image'), ...value(spec.image), flag: (v) => ['--image', v], put: (v) => ({ image: v }) },
     { id: 'cpu', label: 'CPU', help: 'Guaranteed cores. The machine can use more when they are idle', ...value(String(spec.cpu_millis / 1000)), flag: (v) => ['--cpu', v], put: (v) => ({ cpu_millis: millis(v) }) },
     { id: 'memory', label: 'Memory', help: 'Guaranteed memory', ...value(exact(spec.memory_bytes)), flag: (v) => ['--memory', exact(size(v))], put: (v) => ({ memory_bytes: size(v) }) },
+    { id: 'limit', label: 'Memory limit', help: 'A machine that exceeds it is killed. Leave empty for the default', ...value(spec.burst_memory_bytes ? exact(spec.burst_memory_bytes) : ''),
+      flag: (v) => ['--burst-memory', v ? exact(size(v)) : 'none'], put: (v) => ({ burst_memory_bytes: v ? size(v) : null }) },
     { id: 'publish', label: 'Ports', help: 'Published on every node. Example: 8080:80', ...value((spec.publish || []).map(portText).join(' ')),
       flag: (v) => (v ? each('--publish', words(v)) : ['--set', 'publish=null']), put: (v) => ({ publish: words(v).map(port) }) },
     { id: 'domains', label: 'Domains', help: 'One per line. Example: shop.example.org=8080 sticky', area: 2, ...value((spec.domains || []).join('\n')),

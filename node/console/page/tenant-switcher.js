@@ -5,6 +5,12 @@ import { h } from './parts.js';
 /** Pages whose detail views belong to no tenant. */
 const CLUSTER_PAGES = new Set(['nodes', 'tenants', 'usage']);
 
+/** Names a member's tenant above every page. The colour follows from the name, so that tenants look different. */
+export function tenantBanner() {
+  const hue = [...S.tenant].reduce((sum, letter) => (sum * 31 + letter.codePointAt(0)) % 360, 0);
+  return !!S.me.tenant && h('p.tenant', { key: 'tenant', style: { '--hue': hue } }, 'Tenant ', h('strong', S.tenant));
+}
+
 /** @param {string} kind the page to open after a switch */
 export function tenantSwitcher(kind) {
   const grants = S.me.grants || [];

@@ -1,6 +1,6 @@
 // The compose files of a project's versions, and their differences.
-import { S, get, may, one } from './state.js';
-import { h, link, missing, section } from './parts.js';
+import { S, get, one } from './state.js';
+import { h, missing, section } from './parts.js';
 import { diffView } from './diff.js';
 import { envText } from './words.js';
 import { toYaml } from './yaml.js';
@@ -8,41 +8,14 @@ import { toYaml } from './yaml.js';
 /** @typedef {{compose: object, text?: string, variables: Record<string, string>}} VersionFile */
 /** @typedef {{name: string, versions: {number: number}[]}} Project */
 
-const NAMED_CHANGES_MAX = 4;
 const RESOLVED_NOTE = 'The original file is not stored, so variables and env files are already filled in.';
 
 /** @type {(name: string, number: number | string) => string} */
-const versionPath = (name, number) => one('projects', name, `/versions/${Number(number)}`);
+export const versionPath = (name, number) => one('projects', name, `/versions/${Number(number)}`);
 /** @type {(file: VersionFile) => string} */
 const textOf = (file) => file.text?.replaceAll('\r\n', '\n') ?? toYaml(file.compose);
 /** @type {(project: Project, number: number) => number | undefined} */
 const previousNumber = (project, number) => project.versions.findLast((it) => it.number < number)?.number;
-
-/** @type {(before?: object, after?: object) => string[]} */
-function changedKeys(before, after) {
-  const differs = (key) => JSON.stringify(before?.[key]) !== JSON.stringify(after?.[key]);
-  return Object.keys({ ...before, ...after }).filter(differs);
-}
-
-/**
- * Names what a version changed, and links to its diff.
- * @type {(project: Project, number: number) => unknown}
- */
-export function changeSummary(project, number) {
-  if (!may('viewer')) return null;
-  const target = ['projects', project.name, 'file', number];
-  const previous = previousNumber(project, number);
-  if (previous === undefined) return link(target, 'View file');
-  const [before, after] = [previous, number].map((it) => get(versionPath(project.name, it))?.compose);
-  if (!before || !after) return null;
-  const services = changedKeys(before.services, after.services).map((key) => {
-    const [old, now] = [before.services?.[key], after.services?.[key]];
-    return old && now ? `${key}: ${changedKeys(old, now).join(', ')}` : `${key} ${now ? 'added' : 'removed'}`;
-  });
-  const all = [...services, ...changedKeys(before, after).filter((key) => key !== 'services')];
-  const text = all.slice(0, NAMED_CHANGES_MAX).join('; ') || 'files, secrets, builds or comments';
-  return link(target, text, all.length > NAMED_CHANGES_MAX && '; …');
-}
 
 /** @type {(name: string, from: number, to: number | string) => unknown} */
 export function versionDiff(name, from, to) {

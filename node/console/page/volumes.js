@@ -2,7 +2,7 @@
 import { S, T, cli, get, items, one, seesCluster, unreached } from './state.js';
 import { h, acts, age, answer, joined, listing, mark, meter, missing, note, onNode, opens, page, section, state, table, to, worstFirst } from './parts.js';
 import { sentences, simple, warning } from './form.js';
-import { bytes, exact, many, named, size, span, whole } from './words.js';
+import { bytes, date, exact, many, named, size, span, whole } from './words.js';
 import { backupSection } from './backups.js';
 import { placementFields } from './placement.js';
 import * as spec from './spec.js';
@@ -20,13 +20,16 @@ export function volumeState(v) {
   if (v.lost) return ['bad', 'lost'];
   if (v.failover) return v.failover.blocked ? ['bad', 'failover blocked'] : ['warn', 'failing over'];
   if (v.damage) return ['bad', 'damaged'];
+  if (v.unavailable_since_ms != null) return ['bad', 'unavailable'];
   if (unreached().has(v.node)) return ['unknown', 'unreachable'];
   return v.problem ? ['warn', 'degraded'] : v.machines.length ? ['ok', 'in use'] : ['off', 'unused'];
 }
 
 function ifItFails(v) {
   const best = newest(v), home = nodeOr(v.node, 'the primary node');
-  if (v.nfs || !v.node || v.failover) return null;
+  if (v.nfs || !v.node || v.failover || v.lost) return null;
+  if (v.unavailable_since_ms != null) return answer('bad', h('strong', `Unavailable since ${date(v.unavailable_since_ms)}`), `: ${home} is down.`);
+  if (unreached().has(v.node)) return null;
   if (best && S.now - best.as_of_ms + LEASE_MS > v.max_loss_ms) {
     return answer('warn', h('strong', `If ${home} fails now`), `, the volume waits for it, because a failover would exceed the maximum loss of ${span(v.max_loss_ms)}.`);
   }
@@ -37,7 +40,8 @@ function ifItFails(v) {
 function lanes(v, snapshots) {
   const out = unreached(), lane = (title, text, tone, points) => h('li.lane', h('p', h('strong', title), note(text)),
     h('div.axis', { 'aria-hidden': 'true' }, points.map((at) => h('i', { style: place(S.now - at) }, mark(tone)))), h('div.num', !points.length ? 'none yet' : points[0] === S.now ? 'now' : age(points[0], ' old')));
-  return h('ul.rows', v.node && lane(nodeOr(v.node, 'Primary'), v.machines.length ? 'in use' : 'unused', out.has(v.node) ? 'unknown' : 'ok', [S.now]),
+  const isDown = v.unavailable_since_ms != null || out.has(v.node);
+  return h('ul.rows', v.node && lane(nodeOr(v.node, 'Primary'), isDown ? 'unavailable' : v.machines.length ? 'in use' : 'unused', isDown ? 'unknown' : 'ok', [v.unavailable_since_ms ?? S.now]),
     v.copies.map((c) => lane(nodeOr(c.node, 'Copy'), c.problem || (c.complete ? 'copy' : 'copy, incomplete'), out.has(c.node) ? 'unknown' : c.problem || !c.complete ? 'warn' : 'ok', c.as_of_ms ? [c.as_of_ms] : [])),
     snapshots.length > 0 && lane('Snapshots', many(snapshots.length, 'snapshot'), 'off', snapshots.map((s) => s.created_ms)),
     v.backups && lane('Last backup', v.backups.problem || `every ${span(v.backups.every_ms)}, keeping the last ${v.backups.keep}`, v.backups.problem ? 'warn' : 'off', v.backups.last_ms ? [v.backups.last_ms] : []),

@@ -61,6 +61,11 @@ fn diffs_links_secrets_and_bills_show_the_right_values() {
 }
 
 #[test]
+fn releases_health_drains_and_removals_show_their_true_state() {
+    run(include_str!("../tests/releases.js"));
+}
+
+#[test]
 fn selected_site_limits_views_and_its_data_stays_text() {
     run(include_str!("../tests/sites.js"));
 }

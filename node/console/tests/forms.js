@@ -30,6 +30,11 @@ S.form.values.memory = '1 GB';
 check(main().props.title.includes('expected a size'), 'a mistake is named');
 delete S.form.values.memory;
 
+S.form.values.limit = '512m';
+check(text(draw(1, answers)).includes('--burst-memory 512MiB'), 'the limit has a flag');
+same(S.form.request.body.spec.machine.burst_memory_bytes, 512 << 20);
+delete S.form.values.limit;
+
 // Somebody else scales it.
 service.spec.replicas = 5;
 service.revision = 9;

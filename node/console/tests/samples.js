@@ -63,7 +63,7 @@ export function draw(turn, change = () => {}) {
     const tree = { tag: 'div', props: {}, kids: frame() }, lacking = [...S.wanted.keys()].filter((path) => !S.known.has(path));
     if (!lacking.length) return tree;
     for (const path of lacking) {
-      const value = answerOf('GET', path, turn);
+      const value = answerOf(path.endsWith('?dry_run=true') ? 'POST' : 'GET', path, turn);
       change(path, value);
       S.known.set(path, { value, at: 1 });
     }

@@ -5,7 +5,7 @@ import { palette } from './palette.js';
 import { HOSTILE, all, answerOf, check, checkBody, described, draw, healthy, text, visit } from './samples.js';
 
 const TENANT = { subject: 'member acme/anna', role: 'admin', tenant: 'acme' };
-const PARTS = { machines: ['log', 'terminal', 'console', 'screen', 'moves'], services: ['log'], projects: ['log', 'file'], apps: ['log'] };
+const PARTS = { machines: ['log', 'terminal', 'console', 'screen', 'moves'], services: ['log'], projects: ['log', 'file', 'version'], apps: ['log'] };
 // What a field takes.
 const TYPED = { age: '1h', cpu: '2', memory: '1g', size: '20g', publish: '80:80', env: 'A=b', variables: 'A=b', labels: 'A=b', ttl: '1d', every: '1d', timeout: '1h', command: 'a "b c"' };
 
@@ -34,7 +34,8 @@ for (const me of [undefined, TENANT]) {
 // Applying a secret needs a service that uses it: see daily-work.js.
 for (const id of [...FORMS.keys()].filter((it) => it !== 'secret-apply')) for (const turn of [1, 2, 3]) {
   visit(['do', id, 'one', '2']);
-  draw(turn, healthy);
+  // Cancelling needs a running operation.
+  draw(turn, (path, value) => healthy(path, value) || (id === 'project-cancel' && path.endsWith('/projects/one') && Object.assign(value, { monitor: 'a' })));
   for (const f of S.form.described.fields || []) S.form.values[f.id] = f.check || TYPED[f.id] || '7';
   if (S.form.before.env) S.form.before.env = '';
   const unchecked = draw(turn, healthy);

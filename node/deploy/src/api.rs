@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use fabric::model::Name;
 use fabric::{Digest, codes};
-use raft_store::command::{DeploymentKey, DeploymentKind};
+use raft_store::command::{DeployAction, DeploymentKey, DeploymentKind};
 use raft_store::state::{DeploymentRecord, is_deployment_name};
 use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
@@ -15,21 +15,20 @@ use smartnode_api_types::limits::{DEPLOY_TIMEOUT, UPLOAD_CHUNK_BYTES_MAX};
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{
     App, AppChange, AppEngines, AppSchedules, AppTraffic, Chunks, DeploymentPlan, DownProject, Image, InstallAppEngine,
-    InstalledAppEngine, ItemResponse, LifecycleAction, List, Project, ProjectChange, ProjectService, ProjectVersion,
-    ProjectVersionFile, PutApp, PutProject, RollBackApp, RollBackProject, SetSecret, parse_chunks,
+    InstalledAppEngine, ItemResponse, LifecycleAction, List, Project, ProjectChange, ProjectLock, ProjectVersionFile,
+    PutApp, PutProject, RollBackApp, RollBackProject, SetSecret, parse_chunks,
 };
 
 use crate::app;
 use crate::client::DeployJob;
 use crate::deployer::Deployer;
-use crate::encoding::unpack;
-use crate::executor::{should_replan, stored_view};
+use crate::executor::{deploy_command, should_replan};
 use crate::node_context::NodeDeployContext;
-use crate::project::{self, ProjectSpec};
+use crate::project::{self, view};
 use crate::request::PreparedDeployment;
 
 /// Maximum attempts to plan a change.
-const ATTEMPTS_MAX: u32 = 4;
+pub(crate) const ATTEMPTS_MAX: u32 = 4;
 
 enum Change {
     Project(ProjectChange),
@@ -47,26 +46,6 @@ fn project_key(tenant: &Name, name: &str) -> Result<DeploymentKey> {
     Ok(DeploymentKey { tenant: tenant.clone(), kind: DeploymentKind::Project, name: name.to_owned() })
 }
 
-/// Builds a project's API view. Returns `None` if it has no services, no versions and no running deployment.
-fn project_view(name: &str, services: Vec<ProjectService>, record: Option<&DeploymentRecord>) -> Option<Project> {
-    let versions = record.iter().flat_map(|record| &record.versions).map(|version| ProjectVersion {
-        number: version.number,
-        made_by: version.created_by.clone(),
-        created_ms: version.created_ms,
-        worked: version.succeeded,
-    });
-    let project = Project {
-        name: name.to_owned(),
-        services,
-        versions: versions.collect(),
-        operation: record.and_then(|record| Some(stored_view(record, record.requests.last()?).into())),
-        compose: None,
-        revision: record.map_or(0, |record| record.revision),
-    };
-    let exists = !project.services.is_empty() || !project.versions.is_empty();
-    (exists || record.is_some_and(|record| record.running().is_some())).then_some(project)
-}
-
 fn read_job<'a>(context: &'a NodeDeployContext<'_>) -> DeployJob<'a> {
     DeployJob { context, timeout: DEPLOY_TIMEOUT }
 }
@@ -79,13 +58,9 @@ async fn prepare_deployment(
     dry_run: bool,
 ) -> Result<PreparedDeployment> {
     match change {
-        Change::Project(change) => {
-            let versions = existing.map_or(&[][..], |existing| &existing.versions);
-            project::prepare(job, name, versions, change.clone(), dry_run).await
-        }
+        Change::Project(change) => project::prepare(job, name, existing, change.clone(), dry_run).await,
         Change::App(change) => {
-            let last = existing.and_then(DeploymentRecord::running).map_or(0, |request| request.version);
-            app::prepare(job, name, u32::try_from(last).unwrap_or(0), change.clone(), dry_run).await
+            app::prepare(job, name, existing.and_then(DeploymentRecord::running), change.clone(), dry_run).await
         }
     }
 }
@@ -157,6 +132,7 @@ pub fn routes(handle: &Weak<Deployer>) -> Vec<Route> {
         bind_method(ops::PutProject, handle, Deployer::put_project),
         bind_method(ops::RollBackProject, handle, Deployer::roll_back_project),
         bind_method(ops::DownProject, handle, Deployer::down_project),
+        bind_method(ops::LockProject, handle, Deployer::lock_project),
         bind_method(ops::DeleteProject, handle, Deployer::delete_project),
         bind_method(ops::RestartProject, handle, Deployer::restart_project),
         bind_method(ops::StopProject, handle, Deployer::stop_project),
@@ -198,7 +174,7 @@ impl Deployer {
             let records: BTreeMap<&str, _> = records.map(|record| (record.key.name.as_str(), record)).collect();
             records.keys().for_each(|name| _ = all.entry((*name).to_owned()).or_default());
             let entry = |(name, services): (String, _)| {
-                project_view(&name, services, records.get(name.as_str()).copied()).map(|project| (name, project))
+                view::project(&name, services, records.get(name.as_str()).copied()).map(|project| (name, project))
             };
             all.into_iter().filter_map(entry).collect()
         });
@@ -216,12 +192,11 @@ impl Deployer {
         let (key, ctx) = (project_key(tenant, name)?, self.deploy_context(&read, tenant).await?);
         let mut services = project::services_by_project(&read_job(&ctx), Some(name)).await?;
         let record = self.deployment(&key);
-        let project = project_view(name, services.remove(name).unwrap_or_default(), record.as_deref());
+        let project = view::project(name, services.remove(name).unwrap_or_default(), record.as_deref());
         let mut project = project.ok_or_else(|| Failure::not_found("project", name))?;
         if let Some(record) = record {
-            let spec = record.versions.last().map(|last| unpack::<ProjectSpec>(&last.spec)).transpose()?;
-            project.compose = spec.map(|spec| spec.source.compose);
-            if let Some(request) = record.running() {
+            view::add_details(&mut project, &record)?;
+            if let Some(request) = record.running().filter(|_| project.monitor.is_none()) {
                 project.operation = self.deployment_operation(request.id).await.map(Into::into);
             }
         }
@@ -239,11 +214,24 @@ impl Deployer {
         let number: u64 = version.parse().map_err(|_| Failure::invalid("version", &version, "a number"))?;
         self.requests.prepare_read(&read).await?;
         let record = self.deployment(&project_key(tenant, &name)?);
-        let version = record.iter().flat_map(|record| &record.versions).find(|version| version.number == number);
-        let spec: ProjectSpec = unpack(&version.ok_or_else(|| project::version_not_found(&name, number))?.spec)?;
-        let original = spec.original.unwrap_or_default();
-        let text = original.compose.as_str().map(str::to_owned);
-        Ok(Json(ProjectVersionFile { compose: spec.source.compose, text, variables: original.variables }))
+        view::version(&name, record.as_deref(), number).map(Json)
+    }
+
+    async fn lock_project(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        ResourcePath(tenant, name): ResourcePath,
+        JsonBody(request): JsonBody<ProjectLock>,
+    ) -> Result<StatusCode> {
+        let key = project_key(&api.authorize_tenant(&write.caller, &tenant)?, &name)?;
+        let ctx = self.deploy_context(&Read { caller: write.caller.clone(), linearizable: true }, &key.tenant).await?;
+        if read_job(&ctx).inspect::<Project>(&name).await?.locked != request.locked {
+            let new_id =
+                || self.deployment_operation_id(&write, &key).unwrap_or_else(|| self.requests.operations().new_id());
+            self.requests.write(&write, deploy_command(&key, DeployAction::Lock(request.locked.then(new_id)))).await?;
+        }
+        Ok(StatusCode::NO_CONTENT)
     }
 
     /// Plans or starts a project change. `timeout` applies to each wait within the operation.
@@ -316,7 +304,8 @@ impl Deployer {
         params: Params<ops::DeleteProject>,
         path: ResourcePath,
     ) -> Result<DeployResponse> {
-        self.deploy_project(api, write, params, path, ProjectChange::Down(DownProject::default())).await
+        let request = DownProject { purge: true, ..DownProject::default() };
+        self.deploy_project(api, write, params, path, ProjectChange::Down(request)).await
     }
 
     async fn restart_project(

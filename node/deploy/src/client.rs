@@ -233,6 +233,16 @@ impl DeployJob<'_> {
         self.call(ops::CreateVolume::at(self.tenant_name()).body(request)).await
     }
 
+    /// Gets a volume even if this node's ledger replica lags behind its creation.
+    pub(crate) async fn current_volume(&self, name: &str) -> Result<Volume> {
+        Ok(self.call(ops::GetVolume::at(self.tenant_name(), name).linearizable()).await?.item)
+    }
+
+    /// A dry run of [`Self::create_volume`].
+    pub(crate) async fn check_volume(&self, request: &CreateVolume) -> Result<()> {
+        self.call_only(ops::CreateVolume::at(self.tenant_name()).dry_run(true).body(request)).await
+    }
+
     pub(crate) async fn update_volume(&self, name: &str, request: &UpdateVolume) -> Result<Volume> {
         self.call(ops::UpdateVolume::at(self.tenant_name(), name).body(request)).await
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use async_trait::async_trait;
 use bytes::Bytes;
 use fabric::Digest;
-use fabric::model::{Name, ServiceSpec};
+use fabric::model::{Name, ServiceRecord, ServiceSpec};
 use raft_store::state::ProjectVersion;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::{Method, Result};
@@ -84,6 +84,13 @@ pub(crate) trait DeployVersions: Send + Sync {
 pub(crate) struct GoodTemplate {
     pub number: u64,
     pub image_digest: String,
+}
+
+impl GoodTemplate {
+    pub(crate) fn of(service: &ServiceRecord) -> Option<Self> {
+        let number = service.last_good_template?;
+        Some(GoodTemplate { number, image_digest: service.find_template(number)?.1.to_string() })
+    }
 }
 
 /// Stores chunks, and packs, reads and deletes images.

@@ -14,7 +14,9 @@ use raft_store::command::{
     Actor, Command, DeployAction, DeployCommand, DeploymentKey, DeploymentResult, FencingToken, NewDeploymentRequest,
 };
 use raft_store::ledger::LedgerError;
-use raft_store::state::{DEPLOYMENT_BYTES_MAX, DeploymentRecord, DeploymentRequest as StoredRequest, NOTES_BYTES_MAX};
+use raft_store::state::{
+    DEPLOYMENT_BYTES_MAX, DeploymentRecord, DeploymentRequest as StoredRequest, MONITOR_KIND, NOTES_BYTES_MAX,
+};
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::{Class, Failure};
@@ -75,7 +77,13 @@ struct Execution {
     logins: BTreeMap<String, RegistryLogin>,
 }
 
-fn deploy_command(key: &DeploymentKey, action: DeployAction) -> Command {
+/// The request that monitors a deployment's pending version.
+pub(crate) fn running_monitor(record: &DeploymentRecord) -> Option<DeploymentRequest> {
+    let stored = record.running().filter(|request| request.kind == MONITOR_KIND)?;
+    unpack::<Task>(&stored.task).ok().map(|task| task.request)
+}
+
+pub(crate) fn deploy_command(key: &DeploymentKey, action: DeployAction) -> Command {
     Command::Deploy(Box::new(DeployCommand { key: key.clone(), action }))
 }
 
@@ -101,7 +109,7 @@ pub(crate) fn stored_view(record: &DeploymentRecord, request: &StoredRequest) ->
         moves: Vec::new(),
         volumes: Vec::new(),
         notes,
-        version: Some(request.version).filter(|version| *version > 0),
+        version: Some(request.version).filter(|version| *version > 0 && !request.is_removal),
         created_ms: request.started_ms,
         updated_ms: request.changed_ms,
         error,
@@ -148,7 +156,8 @@ impl Deployer {
                 .write(&Write { idempotency: None, ..write.clone() }, deploy_command(&key, DeployAction::Begin(new)))
                 .await?;
         }
-        let started = OperationView { version: Some(version).filter(|version| *version > 0), ..progress.view() };
+        let started =
+            OperationView { version: Some(version).filter(|version| *version > 0 && !removes), ..progress.view() };
         let run = Execution {
             key,
             fence: is_durable.then_some(FencingToken { request: id, number: 1 }),
@@ -197,34 +206,68 @@ impl Deployer {
     }
 
     async fn run_deployment(self: Arc<Self>, run: Execution, progress: Progress) {
+        let mut next = Some((run, progress));
+        while let Some((run, progress)) = next {
+            next = self.run_request(run, progress).await;
+        }
+    }
+
+    /// Returns the request's monitor, if it has started one.
+    async fn run_request(&self, run: Execution, progress: Progress) -> Option<(Execution, Progress)> {
         let outcome = tokio::select! {
             biased;
-            () = self.cluster.shutdown().cancelled() => return,
+            () = self.cluster.shutdown().cancelled() => return None,
             outcome = self.execute_fenced(&run, &progress) => outcome,
         };
         if let Some(fence) = run.fence {
             if outcome.as_ref().is_err_and(is_transient) {
-                return;
+                return None;
             }
             let (mut notes, mut bytes) = (progress.view().notes, 0);
             notes.retain(|note| {
                 bytes += note.len();
                 bytes <= NOTES_BYTES_MAX
             });
+            // If the next write is lost, the supervisor reruns the deployment, which skips the completed steps.
+            if let Ok(Some(task)) = outcome {
+                let monitor = self.start_monitor(run.key, fence, notes, task).await;
+                progress.finish(Ok(()));
+                return monitor;
+            }
             let result = DeploymentResult { notes, error: outcome.clone().err().map(|failure| *failure.refusal) };
-            // If this write is lost, the supervisor reruns the deployment, which skips the completed steps.
             let end = self.write_as_system(deploy_command(&run.key, DeployAction::End { token: fence, result })).await;
             // After a takeover, the ledger refuses this write too, and the new executor reports the result. If it
             // accepts the write, it refused the step itself, and would refuse it again in a rerun.
             if end.is_err() && outcome.as_ref().is_err_and(|failure| failure.refusal.code == codes::ORDER_OVER) {
-                return;
+                return None;
             }
         }
-        progress.finish(outcome.map_err(|failure| *failure.refusal));
+        progress.finish(outcome.map(drop).map_err(|failure| *failure.refusal));
+        None
     }
 
-    /// Executes a deployment for as long as this node holds the fencing token and the caller stays authorized.
-    async fn execute_fenced(&self, run: &Execution, progress: &Progress) -> Result<()> {
+    /// Ends a request and records its monitor in one write. If this node cannot run it, a supervisor takes it over.
+    async fn start_monitor(
+        &self,
+        key: DeploymentKey,
+        token: FencingToken,
+        notes: Vec<String>,
+        task: Vec<u8>,
+    ) -> Option<(Execution, Progress)> {
+        let id = self.requests.operations().new_id();
+        let progress = self.requests.operations().begin_with_id(id, MONITOR_KIND, key.tenant.clone(), &key.name);
+        let action = DeployAction::Monitor { token, notes, id, task: task.clone() };
+        self.write_as_system(deploy_command(&key, action)).await.ok()?;
+        let (fence, spec) = (Some(FencingToken { request: id, number: 1 }), Vec::new());
+        Some((
+            Execution { key, fence, task, spec, completed_steps: BTreeSet::new(), logins: BTreeMap::new() },
+            progress.ok()?,
+        ))
+    }
+
+    /// Executes a deployment for as long as this node holds the fencing token and the caller stays authorized. Returns
+    /// the packed task of its monitor, if it needs one.
+    async fn execute_fenced(&self, run: &Execution, progress: &Progress) -> Result<Option<Vec<u8>>> {
         let task: Task = unpack(&run.task)?;
         let caller = task.caller()?;
         let fence = run.fence.map(|token| smartnode_api_types::backend::Fence {
@@ -256,16 +299,18 @@ impl Deployer {
                 }
                 sleep(POLL_INTERVAL).await;
             }
+            // The end of a monitor's token does not show that its version has failed.
             Failure::new(
-                "unauthenticated",
+                if progress.view().kind == MONITOR_KIND { codes::CANCELLED } else { "unauthenticated" },
                 "the token that started this deployment is no longer valid, or its role has changed",
             )
         };
-        tokio::select! {
+        let monitor = tokio::select! {
             biased;
             failure = aborted => Err(failure),
             outcome = task.request.run(&job, &run.key.name, &run.spec, &run.logins) => outcome,
-        }
+        }?;
+        Ok(monitor.map(|request| pack(&Task { request, ..task })))
     }
 
     async fn write_as_system(&self, command: Command) -> std::result::Result<(), LedgerError> {

@@ -12,14 +12,14 @@ use smartnode_images::{DeployedImages, parse_reference};
 use crate::app::parse_version;
 use crate::deployer::Deployer;
 use crate::encoding::unpack;
-use crate::project::ProjectSpec;
+use crate::project::{ProjectSpec, view};
 
 /// The names and full references of the images in a project's versions. `None` if a version cannot be read.
 fn images_of_versions(record: &DeploymentRecord) -> Option<BTreeSet<String>> {
     let mut images = BTreeSet::new();
     for version in &record.versions {
         let ProjectSpec { source, images: overrides, .. } = unpack(&version.spec).ok()?;
-        let mut named: Vec<String> = overrides.into_values().collect();
+        let mut named: Vec<String> = overrides.into_values().chain(view::image_names(version)).collect();
         let services = source.compose.as_object()?.get("services").and_then(|services| services.as_object());
         for (key, service) in services.into_iter().flatten() {
             named.extend(service["image"].as_str().map(str::to_owned));

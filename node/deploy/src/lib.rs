@@ -21,6 +21,8 @@ mod engines;
 mod executor;
 mod image_use;
 mod last_copy;
+mod manual_changes;
+mod monitor;
 mod node_context;
 mod operations;
 mod output;

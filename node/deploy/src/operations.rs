@@ -4,6 +4,7 @@
 use async_trait::async_trait;
 use fabric::OperationId;
 use smartnode_api_types::backend::*;
+use smartnode_api_types::types::ServiceView;
 use smartnode_cluster::find_operation;
 
 use crate::deployer::Deployer;
@@ -33,6 +34,12 @@ impl OperationBackend for Deployer {
             self.requests.paginate(query, all.into_iter().map(|operation| (operation.id.to_string(), operation)));
         // The list covers only this node's operations, so it is complete even on a worker.
         Ok(Page { partial: false, ..page })
+    }
+
+    async fn monitor_service_change(&self, write: &Write, before: &ServiceView, after: &ServiceView) {
+        if let Err(failure) = self.record_manual_change(write, before, after).await {
+            tracing::warn!(service = %after.record.name, error = %failure, "failed to record a project version");
+        }
     }
 
     async fn cancel_operation(&self, write: &Write, id: OperationId) -> Result<OperationView> {

@@ -30,12 +30,15 @@ impl FailedMachineLog {
         template: u64,
         machines: &[ServiceMachine],
     ) {
-        let Some(machine) = machines.iter().find(|machine| machine.is_failing_update(rollout, template)) else {
-            return;
-        };
-        let lines = last_lines(job, &machine.name).await;
+        if let Some(machine) = machines.iter().find(|machine| machine.is_failing_update(rollout, template)) {
+            self.read(job, &machine.name).await;
+        }
+    }
+
+    pub(crate) async fn read(&mut self, job: &DeployJob<'_>, machine: &str) {
+        let lines = last_lines(job, machine).await;
         if !lines.is_empty() {
-            self.0 = Some((machine.name.clone(), lines));
+            self.0 = Some((machine.to_owned(), lines));
         }
     }
 

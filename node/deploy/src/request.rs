@@ -8,6 +8,7 @@ use smartnode_api_types::types::{DeploymentPlan, RegistryLogin};
 
 use crate::client::DeployJob;
 use crate::encoding::unpack;
+use crate::monitor::Monitor;
 use crate::{app, project};
 
 /// A requested change to a project or an app.
@@ -15,12 +16,14 @@ use crate::{app, project};
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum DeploymentRequest {
     /// Deploys a version of a project.
-    Up(project::Up),
+    Up(Box<project::Up>),
     /// Takes a project down.
     Down(project::Down),
     App(app::Change),
     /// Stops, starts or restarts a project.
     Lifecycle(project::Lifecycle),
+    /// Decides whether a project's pending version succeeds.
+    Monitor(Monitor),
 }
 
 /// A validated request and its plan.
@@ -47,19 +50,23 @@ impl PreparedDeployment {
 }
 
 impl DeploymentRequest {
-    /// Runs the remaining steps for the project or app `name`. `spec` is the packed spec of its version.
+    /// Runs the remaining steps for the project or app `name`. `spec` is the packed spec of its version. Returns
+    /// the request that must monitor the version, if its result is pending.
     pub(crate) async fn run(
         &self,
         job: &DeployJob<'_>,
         name: &str,
         spec: &[u8],
         logins: &BTreeMap<String, RegistryLogin>,
-    ) -> Result<()> {
+    ) -> Result<Option<DeploymentRequest>> {
         match self {
-            DeploymentRequest::Up(up) => up.run(job, name, &unpack(spec)?, logins).await,
-            DeploymentRequest::Down(down) => down.run(job, name).await,
-            DeploymentRequest::Lifecycle(lifecycle) => lifecycle.run(job).await,
-            DeploymentRequest::App(change) => change.run(job, name).await,
+            DeploymentRequest::Up(up) => {
+                Ok(up.run(job, name, &unpack(spec)?, logins).await?.map(DeploymentRequest::Monitor))
+            }
+            DeploymentRequest::Down(down) => down.run(job, name).await.map(|()| None),
+            DeploymentRequest::Lifecycle(lifecycle) => lifecycle.run(job).await.map(|()| None),
+            DeploymentRequest::Monitor(monitor) => monitor.run(job).await.map(|()| None),
+            DeploymentRequest::App(change) => Ok(change.run(job, name).await?.map(DeploymentRequest::App)),
         }
     }
 }

@@ -27,6 +27,7 @@ fn secret_view(state: &State, record: &SecretRecord) -> Secret {
         name: record.name.to_string(),
         version: current,
         earlier: numbers.filter(|number| *number != current).collect(),
+        matching_versions: None,
         used_by: state.users_of_secret(&record.tenant, &record.name).into_iter().collect(),
         created_ms: record.created_ms,
         changed_ms: record.versions.last().map_or(record.created_ms, |version| version.created_ms),
@@ -89,22 +90,26 @@ impl SecretBackend for Secrets {
         if let Some(same) = before.clone().filter(|existing| Some(existing.version) == sealed.unchanged_version) {
             return Ok(same);
         }
-        let request = SecretCommand::Set {
+        let command = SecretCommand::Set {
             tenant: tenant.clone(),
             name: name.clone(),
             key: sealed.key_number,
             sealed: sealed.sealed,
             expected_revision: write.if_revision,
         };
-        let applied = self.requests.write_with_index(write, ledger_command(request)).await?;
+        let applied = self.requests.write_with_index(write, ledger_command(command)).await?;
         if write.dry_run {
             let now_ms = self.cluster().now_ms();
             return Ok(match before {
-                Some(before) => Secret { version: before.version + 1, changed_ms: now_ms, ..before },
+                Some(before) => {
+                    let matching_versions = encryption::matching_versions(self.cluster(), &request).await;
+                    Secret { version: before.version + 1, changed_ms: now_ms, matching_versions, ..before }
+                }
                 None => Secret {
                     name: name.to_string(),
                     version: 1,
                     earlier: Vec::new(),
+                    matching_versions: None,
                     used_by: Vec::new(),
                     created_ms: now_ms,
                     changed_ms: now_ms,

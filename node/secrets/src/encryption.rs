@@ -23,6 +23,8 @@ use crate::service_tokens;
 const DECRYPT: RpcKind = 307;
 /// Requests the encryption of a value from a node with the CA key.
 const ENCRYPT: RpcKind = 308;
+/// Requests the stored versions that have the value of an [`EncryptRequestV1`], from a node with the CA key.
+const MATCH_VERSIONS: RpcKind = 970;
 /// Name of the service token file.
 const TOKEN_FILE: &str = "smartnode-token";
 
@@ -53,7 +55,14 @@ pub struct EncryptResponseV1 {
     pub sealed: Vec<u8>,
 }
 
+/// The response to `MATCH_VERSIONS`.
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq)]
+pub struct MatchingVersionsV1 {
+    pub versions: Vec<u64>,
+}
+
 records!(DecryptRequestV1 = (383, 1), EncryptRequestV1 = (384, 1), EncryptResponseV1 = (385, 1));
+records!(MatchingVersionsV1 = (967, 1));
 
 /// Serves the secrets API, and the requests of nodes that lack the CA key.
 pub struct Secrets {
@@ -74,6 +83,7 @@ impl Secrets {
 pub fn register(router: &mut RpcRouter, _: &mut StreamRouter, starting: &Starting<Secrets>) {
     router.on_with(DECRYPT, starting, serve_decrypt);
     router.on_with(ENCRYPT, starting, serve_encrypt);
+    router.on_with(MATCH_VERSIONS, starting, serve_match_versions);
 }
 
 /// Derives the encryption keys for key `number`: one per CA key, newest first. Empty without a CA key.
@@ -221,6 +231,43 @@ async fn serve_encrypt(starting: Starting<Secrets>, peer: Peer, body: Vec<u8>) -
     let secrets = require_started(&starting)?;
     let sealed = encrypt_local(secrets.cluster(), &decode_message(&body)?);
     sealed.map(|sealed| wire::encode(&sealed)).ok_or_else(missing_key_error)
+}
+
+fn match_versions_local(cluster: &Cluster, request: &EncryptRequestV1) -> Result<MatchingVersionsV1, Refusal> {
+    let EncryptRequestV1 { tenant, name, value } = request;
+    let stored: Vec<(u64, EncryptedSecret)> = cluster.ledger().read(|state| {
+        let versions = state.secret(tenant, name).into_iter().flat_map(|secret| &secret.versions);
+        let encrypted = versions.filter_map(|version| {
+            let secret_ref = SecretRef { name: name.clone(), version: Some(version.number) };
+            Some((version.number, EncryptedSecret::lookup(state, tenant, &secret_ref)?))
+        });
+        encrypted.collect()
+    });
+    let mut versions = Vec::new();
+    for (number, encrypted) in stored {
+        if encrypted.decrypt()? == *value {
+            versions.push(number);
+        }
+    }
+    Ok(MatchingVersionsV1 { versions })
+}
+
+/// The stored versions of a secret that have a value. `None` if they cannot be compared, as on a voter of version 0.5.
+pub(crate) async fn matching_versions(cluster: &Cluster, request: &EncryptRequestV1) -> Option<Vec<u64>> {
+    let response = match require_ca_key(cluster).is_ok() {
+        true => match_versions_local(cluster, request),
+        false => cluster.call_voters::<MatchingVersionsV1>(MATCH_VERSIONS, wire::encode(request)).await,
+    };
+    response.ok().map(|response| response.versions)
+}
+
+/// Serves [`MATCH_VERSIONS`].
+async fn serve_match_versions(starting: Starting<Secrets>, peer: Peer, body: Vec<u8>) -> Result<Vec<u8>, Refusal> {
+    require_voter(peer)?;
+    let secrets = require_started(&starting)?;
+    require_ca_key(secrets.cluster())?;
+    let request: EncryptRequestV1 = decode_message(&body)?;
+    Ok(wire::encode(&match_versions_local(secrets.cluster(), &request)?))
 }
 
 /// Fails if this node has no CA key and so cannot encrypt secrets.

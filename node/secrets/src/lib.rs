@@ -16,5 +16,5 @@ pub use service_tokens::verify_service_token;
 
 #[doc(hidden)]
 pub mod messages {
-    pub use crate::encryption::{DecryptRequestV1, EncryptRequestV1, EncryptResponseV1};
+    pub use crate::encryption::{DecryptRequestV1, EncryptRequestV1, EncryptResponseV1, MatchingVersionsV1};
 }

@@ -93,6 +93,11 @@ impl ServiceController {
                     leaving: member.drain_start_ms.is_some() || machine.desired == Desired::Deleted,
                     health: status.and_then(|status| status.details.health).map(Into::into),
                     reason: reason.filter(|_| condition != Condition::Ready),
+                    restarts: status.map(|status| status.restarts).filter(|count| *count > 0),
+                    last_exit: status.and_then(|status| status.details.last_exit.clone()),
+                    started_ms: status.and_then(|status| status.started_ms),
+                    memory_bytes: status.map(|status| status.memory_bytes).filter(|used| *used > 0),
+                    memory_limit_bytes: machine.spec.resources.burst_memory_bytes,
                 })
             };
             let mut machines: Vec<ServiceMachine> = record.members.keys().filter_map(machine).collect();

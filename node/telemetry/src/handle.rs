@@ -21,6 +21,7 @@ use crate::outbox::Outbox;
 use crate::state::denials::DenialLog;
 use crate::state::history::History;
 use crate::state::logs::Logs;
+use crate::state::peer_events::PeerEvents;
 use crate::state::usage::UsageMeter;
 use crate::state::watchlist::Watchlist;
 use crate::transport::SinkTransport;
@@ -61,6 +62,7 @@ pub struct Telemetry {
     pub(crate) logs: Logs,
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) watchlist: Mutex<Watchlist>,
+    pub(crate) peer_events: PeerEvents,
     pub(crate) usage: Mutex<UsageMeter>,
     /// Makes the metering task close all records.
     pub(crate) usage_closer: OnceLock<mpsc::Sender<oneshot::Sender<u64>>>,

@@ -49,6 +49,7 @@ pub use self::usage::stored::billed_total;
 pub mod messages {
     pub use crate::audit_repair::AuditMessageV1;
     pub use crate::denials::{DenialsRequestV1, DenialsResponseV1};
+    pub use crate::events::peers::{PeerEventsRequestV1, PeerEventsResponseV1};
     pub use crate::history::{HistoryRequestV1, HistoryResponseV1};
     pub use crate::logs::copies::LogCopyMessageV1;
     pub use crate::logs::retention::RetainLogsRequestV1;
@@ -60,6 +61,7 @@ pub mod messages {
 /// Registers the handlers for requests of other nodes.
 pub fn register(router: &mut RpcRouter, _streams: &mut StreamRouter, starting: &Starting<Telemetry>) {
     denials::register(router, starting);
+    events::peers::register(router, starting);
     history::register(router, starting);
     outbox_reads::register(router, starting);
     usage::register(router, starting);
@@ -89,6 +91,7 @@ impl Telemetry {
             usage_closer: OnceLock::new(),
             outbox: Arc::new(outbox::Outbox::new(parts.cluster.merge_store().clone(), writer)),
             watchlist: Mutex::default(),
+            peer_events: Default::default(),
             denials: denials::load(&*parts.cluster.seams().disk),
             cluster: parts.cluster,
             requests: parts.requests,
@@ -136,6 +139,7 @@ impl Telemetry {
             tasks.push(Box::pin(audit_repair::run(self.clone())));
         }
         tasks.push(Box::pin(audit::run_archiver(self.clone())));
+        tasks.push(Box::pin(events::peers::run(self.clone())));
         tasks
     }
 }

@@ -131,6 +131,7 @@ fn status_view(telemetry: &Telemetry) -> StatusView {
         alerts: AlertSummary::default(),
         no_machines_reason: runtime.unsupported_reason().map(str::to_owned),
         balancing: migrator.balancing_status(),
+        blocked_drains: migrator.blocked_drains(),
         feature_level,
         started_ms: cluster.started_ms(),
         staleness_ms: staleness_ms(cluster),

@@ -31,6 +31,8 @@ pub(crate) const ERRORS: &str = "errors";
 pub(crate) const NODE_DOWN: &str = "node-down";
 /// Lag code: the node's disk is full.
 const DISK_FULL: &str = "disk-full";
+/// Occurs in the error of a sync whose stream broke, as after a restart of the peer. It has no code of its own.
+const INTERRUPTED: &str = "stream interrupted";
 
 /// How long a copy may lag before it is reported and replaced on another node.
 pub(crate) fn lag_tolerance_ms(every_ms: u64) -> u64 {
@@ -266,6 +268,8 @@ pub(crate) fn describe_problem(copy: &CopyStatus, name_of: impl Fn(NodeId) -> St
         DISK_FULL => format!("the disk of {name} is full"),
         code if UNREACHABLE_CODES.contains(&code) => format!("{name} is not responding"),
         BUSY | ERRORS => lag.reason.clone(),
+        NODE_DOWN => format!("the copy's node {name} is down"),
+        _ if lag.reason.contains(INTERRUPTED) => format!("{name} is catching up after an interrupted sync"),
         _ => format!("{name}: {}", lag.reason),
     })
 }
@@ -360,6 +364,14 @@ mod tests {
         assert_eq!(find_failover_risk(&volume, &copies.all, 900_000), None, "failovers are manual");
         volume.options.max_loss = fabric::model::MaxLoss::Millis(1_000);
         assert!(find_failover_risk(&volume, &copies.all, 20_000).unwrap().contains("too short"));
+    }
+
+    #[test]
+    fn interrupted_sync_is_described_without_transport_details() {
+        let broken = smartnode_storage::stream::StreamError::Io(std::io::Error::other("sending stopped by peer"));
+        let mut copies = CopyTracker::default();
+        copies.record_error(NEAR, &smartnode_storage::volumes::VolumeError::Stream(broken).into(), 0);
+        assert_eq!(describe_problem(&copies.all[0], name_of).unwrap(), "n2 is catching up after an interrupted sync");
     }
 
     #[test]

@@ -43,7 +43,7 @@ pub struct NewDeploymentRequestV1 {
     pub kind: String,
     /// The version that the request creates; 0 for none.
     pub version: u64,
-    /// Whether the request deletes the deployment.
+    /// Whether the request deletes the deployment. Its versions stay if `version` is set.
     pub is_removal: bool,
     /// The last part of the request's content. Any earlier parts were uploaded with [`DeployActionV1::Stage`].
     pub content_tail: Vec<u8>,
@@ -100,6 +100,10 @@ pub enum DeployActionV1 {
         offset: u32,
         bytes: Vec<u8>,
     },
+    /// Ends the request without an error, and starts the request `id`, which decides whether the version succeeds.
+    Monitor { token: FencingToken, notes: Vec<String>, id: OperationId, task: Vec<u8> },
+    /// Locks a project against removal, or unlocks it if there is no id.
+    Lock(Option<OperationId>),
 }
 pub type DeployAction = DeployActionV1;
 
@@ -122,6 +126,9 @@ impl DeployCommandV1 {
             DeployActionV1::End { .. } => "fail-order",
             DeployActionV1::Cancel { .. } => "cancel-order",
             DeployActionV1::Resolve { .. } => "resolve-version",
+            DeployActionV1::Monitor { .. } => "monitor-version",
+            DeployActionV1::Lock(Some(_)) => "lock-project",
+            DeployActionV1::Lock(None) => "unlock-project",
         }
     }
 
@@ -129,10 +136,9 @@ impl DeployCommandV1 {
         format!("{} {}", self.key.kind.as_str(), self.key.name)
     }
 
-    /// Whether the command is made on behalf of a client. False for `Claim` and `End`, which are the executor's own
-    /// bookkeeping.
+    /// Whether the command is made on behalf of a client. False for the executor's own bookkeeping.
     pub fn is_from_client(&self) -> bool {
-        !matches!(self.action, DeployActionV1::Claim(_) | DeployActionV1::End { .. })
+        !matches!(self.action, DeployActionV1::Claim(_) | DeployActionV1::End { .. } | DeployActionV1::Monitor { .. })
     }
 }
 

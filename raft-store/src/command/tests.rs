@@ -358,6 +358,15 @@ fn resolving_a_version_requires_level_6_and_keeps_its_encoding() {
 }
 
 #[test]
+fn monitors_and_locks_require_level_6_and_keep_their_encoding() {
+    let token = crate::state::tests::fencing_token(1, 2);
+    let monitor = DeployAction::Monitor { token, notes: vec!["a".into()], id: token.request, task: vec![3] };
+    let commands = [monitor, DeployAction::Lock(Some(token.request))].map(|it| crate::state::tests::deploy("shop", it));
+    assert!(commands.iter().all(|command| command.needs_level() == 6));
+    assert_eq!(Digest::of(&commands.map(encode_envelope).concat()).short(), "721f28c571");
+}
+
+#[test]
 fn every_command_round_trips() {
     for command in samples() {
         let frame = encode_envelope(command.clone());

@@ -4,6 +4,8 @@
 //! its writes carries a fencing token, so a paused or partitioned executor cannot change anything after the request was
 //! reassigned or superseded.
 
+mod retention;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -19,14 +21,16 @@ use crate::command::{
     Actor, Command, DeployAction, DeployCommand, DeploymentKey, DeploymentKind, DeploymentResult, Envelope, Executor,
     FencingToken, NewDeploymentRequest, Outcome,
 };
-use crate::limits::{PRUNED_PER_ENTRY_MAX, SUBJECT_BYTES_MAX};
+use crate::limits::{PRUNED_PER_ENTRY_MAX, RELEASE_LEVEL, SUBJECT_BYTES_MAX};
 
 /// Maximum size of a request's content. Also limits the total size of a project's stored specs.
 pub const DEPLOYMENT_BYTES_MAX: usize = 1536 << 10;
 /// Versions retained per project.
 pub const VERSIONS_MAX: usize = 10;
-/// Requests retained per deployment.
-const REQUESTS_MAX: usize = 5;
+/// The kind of a request that watches a deployed version, and decides whether it succeeds.
+pub const MONITOR_KIND: &str = "monitor";
+/// The kind of the finished request that a locked project has before all others.
+const LOCK_KIND: &str = "lock";
 /// Writes recorded per request.
 const STEPS_MAX: usize = 4_096;
 /// Maximum size of a finished request's notes, and of its error message.
@@ -76,6 +80,28 @@ pub struct DeploymentRequestV1 {
 }
 pub type DeploymentRequest = DeploymentRequestV1;
 
+impl DeploymentRequestV1 {
+    fn new(id: OperationId, kind: &str, node: NodeId, now_ms: u64) -> Self {
+        DeploymentRequest {
+            id,
+            kind: truncate(kind, SUBJECT_BYTES_MAX),
+            version: 0,
+            is_removal: false,
+            task: Vec::new(),
+            executor: Executor { node, token: 1 },
+            completed_steps: BTreeSet::new(),
+            started_ms: now_ms,
+            changed_ms: now_ms,
+            result: None,
+        }
+    }
+
+    /// The error, unless the request was cancelled.
+    pub fn failure(&self) -> Option<&Refusal> {
+        self.result.as_ref()?.error.as_ref().filter(|error| error.code != codes::CANCELLED)
+    }
+}
+
 /// A project or an app.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct DeploymentRecordV1 {
@@ -101,6 +127,17 @@ impl DeploymentRecordV1 {
         self.requests.last().filter(|request| request.result.is_none())
     }
 
+    pub fn is_locked(&self) -> bool {
+        self.requests.first().is_some_and(|request| request.kind == LOCK_KIND)
+    }
+
+    /// The requests that deployed or monitored a version, oldest first.
+    pub fn requests_of(&self, version: u64) -> impl DoubleEndedIterator<Item = &DeploymentRequest> {
+        // Numbers start again after a project is deleted.
+        let created_ms = self.versions.first().filter(|first| first.number == 1).map_or(0, |first| first.created_ms);
+        self.requests.iter().filter(move |it| it.version == version && !it.is_removal && it.started_ms >= created_ms)
+    }
+
     fn running_mut(&mut self) -> Option<&mut DeploymentRequest> {
         self.requests.last_mut().filter(|request| request.result.is_none())
     }
@@ -110,26 +147,21 @@ impl DeploymentRecordV1 {
         self.running().is_some_and(|request| (request.id, request.executor.token) == (token.request, token.number))
     }
 
-    fn finish_request(&mut self, result: DeploymentResult, now_ms: u64) {
-        let Some(request) = self.running_mut() else { return };
-        let (succeeded, version, removes) = (result.error.is_none(), request.version, request.is_removal);
+    fn end_request(&mut self, result: DeploymentResult, now_ms: u64) -> Option<&DeploymentRequest> {
+        let request = self.running_mut()?;
         (request.task, request.completed_steps) = Default::default();
         (request.result, request.changed_ms) = (Some(result), now_ms);
-        if succeeded {
-            self.versions.retain(|_| !removes);
-            self.versions.iter_mut().filter(|it| it.number == version).for_each(|it| it.succeeded = true);
-        }
+        Some(request)
     }
 
-    /// Adds a version and drops the oldest ones that exceed the limits.
-    fn add_version(&mut self, version: ProjectVersion) {
-        self.versions.push(version);
-        let bytes = |versions: &[ProjectVersion]| versions.iter().map(|version| version.spec.len()).sum::<usize>();
-        while self.versions.len() > VERSIONS_MAX || bytes(&self.versions) > DEPLOYMENT_BYTES_MAX {
-            // Drop failed versions first: a rollback needs a successful one.
-            let earlier = &self.versions[..self.versions.len() - 1];
-            let failed = earlier.iter().position(|version| !version.succeeded);
-            self.versions.remove(failed.unwrap_or(0));
+    fn finish_request(&mut self, result: DeploymentResult, now_ms: u64) {
+        let succeeded = result.error.is_none();
+        match self.end_request(result, now_ms).filter(|_| succeeded).map(|it| (it.is_removal, it.version)) {
+            Some((true, 0)) => self.versions.clear(),
+            Some((false, version)) => {
+                self.versions.iter_mut().filter(|it| it.number == version).for_each(|it| it.succeeded = true);
+            }
+            Some((true, _)) | None => {}
         }
     }
 }
@@ -273,9 +305,28 @@ impl State {
                 version.spec.extend(bytes);
                 check_size(version.spec.len())?;
                 record.running_mut().ok_or_else(fenced_error)?.version = version.number;
-                record.add_version(version);
+                record.add_version(version, true);
             }
-            DeployAction::End { .. } | DeployAction::Cancel { .. } | DeployAction::Resolve { .. } => {
+            DeployAction::Monitor { token, notes, id, task } if record.accepts_token(*token) => {
+                self.check_new_request(*id)?;
+                check_size(task.len())?;
+                let result = truncate_result(&DeploymentResult { notes: notes.clone(), error: None });
+                let version = record.end_request(result, now_ms).ok_or_else(fenced_error)?.version;
+                let monitor = DeploymentRequest::new(*id, MONITOR_KIND, actor.node, now_ms);
+                record.add_request(DeploymentRequest { version, task: task.clone(), ..monitor }, true);
+            }
+            DeployAction::Lock(id) => {
+                record.requests.retain(|request| request.kind != LOCK_KIND);
+                if let Some(id) = id {
+                    self.check_new_request(*id)?;
+                    let lock = DeploymentRequest::new(*id, LOCK_KIND, actor.node, now_ms);
+                    record.requests.insert(0, DeploymentRequest { result: Some(DeploymentResult::default()), ..lock });
+                }
+            }
+            DeployAction::End { .. }
+            | DeployAction::Cancel { .. }
+            | DeployAction::Resolve { .. }
+            | DeployAction::Monitor { .. } => {
                 return Err(fenced_error());
             }
         }
@@ -299,6 +350,13 @@ impl State {
         Ok(self.deployments.get(key).map_or(empty, |record| DeploymentRecord::clone(record)))
     }
 
+    fn check_new_request(&self, id: OperationId) -> Result<(), Refusal> {
+        match self.index.deployment_requests.contains_key(&id) {
+            true => Err(Refusal::new(codes::EXISTS, reason!(OperationExists, id))),
+            false => Ok(()),
+        }
+    }
+
     fn begin_request(
         &self,
         record: &mut DeploymentRecord,
@@ -306,9 +364,7 @@ impl State {
         new: &NewDeploymentRequest,
     ) -> Result<(), Refusal> {
         super::check_revision(Some(new.revision), record.revision)?;
-        if self.index.deployment_requests.contains_key(&new.id) {
-            return Err(Refusal::new(codes::EXISTS, reason!(OperationExists, new.id)));
-        }
+        self.check_new_request(new.id)?;
         let mut task =
             take_staged(record, new.id, (new.content_bytes as usize).saturating_sub(new.content_tail.len()))?;
         task.extend(&new.content_tail);
@@ -319,28 +375,17 @@ impl State {
             cancelled_result(self.reason_text(reason!(DeploymentSuperseded, record.key.kind.as_str()))),
             now_ms,
         );
+        let keeps_logs = self.settings.feature_level >= RELEASE_LEVEL;
         if !spec.is_empty() {
-            record.add_version(ProjectVersion {
-                number: new.version,
-                spec,
-                created_by,
-                created_ms: now_ms,
-                succeeded: false,
-            });
+            let version =
+                ProjectVersion { number: new.version, spec, created_by, created_ms: now_ms, succeeded: false };
+            record.add_version(version, keeps_logs);
         }
-        record.requests.push(DeploymentRequest {
-            id: new.id,
-            kind: truncate(&new.kind, SUBJECT_BYTES_MAX),
-            version: new.version,
-            is_removal: new.is_removal,
-            task,
-            executor: Executor { node: actor.node, token: 1 },
-            completed_steps: BTreeSet::new(),
-            started_ms: now_ms,
-            changed_ms: now_ms,
-            result: None,
-        });
-        record.requests.drain(..record.requests.len().saturating_sub(REQUESTS_MAX));
+        let request = DeploymentRequest::new(new.id, &new.kind, actor.node, now_ms);
+        record.add_request(
+            DeploymentRequest { version: new.version, is_removal: new.is_removal, task, ..request },
+            keeps_logs,
+        );
         record.revision = self.revision();
         Ok(())
     }
@@ -350,7 +395,10 @@ impl State {
     fn prune_deployments(&mut self) -> Result<(), Refusal> {
         let before_ms = self.now_ms().saturating_sub(FINISHED_TTL_MS);
         let is_prunable = |record: &&Arc<DeploymentRecord>| {
-            record.versions.is_empty() && record.running().is_none() && record.changed_ms < before_ms
+            record.versions.is_empty()
+                && record.running().is_none()
+                && !record.is_locked()
+                && record.changed_ms < before_ms
         };
         let prunable = self.deployments.values().filter(is_prunable).take(PRUNED_PER_ENTRY_MAX);
         let prunable: Vec<DeploymentKey> = prunable.map(|record| record.key.clone()).collect();

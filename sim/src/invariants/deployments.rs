@@ -1,5 +1,6 @@
 //! Invariant I9, for projects: a deployment writes each service at most once, and never after it has finished. Every
-//! deployment finishes, and a successful one leaves all services at the deployed version.
+//! deployment finishes, and a successful one leaves all services at the deployed version. A version succeeds
+//! exactly if its monitor does.
 //!
 //! Source: docs/guides/compose.md. Only deployments write to the project's services, so the audit log shows what each
 //! one did.
@@ -8,7 +9,7 @@ use std::collections::BTreeSet;
 
 use fabric::model::RolloutState;
 use raft_store::audit_text::AuditResult;
-use raft_store::state::{AuditEntry, State};
+use raft_store::state::{AuditEntry, DeploymentRecord, MONITOR_KIND, State};
 
 /// Name of the deployed project.
 pub const PROJECT: &str = "shop";
@@ -41,9 +42,19 @@ fn check_writes<'a>(audit: impl Iterator<Item = &'a AuditEntry>) -> Option<Strin
     None
 }
 
+fn check_versions(record: &DeploymentRecord) -> Option<String> {
+    let wrong = record.versions.iter().find(|version| {
+        let mut results =
+            record.requests_of(version.number).filter(|it| it.kind == MONITOR_KIND).flat_map(|it| &it.result);
+        version.succeeded != results.any(|result| result.error.is_none())
+    })?;
+    Some(format!("I9: the result of version {} differs from that of its monitor", wrong.number))
+}
+
 /// Returns all violations after the fault-free phase.
 pub fn check(state: &State) -> Vec<String> {
     let mut violations: Vec<String> = check_writes(state.audit.iter().map(|entry| &**entry)).into_iter().collect();
+    violations.extend(state.deployments.values().filter_map(|record| check_versions(record)));
     let last = state.deployments.values().find_map(|record| record.requests.last());
     let services: Vec<_> = state.services.values().filter(|service| in_project(service.name.as_str())).collect();
     match last.map(|deployment| (deployment, &deployment.result)) {

@@ -9,7 +9,9 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
 use smartnode_api_types::backend::Write;
-use smartnode_api_types::types::{DownProject, ProjectChange, ProjectSource, PruneImages, PullImage, PutProject};
+use smartnode_api_types::types::{
+    DownProject, ProjectChange, ProjectSource, PruneImages, PullImage, PutProject, UpOptions,
+};
 use smartnode_daemon::Node;
 use smartnode_storage::images::image::{OriginV1, SourceLayerV1};
 use smartnode_storage::images::service::ImageDetails;
@@ -28,6 +30,8 @@ const PAUSE_MS: std::ops::Range<u64> = 2_000..40_000;
 const DOWN_CHANCE: f64 = 0.1;
 /// Timeout for each wait in a deployment, which must finish within the fault-free phase.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a version is monitored, which must also end within that phase.
+const STABLE_MS: u64 = 2_000;
 
 /// The simulated registry's image for a reference. All images share their first layer.
 pub fn pulled_image(reference: String) -> ImageDetails {
@@ -46,7 +50,8 @@ fn project_version(number: u32) -> ProjectChange {
     let mut web = db.clone();
     web["depends_on"] = json!(["db"]);
     let source = ProjectSource { compose: json!({ "services": { "db": db, "web": web } }), ..Default::default() };
-    ProjectChange::Up(Box::new(PutProject { source, ..PutProject::default() }))
+    let options = UpOptions { stable_ms: Some(STABLE_MS), ..UpOptions::default() };
+    ProjectChange::Up(Box::new(PutProject { source, options, ..PutProject::default() }))
 }
 
 /// Runs on one node until the fault-free phase.

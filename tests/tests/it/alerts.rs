@@ -40,12 +40,14 @@ fn crash_loops_and_lost_quorum_are_reported() {
         (events.contains("exited with code 3") && events.contains("no luck")).then_some(events)
     });
     assert!(events.matches("machine-crashed").count() < 10, "a crash loop must not emit an event per crash: {events}");
+    cluster.wait_output((node + 1) % 3, "events", "machine-crashed");
 
     // With two of three voters dead, a write fails with an error that explains the lost quorum.
     let others: Vec<usize> = (0..3).filter(|at| *at != node).collect();
     cluster.use_stale_reads();
     others.iter().for_each(|at| cluster.kill_daemon(*at));
     let refused = cluster.cli(node, &["tenant", "create", "lost"]);
+    cluster.cli(node, &["events"]).expect(0, &["warning: failed to read the events of n"]);
     assert!(matches!(refused.code, 6 | 7), "{refused:?}");
     for expected in ["writes have stopped: 1 of 3 voters", "smartnode recover --quorum-lost"] {
         assert!(refused.stderr.contains(expected), "no {expected:?} in {refused:?}");

@@ -93,7 +93,8 @@ fn remote_member_works_within_its_token_permissions() {
     for (line, code) in [
         ("can-i exec machine/web", 0),
         ("can-i drain node", 4),
-        ("status", 4),
+        ("status", 0),
+        ("status --wait-tolerance 0", 4),
         ("node list", 4),
         ("token create", 4),
         ("token create --api --role viewer", 4),

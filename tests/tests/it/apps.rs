@@ -13,7 +13,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 use smartnode_lab::external_client::REQUEST;
-use smartnode_tests::machines::owner;
+use smartnode_tests::machines::{is_running, owner, pid};
 use smartnode_tests::{Cluster, http, poll, runtimes, smartnode};
 
 /// Client read timeout. Longer than the ingress ever holds a request.
@@ -159,10 +159,13 @@ fn app_deploys_and_rolls_back() {
     });
     cluster.cli(0, &["app", "traffic", "shop", "3=100"]).ok();
     poll::until("the preview replaces the app", || responds("Goodbye, all!\n"));
+    crash_pending_version(&cluster, path);
+    poll::until("the last good version responds", || responds("Goodbye, all!\n"));
 
     // If an app calls `fetch` but has no network, both `app deploy` and the runtime error suggest `--network`.
     fs::write(app.join("main.js"), FETCHING_APP).unwrap();
-    let output = cluster.cli(0, &["app", "deploy", path, "--name", "asking", "--port", "8085"]).ok();
+    let output = cluster.run_ok(&format!("app deploy {path} --name asking --port 8085 --wait --stable-for 0s"));
+    assert!(output.stderr.contains("version 1 of app asking is live"), "{output:?}");
     assert!(output.stderr.contains("--network default"), "{output:?}");
     let refused = || request_at(&cluster, 0, 8085, REQUEST).filter(|(_, body)| body.contains("--network default"));
     poll::until("fetch reports the missing network", refused);
@@ -174,6 +177,24 @@ fn app_deploys_and_rolls_back() {
     for host in ["quiet.example.org", "quiet100.example.org"] {
         assert_eq!(ingress_body(&cluster, host).as_deref(), Some("Hello, world!\n"), "a request starts an instance");
     }
+}
+
+/// Deploys version 4 of `shop`, and kills its instances until the cluster has rolled it back and deleted it.
+fn crash_pending_version(cluster: &Cluster, path: &str) {
+    let deploy = ["app", "deploy", path, "-e", "GREETED=nobody", "--stable-for", "1h"];
+    cluster.cli(0, &deploy).expect(0, &["version 4 of app shop is pending"]);
+    cluster.cli(0, &["app", "traffic", "shop", "4=100"]).expect(0, &["version 4 of app shop is pending"]);
+    let mut killed = BTreeSet::new();
+    poll::until("the failed version is deleted", || {
+        let app = cluster.get(0, "/v1/tenants/default/apps/shop")?;
+        let machines = app["instances"].as_array()?.iter().filter_map(|it| cluster.inspect(0, it["name"].as_str()?));
+        for machine in machines.filter(|it| is_running(it) && it["spec"]["image"] == "app-shop-4") {
+            if let Some(process) = pid(&machine).filter(|process| killed.insert(*process)) {
+                let _ = kill(Pid::from_raw(process as i32), Signal::SIGKILL);
+            }
+        }
+        (app["version"] == 3 && app["versions"].as_array()?.last()?["number"] == 3).then_some(())
+    });
 }
 
 /// An app that responds with the error from its `fetch`.

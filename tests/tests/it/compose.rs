@@ -66,7 +66,7 @@ fn check_updates(cluster: &Cluster) {
     let path = path.to_str().expect("a text");
     let up = |greeting: &str| {
         fs::write(path, compose_file(greeting)).expect("a compose file");
-        cluster.cli(0, &["up", "--file", path, "--wait"]).ok().stderr
+        cluster.cli(0, &["up", "--file", path, "--wait", "--stable-for=0s"]).ok().stderr
     };
     let wait_log = |greeting: &str| {
         let is_logged = || {

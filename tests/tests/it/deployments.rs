@@ -27,7 +27,7 @@ fn gated_service() -> Value {
 fn shop_request(db: Value, mut web: Value) -> Value {
     let condition = if db["healthcheck"].is_null() { "service_started" } else { "service_healthy" };
     web["depends_on"] = json!({ "db": { "condition": condition } });
-    json!({ "source": { "compose": { "services": { "db": db, "web": web } } }, "options": { "wait": true } })
+    json!({ "source": { "compose": { "services": { "db": db, "web": web } } }, "options": { "wait": true, "stable_ms": 0 } })
 }
 
 fn open_gate(cluster: &Cluster, at: usize, machine: &str) {

@@ -25,7 +25,9 @@ fn quarantined_disk_id(cluster: &Cluster, machine: &str) -> Option<String> {
 }
 
 fn waits_for_disk(machine: &Value) -> bool {
-    machine["waiting"].as_str().is_some_and(|why| why.starts_with("the machine's disk is on n3, which is unavailable"))
+    machine["waiting"]
+        .as_str()
+        .is_some_and(|why| why.starts_with("the machine's disk is unavailable: its node n3 is down"))
 }
 
 #[test]

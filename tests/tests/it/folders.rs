@@ -48,7 +48,7 @@ impl ShopProject<'_> {
         let services = json!({ "db": db, "web": web, "reader": service("", &["./site:/srv:ro"]) });
         // JSON is valid YAML.
         self.write("compose.yaml", &json!({ "name": "shop", "services": services }).to_string());
-        self.cli(&[&["up", "--wait"][..], flags].concat()).ok().stderr
+        self.cli(&[&["up", "--wait", "--stable-for=0s"][..], flags].concat()).ok().stderr
     }
 
     /// Waits until a machine has this text in a file.

@@ -183,7 +183,7 @@ fn a_new_tenant_sees_nothing_of_a_deleted_one() {
     let count = |cluster: &Cluster, token: &str, kind: &str| {
         request(cluster, token, "GET", &format!("/v1/{kind}"), "").json()["items"].as_array().unwrap().len()
     };
-    assert_eq!(count(&cluster, &old.token, "operations"), 1);
+    assert_eq!(count(&cluster, &old.token, "operations"), 2, "the deployment and its monitor");
     let survivor = Tenant::create(&cluster, "survivor", "").token;
     for tenant in ["acme", "survivor"] {
         let flags = "--image base --network none --node n3 -v data:/data --wait";

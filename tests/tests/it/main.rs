@@ -68,6 +68,7 @@ mod partitions;
 mod placement;
 mod power;
 mod profiles;
+mod project_secrets;
 mod project_versions;
 mod proofs;
 mod proxies;

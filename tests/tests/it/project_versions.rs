@@ -20,14 +20,23 @@ fn build(cluster: &Cluster, name: &str, extra: &str) {
 }
 
 fn up(cluster: &Cluster, services: &Value, flags: &str) -> CommandOutput {
+    deploy(cluster, services, &format!("--wait --stable-for 0s {flags}"))
+}
+
+fn deploy(cluster: &Cluster, services: &Value, flags: &str) -> CommandOutput {
     let path = cluster.path("compose.yaml");
     fs::write(&path, json!({ "name": "shop", "services": services, "volumes": { "data": {} } }).to_string()).unwrap();
-    let args = ["up", "--wait", "--file", path.to_str().unwrap()].into_iter().chain(flags.split_whitespace());
+    let args = ["up", "--file", path.to_str().unwrap()].into_iter().chain(flags.split_whitespace());
     cluster.cli(0, &args.collect::<Vec<_>>())
 }
 
 fn inspect(cluster: &Cluster, key: &str) -> Value {
     cluster.get(0, &format!("/v1/tenants/default/services/shop-{key}")).expect("a service")
+}
+
+fn expect_output(cluster: &Cluster, command: &str, fragments: &[&str]) {
+    let output = cluster.cli(0, &command.split(' ').collect::<Vec<_>>()).ok().stdout;
+    assert!(fragments.iter().all(|fragment| output.contains(fragment)), "{output}");
 }
 
 #[test]
@@ -51,6 +60,10 @@ fn versions_pin_digests_and_keep_manual_changes() {
     file["web"]["environment"] = json!({ "A": "1" });
     up(cluster, &file, "").expect(0, &["modified manually (image)", "shop-web updated: env\n"]);
     assert_eq!((web("/spec/machine/image"), web("/spec/machine/env/A")), (json!("hotfix"), json!("1")));
+    cluster.run_ok("service update shop-web --env B=2 --wait");
+    expect_output(cluster, "projects shop", &["web: image hotfix@", "web: manual env/B"]);
+    up(cluster, &file, "--rollback").expect(0, &["to version 5", "version 7 of"]);
+    assert_eq!((web("/spec/machine/image"), web("/spec/machine/env")), (json!("hotfix"), json!({ "A": "1" })));
     up(cluster, &file, "--overwrite --scale web=0").expect(0, &["image hotfix -> app"]);
     assert_eq!(web("/wanted"), 0);
 
@@ -100,4 +113,39 @@ fn failed_release_reverts_all_but_data_and_migrations_run_once() {
     assert_eq!(images(), ["newer", "app"]);
     up(cluster, &file, "--rollback").ok();
     assert_eq!(images(), ["app", "app"]);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn late_crash_reverts_a_pending_version_and_down_keeps_the_history() {
+    let cluster = &Cluster::new(1, "pending");
+    let run = |line: &str| cluster.cli(0, &line.split(' ').collect::<Vec<_>>());
+    let state = || cluster.get(0, "/v1/tenants/default/projects/shop").map(|it| it["versions"][1]["state"].clone());
+    build(cluster, "app", "true");
+    let good = json!({ "web": service(IDLE) });
+    up(cluster, &good, "").ok();
+    poll::until_true("the rollout ends", || inspect(cluster, "web")["rollout"]["state"] == "done");
+
+    let crashing = service("until test -e /crash; do sleep 0.2; done; echo no such table; exit 3");
+    deploy(cluster, &json!({ "web": crashing, "extra": service(IDLE) }), "--stable-for 1h")
+        .expect(0, &["version 2 of project shop is pending"]);
+    assert_eq!(state().unwrap(), "pending");
+    // The machine may exit before this command returns.
+    cluster.exec(0, "shop-web", &["/bin/sh", "-c", ": > /crash"]);
+    poll::until_true("the version fails", || state().unwrap() == "failed");
+    assert_eq!(inspect(cluster, "web")["spec"]["machine"]["command"], good["web"]["command"]);
+    expect_output(
+        cluster,
+        "projects shop 2",
+        &["services.web.command", "new service shop-extra stopped", "shop-web rolled back"],
+    );
+    poll::until_true("an alert is open", || run("alert list -o json").stdout.contains("release-failed"));
+
+    run("projects lock shop").ok();
+    run("down -p shop").expect(5, &["project shop is locked"]);
+    run("projects unlock shop").ok();
+    run("down -p shop").ok();
+    assert_eq!(state().unwrap(), "failed");
+    run("down -p shop --purge").ok();
+    assert_eq!(state(), None);
 }

@@ -83,6 +83,7 @@ fn reference_lists_every_event_kind() {
     let patterns = [
         ("fabric/src/membership/mod.rs", "(\"", "\", \""),
         ("node", "NewEvent { kind: \"", "\""),
+        ("node/api-types/src/event_names.rs", "&str = \"", "\""),
         ("node/agent", "record_event(\"", "\""),
         ("node/volumes", " report(\"", "\""),
         (EVENTS_FILE, "(\"", "\", format!("),

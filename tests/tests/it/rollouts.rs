@@ -82,9 +82,9 @@ fn expect_version(cluster: &Cluster, version: &str) {
 }
 
 fn scaling_replaces_no_machine(cluster: &Cluster) {
-    up(cluster, web_service("1", &json!({})), &["--wait"]).ok();
+    up(cluster, web_service("1", &json!({})), &["--wait", "--stable-for=0s"]).ok();
     let first = pid(&cluster.inspect(0, "shop-web-1").expect("the resource exists"));
-    let scaled = up(cluster, web_service("1", &json!({ "scale": 2 })), &["--wait"]).ok();
+    let scaled = up(cluster, web_service("1", &json!({ "scale": 2 })), &["--wait", "--stable-for=0s"]).ok();
     assert!(scaled.stderr.contains("shop-web updated"), "{scaled:?}");
     let service = cluster.get(0, "/v1/tenants/default/services/shop-web").expect("the resource exists");
     assert_eq!((&service["ready"], &service["template"]), (&2.into(), &1.into()), "{service}");
@@ -158,7 +158,7 @@ fn rollouts_report_their_outcome_and_lose_no_requests() {
     cluster.cli(0, &["image", "from-host", "perl", "/usr/bin/perl"]).ok();
     scaling_replaces_no_machine(cluster);
     failing_health_check_keeps_service_up(cluster);
-    up(cluster, web_service("4", &json!({})), &["--wait"]).ok();
+    up(cluster, web_service("4", &json!({})), &["--wait", "--stable-for=0s"]).ok();
     expect_version(cluster, "4");
     crash_is_reported_with_last_output(cluster);
     up_uses_the_pulled_image(cluster);

@@ -74,7 +74,7 @@ fn a_rolled_back_secret_returns_only_with_a_restart() {
     let secret = || cli("exec web cat /run/secrets/word").stdout;
     for value in ["one", "two"] {
         write_project(&cluster, "shop", value);
-        cli("up --wait");
+        cli("up --wait --stable-for=0s");
     }
     cli("up --rollback --wait").expect(0, &["secret shop-word keeps its current value"]);
     assert_eq!(secret(), "two");
@@ -84,6 +84,7 @@ fn a_rolled_back_secret_returns_only_with_a_restart() {
     fs::write(cluster.path("token"), token).expect("a token file");
     fs::set_permissions(cluster.path("token"), fs::Permissions::from_mode(0o600)).expect("a private file");
     cli("up --wait --token-file ../token").expect(0, &["shop-web unchanged", "stays at version 1"]);
+    cli("run --token-file ../token --rm -T web ls /");
     cli("exec web dd count=0 of=/old");
     cli("service restart web --keep-secrets --wait");
     assert!(!cli("exec web ls /").stdout.contains("old"));

@@ -180,7 +180,7 @@ fn check_export(sites: &TwoSites) {
 fn deploy_app(sites: &TwoSites) {
     let app = sites.path("notes").display().to_string();
     sites.run_ok(&format!("app init {app}"));
-    sites.run_ok(&format!("app deploy {app} --instances 1 --sites local,ams --shared-kv"));
+    sites.run_ok(&format!("app deploy {app} --instances 1 --sites local,ams --shared-kv --stable-for 0s"));
     wait_deployment(sites, "app/notes", "deployed");
     sites.run_ok("app kv put notes both before");
     sites.wait_output(AMS, "app kv get notes both", "before");

@@ -182,6 +182,9 @@ pub struct StatusDetails {
     /// Result of its health checks; none when it has no check.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health: Option<Health>,
+    /// Why the process last exited. Unlike the status reason, it remains after a restart.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_exit: Option<String>,
     /// Recent runs, oldest first. Omitted in machine lists.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub past_runs: Vec<PastRun>,

@@ -266,6 +266,7 @@ pub struct StatusView {
     pub no_machines_reason: Option<String>,
     /// The state of automatic balancing. `None` if it is disabled.
     pub balancing: Option<Balancing>,
+    pub blocked_drains: Vec<crate::types::BlockedDrain>,
     /// Feature level of the cluster.
     pub feature_level: u32,
     /// When this daemon started, Unix milliseconds.

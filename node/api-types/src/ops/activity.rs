@@ -52,7 +52,7 @@ parameters! {
     pub struct StreamEventsQuery {
         /// Return only events after this cursor
         Optional SINCE: &str = "since";
-        /// Without a cursor, start with this many recent entries from the cluster's audit log and this node's events
+        /// Without a cursor, start with this many recent entries each from the audit log, this node and the other nodes
         Optional RECENT: u32 = "recent";
         /// Keep streaming new events. Default: true
         Optional FOLLOW: bool = "follow";

@@ -78,6 +78,21 @@ operations! {
         request: Empty, response: 202 Json<types::Machine> = "Deletion started",
     }
 
+    /// Create a machine that runs a one-off command for a service, such as a database migration.
+    ///
+    /// The machine's name must be `one-off-` and 12 hexadecimal digits. It must have the service's kind, never restart,
+    /// and publish no ports or domains. Only operators can do this for a service with devices or added capabilities.
+    CreateOneOff(tenant: &str, name: &str) = POST "/v1/tenants/{tenant}/services/{name}/one-off" {
+        id: "create_one_off", permission: allow("run", "machine", DEPLOY), options: [WriteOptions],
+        request: Json<types::CreateMachine>, response: 201 Json<types::Machine>,
+    }
+
+    /// Delete the machine of a one-off command. Other machines are reported as not found.
+    DeleteOneOff(tenant: &str, name: &str) = DELETE "/v1/tenants/{tenant}/machines/{name}/one-off" {
+        id: "delete_one_off", permission: allow("run", "machine", DEPLOY), options: [WriteOptions],
+        request: Empty, response: 202 Json<types::Machine> = "Deletion started",
+    }
+
     /// Run a command in a machine.
     ///
     /// Upgrades to `smartnode-stream`. Each frame has a kind byte, a four-byte big-endian length, and a payload of at most

@@ -20,7 +20,7 @@ operations! {
         request: Empty, response: 200 Item<types::Project>,
     }
 
-    /// Get the compose file and the variables of a project version.
+    /// Get the compose file, images, diff and deployment log of a project version.
     GetProjectVersion(tenant: &str, name: &str, version: u64) =
         GET "/v1/tenants/{tenant}/projects/{name}/versions/{version}" {
         id: "version_file", permission: allow("read", "project", READ), options: [ReadOptions],
@@ -71,14 +71,20 @@ operations! {
         also: [200 Json<types::DeploymentPlan> = "Dry run result"],
     }
 
-    /// Take a project down and keep its volumes.
+    /// Lock a project against being taken down, or unlock it.
+    LockProject(tenant: &str, name: &str) = PUT "/v1/tenants/{tenant}/projects/{name}/lock" {
+        id: "lock", permission: allow("delete", "project", USE), options: [WriteOptions],
+        request: Json<types::ProjectLock>, response: 204 Empty = "Done",
+    }
+
+    /// Delete a project with its versions and secrets, and keep its volumes.
     DeleteProject(tenant: &str, name: &str) = DELETE "/v1/tenants/{tenant}/projects/{name}" {
         id: "delete", permission: allow("delete", "project", USE), options: [WriteOptions, DeployOptions],
         request: Empty, response: 202 Json<types::Operation>,
         also: [200 Json<types::DeploymentPlan> = "Dry run result"],
     }
 
-    /// Take a project down, optionally deleting its volumes.
+    /// Take a project down. Its volumes, secrets and versions are deleted only on request.
     DownProject(tenant: &str, name: &str) = POST "/v1/tenants/{tenant}/projects/{name}/down" {
         id: "down", permission: allow("delete", "project", USE), options: [WriteOptions, DeployOptions],
         request: Json<types::DownProject>, response: 202 Json<types::Operation>,

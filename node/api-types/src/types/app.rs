@@ -215,6 +215,13 @@ pub struct PutApp {
     /// traffic.
     #[serde(default)]
     pub preview: bool,
+    /// Finish the operation only when the version has succeeded or failed. Otherwise a `monitor` operation follows.
+    /// Ignored for a preview, and below feature level 6.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub wait: bool,
+    /// How long the instances must stay healthy before the version succeeds. Default: 15 s. At most one hour.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stable_ms: Option<u64>,
 }
 
 /// A request to roll an app back.

@@ -78,6 +78,8 @@ pub enum AlertKind {
     Certificate,
     /// A port or a domain of a tenant.
     Tenant,
+    /// A Compose project.
+    Project,
     /// A kind added in a later version.
     #[serde(other)]
     Other,
@@ -85,11 +87,12 @@ pub enum AlertKind {
 
 impl AlertKind {
     /// All known kinds, most urgent first.
-    pub const ALL: [AlertKind; 7] = [
+    pub const ALL: [AlertKind; 8] = [
         AlertKind::Cluster,
         AlertKind::Node,
         AlertKind::Machine,
         AlertKind::Service,
+        AlertKind::Project,
         AlertKind::Volume,
         AlertKind::Certificate,
         AlertKind::Tenant,
@@ -105,6 +108,7 @@ impl AlertKind {
             AlertKind::Volume => "volume",
             AlertKind::Certificate => "certificate",
             AlertKind::Tenant => "tenant",
+            AlertKind::Project => "project",
             AlertKind::Other => "other",
         }
     }
@@ -278,6 +282,9 @@ pub struct Status {
     /// Automatic balancing. Absent if it is disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balancing: Option<Balancing>,
+    /// The reasons why draining nodes still have machines, at most 20.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub blocked_drains: Vec<BlockedDrain>,
     /// Feature level of the cluster.
     pub feature_level: u32,
     /// When this daemon started.
@@ -286,6 +293,15 @@ pub struct Status {
     pub staleness_ms: u64,
     /// Live nodes that did not report the health of their resources in time.
     pub unreachable: Vec<String>,
+}
+
+/// One reason why a drain cannot finish.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct BlockedDrain {
+    /// Name of the draining node.
+    pub node: String,
+    /// The cause.
+    pub reason: String,
 }
 
 impl Status {
@@ -347,6 +363,7 @@ impl From<StatusView> for Status {
             alert_count: view.alerts.total_count,
             no_machines: view.no_machines_reason,
             balancing: view.balancing,
+            blocked_drains: view.blocked_drains,
             feature_level: view.feature_level,
             started_ms: view.started_ms,
             staleness_ms: view.staleness_ms,

@@ -481,6 +481,9 @@ pub struct MachineStatus {
     /// Last exit code, or 128 + signal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit_code: Option<i32>,
+    /// Why the process last exited, such as for lack of memory. Remains after an automatic restart.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_exit: Option<String>,
     /// Why it is in this state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
@@ -622,6 +625,7 @@ fn status_from_model(status: Option<model::MachineStatus>, placed: bool) -> Mach
             started_ms: status.started_ms,
             restarts: status.restarts,
             exit_code: status.exit_code,
+            last_exit: status.details.last_exit,
             reason: status.reason.as_deref().map(fabric::render_reason),
             cpu_micros: status.cpu_micros,
             cpu_millis: status.details.cpu_millis,
@@ -638,6 +642,7 @@ fn status_from_model(status: Option<model::MachineStatus>, placed: bool) -> Mach
             started_ms: None,
             restarts: 0,
             exit_code: None,
+            last_exit: None,
             reason: None,
             cpu_micros: 0,
             cpu_millis: None,

@@ -92,7 +92,7 @@ pub struct UpOptions {
     /// `files`. Nothing below `.git` or `node_modules` is deleted.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub sync_delete: bool,
-    /// Wait until all services are ready, not only started.
+    /// Wait until the version has succeeded. Otherwise, a `monitor` operation decides that after the services have started.
     pub wait: bool,
     /// Replace machines even if the plan reports data loss.
     pub accept_loss: bool,
@@ -108,9 +108,15 @@ pub struct UpOptions {
     /// Replica counts by service, overriding the file.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub scale: BTreeMap<String, u32>,
-    /// Also reset the machine settings that were changed outside the file.
+    /// Also reset the machine settings and secrets that were changed outside the file.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub overwrite: bool,
+    /// Take a group snapshot of the project's volumes before changing any service.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub snapshot: bool,
+    /// How long all services must stay healthy before the version succeeds. Default: 15 s. At most one hour.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stable_ms: Option<u64>,
     /// Set by the server if the request has no timeout. Waits then allow for health checks and stop timeouts.
     #[serde(skip)]
     pub has_default_timeout: bool,
@@ -156,8 +162,11 @@ pub struct RollBackProject {
 #[serde(default, deny_unknown_fields)]
 #[schema(as = EndProject)]
 pub struct DownProject {
-    /// Delete its volumes, too.
+    /// Delete its volumes, secrets and versions, too.
     pub volumes: bool,
+    /// Delete its secrets and versions, too.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub purge: bool,
     /// Source files that identify the project's networks, volumes and secrets. Defaults to the last version.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source: Option<ProjectSource>,
@@ -310,9 +319,60 @@ pub struct ProjectVersion {
     pub created_ms: u64,
     /// Whether this version was deployed successfully.
     pub worked: bool,
+    /// The result of its deployment.
+    #[serde(default)]
+    pub state: VersionState,
+    /// For a rollback, the version that it restores. Absent in lists.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restores: Option<u64>,
+    /// A summary of its diff, such as `web: environment, image app:2`. Absent in lists.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub changes: Vec<String>,
 }
 
-/// The compose file of a project version.
+/// The result of deploying a project version.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum VersionState {
+    /// Its deployment is running.
+    Deploying,
+    /// Its services have started, and must stay healthy.
+    Pending,
+    /// Its services stayed healthy.
+    Succeeded,
+    /// Its deployment failed.
+    Failed,
+    /// Its deployment was cancelled.
+    Cancelled,
+    /// It was deployed, but another operation began while it was pending.
+    Unverified,
+    /// No result is recorded.
+    #[default]
+    Incomplete,
+}
+
+/// A setting that differs between two project versions.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct VersionDifference {
+    /// The keys that lead to the setting, such as `services`, `web`, `image`.
+    pub path: Vec<String>,
+    /// The earlier value. Absent if the setting was added.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub before: Option<String>,
+    /// The later value. Absent if the setting was removed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub after: Option<String>,
+}
+
+/// A request to lock a project against being taken down, or to unlock it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ProjectLock {
+    /// The requested state.
+    pub locked: bool,
+}
+
+/// The content and the deployment log of a project version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ProjectVersionFile {
     /// The resolved compose file.
@@ -322,6 +382,18 @@ pub struct ProjectVersionFile {
     pub text: Option<String>,
     /// The variables that `text` uses, except those that supply secrets.
     pub variables: BTreeMap<String, String>,
+    /// Each service's image, as `NAME@DIGEST`.
+    #[serde(default)]
+    pub images: BTreeMap<String, String>,
+    /// The version that `diff` starts from: the previous one that was deployed without a failure.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub base: Option<u64>,
+    /// The changes since `base`. Files and secrets appear without their content.
+    #[serde(default)]
+    pub diff: Vec<VersionDifference>,
+    /// The first and the latest operations that deployed and monitored this version, oldest first.
+    #[serde(default)]
+    pub operations: Vec<Operation>,
 }
 
 /// A project.
@@ -333,9 +405,15 @@ pub struct Project {
     pub services: Vec<ProjectService>,
     /// Versions available for rollback, with the current one last. Empty for projects started by smartnode 0.3.
     pub versions: Vec<ProjectVersion>,
-    /// The latest operation.
+    /// The latest operation. A `monitor` operation appears here only if it has failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<Operation>,
+    /// Id of the operation that monitors a pending version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub monitor: Option<String>,
+    /// Whether the project is locked against being taken down.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub locked: bool,
     /// The resolved compose file of the current version; absent in lists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compose: Option<Value>,

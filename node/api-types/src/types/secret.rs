@@ -15,6 +15,10 @@ pub struct Secret {
     /// Earlier versions, retained because they were still referenced at the last update.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier: Vec<u64>,
+    /// In a dry run that would change the value, the earlier versions that have the new value. Absent if they could
+    /// not be compared.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub matching_versions: Option<Vec<u64>>,
     /// Resources that use the secret, such as `service web` or `machine db`.
     pub used_by: Vec<String>,
     /// Creation time.

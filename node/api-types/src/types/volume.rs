@@ -476,6 +476,9 @@ pub struct Volume {
     /// Whether the content is lost: no node has it any more.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lost: bool,
+    /// While the volume's node is down, the time at which the responding node detected that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unavailable_since_ms: Option<u64>,
     /// Set while the primary is damaged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub damage: Option<VolumeDamage>,

@@ -124,6 +124,7 @@ impl StatusBackend for Fake {
             alerts: Default::default(),
             no_machines_reason: None,
             balancing: None,
+            blocked_drains: vec![],
             feature_level: 1,
             started_ms: 1,
             staleness_ms: 0,

@@ -1,6 +1,7 @@
 //! Fake operations and migrations.
 
 use super::*;
+use crate::types::ServiceView;
 
 #[async_trait]
 impl OperationBackend for Fake {
@@ -12,6 +13,7 @@ impl OperationBackend for Fake {
         let state = self.state.lock().unwrap();
         Ok(paginate(state.operation.iter().map(|view| (view.id.to_string(), view.clone())), query))
     }
+    async fn monitor_service_change(&self, _: &Write, _: &ServiceView, _: &ServiceView) {}
     async fn cancel_operation(&self, _: &Write, id: OperationId) -> Result<OperationView> {
         Err(Failure::new("conflict", format!("operation {id} can no longer be cancelled")))
     }

@@ -24,6 +24,7 @@ impl SecretBackend for Fake {
             name: secret.to_string(),
             version: previous.map_or(1, |(view, _)| view.version + 1),
             earlier: vec![],
+            matching_versions: None,
             used_by: vec![],
             created_ms: 1,
             changed_ms: 1,

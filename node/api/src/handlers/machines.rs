@@ -14,6 +14,8 @@ pub(crate) fn routes() -> Vec<Route> {
         bind(ops::GetMachine, inspect),
         bind(ops::UpdateMachine, update),
         bind(ops::DeleteMachine, delete),
+        bind(ops::CreateOneOff, create_one_off),
+        bind(ops::DeleteOneOff, delete_one_off),
         bind(ops::StartMachine, start),
         bind(ops::StopMachine, stop),
         bind(ops::RestartMachine, restart),
@@ -40,6 +42,10 @@ async fn create(
     JsonBody(machine): JsonBody<CreateMachine>,
 ) -> ApiResult<WithEtag<Machine>> {
     let tenant = api.authorize_tenant(&write.caller, &tenant)?;
+    create_in(api, write, tenant, machine).await
+}
+
+async fn create_in(api: ApiState, write: Write, tenant: Name, machine: CreateMachine) -> ApiResult<WithEtag<Machine>> {
     let pinned = resolve_node(&*api.backends.cluster, &write.caller, machine.spec.node.as_ref()).await?;
     let machine = machine.into_model(pinned)?;
     check_host_name(&machine.name)?;
@@ -49,6 +55,39 @@ async fn create(
     rights::check_privileges(&write.caller, &Default::default(), &machine.spec.options)?;
     let view = api.backends.machine.create_machine(&write, &tenant, machine).await?;
     Ok(WithEtag::created(write.dry_run, view.record.revision, view.into()))
+}
+
+/// Open to deployers, who could run the same spec by updating and scaling the service.
+async fn create_one_off(
+    api: ApiState,
+    write: Write,
+    path: ResourcePath,
+    JsonBody(machine): JsonBody<CreateMachine>,
+) -> ApiResult<WithEtag<Machine>> {
+    let (tenant, name) = api.authorize_resource(&write.caller, "service", &path)?;
+    let read = Read { caller: write.caller.clone(), linearizable: false };
+    let service = api.backends.service.service(&read, &tenant, &name).await?.item;
+    let template = &service.record.spec.machine.options;
+    // Only operators may change the code of a privileged service.
+    rights::check_privileges(&write.caller, &Default::default(), template)?;
+    if !is_one_off_name(&machine.name) {
+        return Err(Failure::invalid("name", &machine.name, "one-off- and 12 hexadecimal digits").into());
+    }
+    let spec = &machine.spec;
+    let is_server = spec.restart != Restart::Never || !spec.publish.is_empty() || !spec.domains.is_empty();
+    if is_server || spec.kind.is_default() == template.is_vm() {
+        let message = "a one-off machine may not restart, publish ports or domains, or differ from its service's kind";
+        return Err(Failure::denied(message).hint("omit those options, or use a token with the member role").into());
+    }
+    create_in(api, write, tenant, machine).await
+}
+
+async fn delete_one_off(api: ApiState, write: Write, path: ResourcePath) -> ApiResult<WithEtag<Machine>> {
+    let (_, name) = api.authorize_resource(&write.caller, "machine", &path)?;
+    if !is_one_off_name(name.as_str()) {
+        return Err(Failure::not_found("machine", &name).into());
+    }
+    delete(api, write, path).await
 }
 
 async fn inspect(

@@ -146,7 +146,7 @@ async fn try_update(
 ) -> Result<WithEtag<UpdatedService>> {
     let before = backends.service.service(&read, tenant, name).await?.item;
     let record = before.record.clone();
-    let current = Service::from(before).spec;
+    let current = Service::from(before.clone()).spec;
     let desired = update.applied_to(&current).map_err(|error| invalid_json(&error))?;
     let mut changes = ServiceChanges::between(&current, &desired);
     rights::check_service_fields(&write.caller, changes.at_once.iter().chain(&changes.by_replacement))?;
@@ -165,6 +165,7 @@ async fn try_update(
     let write = Write { if_revision: write.if_revision.or(Some(record.revision)), ..write };
     let change = ServiceChange::Spec(Box::new(ServiceSpecUpdate { spec, pull: update.pull }));
     let after = backends.service.change_service(&write, tenant, name, change).await?;
+    backends.operation.monitor_service_change(&write, &before, &after).await;
     if after.record.image != record.image && !changes.by_replacement.iter().any(|field| field == "image") {
         changes.by_replacement.push("image".to_owned());
     }
@@ -202,7 +203,7 @@ async fn try_roll_back(
     to: Option<u64>,
 ) -> Result<WithEtag<Service>> {
     let before = backends.service.service(&read, tenant, name).await?.item;
-    let (record, current) = (before.record.clone(), Service::from(before));
+    let (record, current) = (before.record.clone(), Service::from(before.clone()));
     let mut earlier = record.history.iter().zip(current.history);
     if let Some((template, ServiceTemplate { machine, .. })) =
         earlier.rfind(|(template, _)| to.is_none_or(|to| to == template.number))
@@ -216,6 +217,7 @@ async fn try_roll_back(
     }
     let write = Write { if_revision: write.if_revision.or(Some(record.revision)), ..write };
     let after = backends.service.change_service(&write, tenant, name, ServiceChange::RollBack(to)).await?;
+    backends.operation.monitor_service_change(&write, &before, &after).await;
     Ok(WithEtag::ok(after.record.revision, after.into()))
 }
 

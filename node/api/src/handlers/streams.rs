@@ -20,6 +20,7 @@ use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use netvirt::proxy::{self, ProxyTimeouts};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use smartnode_api_types::event_names::INCOMPLETE;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_util::io::InspectWriter;
@@ -82,7 +83,7 @@ async fn events(
     let stream = events.filter_map(move |event| {
         let _permit = &permit;
         std::future::ready(match event {
-            Ok(view) if !is_visible(&view.tenant, &caller) => None,
+            Ok(view) if view.kind != INCOMPLETE && !is_visible(&view.tenant, &caller) => None,
             Ok(view) => redact_event(&stream_backends, &caller, view).and_then(|event| {
                 let sse = SseEvent::default().id(&event.cursor).event(&event.kind).json_data(&event);
                 sse.ok().map(Ok)
@@ -106,6 +107,9 @@ fn redact_event(backends: &Backends, caller: &Caller, view: EventView) -> Option
             event.message = redaction.redact_text(&event.message);
         }
         return Some(event);
+    }
+    if view.kind == INCOMPLETE {
+        return Some(EventView { message: "failed to read the events of some nodes".to_owned(), ..view }.into());
     }
     let created_ms = view.tenant.as_ref().map_or(0, |tenant| backends.auth.tenant_created_ms(tenant));
     let is_own = |tenant: &Name| rights::check_tenant(&*backends.auth, caller, tenant).is_ok();

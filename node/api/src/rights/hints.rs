@@ -24,7 +24,7 @@ pub(crate) fn restrict(caller: &Caller, response: &mut Value) {
             for (key, value) in fields {
                 match (key.as_str(), value) {
                     ("hint" | "next", Value::String(hint)) => *hint = hints::restrict(hint, &is_denied),
-                    ("error" | "items" | "operation" | "resolving" | "troubles" | "unwell", inner) => {
+                    ("error" | "items" | "operation" | "operations" | "resolving" | "troubles" | "unwell", inner) => {
                         restrict(caller, inner)
                     }
                     _ => {}

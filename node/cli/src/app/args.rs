@@ -199,6 +199,9 @@ pub struct DeployArgs {
         conflicts_with_all = ["environment", "port", "domains", "instances", "schedules", "db", "networks", "cpu_time", "memory", "run_time", "body", "subrequests", "sites", "shared_kv"]
     )]
     pub preview: bool,
+    /// Time the instances must stay healthy before the version succeeds [default: 15s]
+    #[arg(long, value_name = "DURATION", value_parser = units::parse_duration, conflicts_with = "preview")]
+    pub stable_for: Option<Duration>,
     /// Connect the app to a network, so that fetch() can reach other machines and the internet; "none" removes all
     /// (repeatable) [default: unchanged]
     #[arg(long = "network", value_name = "NET[:IP[,IP]]")]

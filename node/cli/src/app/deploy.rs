@@ -141,7 +141,27 @@ fn request_for(session: &Session, args: &DeployArgs, app: Option<&App>, version:
         worker: build.as_ref().map(to_worker).transpose()?,
         settings: settings(args, app, build.as_ref(), engine.clone()),
         preview: args.preview,
+        wait: session.global.wait && !args.preview,
+        stable_ms: args.stable_for.map(|time| time.as_millis().try_into().unwrap_or(u64::MAX)),
     })
+}
+
+/// Nodes up to version 0.5 reject the monitoring fields. With them, `--wait` waits only until the instances are ready.
+async fn adapt_to_old_node(session: &Session, name: &str, request: &mut PutApp) -> Result<()> {
+    if !request.wait && request.stable_ms.is_none() {
+        return Ok(());
+    }
+    let probe = PutApp { wait: true, ..PutApp::default() };
+    let plan = crate::deployment::fetch_plan(session, ops::PutApp::at(session.tenant(), name).body(&probe)).await;
+    if plan.is_err_and(|failure| failure.refusal.code == "unknown-field") {
+        if request.stable_ms.is_some() {
+            return Err(CliError::new(Exit::Conflict, "--stable-for requires smartnode 0.6 on every node")
+                .hint("smartnode node list"));
+        }
+        session.info("warning: monitoring the new version requires smartnode 0.6 on every node");
+        request.wait = false;
+    }
+    Ok(())
 }
 
 fn report_notes(session: &Session, args: &DeployArgs, Target { name, app }: &Target, build: &Build) {
@@ -186,6 +206,7 @@ pub(crate) async fn run(session: &mut Session, args: DeployArgs) -> Result<()> {
     let out = Scratch::within(&std::env::temp_dir())?;
     let version = Builder { session, args: &args, app, project, out: &out.0 }.run().await?;
     let mut request = request_for(session, &args, app, &version)?;
+    adapt_to_old_node(session, name, &mut request).await?;
     if let Some(build) = &version.build {
         report_notes(session, &args, &target, build);
         if let Some(worker) = request.worker.as_mut().filter(|_| !session.global.dry_run) {

@@ -1,6 +1,7 @@
-//! `down`: deletes a project. Volumes are only deleted on request.
+//! `down`: deletes a project. Volumes, secrets and versions are only deleted on request.
 
 use clap::Args;
+use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::DownProject;
 use smartnode_settings::error::Result;
@@ -17,14 +18,17 @@ use crate::session::Session;
 pub struct DownArgs {
     #[command(flatten)]
     project: ProjectArgs,
-    /// Also delete the project's volumes and their data
+    /// Also delete the project's volumes with their data, its secrets and its versions
     #[arg(short, long)]
     volumes: bool,
+    /// Also delete the project's secrets and versions
+    #[arg(long)]
+    purge: bool,
     /// No effect: services that are no longer in the compose file are always removed
     #[arg(long)]
     remove_orphans: bool,
     /// Delete only these services, as service delete does [default: the whole project]
-    #[arg(value_name = "SERVICE", conflicts_with = "volumes")]
+    #[arg(value_name = "SERVICE", conflicts_with_all = ["volumes", "purge"])]
     services: Vec<String>,
 }
 
@@ -36,8 +40,11 @@ pub(crate) async fn down(session: &mut Session, args: DownArgs) -> Result<()> {
     }
     let plan = project.as_ref().and_then(|project| smartnode_compose::plan::plan(&LocalFiles, project).ok());
     session.global.allow_for_shutdown(plan.as_ref().and_then(longest_stop_timeout_ms));
-    let request =
-        DownProject { volumes: args.volumes, source: project.and_then(|project| bundle_source(&project).ok()) };
+    let request = DownProject {
+        volumes: args.volumes,
+        purge: args.purge,
+        source: project.and_then(|project| bundle_source(&project).ok()),
+    };
     let call = ops::DownProject::at(session.tenant(), &name).body(&request);
     if session.global.dry_run {
         print_changes(session, &deployment::fetch_plan(session, call).await?);
@@ -59,6 +66,11 @@ async fn delete_services(session: &mut Session, project: &str, services: &[Strin
     let mut names = Vec::new();
     for name in services {
         names.push(project_service(session, project, name).await?);
+    }
+    if session.client.call(ops::GetProject::at(session.tenant(), project).linearizable()).await?.item.locked {
+        return Err(Failure::new("conflict", format!("project {project} is locked"))
+            .hint(format!("smartnode projects unlock {project}"))
+            .into());
     }
     // `down` returns once the machines are gone.
     session.global.wait = true;

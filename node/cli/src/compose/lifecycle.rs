@@ -1,8 +1,9 @@
-//! `projects stop`, `start` and `restart`.
+//! The subcommands of `projects`.
 
 use clap::{Args, Subcommand};
+use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops::{self, Call};
-use smartnode_api_types::types::LifecycleAction;
+use smartnode_api_types::types::{LifecycleAction, OperationState, ProjectLock};
 use smartnode_settings::error::Result;
 
 use super::project::ProjectArgs;
@@ -19,6 +20,26 @@ pub(crate) enum LifecycleCommand {
     ///
     /// Each service's machines are replaced in a rolling update. Files outside of volumes are not kept.
     Restart(ProjectName),
+    /// Cancel a project's running deployment
+    ///
+    /// Completed steps stay, and a running migration continues.
+    Cancel(ProjectName),
+    /// Protect a project against `down`
+    Lock(ProjectName),
+    /// Allow `down` for a locked project
+    Unlock(ProjectName),
+}
+
+impl LifecycleCommand {
+    /// The project that this command line shows in version 0.5, which lacks the subcommand.
+    pub(super) fn shadowed_project(&self) -> Option<&'static str> {
+        match self {
+            LifecycleCommand::Cancel(ProjectName { name: None }) => Some("cancel"),
+            LifecycleCommand::Lock(ProjectName { name: None }) => Some("lock"),
+            LifecycleCommand::Unlock(ProjectName { name: None }) => Some("unlock"),
+            _ => None,
+        }
+    }
 }
 
 #[derive(Debug, Args)]
@@ -27,16 +48,22 @@ pub(crate) struct ProjectName {
     name: Option<String>,
 }
 
+impl ProjectName {
+    fn resolve(self, session: &Session) -> Result<String> {
+        self.name.map_or_else(|| Ok(ProjectArgs::current(&session.global).resolve()?.0), Ok)
+    }
+}
+
 pub(super) async fn run(session: &mut Session, command: LifecycleCommand) -> Result<()> {
-    let (action, ProjectName { name }) = match command {
+    let (action, name) = match command {
         LifecycleCommand::Stop(name) => (LifecycleAction::Stop, name),
         LifecycleCommand::Start(name) => (LifecycleAction::Start, name),
         LifecycleCommand::Restart(name) => (LifecycleAction::Restart, name),
+        LifecycleCommand::Cancel(name) => return cancel(session, name).await,
+        LifecycleCommand::Lock(name) => return set_lock(session, name, true).await,
+        LifecycleCommand::Unlock(name) => return set_lock(session, name, false).await,
     };
-    let name = match name {
-        Some(name) => name,
-        None => ProjectArgs::current(&session.global).resolve()?.0,
-    };
+    let name = name.resolve(session)?;
     match action {
         LifecycleAction::Start => apply(session, action, ops::StartProject::at(session.tenant(), &name)).await?,
         LifecycleAction::Stop => apply(session, action, ops::StopProject::at(session.tenant(), &name)).await?,
@@ -54,4 +81,24 @@ async fn apply(session: &mut Session, action: LifecycleAction, call: Call<impl D
         deployment::execute(session, call, "smartnode projects").await?;
     }
     Ok(())
+}
+
+async fn set_lock(session: &mut Session, name: ProjectName, locked: bool) -> Result<()> {
+    let name = name.resolve(session)?;
+    session.write_no_response(ops::LockProject::at(session.tenant(), &name).body(&ProjectLock { locked })).await?;
+    session.report_done(&format!("project {name} {}", if locked { "locked" } else { "unlocked" }))
+}
+
+async fn cancel(session: &mut Session, name: ProjectName) -> Result<()> {
+    let name = name.resolve(session)?;
+    let project = session.client.call(ops::GetProject::at(session.tenant(), &name).linearizable()).await?.item;
+    let Some(operation) = project.operation.filter(|operation| operation.state == OperationState::Running) else {
+        let failure = Failure::new("conflict", format!("project {name} has no running deployment"));
+        return Err(failure.hint(format!("to leave the latest version: smartnode up -p {name} --rollback")).into());
+    };
+    session.write(ops::CancelOperation::at(&operation.id)).await?;
+    // The phase of a running migration names the command that aborts it.
+    session.info(&format!("last step: {}", operation.phase));
+    session.info(&format!("completed steps stay; to undo them, run `smartnode up -p {name} --rollback`"));
+    session.report_done(&format!("deployment of project {name} cancelled"))
 }

@@ -4,7 +4,9 @@ use clap::Args;
 use fabric::human;
 use smartnode_api_types::failure::Class;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{ItemResponse, OperationState, Project, ProjectVersion};
+use smartnode_api_types::types::{
+    ItemResponse, Operation, OperationState, Project, ProjectVersion, ProjectVersionFile, VersionState,
+};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::lifecycle::{self, LifecycleCommand};
@@ -16,14 +18,27 @@ use crate::session::Session;
 pub struct ProjectsArgs {
     /// Show this project's versions and last operation [default: list all projects]
     name: Option<String>,
+    /// Show this version's images, diff and deployment log
+    #[arg(value_name = "VERSION")]
+    number: Option<u64>,
     #[command(subcommand)]
     command: Option<LifecycleCommand>,
 }
 
 impl ProjectsArgs {
     pub(crate) fn is_list(&self) -> bool {
-        matches!(self.name.as_deref(), None | Some("ls" | "list")) && self.command.is_none()
+        matches!(self.name.as_deref(), None | Some("ls" | "list")) && self.command.is_none() && self.number.is_none()
     }
+}
+
+fn describe_operation(operation: &Operation, now_ms: u64) -> String {
+    let state = match operation.state {
+        OperationState::Running => "running",
+        OperationState::Done => "done",
+        OperationState::Failed => "failed",
+        OperationState::Cancelled => "cancelled",
+    };
+    format!("{}: {state} ({})", operation.kind, human::age(now_ms, operation.updated_ms))
 }
 
 impl Row for Project {
@@ -33,22 +48,17 @@ impl Row for Project {
     }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let (ready, wanted) = self.services.iter().fold((0, 0), |sum, it| (sum.0 + it.ready, sum.1 + it.wanted));
-        let is_stopped = !self.services.is_empty() && self.services.iter().all(|service| service.stopped);
-        let last = self.operation.as_ref().map(|operation| {
-            let state = match operation.state {
-                OperationState::Running => "running",
-                OperationState::Done => "done",
-                OperationState::Failed => "failed",
-                OperationState::Cancelled => "cancelled",
-            };
-            format!("{}: {state} ({})", operation.kind, human::age(now_ms, operation.updated_ms))
-        });
+        let last = self.operation.as_ref().map(|operation| describe_operation(operation, now_ms));
         let version = self.versions.last().map(|version| version.number.to_string()).unwrap_or_default();
         vec![
             self.name(),
             version,
             self.services.len().to_string(),
-            if is_stopped { "stopped".to_owned() } else { format!("{ready}/{wanted}") },
+            match self.services.iter().all(|service| service.stopped) {
+                true if self.services.is_empty() => "down".to_owned(),
+                true => "stopped".to_owned(),
+                false => format!("{ready}/{wanted}"),
+            },
             last.unwrap_or_default(),
         ]
     }
@@ -58,37 +68,71 @@ impl Row for Project {
 fn describe(project: &Project, now_ms: u64) -> String {
     let mut text = output::format_table(Project::COLUMNS, &[project.cells(now_ms)]);
     let row = |version: &ProjectVersion| {
-        let operation = project.operation.as_ref().filter(|operation| operation.version == Some(version.number));
-        let result = match operation.map(|operation| operation.state) {
-            _ if version.worked => "succeeded",
-            Some(OperationState::Running) => "deploying",
-            Some(OperationState::Failed) => "failed",
-            Some(OperationState::Cancelled) => "cancelled",
-            Some(OperationState::Done) | None => "incomplete",
+        let result = match version.state {
+            VersionState::Deploying => "deploying",
+            VersionState::Pending => "pending",
+            VersionState::Failed => "failed",
+            VersionState::Cancelled => "cancelled",
+            VersionState::Unverified => "unverified",
+            // A node of version 0.5 reports only `worked`.
+            VersionState::Incomplete if !version.worked => "incomplete",
+            VersionState::Incomplete | VersionState::Succeeded => "succeeded",
         };
-        vec![
-            version.number.to_string(),
-            result.to_owned(),
-            version.made_by.clone(),
-            human::age(now_ms, version.created_ms),
-        ]
+        let rollback = version.restores.map(|number| format!("rollback to {number}"));
+        let changes = Vec::from_iter(rollback.into_iter().chain(version.changes.iter().cloned())).join("; ");
+        let age = human::age(now_ms, version.created_ms);
+        vec![version.number.to_string(), result.to_owned(), version.made_by.clone(), age, changes]
     };
     let rows: Vec<_> = project.versions.iter().map(row).collect();
     text.push('\n');
-    text.push_str(&output::format_table(&["version", "result", "deployed by", "created"], &rows));
+    text.push_str(&output::format_table(&["version", "result", "deployed by", "created", "changes"], &rows));
+    if project.locked {
+        text.push_str("\nlocked against `down`\n");
+    }
     if let Some(problem) = project.operation.as_ref().and_then(|operation| operation.error.as_ref()) {
         text.push_str(&format!("\nlast error: {}\n", problem.detail));
     }
     text
 }
 
-pub(crate) async fn projects(session: &mut Session, args: ProjectsArgs) -> Result<()> {
+fn describe_version(version: &ProjectVersionFile, now_ms: u64) -> String {
+    let images: Vec<_> = version.images.iter().map(|(service, image)| vec![service.clone(), image.clone()]).collect();
+    let mut lines = vec![output::format_table(&["service", "image"], &images)];
+    if let Some(base) = version.base {
+        lines.push(format!("changes since version {base}:"));
+        for difference in &version.diff {
+            let [before, after] = [&difference.before, &difference.after].map(|it| it.as_deref().unwrap_or("(none)"));
+            lines.push(format!("  {}: {before} -> {after}", difference.path.join(".")));
+        }
+        lines.push(String::new());
+    }
+    for operation in &version.operations {
+        lines.push(describe_operation(operation, now_ms));
+        lines.extend(operation.notes.iter().map(|note| format!("  {note}")));
+        lines.extend(operation.error.iter().map(|problem| format!("  error: {}", problem.detail)));
+    }
+    lines.join("\n").replace(|it: char| it.is_control() && it != '\n', " ") + "\n"
+}
+
+pub(crate) async fn projects(session: &mut Session, mut args: ProjectsArgs) -> Result<()> {
+    if let Some(name) =
+        args.command.as_ref().and_then(LifecycleCommand::shadowed_project).filter(|_| args.name.is_none())
+        && session.client.call(ops::GetProject::at(session.tenant(), name)).await.is_ok()
+    {
+        (args.name, args.command) = (Some(name.to_owned()), None);
+    }
     if let Some(command) = args.command {
         if args.name.is_some() {
             return Err(CliError::new(Exit::Usage, "the project's name must follow the command")
                 .hint("for example: smartnode projects stop NAME"));
         }
         return lifecycle::run(session, command).await;
+    }
+    if let Some((name, number)) = args.name.as_ref().zip(args.number) {
+        let version = session.client.call(ops::GetProjectVersion::at(session.tenant(), name, number)).await?;
+        return output::print_object(session.global.output, &version, name, || {
+            describe_version(&version, output::now_ms())
+        });
     }
     if let Some(name) = &args.name {
         match session.client.call(ops::GetProject::at(session.tenant(), name)).await {

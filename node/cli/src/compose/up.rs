@@ -1,5 +1,8 @@
 //! `up`: resolves the compose files, builds images and uploads mounted folders. The cluster then runs the deployment.
 
+use std::io::IsTerminal;
+use std::time::Duration;
+
 use clap::Args;
 use fabric::codes;
 use fabric::human::count;
@@ -58,9 +61,15 @@ pub struct UpArgs {
     /// Override the replica count of a service (repeatable)
     #[arg(long, value_name = "SERVICE=N", value_parser = parse_scale)]
     scale: Vec<(String, u32)>,
-    /// Also reset machine settings that were changed outside the compose file
+    /// Also reset machine settings and secrets that were changed outside the compose file
     #[arg(long)]
     overwrite: bool,
+    /// Take a group snapshot of the project's volumes first
+    #[arg(long)]
+    snapshot: bool,
+    /// Time all services must stay healthy before the version succeeds [default: 15s]
+    #[arg(long, value_name = "DURATION", value_parser = smartnode_settings::units::parse_duration)]
+    stable_for: Option<Duration>,
     #[command(flatten)]
     sites: SitesArgs,
     /// No effect: services always run in the background
@@ -91,6 +100,8 @@ impl UpArgs {
             force_recreate: self.force_recreate,
             scale: self.scale.iter().cloned().collect(),
             overwrite: self.overwrite,
+            snapshot: self.snapshot,
+            stable_ms: self.stable_for.map(|time| time.as_millis().try_into().unwrap_or(u64::MAX)),
             wait: session.global.wait,
             ..UpOptions::default()
         }
@@ -148,7 +159,11 @@ pub(crate) async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
     uploads.save_states(session).await;
     rollout.finish(session, true).await?;
     let names: Vec<String> = plan.services.iter().map(|service| service.name.clone()).collect();
-    output::print_names(session.global.output, &names, &names)
+    match session.global.output == crate::flags::Output::Table && std::io::stdout().is_terminal() {
+        // Only scripts need the names, which would hide the version's line.
+        true => Ok(()),
+        false => output::print_names(session.global.output, &names, &names),
+    }
 }
 
 /// Names the tenant and context before a change, since both can come from the environment.
@@ -264,7 +279,7 @@ pub(crate) fn print_changes(session: &Session, plan: &DeploymentPlan) {
     plan.losses.iter().for_each(|loss| session.info(&format!("data in {loss} would be lost")));
 }
 
-async fn roll_back(session: &mut Session, args: &UpArgs, to: Option<u64>) -> Result<()> {
+async fn roll_back(session: &mut Session, args: &UpArgs, mut to: Option<u64>) -> Result<()> {
     let (name, _) = args.project.resolve()?;
     let (call, request) = (
         ops::RollBackProject::at(session.tenant(), &name),
@@ -276,6 +291,8 @@ async fn roll_back(session: &mut Session, args: &UpArgs, to: Option<u64>) -> Res
         print_target(session, &name);
         let accept = |request: &mut RollBackProject| request.options.accept_loss = true;
         execute_with_confirmation(session, call, (request, accept), &name, None).await?;
+        let project = session.client.call(ops::GetProject::at(session.tenant(), &name)).await.ok();
+        to = to.or_else(|| project?.item.versions.last()?.restores);
     }
     let version = to.map_or("an earlier version".to_owned(), |number| format!("version {number}"));
     session.report_done(&format!("rolled {name} back to {version}"))

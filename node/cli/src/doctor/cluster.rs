@@ -78,7 +78,7 @@ fn alert_finding(alert: &Alert) -> Finding {
     let check = match kind {
         AlertKind::Machine => "machines",
         AlertKind::Node => "nodes",
-        AlertKind::Service => "services",
+        AlertKind::Service | AlertKind::Project => "services",
         AlertKind::Volume => "volumes",
         AlertKind::Tenant => "tenants",
         AlertKind::Certificate => "domains",

@@ -118,10 +118,10 @@ async fn load_machine_rows(session: &mut Session, screen: &mut Screen) -> Result
             cell("name"),
             cell("node"),
             cpu,
-            cell("cpu"),
-            cell("used"),
-            cell("memory"),
-            cell("restarts"),
+            Some(human::cpu(machine.spec.cpu_millis.into())),
+            Some(crate::machine::format_used_memory(machine)),
+            Some(human::bytes(machine.spec.memory_bytes)),
+            Some(machine.status.restarts.to_string()),
             cell("state"),
         ];
         (machine.name.clone(), shown.into_iter().flatten().collect())

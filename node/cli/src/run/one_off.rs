@@ -7,10 +7,12 @@ use clap::Args;
 use fabric::model::{SERVICE_LABEL, VolumeMount};
 use serde_json::{Value, json};
 use smartnode_api_types::client::Client;
-use smartnode_api_types::failure::Class;
+use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::limits::API_WAIT_MAX;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{Attachment, HealthCheck, ItemResponse, Machine, MachineSpec, OnLoss, Restart};
+use smartnode_api_types::types::{
+    Attachment, HealthCheck, ItemResponse, Machine, MachineSpec, OnLoss, Restart, Service, is_one_off_name,
+};
 use smartnode_settings::ALIASES_LABEL;
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -30,6 +32,15 @@ pub(crate) struct OneOffArgs {
     /// Run in the background (always the case without --like)
     #[arg(short, long)]
     pub detach: bool,
+    /// In a compose project, treat IMAGE as the name of a service, as with --like
+    #[arg(long, conflicts_with = "detach")]
+    pub rm: bool,
+    /// No effect: a one-off command has no terminal
+    #[arg(short = 'T', long = "no-tty", alias = "no-TTY", hide = true, conflicts_with = "tty")]
+    _no_tty: bool,
+    /// No effect: dependencies are never started
+    #[arg(long = "no-deps", hide = true)]
+    _no_deps: bool,
 }
 
 /// Runs a command in a new machine `name` that uses the machine spec of `service`. Returns the command's exit code.
@@ -44,7 +55,8 @@ pub(crate) async fn run(
         let error = CliError::new(Exit::Usage, "run --like does not support --tty or --interactive");
         return Err(error.hint("use one of the service's machines: smartnode exec -it MACHINE CMD"));
     }
-    let machine = service_template(session, service).await?;
+    let service = fetch_service(session, service).await?;
+    let (service, machine) = (service.name, service.spec.machine);
     let has_networks = !flags.networks.is_empty();
     let Some(overrides) = create::build_spec(session, (name, &machine.image), flags, command).await? else {
         return Ok(0);
@@ -52,7 +64,13 @@ pub(crate) async fn run(
     let spec =
         one_off_spec(machine, &overrides, has_networks).map_err(|error| CliError::from_error(Exit::Failed, &error))?;
     let body = json!({ "name": name, "spec": spec });
-    session.write_no_response(ops::CreateMachine::at(session.tenant()).partial_body(&body)).await?;
+    if is_one_off_name(name) {
+        let create = ops::CreateOneOff::at(session.tenant(), &service).partial_body(&body);
+        session.client.call_only(create.dry_run(session.global.dry_run)).await.map_err(explain_old_node)?;
+        session.report_dry_run();
+    } else {
+        session.write_no_response(ops::CreateMachine::at(session.tenant()).partial_body(&body)).await?;
+    }
     if detach && session.should_wait() {
         crate::waiting::wait_for_machine(session, name, "running").await?;
     }
@@ -63,22 +81,30 @@ pub(crate) async fn run(
     }
 }
 
-/// Fetches a service's machine spec. `service` is tried first as a name in the current directory's Compose project,
+fn explain_old_node(failure: Failure) -> Failure {
+    match failure.refusal.code.as_str() {
+        "no-such-path" => Failure::denied("before version 0.6, one-off commands require the member role")
+            .hint("upgrade the node, or use a token with the member role"),
+        _ => failure,
+    }
+}
+
+/// Fetches a service. `service` is tried first as a name in the current directory's Compose project,
 /// then as a service name in the tenant, then as any other short name.
-async fn service_template(session: &mut Session, service: &str) -> Result<MachineSpec> {
+async fn fetch_service(session: &mut Session, service: &str) -> Result<Service> {
     let project_name = compose::service_name(&session.global, service);
     let planned = project_name.as_ref().ok().cloned().flatten();
     for name in planned.iter().map(String::as_str).chain([service]) {
         match session.client.call(ops::GetService::at(session.tenant(), name)).await {
             // A name from a compose file may contain characters that are invalid in the cluster.
             Err(failure) if matches!(failure.class, Class::NotFound | Class::Invalid) => {}
-            found => return Ok(found?.item.spec.machine),
+            found => return Ok(found?.item),
         }
     }
     if project_name.is_ok()
         && let Some(name) = compose::find_service(session, service).await?
     {
-        return Ok(session.client.call(ops::GetService::at(session.tenant(), &name)).await?.item.spec.machine);
+        return Ok(session.client.call(ops::GetService::at(session.tenant(), &name)).await?.item);
     }
     // Report unreadable compose files, since they may define the service.
     let hint = match project_name? {
@@ -154,7 +180,11 @@ async fn run_attached(session: &mut Session, name: &str) -> Result<u8> {
         });
     }
     // Use a new connection, since the interrupted request may still occupy the current one.
-    if let Err(failure) = session.client.duplicate().call_only(ops::DeleteMachine::at(session.tenant(), name)).await {
+    let delete = match is_one_off_name(name) {
+        true => ops::DeleteOneOff::at(session.tenant(), name).erase(),
+        false => ops::DeleteMachine::at(session.tenant(), name).erase(),
+    };
+    if let Err(failure) = session.client.duplicate().call_only(delete).await {
         output::print_error(
             &CliError::from(failure).hint(format!("smartnode machine delete {name}")),
             session.global.quiet,
@@ -258,6 +288,32 @@ mod tests {
         assert_eq!(env, ["A=1", "B=2"]);
         assert_eq!((spec.publish, spec.restart), (vec![], model::Restart::Never));
         assert_eq!(spec.labels.into_keys().collect::<Vec<_>>(), ["team"], "it gets none of the service's requests");
+    }
+
+    #[tokio::test]
+    async fn rm_is_refused_for_an_image() {
+        let error = run_line(&server_with_service().await, "run --rm nginx:1").await.unwrap_err();
+        assert!(error.exit == Exit::Usage && error.hint.unwrap().contains("smartnode machine delete"));
+    }
+
+    #[tokio::test]
+    async fn deployer_creates_and_deletes_only_one_off_machines() {
+        let server = server_with_service().await;
+        assert_eq!(run_line(&server, "run -d --like web --name db -- true").await, Ok(0));
+        let mut client = server.tcp_client(Some("deployer-token"));
+        let own = "one-off-0123456789ab";
+        for (service, machine, restart, refusal) in [
+            ("none", own, "never", Some(Class::NotFound)),
+            ("web", "other", "never", Some(Class::Invalid)),
+            ("web", own, "always", Some(Class::Denied)),
+            ("web", own, "never", None),
+        ] {
+            let body = json!({ "name": machine, "spec": { "image": "http", "restart": restart } });
+            let result = client.call_only(ops::CreateOneOff::at("acme", service).partial_body(&body)).await;
+            assert_eq!(result.err().map(|failure| failure.class), refusal, "{service}: {body}");
+        }
+        assert!(client.call_only(ops::DeleteOneOff::at("acme", "db")).await.is_err());
+        assert!(client.call_only(ops::DeleteOneOff::at("acme", own)).await.is_ok());
     }
 
     #[test]

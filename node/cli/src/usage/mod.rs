@@ -2,9 +2,10 @@
 
 mod render;
 
+use std::io::{IsTerminal, stdout};
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use fabric::model::{Meter, format_month, month_of, parse_month};
 use serde_json::json;
 use smartnode_api_types::ops;
@@ -23,6 +24,21 @@ const FILE_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Debug, Args)]
 pub struct UsageArgs {
+    #[command(flatten)]
+    period: MonthArgs,
+    /// Rows of the table [default: project on a terminal, otherwise resource]
+    #[arg(long, value_enum, value_name = "GROUP")]
+    by: Option<Grouping>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Grouping {
+    Project,
+    Resource,
+}
+
+#[derive(Debug, Args)]
+pub struct MonthArgs {
     /// Month in UTC, such as 2026-12, or "last" [default: the current month]
     #[arg(long, value_name = "MONTH", num_args = 0..=1, default_missing_value = "this", value_parser = parse_month_arg)]
     month: Option<String>,
@@ -50,7 +66,7 @@ pub enum PriceCommand {
     },
     /// List meters and their prices
     #[command(visible_alias = "ls")]
-    List(UsageArgs),
+    List(MonthArgs),
 }
 
 #[derive(Debug, Subcommand)]
@@ -91,7 +107,8 @@ async fn fetch_report(session: &mut Session, month: Option<String>) -> Result<Us
 }
 
 pub(crate) async fn run(session: &mut Session, args: UsageArgs) -> Result<()> {
-    let report = fetch_report(session, args.month).await?;
+    let report = fetch_report(session, args.period.month).await?;
+    let by_project = args.by.map_or_else(|| stdout().is_terminal(), |by| by == Grouping::Project);
     output::record_list(report.lines.is_empty());
     if let Some(hours) = report.missing_hours {
         let hours = fabric::human::count(hours as usize, "hour");
@@ -101,6 +118,10 @@ pub(crate) async fn run(session: &mut Session, args: UsageArgs) -> Result<()> {
         session.info("warning: recent usage may be missing, since a node did not respond");
     }
     match session.global.output {
+        Output::Table if by_project => {
+            let lines = render::sum_by_project(&report.lines);
+            output::print(&render::to_text(&UsageReport { lines, ..report }))
+        }
         Output::Csv => output::print(&render::to_csv(&report)),
         Output::Focus => output::print(&render::to_focus_csv(&report)?),
         output => output::print_object(output, &report, &format_money(report.cost_micros), || render::to_text(&report)),

@@ -1,6 +1,8 @@
 //! Formats a monthly usage report as text, CSV or FOCUS 1.2 (the FinOps billing data format).
 
-use fabric::model::{format_month, next_month, parse_month};
+use std::collections::BTreeMap;
+
+use fabric::model::{Meter, format_month, next_month, parse_month};
 use smartnode_api_types::types::{UsageLine, UsageReport, format_money};
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -128,6 +130,26 @@ pub(crate) fn budget_table(report: &UsageReport) -> String {
     output::format_table(&["tenant", "budget", "spent", "when exceeded"], &rows.collect::<Vec<_>>())
 }
 
+/// Merges the lines of each project into one per meter, with readable units. Other resources keep their lines.
+pub(crate) fn sum_by_project(lines: &[UsageLine]) -> Vec<UsageLine> {
+    let mut sums = BTreeMap::new();
+    for line in lines {
+        let (kind, name) = line.project.as_ref().map_or((line.kind.as_str(), &line.name), |name| ("project", name));
+        let unit = if line.unit == Meter::Requests.unit() { "million requests" } else { line.unit.as_str() };
+        let sum = sums.entry((&line.tenant, kind, name, &line.meter)).or_insert_with(|| UsageLine {
+            kind: kind.to_owned(),
+            name: name.clone(),
+            unit: unit.to_owned(),
+            quantity: 0.0,
+            cost_micros: 0,
+            ..line.clone()
+        });
+        sum.quantity += line.quantity;
+        sum.cost_micros = sum.cost_micros.saturating_add(line.cost_micros);
+    }
+    sums.into_values().collect()
+}
+
 /// The human-readable report: one section per tenant, with its subtotal.
 pub(crate) fn to_text(report: &UsageReport) -> String {
     let (mut text, columns) =
@@ -163,6 +185,23 @@ pub(crate) fn to_text(report: &UsageReport) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn projects_are_summed_within_their_tenant() {
+        let line = |tenant: &str, project: Option<&str>, name: &str| UsageLine {
+            tenant: tenant.into(),
+            project: project.map(str::to_owned),
+            kind: "service".into(),
+            name: name.into(),
+            cost_micros: 2,
+            ..UsageLine::default()
+        };
+        let shop = Some("shop");
+        let lines = [line("a", shop, "db"), line("a", None, "mail"), line("a", shop, "web"), line("b", shop, "db")];
+        let describe = |it: UsageLine| format!("{}/{} {}", it.tenant, it.name, it.cost_micros);
+        let sums: Vec<String> = sum_by_project(&lines).into_iter().map(describe).collect();
+        assert_eq!(sums, ["a/shop 4", "a/mail 2", "b/shop 2"]);
+    }
 
     #[test]
     fn csv_escapes_formulas_and_period_crosses_the_year() {

@@ -7,7 +7,7 @@ use smartnode_api_types::backend::NodeView;
 use smartnode_api_types::failure::Failure;
 
 use crate::cluster::Cluster;
-use crate::liveness::liveness;
+use crate::liveness::{displayed_liveness, liveness};
 use crate::volume_holders::volume_holders;
 
 /// Minimum length of a node id prefix.
@@ -65,7 +65,7 @@ fn absence_limits_ms(cluster: &Cluster, node: NodeId) -> Vec<(String, u64)> {
 }
 
 pub fn node_view(cluster: &Cluster, ledger: &LedgerStatus, record: NodeRecord) -> NodeView {
-    let (liveness, liveness_since_ms) = liveness(cluster, record.id);
+    let (liveness, liveness_since_ms) = displayed_liveness(cluster, record.id);
     let state = cluster.gossip_states().get(&record.id).map(|state| {
         let raft = if ledger.voters.is_empty() { state.raft_role } else { raft_role(record.id, ledger) };
         NodeState { raft_role: raft, ..NodeState::clone(state) }

@@ -148,6 +148,9 @@ pub struct Secret {
     /// The secret's content, which is never printed or serialized.
     #[serde(skip)]
     pub content: Vec<u8>,
+    /// Why its file or variable supplies no content. The cluster must then have the secret already.
+    #[serde(skip)]
+    pub missing: Option<String>,
 }
 
 /// A group of identical machines.

@@ -26,8 +26,6 @@ pub(crate) enum MountError {
     Nfs { name: String, export: String },
     #[error("mounting device {device} is not supported; volumes are stored and replicated on the nodes")]
     UnsupportedDevice { device: String },
-    #[error("secret {name} is empty")]
-    EmptySecret { name: String },
     #[error("secret {name} exceeds the limit of {} KiB", .max_bytes >> 10)]
     SecretTooLarge { name: String, max_bytes: usize },
     #[error("external configs are not supported; replace `external` with `file`, or use a secret")]

@@ -275,14 +275,22 @@ impl ServiceContext<'_> {
     fn plan_secret(&self, declared: &Node, source: &str) -> Result<Secret, MountError> {
         let name = sanitize(declared.text_of("name").unwrap_or(source));
         if declared.is_true("external") {
-            return Ok(Secret { name, external: true, content: vec![] });
+            return Ok(Secret { name, external: true, content: vec![], missing: None });
         }
-        let content = self.read_content(declared)?;
-        match content.len() {
-            0 => Err(MountError::EmptySecret { name: source.to_owned() }),
-            1..=SECRET_BYTES_MAX => Ok(Secret { name, external: false, content }),
-            _ => Err(MountError::SecretTooLarge { name: source.to_owned(), max_bytes: SECRET_BYTES_MAX }),
-        }
+        let cause = match self.read_content(declared) {
+            Ok(content) if content.len() > SECRET_BYTES_MAX => {
+                return Err(MountError::SecretTooLarge { name: source.to_owned(), max_bytes: SECRET_BYTES_MAX });
+            }
+            // CI systems pass an undefined secret as an empty string.
+            Ok(content) if content.is_empty() => "its file or variable is empty".to_owned(),
+            Ok(content) => return Ok(Secret { name, external: false, content, missing: None }),
+            Err(MountError::Read { path, error }) if error.kind() == std::io::ErrorKind::NotFound => {
+                format!("file {path} does not exist")
+            }
+            Err(error @ MountError::UnsetVariable { .. }) => error.to_string(),
+            Err(error) => return Err(error),
+        };
+        Ok(Secret { name, external: false, content: vec![], missing: Some(cause) })
     }
 
     /// The declaration of a config or secret that the service uses.

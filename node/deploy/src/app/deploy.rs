@@ -201,7 +201,7 @@ impl Deploy {
     }
 
     /// Runs the deployment, skipping steps that an interrupted attempt has completed.
-    pub(crate) async fn run(&self, job: &DeployJob<'_>, name: &str) -> Result<()> {
+    pub(crate) async fn run(&self, job: &DeployJob<'_>, name: &str, good_version: Option<u32>) -> Result<()> {
         let (before, image) = (find_app(job, name).await?, image_name(name, self.number));
         let modules = modules_path(name, before.as_ref());
         self.notes().iter().for_each(|note| job.note(note));
@@ -237,7 +237,7 @@ impl Deploy {
         if let Some(worker) = &self.worker {
             links::check_targets(job, &app, &worker.info).await?;
         }
-        prune_versions(job, &app).await
+        prune_versions(job, &app, good_version).await
     }
 
     /// Creates the version's image. Returns the path of the smartnode binary in it, if it needs one.
@@ -399,13 +399,13 @@ impl Deploy {
     }
 }
 
-/// Deletes old versions, except the last [`RETAINED_VERSIONS`] and those that are running.
-async fn prune_versions(job: &DeployJob<'_>, app: &Service) -> Result<()> {
+/// Deletes old versions, except the last [`RETAINED_VERSIONS`], the last good one and those that are running.
+async fn prune_versions(job: &DeployJob<'_>, app: &Service, good_version: Option<u32>) -> Result<()> {
     let versions = versions(job, &app.name).await?;
     let old = &versions[..versions.len().saturating_sub(RETAINED_VERSIONS)];
     let previews = if old.is_empty() { vec![] } else { previews::list_services(job, &app.name).await? };
     let is_running = |number: u32| number == app.version() || previews.iter().any(|(version, _)| *version == number);
-    for version in old.iter().filter(|version| !is_running(version.number)) {
+    for version in old.iter().filter(|version| !is_running(version.number) && Some(version.number) != good_version) {
         job.context.delete_image(&image_name(&app.name, version.number)).await?;
     }
     Ok(())

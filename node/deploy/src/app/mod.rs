@@ -10,6 +10,7 @@ mod deploy;
 mod links;
 mod manifest;
 mod object_keys;
+mod pending;
 mod previews;
 mod rollout;
 mod schedules;
@@ -20,6 +21,8 @@ mod version;
 mod view;
 mod worker;
 
+use raft_store::limits::RELEASE_LEVEL;
+use raft_store::state::DeploymentRequest as StoredRequest;
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -29,10 +32,13 @@ use smartnode_api_types::types::{
 };
 
 use self::deploy::Deploy;
+use self::pending::Pending;
 pub(crate) use self::service::parse_version;
 use self::service::{Service, auxiliary_services, image_name, require_app, versions};
 pub(crate) use self::view::{inspect, list};
 use crate::client::{DeployJob, Kind};
+use crate::encoding::unpack;
+use crate::monitor::check_period;
 use crate::request::{DeploymentRequest, PreparedDeployment};
 
 /// A deployment request for an app.
@@ -47,15 +53,35 @@ pub(crate) enum Change {
     Secret(String, Option<u64>),
     /// Deletes the app and these tenant secrets.
     Delete(Vec<String>),
+    /// Applies a change, and then monitors a version: in this request if it `waits`, otherwise in the background.
+    Monitored {
+        change: Box<Change>,
+        pending: Box<Pending>,
+        waits: bool,
+    },
+    /// Decides whether a pending version succeeds.
+    Monitor(Box<Pending>),
 }
 
-/// Validates and plans a change to the app `name`. `reserved_version` is the highest version that an earlier deployment
-/// may still create. Except in a dry run, modules and secret values are stored here, since deployment requests contain
-/// neither.
+/// The version that a request monitors, now or after its change.
+fn pending_version(request: &StoredRequest) -> Option<Pending> {
+    #[derive(Deserialize)]
+    struct Task {
+        #[serde(rename = "order")]
+        request: DeploymentRequest,
+    }
+    match unpack::<Task>(&request.task).ok()?.request {
+        DeploymentRequest::App(Change::Monitor(pending) | Change::Monitored { pending, .. }) => Some(*pending),
+        _ => None,
+    }
+}
+
+/// Validates and plans a change to the app `name`, which will supersede the `running` request. Except in a dry run,
+/// modules and secret values are stored here, since deployment requests contain neither.
 pub(crate) async fn prepare(
     job: &DeployJob<'_>,
     name: &str,
-    reserved_version: u32,
+    running: Option<&StoredRequest>,
     change: AppChange,
     dry_run: bool,
 ) -> Result<PreparedDeployment> {
@@ -63,18 +89,32 @@ pub(crate) async fn prepare(
         async || -> Result<Vec<u32>> { Ok(versions(job, name).await?.iter().map(|it| it.number).collect()) };
     let mut changes = vec![PlannedChange::new(PlannedAction::Update, "service", name)];
     let mut notes = Vec::new();
+    let (mut pending, mut waits) = (running.and_then(pending_version), false);
     let (kind, version, change) = match change {
         AppChange::Deploy(request) => {
+            let (stable_ms, wait, is_preview) = (request.stable_ms, request.wait, request.preview);
+            let can_monitor = job.context.feature_level() >= RELEASE_LEVEL;
+            check_period(stable_ms)?;
+            if stable_ms.is_some() && !can_monitor {
+                let message = "--stable-for requires smartnode 0.6 on every node";
+                return Err(Failure::new(fabric::codes::FEATURE_LEVEL, message).hint("smartnode node list"));
+            }
+            let reserved_version = running.and_then(|it| u32::try_from(it.version).ok()).unwrap_or(0);
             let (deploy, exists) = Deploy::prepare(job, name, *request, reserved_version, dry_run).await?;
             changes[0].action = if exists { PlannedAction::Update } else { PlannedAction::Create };
             changes.insert(0, PlannedChange::new(PlannedAction::Create, "image", image_name(name, deploy.number)));
             notes = deploy.notes().to_vec();
+            if can_monitor && !is_preview {
+                pending = Some(Pending::new(job, name, deploy.number, stable_ms, pending).await?);
+                waits = wait;
+            }
             ("deploy", deploy.number, Change::Deploy(Box::new(deploy)))
         }
         AppChange::RollBack(request) => {
             let app = require_app(job, name).await?;
             let number = rollback_target(&app, request.to, &version_numbers().await?)?;
             version::machine_for(job, &app, number).await?;
+            pending = None;
             ("rollback", number, Change::RollBack(number))
         }
         AppChange::Traffic(request) => {
@@ -84,6 +124,7 @@ pub(crate) async fn prepare(
         AppChange::Schedules(request) => {
             require_app(job, name).await?;
             schedules::check(&request.schedules)?;
+            pending.iter_mut().for_each(|pending| pending.keep_schedules(&request.schedules));
             ("schedules", 0, Change::Schedules(request.schedules))
         }
         AppChange::Secret(key, value) => {
@@ -95,8 +136,13 @@ pub(crate) async fn prepare(
             changes[0].action = PlannedAction::Delete;
             let images = version_numbers().await?.into_iter().map(|number| image_name(name, number));
             changes.extend(images.map(|image| PlannedChange::new(PlannedAction::Delete, "image", image)));
+            pending = None;
             ("delete", 0, Change::Delete(secrets))
         }
+    };
+    let change = match pending {
+        Some(pending) => Change::Monitored { change: Box::new(change), pending: Box::new(pending), waits },
+        None => change,
     };
     let plan = DeploymentPlan { changes, notes, ..DeploymentPlan::default() };
     Ok(PreparedDeployment {
@@ -117,11 +163,24 @@ fn rollback_target(app: &Service, to: Option<u32>, numbers: &[u32]) -> Result<u3
 }
 
 impl Change {
-    /// Applies the change, skipping steps that an interrupted attempt has completed.
-    pub(crate) async fn run(&self, job: &DeployJob<'_>, name: &str) -> Result<()> {
+    /// Runs the request. Returns the request that must monitor the app's version, if its result is pending.
+    pub(crate) async fn run(&self, job: &DeployJob<'_>, name: &str) -> Result<Option<Change>> {
+        let Change::Monitored { change, pending, waits } = self else {
+            return self.apply(job, name, None).await.map(|()| None);
+        };
+        change.apply(job, name, pending.good_version()).await?;
+        match *waits {
+            true => pending.run(job, name).await.map(|()| None),
+            false => Ok(pending.postpone(job, name).await?.then(|| Change::Monitor(pending.clone()))),
+        }
+    }
+
+    /// Applies the change, skipping steps that an interrupted attempt has completed. Does not prune `good_version`.
+    async fn apply(&self, job: &DeployJob<'_>, name: &str, good_version: Option<u32>) -> Result<()> {
         let app = || require_app(job, name);
         match self {
-            Change::Deploy(deploy) => return deploy.run(job, name).await,
+            Change::Deploy(deploy) => return deploy.run(job, name, good_version).await,
+            Change::Monitor(pending) | Change::Monitored { pending, .. } => return pending.run(job, name).await,
             Change::Delete(secrets) => return delete(job, name, secrets).await,
             Change::RollBack(number) => {
                 let app = app().await?;

@@ -38,10 +38,9 @@ impl DeployVersions for NodeDeployContext<'_> {
     }
 
     fn last_good_template(&self, service: &str) -> Option<GoodTemplate> {
-        self.deployer.cluster.ledger().read(|state| {
-            let service = state.service(&self.tenant, &service.parse().ok()?)?;
-            let number = service.last_good_template?;
-            Some(GoodTemplate { number, image_digest: service.find_template(number)?.1.to_string() })
-        })
+        self.deployer
+            .cluster
+            .ledger()
+            .read(|state| GoodTemplate::of(state.service(&self.tenant, &service.parse().ok()?)?))
     }
 }

@@ -1,4 +1,4 @@
-//! `down`: deletes a project. Volumes are only deleted on request.
+//! `down`: deletes a project. Volumes and secrets are only deleted on request.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,6 +32,12 @@ pub(crate) struct Down {
     notes: Vec<String>,
 }
 
+/// The data that a request deletes.
+pub(crate) struct Deleted {
+    pub volumes: bool,
+    pub secrets: bool,
+}
+
 impl Down {
     /// Collects the resources to delete. `planned`, derived from the compose file, adds resources that no running
     /// service references.
@@ -40,7 +46,7 @@ impl Down {
         name: &str,
         mut planned: Option<Plan>,
         directory: &str,
-        with_volumes: bool,
+        Deleted { volumes: with_volumes, secrets: with_secrets }: Deleted,
     ) -> Result<(Self, DeploymentPlan)> {
         let services = services_of(job, name).await?;
         let in_use = &storage::mounted_volumes(&services);
@@ -81,6 +87,7 @@ impl Down {
         networks.retain(|name| existing_networks.iter().any(|network| network.name == *name));
         let mut down =
             Down { networks, secrets: owned_secrets(&services, planned, &prefix), volumes, ..Down::default() };
+        down.secrets.retain(|_| with_secrets);
         down.keep_shared(name, &claims);
         if let Some(plan) = planned.filter(|_| !with_volumes && level >= ORIGIN_LEVEL) {
             down.claim_mounted(plan, in_use, &claims);

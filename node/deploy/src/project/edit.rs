@@ -9,6 +9,7 @@ use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::ProjectSource;
 use smartnode_compose::files::join;
+use smartnode_compose::plan::Plan;
 use smartnode_project::ORIGINAL_PATH;
 
 use super::spec::{LoadedProject, ProjectSpec, REDACTED, base_directory, load};
@@ -47,6 +48,11 @@ pub(super) fn inherit_images(images: &mut BTreeMap<String, String>, compose: &Va
             images.entry(key.clone()).or_insert_with(|| image.clone());
         }
     }
+}
+
+/// Removes the placeholders of inherited secrets, which then stay at the version in use.
+pub(super) fn inherit_secrets(plan: &mut Plan) {
+    plan.secrets.iter_mut().filter(|it| it.content == REDACTED.as_bytes()).for_each(|it| it.content.clear());
 }
 
 /// Fails if the placeholder of an inherited secret would reach a machine as a variable, config or mounted file.

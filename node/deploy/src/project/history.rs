@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use raft_store::state::ProjectVersion;
 use serde::{Deserialize, Serialize};
 
-use super::merge::FieldHashes;
+use super::merge::{Edits, FieldHashes};
 use crate::encoding::{pack, split_packed, unpack};
 
 /// Maximum packed size, which must fit in one ledger command.
@@ -25,6 +25,10 @@ pub(super) struct PinnedImage {
 pub(super) struct Resolved {
     /// For a rollback, the version that first had this content.
     pub restores: Option<u64>,
+    /// The previous version, if it was still pending but healthy when this one replaced it.
+    pub replaces_healthy: Option<u64>,
+    /// The machine settings that `service update` has changed, by service name.
+    pub edits: BTreeMap<String, Edits>,
     /// By service name.
     pub images: BTreeMap<String, PinnedImage>,
     /// The file's machine settings, by service name and checksum label. The label identifies them even after a service
@@ -33,8 +37,12 @@ pub(super) struct Resolved {
 }
 
 impl Resolved {
-    /// Drops `fields` if they do not fit. The next change of a service then resets its manual changes.
+    /// Drops `edits` and then `fields` if they do not fit. Without `fields`, the next change of a service resets its
+    /// manual changes.
     pub(super) fn pack(&mut self) -> Vec<u8> {
+        if pack(self).len() > RESOLVED_BYTES_MAX {
+            self.edits.clear();
+        }
         if pack(self).len() > RESOLVED_BYTES_MAX {
             self.fields.clear();
         }
@@ -81,12 +89,20 @@ impl History {
         self.0.iter().rev().find_map(|release| release.resolved.as_ref()?.fields.get(service)?.get(checksum))
     }
 
-    /// The newest successful version that differs from the running one, and that no rollback has left.
-    pub(super) fn rollback_target(&self) -> Option<u64> {
+    /// The manual changes of a service in all versions.
+    pub(super) fn edits<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a Edits> {
+        self.0.iter().filter_map(move |release| release.resolved.as_ref()?.edits.get(service))
+    }
+
+    /// The newest working version that differs from the running one, and that no rollback has left.
+    pub(super) fn rollback_target(&self, last_has_failed: bool) -> Option<u64> {
         let (last, earlier) = self.0.split_last()?;
         let is_left = |it: &Release| self.0.iter().any(|later| later.origin() < it.number && it.number < later.number);
-        let is_running = |it: &Release| last.succeeded && it.origin() == last.origin();
-        earlier.iter().rfind(|it| it.succeeded && !is_left(it) && !is_running(it)).map(|it| it.number)
+        let is_running = |it: &Release| !last_has_failed && it.origin() == last.origin();
+        let is_sound = |later: &&Release| later.succeeded || (later.number == last.number && !last_has_failed);
+        let replaced = || self.0.iter().filter(is_sound).filter_map(|later| later.resolved.as_ref()?.replaces_healthy);
+        let has_worked = |it: &Release| it.succeeded || replaced().any(|number| number == it.number);
+        earlier.iter().rfind(|it| has_worked(it) && !is_left(it) && !is_running(it)).map(|it| it.number)
     }
 }
 
@@ -121,7 +137,11 @@ mod tests {
             (vec![good, good, (false, Some(1))], Some(1)),
         ] {
             let stored: Vec<_> = (1..).zip(&versions).map(|(number, it)| version(number, it.0, it.1)).collect();
-            assert_eq!(History::of(&stored).rollback_target(), expected, "{versions:?}");
+            assert_eq!(
+                History::of(&stored).rollback_target(!stored.last().unwrap().succeeded),
+                expected,
+                "{versions:?}"
+            );
         }
     }
 }

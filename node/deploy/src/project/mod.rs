@@ -8,6 +8,7 @@
 
 mod claims;
 mod deadline;
+mod diff;
 mod down;
 mod edit;
 mod fill;
@@ -15,39 +16,48 @@ mod history;
 mod images;
 mod layout;
 mod lifecycle;
+mod manual;
 mod merge;
 mod release;
-mod revert;
+mod secrets;
 mod services;
+mod snapshots;
 mod spec;
 mod steps;
 mod storage;
 mod up;
 mod update_rules;
 mod uploads;
+pub(crate) mod view;
 
 use std::collections::BTreeMap;
 
-use raft_store::state::ProjectVersion;
+use raft_store::limits::RELEASE_LEVEL;
+use raft_store::state::{DeploymentRecord, ProjectVersion};
 use smartnode_api_types::backend::Result;
-use smartnode_api_types::failure::{Class, Failure};
+use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{
-    DownProject, ImagePullPolicy, LifecycleAction, PlannedAction, PlannedChange, ProjectChange, ProjectService,
-    PutProject, RollBackProject, Secret, SetSecret,
+    DownProject, ImagePullPolicy, LifecycleAction, PlannedAction, ProjectChange, ProjectService, PutProject,
+    RollBackProject, VersionState,
 };
-use smartnode_compose::plan::{self, Plan};
+use smartnode_compose::plan;
 use smartnode_project::PROJECT_LABEL;
 
+use self::down::Deleted;
 pub(crate) use self::down::Down;
 use self::history::{History, Resolved};
 pub(crate) use self::lifecycle::Lifecycle;
+pub(crate) use self::manual::prepare_manual_version;
+use self::secrets::{SecretOptions, file_versions, set_secrets};
 pub(crate) use self::spec::ProjectSpec;
-use self::spec::{check_supported, compose_error, load, with_location};
-use self::steps::ExistingService;
+use self::spec::{check_supported, compose_error, load};
+pub(crate) use self::steps::ExistingService;
 pub(crate) use self::up::Up;
 use self::up::{check_losses, label_selector, secret_version};
+use self::view::version_state;
 use crate::client::{DeployJob, Kind};
 use crate::encoding::{pack, unpack};
+use crate::executor::running_monitor;
 use crate::request::{DeploymentRequest, PreparedDeployment};
 
 /// Validates and plans a change to the project `name`. Unless this is a dry run, it also stores the secret values,
@@ -55,15 +65,20 @@ use crate::request::{DeploymentRequest, PreparedDeployment};
 pub(crate) async fn prepare(
     job: &DeployJob<'_>,
     name: &str,
-    versions: &[ProjectVersion],
+    record: Option<&DeploymentRecord>,
     change: ProjectChange,
     dry_run: bool,
 ) -> Result<PreparedDeployment> {
+    let versions = versions_of(record);
     let mut prepared = match change {
-        ProjectChange::Up(request) => prepare_up(job, name, versions, *request, dry_run).await?,
-        ProjectChange::RollBack(request) => prepare_rollback(job, name, versions, request, dry_run).await?,
+        ProjectChange::Up(request) => prepare_up(job, name, record, *request, dry_run).await?,
+        ProjectChange::RollBack(request) => prepare_rollback(job, name, record, request, dry_run).await?,
         ProjectChange::Lifecycle { action, extends_waits } => {
             return prepare_lifecycle(job, name, versions, action, extends_waits).await;
+        }
+        ProjectChange::Down(_) if record.is_some_and(DeploymentRecord::is_locked) => {
+            return Err(Failure::new("conflict", format!("project {name} is locked"))
+                .hint(format!("smartnode projects unlock {name}")));
         }
         ProjectChange::Down(request) => return prepare_down(job, name, versions, request).await,
     };
@@ -72,7 +87,17 @@ pub(crate) async fn prepare(
     Ok(prepared)
 }
 
-pub(crate) fn version_not_found(name: &str, number: u64) -> Failure {
+fn versions_of(record: Option<&DeploymentRecord>) -> &[ProjectVersion] {
+    record.map_or(&[], |record| &record.versions)
+}
+
+/// The number of the latest version, if it is deployed and has no result.
+fn unverified_version(record: &DeploymentRecord) -> Option<u64> {
+    let last = record.versions.last()?;
+    matches!(version_state(record, last), VersionState::Pending | VersionState::Unverified).then_some(last.number)
+}
+
+fn version_not_found(name: &str, number: u64) -> Failure {
     Failure::new(fabric::codes::NOT_FOUND, format!("version {number} of project {name} not found"))
         .hint(format!("smartnode projects {name}"))
 }
@@ -80,11 +105,12 @@ pub(crate) fn version_not_found(name: &str, number: u64) -> Failure {
 async fn prepare_up(
     job: &DeployJob<'_>,
     name: &str,
-    versions: &[ProjectVersion],
+    record: Option<&DeploymentRecord>,
     request: PutProject,
     dry_run: bool,
 ) -> Result<PreparedDeployment> {
     let PutProject { mut source, base, images, logins, mut options } = request;
+    let versions = versions_of(record);
     let find = |number| versions.iter().find(|it| it.number == number).ok_or_else(|| version_not_found(name, number));
     let base = base.map(|number| unpack::<ProjectSpec>(&find(number)?.spec)).transpose()?;
     if let Some(base) = &base {
@@ -97,21 +123,19 @@ async fn prepare_up(
     let mut planned = plan::plan_services(&loaded.bundle, &loaded.project, &options.services).map_err(compose_error)?;
     check_supported(&planned)?;
     let original = edit::original_of(&source, &loaded);
-    let mut spec = ProjectSpec { source: loaded.stored_source()?, images, secrets: BTreeMap::new(), original };
+    let mut spec = ProjectSpec { source: loaded.stored_source()?, images, original, ..ProjectSpec::default() };
     if let Some(base) = &base {
         edit::inherit_images(&mut spec.images, &spec.source.compose, base);
-        // An inherited secret has only a placeholder, and stays at the version in use.
-        let is_inherited = |secret: &plan::Secret| secret.content == spec::REDACTED.as_bytes();
-        for secret in planned.secrets.iter().filter(|secret| is_inherited(secret)) {
-            let deployed = deployed_secret_version(job, name, &secret.name).await?;
-            spec.secrets.insert(secret.name.clone(), secret_version(job, &secret.name, deployed).await?);
-        }
-        planned.secrets.retain(|secret| !is_inherited(secret));
+        edit::inherit_secrets(&mut planned);
     }
     let mut up = Up::new(job, options)?;
-    let last_good = |it: &plan::Service| Some((it.name.clone(), job.context.last_good_template(&it.name)?));
-    up.last_good = planned.services.iter().filter_map(last_good).collect();
-    let secrets = set_secrets(job, &planned, &mut spec, true, &mut up.notes).await?;
+    up.record_start(job, &job.list(Some(&label_selector(name))).await?, record.and_then(unverified_version));
+    if let Some(DeploymentRequest::Monitor(monitor)) = record.and_then(running_monitor) {
+        up.superseded = Some(monitor);
+    }
+    let previous = versions.last().and_then(|last| unpack::<ProjectSpec>(&last.spec).ok());
+    let secret_options = SecretOptions { previous: previous.as_ref(), overwrite: up.options.overwrite, dry_run: true };
+    let secrets = set_secrets(job, &planned, &mut spec, secret_options, &mut up.notes).await?;
     let new = secrets.iter().filter(|secret| secret.action != PlannedAction::Keep).map(|secret| secret.name.clone());
     let mut plan = up.plan(job, name, &spec, &new.collect::<Vec<_>>()).await?;
     plan.changes.splice(..0, secrets);
@@ -124,7 +148,7 @@ async fn prepare_up(
     if !dry_run {
         check_losses(&plan.losses, &up.options)?;
         up.folders = uploads::store(job, &source, &loaded.bundle, inline).await?;
-        set_secrets(job, &planned, &mut spec, false, &mut vec![]).await?;
+        set_secrets(job, &planned, &mut spec, SecretOptions { dry_run: false, ..secret_options }, &mut vec![]).await?;
     }
     up.notes.clone_from(&plan.notes);
     let replaced = plan.changes.iter().filter(|it| it.kind == "secret" && it.action == PlannedAction::Update);
@@ -132,69 +156,21 @@ async fn prepare_up(
     Ok(PreparedDeployment {
         spec: pack(&spec),
         logins,
-        ..PreparedDeployment::new("up", DeploymentRequest::Up(up), plan)
+        ..PreparedDeployment::new("up", DeploymentRequest::Up(Box::new(up)), plan)
     })
-}
-
-/// Stores a project's secret values and records their versions in its spec.
-async fn set_secrets(
-    job: &DeployJob<'_>,
-    plan: &Plan,
-    spec: &mut ProjectSpec,
-    dry_run: bool,
-    notes: &mut Vec<String>,
-) -> Result<Vec<PlannedChange>> {
-    let mut changes = vec![];
-    for plan::Secret { name, external, content } in &plan.secrets {
-        let before = job.find::<Secret>(name).await?.map(|secret| secret.version);
-        let version = match external {
-            true => secret_version(job, name, None).await?,
-            false => match (job.set_secret(name, &SetSecret::from_bytes(content.clone()), dry_run).await, before) {
-                (Ok(set), _) => set.version,
-                (Err(failure), Some(current)) if failure.class == Class::Denied => {
-                    notes.push(format!("secret {name} not updated: this token is not allowed to set secrets"));
-                    // The stored value may be one that a rollback has taken out of use.
-                    let deployed = deployed_secret_version(job, &plan.project, name).await?.unwrap_or(current);
-                    if deployed != current {
-                        notes.push(format!(
-                            "secret {name} stays at version {deployed}; to apply version {current}, run \
-                             `smartnode projects restart {}`",
-                            plan.project
-                        ));
-                    }
-                    deployed
-                }
-                (Err(failure), _) => return Err(with_location(&["secrets", name], "", failure)),
-            },
-        };
-        let action = match before {
-            None => PlannedAction::Create,
-            Some(before) if before >= version => PlannedAction::Keep,
-            Some(_) => PlannedAction::Update,
-        };
-        spec.secrets.insert(name.clone(), version);
-        changes.push(PlannedChange::new(action, "secret", name));
-    }
-    Ok(changes)
-}
-
-/// The newest version of a secret that a project's services use.
-async fn deployed_secret_version(job: &DeployJob<'_>, project: &str, secret: &str) -> Result<Option<u64>> {
-    let services: Vec<ExistingService> = job.list(Some(&label_selector(project))).await?;
-    let mounts = services.iter().filter_map(|service| service.spec["machine"]["secrets"].as_object()).flatten();
-    let used = mounts.filter_map(|(_, text)| fabric::model::SecretRef::parse(text.as_str()?));
-    Ok(used.filter(|used| used.name.as_str() == secret).filter_map(|used| used.version).max())
 }
 
 async fn prepare_rollback(
     job: &DeployJob<'_>,
     name: &str,
-    versions: &[ProjectVersion],
+    record: Option<&DeploymentRecord>,
     RollBackProject { to, restore_secrets, mut options }: RollBackProject,
     dry_run: bool,
 ) -> Result<PreparedDeployment> {
+    let versions = versions_of(record);
     let history = History::of(versions);
-    let target = to.or_else(|| history.rollback_target());
+    let has_failed = versions.last().is_some_and(|it| !it.succeeded) && record.and_then(unverified_version).is_none();
+    let target = to.or_else(|| history.rollback_target(has_failed));
     let found = versions.iter().zip(history.0).find(|(version, _)| Some(version.number) == target);
     let (found, release) = found.ok_or_else(|| {
         let message = match to {
@@ -212,6 +188,8 @@ async fn prepare_rollback(
             notes.push(format!("secret {secret} keeps its current value; {why}"));
         }
     }
+    let previous = versions.last().and_then(|last| unpack::<ProjectSpec>(&last.spec).ok());
+    spec.set_file_versions(file_versions(job, name, previous.as_ref()).await?);
     (options.sync_delete, options.assume_built) = (false, false);
     // Pull only missing images by default: pulling a tag again would fetch the newest image instead of the one being
     // restored.
@@ -223,15 +201,18 @@ async fn prepare_rollback(
             found.number
         ));
     }
-    let (restores, images) = (Some(release.origin()), release.resolved.unwrap_or_default().images);
-    up.restored = Some(Resolved { restores, images, ..Resolved::default() });
+    let (restores, Resolved { images, edits, .. }) = (Some(release.origin()), release.resolved.unwrap_or_default());
+    up.restored = Some(Resolved { restores, images, edits, ..Resolved::default() });
     let mut plan = up.plan(job, name, &spec, &[]).await?;
     if !dry_run {
         check_losses(&plan.losses, &up.options)?;
     }
     plan.notes.splice(..0, notes);
     up.notes.clone_from(&plan.notes);
-    Ok(PreparedDeployment { spec: pack(&spec), ..PreparedDeployment::new("up", DeploymentRequest::Up(up), plan) })
+    Ok(PreparedDeployment {
+        spec: pack(&spec),
+        ..PreparedDeployment::new("up", DeploymentRequest::Up(Box::new(up)), plan)
+    })
 }
 
 async fn prepare_down(
@@ -250,7 +231,9 @@ async fn prepare_down(
     let directory = loaded.as_ref().map(|loaded| loaded.project.folder.clone()).unwrap_or_default();
     let planned = loaded.and_then(|loaded| plan::plan(&loaded.bundle, &loaded.project).ok());
     let is_unknown = planned.is_none() && versions.is_empty();
-    let (down, plan) = Down::prepare(job, name, planned, &directory, request.volumes).await?;
+    let purges = request.purge || request.volumes;
+    let (down, plan) =
+        Down::prepare(job, name, planned, &directory, Deleted { volumes: request.volumes, secrets: purges }).await?;
     // Repeating `down` succeeds, unless that would suggest that something else with this name was deleted.
     if is_unknown && plan.changes.is_empty() {
         for kind in [Kind::Service, Kind::Machine] {
@@ -261,7 +244,9 @@ async fn prepare_down(
             }
         }
     }
-    Ok(PreparedDeployment::new("down", DeploymentRequest::Down(down), plan))
+    let retained = versions.last().filter(|_| !purges && job.context.feature_level() >= RELEASE_LEVEL);
+    let version = retained.map_or(0, |last| last.number);
+    Ok(PreparedDeployment { version, ..PreparedDeployment::new("down", DeploymentRequest::Down(down), plan) })
 }
 
 async fn prepare_lifecycle(

@@ -1,4 +1,4 @@
-//! Records the images of the version that a deployment runs, and reports that version's state at the end.
+//! Records the images of the version that a deployment runs, and finds its URLs.
 
 use fabric::model::Domain;
 use raft_store::limits::RELEASE_LEVEL;
@@ -9,7 +9,7 @@ use super::history::{History, Resolved};
 use super::steps::ExistingService;
 use crate::client::DeployJob;
 
-/// Completes the latest version, or adds one if an image has changed. Returns the number of the deployed version.
+/// Completes the latest version, or adds one if an image or a manual change differs. Returns its number.
 pub(super) async fn record(
     job: &DeployJob<'_>,
     history: &History,
@@ -20,13 +20,13 @@ pub(super) async fn record(
         return Ok(history.0.last().map(|last| last.number));
     };
     let is_new_version = match &last.resolved {
-        Some(stored) => resolved.contradicts(&stored.images),
+        Some(stored) => resolved.contradicts(&stored.images) || resolved.edits != stored.edits,
         None => {
             last.succeeded && resolved.contradicts(&running.iter().map(|it| (it.name.clone(), it.image())).collect())
         }
     };
     if let Some(stored) = last.resolved.as_ref().filter(|_| !is_new_version) {
-        resolved.restores = stored.restores;
+        (resolved.restores, resolved.replaces_healthy) = (stored.restores, stored.replaces_healthy);
         resolved.images.extend(stored.images.clone());
     }
     let bytes = resolved.pack();
@@ -36,19 +36,14 @@ pub(super) async fn record(
     Ok(Some(last.number + u64::from(is_new_version)))
 }
 
-/// The last line of a deployment of the `planned` services.
-pub(super) fn summary(project: &str, version: u64, planned: &[&Service], services: &[ExistingService]) -> String {
-    let is_pending = |service: &&ExistingService| {
-        let ready = service.machines.iter().filter(|it| it.ready && it.template == service.template).count();
-        ready < service.wanted as usize && planned.iter().any(|it| it.name == service.name)
+/// The addresses of the services' routes.
+pub(super) async fn urls(job: &DeployJob<'_>, services: &[&Service]) -> Vec<String> {
+    let routes: Vec<Domain> =
+        services.iter().flat_map(|it| &it.machine.domains).filter_map(|it| Domain::parse(it)).collect();
+    let domains = if routes.is_empty() { Vec::new() } else { job.domains().await.unwrap_or_default() };
+    let url = |route: &Domain| match domains.iter().find(|it| it.domain == route.host && !it.url.is_empty()) {
+        Some(domain) => format!("{}{}", domain.url.trim_end_matches('/'), route.path),
+        None => route.host_path(),
     };
-    let pending: Vec<&str> = services.iter().filter(is_pending).map(|service| service.name.as_str()).collect();
-    let domains = planned.iter().flat_map(|service| &service.machine.domains).filter_map(|text| Domain::parse(text));
-    let domains: Vec<String> = domains.map(|domain| domain.host_path()).collect();
-    let state = match (&pending[..], &domains[..]) {
-        ([], []) => "live".to_owned(),
-        ([], _) => format!("live at {}", domains.join(", ")),
-        _ => format!("pending; not ready yet: {}", pending.join(", ")),
-    };
-    format!("version {version} of project {project} is {state}")
+    routes.iter().map(url).collect()
 }

@@ -2,7 +2,7 @@
 
 mod waits;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use fabric::codes;
@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 pub(super) use self::waits::report_problems;
 use super::history::{History, PinnedImage, Resolved};
 use super::images::Images;
-use super::merge::{hash_fields, merge};
+use super::merge::{hash_fields, merge, remaining_edits, restore_edits};
 use super::spec::with_location;
 use super::steps::{CHECKSUM_FIELD, CHECKSUM_LABEL, DesiredService, ExistingService, desired_service, service_patch};
 use super::update_rules;
@@ -34,8 +34,8 @@ pub(super) struct ServiceReconciler<'a> {
     pub job: DeployJob<'a>,
     /// Images in the cluster, by service.
     pub images: &'a Images,
-    /// The images of the version that a rollback restores, by service name.
-    pub restored_images: Option<&'a BTreeMap<String, PinnedImage>>,
+    /// The version that a rollback restores.
+    pub restored: Option<&'a Resolved>,
     /// The services that existed before this deployment.
     pub before: &'a [ExistingService],
     pub history: &'a History,
@@ -79,11 +79,11 @@ impl PendingResources {
 }
 
 impl<'a> ServiceReconciler<'a> {
-    fn existing_service(&self, service: &Service) -> Option<&'a ExistingService> {
+    pub(super) fn existing_service(&self, service: &Service) -> Option<&'a ExistingService> {
         self.before.iter().find(|existing| existing.name == service.name)
     }
 
-    fn has_written(&self, verb: &str, service: &Service) -> bool {
+    pub(super) fn has_written(&self, verb: &str, service: &Service) -> bool {
         self.job.context.has_written(verb, &service.name)
     }
 
@@ -91,6 +91,11 @@ impl<'a> ServiceReconciler<'a> {
     /// even if it has since been rolled back.
     pub(super) fn was_updated(&self, service: &Service) -> bool {
         ["update-service", "resume-service", "restart-service"].iter().any(|verb| self.has_written(verb, service))
+    }
+
+    /// Whether an interrupted attempt at this deployment already created or updated the service.
+    pub(super) fn was_changed(&self, service: &Service) -> bool {
+        self.was_updated(service) || self.has_written("create-service", service)
     }
 
     /// The service's rollout state when this deployment started, or `None` if the deployment created the service.
@@ -118,21 +123,34 @@ impl<'a> ServiceReconciler<'a> {
     fn file_patch(&self, existing: &ExistingService, desired: &DesiredService) -> Map<String, Value> {
         let mut patch =
             service_patch(&existing.spec, desired).and_then(|it| it.as_object().cloned()).unwrap_or_default();
-        let (current, desired) = (&existing.spec["machine"], &desired.spec["machine"]);
-        let machine = match self.history.fields(&existing.name, existing.checksum()) {
-            _ if self.checksum_only_changes.contains(&existing.name) => None,
-            _ if self.overwrites => Some(machine_patch(current, desired)),
-            Some(applied) if *applied == hash_fields(desired) => None,
-            Some(applied) => Some(machine_patch(current, &merge(current, applied, desired))),
-            None => patch.contains_key("machine").then(|| machine_patch(current, desired)),
-        };
         patch.remove("machine");
-        patch.extend(machine.map(|machine| ("machine".to_owned(), machine)));
+        let target = self.target_machine(existing, desired);
+        patch.extend(target.map(|target| ("machine".to_owned(), machine_patch(&existing.spec["machine"], &target))));
         patch
     }
 
+    /// A service's machine settings after this deployment, or `None` if they stay.
+    fn target_machine(&self, existing: &ExistingService, desired: &DesiredService) -> Option<Value> {
+        let (name, current, file) = (&existing.name, &existing.spec["machine"], &desired.spec["machine"]);
+        let merged = match self.history.fields(name, existing.checksum()) {
+            _ if self.checksum_only_changes.contains(name) => return None,
+            _ if self.overwrites => return Some(file.clone()),
+            Some(applied) => (*applied != hash_fields(file)).then(|| merge(current, applied, file)),
+            None => service_patch(&existing.spec, desired).and_then(|it| it.get("machine").map(|_| file.clone())),
+        };
+        match self.restored.filter(|it| it.edits.contains_key(name) || self.history.edits(name).next().is_some()) {
+            Some(restored) => Some(restore_edits(
+                merged.as_ref().unwrap_or(current),
+                file,
+                self.history.edits(name),
+                restored.edits.get(name),
+            )),
+            None => merged,
+        }
+    }
+
     fn restored_image(&self, service: &Service) -> Option<&'a PinnedImage> {
-        self.restored_images?.get(&service.name)
+        self.restored?.images.get(&service.name)
     }
 
     /// The image that a service will run. `None` if it is not pulled or built yet.
@@ -159,8 +177,23 @@ impl<'a> ServiceReconciler<'a> {
             resolved.fields.insert(name.clone(), applied.into_iter().collect());
             resolved.images.insert(name.clone(), existing.image());
         }
+        let latest = self.history.0.iter().rev().find_map(|release| release.resolved.as_ref());
+        resolved.edits = latest.map(|latest| latest.edits.clone()).unwrap_or_default();
         for service in services {
-            let (name, mut machine) = (&service.name, self.desired_spec(service)?.spec["machine"].take());
+            let desired = self.desired_spec(service)?;
+            let (name, mut machine) = (&service.name, desired.spec["machine"].clone());
+            let edits = match self.existing_service(service) {
+                Some(existing) => {
+                    let target = self.target_machine(existing, &desired);
+                    remaining_edits(
+                        target.as_ref().unwrap_or(&existing.spec["machine"]),
+                        &machine,
+                        self.history.edits(name),
+                    )
+                }
+                None => self.restored.and_then(|it| it.edits.get(name)).cloned().unwrap_or_default(),
+            };
+            resolved.edits.insert(name.clone(), edits);
             if let Some(image) = self.restored_image(service) {
                 // A later `up` must not take this image for a manual change.
                 machine["image"] = image.name.as_str().into();
@@ -172,12 +205,13 @@ impl<'a> ServiceReconciler<'a> {
             resolved.fields.entry(name.clone()).or_default().insert(checksum.to_owned(), hash_fields(&machine));
             resolved.images.extend(self.target_image(service)?.map(|image| (name.clone(), image)));
         }
+        resolved.edits.retain(|name, edits| !edits.is_empty() && resolved.images.contains_key(name));
         Ok(resolved)
     }
 
     /// The request that creates or updates a service, or `None` if it is up to date.
     fn required_write(&self, service: &Service) -> Result<Option<ServiceWrite>> {
-        if self.was_updated(service) || self.has_written("create-service", service) {
+        if self.was_changed(service) {
             return Ok(None);
         }
         let (desired, restored) = (self.desired_spec(service)?, self.restored_image(service));
@@ -185,7 +219,11 @@ impl<'a> ServiceReconciler<'a> {
             if restored.zip(self.images.get(&service.key)).is_some_and(|(old, new)| old.digest != new.digest) {
                 return Err(image_gone(service));
             }
-            return Ok(Some(ServiceWrite::Create { name: service.name.clone(), spec: desired.spec }));
+            let mut spec = desired.spec;
+            if let Some(edits) = self.restored.and_then(|it| it.edits.get(&service.name)) {
+                spec["machine"] = restore_edits(&spec["machine"], &spec["machine"], [].into_iter(), Some(edits));
+            }
+            return Ok(Some(ServiceWrite::Create { name: service.name.clone(), spec }));
         };
         let mut change = self.file_patch(existing, &desired);
         if let Some(image) = restored.filter(|it| it.name != existing.image().name || change.contains_key("machine")) {
@@ -278,13 +316,12 @@ impl<'a> ServiceReconciler<'a> {
         let (existing, desired) = (self.existing_service(service)?, self.desired_spec(service).ok()?);
         let (actual, expected) = (&existing.spec["machine"], &desired.spec["machine"]);
         let mut kept = match self.history.fields(&existing.name, existing.checksum()) {
-            _ if self.overwrites => return None,
+            _ if self.overwrites || self.restored.is_some() => return None,
             Some(applied) => machine_patch(&merge(actual, applied, expected), expected),
             None if expected["labels"][CHECKSUM_LABEL] == existing.checksum() => machine_patch(actual, expected),
             None => return None,
         };
         kept.get_mut("labels").and_then(Value::as_object_mut).map(|labels| labels.remove(CHECKSUM_LABEL));
-        kept.as_object_mut().filter(|_| self.restored_image(service).is_some()).map(|kept| kept.remove("image"));
         let mut spec = Value::from_iter([("machine", kept)]);
         if existing.spec[CHECKSUM_FIELD] == desired.spec[CHECKSUM_FIELD] {
             spec["replicas"] = service.replicas.into();

@@ -26,6 +26,8 @@ const LISTED_MAX: usize = 100;
 const DEFAULT_DIRECTORY: &str = "/project";
 /// Placeholder for a secret's value.
 pub(super) const REDACTED: &str = "-";
+/// A number that no secret version has.
+pub(super) const UNKNOWN_VERSION: u64 = 0;
 
 /// A version of a project.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -39,6 +41,23 @@ pub(crate) struct ProjectSpec {
     /// The compose file as written and its variables. Used only for editing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub original: Option<ProjectSource>,
+    /// The secret versions that the compose file last supplied, where they differ from `secrets`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub file_secrets: BTreeMap<String, u64>,
+}
+
+impl ProjectSpec {
+    /// The version that the compose file last supplied, by secret name.
+    pub(super) fn file_versions(&self) -> BTreeMap<String, u64> {
+        self.secrets.clone().into_iter().chain(self.file_secrets.clone()).collect()
+    }
+
+    /// Call this after changing `secrets`.
+    pub(super) fn set_file_versions(&mut self, versions: BTreeMap<String, u64>) {
+        self.file_secrets = self.secrets.keys().map(|name| (name.clone(), UNKNOWN_VERSION)).collect();
+        self.file_secrets.extend(versions);
+        self.file_secrets.retain(|name, version| self.secrets.get(name) != Some(&*version));
+    }
 }
 
 /// A resolved project and its uploaded files.
@@ -144,11 +163,12 @@ impl LoadedProject {
     /// Builds the source to store in the ledger. Secret values are redacted, unless the same content is also mounted as
     /// a config or a plain file.
     pub(crate) fn stored_source(&self) -> Result<ProjectSource> {
-        let mut stored = FileBundle::collect(&self.bundle, &self.project).map_err(compose_error)?;
+        let bundle = self.bundle_with_placeholders()?;
+        let mut stored = FileBundle::collect(&*bundle, &self.project).map_err(compose_error)?;
         let mut project = Project { variables: self.project.planned_variables(), ..self.project.clone() };
         let file_bytes: usize = stored.files.values().map(|file| file.bytes.len()).sum();
         let (files, mut variables) = project.sources_of("secrets");
-        let public = if files.is_empty() { FileBundle::default() } else { self.public_files()? };
+        let public = if files.is_empty() { FileBundle::default() } else { self.public_files(&self.bundle)? };
         for (path, file) in &mut stored.files {
             if files.contains(path) && !public.files.contains_key(path) {
                 *file = BundledFile { bytes: REDACTED.into(), is_executable: false };
@@ -168,13 +188,28 @@ impl LoadedProject {
         Ok(source)
     }
 
+    /// Adds a placeholder for each missing secret file, so that a version is the same with and without the values.
+    /// Adds none if that would change a config or a bind mount.
+    fn bundle_with_placeholders(&self) -> Result<Cow<'_, FileBundle>> {
+        let mut missing = self.project.sources_of("secrets").0;
+        missing.retain(|path| !self.bundle.files.contains_key(path));
+        if missing.is_empty() {
+            return Ok(Cow::Borrowed(&self.bundle));
+        }
+        let (mut bundle, placeholder) =
+            (self.bundle.clone(), BundledFile { bytes: REDACTED.into(), is_executable: false });
+        bundle.files.extend(missing.into_iter().map(|path| (path, placeholder.clone())));
+        let is_private = self.public_files(&bundle)? == self.public_files(&self.bundle)?;
+        Ok(if is_private { Cow::Owned(bundle) } else { Cow::Borrowed(&self.bundle) })
+    }
+
     /// The files that machines get as configs or bind mounts.
-    fn public_files(&self) -> Result<FileBundle> {
+    fn public_files(&self, bundle: &FileBundle) -> Result<FileBundle> {
         let mut project = self.project.clone();
         for (_, service) in project.root.map_mut().get_mut("services").into_iter().flat_map(Node::map_mut) {
             service.map_mut().remove("secrets");
         }
-        FileBundle::collect(&self.bundle, &project).map_err(compose_error)
+        FileBundle::collect(bundle, &project).map_err(compose_error)
     }
 }
 
@@ -221,6 +256,31 @@ secrets: { db: { file: db.key }, api: { environment: API }, shown: { file: shown
         let text = serde_json::to_string(&stored).unwrap();
         assert!(!text.contains("hunter") && text.contains("public"), "{text}");
         assert!(!text.contains("unused") && !text.contains("index.html"), "{text}");
+    }
+
+    #[test]
+    fn a_version_is_the_same_without_secret_values() {
+        let stored = |source: &ProjectSource| load(source, "shop").unwrap().stored_source().unwrap();
+        let mut bare = source();
+        bare.files.remove("db.key");
+        bare.variables.remove("API");
+        let loaded = load(&bare, "shop").unwrap();
+        let planned = plan(&loaded.bundle, &loaded.project).unwrap();
+        check_supported(&planned).unwrap();
+        let causes: Vec<_> = planned.secrets.iter().filter_map(|secret| secret.missing.as_deref()).collect();
+        assert_eq!(causes, ["variable API is not set", "file /project/db.key does not exist"]);
+        assert_eq!(stored(&bare), stored(&source()));
+        bare.files.remove("shown.key");
+        assert!(!stored(&bare).files.contains_key("/project/shown.key"), "a placeholder must not be mounted");
+    }
+
+    #[test]
+    fn file_versions_are_stored_only_where_they_differ() {
+        let mut spec = ProjectSpec { secrets: [("a".into(), 2), ("b".into(), 2)].into(), ..ProjectSpec::default() };
+        spec.set_file_versions([("a".into(), 1), ("c".into(), 3)].into());
+        assert_eq!(json!(spec.file_versions()), json!({ "a": 1, "b": UNKNOWN_VERSION, "c": 3 }));
+        spec.set_file_versions(spec.secrets.clone());
+        assert!(json!(spec).get("file_secrets").is_none());
     }
 
     #[test]

@@ -281,6 +281,11 @@ pub(super) mod tests {
             leaving: false,
             health: None,
             reason: None,
+            restarts: None,
+            last_exit: None,
+            started_ms: None,
+            memory_bytes: None,
+            memory_limit_bytes: None,
         };
         let ready = states.iter().filter(|(_, ready)| *ready).count() as u32;
         let machines: Vec<_> = states.iter().map(machine).collect();

@@ -1,6 +1,8 @@
 //! `up`: creates images, networks, volumes and services, in that order. Every step is idempotent, so another node can
 //! rerun the request from the start.
 
+mod rollout;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -15,7 +17,7 @@ use smartnode_api_types::types::{
     CreateNetwork, DeploymentPlan, Desired, Machine, MachineState, Network, PlannedAction, PlannedChange,
     RegistryLogin, Secret, UpOptions, internal_firewall,
 };
-use smartnode_compose::plan::{self, Plan, WaitCondition, names};
+use smartnode_compose::plan::{self, Plan, names};
 use smartnode_project::{Layout, PROJECT_LABEL, mount_source};
 
 use super::down::delete_services;
@@ -28,9 +30,10 @@ use super::spec::{ProjectSpec, compose_error, load, with_location};
 use super::steps::{ExistingService, hand_over_ports};
 use super::storage::{self, StorageReport, Volumes};
 use super::uploads::FolderUpload;
-use super::{claims, release, revert, update_rules};
+use super::{claims, release, snapshots};
 use crate::client::DeployJob;
 use crate::context::{DEPLOY_LEVEL, GoodTemplate};
+use crate::monitor::{self, Monitor};
 
 /// Maximum number of retries when a concurrently created network takes the chosen subnet.
 const SUBNET_RETRIES_MAX: u32 = 8;
@@ -50,7 +53,16 @@ pub(crate) struct Up {
     pub(super) restored: Option<Resolved>,
     /// The templates to which services return if the deployment fails. Empty for a rollback.
     #[serde(default)]
-    pub(super) last_good: BTreeMap<String, GoodTemplate>,
+    last_good: BTreeMap<String, GoodTemplate>,
+    /// The patches that restore the replica counts of all existing services. Empty for a rollback.
+    #[serde(default)]
+    scales: BTreeMap<String, serde_json::Value>,
+    /// See [`Resolved::replaces_healthy`].
+    #[serde(default)]
+    replaces_healthy: Option<u64>,
+    /// The monitor of the pending version that this deployment replaces.
+    #[serde(default)]
+    pub(super) superseded: Option<Monitor>,
 }
 
 /// The project's current resources, and a plan adapted to them.
@@ -109,10 +121,16 @@ fn adapt_plan(plan: &mut Plan, images: &Images, secrets: &BTreeMap<String, u64>,
 
 impl Up {
     pub(super) fn new(job: &DeployJob<'_>, options: UpOptions) -> Result<Self> {
-        let has_new_option =
-            options.no_deps || options.force_recreate || options.overwrite || !options.scale.is_empty();
+        let has_new_option = options.no_deps
+            || options.force_recreate
+            || options.overwrite
+            || !options.scale.is_empty()
+            || options.snapshot
+            || options.stable_ms.is_some();
+        monitor::check_period(options.stable_ms)?;
         if has_new_option && job.context.feature_level() < RELEASE_LEVEL {
-            let message = "--no-deps, --force-recreate, --overwrite and --scale require smartnode 0.6 on every node";
+            let message = "--no-deps, --force-recreate, --overwrite, --scale, --snapshot and --stable-for require \
+                           smartnode 0.6 on every node";
             return Err(Failure::new(codes::FEATURE_LEVEL, message).hint("smartnode node list"));
         }
         Ok(Up { extends_waits: options.has_default_timeout, options, ..Up::default() })
@@ -142,7 +160,7 @@ impl Up {
         ServiceReconciler {
             job: *job,
             images: &state.images,
-            restored_images: self.restored.as_ref().map(|restored| &restored.images),
+            restored: self.restored.as_ref(),
             before: &state.before,
             history: &state.history,
             freed_ports: &state.freed_ports,
@@ -233,6 +251,9 @@ impl Up {
             changes.push(PlannedChange::new(action, "network", &network.name));
         }
         changes.extend(storage::planned_changes(plan, volumes, &mut notes)?);
+        if self.options.snapshot {
+            notes.extend(snapshots::plan(job, name, machines, plan).await?);
+        }
         let secrets = spec.secrets.iter().filter(|(name, _)| new_secrets.contains(name));
         let pending = PendingResources {
             networks: missing.iter().map(|network| network.name.clone()).collect(),
@@ -288,23 +309,23 @@ impl Up {
         own.filter(|it| it.status.state == MachineState::Exited && it.desired != Desired::Deleted).collect()
     }
 
-    /// Deploys the project. Safe to rerun after an interruption.
+    /// Deploys the project, and returns its monitor if the result is pending. Safe to rerun after an interruption.
     pub(crate) async fn run(
         &self,
         job: &DeployJob<'_>,
         name: &str,
         spec: &ProjectSpec,
         logins: &BTreeMap<String, RegistryLogin>,
-    ) -> Result<()> {
+    ) -> Result<Option<Monitor>> {
         self.notes.iter().for_each(|note| job.note(note));
         let state = self.load_state(job, name, spec, Some(logins)).await?;
         let ProjectState { plan, history, images, before, orphans, machines, .. } = &state;
         let (services, mut volumes) = (self.deployed(plan), state.volumes.clone());
-        if revert::has_started(job, &services) {
+        if monitor::has_started(job, &self.undo(&services)) {
             let reconciler = self.reconciler(job, &state);
-            let changed: Vec<_> = services.into_iter().filter(|service| reconciler.was_updated(service)).collect();
-            revert::revert(job, &changed, &self.last_good).await;
-            return Err(Failure::new(codes::FAILED, "a service failed during the deployment").hint("smartnode events"));
+            let changed: Vec<_> = services.into_iter().filter(|service| reconciler.was_changed(service)).collect();
+            monitor::revert(job, &self.monitor(&reconciler, &[], &changed).undo).await;
+            return Err(monitor::interrupted_failure());
         }
         check_losses(&state.report.losses, &self.options)?;
         check_images(plan, images, before)?;
@@ -320,8 +341,12 @@ impl Up {
             changes.push(reconciler.plan_change(service, &PendingResources::default()).await?);
         }
         let restores = self.restored.as_ref().and_then(|restored| restored.restores);
-        let version =
-            release::record(job, history, before, Resolved { restores, ..reconciler.resolve(&services)? }).await?;
+        let resolved = Resolved { restores, replaces_healthy: self.replaces_healthy, ..reconciler.resolve(&services)? };
+        let version = release::record(job, history, before, resolved).await?;
+        if self.options.snapshot {
+            let timeout = if self.extends_waits { DEPLOY_TIMEOUT_MAX } else { job.timeout };
+            snapshots::take(&DeployJob { timeout, ..*job }, name, version.unwrap_or_default(), machines, plan).await?;
+        }
         if self.options.remove_orphans {
             delete_services(job, orphans).await?;
         }
@@ -330,7 +355,7 @@ impl Up {
         claims::record(job, plan).await?;
         let filler = VolumeFiller { job: *job, plan, images, existing: &volumes, machines };
         filler.fill_all(&self.folders, self.options.sync).await?;
-        self.roll_out(&reconciler, &state, changes).await?;
+        let changed = self.roll_out(&reconciler, &state, changes).await?;
         let machines: Vec<Machine> = job.list(Some(&label_selector(name))).await?;
         // Record claims again, since machines may have created volumes in the meantime.
         claims::record(job, plan).await?;
@@ -338,64 +363,21 @@ impl Up {
             claims::release_unused(job, plan, &machines).await?;
         }
         report_problems(job, machines).await;
-        if let Some(version) = version {
-            job.note(release::summary(name, version, &services, &job.list(Some(&label_selector(name))).await?));
+        let Some(version) = version else { return Ok(None) };
+        let (subject, urls) = (format!("version {version} of project {name}"), release::urls(job, &services).await);
+        let mut monitor = Monitor { subject, urls, ..self.monitor(&reconciler, &services, &changed) };
+        let has_succeeded = history.0.iter().any(|it| it.number == version && it.succeeded);
+        if has_succeeded
+            && changed.is_empty()
+            && self.superseded.is_none()
+            && before.iter().all(|it| it.ready >= it.wanted)
+        {
+            monitor.services.clear();
         }
-        Ok(())
-    }
-
-    /// Changes the services in order, and waits for them. If one fails, the others are rolled back.
-    async fn roll_out(
-        &self,
-        reconciler: &ServiceReconciler<'_>,
-        state: &ProjectState,
-        changes: Vec<PlannedChange>,
-    ) -> Result<()> {
-        let (services, mut changed) = (self.deployed(&state.plan), vec![]);
-        for (service, change) in services.iter().zip(changes) {
-            for (key, until) in &service.after {
-                if let Some(dependency) = services.iter().find(|service| service.key == *key) {
-                    let result = reconciler.wait_for(dependency, *until, false).await;
-                    self.revert_on_failure(&reconciler.job, &changed, dependency, result).await?;
-                }
-            }
-            changed
-                .extend((change.action != PlannedAction::Keep || reconciler.was_updated(service)).then_some(*service));
-            reconciler.apply(service, change.fields).await?;
-            reconciler.start_if_stopped(service).await?;
-            match self.recreates(service) {
-                true => reconciler.recreate(service).await?,
-                false => {
-                    reconciler
-                        .restart_exited(service, &self.machines_to_rerun(&state.plan, service, &state.machines))
-                        .await?
-                }
-            }
+        match self.options.wait || monitor.services.is_empty() {
+            true => monitor.run(job).await.map(|()| None),
+            false => Ok(monitor.postpone(job)),
         }
-        for service in &services {
-            let until = match self.options.wait {
-                _ if service.is_one_shot && service.replicas > 0 => WaitCondition::Completed,
-                true => WaitCondition::Healthy,
-                false => WaitCondition::Started,
-            };
-            let result = reconciler.wait_for(service, until, true).await;
-            self.revert_on_failure(&reconciler.job, &changed, service, result).await?;
-        }
-        Ok(())
-    }
-
-    /// A timeout is not a failure here: that update continues in the background.
-    async fn revert_on_failure(
-        &self,
-        job: &DeployJob<'_>,
-        services: &[&plan::Service],
-        awaited: &plan::Service,
-        result: Result<()>,
-    ) -> Result<()> {
-        if result.as_ref().is_err_and(|it| it.refusal.code == codes::FAILED) && update_rules::rolls_back(awaited) {
-            revert::revert(job, services, &self.last_good).await;
-        }
-        result
     }
 }
 

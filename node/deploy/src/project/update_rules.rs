@@ -10,13 +10,13 @@ use smartnode_compose::plan::Service;
 
 use super::deadline::ready_within_ms;
 
-fn is_stateful(service: &Service) -> bool {
-    service.machine.volumes.iter().filter_map(|mount| VolumeMount::parse(mount)).any(|mount| !mount.read_only)
+pub(super) fn writes_volumes(mounts: &[String]) -> bool {
+    mounts.iter().filter_map(|mount| VolumeMount::parse(mount)).any(|mount| !mount.read_only)
 }
 
 /// Whether an older image could find data that a newer one has converted, and the file does not accept that.
 pub(super) fn refuses_downgrade(service: &Service) -> bool {
-    is_stateful(service) && service.has_health_gate && service.update.on_failure.is_none()
+    writes_volumes(&service.machine.volumes) && service.has_health_gate && service.update.on_failure.is_none()
 }
 
 /// Whether a service takes part in the automatic rollback of its project.

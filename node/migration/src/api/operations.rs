@@ -59,7 +59,7 @@ impl Migrator {
 
     /// Plans where a node's machines would move if it were drained now. Returns nothing on a worker, which has no
     /// records of other nodes.
-    fn plan_drain(&self, node: NodeId, options: DrainNode) -> Vec<MachineMove> {
+    pub(super) fn plan_drain(&self, node: NodeId, options: DrainNode) -> Vec<MachineMove> {
         if self.cluster.role() == Role::Worker {
             return Vec::new();
         }

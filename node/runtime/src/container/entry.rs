@@ -460,7 +460,9 @@ impl Shared {
 
     /// The status of a machine with its use of CPU and memory now.
     pub(crate) fn status(&self, id: MachineId) -> Result<MachineStatus, RuntimeError> {
-        self.status_with(id, &|| self.group(id).usage())
+        let mut status = self.status_with(id, &|| self.group(id).usage())?;
+        status.details.last_exit = crate::restart_reason::last_exit(&status, || self.past_runs(id).pop());
+        Ok(status)
     }
 
     fn status_with(&self, id: MachineId, usage: &dyn Fn() -> Usage) -> Result<MachineStatus, RuntimeError> {

@@ -46,7 +46,7 @@ pub(crate) fn condition_of(record: &MachineRecord, status: Option<&MachineStatus
     };
     let code =
         status.exit_code.map_or_else(|| "keeps restarting".to_owned(), |code| format!("exited with code {code}"));
-    let reason = || status.reason.clone().unwrap_or(code);
+    let reason = || status.reason.clone().or_else(|| status.details.last_exit.clone()).unwrap_or(code);
     match status.state {
         MachineState::Running if status.details.ready != Some(false) => Condition::Ready,
         MachineState::Running if status.details.health == Some(Health::Unhealthy) => Condition::Unhealthy(reason()),

@@ -26,6 +26,7 @@ const CRITICAL: &[&str] = &[
     "unhealthy",
     "stopped",
     "machines",
+    "service-down",
     "lost",
     "damaged",
     "failover-blocked",

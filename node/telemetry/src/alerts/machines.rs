@@ -49,6 +49,23 @@ pub(crate) fn check_status(status: &MachineStatus, now_ms: u64) -> Option<(&'sta
     }
 }
 
+/// Appends the restarts, last exit and memory use of a running machine to its alert's reason.
+fn with_run_details(mut reason: String, record: &MachineRecord, status: &MachineStatus) -> String {
+    if status.state != MachineState::Running {
+        return reason;
+    }
+    if status.restarts > 0 {
+        reason.push_str(&format!("; {}", human::count(status.restarts as usize, "restart")));
+    }
+    if let Some(exit) = status.details.last_exit.as_ref().filter(|_| status.reason.is_some()) {
+        reason.push_str(&format!("; last exit: {exit}"));
+    }
+    if let Some(limit) = record.spec.resources.burst_memory_bytes {
+        reason.push_str(&format!("; memory {}/{}", human::bytes(status.memory_bytes), human::bytes(limit)));
+    }
+    reason
+}
+
 /// Why a machine is not up, if its node reports no reason.
 fn not_started_reason(status: Option<&MachineStatus>, node: &str) -> String {
     match status.map(|status| status.state) {
@@ -97,7 +114,10 @@ fn find_fault(state: &State, record: &MachineRecord, observed: &Observed, now_ms
         return None;
     }
     let status = observed.machines.get(&record.id).filter(|status| status.epoch == placement.epoch);
-    if let Some((code, reason)) = status.and_then(|status| check_status(status, now_ms)) {
+    if let Some(status) = status
+        && let Some((code, reason)) = check_status(status, now_ms)
+    {
+        let reason = if code == "impaired" { reason } else { with_run_details(reason, record, status) };
         let hint = match code {
             "stopped" => format!("machine move {name}"),
             "impaired" => inspect(),

@@ -25,6 +25,7 @@ mod machines;
 pub(crate) mod notifier;
 mod placement;
 pub(crate) mod policies;
+mod projects;
 mod services;
 mod sites;
 mod tenants;
@@ -97,11 +98,11 @@ impl Alert {
         AlertKey { tenant: self.tenant.clone(), kind, name: self.name.clone(), code }
     }
 
-    /// Whether the alert can be acknowledged. Only past failures can: lost writes, a rolled-back update or a failed job run.
+    /// Whether the alert can be acknowledged. Only past failures can, such as lost writes or a failed release.
     pub(crate) fn can_acknowledge(&self, state: &State) -> bool {
         let service = || state.service(self.tenant.as_ref()?, &self.name.parse().ok()?);
         let is_rolled_back = || service().is_some_and(|it| it.rollout.state == RolloutState::RolledBack);
-        matches!(self.code, "failed" | failover::WRITES_LOST | sites::STANDBY_RETAINED)
+        matches!(self.code, "failed" | projects::RELEASE_FAILED | failover::WRITES_LOST | sites::STANDBY_RETAINED)
             || (self.code == "update" && is_rolled_back())
     }
 
@@ -221,7 +222,8 @@ pub(crate) fn evaluate(state: &State, watchlist: &Watchlist, observed: &Observed
     alerts.extend(cluster::all_node_alerts(state, observed, now_ms));
     alerts.extend(cluster::backup_alert(state, now_ms));
     // A service's alert covers its machines, so their entries are removed from `faults`.
-    alerts.extend(services::alerts(state, &services, &mut faults, now_ms));
+    alerts.extend(services::alerts(state, &services, &mut faults, observed, now_ms));
+    alerts.extend(watchlist.projects.iter().filter_map(|key| projects::alert(state.deployments.get(key)?)));
     alerts.extend(machines::alerts(state, faults));
     alerts.extend(machines::lost_log_alerts(state, observed));
     alerts.extend(volumes::alerts(state, &volumes, observed, now_ms));

@@ -97,12 +97,15 @@ fn find_crowding<'a>(state: &'a State, service: &ServiceRecord) -> Option<Crowdi
     let (spec, total) = (&service.spec.machine, service.members.len());
     // Skip machines that need a hypervisor or devices, because the ledger does not record which nodes have them.
     let is_movable = spec.pinned.is_none() && !spec.options.is_vm() && spec.options.devices.is_empty();
-    let is_settled = matches!(service.rollout.state, RolloutState::Done | RolloutState::RolledBack);
+    // Replaced machines can outlast the rollout, and a drain replaces machines without one.
+    let is_replacing =
+        total > service.replicas() as usize || service.members.values().any(|it| it.drain_start_ms.is_some());
+    let is_settled = matches!(service.rollout.state, RolloutState::Done | RolloutState::RolledBack) && !is_replacing;
     if total < 2 || !is_movable || !is_settled || service.spec.job.is_some() || service.spec.every_node {
         return None;
     }
-    let active = service.members.iter().filter(|(_, member)| member.drain_start_ms.is_none());
-    let placed = active.filter_map(|(id, _)| state.machines.get(id)).filter_map(|it| Some((it, it.placement?.node)));
+    let machines = service.members.keys().filter_map(|id| state.machines.get(id));
+    let placed = machines.filter_map(|it| Some((it, it.placement?.node)));
     let mut counts = BTreeMap::<_, usize>::new();
     placed.clone().for_each(|(_, node)| *counts.entry(node).or_default() += 1);
     let (machine, node) = placed.clone().find(|(_, node)| counts[node] * 2 > total)?;

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use fabric::model::{Job, JobRun, RolloutState, ServiceRecord};
+use fabric::model::{Job, JobRun, MachineState, RolloutState, ServiceRecord};
 use fabric::{MachineId, OUTPUT_MARKER, human, render_reason};
 use raft_store::state::State;
 use smartnode_settings::cron;
 
-use super::Alert;
 use super::machines::Fault;
+use super::{Alert, Observed};
 
 /// How long a rolled-back update, or a failed run of an unscheduled job, is reported.
 const REPORT_FOR_MS: u64 = 24 * 3_600_000;
@@ -55,6 +55,22 @@ fn check_machines(state: &State, service: &ServiceRecord, faults: &mut BTreeMap<
     }
     let waiting = service.wait_message().filter(|_| existing < wanted || service.spec.job.is_some())?;
     Some(("machines", format!("{existing}/{} created: {waiting}", human::count(wanted, "machine")), None))
+}
+
+/// Checks whether all of a service's machines are down. Sinks receive the `machines` alert only for the first of them,
+/// which suffices for a single machine.
+fn check_down(service: &ServiceRecord, faults: &BTreeMap<MachineId, Fault>, observed: &Observed) -> Option<Problem> {
+    let outage = |id: &MachineId| {
+        // A machine that is impaired or has recently crashed may still serve requests.
+        let status = observed.machines.get(id).filter(|status| status.state == MachineState::Running);
+        let is_ready = status.is_some_and(|status| status.details.ready != Some(false));
+        faults.get(id).filter(|fault| fault.code == "unhealthy" || !is_ready)
+    };
+    let active = service.members.iter().filter(|(_, member)| member.drain_start_ms.is_none());
+    let outages: Vec<&Fault> = active.map(|(id, _)| outage(id)).collect::<Option<_>>()?;
+    let (first, total) = (outages.first()?, outages.len().max(service.replicas() as usize));
+    (total > 1 && service.spec.job.is_none())
+        .then(|| ("service-down", format!("all {total} machines are unavailable: {}", first.reason), None))
 }
 
 /// Checks for a paused or failed update.
@@ -123,13 +139,15 @@ pub(crate) fn alerts(
     state: &State,
     services: &[&ServiceRecord],
     faults: &mut BTreeMap<MachineId, Fault>,
+    observed: &Observed,
     now_ms: u64,
 ) -> Vec<Alert> {
     let mut all = Vec::new();
     for &service in services {
+        let down = check_down(service, faults, observed);
         let problems = check_machines(state, service, faults).into_iter().chain(check_update(service, now_ms));
         let job_problem = service.spec.job.as_ref().and_then(|it| check_job(service, it, now_ms));
-        let problems = problems.chain(job_problem).chain(check_stuck(service, now_ms));
+        let problems = problems.chain(down).chain(job_problem).chain(check_stuck(service, now_ms));
         let inspect = || format!("service inspect {}", service.name);
         all.extend(problems.map(|(code, reason, since_ms)| Alert {
             since_ms,

@@ -13,6 +13,7 @@ use super::*;
 
 mod cost;
 mod notifications;
+mod releases;
 
 const NOW: u64 = 100 * 86_400_000;
 const MINUTE: u64 = 60_000;

@@ -20,8 +20,8 @@ const FIRE_DELAY: Duration = Duration::from_secs(4);
 /// An alert resolves once its problem has been absent this long.
 const RESOLVE_DELAY: Duration = Duration::from_secs(10);
 /// Codes of problems that often come and go. They resolve only after `INTERMITTENT_DELAY`.
-const INTERMITTENT_CODES: [&str; 7] =
-    ["crashes", "unhealthy", "machines", "overload", "memory", "copies", "failover-at-risk"];
+const INTERMITTENT_CODES: [&str; 8] =
+    ["crashes", "unhealthy", "machines", "service-down", "overload", "memory", "copies", "failover-at-risk"];
 const INTERMITTENT_DELAY: Duration = Duration::from_secs(60);
 /// An alert that returns this soon after resolving is flapping.
 const FLAP_WINDOW: Duration = Duration::from_secs(600);
@@ -65,7 +65,9 @@ fn resource_state(state: &State, observed: &Observed, key: &AlertKey) -> Resourc
             state.machine_by_name(tenant, &name).map(|machine| (is_unobservable(machine), should_run(machine)))
         }
         ("service", Some(tenant), Ok(name)) => state.service(tenant, &name).map(|service| {
-            let is_health = key.code == "machines" && service.spec.job.is_none() && !service.members.is_empty();
+            let is_health = matches!(key.code.as_str(), "machines" | "service-down")
+                && service.spec.job.is_none()
+                && !service.members.is_empty();
             (
                 is_health && service.members.keys().filter_map(|id| state.machines.get(id)).any(is_unobservable),
                 is_health,
@@ -161,12 +163,17 @@ impl Transitions {
         for alert in alerts.iter().filter(|alert| muted_until(state, alert, None, now_ms).is_none()) {
             let (key, muted_for) = (alert.key(), muting_tenant(state, alert, now_ms));
             if let Some(open) = reported.get(&key) {
-                // Sinks must receive every loss, and an alert fires again only after it has resolved.
+                // Sinks must receive every loss and failed release, and an alert fires again only after it has resolved.
                 let is_later = alert
                     .since_ms
                     .is_some_and(|ms| ms > open.update.since_ms + FIRE_DELAY.as_millis() as u64 && ms <= now_ms);
-                if alert.code == super::failover::WRITES_LOST && is_later {
-                    events.push(resolution(open, "superseded by a later failover".to_owned()));
+                let occurrence = match alert.code {
+                    super::failover::WRITES_LOST => Some("failover"),
+                    super::projects::RELEASE_FAILED => Some("failed release"),
+                    _ => None,
+                };
+                if let Some(occurrence) = occurrence.filter(|_| is_later) {
+                    events.push(resolution(open, format!("superseded by a later {occurrence}")));
                     continue;
                 }
                 let was_unmuted = |before: &_| !muted_for.as_ref().is_some_and(|root| state.is_within(before, root));
@@ -210,7 +217,7 @@ impl Transitions {
             }
             ResourceState::Removed => return Some(resolution(open, "removed".to_owned())),
             ResourceState::TenantDeleted => return Some(resolution(open, "the tenant was deleted".to_owned())),
-            _ if open.is_flapping => FLAPPING_DELAY,
+            _ if open.is_flapping && key.code != super::projects::RELEASE_FAILED => FLAPPING_DELAY,
             _ if INTERMITTENT_CODES.contains(&key.code.as_str()) => INTERMITTENT_DELAY,
             _ => RESOLVE_DELAY,
         };

@@ -7,7 +7,9 @@ use fabric::model::{MachineRecord, Name, VolumeRecord};
 use fabric::{NodeId, VolumeId};
 use raft_store::state::{State, changed_records};
 
-use super::{Observed, certificates, constraints, dedication, machines, placement, services, tenants, volumes};
+use super::{
+    Observed, certificates, constraints, dedication, machines, placement, projects, services, tenants, volumes,
+};
 use crate::state::watchlist::Watchlist;
 
 /// Jobs, backups and certificates also become late without a change. Those that will within this time are listed in
@@ -61,6 +63,12 @@ impl Watchlist {
         }
         for service in changed_records(&old.services, &state.services).filter_map(|(before, after)| before.or(after)) {
             pending.services.insert((service.tenant.clone(), service.name.clone()));
+        }
+        for (before, after) in changed_records(&old.deployments, &state.deployments) {
+            if let Some(record) = before {
+                self.projects.remove(&record.key);
+            }
+            self.projects.extend(after.filter(|it| projects::alert(it).is_some()).map(|it| it.key.clone()));
         }
         checked += pending.services.len();
         for key in std::mem::take(&mut pending.services) {

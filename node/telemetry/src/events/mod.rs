@@ -1,14 +1,16 @@
-//! The event stream: merges ledger and alert events, which are the same on every node, with this node's local events.
+//! The event stream: merges ledger and alert events, which are the same on every node, with each node's local events.
 //!
 //! A [`Cursor`] has a part for each source. The ledger part (cluster epoch, log index) is valid on every node and
 //! across restarts, since those events come from the replicated audit log. The local part is a position in this
 //! daemon's ring buffer of membership events; resuming from another daemon's cursor yields only new local events.
-//! The alert part is an event number in the outbox, and is also valid on every node.
+//! The alert part is an event number in the outbox, and is also valid on every node. The part for the local events of
+//! other nodes ([`peers`]) is a time, because a position per node would not fit.
 //!
 //! This file performs no I/O; [`stream`] reads and sends the events.
 
 mod alerts;
 mod commands;
+pub(crate) mod peers;
 mod stream;
 
 use std::cmp::Ordering;
@@ -33,6 +35,8 @@ pub(crate) struct Cursor {
     pub alerts: u64,
     /// Position in one daemon's ring buffer.
     pub local: Option<EventId>,
+    /// The time of the newest event that nodes share. `None` while older nodes would reject it.
+    pub peers_ms: Option<u64>,
 }
 
 impl fmt::Display for Cursor {
@@ -41,8 +45,11 @@ impl fmt::Display for Cursor {
         if self.alerts > 0 {
             write!(f, "-{:x}", self.alerts)?;
         }
-        match self.local {
-            Some(local) => write!(f, ".{local}"),
+        if let Some(local) = self.local {
+            write!(f, ".{local}")?;
+        }
+        match self.peers_ms {
+            Some(at_ms) => write!(f, "_{at_ms:x}"),
             None => Ok(()),
         }
     }
@@ -51,6 +58,8 @@ impl fmt::Display for Cursor {
 impl FromStr for Cursor {
     type Err = fabric::ParseCursorError;
     fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let timed = text.split_once('_').and_then(|(rest, time)| Some((rest, u64::from_str_radix(time, 16).ok()?)));
+        let (text, peers_ms) = timed.map_or((text, None), |(rest, at_ms)| (rest, Some(at_ms)));
         let (ledger, local) = text.split_once('.').map_or((text, None), |(ledger, local)| (ledger, Some(local)));
         // The ledger part has the same text format as an `EventId`, so reuse its parser.
         let (ledger, alerts) = match (ledger.rsplit_once('-'), ledger.split_once('-')) {
@@ -58,7 +67,7 @@ impl FromStr for Cursor {
             _ => (ledger, 0),
         };
         let EventId { boot: epoch, sequence: index } = ledger.parse()?;
-        Ok(Cursor { epoch, index, alerts, local: local.map(str::parse).transpose()? })
+        Ok(Cursor { epoch, index, alerts, local: local.map(str::parse).transpose()?, peers_ms })
     }
 }
 
@@ -68,6 +77,8 @@ pub(crate) struct EventMerger {
     cursor: Cursor,
     ledger: VecDeque<EventView>,
     local: VecDeque<Event>,
+    /// The local events of other nodes.
+    pub peers: VecDeque<Event>,
     /// Alert events with their numbers.
     pub alerts: VecDeque<(u64, EventView)>,
     /// The log index of each event in `ledger`.
@@ -83,6 +94,7 @@ impl EventMerger {
             cursor,
             ledger: VecDeque::new(),
             local: VecDeque::new(),
+            peers: VecDeque::new(),
             alerts: VecDeque::new(),
             indexes: VecDeque::new(),
             stamp_offset_ms: 0,
@@ -124,7 +136,11 @@ impl EventMerger {
         };
         let other_ms =
             if from_ledger { self.ledger.front().map(|it| it.at_ms) } else { self.local.front().map(|it| it.at_ms) };
-        let mut view = if self.alerts.front().is_some_and(|(_, alert)| other_ms.is_none_or(|ms| alert.at_ms < ms)) {
+        let first_ms = other_ms.into_iter().chain(self.alerts.front().map(|(_, alert)| alert.at_ms)).min();
+        let mut view = if self.peers.front().is_some_and(|event| first_ms.is_none_or(|ms| event.at_ms < ms)) {
+            let event = self.peers.pop_front()?;
+            self.local_view(event)
+        } else if self.alerts.front().is_some_and(|(_, alert)| other_ms.is_none_or(|ms| alert.at_ms < ms)) {
             let (number, view) = self.alerts.pop_front()?;
             self.cursor.alerts = self.cursor.alerts.max(number);
             view
@@ -134,20 +150,28 @@ impl EventMerger {
         } else {
             let event = self.local.pop_front()?;
             self.cursor.local = Some(event.id);
-            EventView {
-                cursor: String::new(),
-                at_ms: event.at_ms,
-                stamp_ms: event.at_ms.saturating_add(self.stamp_offset_ms),
-                kind: event.kind.to_owned(),
-                tenant: event.data.iter().find(|(key, _)| key == "tenant").and_then(|(_, name)| name.parse().ok()),
-                subject: event.subject,
-                actor: None,
-                alert: None,
-                message: event.message,
-            }
+            self.local_view(event)
         };
         view.cursor = self.cursor.to_string();
         Some(view)
+    }
+
+    /// Converts a local event of any node, and advances the cursor's time past it.
+    fn local_view(&mut self, event: Event) -> EventView {
+        if peers::SHARED_KINDS.contains(&event.kind) {
+            self.cursor.peers_ms = self.cursor.peers_ms.map(|at_ms| at_ms.max(event.at_ms));
+        }
+        EventView {
+            cursor: String::new(),
+            at_ms: event.at_ms,
+            stamp_ms: event.at_ms.saturating_add(self.stamp_offset_ms),
+            kind: event.kind.to_owned(),
+            tenant: event.data.iter().find(|(key, _)| key == "tenant").and_then(|(_, name)| name.parse().ok()),
+            subject: event.subject,
+            actor: None,
+            alert: None,
+            message: event.message,
+        }
     }
 }
 
@@ -205,6 +229,9 @@ fn describe_entry<'a>(
         "stage-order" | "claim-order" | "step-order" | "resolve-version" | "note-door" | "note-policies"
         | "report-usage" => return None,
         "begin-order" => ("deployment-begun", format!("{} started a deployment of {subject}", entry.subject)),
+        "monitor-version" => ("deployment-pending", format!("{subject} is deployed, and must stay healthy")),
+        "lock-project" => ("project-locked", format!("{} locked {subject}", entry.subject)),
+        "unlock-project" => ("project-unlocked", format!("{} unlocked {subject}", entry.subject)),
         "end-order" => ("deployment-done", format!("deployment of {subject} completed")),
         "fail-order" => ("deployment-failed", format!("deployment of {subject} failed")),
         "cancel-order" => ("deployment-cancelled", format!("{} cancelled the deployment of {subject}", entry.subject)),
@@ -275,7 +302,8 @@ mod tests {
 
     #[test]
     fn merges_ledger_and_local_events_by_time() {
-        let start = Cursor { epoch: 1, index: 0, alerts: 0, local: Some(EventId { boot: 7, sequence: 0 }) };
+        let start =
+            Cursor { epoch: 1, index: 0, alerts: 0, local: Some(EventId { boot: 7, sequence: 0 }), peers_ms: None };
         let mut merge = EventMerger::new(start);
         merge.add_ledger(vec![ledger_event(4, 10), ledger_event(9, 30)], 12);
         merge.add_local(vec![local_event(1, 20), local_event(2, 30)]);
@@ -285,6 +313,15 @@ mod tests {
         // Only refusals were read: there is no event, and the cursor moves past them.
         merge.add_ledger(vec![], 15);
         assert_eq!((merge.pop(), merge.cursor().index), (None, 15));
+    }
+
+    #[test]
+    fn events_of_other_nodes_advance_only_the_time() {
+        let mut merge = EventMerger::new("1-0.7-0_0".parse().unwrap());
+        merge.add_ledger(vec![ledger_event(4, 1), ledger_event(9, 3)], 9);
+        merge.peers.push_back(Event { kind: "machine-crashed", ..local_event(5, 2) });
+        let cursors: Vec<String> = drain(&mut merge).into_iter().map(|(_, cursor)| cursor).collect();
+        assert_eq!(cursors, ["1-4.7-0_0", "1-4.7-0_2", "1-9.7-0_2"]);
     }
 
     #[test]
@@ -377,10 +414,12 @@ mod tests {
         #[test]
         fn cursor_round_trips_through_text(epoch: u64, index: u64, alerts: u32, local: Option<(u64, u64)>) {
             let local = local.map(|(boot, sequence)| EventId { boot, sequence });
-            let cursor = Cursor { epoch, index, alerts: alerts.into(), local };
+            let cursor = Cursor { epoch, index, alerts: alerts.into(), local, peers_ms: None };
             let text = cursor.to_string();
             prop_assert!(text.len() <= 80);
             prop_assert_eq!(text.parse(), Ok(cursor));
+            let timed = Cursor { peers_ms: Some(index), ..cursor };
+            prop_assert_eq!(timed.to_string().parse(), Ok(timed));
         }
 
         #[test]

@@ -1,20 +1,23 @@
 //! Streams events to API clients.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::{EventId, Events, ExpiredCursor, Refusal};
+use fabric::{Event, EventId, Events, ExpiredCursor, Refusal};
 use futures_util::stream::{self, BoxStream, StreamExt};
 use raft_store::ledger::{LedgerRole, Watcher};
 use raft_store::state::{State, Topic};
 use smartnode_api_types::backend::{EventBackend, EventView, Result};
+use smartnode_api_types::event_names::INCOMPLETE;
 use smartnode_api_types::failure::Failure;
 use smartnode_cluster::Cluster;
 use tokio::sync::watch;
 
 use super::alerts::{AlertReader, Discarded};
-use super::{Cursor, EventMerger, from_audit};
+use super::{Cursor, EventMerger, from_audit, peers};
 use crate::handle::Telemetry;
+use crate::state::peer_events::PeerCache;
 
 /// How often a spare (a node outside Raft) fetches the ledger to check for events.
 const SPARE_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -41,6 +44,9 @@ impl EventBackend for Telemetry {
         }
         let alerts =
             AlertReader::open(cluster.clone(), self.outbox.clone(), requested.map(|it| it.alerts), recent).await;
+        let peers = PeerReader::open(self, requested, recent).await;
+        let level = cluster.ledger().read(|state| state.settings.feature_level);
+        let peers_ms = (level >= peers::PEER_EVENTS_LEVEL).then_some(peers.start_ms);
         let cursor = requested.map_or_else(
             || {
                 let (epoch, index) = cluster.ledger().read(|state| {
@@ -50,11 +56,12 @@ impl EventBackend for Telemetry {
                 });
                 let (oldest, latest) = (ring.oldest(), ring.latest());
                 let sequence = latest.sequence.saturating_sub(recent as u64).max(oldest.sequence);
-                Cursor { epoch, index, alerts: alerts.start, local: Some(EventId { sequence, ..oldest }) }
+                Cursor { epoch, index, alerts: alerts.start, local: Some(EventId { sequence, ..oldest }), peers_ms }
             },
-            // Another daemon's local events are unavailable here, so start with this daemon's next one.
+            // A position in another daemon's ring buffer is invalid here, so start with this daemon's next event.
             |requested| Cursor {
                 local: requested.local.filter(|id| id.boot == ring.latest().boot).or(Some(ring.latest())),
+                peers_ms,
                 ..requested
             },
         );
@@ -65,6 +72,7 @@ impl EventBackend for Telemetry {
             merger: EventMerger::new(cursor),
             ledger,
             local,
+            peers,
             alerts,
             follow,
             ended: false,
@@ -78,6 +86,40 @@ impl EventBackend for Telemetry {
     }
 }
 
+/// One client's position in the local events of other nodes.
+struct PeerReader {
+    cache: watch::Receiver<PeerCache>,
+    /// The stream omits events up to this time.
+    start_ms: u64,
+    read_count: usize,
+    /// The nodes that the client has been warned about.
+    unreachable: BTreeSet<String>,
+}
+
+impl PeerReader {
+    async fn open(telemetry: &Telemetry, since: Option<Cursor>, recent: usize) -> Self {
+        let cache = peers::subscribe(telemetry).await;
+        let recent = if since.is_some() { 0 } else { recent };
+        let start_ms = since.and_then(|cursor| cursor.peers_ms).unwrap_or_else(|| cache.borrow().start_ms(recent));
+        PeerReader { cache, start_ms, read_count: 0, unreachable: BTreeSet::new() }
+    }
+
+    /// The new events, followed by a warning if more nodes have stopped responding.
+    fn read(&mut self, cluster: &Cluster) -> Vec<Event> {
+        let (id, at_ms) = (cluster.events().latest(), cluster.now_ms());
+        let cache = self.cache.borrow_and_update();
+        let mut events = cache.read(self.read_count, self.start_ms);
+        if !cache.unreachable.is_subset(&self.unreachable) {
+            let names: Vec<&str> = cache.unreachable.iter().map(String::as_str).collect();
+            let message = format!("failed to read the events of {}", names.join(", "));
+            events.push(Event { id, at_ms, kind: INCOMPLETE, subject: "cluster".to_owned(), message, data: vec![] });
+        }
+        self.read_count = cache.added;
+        self.unreachable.clone_from(&cache.unreachable);
+        events
+    }
+}
+
 /// One client's position in the events.
 struct EventReader {
     cluster: Cluster,
@@ -85,6 +127,7 @@ struct EventReader {
     merger: EventMerger,
     ledger: Watcher,
     local: watch::Receiver<EventId>,
+    peers: PeerReader,
     alerts: AlertReader,
     follow: bool,
     /// A failure was sent, which ends the stream.
@@ -100,6 +143,9 @@ impl EventReader {
                 expired_cursor(cursor, Cursor { alerts, ..cursor }, "the alerts after this cursor were discarded")
             };
             self.merger.alerts = self.alerts.read().await.map_err(expired)?.into();
+        }
+        if self.merger.peers.is_empty() {
+            self.merger.peers = self.peers.read(&self.cluster).into();
         }
         self.ledger.mark_unchanged();
         self.local.borrow_and_update();
@@ -122,13 +168,14 @@ impl EventReader {
         Ok(())
     }
 
-    /// Waits for new events of either source. None when the node stops.
+    /// Waits for new events of any source. None when the node stops.
     async fn wait_for_events(&mut self) -> Option<()> {
         tokio::select! {
             biased;
             () = self.cluster.shutdown().cancelled() => None,
             changed = self.ledger.changed() => changed.ok(),
             changed = self.local.changed() => changed.ok(),
+            changed = self.peers.cache.changed() => changed.ok(),
             () = self.alerts.changed() => Some(()),
             () = tokio::time::sleep(SPARE_POLL_INTERVAL), if self.cluster.ledger().status().role == LedgerRole::Spare => {
                 let _ = self.cluster.ledger().refresh(SPARE_POLL_INTERVAL).await;
@@ -144,7 +191,7 @@ async fn next_event(mut reader: EventReader) -> Option<(Result<EventView>, Event
     }
     loop {
         let before = reader.merger.cursor();
-        // Both sources are read before an event is sent, so that events come in the order of time.
+        // All sources are read before an event is sent, so that events come in the order of time.
         if let Err(failure) = reader.refill().await {
             // The client was too slow, and its position has expired: the stream ends with that error.
             reader.ended = true;

@@ -4,5 +4,6 @@ pub(crate) mod denials;
 pub(crate) mod history;
 pub(crate) mod log_catalog;
 pub(crate) mod logs;
+pub(crate) mod peer_events;
 pub(crate) mod usage;
 pub(crate) mod watchlist;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use fabric::model::Name;
 use fabric::{MachineId, NodeId, VolumeId};
+use raft_store::command::DeploymentKey;
 use raft_store::state::State;
 
 /// The records that may have an alert although no node reports a problem with them.
@@ -15,6 +16,7 @@ pub(crate) struct Watchlist {
     pub valid_ms: std::ops::Range<u64>,
     pub machines: BTreeSet<MachineId>,
     pub services: BTreeSet<(Name, Name)>,
+    pub projects: BTreeSet<DeploymentKey>,
     pub volumes: BTreeSet<VolumeId>,
     pub certificates: Vec<(Name, String)>,
     /// Nodes with resources of a tenant that may not use them.

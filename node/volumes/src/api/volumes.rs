@@ -102,6 +102,8 @@ impl VolumeManager {
         };
         let is_bounded = self.cluster.ledger().read(|state| failover::is_bounded(state, volume));
         let host_node = host.as_ref().map(|(node, _)| *node);
+        let node = volume.primary.map(|primary| primary.node).or(host_node);
+        let down = node.map(|node| liveness(&self.cluster, node)).filter(|(state, _)| *state == Liveness::Down);
         Volume {
             tenant: volume.tenant.to_string(),
             name: volume.name.to_string(),
@@ -112,11 +114,8 @@ impl VolumeManager {
             used_bytes: primary.map(|report| report.bytes),
             host_path: host.map(|(_, path)| path),
             nfs,
-            node: volume
-                .primary
-                .map(|primary| primary.node)
-                .or(host_node)
-                .map(|node| self.cluster.node_name(node).into()),
+            node: node.map(|node| self.cluster.node_name(node).into()),
+            unavailable_since_ms: down.map(|(_, since_ms)| since_ms),
             ready: volume.primary.is_none_or(|primary| primary.settled),
             lost: self.cluster.ledger().read(|state| state.is_lost(volume)),
             damage: self.cluster.ledger().read(|state| repair::damage_view(state, volume)),

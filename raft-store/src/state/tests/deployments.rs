@@ -101,10 +101,33 @@ fn successful_version_outlives_failed_ones() {
     (2..=30).for_each(|n| begin_request(&mut world, n));
     let numbers: Vec<u64> = shop_deployment(&world).versions.iter().map(|version| version.number).collect();
     assert_eq!(numbers, [1, 22, 23, 24, 25, 26, 27, 28, 29, 30]);
-    assert!(
-        world.state.deployment_request(fencing_token(1, 1).request).is_none()
-            && shop_deployment(&world).requests.len() == 5
-    );
+    assert!(world.state.deployment_request(fencing_token(2, 1).request).is_none());
+    assert!(shop_deployment(&world).requests.iter().map(|request| request.version).eq(numbers));
+}
+
+#[test]
+fn monitored_version_succeeds_only_with_its_monitor() {
+    let mut world = world();
+    begin_request(&mut world, 1);
+    let (token, next) = (fencing_token(1, 1), fencing_token(9, 1));
+    let monitor = deploy("my_shop", DeployAction::Monitor { token, notes: vec![], id: next.request, task: vec![1] });
+    world.ok(monitor.clone());
+    assert_eq!(world.err(monitor), codes::ORDER_OVER);
+    assert!(!shop_deployment(&world).versions[0].succeeded);
+    world.ok(end_command(next, None));
+    assert!(shop_deployment(&world).versions[0].succeeded);
+}
+
+#[test]
+fn lock_outlives_later_requests_and_interrupts_none() {
+    let mut world = world();
+    begin_request(&mut world, 1);
+    world.ok(deploy("my_shop", DeployAction::Lock(Some(fencing_token(99, 1).request))));
+    assert!(shop_deployment(&world).accepts_token(fencing_token(1, 1)));
+    (2..=30).for_each(|n| begin_request(&mut world, n));
+    assert!(shop_deployment(&world).is_locked());
+    world.ok(deploy("my_shop", DeployAction::Lock(None)));
+    assert!(!shop_deployment(&world).is_locked());
 }
 
 #[test]

@@ -69,9 +69,10 @@ fn a_replacement_may_reuse_the_old_machines_capacity() {
 
 #[test]
 fn a_blocked_failover_names_the_volume_without_a_copy_from_level_5() {
-    for (level, expected) in
-        [(4, "waits for n2, which has its volume a"), (5, "volume nc is on n2, which is unavailable; nc has no copy")]
-    {
+    for (level, expected) in [
+        (4, "waits for n2, which has its volume a"),
+        (5, "volume nc cannot be used: its node n2 is unavailable; nc has no copy"),
+    ] {
         let mut world = World::at_level(level);
         world.run(1, spec_with_mounts(&["a:/a", "nc:/nc"]), 2);
         copy_to_n3(&mut world, "a");

@@ -16,6 +16,7 @@ mod provider;
 mod proxy;
 mod rabbitmq;
 mod relays;
+mod releases;
 mod replicated_postgres;
 mod restored_sites;
 mod routes;

@@ -13,7 +13,7 @@ const NO_GROWTH: &[(&str, &str)] = &[
     ("Command", "MoveBegin MoveSwitch MoveAbort MoveMeasured SetLeaseWaiver"),
     ("AccessCommand", "RemoveMember RevokeToken"),
     ("CertificateCommand", "Delete Issued DnsChallenge Retry"),
-    ("DeployAction", "Claim End Cancel"),
+    ("DeployAction", "Claim End Cancel Monitor Lock"),
     ("IngressCommand", "Account Zone"),
     ("GroupAction", "Restore"),
     ("PolicyCommand", "Delete Test UpdateStatus ReleaseUsage SetGateway HandOverSinks"),

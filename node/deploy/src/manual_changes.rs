@@ -1,0 +1,59 @@
+//! Records a project version when one of its services is updated or rolled back directly.
+
+use fabric::model::ServiceRecord;
+use raft_store::command::{DeploymentKey, DeploymentKind};
+use raft_store::limits::RELEASE_LEVEL;
+use raft_store::state::{MONITOR_KIND, State};
+use smartnode_api_types::backend::{Read, Result, Write};
+use smartnode_api_types::limits::DEPLOY_TIMEOUT;
+use smartnode_api_types::types::{Service, ServiceView};
+use smartnode_project::{COMPOSED_LABEL, PROJECT_LABEL};
+
+use crate::api::ATTEMPTS_MAX;
+use crate::client::to_json;
+use crate::deployer::Deployer;
+use crate::executor::should_replan;
+use crate::project::prepare_manual_version;
+
+fn project_of(service: &ServiceRecord) -> Option<&String> {
+    let labels = &service.spec.machine.labels;
+    labels.get(PROJECT_LABEL).filter(|_| labels.contains_key(COMPOSED_LABEL))
+}
+
+impl Deployer {
+    pub(crate) async fn record_manual_change(
+        &self,
+        write: &Write,
+        before: &ServiceView,
+        after: &ServiceView,
+    ) -> Result<()> {
+        let is_manual =
+            write.caller.fence.is_none() && !write.dry_run && before.record.template != after.record.template;
+        let Some(name) = project_of(&before.record).filter(|_| is_manual) else { return Ok(()) };
+        let key =
+            DeploymentKey { tenant: before.record.tenant.clone(), kind: DeploymentKind::Project, name: name.clone() };
+        let [old, new] = [before, after].map(|view| to_json(&Service::from(view.clone()).spec.machine));
+        let write = Write { idempotency: None, if_revision: None, ..write.clone() };
+        let read = |state: &State| {
+            let record = state.deployments.get(&key).filter(|_| state.settings.feature_level >= RELEASE_LEVEL)?;
+            let services = state.services_of(&key.tenant).filter(|service| project_of(service) == Some(name));
+            // A new request would cancel a running deployment halfway. A token that is limited to some services must
+            // not take over the monitor of others.
+            let is_idle =
+                record.running().is_none_or(|request| request.kind == MONITOR_KIND && write.caller.services.is_empty());
+            is_idle.then(|| (record.clone(), services.cloned().collect::<Vec<_>>()))
+        };
+        let mut tries = 1;
+        loop {
+            self.requests.prepare_read(&Read { caller: write.caller.clone(), linearizable: true }).await?;
+            let Some((record, services)) = self.cluster.ledger().read(read) else { return Ok(()) };
+            let Some(prepared) = prepare_manual_version(&record, &before.record, (&old, &new), &services) else {
+                return Ok(());
+            };
+            match self.start_deployment(&write, (key.clone(), Some(&record)), prepared, DEPLOY_TIMEOUT).await {
+                Err(failure) if tries < ATTEMPTS_MAX && should_replan(&write, &failure) => tries += 1,
+                started => return started.map(drop),
+            }
+        }
+    }
+}

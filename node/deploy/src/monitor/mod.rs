@@ -1,0 +1,134 @@
+//! The last stage of a release: a version succeeds once its services have stayed healthy, and is reverted if one fails.
+//!
+//! A deployment that waits runs its monitor itself. Any other hands it to the executor as a request of its own.
+
+mod undo;
+mod watch;
+
+use std::time::Duration;
+
+use fabric::codes;
+use raft_store::limits::RELEASE_LEVEL;
+use serde::{Deserialize, Serialize};
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
+use tokio::time::{Instant, sleep};
+
+pub(crate) use self::undo::{Undo, has_started, revert};
+use self::watch::{Verdict, Watch};
+use crate::client::DeployJob;
+use crate::output::FailedMachineLog;
+use crate::project::ExistingService;
+
+const STABLE_MS: u64 = 15_000;
+const STABLE_MS_MAX: u64 = 3_600_000;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Watched {
+    pub name: String,
+    /// Whether the version has replaced the machines of an existing service.
+    pub is_updated: bool,
+    /// Whether this service's failure reverts the version.
+    pub reverts: bool,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Monitor {
+    /// Such as `version 3 of project shop`.
+    pub subject: String,
+    pub urls: Vec<String>,
+    pub stable_ms: Option<u64>,
+    pub services: Vec<Watched>,
+    pub undo: Vec<Undo>,
+}
+
+pub(crate) fn check_period(stable_ms: Option<u64>) -> Result<()> {
+    match stable_ms.filter(|period| *period > STABLE_MS_MAX) {
+        Some(period) => Err(Failure::invalid("stable_ms", period, "at most one hour")),
+        None => Ok(()),
+    }
+}
+
+/// The error of a request whose earlier executor had begun to revert it.
+pub(crate) fn interrupted_failure() -> Failure {
+    Failure::new(codes::FAILED, "a service failed during the deployment").hint("smartnode events")
+}
+
+impl Monitor {
+    fn period(&self) -> Duration {
+        Duration::from_millis(self.stable_ms.unwrap_or(STABLE_MS))
+    }
+
+    fn describe(&self, state: &str) -> String {
+        let urls = if self.urls.is_empty() { String::new() } else { format!(" at {}", self.urls.join(", ")) };
+        format!("{} is {state}{urls}", self.subject)
+    }
+
+    /// Takes over the duties of the monitor that this version has superseded, whose version has not succeeded either.
+    pub(crate) fn inherit(&mut self, earlier: &Monitor) {
+        self.undo.retain(|step| earlier.undo.iter().all(|it| it.service != step.service));
+        self.undo.splice(..0, earlier.undo.iter().cloned());
+        for service in &earlier.services {
+            match self.services.iter_mut().find(|own| own.name == service.name) {
+                Some(own) => own.is_updated |= service.is_updated,
+                None => self.services.push(service.clone()),
+            }
+        }
+    }
+
+    /// Reports that the result is pending. Returns `None` if the cluster cannot monitor in the background.
+    pub(crate) fn postpone(self, job: &DeployJob<'_>) -> Option<Self> {
+        if job.context.feature_level() < RELEASE_LEVEL {
+            job.note(format!("{}; monitoring it requires smartnode 0.6 on every node", self.describe("deployed")));
+            return None;
+        }
+        let (state, period) = (self.describe("pending"), fabric::human::duration(self.period()));
+        job.note(format!("{state}; it succeeds after {period} of health, and a failure raises an alert"));
+        Some(self)
+    }
+
+    /// Safe to rerun after an interruption. The period then starts again.
+    pub(crate) async fn run(&self, job: &DeployJob<'_>) -> Result<()> {
+        if has_started(job, &self.undo) {
+            revert(job, &self.undo).await;
+            return Err(interrupted_failure());
+        }
+        let (mut watch, mut output) = (Watch::new(self.period(), job.timeout), FailedMachineLog::default());
+        let mut polled = Instant::now();
+        while !self.services.is_empty() {
+            let mut services = Vec::new();
+            for watched in &self.services {
+                if let Some(service) = job.find::<ExistingService>(&watched.name).await?.filter(|it| !it.stopped) {
+                    output.capture(job, &service.rollout, service.template, &service.machines).await;
+                    services.push((watched, service));
+                }
+            }
+            let is_gone = |it: &Watched| it.is_updated && services.iter().all(|(_, found)| found.name != it.name);
+            if services.is_empty() || self.services.iter().any(is_gone) {
+                return Err(Failure::new(codes::CANCELLED, "a monitored service was stopped or deleted"));
+            }
+            match watch.observe(&services, std::mem::replace(&mut polled, Instant::now()).elapsed()) {
+                Verdict::Stable => break,
+                Verdict::Pending(phase) => job.context.set_phase(&phase),
+                Verdict::TimedOut { service, reason } => {
+                    let message = format!("{} timed out waiting for service {reason}", self.subject);
+                    return Err(Failure::new("timeout", message).hint(format!("smartnode service inspect {service}")));
+                }
+                Verdict::Failed { service, machine, reason } => {
+                    if let Some(machine) = machine {
+                        output.read(job, &machine).await;
+                    }
+                    if self.services.iter().any(|it| it.name == service && it.reverts) {
+                        revert(job, &self.undo).await;
+                    }
+                    let failure = Failure::new(codes::FAILED, format!("{} failed: {reason}", self.subject));
+                    return Err(output.add_to(failure.hint(format!("smartnode service inspect {service}"))));
+                }
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        job.note(self.describe("live"));
+        Ok(())
+    }
+}

@@ -1,0 +1,80 @@
+//! Returns the services of a failed version to their last good state, so that a project runs one version.
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::types::LifecycleAction;
+
+use crate::client::{DeployJob, ServiceWrite};
+use crate::context::GoodTemplate;
+use crate::project::ExistingService;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Undo {
+    pub service: String,
+    /// `None` if the version has added the service. It is stopped, which keeps its data and logs.
+    pub good: Option<GoodTemplate>,
+    /// For a service that must not get an older image automatically, the command that does so.
+    pub downgrade_command: Option<String>,
+    /// The patch that restores the replica count.
+    pub scale: Option<Value>,
+}
+
+/// Whether an interrupted attempt at this request had already failed. Its services may look healthy by now.
+pub(crate) fn has_started(job: &DeployJob<'_>, steps: &[Undo]) -> bool {
+    let is_written = |verb| steps.iter().any(|step| job.context.has_written(verb, &step.service));
+    is_written("roll-back-service") || is_written("stop-service")
+}
+
+/// Reports each result as a note, since the request's error is the original failure. Safe to rerun.
+pub(crate) async fn revert(job: &DeployJob<'_>, steps: &[Undo]) {
+    let mut results = Vec::new();
+    // Start all rollbacks first: an old service may not become ready beside a failing dependency.
+    for step in steps.iter().rev() {
+        results.push((&step.service, step.start(job).await));
+    }
+    for (name, started) in results {
+        let result = match started {
+            Ok(false) => continue,
+            Ok(true) => job.wait_ready(name).await,
+            Err(failure) => Err(failure),
+        };
+        job.note(match result {
+            Ok(()) => format!("service {name} rolled back"),
+            Err(failure) => format!("failed to roll back service {name}: {failure}"),
+        });
+    }
+}
+
+impl Undo {
+    /// Returns whether machines are being replaced.
+    async fn start(&self, job: &DeployJob<'_>) -> Result<bool> {
+        let name = &self.service;
+        let Some(current) = job.find::<ExistingService>(name).await? else { return Ok(false) };
+        let Some(good) = &self.good else {
+            job.switch_service(name, LifecycleAction::Stop, false).await?;
+            job.note(format!("new service {name} stopped"));
+            return Ok(false);
+        };
+        if let Some(command) = self.downgrade_command.as_ref().filter(|_| current.image_digest != good.image_digest) {
+            job.note(format!(
+                "service {name} was not rolled back, because its new image may have changed its volumes; \
+                 if the old image can read them, run `{command}`"
+            ));
+            return Ok(false);
+        }
+        if current.template != good.number {
+            job.roll_back_service(name, good.number).await?;
+            if job.inspect::<ExistingService>(name).await?.spec["machine"]["secrets"]
+                != current.spec["machine"]["secrets"]
+            {
+                job.note(format!("service {name} uses its earlier secrets again; `smartnode service restart {name}` applies the current ones"));
+            }
+        }
+        if let Some(spec) = self.scale.clone().filter(|scale| scale["replicas"] != current.spec["replicas"]) {
+            job.note(format!("service {name} scaled back to {}", spec["replicas"]));
+            job.write_service(name, &ServiceWrite::Update { spec, pull: false, image_digest: None }, false).await?;
+        }
+        Ok(current.template != good.number || job.context.has_written("roll-back-service", name))
+    }
+}

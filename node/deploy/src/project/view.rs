@@ -1,0 +1,101 @@
+//! The API's views of a project and its versions. Does no I/O.
+
+use raft_store::state::{DeploymentRecord, MONITOR_KIND, ProjectVersion as StoredVersion};
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::types::{Project, ProjectService, ProjectVersion, ProjectVersionFile, VersionState};
+
+use super::diff::{self, Settings};
+use super::history::Resolved;
+use super::spec::ProjectSpec;
+use crate::encoding::{split_packed, unpack};
+use crate::executor::stored_view;
+
+pub(super) fn version_state(record: &DeploymentRecord, version: &StoredVersion) -> VersionState {
+    match record.requests_of(version.number).next_back() {
+        _ if version.succeeded => VersionState::Succeeded,
+        None => VersionState::Incomplete,
+        Some(request) => match (request.kind == MONITOR_KIND, &request.result) {
+            _ if request.failure().is_some() => VersionState::Failed,
+            (true, None) => VersionState::Pending,
+            (true, Some(_)) => VersionState::Unverified,
+            (false, None) => VersionState::Deploying,
+            (false, Some(_)) => VersionState::Cancelled,
+        },
+    }
+}
+
+pub(super) fn was_deployed(record: &DeploymentRecord, version: &StoredVersion) -> bool {
+    matches!(version_state(record, version), VersionState::Succeeded | VersionState::Pending | VersionState::Unverified)
+}
+
+fn resolved(version: &StoredVersion) -> Resolved {
+    unpack(split_packed(&version.spec).1).unwrap_or_default()
+}
+
+/// The names of the images that a version ran.
+pub(crate) fn image_names(version: &StoredVersion) -> impl Iterator<Item = String> {
+    resolved(version).images.into_values().map(|image| image.name)
+}
+
+fn settings(record: &DeploymentRecord, version: &StoredVersion) -> Result<Settings> {
+    Ok(diff::settings(&record.key.name, &unpack(&version.spec)?, &resolved(version)))
+}
+
+/// Returns `None` if the project has no services, no versions and no running deployment.
+pub(crate) fn project(name: &str, services: Vec<ProjectService>, record: Option<&DeploymentRecord>) -> Option<Project> {
+    let mut project = Project { name: name.to_owned(), services, ..Project::default() };
+    if let Some(record) = record {
+        let view = |version: &StoredVersion| ProjectVersion {
+            number: version.number,
+            made_by: version.created_by.clone(),
+            created_ms: version.created_ms,
+            worked: version.succeeded,
+            state: version_state(record, version),
+            restores: None,
+            changes: Vec::new(),
+        };
+        project.versions = record.versions.iter().map(view).collect();
+        let has_failed = record.requests.last().filter(|request| request.failure().is_some());
+        let latest = has_failed.or_else(|| record.requests.iter().rfind(|request| request.kind != MONITOR_KIND));
+        project.operation = latest.map(|request| stored_view(record, request).into());
+        project.monitor = record.running().filter(|it| it.kind == MONITOR_KIND).map(|it| it.id.to_string());
+        (project.locked, project.revision) = (record.is_locked(), record.revision);
+    }
+    let exists = !project.services.is_empty() || !project.versions.is_empty();
+    (exists || record.is_some_and(|record| record.running().is_some())).then_some(project)
+}
+
+/// Adds the fields that require decoding the versions.
+pub(crate) fn add_details(project: &mut Project, record: &DeploymentRecord) -> Result<()> {
+    let mut base = None;
+    for (view, version) in project.versions.iter_mut().zip(&record.versions) {
+        let (spec, resolved) = (unpack::<ProjectSpec>(&version.spec)?, resolved(version));
+        let own = diff::settings(&record.key.name, &spec, &resolved);
+        view.changes = base.as_ref().map(|base| diff::summarize(&diff::between(base, &own))).unwrap_or_default();
+        (view.restores, project.compose) = (resolved.restores, Some(spec.source.compose));
+        if was_deployed(record, version) {
+            base = Some(own);
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn version(name: &str, record: Option<&DeploymentRecord>, number: u64) -> Result<ProjectVersionFile> {
+    let found = record.and_then(|record| Some((record, record.versions.iter().find(|it| it.number == number)?)));
+    let (record, version) = found.ok_or_else(|| super::version_not_found(name, number))?;
+    let base = record.versions.iter().rfind(|it| it.number < number && was_deployed(record, it));
+    let ProjectSpec { source, original, .. } = unpack(&version.spec)?;
+    let (original, images) = (original.unwrap_or_default(), resolved(version).images.into_iter());
+    Ok(ProjectVersionFile {
+        compose: source.compose,
+        text: original.compose.as_str().map(str::to_owned),
+        variables: original.variables,
+        images: images.map(|(service, image)| (service, format!("{}@{}", image.name, image.digest))).collect(),
+        base: base.map(|base| base.number),
+        diff: match base {
+            Some(base) => diff::between(&settings(record, base)?, &settings(record, version)?),
+            None => Vec::new(),
+        },
+        operations: record.requests_of(number).map(|request| stored_view(record, request).into()).collect(),
+    })
+}
