@@ -94,6 +94,13 @@ fn a_site_reaches_only_granted_tenants_with_the_same_path() {
     [FRA, AMS].into_iter().for_each(|at| sites.wait_output(at, "standby list", "promotion would be refused"));
 
     sites.wan.set_cut(true);
+    sites.run(AMS, "standby promote db --force --yes").expect(4, &["would keep running", "site unlink fra --force"]);
+    sites.wan.set_cut(false);
+    grant_at_fra(&sites, "default");
+
+    // The standby's site cannot know of a revocation during a partition.
+    sites.wan.set_cut(true);
+    sites.run_ok("site update ams --tenant acme,beta");
     sites.run(AMS, "standby promote db --force --yes --wait").ok();
     sites.wan.set_cut(false);
     assert_eq!(wait_alert(&sites, FRA, "two-primaries")["severity"], "critical");

@@ -386,10 +386,8 @@ impl Sites {
             )));
         }
         let peer = within(PEER_QUERY_TIMEOUT, "the other site", self.query_peer(group)).await;
-        if let Some(denied) = peer.as_ref().err().filter(|it| it.class == Class::Denied && !group.phase().is_owner()) {
-            let site = group.site();
-            return Err(Failure::denied(format!("{name} would keep running at {}", denied.refusal.message))
-                .hint(format!("ask an operator of {site} for the grant, or unlink the sites to run both")));
+        if let Some(failure) = peer.as_ref().err().filter(|_| !group.phase().is_owner()) {
+            self.check_peer_would_stop(group, failure)?;
         }
         if group.phase().is_owner() && !self.group(&group.key)?.phase().is_owner() {
             return Err(retaining());
@@ -400,6 +398,25 @@ impl Sites {
             SiteAction::Force { above: peer.map_or(0, |peer| peer.ownership.generation) },
         )
         .await
+    }
+
+    /// A site keeps its role against one that it has not granted the tenant. If it is unreachable, its last known grant
+    /// decides. `failure` is that of a query to it.
+    fn check_peer_would_stop(&self, group: &Group, failure: &Failure) -> Result<()> {
+        let (name, site, tenant) = (&group.key.name, group.site(), group.tenant());
+        let is_revoked = |state: &State| {
+            state
+                .site_link(site)
+                .is_some_and(|link| !link.peer_grant.tenants.iter().any(|it| state.is_within(tenant, it)))
+        };
+        let cause = match failure.class {
+            Class::Denied => failure.refusal.message.clone(),
+            _ if self.read(is_revoked) => format!("site {site}: the link does not grant access to tenant {tenant}"),
+            _ => return Ok(()),
+        };
+        Err(Failure::denied(format!("{name} would keep running at {cause}")).hint(format!(
+            "ask an operator of {site} for the grant; if that site is lost, first run `smartnode site unlink {site} --force`"
+        )))
     }
 
     async fn query_peer(&self, group: &Group) -> Result<Report> {
