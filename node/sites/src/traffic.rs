@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use fabric::model::{Desired, Domain, MachineRecord, Name};
+use fabric::model::{Desired, Domain, MachineRecord, Name, RolloutState};
 use fabric::{ConnectionClass, MachineId, NodeId, codes, random_bytes, wire};
 use raft_store::command::Command;
 use raft_store::state::State;
@@ -13,7 +13,7 @@ use smartnode_agent::EXPOSED_PORT;
 use smartnode_api_types::backend::{Duplex, Result};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
-use smartnode_cluster::{CONNECT_STREAM, ConnectRequestV1, Health};
+use smartnode_cluster::{CONNECT_STREAM, ConnectRequestV1, Health, is_unready};
 use smartnode_ingress::SiteRoute;
 use smartnode_storage::images::pack::UploadedFile;
 use tokio::time::{Instant, sleep};
@@ -54,11 +54,24 @@ impl Sites {
         health
     }
 
+    /// Gossip lists only unready machines, so a new one looks ready until its first report arrives.
+    async fn is_unhealthy(&self, machine: MachineId) -> bool {
+        let record = self.read(|state| {
+            let service = state.service_of(machine)?;
+            state.machines.get(&machine).filter(|_| service.rollout.state != RolloutState::Done).cloned()
+        });
+        let Some(record) = record else { return false };
+        self.parts.agent.observe(&[record]).await.statuses.values().any(is_unready)
+    }
+
     /// Tries a few backends, starting at a random one.
     async fn connect_any(&self, backends: Vec<Backend>) -> Result<Pipe> {
         let first = usize::from(u16::from_le_bytes(random_bytes(&*self.cluster.seams().entropy)));
         for attempt in 0..backends.len().min(ATTEMPTS_MAX) {
             let (node, machine, port) = backends[(first + attempt) % backends.len()];
+            if self.is_unhealthy(machine).await {
+                continue;
+            }
             let connected = match node == self.cluster.me() {
                 true => self.parts.agent.connect_port(machine, port).await.map(Pipe::split),
                 false => {
