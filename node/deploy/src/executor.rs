@@ -31,6 +31,7 @@ use crate::deployer::Deployer;
 use crate::encoding::{pack, unpack};
 use crate::node_context::{NodeDeployContext, is_transient};
 use crate::request::{DeploymentRequest, PreparedDeployment};
+use crate::stored_view::stored_view;
 
 /// Maximum bytes of a deployment's payload per ledger command.
 const PART_BYTES: usize = 200 << 10;
@@ -77,43 +78,8 @@ struct Execution {
     logins: BTreeMap<String, RegistryLogin>,
 }
 
-/// The request that monitors a deployment's pending version.
-pub(crate) fn running_monitor(record: &DeploymentRecord) -> Option<DeploymentRequest> {
-    let stored = record.running().filter(|request| request.kind == MONITOR_KIND)?;
-    unpack::<Task>(&stored.task).ok().map(|task| task.request)
-}
-
 pub(crate) fn deploy_command(key: &DeploymentKey, action: DeployAction) -> Command {
     Command::Deploy(Box::new(DeployCommand { key: key.clone(), action }))
-}
-
-/// Builds a deployment's operation view from the ledger, without the executor's live progress.
-pub(crate) fn stored_view(record: &DeploymentRecord, request: &StoredRequest) -> OperationView {
-    let DeploymentResult { notes, error } = request.result.clone().unwrap_or_default();
-    let (state, phase) = match (&request.result, &error) {
-        (None, _) => (OperationState::Running, "waiting for a node to resume the deployment"),
-        (_, None) => (OperationState::Done, "done"),
-        (_, Some(error)) if error.code == codes::CANCELLED => (OperationState::Cancelled, "cancelled"),
-        _ => (OperationState::Failed, "failed"),
-    };
-    OperationView {
-        id: request.id,
-        kind: request.kind.clone(),
-        tenant: Some(record.key.tenant.clone()),
-        subject: record.key.name.clone(),
-        state,
-        phase: phase.to_owned(),
-        progress_permille: if state == OperationState::Done { 1000 } else { 0 },
-        predicted_outage_ms: None,
-        outage_ms: None,
-        moves: Vec::new(),
-        volumes: Vec::new(),
-        notes,
-        version: Some(request.version).filter(|version| *version > 0 && !request.is_removal),
-        created_ms: request.started_ms,
-        updated_ms: request.changed_ms,
-        error,
-    }
 }
 
 impl Deployer {

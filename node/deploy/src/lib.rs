@@ -19,6 +19,7 @@ mod deployer;
 mod encoding;
 mod engines;
 mod executor;
+mod existing_service;
 mod image_use;
 mod last_copy;
 mod manual_changes;
@@ -28,6 +29,7 @@ mod operations;
 mod output;
 mod project;
 mod request;
+mod stored_view;
 
 use std::sync::Arc;
 

@@ -8,7 +8,7 @@ use smartnode_api_types::types::ServiceView;
 use smartnode_cluster::find_operation;
 
 use crate::deployer::Deployer;
-use crate::executor;
+use crate::stored_view::stored_view;
 
 #[async_trait]
 impl OperationBackend for Deployer {
@@ -27,7 +27,7 @@ impl OperationBackend for Deployer {
                 state
                     .deployment_request(view.id)
                     .into_iter()
-                    .for_each(|(record, request)| *view = executor::stored_view(record, request));
+                    .for_each(|(record, request)| *view = stored_view(record, request));
             }
         });
         let page =

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use raft_store::state::{DeploymentRecord, DeploymentRequest as StoredRequest};
 use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::types::{DeploymentPlan, RegistryLogin};
@@ -49,7 +50,24 @@ impl PreparedDeployment {
     }
 }
 
+/// The monitor of a project's pending version.
+pub(crate) fn running_monitor(record: &DeploymentRecord) -> Option<Monitor> {
+    match DeploymentRequest::decode(record.running()?)? {
+        DeploymentRequest::Monitor(monitor) => Some(monitor),
+        _ => None,
+    }
+}
+
 impl DeploymentRequest {
+    /// Returns `None` for a finished request, whose task the ledger has cleared.
+    pub(crate) fn decode(stored: &StoredRequest) -> Option<Self> {
+        #[derive(Deserialize)]
+        struct Task {
+            order: DeploymentRequest,
+        }
+        unpack::<Task>(&stored.task).ok().map(|task| task.order)
+    }
+
     /// Runs the remaining steps for the project or app `name`. `spec` is the packed spec of its version. Returns
     /// the request that must monitor the version, if its result is pending.
     pub(crate) async fn run(

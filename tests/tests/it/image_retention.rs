@@ -68,7 +68,7 @@ fn pulls_at_the_limit_and_prune_remove_only_unneeded_images() {
     // After the second deployment, only the project's first version refers to tag 2.
     for (service, tag) in [("old", 2), ("new", 3)] {
         let file = write_project(cluster, json!({ service: { "image": push(tag), "scale": 0 } }));
-        cluster.run_ok(&format!("up -f {file} --remove-orphans"));
+        cluster.run_ok(&format!("up -f {file} --remove-orphans --stable-for 0s"));
     }
     let base_bytes = cluster.run_ok(&format!("image inspect {IMAGE} -o json")).json()["size_bytes"].as_u64().unwrap();
     let limit = 2 * base_bytes + 11 * LAYER_BYTES + LAYER_BYTES / 2;

@@ -141,6 +141,10 @@ fn late_crash_reverts_a_pending_version_and_down_keeps_the_history() {
     );
     poll::until_true("an alert is open", || run("alert list -o json").stdout.contains("release-failed"));
 
+    up(cluster, &json!({ "web": service("exit 3") }), "--remove-orphans").expect(1, &[]);
+    run("service inspect shop-extra").ok();
+    up(cluster, &good, "--remove-orphans").expect(0, &["service shop-extra deleted"]);
+
     run("projects lock shop").ok();
     run("down -p shop").expect(5, &["project shop is locked"]);
     run("projects unlock shop").ok();

@@ -145,11 +145,14 @@ pub(crate) fn locate_failure(project: &Project, failure: Failure) -> CliError {
     let (field, item) = (failure.refusal.field.clone().unwrap_or_default(), failure.refusal.value.clone());
     let Some(pointer) = field.strip_prefix('/') else { return failure.into() };
     let keys: Vec<String> = pointer.split('/').map(|key| key.replace("~1", "/").replace("~0", "~")).collect();
+    // A secret without a value is an error in the file, although only the cluster can detect it.
+    let is_file_error = pointer.starts_with("secrets/") && failure.refusal.code == fabric::codes::INVALID;
+    let error = CliError::from(failure);
     with_location(
         project,
         &keys.iter().map(String::as_str).collect::<Vec<_>>(),
         &item.unwrap_or_default(),
-        failure.into(),
+        if is_file_error { CliError { exit: Exit::Usage, ..error } } else { error },
     )
 }
 

@@ -37,7 +37,6 @@ pub(crate) use self::service::parse_version;
 use self::service::{Service, auxiliary_services, image_name, require_app, versions};
 pub(crate) use self::view::{inspect, list};
 use crate::client::{DeployJob, Kind};
-use crate::encoding::unpack;
 use crate::monitor::check_period;
 use crate::request::{DeploymentRequest, PreparedDeployment};
 
@@ -65,12 +64,7 @@ pub(crate) enum Change {
 
 /// The version that a request monitors, now or after its change.
 fn pending_version(request: &StoredRequest) -> Option<Pending> {
-    #[derive(Deserialize)]
-    struct Task {
-        #[serde(rename = "order")]
-        request: DeploymentRequest,
-    }
-    match unpack::<Task>(&request.task).ok()?.request {
+    match DeploymentRequest::decode(request)? {
         DeploymentRequest::App(Change::Monitor(pending) | Change::Monitored { pending, .. }) => Some(*pending),
         _ => None,
     }
@@ -93,12 +87,7 @@ pub(crate) async fn prepare(
     let (kind, version, change) = match change {
         AppChange::Deploy(request) => {
             let (stable_ms, wait, is_preview) = (request.stable_ms, request.wait, request.preview);
-            let can_monitor = job.context.feature_level() >= RELEASE_LEVEL;
-            check_period(stable_ms)?;
-            if stable_ms.is_some() && !can_monitor {
-                let message = "--stable-for requires smartnode 0.6 on every node";
-                return Err(Failure::new(fabric::codes::FEATURE_LEVEL, message).hint("smartnode node list"));
-            }
+            let can_monitor = check_monitoring(job, stable_ms)?;
             let reserved_version = running.and_then(|it| u32::try_from(it.version).ok()).unwrap_or(0);
             let (deploy, exists) = Deploy::prepare(job, name, *request, reserved_version, dry_run).await?;
             changes[0].action = if exists { PlannedAction::Update } else { PlannedAction::Create };
@@ -149,6 +138,17 @@ pub(crate) async fn prepare(
         version: version.into(),
         ..PreparedDeployment::new(kind, DeploymentRequest::App(change), plan)
     })
+}
+
+/// Validates the stability period, and returns whether the cluster can monitor a version.
+fn check_monitoring(job: &DeployJob<'_>, stable_ms: Option<u64>) -> Result<bool> {
+    let can_monitor = job.context.feature_level() >= RELEASE_LEVEL;
+    check_period(stable_ms)?;
+    if stable_ms.is_some() && !can_monitor {
+        let message = "--stable-for requires smartnode 0.6 on every node";
+        return Err(Failure::new(fabric::codes::FEATURE_LEVEL, message).hint("smartnode node list"));
+    }
+    Ok(can_monitor)
 }
 
 fn rollback_target(app: &Service, to: Option<u32>, numbers: &[u32]) -> Result<u32> {

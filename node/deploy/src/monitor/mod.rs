@@ -17,8 +17,8 @@ use tokio::time::{Instant, sleep};
 pub(crate) use self::undo::{Undo, has_started, revert};
 use self::watch::{Verdict, Watch};
 use crate::client::DeployJob;
+use crate::existing_service::ExistingService;
 use crate::output::FailedMachineLog;
-use crate::project::ExistingService;
 
 const STABLE_MS: u64 = 15_000;
 const STABLE_MS_MAX: u64 = 3_600_000;
@@ -88,8 +88,18 @@ impl Monitor {
         Some(self)
     }
 
-    /// Safe to rerun after an interruption. The period then starts again.
     pub(crate) async fn run(&self, job: &DeployJob<'_>) -> Result<()> {
+        self.wait_until_stable(job).await?;
+        self.report_live(job);
+        Ok(())
+    }
+
+    pub(crate) fn report_live(&self, job: &DeployJob<'_>) {
+        job.note(self.describe("live"));
+    }
+
+    /// Safe to rerun after an interruption. The period then starts again.
+    pub(crate) async fn wait_until_stable(&self, job: &DeployJob<'_>) -> Result<()> {
         if has_started(job, &self.undo) {
             revert(job, &self.undo).await;
             return Err(interrupted_failure());
@@ -128,7 +138,6 @@ impl Monitor {
             }
             sleep(POLL_INTERVAL).await;
         }
-        job.note(self.describe("live"));
         Ok(())
     }
 }

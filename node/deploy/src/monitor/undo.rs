@@ -7,7 +7,7 @@ use smartnode_api_types::types::LifecycleAction;
 
 use crate::client::{DeployJob, ServiceWrite};
 use crate::context::GoodTemplate;
-use crate::project::ExistingService;
+use crate::existing_service::ExistingService;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Undo {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use smartnode_api_types::types::{Health, MachineState, RolloutState, ServiceMachine, describe_progress};
 
 use super::Watched;
-use crate::project::ExistingService;
+use crate::existing_service::ExistingService;
 
 /// A service that was not updated may crash while its dependencies start. It fails the version at this count.
 const CRASHES_MAX: u32 = 3;

@@ -13,9 +13,9 @@ use smartnode_compose::plan::{Plan, Secret};
 use smartnode_project::{COMPOSED_LABEL, Claims, Layout, ORIGIN_LEVEL, PROJECT_LABEL};
 
 use super::fill::HELPER_SUFFIX;
-use super::steps::ExistingService;
 use super::{claims, storage};
 use crate::client::{DeployJob, Kind};
+use crate::existing_service::ExistingService;
 
 /// The request to delete a project. Networks, secrets and volumes are discovered through the project's services, so
 /// they are listed here before the services are deleted.

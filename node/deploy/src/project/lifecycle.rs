@@ -13,9 +13,10 @@ use smartnode_api_types::types::{DeploymentPlan, LifecycleAction, PlannedAction,
 use smartnode_compose::plan::{Service, WaitCondition};
 use tokio::time::{Instant, sleep};
 
-use super::steps::{ExistingService, is_condition_met};
+use super::steps::is_condition_met;
 use super::up::label_selector;
 use crate::client::DeployJob;
+use crate::existing_service::ExistingService;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 

@@ -8,11 +8,10 @@ use smartnode_api_types::types::DeploymentPlan;
 use super::history::{History, PinnedImage, Resolved};
 use super::merge::edits_between;
 use super::update_rules::writes_volumes;
-use super::view::was_deployed;
+use super::view::{unverified_version, was_deployed};
 use crate::context::GoodTemplate;
-use crate::executor::running_monitor;
 use crate::monitor::{Monitor, Undo, Watched};
-use crate::request::{DeploymentRequest, PreparedDeployment};
+use crate::request::{DeploymentRequest, PreparedDeployment, running_monitor};
 
 /// `before` is the service before the change, `specs` are its old and new machine spec, and `services` are all of the
 /// project's. Returns `None` if the project has no version.
@@ -29,8 +28,7 @@ pub(crate) fn prepare_manual_version(
         |it: &ServiceRecord| PinnedImage { name: it.spec.machine.image.to_string(), digest: it.image.to_string() };
     let mut resolved = Resolved {
         restores: None,
-        replaces_healthy: super::unverified_version(record)
-            .filter(|_| before.last_good_template == Some(before.template)),
+        replaces_healthy: unverified_version(record).filter(|_| before.last_good_template == Some(before.template)),
         images: services.iter().map(|service| (service.name.to_string(), image(service))).collect(),
         ..release.resolved.unwrap_or_default()
     };
@@ -51,7 +49,7 @@ pub(crate) fn prepare_manual_version(
             monitor.undo.push(Undo { service: name.clone(), good, downgrade_command, scale: None });
         }
     }
-    if let Some(DeploymentRequest::Monitor(earlier)) = running_monitor(record) {
+    if let Some(earlier) = running_monitor(record) {
         monitor.inherit(&earlier);
     }
     let spec = [&base.spec[..release.spec_bytes as usize], &resolved.pack()].concat();

@@ -38,7 +38,7 @@ use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{
     DownProject, ImagePullPolicy, LifecycleAction, PlannedAction, ProjectChange, ProjectService, PutProject,
-    RollBackProject, VersionState,
+    RollBackProject,
 };
 use smartnode_compose::plan;
 use smartnode_project::PROJECT_LABEL;
@@ -51,14 +51,13 @@ pub(crate) use self::manual::prepare_manual_version;
 use self::secrets::{SecretOptions, file_versions, set_secrets};
 pub(crate) use self::spec::ProjectSpec;
 use self::spec::{check_supported, compose_error, load};
-pub(crate) use self::steps::ExistingService;
 pub(crate) use self::up::Up;
 use self::up::{check_losses, label_selector, secret_version};
-use self::view::version_state;
+use self::view::{unverified_version, version_not_found};
 use crate::client::{DeployJob, Kind};
 use crate::encoding::{pack, unpack};
-use crate::executor::running_monitor;
-use crate::request::{DeploymentRequest, PreparedDeployment};
+use crate::existing_service::ExistingService;
+use crate::request::{DeploymentRequest, PreparedDeployment, running_monitor};
 
 /// Validates and plans a change to the project `name`. Unless this is a dry run, it also stores the secret values,
 /// because the deployment request must not contain them. Running machines keep their old values until they are updated.
@@ -91,17 +90,6 @@ fn versions_of(record: Option<&DeploymentRecord>) -> &[ProjectVersion] {
     record.map_or(&[], |record| &record.versions)
 }
 
-/// The number of the latest version, if it is deployed and has no result.
-fn unverified_version(record: &DeploymentRecord) -> Option<u64> {
-    let last = record.versions.last()?;
-    matches!(version_state(record, last), VersionState::Pending | VersionState::Unverified).then_some(last.number)
-}
-
-fn version_not_found(name: &str, number: u64) -> Failure {
-    Failure::new(fabric::codes::NOT_FOUND, format!("version {number} of project {name} not found"))
-        .hint(format!("smartnode projects {name}"))
-}
-
 async fn prepare_up(
     job: &DeployJob<'_>,
     name: &str,
@@ -130,9 +118,7 @@ async fn prepare_up(
     }
     let mut up = Up::new(job, options)?;
     up.record_start(job, &job.list(Some(&label_selector(name))).await?, record.and_then(unverified_version));
-    if let Some(DeploymentRequest::Monitor(monitor)) = record.and_then(running_monitor) {
-        up.superseded = Some(monitor);
-    }
+    up.superseded = record.and_then(running_monitor);
     let previous = versions.last().and_then(|last| unpack::<ProjectSpec>(&last.spec).ok());
     let secret_options = SecretOptions { previous: previous.as_ref(), overwrite: up.options.overwrite, dry_run: true };
     let secrets = set_secrets(job, &planned, &mut spec, secret_options, &mut up.notes).await?;

@@ -6,8 +6,8 @@ use smartnode_api_types::backend::Result;
 use smartnode_compose::plan::Service;
 
 use super::history::{History, Resolved};
-use super::steps::ExistingService;
 use crate::client::DeployJob;
+use crate::existing_service::ExistingService;
 
 /// Completes the latest version, or adds one if an image or a manual change differs. Returns its number.
 pub(super) async fn record(

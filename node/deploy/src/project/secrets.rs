@@ -12,9 +12,9 @@ use smartnode_api_types::types::{PlannedAction, PlannedChange, Secret, SetSecret
 use smartnode_compose::plan::{self, Plan};
 
 use super::spec::{ProjectSpec, UNKNOWN_VERSION, with_location};
-use super::steps::ExistingService;
 use super::up::label_selector;
 use crate::client::DeployJob;
+use crate::existing_service::ExistingService;
 
 #[derive(Clone, Copy)]
 pub(super) struct SecretOptions<'a> {

@@ -22,10 +22,11 @@ use super::history::{History, PinnedImage, Resolved};
 use super::images::Images;
 use super::merge::{hash_fields, merge, remaining_edits, restore_edits};
 use super::spec::with_location;
-use super::steps::{CHECKSUM_FIELD, CHECKSUM_LABEL, DesiredService, ExistingService, desired_service, service_patch};
+use super::steps::{CHECKSUM_FIELD, CHECKSUM_LABEL, DesiredService, desired_service, service_patch};
 use super::update_rules;
 use crate::client::{DeployJob, ServiceWrite, not_found_as_none};
 use crate::context::DEPLOY_LEVEL;
+use crate::existing_service::ExistingService;
 
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(300);
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use fabric::model::SERVICE_LABEL;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::{Map, Value};
 use smartnode_api_types::types::{Health, MachineState, Rollout, RolloutState, ServiceMachine, create_merge_patch};
 use smartnode_compose::plan::names::fnv1a;
@@ -11,7 +11,7 @@ use smartnode_compose::plan::{DependencyGraph, Plan, Service, UpdateConfig, Wait
 
 use super::deadline::ready_within_ms;
 use super::history::PinnedImage;
-use crate::client::{Kind, Resource};
+use crate::existing_service::ExistingService;
 
 /// The machine label that holds a checksum of the machine settings in the compose file.
 pub(crate) const CHECKSUM_LABEL: &str = "compose";
@@ -21,35 +21,7 @@ pub(crate) const CHECKSUM_FIELD: &str = "compose_sum";
 /// How long new machines must stay up before old ones stop, if the file has no `update_config`.
 const MONITOR_MS: u64 = 2_000;
 
-/// The fields of an existing service that `up` needs.
-#[derive(Debug, Clone, Deserialize)]
-pub(crate) struct ExistingService {
-    pub name: String,
-    /// The requested spec.
-    pub spec: Value,
-    /// Number of the current machine template.
-    pub template: u64,
-    /// State of the rolling update.
-    pub rollout: Rollout,
-    /// Requested number of machines.
-    pub wanted: u32,
-    /// Number of ready machines, including those from before an update.
-    pub ready: u32,
-    pub image_digest: String,
-    pub machines: Vec<ServiceMachine>,
-    /// The reason why a machine cannot be created.
-    #[serde(default)]
-    pub waiting: Option<String>,
-    #[serde(default)]
-    pub stopped: bool,
-}
-
 impl ExistingService {
-    /// Whether `up` created this service.
-    pub(crate) fn is_composed(&self) -> bool {
-        self.spec["machine"]["labels"].get(smartnode_project::COMPOSED_LABEL).is_some()
-    }
-
     pub(super) fn checksum(&self) -> &str {
         self.spec["machine"]["labels"][CHECKSUM_LABEL].as_str().unwrap_or_default()
     }
@@ -58,10 +30,6 @@ impl ExistingService {
         let name = self.spec["machine"]["image"].as_str().unwrap_or_default().to_owned();
         PinnedImage { name, digest: self.image_digest.clone() }
     }
-}
-
-impl Resource for ExistingService {
-    const KIND: Kind = Kind::Service;
 }
 
 /// The fields of a service spec that a compose file sets. The JSON encoding must stay stable, because stored checksums

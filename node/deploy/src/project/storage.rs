@@ -15,9 +15,10 @@ use smartnode_project::mount_source;
 
 use super::images::Images;
 use super::spec::with_location;
-use super::steps::{ExistingService, desired_service, service_patch};
+use super::steps::{desired_service, service_patch};
 use crate::client::DeployJob;
 use crate::context::DEPLOY_LEVEL;
+use crate::existing_service::ExistingService;
 
 /// The volumes of the tenant, by name.
 pub(crate) type Volumes = BTreeMap<String, Volume>;

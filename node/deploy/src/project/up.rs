@@ -1,6 +1,7 @@
 //! `up`: creates images, networks, volumes and services, in that order. Every step is idempotent, so another node can
 //! rerun the request from the start.
 
+mod orphans;
 mod rollout;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,12 +28,13 @@ use super::images::{ImageResolver, Images};
 use super::layout::split_folder_notes;
 use super::services::{PendingResources, ServiceReconciler, report_problems};
 use super::spec::{ProjectSpec, compose_error, load, with_location};
-use super::steps::{ExistingService, hand_over_ports};
+use super::steps::hand_over_ports;
 use super::storage::{self, StorageReport, Volumes};
 use super::uploads::FolderUpload;
 use super::{claims, release, snapshots};
 use crate::client::DeployJob;
 use crate::context::{DEPLOY_LEVEL, GoodTemplate};
+use crate::existing_service::ExistingService;
 use crate::monitor::{self, Monitor};
 
 /// Maximum number of retries when a concurrently created network takes the chosen subnet.
@@ -319,7 +321,7 @@ impl Up {
     ) -> Result<Option<Monitor>> {
         self.notes.iter().for_each(|note| job.note(note));
         let state = self.load_state(job, name, spec, Some(logins)).await?;
-        let ProjectState { plan, history, images, before, orphans, machines, .. } = &state;
+        let ProjectState { plan, history, images, before, machines, .. } = &state;
         let (services, mut volumes) = (self.deployed(plan), state.volumes.clone());
         if monitor::has_started(job, &self.undo(&services)) {
             let reconciler = self.reconciler(job, &state);
@@ -347,37 +349,36 @@ impl Up {
             let timeout = if self.extends_waits { DEPLOY_TIMEOUT_MAX } else { job.timeout };
             snapshots::take(&DeployJob { timeout, ..*job }, name, version.unwrap_or_default(), machines, plan).await?;
         }
-        if self.options.remove_orphans {
-            delete_services(job, orphans).await?;
-        }
+        let (conflicting, retained) = self.split_orphans(&reconciler, &state);
+        delete_services(job, &conflicting).await?;
         storage::reconcile(job, plan, &mut volumes).await?;
         storage::create_named(job, plan, &volumes).await?;
         claims::record(job, plan).await?;
         let filler = VolumeFiller { job: *job, plan, images, existing: &volumes, machines };
         filler.fill_all(&self.folders, self.options.sync).await?;
         let changed = self.roll_out(&reconciler, &state, changes).await?;
-        let machines: Vec<Machine> = job.list(Some(&label_selector(name))).await?;
         // Record claims again, since machines may have created volumes in the meantime.
         claims::record(job, plan).await?;
-        if self.options.services.is_empty() && self.options.left_out.is_empty() {
-            claims::release_unused(job, plan, &machines).await?;
-        }
-        report_problems(job, machines).await;
-        let Some(version) = version else { return Ok(None) };
+        report_problems(job, job.list(Some(&label_selector(name))).await?).await;
+        let Some(version) = version else { return self.remove_unused(job, plan, &retained).await.map(|()| None) };
         let (subject, urls) = (format!("version {version} of project {name}"), release::urls(job, &services).await);
         let mut monitor = Monitor { subject, urls, ..self.monitor(&reconciler, &services, &changed) };
         let has_succeeded = history.0.iter().any(|it| it.number == version && it.succeeded);
-        if has_succeeded
-            && changed.is_empty()
-            && self.superseded.is_none()
-            && before.iter().all(|it| it.ready >= it.wanted)
-        {
+        let is_unchanged = has_succeeded && changed.is_empty() && self.superseded.is_none();
+        if is_unchanged && before.iter().all(|it| it.ready >= it.wanted) {
             monitor.services.clear();
         }
-        match self.options.wait || monitor.services.is_empty() {
-            true => monitor.run(job).await.map(|()| None),
-            false => Ok(monitor.postpone(job)),
+        // A rollback cannot restore a deleted service, so that deletion waits for the result.
+        let waits = self.options.wait || monitor.services.is_empty() || !retained.is_empty();
+        if waits {
+            monitor.wait_until_stable(job).await?;
         }
+        self.remove_unused(job, plan, &retained).await?;
+        if !waits {
+            return Ok(monitor.postpone(job));
+        }
+        monitor.report_live(job);
+        Ok(None)
     }
 }
 

@@ -2,13 +2,14 @@
 
 use raft_store::state::{DeploymentRecord, MONITOR_KIND, ProjectVersion as StoredVersion};
 use smartnode_api_types::backend::Result;
+use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{Project, ProjectService, ProjectVersion, ProjectVersionFile, VersionState};
 
 use super::diff::{self, Settings};
 use super::history::Resolved;
 use super::spec::ProjectSpec;
 use crate::encoding::{split_packed, unpack};
-use crate::executor::stored_view;
+use crate::stored_view::stored_view;
 
 pub(super) fn version_state(record: &DeploymentRecord, version: &StoredVersion) -> VersionState {
     match record.requests_of(version.number).next_back() {
@@ -26,6 +27,17 @@ pub(super) fn version_state(record: &DeploymentRecord, version: &StoredVersion) 
 
 pub(super) fn was_deployed(record: &DeploymentRecord, version: &StoredVersion) -> bool {
     matches!(version_state(record, version), VersionState::Succeeded | VersionState::Pending | VersionState::Unverified)
+}
+
+/// The number of the latest version, if it is deployed and has no result.
+pub(super) fn unverified_version(record: &DeploymentRecord) -> Option<u64> {
+    let last = record.versions.last()?;
+    matches!(version_state(record, last), VersionState::Pending | VersionState::Unverified).then_some(last.number)
+}
+
+pub(super) fn version_not_found(name: &str, number: u64) -> Failure {
+    Failure::new(fabric::codes::NOT_FOUND, format!("version {number} of project {name} not found"))
+        .hint(format!("smartnode projects {name}"))
 }
 
 fn resolved(version: &StoredVersion) -> Resolved {
@@ -82,7 +94,7 @@ pub(crate) fn add_details(project: &mut Project, record: &DeploymentRecord) -> R
 
 pub(crate) fn version(name: &str, record: Option<&DeploymentRecord>, number: u64) -> Result<ProjectVersionFile> {
     let found = record.and_then(|record| Some((record, record.versions.iter().find(|it| it.number == number)?)));
-    let (record, version) = found.ok_or_else(|| super::version_not_found(name, number))?;
+    let (record, version) = found.ok_or_else(|| version_not_found(name, number))?;
     let base = record.versions.iter().rfind(|it| it.number < number && was_deployed(record, it));
     let ProjectSpec { source, original, .. } = unpack(&version.spec)?;
     let (original, images) = (original.unwrap_or_default(), resolved(version).images.into_iter());

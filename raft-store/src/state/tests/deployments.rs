@@ -154,8 +154,12 @@ fn large_request_is_staged_up_to_the_size_limit() {
 fn removed_project_is_pruned_after_an_hour() {
     let mut world = world();
     begin_request(&mut world, 1);
-    let down =
-        NewDeploymentRequest { is_removal: true, task_bytes: 10, ..new_request(2, shop_deployment(&world).revision) };
+    let down = NewDeploymentRequest {
+        is_removal: true,
+        version: 0,
+        task_bytes: 10,
+        ..new_request(2, shop_deployment(&world).revision)
+    };
     world.ok(deploy("my_shop", DeployAction::Begin(down)));
     world.ok(end_command(fencing_token(2, 1), None));
     assert!(shop_deployment(&world).versions.is_empty());

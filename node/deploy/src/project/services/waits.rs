@@ -12,10 +12,11 @@ use tokio::time::{Instant, sleep};
 
 use super::{POLL_INTERVAL_MAX, ServiceReconciler, with_service_location};
 use crate::client::DeployJob;
+use crate::existing_service::ExistingService;
 use crate::output::{FailedMachineLog, last_lines};
 use crate::project::deadline::WaitDeadline;
 use crate::project::spec::with_location;
-use crate::project::steps::{ExistingService, RolloutProgress, is_condition_met, keeps_crashing, rollout_progress};
+use crate::project::steps::{RolloutProgress, is_condition_met, keeps_crashing, rollout_progress};
 
 /// Initial and maximum poll interval. The interval doubles after each poll.
 const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), POLL_INTERVAL_MAX);

@@ -8,9 +8,10 @@ use smartnode_compose::plan::{Service, WaitCondition};
 
 use super::{ProjectState, Up};
 use crate::client::DeployJob;
+use crate::existing_service::ExistingService;
 use crate::monitor::{self, Monitor, Undo, Watched};
 use crate::project::services::ServiceReconciler;
-use crate::project::steps::{CHECKSUM_FIELD, ExistingService};
+use crate::project::steps::CHECKSUM_FIELD;
 use crate::project::update_rules::{refuses_downgrade, rolls_back};
 
 fn is_healthy(service: &ExistingService) -> bool {

@@ -1,0 +1,60 @@
+//! Removes the services that are no longer in the file. The old version needs them until the new one has succeeded.
+
+use serde_json::Value;
+use smartnode_api_types::backend::Result;
+use smartnode_api_types::types::Machine;
+use smartnode_compose::plan::Plan;
+use smartnode_project::mount_source;
+
+use super::{ProjectState, Up, label_selector};
+use crate::client::DeployJob;
+use crate::existing_service::ExistingService;
+use crate::project::claims;
+use crate::project::down::delete_services;
+use crate::project::services::ServiceReconciler;
+
+/// The ports, domains, volumes and static addresses of a machine spec.
+fn exclusive_resources(machine: &Value) -> Vec<(&'static str, String)> {
+    let items = |field: &str| machine[field].as_array().into_iter().flatten();
+    let domains = items("domains").filter_map(|it| fabric::model::Domain::parse(it.as_str()?));
+    let addresses = items("networks").filter_map(|it| it["addresses"].as_array()).flatten();
+    (items("publish").map(|port| ("port", port["host_port"].to_string())))
+        .chain(domains.map(|domain| ("domain", domain.host_path())))
+        .chain(items("volumes").filter_map(|mount| Some(("volume", mount_source(mount.as_str()?).to_owned()))))
+        .chain(addresses.map(|address| ("address", address.to_string())))
+        .collect()
+}
+
+impl Up {
+    /// Splits the services to delete into those whose resources or quota the new version needs, and the rest.
+    pub(super) fn split_orphans(
+        &self,
+        reconciler: &ServiceReconciler<'_>,
+        ProjectState { plan, orphans, .. }: &ProjectState,
+    ) -> (Vec<ExistingService>, Vec<ExistingService>) {
+        if !self.options.remove_orphans {
+            return Default::default();
+        }
+        let machines = plan.services.iter().filter_map(|service| serde_json::to_value(&service.machine).ok());
+        let needed: Vec<_> = machines.flat_map(|machine| exclusive_resources(&machine)).collect();
+        let needs_quota = reconciler.limit_note(&plan.services, &[]).is_some();
+        orphans.iter().cloned().partition(|orphan| {
+            needs_quota || exclusive_resources(&orphan.spec["machine"]).iter().any(|it| needed.contains(it))
+        })
+    }
+
+    /// Deletes `orphans`, and releases the claims on volumes that the project no longer uses.
+    pub(super) async fn remove_unused(
+        &self,
+        job: &DeployJob<'_>,
+        plan: &Plan,
+        orphans: &[ExistingService],
+    ) -> Result<()> {
+        delete_services(job, orphans).await?;
+        if self.options.services.is_empty() && self.options.left_out.is_empty() {
+            let machines: Vec<Machine> = job.list(Some(&label_selector(&plan.project))).await?;
+            claims::release_unused(job, plan, &machines).await?;
+        }
+        Ok(())
+    }
+}
