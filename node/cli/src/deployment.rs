@@ -71,6 +71,15 @@ pub(crate) async fn execute(
     let started = session.client.call(call).await;
     session.client.timeout = saved_timeout;
     let started = started.map_err(|failure| OperationError::Failed(explain_old_node(failure)))?;
+    wait(session, started, status_command).await
+}
+
+/// Like [`execute`], for an operation that has started.
+pub(crate) async fn wait(
+    session: &mut Session,
+    started: Operation,
+    status_command: &str,
+) -> Result<Operation, OperationError> {
     let result = tokio::select! {
         biased;
         Ok(()) = tokio::signal::ctrl_c() => Err(CliError::new(Exit::Interrupted, "stopped waiting")),

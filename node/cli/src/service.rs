@@ -3,6 +3,7 @@
 mod args;
 mod lifecycle;
 mod logs;
+mod version;
 
 use fabric::human;
 use serde_json::{Value, json};
@@ -245,7 +246,11 @@ async fn patch_service(session: &mut Session, name: &str, mut body: UpdateServic
         session.info(&warning);
     }
     check_blocked(session, &service)?;
+    let pending = if changes.by_replacement.is_empty() { None } else { version::find(session, &service).await };
     let updated = UpdatedService { service: wait_if_requested(session, service).await?, changes };
+    if let Some(monitor) = pending {
+        version::report(session, monitor).await?;
+    }
     output::print_name(session.global.output, &updated, name)
 }
 

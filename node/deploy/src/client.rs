@@ -146,6 +146,11 @@ pub(crate) fn to_json(value: &impl Serialize) -> Value {
     serde_json::to_value(value).expect("specs have only string keys")
 }
 
+/// Whether the ledger is only temporarily unavailable.
+pub(crate) fn is_transient(failure: &Failure) -> bool {
+    matches!(failure.refusal.code.as_str(), "no-leader" | "no-quorum" | "not-ready")
+}
+
 pub(crate) fn not_found_as_none<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(failure) if failure.class == Class::NotFound => Ok(None),

@@ -25,11 +25,11 @@ use smartnode_cluster::{OperationRequestV1, Progress, find_operation_on};
 use smartnode_scheduler::{rescheduler_of, reschedulers};
 use tokio::time::sleep;
 
-use crate::client::DeployJob;
+use crate::client::{DeployJob, is_transient};
 use crate::context::DEPLOY_LEVEL;
 use crate::deployer::Deployer;
 use crate::encoding::{pack, unpack};
-use crate::node_context::{NodeDeployContext, is_transient};
+use crate::node_context::NodeDeployContext;
 use crate::request::{DeploymentRequest, PreparedDeployment};
 use crate::stored_view::stored_view;
 

@@ -20,6 +20,7 @@ use smartnode_storage::images::{PackedImage, UploadedFile};
 use tokio::io::AsyncRead;
 use tokio::time::{sleep, timeout};
 
+use crate::client::is_transient;
 use crate::context::{BorrowedFile, DeployContext, ImageFile};
 use crate::deployer::Deployer;
 
@@ -43,11 +44,6 @@ pub(crate) struct NodeDeployContext<'a> {
     /// The operation's progress handle, and the steps completed by previous executors. `None` while a request is only
     /// being validated.
     execution: Option<(&'a Progress, &'a BTreeSet<String>)>,
-}
-
-/// Whether the ledger is only temporarily unavailable.
-pub(crate) fn is_transient(failure: &Failure) -> bool {
-    matches!(failure.refusal.code.as_str(), "no-leader" | "no-quorum" | "not-ready")
 }
 
 impl<'a> NodeDeployContext<'a> {

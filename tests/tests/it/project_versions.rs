@@ -64,6 +64,10 @@ fn versions_pin_digests_and_keep_manual_changes() {
     expect_output(cluster, "projects shop", &["web: image hotfix@", "web: manual env/B"]);
     up(cluster, &file, "--rollback").expect(0, &["to version 5", "version 7 of"]);
     assert_eq!((web("/spec/machine/image"), web("/spec/machine/env")), (json!("hotfix"), json!({ "A": "1" })));
+    up(cluster, &file, "").expect(0, &["modified manually (image)", "shop-web unchanged"]);
+    cluster.run_ok("down -p shop");
+    up(cluster, &file, "--dry-run").expect(0, &["starts without its manual changes"]);
+    up(cluster, &file, "--rollback=5").ok();
     up(cluster, &file, "--overwrite --scale web=0").expect(0, &["image hotfix -> app"]);
     assert_eq!(web("/wanted"), 0);
 
@@ -152,4 +156,34 @@ fn late_crash_reverts_a_pending_version_and_down_keeps_the_history() {
     assert_eq!(state().unwrap(), "failed");
     run("down -p shop --purge").ok();
     assert_eq!(state(), None);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn partial_and_superseded_deployments_are_not_taken_for_good() {
+    let cluster = &Cluster::new(1, "partial");
+    let command = |key: &str| inspect(cluster, key)["spec"]["machine"]["command"].clone();
+    let is_done = |key: &str| inspect(cluster, key)["rollout"]["state"] == "done";
+    build(cluster, "app", "true");
+    let good = json!({ "web": service(IDLE), "worker": service(IDLE) });
+    up(cluster, &good, "").ok();
+    poll::until_true("the rollouts end", || is_done("web") && is_done("worker"));
+
+    let mut file = json!({ "web": service(IDLE), "worker": service("exit 3"), "extra": service(IDLE) });
+    up(cluster, &file, "extra").expect(0, &["version 2 of project shop is live"]);
+    deploy(cluster, &file, "--wait").expect(1, &["exited with code 3"]);
+    up(cluster, &file, "--rollback").expect(0, &["to version 2", "skipping service shop-worker"]);
+    up(cluster, &file, "--rollback=1").expect(0, &["service shop-extra stopped"]);
+    cluster.cli(0, &["projects", "start", "shop"]).expect(0, &["skipping service shop-extra"]);
+    assert_eq!(command("worker"), good["worker"]["command"]);
+
+    file = json!({ "web": service("until test -e /crash; do sleep 0.2; done; exit 3"), "worker": service(IDLE) });
+    std::thread::scope(|scope| {
+        let first = scope.spawn(|| deploy(cluster, &file, "--wait --stable-for 5m"));
+        poll::until_true("web is updated", || command("web") == file["web"]["command"] && is_done("web"));
+        deploy(cluster, &file, "--stable-for 1h").expect(0, &["is pending"]);
+        assert!(first.join().unwrap().stderr.contains("superseded"));
+    });
+    cluster.exec(0, "shop-web", &["/bin/sh", "-c", ": > /crash"]);
+    poll::until_true("web is reverted", || command("web") == good["web"]["command"]);
 }

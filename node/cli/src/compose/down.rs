@@ -1,9 +1,11 @@
 //! `down`: deletes a project. Volumes, secrets and versions are only deleted on request.
 
+use std::io::IsTerminal;
+
 use clap::Args;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::DownProject;
+use smartnode_api_types::types::{DeploymentPlan, DownProject};
 use smartnode_settings::error::Result;
 
 use super::local_files::LocalFiles;
@@ -49,17 +51,27 @@ pub(crate) async fn down(session: &mut Session, args: DownArgs) -> Result<()> {
     if session.global.dry_run {
         print_changes(session, &deployment::fetch_plan(session, call).await?);
     } else {
-        if args.volumes && !session.global.yes {
-            let changes = deployment::fetch_plan(session, call.clone()).await?.changes.into_iter();
-            let volumes: Vec<String> =
-                changes.filter(|change| change.kind == "volume").map(|change| change.name).collect();
-            if !volumes.is_empty() {
-                session.confirm(&format!("Delete volumes {} and all their data", volumes.join(", ")))?;
-            }
+        if (args.volumes || args.purge) && !session.global.yes {
+            confirm_deletions(session, &deployment::fetch_plan(session, call.clone()).await?)?;
         }
         deployment::execute(session, call, "smartnode projects").await?;
     }
     session.report_done(&format!("project {name} is down"))
+}
+
+/// Outside a terminal, only volumes require `--yes`.
+fn confirm_deletions(session: &Session, plan: &DeploymentPlan) -> Result<()> {
+    let [volumes, secrets] = ["volume", "secret"].map(|kind| {
+        plan.changes.iter().filter(|it| it.kind == kind).map(|it| it.name.as_str()).collect::<Vec<_>>().join(", ")
+    });
+    match (volumes.is_empty(), secrets.is_empty() || !std::io::stdin().is_terminal()) {
+        (true, true) => Ok(()),
+        (true, false) => session.confirm(&format!("Delete secrets {secrets}")),
+        (false, true) => session.confirm(&format!("Delete volumes {volumes} and all their data")),
+        (false, false) => {
+            session.confirm(&format!("Delete volumes {volumes} and all their data, and secrets {secrets}"))
+        }
+    }
 }
 
 async fn delete_services(session: &mut Session, project: &str, services: &[String]) -> Result<()> {

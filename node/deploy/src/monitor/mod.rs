@@ -14,7 +14,7 @@ use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use tokio::time::{Instant, sleep};
 
-pub(crate) use self::undo::{Undo, has_started, revert};
+pub(crate) use self::undo::{Undo, has_started, report_kept, revert};
 use self::watch::{Verdict, Watch};
 use crate::client::DeployJob;
 use crate::existing_service::ExistingService;
@@ -122,6 +122,7 @@ impl Monitor {
                 Verdict::Stable => break,
                 Verdict::Pending(phase) => job.context.set_phase(&phase),
                 Verdict::TimedOut { service, reason } => {
+                    report_kept(job, &self.undo);
                     let message = format!("{} timed out waiting for service {reason}", self.subject);
                     return Err(Failure::new("timeout", message).hint(format!("smartnode service inspect {service}")));
                 }

@@ -46,6 +46,14 @@ pub(crate) async fn revert(job: &DeployJob<'_>, steps: &[Undo]) {
     }
 }
 
+/// Names the changed services after an error that does not revert them, such as a timeout.
+pub(crate) fn report_kept(job: &DeployJob<'_>, steps: &[Undo]) {
+    let names: Vec<&str> = steps.iter().map(|step| step.service.as_str()).collect();
+    if !names.is_empty() {
+        job.note(format!("the changes to {} stay; to undo them, run `smartnode up --rollback`", names.join(", ")));
+    }
+}
+
 impl Undo {
     /// Returns whether machines are being replaced.
     async fn start(&self, job: &DeployJob<'_>) -> Result<bool> {

@@ -3,12 +3,12 @@
 //! Digests are known only after the images are pulled, so a deployment appends them to its version: the stored spec is
 //! a packed `ProjectSpec`, followed by a packed [`Resolved`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raft_store::state::ProjectVersion;
 use serde::{Deserialize, Serialize};
 
-use super::merge::{Edits, FieldHashes};
+use super::merge::{Edits, FieldHashes, hash_fields};
 use crate::encoding::{pack, split_packed, unpack};
 
 /// Maximum packed size, which must fit in one ledger command.
@@ -29,6 +29,8 @@ pub(super) struct Resolved {
     pub replaces_healthy: Option<u64>,
     /// The machine settings that `service update` has changed, by service name.
     pub edits: BTreeMap<String, Edits>,
+    /// The keys of the services whose changes in the file this version did not deploy, as after `up SERVICE`.
+    pub undeployed: BTreeSet<String>,
     /// By service name.
     pub images: BTreeMap<String, PinnedImage>,
     /// The file's machine settings, by service name and checksum label. The label identifies them even after a service
@@ -47,6 +49,13 @@ impl Resolved {
             self.fields.clear();
         }
         pack(self)
+    }
+
+    /// Whether a service's image was set by the file, and not by `service update`.
+    pub(super) fn has_file_image(&self, service: &str) -> bool {
+        let Some((image, fields)) = self.images.get(service).zip(self.fields.get(service)) else { return false };
+        let own = hash_fields(&serde_json::json!({ "image": image.name }));
+        fields.values().any(|hashes| hashes.get("image") == own.get("image"))
     }
 
     pub(super) fn contradicts(&self, images: &BTreeMap<String, PinnedImage>) -> bool {

@@ -38,7 +38,7 @@ pub(crate) struct ImageResolver<'a> {
 }
 
 /// Finds the tenant's image with this name, or else the newest one with this registry reference.
-async fn find(job: &DeployJob<'_>, reference: &str) -> Result<Option<types::Image>> {
+pub(super) async fn find(job: &DeployJob<'_>, reference: &str) -> Result<Option<types::Image>> {
     Ok(job
         .images_by_reference(reference)
         .await?

@@ -32,15 +32,19 @@ pub(crate) struct Lifecycle {
     completed: BTreeSet<String>,
     /// Whether each service's own time limits extend the timeout.
     pub(super) extends_waits: bool,
+    #[serde(default)]
+    notes: Vec<String>,
 }
 
 impl Lifecycle {
-    /// `planned` has the services of the deployed compose file, dependencies first.
+    /// `planned` has the services of the deployed compose file, dependencies first. After a rollback, one-shot services
+    /// and those that are not in that file belong to the rejected version, and must not run again.
     pub(crate) async fn prepare(
         job: &DeployJob<'_>,
         name: &str,
         action: LifecycleAction,
         planned: &[Service],
+        is_rolled_back: bool,
     ) -> Result<(Self, DeploymentPlan)> {
         if job.context.feature_level() < SERVICE_LIFECYCLE_LEVEL {
             let message = format!("cannot {} a project until every node runs smartnode 0.5", action.verb());
@@ -57,12 +61,23 @@ impl Lifecycle {
                 .hint(format!("smartnode projects start {name}")));
         }
         let mut plan = DeploymentPlan::default();
+        if is_rolled_back && action != LifecycleAction::Stop && !planned.is_empty() {
+            let is_rejected =
+                |it: &mut ExistingService| planned.iter().all(|own| own.name != it.name || own.is_one_shot);
+            for ExistingService { name, .. } in services.extract_if(.., is_rejected) {
+                plan.notes.push(format!(
+                    "skipping service {name}, which may belong to a version that was rolled back; to run it, use \
+                     `smartnode service {} {name}`",
+                    action.verb()
+                ));
+            }
+        }
         for service in services.iter().filter(|service| is_affected(action, service)) {
             job.switch_service(&service.name, action, true).await?;
             let change = PlannedChange::new(PlannedAction::Update, "service", &service.name);
             plan.changes.push(PlannedChange { fields: vec![action.verb().to_owned()], ..change });
         }
-        Ok((Self::new(action, services, planned), plan))
+        Ok((Lifecycle { notes: plan.notes.clone(), ..Self::new(action, services, planned) }, plan))
     }
 
     fn new(action: LifecycleAction, services: Vec<ExistingService>, planned: &[Service]) -> Self {
@@ -88,11 +103,12 @@ impl Lifecycle {
         if action == LifecycleAction::Stop {
             stages.reverse();
         }
-        Lifecycle { action, stages, healthy, completed, extends_waits: false }
+        Lifecycle { action, stages, healthy, completed, extends_waits: false, notes: Vec::new() }
     }
 
     /// Safe to rerun after an interruption.
     pub(crate) async fn run(&self, job: &DeployJob<'_>) -> Result<()> {
+        self.notes.iter().for_each(|note| job.note(note));
         let audit_verb = format!("{}-service", self.action.verb());
         for stage in &self.stages {
             for name in stage {

@@ -57,7 +57,7 @@ use self::view::{unverified_version, version_not_found};
 use crate::client::{DeployJob, Kind};
 use crate::encoding::{pack, unpack};
 use crate::existing_service::ExistingService;
-use crate::request::{DeploymentRequest, PreparedDeployment, running_monitor};
+use crate::request::{DeploymentRequest, PreparedDeployment};
 
 /// Validates and plans a change to the project `name`. Unless this is a dry run, it also stores the secret values,
 /// because the deployment request must not contain them. Running machines keep their old values until they are updated.
@@ -73,7 +73,7 @@ pub(crate) async fn prepare(
         ProjectChange::Up(request) => prepare_up(job, name, record, *request, dry_run).await?,
         ProjectChange::RollBack(request) => prepare_rollback(job, name, record, request, dry_run).await?,
         ProjectChange::Lifecycle { action, extends_waits } => {
-            return prepare_lifecycle(job, name, versions, action, extends_waits).await;
+            return prepare_lifecycle(job, name, record, action, extends_waits).await;
         }
         ProjectChange::Down(_) if record.is_some_and(DeploymentRecord::is_locked) => {
             return Err(Failure::new("conflict", format!("project {name} is locked"))
@@ -117,8 +117,14 @@ async fn prepare_up(
         edit::inherit_secrets(&mut planned);
     }
     let mut up = Up::new(job, options)?;
-    up.record_start(job, &job.list(Some(&label_selector(name))).await?, record.and_then(unverified_version));
-    up.superseded = record.and_then(running_monitor);
+    let services = job.list(Some(&label_selector(name))).await?;
+    up.record_start(job, &services, record.and_then(unverified_version));
+    match record.and_then(DeploymentRecord::running).and_then(DeploymentRequest::decode) {
+        Some(DeploymentRequest::Monitor(monitor)) => up.superseded = Some(monitor),
+        Some(DeploymentRequest::Up(earlier)) => up.inherit(*earlier, &services),
+        _ => {}
+    }
+    up.edited = view::edited_services(record, &spec);
     let previous = versions.last().and_then(|last| unpack::<ProjectSpec>(&last.spec).ok());
     let secret_options = SecretOptions { previous: previous.as_ref(), overwrite: up.options.overwrite, dry_run: true };
     let secrets = set_secrets(job, &planned, &mut spec, secret_options, &mut up.notes).await?;
@@ -187,8 +193,8 @@ async fn prepare_rollback(
             found.number
         ));
     }
-    let (restores, Resolved { images, edits, .. }) = (Some(release.origin()), release.resolved.unwrap_or_default());
-    up.restored = Some(Resolved { restores, images, edits, ..Resolved::default() });
+    up.restored = Some(Resolved { restores: Some(release.origin()), ..release.resolved.unwrap_or_default() });
+    up.edited = view::edited_services(record, &spec);
     let mut plan = up.plan(job, name, &spec, &[]).await?;
     if !dry_run {
         check_losses(&plan.losses, &up.options)?;
@@ -238,16 +244,17 @@ async fn prepare_down(
 async fn prepare_lifecycle(
     job: &DeployJob<'_>,
     name: &str,
-    versions: &[ProjectVersion],
+    record: Option<&DeploymentRecord>,
     action: LifecycleAction,
     extends_waits: bool,
 ) -> Result<PreparedDeployment> {
-    let stored = versions.last().map(|last| unpack::<ProjectSpec>(&last.spec)).transpose()?;
+    let restored = record.and_then(view::restored_version);
+    let stored = restored.or(versions_of(record).last()).map(|last| unpack::<ProjectSpec>(&last.spec)).transpose()?;
     // Without a usable compose file, the services change in no particular order.
     let loaded = stored.and_then(|spec| load(&spec.source, name).ok());
     let planned = loaded.and_then(|loaded| plan::plan(&loaded.bundle, &loaded.project).ok());
     let services = planned.map(|plan| plan.services).unwrap_or_default();
-    let (mut lifecycle, plan) = Lifecycle::prepare(job, name, action, &services).await?;
+    let (mut lifecycle, plan) = Lifecycle::prepare(job, name, action, &services, restored.is_some()).await?;
     lifecycle.extends_waits = extends_waits;
     Ok(PreparedDeployment::new(action.verb(), DeploymentRequest::Lifecycle(lifecycle), plan))
 }

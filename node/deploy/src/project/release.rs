@@ -9,7 +9,7 @@ use super::history::{History, Resolved};
 use crate::client::DeployJob;
 use crate::existing_service::ExistingService;
 
-/// Completes the latest version, or adds one if an image or a manual change differs. Returns its number.
+/// Completes the latest version, or adds one if it would deploy anything else. Returns its number.
 pub(super) async fn record(
     job: &DeployJob<'_>,
     history: &History,
@@ -20,7 +20,10 @@ pub(super) async fn record(
         return Ok(history.0.last().map(|last| last.number));
     };
     let is_new_version = match &last.resolved {
-        Some(stored) => resolved.contradicts(&stored.images) || resolved.edits != stored.edits,
+        Some(stored) => {
+            resolved.contradicts(&stored.images)
+                || (&resolved.edits, &resolved.undeployed) != (&stored.edits, &stored.undeployed)
+        }
         None => {
             last.succeeded && resolved.contradicts(&running.iter().map(|it| (it.name.clone(), it.image())).collect())
         }

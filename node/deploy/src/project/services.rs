@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 
 pub(super) use self::waits::report_problems;
 use super::history::{History, PinnedImage, Resolved};
-use super::images::Images;
+use super::images::{self, Images};
 use super::merge::{hash_fields, merge, remaining_edits, restore_edits};
 use super::spec::with_location;
 use super::steps::{CHECKSUM_FIELD, CHECKSUM_LABEL, DesiredService, desired_service, service_patch};
@@ -195,7 +195,7 @@ impl<'a> ServiceReconciler<'a> {
                 None => self.restored.and_then(|it| it.edits.get(name)).cloned().unwrap_or_default(),
             };
             resolved.edits.insert(name.clone(), edits);
-            if let Some(image) = self.restored_image(service) {
+            if let Some(image) = self.restored.filter(|it| it.has_file_image(name)).and(self.restored_image(service)) {
                 // A later `up` must not take this image for a manual change.
                 machine["image"] = image.name.as_str().into();
             }
@@ -217,10 +217,10 @@ impl<'a> ServiceReconciler<'a> {
         }
         let (desired, restored) = (self.desired_spec(service)?, self.restored_image(service));
         let Some(existing) = self.existing_service(service) else {
-            if restored.zip(self.images.get(&service.key)).is_some_and(|(old, new)| old.digest != new.digest) {
-                return Err(image_gone(service));
-            }
             let mut spec = desired.spec;
+            if let Some(image) = restored {
+                spec["machine"]["image"] = image.name.as_str().into();
+            }
             if let Some(edits) = self.restored.and_then(|it| it.edits.get(&service.name)) {
                 spec["machine"] = restore_edits(&spec["machine"], &spec["machine"], [].into_iter(), Some(edits));
             }
@@ -259,6 +259,11 @@ impl<'a> ServiceReconciler<'a> {
         let Some(mut request) = self.required_write(service)? else {
             return Ok(planned(PlannedAction::Keep, vec![]));
         };
+        if let (ServiceWrite::Create { .. }, Some(old)) = (&request, self.restored_image(service))
+            && images::find(&self.job, &old.name).await?.is_none_or(|named| named.digest != old.digest)
+        {
+            return Err(image_gone(service));
+        }
         let is_update = matches!(request, ServiceWrite::Update { .. });
         if !is_update && self.has_rollback_alert(service) {
             return Ok(planned(PlannedAction::Keep, vec![]));
@@ -314,7 +319,8 @@ impl<'a> ServiceReconciler<'a> {
 
     /// Returns a note that lists the manual changes which this deployment keeps.
     pub(crate) async fn drift_note(&self, service: &Service) -> Option<String> {
-        let (existing, desired) = (self.existing_service(service)?, self.desired_spec(service).ok()?);
+        let Some(existing) = self.existing_service(service) else { return self.lost_edits_note(&service.name) };
+        let desired = self.desired_spec(service).ok()?;
         let (actual, expected) = (&existing.spec["machine"], &desired.spec["machine"]);
         let mut kept = match self.history.fields(&existing.name, existing.checksum()) {
             _ if self.overwrites || self.restored.is_some() => return None,
@@ -335,6 +341,18 @@ impl<'a> ServiceReconciler<'a> {
             format!(
                 "service {name} was modified manually ({fields}); each change stays until the compose file changes that \
                  field"
+            )
+        })
+    }
+
+    /// Returns a note if a service that is created again had manual changes.
+    fn lost_edits_note(&self, name: &str) -> Option<String> {
+        let release = self.history.0.last().filter(|_| self.restored.is_none())?;
+        let resolved = release.resolved.as_ref().filter(|it| it.fields.get(name).is_some_and(|it| !it.is_empty()))?;
+        let number = release.number;
+        (resolved.edits.contains_key(name) || !resolved.has_file_image(name)).then(|| {
+            format!(
+                "service {name} starts without its manual changes; `smartnode up --rollback={number}` restores them"
             )
         })
     }

@@ -65,6 +65,12 @@ pub(crate) struct Up {
     /// The monitor of the pending version that this deployment replaces.
     #[serde(default)]
     pub(super) superseded: Option<Monitor>,
+    /// The names of the services that a superseded deployment has changed. This one monitors and reverts them too.
+    #[serde(default)]
+    inherited: BTreeSet<String>,
+    /// The keys of the services whose definition in the file is not deployed yet.
+    #[serde(default)]
+    pub(super) edited: BTreeSet<String>,
 }
 
 /// The project's current resources, and a plan adapted to them.
@@ -142,9 +148,16 @@ impl Up {
         self.options.services.is_empty() || self.options.services.contains(&service.key)
     }
 
-    /// An old migration would run on the new schema, so a rollback runs it only by name.
-    fn skips_one_shot(&self, service: &plan::Service) -> bool {
-        self.restored.is_some() && service.is_one_shot && !self.options.services.contains(&service.key)
+    /// The note for a service that a rollback changes only by name. An old migration would run on the new schema.
+    fn skip_note(&self, service: &plan::Service) -> Option<String> {
+        let restored = self.restored.as_ref().filter(|_| !self.options.services.contains(&service.key))?;
+        let name = &service.name;
+        if service.is_one_shot {
+            return Some(format!("skipping one-shot service {name}; name it to run its old version"));
+        }
+        (restored.undeployed.contains(&service.key)).then(|| {
+            format!("skipping service {name}, which that version did not deploy; choose an earlier version for it")
+        })
     }
 
     fn recreates(&self, service: &plan::Service) -> bool {
@@ -154,7 +167,7 @@ impl Up {
     /// The services to change, in their starting order.
     fn deployed<'a>(&self, plan: &'a Plan) -> Vec<&'a plan::Service> {
         let is_deployed =
-            |it: &&plan::Service| !self.skips_one_shot(it) && (self.is_selected(it) || !self.options.no_deps);
+            |it: &&plan::Service| self.skip_note(it).is_none() && (self.is_selected(it) || !self.options.no_deps);
         plan.services.iter().filter(is_deployed).collect()
     }
 
@@ -262,9 +275,7 @@ impl Up {
             secrets: secrets.map(|(name, version)| format!("{name}@{version}")).collect(),
         };
         let mut reconciler = self.reconciler(job, &state);
-        let skipped = plan.services.iter().filter(|service| self.skips_one_shot(service));
-        notes
-            .extend(skipped.map(|it| format!("skipping one-shot service {}; name it to run its old version", it.name)));
+        notes.extend(plan.services.iter().filter_map(|service| self.skip_note(service)));
         for service in self.deployed(plan) {
             let mut change = reconciler.plan_change(service, &pending).await?;
             if change.action == PlannedAction::Keep && self.recreates(service) {
@@ -284,6 +295,9 @@ impl Up {
         for ExistingService { name, .. } in orphans {
             match self.options.remove_orphans {
                 true => changes.push(PlannedChange::new(PlannedAction::Delete, "service", name)),
+                false if self.restored.is_some() => notes.push(format!(
+                    "service {name} is not part of that version; delete it with `smartnode service delete {name}`"
+                )),
                 false => notes.push(format!(
                     "service {name} is no longer in the compose file; delete it with `smartnode up --remove-orphans`"
                 )),
@@ -311,6 +325,14 @@ impl Up {
         own.filter(|it| it.status.state == MachineState::Exited && it.desired != Desired::Deleted).collect()
     }
 
+    /// What the version records about deploying `services`.
+    fn resolve(&self, reconciler: &ServiceReconciler<'_>, services: &[&plan::Service]) -> Result<Resolved> {
+        let mut undeployed = self.edited.clone();
+        undeployed.retain(|key| services.iter().all(|service| service.key != *key));
+        let restores = self.restored.as_ref().and_then(|restored| restored.restores);
+        Ok(Resolved { restores, replaces_healthy: self.replaces_healthy, undeployed, ..reconciler.resolve(services)? })
+    }
+
     /// Deploys the project, and returns its monitor if the result is pending. Safe to rerun after an interruption.
     pub(crate) async fn run(
         &self,
@@ -325,7 +347,8 @@ impl Up {
         let (services, mut volumes) = (self.deployed(plan), state.volumes.clone());
         if monitor::has_started(job, &self.undo(&services)) {
             let reconciler = self.reconciler(job, &state);
-            let changed: Vec<_> = services.into_iter().filter(|service| reconciler.was_changed(service)).collect();
+            let changed: Vec<_> =
+                services.into_iter().filter(|service| self.has_changed(&reconciler, service)).collect();
             monitor::revert(job, &self.monitor(&reconciler, &[], &changed).undo).await;
             return Err(monitor::interrupted_failure());
         }
@@ -342,8 +365,7 @@ impl Up {
         for service in &services {
             changes.push(reconciler.plan_change(service, &PendingResources::default()).await?);
         }
-        let restores = self.restored.as_ref().and_then(|restored| restored.restores);
-        let resolved = Resolved { restores, replaces_healthy: self.replaces_healthy, ..reconciler.resolve(&services)? };
+        let resolved = self.resolve(&reconciler, &services)?;
         let version = release::record(job, history, before, resolved).await?;
         if self.options.snapshot {
             let timeout = if self.extends_waits { DEPLOY_TIMEOUT_MAX } else { job.timeout };
@@ -357,6 +379,7 @@ impl Up {
         let filler = VolumeFiller { job: *job, plan, images, existing: &volumes, machines };
         filler.fill_all(&self.folders, self.options.sync).await?;
         let changed = self.roll_out(&reconciler, &state, changes).await?;
+        self.stop_later_services(job, &state).await?;
         // Record claims again, since machines may have created volumes in the meantime.
         claims::record(job, plan).await?;
         report_problems(job, job.list(Some(&label_selector(name))).await?).await;

@@ -1,5 +1,7 @@
 //! The API's views of a project and its versions. Does no I/O.
 
+use std::collections::BTreeSet;
+
 use raft_store::state::{DeploymentRecord, MONITOR_KIND, ProjectVersion as StoredVersion};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
@@ -42,6 +44,23 @@ pub(super) fn version_not_found(name: &str, number: u64) -> Failure {
 
 fn resolved(version: &StoredVersion) -> Resolved {
     unpack(split_packed(&version.spec).1).unwrap_or_default()
+}
+
+/// The keys of the services whose definition in `spec` is not the deployed one.
+pub(super) fn edited_services(record: Option<&DeploymentRecord>, spec: &ProjectSpec) -> BTreeSet<String> {
+    let base = record.and_then(|record| record.versions.iter().rfind(|it| was_deployed(record, it)));
+    let undeployed = base.map(|base| resolved(base).undeployed).unwrap_or_default();
+    let before = base.and_then(|base| unpack::<ProjectSpec>(&base.spec).ok()).unwrap_or_default().source.compose;
+    let services = spec.source.compose["services"].as_object().into_iter().flatten();
+    let edited = services.filter(|(key, service)| before["services"][*key] != **service || undeployed.contains(*key));
+    edited.map(|(key, _)| key.clone()).collect()
+}
+
+/// If a rollback has left the newest services behind, the version that it returned to.
+pub(super) fn restored_version(record: &DeploymentRecord) -> Option<&StoredVersion> {
+    let last = record.versions.last()?;
+    let is_reverted = version_state(record, last) == VersionState::Failed || resolved(last).restores.is_some();
+    record.versions.iter().rfind(|it| is_reverted && was_deployed(record, it))
 }
 
 /// The names of the images that a version ran.

@@ -6,7 +6,9 @@ use fabric::{Backoff, codes};
 use smartnode_api_types::LAST_LINES_MARKER;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
-use smartnode_api_types::types::{Health, Machine, MachineState, Rollout, ServiceMachine, describe_progress};
+use smartnode_api_types::types::{
+    Health, LifecycleAction, Machine, MachineState, Rollout, ServiceMachine, describe_progress,
+};
 use smartnode_compose::plan::{Service, WaitCondition};
 use tokio::time::{Instant, sleep};
 
@@ -84,6 +86,11 @@ impl ServiceReconciler<'_> {
             let reached = match is_condition_met(&existing, before.as_ref(), until) {
                 Ok(reached) => reached,
                 Err(why) => {
+                    if service.is_one_shot && service.has_health_gate && existing.machines.iter().any(keeps_crashing) {
+                        // Its restart policy would run the failed migration again, beside the old version.
+                        job.switch_service(name, LifecycleAction::Stop, false).await?;
+                        job.note(format!("service {name} stopped; the next `smartnode up` runs it again"));
+                    }
                     return Err(failed(&output, Failure::new(codes::FAILED, why.to_string()).hint(inspect_hint)));
                 }
             };

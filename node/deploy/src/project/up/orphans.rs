@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use smartnode_api_types::backend::Result;
-use smartnode_api_types::types::Machine;
+use smartnode_api_types::types::{LifecycleAction, Machine};
 use smartnode_compose::plan::Plan;
 use smartnode_project::mount_source;
 
@@ -41,6 +41,25 @@ impl Up {
         orphans.iter().cloned().partition(|orphan| {
             needs_quota || exclusive_resources(&orphan.spec["machine"]).iter().any(|it| needed.contains(it))
         })
+    }
+
+    /// In a rollback of the whole project, stops the services that later versions have added.
+    pub(super) async fn stop_later_services(&self, job: &DeployJob<'_>, state: &ProjectState) -> Result<()> {
+        let Some(target) =
+            self.restored.as_ref().and_then(|it| it.restores).filter(|_| self.options.services.is_empty())
+        else {
+            return Ok(());
+        };
+        let later = || state.history.0.iter().filter(|it| it.number > target).filter_map(|it| it.resolved.as_ref());
+        for ExistingService { name, .. } in
+            state.orphans.iter().filter(|it| !it.stopped && !self.options.remove_orphans)
+        {
+            if later().any(|version| version.images.contains_key(name)) {
+                job.switch_service(name, LifecycleAction::Stop, false).await?;
+                job.note(format!("service {name} stopped"));
+            }
+        }
+        Ok(())
     }
 
     /// Deletes `orphans`, and releases the claims on volumes that the project no longer uses.

@@ -7,7 +7,7 @@ use smartnode_api_types::types::{PlannedAction, PlannedChange, RolloutState};
 use smartnode_compose::plan::{Service, WaitCondition};
 
 use super::{ProjectState, Up};
-use crate::client::DeployJob;
+use crate::client::{DeployJob, is_transient};
 use crate::existing_service::ExistingService;
 use crate::monitor::{self, Monitor, Undo, Watched};
 use crate::project::services::ServiceReconciler;
@@ -32,6 +32,24 @@ impl Up {
             self.scales
                 .insert(name.clone(), Value::from_iter(["replicas", CHECKSUM_FIELD].map(|it| (it, spec[it].clone()))));
         }
+    }
+
+    /// Keeps the starting state of the running deployment that this one supersedes, since its changes are unverified.
+    pub(in crate::project) fn inherit(&mut self, earlier: Up, services: &[ExistingService]) {
+        if earlier.scales.is_empty() {
+            return;
+        }
+        let is_changed = |it: &&ExistingService| match earlier.last_good.get(&it.name) {
+            Some(good) => good.number != it.template,
+            None => !earlier.scales.contains_key(&it.name),
+        };
+        self.inherited = services.iter().filter(is_changed).map(|service| service.name.clone()).collect();
+        (self.last_good, self.scales, self.superseded) = (earlier.last_good, earlier.scales, earlier.superseded);
+    }
+
+    /// Whether an interrupted attempt or a superseded deployment has changed the service.
+    pub(super) fn has_changed(&self, reconciler: &ServiceReconciler<'_>, service: &Service) -> bool {
+        reconciler.was_changed(service) || self.inherited.contains(&service.name)
     }
 
     pub(super) fn undo(&self, changed: &[&Service]) -> Vec<Undo> {
@@ -80,7 +98,9 @@ impl Up {
         state: &'a ProjectState,
         changes: Vec<PlannedChange>,
     ) -> Result<Vec<&'a Service>> {
-        let (services, mut changed) = (self.deployed(&state.plan), vec![]);
+        let services = self.deployed(&state.plan);
+        let mut changed: Vec<&Service> =
+            services.iter().copied().filter(|it| self.has_changed(reconciler, it)).collect();
         for (service, change) in services.iter().zip(changes) {
             for (key, until) in &service.after {
                 if let Some(dependency) = services.iter().find(|service| service.key == *key) {
@@ -88,9 +108,11 @@ impl Up {
                     self.revert_on_failure(&reconciler.job, &changed, dependency, result).await?;
                 }
             }
-            changed
-                .extend((change.action != PlannedAction::Keep || reconciler.was_changed(service)).then_some(*service));
-            reconciler.apply(service, change.fields).await?;
+            let is_new_change = (change.action != PlannedAction::Keep || self.recreates(service))
+                && changed.iter().all(|it| it.name != service.name);
+            let result = reconciler.apply(service, change.fields).await;
+            self.revert_on_failure(&reconciler.job, &changed, service, result).await?;
+            changed.extend(is_new_change.then_some(*service));
             reconciler.start_if_stopped(service).await?;
             match self.recreates(service) {
                 true => reconciler.recreate(service).await?,
@@ -121,10 +143,14 @@ impl Up {
         awaited: &Service,
         result: Result<()>,
     ) -> Result<()> {
-        if result.as_ref().is_err_and(|it| it.refusal.code == codes::FAILED) && rolls_back(awaited) {
-            let mut failed = Monitor { undo: self.undo(services), ..Monitor::default() };
-            self.superseded.iter().for_each(|earlier| failed.inherit(earlier));
+        let Err(failure) = &result else { return result };
+        let mut failed = Monitor { undo: self.undo(services), ..Monitor::default() };
+        self.superseded.iter().for_each(|earlier| failed.inherit(earlier));
+        let is_final = [codes::FAILED, codes::QUOTA].contains(&failure.refusal.code.as_str());
+        if is_final && rolls_back(awaited) {
             monitor::revert(job, &failed.undo).await;
+        } else if !is_transient(failure) {
+            monitor::report_kept(job, &failed.undo);
         }
         result
     }
