@@ -17,6 +17,7 @@ use super::networks::{NetworkMembers, last_offset};
 use super::policies::{PolicyRecord, policy_not_found};
 use super::violation::{Invariant, Violation};
 use super::{State, check_name, retain};
+use crate::audit_text::ClientSubject;
 use crate::codes;
 use crate::command::{Actor, FloatingAddress, Policy, PolicyKey, PolicyKind, VpnClient};
 
@@ -299,7 +300,11 @@ impl State {
     /// Removes all VPN clients that a tenant member owns.
     pub(super) fn remove_vpn_clients(&mut self, tenant: &Name, member: &Name) {
         let owner = format!("member {tenant}/{member}");
-        retain(&mut self.policies, |_, record| record.client().is_none_or(|client| client.owner != owner));
+        // Version 0.5 keeps the clients that were created over TCP, and all replicas must agree.
+        let ignores_address = self.settings.feature_level >= crate::limits::RELEASE_LEVEL;
+        let is_own =
+            |subject: &str| subject == owner || (ignores_address && ClientSubject::credential(subject) == owner);
+        retain(&mut self.policies, |_, record| record.client().is_none_or(|client| !is_own(&client.owner)));
     }
 
     /// Creates the network for an `Attach` command.
