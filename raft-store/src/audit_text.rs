@@ -15,7 +15,7 @@ impl ClientSubject {
     }
 
     /// The subject without its address, if it has one.
-    pub(crate) fn credential(subject: &str) -> &str {
+    pub fn credential(subject: &str) -> &str {
         subject.rsplit_once(Self::SEPARATOR).map_or(subject, |(credential, _)| credential)
     }
 }

@@ -8,6 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use fabric::NodeId;
 use fabric::model::{AccessRole, INTERNAL_DOMAIN, Name, NetworkRecord};
 use netvirt::vpn::public_key;
+use raft_store::audit_text::ClientSubject;
 use raft_store::command;
 use raft_store::policies::{Stored, connectivity};
 use raft_store::state::{GATEWAYS_MAX, State};
@@ -202,7 +203,9 @@ impl Network {
             self.cluster.ledger().linearizable().await.map_err(fabric::Refusal::from)?;
             let owner =
                 self.cluster.ledger().read(|state| Some(state.vpn_client(tenant, name.as_str())?.value.owner.clone()));
-            if let Some(owner) = owner.filter(|owner| *owner != write.caller.subject) {
+            if let Some(owner) = owner.filter(|owner| {
+                *owner != write.caller.subject && ClientSubject::credential(owner) != write.caller.subject
+            }) {
                 return Err(Failure::denied(format!("VPN client {name} belongs to {owner}"))
                     .hint("ask a tenant admin to delete it"));
             }
