@@ -78,6 +78,13 @@ struct Execution {
     logins: BTreeMap<String, RegistryLogin>,
 }
 
+/// Names the running deployment of a project that a new request cancels.
+fn superseded_note(record: &DeploymentRecord) -> Option<String> {
+    let running = record.running().filter(|request| request.kind == "up")?;
+    let version = record.versions.iter().find(|version| version.number == running.version)?;
+    Some(format!("warning: cancelled the running deployment of version {} by {}", version.number, version.created_by))
+}
+
 pub(crate) fn deploy_command(key: &DeploymentKey, action: DeployAction) -> Command {
     Command::Deploy(Box::new(DeployCommand { key: key.clone(), action }))
 }
@@ -121,6 +128,9 @@ impl Deployer {
             self.requests
                 .write(&Write { idempotency: None, ..write.clone() }, deploy_command(&key, DeployAction::Begin(new)))
                 .await?;
+        }
+        if let Some(note) = existing.and_then(superseded_note) {
+            progress.add_note(note);
         }
         let started =
             OperationView { version: Some(version).filter(|version| *version > 0 && !removes), ..progress.view() };
@@ -318,15 +328,6 @@ impl Deployer {
             }
             None => read().map_or(stored, |(stored, _)| stored),
         })
-    }
-
-    /// Cancels a deployment. Returns `None` if it is not in the ledger.
-    pub(crate) async fn cancel_deployment(&self, write: &Write, id: OperationId) -> Result<Option<OperationView>> {
-        let Some(key) = self.cluster.ledger().read(|state| Some(state.deployment_request(id)?.0.key.clone())) else {
-            return Ok(None);
-        };
-        self.requests.write(write, deploy_command(&key, DeployAction::Cancel { request: id })).await?;
-        Ok(self.deployment_operation(id).await)
     }
 
     /// Claims a new fencing token and runs the rest of a deployment.

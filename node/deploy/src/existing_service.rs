@@ -20,6 +20,8 @@ pub(crate) struct ExistingService {
     /// Number of ready machines, including those from before an update.
     pub ready: u32,
     pub image_digest: String,
+    #[serde(default)]
+    pub image_reference: Option<String>,
     pub machines: Vec<ServiceMachine>,
     /// The reason why a machine cannot be created.
     #[serde(default)]
@@ -32,6 +34,15 @@ impl ExistingService {
     /// Whether `up` created this service.
     pub(crate) fn is_composed(&self) -> bool {
         self.spec["machine"]["labels"].get(smartnode_project::COMPOSED_LABEL).is_some()
+    }
+
+    pub(crate) fn has_one_shot_label(&self) -> bool {
+        self.spec["machine"]["labels"][fabric::model::ONE_SHOT_LABEL] == "true"
+    }
+
+    /// The machines of the current template, except those that are draining.
+    pub(crate) fn current_machines(&self) -> impl Iterator<Item = &ServiceMachine> {
+        self.machines.iter().filter(|machine| machine.template == self.template && !machine.leaving)
     }
 }
 

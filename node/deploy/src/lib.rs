@@ -12,6 +12,7 @@
 
 mod api;
 mod app;
+mod cancel;
 mod chunks;
 mod client;
 mod context;

@@ -43,11 +43,17 @@ impl Deployer {
                 record.running().is_none_or(|request| request.kind == MONITOR_KIND && write.caller.services.is_empty());
             is_idle.then(|| (record.clone(), services.cloned().collect::<Vec<_>>()))
         };
+        let reference = |it: &ServiceRecord| {
+            self.cluster
+                .ledger()
+                .read(|state| smartnode_images::image_reference(state, &it.tenant, &it.spec.machine.image))
+        };
         let mut tries = 1;
         loop {
             self.requests.prepare_read(&Read { caller: write.caller.clone(), linearizable: true }).await?;
             let Some((record, services)) = self.cluster.ledger().read(read) else { return Ok(()) };
-            let Some(prepared) = prepare_manual_version(&record, &before.record, (&old, &new), &services) else {
+            let Some(prepared) = prepare_manual_version(&record, &before.record, (&old, &new), &services, reference)
+            else {
                 return Ok(());
             };
             match self.start_deployment(&write, (key.clone(), Some(&record)), prepared, DEPLOY_TIMEOUT).await {

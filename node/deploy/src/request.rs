@@ -25,6 +25,8 @@ pub(crate) enum DeploymentRequest {
     Lifecycle(project::Lifecycle),
     /// Decides whether a project's pending version succeeds.
     Monitor(Monitor),
+    /// Reverts the services that a cancelled deployment has changed.
+    Revert(Box<project::Up>),
 }
 
 /// A validated request and its plan.
@@ -81,6 +83,7 @@ impl DeploymentRequest {
             DeploymentRequest::Up(up) => {
                 Ok(up.run(job, name, &unpack(spec)?, logins).await?.map(DeploymentRequest::Monitor))
             }
+            DeploymentRequest::Revert(up) => up.revert_cancelled(job, name, &unpack(spec)?).await.map(|()| None),
             DeploymentRequest::Down(down) => down.run(job, name).await.map(|()| None),
             DeploymentRequest::Lifecycle(lifecycle) => lifecycle.run(job).await.map(|()| None),
             DeploymentRequest::Monitor(monitor) => monitor.run(job).await.map(|()| None),

@@ -58,7 +58,7 @@ fn versions_pin_digests_and_keep_manual_changes() {
     build(cluster, "hotfix", "ls");
     cluster.run_ok("service update shop-web --image hotfix --wait");
     file["web"]["environment"] = json!({ "A": "1" });
-    up(cluster, &file, "").expect(0, &["modified manually (image)", "shop-web updated: env\n"]);
+    up(cluster, &file, "").expect(0, &["modified manually (image)", "shop-web updated: env (A)\n"]);
     assert_eq!((web("/spec/machine/image"), web("/spec/machine/env/A")), (json!("hotfix"), json!("1")));
     cluster.run_ok("service update shop-web --env B=2 --wait");
     expect_output(cluster, "projects shop", &["web: image hotfix@", "web: manual env/B"]);
@@ -167,7 +167,6 @@ fn partial_and_superseded_deployments_are_not_taken_for_good() {
     build(cluster, "app", "true");
     let good = json!({ "web": service(IDLE), "worker": service(IDLE) });
     up(cluster, &good, "").ok();
-    poll::until_true("the rollouts end", || is_done("web") && is_done("worker"));
 
     let mut file = json!({ "web": service(IDLE), "worker": service("exit 3"), "extra": service(IDLE) });
     up(cluster, &file, "extra").expect(0, &["version 2 of project shop is live"]);
@@ -186,4 +185,28 @@ fn partial_and_superseded_deployments_are_not_taken_for_good() {
     });
     cluster.exec(0, "shop-web", &["/bin/sh", "-c", ": > /crash"]);
     poll::until_true("web is reverted", || command("web") == good["web"]["command"]);
+
+    std::thread::scope(|scope| {
+        let up = scope.spawn(|| deploy(cluster, &file, "--wait --stable-for 5m"));
+        poll::until_true("web is updated", || command("web") == file["web"]["command"]);
+        cluster.run_ok("projects cancel shop");
+        up.join().unwrap().expect(5, &["cancelled"]);
+    });
+    assert_eq!(command("web"), good["web"]["command"]);
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn migration_without_dependents_is_never_rolled_back() {
+    let cluster = &Cluster::new(1, "solo");
+    build(cluster, "app", "true");
+    let mut file = json!({ "migrate": service("exit $${CODE:-0}"), "seed": service("exit 0") });
+    file["seed"]["x-one-shot"] = true.into();
+    up(cluster, &file, "").ok();
+    let machine = || inspect(cluster, "migrate")["machines"][0].clone();
+    poll::until_true("the migration completes", || machine()["state"] == "exited" && machine()["ready"] == true);
+    file["migrate"]["environment"] = json!({ "CODE": "3" });
+    up(cluster, &file, "").expect(1, &["exited with code 3"]);
+    up(cluster, &file, "--rollback").expect(0, &["one-shot service shop-migrate", "one-shot service shop-seed"]);
+    assert_eq!(inspect(cluster, "migrate")["spec"]["machine"]["env"]["CODE"], "3");
 }

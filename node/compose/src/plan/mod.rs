@@ -174,7 +174,7 @@ pub struct Service {
     /// Whether a failing health check fails an update, and a failed update rolls back the project.
     #[serde(skip)]
     pub has_health_gate: bool,
-    /// Whether another service waits for this one to complete.
+    /// Whether the service runs to completion, as a migration does.
     #[serde(skip)]
     pub is_one_shot: bool,
     /// Dependencies, each with the condition that it has to meet before this service starts.
@@ -343,11 +343,15 @@ fn parse_dependency((key, node): (&String, &Node)) -> (String, WaitCondition) {
     (key.clone(), until)
 }
 
-/// Services that others depend on with `service_completed_successfully`. They must not be restarted after a successful
-/// exit.
+const ONE_SHOT_KEY: &str = "x-one-shot";
+
+/// Services that have `x-one-shot`, or that others depend on with `service_completed_successfully`. They must not be
+/// restarted after a successful exit.
 fn one_shot_services(project: &Project) -> BTreeSet<String> {
     let dependencies = project.services().flat_map(|(_, service)| service.entries("depends_on")).map(parse_dependency);
-    dependencies.filter(|(_, until)| *until == WaitCondition::Completed).map(|(key, _)| key).collect()
+    let marked = project.services().filter(|(_, service)| service.get(ONE_SHOT_KEY).and_then(parse_flag) == Some(true));
+    let awaited = dependencies.filter(|(_, until)| *until == WaitCondition::Completed).map(|(key, _)| key);
+    awaited.chain(marked.map(|(key, _)| key.clone())).collect()
 }
 
 fn plan_service(
@@ -389,8 +393,8 @@ fn plan_service(
         every_node: mode == "global",
         update: deploy_key("update_config").map(update_policy).unwrap_or_default(),
         heeds_health: deploy_key("update_config").is_some(),
-        has_health_gate: has_health_gate(context, diagnostics),
-        is_one_shot: false,
+        has_health_gate: extension_flag(context, "x-health-gate", diagnostics).unwrap_or(true),
+        is_one_shot: extension_flag(context, ONE_SHOT_KEY, diagnostics).unwrap_or(false),
         after,
         pull: pull_policy(context, diagnostics),
         unnamed: VolumeOptions::parse(service, &format!("services.{}", context.key), diagnostics),
@@ -398,18 +402,21 @@ fn plan_service(
     }
 }
 
-fn has_health_gate(context: &machine::ServiceContext<'_>, diagnostics: &mut Vec<Diagnostic>) -> bool {
-    const KEY: &str = "x-health-gate";
-    let Some(node) = context.service.get(KEY) else { return true };
+fn parse_flag(node: &Node) -> Option<bool> {
     match (&node.value, node.text().map(str::to_ascii_lowercase).as_deref()) {
-        (Value::Flag(flag), _) => *flag,
-        (_, Some("true" | "yes" | "on")) => true,
-        (_, Some("false" | "no" | "off")) => false,
-        _ => {
-            context.report(diagnostics, Level::Refused, KEY, "expected true or false");
-            true
-        }
+        (Value::Flag(flag), _) => Some(*flag),
+        (_, Some("true" | "yes" | "on")) => Some(true),
+        (_, Some("false" | "no" | "off")) => Some(false),
+        _ => None,
     }
+}
+
+fn extension_flag(context: &machine::ServiceContext<'_>, key: &str, diagnostics: &mut Vec<Diagnostic>) -> Option<bool> {
+    let flag = parse_flag(context.service.get(key)?);
+    if flag.is_none() {
+        context.report(diagnostics, Level::Refused, key, "expected true or false");
+    }
+    flag
 }
 
 fn pull_policy(context: &machine::ServiceContext<'_>, diagnostics: &mut Vec<Diagnostic>) -> Pull {

@@ -14,7 +14,7 @@ use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use tokio::time::{Instant, sleep};
 
-pub(crate) use self::undo::{Undo, has_started, report_kept, revert};
+pub(crate) use self::undo::{Undo, has_started, report_kept};
 use self::watch::{Verdict, Watch};
 use crate::client::DeployJob;
 use crate::existing_service::ExistingService;
@@ -41,6 +41,9 @@ pub(crate) struct Monitor {
     pub stable_ms: Option<u64>,
     pub services: Vec<Watched>,
     pub undo: Vec<Undo>,
+    /// The version that `undo` restores.
+    #[serde(default)]
+    pub previous: Option<u64>,
 }
 
 pub(crate) fn check_period(stable_ms: Option<u64>) -> Result<()> {
@@ -67,6 +70,7 @@ impl Monitor {
 
     /// Takes over the duties of the monitor that this version has superseded, whose version has not succeeded either.
     pub(crate) fn inherit(&mut self, earlier: &Monitor) {
+        self.previous = earlier.previous.or(self.previous);
         self.undo.retain(|step| earlier.undo.iter().all(|it| it.service != step.service));
         self.undo.splice(..0, earlier.undo.iter().cloned());
         for service in &earlier.services {
@@ -94,6 +98,16 @@ impl Monitor {
         Ok(())
     }
 
+    pub(crate) async fn revert(&self, job: &DeployJob<'_>) {
+        let is_complete = undo::revert(job, &self.undo).await;
+        match self.previous {
+            Some(previous) if is_complete && !self.undo.is_empty() => {
+                job.note(format!("rolled back to version {previous}"))
+            }
+            _ => {}
+        }
+    }
+
     pub(crate) fn report_live(&self, job: &DeployJob<'_>) {
         job.note(self.describe("live"));
     }
@@ -101,7 +115,7 @@ impl Monitor {
     /// Safe to rerun after an interruption. The period then starts again.
     pub(crate) async fn wait_until_stable(&self, job: &DeployJob<'_>) -> Result<()> {
         if has_started(job, &self.undo) {
-            revert(job, &self.undo).await;
+            self.revert(job).await;
             return Err(interrupted_failure());
         }
         let (mut watch, mut output) = (Watch::new(self.period(), job.timeout), FailedMachineLog::default());
@@ -131,7 +145,7 @@ impl Monitor {
                         output.read(job, &machine).await;
                     }
                     if self.services.iter().any(|it| it.name == service && it.reverts) {
-                        revert(job, &self.undo).await;
+                        self.revert(job).await;
                     }
                     let failure = Failure::new(codes::FAILED, format!("{} failed: {reason}", self.subject));
                     return Err(output.add_to(failure.hint(format!("smartnode service inspect {service}"))));

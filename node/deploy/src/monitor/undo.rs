@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use smartnode_api_types::backend::Result;
-use smartnode_api_types::types::LifecycleAction;
+use smartnode_api_types::types::{LifecycleAction, RolloutState};
 
 use crate::client::{DeployJob, ServiceWrite};
 use crate::context::GoodTemplate;
@@ -20,30 +20,44 @@ pub(crate) struct Undo {
     pub scale: Option<Value>,
 }
 
+#[derive(PartialEq, Eq)]
+enum Outcome {
+    Done,
+    Replacing,
+    /// The service keeps its new image.
+    Refused,
+}
+
 /// Whether an interrupted attempt at this request had already failed. Its services may look healthy by now.
 pub(crate) fn has_started(job: &DeployJob<'_>, steps: &[Undo]) -> bool {
     let is_written = |verb| steps.iter().any(|step| job.context.has_written(verb, &step.service));
     is_written("roll-back-service") || is_written("stop-service")
 }
 
-/// Reports each result as a note, since the request's error is the original failure. Safe to rerun.
-pub(crate) async fn revert(job: &DeployJob<'_>, steps: &[Undo]) {
-    let mut results = Vec::new();
+/// Reports each result as a note, since the request's error is the original failure. Returns whether all services
+/// have returned. Safe to rerun.
+pub(super) async fn revert(job: &DeployJob<'_>, steps: &[Undo]) -> bool {
+    let (mut results, mut is_complete) = (Vec::new(), true);
     // Start all rollbacks first: an old service may not become ready beside a failing dependency.
     for step in steps.iter().rev() {
         results.push((&step.service, step.start(job).await));
     }
     for (name, started) in results {
         let result = match started {
-            Ok(false) => continue,
-            Ok(true) => job.wait_ready(name).await,
+            Ok(outcome @ (Outcome::Done | Outcome::Refused)) => {
+                is_complete &= outcome == Outcome::Done;
+                continue;
+            }
+            Ok(Outcome::Replacing) => job.wait_ready(name).await,
             Err(failure) => Err(failure),
         };
+        is_complete &= result.is_ok();
         job.note(match result {
             Ok(()) => format!("service {name} rolled back"),
             Err(failure) => format!("failed to roll back service {name}: {failure}"),
         });
     }
+    is_complete
 }
 
 /// Names the changed services after an error that does not revert them, such as a timeout.
@@ -55,21 +69,20 @@ pub(crate) fn report_kept(job: &DeployJob<'_>, steps: &[Undo]) {
 }
 
 impl Undo {
-    /// Returns whether machines are being replaced.
-    async fn start(&self, job: &DeployJob<'_>) -> Result<bool> {
+    async fn start(&self, job: &DeployJob<'_>) -> Result<Outcome> {
         let name = &self.service;
-        let Some(current) = job.find::<ExistingService>(name).await? else { return Ok(false) };
+        let Some(current) = job.find::<ExistingService>(name).await? else { return Ok(Outcome::Done) };
         let Some(good) = &self.good else {
             job.switch_service(name, LifecycleAction::Stop, false).await?;
             job.note(format!("new service {name} stopped"));
-            return Ok(false);
+            return Ok(Outcome::Done);
         };
         if let Some(command) = self.downgrade_command.as_ref().filter(|_| current.image_digest != good.image_digest) {
             job.note(format!(
                 "service {name} was not rolled back, because its new image may have changed its volumes; \
                  if the old image can read them, run `{command}`"
             ));
-            return Ok(false);
+            return Ok(Outcome::Refused);
         }
         if current.template != good.number {
             job.roll_back_service(name, good.number).await?;
@@ -83,6 +96,12 @@ impl Undo {
             job.note(format!("service {name} scaled back to {}", spec["replicas"]));
             job.write_service(name, &ServiceWrite::Update { spec, pull: false, image_digest: None }, false).await?;
         }
-        Ok(current.template != good.number || job.context.has_written("roll-back-service", name))
+        if current.template != good.number || job.context.has_written("roll-back-service", name) {
+            return Ok(Outcome::Replacing);
+        }
+        if matches!(current.rollout.state, RolloutState::RollingBack | RolloutState::RolledBack) {
+            job.note(format!("service {name} rolled back"));
+        }
+        Ok(Outcome::Done)
     }
 }

@@ -43,10 +43,6 @@ pub(super) struct Watch {
     restarts: BTreeMap<String, u32>,
 }
 
-fn current_machines(service: &ExistingService) -> impl Iterator<Item = &ServiceMachine> {
-    service.machines.iter().filter(|machine| machine.template == service.template && !machine.leaving)
-}
-
 fn failed(service: &ExistingService, machine: &ServiceMachine, reason: &str) -> Verdict {
     let reason = format!("machine {}: {reason}", machine.name);
     Verdict::Failed { service: service.name.clone(), machine: Some(machine.name.clone()), reason }
@@ -68,7 +64,7 @@ impl Watch {
             return failure;
         }
         let is_unready = |(_, service): &&(&Watched, ExistingService)| {
-            current_machines(service).filter(|machine| machine.ready).count() < service.wanted as usize
+            service.current_machines().filter(|machine| machine.ready).count() < service.wanted as usize
                 || service.rollout.state == RolloutState::RollingBack
         };
         if let Some((watched, service)) = services.iter().find(is_unready) {
@@ -97,7 +93,7 @@ impl Watch {
             RolloutState::Running if watched.is_updated && !self.was_healthy => return None,
             _ => {}
         }
-        for machine in current_machines(service).filter(|machine| machine.state != MachineState::Unknown) {
+        for machine in service.current_machines().filter(|machine| machine.state != MachineState::Unknown) {
             let has_failed = machine.health == Some(Health::Unhealthy) || machine.state == MachineState::Exited;
             if let Some(reason) = machine.reason.as_ref().filter(|_| has_failed) {
                 return Some(failed(service, machine, reason));
@@ -119,8 +115,9 @@ impl Watch {
         let reason = describe_progress(name, *template, *wanted, machines, waiting.as_deref());
         let is_rolling = watched.is_updated && rollout.state != RolloutState::Done && waiting.is_none();
         let is_checking =
-            current_machines(service).any(|it| it.health == Some(Health::Starting) && it.restarts.is_none());
-        let broken = current_machines(service)
+            service.current_machines().any(|it| it.health == Some(Health::Starting) && it.restarts.is_none());
+        let broken = service
+            .current_machines()
             .filter(|it| it.state != MachineState::Pending)
             .find_map(|it| Some((it, it.reason.as_ref()?)));
         let is_progressing = (is_rolling || is_checking) && broken.is_none();

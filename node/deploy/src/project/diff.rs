@@ -38,13 +38,22 @@ pub(super) fn settings(project: &str, spec: &ProjectSpec, resolved: &Resolved) -
     for key in spec.source.compose["services"].as_object().into_iter().flat_map(|services| services.keys()) {
         let name = sanitize(&format!("{project}-{key}"));
         if let Some(image) = resolved.images.get(&name) {
-            add(&["services", key, "digest"], &format!("{}@{:.10}", image.name, image.digest).into());
+            add(&["services", key, "digest"], &format!("{}@{:.10}", image.label(), image.digest).into());
         }
         for (field, value) in resolved.edits.get(&name).into_iter().flatten() {
             add(&["services", key, &format!("manual {field}")], value);
         }
     }
     settings
+}
+
+/// Replaces the values of the services `keys` with those of `base`.
+pub(super) fn keep_services(settings: &mut Settings, base: Option<&Settings>, keys: &BTreeSet<String>) {
+    let is_kept = |path: &[String]| matches!(path, [section, key, ..] if section == "services" && keys.contains(key));
+    settings.retain(|path, _| !is_kept(path));
+    settings.extend(
+        base.into_iter().flatten().filter(|(path, _)| is_kept(path)).map(|(path, value)| (path.clone(), value.clone())),
+    );
 }
 
 pub(super) fn between(before: &Settings, after: &Settings) -> Vec<VersionDifference> {

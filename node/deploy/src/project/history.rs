@@ -18,6 +18,19 @@ const RESOLVED_BYTES_MAX: usize = 200 << 10;
 pub(super) struct PinnedImage {
     pub name: String,
     pub digest: String,
+    /// The registry reference, if the image was pulled or imported.
+    #[serde(default)]
+    pub reference: Option<String>,
+}
+
+impl PinnedImage {
+    /// The name that users know: the tag, unless they have named the image.
+    pub(super) fn label(&self) -> String {
+        let reference = self.reference.as_deref().and_then(|text| smartnode_images::parse_reference(text).ok());
+        reference
+            .filter(|it| it.ledger_name().as_str() == self.name)
+            .map_or_else(|| self.name.clone(), |it| it.short_name())
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

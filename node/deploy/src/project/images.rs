@@ -18,6 +18,7 @@ use crate::client::DeployJob;
 pub(crate) struct Image {
     pub name: String,
     pub digest: String,
+    pub reference: Option<String>,
     /// `None` if no node that stores the image is reachable.
     pub config: Option<ImageConfig>,
 }
@@ -137,9 +138,14 @@ impl ImageResolver<'_> {
                 })?;
                 pulled.extend(key.0.last().filter(|_| is_pulled).map(|name| (*name).to_owned()));
                 let image = match found {
-                    Some(types::Image { name, digest, .. }) => {
+                    Some(types::Image { name, digest, reference, .. }) => {
                         let inspected = job.find::<InspectedImage>(&name).await;
-                        Some(Image { name, digest, config: inspected.ok().flatten().map(|image| image.config) })
+                        Some(Image {
+                            name,
+                            digest,
+                            reference,
+                            config: inspected.ok().flatten().map(|image| image.config),
+                        })
                     }
                     None => None,
                 };

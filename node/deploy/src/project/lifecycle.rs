@@ -9,7 +9,9 @@ use serde::{Deserialize, Serialize};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::limits::DEPLOY_TIMEOUT_MAX;
-use smartnode_api_types::types::{DeploymentPlan, LifecycleAction, PlannedAction, PlannedChange, describe_progress};
+use smartnode_api_types::types::{
+    DeploymentPlan, LifecycleAction, MachineState, PlannedAction, PlannedChange, describe_progress,
+};
 use smartnode_compose::plan::{Service, WaitCondition};
 use tokio::time::{Instant, sleep};
 
@@ -61,16 +63,23 @@ impl Lifecycle {
                 .hint(format!("smartnode projects start {name}")));
         }
         let mut plan = DeploymentPlan::default();
-        if is_rolled_back && action != LifecycleAction::Stop && !planned.is_empty() {
-            let is_rejected =
-                |it: &mut ExistingService| planned.iter().all(|own| own.name != it.name || own.is_one_shot);
-            for ExistingService { name, .. } in services.extract_if(.., is_rejected) {
-                plan.notes.push(format!(
-                    "skipping service {name}, which may belong to a version that was rolled back; to run it, use \
-                     `smartnode service {} {name}`",
-                    action.verb()
-                ));
+        let is_skipped = |it: &mut ExistingService| {
+            let own = planned.iter().find(|own| own.name == it.name);
+            let is_one_shot = it.has_one_shot_label() || own.is_some_and(|own| own.is_one_shot);
+            let is_running = it.current_machines().any(|machine| machine.state == MachineState::Running);
+            let is_rejected = is_rolled_back && !planned.is_empty() && (is_one_shot || own.is_none());
+            match action {
+                LifecycleAction::Stop => false,
+                LifecycleAction::Start => is_rejected,
+                LifecycleAction::Restart => is_rejected || (is_one_shot && is_running),
             }
+        };
+        for ExistingService { name, .. } in services.extract_if(.., is_skipped) {
+            plan.notes.push(format!(
+                "skipping service {name}, which is a running migration or may belong to another version; to run it, use \
+                 `smartnode service {} {name}`",
+                action.verb()
+            ));
         }
         for service in services.iter().filter(|service| is_affected(action, service)) {
             job.switch_service(&service.name, action, true).await?;

@@ -8,7 +8,7 @@ use smartnode_api_types::types::DeploymentPlan;
 use super::history::{History, PinnedImage, Resolved};
 use super::merge::edits_between;
 use super::update_rules::writes_volumes;
-use super::view::{unverified_version, was_deployed};
+use super::view::{last_deployed, unverified_version};
 use crate::context::GoodTemplate;
 use crate::monitor::{Monitor, Undo, Watched};
 use crate::request::{DeploymentRequest, PreparedDeployment, running_monitor};
@@ -20,12 +20,16 @@ pub(crate) fn prepare_manual_version(
     before: &ServiceRecord,
     specs: (&Value, &Value),
     services: &[ServiceRecord],
+    image_reference: impl Fn(&ServiceRecord) -> Option<String>,
 ) -> Option<PreparedDeployment> {
     let (last, name) = (record.versions.last()?, before.name.to_string());
-    let base = record.versions.iter().rfind(|version| was_deployed(record, version)).unwrap_or(last);
+    let base = last_deployed(record).unwrap_or(last);
     let release = History::of(std::slice::from_ref(base)).0.pop()?;
-    let image =
-        |it: &ServiceRecord| PinnedImage { name: it.spec.machine.image.to_string(), digest: it.image.to_string() };
+    let image = |it: &ServiceRecord| PinnedImage {
+        name: it.spec.machine.image.to_string(),
+        digest: it.image.to_string(),
+        reference: image_reference(it),
+    };
     let mut resolved = Resolved {
         restores: None,
         replaces_healthy: unverified_version(record).filter(|_| before.last_good_template == Some(before.template)),
@@ -36,8 +40,11 @@ pub(crate) fn prepare_manual_version(
     resolved.edits.retain(|_, edits| !edits.is_empty());
 
     let version = last.number + 1;
-    let mut monitor =
-        Monitor { subject: format!("version {version} of project {}", record.key.name), ..Monitor::default() };
+    let mut monitor = Monitor {
+        subject: format!("version {version} of project {}", record.key.name),
+        previous: Some(base.number),
+        ..Monitor::default()
+    };
     let after = services.iter().find(|service| service.name == before.name)?;
     if !after.spec.options.ignores_health {
         // A failure must not undo a rollback.

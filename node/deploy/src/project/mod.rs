@@ -99,7 +99,8 @@ async fn prepare_up(
 ) -> Result<PreparedDeployment> {
     let PutProject { mut source, base, images, logins, mut options } = request;
     let versions = versions_of(record);
-    let find = |number| versions.iter().find(|it| it.number == number).ok_or_else(|| version_not_found(name, number));
+    let find =
+        |number| versions.iter().find(|it| it.number == number).ok_or_else(|| version_not_found(name, record, number));
     let base = base.map(|number| unpack::<ProjectSpec>(&find(number)?.spec)).transpose()?;
     if let Some(base) = &base {
         spec::check_paths(&source)?;
@@ -118,10 +119,10 @@ async fn prepare_up(
     }
     let mut up = Up::new(job, options)?;
     let services = job.list(Some(&label_selector(name))).await?;
-    up.record_start(job, &services, record.and_then(unverified_version));
+    up.record_start(job, &services, record);
     match record.and_then(DeploymentRecord::running).and_then(DeploymentRequest::decode) {
         Some(DeploymentRequest::Monitor(monitor)) => up.superseded = Some(monitor),
-        Some(DeploymentRequest::Up(earlier)) => up.inherit(*earlier, &services),
+        Some(DeploymentRequest::Up(earlier) | DeploymentRequest::Revert(earlier)) => up.inherit(*earlier, &services),
         _ => {}
     }
     up.edited = view::edited_services(record, &spec);
@@ -164,12 +165,10 @@ async fn prepare_rollback(
     let has_failed = versions.last().is_some_and(|it| !it.succeeded) && record.and_then(unverified_version).is_none();
     let target = to.or_else(|| history.rollback_target(has_failed));
     let found = versions.iter().zip(history.0).find(|(version, _)| Some(version.number) == target);
-    let (found, release) = found.ok_or_else(|| {
-        let message = match to {
-            Some(to) => format!("version {to} of project {name} not found"),
-            None => format!("project {name} has no earlier successful version"),
-        };
-        Failure::new(fabric::codes::NOT_FOUND, message).hint(format!("smartnode projects {name}"))
+    let (found, release) = found.ok_or_else(|| match to {
+        Some(to) => version_not_found(name, record, to),
+        None => Failure::new(fabric::codes::NOT_FOUND, format!("project {name} has no earlier successful version"))
+            .hint(format!("smartnode projects {name}")),
     })?;
     let mut spec: ProjectSpec = unpack(&found.spec)?;
     let mut notes = vec![format!("rolling back project {name} to version {}", found.number)];
@@ -201,6 +200,10 @@ async fn prepare_rollback(
     }
     plan.notes.splice(..0, notes);
     up.notes.clone_from(&plan.notes);
+    for change in plan.changes.iter().filter(|change| change.fields.iter().any(|field| field == "image")) {
+        let image = up.restored.as_ref().and_then(|restored| restored.images.get(&change.name));
+        plan.notes.extend(image.map(|image| format!("service {} returns to image {}", change.name, image.label())));
+    }
     Ok(PreparedDeployment {
         spec: pack(&spec),
         ..PreparedDeployment::new("up", DeploymentRequest::Up(Box::new(up)), plan)

@@ -28,6 +28,7 @@ use crate::client::{DeployJob, ServiceWrite, not_found_as_none};
 use crate::context::DEPLOY_LEVEL;
 use crate::existing_service::ExistingService;
 
+const LISTED_VARIABLES_MAX: usize = 10;
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(300);
 
 /// Reconciles a project's services with its plan.
@@ -165,7 +166,8 @@ impl<'a> ServiceReconciler<'a> {
                 || self.file_patch(existing, &desired).get("machine").is_some_and(|it| !it["image"].is_null());
             existing.image().name != image.name && !is_edited()
         };
-        let from_file = PinnedImage { name: image.name.clone(), digest: image.digest.clone() };
+        let from_file =
+            PinnedImage { name: image.name.clone(), digest: image.digest.clone(), reference: image.reference.clone() };
         Ok(Some(self.existing_service(service).filter(has_manual_image).map_or(from_file, ExistingService::image)))
     }
 
@@ -176,7 +178,8 @@ impl<'a> ServiceReconciler<'a> {
             let (name, checksum) = (&existing.name, existing.checksum());
             let applied = self.history.fields(name, checksum).map(|fields| (checksum.to_owned(), fields.clone()));
             resolved.fields.insert(name.clone(), applied.into_iter().collect());
-            resolved.images.insert(name.clone(), existing.image());
+            let skipped = self.restored.filter(|_| existing.has_one_shot_label()).and_then(|it| it.images.get(name));
+            resolved.images.insert(name.clone(), skipped.cloned().unwrap_or_else(|| existing.image()));
         }
         let latest = self.history.0.iter().rev().find_map(|release| release.resolved.as_ref());
         resolved.edits = latest.map(|latest| latest.edits.clone()).unwrap_or_default();
@@ -422,10 +425,10 @@ impl<'a> ServiceReconciler<'a> {
                 format!("service {name} unchanged")
             }
             ServiceWrite::Update { .. } if fields.is_empty() => format!("service {name} updated"),
-            ServiceWrite::Update { .. } => {
+            ServiceWrite::Update { spec, .. } => {
                 format!(
                     "service {name} updated: {}",
-                    describe_changes(fields, existing.map(|it| it.image()).zip(image))
+                    describe_changes(fields, &spec, existing.map(|it| it.image()).zip(image))
                 )
             }
             ServiceWrite::Resume {} if self.has_rollback_alert(service) => format!("service {name} unchanged"),
@@ -502,12 +505,17 @@ fn machine_patch(current: &Value, target: &Value) -> Value {
     patch
 }
 
-/// Lists the changed fields, with the old and the new image. Other values may be confidential.
-fn describe_changes(mut fields: Vec<String>, images: Option<(PinnedImage, PinnedImage)>) -> String {
+/// Lists the changed fields, with the names of variables, and the old and the new image. Other values may be confidential.
+fn describe_changes(mut fields: Vec<String>, patch: &Value, images: Option<(PinnedImage, PinnedImage)>) -> String {
+    if let Some((field, variables)) = fields.iter_mut().find(|it| *it == "env").zip(patch["machine"]["env"].as_object())
+    {
+        let names = Vec::from_iter(variables.keys().take(LISTED_VARIABLES_MAX).map(String::as_str)).join(", ");
+        *field = format!("env ({names}{})", if variables.len() > LISTED_VARIABLES_MAX { ", ..." } else { "" });
+    }
     if let Some((field, (old, new))) = fields.iter_mut().find(|field| *field == "image").zip(images) {
         *field = match old.name == new.name {
-            true => format!("image {} ({:.10} -> {:.10})", new.name, old.digest, new.digest),
-            false => format!("image {} -> {}", old.name, new.name),
+            true => format!("image {} ({:.10} -> {:.10})", new.label(), old.digest, new.digest),
+            false => format!("image {} -> {}", old.label(), new.label()),
         };
     }
     fields.join(", ")

@@ -28,7 +28,7 @@ impl ExistingService {
 
     pub(super) fn image(&self) -> PinnedImage {
         let name = self.spec["machine"]["image"].as_str().unwrap_or_default().to_owned();
-        PinnedImage { name, digest: self.image_digest.clone() }
+        PinnedImage { name, digest: self.image_digest.clone(), reference: self.image_reference.clone() }
     }
 }
 
@@ -265,6 +265,7 @@ pub(super) mod tests {
             wanted: machines.len() as u32,
             ready,
             image_digest: String::new(),
+            image_reference: None,
             machines,
             waiting: None,
             stopped: false,

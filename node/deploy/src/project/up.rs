@@ -30,6 +30,7 @@ use super::services::{PendingResources, ServiceReconciler, report_problems};
 use super::spec::{ProjectSpec, compose_error, load, with_location};
 use super::steps::hand_over_ports;
 use super::storage::{self, StorageReport, Volumes};
+use super::update_rules::detect_one_shots;
 use super::uploads::FolderUpload;
 use super::{claims, release, snapshots};
 use crate::client::DeployJob;
@@ -59,6 +60,9 @@ pub(crate) struct Up {
     /// The patches that restore the replica counts of all existing services. Empty for a rollback.
     #[serde(default)]
     scales: BTreeMap<String, serde_json::Value>,
+    /// The version that ran before this deployment.
+    #[serde(default)]
+    previous: Option<u64>,
     /// See [`Resolved::replaces_healthy`].
     #[serde(default)]
     replaces_healthy: Option<u64>,
@@ -212,6 +216,7 @@ impl Up {
         existing.retain(|it| it.is_composed() || declared.contains(&it.name));
         let (before, orphans): (Vec<ExistingService>, Vec<ExistingService>) =
             existing.into_iter().partition(|it| declared.contains(&it.name));
+        detect_one_shots(&mut plan.services, &before);
         let machines: Vec<Machine> = job.list(Some(&label_selector(name))).await?;
         let volumes = storage::list_volumes(job).await?;
         let note = adapt_plan(&mut plan, &images, &spec.secrets, level);
@@ -349,7 +354,7 @@ impl Up {
             let reconciler = self.reconciler(job, &state);
             let changed: Vec<_> =
                 services.into_iter().filter(|service| self.has_changed(&reconciler, service)).collect();
-            monitor::revert(job, &self.monitor(&reconciler, &[], &changed).undo).await;
+            self.rollback(&changed).revert(job).await;
             return Err(monitor::interrupted_failure());
         }
         check_losses(&state.report.losses, &self.options)?;
@@ -373,6 +378,9 @@ impl Up {
         }
         let (conflicting, retained) = self.split_orphans(&reconciler, &state);
         delete_services(job, &conflicting).await?;
+        if !conflicting.is_empty() {
+            job.note("if this version fails, `smartnode up --rollback --remove-orphans` restores the deleted services");
+        }
         storage::reconcile(job, plan, &mut volumes).await?;
         storage::create_named(job, plan, &volumes).await?;
         claims::record(job, plan).await?;

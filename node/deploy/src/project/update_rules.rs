@@ -6,9 +6,11 @@
 use fabric::limits::LABELS_MAX;
 use fabric::model::{NO_DOWNGRADE_LABEL, ONE_SHOT_LABEL, VolumeMount};
 use serde_json::Value;
+use smartnode_api_types::types::MachineState;
 use smartnode_compose::plan::Service;
 
 use super::deadline::ready_within_ms;
+use crate::existing_service::ExistingService;
 
 pub(super) fn writes_volumes(mounts: &[String]) -> bool {
     mounts.iter().filter_map(|mount| VolumeMount::parse(mount)).any(|mount| !mount.read_only)
@@ -22,6 +24,22 @@ pub(super) fn refuses_downgrade(service: &Service) -> bool {
 /// Whether a service takes part in the automatic rollback of its project.
 pub(super) fn rolls_back(service: &Service) -> bool {
     service.has_health_gate && service.update.on_failure.as_deref().is_none_or(|action| action == "rollback")
+}
+
+/// Marks the services that nothing waits for, but whose command has run to completion before.
+pub(super) fn detect_one_shots(planned: &mut [Service], existing: &[ExistingService]) {
+    for service in planned.iter_mut().filter(|service| service.has_health_gate) {
+        let Some(existing) = existing.iter().find(|existing| existing.name == service.name) else { continue };
+        let (machine, machines) = (&service.machine, &existing.machines);
+        let has_completed =
+            !machines.is_empty() && machines.iter().all(|it| it.state == MachineState::Exited && it.ready);
+        let may_be_job = machine.restart == "never" && machine.publish.is_empty() && machine.domains.is_empty();
+        let own = serde_json::to_value(machine).unwrap_or_default();
+        let words = |spec: &Value, field| spec.get(field).and_then(Value::as_array).cloned().unwrap_or_default();
+        let has_same_command =
+            ["entrypoint", "command"].into_iter().all(|it| words(&own, it) == words(&existing.spec["machine"], it));
+        service.is_one_shot |= may_be_job && ((has_completed && has_same_command) || existing.has_one_shot_label());
+    }
 }
 
 /// Completes the spec of a new service, or the patch of one with the spec `current`. `has_new_image` refers to the

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use raft_store::state::{DeploymentRecord, MONITOR_KIND, ProjectVersion as StoredVersion};
+use raft_store::state::{DeploymentRecord, MONITOR_KIND, ProjectVersion as StoredVersion, VERSIONS_MAX};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{Project, ProjectService, ProjectVersion, ProjectVersionFile, VersionState};
@@ -14,7 +14,11 @@ use crate::encoding::{split_packed, unpack};
 use crate::stored_view::stored_view;
 
 pub(super) fn version_state(record: &DeploymentRecord, version: &StoredVersion) -> VersionState {
-    match record.requests_of(version.number).next_back() {
+    let mut requests = record.requests_of(version.number).rev();
+    let (last, previous) = (requests.next(), requests.next());
+    // A monitor that follows a cancelled deployment only reverts it.
+    let cancelled = previous.filter(|it| it.result.as_ref().is_some_and(|result| result.error.is_some()));
+    match cancelled.filter(|_| last.is_some_and(|it| it.kind == MONITOR_KIND)).or(last) {
         _ if version.succeeded => VersionState::Succeeded,
         None => VersionState::Incomplete,
         Some(request) => match (request.kind == MONITOR_KIND, &request.result) {
@@ -27,7 +31,11 @@ pub(super) fn version_state(record: &DeploymentRecord, version: &StoredVersion) 
     }
 }
 
-pub(super) fn was_deployed(record: &DeploymentRecord, version: &StoredVersion) -> bool {
+pub(super) fn last_deployed(record: &DeploymentRecord) -> Option<&StoredVersion> {
+    record.versions.iter().rfind(|version| was_deployed(record, version))
+}
+
+fn was_deployed(record: &DeploymentRecord, version: &StoredVersion) -> bool {
     matches!(version_state(record, version), VersionState::Succeeded | VersionState::Pending | VersionState::Unverified)
 }
 
@@ -37,8 +45,11 @@ pub(super) fn unverified_version(record: &DeploymentRecord) -> Option<u64> {
     matches!(version_state(record, last), VersionState::Pending | VersionState::Unverified).then_some(last.number)
 }
 
-pub(super) fn version_not_found(name: &str, number: u64) -> Failure {
-    Failure::new(fabric::codes::NOT_FOUND, format!("version {number} of project {name} not found"))
+pub(super) fn version_not_found(name: &str, record: Option<&DeploymentRecord>, number: u64) -> Failure {
+    let is_pruned = record.and_then(|it| it.versions.last()).is_some_and(|last| (1..last.number).contains(&number));
+    let cause =
+        if is_pruned { format!(": it was pruned, since at most {VERSIONS_MAX} are stored") } else { String::new() };
+    Failure::new(fabric::codes::NOT_FOUND, format!("version {number} of project {name} not found{cause}"))
         .hint(format!("smartnode projects {name}"))
 }
 
@@ -48,7 +59,7 @@ fn resolved(version: &StoredVersion) -> Resolved {
 
 /// The keys of the services whose definition in `spec` is not the deployed one.
 pub(super) fn edited_services(record: Option<&DeploymentRecord>, spec: &ProjectSpec) -> BTreeSet<String> {
-    let base = record.and_then(|record| record.versions.iter().rfind(|it| was_deployed(record, it)));
+    let base = record.and_then(last_deployed);
     let undeployed = base.map(|base| resolved(base).undeployed).unwrap_or_default();
     let before = base.and_then(|base| unpack::<ProjectSpec>(&base.spec).ok()).unwrap_or_default().source.compose;
     let services = spec.source.compose["services"].as_object().into_iter().flatten();
@@ -56,11 +67,11 @@ pub(super) fn edited_services(record: Option<&DeploymentRecord>, spec: &ProjectS
     edited.map(|(key, _)| key.clone()).collect()
 }
 
-/// If a rollback has left the newest services behind, the version that it returned to.
+/// The version that runs, if a rollback or an unfinished deployment may have left services of another one.
 pub(super) fn restored_version(record: &DeploymentRecord) -> Option<&StoredVersion> {
     let last = record.versions.last()?;
-    let is_reverted = version_state(record, last) == VersionState::Failed || resolved(last).restores.is_some();
-    record.versions.iter().rfind(|it| is_reverted && was_deployed(record, it))
+    let is_reverted = !was_deployed(record, last) || resolved(last).restores.is_some();
+    last_deployed(record).filter(|_| is_reverted)
 }
 
 /// The names of the images that a version ran.
@@ -101,7 +112,8 @@ pub(crate) fn add_details(project: &mut Project, record: &DeploymentRecord) -> R
     let mut base = None;
     for (view, version) in project.versions.iter_mut().zip(&record.versions) {
         let (spec, resolved) = (unpack::<ProjectSpec>(&version.spec)?, resolved(version));
-        let own = diff::settings(&record.key.name, &spec, &resolved);
+        let mut own = diff::settings(&record.key.name, &spec, &resolved);
+        diff::keep_services(&mut own, base.as_ref(), &resolved.undeployed);
         view.changes = base.as_ref().map(|base| diff::summarize(&diff::between(base, &own))).unwrap_or_default();
         (view.restores, project.compose) = (resolved.restores, Some(spec.source.compose));
         if was_deployed(record, version) {
@@ -113,7 +125,7 @@ pub(crate) fn add_details(project: &mut Project, record: &DeploymentRecord) -> R
 
 pub(crate) fn version(name: &str, record: Option<&DeploymentRecord>, number: u64) -> Result<ProjectVersionFile> {
     let found = record.and_then(|record| Some((record, record.versions.iter().find(|it| it.number == number)?)));
-    let (record, version) = found.ok_or_else(|| version_not_found(name, number))?;
+    let (record, version) = found.ok_or_else(|| version_not_found(name, record, number))?;
     let base = record.versions.iter().rfind(|it| it.number < number && was_deployed(record, it));
     let ProjectSpec { source, original, .. } = unpack(&version.spec)?;
     let (original, images) = (original.unwrap_or_default(), resolved(version).images.into_iter());
@@ -121,7 +133,7 @@ pub(crate) fn version(name: &str, record: Option<&DeploymentRecord>, number: u64
         compose: source.compose,
         text: original.compose.as_str().map(str::to_owned),
         variables: original.variables,
-        images: images.map(|(service, image)| (service, format!("{}@{}", image.name, image.digest))).collect(),
+        images: images.map(|(service, image)| (service, format!("{}@{}", image.label(), image.digest))).collect(),
         base: base.map(|base| base.number),
         diff: match base {
             Some(base) => diff::between(&settings(record, base)?, &settings(record, version)?),

@@ -34,7 +34,7 @@ pub(super) fn alert(record: &DeploymentRecord) -> Option<Alert> {
     let message = render_reason(&request.result.as_ref()?.error.as_ref()?.message);
     // The lines after the first quote machine logs.
     let error: String = message.chars().take_while(|c| *c != '\n').take(ERROR_CHARS_MAX).collect();
-    let reason = match request.kind == MONITOR_KIND && error.contains(&format!("version {} ", request.version)) {
+    let reason = match error.contains(&format!("version {} ", request.version)) {
         true => error,
         false => format!("deployment of version {} failed: {error}", request.version),
     };

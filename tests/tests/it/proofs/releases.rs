@@ -163,8 +163,7 @@ fn cancelled_rollout(shop: &mut Shop) {
     let (up, version) = deploy(shop, 1, "failing-check", "up --wait");
     wait_for_new_replica(shop);
     cancel(shop, up, version, &["cancelled"]);
-    // Cancelling keeps the completed steps, such as the worker's update.
-    roll_back(shop, "cancelled,", 0);
+    shop.end_step("cancelled", 0);
 }
 
 fn concurrent_deployments(shop: &mut Shop) {
@@ -181,7 +180,7 @@ fn concurrent_deployments(shop: &mut Shop) {
 }
 
 /// Undoes `count` good releases. The old Alembic scripts would reject the newer schema, so they must not run.
-fn roll_back(shop: &mut Shop, label: &str, count: usize) {
+fn roll_back(shop: &mut Shop, count: usize) {
     shop.good.truncate(shop.good.len() - count);
     let target = shop.good.pop().expect("an earlier release");
     let flag = if count <= 1 { "--rollback".to_owned() } else { format!("--rollback={}", target.version) };
@@ -189,7 +188,7 @@ fn roll_back(shop: &mut Shop, label: &str, count: usize) {
     shop.run(&format!("{UP} {flag}"), 0, &[&format!("to version {}", target.version)]);
     shop.accept(version, target.release);
     shop.check_eq("runs of the old migration", shop.migration_runs(target.release), runs);
-    shop.end_step(&format!("{label} {flag}"), 0);
+    shop.end_step(&flag, 0);
 }
 
 fn roll_back_to_pruned_version(shop: &mut Shop) {
@@ -237,8 +236,8 @@ fn bad_releases_revert_while_the_site_keeps_serving() {
             _ => good_release(shop),
         }
         match release {
-            5 => roll_back(shop, "undone,", 1),
-            29 => roll_back(shop, "undone,", 2),
+            5 => roll_back(shop, 1),
+            29 => roll_back(shop, 2),
             _ => {}
         }
     }

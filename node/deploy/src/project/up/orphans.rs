@@ -13,13 +13,11 @@ use crate::project::claims;
 use crate::project::down::delete_services;
 use crate::project::services::ServiceReconciler;
 
-/// The ports, domains, volumes and static addresses of a machine spec.
+/// The ports, volumes and static addresses of a machine spec.
 fn exclusive_resources(machine: &Value) -> Vec<(&'static str, String)> {
     let items = |field: &str| machine[field].as_array().into_iter().flatten();
-    let domains = items("domains").filter_map(|it| fabric::model::Domain::parse(it.as_str()?));
     let addresses = items("networks").filter_map(|it| it["addresses"].as_array()).flatten();
     (items("publish").map(|port| ("port", port["host_port"].to_string())))
-        .chain(domains.map(|domain| ("domain", domain.host_path())))
         .chain(items("volumes").filter_map(|mount| Some(("volume", mount_source(mount.as_str()?).to_owned()))))
         .chain(addresses.map(|address| ("address", address.to_string())))
         .collect()

@@ -1,34 +1,54 @@
 //! Changes a project's services in order, and prepares the monitor and the rollback of that change.
 
 use fabric::codes;
+use raft_store::state::DeploymentRecord;
 use serde_json::Value;
 use smartnode_api_types::backend::Result;
-use smartnode_api_types::types::{PlannedAction, PlannedChange, RolloutState};
-use smartnode_compose::plan::{Service, WaitCondition};
+use smartnode_api_types::failure::Failure;
+use smartnode_api_types::types::{MachineState, PlannedAction, PlannedChange, RolloutState};
+use smartnode_compose::plan::{Service, WaitCondition, plan_services};
 
-use super::{ProjectState, Up};
+use super::{ProjectState, Up, label_selector};
 use crate::client::{DeployJob, is_transient};
+use crate::context::GoodTemplate;
 use crate::existing_service::ExistingService;
 use crate::monitor::{self, Monitor, Undo, Watched};
 use crate::project::services::ServiceReconciler;
+use crate::project::spec::{ProjectSpec, compose_error, load};
 use crate::project::steps::CHECKSUM_FIELD;
-use crate::project::update_rules::{refuses_downgrade, rolls_back};
+use crate::project::update_rules::{detect_one_shots, refuses_downgrade, rolls_back};
+use crate::project::view::{last_deployed, unverified_version};
 
 fn is_healthy(service: &ExistingService) -> bool {
     service.ready >= service.wanted && matches!(service.rollout.state, RolloutState::Done | RolloutState::Running)
 }
 
+fn is_unschedulable(service: &ExistingService) -> bool {
+    let machines = || service.current_machines();
+    machines().all(|machine| machine.state == MachineState::Pending)
+        && (service.waiting.is_some() || machines().any(|machine| machine.reason.is_some()))
+}
+
 impl Up {
-    /// Records the state to which a failure returns. `unverified` is the running version if it has no result.
+    /// Records the state to which a failure returns.
     pub(in crate::project) fn record_start(
         &mut self,
         job: &DeployJob<'_>,
         services: &[ExistingService],
-        unverified: Option<u64>,
+        record: Option<&DeploymentRecord>,
     ) {
+        let unverified = record.and_then(unverified_version);
         self.replaces_healthy = unverified.filter(|_| !services.is_empty() && services.iter().all(is_healthy));
-        for ExistingService { name, spec, .. } in services {
-            self.last_good.extend(job.context.last_good_template(name).map(|good| (name.clone(), good)));
+        self.previous = record.and_then(last_deployed).map(|version| version.number);
+        let has_succeeded = record.and_then(|it| it.versions.last()).is_some_and(|last| last.succeeded);
+        for service @ ExistingService { name, spec, template, image_digest, .. } in services {
+            // A version can succeed before the rollouts of its services have ended.
+            let mut good = job.context.last_good_template(name);
+            let ready = service.current_machines().filter(|machine| machine.ready).count();
+            if (has_succeeded || good.is_none()) && is_healthy(service) && ready >= service.wanted.max(1) as usize {
+                good = Some(GoodTemplate { number: *template, image_digest: image_digest.clone() });
+            }
+            self.last_good.extend(good.map(|good| (name.clone(), good)));
             self.scales
                 .insert(name.clone(), Value::from_iter(["replicas", CHECKSUM_FIELD].map(|it| (it, spec[it].clone()))));
         }
@@ -62,6 +82,22 @@ impl Up {
         changed.iter().filter(|service| rolls_back(service) && !service.is_one_shot).filter_map(step).collect()
     }
 
+    /// The monitor that reverts `changed`, and the pending version that this deployment has superseded.
+    pub(super) fn rollback(&self, changed: &[&Service]) -> Monitor {
+        let mut rollback = Monitor { undo: self.undo(changed), previous: self.previous, ..Monitor::default() };
+        self.superseded.iter().for_each(|earlier| rollback.inherit(earlier));
+        rollback
+    }
+
+    /// Always ends with an error, since a successful request would mark its version as working.
+    pub(crate) async fn revert_cancelled(&self, job: &DeployJob<'_>, name: &str, spec: &ProjectSpec) -> Result<()> {
+        let loaded = load(&spec.source, name)?;
+        let mut plan = plan_services(&loaded.bundle, &loaded.project, &self.options.services).map_err(compose_error)?;
+        detect_one_shots(&mut plan.services, &job.list(Some(&label_selector(name))).await?);
+        self.rollback(&self.deployed(&plan)).revert(job).await;
+        Err(Failure::new(codes::CANCELLED, "the deployment was cancelled"))
+    }
+
     /// Leaves out unchanged services that were already failing, since they would block every release.
     pub(super) fn monitor(
         &self,
@@ -80,8 +116,13 @@ impl Up {
         let (gated, exempt): (Vec<&Service>, Vec<&Service>) =
             services.iter().partition(|it| it.has_health_gate && !it.is_one_shot);
         let services = gated.iter().filter_map(watched).collect();
-        let mut monitor =
-            Monitor { stable_ms: self.options.stable_ms, services, undo: self.undo(changed), ..Monitor::default() };
+        let mut monitor = Monitor {
+            stable_ms: self.options.stable_ms,
+            previous: self.previous,
+            services,
+            undo: self.undo(changed),
+            ..Monitor::default()
+        };
         self.superseded.iter().for_each(|earlier| monitor.inherit(earlier));
         let is_kept = |name: &String| {
             reconciler.before.iter().any(|it| it.name == *name && !it.stopped)
@@ -135,7 +176,7 @@ impl Up {
         Ok(changed)
     }
 
-    /// A timeout is not a failure here: that update continues in the background.
+    /// After a timeout, an update that has a machine on a node continues in the background.
     async fn revert_on_failure(
         &self,
         job: &DeployJob<'_>,
@@ -144,13 +185,14 @@ impl Up {
         result: Result<()>,
     ) -> Result<()> {
         let Err(failure) = &result else { return result };
-        let mut failed = Monitor { undo: self.undo(services), ..Monitor::default() };
-        self.superseded.iter().for_each(|earlier| failed.inherit(earlier));
-        let is_final = [codes::FAILED, codes::QUOTA].contains(&failure.refusal.code.as_str());
+        let is_final = match failure.refusal.code.as_str() {
+            "timeout" => job.inspect(&awaited.name).await.is_ok_and(|service| is_unschedulable(&service)),
+            code => [codes::FAILED, codes::QUOTA].contains(&code),
+        };
         if is_final && rolls_back(awaited) {
-            monitor::revert(job, &failed.undo).await;
+            self.rollback(services).revert(job).await;
         } else if !is_transient(failure) {
-            monitor::report_kept(job, &failed.undo);
+            monitor::report_kept(job, &self.rollback(services).undo);
         }
         result
     }
