@@ -43,6 +43,24 @@ const EQUIVALENTS: [(&str, &str); 23] = [
     ("--rmi", "smartnode image prune"),
 ];
 
+/// Like [`EQUIVALENTS`], for the flags of one Docker Compose command.
+const COMPOSE_FLAGS: [(&str, &str, &str); 4] = [
+    ("down", "-t", "set stop_grace_period in the compose file"),
+    ("ps", "--services", "smartnode config --services, or smartnode service list"),
+    ("up", "--no-build", "omit the flag; without --build, only missing images are built"),
+    (
+        "up",
+        "--no-recreate",
+        "unchanged services are never recreated; to apply no changes, run `smartnode projects start`",
+    ),
+];
+
+/// Verbs that need an argument here, but act on the whole project in Docker Compose.
+const PROJECT_VERBS: [(&str, &str); 2] = [
+    ("pull", "to pull and deploy a project's images, run `smartnode up --pull always`"),
+    ("restart", "to restart a project, run `smartnode projects restart`"),
+];
+
 /// Parses a command line, including `argv[0]`. A request for help is also returned as an error.
 pub(crate) fn parse(line: &[OsString]) -> Result<ArgMatches, Error> {
     let expanded = apply_project_flags(line);
@@ -111,11 +129,13 @@ pub(crate) fn parse_with(parser: fn() -> Command, line: &[OsString]) -> Result<A
         match parse_with_noun(parser, line, noun) {
             Some(Ok(matches)) if matches.subcommand_name() == Some(noun) => return Ok(matches),
             // The verb belongs to this noun, but its arguments are invalid or request help.
-            Some(Err(other)) if unknown.is_some() && other.kind() != ErrorKind::InvalidSubcommand => return Err(other),
+            Some(Err(other)) if unknown.is_some() && other.kind() != ErrorKind::InvalidSubcommand => {
+                return Err(with_project_tip(other, unknown.as_deref()));
+            }
             _ => {}
         }
     }
-    Err(with_tip(error))
+    Err(with_tip(error, line))
 }
 
 /// Inserts `noun` before the first word that is one of its subcommands, and parses the result. Returns `None` if there
@@ -136,11 +156,22 @@ fn context_value(error: &Error, kind: ContextKind) -> Option<String> {
     }
 }
 
+fn with_project_tip(mut error: Error, verb: Option<&str>) -> Error {
+    if error.kind() == ErrorKind::MissingRequiredArgument
+        && let Some((_, tip)) = PROJECT_VERBS.into_iter().find(|(name, _)| verb == Some(*name))
+    {
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    }
+    error
+}
+
 /// Replaces clap's spelling suggestions with the equivalent of another tool's command or flag.
-fn with_tip(mut error: Error) -> Error {
+fn with_tip(mut error: Error, line: &[OsString]) -> Error {
     let word = context_value(&error, ContextKind::InvalidSubcommand)
         .or_else(|| context_value(&error, ContextKind::InvalidArg));
-    if let Some((_, equivalent)) = EQUIVALENTS.into_iter().find(|(name, _)| word.as_deref() == Some(*name)) {
+    let of_command = COMPOSE_FLAGS.into_iter().filter(|(command, ..)| line.contains(&OsString::from(*command)));
+    let mut equivalents = of_command.map(|(_, flag, tip)| (flag, tip)).chain(EQUIVALENTS);
+    if let Some((_, equivalent)) = equivalents.find(|(name, _)| word.as_deref() == Some(*name)) {
         error.remove(ContextKind::SuggestedSubcommand);
         error.remove(ContextKind::SuggestedArg);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![equivalent.into()]));

@@ -5,17 +5,17 @@ pub(crate) mod create;
 pub(crate) mod guest;
 
 use clap::{Args, Subcommand};
-use fabric::human;
+use fabric::{ReasonCode, human};
 use smartnode_api_types::ops::{self, Call, DryRun, JsonOperation};
-use smartnode_api_types::types::{Desired, Firewall, Machine, MachineSpec, MachineState};
+use smartnode_api_types::types::{Desired, Firewall, List, Machine, MachineSpec, MachineState};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 
 use self::create::CreateArgs;
 use super::arg_error::ArgError;
 use super::copy::{self, CopyArgs};
-use super::flags::ListArgs;
-use super::lists::print_all;
+use super::flags::{ListArgs, Output};
+use super::lists::list_all;
 use super::migration::{self, MoveArgs};
 use super::output::{self, Row};
 use super::session::Session;
@@ -153,14 +153,23 @@ fn parse_state(text: &str) -> Result<MachineState, ArgError> {
 impl Row for Machine {
     const COLUMNS: &'static [&'static str] =
         &["name", "state", "health", "node", "image", "reserved", "memory", "restarts", "created", "ports"];
+    fn has_hidden_node(&self) -> bool {
+        self.placement.as_ref().map(|placement| placement.node.to_string()).as_deref() == Some(output::HIDDEN_NODE)
+    }
     fn cells(&self, now_ms: u64) -> Vec<String> {
-        let mut state = format!("{:?}", display_state(self)).to_lowercase();
+        let is_stopping = self.status.state == MachineState::Running && self.desired != Desired::Running;
+        let mut state =
+            if is_stopping { "stopping".to_owned() } else { format!("{:?}", display_state(self)).to_lowercase() };
         if let Some(to) = self.placement.as_ref().and_then(|placement| placement.moving_to.as_ref()) {
             state.push_str(&format!(" (moving to {to})"));
         } else if let Some(why) = self.status.reason.as_ref().or_else(|| {
             // The reason for an earlier wait no longer applies to a running machine.
             self.waiting.as_ref().filter(|_| self.status.state != MachineState::Running)
         }) {
+            // A machine that was stopped during its back-off does not restart.
+            let restart =
+                ReasonCode::RestartAfter.parameters_in(why).filter(|_| self.status.state == MachineState::Stopped);
+            let why = restart.map_or(why.as_str(), |parameters| parameters[0]);
             state = match why.starts_with(&format!("{state} ")) {
                 true => truncate_reason(why),
                 false => format!("{state} ({})", truncate_reason(why)),
@@ -169,7 +178,7 @@ impl Row for Machine {
         if let Some(note) = disk::state_note(self, now_ms) {
             state.push_str(&format!(" ({note})"));
         }
-        let health = self.status.health.filter(|_| self.status.state == MachineState::Running);
+        let health = self.status.health.filter(|_| self.status.state == MachineState::Running && !is_stopping);
         let limit = self.spec.burst_memory_bytes.map(|limit| format!("/{}", human::bytes(limit)));
         // The state already has the cause while the machine is down.
         let last_exit = self.status.last_exit.as_deref().filter(|_| self.status.state == MachineState::Running);
@@ -276,7 +285,25 @@ impl MachineListArgs {
 }
 
 pub(crate) async fn list(session: &mut Session, args: MachineListArgs) -> Result<()> {
-    print_all(session, args.to_call(session.tenant())).await
+    let machines = list_all(session, args.to_call(session.tenant())).await?;
+    print_list(session, machines).await
+}
+
+/// Prints machines. A table shows draining replicas as stopping, which only their services report.
+pub(crate) async fn print_list(session: &mut Session, mut machines: List<Machine>) -> Result<()> {
+    if session.global.output == Output::Table
+// An unreachable node would delay the second request too.
+&& machines.unreachable.is_empty()
+&& machines.items.iter().any(|machine| machine.spec.labels.contains_key(fabric::model::SERVICE_LABEL))
+&& let Ok(services) = list_all(session, ops::ListServices::at(session.tenant()).full_page()).await
+    {
+        for replica in services.items.iter().flat_map(|service| &service.machines).filter(|replica| replica.leaving) {
+            if let Some(machine) = machines.items.iter_mut().find(|machine| machine.name == replica.name) {
+                machine.desired = Desired::Deleted;
+            }
+        }
+    }
+    output::print_list(session.global.output, &machines)
 }
 
 /// Actions that can apply to several machines.
@@ -398,6 +425,15 @@ mod tests {
 
     fn state_cell(confirmed: bool, state: &str, reason: Option<&str>) -> String {
         scheduled(confirmed, state, reason).cells(2)[1].clone()
+    }
+
+    #[test]
+    fn stopping_and_stopped_machines_show_no_stale_status() {
+        let machine = Machine { desired: Desired::Deleted, ..scheduled(true, "running", None) };
+        assert_eq!(machine.cells(2)[1], "stopping");
+        let reason = Some("exited with code 1; restart 4 in 800ms");
+        assert_eq!(state_cell(true, "stopped", reason), "stopped (exited with code 1)");
+        assert!(state_cell(true, "restarting", reason).contains("restart 4"));
     }
 
     #[test]

@@ -23,11 +23,18 @@ pub(crate) trait Row {
     /// Titles of the columns.
     const COLUMNS: &'static [&'static str];
     fn cells(&self, now_ms: u64) -> Vec<String>;
+    /// Whether the API has hidden the node's name, as it does for tenants.
+    fn has_hidden_node(&self) -> bool {
+        false
+    }
     /// The name, which `-o name` prints. Defaults to the first cell.
     fn name(&self) -> String {
         self.cells(now_ms()).into_iter().next().unwrap_or_default()
     }
 }
+
+/// The API's placeholder for a node name that the caller may not see.
+pub(crate) const HIDDEN_NODE: &str = "-";
 
 /// Explains why a response from a worker or witness is incomplete.
 pub(crate) const WORKER_NOTE: &str = "workers and witnesses have only a partial view of the cluster";
@@ -200,7 +207,7 @@ pub(crate) fn print_list<T: Row + Serialize>(output: Output, list: &List<T>) -> 
         Output::Table => {
             let now_ms = now_ms();
             let rows: Vec<_> = list.items.iter().map(|item| item.cells(now_ms)).collect();
-            print(&format_table(T::COLUMNS, &rows))?;
+            print(&format_node_table(T::COLUMNS, &rows, list.items.iter().any(T::has_hidden_node)))?;
         }
         Output::Name => print(&list.items.iter().map(|item| item.name() + "\n").collect::<String>())?,
         _ => print(&serialize(output, list)?)?,
@@ -219,6 +226,15 @@ pub(crate) fn print_list<T: Row + Serialize>(output: Output, list: &List<T>) -> 
 pub(crate) fn print_items<T: Row + Serialize>(output: Output, items: Vec<T>) -> Result<(), CliError> {
     let list = List { items, next_cursor: None, staleness_ms: 0, unreachable: Default::default(), partial: false };
     print_list(output, &list)
+}
+
+/// Like [`format_table`], but omits the `node` column if its values are hidden.
+pub(crate) fn format_node_table(columns: &[&str], rows: &[Vec<String>], is_hidden: bool) -> String {
+    let Some(at) = columns.iter().position(|title| is_hidden && *title == "node") else {
+        return format_table(columns, rows);
+    };
+    let rows: Vec<Vec<String>> = rows.iter().map(|row| [&row[..at], &row[at + 1..]].concat()).collect();
+    format_table(&[&columns[..at], &columns[at + 1..]].concat(), &rows)
 }
 
 /// Formats a table: columns are left-aligned and separated by two spaces, titles are in capitals. Control characters
@@ -249,6 +265,12 @@ pub(crate) fn format_table(columns: &[&str], rows: &[Vec<String>]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn hidden_node_column_is_omitted() {
+        let rows = [["web", HIDDEN_NODE, "app"].map(String::from).to_vec()];
+        assert_eq!(format_node_table(&["name", "node", "image"], &rows, true), "NAME  IMAGE\nweb   app\n");
+    }
 
     #[test]
     fn control_characters_are_escaped_and_json_keeps_its_values() {

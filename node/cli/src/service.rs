@@ -124,9 +124,7 @@ pub(crate) async fn run(session: &mut Session, command: ServiceCommand) -> Resul
         ServiceCommand::Start { names } => {
             lifecycle::run(session, &names, LifecycleAction::Start, ops::StartService::at).await
         }
-        ServiceCommand::Rollback { name, to } => {
-            post_action(session, ops::RollBackService::at(session.tenant(), &name).body(&RollBackService { to })).await
-        }
+        ServiceCommand::Rollback { name, to } => roll_back(session, &name, RollBackService { to }).await,
         ServiceCommand::Resume { name } => post_action(session, ops::ResumeService::at(session.tenant(), &name)).await,
         ServiceCommand::RotateToken { name } => rotate_token(session, &name).await,
         ServiceCommand::Run { name } => post_action(session, ops::RunService::at(session.tenant(), &name)).await,
@@ -316,6 +314,21 @@ async fn scale(session: &mut Session, args: &ScaleArgs) -> Result<()> {
 async fn post_action(session: &mut Session, call: Call<impl DryRun + JsonOperation<Output = Service>>) -> Result<()> {
     let service: Service = session.write(call).await?;
     let service = wait_if_requested(session, service).await?;
+    print_service(session, &service)
+}
+
+async fn roll_back(session: &mut Session, name: &str, request: RollBackService) -> Result<()> {
+    let service: Service = session.write(ops::RollBackService::at(session.tenant(), name).body(&request)).await?;
+    let pending = version::find(session, &service).await;
+    if pending.is_some() {
+        let reference = service.image_reference.as_deref().map(image::short_reference);
+        let target = reference.as_ref().unwrap_or(&service.spec.machine.image);
+        session.info(&format!("rolling back service {name} to image {target}"));
+    }
+    let service = wait_if_requested(session, service).await?;
+    if let Some(monitor) = pending {
+        version::report(session, monitor).await?;
+    }
     print_service(session, &service)
 }
 

@@ -23,6 +23,24 @@ fn clap_definition_is_consistent() {
     Cli::command().debug_assert();
 }
 
+#[test]
+fn compose_flags_are_accepted_or_explained() {
+    parse("up --wait --wait-timeout 60 --quiet-pull --stable-for 1h").unwrap();
+    parse("logs --no-color").unwrap();
+    for (line, tip) in [
+        ("up --no-build", "only missing images"),
+        ("up --no-recreate", "projects start"),
+        ("up --stable-for 2h", "at most 1h"),
+        ("down -t 5", "stop_grace_period"),
+        ("ps --services", "config --services"),
+        ("pull", "--pull always"),
+        ("restart", "projects restart"),
+    ] {
+        let error = parse(line).unwrap_err().to_string();
+        assert!(error.contains(tip), "{line}: {error}");
+    }
+}
+
 /// An example command line for each subcommand.
 const COMMAND_LINES: &[&str] = &[
     "init --detach --name n1 --zone a --label disk=ssd",

@@ -174,6 +174,8 @@ pub(crate) async fn print_usage(session: &mut Session, args: TopArgs) -> Result<
         if std::mem::take(&mut first) {
             if redraw_in_place {
                 output::try_write(anstream::stdout(), CLEAR_SCREEN)?;
+            } else if !args.once && session.global.output == Output::Table {
+                session.info("sampling until interrupted; for one sample, add --once");
             }
             tokio::time::sleep(FIRST_INTERVAL).await;
             continue;
@@ -188,7 +190,7 @@ pub(crate) async fn print_usage(session: &mut Session, args: TopArgs) -> Result<
 /// Prints one measurement. Returns false when the reader has closed the pipe.
 fn print_sample(output: Output, usages: &[MachineUsage], redraw_in_place: bool) -> Result<bool, CliError> {
     let rows: Vec<_> = usages.iter().map(MachineUsage::cells).collect();
-    let table = || output::format_table(&COLUMNS, &rows);
+    let table = || output::format_node_table(&COLUMNS, &rows, usages.iter().any(|it| it.node == output::HIDDEN_NODE));
     match output {
         Output::Table if redraw_in_place => {
             let lines = table().replace('\n', &format!("{CLEAR_LINE_END}\n"));

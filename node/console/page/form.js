@@ -52,7 +52,7 @@ export function move({ tenant, machine, from, to, reason, predicted_outage_ms: o
 export const plan = ({ changes = [], losses = [], remarks = [], notes = [] }) => [
   changes.filter((c) => c.action !== 'keep').map((c) => line('', `${capital(c.action)} ${c.kind} ${c.name}`, c.fields?.length > 0 && note(` ${c.fields.join(', ')}`))),
   changes.every((c) => c.action === 'keep') && line('', notes.length ? 'No changes will be applied' : 'Already up to date'),
-  losses.map((text) => line('bad', text)), [...remarks, ...notes].map((text) => line('warn', text))];
+  losses.map((text) => line('bad', text)), [...remarks, ...notes].map((text) => line(text.startsWith('rolling back ') ? '' : 'warn', text))];
 export const sentences = (...texts) => texts.flat().filter(Boolean).map((text) => line('', text));
 export const warning = (text) => line('warn', text);
 

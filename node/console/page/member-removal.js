@@ -16,10 +16,17 @@ const subjectOf = ({ tenant = '', member, id }) => (member ? `member ${tenant}/$
 const tokenLabel = ({ role, id, name, member, tenant }) => [
   `${role} token ${id}`, name && `(${name})`, member && `of member ${member}`, tenant && `in tenant ${tenant}`,
 ].filter(Boolean).join(' ');
+/**
+ * Reduces an audit subject, `CREDENTIAL[ (NAME)][ from ADDRESS]`, to its credential.
+ * @type {(subject: string) => string}
+ */
+const credential = (subject) => subject.split(/ \(| from /)[0];
 
 class Inventory {
   /** @type {string[]} Ends with the member. */
   owned = [];
+  /** @type {Access[]} The member's VPN clients that were created over TCP, which a 0.5 ledger keeps. */
+  remoteClients = [];
   /** @type {Access[]} Each resource follows the token that created it. */
   created = [];
   /** @type {Access[]} Roles in other tenants. */
@@ -64,9 +71,9 @@ class Inventory {
     return found ?? [];
   }
 
-  /** @param {string} subject An audit subject, which may end with a display name. */
+  /** @param {string} subject An audit subject. */
   isCreator(subject) {
-    return this.creators.has(subject.split(' (')[0]);
+    return this.creators.has(credential(subject));
   }
 
   /** Follows chains of tokens that created tokens. */
@@ -94,8 +101,10 @@ class Inventory {
   addVpnClients(tenant) {
     for (const { name, made_by: creator } of this.list(paged(tenantPath(tenant, 'vpn-clients')))) {
       const label = `VPN client ${name} in tenant ${tenant}`;
+      const client = { label, path: tenantPath(tenant, 'vpn-clients', name) };
       if (this.members.has(creator)) this.owned.push(label);
-      else if (this.isCreator(creator)) this.created.push({ label, path: tenantPath(tenant, 'vpn-clients', name) });
+      else if (this.members.has(credential(creator))) this.remoteClients.push(client);
+      else if (this.isCreator(creator)) this.created.push(client);
     }
   }
 
@@ -121,9 +130,9 @@ const labels = (list) => list.map((it) => it.label);
 /** @param {string} name */
 export function removeMemberForm(name) {
   const { revoke, everywhere } = S.form.values;
-  const { owned, created, roles, remaining, gap } = new Inventory(name, !!everywhere);
+  const { owned, remoteClients, created, roles, remaining, gap } = new Inventory(name, !!everywhere);
   // Creators go last, so that a second attempt after a failure still finds their resources.
-  const revoked = [...revoke ? [...created].reverse() : [], ...everywhere ? roles : []];
+  const revoked = [...remoteClients, ...revoke ? [...created].reverse() : [], ...everywhere ? roles : []];
   const kept = [...labels([...created, ...roles].filter((it) => !revoked.includes(it))), ...remaining];
   const stillActive = group('Not revoked', kept.map(warning));
   return {

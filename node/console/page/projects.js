@@ -7,7 +7,7 @@ import { rollout, serviceHeads, serviceList, serviceRow, serviceState } from './
 import { Mistake, env, many } from './words.js';
 import { lifecycleButtons } from './lifecycle.js';
 import { releaseNotices, versionTab, versionTable } from './releases.js';
-import { editPreview, editedVersion, fileTab, versionDiff } from './versions.js';
+import { editPreview, editedVersion, fileTab, lastGoodNumber, versionDiff } from './versions.js';
 
 const WAIT = '?timeout_ms=600000';
 const newest = (p) => [...p.versions].sort((a, b) => b.number - a.number);
@@ -37,13 +37,20 @@ function project(name, tab = '', version) {
   h('div', { key: `tab ${tab}` }, tab === 'log' ? log(`${path}/logs`, cli('logs', '--project-name', name, '--follow'), own.flatMap((s) => s.machines).filter((m) => m.state === 'running').map((m) => m.name)) : tab === 'file' ? fileTab(p, version) : tab === 'version' ? versionTab(p, version) : parts()));
 }
 
+/** @param {import('./versions.js').Project} project */
+function versionLabel({ versions }) {
+  const last = versions.at(-1);
+  const good = lastGoodNumber(versions);
+  return good ? `${good} (${last.number} ${last.state})` : last?.number;
+}
+
 export function projects(name, tab, version) {
   if (name) return project(name, tab, version);
   const all = items(T('projects'));
   if (all?.some((p) => projectState(p)[0] === 'busy')) items(T('projects'), 2e3);
   return listing('Projects', { path: T('projects'), list: all && worstFirst(all, projectState), line: cli('projects'), heads: ['Project', 'State', '#Version', 'Deployed', 'By'],
     acts: opens('Deploy compose file', 'deployer', ['project-up'], 'main'), none: ['No projects yet', 'Drop a compose file or its folder on this page.', cli('up')],
-    row: (p, [last] = newest(p)) => [to('projects', p.name), state(...projectState(p)), last?.number, age(last?.created_ms, ' ago'), last?.made_by] });
+    row: (p, [last] = newest(p)) => [to('projects', p.name), state(...projectState(p)), versionLabel(p), age(last?.created_ms, ' ago'), last?.made_by] });
 }
 
 const loss = { id: 'loss', label: 'Replace machines even though data on their disks will be lost', check: true };
@@ -85,7 +92,9 @@ export const forms = {
     fields: [{ id: 'secrets', label: 'Also restore the secret values of that version', check: true, help: 'By default, secrets keep their current values' }, ...lossField()],
     preview(_, versions = get(one('projects', name))?.versions ?? []) {
       const isUnproven = versions.some((it) => it.number === +version && !it.worked);
-      return versions.length > 0 && [isUnproven && h('ul.checks', warning(`Version ${version} did not succeed`)), versionDiff(name, versions.at(-1).number, version)];
+      const good = lastGoodNumber(versions);
+      return versions.length > 0 && [isUnproven && h('ul.checks', warning(`Version ${version} did not succeed`)),
+        good && h('p.soft', `Compared with version ${good}, the last good version:`), versionDiff(name, good ?? versions.at(-1).number, version)];
     },
     request: (v) => ['POST', one('projects', name, '/rollback'), { to: +version, ...v.secrets && { restore_secrets: true }, options: { wait: true, accept_loss: !!v.loss } }],
     line: (v) => cli('up', '--project-name', name, `--rollback=${version}`, !!v.secrets && '--restore-secrets', '--wait', !!v.loss && '--yes') }),

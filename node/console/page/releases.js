@@ -2,7 +2,7 @@
 import { cli, get, may, one } from './state.js';
 import { h, acts, age, answer, command, link, missing, note, opens, section, state, table, told } from './parts.js';
 import { operation, simple } from './form.js';
-import { versionPath } from './versions.js';
+import { lastGoodNumber, versionPath } from './versions.js';
 import { Mistake, capital, date, familiar, withoutColours } from './words.js';
 
 /**
@@ -42,7 +42,7 @@ export function versionTable({ name, services, versions }) {
   /** @param {Version} version */
   const row = (version) => [
     version.number,
-    state(...versionState(version)),
+    [state(...versionState(version)), version.number === lastGoodNumber(versions) && note(' last good')],
     may('viewer') ? link(['projects', name, 'version', version.number], changeSummary(version) || 'View') : '',
     age(version.created_ms, ' ago'),
     version.made_by,
@@ -64,6 +64,7 @@ export function releaseNotices(project) {
     return section(`Version ${version.number} is pending`, cancel,
       answer('busy', 'The services have started. The version succeeds once they have stayed healthy.'));
   }
+  if (version?.state === 'cancelled' && project.monitor) return answer('busy', 'Rolling back the cancelled deployment.');
   if (latest?.state === 'failed') return latest.error && answer('bad', told(latest.error));
   return version && !project.services.length && answer('off', 'This project is down. Restore a version to start it again.');
 }
@@ -122,7 +123,9 @@ function cancelForm(name) {
     up: ['projects', name],
     role: 'deployer',
     button: 'Cancel operation',
-    intro: 'Check the services afterwards: some may already have changed.',
+    intro: project.operation?.state === 'running' && project.operation.kind === 'up'
+      ? 'Stops the deployment and rolls back the services that it changed. A running migration continues.'
+      : 'Stops the operation. Services that have already changed are not rolled back.',
     request() {
       const id = runningOperationId(project);
       if (!id) throw new Mistake(`Project ${name} has no running operation`);

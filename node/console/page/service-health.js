@@ -6,7 +6,7 @@ import { bytes, capital } from './words.js';
 /**
  * @typedef {{name: string, state: string, template: number, node?: string, health?: string, reason?: string,
  *   restarts?: number, last_exit?: string, started_ms?: number, memory_bytes?: number,
- *   memory_limit_bytes?: number}} Replica
+ *   memory_limit_bytes?: number, leaving?: boolean}} Replica
  * @typedef {{name: string, machines: Replica[]}} Service
  * @typedef {import('./state.js').Alert} Alert
  */
@@ -39,7 +39,7 @@ function memory({ memory_bytes: used, memory_limit_bytes: limit }) {
 /** @param {Replica} it */
 const row = (it) => [
   to('machines', it.name),
-  state(...stateOfStatus(it)),
+  it.leaving && it.state === 'running' ? state('busy', 'stopping') : state(...stateOfStatus(it)),
   it.health ?? '–',
   onNode(it.node),
   it.template,

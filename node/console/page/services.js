@@ -63,7 +63,8 @@ function service(name, tab = '') {
     acts: [!s.spec.job && lifecycleButtons('service', name, [s]), s.spec.job && opens('Run now', 'deployer', ['service-run', name]), s.history?.length > 0 && opens('Roll back', 'deployer', ['service-rollback', name]),
       s.spec.machine.api && opens('Rotate token', 'deployer', ['service-rotate-token', name]),
       opens('Delete', 'member', ['service-delete', name]), opens(s.spec.job ? 'Edit' : 'Edit or scale', 'deployer', ['service-change', name], 'main')] },
-  serviceAlerts(s).map(alertNotice), why && answer('warn', why), rollout(s), tabs(['services', name], { '': 'Overview', log: 'Logs' }, tab),
+  serviceAlerts(s).map(alertNotice), why && !serviceAlerts(s).some((it) => it.reason.includes(why)) && answer('warn', why),
+  rollout(s), tabs(['services', name], { '': 'Overview', log: 'Logs' }, tab),
   h('div', { key: `tab ${tab}` }, tab === 'log' ? log(`${path}/logs`, cli('service', 'logs', '--follow', name), running) : [replicaTable(s), figures(s)]));
 }
 

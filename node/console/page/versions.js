@@ -6,7 +6,7 @@ import { envText } from './words.js';
 import { toYaml } from './yaml.js';
 
 /** @typedef {{compose: object, text?: string, variables: Record<string, string>}} VersionFile */
-/** @typedef {{name: string, versions: {number: number}[]}} Project */
+/** @typedef {{name: string, versions: {number: number, worked: boolean, state?: string}[]}} Project */
 
 const RESOLVED_NOTE = 'The original file is not stored, so variables and env files are already filled in.';
 
@@ -16,6 +16,13 @@ export const versionPath = (name, number) => one('projects', name, `/versions/${
 const textOf = (file) => file.text?.replaceAll('\r\n', '\n') ?? toYaml(file.compose);
 /** @type {(project: Project, number: number) => number | undefined} */
 const previousNumber = (project, number) => project.versions.findLast((it) => it.number < number)?.number;
+
+/**
+ * If the latest version failed or was cancelled, the number of the last one that succeeded.
+ * @type {(versions: Project['versions']) => number | undefined}
+ */
+export const lastGoodNumber = (versions) => (
+  ['failed', 'cancelled'].includes(versions.at(-1)?.state) ? versions.findLast((it) => it.worked)?.number : undefined);
 
 /** @type {(name: string, from: number, to: number | string) => unknown} */
 export function versionDiff(name, from, to) {
@@ -48,7 +55,8 @@ export function fileTab(project, chosen) {
 /**
  * The version that was current when the form opened. Undefined while it loads, and empty if there is none.
  * @param {string} name
- * @returns {{number?: number, compose?: string, variables?: string, help?: string, newer?: number} | undefined}
+ * @returns {{number?: number, compose?: string, variables?: string, help?: string, lastGood?: number,
+ *   newer?: number} | undefined}
  */
 export function editedVersion(name) {
   const path = one('projects', name);
@@ -60,7 +68,7 @@ export function editedVersion(name) {
     const file = get(versionPath(name, number));
     if (!file) return undefined;
     const help = file.text ? undefined : RESOLVED_NOTE;
-    S.form.edited = { number, compose: textOf(file), variables: envText(file.variables), help };
+    S.form.edited = { number, compose: textOf(file), variables: envText(file.variables), help, lastGood: lastGoodNumber(project.versions) };
   }
   return { ...S.form.edited, newer: number === S.form.edited.number ? undefined : number };
 }
@@ -69,6 +77,10 @@ export function editedVersion(name) {
 export const editPreview = (name, edited, values) => edited.number && [
   diffView('Compose file', edited.compose, values.compose),
   diffView('Variables', edited.variables, values.variables),
+  edited.lastGood && h('div', { role: 'alert' },
+    h('h3', `This file is from version ${edited.number}, which did not succeed`),
+    h('p.soft', `Changes since version ${edited.lastGood} are deployed again unless you undo them.`),
+    versionDiff(name, edited.lastGood, edited.number)),
   edited.newer && h('div', { role: 'alert' },
     h('h3', `Version ${edited.newer} was deployed while you were editing`),
     h('p.soft', `Copy any changes that you need, then select “Overwrite version ${edited.newer}”.`),

@@ -27,7 +27,7 @@ const heading = () => text(all(render()).find((it) => it.tag === 'h1'));
 // A version is pending although its deployment has completed and its services are ready.
 const operation = { id: 'a', kind: 'up', state: 'done', created_ms: 1, notes: ['shop-web: 2/2 replaced'] };
 const versions = ['succeeded', 'failed', 'pending'].map((state, at) => (
-  { number: at + 1, state, made_by: 'ci', created_ms: 1, changes: [`web: image app:${at + 1}`] }));
+  { number: at + 1, state, worked: state === 'succeeded', made_by: 'ci', created_ms: 1, changes: [`web: image app:${at + 1}`] }));
 const shop = { name: 'shop', services: [{ ready: 2, wanted: 2 }], versions, operation, monitor: 'b', locked: true };
 const diff = [{ path: ['services', 'web', 'image'], before: 'app:1', after: 'app:3' }];
 responses = { 'projects/shop': shop, 'versions/3': { base: 1, diff, images: { web: 'app:3@f00d' }, operations: [operation] } };
@@ -40,6 +40,11 @@ open('do/project-cancel/shop');
 same([S.form.request.method, S.form.request.path], ['DELETE', 'v1/operations/b']);
 open('do/project-rollback/shop/2', 'Version 2 did not succeed');
 check(!S.form.request.body.restore_secrets && S.form.request.body.options.wait, 'a rollback keeps secrets and waits');
+
+shop.versions = versions.slice(0, 2);
+open('projects/shop', '1succeeded last good');
+open('do/project-up/shop', 'This file is from version 2, which did not succeed', 'Changes since version 1');
+open('do/project-rollback/shop/1', 'Compared with version 1');
 
 Object.assign(shop, { services: [], monitor: undefined, versions: versions.slice(0, 1) });
 open('projects/shop', 'This project is down', 'Restore…');
@@ -84,9 +89,9 @@ responses = {
   'v1/tenants': { items: [{ name: 'default' }, { name: 'staging' }] },
   'staging/members': { items: [{ name: 'anna', role: 'admin' }] },
   'api-tokens': { items: tokens },
-  'default/vpn-clients': { items: [{ name: 'laptop', made_by: ANNA }, { name: 'runner', made_by: 'token default/02' }] },
+  'default/vpn-clients': { items: [{ name: 'laptop', made_by: ANNA }, { name: 'runner', made_by: 'token default/02 from ::1' }] },
   sinks: { items: [{ name: 'chat', target: 'chat.test' }, { name: 'old', target: 'old.test' }] },
-  events: { items: [{ kind: 'put-sink', tenant: 'default', subject: 'chat', actor: ANNA }] },
+  events: { items: [{ kind: 'put-sink', tenant: 'default', subject: 'chat', actor: `${ANNA} from 192.0.2.1` }] },
 };
 open('do/member-remove/anna', 'VPN client laptop in tenant defaultNot revoked', 'role admin in tenant staging', '(creator unknown)');
 same(S.form.described.deletesFirst, []);
@@ -99,3 +104,6 @@ same(S.form.described.against(), 'failed to list all access: timed out');
 S.form.values = {};
 render();
 check(!S.form.described.against(), 'a failed list does not block a plain removal');
+responses['default/vpn-clients'].items[0].made_by = `${ANNA} from 192.0.2.1`;
+open('do/member-remove/anna', 'VPN client laptop in tenant defaultNot revoked');
+same(S.form.described.deletesFirst.map((it) => it.path), ['v1/tenants/default/vpn-clients/laptop']);

@@ -106,7 +106,10 @@ fn vpn_client_is_confined_and_survives_gateway_loss() {
 #[test]
 #[ignore = "needs root and namespaces"]
 fn members_manage_own_vpn_clients_until_removed() {
-    let cluster = Cluster::new(1, "vpnm");
+    let mut cluster = Cluster::with_hosts(1, "vpnm");
+    let address = format!("{}:7421", cluster.lab.host(0).address);
+    cluster.lab.start_daemon(0, &["init", "--admin-listen", &address]).expect("a daemon");
+    cluster.wait_ready(0);
     cluster.run_ok("tenant create acme");
     cluster.run_ok("--tenant acme network create lan");
     let tokens = [("anna", "member"), ("ben", "member"), ("vera", "viewer")].map(|(name, role)| {
@@ -119,15 +122,19 @@ fn members_manage_own_vpn_clients_until_removed() {
     let run_as = |member: usize, line: &str| {
         cluster.cli(0, &words(&format!("--tenant acme --token-file {} {line}", tokens[member].path().display())))
     };
-    run_as(0, "vpn create phone --network lan").ok();
+    // Over TCP, the creator is recorded with the client's address.
+    let run_remotely = |member: usize, line: &str| run_as(member, &format!("--admin https://{address} {line}"));
+    run_remotely(0, "vpn create phone --network lan").ok();
     run_as(0, "vpn create laptop --network lan").ok();
-    run_as(1, "vpn create tablet --network lan").ok();
+    run_remotely(1, "vpn create tablet --network lan").ok();
     run_as(1, "vpn create phone --network lan").expect_failure("already");
     run_as(2, "vpn create mine --network lan").expect_failure("viewer");
     run_as(1, "vpn delete phone").expect_failure("belongs to member acme/anna");
     run_as(0, "vpn delete phone").ok();
     run_as(0, "network delete lan --yes").expect_failure("2 VPN clients");
     run_as(0, "network create home --attach eth0 --subnet 10.77.0.0/24").expect_failure("");
+    run_remotely(0, "vpn create watch --network lan").ok();
+    assert!(run_as(2, "vpn list").ok().stdout.contains("member acme/anna from "));
     cluster.run_ok("--tenant acme member remove anna --yes");
     assert_eq!(run_as(2, "vpn list -o name").ok().stdout, "tablet\n");
 
@@ -141,7 +148,7 @@ fn members_manage_own_vpn_clients_until_removed() {
     run_with_spare("vpn create desktop --network lan").ok();
     let web = WebServer::start(&cluster, None, |_| (200, String::new()));
     cluster.run_ok("tenant update acme --allow-egress 10.77.0.0/24");
-    run_as(1, &format!("sink create private {}", web.url("/"))).ok();
+    run_remotely(1, &format!("sink create private {}", web.url("/"))).ok();
     cluster.run_ok(&format!("--tenant acme sink create team {}", web.url("/")));
     let listed = ["(spare)", "VPN client tablet", "VPN client desktop", "sink private", "ben in tenant default"];
     cluster.run_ok("--tenant acme member remove ben --revoke-created --dry-run").expect(0, &listed);

@@ -37,9 +37,9 @@ pub(crate) async fn confirm_image(session: &mut Session, name: &str) -> Result<(
     Ok(())
 }
 
-/// `ps -q`. Outside a terminal, `--quiet` still limits stderr to errors.
-pub(super) fn explain_quiet_ps(global: &Global) {
+/// `ps -q` and `config -q`. Outside a terminal, `--quiet` still limits stderr to errors.
+pub(super) fn explain_quiet(global: &Global, advice: &str) {
     if global.quiet && global.output == Output::Table && io::stderr().is_terminal() {
-        output::print_diagnostic("hint: -q only suppresses messages; to list names, run `smartnode ps -o name`");
+        output::print_diagnostic(&format!("hint: -q only suppresses messages; {advice}"));
     }
 }

@@ -10,7 +10,7 @@ use smartnode_settings::error::Result;
 
 use super::local_files::LocalFiles;
 use super::project::{ProjectArgs, bundle_source};
-use super::service_names::project_service;
+use super::service_names::{exists, project_service};
 use super::up::{longest_stop_timeout_ms, print_changes, print_target};
 use crate::deployment;
 use crate::service::{self, ServiceCommand};
@@ -54,7 +54,13 @@ pub(crate) async fn down(session: &mut Session, args: DownArgs) -> Result<()> {
         if (args.volumes || args.purge) && !session.global.yes {
             confirm_deletions(session, &deployment::fetch_plan(session, call.clone()).await?)?;
         }
-        deployment::execute(session, call, "smartnode projects").await?;
+        let get = ops::GetProject::at(session.tenant(), &name).linearizable();
+        let is_unknown = matches!(exists(session, get).await, Ok(false));
+        let operation = deployment::execute(session, call, "smartnode projects").await?;
+        // Volumes and networks can outlast their project.
+        if is_unknown && !operation.notes.iter().any(|note| note.ends_with(" deleted")) {
+            return session.report_done(&format!("project {name} is not deployed in tenant {}", session.tenant()));
+        }
     }
     session.report_done(&format!("project {name} is down"))
 }

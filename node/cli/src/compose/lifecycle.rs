@@ -1,13 +1,13 @@
 //! The subcommands of `projects`.
 
 use clap::{Args, Subcommand};
-use smartnode_api_types::failure::Failure;
+use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::ops::{self, Call};
 use smartnode_api_types::types::{LifecycleAction, OperationState, ProjectLock};
 use smartnode_settings::error::Result;
 
 use super::project::ProjectArgs;
-use crate::deployment::{self, DeployOperation};
+use crate::deployment::{self, DeployOperation, OperationError};
 use crate::session::Session;
 
 #[derive(Debug, Subcommand)]
@@ -22,7 +22,7 @@ pub(crate) enum LifecycleCommand {
     Restart(ProjectName),
     /// Cancel a project's running deployment
     ///
-    /// Completed steps stay, and a running migration continues.
+    /// The services that it changed are rolled back. A running migration continues.
     Cancel(ProjectName),
     /// Protect a project against `down`
     Lock(ProjectName),
@@ -89,6 +89,25 @@ async fn set_lock(session: &mut Session, name: ProjectName, locked: bool) -> Res
     session.report_done(&format!("project {name} {}", if locked { "locked" } else { "unlocked" }))
 }
 
+/// Follows the operation that reverts the services of a cancelled `up`, if there is one.
+async fn follow_revert(session: &mut Session, name: &str) -> Result<()> {
+    let project = match session.client.call(ops::GetProject::at(session.tenant(), name).linearizable()).await {
+        // A cancelled `down` may have deleted the project.
+        Err(failure) if failure.class == Class::NotFound => return Ok(()),
+        response => response?.item,
+    };
+    let status_command = format!("smartnode projects {name}");
+    let Some(id) = project.monitor else {
+        session.info(&format!("for the state of the project, run `{status_command}`"));
+        return Ok(());
+    };
+    let monitor = session.client.call(ops::GetOperation::at(&id)).await?;
+    match deployment::wait(session, monitor, &status_command).await {
+        Err(OperationError::Failed(failure)) if failure.refusal.code == fabric::codes::CANCELLED => Ok(()),
+        result => Ok(result.map(drop)?),
+    }
+}
+
 async fn cancel(session: &mut Session, name: ProjectName) -> Result<()> {
     let name = name.resolve(session)?;
     let project = session.client.call(ops::GetProject::at(session.tenant(), &name).linearizable()).await?.item;
@@ -99,6 +118,8 @@ async fn cancel(session: &mut Session, name: ProjectName) -> Result<()> {
     session.write(ops::CancelOperation::at(&operation.id)).await?;
     // The phase of a running migration names the command that aborts it.
     session.info(&format!("last step: {}", operation.phase));
-    session.info(&format!("completed steps stay; to undo them, run `smartnode up -p {name} --rollback`"));
+    if !session.global.dry_run {
+        follow_revert(session, &name).await?;
+    }
     session.report_done(&format!("deployment of project {name} cancelled"))
 }

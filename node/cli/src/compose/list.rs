@@ -41,18 +41,28 @@ fn describe_operation(operation: &Operation, now_ms: u64) -> String {
     format!("{}: {state} ({})", operation.kind, human::age(now_ms, operation.updated_ms))
 }
 
+/// The latest version. If that failed or was cancelled, the last good version comes first.
+fn version_cell(versions: &[ProjectVersion]) -> String {
+    let Some(last) = versions.last() else { return String::new() };
+    match (versions.iter().rfind(|version| version.worked), last.state) {
+        (Some(good), VersionState::Failed) => format!("{} ({} failed)", good.number, last.number),
+        (Some(good), VersionState::Cancelled) => format!("{} ({} cancelled)", good.number, last.number),
+        _ => last.number.to_string(),
+    }
+}
+
 impl Row for Project {
     const COLUMNS: &'static [&'static str] = &["name", "version", "services", "ready", "last change"];
     fn name(&self) -> String {
         self.name.clone()
     }
     fn cells(&self, now_ms: u64) -> Vec<String> {
-        let (ready, wanted) = self.services.iter().fold((0, 0), |sum, it| (sum.0 + it.ready, sum.1 + it.wanted));
+        let (ready, wanted) =
+            self.services.iter().fold((0, 0), |sum, it| (sum.0 + it.ready.min(it.wanted), sum.1 + it.wanted));
         let last = self.operation.as_ref().map(|operation| describe_operation(operation, now_ms));
-        let version = self.versions.last().map(|version| version.number.to_string()).unwrap_or_default();
         vec![
             self.name(),
-            version,
+            version_cell(&self.versions),
             self.services.len().to_string(),
             match self.services.iter().all(|service| service.stopped) {
                 true if self.services.is_empty() => "down".to_owned(),
@@ -119,6 +129,7 @@ pub(crate) async fn projects(session: &mut Session, mut args: ProjectsArgs) -> R
         args.command.as_ref().and_then(LifecycleCommand::shadowed_project).filter(|_| args.name.is_none())
         && session.client.call(ops::GetProject::at(session.tenant(), name)).await.is_ok()
     {
+        session.info(&format!("showing the project named {name}; to {name}, add a name: projects {name} NAME"));
         (args.name, args.command) = (Some(name.to_owned()), None);
     }
     if let Some(command) = args.command {

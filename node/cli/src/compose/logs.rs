@@ -42,6 +42,9 @@ pub struct LogsArgs {
     /// Show timestamps
     #[arg(short, long)]
     timestamps: bool,
+    /// Print machine names without colors
+    #[arg(long)]
+    no_color: bool,
     /// Compose file (repeatable)
     #[arg(long = "file", value_name = "FILE")]
     files: Vec<String>,
@@ -52,6 +55,9 @@ pub struct LogsArgs {
 
 /// Runs `logs`. A single name is first tried as a machine. Otherwise the names select services.
 pub(crate) async fn logs(session: &mut Session, args: LogsArgs) -> Result<()> {
+    if args.no_color {
+        anstream::ColorChoice::Never.write_global();
+    }
     if let LogsArgs { search: Some(text), names, since, until, tail, before, .. } = args {
         if names.len() > 1 {
             return Err(CliError::new(

@@ -77,6 +77,7 @@ pub(crate) fn config(global: &Global, args: &ConfigArgs) -> Result<()> {
         Err(_) => &project.diagnostics,
     };
     print_diagnostics(global.quiet, diagnostics, Level::Warning);
+    ambiguous::explain_quiet(global, "to only validate the file, redirect the output to /dev/null");
     output::print_compose_file(global.output, &project.to_printable(), &project.name)
 }
 
@@ -105,7 +106,7 @@ pub struct PsArgs {
 
 /// `ps`: lists the machines of a project or, outside of a project, all machines, like `docker ps`.
 pub(crate) async fn ps(session: &mut Session, args: PsArgs) -> Result<()> {
-    ambiguous::explain_quiet_ps(&session.global);
+    ambiguous::explain_quiet(&session.global, "to list names, run `smartnode ps -o name`");
     // As in Docker Compose, `-p NAME ps -a` stays within the project.
     let lists_all = args.all && !session.global.project.is_set();
     let has_project = !lists_all && args.project.load_options()?.identifies_project(&LocalFiles);
@@ -129,7 +130,7 @@ pub(crate) async fn ps(session: &mut Session, args: PsArgs) -> Result<()> {
         let message = crate::hints::restrict_text(&session.client, message.trim_end()).await;
         session.info(&message);
     }
-    output::print_list(session.global.output, &machines)
+    machine::print_list(session, machines).await
 }
 
 /// Lists the machines of these services, or all machines if there are no names.
@@ -148,5 +149,5 @@ async fn list_outside_project(session: &mut Session, names: &[String]) -> Result
         let service = machine.spec.labels.get(fabric::model::SERVICE_LABEL);
         names.contains(&machine.name) || service.is_some_and(|service| services.contains(service))
     });
-    output::print_list(session.global.output, &machines)
+    machine::print_list(session, machines).await
 }

@@ -12,7 +12,7 @@ use smartnode_api_types::ops::content::Json;
 use smartnode_api_types::ops::{self, Call};
 use smartnode_api_types::types::SiteDeploymentKind;
 use smartnode_api_types::types::{
-    DeploymentPlan, ImagePullPolicy, PlannedAction, PutProject, RollBackProject, ServiceNames, UpOptions,
+    DeploymentPlan, ImagePullPolicy, Operation, PlannedAction, PutProject, RollBackProject, ServiceNames, UpOptions,
 };
 use smartnode_compose::plan::{self, Plan};
 use smartnode_compose::{Files, Level, Project};
@@ -23,6 +23,7 @@ use super::folder_sync::{FolderUploads, SyncMode, check_nested};
 use super::images::{ensure_built_images, registry_logins, restore_deleted_images};
 use super::local_files::LocalFiles;
 use super::project::{ProjectArgs, bundle_source, locate_failure, print_diagnostics, usage_error};
+use crate::arg_error::ArgError;
 use crate::deployment::{self, DeployOperation, OperationError};
 use crate::image::PullPolicy;
 use crate::output;
@@ -68,8 +69,14 @@ pub struct UpArgs {
     #[arg(long)]
     snapshot: bool,
     /// Time all services must stay healthy before the version succeeds [default: 15s]
-    #[arg(long, value_name = "DURATION", value_parser = smartnode_settings::units::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_stable_period)]
     stable_for: Option<Duration>,
+    /// Same as --timeout, in seconds
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..))]
+    wait_timeout: Option<u32>,
+    /// No effect: use --quiet to hide progress
+    #[arg(long)]
+    quiet_pull: bool,
     #[command(flatten)]
     sites: SitesArgs,
     /// No effect: services always run in the background
@@ -85,7 +92,22 @@ fn parse_scale(text: &str) -> std::result::Result<(String, u32), &'static str> {
     parsed.ok_or("expected SERVICE=N, such as web=3")
 }
 
+fn parse_stable_period(text: &str) -> std::result::Result<Duration, ArgError> {
+    let period = smartnode_settings::units::parse_duration(text)?;
+    (period.as_millis() <= 3_600_000).then_some(period).ok_or(ArgError::Expected("at most 1h"))
+}
+
 impl UpArgs {
+    fn check_scale(&self, plan: &Plan) -> Result<()> {
+        for (key, _) in &self.scale {
+            if !plan.services.iter().any(|service| service.key == *key && !service.every_node) {
+                let message = format!("invalid --scale {key:?}: expected a replicated service of this deployment");
+                return Err(CliError::new(Exit::Usage, message).hint("smartnode config --services"));
+            }
+        }
+        Ok(())
+    }
+
     fn options(&self, session: &Session) -> UpOptions {
         UpOptions {
             services: self.services.clone(),
@@ -110,8 +132,17 @@ impl UpArgs {
 
 /// `up`; a dry run prints the plan.
 pub(crate) async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
+    if let Some(seconds) = args.wait_timeout {
+        (session.global.timeout, session.global.default_timeout) = (Duration::from_secs(seconds.into()), None);
+    }
     if let Some(to) = args.rollback {
-        return roll_back(session, &args, to).await;
+        let number = args.services.iter().find(|name| to.is_none() && name.parse::<u64>().is_ok());
+        return roll_back(session, &args, to).await.map_err(|error| match number {
+            Some(number) => {
+                error.hint(format!("{number} was read as a service; for the version, use --rollback={number}"))
+            }
+            None => error,
+        });
     }
     let project = args.project.load(&args.services)?;
     let plan = plan::plan_services(&LocalFiles, &project, &args.services).map_err(usage_error)?;
@@ -123,6 +154,7 @@ pub(crate) async fn up(session: &mut Session, args: UpArgs) -> Result<()> {
         let message = format!("the compose file has {}; nothing was changed", count(refused, "error"));
         return Err(CliError::new(Exit::Usage, message).hint("fix the errors above and retry"));
     }
+    args.check_scale(&plan)?;
     let options = UpOptions { left_out: project.disabled_services.keys().cloned().collect(), ..args.options(session) };
     let mut request = PutProject { source: bundle_source(&project)?, options, ..PutProject::default() };
     args.project.attach_original(&project, &mut request.source);
@@ -179,7 +211,7 @@ async fn execute_with_confirmation<B: Serialize>(
     (mut body, accept): (B, fn(&mut B)),
     name: &str,
     project: Option<&Project>,
-) -> Result<()> {
+) -> Result<Operation> {
     let status_command = format!("smartnode projects {name}");
     let mut result = deployment::execute(session, call.clone().body(&body), &status_command).await;
     if let Err(OperationError::Failed(Failure { refusal, .. })) = &result
@@ -195,7 +227,7 @@ async fn execute_with_confirmation<B: Serialize>(
     }
     match (result, project) {
         (Err(OperationError::Failed(failure)), Some(project)) => Err(locate_failure(project, failure)),
-        (result, _) => Ok(result.map(drop)?),
+        (result, _) => Ok(result?),
     }
 }
 
@@ -290,7 +322,11 @@ async fn roll_back(session: &mut Session, args: &UpArgs, mut to: Option<u64>) ->
     } else {
         print_target(session, &name);
         let accept = |request: &mut RollBackProject| request.options.accept_loss = true;
-        execute_with_confirmation(session, call, (request, accept), &name, None).await?;
+        let operation = execute_with_confirmation(session, call, (request, accept), &name, None).await?;
+        // The operation's last note has the result, except on nodes of version 0.5.
+        if operation.version.is_some() && !output::is_structured(session.global.output) {
+            return Ok(());
+        }
         let project = session.client.call(ops::GetProject::at(session.tenant(), &name)).await.ok();
         to = to.or_else(|| project?.item.versions.last()?.restores);
     }

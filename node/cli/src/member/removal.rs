@@ -34,6 +34,8 @@ struct Inventory {
     creators: BTreeSet<String>,
     /// Descriptions of the access that ends with the member.
     owned: Vec<String>,
+    /// The VPN clients in `owned` that were created over TCP, which a 0.5 ledger keeps.
+    remote_clients: Vec<(Resource, String)>,
     /// Each resource has a description.
     created: Vec<(Resource, String)>,
     /// Descriptions of the access that stays even with `--revoke-created`.
@@ -58,6 +60,7 @@ pub(super) async fn remove(session: &mut Session, removal: &Removal) -> Result<(
     let revokes = removal.revoke_created
         || (can_offer && stdin::confirm(&format!("Also revoke the listed resources that {name} created")).is_ok());
     // The member goes last, so that the command can be repeated after a failure.
+    revoke(session, &inventory.remote_clients).await?;
     if revokes {
         revoke(session, &inventory.created).await?;
     }
@@ -105,6 +108,11 @@ fn subject_of(token: &ApiToken) -> String {
         Some(member) => format!("member {tenant}/{member}"),
         None => format!("token {tenant}/{}", token.id),
     }
+}
+
+/// Reduces an audit subject, `CREDENTIAL[ (NAME)][ from ADDRESS]`, to its credential.
+fn credential(subject: &str) -> &str {
+    subject.split_once(" (").or_else(|| subject.rsplit_once(" from ")).map_or(subject, |(credential, _)| credential)
 }
 
 fn describe_token(token: &ApiToken) -> String {
@@ -175,7 +183,7 @@ impl Inventory {
     }
 
     fn is_creator(&self, subject: &str) -> bool {
-        self.creators.contains(subject.split(" (").next().unwrap_or(subject))
+        self.creators.contains(credential(subject))
     }
 
     /// Follows chains of tokens that created tokens. `in_use` is the id of the caller's token.
@@ -202,10 +210,14 @@ impl Inventory {
     async fn load_vpn_clients(&mut self, session: &mut Session, tenant: &str) -> Result<()> {
         for client in list_all(session, ops::ListVpnClients::at(tenant).full_page()).await?.items {
             let description = format!("VPN client {} in tenant {tenant}", client.name);
+            let resource = Resource::VpnClient { tenant: tenant.to_owned(), name: client.name };
             if self.members.contains(&client.made_by) {
                 self.owned.push(description);
+            } else if self.members.contains(credential(&client.made_by)) {
+                self.owned.push(description.clone());
+                self.remote_clients.push((resource, description));
             } else if self.is_creator(&client.made_by) {
-                self.created.push((Resource::VpnClient { tenant: tenant.to_owned(), name: client.name }, description));
+                self.created.push((resource, description));
             }
         }
         Ok(())
@@ -259,6 +271,13 @@ mod tests {
             "created_ms": 1, "expires_ms": 2,
         });
         serde_json::from_value(token).unwrap()
+    }
+
+    #[test]
+    fn credential_omits_name_and_address() {
+        for suffix in ["", " (ci)", " from 192.0.2.1", " (copy from ci) from 2001:db8::1"] {
+            assert_eq!(credential(&format!("token acme/03{suffix}")), "token acme/03");
+        }
     }
 
     #[test]
