@@ -106,6 +106,10 @@ pub trait OperationBackend: Send + Sync {
     async fn list_operations(&self, query: &Query) -> Result<Page<OperationView>>;
     /// Records and monitors a project version, if the changed service belongs to a project.
     async fn monitor_service_change(&self, write: &Write, before: &ServiceView, after: &ServiceView);
+    /// Fails if a service's previous template belongs to a project version that was rolled back.
+    fn check_previous_template(&self, _service: &ServiceView) -> Result<()> {
+        Ok(())
+    }
     /// Requests cancellation. Fails with `conflict` if it is too late.
     async fn cancel_operation(&self, write: &Write, id: OperationId) -> Result<OperationView>;
 }

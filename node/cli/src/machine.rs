@@ -154,7 +154,9 @@ impl Row for Machine {
     const COLUMNS: &'static [&'static str] =
         &["name", "state", "health", "node", "image", "reserved", "memory", "restarts", "created", "ports"];
     fn has_hidden_node(&self) -> bool {
-        self.placement.as_ref().map(|placement| placement.node.to_string()).as_deref() == Some(output::HIDDEN_NODE)
+        // Scripts rely on the positions of the columns.
+        std::io::IsTerminal::is_terminal(&std::io::stdout())
+            && self.placement.as_ref().is_some_and(|placement| placement.node.to_string() == output::HIDDEN_NODE)
     }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let is_stopping = self.status.state == MachineState::Running && self.desired != Desired::Running;

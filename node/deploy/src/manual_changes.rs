@@ -5,6 +5,7 @@ use raft_store::command::{DeploymentKey, DeploymentKind};
 use raft_store::limits::RELEASE_LEVEL;
 use raft_store::state::{MONITOR_KIND, State};
 use smartnode_api_types::backend::{Read, Result, Write};
+use smartnode_api_types::failure::Failure;
 use smartnode_api_types::limits::DEPLOY_TIMEOUT;
 use smartnode_api_types::types::{Service, ServiceView};
 use smartnode_project::{COMPOSED_LABEL, PROJECT_LABEL};
@@ -13,11 +14,24 @@ use crate::api::ATTEMPTS_MAX;
 use crate::client::to_json;
 use crate::deployer::Deployer;
 use crate::executor::should_replan;
-use crate::project::prepare_manual_version;
+use crate::project::{prepare_manual_version, view};
 
 fn project_of(service: &ServiceRecord) -> Option<&String> {
     let labels = &service.spec.machine.labels;
     labels.get(PROJECT_LABEL).filter(|_| labels.contains_key(COMPOSED_LABEL))
+}
+
+pub(crate) fn check_previous_template(state: &State, service: &ServiceRecord) -> Result<()> {
+    let newer = service.history.last().filter(|previous| previous.number > service.template);
+    let Some((previous, project)) = newer.zip(project_of(service)) else { return Ok(()) };
+    let key = DeploymentKey { tenant: service.tenant.clone(), kind: DeploymentKind::Project, name: project.clone() };
+    if state.deployments.get(&key).and_then(|record| view::restored_version(record)).is_none() {
+        return Ok(());
+    }
+    let (name, number) = (&service.name, previous.number);
+    Err(Failure::new("conflict", format!("the previous template of service {name} was rolled back")).hint(format!(
+        "choose a version from `smartnode projects {project}` for `up --rollback=N`, or deploy it anyway with --to {number}"
+    )))
 }
 
 impl Deployer {

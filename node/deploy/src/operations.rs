@@ -42,6 +42,10 @@ impl OperationBackend for Deployer {
         }
     }
 
+    fn check_previous_template(&self, service: &ServiceView) -> Result<()> {
+        self.cluster.ledger().read(|state| crate::manual_changes::check_previous_template(state, &service.record))
+    }
+
     async fn cancel_operation(&self, write: &Write, id: OperationId) -> Result<OperationView> {
         if let Some(deployment) = self.cancel_deployment(write, id).await? {
             return Ok(deployment);

@@ -145,6 +145,7 @@ fn late_crash_reverts_a_pending_version_and_down_keeps_the_history() {
     );
     poll::until_true("an alert is open", || run("alert list -o json").stdout.contains("release-failed"));
 
+    run("service rollback shop-web").expect(5, &["was rolled back", "--to 2"]);
     up(cluster, &json!({ "web": service("exit 3") }), "--remove-orphans").expect(1, &[]);
     run("service inspect shop-extra").ok();
     up(cluster, &good, "--remove-orphans").expect(0, &["service shop-extra deleted"]);

@@ -203,6 +203,9 @@ async fn try_roll_back(
     to: Option<u64>,
 ) -> Result<WithEtag<Service>> {
     let before = backends.service.service(&read, tenant, name).await?.item;
+    if to.is_none() {
+        backends.operation.check_previous_template(&before)?;
+    }
     let (record, current) = (before.record.clone(), Service::from(before.clone()));
     let mut earlier = record.history.iter().zip(current.history);
     if let Some((template, ServiceTemplate { machine, .. })) =

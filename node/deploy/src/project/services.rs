@@ -495,12 +495,15 @@ impl<'a> ServiceReconciler<'a> {
     }
 }
 
-/// Keeps the labels that [`update_rules`] manages.
+/// Keeps the settings that [`update_rules`] manages.
 fn machine_patch(current: &Value, target: &Value) -> Value {
     let mut patch = create_merge_patch(current, target);
     if let Some(Value::Object(labels)) = patch.get_mut("labels") {
         labels
             .retain(|label, value| ![ONE_SHOT_LABEL, NO_DOWNGRADE_LABEL].contains(&label.as_str()) || !value.is_null());
+    }
+    if let Some(fields) = patch.as_object_mut().filter(|_| current["labels"][ONE_SHOT_LABEL] == "true") {
+        fields.remove("exclusive");
     }
     patch
 }

@@ -69,6 +69,10 @@ pub(super) fn apply(spec: &mut Value, current: &Value, service: &Service, has_ne
     }
     // Two more labels are those of the service and of the checksum.
     let has_space = service.machine.labels.len() + 2 < LABELS_MAX;
+    if (service.is_one_shot && has_space) || has_label(ONE_SHOT_LABEL) {
+        // The lease ends a run on an isolated node before another node takes it over.
+        spec["machine"]["exclusive"] = service.is_one_shot.into();
+    }
     let keeps_image =
         refuses_downgrade(service) && !service.is_one_shot && (has_new_image || has_label(NO_DOWNGRADE_LABEL));
     for (label, is_set) in [(ONE_SHOT_LABEL, service.is_one_shot), (NO_DOWNGRADE_LABEL, keeps_image)] {
@@ -113,5 +117,6 @@ mod tests {
         let update = json!({ "order": "stop-first", "on_failure": "continue" });
         assert_eq!(patch(json!({}), &migration, false), json!({ "update": update }));
         assert_eq!(patch(json!({}), &migration, true)["machine"]["labels"][ONE_SHOT_LABEL], "true");
+        assert_eq!(patch(json!({}), &migration, true)["machine"]["exclusive"], true);
     }
 }

@@ -68,7 +68,7 @@ pub(super) fn edited_services(record: Option<&DeploymentRecord>, spec: &ProjectS
 }
 
 /// The version that runs, if a rollback or an unfinished deployment may have left services of another one.
-pub(super) fn restored_version(record: &DeploymentRecord) -> Option<&StoredVersion> {
+pub(crate) fn restored_version(record: &DeploymentRecord) -> Option<&StoredVersion> {
     let last = record.versions.last()?;
     let is_reverted = !was_deployed(record, last) || resolved(last).restores.is_some();
     last_deployed(record).filter(|_| is_reverted)
