@@ -190,7 +190,8 @@ pub(crate) async fn print_usage(session: &mut Session, args: TopArgs) -> Result<
 /// Prints one measurement. Returns false when the reader has closed the pipe.
 fn print_sample(output: Output, usages: &[MachineUsage], redraw_in_place: bool) -> Result<bool, CliError> {
     let rows: Vec<_> = usages.iter().map(MachineUsage::cells).collect();
-    let table = || output::format_node_table(&COLUMNS, &rows, usages.iter().any(|it| it.node == output::HIDDEN_NODE));
+    let is_hidden = std::io::stdout().is_terminal() && usages.iter().any(|it| it.node == output::HIDDEN_NODE);
+    let table = || output::format_node_table(&COLUMNS, &rows, is_hidden);
     match output {
         Output::Table if redraw_in_place => {
             let lines = table().replace('\n', &format!("{CLEAR_LINE_END}\n"));
