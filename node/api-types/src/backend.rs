@@ -106,6 +106,8 @@ pub trait OperationBackend: Send + Sync {
     async fn list_operations(&self, query: &Query) -> Result<Page<OperationView>>;
     /// Records and monitors a project version, if the changed service belongs to a project.
     async fn monitor_service_change(&self, write: &Write, before: &ServiceView, after: &ServiceView);
+    /// Completes a direct update of a project's service with the update policy that `up` would give it.
+    fn apply_project_rules(&self, _before: &ServiceView, _spec: &mut fabric::model::ServiceSpec, _pull: bool) {}
     /// Fails if a service's previous template belongs to a project version that was rolled back.
     fn check_previous_template(&self, _service: &ServiceView) -> Result<()> {
         Ok(())

@@ -1,6 +1,6 @@
 //! Records a project version when one of its services is updated or rolled back directly.
 
-use fabric::model::ServiceRecord;
+use fabric::model::{ServiceRecord, ServiceSpec};
 use raft_store::command::{DeploymentKey, DeploymentKind};
 use raft_store::limits::RELEASE_LEVEL;
 use raft_store::state::{MONITOR_KIND, State};
@@ -14,27 +14,43 @@ use crate::api::ATTEMPTS_MAX;
 use crate::client::to_json;
 use crate::deployer::Deployer;
 use crate::executor::should_replan;
-use crate::project::{prepare_manual_version, view};
+use crate::project::{apply_file_rules, prepare_manual_version, view};
 
 fn project_of(service: &ServiceRecord) -> Option<&String> {
     let labels = &service.spec.machine.labels;
     labels.get(PROJECT_LABEL).filter(|_| labels.contains_key(COMPOSED_LABEL))
 }
 
+fn project_key(service: &ServiceRecord) -> Option<DeploymentKey> {
+    let name = project_of(service)?.clone();
+    Some(DeploymentKey { tenant: service.tenant.clone(), kind: DeploymentKind::Project, name })
+}
+
 pub(crate) fn check_previous_template(state: &State, service: &ServiceRecord) -> Result<()> {
     let newer = service.history.last().filter(|previous| previous.number > service.template);
-    let Some((previous, project)) = newer.zip(project_of(service)) else { return Ok(()) };
-    let key = DeploymentKey { tenant: service.tenant.clone(), kind: DeploymentKind::Project, name: project.clone() };
+    let Some((previous, key)) = newer.zip(project_key(service)) else { return Ok(()) };
     if state.deployments.get(&key).and_then(|record| view::restored_version(record)).is_none() {
         return Ok(());
     }
-    let (name, number) = (&service.name, previous.number);
+    let (project, name, number) = (&key.name, &service.name, previous.number);
     Err(Failure::new("conflict", format!("the previous template of service {name} was rolled back")).hint(format!(
         "choose a version from `smartnode projects {project}` for `up --rollback=N`, or deploy it anyway with --to {number}"
     )))
 }
 
 impl Deployer {
+    pub(crate) fn complete_manual_change(&self, before: &ServiceRecord, spec: &mut ServiceSpec, pull: bool) {
+        let Some(key) = project_key(before) else { return };
+        let has_new_image = (pull || spec.machine.image != before.spec.machine.image)
+            && self.requests.image_digest(&before.tenant, &spec.machine.image) != before.image;
+        let record = self.cluster.ledger().read(|state| {
+            state.deployments.get(&key).filter(|_| state.settings.feature_level >= RELEASE_LEVEL).cloned()
+        });
+        if let Some(record) = record.filter(|_| has_new_image || spec.machine != before.spec.machine) {
+            apply_file_rules(&record, before, spec, has_new_image);
+        }
+    }
+
     pub(crate) async fn record_manual_change(
         &self,
         write: &Write,
@@ -43,14 +59,12 @@ impl Deployer {
     ) -> Result<()> {
         let is_manual =
             write.caller.fence.is_none() && !write.dry_run && before.record.template != after.record.template;
-        let Some(name) = project_of(&before.record).filter(|_| is_manual) else { return Ok(()) };
-        let key =
-            DeploymentKey { tenant: before.record.tenant.clone(), kind: DeploymentKind::Project, name: name.clone() };
+        let Some(key) = project_key(&before.record).filter(|_| is_manual) else { return Ok(()) };
         let [old, new] = [before, after].map(|view| to_json(&Service::from(view.clone()).spec.machine));
         let write = Write { idempotency: None, if_revision: None, ..write.clone() };
         let read = |state: &State| {
             let record = state.deployments.get(&key).filter(|_| state.settings.feature_level >= RELEASE_LEVEL)?;
-            let services = state.services_of(&key.tenant).filter(|service| project_of(service) == Some(name));
+            let services = state.services_of(&key.tenant).filter(|service| project_of(service) == Some(&key.name));
             // A new request would cancel a running deployment halfway. A token that is limited to some services must
             // not take over the monitor of others.
             let is_idle =

@@ -42,6 +42,10 @@ impl OperationBackend for Deployer {
         }
     }
 
+    fn apply_project_rules(&self, before: &ServiceView, spec: &mut fabric::model::ServiceSpec, pull: bool) {
+        self.complete_manual_change(&before.record, spec, pull);
+    }
+
     fn check_previous_template(&self, service: &ServiceView) -> Result<()> {
         self.cluster.ledger().read(|state| crate::manual_changes::check_previous_template(state, &service.record))
     }

@@ -56,6 +56,7 @@ impl PreparedDeployment {
 pub(crate) fn running_monitor(record: &DeploymentRecord) -> Option<Monitor> {
     match DeploymentRequest::decode(record.running()?)? {
         DeploymentRequest::Monitor(monitor) => Some(monitor),
+        DeploymentRequest::Lifecycle(lifecycle) => lifecycle.monitor.map(|monitor| *monitor),
         _ => None,
     }
 }
@@ -85,7 +86,7 @@ impl DeploymentRequest {
             }
             DeploymentRequest::Revert(up) => up.revert_cancelled(job, name, &unpack(spec)?).await.map(|()| None),
             DeploymentRequest::Down(down) => down.run(job, name).await.map(|()| None),
-            DeploymentRequest::Lifecycle(lifecycle) => lifecycle.run(job).await.map(|()| None),
+            DeploymentRequest::Lifecycle(lifecycle) => Ok(lifecycle.run(job).await?.map(DeploymentRequest::Monitor)),
             DeploymentRequest::Monitor(monitor) => monitor.run(job).await.map(|()| None),
             DeploymentRequest::App(change) => Ok(change.run(job, name).await?.map(DeploymentRequest::App)),
         }

@@ -64,4 +64,16 @@ fn up_keeps_rotated_secrets_and_snapshots_volumes() {
     up("--dry-run").expect(0, &["if the file's value is newer", "stays at version 2"]);
     up("--overwrite").expect(0, &["secret shop-word updated"]);
     assert_eq!(secret(), "three");
+
+    let mut crashing = file.clone();
+    let script = "trap exit TERM; until test -e /crash; do sleep 0.2; done; exit 3";
+    crashing["services"]["db"]["command"] = json!(["/bin/sh", "-c", script]);
+    write("compose.yaml", &crashing.to_string());
+    run("up --stable-for 1h");
+    rotate("five");
+    run("projects restart");
+    // The machine may exit before this command returns.
+    cluster.exec(0, "shop-db", &["/bin/sh", "-c", ": > /crash"]);
+    smartnode_tests::poll::until_true("the version is reverted", || run("projects shop").contains("last error"));
+    assert_eq!(secret(), "five");
 }

@@ -133,6 +133,7 @@ fn late_crash_reverts_a_pending_version_and_down_keeps_the_history() {
     let crashing = service("until test -e /crash; do sleep 0.2; done; echo no such table; exit 3");
     deploy(cluster, &json!({ "web": crashing, "extra": service(IDLE) }), "--stable-for 1h")
         .expect(0, &["version 2 of project shop is pending"]);
+    run("projects start shop").expect(0, &["version 2 of project shop is pending"]);
     assert_eq!(state().unwrap(), "pending");
     // The machine may exit before this command returns.
     cluster.exec(0, "shop-web", &["/bin/sh", "-c", ": > /crash"]);
@@ -201,13 +202,28 @@ fn partial_and_superseded_deployments_are_not_taken_for_good() {
 fn migration_without_dependents_is_never_rolled_back() {
     let cluster = &Cluster::new(1, "solo");
     build(cluster, "app", "true");
-    let mut file = json!({ "migrate": service("exit $${CODE:-0}"), "seed": service("exit 0") });
+    let mut file = json!({ "migrate": service("exit 0"), "seed": service("exit 0") });
     file["seed"]["x-one-shot"] = true.into();
     up(cluster, &file, "").ok();
     let machine = || inspect(cluster, "migrate")["machines"][0].clone();
     poll::until_true("the migration completes", || machine()["state"] == "exited" && machine()["ready"] == true);
+    file["migrate"] = service("exit $$CODE");
     file["migrate"]["environment"] = json!({ "CODE": "3" });
     up(cluster, &file, "").expect(1, &["exited with code 3"]);
     up(cluster, &file, "--rollback").expect(0, &["one-shot service shop-migrate", "one-shot service shop-seed"]);
     assert_eq!(inspect(cluster, "migrate")["spec"]["machine"]["env"]["CODE"], "3");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn manual_image_of_a_stateful_service_is_not_downgraded() {
+    let cluster = &Cluster::new(1, "stateful");
+    build(cluster, "app", "true");
+    build(cluster, "newer", "false");
+    let mut file = json!({ "db": service(&format!("test -e /bin/false && exit 3; {IDLE}")) });
+    file["db"]["volumes"] = json!(["data:/data"]);
+    up(cluster, &file, "").ok();
+    poll::until_true("the rollout ends", || inspect(cluster, "db")["rollout"]["state"] == "done");
+    assert_ne!(cluster.cli(0, &["service", "update", "shop-db", "--image", "newer", "--wait"]).code, 0);
+    assert_eq!(inspect(cluster, "db")["spec"]["machine"]["image"], "newer");
 }

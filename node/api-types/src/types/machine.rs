@@ -434,7 +434,8 @@ fn check_caps(resources: &model::Resources) -> Result<(), Failure> {
     let check = |field, cap: Option<u64>, guarantee: u64, display: fn(u64) -> String| match cap {
         Some(cap) if cap < guarantee => {
             let rule = format!("at least the guaranteed {}", display(guarantee));
-            Err(Failure::invalid(field, display(cap), rule).hint("raise the limit, or lower the guaranteed amount"))
+            Err(Failure::invalid(field, display(cap), rule)
+                .hint("raise the limit (--burst-cpu, --burst-memory), or lower the guaranteed amount"))
         }
         _ => Ok(()),
     };

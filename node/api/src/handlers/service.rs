@@ -162,6 +162,9 @@ async fn try_update(
     spec.options.unknown.clone_from(&record.spec.options.unknown);
     spec.machine.options.unknown.clone_from(&record.spec.machine.options.unknown);
     rights::check_privileges(&write.caller, &record.spec.machine.options, &spec.machine.options)?;
+    if write.caller.fence.is_none() && !write.dry_run {
+        backends.operation.apply_project_rules(&before, &mut spec, update.pull);
+    }
     let write = Write { if_revision: write.if_revision.or(Some(record.revision)), ..write };
     let change = ServiceChange::Spec(Box::new(ServiceSpecUpdate { spec, pull: update.pull }));
     let after = backends.service.change_service(&write, tenant, name, change).await?;

@@ -173,7 +173,11 @@ impl Inventory {
         }
         let scope: BTreeSet<String> = self.other_tenants.iter().cloned().chain([current]).collect();
         self.members = scope.iter().map(|tenant| format!("member {tenant}/{name}")).collect();
-        let in_use = session.client.call(ops::WhoAmI::at()).await?.token.map(|token| token.id);
+        let token = session.client.call(ops::WhoAmI::at()).await?.token;
+        if let Some(own) = token.as_ref().and_then(|token| token.tenant.as_ref()).filter(|_| removal.all_tenants) {
+            self.remaining.push(format!("any role of {name} outside tenant {own}, which only an operator can see"));
+        }
+        let in_use = token.map(|token| token.id);
         self.add_tokens(tokens, in_use.as_deref());
         for tenant in with_subtenants(scope, &tenants) {
             self.load_vpn_clients(session, &tenant).await?;

@@ -177,6 +177,9 @@ pub struct Service {
     /// Whether the service runs to completion, as a migration does.
     #[serde(skip)]
     pub is_one_shot: bool,
+    /// Whether the file sets the restart policy.
+    #[serde(skip)]
+    pub has_restart_policy: bool,
     /// Dependencies, each with the condition that it has to meet before this service starts.
     #[serde(skip_serializing_if = "is_default")]
     pub after: BTreeMap<String, WaitCondition>,
@@ -394,6 +397,7 @@ fn plan_service(
         update: deploy_key("update_config").map(update_policy).unwrap_or_default(),
         heeds_health: deploy_key("update_config").is_some(),
         has_health_gate: extension_flag(context, "x-health-gate", diagnostics).unwrap_or(true),
+        has_restart_policy: service.get("restart").or(deploy_key("restart_policy")).is_some(),
         is_one_shot: extension_flag(context, ONE_SHOT_KEY, diagnostics).unwrap_or(false),
         after,
         pull: pull_policy(context, diagnostics),

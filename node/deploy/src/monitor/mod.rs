@@ -129,10 +129,10 @@ impl Monitor {
                 }
             }
             let is_gone = |it: &Watched| it.is_updated && services.iter().all(|(_, found)| found.name != it.name);
-            if services.is_empty() || self.services.iter().any(is_gone) {
-                return Err(Failure::new(codes::CANCELLED, "a monitored service was stopped or deleted"));
-            }
             match watch.observe(&services, std::mem::replace(&mut polled, Instant::now()).elapsed()) {
+                verdict if services.is_empty() || (verdict == Verdict::Stable && self.services.iter().any(is_gone)) => {
+                    return Err(Failure::new(codes::CANCELLED, "a monitored service was stopped or deleted"));
+                }
                 Verdict::Stable => break,
                 Verdict::Pending(phase) => job.context.set_phase(&phase),
                 Verdict::TimedOut { service, reason } => {

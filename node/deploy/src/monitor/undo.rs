@@ -1,7 +1,10 @@
 //! Returns the services of a failed version to their last good state, so that a project runs one version.
 
+use std::collections::BTreeMap;
+
+use fabric::model::SecretRef;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Map, Value, json};
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::types::{LifecycleAction, RolloutState};
 
@@ -18,6 +21,9 @@ pub(crate) struct Undo {
     pub downgrade_command: Option<String>,
     /// The patch that restores the replica count.
     pub scale: Option<Value>,
+    /// The secret references that the version has deployed, by target.
+    #[serde(default)]
+    pub secrets: BTreeMap<String, String>,
 }
 
 #[derive(PartialEq, Eq)]
@@ -69,6 +75,35 @@ pub(crate) fn report_kept(job: &DeployJob<'_>, steps: &[Undo]) {
 }
 
 impl Undo {
+    /// Applies again the secrets that were rotated after the deployment. Those that it has set itself may be the cause
+    /// of its failure. `failed` is the service before the rollback.
+    async fn keep_rotated_secrets(&self, job: &DeployJob<'_>, failed: &ExistingService) -> Result<()> {
+        let (name, mut rotated) = (&self.service, Map::new());
+        let restored: ExistingService = job.inspect(name).await?;
+        for (target, old) in restored.spec["machine"]["secrets"].as_object().into_iter().flatten() {
+            let text = &failed.spec["machine"]["secrets"][target];
+            let [Some(old), Some(new)] = [old, text].map(|it| SecretRef::parse(it.as_str()?)) else { continue };
+            if old.name != new.name || old.version == new.version {
+                continue;
+            }
+            let deployed = self.secrets.get(target).and_then(|it| SecretRef::parse(it)?.version);
+            if deployed.is_some() && deployed < new.version {
+                rotated.insert(target.clone(), text.clone());
+            } else {
+                job.note(format!(
+                    "service {name} uses its earlier value of secret {} again; `smartnode service restart {name}` \
+                     applies the current one",
+                    old.name
+                ));
+            }
+        }
+        if !rotated.is_empty() {
+            let spec = json!({ "machine": { "secrets": rotated } });
+            job.write_service(name, &ServiceWrite::Update { spec, pull: false, image_digest: None }, false).await?;
+        }
+        Ok(())
+    }
+
     async fn start(&self, job: &DeployJob<'_>) -> Result<Outcome> {
         let name = &self.service;
         let Some(current) = job.find::<ExistingService>(name).await? else { return Ok(Outcome::Done) };
@@ -86,18 +121,14 @@ impl Undo {
         }
         if current.template != good.number {
             job.roll_back_service(name, good.number).await?;
-            if job.inspect::<ExistingService>(name).await?.spec["machine"]["secrets"]
-                != current.spec["machine"]["secrets"]
-            {
-                job.note(format!("service {name} uses its earlier secrets again; `smartnode service restart {name}` applies the current ones"));
-            }
+            self.keep_rotated_secrets(job, &current).await?;
         }
         if let Some(spec) = self.scale.clone().filter(|scale| scale["replicas"] != current.spec["replicas"]) {
             job.note(format!("service {name} scaled back to {}", spec["replicas"]));
             job.write_service(name, &ServiceWrite::Update { spec, pull: false, image_digest: None }, false).await?;
         }
         if current.template != good.number || job.context.has_written("roll-back-service", name) {
-            return Ok(Outcome::Replacing);
+            return Ok(if current.stopped { Outcome::Done } else { Outcome::Replacing });
         }
         if matches!(current.rollout.state, RolloutState::RollingBack | RolloutState::RolledBack) {
             job.note(format!("service {name} rolled back"));

@@ -43,6 +43,10 @@ pub(super) struct Watch {
     restarts: BTreeMap<String, u32>,
 }
 
+fn is_running_job(service: &ExistingService, machine: &ServiceMachine) -> bool {
+    machine.state == MachineState::Running && service.has_one_shot_label()
+}
+
 fn failed(service: &ExistingService, machine: &ServiceMachine, reason: &str) -> Verdict {
     let reason = format!("machine {}: {reason}", machine.name);
     Verdict::Failed { service: service.name.clone(), machine: Some(machine.name.clone()), reason }
@@ -64,7 +68,8 @@ impl Watch {
             return failure;
         }
         let is_unready = |(_, service): &&(&Watched, ExistingService)| {
-            service.current_machines().filter(|machine| machine.ready).count() < service.wanted as usize
+            service.current_machines().filter(|machine| machine.ready && !is_running_job(service, machine)).count()
+                < service.wanted as usize
                 || service.rollout.state == RolloutState::RollingBack
         };
         if let Some((watched, service)) = services.iter().find(is_unready) {
@@ -121,7 +126,11 @@ impl Watch {
             .filter(|it| it.state != MachineState::Pending)
             .find_map(|it| Some((it, it.reason.as_ref()?)));
         let is_progressing = (is_rolling || is_checking) && broken.is_none();
-        if self.unready_for < self.timeout || (is_progressing && self.unready_for < PROGRESS_WAIT_MAX) {
+        let has_running_job = service.current_machines().any(|machine| is_running_job(service, machine));
+        if has_running_job
+            || self.unready_for < self.timeout
+            || (is_progressing && self.unready_for < PROGRESS_WAIT_MAX)
+        {
             return Verdict::Pending(reason);
         }
         match broken {

@@ -38,6 +38,8 @@ impl PinnedImage {
 pub(super) struct Resolved {
     /// For a rollback, the version that first had this content.
     pub restores: Option<u64>,
+    /// Whether that rollback covered only named services.
+    pub is_partial: bool,
     /// The previous version, if it was still pending but healthy when this one replaced it.
     pub replaces_healthy: Option<u64>,
     /// The machine settings that `service update` has changed, by service name.
@@ -120,11 +122,13 @@ impl History {
     pub(super) fn rollback_target(&self, last_has_failed: bool) -> Option<u64> {
         let (last, earlier) = self.0.split_last()?;
         let is_left = |it: &Release| self.0.iter().any(|later| later.origin() < it.number && it.number < later.number);
-        let is_running = |it: &Release| !last_has_failed && it.origin() == last.origin();
+        let is_partial = last.resolved.as_ref().is_some_and(|it| it.is_partial && it.restores.is_some());
+        let is_whole = |it: &Release| it.resolved.as_ref().is_none_or(|it| !it.is_partial || it.restores.is_none());
+        let is_running = |it: &Release| !last_has_failed && !is_partial && it.origin() == last.origin();
         let is_sound = |later: &&Release| later.succeeded || (later.number == last.number && !last_has_failed);
         let replaced = || self.0.iter().filter(is_sound).filter_map(|later| later.resolved.as_ref()?.replaces_healthy);
         let has_worked = |it: &Release| it.succeeded || replaced().any(|number| number == it.number);
-        earlier.iter().rfind(|it| has_worked(it) && !is_left(it) && !is_running(it)).map(|it| it.number)
+        earlier.iter().rfind(|it| has_worked(it) && is_whole(it) && !is_left(it) && !is_running(it)).map(|it| it.number)
     }
 }
 

@@ -17,8 +17,9 @@ use tokio::time::{Instant, sleep};
 
 use super::steps::is_condition_met;
 use super::up::label_selector;
-use crate::client::DeployJob;
+use crate::client::{DeployJob, is_transient};
 use crate::existing_service::ExistingService;
+use crate::monitor::Monitor;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -36,6 +37,9 @@ pub(crate) struct Lifecycle {
     pub(super) extends_waits: bool,
     #[serde(default)]
     notes: Vec<String>,
+    /// The monitor of a pending version, which continues after this request.
+    #[serde(default)]
+    pub(crate) monitor: Option<Box<Monitor>>,
 }
 
 impl Lifecycle {
@@ -112,11 +116,21 @@ impl Lifecycle {
         if action == LifecycleAction::Stop {
             stages.reverse();
         }
-        Lifecycle { action, stages, healthy, completed, extends_waits: false, notes: Vec::new() }
+        Lifecycle { action, stages, healthy, completed, extends_waits: false, notes: Vec::new(), monitor: None }
     }
 
     /// Safe to rerun after an interruption.
-    pub(crate) async fn run(&self, job: &DeployJob<'_>) -> Result<()> {
+    pub(crate) async fn run(&self, job: &DeployJob<'_>) -> Result<Option<Monitor>> {
+        match (self.switch_services(job).await, self.monitor.clone()) {
+            (Err(failure), Some(monitor)) if !is_transient(&failure) => {
+                monitor.revert(job).await;
+                Err(failure)
+            }
+            (result, monitor) => result.map(|()| monitor.and_then(|monitor| monitor.postpone(job))),
+        }
+    }
+
+    async fn switch_services(&self, job: &DeployJob<'_>) -> Result<()> {
         self.notes.iter().for_each(|note| job.note(note));
         let audit_verb = format!("{}-service", self.action.verb());
         for stage in &self.stages {

@@ -15,6 +15,7 @@ mod fill;
 mod history;
 mod images;
 mod layout;
+mod legacy_fields;
 mod lifecycle;
 mod manual;
 mod merge;
@@ -47,17 +48,17 @@ use self::down::Deleted;
 pub(crate) use self::down::Down;
 use self::history::{History, Resolved};
 pub(crate) use self::lifecycle::Lifecycle;
-pub(crate) use self::manual::prepare_manual_version;
-use self::secrets::{SecretOptions, file_versions, set_secrets};
+pub(crate) use self::manual::{apply_file_rules, prepare_manual_version};
+use self::secrets::{SecretOptions, file_versions, rollback_version, set_secrets};
 pub(crate) use self::spec::ProjectSpec;
 use self::spec::{check_supported, compose_error, load};
 pub(crate) use self::up::Up;
-use self::up::{check_losses, label_selector, secret_version};
+use self::up::{check_losses, label_selector};
 use self::view::{unverified_version, version_not_found};
 use crate::client::{DeployJob, Kind};
 use crate::encoding::{pack, unpack};
 use crate::existing_service::ExistingService;
-use crate::request::{DeploymentRequest, PreparedDeployment};
+use crate::request::{DeploymentRequest, PreparedDeployment, running_monitor};
 
 /// Validates and plans a change to the project `name`. Unless this is a dry run, it also stores the secret values,
 /// because the deployment request must not contain them. Running machines keep their old values until they are updated.
@@ -121,9 +122,8 @@ async fn prepare_up(
     let services = job.list(Some(&label_selector(name))).await?;
     up.record_start(job, &services, record);
     match record.and_then(DeploymentRecord::running).and_then(DeploymentRequest::decode) {
-        Some(DeploymentRequest::Monitor(monitor)) => up.superseded = Some(monitor),
         Some(DeploymentRequest::Up(earlier) | DeploymentRequest::Revert(earlier)) => up.inherit(*earlier, &services),
-        _ => {}
+        _ => up.superseded = record.and_then(running_monitor),
     }
     up.edited = view::edited_services(record, &spec);
     let previous = versions.last().and_then(|last| unpack::<ProjectSpec>(&last.spec).ok());
@@ -172,8 +172,11 @@ async fn prepare_rollback(
     })?;
     let mut spec: ProjectSpec = unpack(&found.spec)?;
     let mut notes = vec![format!("rolling back project {name} to version {}", found.number)];
+    if record.is_some_and(|record| !view::was_deployed(record, found)) {
+        notes.push(format!("warning: version {} has never succeeded", found.number));
+    }
     for (secret, version) in &mut spec.secrets {
-        let chosen = secret_version(job, secret, restore_secrets.then_some(*version)).await?;
+        let chosen = rollback_version(job, name, secret, restore_secrets.then_some(*version), &mut notes).await?;
         if std::mem::replace(version, chosen) != chosen {
             let why = if restore_secrets { "the old one is no longer stored" } else { "--restore-secrets reverts it" };
             notes.push(format!("secret {secret} keeps its current value; {why}"));
@@ -252,14 +255,17 @@ async fn prepare_lifecycle(
     extends_waits: bool,
 ) -> Result<PreparedDeployment> {
     let restored = record.and_then(view::restored_version);
-    let stored = restored.or(versions_of(record).last()).map(|last| unpack::<ProjectSpec>(&last.spec)).transpose()?;
+    let version = restored.or(versions_of(record).last());
     // Without a usable compose file, the services change in no particular order.
-    let loaded = stored.and_then(|spec| load(&spec.source, name).ok());
-    let planned = loaded.and_then(|loaded| plan::plan(&loaded.bundle, &loaded.project).ok());
-    let services = planned.map(|plan| plan.services).unwrap_or_default();
+    let services = version.map(|version| view::planned_services(name, version)).unwrap_or_default();
     let (mut lifecycle, plan) = Lifecycle::prepare(job, name, action, &services, restored.is_some()).await?;
     lifecycle.extends_waits = extends_waits;
-    Ok(PreparedDeployment::new(action.verb(), DeploymentRequest::Lifecycle(lifecycle), plan))
+    lifecycle.monitor = record.and_then(running_monitor).filter(|_| action != LifecycleAction::Stop).map(Box::new);
+    let version = versions_of(record).last().filter(|_| lifecycle.monitor.is_some()).map_or(0, |last| last.number);
+    Ok(PreparedDeployment {
+        version,
+        ..PreparedDeployment::new(action.verb(), DeploymentRequest::Lifecycle(lifecycle), plan)
+    })
 }
 
 /// Lists services, grouped by project. `only` restricts the list to one project.

@@ -30,6 +30,7 @@ pub(super) async fn record(
     };
     if let Some(stored) = last.resolved.as_ref().filter(|_| !is_new_version) {
         (resolved.restores, resolved.replaces_healthy) = (stored.restores, stored.replaces_healthy);
+        resolved.is_partial &= stored.is_partial;
         resolved.images.extend(stored.images.clone());
     }
     let bytes = resolved.pack();

@@ -158,6 +158,22 @@ fn no_value_error(secret: &plan::Secret) -> Failure {
         .hint(format!("provide the value, or store it with `smartnode secret set {name} FILE`"))
 }
 
+/// The version of a secret after a rollback: `restored` if that is still stored, and otherwise the one in use.
+pub(super) async fn rollback_version(
+    job: &DeployJob<'_>,
+    project: &str,
+    name: &str,
+    restored: Option<u64>,
+    notes: &mut Vec<String>,
+) -> Result<u64> {
+    let secret = job.find::<Secret>(name).await?;
+    let secret = secret.ok_or_else(|| with_location(&["secrets", name], "", Failure::not_found("secret", name)))?;
+    match restored.filter(|version| *version == secret.version || secret.earlier.contains(version)) {
+        Some(version) => Ok(version),
+        None => version_in_use(job, project, &secret, notes).await,
+    }
+}
+
 /// The newest version of a secret that a project's services use, or else the current one. They differ after a rollback
 /// of secrets, and between `secret set` and a restart.
 async fn version_in_use(job: &DeployJob<'_>, project: &str, secret: &Secret, notes: &mut Vec<String>) -> Result<u64> {

@@ -2,7 +2,7 @@
 
 mod waits;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use fabric::codes;
@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 pub(super) use self::waits::report_problems;
 use super::history::{History, PinnedImage, Resolved};
 use super::images::{self, Images};
-use super::merge::{hash_fields, merge, remaining_edits, restore_edits};
+use super::merge::{FieldHashes, hash_fields, merge, remaining_edits, restore_edits};
 use super::spec::with_location;
 use super::steps::{CHECKSUM_FIELD, CHECKSUM_LABEL, DesiredService, desired_service, service_patch};
 use super::update_rules;
@@ -41,6 +41,7 @@ pub(super) struct ServiceReconciler<'a> {
     /// The services that existed before this deployment.
     pub before: &'a [ExistingService],
     pub history: &'a History,
+    pub legacy_fields: &'a BTreeMap<String, FieldHashes>,
     /// Ports that other machines of the project will release.
     pub freed_ports: &'a BTreeSet<u16>,
     /// Services whose machines already match the compose file and differ only in their checksum label.
@@ -138,7 +139,9 @@ impl<'a> ServiceReconciler<'a> {
             _ if self.checksum_only_changes.contains(name) => return None,
             _ if self.overwrites => return Some(file.clone()),
             Some(applied) => (*applied != hash_fields(file)).then(|| merge(current, applied, file)),
-            None => service_patch(&existing.spec, desired).and_then(|it| it.get("machine").map(|_| file.clone())),
+            None => service_patch(&existing.spec, desired).filter(|it| it.get("machine").is_some()).map(|_| {
+                self.legacy_fields.get(name).map_or_else(|| file.clone(), |applied| merge(current, applied, file))
+            }),
         };
         match self.restored.filter(|it| it.edits.contains_key(name) || self.history.edits(name).next().is_some()) {
             Some(restored) => Some(restore_edits(
@@ -329,7 +332,7 @@ impl<'a> ServiceReconciler<'a> {
             _ if self.overwrites || self.restored.is_some() => return None,
             Some(applied) => machine_patch(&merge(actual, applied, expected), expected),
             None if expected["labels"][CHECKSUM_LABEL] == existing.checksum() => machine_patch(actual, expected),
-            None => return None,
+            None => machine_patch(&merge(actual, self.legacy_fields.get(&existing.name)?, expected), expected),
         };
         kept.get_mut("labels").and_then(Value::as_object_mut).map(|labels| labels.remove(CHECKSUM_LABEL));
         let mut spec = Value::from_iter([("machine", kept)]);
@@ -503,7 +506,7 @@ fn machine_patch(current: &Value, target: &Value) -> Value {
             .retain(|label, value| ![ONE_SHOT_LABEL, NO_DOWNGRADE_LABEL].contains(&label.as_str()) || !value.is_null());
     }
     if let Some(fields) = patch.as_object_mut().filter(|_| current["labels"][ONE_SHOT_LABEL] == "true") {
-        fields.remove("exclusive");
+        fields.retain(|field, value| field != "exclusive" && (field != "restart" || *value != "on-failure"));
     }
     patch
 }

@@ -151,8 +151,8 @@ async fn wait_for_group(job: &DeployJob<'_>, name: &str) -> Result<Vec<String>> 
         sources.extend(wait_for_snapshot(job, member).await?.snapshot_of);
     }
     job.note(format!(
-        "snapshot {name} of {} created; to restore it, stop the project and run \
-         `smartnode snapshot restore {name} --group`",
+        "snapshot {name} of {} created; to restore it, run `smartnode projects stop`, \
+         `smartnode snapshot restore {name} --group` and `smartnode up --rollback`, which skips the migration",
         sources.join(", ")
     ));
     Ok(sources)

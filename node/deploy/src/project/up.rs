@@ -16,7 +16,7 @@ use smartnode_api_types::failure::Failure;
 use smartnode_api_types::limits::DEPLOY_TIMEOUT_MAX;
 use smartnode_api_types::types::{
     CreateNetwork, DeploymentPlan, Desired, Machine, MachineState, Network, PlannedAction, PlannedChange,
-    RegistryLogin, Secret, UpOptions, internal_firewall,
+    RegistryLogin, UpOptions, internal_firewall,
 };
 use smartnode_compose::plan::{self, Plan, names};
 use smartnode_project::{Layout, PROJECT_LABEL, mount_source};
@@ -26,13 +26,14 @@ use super::fill::VolumeFiller;
 use super::history::{History, Resolved};
 use super::images::{ImageResolver, Images};
 use super::layout::split_folder_notes;
+use super::merge::FieldHashes;
 use super::services::{PendingResources, ServiceReconciler, report_problems};
 use super::spec::{ProjectSpec, compose_error, load, with_location};
 use super::steps::hand_over_ports;
 use super::storage::{self, StorageReport, Volumes};
 use super::update_rules::detect_one_shots;
 use super::uploads::FolderUpload;
-use super::{claims, release, snapshots};
+use super::{claims, legacy_fields, release, snapshots};
 use crate::client::DeployJob;
 use crate::context::{DEPLOY_LEVEL, GoodTemplate};
 use crate::existing_service::ExistingService;
@@ -81,6 +82,7 @@ pub(crate) struct Up {
 struct ProjectState {
     plan: Plan,
     history: History,
+    legacy_fields: BTreeMap<String, FieldHashes>,
     images: Images,
     pulled: Vec<String>,
     before: Vec<ExistingService>,
@@ -182,6 +184,7 @@ impl Up {
             restored: self.restored.as_ref(),
             before: &state.before,
             history: &state.history,
+            legacy_fields: &state.legacy_fields,
             freed_ports: &state.freed_ports,
             checksum_only_changes: BTreeSet::new(),
             extends_waits: self.extends_waits,
@@ -243,8 +246,22 @@ impl Up {
         let published: Vec<(String, u16)> = machines.iter().flat_map(ports).collect();
         let removed = orphans.iter().filter(|_| options.remove_orphans).map(|orphan| orphan.name.as_str()).collect();
         let freed_ports = hand_over_ports(&mut plan, &published, &removed);
-        let history = History::of(&job.context.project_versions(name)?);
-        Ok(ProjectState { plan, history, images, pulled, before, orphans, machines, volumes, report, freed_ports })
+        let versions = job.context.project_versions(name)?;
+        let (history, legacy_fields) =
+            (History::of(&versions), legacy_fields::derive(&versions, &plan, &images, &before));
+        Ok(ProjectState {
+            plan,
+            history,
+            legacy_fields,
+            images,
+            pulled,
+            before,
+            orphans,
+            machines,
+            volumes,
+            report,
+            freed_ports,
+        })
     }
 
     /// Plans the deployment and validates it as far as possible. `new_secrets` are those whose version does not exist
@@ -335,7 +352,14 @@ impl Up {
         let mut undeployed = self.edited.clone();
         undeployed.retain(|key| services.iter().all(|service| service.key != *key));
         let restores = self.restored.as_ref().and_then(|restored| restored.restores);
-        Ok(Resolved { restores, replaces_healthy: self.replaces_healthy, undeployed, ..reconciler.resolve(services)? })
+        let is_partial = restores.is_some() && !self.options.services.is_empty();
+        Ok(Resolved {
+            restores,
+            is_partial,
+            replaces_healthy: self.replaces_healthy,
+            undeployed,
+            ..reconciler.resolve(services)?
+        })
     }
 
     /// Deploys the project, and returns its monitor if the result is pending. Safe to rerun after an interruption.
@@ -472,11 +496,4 @@ async fn create_network(job: &DeployJob<'_>, network: &plan::Network, dry_run: b
         }
         None => with_location(&keys, "", failure),
     })
-}
-
-/// Chooses the version of an existing secret: `preferred` if that version is still stored, otherwise the current one.
-pub(crate) async fn secret_version(job: &DeployJob<'_>, name: &str, preferred: Option<u64>) -> Result<u64> {
-    let secret = job.find::<Secret>(name).await?;
-    let secret = secret.ok_or_else(|| with_location(&["secrets", name], "", Failure::not_found("secret", name)))?;
-    Ok(preferred.filter(|preferred| secret.earlier.contains(preferred)).unwrap_or(secret.version))
 }

@@ -26,7 +26,7 @@ pub(super) fn rolls_back(service: &Service) -> bool {
     service.has_health_gate && service.update.on_failure.as_deref().is_none_or(|action| action == "rollback")
 }
 
-/// Marks the services that nothing waits for, but whose command has run to completion before.
+/// Marks the services that nothing waits for, but that have run to completion before.
 pub(super) fn detect_one_shots(planned: &mut [Service], existing: &[ExistingService]) {
     for service in planned.iter_mut().filter(|service| service.has_health_gate) {
         let Some(existing) = existing.iter().find(|existing| existing.name == service.name) else { continue };
@@ -34,11 +34,7 @@ pub(super) fn detect_one_shots(planned: &mut [Service], existing: &[ExistingServ
         let has_completed =
             !machines.is_empty() && machines.iter().all(|it| it.state == MachineState::Exited && it.ready);
         let may_be_job = machine.restart == "never" && machine.publish.is_empty() && machine.domains.is_empty();
-        let own = serde_json::to_value(machine).unwrap_or_default();
-        let words = |spec: &Value, field| spec.get(field).and_then(Value::as_array).cloned().unwrap_or_default();
-        let has_same_command =
-            ["entrypoint", "command"].into_iter().all(|it| words(&own, it) == words(&existing.spec["machine"], it));
-        service.is_one_shot |= may_be_job && ((has_completed && has_same_command) || existing.has_one_shot_label());
+        service.is_one_shot |= may_be_job && (has_completed || existing.has_one_shot_label());
     }
 }
 
@@ -72,6 +68,13 @@ pub(super) fn apply(spec: &mut Value, current: &Value, service: &Service, has_ne
     if (service.is_one_shot && has_space) || has_label(ONE_SHOT_LABEL) {
         // The lease ends a run on an isolated node before another node takes it over.
         spec["machine"]["exclusive"] = service.is_one_shot.into();
+    }
+    if service.is_one_shot && has_space && !current.is_null() {
+        // Only a first run is retried by default, since its database may still be starting.
+        let policy = if service.has_restart_policy { service.machine.restart.as_str() } else { "never" };
+        spec["machine"]["restart"] = policy.into();
+    } else if has_label(ONE_SHOT_LABEL) {
+        spec["machine"]["restart"] = service.machine.restart.as_str().into();
     }
     let keeps_image =
         refuses_downgrade(service) && !service.is_one_shot && (has_new_image || has_label(NO_DOWNGRADE_LABEL));

@@ -6,10 +6,11 @@ use raft_store::state::{DeploymentRecord, MONITOR_KIND, ProjectVersion as Stored
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{Project, ProjectService, ProjectVersion, ProjectVersionFile, VersionState};
+use smartnode_compose::plan;
 
 use super::diff::{self, Settings};
 use super::history::Resolved;
-use super::spec::ProjectSpec;
+use super::spec::{ProjectSpec, load};
 use crate::encoding::{split_packed, unpack};
 use crate::stored_view::stored_view;
 
@@ -35,7 +36,7 @@ pub(super) fn last_deployed(record: &DeploymentRecord) -> Option<&StoredVersion>
     record.versions.iter().rfind(|version| was_deployed(record, version))
 }
 
-fn was_deployed(record: &DeploymentRecord, version: &StoredVersion) -> bool {
+pub(super) fn was_deployed(record: &DeploymentRecord, version: &StoredVersion) -> bool {
     matches!(version_state(record, version), VersionState::Succeeded | VersionState::Pending | VersionState::Unverified)
 }
 
@@ -74,6 +75,12 @@ pub(crate) fn restored_version(record: &DeploymentRecord) -> Option<&StoredVersi
     last_deployed(record).filter(|_| is_reverted)
 }
 
+/// The services of a version's file, dependencies first. Empty if the file exceeds the current limits.
+pub(super) fn planned_services(project: &str, version: &StoredVersion) -> Vec<plan::Service> {
+    let loaded = unpack::<ProjectSpec>(&version.spec).and_then(|spec| load(&spec.source, project)).ok();
+    loaded.and_then(|it| plan::plan(&it.bundle, &it.project).ok()).map(|plan| plan.services).unwrap_or_default()
+}
+
 /// The names of the images that a version ran.
 pub(crate) fn image_names(version: &StoredVersion) -> impl Iterator<Item = String> {
     resolved(version).images.into_values().map(|image| image.name)
@@ -98,7 +105,9 @@ pub(crate) fn project(name: &str, services: Vec<ProjectService>, record: Option<
         };
         project.versions = record.versions.iter().map(view).collect();
         let has_failed = record.requests.last().filter(|request| request.failure().is_some());
-        let latest = has_failed.or_else(|| record.requests.iter().rfind(|request| request.kind != MONITOR_KIND));
+        let is_manual = |version| record.requests_of(version).all(|it| it.kind == MONITOR_KIND && it.result.is_some());
+        let latest =
+            has_failed.or_else(|| record.requests.iter().rfind(|it| it.kind != MONITOR_KIND || is_manual(it.version)));
         project.operation = latest.map(|request| stored_view(record, request).into());
         project.monitor = record.running().filter(|it| it.kind == MONITOR_KIND).map(|it| it.id.to_string());
         (project.locked, project.revision) = (record.is_locked(), record.revision);

@@ -34,10 +34,14 @@ pub(super) fn alert(record: &DeploymentRecord) -> Option<Alert> {
     let message = render_reason(&request.result.as_ref()?.error.as_ref()?.message);
     // The lines after the first quote machine logs.
     let error: String = message.chars().take_while(|c| *c != '\n').take(ERROR_CHARS_MAX).collect();
-    let reason = match error.contains(&format!("version {} ", request.version)) {
+    let mut reason = match key.kind == DeploymentKind::App || error.contains(&format!("version {} ", request.version)) {
         true => error,
         false => format!("deployment of version {} failed: {error}", request.version),
     };
+    // The last note of a failed request tells how its rollback ended.
+    if let Some(note) = request.result.as_ref()?.notes.last().filter(|note| note.contains("rolled back")) {
+        reason = format!("{reason}; {note}");
+    }
     let command = format!("{} {}", if key.kind == DeploymentKind::App { "app inspect" } else { "projects" }, key.name);
     let alert = Alert::in_tenant(AlertKind::Project, &key.tenant, key.name.clone(), RELEASE_FAILED, reason, &command);
     Some(Alert { since_ms: Some(request.changed_ms), ..alert })

@@ -8,7 +8,7 @@ use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{MachineState, PlannedAction, PlannedChange, RolloutState};
 use smartnode_compose::plan::{Service, WaitCondition, plan_services};
 
-use super::{ProjectState, Up, label_selector};
+use super::{ProjectState, Up, adapt_plan, label_selector};
 use crate::client::{DeployJob, is_transient};
 use crate::context::GoodTemplate;
 use crate::existing_service::ExistingService;
@@ -40,6 +40,12 @@ impl Up {
         let unverified = record.and_then(unverified_version);
         self.replaces_healthy = unverified.filter(|_| !services.is_empty() && services.iter().all(is_healthy));
         self.previous = record.and_then(last_deployed).map(|version| version.number);
+        let last = record.and_then(|record| record.requests.last()).filter(|last| last.version > 0);
+        if last.and_then(|last| last.failure()).is_some_and(|it| it.code == "timeout") && self.previous.take().is_some()
+        {
+            let note = "the last deployment timed out; if this one fails, run `smartnode up --rollback` to undo both";
+            self.notes.push(note.to_owned());
+        }
         let has_succeeded = record.and_then(|it| it.versions.last()).is_some_and(|last| last.succeeded);
         for service @ ExistingService { name, spec, template, image_digest, .. } in services {
             // A version can succeed before the rollouts of its services have ended.
@@ -77,7 +83,13 @@ impl Up {
             let (good, scale) = (self.last_good.get(&service.name).cloned(), self.scales.get(&service.name).cloned());
             let is_added = scale.is_none() && !self.scales.is_empty();
             let downgrade_command = refuses_downgrade(service).then(|| "smartnode up --rollback".to_owned());
-            (good.is_some() || is_added).then(|| Undo { service: service.name.clone(), good, downgrade_command, scale })
+            (good.is_some() || is_added).then(|| Undo {
+                service: service.name.clone(),
+                good,
+                downgrade_command,
+                scale,
+                secrets: service.machine.secrets.clone(),
+            })
         };
         changed.iter().filter(|service| rolls_back(service) && !service.is_one_shot).filter_map(step).collect()
     }
@@ -94,6 +106,7 @@ impl Up {
         let loaded = load(&spec.source, name)?;
         let mut plan = plan_services(&loaded.bundle, &loaded.project, &self.options.services).map_err(compose_error)?;
         detect_one_shots(&mut plan.services, &job.list(Some(&label_selector(name))).await?);
+        adapt_plan(&mut plan, &Default::default(), &spec.secrets, job.context.feature_level());
         self.rollback(&self.deployed(&plan)).revert(job).await;
         Err(Failure::new(codes::CANCELLED, "the deployment was cancelled"))
     }
@@ -189,7 +202,10 @@ impl Up {
             "timeout" => job.inspect(&awaited.name).await.is_ok_and(|service| is_unschedulable(&service)),
             code => [codes::FAILED, codes::QUOTA].contains(&code),
         };
-        if is_final && rolls_back(awaited) {
+        if self.restored.is_some() && !services.is_empty() {
+            let names = Vec::from_iter(services.iter().map(|service| service.name.as_str())).join(", ");
+            job.note(format!("the rollback is incomplete, and {names} may run different versions; see `smartnode ps`"));
+        } else if is_final && rolls_back(awaited) {
             self.rollback(services).revert(job).await;
         } else if !is_transient(failure) {
             monitor::report_kept(job, &self.rollback(services).undo);
