@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 use smartnode_api_types::ops::{self, Call, DryRun, JsonOperation};
 use smartnode_api_types::types::SiteDeploymentKind;
 use smartnode_api_types::types::{
-    CreateService, ItemResponse, LifecycleAction, MachineSpec, RollBackService, RolloutState, Service, ServiceChanges,
-    ServiceSpec, UpdateService, UpdatedService,
+    CreateService, ItemResponse, LifecycleAction, MachineSpec, Operation, RollBackService, RolloutState, Service,
+    ServiceChanges, ServiceSpec, UpdateService, UpdatedService,
 };
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -156,6 +156,19 @@ async fn wait_if_requested(session: &mut Session, service: Service) -> Result<Se
     Ok(response.map_or(service, |response| response.item))
 }
 
+/// Like [`wait_if_requested`], and then reports the project version that `monitor` watches.
+async fn wait_for_version(session: &mut Session, service: Service, monitor: Option<Operation>) -> Result<Service> {
+    let result = wait_if_requested(session, service).await;
+    // After a failed update, the monitor tells what was rolled back.
+    match monitor.filter(|_| result.as_ref().err().is_none_or(|error| error.exit == Exit::Conflict)) {
+        Some(monitor) => {
+            let reported = version::report(session, monitor).await;
+            result.and_then(|service| reported.map(|()| service))
+        }
+        None => result,
+    }
+}
+
 async fn create(session: &mut Session, args: CreateServiceArgs) -> Result<()> {
     let scaling = args.scaling.scaling();
     let CreateArgs { name, image, mut flags, command } = args.machine;
@@ -245,10 +258,7 @@ async fn patch_service(session: &mut Session, name: &str, mut body: UpdateServic
     }
     check_blocked(session, &service)?;
     let pending = if changes.by_replacement.is_empty() { None } else { version::find(session, &service).await };
-    let updated = UpdatedService { service: wait_if_requested(session, service).await?, changes };
-    if let Some(monitor) = pending {
-        version::report(session, monitor).await?;
-    }
+    let updated = UpdatedService { service: wait_for_version(session, service, pending).await?, changes };
     output::print_name(session.global.output, &updated, name)
 }
 
@@ -325,10 +335,7 @@ async fn roll_back(session: &mut Session, name: &str, request: RollBackService) 
         let target = reference.as_ref().unwrap_or(&service.spec.machine.image);
         session.info(&format!("rolling back service {name} to image {target}"));
     }
-    let service = wait_if_requested(session, service).await?;
-    if let Some(monitor) = pending {
-        version::report(session, monitor).await?;
-    }
+    let service = wait_for_version(session, service, pending).await?;
     print_service(session, &service)
 }
 

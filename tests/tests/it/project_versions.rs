@@ -224,6 +224,6 @@ fn manual_image_of_a_stateful_service_is_not_downgraded() {
     file["db"]["volumes"] = json!(["data:/data"]);
     up(cluster, &file, "").ok();
     poll::until_true("the rollout ends", || inspect(cluster, "db")["rollout"]["state"] == "done");
-    assert_ne!(cluster.cli(0, &["service", "update", "shop-db", "--image", "newer", "--wait"]).code, 0);
+    cluster.cli(0, &["service", "update", "shop-db", "--image", "newer", "--wait"]).expect(5, &["was not rolled back"]);
     assert_eq!(inspect(cluster, "db")["spec"]["machine"]["image"], "newer");
 }
