@@ -156,7 +156,7 @@ impl Row for Machine {
     fn has_hidden_node(&self) -> bool {
         // Scripts rely on the positions of the columns.
         std::io::IsTerminal::is_terminal(&std::io::stdout())
-            && self.placement.as_ref().is_some_and(|placement| placement.node.to_string() == output::HIDDEN_NODE)
+            && self.placement.as_ref().is_some_and(|placement| placement.node == output::HIDDEN_NODE)
     }
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let is_stopping = self.status.state == MachineState::Running && self.desired != Desired::Running;

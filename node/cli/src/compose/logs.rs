@@ -59,18 +59,7 @@ pub(crate) async fn logs(session: &mut Session, args: LogsArgs) -> Result<()> {
         anstream::ColorChoice::Never.write_global();
     }
     if let LogsArgs { search: Some(text), names, since, until, tail, before, .. } = args {
-        if names.len() > 1 {
-            return Err(CliError::new(
-                Exit::Usage,
-                "--search accepts at most one name; omit it to search all machines",
-            ));
-        }
-        if names.is_empty() && session.global.project.is_set() {
-            return Err(CliError::new(
-                Exit::Usage,
-                "--search cannot be limited to a project; name one of its services",
-            ));
-        }
+        check_search_scope(session, &names)?;
         let name = match names.first() {
             Some(name) => Some(search_name(session, name).await?),
             None => None,
@@ -124,6 +113,16 @@ pub(crate) async fn logs(session: &mut Session, args: LogsArgs) -> Result<()> {
         }
     }
     service_logs(session, &name, args, not_found).await
+}
+
+fn check_search_scope(session: &Session, names: &[String]) -> Result<()> {
+    if names.len() > 1 {
+        return Err(CliError::new(Exit::Usage, "--search accepts at most one name; omit it to search all machines"));
+    }
+    if names.is_empty() && session.global.project.is_set() {
+        return Err(CliError::new(Exit::Usage, "--search cannot be limited to a project; name one of its services"));
+    }
+    Ok(())
 }
 
 /// The name to search for. A deleted machine or service keeps its name for as long as it has retained lines.

@@ -21,7 +21,6 @@ use smartnode_api_types::types::{
 use smartnode_compose::plan::{self, Plan, names};
 use smartnode_project::{Layout, PROJECT_LABEL, mount_source};
 
-use super::down::delete_services;
 use super::fill::VolumeFiller;
 use super::history::{History, Resolved};
 use super::images::{ImageResolver, Images};
@@ -400,11 +399,7 @@ impl Up {
             let timeout = if self.extends_waits { DEPLOY_TIMEOUT_MAX } else { job.timeout };
             snapshots::take(&DeployJob { timeout, ..*job }, name, version.unwrap_or_default(), machines, plan).await?;
         }
-        let (conflicting, retained) = self.split_orphans(&reconciler, &state);
-        delete_services(job, &conflicting).await?;
-        if !conflicting.is_empty() {
-            job.note("if this version fails, `smartnode up --rollback --remove-orphans` restores the deleted services");
-        }
+        let retained = self.delete_conflicting_orphans(&reconciler, &state).await?;
         storage::reconcile(job, plan, &mut volumes).await?;
         storage::create_named(job, plan, &volumes).await?;
         claims::record(job, plan).await?;

@@ -24,8 +24,23 @@ fn exclusive_resources(machine: &Value) -> Vec<(&'static str, String)> {
 }
 
 impl Up {
+    /// Returns the orphans that stay until the version has succeeded.
+    pub(super) async fn delete_conflicting_orphans(
+        &self,
+        reconciler: &ServiceReconciler<'_>,
+        state: &ProjectState,
+    ) -> Result<Vec<ExistingService>> {
+        let job = &reconciler.job;
+        let (conflicting, retained) = self.split_orphans(reconciler, state);
+        delete_services(job, &conflicting).await?;
+        if !conflicting.is_empty() {
+            job.note("if this version fails, `smartnode up --rollback --remove-orphans` restores the deleted services");
+        }
+        Ok(retained)
+    }
+
     /// Splits the services to delete into those whose resources or quota the new version needs, and the rest.
-    pub(super) fn split_orphans(
+    fn split_orphans(
         &self,
         reconciler: &ServiceReconciler<'_>,
         ProjectState { plan, orphans, .. }: &ProjectState,
