@@ -123,7 +123,9 @@ fn members_manage_own_vpn_clients_until_removed() {
         cluster.cli(0, &words(&format!("--tenant acme --token-file {} {line}", tokens[member].path().display())))
     };
     // Over TCP, the creator is recorded with the client's address.
-    let run_remotely = |member: usize, line: &str| run_as(member, &format!("--admin https://{address} {line}"));
+    let ca = cluster.lab.host(0).data_dir.join("ca.pem");
+    let run_remotely =
+        |member: usize, line: &str| run_as(member, &format!("--admin https://{address} --ca {} {line}", ca.display()));
     run_remotely(0, "vpn create phone --network lan").ok();
     run_as(0, "vpn create laptop --network lan").ok();
     run_remotely(1, "vpn create tablet --network lan").ok();
