@@ -177,7 +177,7 @@ pub struct Service {
     /// Whether the service runs to completion, as a migration does.
     #[serde(skip)]
     pub is_one_shot: bool,
-    /// Whether the file sets the restart policy.
+    /// Whether the file sets the restart policy of a one-shot service.
     #[serde(skip)]
     pub has_restart_policy: bool,
     /// Dependencies, each with the condition that it has to meet before this service starts.
@@ -309,7 +309,9 @@ pub fn plan_services(disk: &dyn Files, full_project: &Project, services: &[Strin
         let planned = plan_service(&context, machine, after, &mut findings);
         // Services that share an image must agree on whether it is pulled or built.
         let pull = builder.map_or(planned.pull, |builder| pull_policy(&builder, &mut Vec::new()));
-        services.insert(key.clone(), Service { pull, is_one_shot: one_shots.contains(key), ..planned });
+        let is_one_shot = one_shots.contains(key);
+        let has_restart_policy = is_one_shot && planned.has_restart_policy;
+        services.insert(key.clone(), Service { pull, is_one_shot, has_restart_policy, ..planned });
     }
     storage.check_writers(&services, &mut findings);
     check_ports(project, &services, &mut findings);
