@@ -95,15 +95,19 @@ struct AllVolumes {
     attachments: BTreeMap<(NodeId, VolumeId), Weak<()>>,
     /// Nodes whose disks were lost.
     lost_nodes: BTreeSet<NodeId>,
+    /// The primary and the copies of each volume, according to the ledger of a single site.
+    listed: BTreeSet<(VolumeId, NodeId)>,
     /// How often each situation in [`crate::coverage`] occurred.
     coverage: BTreeMap<&'static str, u64>,
 }
 
 impl AllVolumes {
-    /// Whether another node has undamaged data for this volume. No failover uses an earlier epoch's data.
+    /// Whether another node has undamaged data for this volume. No failover uses an earlier epoch's data, or a copy
+    /// that the ledger does not list.
     fn is_good_elsewhere(&self, volume: VolumeId, node: NodeId) -> bool {
         let others = self.disks.iter().filter(|(other, _)| **other != node && !self.lost_nodes.contains(other));
-        let mut stored = others.filter_map(|(_, disk)| disk.get(&volume));
+        let listed = others.filter(|(other, _)| self.is_multi_site || self.listed.contains(&(volume, **other)));
+        let mut stored = listed.filter_map(|(_, disk)| disk.get(&volume));
         let own = self.disks.get(&node).and_then(|disk| disk.get(&volume)).map_or(0, |stored| stored.epoch);
         stored.any(|stored| stored.epoch >= own.max(1) && stored.damage.is_none())
     }
@@ -245,5 +249,24 @@ impl VolumeInventory for FakeVolumes {
             }
         };
         Ok(retained.into_values().map(to_info).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disk_loss_leaves_a_good_copy_that_the_ledger_lists() {
+        let (volume, nodes) = (VolumeId([1; 16]), [1, 2, 3].map(|number| NodeId([number; 32])));
+        let stored = StoredVolume { epoch: 1, ..StoredVolume::default() };
+        for (listed, expected) in [(2, None), (3, Some(Damage::Truncated))] {
+            let store = VolumeStore::default();
+            store.lock().disks = nodes.map(|node| (node, BTreeMap::from([(volume, stored)]))).into();
+            store.lock().listed = nodes[..listed].iter().map(|node| (volume, *node)).collect();
+            store.lock().set_damage(nodes[1], volume, Some(Damage::Truncated));
+            store.lose_disk(nodes[0]);
+            assert_eq!(store.lock().disks[&nodes[1]][&volume].damage, expected);
+        }
     }
 }

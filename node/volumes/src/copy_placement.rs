@@ -135,12 +135,13 @@ pub(crate) fn choose_nodes(volumes: &[VolumeRecord], mut candidates: Vec<CopyCan
 }
 
 /// The nodes to sync to: the `chosen` nodes and, until enough of them have a complete copy, the other nodes that have a
-/// copy and are not `unfit`.
+/// copy. Of those, `unfit` nodes are skipped only if there are enough replacements.
 pub(crate) fn sync_targets(volume: &VolumeRecord, chosen: &[NodeId], unfit: &BTreeSet<NodeId>) -> Vec<NodeId> {
     let has_copy = |node: &NodeId| volume.copies.iter().any(|copy| copy.node == *node);
-    let are_complete = chosen.len() >= volume.desired_copies as usize && chosen.iter().all(has_copy);
+    let are_enough = chosen.len() >= volume.desired_copies as usize;
+    let are_complete = are_enough && chosen.iter().all(has_copy);
     let others = volume.copies.iter().map(|copy| copy.node);
-    let others = others.filter(|node| !are_complete && !chosen.contains(node) && !unfit.contains(node));
+    let others = others.filter(|node| !(are_complete || chosen.contains(node) || (are_enough && unfit.contains(node))));
     chosen.iter().copied().chain(others).collect()
 }
 
@@ -348,6 +349,7 @@ mod tests {
         assert_eq!(sync_targets(&volume(1, &[2]), &[good], &BTreeSet::new()), [good, bad], "it follows until then");
         assert_eq!(sync_targets(&volume(1, &[2]), &[good], &[bad].into()), [good]);
         assert_eq!(sync_targets(&volume(2, &[2, 3]), &[good], &BTreeSet::new()), [good, bad], "no replacement exists");
+        assert_eq!(sync_targets(&volume(2, &[2, 3]), &[good], &[bad].into()), [good, bad], "the node may recover");
         assert_eq!(sync_targets(&volume(1, &[2, 3]), &[good], &BTreeSet::new()), [good]);
     }
 

@@ -45,7 +45,11 @@ pub(crate) async fn run(manager: &VolumeManager) {
                 tracing::warn!(volume = %volume.name, reason = %refusal, "failed to report volume damage");
             }
         }
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tokio::select! {
+            biased;
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
+            () = manager.damage_found.notified() => {}
+        }
     }
 }
 
@@ -104,7 +108,13 @@ pub(crate) async fn needs_copies(manager: &VolumeManager, set: &[VolumeRecord]) 
 pub(crate) async fn sync_block_reason(manager: &VolumeManager, id: VolumeId) -> Option<String> {
     propagate_feature_level(manager);
     match manager.store.damage(id).await {
-        Some(damage) => Some(format!("the primary is damaged: {}", damage.reason)),
+        Some(damage) => {
+            // The ledger protects the copies that a repair needs only after the report.
+            if manager.cluster.ledger().read(|state| state.volumes.get(&id).is_some_and(|it| it.damage().is_none())) {
+                manager.damage_found.notify_one();
+            }
+            Some(format!("the primary is damaged: {}", damage.reason))
+        }
         None => manager.store.fs_error(id).await,
     }
 }

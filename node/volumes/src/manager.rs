@@ -45,6 +45,8 @@ pub struct VolumeManager {
     pub(crate) backup_lock: tokio::sync::Mutex<()>,
     pub(crate) standby_move_lock: Arc<tokio::sync::Mutex<()>>,
     pub(crate) retained_move_lock: tokio::sync::Mutex<()>,
+    /// Wakes the task that reports damage.
+    pub(crate) damage_found: tokio::sync::Notify,
     mover: OnceLock<Weak<dyn MachineMover>>,
     this: Weak<Self>,
 }
@@ -73,6 +75,7 @@ impl VolumeManager {
             backup_lock: tokio::sync::Mutex::default(),
             standby_move_lock: Arc::default(),
             retained_move_lock: tokio::sync::Mutex::default(),
+            damage_found: tokio::sync::Notify::new(),
             mover: OnceLock::new(),
             this: this.clone(),
         })

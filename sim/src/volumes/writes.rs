@@ -142,11 +142,16 @@ impl VolumeStore {
 
     /// Records the loss reports and the requested rollbacks in a full ledger replica.
     pub fn observe(&self, state: &State) {
-        let writes = &mut self.lock().writes;
+        let AllVolumes { writes, listed, .. } = &mut *self.lock();
         if state.settings.index > writes.index {
             writes.observe_repairs(state);
             writes.index = state.settings.index;
-            state.volumes.values().for_each(|volume| writes.observe(state, volume));
+            listed.clear();
+            for volume in state.volumes.values() {
+                writes.observe(state, volume);
+                let nodes = volume.copies.iter().map(|copy| copy.node).chain(volume.primary.map(|it| it.node));
+                listed.extend(nodes.map(|node| (volume.id, node)));
+            }
         }
     }
 

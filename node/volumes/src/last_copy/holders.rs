@@ -33,7 +33,7 @@ impl Holding {
         let kind = if volume.options.is_standby() { "standby volume" } else { "volume" };
         Some(Holding {
             description: format!("{kind} {}/{}", volume.tenant, volume.name),
-            others: &holders - nodes,
+            others: &(&holders - nodes) - &state.partial_holders(volume),
             may_be_ahead: nodes.contains(&primary.node) && volume.snapshot_of.is_none(),
         })
     }

@@ -204,6 +204,18 @@ fn group_split_across_nodes_resumes_only_on_request() {
 }
 
 #[test]
+fn only_complete_copy_of_a_damaged_group_is_a_last_copy() {
+    for (level, expected) in [(5, 0), (6, 1)] {
+        let mut world = database_world(level, &["wal"]);
+        let copies = vec![node_id(1), node_id(3)];
+        send_report(&mut world, 2, "data", |volume, epoch| VolumeCommand::ReportCopies { volume, epoch, copies });
+        assert_eq!(world.state.last_copies_on(node_id(3)).count(), 0);
+        report_damage(&mut world, true);
+        assert_eq!([1, 3].map(|node| world.state.last_copies_on(node_id(node)).count()), [0, expected]);
+    }
+}
+
+#[test]
 fn only_mountable_damage_can_be_accepted() {
     let mut world = database_world(5, &["data", "wal"]);
     report_damage(&mut world, true);

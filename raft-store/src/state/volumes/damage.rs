@@ -113,6 +113,15 @@ impl State {
         plan
     }
 
+    /// The nodes that have a copy of a damaged volume, but lack a sibling that another node has. A repair from such a
+    /// copy would leave the group at different points in time, so it cannot replace a complete one.
+    pub fn partial_holders(&self, volume: &VolumeRecord) -> BTreeSet<NodeId> {
+        if self.settings.feature_level < REPAIR_COPIES_LEVEL || volume.damage_or_loss().is_none() {
+            return BTreeSet::new();
+        }
+        &self.secondary_nodes(volume) - &self.resume_plan(volume).nodes
+    }
+
     /// Whether resuming from a copy needs an explicit request, because other volumes of the group lack a copy and would
     /// keep newer data.
     pub fn needs_manual_repair(&self, volume: &VolumeRecord) -> bool {

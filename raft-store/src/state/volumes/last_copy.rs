@@ -71,7 +71,9 @@ impl State {
 
     /// The volumes whose only good copy is on a node.
     pub fn last_copies_on(&self, node: NodeId) -> impl Iterator<Item = &VolumeRecord> + '_ {
-        self.volumes_on(node).filter(move |volume| self.nodes_with_good_copy(volume).into_iter().eq([node]))
+        self.volumes_on(node).filter(move |volume| {
+            self.nodes_with_good_copy(volume).difference(&self.partial_holders(volume)).eq([&node])
+        })
     }
 
     /// Lists the volumes whose only good copy is on `node`, for messages.
