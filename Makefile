@@ -91,7 +91,7 @@ bench: ## benchmark against etcd, serf, LXD and podman; ROW=name for one row, RE
 	cargo bench --locked -p smartnode-tests --bench fabric -- $(ROW) $(if $(RECORD),--record)
 
 bench-check: ## fail if a headline figure is over 15% worse than in the previous release (root); BASELINE=binary for another
-	@./scripts/setup packages $(if $(BASELINE),,baseline)
+	@./scripts/setup packages proxies $(if $(BASELINE),,baseline)
 	./scripts/build
 	cargo bench --locked -p smartnode-tests --bench fabric -- --check $(abspath $(BASELINE))
 

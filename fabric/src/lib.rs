@@ -69,6 +69,6 @@ pub use transport::join::{
 };
 pub use transport::{
     BROWSER_CERT_FILE, ConnectionClass, CustomCertificate, SiteConnection, Stream, StreamReader, StreamRequest,
-    StreamRouter, StreamWriter, Transport, TransportConfig, TransportError, TransportHandlers, admin_client_tls,
-    admin_pinned_client_tls,
+    StreamRouter, StreamWriter, Transport, TransportConfig, TransportError, TransportHandlers, UntilUpgrade,
+    admin_client_tls, admin_pinned_client_tls,
 };

@@ -98,14 +98,20 @@ pub const MULTICAST_GROUPS_MAX: u32 = 256;
 pub const ADDRESS_ANNOUNCEMENTS_MAX: usize = 64;
 /// Timeout for applying a network's nftables rules.
 pub const RULES_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum concurrent DNS queries, and TCP connections, per name server address.
-pub const DNS_QUERIES_MAX: usize = 256;
-/// Maximum concurrent DNS queries, and TCP connections, per machine, so that one machine cannot starve others.
-pub const DNS_CLIENT_QUERIES_MAX: usize = 32;
+/// Maximum concurrent forwarded DNS queries, and TCP connections, per network. Each needs a socket.
+pub const DNS_QUERIES_MAX: usize = 512;
+/// Maximum concurrent forwarded DNS queries, and TCP connections, per machine, so that one cannot starve others.
+pub const DNS_CLIENT_QUERIES_MAX: usize = 128;
+/// Maximum DNS queries per network that are being forwarded or wait for it. One machine may have [`DNS_QUERY_BURST`].
+pub const DNS_PENDING_MAX: usize = 4_096;
+/// Maximum TCP connections to the public name server, per server address.
+pub const PUBLIC_DNS_CONNECTIONS_MAX: usize = 256;
+/// Maximum TCP connections to the public name server, per client.
+pub const PUBLIC_DNS_CLIENT_CONNECTIONS_MAX: usize = 32;
 /// DNS queries per second that one machine may send to its gateway.
 pub const DNS_QUERIES_PER_SECOND: u32 = 1_000;
 /// Burst size for one machine's DNS queries.
-pub const DNS_QUERY_BURST: u32 = 200;
+pub const DNS_QUERY_BURST: u32 = 1_024;
 /// Maximum size of a DNS query over UDP.
 pub const DNS_QUERY_BYTES_MAX: usize = 1_232;
 /// Time-out for this host's resolvers.

@@ -5,11 +5,14 @@
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use nix::sys::socket::{setsockopt, sockopt};
 use thiserror::Error;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpSocket};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 
 use crate::limits::{
@@ -76,6 +79,46 @@ pub(crate) fn listen_error(address: SocketAddr, source: io::Error) -> ProxyError
     }
 }
 
+/// A TCP connection that ends with a reset unless it was shut down, even if this process is killed.
+#[derive(Debug)]
+pub struct ResetOnDrop {
+    socket: TcpStream,
+    /// The kernel reports a reset only once. If a write gets it, later reads see a normal end.
+    was_reset: bool,
+}
+
+impl ResetOnDrop {
+    pub fn new(socket: TcpStream) -> io::Result<Self> {
+        socket.set_zero_linger()?;
+        Ok(ResetOnDrop { socket, was_reset: false })
+    }
+}
+
+impl AsyncRead for ResetOnDrop {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let space = buffer.remaining();
+        ready!(Pin::new(&mut self.socket).poll_read(cx, buffer))?;
+        let is_at_end = space > 0 && buffer.remaining() == space;
+        Poll::Ready(if is_at_end && self.was_reset { Err(io::ErrorKind::ConnectionReset.into()) } else { Ok(()) })
+    }
+}
+
+impl AsyncWrite for ResetOnDrop {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let written = ready!(Pin::new(&mut self.socket).poll_write(cx, bytes));
+        self.was_reset |= written.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset);
+        Poll::Ready(written)
+    }
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        setsockopt(&self.socket, sockopt::Linger, &libc::linger { l_onoff: 0, l_linger: 0 })
+            .map_err(io::Error::from)?;
+        Pin::new(&mut self.socket).poll_shutdown(cx)
+    }
+}
+
 /// Time-outs for a connection that may be dead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProxyTimeouts {
@@ -117,13 +160,40 @@ where
     A: AsyncRead + AsyncWrite + Unpin,
     B: AsyncRead + AsyncWrite + Unpin,
 {
+    copy_duplex(client, server, timeouts, ClientReset::EndsInput).await
+}
+
+/// Like [`copy_bidirectional`], but a failure never shuts down the other side. Both sides must treat a drop without a
+/// shutdown as a reset, as [`ResetOnDrop`] does.
+pub async fn copy_with_resets(
+    client: impl AsyncRead + AsyncWrite + Unpin,
+    server: impl AsyncRead + AsyncWrite + Unpin,
+) -> io::Result<()> {
+    copy_duplex(client, server, ProxyTimeouts::DEFAULT, ClientReset::Forwarded).await
+}
+
+/// How the server sees a reset by the client.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ClientReset {
+    EndsInput,
+    Forwarded,
+}
+
+async fn copy_duplex(
+    client: impl AsyncRead + AsyncWrite + Unpin,
+    server: impl AsyncRead + AsyncWrite + Unpin,
+    timeouts: ProxyTimeouts,
+    reset: ClientReset,
+) -> io::Result<()> {
     let (mut from_client, mut to_client) = tokio::io::split(client);
     let (mut from_server, mut to_server) = tokio::io::split(server);
     let (upstream, downstream) = (watch::Sender::new(HalfState::Open), watch::Sender::new(HalfState::Open));
     let upload = async {
         let states = (&upstream, downstream.subscribe());
         let result = copy_one_direction(&mut from_client, &mut to_server, states, timeouts, timeouts.linger).await;
-        if matches!(&result, Err(error) if error.kind() == io::ErrorKind::ConnectionReset) {
+        if reset == ClientReset::EndsInput
+            && matches!(&result, Err(error) if error.kind() == io::ErrorKind::ConnectionReset)
+        {
             // A client that closes with unread data causes a reset. Try to shut down the server side cleanly, so that
             // it still receives the earlier data, but do not wait for a stalled server.
             let _ = tokio::time::timeout(Duration::ZERO, to_server.shutdown()).await;
@@ -181,15 +251,23 @@ async fn forward(
     timeouts: ProxyTimeouts,
 ) -> io::Result<bool> {
     let mut buffer = vec![0; COPY_BYTES_INITIAL];
+    // One registration serves all reads.
+    let mut other_ended = pin!(async {
+        let _ = other.wait_for(|other| *other != HalfState::Open).await;
+    });
+    let mut is_half_closed = false;
     loop {
-        let idle = async {
-            let _ = other.wait_for(|other| *other != HalfState::Open).await;
-            tokio::time::sleep(timeouts.half_closed).await;
-        };
-        let read = tokio::select! {
-            biased;
-            read = from.read(&mut buffer) => read?,
-            () = idle => return Err(io::ErrorKind::TimedOut.into()),
+        let read = if is_half_closed {
+            tokio::time::timeout(timeouts.half_closed, from.read(&mut buffer)).await??
+        } else {
+            tokio::select! {
+                biased;
+                read = from.read(&mut buffer) => read?,
+                () = &mut other_ended => {
+                    is_half_closed = true;
+                    continue;
+                }
+            }
         };
         if read == 0 {
             // Ignore shutdown errors: all data has already been written.
@@ -216,7 +294,6 @@ async fn forward(
 #[cfg(test)]
 mod tests {
     use tokio::io::DuplexStream;
-    use tokio::net::TcpStream;
 
     use super::*;
 
@@ -246,6 +323,29 @@ mod tests {
         let mut got = Vec::new();
         client.read_to_end(&mut got).await.unwrap();
         assert_eq!(got, sent);
+    }
+
+    async fn resetting_pair() -> (TcpStream, ResetOnDrop) {
+        let listener = listen(any_port()).unwrap();
+        let outer = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        (outer, ResetOnDrop::new(listener.accept().await.unwrap().0).unwrap())
+    }
+
+    #[tokio::test]
+    async fn close_and_reset_reach_the_other_side_after_the_data() {
+        for (is_client, is_reset) in [(true, true), (true, false), (false, true), (false, false)] {
+            let ((client, near), (server, far)) = (resetting_pair().await, resetting_pair().await);
+            tokio::spawn(copy_with_resets(near, far));
+            let (mut sender, mut receiver) = if is_client { (client, server) } else { (server, client) };
+            sender.write_u8(7).await.unwrap();
+            if is_reset {
+                sender.set_zero_linger().unwrap();
+            }
+            drop(sender);
+            assert_eq!(receiver.read_u8().await.unwrap(), 7);
+            let expected = if is_reset { io::ErrorKind::ConnectionReset } else { io::ErrorKind::UnexpectedEof };
+            assert_eq!(receiver.read_u8().await.unwrap_err().kind(), expected);
+        }
     }
 
     #[tokio::test]

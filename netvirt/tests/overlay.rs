@@ -17,6 +17,7 @@ use fabric::{
 };
 use netvirt::directory::{Endpoint, Network, Tenant};
 use netvirt::dns::DnsZone;
+use netvirt::dns::server::{Drain, Server};
 use netvirt::drops::{Drops, Reason};
 use netvirt::netns::Netns;
 use netvirt::plane::{Paths, Plane};
@@ -462,7 +463,7 @@ async fn loopback_dns_works_and_other_loopback_is_blocked() {
     let all = [a.endpoint(10), a.endpoint(12)];
     let on_a = a.start_network(&all).await;
     let (one, two) = (attach_machine(&on_a, &all[0]).await, attach_machine(&on_a, &all[1]).await);
-    let server = on_a.switch.start_dns().unwrap();
+    let server = Server::start(&on_a.switch.bind_dns(&[]).unwrap(), &Drain::default()).unwrap();
     let hosts = Arc::new(vec![("web".to_owned(), vec![all[1].addresses[0]])]);
     server.set_zone(DnsZone { tenant: "acme".into(), hosts, subnets: vec![] });
     // Service changes must not remove the DNS address.

@@ -1,13 +1,14 @@
 //! The binary's entry point: dispatches to internal helper roles first, then to the command line.
 
 use smartnode_cli::Daemon;
-use smartnode_daemon::{daemon, proxy};
+use smartnode_daemon::{daemon, dns_standby, proxy};
 
 fn main() -> std::process::ExitCode {
     let args: Vec<_> = std::env::args_os().collect();
     let helper = smartnode_runtime::supervisor::dispatch(&args).or_else(|| smartnode_vm::dispatch(&args));
+    let helper = helper.or_else(|| dns_standby::dispatch(&args));
     if let Some(code) = helper.or_else(|| proxy::dispatch(&args, smartnode_cli::log_to_stderr)) {
         return std::process::ExitCode::from(u8::try_from(code).unwrap_or(1));
     }
-    smartnode_cli::main(Daemon { run: daemon::run, restore: smartnode_recovery::restore })
+    smartnode_cli::main(Daemon { run: daemon::run, warnings: daemon::warnings, restore: smartnode_recovery::restore })
 }

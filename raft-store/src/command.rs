@@ -629,8 +629,12 @@ impl CommandV1 {
             CommandV1::Policy(request) if request.key().is_some_and(|key| key.kind.is_site()) => SITES_LEVEL,
             CommandV1::Policy(request) if matches!(**request, PolicyCommand::Site { .. }) => SITES_LEVEL,
             CommandV1::Policy(request) if request.is_registry_login() => IMAGE_RETENTION_LEVEL,
-            CommandV1::CreateMachine { spec, .. } if spec.env.len() > ENV_MAX_LEVEL_4 => 5,
-            CommandV1::UpdateMachine { update, .. } if update.spec.env.len() > ENV_MAX_LEVEL_4 => 5,
+            CommandV1::CreateMachine { spec, .. } if spec.env.len() > ENV_MAX_LEVEL_4 => {
+                spec.options.needs_level().max(5)
+            }
+            CommandV1::UpdateMachine { update, .. } if update.spec.env.len() > ENV_MAX_LEVEL_4 => {
+                update.spec.options.needs_level().max(5)
+            }
             CommandV1::UseDisk { .. } | CommandV1::ForgetLost { .. } => 3,
             CommandV1::Starting { .. } => crate::limits::STARTING_LEVEL,
             CommandV1::SetLeaseWaiver { .. } => crate::limits::LEASE_WAIVER_LEVEL,

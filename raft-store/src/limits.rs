@@ -37,7 +37,7 @@ pub const BACK_OFF_MAX: Duration = Duration::from_secs(3600);
 ///   volume damage and origins; copies outlast restores and deletions; updates check that a replacement can be placed;
 ///   reasons are stored as codes
 /// - 6: failovers have a maximum loss; stores are handed over before a node leaves; resources from other sites record
-///   their origin
+///   their origin; routes have access control and a source address; ports can opt out of DNAT
 pub const FEATURE_LEVEL: u32 = 6;
 /// The feature level from which a service's draining machines do not delay their replacements.
 pub const BACKGROUND_DRAIN_LEVEL: u32 = 4;
@@ -65,6 +65,8 @@ pub const JOB_STOP_LEVEL: u32 = 5;
 pub const EVICTION_LEVEL: u32 = 5;
 /// The feature level from which the ingress view marks the routes of apps.
 pub(crate) const APP_ROUTE_LEVEL: u32 = 5;
+/// The feature level from which new routes connect from a non-loopback address.
+pub(crate) const ROUTE_SOURCE_LEVEL: u32 = 6;
 
 /// Derives the feature level from a version's major and minor numbers; `None` if the version is invalid.
 pub fn feature_level_of(version: &str) -> Option<u32> {

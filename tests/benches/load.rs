@@ -53,7 +53,8 @@ impl Endpoint {
         provider.cipher_suites = vec![rustls::crypto::ring::cipher_suite::TLS13_AES_128_GCM_SHA256];
         let builder = ClientConfig::builder_with_provider(Arc::new(provider));
         let builder = builder.with_protocol_versions(&[&rustls::version::TLS13])?;
-        let config = builder.with_root_certificates(roots).with_no_client_auth();
+        let mut config = builder.with_root_certificates(roots).with_no_client_auth();
+        config.resumption = rustls::client::Resumption::disabled();
         Ok(Endpoint { domain, tls: Some(Arc::new(config)), ..self })
     }
 
@@ -238,4 +239,36 @@ pub(crate) fn poll_until_ok(endpoint: &Endpoint, request: &Request, start: Insta
         }
         bail!("no successful response within {REQUEST_TIMEOUT:?}")
     })
+}
+
+/// Connections per second, each with a full TLS handshake and one request. Each client has its own thread, because a
+/// handshake costs the client as much as the server.
+pub(crate) fn handshake_rate(endpoint: &Endpoint, clients: usize, duration: Duration) -> Result<f64> {
+    let network = File::open(format!("/run/netns/{}", endpoint.namespace))?;
+    let (start, request) = (Instant::now(), ("GET", "/".to_owned(), String::new()));
+    let client = || -> Result<u32> {
+        setns(&network, CloneFlags::CLONE_NEWNET)?;
+        on_one_thread(async {
+            let mut count = 0;
+            while start.elapsed() < duration {
+                let stream = TcpStream::connect(endpoint.address).await?;
+                stream.set_nodelay(true)?;
+                // Sockets in TIME_WAIT would use up the local ports.
+                stream.set_zero_linger()?;
+                let mut client = Client::new(stream.into_std()?, endpoint).await?;
+                timeout(REQUEST_TIMEOUT, client.send(&request)).await??;
+                count += 1;
+            }
+            Ok(count)
+        })
+    };
+    let total = std::thread::scope(|scope| {
+        let threads: Vec<_> = (0..clients).map(|_| scope.spawn(client)).collect();
+        let mut total = 0;
+        for thread in threads {
+            total += thread.join().map_err(|_| anyhow!("a client thread panicked"))??;
+        }
+        anyhow::Ok(total)
+    })?;
+    Ok(f64::from(total) / start.elapsed().as_secs_f64())
 }

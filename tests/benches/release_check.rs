@@ -1,5 +1,5 @@
 //! `make bench-check`: compares a few headline rows with the previous release. Both clusters run throughout, and take
-//! turns under load.
+//! turns under load. The ingress is compared with nginx and HAProxy instead.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -94,6 +94,8 @@ pub(crate) fn run(binary: Option<&Path>) -> Result<()> {
         println!("{title:<32} {now:>10.1} {before:>10.1} {:>6.2}  {verdict}", samples.ratio());
         regressed.extend((!samples.passes()).then_some(title));
     }
+    drop((current, baseline));
+    let ingress = crate::ingress::check_local_routes();
     ensure!(regressed.is_empty(), "more than {PERCENT_MAX}% worse than the baseline: {}", regressed.join("; "));
-    Ok(())
+    ingress
 }

@@ -15,6 +15,22 @@ impl Cluster {
         poll::until_or(has_rule, || format!("no DNAT rule for {port}:\n{}\n{}", rules(), self.log(at)));
     }
 
+    /// Waits until a host leaves all new connections to a port to the proxy.
+    pub fn wait_for_no_dnat(&self, at: usize, port: &str) {
+        let rules = || self.run_on(at, "nft", &["--terse", "list", "ruleset"]).ok().stdout;
+        let is_gone = || (!rules().contains(&format!("{port} : goto port"))).then_some(());
+        poll::until_or(is_gone, || format!("{port} still has a DNAT rule:\n{}\n{}", rules(), self.log(at)));
+    }
+
+    /// Gives the first hosts the addresses `fd77::1` and up, and outside clients `fd77::9`.
+    pub fn add_ipv6_addresses(&self, hosts: usize) {
+        let outside = format!("ip -n {} address replace fd77::9/64 dev br0 nodad", self.lab.switch_namespace());
+        for at in 0..hosts {
+            let script = format!("{outside}; ip address add fd77::{}/64 dev eth0 nodad", at + 1);
+            self.run_on(at, "sh", &["-ec", &script]).ok();
+        }
+    }
+
     /// Whether a host translates this client's connection to a machine's port link.
     pub fn is_forwarded_by_kernel(&self, at: usize, client: SocketAddr) -> bool {
         let family = if client.is_ipv4() { "ipv4" } else { "ipv6" };

@@ -31,7 +31,7 @@ const UNHEALTHY_VOLUMES_MAX: usize = 16;
 /// HTTP and HTTPS.
 const INGRESS_PORTS_MAX: usize = 2;
 /// Maximum encoded size: machine and volume ids, host facts, key, signature and framing.
-const BYTES_MAX: usize = 16 * (UNREADY_MAX + UNHEALTHY_MACHINES_MAX + UNHEALTHY_VOLUMES_MAX) + 1_184;
+const BYTES_MAX: usize = 16 * (UNREADY_MAX + UNHEALTHY_MACHINES_MAX + UNHEALTHY_VOLUMES_MAX) + 1_200;
 
 /// Information that a node publishes in addition to its state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -75,12 +75,13 @@ pub(super) struct SupplementV2 {
     /// Covers [`CONTEXT`] and this record's frame with an empty signature.
     signature: Vec<u8>,
 }
-/// Used only while an ingress port is closed.
+/// Used only while an ingress port is closed or the ACME configuration is invalid.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub(super) struct SupplementV3 {
     /// The signature in here covers the whole record.
     base: SupplementV2,
     closed_ingress_ports: Vec<u16>,
+    has_invalid_acme_config: bool,
 }
 records!(SupplementV1 = (51, 1), SupplementV2 = (51, 2), SupplementV3 = (51, 3));
 
@@ -97,19 +98,27 @@ impl SupplementV2 {
         [CONTEXT, &wire::encode(&unsigned)].concat()
     }
 
-    fn condition(&self, closed_ingress_ports: Vec<u16>) -> NodeCondition {
+    fn condition(&self) -> NodeCondition {
         NodeCondition {
             machines: self.unhealthy_machines.iter().copied().collect(),
             omitted_machines: self.omitted_machine_count,
             volumes: self.unhealthy_volumes.iter().copied().collect(),
             clock_ahead_ms: self.clock_ahead_ms,
             certificate_expiry_ms: self.certificate_ends_ms,
-            closed_ingress_ports,
+            ..NodeCondition::default()
         }
     }
 }
 
 impl SupplementV3 {
+    fn condition(&self) -> NodeCondition {
+        NodeCondition {
+            closed_ingress_ports: self.closed_ingress_ports.clone(),
+            has_invalid_acme_config: self.has_invalid_acme_config,
+            ..self.base.condition()
+        }
+    }
+
     fn signing_input(&self) -> Vec<u8> {
         let mut unsigned = self.clone();
         unsigned.base.signature.clear();
@@ -140,8 +149,12 @@ pub(super) fn sign_and_encode(key: &NodeKey, sequence: u64, supplement: &Supplem
         public_key,
         signature: vec![],
     };
-    if !condition.closed_ingress_ports.is_empty() {
-        let mut record = SupplementV3 { base: record, closed_ingress_ports: condition.closed_ingress_ports.clone() };
+    if !condition.closed_ingress_ports.is_empty() || condition.has_invalid_acme_config {
+        let mut record = SupplementV3 {
+            base: record,
+            closed_ingress_ports: condition.closed_ingress_ports.clone(),
+            has_invalid_acme_config: condition.has_invalid_acme_config,
+        };
         record.base.signature = key.sign(&record.signing_input());
         return hex(&wire::encode(&record));
     }
@@ -162,15 +175,15 @@ fn decode_and_verify(node: NodeId, text: &str) -> Result<(u64, Supplement), Stat
         let (unready, pressure) = (record.unready.into_iter().collect(), record.pressure);
         (record.sequence, record.public_key, is_signed, Supplement { unready, pressure, ..Supplement::default() })
     } else {
-        let (signed, record, closed_ports) = if version == SupplementV3::VERSION {
+        let (signed, condition, record) = if version == SupplementV3::VERSION {
             let record: SupplementV3 = wire::decode(&frame)?;
-            (record.signing_input(), record.base, record.closed_ingress_ports)
+            (record.signing_input(), record.condition(), record.base)
         } else {
             let record: SupplementV2 = wire::decode(&frame)?;
-            (record.signing_input(), record, Vec::new())
+            (record.signing_input(), record.condition(), record)
         };
         let is_signed = verify_signature(&record.public_key, &signed, &record.signature);
-        let (condition, pressure) = (record.condition(closed_ports), record.pressure);
+        let pressure = record.pressure;
         let supplement =
             Supplement { unready: record.unready.into_iter().collect(), pressure, condition, host: record.host };
         (record.sequence, record.public_key, is_signed, supplement)
@@ -321,7 +334,7 @@ mod tests {
             volumes,
             clock_ahead_ms,
             certificate_expiry_ms: certificate_ends_ms,
-            closed_ingress_ports: vec![],
+            ..NodeCondition::default()
         };
         let text = sign_and_encode(
             &a,
@@ -355,6 +368,15 @@ mod tests {
         let mut forged: SupplementV3 = wire::decode(&unhex(&text).unwrap()).unwrap();
         forged.closed_ingress_ports.push(443);
         assert_eq!(cache.update(a.id(), Some(&hex(&wire::encode(&forged)))), Err(StatementError::Forged));
+    }
+
+    #[test]
+    fn invalid_acme_config_is_published() {
+        let (a, mut cache) = (key(1), Supplements::default());
+        let condition = NodeCondition { has_invalid_acme_config: true, ..NodeCondition::default() };
+        let text = sign_and_encode(&a, 1, &Supplement { condition: condition.clone(), ..Supplement::default() });
+        assert_eq!(cache.update(a.id(), Some(&text)), Ok(true));
+        assert_eq!(cache.condition(a.id()), Some(&condition));
     }
 
     #[test]

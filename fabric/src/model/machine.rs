@@ -157,6 +157,14 @@ impl MachineSpecV1 {
         let proxy = self.options.publish_proxy.iter().map(with_kind(PortKind::Proxy));
         self.publish.iter().map(with_kind(PortKind::Tcp)).chain(udp).chain(proxy)
     }
+
+    /// Whether one of [`Self::ports`] has the `no-dnat` option, which selects the proxy.
+    pub fn is_dnat_off(&self, kind: PortKind, port: Publish) -> bool {
+        match kind {
+            PortKind::Tcp | PortKind::Proxy => self.options.no_dnat_tcp.contains(&port),
+            PortKind::Udp => self.options.no_dnat_udp.contains(&port),
+        }
+    }
 }
 
 /// The desired state of a machine.

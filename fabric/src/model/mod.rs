@@ -42,12 +42,13 @@ pub use node::{
     Capacity, HostFacts, Labels, NatInfo, NodeCondition, NodeRecord, NodeState, Pressure, RaftRole, Role, Tombstone,
 };
 pub use options::{
-    AbandonedDisk, BackendProtocol, Constraint, Device, Domain, EngineImage, GATEWAY_PORT, Health, HealthCheck,
-    HostEntry, ImageConfig, Init, InlineFile, KV_SOCKET, LeaseWaiver, MachineHistory, MachineOptions,
-    MetricUnavailable, NODE_SOCKETS_DIR, OnLoss, PastMove, PastRun, Probe, Redirect, RouteOptions, SECRET_BYTES_MAX,
-    SecretRef, StatusDetails, SysctlNamespace, TmpfsMount, Ulimit, capability_bits, check_constraints,
-    default_secret_mount, has_path_prefix, host_matches, is_exact_host, is_wildcard, normalize_route, parse_host,
-    signal_number, sysctl_namespace, unicode_host, wildcard_of,
+    AbandonedDisk, AuthUrl, BackendProtocol, BackendVerify, BasicUser, Constraint, Device, Domain, EngineImage,
+    GATEWAY_PORT, Health, HealthCheck, HostEntry, ImageConfig, Init, InlineFile, KV_SOCKET, KeepAlive, LeaseWaiver,
+    MachineHistory, MachineOptions, MetricUnavailable, NODE_SOCKETS_DIR, OnLoss, PastMove, PastRun, Probe, Redirect,
+    RequestRate, RouteOptions, RouteSource, SECRET_BYTES_MAX, SecretRef, StatusDetails, SysctlNamespace, TmpfsMount,
+    Ulimit, capability_bits, check_constraints, default_secret_mount, has_path_prefix, hide_route_secrets,
+    host_matches, is_exact_host, is_wildcard, normalize_route, parse_host, signal_number, sysctl_namespace,
+    unicode_host, wildcard_of,
 };
 pub use overlay::{Attachment, DEFAULT_NETWORK, Interface, MTU, NetworkRecord};
 pub use service::{

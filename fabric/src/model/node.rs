@@ -161,6 +161,8 @@ pub struct NodeCondition {
     pub certificate_expiry_ms: Option<u64>,
     /// Ingress ports on which the node fails to listen. Nodes below feature level 6 cannot decode these.
     pub closed_ingress_ports: Vec<u16>,
+    /// The node fails to load the file of `--acme-config`. Nodes below feature level 6 cannot decode this.
+    pub has_invalid_acme_config: bool,
 }
 
 /// How a node behind NAT is reached.

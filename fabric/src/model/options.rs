@@ -33,7 +33,10 @@ pub use host_name::{host_matches, is_exact_host, is_wildcard, parse_host, unicod
 pub use image::ImageConfig;
 pub use inline_file::InlineFile;
 use inline_file::exceeds_level_3_limit;
-pub use route::{BackendProtocol, Redirect, RouteOptions, has_path_prefix, normalize_route};
+pub use route::{
+    AuthUrl, BackendProtocol, BackendVerify, BasicUser, KeepAlive, Redirect, RequestRate, RouteOptions, RouteSource,
+    has_path_prefix, hide_route_secrets, normalize_route,
+};
 pub use secret::{SECRET_BYTES_MAX, SecretRef, default_secret_mount};
 pub use syntax::*;
 
@@ -197,6 +200,12 @@ pub struct MachineOptions {
     /// Published TCP ports whose connections begin with the address of the client (PROXY protocol).
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub publish_proxy: Vec<Publish>,
+    /// Published TCP ports that always use the proxy, and never the kernel's DNAT.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub no_dnat_tcp: Vec<Publish>,
+    /// The same for UDP ports.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub no_dnat_udp: Vec<Publish>,
     /// Domains and paths that the ingress routes to the machine: see [`Domain`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub domains: Vec<String>,
@@ -272,6 +281,8 @@ impl MachineOptions {
         match self {
             _ if *self == MachineOptions::default() => 1,
             _ if *self == level_2_only => 2,
+            _ if !self.no_dnat_tcp.is_empty() || !self.no_dnat_udp.is_empty() => 6,
+            _ if self.domains.iter().any(|text| route::needs_level_6(text)) => 6,
             _ if !self.cpu_model.is_empty() || self.windows => 5,
             _ if !self.constraints.is_empty() || !self.preferences.is_empty() => 5,
             _ if self.has_subpaths() => 5,

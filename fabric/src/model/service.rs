@@ -195,6 +195,10 @@ pub struct ServiceOptions {
     /// Planned moves in progress. Set in the service record, never in a spec.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub evictions: Vec<ReplicaEviction>,
+    /// The routes (`HOST/PATH`) that any template had before feature level 6. They default to `source=loopback`. Set in
+    /// the service record, never in a spec.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub loopback_routes: Vec<String>,
     /// The image that an update selects, instead of resolving the image name. Set only in a request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_digest: Option<crate::Digest>,

@@ -7,6 +7,9 @@
 //! Each node sends its grants on one unidirectional stream, as pairs of little-endian `u64`: a stream id, and the total
 //! number of bytes that may be written to that stream. Writers are unlimited until the peer opens that stream, which
 //! release 0.4 never does.
+//!
+//! A pair whose stream id has [`RESET_FLAG`] set announces a reset after that number of bytes. QUIC's own reset would
+//! discard the data that is still unread. Release 0.5 ignores these pairs.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -40,6 +43,14 @@ const UNSENT_BYTES_MAX: usize = 4 << 20;
 /// A grant for no stream. Release 0.4 discards it as an oversized message.
 const GREETING: [u8; 16] = [0xff; 16];
 
+/// QUIC stream ids have 62 bits.
+const RESET_FLAG: u64 = 1 << 62;
+/// The window of a stream whose reader waits for data, as between HTTP responses. A typical response then needs no grant
+/// in its middle.
+const WAITING_BYTES: u64 = 8 * BASE_BYTES;
+/// Such windows are granted only while less than this is borrowed, which leaves the pool to bulk streams.
+const WAITING_POOL_BYTES: u64 = POOL_BYTES / 4;
+
 /// The receive window of one stream. Pure.
 #[derive(Debug)]
 struct Window {
@@ -47,10 +58,12 @@ struct Window {
     /// The number of bytes that had been read at the last grant.
     start: u64,
     granted_at: Option<Instant>,
+    /// Whether the reader has run out of data since the last grant.
+    has_waited: bool,
 }
 
 impl Window {
-    const INITIAL: Window = Window { bytes: BASE_BYTES, start: 0, granted_at: None };
+    const INITIAL: Window = Window { bytes: BASE_BYTES, start: 0, granted_at: None, has_waited: false };
 
     fn is_grant_due(&self, read: u64) -> bool {
         read - self.start >= self.bytes / 4
@@ -60,13 +73,19 @@ impl Window {
     fn advance(&mut self, read: u64, borrowed: &mut u64, round_trip: Duration, now: Instant) -> u64 {
         let round_trip = round_trip.max(ROUND_TRIP_MIN);
         let keeps_up = self.granted_at.is_none_or(|at| now - at < GROWTH_ROUND_TRIPS * round_trip);
-        let wanted = if keeps_up { self.bytes * 8 } else { BASE_BYTES };
+        let floor = if self.has_waited && *borrowed < WAITING_POOL_BYTES { WAITING_BYTES } else { BASE_BYTES };
+        let wanted = if keeps_up { self.bytes * 8 } else { floor };
         *borrowed -= self.bytes - BASE_BYTES;
         let share = BASE_BYTES + (POOL_BYTES - *borrowed) / SHARE_DIVISOR;
         let useful = round_trip.as_micros() as u64 * BYTES_PER_MICROSECOND;
         // A grant cannot be revoked.
         let promised = (self.start + self.bytes).saturating_sub(read);
-        *self = Window { bytes: wanted.min(share).min(useful).max(promised), start: read, granted_at: Some(now) };
+        *self = Window {
+            bytes: wanted.min(share).min(useful).max(promised),
+            start: read,
+            granted_at: Some(now),
+            has_waited: false,
+        };
         *borrowed += self.bytes - BASE_BYTES;
         read + self.bytes
     }
@@ -77,6 +96,9 @@ struct Writer {
     stream: u64,
     limit: u64,
     waker: Option<Waker>,
+    /// The offset at which the peer has reset its direction of the stream.
+    peer_reset_at: Option<u64>,
+    read_waker: Option<Waker>,
 }
 
 #[derive(Debug, Default)]
@@ -136,7 +158,12 @@ impl Credits {
         let mut grant = [[0u8; 8]; 2];
         while recv.read_exact(grant.as_flattened_mut()).await.is_ok() {
             let [stream, limit] = grant.map(u64::from_le_bytes);
-            if let Some(writer) = self.state.lock().writer(stream) {
+            let mut state = self.state.lock();
+            let Some(writer) = state.writer(stream & !RESET_FLAG) else { continue };
+            if stream & RESET_FLAG != 0 {
+                writer.peer_reset_at = Some(limit);
+                writer.read_waker.take().into_iter().for_each(Waker::wake);
+            } else {
                 writer.limit = limit;
                 writer.waker.take().into_iter().for_each(Waker::wake);
             }
@@ -146,7 +173,9 @@ impl Credits {
     pub(super) fn register(self: Arc<Self>, stream: u64) -> (ReadCredit, WriteCredit) {
         let mut state = self.state.lock();
         let at = state.position(stream);
-        state.writers.insert(at, Writer { stream, limit: BASE_BYTES, waker: None });
+        state
+            .writers
+            .insert(at, Writer { stream, limit: BASE_BYTES, waker: None, peer_reset_at: None, read_waker: None });
         drop(state);
         let reader = ReadCredit { credits: self.clone(), stream, read: 0, window: Window::INITIAL };
         (reader, WriteCredit { credits: self, stream, written: 0, stopped: None })
@@ -162,6 +191,18 @@ pub(super) struct ReadCredit {
 }
 
 impl ReadCredit {
+    /// Called when no data is available. Ready if the peer has announced a reset at this offset.
+    pub(super) fn poll_reset(&mut self, cx: &Context<'_>) -> Poll<()> {
+        self.window.has_waited = true;
+        let mut state = self.credits.state.lock();
+        let Some(writer) = state.writer(self.stream) else { return Poll::Pending };
+        if writer.peer_reset_at.is_some_and(|offset| offset <= self.read) {
+            return Poll::Ready(());
+        }
+        writer.read_waker = Some(cx.waker().clone());
+        Poll::Pending
+    }
+
     pub(super) fn record(&mut self, bytes: usize) {
         self.read += bytes as u64;
         if !self.window.is_grant_due(self.read) {
@@ -194,6 +235,18 @@ pub(super) struct WriteCredit {
 }
 
 impl WriteCredit {
+    /// Announces a reset that follows the data written so far.
+    pub(super) fn announce_reset(&self) {
+        let mut state = self.credits.state.lock();
+        // Leave space for grants, whose overflow closes the connection.
+        if state.unsent.len() < UNSENT_BYTES_MAX / 2 {
+            state
+                .unsent
+                .extend_from_slice([self.stream | RESET_FLAG, self.written].map(u64::to_le_bytes).as_flattened());
+            self.credits.has_unsent.notify_one();
+        }
+    }
+
     /// Returns the number of bytes that may be written. A closed stream is unlimited, so that the write fails.
     pub(super) fn poll_available(&mut self, cx: &mut Context<'_>, send: &SendStream) -> Poll<usize> {
         let mut state = self.credits.state.lock();
@@ -246,6 +299,15 @@ mod tests {
         assert!(window.bytes > u64::from(crate::limits::STREAM_WINDOW_BYTES));
         read_quarters(&mut window, &mut borrowed, 20, 10 * ROUND_TRIP);
         assert_eq!((window.bytes, borrowed), (BASE_BYTES, 0));
+    }
+
+    #[test]
+    fn waiting_reader_keeps_a_larger_window_while_the_pool_has_space() {
+        for (mut borrowed, expected) in [(0, WAITING_BYTES), (WAITING_POOL_BYTES, BASE_BYTES)] {
+            let mut window = Window { granted_at: Some(Instant::now()), has_waited: true, ..Window::INITIAL };
+            read_quarters(&mut window, &mut borrowed, 1, 10 * ROUND_TRIP);
+            assert_eq!(window.bytes, expected);
+        }
     }
 
     #[test]

@@ -21,7 +21,12 @@ use super::{nat, serving};
 use crate::identity::{IdentityError, Trust, server_name};
 use crate::ids::NodeId;
 use crate::limits::{HANDSHAKE_TIMEOUT, RELAY_FALLBACK_DELAY, RELAY_FALLBACK_DELAY_NAT};
-use crate::rpc::{Peer, Refusal};
+use crate::rpc::{BoxFuture, Peer, Refusal};
+
+/// How long a keep-alive may go unacknowledged, beyond two round trips, before the paths to the peer are probed.
+const KEEPALIVE_GRACE: Duration = Duration::from_millis(250);
+/// The interval between the steps of a path probe.
+const PROBE_STEP: Duration = Duration::from_millis(100);
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DialError {
@@ -75,7 +80,7 @@ pub(super) async fn connect(
     }
 }
 
-/// Dials a peer and reports the result to the pool. Falls back to a relay for overlay data connections, and for any
+/// Dials a peer and reports the result to the pool. Falls back to a relay for tenant traffic, and for any
 /// connection where either node is behind NAT.
 pub(super) async fn dial(shared: Arc<Shared>, to: NodeId, class: ConnectionClass, attempt: u64, address: SocketAddr) {
     let direct = connect_direct(&shared, to, class, address);
@@ -88,6 +93,9 @@ pub(super) async fn dial(shared: Arc<Shared>, to: NodeId, class: ConnectionClass
     let result = match relay_delay {
         Some(relay_delay) => {
             timeout(HANDSHAKE_TIMEOUT, direct_or_relayed(&shared, (to, class), direct, relay_delay)).await
+        }
+        None if class == ConnectionClass::Published => {
+            timeout(HANDSHAKE_TIMEOUT, dial_published(&shared, to, address).boxed()).await
         }
         None => timeout(HANDSHAKE_TIMEOUT, direct).await,
     };
@@ -145,18 +153,139 @@ async fn direct_or_relayed(
     select_ok([direct.boxed(), relayed.boxed()]).await.map(|(connection, _)| connection)
 }
 
-/// Adds a connection to the pool and serves it. If it is relayed and either node is behind NAT, direct dials are
-/// retried in the background. Both nodes schedule these from the start of the connection, so that they dial
-/// simultaneously for NAT hole punching.
+/// Dials a connection for published ports. QUIC retransmits a handshake only after seconds, so a new one starts once
+/// the peer is known to be up. Otherwise the relay would often win the race to a peer that has just restarted.
+async fn dial_published(shared: &Shared, to: NodeId, address: SocketAddr) -> Result<Connection, DialError> {
+    let class = ConnectionClass::Published;
+    let responds_through_relay = async {
+        sleep(RELAY_FALLBACK_DELAY).await;
+        probe_relay(shared, to).await
+    };
+    let relay_delay = tokio::select! {
+        biased;
+        direct = connect_direct(shared, to, class, address) => return direct,
+        () = wait_reconnected(shared, to) => RELAY_FALLBACK_DELAY,
+        true = responds_through_relay => RELAY_FALLBACK_DELAY_NAT,
+    };
+    direct_or_relayed(shared, (to, class), connect_direct(shared, to, class, address), relay_delay).await
+}
+
+/// Waits for a new control connection, which a restarted peer opens. Ignores one that was dialed at about this time.
+async fn wait_reconnected(shared: &Shared, peer: NodeId) {
+    let start = Instant::now();
+    loop {
+        sleep(PROBE_STEP).await;
+        let link = shared.pool().live_link(peer, ConnectionClass::Control);
+        if link.is_some_and(|link| link.opened_at > start + PROBE_STEP + 3 * link.connection.rtt()) {
+            return;
+        }
+    }
+}
+
+/// Whether a peer completes a handshake at an address. The renewal protocol leaves both nodes' pools untouched.
+async fn probe(shared: &Shared, to: NodeId, address: SocketAddr) -> bool {
+    let Ok(connection) = handshake(shared, to, Alpn::Renew, address).await else { return false };
+    connection.close(close_reason::CLOSE_SHUTDOWN, b"done");
+    verify_peer(shared, &connection).is_ok_and(|(peer, _)| peer.id == to)
+}
+
+async fn probe_relay(shared: &Shared, to: NodeId) -> bool {
+    let Some(address) = shared.relay.prepare_dial(to) else { return false };
+    // Each of the two hops drops packets while it dials, which would delay the handshake by seconds.
+    for _ in 0..2 {
+        shared.relay.open_next_hop(to);
+        sleep(PROBE_STEP).await;
+    }
+    probe(shared, to, address).await
+}
+
+/// Whether a peer responds through a relay both before and after a period in which it does not respond directly. A
+/// peer that is down, paused or overloaded is equally slow on both paths.
+async fn only_relay_works(shared: &Shared, link: &Link) -> bool {
+    let (to, acked, round_trips) = (link.peer.id, link.acked_bytes(), 2 * link.connection.rtt());
+    link.send_keepalive();
+    sleep(KEEPALIVE_GRACE + round_trips).await;
+    let acknowledged = async {
+        while link.acked_bytes() == acked {
+            link.send_keepalive();
+            sleep(PROBE_STEP).await;
+        }
+    };
+    let compare_paths = async {
+        if !probe_relay(shared, to).await {
+            return false;
+        }
+        let probe_again = async {
+            sleep(RELAY_FALLBACK_DELAY + round_trips).await;
+            probe_relay(shared, to).await
+        };
+        // The connection alone proves nothing: its threads may be busy, or its congestion window full.
+        tokio::select! {
+            biased;
+            _ = probe(shared, to, link.address()) => false,
+            has_responded = probe_again => has_responded,
+        }
+    };
+    tokio::select! {
+        biased;
+        () = acknowledged => false,
+        result = timeout(HANDSHAKE_TIMEOUT, compare_paths.boxed()) => result == Ok(true) && link.acked_bytes() == acked,
+    }
+}
+
+/// Replaces a direct connection for published ports once its peer responds only through a relay. If the peer does not
+/// respond at all, the connection keeps its long timeout, so that streams survive a short outage.
+async fn relay_when_path_fails(shared: &Arc<Shared>, link: &Link) {
+    link.missed_check.notified().await;
+    while !only_relay_works(shared, link).await {
+        link.missed_check.notified().await;
+    }
+    let (to, class) = (link.peer.id, link.class);
+    tracing::info!(peer = %to.short(), "the direct path failed; relaying connections to machines");
+    let mut pool = shared.pool();
+    // Both nodes may have dialed.
+    for other in pool.links().iter().filter(|it| (it.peer.id, it.class, it.address()) == (to, class, link.address())) {
+        other.close(close_reason::CLOSE_SILENT, "the direct path failed");
+    }
+    if let Checkout::Dial(attempt, address, _) = pool.checkout(to, class) {
+        tokio::spawn(redial_published(shared.clone(), to, attempt, address));
+    }
+}
+
+/// Dials a peer whose paths have just been probed.
+fn redial_published(shared: Arc<Shared>, to: NodeId, attempt: u64, address: SocketAddr) -> BoxFuture<()> {
+    Box::pin(async move {
+        let class = ConnectionClass::Published;
+        let direct = connect_direct(&shared, to, class, address);
+        let either = direct_or_relayed(&shared, (to, class), direct, RELAY_FALLBACK_DELAY_NAT);
+        let result = timeout(HANDSHAKE_TIMEOUT, either).await;
+        finish_dial(&shared, (to, class), attempt, address, result);
+    })
+}
+
+/// Adds a connection to the pool and serves it. If it is relayed, direct dials are retried in the background. If either
+/// node is behind NAT, both schedule these from the start of the connection, so that they dial simultaneously for hole
+/// punching.
 pub(super) fn install(shared: &Arc<Shared>, link: Link) {
     let (to, class, relayed) = (link.peer.id, link.class, link.is_relayed().then(|| link.connection.clone()));
-    serving::install(shared, link);
+    let (is_published, is_dialled, link) = (class == ConnectionClass::Published, link.dialled, Arc::new(link));
+    serving::install(shared, link.clone());
+    if is_published && relayed.is_none() {
+        let shared = shared.clone();
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                _ = link.connection.closed() => {}
+                () = relay_when_path_fails(&shared, &link) => {}
+            }
+        });
+    }
     let Some(connection) = relayed else { return };
     let shared = shared.clone();
     let tries = async move {
         for tries in 0.. {
-            let involves_nat = shared.nat().involves_nat(shared.me.id, to);
-            let next = involves_nat.then(|| shared.pool().start_direct_dial(to, class)).flatten();
+            let should_dial = (is_published && is_dialled) || shared.nat().involves_nat(shared.me.id, to);
+            let next = should_dial.then(|| shared.pool().start_direct_dial(to, class)).flatten();
             if let Some((attempt, address)) = next {
                 tokio::spawn(dial_directly(shared.clone(), to, class, attempt, address));
             }

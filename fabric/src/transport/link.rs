@@ -27,7 +27,7 @@ use crate::timer_grid::TimerGrid;
 pub(crate) const KEEPALIVE: u8 = 0;
 /// First byte of a datagram with content.
 pub(super) const DATAGRAM_CONTENT: u8 = 1;
-/// A connection is closed after this many checks in a row without a packet from the peer.
+/// A silent peer is checked at least this many times before its connection is closed.
 const MISSED_CHECKS_MAX: u32 = 4;
 
 /// A connection with an authenticated peer.
@@ -47,6 +47,8 @@ pub(super) struct Link {
     /// Whether anything was sent since the last keep-alive check. `activity` is notified when this is set.
     has_sent: AtomicBool,
     activity: Notify,
+    /// Notified when a keep-alive check finds no new acknowledgement. Only for [`ConnectionClass::Published`].
+    pub(super) missed_check: Notify,
     /// [`Link::received_packets`] at the last send. Only for [`ConnectionClass::Control`].
     packets_at_send: AtomicU64,
     /// Number of datagrams that were received.
@@ -113,6 +115,7 @@ impl Link {
             use_count: uses,
             has_sent,
             activity,
+            missed_check: Notify::new(),
             packets_at_send: AtomicU64::new(0),
             received_count,
             stream_permits: Arc::new(Semaphore::new(streams_max)),
@@ -196,6 +199,11 @@ impl Link {
         self.connection.stats().udp_rx.datagrams
     }
 
+    /// Changes only while the path works in both directions. A peer that receives nothing still repeats old ACK frames.
+    pub(super) fn acked_bytes(&self) -> u64 {
+        self.connection.congestion_state().into_any().downcast_ref().map_or(0, Congestion::acked_bytes)
+    }
+
     /// Sends a datagram, or drops it.
     pub(super) fn send_datagram(&self, content: &[u8]) {
         let mut datagram = BytesMut::with_capacity(1 + content.len());
@@ -212,7 +220,9 @@ impl Link {
     /// three probe timeouts (RFC 9000, 10.1), which can be minutes after congestion.
     pub(super) async fn keep_alive<T>(&self, grid: TimerGrid) -> T {
         let (mut silence, ack_timeout) = (SilenceTimer::default(), self.ack_timeout());
-        let interval = ack_timeout / MISSED_CHECKS_MAX;
+        let is_published = self.class == ConnectionClass::Published;
+        // Clients wait while a failed path goes unnoticed.
+        let interval = if is_published { ACK_TIMEOUT } else { ack_timeout } / MISSED_CHECKS_MAX;
         let mut mtu_probe = MtuProbe::default();
         loop {
             // A control connection would outlive its peer by minutes, so it is checked until there is a result.
@@ -227,6 +237,7 @@ impl Link {
             if has_responded && !self.is_used() && !is_in_doubt {
                 continue;
             }
+            let acked = is_published.then(|| self.acked_bytes());
             sleep_until(grid.floor(deadline)).await;
             if self.received_packets() == before {
                 sleep_until(deadline).await;
@@ -240,6 +251,9 @@ impl Link {
             }
             if !has_received {
                 self.send_keepalive();
+            }
+            if acked.is_some_and(|acked| acked == self.acked_bytes()) {
+                self.missed_check.notify_one();
             }
         }
     }

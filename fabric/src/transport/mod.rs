@@ -15,8 +15,8 @@
 //! another.
 //!
 //! A peer is dialed at its known address and must prove that it has the expected node id. Connections are opened on
-//! demand and closed when idle. When two nodes cannot reach each other, a third relays their overlay packets
-//! ([`relay`]), or all their packets if either is behind NAT ([`nat`]). quinn's types are not exposed.
+//! demand and closed when idle. When two nodes cannot reach each other, a third relays their `data` and `published`
+//! packets ([`relay`]), or all their packets if either is behind NAT ([`nat`]). quinn's types are not exposed.
 //!
 //! Overlay traffic also uses quinn. Running quinn-proto on dedicated threads was no faster, since a small packet spends
 //! most of its time in the kernel's bridge, firewall and sockets (`make bench-overlay`).
@@ -52,6 +52,7 @@ mod stream;
 mod timer;
 mod tls;
 mod unpooled;
+mod until_upgrade;
 mod write_pacer;
 
 use std::collections::BTreeMap;
@@ -86,6 +87,7 @@ pub use handlers::TransportHandlers;
 pub use protocols::ConnectionClass;
 pub use site::SiteConnection;
 pub use stream::{Stream, StreamReader, StreamRequest, StreamRouter, StreamWriter};
+pub use until_upgrade::UntilUpgrade;
 
 /// TLS configuration for a remote admin API client. The server must present a voter certificate issued by one of `cas`.
 pub fn admin_client_tls(clock: Arc<dyn crate::seams::Clock>, cas: crate::identity::Trust) -> Arc<rustls::ClientConfig> {

@@ -22,8 +22,7 @@ use crate::model::Role;
 use crate::seams::random_bytes;
 
 /// Adds a connection to the pool and serves it, or closes it with a reason if the pool rejects it.
-pub(super) fn install(shared: &Arc<Shared>, link: Link) {
-    let link = Arc::new(link);
+pub(super) fn install(shared: &Arc<Shared>, link: Arc<Link>) {
     let installed = shared.pool().install(&link);
     match installed {
         Ok(waiting) => {

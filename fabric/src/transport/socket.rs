@@ -158,6 +158,11 @@ impl Relay {
         Some(SocketAddr::new(Ipv4Addr::from(VIRTUAL_BASE + number as u32).into(), VIRTUAL_PORT))
     }
 
+    /// Sends a packet that the peer will ignore. The first hop that has no data connection opens one.
+    pub(super) fn open_next_hop(&self, peer: NodeId) {
+        let _full = self.outbound.try_send(RelayPacket::Local { to: node_tag(peer), packet: Bytes::from_static(&[0]) });
+    }
+
     /// The node that relays packets of a peer.
     pub(super) fn relay_for(&self, peer: NodeId) -> Option<NodeId> {
         self.relay_for_tag(node_tag(peer))

@@ -7,6 +7,7 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use quinn::{RecvStream, SendStream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -20,6 +21,11 @@ use crate::limits::RESPONSE_WRITE_TIMEOUT;
 use crate::model::Name;
 use crate::rpc::{BoxFuture, Peer, Refusal, RpcKind};
 use crate::shares::Shares;
+
+/// Delay before a reset is announced again, since the peer ignores it until it has finished opening the stream.
+const RESET_REPEAT_DELAY: Duration = Duration::from_millis(8);
+/// The delay doubles each time, which gives the peer 2 s in total.
+const RESET_ANNOUNCEMENTS: u32 = 8;
 
 /// The receiving half of a [`Stream`].
 #[derive(Debug)]
@@ -85,6 +91,18 @@ impl StreamWriter {
         }
     }
 
+    /// Resets an unfinished stream once the peer has read its data and closed it, or after 2 s. Only streams of
+    /// [`ConnectionClass::Published`] wait.
+    pub async fn reset_after_data(self) {
+        let Some(credit) = self.credit.as_ref().filter(|_| !self.finished) else { return };
+        for attempt in 0..RESET_ANNOUNCEMENTS {
+            credit.announce_reset();
+            if tokio::time::timeout(RESET_REPEAT_DELAY * 2u32.pow(attempt), self.abandoned()).await.is_ok() {
+                return;
+            }
+        }
+    }
+
     fn send_fin(&mut self) -> io::Result<()> {
         if !self.finished {
             self.finished = true;
@@ -105,7 +123,10 @@ impl Drop for StreamWriter {
 impl AsyncRead for StreamReader {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let space = buffer.remaining();
-        ready!(AsyncRead::poll_read(Pin::new(&mut self.recv), cx, buffer))?;
+        if AsyncRead::poll_read(Pin::new(&mut self.recv), cx, buffer)?.is_pending() {
+            let reset = self.credit.as_mut().map_or(Poll::Pending, |credit| credit.poll_reset(cx));
+            return reset.map(|()| Err(io::ErrorKind::ConnectionReset.into()));
+        }
         if let Some(credit) = &mut self.credit {
             credit.record(space - buffer.remaining());
         }

@@ -85,3 +85,11 @@ async fn polls_are_charged_to_their_tenant() {
     assert!(text.contains("smartnode_proxy_cpu_seconds_total{tenant=\"a\"} 0."), "{text}");
     assert!(text.contains("smartnode_proxy_cpu_seconds_total{tenant=\"b\"} 0\n"), "{text}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn parallel_workers_share_one_budget() {
+    let all = budgets();
+    set_active(&all, &["b"], 0);
+    let (one, other) = tokio::join!(percent(account(&all, "a"), 1), percent(account(&all, "a"), 1));
+    assert_eq!(one + other, 10);
+}

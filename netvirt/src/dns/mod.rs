@@ -3,8 +3,10 @@
 //! has no IO; [`server`] listens on a network's gateways and forwards all other queries to the host's resolvers.
 
 pub mod challenges;
+mod queue;
 mod resolvers;
 pub mod server;
+pub mod sockets;
 pub mod txt;
 
 use std::net::{IpAddr, Ipv6Addr};

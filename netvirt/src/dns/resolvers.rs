@@ -21,9 +21,9 @@ use tokio::time::{Instant, timeout_at};
 
 use super::DnsTransport;
 use super::server::{read_message, write_message};
+use super::sockets::PORT;
 use crate::limits::{RESOLVE_TIMEOUT, RESOLVERS_MAX};
 
-pub(super) const PORT: u16 = 53;
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// How long an unresponsive resolver is tried last.
 const DEMOTION_PERIOD: Duration = Duration::from_secs(5);
@@ -123,12 +123,14 @@ async fn query_udp(resolver: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>>
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(resolver).await?;
     socket.send(question).await?;
-    let mut answer = vec![0; usize::from(u16::MAX)];
+    // The buffer is not zeroed, so that waiting queries touch little memory.
+    let mut answer = Vec::<u8>::with_capacity(usize::from(u16::MAX));
     loop {
-        let length = socket.recv(&mut answer).await?;
+        answer.clear();
+        let length = socket.recv_buf(&mut answer).await?;
         let is_match = |query| Message::from_octets(&answer[..length]).is_ok_and(|answer| answer.is_answer(&query));
         if Message::from_octets(question).is_ok_and(is_match) {
-            answer.truncate(length);
+            answer.shrink_to_fit();
             return Ok(answer);
         }
     }

@@ -26,6 +26,7 @@ const CTA_PROTO_NUM: u16 = 1;
 const TCP_STATE_PATH: [u16; 3] = [4, 1, 1];
 /// `TCP_CONNTRACK_ESTABLISHED`, `FIN_WAIT` and `CLOSE_WAIT`.
 const TCP_OPEN_STATES: [u8; 3] = [3, 4, 5];
+const TCP_CONNTRACK_SYN_SENT: u8 = 1;
 const IPS_DST_NAT: u32 = 1 << 5;
 
 /// The attributes that describe one end of a tuple.
@@ -47,6 +48,8 @@ pub struct Flow {
     pub backend: SocketAddr,
     /// Whether this is a TCP connection on which the client may be waiting.
     pub is_open: bool,
+    /// Whether this is a TCP handshake that the machine has not answered.
+    pub is_connecting: bool,
 }
 
 /// Deletes the entries with this mark. Their next packets are treated as new connections.
@@ -77,9 +80,17 @@ fn parse_flow(entry: &[u8]) -> Option<Flow> {
         _ => return None,
     };
     let is_open = matches!(find(attributes, &TCP_STATE_PATH), Some([state]) if TCP_OPEN_STATES.contains(state));
+    let is_connecting = matches!(find(attributes, &TCP_STATE_PATH), Some([TCP_CONNTRACK_SYN_SENT]));
     let (published, backend) = (parse_end(original, DESTINATION)?, parse_end(reply, SOURCE)?);
     // Kernels before 5.15 ignore the status filter.
-    (published != backend).then_some(Flow { kind, client: parse_end(original, SOURCE)?, published, backend, is_open })
+    (published != backend).then_some(Flow {
+        kind,
+        client: parse_end(original, SOURCE)?,
+        published,
+        backend,
+        is_open,
+        is_connecting,
+    })
 }
 
 fn parse_end(tuple: &[u8], end: End) -> Option<SocketAddr> {

@@ -20,13 +20,14 @@ use fabric::{Digest, NodeId};
 use tokio::time::Instant;
 
 use super::egress_rules::{EgressPolicy, host_rules, refuse_rules};
+use super::host_firewall::{HostFirewall, Ruleset};
 use super::host_names::{MTU, VETH_PREFIX, pair_addresses, table_name, veth_prefix};
 use super::links::Links;
-use super::ports::rules::PortRules;
+use super::ports::rules::{PortRules, dnat_renewal};
 use super::ports::table::{PortTable, Reach};
 use super::{
-    Switch, SwitchError, disable_dad, host_firewall, host_namespace, kernel_error, nft, read_sysctl, run_nft,
-    set_ipv6_conf, write_sysctl,
+    Switch, SwitchError, disable_dad, host_firewall, host_namespace, kernel_error, nft, read_sysctl, set_ipv6_conf,
+    write_sysctl,
 };
 use crate::netns::Netns;
 
@@ -35,7 +36,7 @@ const EGRESS_INTERFACE: &str = "out";
 /// A newly started daemon does not know all nodes yet, so node addresses blocked by the previous daemon stay blocked
 /// for this long.
 const STARTUP_GRACE: Duration = Duration::from_secs(600);
-/// Interval for rechecking third-party firewalls, which may start after this node and then drop its packets.
+/// Interval for rechecking third-party firewalls, in case they change without a notification.
 const FIREWALL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The subnets of this host's interfaces. They are the operator's internal networks, even if their addresses are
@@ -78,6 +79,7 @@ pub struct EgressGateway {
     last_check: Option<Instant>,
     /// The result of that check.
     has_input_firewall: bool,
+    has_polled_legacy: bool,
     /// Not every kernel supports `reject`.
     can_reject: bool,
     /// `None` until this daemon replaces the port rules of the previous one.
@@ -116,6 +118,7 @@ impl EgressGateway {
             started_at: Instant::now(),
             last_check: None,
             has_input_firewall: true,
+            has_polled_legacy: false,
             can_reject: true,
             ports: None,
             networks: Vec::new(),
@@ -139,12 +142,13 @@ impl EgressGateway {
     }
 
     /// Applies or restores all host rules, blocking machines from reaching `nodes`. On error the previous rules stay in
-    /// effect.
+    /// effect. Must be called periodically, or published ports fall back to the proxy.
     pub async fn apply_rules(&mut self, nodes: &BTreeSet<IpAddr>) -> Result<(), SwitchError> {
         let restrictions: String = self.restricted_families.iter().map(|family| family.restriction_rules()).collect();
         let flush = self.started_at.elapsed() > STARTUP_GRACE;
         let refuse = refuse_rules(&self.table, self.can_reject);
-        let rules = restrictions + &refuse + &host_rules(&self.table, &self.prefix, nodes, flush);
+        let rules =
+            restrictions + &refuse + &host_rules(&self.table, &self.prefix, nodes, flush) + &dnat_renewal(&self.table);
         // Rewriting intact port rules would restart their round-robin counters.
         let check = self.ports.as_ref().map_or("", |ports| &ports.check);
         let mut lost_ports = None;
@@ -170,14 +174,25 @@ impl EgressGateway {
 
     /// Adds allow rules to third-party firewalls. [`EgressGateway::diagnose`] reports failures.
     async fn check_host_firewalls(&mut self) -> Result<(), SwitchError> {
-        let chains = run_nft(&self.host, &["--json", "list", "chains"], "").await?;
-        self.has_input_firewall = host_firewall::filters_input(&self.host, &chains).await.unwrap_or(true);
-        host_firewall::add_allow_rules(&self.host, &chains, &self.prefix, &self.table).await
+        let ruleset = host_firewall::read(&self.host).await;
+        self.has_input_firewall = ruleset.as_ref().ok().is_none_or(Ruleset::filters_input);
+        self.has_polled_legacy = !host_firewall::legacy_binaries().is_empty();
+        let ruleset = ruleset?;
+        host_firewall::update_exceptions(&self.host, &ruleset, &self.prefix, &self.table).await
     }
 
-    /// Whether other software filters incoming connections.
-    pub fn has_input_firewall(&self) -> bool {
-        self.has_input_firewall
+    /// Makes the next [`EgressGateway::apply_rules`] check third-party firewalls.
+    pub fn invalidate_firewall(&mut self) {
+        self.last_check = None;
+    }
+
+    pub fn firewall(&self) -> HostFirewall {
+        HostFirewall { filters_input: self.has_input_firewall }
+    }
+
+    /// Whether a check since the previous call has found iptables-legacy, whose rules change without notification.
+    pub fn take_legacy_poll(&mut self) -> bool {
+        std::mem::take(&mut self.has_polled_legacy)
     }
 
     /// Replaces the rules for published ports, if they have changed. On error the previous rules stay in effect.
@@ -221,9 +236,9 @@ impl EgressGateway {
 
     /// Describes a third-party rule that may block egress by dropping forwarded packets, with a suggested fix.
     pub async fn diagnose() -> Option<String> {
-        let ruleset = run_nft(&host_namespace().ok()?, &["--json", "list", "ruleset"], "").await.ok()?;
-        let chain = host_firewall::blocking_chains(&ruleset).into_iter().next()?;
-        let remedy = host_firewall::remedy(&chain);
+        let ruleset = host_firewall::read(&host_namespace().ok()?).await.ok()?;
+        let chain = ruleset.denying_forwarding().into_iter().find(|chain| !chain.has_exception())?;
+        let (chain, remedy) = (chain.name(), chain.forwarding_command());
         Some(format!(
             "firewall chain {chain} on this host drops forwarded packets; if machines cannot reach the internet, \
              run: {remedy}"
@@ -292,7 +307,7 @@ impl EgressGateway {
         }
         nft(&host, &format!("table inet {table} {{ }}\ndelete table inet {table}\n")).await?;
         let close = || {
-            host_firewall::remove_allow_rules(&table);
+            host_firewall::remove_exceptions(&prefix);
             Ok(())
         };
         host.within(close).map_err(kernel_error("remove host firewall rules"))
@@ -304,7 +319,7 @@ impl EgressGateway {
         command.args(["delete", "table", "inet", &table_name(node)]).stdout(Stdio::null()).stderr(Stdio::null());
         // Fails if the table was never created.
         let _ = command.status();
-        host_firewall::remove_allow_rules(&table_name(node));
+        host_firewall::remove_exceptions(&veth_prefix(node));
     }
 }
 

@@ -30,6 +30,7 @@ mod nftables;
 mod port_rules;
 mod ports;
 mod rules;
+mod ruleset_watch;
 mod services;
 
 use std::collections::BTreeSet;
@@ -53,16 +54,18 @@ pub use self::egress::{EgressGateway, host_subnets};
 pub use self::egress_rules::EgressPolicy;
 pub use self::firewall::{LabelsByAddress, MachineFirewall};
 pub use self::guests::create_nics;
-pub use self::host_firewall::{blocking_chains, default_deny_chains, is_auto_configured, remedy};
+pub use self::host_firewall::{DefaultDeny, HostFirewall, Ruleset, inspect_firewall};
 use self::links::Links;
 use self::nftables::Nftables;
 pub use self::ports::flows::end_flows;
+pub use self::ports::host_rules::{DnatObstacle, HostRules, dnat_obstacles, routing_obstacle};
 pub use self::ports::link::MachinePorts;
 pub use self::ports::table::{ConnectionLimit, HostPort, Listen, PortLink, PortTable, Reach, is_forwardable};
 use self::rules::{TABLE, UPLINK};
+pub use self::ruleset_watch::{RulesetChange, RulesetWatch};
 pub use self::services::{Service, ServiceMachine};
 use crate::directory::Network;
-use crate::dns::server as names;
+use crate::dns::sockets::GatewaySockets;
 use crate::drops::Reason;
 use crate::limits::RULES_TIMEOUT;
 use crate::netns::Netns;
@@ -285,6 +288,11 @@ impl Switch {
             // Remove any interface left from the machine's previous run. An open connection can keep that run's
             // namespace alive.
             self.links.remove(&name).await?;
+            if is_inside {
+                // The other end is in a deleted network namespace, which the DNS standby's sockets keep alive.
+                inside.remove(&temp_name).await?;
+                inside.remove(interface).await?;
+            }
             self.links.create_veth(&name, &temp_name, &inside).await?;
         }
         let guest_bridge = guests::bridge_of(&inside, interface).await?;
@@ -434,10 +442,11 @@ impl Switch {
         Ok(total)
     }
 
-    /// Starts the DNS server on the network's gateways and on 127.0.0.11.
-    pub fn start_dns(&self) -> Result<names::Server, SwitchError> {
-        let addresses: Vec<IpAddr> = self.gateways().into_iter().chain(resolver_of(&self.network)).collect();
-        names::Server::start(&self.namespace, &addresses).map_err(kernel_error("start the network's DNS server"))
+    /// The DNS sockets on the network's gateways and on 127.0.0.11. Reuses those of `open` that belong to this switch.
+    pub fn bind_dns(&self, open: &[Arc<GatewaySockets>]) -> Result<Vec<Arc<GatewaySockets>>, SwitchError> {
+        let addresses = self.gateways().into_iter().chain(resolver_of(&self.network));
+        let sockets = addresses.map(|address| GatewaySockets::reuse_or_bind(&self.namespace, address, open));
+        sockets.collect::<io::Result<_>>().map_err(kernel_error("start the network's DNS server"))
     }
 
     /// Listens on `port` at each gateway address, so that the network's machines can send requests to this node.

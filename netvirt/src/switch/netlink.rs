@@ -4,10 +4,10 @@ use std::io;
 
 use rtnetlink::sys::{Socket, SocketAddr};
 
-const HEADER_BYTES: usize = 16;
+pub(super) const HEADER_BYTES: usize = 16;
 const ATTRIBUTE_HEADER_BYTES: usize = 4;
 /// The kernel sends a dump in datagrams of at most this size.
-const DATAGRAM_BYTES_MAX: usize = 32 * 1024;
+pub(super) const DATAGRAM_BYTES_MAX: usize = 32 * 1024;
 
 /// A connection to the network namespace of the thread that opened it. It keeps that namespace alive.
 #[derive(Debug)]

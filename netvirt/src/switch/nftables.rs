@@ -11,6 +11,8 @@ use super::netlink::{Netlink, attribute, message};
 const SUBSYSTEM: u16 = 10;
 const MSG_BATCH_BEGIN: u16 = 16;
 const MSG_BATCH_END: u16 = 17;
+const MSG_NEWTABLE: u16 = SUBSYSTEM << 8;
+pub(super) const MSG_DELTABLE: u16 = SUBSYSTEM << 8 | 2;
 const MSG_NEWCHAIN: u16 = SUBSYSTEM << 8 | 3;
 const MSG_GETCHAIN: u16 = SUBSYSTEM << 8 | 4;
 const MSG_DELCHAIN: u16 = SUBSYSTEM << 8 | 5;
@@ -18,10 +20,15 @@ const MSG_NEWRULE: u16 = SUBSYSTEM << 8 | 6;
 const MSG_DELRULE: u16 = SUBSYSTEM << 8 | 8;
 const MSG_NEWSETELEM: u16 = SUBSYSTEM << 8 | 12;
 const MSG_DELSETELEM: u16 = SUBSYSTEM << 8 | 14;
+pub(super) const MSG_NEWGEN: u16 = SUBSYSTEM << 8 | 15;
 
 /// The attribute that names the table has the same number in all messages.
-const TABLE_NAME: u16 = 1;
+pub(super) const TABLE_NAME: u16 = 1;
 const CHAIN_NAME: u16 = 3;
+const CHAIN_HOOK: u16 = 4;
+const CHAIN_TYPE: u16 = 7;
+const HOOK_NUMBER: u16 = 1;
+const HOOK_PRIORITY: u16 = 2;
 const RULE_CHAIN: u16 = 2;
 const RULE_EXPRESSIONS: u16 = 4;
 const ELEMENTS_SET: u16 = 2;
@@ -36,6 +43,11 @@ const DATA_VERDICT: u16 = 2;
 const VERDICT_CODE: u16 = 1;
 const VERDICT_CHAIN: u16 = 2;
 
+const POSTROUTING: u32 = 4;
+const SOURCE_NAT_PRIORITY: u32 = 100;
+const CT_STATE: u32 = 0;
+const NOT_EQUAL: u32 = 1;
+const DROP: i32 = 0;
 const GOTO: i32 = -4;
 const VERDICT_REGISTER: u32 = 0;
 const DATA_REGISTER: u32 = 1;
@@ -119,23 +131,44 @@ fn body(table: &str, attributes: &[Vec<u8>]) -> Vec<u8> {
 /// Changes to one table, which take effect together or not at all.
 #[derive(Debug)]
 pub(super) struct Batch {
-    table: &'static str,
+    table: String,
     messages: Vec<u8>,
 }
 
 impl Batch {
-    pub(super) fn new(table: &'static str) -> Self {
-        Batch { table, messages: Vec::new() }
+    pub(super) fn new(table: impl Into<String>) -> Self {
+        Batch { table: table.into(), messages: Vec::new() }
     }
 
     fn push(&mut self, kind: u16, flags: i32, attributes: &[Vec<u8>]) {
-        self.messages.extend(message(kind, flags, &body(self.table, attributes)));
+        self.messages.extend(message(kind, flags, &body(&self.table, attributes)));
     }
 
     /// Creates a chain, or empties it if it exists.
     pub(super) fn reset_chain(&mut self, chain: &str) {
         self.push(MSG_NEWCHAIN, libc::NLM_F_CREATE, &[text(CHAIN_NAME, chain)]);
         self.push(MSG_DELRULE, 0, &[text(RULE_CHAIN, chain)]);
+    }
+
+    /// Creates the table and a base chain in it, unless they exist.
+    pub(super) fn add_source_nat_chain(&mut self, chain: &str) {
+        let hook = [(HOOK_NUMBER, POSTROUTING), (HOOK_PRIORITY, SOURCE_NAT_PRIORITY)];
+        let hook = nested(CHAIN_HOOK, &hook.map(|(kind, value)| attribute(kind, &value.to_be_bytes())));
+        self.push(MSG_NEWTABLE, libc::NLM_F_CREATE, &[]);
+        self.push(MSG_NEWCHAIN, libc::NLM_F_CREATE, &[text(CHAIN_NAME, chain), hook, text(CHAIN_TYPE, "nat")]);
+    }
+
+    /// Appends `ct state != 0 iifname "PREFIX*" drop`. The first match always holds, but enables connection tracking.
+    pub(super) fn drop_tracked_from(&mut self, chain: &str, prefix: &str) {
+        let verdict = nested(DATA_VERDICT, &[attribute(VERDICT_CODE, &DROP.to_be_bytes())]);
+        let expressions = [
+            expression("ct", &[DATA_REGISTER, CT_STATE], None),
+            expression("cmp", &[DATA_REGISTER, NOT_EQUAL], Some(attribute(DATA_VALUE, &[0; 4]))),
+            Field::InputInterface.is(prefix.as_bytes()),
+            expression("immediate", &[VERDICT_REGISTER], Some(verdict)),
+        ];
+        let rule = [text(RULE_CHAIN, chain), nested(RULE_EXPRESSIONS, &expressions)];
+        self.push(MSG_NEWRULE, libc::NLM_F_CREATE | libc::NLM_F_APPEND, &rule);
     }
 
     pub(super) fn delete_chain(&mut self, chain: &str) {

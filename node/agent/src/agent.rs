@@ -23,6 +23,8 @@ use crate::locks::MachineLocks;
 use crate::move_markers::MoveMarkers;
 use crate::reconcile::backoff::Retries;
 use crate::scaling_metrics::Readings;
+use crate::tunnel_state::drain::Drain;
+use crate::tunnel_state::reachability::Reachability;
 
 /// The arguments of [`Agent::new`].
 pub struct AgentParts {
@@ -68,6 +70,10 @@ pub struct Agent {
     pub(crate) restart_backoffs: watch::Sender<Retries>,
     /// The CPU time that each tenant may use for proxied connections between nodes.
     tunnel_budgets: Arc<netvirt::budget::Budgets>,
+    pub(crate) tunnel_drain: Drain,
+    /// Unset if TCP tunnels are disabled, as in the simulator.
+    pub(crate) tcp_tunnels: OnceLock<smartnode_tcp_tunnel::Server>,
+    pub(crate) reachability: Arc<Reachability>,
     /// Cached autoscaling metrics.
     pub(crate) scaling_metrics: Readings,
 }
@@ -83,6 +89,9 @@ impl Agent {
         tunnel_budgets.watch_machines(runtime.load_source());
         Arc::new_cyclic(|this| Agent {
             tunnel_budgets,
+            tunnel_drain: Drain::default(),
+            tcp_tunnels: OnceLock::new(),
+            reachability: Arc::default(),
             this: this.clone(),
             hooks: OnceLock::new(),
             incoming_bytes: IncomingBytes::default(),

@@ -77,7 +77,18 @@ pub fn exit_reason(status: &MachineStatus) -> String {
     reason.filter(|reason| !reason.is_empty()).map_or_else(code, str::to_owned)
 }
 
+/// A process that is stopped for being unhealthy often exits with code 0.
+fn is_clean_exit(status: &MachineStatus) -> bool {
+    status.exit_code == Some(0) && !restart_reason::is_health_failure(&exit_reason(status))
+}
+
 impl CrashTracker {
+    /// Whether a machine has a new exit with code 0, whose cause is missing from its listed status.
+    fn lacks_cause(&self, status: &MachineStatus) -> bool {
+        let is_counted = self.records.get(&status.id).is_some_and(|record| record.exits == exit_count(status));
+        self.initialized && !is_counted && status.exit_code == Some(0) && status.reason.is_none()
+    }
+
     /// Returns the crashes to report at `now`, given all of this node's machines.
     pub(crate) fn observe(&mut self, now: Duration, observed: &[ObservedMachine]) -> Vec<Crash> {
         let initialized = std::mem::replace(&mut self.initialized, true);
@@ -94,7 +105,7 @@ impl CrashTracker {
             // A lower restart count means that a new supervisor has started counting from zero.
             let is_reset = std::mem::replace(&mut record.restarts, machine.status.restarts) > record.restarts;
             let new_exits = if is_reset { record.exits } else { record.exits.saturating_sub(before) };
-            if new_exits == 0 || (is_new && !initialized) || machine.status.exit_code == Some(0) {
+            if new_exits == 0 || (is_new && !initialized) || is_clean_exit(&machine.status) {
                 return None;
             }
             let count = record.add_crashes(now, new_exits)?;
@@ -126,7 +137,14 @@ impl CrashRecord {
 pub(crate) async fn watch(cluster: Cluster, runtime: Arc<dyn MachineTelemetry>, events: Events) {
     let (mut machines, mut crashes) = (runtime.watch(), CrashTracker::default());
     loop {
-        if let Ok(observed) = runtime.list().await {
+        if let Ok(mut observed) = runtime.list().await {
+            for machine in &mut observed {
+                if crashes.lacks_cause(&machine.status)
+                    && let Ok(status) = runtime.status(machine.id).await
+                {
+                    machine.status.details.last_exit = status.details.last_exit;
+                }
+            }
             for crash in crashes.observe(cluster.clock().boottime(), &observed) {
                 report_crash(&cluster, &*runtime, &events, crash).await;
             }
@@ -232,6 +250,19 @@ mod tests {
         let mut crashes = CrashTracker::default();
         assert_eq!(crashes.observe(secs(1), &[]), []);
         assert_eq!(crashes.observe(secs(2), &exited(3)).len(), 1, "a new machine that fails at once");
+    }
+
+    #[test]
+    fn restart_by_a_health_check_is_reported_despite_exit_code_0() {
+        let (mut crashes, cause) = (CrashTracker::default(), "health check failed 3 times: timed out");
+        crashes.observe(secs(0), &[]);
+        let down = machine(MachineState::Restarting, 0, Some(0), Some(&format!("{cause}; restart 1 in 100ms")));
+        assert_eq!(crashes.observe(secs(1), &[down])[0].reason, cause);
+        assert!(!crashes.lacks_cause(&machine(MachineState::Running, 1, Some(0), None).status));
+        let mut restarted = machine(MachineState::Running, 2, Some(0), None);
+        assert!(crashes.lacks_cause(&restarted.status));
+        restarted.status.details.last_exit = Some(cause.to_owned());
+        assert_eq!(crashes.observe(secs(9), &[restarted])[0].reason, cause);
     }
 
     #[test]

@@ -29,6 +29,8 @@ mod rpc_handlers;
 mod scaling_metrics;
 mod sessions;
 mod tenant_bounds;
+mod tunnel_state;
+mod tunnels;
 
 use std::sync::Arc;
 
@@ -55,6 +57,7 @@ pub use self::move_markers::{
 pub use self::observed::Observations;
 pub use self::ports::{EXPOSED_PORT, PortStream, READY_TIMEOUT};
 pub use self::reconcile::{LocalMachine, Phase, local_machine};
+pub use self::tunnel_state::protocol::UpstreamRequestV1;
 
 /// Wire messages, exported for decoder tests.
 #[doc(hidden)]
@@ -64,6 +67,7 @@ pub mod messages {
     pub use crate::move_markers::MarkersV1;
     pub use crate::sessions::SessionRequestV1;
     pub use crate::sessions::logs::LogRequestV1;
+    pub use crate::tunnel_state::protocol::{ProbeRequestV1, UpstreamRequestV1};
 }
 
 /// Registers the agent's RPC and stream handlers.
@@ -72,6 +76,7 @@ pub fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &S
     data_age::register(router, starting);
     router.on_with(STATUS_RPC, starting, rpc_handlers::serve_status);
     rpc_handlers::register(streams, starting);
+    tunnels::inbound::register(streams, starting);
     sessions::register(streams, starting);
 }
 

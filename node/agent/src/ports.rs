@@ -8,6 +8,7 @@ use smartnode_cluster::is_unready;
 use tokio::time::{Instant, sleep};
 
 use crate::agent::Agent;
+use crate::tunnel_state::protocol::UpstreamRequestV1;
 
 /// How long a connection waits for a machine that is starting.
 pub const READY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,16 +39,42 @@ impl Agent {
         Ok(pick_web_port(&self.images.ensure_image(image).await?.config.exposed_ports))
     }
 
-    /// As [`Self::connect_port`], once the machine is ready.
+    /// Connects an ingress to a machine of this node.
     ///
     /// # Errors
-    /// The last failure, if the machine is not ready within [`READY_TIMEOUT`].
-    pub async fn connect_when_ready(&self, machine: MachineId, port: u16) -> Result<PortStream, Refusal> {
+    /// With `when_ready`, the last failure if the machine is not ready within [`READY_TIMEOUT`].
+    pub async fn connect_upstream(&self, request: UpstreamRequestV1) -> Result<PortStream, Refusal> {
+        self.connect_tunnel(request, false).await
+    }
+
+    /// With `reports_resets`, the caller must deliver the machine's data before it forwards a read error.
+    pub(crate) async fn connect_tunnel(
+        &self,
+        request: UpstreamRequestV1,
+        reports_resets: bool,
+    ) -> Result<PortStream, Refusal> {
+        if request.when_ready {
+            self.dial_when_ready(request, reports_resets).await
+        } else {
+            self.dial_upstream(request, reports_resets).await
+        }
+    }
+
+    async fn dial_upstream(&self, request: UpstreamRequestV1, reports_resets: bool) -> Result<PortStream, Refusal> {
+        let port = resolve_port(self, request.machine, request.port).await?;
+        Ok(match (reports_resets, request.from_network) {
+            (true, from_network) => self.runtime.connect_ingress(request.machine, port, from_network).await?,
+            (false, true) => self.runtime.connect_from_network(request.machine, port).await?,
+            (false, false) => self.runtime.connect(request.machine, port).await?,
+        })
+    }
+
+    async fn dial_when_ready(&self, request: UpstreamRequestV1, reports_resets: bool) -> Result<PortStream, Refusal> {
         let (mut changes, deadline) = (self.runtime.watch(), Instant::now() + READY_TIMEOUT);
         let mut pause = RETRY_DELAY_MIN;
         loop {
-            let connected = match self.runtime.status(machine).await {
-                Ok(status) if !is_unready(&status) => self.connect_port(machine, port).await,
+            let connected = match self.runtime.status(request.machine).await {
+                Ok(status) if !is_unready(&status) => self.dial_upstream(request, reports_resets).await,
                 Ok(_) => Err(Refusal::new("state", "the machine has not passed its health check yet")),
                 Err(error) => Err(error.into()),
             };

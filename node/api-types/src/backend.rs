@@ -78,6 +78,8 @@ pub trait MachineBackend: Send + Sync {
 
 #[async_trait]
 pub trait StreamBackend: Send + Sync {
+    /// The node's clock in Unix milliseconds, for relative times in queries.
+    fn wall_ms(&self) -> u64;
     /// Streams a machine's log from its owner node.
     async fn logs(
         &self,

@@ -70,6 +70,11 @@ fn is_listed(list: &str, word: &str) -> bool {
     list.split(' ').any(|it| it == word)
 }
 
+/// Whether the text has the form "on NODE".
+fn is_host_label(text: &str) -> bool {
+    text.trim_start().strip_prefix("on ").is_some_and(|node| !node.contains(' '))
+}
+
 fn permission(command: &str) -> Option<Permission<'_>> {
     let words = command_words(command);
     for (prefix, permission) in PERMISSIONS.split(',').filter_map(|entry| entry.split_once('=')) {
@@ -137,7 +142,9 @@ impl Options {
         let is_local = !is_listed(clause, "on");
         let mut options = Vec::new();
         let connects = in_tenant || (is_local && is_listed(CLUSTER_COMMANDS, noun));
-        if connects || (is_local && is_listed(HOST_COMMANDS, noun)) {
+        // "on" alone is not enough here: "pinned on n2: COMMAND" runs on this host.
+        let is_remote = clause.contains("run on another node") || clause.split(": ").any(is_host_label);
+        if (connects && !is_remote) || (is_local && is_listed(HOST_COMMANDS, noun)) {
             options.extend(self.paths.iter().map(String::as_str));
         }
         // `leave`, `recover` and `stop` act on the node that they connect to. Without the connection options they would
@@ -158,6 +165,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn command_for_another_node_gets_no_local_paths() {
+        let options = Options { paths: vec!["--data-dir /srv/n1".into()], ..Options::default() };
+        let text = "left (to unpin one, run on another node: smartnode machine update NAME --node none)";
+        assert_eq!(options.apply(text), text);
+    }
+
+    #[test]
     fn commands_get_the_options_that_they_need() {
         let (connection, paths) = (vec!["--context c".into()], vec!["--data-dir d".into()]);
         let options = Options { tenant: Some("--tenant t".into()), connection, paths };
@@ -168,6 +182,8 @@ mod tests {
             ("smartnode @token create", "--data-dir d --context c "),
             ("smartnode @start --detach", "--data-dir d "),
             ("on n2: smartnode @start --detach", ""),
+            ("failed. Next: on n2: smartnode @events", "--context c --tenant t "),
+            ("pinned on n2: smartnode @events", "--data-dir d --context c --tenant t "),
             ("smartnode @machine update --help", ""),
             ("\nupgrade smartnode @to 0.5; or wait. Ü\n", ""),
         ] {

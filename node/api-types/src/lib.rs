@@ -15,6 +15,7 @@ pub mod json;
 pub mod limits;
 pub mod ops;
 pub mod redact;
+pub mod route_warnings;
 pub mod types;
 
 pub use redact::{HIDDEN, LAST_LINES_MARKER};

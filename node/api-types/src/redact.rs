@@ -14,7 +14,7 @@ mod legacy_text;
 use std::collections::BTreeSet;
 
 pub use fabric::HIDDEN;
-use fabric::model::{AccessRole, Name};
+use fabric::model::{AccessRole, Name, hide_route_secrets};
 use fabric::{OUTPUT_MARKER, push_hidden_node, render_reason_for_tenant};
 use serde_json::{Map, Value};
 
@@ -158,6 +158,11 @@ impl Redaction {
     }
 
     fn redact_field(&self, key: &str, value: &mut Value, quotes: Quotes<'_>) {
+        if self.hides_user_data
+            && let Some(hidden) = value.as_str().and_then(hide_route_secrets)
+        {
+            *value = hidden.into();
+        }
         match (key, value) {
             ("env" | "files", Value::Object(contents)) if self.hides_user_data => {
                 contents.values_mut().for_each(|content| *content = HIDDEN.into());
@@ -482,13 +487,13 @@ mod tests {
     fn an_auditor_sees_nodes_and_no_contents() {
         let mut response = json!({
             "node": "n1", "spec": { "env": { "KEY": "hunter2" }, "files": { "/a": "hunter2" } },
-            "history": [{ "machine": { "cloud_init": "password: hunter2" } }],
+            "history": [{ "machine": { "cloud_init": "password: hunter2", "domains": ["a request-header=K:hunter2"] } }],
             "runs": [{ "last_lines": ["hunter2"], "failure": "it ended with 1; its last output: hunter2" }],
         });
         Redaction { hides_user_data: true, ..Redaction::default() }.redact_value(&mut response);
         let expected = json!({
             "node": "n1", "spec": { "env": { "KEY": "-" }, "files": { "/a": "-" } },
-            "history": [{ "machine": { "cloud_init": "-" } }],
+            "history": [{ "machine": { "cloud_init": "-", "domains": ["a request-header=\"K: -\""] } }],
             "runs": [{ "last_lines": [], "failure": "it ended with 1" }],
         });
         assert_eq!(response, expected);

@@ -456,6 +456,7 @@ impl IngressBackend for Fake {
             url,
             machines,
             certificate: None,
+            nodes_without_key: Default::default(),
             requests_per_second: Some(1.5),
         };
         Ok(paginate(std::iter::once((domain.domain.clone(), domain)), query))
@@ -501,6 +502,10 @@ impl KvBackend for Fake {
 
 #[async_trait]
 impl StreamBackend for Fake {
+    fn wall_ms(&self) -> u64 {
+        1_800_000_000_000
+    }
+
     async fn logs(
         &self,
         _: &Read,

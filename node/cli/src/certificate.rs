@@ -1,14 +1,13 @@
 //! The `certificate` commands.
-#![expect(clippy::disallowed_methods, reason = "reads files of the user, which no seam covers")]
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use fabric::human;
-use fabric::model::{is_wildcard, unicode_host};
+use fabric::model::{RouteOptions, is_wildcard, unicode_host};
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{AcmeDnsZone, Certificate, DnsRecord, PutCertificate};
+use smartnode_api_types::types::{AcmeDnsZone, Certificate, DnsRecord, Domain, DomainRoute, PutCertificate};
 use smartnode_settings::config::text;
 use smartnode_settings::error::{CliError, Exit, Result};
 
@@ -16,6 +15,9 @@ use super::flags::Output;
 use super::lists::list_all;
 use super::output::{self, Row};
 use super::session::Session;
+
+const PEM_FILE_BYTES_MAX: u64 = 256 * 1024;
+const NAMES_SHOWN_MAX: usize = 10;
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -59,6 +61,9 @@ pub struct AddCertificateArgs {
     /// PEM file with the private key
     #[arg(long, value_name = "FILE", value_parser = text::path_parser())]
     key: PathBuf,
+    /// Replace a working certificate even if the new one is untrusted or lacks a name that is in use
+    #[arg(long)]
+    force: bool,
 }
 
 #[derive(Debug, Args)]
@@ -77,6 +82,27 @@ pub struct DnsArgs {
 /// Shows an international name in both forms, since letters of different scripts can look the same.
 pub(crate) fn format_host(host: &str) -> String {
     unicode_host(host).map_or_else(|| host.to_owned(), |unicode| format!("{unicode} ({host})"))
+}
+
+fn format_names(names: &[String]) -> String {
+    let shown = names.iter().take(NAMES_SHOWN_MAX).map(|name| format_host(name)).collect::<Vec<_>>().join(", ");
+    match names.len().saturating_sub(NAMES_SHOWN_MAX) {
+        0 => shown,
+        more => format!("{shown} and {more} more"),
+    }
+}
+
+pub(crate) const MISSING_KEYS_HINT: &str =
+    "send clients to other ingress nodes, add allow-http to the routes, or run: smartnode node promote NODE";
+
+/// Describes the domains that require HTTPS, if some ingress nodes cannot serve their certificates.
+pub(crate) fn missing_keys(domains: &[Domain]) -> Option<String> {
+    let allows_http = |route: &DomainRoute| RouteOptions::parse(&route.options).is_ok_and(|it| it.allow_http);
+    let affected: Vec<&Domain> =
+        domains.iter().filter(|it| !it.nodes_without_key.is_empty() && !it.routes.iter().all(allows_http)).collect();
+    let nodes = format_names(&affected.first()?.nodes_without_key);
+    let names = format_names(&affected.iter().map(|it| it.domain.clone()).collect::<Vec<_>>());
+    Some(format!("HTTPS is required for {names}, but workers have only a self-signed certificate: {nodes}"))
 }
 
 /// Formats a certificate's source (uploaded or ACME) and its remaining validity.
@@ -108,7 +134,15 @@ fn format_record(DnsRecord { name, kind, value }: &DnsRecord) -> String {
 fn describe_certificate(certificate: &Certificate, now_ms: u64) -> String {
     let (domain, validity) = (format_host(&certificate.domain), format_validity(certificate, now_ms));
     let mut text = format!("domain:       {domain}\ncertificate:  {validity}\n");
-    for (label, value) in [("status:", &certificate.pending), ("error:", &certificate.error)] {
+    let names = (!certificate.names.is_empty()).then(|| certificate.names.join(", "));
+    let routes = certificate.routed_domains.as_deref().filter(|names| !names.is_empty()).map(format_names);
+    for (label, value) in [
+        ("names:", &names),
+        ("routes:", &routes),
+        ("issuer:", &certificate.issuer),
+        ("status:", &certificate.pending),
+        ("error:", &certificate.error),
+    ] {
         if let Some(value) = value {
             text += &format!("{label:14}{value}\n");
         }
@@ -159,11 +193,16 @@ async fn configure_dns(session: &mut Session, DnsArgs { zone, nameserver, port }
 pub(crate) async fn run(session: &mut Session, command: CertificateCommand) -> Result<()> {
     let output = session.global.output;
     match command {
-        CertificateCommand::Add(AddCertificateArgs { domain, cert, key }) => {
-            let body = PutCertificate { chain: read_pem_file(&cert)?, key: read_pem_file(&key)? };
+        CertificateCommand::Add(AddCertificateArgs { domain, cert, key, force }) => {
+            let body = PutCertificate { chain: read_pem_file(&cert)?, key: read_pem_file(&key)?, force };
             let added = session
                 .write(ops::PutCertificate::at(session.tenant(), &domain.to_ascii_lowercase()).body(&body))
                 .await?;
+            match added.routed_domains.as_deref() {
+                Some([]) => session.info("no route uses this certificate yet"),
+                Some(names) => session.info(&format!("the certificate covers the routes of {}", format_names(names))),
+                None => {}
+            }
             output::print_name(output, &added, &added.domain)
         }
         CertificateCommand::List => {
@@ -191,6 +230,11 @@ pub(crate) async fn run(session: &mut Session, command: CertificateCommand) -> R
 }
 
 fn read_pem_file(path: &Path) -> Result<String> {
-    std::fs::read_to_string(path)
-        .map_err(|error| CliError::new(Exit::Usage, format!("failed to read {}: {error}", path.display())))
+    text::read(path, PEM_FILE_BYTES_MAX).map_err(|error| {
+        let failure = CliError::new(Exit::Usage, format!("failed to read {}: {error}", path.display()));
+        match error.kind() {
+            std::io::ErrorKind::InvalidData => failure.hint("convert DER and PKCS #12 files to PEM with openssl"),
+            _ => failure,
+        }
+    })
 }

@@ -272,8 +272,8 @@ fn losses_text(operation: &Operation) -> String {
     let mut message = String::new();
     if !machines.is_empty() {
         message.push_str(&format!(
-            "; machines that could not be moved lost their root disks, but stay in the cluster: {} (to unpin one: \
-             smartnode machine update NAME --node none)",
+            "; machines that could not be moved lost their root disks, but stay in the cluster: {} (to unpin one, \
+             run on another node: smartnode machine update NAME --node none)",
             machines.join(", ")
         ));
     }

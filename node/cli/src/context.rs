@@ -192,16 +192,14 @@ fn fill_unset_flags(mut global: Global, path: &Path, context: Context) -> Result
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::Cli;
 
     const TEXT: &str = "[lab]\nadmin = \"https://10.0.0.1:7421\"\nca = \"/ca.pem\"\ntenant = \"acme\"\n[other]\n";
 
     fn global(flags: &[&str]) -> Global {
-        Cli::try_parse_from([&["smartnode", "version"][..], flags].concat()).unwrap().global
+        Global::from_flags(flags)
     }
 
     fn merge(global: Global, name: &str, text: &str) -> Result<Global, String> {
@@ -226,14 +224,6 @@ mod tests {
         let bound = |flags: &[&str]| Global { compose_directory: Some(project.path().into()), ..global(flags) };
         assert_eq!(current(&bound(&["--context", "lab"])).unwrap().as_deref(), Some("lab"));
         assert_eq!(current(&bound(&["--admin", "unix:/a"])).unwrap(), None);
-    }
-
-    #[test]
-    fn binding_is_searched_beside_the_compose_file() {
-        for line in ["up -f shop/a.yaml", "-f shop/a.yaml logs -f", "down -f a.yaml --project-directory shop"] {
-            let cli = crate::parse(std::iter::once("smartnode").chain(line.split(' ')).map(Into::into)).unwrap();
-            assert_eq!(cli.global.compose_directory, Some("shop".into()), "{line}");
-        }
     }
 
     #[test]

@@ -45,6 +45,8 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub struct Daemon {
     /// Runs a node until it is stopped.
     pub run: fn(NodeOptions, StartMode) -> BoxFuture<Result<()>>,
+    /// Finds problems with the options that do not prevent a start.
+    pub warnings: fn(&NodeOptions) -> Vec<String>,
     /// Restores a cluster from a backup.
     pub restore: RestoreFn,
 }
@@ -134,13 +136,13 @@ impl JoinArgs {
 }
 
 /// `init`, `join` and `start`.
-pub(crate) fn run(
-    global: &Global,
-    run: DaemonLaunch,
-    daemon: fn(NodeOptions, StartMode) -> BoxFuture<Result<()>>,
-) -> Result<()> {
+pub(crate) fn run(global: &Global, run: DaemonLaunch, daemon: Daemon) -> Result<()> {
     let options = NodeOptions::resolve(&global.place, run.node)?;
+    let warnings = (daemon.warnings)(&options);
     if run.detach {
+        for warning in warnings.iter().filter(|_| !global.quiet) {
+            output::print_diagnostic(&format!("warning: {warning}"));
+        }
         return spawn_detached(global, &options, &run.mode);
     }
     let mut file = None;
@@ -150,9 +152,13 @@ pub(crate) fn run(
         file = Some(LogFile::for_process(&options.data_dir)?);
     }
     init_logging(options.log_format, file);
+    for warning in warnings {
+        tracing::warn!("{warning}");
+    }
     raise_open_file_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(worker_threads()).enable_all().build()?;
-    runtime.block_on(daemon(options, if is_restarted() { StartMode::Start { peers: Vec::new() } } else { run.mode }))
+    let mode = if is_restarted() { StartMode::Start { peers: Vec::new() } } else { run.mode };
+    runtime.block_on((daemon.run)(options, mode))
 }
 
 fn is_restarted() -> bool {
@@ -332,9 +338,6 @@ fn read_log_tail(log: &Path, log_offset: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
-
-    use super::super::Cli;
     use super::*;
     use smartnode_settings::error::Exit;
 
@@ -343,10 +346,10 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let file = std::fs::File::create(directory.path().join(smartnode_settings::config::LOCK_FILE)).unwrap();
         let lock = nix::fcntl::Flock::lock(file, nix::fcntl::FlockArg::LockExclusiveNonblock).unwrap();
-        let cli = Cli::try_parse_from(["smartnode", "version"]).unwrap();
+        let global = Global::from_flags(&[]);
         let place = smartnode_settings::config::PathArgs { data_dir: Some(directory.path().into()), config: None };
         let options = NodeOptions::resolve(&place, smartnode_settings::config::NodeArgs::default()).unwrap();
-        let error = spawn_detached(&cli.global, &options, &StartMode::Start { peers: vec![] }).unwrap_err();
+        let error = spawn_detached(&global, &options, &StartMode::Start { peers: vec![] }).unwrap_err();
         assert_eq!(error.exit, Exit::Conflict, "{error}");
         assert!(!directory.path().join(LOG_FILE).exists(), "the daemon must not have started");
         drop(lock);
@@ -357,11 +360,11 @@ mod tests {
     fn error_names_an_uncreatable_data_directory() {
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join("file"), "").unwrap();
-        let cli = Cli::try_parse_from(["smartnode", "version"]).unwrap();
+        let global = Global::from_flags(&[]);
         let data = directory.path().join("file/data");
         let place = smartnode_settings::config::PathArgs { data_dir: Some(data.clone()), config: None };
         let options = NodeOptions::resolve(&place, smartnode_settings::config::NodeArgs::default()).unwrap();
-        let error = spawn_detached(&cli.global, &options, &StartMode::Init).unwrap_err();
+        let error = spawn_detached(&global, &options, &StartMode::Init).unwrap_err();
         assert!(error.cause.contains(data.to_str().unwrap()), "{error}");
         assert!(error.hint.unwrap().contains("--data-dir"));
         let denied = CliError::unusable_path(&data, &std::io::ErrorKind::PermissionDenied.into());

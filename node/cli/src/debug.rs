@@ -259,11 +259,9 @@ fn pack(files: &[BundleFile], now_s: u64, out: impl Write) -> io::Result<()> {
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
-    use clap::Parser;
     use smartnode_api::fake::TestServer;
 
     use super::*;
-    use crate::Cli;
 
     #[test]
     fn truncated_log_starts_at_a_line_boundary() {
@@ -278,8 +276,8 @@ mod tests {
         let token = "0123456789abcdef0123456789abcdef";
         fs::write(data.path().join("admin.token"), token).unwrap();
         fs::write(data.path().join(LOG_FILE), format!("INFO asked with {token}\nINFO next\n")).unwrap();
-        let args = ["smartnode", "version", "--quiet", "-o", "name", "--data-dir", data.path().to_str().unwrap()];
-        let global = Cli::try_parse_from(args).unwrap().global;
+        let args = ["--quiet", "-o", "name", "--data-dir", data.path().to_str().unwrap()];
+        let global = Global::from_flags(&args);
         let file = data.path().join("bundle.tar.gz");
         run(&global, DebugCommand::Bundle { file: Some(file.clone()) }).await.unwrap();
         assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);

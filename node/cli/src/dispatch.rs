@@ -94,9 +94,9 @@ fn is_stream(command: &Command) -> bool {
 
 fn run_command(cli: Cli, daemon: Daemon) -> Result<u8, CliError> {
     match cli.command {
-        Command::Init(init) => daemon::run(&cli.global, init.into_launch(), daemon.run).map(|()| 0),
-        Command::Join(join) => daemon::run(&cli.global, join.into_launch(cli.global.timeout)?, daemon.run).map(|()| 0),
-        Command::Start(start) => daemon::run(&cli.global, start.into_launch(), daemon.run).map(|()| 0),
+        Command::Init(init) => daemon::run(&cli.global, init.into_launch(), daemon).map(|()| 0),
+        Command::Join(join) => daemon::run(&cli.global, join.into_launch(cli.global.timeout)?, daemon).map(|()| 0),
+        Command::Start(start) => daemon::run(&cli.global, start.into_launch(), daemon).map(|()| 0),
         Command::Version => cluster::version(cli.global.output).map(|()| 0),
         Command::Completion { shell } => {
             // The script is generated in memory, since the generator panics when its output is closed.
@@ -109,6 +109,9 @@ fn run_command(cli: Cli, daemon: Daemon) -> Result<u8, CliError> {
         Command::Context(command) => block_on(login::run(&cli.global, command)).map(|()| 0),
         Command::Config(config) => compose::config(&cli.global, &config).map(|()| 0),
         Command::Audit(command) => block_on(super::audit::run(&cli.global, command)).map(|()| 0),
+        Command::Ingress(ingress::IngressCommand::HashPassword(args)) => {
+            super::password_hash::run(&cli.global, &args).map(|()| 0)
+        }
         Command::Doctor => block_on(doctor::command::run(&cli.global)),
         Command::Debug(debug) => block_on(debug::run(&cli.global, debug)).map(|()| 0),
         Command::Restore(restore) => block_on(backup::restore(&cli.global, restore, daemon.restore)).map(|()| 0),

@@ -192,3 +192,12 @@ pub struct PlainListArgs {
     #[arg(short, long = "label", value_name = "K[=V]", hide = true)]
     labels: Vec<String>,
 }
+
+#[cfg(test)]
+impl Global {
+    /// Parses global flags without a command.
+    pub(crate) fn from_flags(flags: &[&str]) -> Self {
+        let parser = Self::augment_args(clap::Command::new("smartnode").no_binary_name(true));
+        clap::FromArgMatches::from_arg_matches(&parser.try_get_matches_from(flags).unwrap()).unwrap()
+    }
+}

@@ -1,13 +1,15 @@
 //! The `ingress` commands.
 
 use clap::Subcommand;
-use smartnode_api_types::ops;
+use fabric::model::RouteOptions;
 use smartnode_api_types::types::{Domain, DomainMachine, DomainRoute, IngressLogin, SetIngressLogin};
+use smartnode_api_types::{ops, route_warnings};
 use smartnode_settings::error::CliError;
 
-use super::certificate::{format_host, format_validity};
-use super::lists::print_all;
-use super::output::Row;
+use super::certificate::{MISSING_KEYS_HINT, format_host, format_validity, missing_keys};
+use super::lists::list_all;
+use super::output::{self, Row};
+use super::password_hash::HashPasswordArgs;
 use super::session::Session;
 
 /// Maximum number of machines listed per domain.
@@ -30,6 +32,10 @@ pub enum IngressCommand {
         #[arg(long, value_name = "POLICY", value_parser = ["members", "none"])]
         login: String,
     },
+    /// Hash a password for a route's basic-auth option
+    ///
+    /// Prompts for the password, or reads it from standard input, and prints USER:HASH. The password stays on this host.
+    HashPassword(HashPasswordArgs),
 }
 
 /// Formats a domain's machines with their paths: `web, web-2, /api api`. Long lists are truncated.
@@ -45,14 +51,30 @@ fn format_upstreams(machines: &[DomainMachine]) -> String {
     names.join(", ")
 }
 
-/// Formats the options of a domain's routes: `sticky, /api protocol=h2c`. Header values are too long for a table.
+/// Omits the values that are too long for a table.
+fn summarize(text: &str) -> String {
+    // A newer cluster may have options that this binary cannot parse.
+    let Ok(mut options) = RouteOptions::parse(text) else { return text.to_owned() };
+    let shortened = [
+        ("allow", std::mem::take(&mut options.allow).len()),
+        ("basic-auth", std::mem::take(&mut options.basic_auth).len()),
+        ("forward-auth", usize::from(options.forward_auth.take().is_some())),
+        ("verify", usize::from(options.verify.take().is_some())),
+        ("headers", std::mem::take(&mut options.headers).len()),
+        ("request-headers", std::mem::take(&mut options.request_headers).len()),
+    ];
+    let names: Vec<&str> = shortened.into_iter().filter(|(_, count)| *count > 0).map(|(name, _)| name).collect();
+    format!("{options} {}", names.join(" ")).trim().to_owned()
+}
+
+/// Formats the options of a domain's routes: `sticky, /api protocol=h2c`.
 fn format_options(routes: &[DomainRoute]) -> String {
     let summary = |route: &DomainRoute| {
-        let (options, more) =
-            route.options.split_once("header=").map_or((&route.options[..], ""), |it| (it.0, "headers"));
-        format!("{} {options}{more}", route.path).trim().to_owned()
+        let source = if route.legacy_loopback { " source=loopback" } else { "" };
+        format!("{} {}", route.path, summarize(&format!("{}{source}", route.options))).trim().to_owned()
     };
-    let mut summaries: Vec<String> = routes.iter().filter(|route| !route.options.is_empty()).map(summary).collect();
+    let mut summaries: Vec<String> =
+        routes.iter().filter(|route| route.legacy_loopback || !route.options.is_empty()).map(summary).collect();
     summaries.dedup();
     if summaries.is_empty() { "-".to_owned() } else { summaries.join(", ") }
 }
@@ -75,6 +97,11 @@ impl Row for Domain {
     }
 }
 
+/// Describes each route whose `forward-auth` URL matches none of the tenant's `domains`.
+pub(crate) fn missing_auth_routes(domains: &[Domain]) -> Vec<String> {
+    route_warnings::missing_auth_routes(&route_warnings::entries_of(domains), &[])
+}
+
 pub(crate) async fn run(session: &mut Session, command: IngressCommand) -> Result<(), CliError> {
     if let IngressCommand::Update { domain, login } = command {
         let (login, outcome) = if login == "none" {
@@ -85,7 +112,15 @@ pub(crate) async fn run(session: &mut Session, command: IngressCommand) -> Resul
         session.write(ops::SetIngressLogin::at(session.tenant(), &domain).body(&SetIngressLogin { login })).await?;
         return session.report_done(&format!("{domain} {outcome}"));
     }
-    print_all(session, ops::ListDomains::at(session.tenant()).full_page()).await
+    let domains = list_all(session, ops::ListDomains::at(session.tenant()).full_page()).await?;
+    for problem in missing_auth_routes(&domains.items) {
+        session.info(&format!("warning: {problem}"));
+    }
+    if let Some(problem) = missing_keys(&domains.items) {
+        session.info(&format!("warning: {problem}"));
+        session.info(&format!("hint: {MISSING_KEYS_HINT}"));
+    }
+    output::print_list(session.global.output, &domains)
 }
 
 #[cfg(test)]
@@ -93,6 +128,23 @@ mod tests {
     use smartnode_api_types::types::Certificate;
 
     use super::*;
+
+    #[test]
+    fn forward_auth_without_a_route_is_reported() {
+        let domains =
+            [("a", "forward-auth=http://b/c?d"), ("b", "forward-auth=http://typo/c")].map(|(host, options)| {
+                let route = serde_json::json!({ "path": "", "kind": "service", "name": "web", "options": options });
+                let domain = serde_json::json!({ "domain": host, "machines": [], "routes": [route] });
+                serde_json::from_value::<Domain>(domain).unwrap()
+            });
+        assert_eq!(missing_auth_routes(&domains), ["b returns 503: forward-auth target typo/c has no route"]);
+    }
+
+    #[test]
+    fn long_option_values_are_omitted() {
+        let text = format!("sticky header=A:b rate=5/s basic-auth=a:$2b$10${} request-header=C:d", "e".repeat(53));
+        assert_eq!(summarize(&text), "sticky rate=5/s basic-auth headers request-headers");
+    }
 
     #[test]
     fn row_shows_upstreams_and_certificate_validity() {
@@ -111,6 +163,7 @@ mod tests {
             url: String::new(),
             machines,
             certificate: Some(certificate),
+            nodes_without_key: Default::default(),
             requests_per_second: Some(12.34),
         };
         let cells = ["shop.example.org", "web, web-2, /api api", "2/3", "ACME, 1h 0m left", "12.3", "-"];

@@ -8,6 +8,7 @@
 //! modules (`flags`, `session`, `output`, `progress`, `lists`, `files`, `stdin`) import no command module.
 
 mod absence;
+mod access_follow;
 mod app;
 mod arg_error;
 mod argv;
@@ -57,10 +58,12 @@ mod node;
 mod node_role;
 mod output;
 mod overview;
+mod password_hash;
 mod progress;
 mod recover;
 mod repository;
 mod retained_volumes;
+mod route_changes;
 mod run;
 mod secret;
 mod service;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use clap::Args;
 use fabric::human;
-use smartnode_api_types::ops::{self, Call};
-use smartnode_api_types::types::{LogRetention, UpdateLogRetention};
+use smartnode_api_types::ops;
+use smartnode_api_types::types::{LogMatches, LogRetention, UpdateLogRetention};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 
@@ -28,9 +28,8 @@ fn parse_size(text: &str) -> Result<u64, units::ParseValueError> {
     if text == "0" { Ok(0) } else { units::parse_size(text) }
 }
 
-/// Runs `logs --search`.
-pub(crate) async fn search(session: &mut Session, call: Call<ops::SearchLogs>) -> Result<()> {
-    let found = session.client.call(call).await?;
+/// Prints the result of `logs --search` or `logs --access`.
+pub(crate) fn print_matches(session: &mut Session, found: LogMatches) -> Result<()> {
     let width = found.lines.iter().map(|line| line.machine.len()).max().unwrap_or(0);
     let text = || -> String {
         found

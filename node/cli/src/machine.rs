@@ -365,6 +365,7 @@ async fn apply(session: &mut Session, name: &str, verb: MachineAction) -> Result
         MachineAction::Restart => restart(session, name).await,
         MachineAction::Delete => {
             let machine = session.write(ops::DeleteMachine::at(session.tenant(), name)).await?;
+            crate::route_changes::warn(session, &machine.spec.domains, &[]).await;
             if session.should_wait() {
                 allow_for_shutdown(session, &machine.spec);
                 wait_for_machine(session, name, "gone").await?;

@@ -693,7 +693,7 @@ mod tests {
     fn key_file_is_private_and_never_overwritten() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("key");
-        let global = <crate::Cli as clap::Parser>::parse_from(["smartnode", "version", "--quiet"]).global;
+        let global = Global::from_flags(&["--quiet"]);
         create_key(&global, &file).unwrap();
         let access = RepositoryAccessArgs { key: Some(file.clone()), endpoint: None, region: None };
         let fingerprint = access.read_key().unwrap().write_key().fingerprint();

@@ -23,6 +23,7 @@ use super::lists::print_all;
 use super::machine;
 use super::machine::create::CreateArgs;
 use super::output::{self, Row};
+use super::route_changes;
 use super::secret::SecretFlags;
 use super::session::Session;
 use super::site::deployments::{self, Rollout, service_names};
@@ -196,6 +197,7 @@ async fn create(session: &mut Session, args: CreateServiceArgs) -> Result<()> {
         return session.report_done(&format!("service {} would be created", body.name));
     }
     let created = session.write(ops::CreateService::at(session.tenant()).body(&body)).await?;
+    route_changes::warn(session, &[], &created.spec.machine.domains).await;
     check_blocked(session, &created)?;
     // With --overflow, the local machines may never all be placed.
     rollout.finish(session, false).await?;
@@ -245,10 +247,15 @@ async fn patch_service(session: &mut Session, name: &str, mut body: UpdateServic
         return session.report_done(&format!("service {name} would be updated"));
     }
     let notes = new_volume_notes(session, body.spec.get("machine").and_then(|machine| machine.get("volumes"))).await;
+    let sets_routes = body.spec.get("machine").is_some_and(|machine| machine.get("domains").is_some());
+    let old_routes = if sets_routes { Some(route_changes::service_routes(session, name).await) } else { None };
     let updated = session.write(ops::UpdateService::at(session.tenant(), name).body(&body)).await?;
     notes.iter().for_each(|note| session.info(note));
     session.info(&describe_changes(name, &updated.changes, session.global.dry_run));
     let UpdatedService { service, changes } = updated;
+    if let Some(old_routes) = old_routes {
+        route_changes::warn(session, &old_routes, &service.spec.machine.domains).await;
+    }
     let sets_image = body.spec.get("machine").is_some_and(|machine| machine.get("image").is_some());
     if sets_image
         && !body.pull
@@ -328,7 +335,9 @@ async fn post_action(session: &mut Session, call: Call<impl DryRun + JsonOperati
 }
 
 async fn roll_back(session: &mut Session, name: &str, request: RollBackService) -> Result<()> {
+    let old_routes = route_changes::service_routes(session, name).await;
     let service: Service = session.write(ops::RollBackService::at(session.tenant(), name).body(&request)).await?;
+    route_changes::warn(session, &old_routes, &service.spec.machine.domains).await;
     let pending = version::find(session, &service).await;
     if pending.is_some() {
         let reference = service.image_reference.as_deref().map(image::short_reference);
@@ -369,6 +378,7 @@ async fn delete(session: &mut Session, names: &[String], force: bool) -> Result<
     for name in names {
         let before = session.client.call(ops::GetService::at(session.tenant(), name)).await?;
         session.write_no_response(ops::DeleteService::at(session.tenant(), name)).await?;
+        route_changes::warn(session, &before.item.spec.machine.domains, &[]).await;
         if session.should_wait() {
             allow_for_shutdown(session, &before.item.spec.machine);
             for machine in &before.item.machines {

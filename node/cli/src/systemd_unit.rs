@@ -263,7 +263,7 @@ mod tests {
         let (path, config) = (directory.path().join(UNIT_NAME), Some(Path::new("/srv/node.toml")));
         let unit = |binary: &Path| render_unit(binary, Path::new("/srv/my node"), config);
         std::fs::write(&path, unit(Path::new("/old"))).unwrap();
-        install(&<crate::Cli as clap::Parser>::parse_from(["smartnode", "version"]).global, directory.path()).unwrap();
+        install(&Global::from_flags(&[]), directory.path()).unwrap();
         assert_eq!(std::fs::read_to_string(path).unwrap(), unit(&std::env::current_exe().unwrap()));
     }
 
@@ -286,9 +286,8 @@ mod tests {
 
     #[test]
     fn uninstall_outside_systemd_dirs_skips_systemctl() {
-        use clap::Parser;
         let directory = tempfile::tempdir().unwrap();
-        let global = super::super::Cli::try_parse_from(["smartnode", "--quiet", "version"]).unwrap().global;
+        let global = Global::from_flags(&["--quiet"]);
         let path = directory.path().join(UNIT_NAME);
         uninstall(&global, directory.path()).expect("there is none");
         std::fs::write(&path, UNIT_TEMPLATE).unwrap();

@@ -1,5 +1,9 @@
 //! Tests of the whole command line.
 
+mod access;
+mod global_flags;
+mod one_off;
+
 use clap::CommandFactory;
 use clap::error::ErrorKind;
 use smartnode_api::fake::{TestServer, name};
@@ -12,7 +16,8 @@ use crate::machine::MachineCommand;
 use crate::node::NodeCommand;
 
 /// A stub, since these tests never start a daemon.
-const NO_DAEMON: Daemon = Daemon { run: |_, _| unreachable!(), restore: |_, _, _, _| unreachable!() };
+const NO_DAEMON: Daemon =
+    Daemon { run: |_, _| unreachable!(), warnings: |_| unreachable!(), restore: |_, _, _, _| unreachable!() };
 
 fn parse(line: &str) -> Result<Cli, clap::Error> {
     super::parse(std::iter::once("smartnode").chain(line.split_whitespace()).map(Into::into))
@@ -220,6 +225,8 @@ fn ingress_commands_parse() {
         "machine create web --image i --domain shop.example.org/api=8080 --domain www.example.org",
         "machine update web --domain none",
         "door list -o json",
+        "ingress hash-password anna --cost 12 --compose",
+        "start --dnat off --ingress-threads 2 --ingress-idle-timeout 5m --ingress-default-domain example.org",
         "certificate add *.example.org --cert chain.pem --key key.pem --dry-run",
         "certificate list",
         "certificate inspect *.example.org",

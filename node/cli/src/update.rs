@@ -13,6 +13,7 @@ use super::dry_run::lacks_only_image;
 use super::environment::parse_variable;
 use super::image::{self, PullPolicy};
 use super::output;
+use super::route_changes;
 use super::secret::SecretFlags;
 use super::session::Session;
 use super::update_helpers::{
@@ -48,8 +49,11 @@ pub struct UpdateArgs {
     /// Replace the routed domains; "none" removes them (live, repeatable)
     ///
     /// Options follow in the same argument, as in 'example.org sticky timeout=5m': protocol=https|grpc|grpcs|h2c|h2,
-    /// timeout=TIME, sticky, redirect=HOST, strip-prefix, header="NAME: VALUE", compress; behind a login: bearer,
-    /// open=/PATH, preflight
+    /// timeout=TIME, sticky, redirect=HOST, strip-prefix, header="NAME: VALUE", compress, slash-redirect=off,
+    /// request-header="NAME: VALUE", keep-header=NAME, buffer, keep-alive=off|TIME, allow-http, access-log=off,
+    /// source=network|loopback; access: allow=CIDR, rate=N/s|m|h, burst=N, max-body=SIZE, basic-auth=USER:HASH,
+    /// forward-auth=URL, auth-header=NAME; TLS backends: verify, verify=NAME, verify-ca=PEM, verify-pin=SHA256; behind
+    /// a login: bearer, open=/PATH, preflight
     #[arg(long = "domain", value_name = "HOST[/PATH][=PORT]", value_parser = domain_or_none)]
     domains: Vec<OrNone<String>>,
     #[command(flatten)]
@@ -190,7 +194,12 @@ pub(crate) async fn run(session: &mut Session, mut args: UpdateArgs) -> Result<(
         false => None,
     };
     let notes = new_volume_notes(session, body.spec.get("volumes")).await;
+    let sets_routes = body.spec.contains_key("domains");
+    let old_routes = if sets_routes { Some(route_changes::machine_routes(session, &name).await) } else { None };
     let mut updated = session.write(ops::UpdateMachine::at(session.tenant(), &name).body(&body)).await?;
+    if let Some(old_routes) = old_routes {
+        route_changes::warn(session, &old_routes, &updated.machine.spec.domains).await;
+    }
     notes.iter().for_each(|note| session.info(note));
     session.info(&describe_changes(&name, &updated.changes, session.global.dry_run));
     if !body.pull

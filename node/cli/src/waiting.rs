@@ -253,17 +253,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn default_timeout_outlasts_the_stop_timeout() {
-        for (flags, seconds) in [("", 120), ("--timeout 60s", 60)] {
-            let line = format!("smartnode machine stop vm --wait {flags}");
-            let mut global = crate::parse(line.split_whitespace().map(Into::into)).unwrap().global;
-            global.allow_for_shutdown(Some(VM_STOP_TIMEOUT_MS));
-            global.allow_for_shutdown(Some(1_000));
-            assert_eq!(global.timeout.as_secs(), seconds);
-        }
-    }
-
-    #[test]
     fn progress_counts_towards_the_goal() {
         let machine = |template: &u64| {
             serde_json::from_value(json!({"name": "web-1", "state": "running", "ready": true, "template": template}))

@@ -46,6 +46,8 @@ struct Entry {
     cancel: CancellationToken,
     incarnation: Option<TenantIncarnation>,
     request: Option<IdempotentRequest>,
+    /// The number of [`Progress`] handles. A request and its retry can overlap.
+    handles: usize,
 }
 
 /// A request with an `Idempotency-Key`. A retry returns the original operation as long as this registry holds it. After
@@ -98,15 +100,14 @@ impl ProgressMeter {
     }
 }
 
-/// The handle through which a task reports on the operation that it runs. Dropping it unfinished marks the operation as
-/// failed.
+/// The handle through which a task reports on the operation that it runs. Dropping the last handle of an unfinished
+/// operation marks it as failed.
 #[derive(Debug)]
 pub struct Progress {
     id: OperationId,
     operations: Arc<Operations>,
     /// Set when a client cancels the operation; checked between phases.
     pub cancelled: CancellationToken,
-    finished: bool,
 }
 
 impl Operations {
@@ -136,7 +137,8 @@ impl Operations {
         self.insert(&mut self.entries.lock(), (self.new_id(), kind), tenant, incarnation, subject, None)
     }
 
-    /// Like [`Operations::begin`], for an operation whose ID is already in the ledger.
+    /// Like [`Operations::begin`], for an operation whose ID is already in the ledger. If that operation is still
+    /// running, the new handle shares it.
     pub fn begin_with_id(
         self: &Arc<Self>,
         id: OperationId,
@@ -145,7 +147,12 @@ impl Operations {
         subject: &str,
     ) -> Result<Progress, Refusal> {
         let incarnation = self.incarnation(Some(&tenant));
-        self.insert(&mut self.entries.lock(), (id, kind), Some(tenant), incarnation, subject, None)
+        let mut entries = self.entries.lock();
+        if let Some(entry) = entries.get_mut(&id).filter(|entry| entry.view.state == OperationState::Running) {
+            entry.handles += 1;
+            return Ok(Progress { id, operations: self.clone(), cancelled: entry.cancel.clone() });
+        }
+        self.insert(&mut entries, (id, kind), Some(tenant), incarnation, subject, None)
     }
 
     /// Like [`Operations::begin`], but a retry with the same idempotency key returns the existing operation. If that
@@ -209,7 +216,7 @@ impl Operations {
     ) -> Result<Progress, Refusal> {
         let now_ms = self.now_ms();
         if entries.len() >= OPERATIONS_MAX {
-            let finished = entries.values().filter(|entry| entry.view.state != OperationState::Running);
+            let finished = entries.values().filter(|entry| entry.handles == 0);
             let oldest = finished.min_by_key(|entry| entry.view.updated_ms).map(|entry| entry.view.id);
             let Some(oldest) = oldest else {
                 return Err(Refusal::new(
@@ -239,8 +246,9 @@ impl Operations {
             error: None,
         };
         let cancel = CancellationToken::new();
-        entries.insert(id, Entry { view, cancel: cancel.clone(), incarnation, request });
-        Ok(Progress { id, operations: self.clone(), cancelled: cancel, finished: false })
+        let handles = entries.get(&id).map_or(0, |entry| entry.handles) + 1;
+        entries.insert(id, Entry { view, cancel: cancel.clone(), incarnation, request, handles });
+        Ok(Progress { id, operations: self.clone(), cancelled: cancel })
     }
 
     pub fn get(&self, id: OperationId) -> Option<OperationView> {
@@ -344,12 +352,12 @@ impl Progress {
         self.operations.update(self.id, |view| view.notes.extend((view.notes.len() < NOTES_MAX).then_some(text)));
     }
 
-    pub fn succeed(mut self) {
+    pub fn succeed(self) {
         self.set_final_state(OperationState::Done, None);
     }
 
     /// Marks the operation as cancelled if a client requested that on any node, otherwise as failed.
-    pub fn fail(mut self, error: Refusal) {
+    pub fn fail(self, error: Refusal) {
         let cancelled = self.cancelled.is_cancelled() || error.code == "cancelled";
         self.set_final_state(if cancelled { OperationState::Cancelled } else { OperationState::Failed }, Some(error));
     }
@@ -362,8 +370,7 @@ impl Progress {
         }
     }
 
-    fn set_final_state(&mut self, state: OperationState, error: Option<Refusal>) {
-        self.finished = true;
+    fn set_final_state(&self, state: OperationState, error: Option<Refusal>) {
         self.operations.update(self.id, |view| {
             if state == OperationState::Done {
                 view.progress_permille = 1000;
@@ -377,11 +384,14 @@ impl Progress {
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        if !self.finished {
-            self.set_final_state(
-                OperationState::Failed,
-                Some(Refusal::new("internal", "the operation was interrupted")),
-            );
+        let mut entries = self.operations.entries.lock();
+        let Some(entry) = entries.get_mut(&self.id) else { return };
+        entry.handles -= 1;
+        if entry.handles == 0 && entry.view.state == OperationState::Running {
+            entry.view.state = OperationState::Failed;
+            entry.view.error = Some(Refusal::new("internal", "the operation was interrupted"));
+            drop(entries);
+            self.operations.update(self.id, |_| {});
         }
     }
 }
@@ -455,6 +465,20 @@ mod tests {
         assert_eq!((*steps.borrow(), progress.view().progress_permille), (100, 1000));
         progress.fail(Refusal::new("cancelled", "at another node"));
         assert_eq!(operations.list()[0].state, OperationState::Cancelled);
+    }
+
+    #[test]
+    fn abandoned_attempt_does_not_fail_an_overlapping_one() {
+        for abandoned in 0..2 {
+            let (operations, id) = (operations(), OperationId([1; 16]));
+            let begin = || operations.begin_with_id(id, "up", "default".parse().unwrap(), "shop").unwrap();
+            let mut attempts = vec![begin(), begin()];
+            drop(attempts.remove(abandoned));
+            assert_eq!(attempts[0].view().state, OperationState::Running);
+            drop(attempts);
+            assert_eq!(operations.get(id).unwrap().state, OperationState::Failed);
+            assert_eq!(begin().view().state, OperationState::Running);
+        }
     }
 
     #[test]

@@ -26,6 +26,8 @@ pub struct NodeConfig {
     pub reserved_ports: BTreeSet<u16>,
     /// Limit for outgoing transfers in bytes per second; zero for none.
     pub transfer_rate: u64,
+    /// Whether the kernel may forward published ports.
+    pub uses_dnat: bool,
     /// Ledger entries between snapshots, or `None` for the default. The simulator uses a small value.
     pub snapshot_every: Option<u64>,
 }

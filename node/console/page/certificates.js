@@ -13,6 +13,7 @@ import { Mistake } from './words.js';
  * @property {string} [unicode]
  * @property {boolean} given
  * @property {number} [until_ms]
+ * @property {string} [issuer]
  * @property {string} [trouble]
  * @property {string} [pending]
  * @property {DnsRecord} [dns_record]
@@ -42,7 +43,7 @@ function certificateRow(it) {
   return [
     hostName(it.domain, it.unicode),
     [certificateState(it), it.pending && h('p.note', it.pending), it.trouble && h('p.text', it.trouble)],
-    it.given ? 'uploaded' : 'ACME',
+    [it.given ? 'uploaded' : 'ACME', it.issuer && h('p.note', it.issuer)],
     acts(it.revision > 0 && opens('Delete', 'member', ['certificate-delete', it.domain])),
   ];
 }
@@ -127,11 +128,14 @@ function uploadForm() {
       { id: 'domain', label: 'Domain', needed: true },
       { id: 'chain', label: 'Certificate', needed: true, area: 6, help: 'PEM, including intermediate certificates' },
       { id: 'key', label: 'Private key', needed: true, area: 6, help: 'PEM' },
+      { id: 'force', label: 'Replace even if untrusted or missing names', check: true },
     ],
     /** @param {Values} values */
-    request: ({ domain, chain, key }) => ['PUT', one('certificates', domain), { chain, key }],
+    request: ({ domain, chain, key, force }) =>
+      ['PUT', one('certificates', domain), { chain, key, ...force ? { force: true } : {} }],
     /** @param {Values} values */
-    line: ({ domain }) => cli('certificate', 'add', domain, '--cert', 'chain.pem', '--key', 'key.pem'),
+    line: ({ domain, force }) =>
+      cli('certificate', 'add', domain, '--cert', 'chain.pem', '--key', 'key.pem', !!force && '--force'),
   };
 }
 

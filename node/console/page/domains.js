@@ -4,9 +4,11 @@ import { acts, age, joined, listing, opens, section, state, table, to } from './
 import { certificateSections, certificateState, hostName } from './certificates.js';
 import { simple } from './form.js';
 import { domainLink } from './links.js';
+import { routePage } from './route-traffic.js';
 import { routesSection } from './routes.js';
 
-export function domains() {
+export function domains(route, text) {
+  if (route) return routePage(route, text);
   const owned = items(T('owned-domains')) || [];
   return listing('Domains', { path: T('domains'), list: items(T('domains'), 10e3), line: cli('ingress', 'list'), acts: [opens('Add domain', 'member', ['domain-add']), opens('Upload certificate', 'member', ['certificate-add'])],
     none: ['No routes yet', 'The ingress routes HTTP and HTTPS requests to machines by domain.', cli('service', 'update', 'web', '--domain', 'shop.example.org')],

@@ -71,7 +71,7 @@ function login() {
 
 function side() {
   // Critical alerts come first, so the first alert of a kind sets its tone.
-  const kinds = new Map((activeAlerts()?.items || []).map((t) => [t.kind, alertTone(t)]).reverse());
+  const kinds = new Map((activeAlerts()?.items || []).map((t) => [t.kind === 'route' ? 'certificate' : t.kind, alertTone(t)]).reverse());
   const isOld = S.lost || staleness() != null || hitch() || !isSiteReady();
   return h('header.side', { key: 'side', class: S.menu ? 'open' : '' },
     h('div.line.brand', h('img', { src: 'console/icon.svg', alt: '', width: 22 }), h('strong', 'smartnode'), siteBadge(),

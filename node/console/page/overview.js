@@ -17,6 +17,8 @@ const HELPS = new Map([['update', ['Roll back', 'deployer', (name) => ['service-
 
 export function placeOf({ kind, name, code }) {
   const [tenant, own] = name.includes('/') ? name.split('/') : [S.tenant, name];
+  const route = name.slice(name.indexOf('/') + 1);
+  if (kind === 'route') return { tenant, own: route, at: href(['domains', route], tenant) };
   if (/^(site|standby)-/.test(code)) return { tenant, own, at: href(['sites'], kind === 'tenant' ? tenant : undefined, null) };
   return { tenant, own, at: href(kind === 'certificate' ? ['domains'] : PAGES[kind] ? [PAGES[kind], kind === 'tenant' ? tenant : own] : ['nodes'], tenant) };
 }

@@ -32,18 +32,21 @@ function plot({ name, points, show, limit, isBytes }, moment, range) {
 }
 
 // `guaranteed` has limits by the names of figures.
-export function plots(of, guaranteed = {}, title = 'Resource usage') {
-  const path = `${of}/history?since=${S.since}`, history = get(path, S.since === '10m' || S.since === '1h' ? 10e3 : 60e3);
+export const plots = (of, guaranteed = {}, title = 'Resource usage') => historyPlots(`${of}/history?since=${S.since}`, FIGURES, title, guaranteed);
+
+// Each figure has a label, a field of the response and a format.
+export function historyPlots(path, figures, title, guaranteed = {}) {
+  const isUsage = figures === FIGURES, history = get(path, S.since === '10m' || S.since === '1h' ? 10e3 : 60e3);
   const spans = h('span.tabs', Object.entries(SPANS).map(([since, label]) => h('button', { 'aria-pressed': String(S.since === since), onclick: () => change({ since, hover: null }) }, label)));
   if (!history) return section(title, spans, missing(path));
   // A young history is spread over the whole width.
-  const known = history.cpu_millis, first = Math.max(0, Math.min(known.findIndex((v) => v != null), known.length - POINTS_MIN)), count = known.length - first;
+  const known = history[figures[0][1]], first = Math.max(0, Math.min(known.findIndex((v) => v != null), known.length - POINTS_MIN)), count = known.length - first;
   const moment = (i) => (history.step_ms > 10e3 ? date : time)(history.from_ms + (first + i) * history.step_ms);
-  const all = FIGURES.map(([name, key, show]) => ({ name, points: history[key].slice(first), show: (v) => (v == null ? 'unknown' : show(v)), limit: guaranteed[key], isBytes: key.includes('bytes') }))
-    .filter(({ name, points }) => name !== 'Requests' || points.some(Boolean));
+  const all = figures.map(([name, key, show]) => ({ name, points: history[key].slice(first), show: (v) => (v == null ? 'unknown' : show(v)), limit: guaranteed[key], isBytes: key.includes('bytes') }))
+    .filter(({ name, points }) => !isUsage || name !== 'Requests' || points.some(Boolean));
   const range = [first, known.length].map((i) => history.from_ms + i * history.step_ms);
   const rows = known.slice(first).map((_, i) => count - 1 - i).filter((_, i) => i % Math.ceil(count / 12) === 0);
   return section([title, note(` since ${moment(0)}`)], spans, h('div.plots', all.map((figure) => plot(figure, moment, range))),
-    history.partial && h('p.note', `Incomplete data: no response from ${history.unreachable.join(', ') || 'some nodes'}.`),
+    history.partial && h('p.note', `Incomplete data: no response from ${(isUsage && history.unreachable.join(', ')) || 'some nodes'}.`),
     h('details', h('summary.note', 'Show as table'), table('Metrics', ['Time', ...all.map((p) => `#${p.name}`)], rows, (i) => [moment(i), ...all.map((p) => p.show(p.points[i]))])));
 }

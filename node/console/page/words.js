@@ -48,11 +48,13 @@ export function duration(text) {
 }
 export const named = (text) => (/^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$/.test(text) ? text : refuse(text, 'a name of 1-63 characters (a-z, 0-9 and inner hyphens)'));
 export function port(text) {
-  const [, ip, outer, inner, protocol] = /^(?:\[?(.+?)\]?:)?(\d+):(\d+)(?:\/(tcp|udp|proxy))?$/.exec(text) || refuse(text, 'a port mapping such as 8080:80');
-  return { ip, host_port: +outer, machine_port: +inner, protocol };
+  const [, ip, outer, inner, protocol, option] = /^(?:\[?(.+?)\]?:)?(\d+):(\d+)(?:\/(tcp|udp|proxy))?([/,]no-dnat)?$/.exec(text)
+    || refuse(text, 'a port mapping such as 8080:80');
+  return { ip, host_port: +outer, machine_port: +inner, protocol, no_dnat: option && true };
 }
-export function portText({ ip, host_port, machine_port, protocol = 'tcp' }) {
-  return `${ip ? (ip.includes(':') ? `[${ip}]:` : `${ip}:`) : ''}${host_port}:${machine_port}${protocol === 'tcp' ? '' : `/${protocol}`}`;
+export function portText({ ip, host_port, machine_port, protocol = 'tcp', no_dnat }) {
+  const suffix = [protocol !== 'tcp' && protocol, no_dnat && 'no-dnat'].filter(Boolean).join(',');
+  return `${ip ? (ip.includes(':') ? `[${ip}]:` : `${ip}:`) : ''}${host_port}:${machine_port}${suffix && `/${suffix}`}`;
 }
 
 // Variables, one a line. A value with a line end or another control character is written as a string of JSON.

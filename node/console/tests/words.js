@@ -8,7 +8,7 @@ same(['512m', '1.5GiB', '64 Mi', '1000'].map(size), [512 << 20, 3 << 29, 64 << 2
 same([3 << 29, 1001].map(exact), ['1536MiB', '1001']);
 same([0, 1536, 2 ** 40].map(bytes), ['0 B', '1.5 KiB', '1 TiB']);
 same(['0.5', '250m'].map(millis), [500, 250]);
-for (const text of ['8080:80', '10.0.0.1:53:53/udp', '[fd00::1]:80:80']) same(portText(port(text)), text);
+for (const text of ['8080:80', '10.0.0.1:53:53/udp', '[fd00::1]:80:80', '1:1/no-dnat', '1:1/udp,no-dnat']) same(portText(port(text)), text);
 same(split('sh -c "a \'b\'" \'\' x\'y z\''), ['sh', '-c', "a 'b'", '', 'xy z']);
 
 const variables = { A: 'x=y ', B: 'two\nlines', C: '"quoted"', D: '' };

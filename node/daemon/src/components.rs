@@ -99,13 +99,14 @@ fn new_network(
     tenancy: &Arc<Tenancy>,
     (host, runtime): (&Arc<dyn Host>, &Arc<dyn Runtime>),
     overlay: Overlay,
+    uses_dnat: bool,
 ) -> Arc<Network> {
     let (requests, tenancy, host, runtime) = (requests.clone(), tenancy.clone(), host.clone(), runtime.clone());
-    Network::new(NetworkParts { requests, tenancy, host, runtime, overlay })
+    Network::new(NetworkParts { requests, tenancy, host, runtime, overlay, uses_dnat })
 }
 
 impl Components {
-    pub(crate) fn new(cluster: &Cluster, services: HostServices) -> Self {
+    pub(crate) fn new(cluster: &Cluster, services: HostServices, uses_dnat: bool) -> Self {
         let HostServices { host, runtime, layers, volumes: store, ports, overlay, images, sink_transport } = services;
         let requests = Requests::new(cluster.clone());
         let scheduler = Scheduler::new(cluster.clone());
@@ -122,7 +123,7 @@ impl Components {
             volume_store: store.clone(),
         });
         let volumes = VolumeManager::new(requests.clone(), agent.clone(), runtime.clone(), runtime.clone(), store);
-        let network = new_network(&requests, &tenancy, (&host, &runtime), overlay);
+        let network = new_network(&requests, &tenancy, (&host, &runtime), overlay, uses_dnat);
         let kv = KvService::new(cluster.clone(), &agent, runtime.clone());
         let ingress = Ingress::new(requests.clone(), tenancy.clone(), agent.clone(), scheduler.clone());
         let migrator = Migrator::new(requests.clone(), agent.clone(), runtime.clone(), volumes.clone(), images.clone());

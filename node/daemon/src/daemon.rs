@@ -27,6 +27,7 @@ use smartnode_cluster::{
 };
 use smartnode_migration::{Migrator, SHUTDOWN_GRACE, UndrainTask};
 use smartnode_network::{HostSwitches, Overlay};
+use smartnode_proxy::dns::DnsStandby;
 use smartnode_proxy::{Manager, ProxyHandle};
 use smartnode_runtime::Runtime;
 use smartnode_runtime::absent::NoMachines;
@@ -56,6 +57,11 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for announcing downtime before a reboot. It is longer, because without the announcement the machines fail
 /// over and lose their local disks.
 const REBOOT_ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Problems with the options that do not prevent a start.
+pub fn warnings(options: &NodeOptions) -> Vec<String> {
+    smartnode_ingress::acme_config_warning(options).into_iter().collect()
+}
 
 /// Runs a node until shutdown.
 pub fn run(options: NodeOptions, start: StartMode) -> BoxFuture<Result<(), CliError>> {
@@ -99,7 +105,8 @@ async fn run_node(options: NodeOptions, start: StartMode) -> Result<(), CliError
     let me = smartnode_cluster::member_id(&*seams.disk).map_err(|error| start_error(&error, &options.data_dir))?;
     fabric::enable_traffic_threads();
     let proxy = Manager::adopt(options.data_dir.clone()).await;
-    let parts = build_host_services(&options, host, me, seams.clock.clone(), proxy.handle())?;
+    let dns = DnsStandby::adopt(options.data_dir.clone()).await;
+    let parts = build_host_services(&options, host, me, seams.clock.clone(), proxy.handle(), dns.clone())?;
     let config = NodeConfig {
         version: VERSION,
         listen: options.listen,
@@ -108,6 +115,7 @@ async fn run_node(options: NodeOptions, start: StartMode) -> Result<(), CliError
         labels: options.labels.clone(),
         reserved_ports: [options.listen.port(), options.admin_listen.port()].into(),
         transfer_rate: options.transfer_rate,
+        uses_dnat: options.traffic.uses_dnat,
         snapshot_every: None,
     };
     // Otherwise the large and mostly unused buffers of Raft and QUIC would keep the pages that startup has freed.
@@ -118,13 +126,19 @@ async fn run_node(options: NodeOptions, start: StartMode) -> Result<(), CliError
         tracing::warn!(%error, "failed to write {CA_FILE} for remote clients");
     }
     let port = admin::port_config(&options, node.cluster().transport(), certificate);
-    let outcome = serve(node, proxy, port, &options).await;
+    let outcome = serve(node, proxy, &dns, port, &options).await;
     drop(lock);
     outcome
 }
 
 /// Serves clients until the node stops.
-async fn serve(node: Node, proxy: Manager, port: PortConfig, options: &NodeOptions) -> Result<(), CliError> {
+async fn serve(
+    node: Node,
+    proxy: Manager,
+    dns: &DnsStandby,
+    port: PortConfig,
+    options: &NodeOptions,
+) -> Result<(), CliError> {
     let migrator = node.migrator().clone();
     let served = AdminPort::start(port, node.backends()).await;
     let admin = match served {
@@ -139,21 +153,31 @@ async fn serve(node: Node, proxy: Manager, port: PortConfig, options: &NodeOptio
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
     tokio::spawn(heap::trim_periodically(agent.cluster().clone()));
     let (acme, trusted) = (options.acme.clone(), options.trusted_proxies.clone());
-    let ingress = node.components.ingress.start(proxy.handle(), options.ingress, acme, trusted);
+    let ingress = node.components.ingress.start(proxy.handle(), options.ingress, acme, trusted, &options.traffic);
     let proxy = crate::proxy::start(proxy, &node.components, options);
     let outcome = wait_for_stop(&agent, &migrator, options.reboot_absence, node.change_role()).await;
     if !matches!(outcome, Ok(StopReason::RoleChanged)) {
         let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
     }
+    let is_orderly = matches!(outcome, Ok(StopReason::Requested | StopReason::RoleChanged));
+    if is_orderly {
+        agent.drain_port_clients().await;
+    }
     if let Some(ingress) = ingress {
         ingress.stop().await;
     }
-    proxy.stop().await;
+    if is_orderly {
+        tokio::join!(proxy.stop(), agent.drain_tunnels());
+    } else {
+        proxy.stop().await;
+    }
+    dns.stop().await;
     admin.stop().await;
     node.stop().await;
     let outcome = outcome?;
     if matches!(outcome, StopReason::Removed | StopReason::Cloned(_)) || migrator.purge_on_exit().is_some() {
         smartnode_proxy::stop_all(&options.data_dir);
+        dns.remove();
         stop_all_machines(&**agent.runtime()).await;
     }
     clean_up(&agent, &migrator, &options.data_dir, outcome)
@@ -395,9 +419,10 @@ fn build_host_services(
     node: fabric::NodeId,
     clock: Arc<dyn Clock>,
     ports: Arc<ProxyHandle>,
+    dns: Arc<DnsStandby>,
 ) -> Result<HostServices, CliError> {
     let data = options.data_dir.clone();
-    let overlay = Overlay::new(node, Plane::new(node, clock.clone()), Box::new(HostSwitches::new(node)));
+    let overlay = Overlay::new(node, Plane::new(node, clock.clone()), Box::new(HostSwitches::new(node, dns)));
     let networks = Arc::new(overlay.clone());
     let opened = ContainerRuntime::open(ContainerConfig { data: data.clone(), node, exe: None, networks });
     let (runtime, host): (Arc<dyn Runtime>, Arc<dyn Host>) = match opened {

@@ -7,6 +7,7 @@
 mod announce;
 mod components;
 pub mod daemon;
+pub mod dns_standby;
 #[cfg(test)]
 mod message_fuzzing;
 pub mod proxy;
@@ -191,7 +192,7 @@ impl Node {
         });
         let (reserved_ports, dynamic_listen) = (config.reserved_ports, resolved.tracking_listen);
         let inputs = TaskInputs { file, declared, credentials, reserved_ports, dynamic_listen };
-        Ok(Self::run(Components::new(&cluster, parts), &servers, inputs)?)
+        Ok(Self::run(Components::new(&cluster, parts, config.uses_dnat), &servers, inputs)?)
     }
 
     /// Starts serving peers, and spawns every task.

@@ -70,7 +70,7 @@ fn decode_as_all_types(body: &[u8]) {
         DeleteRequestV1
     );
     feed!(IncarnationV1, SignedIncarnationV1, ProbeResponseV1);
-    feed!(SessionRequestV1, LogRequestV1, smartnode_runtime::log::LogChunkV1);
+    feed!(ProbeRequestV1, UpstreamRequestV1, SessionRequestV1, LogRequestV1, smartnode_runtime::log::LogChunkV1);
     feed!(EvictionRequestV1, EvictionStatusV1);
     feed!(EstimateRequestV1, EstimateResponseV1, OperationRequestV1, OperationResponseV1);
     feed!(StoreRequestV1, smartnode_kv::request::KvResponseV1);
@@ -87,8 +87,8 @@ fn decode_as_all_types(body: &[u8]) {
     feed!(CopyRequestV1, VolumesRequestV1, VolumesResponseV1, HoldersRequestV1, HoldersResponseV1);
     feed!(RetainedTargetsRequestV1, RetainedTransferV1, StandbyContentV1, StandbyMoveV1, StandbyVolumesV1);
     feed!(SizeRequestV1, SizeResponseV1, UnusedCopyRequestV1, UnusedCopyResponseV1);
-    feed!(HistoryRequestV1, HistoryResponseV1, AuditMessageV1, LogCopyMessageV1);
-    feed!(DenialsRequestV1, DenialsResponseV1, OutboxRequestV1, OutboxResponseV1);
+    feed!(HistoryRequestV1, HistoryResponseV1, AuditMessageV1, LogCopyMessageV1, TrafficRequestV1, TrafficResponseV1);
+    feed!(DenialsRequestV1, DenialsResponseV1, OutboxRequestV1, OutboxResponseV1, AccessQueryV1, AccessLinesV1);
     feed!(FolderRequestV1, FolderResponseV1, ConfirmSyncV1, TimesRequestV1, TimesResponseV1);
     feed!(StoreMessageV1, UsageMessageV1, UnsentUsageV1, RetainLogsRequestV1);
     feed!(smartnode_storage::logs::LogQueryV1, smartnode_storage::logs::LogMatchesV1);

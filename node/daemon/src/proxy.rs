@@ -1,32 +1,25 @@
 //! Wires up the proxy process: its entry point, and the daemon's services for it.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::model::MachineState;
-use fabric::{ConnectionClass, MachineId, NodeId, wire};
-use smartnode_agent::{Agent, READY_TIMEOUT};
-use smartnode_cluster::{
-    CLIENT_ADDRESS_LEVEL, CONNECT_STREAM, CONNECT_WHEN_READY_STREAM, ConnectRequestV1, ConnectRequestV2,
-    DATAGRAMS_STREAM, STATUS_RPC, StatusRequestV1, decode_status_response, is_unready,
-};
+use fabric::model::PortKind;
+use fabric::{MachineId, NodeId};
+use smartnode_agent::{Agent, PortStream, UpstreamRequestV1};
 use smartnode_ingress::{IngressServer, ProxyCalls};
-use smartnode_proxy::{ARGV0, Backend, ConnectV1, Context, Manager, RunningManager, StreamKindV1};
+use smartnode_proxy::{ARGV0, Backend, ConnectV1, Context, Endpoint, Manager, RunningManager, StreamKindV1, Ticket};
 use smartnode_runtime::Duplex;
 use smartnode_settings::config::{LogFormat, NodeOptions};
-use tokio::runtime::Builder;
+use tokio::sync::watch;
 
 use crate::components::Components;
 
-/// How long another node may take to connect to its machine.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// Runs the proxy process if `argv[0]` selects it, and returns its exit code.
 pub fn dispatch(args: &[OsString], init_logging: fn(LogFormat)) -> Option<i32> {
-    let [name, data_dir, fingerprint, node, log_format] = args else { return None };
+    let [name, data_dir, fingerprint, node, log_format, threads] = args else { return None };
     if name != ARGV0 {
         return None;
     }
@@ -35,9 +28,7 @@ pub fn dispatch(args: &[OsString], init_logging: fn(LogFormat)) -> Option<i32> {
     let run = || {
         smartnode_runtime::supervisor::detach()?;
         nix::sys::prctl::set_name(c"smartnode-proxy")?;
-        let threads = fabric::traffic_thread_count();
-        let mut builder = if threads == 1 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
-        let runtime = builder.worker_threads(threads).enable_all().build()?;
+        let runtime = smartnode_proxy::build_runtime(threads.to_str().and_then(|count| count.parse().ok()))?;
         let context = Context::new(data_dir.into(), node);
         context.budgets.watch_machines(smartnode_runtime::cgroup::load_source(&format!("smartnode-{}", node.short())));
         runtime.block_on(smartnode_proxy::serve(context.clone(), IngressServer::new(context), fingerprint))
@@ -47,6 +38,9 @@ pub fn dispatch(args: &[OsString], init_logging: fn(LogFormat)) -> Option<i32> {
 
 pub(crate) fn start(manager: Manager, components: &Components, options: &NodeOptions) -> RunningManager {
     let (agent, cluster) = (components.agent.clone(), components.agent.cluster());
+    if options.traffic.uses_tcp_tunnels {
+        agent.enable_tcp_tunnels(options.listen);
+    }
     let backend = DaemonBackend {
         agent,
         ingress: ProxyCalls::new(components.ingress.clone(), manager.handle()),
@@ -56,7 +50,8 @@ pub(crate) fn start(manager: Manager, components: &Components, options: &NodeOpt
     let log_format = if options.log_format == LogFormat::Json { "json" } else { "text" };
     // A change of role replaces the proxy, so that a demoted node keeps no private keys in memory.
     let settings = format!("{:?} {} {:?}", cluster.role(), options.ingress, options.trusted_proxies);
-    manager.start(Arc::new(backend), vec![cluster.me().to_string(), log_format.to_owned()], &settings)
+    let threads = options.traffic.threads.map_or_else(|| "auto".to_owned(), |count| count.to_string());
+    manager.start(Arc::new(backend), vec![cluster.me().to_string(), log_format.to_owned(), threads], &settings)
 }
 
 struct DaemonBackend {
@@ -68,27 +63,31 @@ struct DaemonBackend {
 
 #[async_trait]
 impl Backend for DaemonBackend {
-    async fn connect(&self, request: &ConnectV1) -> io::Result<Box<dyn Duplex>> {
+    async fn connect(&self, request: &ConnectV1, ticket: Option<Ticket>) -> io::Result<Box<dyn Duplex>> {
         let ConnectV1 { kind, node, machine, port, client, .. } = *request;
         if node == smartnode_ingress::REMOTE_NODE {
             let route = self.routes.site_route(machine).ok_or(io::ErrorKind::NotFound)?;
             return Ok(Box::new(self.sites.connect_ingress(route).await.map_err(io::Error::other)?));
         }
-        let cluster = self.agent.cluster();
-        let (rpc, timeout) = match kind {
-            StreamKindV1::Client | StreamKindV1::Upstream => (CONNECT_STREAM, CONNECT_TIMEOUT),
-            StreamKindV1::UpstreamWhenReady => (CONNECT_WHEN_READY_STREAM, READY_TIMEOUT + CONNECT_TIMEOUT),
-            StreamKindV1::Datagrams => (DATAGRAMS_STREAM, CONNECT_TIMEOUT),
+        let opened = match kind {
+            StreamKindV1::Client => self.agent.open_published(node, machine, PortKind::Tcp, port, client).await,
+            StreamKindV1::Datagrams => self.agent.open_published(node, machine, PortKind::Udp, port, client).await,
+            _ => {
+                let from_network =
+                    matches!(kind, StreamKindV1::NetworkUpstream | StreamKindV1::NetworkUpstreamWhenReady);
+                let when_ready =
+                    matches!(kind, StreamKindV1::UpstreamWhenReady | StreamKindV1::NetworkUpstreamWhenReady);
+                let upstream = UpstreamRequestV1 { machine, port, from_network, when_ready, ticket };
+                self.agent.open_upstream(node, upstream).await.map(|stream| Box::new(stream) as PortStream)
+            }
         };
-        let supports_v2 = cluster.ledger().read(|state| state.settings.feature_level >= CLIENT_ADDRESS_LEVEL);
-        let header = match client.filter(|_| supports_v2) {
-            Some(client) => wire::encode(&ConnectRequestV2 { machine, port, client }),
-            None => wire::encode(&ConnectRequestV1 { machine, port }),
-        };
-        let opened = cluster.transport().open_stream(node, ConnectionClass::Published, rpc, header, timeout).await;
         // Not earlier: other tenants may be waiting for the same dial.
         self.agent.tunnel_budgets().account(request.payer.as_ref()).charge_task();
-        Ok(Box::new(opened.map_err(io::Error::other)?))
+        opened.map_err(Agent::tunnel_error)
+    }
+
+    async fn tcp_endpoint(&self, node: NodeId) -> io::Result<Option<Endpoint>> {
+        self.agent.tcp_endpoint(node).await
     }
 
     async fn is_healthy(&self, node: NodeId, machine: MachineId) -> io::Result<bool> {
@@ -96,11 +95,11 @@ impl Backend for DaemonBackend {
         if node == smartnode_ingress::REMOTE_NODE {
             return Ok(true);
         }
-        let request = wire::encode(&StatusRequestV1 { machines: vec![machine] });
-        let response = self.agent.cluster().call(node, STATUS_RPC, request, CONNECT_TIMEOUT).await;
-        let statuses = decode_status_response(&response.map_err(io::Error::other)?).map_err(io::Error::other)?;
-        let has_process = |state| matches!(state, MachineState::Running | MachineState::Frozen);
-        Ok(statuses.iter().any(|status| has_process(status.state) && !is_unready(status)))
+        self.agent.probe_machine(node, machine).await.map_err(io::Error::other)
+    }
+
+    fn unreachable_nodes(&self) -> watch::Receiver<BTreeSet<NodeId>> {
+        self.agent.watch_unreachable_nodes()
     }
 
     async fn call(&self, request: &[u8]) -> io::Result<Vec<u8>> {

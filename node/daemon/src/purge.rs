@@ -27,6 +27,7 @@ const FILES: &[&str] = &[
     SOCKET_FILE,
     smartnode_proxy::PROXY_SOCKET,
     smartnode_proxy::RELAY_SOCKET,
+    smartnode_proxy::dns::DNS_SOCKET,
     LOG_FILE,
     LOG_FILE_OLD,
     smartnode_agent::MOVES_IN_FILE,
@@ -46,6 +47,7 @@ type Directory = (&'static str, fn(&str) -> bool);
 
 const DIRECTORIES: &[Directory] = &[
     (smartnode_telemetry::AUDIT_DIRECTORY, |name| smartnode_telemetry::AUDIT_FILES.contains(&name)),
+    (smartnode_ingress::access_log::DIRECTORY, |name| name.parse::<fabric::model::Name>().is_ok()),
     ("images", |name| images::store::DIRECTORIES.contains(&name)),
     (logs::DIRECTORY, |name| logs::parse_tenant_dir(name).is_some() || name.ends_with(".json")),
     ("machines", |name| leading_id(name).parse::<MachineId>().is_ok()),

@@ -93,6 +93,14 @@ impl GoodTemplate {
     }
 }
 
+/// Times are in Unix milliseconds.
+#[derive(Debug)]
+pub(crate) struct RestoredVolume {
+    pub name: Name,
+    pub snapshot_ms: u64,
+    pub restored_ms: u64,
+}
+
 /// Stores chunks, and packs, reads and deletes images.
 #[async_trait]
 pub(crate) trait DeployImages: Send + Sync {
@@ -125,6 +133,8 @@ pub(crate) trait DeployVolumes: Send + Sync {
     fn volume_claims(&self) -> BTreeMap<String, Claims>;
     /// The values of a label on the machines that mount a volume.
     fn mounting_machine_labels(&self, volume: &str, label: &str) -> BTreeSet<String>;
+    /// The volumes of a project's machines that have not moved since they were restored from a snapshot.
+    fn restored_volumes(&self, project: &str) -> Vec<RestoredVolume>;
     /// Replaces a project's claim on a volume. Empty `sources` release the claim.
     async fn set_claim(&self, volume: &str, project: &str, sources: &BTreeSet<String>) -> Result<()>;
     /// The compressed list of the files uploaded to a volume, with their fingerprints. Empty if none is recorded.

@@ -244,6 +244,9 @@ impl Deployer {
     /// Executes a deployment for as long as this node holds the fencing token and the caller stays authorized. Returns
     /// the packed task of its monitor, if it needs one.
     async fn execute_fenced(&self, run: &Execution, progress: &Progress) -> Result<Option<Vec<u8>>> {
+        if let Some(fence) = run.fence {
+            self.wait_for_record(fence.request).await;
+        }
         let task: Task = unpack(&run.task)?;
         let caller = task.caller()?;
         let fence = run.fence.map(|token| smartnode_api_types::backend::Fence {
@@ -287,6 +290,15 @@ impl Deployer {
             outcome = task.request.run(&job, &run.key.name, &run.spec, &run.logins) => outcome,
         }?;
         Ok(monitor.map(|request| pack(&Task { request, ..task })))
+    }
+
+    /// Waits until this node has applied a committed request. Until then, clients see only the local operation, and
+    /// would take an interruption for the result of a deployment that a supervisor resumes.
+    async fn wait_for_record(&self, id: OperationId) {
+        let ledger = self.cluster.ledger();
+        while ledger.read(|state| state.deployment_request(id).is_none()) && ledger.linearizable().await.is_err() {
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     async fn write_as_system(&self, command: Command) -> std::result::Result<(), LedgerError> {

@@ -30,6 +30,7 @@ mod operations;
 mod output;
 mod project;
 mod request;
+mod route_changes;
 mod stored_view;
 
 use std::sync::Arc;

@@ -6,14 +6,16 @@
 use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
+use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
-use hyper::header::{HeaderValue, RETRY_AFTER};
-use hyper::{Method, Request, Response};
+use hyper::header::{DATE, HeaderMap, HeaderValue, RETRY_AFTER};
+use hyper::{Method, Request, Response, StatusCode};
 use instant_acme::{
     Account, AccountCredentials, AuthorizationStatus, BodyWrapper, BytesResponse, CertificateIdentifier, ChallengeType,
-    Error as ClientError, HttpClient, Identifier, NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
+    Error as ClientError, ExternalAccountKey, HttpClient, Identifier, NewAccount, NewOrder, Order, OrderStatus,
+    Problem, RetryPolicy,
 };
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -23,11 +25,13 @@ use thiserror::Error;
 use crate::limits::{ACME_BYTES_MAX, ACME_TIMEOUT, ORDER_TIMEOUT};
 
 const DEFAULT_RETRY_AFTER_SECS: &str = "21600";
+/// Applies to status 429 or 503 without a usable `Retry-After`.
+const DEFAULT_THROTTLE_DELAY: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Error)]
 pub enum AcmeError {
     /// The server refuses, or cannot be reached.
-    #[error("failed to obtain a certificate from the ACME server")]
+    #[error("ACME request failed")]
     Server(#[from] ClientError),
     /// The HTTP client could not be created.
     #[error("no CA certificates found on this host to verify the ACME server")]
@@ -42,6 +46,45 @@ pub enum AcmeError {
     ChallengeFailed(String),
     #[error("the certificate has no authority key identifier")]
     NoIdentifier,
+}
+
+/// The server asks the client to come back later.
+#[derive(Debug, Error)]
+#[error("{status}: {detail}")]
+pub struct Throttled {
+    status: StatusCode,
+    detail: String,
+    pub retry_after: Duration,
+}
+
+impl Throttled {
+    fn new(status: StatusCode, headers: &HeaderMap, body: &[u8]) -> Self {
+        let detail = serde_json::from_slice::<Problem>(body).ok().and_then(|problem| problem.detail);
+        let retry_after = retry_after(headers).unwrap_or(DEFAULT_THROTTLE_DELAY);
+        Throttled { status, detail: detail.unwrap_or_else(|| "no details".to_owned()), retry_after }
+    }
+
+    /// Whether the whole server is unavailable. A rate limit may concern only one domain.
+    pub fn is_outage(&self) -> bool {
+        self.status == StatusCode::SERVICE_UNAVAILABLE
+    }
+}
+
+/// A date is compared with the server's own clock.
+fn retry_after(headers: &HeaderMap) -> Option<Duration> {
+    let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
+    if let Ok(seconds) = text.parse() {
+        return Some(Duration::from_secs(seconds));
+    }
+    let now = httpdate::parse_http_date(headers.get(DATE)?.to_str().ok()?).ok()?;
+    Some(httpdate::parse_http_date(text).ok()?.duration_since(now).unwrap_or_default())
+}
+
+/// Binds a new ACME account to a customer account at the CA (RFC 8555, 7.3.4).
+#[derive(PartialEq, Eq)]
+pub struct ExternalAccount {
+    pub key_id: String,
+    pub hmac_key: Vec<u8>,
 }
 
 /// How the ACME server verifies control of a domain.
@@ -61,6 +104,27 @@ pub struct RenewalWindow {
 }
 
 impl AcmeError {
+    pub fn throttled(&self) -> Option<&Throttled> {
+        match self {
+            AcmeError::Server(ClientError::Other(error)) => error.downcast_ref(),
+            _ => None,
+        }
+    }
+
+    /// Whether the `replaces` field may have caused this error. RFC 9773 names no error type for most such cases.
+    fn rejects_replacement(&self) -> bool {
+        match self {
+            AcmeError::Server(ClientError::Api(problem)) => {
+                let kind = problem.r#type.as_deref().and_then(|kind| kind.rsplit(':').next());
+                matches!(kind, Some("alreadyReplaced" | "conflict" | "malformed" | "unauthorized"))
+            }
+            AcmeError::Server(ClientError::Unsupported(_)) => true,
+            // The library reports in this form that the server has ignored the field.
+            AcmeError::Server(ClientError::Other(error)) => !error.is::<Throttled>() && !error.is::<reqwest::Error>(),
+            _ => false,
+        }
+    }
+
     /// Whether the server no longer recognizes the account, so a new one may help.
     pub fn is_unknown_account(&self) -> bool {
         let kind = match self {
@@ -103,6 +167,10 @@ impl HttpClient for AcmeHttpClient {
             let Some(bytes) = read_body(&mut reply, ACME_BYTES_MAX).await.map_err(failed)? else {
                 return Err(ClientError::Str("ACME response exceeds the size limit"));
             };
+            // The library's errors omit the headers.
+            if matches!(reply.status(), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
+                return Err(ClientError::Other(Box::new(Throttled::new(reply.status(), reply.headers(), &bytes))));
+            }
             let mut response = Response::new(Full::new(Bytes::from(bytes)));
             *response.status_mut() = reply.status();
             response.headers_mut().extend(reply.headers().clone());
@@ -128,12 +196,17 @@ pub struct AcmeClient {
 
 impl AcmeClient {
     /// Creates an account, which accepts the server's terms of service.
-    pub async fn register(directory: &str, contact: Option<&str>) -> Result<Self, AcmeError> {
+    pub async fn register(
+        directory: &str,
+        contact: Option<&str>,
+        external: Option<&ExternalAccount>,
+    ) -> Result<Self, AcmeError> {
+        let external = external.map(|it| ExternalAccountKey::new(it.key_id.clone(), &it.hmac_key));
         let contact: Vec<String> = contact.iter().map(|address| format!("mailto:{address}")).collect();
         let contact: Vec<&str> = contact.iter().map(String::as_str).collect();
         let new = NewAccount { contact: &contact, terms_of_service_agreed: true, only_return_existing: false };
         let builder = Account::builder_with_http(AcmeHttpClient::new(directory)?);
-        let (account, credentials) = builder.create(&new, directory.to_owned(), None).await?;
+        let (account, credentials) = builder.create(&new, directory.to_owned(), external.as_ref()).await?;
         Ok(AcmeClient { account, credentials: Some(serde_json::to_string(&credentials)?) })
     }
 
@@ -172,9 +245,9 @@ impl AcmeClient {
                 Some(id) => (NewOrder::new(&identifiers).replaces(id), true),
                 None => (NewOrder::new(&identifiers), false),
             };
-            match self.account.new_order(&request).await {
+            match self.account.new_order(&request).await.map_err(AcmeError::from) {
                 // An interrupted order may have replaced the certificate already, or another account obtained it.
-                Err(_) if is_replacement => {}
+                Err(error) if is_replacement && error.rejects_replacement() => {}
                 placed => break placed?,
             }
         };
@@ -233,6 +306,10 @@ impl PendingOrder {
         let status = match self.open_challenge(true).await {
             Ok(()) => self.order.poll_ready(&retry).await.map_err(AcmeError::from),
             Err(error) => Err(error),
+        };
+        let status = match status {
+            Err(error) if error.throttled().is_some() => return Err(error),
+            status => status,
         };
         if !matches!(status, Ok(OrderStatus::Ready)) {
             return Err(match (self.challenge_error().await, status) {

@@ -1,7 +1,7 @@
 //! TLS to machines that accept nothing else.
 //!
-//! Certificates are not verified. The connection is addressed by machine ID, and runs inside one host or over the
-//! cluster's authenticated transport, so no other server can answer it.
+//! Certificates are verified only if the route has `verify`. The connection is addressed by machine ID, and runs inside
+//! one host or over the cluster's authenticated transport, so no other server can answer it.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -9,63 +9,133 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use rustls::client::Resumption;
+use fabric::model::BackendVerify;
+use ring::digest::{SHA256, digest};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::ring::default_provider;
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::Duplex;
 
-/// Starts TLS with `host` as the server name. A wildcard sends no name.
-pub(crate) async fn connect(stream: Box<dyn Duplex>, host: &str, alpn: &[u8]) -> io::Result<Box<dyn Duplex>> {
-    let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()));
-    let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
-    let mut config =
-        builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate)).with_no_client_auth();
+/// Starts TLS with `host` as the default server name. A wildcard sends no name.
+pub(crate) async fn connect(
+    stream: Box<dyn Duplex>,
+    host: &str,
+    verify: Option<&BackendVerify>,
+    alpn: &[u8],
+) -> io::Result<Box<dyn Duplex>> {
+    let mut config = client_config(verify).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
     (config.alpn_protocols, config.resumption) = (vec![alpn.to_vec()], Resumption::disabled());
-    let name = ServerName::try_from(host.to_owned()).unwrap_or_else(|_| Ipv4Addr::LOCALHOST.into());
+    let host = verify.and_then(|verify| verify.server_name.as_deref()).unwrap_or(host);
+    config.enable_sni = !host.starts_with('*');
+    // CAs issue no names with an underscore, so only a wildcard certificate matches this label.
+    let name = ServerName::try_from(host.replace('*', "_any")).unwrap_or_else(|_| Ipv4Addr::LOCALHOST.into());
     Ok(Box::new(LenientClose(TlsConnector::from(Arc::new(config)).connect(name, stream).await?)))
 }
 
-#[derive(Debug)]
-struct AnyCertificate;
+/// Whether [`connect`] failed because of the machine's certificate.
+pub(crate) fn is_certificate_error(error: &io::Error) -> bool {
+    matches!(error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()), Some(Error::InvalidCertificate(_)))
+}
 
-impl ServerCertVerifier for AnyCertificate {
+fn client_config(verify: Option<&BackendVerify>) -> Result<ClientConfig, Error> {
+    let provider = Arc::new(default_provider());
+    let algorithms = provider.signature_verification_algorithms;
+    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    let verifier = Arc::new(Verifier { verify: verify.cloned(), algorithms });
+    Ok(builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
+}
+
+fn trusted_roots(authorities: &[Vec<u8>]) -> Result<Arc<RootCertStore>, Error> {
+    if authorities.is_empty() {
+        return Ok(smartnode_http_client::ROOTS.clone());
+    }
+    let mut roots = RootCertStore::empty();
+    authorities.iter().try_for_each(|der| roots.add(CertificateDer::from(&der[..])))?;
+    Ok(Arc::new(roots))
+}
+
+/// Checks the dates and name of a certificate that is itself trusted. Chain validation would reject the output of
+/// `openssl req -x509`, which is marked as a CA and by default has only a common name.
+fn verify_trusted(certificate: &CertificateDer<'_>, name: &ServerName<'_>, now: UnixTime) -> Result<(), Error> {
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).map_err(|_| CertificateError::BadEncoding)?;
+    let validity = parsed.validity();
+    if !(validity.not_before.timestamp()..=validity.not_after.timestamp()).contains(&(now.as_secs() as i64)) {
+        return Err(CertificateError::Expired.into());
+    }
+    let common_name = parsed.subject().iter_common_name().next().and_then(|it| it.as_str().ok());
+    let is_named = common_name.is_some_and(|it| it.eq_ignore_ascii_case(&name.to_str()));
+    if is_named && matches!(parsed.subject_alternative_name(), Ok(None)) {
+        return Ok(());
+    }
+    verify_server_name(&ParsedCertificate::try_from(certificate)?, name)
+}
+
+#[derive(Debug)]
+struct Verifier {
+    /// `None` accepts any certificate, even one that cannot be parsed.
+    verify: Option<BackendVerify>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
         _: &[u8],
-        _: UnixTime,
+        now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        let Some(verify) = &self.verify else { return Ok(ServerCertVerified::assertion()) };
+        if !verify.pins.is_empty() {
+            let fingerprint = digest(&SHA256, certificate);
+            if !verify.pins.iter().any(|pin| pin.as_slice() == fingerprint.as_ref()) {
+                return Err(CertificateError::ApplicationVerificationFailure.into());
+            }
+        } else if verify.authorities.iter().any(|der| der[..] == certificate[..]) {
+            verify_trusted(certificate, name, now)?;
+        } else {
+            let (parsed, roots) = (ParsedCertificate::try_from(certificate)?, trusted_roots(&verify.authorities)?);
+            verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, self.algorithms.all)?;
+            verify_server_name(&parsed, name)?;
+        }
         Ok(ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
         &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Ok(HandshakeSignatureValid::assertion())
+        match self.verify {
+            Some(_) => verify_tls12_signature(message, certificate, signature, &self.algorithms),
+            None => Ok(HandshakeSignatureValid::assertion()),
+        }
     }
 
     fn verify_tls13_signature(
         &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Ok(HandshakeSignatureValid::assertion())
+        match self.verify {
+            Some(_) => verify_tls13_signature(message, certificate, signature, &self.algorithms),
+            None => Ok(HandshakeSignatureValid::assertion()),
+        }
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        default_provider().signature_verification_algorithms.supported_schemes()
+        self.algorithms.supported_schemes()
     }
 }
 

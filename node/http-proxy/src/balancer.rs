@@ -1,10 +1,25 @@
 //! Load balancing: chooses the machine for each request. Does no I/O.
 
-use crate::table::{MachinePort, Target};
+pub use crate::rotation::Rotation;
+use crate::table::{MachinePort, Table, Target, VirtualHost};
 
 /// Multiplier that maps request numbers to 100 buckets. It is coprime to 100, so any 100 consecutive requests hit each
 /// bucket once, and large, so that consecutive requests are spread across traffic shares.
 const STRIDE: usize = 61;
+
+/// Gives each route its own request counter. The counters of the `previous` table continue, or a quiet route would
+/// always start at its first machine.
+pub fn continue_rotations(table: &mut Table, previous: &Table) {
+    for (host, vhost) in &mut table.hosts {
+        let rotation = previous.hosts.get(host).map_or(&vhost.rotation, |previous| &previous.rotation);
+        vhost.rotation = rotation.for_prefixes(vhost.paths.keys());
+    }
+}
+
+/// Numbers a request within its route. Without a choice among `candidates`, the counter is not touched.
+pub(crate) fn number_request(vhost: &VirtualHost, prefix: &str, candidates: usize) -> usize {
+    if candidates > 1 || vhost.scaled_to_zero.contains_key(prefix) { vhost.rotation.advance(prefix) } else { 0 }
+}
 
 /// Whether a request falls in a traffic share, given as a range in percent.
 pub fn in_share([from, to]: [u8; 2], request_number: usize) -> bool {

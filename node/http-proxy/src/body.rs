@@ -1,129 +1,17 @@
-//! Request and response bodies that stream between clients and machines.
+//! Response bodies, from a machine or the ingress to the client.
 
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use http_body_util::combinators::UnsyncBoxBody;
+use hyper::Error;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use hyper::header::EXPECT;
-use hyper::http::request::Parts;
-use hyper::{Error, Version};
-use netvirt::limits::LINGER_MAX;
-use tokio::runtime::Handle;
-use tokio::time::{Instant, timeout};
 
 use crate::load::InFlightGuard;
 use crate::pool::PooledConnection;
-
-/// Tracks the upload of a request to a machine.
-#[derive(Debug)]
-pub(crate) struct UploadProgress {
-    since: Instant,
-    /// When data was last sent, in milliseconds after `since`.
-    last_sent_ms: AtomicU64,
-    ended: AtomicBool,
-}
-
-impl UploadProgress {
-    fn new(ended: bool) -> Arc<Self> {
-        Arc::new(UploadProgress {
-            since: Instant::now(),
-            last_sent_ms: AtomicU64::new(0),
-            ended: AtomicBool::new(ended),
-        })
-    }
-
-    fn record_frame(&self, ended: bool) {
-        self.last_sent_ms.store(self.since.elapsed().as_millis() as u64, Ordering::Relaxed);
-        if ended {
-            self.ended.store(true, Ordering::Relaxed);
-        }
-    }
-
-    /// Whether the whole request was sent.
-    pub(crate) fn has_ended(&self) -> bool {
-        self.ended.load(Ordering::Relaxed)
-    }
-
-    /// Deadline for the next request chunk or for the response.
-    pub(crate) fn deadline(&self, timeout: Duration) -> Instant {
-        self.since + Duration::from_millis(self.last_sent_ms.load(Ordering::Relaxed)) + timeout
-    }
-}
-
-/// A client's request body. If it is dropped before its end, the rest is read and discarded for up to `LINGER_MAX`.
-/// Closing a socket with unread data causes a TCP reset, which could make the client lose the response.
-#[derive(Debug)]
-pub(crate) struct RequestBody {
-    body: Option<Incoming>,
-    progress: Arc<UploadProgress>,
-    /// An HTTP/2 stream can be cancelled on its own, so its body needs no draining.
-    is_http2: bool,
-    /// The client is waiting for `100 Continue` before sending the body.
-    awaits_continue: bool,
-}
-
-impl RequestBody {
-    pub(crate) fn new(request: &Parts, body: Incoming) -> Self {
-        let (is_http2, awaits_continue) = (request.version >= Version::HTTP_2, request.headers.contains_key(EXPECT));
-        let progress = UploadProgress::new(body.is_end_stream());
-        RequestBody { body: Some(body), progress, is_http2, awaits_continue }
-    }
-
-    pub(crate) fn empty() -> Self {
-        RequestBody { body: None, progress: UploadProgress::new(true), is_http2: false, awaits_continue: false }
-    }
-
-    /// Used for timeouts while the body is being sent.
-    pub(crate) fn progress(&self) -> Arc<UploadProgress> {
-        self.progress.clone()
-    }
-}
-
-impl Body for RequestBody {
-    type Data = Bytes;
-    type Error = Error;
-
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
-        // hyper sends `100 Continue` when the body is first polled.
-        self.awaits_continue = false;
-        let Some(body) = &mut self.body else { return Poll::Ready(None) };
-        let mut frame = ready!(Pin::new(&mut *body).poll_frame(cx));
-        // Filter trailers too, since some servers merge them into the headers.
-        if let Some(trailers) = frame.as_mut().and_then(|frame| frame.as_mut().ok()?.trailers_mut()) {
-            crate::headers::remove_proxy_headers(trailers);
-        }
-        let ended = frame.is_none() || body.is_end_stream();
-        self.progress.record_frame(ended);
-        Poll::Ready(frame)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.as_ref().is_none_or(Body::is_end_stream)
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.as_ref().map_or_else(|| SizeHint::with_exact(0), Body::size_hint)
-    }
-}
-
-impl Drop for RequestBody {
-    fn drop(&mut self) {
-        let must_drain = !self.is_http2 && !self.awaits_continue && !self.progress.has_ended();
-        let (Some(mut body), Ok(runtime)) = (self.body.take().filter(|_| must_drain), Handle::try_current()) else {
-            return;
-        };
-        runtime.spawn(async move {
-            let discarding = async { while let Some(Ok(_)) = body.frame().await {} };
-            let _timed_out = timeout(LINGER_MAX, discarding).await;
-        });
-    }
-}
+pub(crate) use crate::upload::{ClientBody, RequestBody};
 
 #[derive(Debug)]
 pub(crate) enum ResponseBody {
@@ -154,14 +42,14 @@ impl ResponseBody {
     /// Wraps a machine's response body.
     pub(crate) fn from_machine(body: Incoming, connection: PooledConnection, busy: InFlightGuard) -> Self {
         let mut reply = ResponseBody::Machine { body, connection: Some(connection), busy: Some(busy) };
-        reply.release_if_done();
+        reply.release_if_done(false);
         reply
     }
 
     /// Returns the connection to the pool once the response is complete.
-    fn release_if_done(&mut self) {
+    fn release_if_done(&mut self, has_ended: bool) {
         if let ResponseBody::Machine { body, connection, busy } = self
-            && body.is_end_stream()
+            && (has_ended || body.is_end_stream())
         {
             drop(busy.take());
             if let Some(connection) = connection.take() {
@@ -182,15 +70,10 @@ impl Body for ResponseBody {
             ResponseBody::Machine { body, .. } => body,
         };
         let frame = ready!(Pin::new(body).poll_frame(cx));
-        match (&frame, &mut *self) {
-            (None, ResponseBody::Machine { connection, busy, .. }) => {
-                drop(busy.take());
-                if let Some(connection) = connection.take() {
-                    connection.release();
-                }
-            }
-            (Some(Ok(_)), reply) => reply.release_if_done(),
-            _ => {}
+        match &frame {
+            None => self.release_if_done(true),
+            Some(Ok(frame)) => self.release_if_done(frame.is_trailers()),
+            Some(Err(_)) => {}
         }
         Poll::Ready(frame)
     }

@@ -1,34 +1,40 @@
 //! Parses PEM certificates and selects one by the client's SNI name.
 
+mod chain;
+mod upload;
+
 use std::sync::Arc;
 
 use fabric::model::host_matches;
 use rustls::crypto::ring::default_provider;
+use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::{self, PemObject};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use thiserror::Error;
 use tokio::sync::watch;
-use x509_parser::extensions::{GeneralName, ParsedExtension};
-use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::table::Table;
+pub use self::chain::{Chain, ChainError};
+pub use self::upload::{normalize_chain, normalize_key};
+use crate::table::{Table, VirtualHost};
 
 /// Name in the ingress's self-signed certificate. `.invalid` cannot be registered (RFC 6761).
 const FALLBACK_NAME: &str = "front-door.invalid";
 
 #[derive(Debug, Error)]
 pub enum CertificateError {
-    #[error("no PEM certificate found")]
-    NoCertificate,
-    #[error("failed to parse PEM data")]
+    #[error(transparent)]
+    Chain(#[from] ChainError),
+    #[error("failed to parse the PEM private key")]
     Pem(#[from] pem::Error),
-    #[error("invalid X.509 certificate")]
-    Malformed,
-    /// The certificate and key do not match or have an unsupported type.
-    #[error("mismatched or unsupported certificate and key")]
-    Key(#[from] rustls::Error),
+    #[error("no unencrypted PEM private key found")]
+    NoKey,
+    #[error("unsupported private key: expected RSA with 2048 to 4096 bits, ECDSA P-256 or P-384, or Ed25519")]
+    UnsupportedKey,
+    #[error("the private key does not belong to the first certificate in the chain")]
+    KeyMismatch,
+    #[error("unsupported certificate")]
+    Unsupported(#[from] rustls::Error),
     /// Generating the self-signed certificate failed.
     #[error("failed to generate a self-signed certificate")]
     Generate(#[from] rcgen::Error),
@@ -50,11 +56,18 @@ pub struct Certificate {
 impl Certificate {
     /// Reads a certificate, followed by the chain of its issuers, and its key.
     pub fn from_pem(chain: &str, key: &str) -> Result<Self, CertificateError> {
-        let chain = CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<Vec<_>, _>>()?;
-        let (names, [not_before_ms, not_after_ms]) =
-            names_and_validity(chain.first().ok_or(CertificateError::NoCertificate)?)?;
-        let key = PrivateKeyDer::from_pem_slice(key.as_bytes())?;
-        let key = Arc::new(CertifiedKey::from_der(chain, key, &default_provider())?);
+        let Chain { der, names, not_before_ms, not_after_ms, .. } = Chain::from_pem(chain)?;
+        let key = match PrivateKeyDer::from_pem_slice(key.as_bytes()) {
+            Err(pem::Error::NoItemsFound) => return Err(CertificateError::NoKey),
+            key => key?,
+        };
+        let key =
+            default_provider().key_provider.load_private_key(key).map_err(|_| CertificateError::UnsupportedKey)?;
+        let key = Arc::new(CertifiedKey::new(der, key));
+        match key.keys_match() {
+            Err(rustls::Error::InconsistentKeys(_)) => return Err(CertificateError::KeyMismatch),
+            result => result?,
+        }
         Ok(Certificate { key, names, not_before_ms, not_after_ms })
     }
 
@@ -64,20 +77,11 @@ impl Certificate {
     }
 }
 
-/// Extracts a certificate's DNS names and its `[not_before, not_after]` times in Unix milliseconds.
-fn names_and_validity(der: &[u8]) -> Result<(Vec<String>, [u64; 2]), CertificateError> {
-    let (_, certificate) = X509Certificate::from_der(der).map_err(|_| CertificateError::Malformed)?;
-    let validity = certificate.validity();
-    let times = [validity.not_before.timestamp(), validity.not_after.timestamp()];
-    let mut names = Vec::new();
-    for extension in certificate.extensions() {
-        let ParsedExtension::SubjectAlternativeName(san) = extension.parsed_extension() else { continue };
-        names.extend(san.general_names.iter().filter_map(|name| match name {
-            GeneralName::DNSName(name) => Some(name.to_ascii_lowercase()),
-            _ => None,
-        }));
-    }
-    Ok((names, times.map(|seconds| u64::try_from(seconds).unwrap_or(0).saturating_mul(1000))))
+/// Whether a route of the domain requires HTTPS, which this node cannot serve with the domain's certificate.
+pub fn lacks_https(vhost: &VirtualHost, is_port_open: bool) -> bool {
+    let can_serve = is_port_open && vhost.key.is_some();
+    let allows_http = |prefix: &String| vhost.rule(prefix).is_some_and(|options| options.allow_http);
+    vhost.is_https_only() && !can_serve && !vhost.paths.keys().all(allows_http)
 }
 
 /// Selects the certificate for the requested domain, falling back to a self-signed one.
@@ -136,10 +140,25 @@ mod tests {
     }
 
     #[test]
+    fn https_needs_a_key_and_a_port_unless_all_routes_allow_http() {
+        let lacks = |vhost: &VirtualHost| [true, false].map(|is_port_open| lacks_https(vhost, is_port_open));
+        let mut vhost = VirtualHost { paths: [(String::new(), vec![])].into(), ..VirtualHost::default() };
+        assert_eq!(lacks(&vhost), [false, false]);
+        vhost.requires_https = true;
+        assert_eq!(lacks(&vhost), [true, true]);
+        vhost.rules.push((String::new(), fabric::model::RouteOptions::parse("allow-http").unwrap()));
+        assert_eq!(lacks(&vhost), [false, false]);
+        let (chain, key) = self_signed(&["a.example"]);
+        vhost.key = Some(Certificate::from_pem(&chain, &key).unwrap().key);
+        vhost.paths.insert("/admin".to_owned(), vec![]);
+        assert_eq!(lacks(&vhost), [false, true]);
+    }
+
+    #[test]
     fn mismatched_or_malformed_pem_is_rejected() {
         let ((chain, key), (_, other)) = (self_signed(&["a.example"]), self_signed(&["a.example"]));
-        assert!(matches!(Certificate::from_pem(&chain, &other), Err(CertificateError::Key(_))));
-        assert!(matches!(Certificate::from_pem("", &key), Err(CertificateError::NoCertificate)));
-        assert!(matches!(Certificate::from_pem(&chain, "none"), Err(CertificateError::Pem(_))));
+        assert!(matches!(Certificate::from_pem(&chain, &other), Err(CertificateError::KeyMismatch)));
+        assert!(matches!(Certificate::from_pem("", &key), Err(CertificateError::Chain(ChainError::Empty))));
+        assert!(matches!(Certificate::from_pem(&chain, "none"), Err(CertificateError::NoKey)));
     }
 }

@@ -64,7 +64,7 @@ pub(crate) struct ClientLimiter(Arc<Mutex<Counts>>);
 
 /// The key under which a client's limits are tracked. For IPv6 this is the /64 prefix, since one host can use any
 /// address in it.
-fn client_key(address: IpAddr) -> IpAddr {
+pub(crate) fn client_key(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V4(_) => address,
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & !u128::from(u64::MAX)).into(),
@@ -106,7 +106,8 @@ impl ClientLimiter {
         if !is_proxy {
             client.evictable.push(eviction.clone());
         }
-        Some(ClientConnection { clients: self.clone(), key, address, requests: client.requests.clone(), eviction })
+        let requests = client.requests.clone();
+        Some(ClientConnection { clients: self.clone(), key, address, is_proxied: false, requests, eviction })
     }
 }
 
@@ -131,6 +132,8 @@ pub(crate) struct ClientConnection {
     clients: ClientLimiter,
     key: IpAddr,
     pub address: IpAddr,
+    /// Whether a trusted proxy reported `address` with the PROXY protocol.
+    pub is_proxied: bool,
     requests: Arc<AtomicUsize>,
     eviction: Arc<Eviction>,
 }

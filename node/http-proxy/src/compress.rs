@@ -9,11 +9,12 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame};
-use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
+use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
-use hyper::{Error, Method, Response};
+use hyper::{Error, Method, Response, StatusCode};
 
 use crate::body::ResponseBody;
+use crate::headers::list_items;
 
 /// Smaller bodies fit in one packet anyway.
 const BODY_BYTES_MIN: u64 = 1_024;
@@ -21,11 +22,8 @@ const BODY_BYTES_MIN: u64 = 1_024;
 const LEVEL: u32 = 3;
 /// Endings of the compressible media types outside `text/`.
 const TYPE_SUFFIXES: [&str; 6] = ["json", "xml", "javascript", "/wasm", "/ttf", "/otf"];
-
-fn list_items(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
-    let lines = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
-    lines.flat_map(|line| line.split(',')).map(str::trim)
-}
+/// Ends an entity tag that the ingress has weakened. Servers that compress use `-gzip` themselves.
+const TAG_END: &str = "-ingress-gzip\"";
 
 fn accepts_gzip(request: &HeaderMap) -> bool {
     let accepts = |wanted: &str| {
@@ -48,31 +46,69 @@ fn is_compressible(response: &HeaderMap) -> bool {
         && !list_items(response, header::CACHE_CONTROL).any(|item| item.eq_ignore_ascii_case("no-transform"))
 }
 
-/// Returns whether to compress the response, and marks it for caches if that depends on the client.
+/// The tag for the compressed form of a response with a strong tag, which identifies the uncompressed bytes.
+fn compressed_tag(response: &HeaderMap) -> Option<HeaderValue> {
+    let tag = response.get(header::ETAG)?.as_bytes().strip_prefix(b"\"")?.strip_suffix(b"\"")?;
+    HeaderValue::from_bytes(&[b"W/\"", tag, TAG_END.as_bytes()].concat()).ok()
+}
+
+/// Restores the machine's tags in a request's conditions. `If-Range` stays, since ranges are never compressed.
+pub(crate) fn restore_tags(request: &mut HeaderMap) {
+    for name in [header::IF_MATCH, header::IF_NONE_MATCH] {
+        let header::Entry::Occupied(mut lines) = request.entry(name) else { continue };
+        for line in lines.iter_mut() {
+            let Some(text) = line.to_str().ok().filter(|text| text.contains(TAG_END)) else { continue };
+            let restore = |part: &str| match part.strip_suffix(TAG_END).and_then(|part| part.rsplit_once('"')) {
+                Some((before, tag)) => format!("{}\"{tag}\"", before.trim_end_matches("W/")),
+                None => part.to_owned(),
+            };
+            let restored: String = text.split_inclusive(TAG_END).map(restore).collect();
+            if let Ok(restored) = restored.try_into() {
+                *line = restored;
+            }
+        }
+    }
+}
+
+/// Returns whether to compress the body, and marks the response for caches if that depends on the client. Responses
+/// to `HEAD` and with status 304 get the headers of the response that they stand for.
 pub(crate) fn negotiate(request: &Parts, response: &mut Response<ResponseBody>) -> bool {
+    let (is_unmodified, is_empty) = (response.status() == StatusCode::NOT_MODIFIED, response.body().is_end_stream());
     let headers = response.headers_mut();
-    if !is_compressible(headers) {
+    // Most servers omit the media type from a 304.
+    if !is_unmodified && !is_compressible(headers) {
         return false;
     }
     if !list_items(headers, header::VARY).any(|item| item.eq_ignore_ascii_case("accept-encoding")) {
         headers.append(header::VARY, HeaderValue::from_static("Accept-Encoding"));
     }
-    let body = response.body();
-    let is_small = body.is_end_stream() || body.size_hint().exact().is_some_and(|bytes| bytes < BODY_BYTES_MIN);
-    !is_small && request.method != Method::HEAD && accepts_gzip(&request.headers)
+    if is_unmodified {
+        let is_cached = |tag: &HeaderValue| list_items(&request.headers, header::IF_NONE_MATCH).any(|it| tag == it);
+        if let Some(tag) = compressed_tag(headers).filter(is_cached) {
+            headers.insert(header::ETAG, tag);
+        }
+        return false;
+    }
+    let length = list_items(headers, header::CONTENT_LENGTH).next().and_then(|length| length.parse::<u64>().ok());
+    let is_wanted = length.is_none_or(|bytes| bytes >= BODY_BYTES_MIN) && accepts_gzip(&request.headers);
+    if is_wanted && request.method == Method::HEAD {
+        mark_compressed(headers);
+        return false;
+    }
+    is_wanted && !is_empty
 }
 
-pub(crate) fn gzip(mut response: Response<ResponseBody>) -> Response<ResponseBody> {
-    let headers = response.headers_mut();
+fn mark_compressed(headers: &mut HeaderMap) {
     headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     headers.remove(header::CONTENT_LENGTH);
     headers.remove(header::ACCEPT_RANGES);
-    // A strong tag identifies the uncompressed bytes.
-    if let Some(tag) = headers.get(header::ETAG).filter(|tag| tag.as_bytes().starts_with(b"\""))
-        && let Ok(weak) = HeaderValue::from_bytes(&[b"W/", tag.as_bytes()].concat())
-    {
-        headers.insert(header::ETAG, weak);
+    if let Some(tag) = compressed_tag(headers) {
+        headers.insert(header::ETAG, tag);
     }
+}
+
+pub(crate) fn gzip(mut response: Response<ResponseBody>) -> Response<ResponseBody> {
+    mark_compressed(response.headers_mut());
     let encoder = Some(GzEncoder::new(Vec::new(), Compression::new(LEVEL)));
     response.map(|source| ResponseBody::Boxed(GzipBody { source, encoder, trailers: None }.boxed_unsync()))
 }

@@ -25,6 +25,12 @@ impl TrustedProxies {
         self.0.iter().any(|subnet| subnet.contains(address))
     }
 
+    /// Whether a proxy reports a client whose address is hidden or invalid, such as `unknown`.
+    pub(crate) fn hides_client(&self, headers: &HeaderMap) -> bool {
+        let mut addresses = entries(headers, &X_FORWARDED_FOR, "for").into_iter().map(parse_address);
+        addresses.rfind(|entry| entry.is_none_or(|address| !self.contains(address))) == Some(None)
+    }
+
     /// The client of a request from `peer`, or `None` if `peer` is not a trusted proxy.
     ///
     /// Each proxy appends its own peer's address to the list. The last untrusted address is therefore the client's, and
@@ -33,33 +39,32 @@ impl TrustedProxies {
         if !self.contains(peer) {
             return None;
         }
-        let parts = |name: &HeaderName| {
-            let values = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
-            values.flat_map(|value| value.split(',')).map(str::trim).collect::<Vec<_>>()
-        };
-        let (mut addresses, mut schemes) = (parts(&X_FORWARDED_FOR), parts(&X_FORWARDED_PROTO));
-        // Prefer `X-Forwarded-*`, which all proxies set. A proxy without `Forwarded` support would pass on a value
-        // forged by the client.
-        let standard = if addresses.is_empty() || schemes.is_empty() { parts(&FORWARDED) } else { Vec::new() };
-        let values_of = |key: &str| standard.iter().filter_map(|&part| parameter(part, key)).collect::<Vec<_>>();
-        if addresses.is_empty() {
-            addresses = values_of("for");
-        }
-        if schemes.is_empty() {
-            schemes = values_of("proto");
-        }
         let mut address = peer;
-        for entry in addresses.into_iter().rev().map_while(parse_address) {
+        for entry in entries(headers, &X_FORWARDED_FOR, "for").into_iter().rev().map_while(parse_address) {
             address = entry;
             if !self.contains(entry) {
                 break;
             }
         }
-        let parse_scheme =
-            |entry: &&str| ["http", "https"].into_iter().find(|scheme| entry.eq_ignore_ascii_case(scheme));
-        let scheme = schemes.first().and_then(parse_scheme);
-        Some(ForwardedClient { address, scheme })
+        Some(ForwardedClient { address, scheme: reported_scheme(headers) })
     }
+}
+
+/// The client's scheme according to the forwarding headers.
+pub(crate) fn reported_scheme(headers: &HeaderMap) -> Option<&'static str> {
+    let entry = *entries(headers, &X_FORWARDED_PROTO, "proto").first()?;
+    ["http", "https"].into_iter().find(|scheme| entry.eq_ignore_ascii_case(scheme))
+}
+
+/// The list in the header `name`, or else the parameters `key` of `Forwarded`. All proxies set `X-Forwarded-*`, and one
+/// without `Forwarded` support would pass on a value forged by the client.
+fn entries<'a>(headers: &'a HeaderMap, name: &HeaderName, key: &str) -> Vec<&'a str> {
+    let is_standard = !headers.contains_key(name);
+    let lines = if is_standard { headers.get_all(FORWARDED) } else { headers.get_all(name) };
+    // Split before decoding, so that a client's invalid bytes cannot hide the entry that the proxy appended.
+    let parts = lines.iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+    let parts = parts.map(|part| str::from_utf8(part).unwrap_or_default().trim());
+    parts.filter_map(|part| if is_standard { parameter(part, key) } else { Some(part) }).collect()
 }
 
 /// The value of a parameter in an element of `Forwarded` (RFC 7239), as in `for=192.0.2.7;proto=https`.
@@ -105,6 +110,7 @@ mod tests {
         assert_eq!(address(&[("x-forwarded-for", "127.0.0.1, 192.0.2.7, 10.0.0.2")]), "192.0.2.7");
         assert_eq!(address(&[("x-forwarded-for", "127.0.0.1"), ("x-forwarded-for", "192.0.2.7")]), "192.0.2.7");
         assert_eq!(address(&[("x-forwarded-for", "192.0.2.7"), ("forwarded", "for=127.0.0.1")]), "192.0.2.7");
+        assert_eq!(address(&[("x-forwarded-for", "é, 192.0.2.7"), ("forwarded", "for=127.0.0.1")]), "192.0.2.7");
         assert_eq!(address(&[("x-forwarded-for", "192.0.2.7, unknown")]), "10.0.0.1");
         assert_eq!(address(&[("x-forwarded-for", "10.0.0.3, 10.0.0.2")]), "10.0.0.3", "one of the operator's own");
     }

@@ -4,18 +4,19 @@
 use std::net::IpAddr;
 
 use hyper::header::{
-    CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue, PROXY_AUTHENTICATE,
-    PROXY_AUTHORIZATION, TE, TRANSFER_ENCODING, UPGRADE,
+    AUTHORIZATION, CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue,
+    PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
 };
 
 /// Hop-by-hop headers (RFC 9110, section 7.6.1), in addition to those listed in `Connection`.
-static HOP_BY_HOP: [HeaderName; 8] = [
+static HOP_BY_HOP: [HeaderName; 9] = [
     CONNECTION,
     PROXY_AUTHENTICATE,
     PROXY_AUTHORIZATION,
     TE,
     TRANSFER_ENCODING,
     UPGRADE,
+    HeaderName::from_static("http2-settings"),
     HeaderName::from_static("keep-alive"),
     HeaderName::from_static("proxy-connection"),
 ];
@@ -26,6 +27,13 @@ const PROXY_HEADERS: [&str; 3] = ["forwarded", "proxy", "xrealip"];
 /// Matches all `X-Forwarded-*` headers, because some applications also trust ones such as `X-Forwarded-Ssl` or
 /// `X-Forwarded-Prefix`.
 const PROXY_PREFIX: &str = "xforwarded";
+/// After an upgrade to one of these protocols, the connection would carry requests that the ingress never routes.
+const HTTP_PROTOCOLS: [&str; 4] = ["h2", "h2c", "http", "tls"];
+/// Authentication schemes that log in a connection, rather than a request.
+const CONNECTION_SCHEMES: [&str; 3] = ["ntlm", "nego", "kerberos"];
+/// Fields that a recipient needs before the body (RFC 9110, section 6.5.1).
+const HEAD_ONLY_FIELDS: &str =
+    "authorization cache-control content-encoding content-length content-range content-type host set-cookie trailer";
 
 /// A request's origin, as reported in the forwarding headers.
 #[derive(Debug, Clone, Copy)]
@@ -44,17 +52,58 @@ impl Origin<'_> {
     }
 }
 
-/// The requested upgrade protocol, if any.
+/// The items of a header with a comma-separated list.
+pub(crate) fn list_items(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
+    let lines = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
+    lines.flat_map(|line| line.split(',')).map(str::trim)
+}
+
+/// Whether `Upgrade` names HTTP itself, in any spelling that a server may accept.
+pub(crate) fn upgrades_to_http(headers: &HeaderMap) -> bool {
+    let lines = headers.get_all(UPGRADE).iter();
+    let mut words = lines.flat_map(|line| line.as_bytes().split(|byte| !byte.is_ascii_alphanumeric()));
+    words.any(|word| HTTP_PROTOCOLS.iter().any(|name| word.eq_ignore_ascii_case(name.as_bytes())))
+}
+
+/// The requested upgrade protocol, if the ingress can tunnel it.
 pub fn upgrade_protocol(headers: &HeaderMap) -> Option<HeaderValue> {
-    let mut values = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
-    let is_upgrade = values.any(|value| value.split(',').any(|word| word.trim().eq_ignore_ascii_case("upgrade")));
-    headers.get(UPGRADE).filter(|_| is_upgrade).cloned()
+    let protocol = headers.get(UPGRADE)?;
+    let is_upgrade = list_items(headers, CONNECTION).any(|word| word.eq_ignore_ascii_case("upgrade"));
+    (is_upgrade && !upgrades_to_http(headers)).then(|| protocol.clone())
+}
+
+/// Whether the value of `Authorization` may log in the connection that carries it.
+pub(crate) fn is_connection_login(value: &[u8]) -> bool {
+    let start = |length: usize| value.trim_ascii_start().get(..length).unwrap_or_default();
+    CONNECTION_SCHEMES.iter().any(|scheme| start(scheme.len()).eq_ignore_ascii_case(scheme.as_bytes()))
+}
+
+pub(crate) fn has_connection_login(headers: &HeaderMap) -> bool {
+    headers.get_all(AUTHORIZATION).iter().any(|value| is_connection_login(value.as_bytes()))
+}
+
+pub(crate) fn expects_continue(headers: &HeaderMap) -> bool {
+    list_items(headers, EXPECT).any(|item| item.eq_ignore_ascii_case("100-continue"))
+}
+
+/// The fields that `Trailer` announces, and that are valid as trailers.
+pub(crate) fn declared_trailers(headers: &HeaderMap) -> Vec<HeaderName> {
+    let names = list_items(headers, TRAILER).filter_map(|name| name.parse::<HeaderName>().ok());
+    names.filter(|name| !HOP_BY_HOP.contains(name) && !HEAD_ONLY_FIELDS.split(' ').any(|it| name == it)).collect()
+}
+
+/// Appends fields in the syntax of HTTP/1.1.
+pub(crate) fn encode<'a>(fields: impl Iterator<Item = (&'a HeaderName, &'a HeaderValue)>, output: &mut Vec<u8>) {
+    for (name, value) in fields {
+        for part in [name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"] {
+            output.extend_from_slice(part);
+        }
+    }
 }
 
 fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    let values = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
-    let named: Vec<HeaderName> =
-        values.flat_map(|value| value.split(',')).filter_map(|word| word.trim().parse().ok()).collect();
+    let words = list_items(headers, CONNECTION).filter(|word| !word.eq_ignore_ascii_case("keep-alive"));
+    let named: Vec<HeaderName> = words.filter_map(|word| word.parse().ok()).collect();
     for name in named.iter().chain(&HOP_BY_HOP) {
         headers.remove(name);
     }
@@ -92,7 +141,7 @@ pub fn rewrite_request(headers: &mut HeaderMap, origin: Origin<'_>) {
     if let Some(protocol) = protocol {
         set_upgrade(headers, protocol);
     }
-    // The ingress's own HTTP server sends `100 Continue` if the client expects it.
+    // The header is set again if the client still waits when the request is sent.
     headers.remove(EXPECT);
     remove_proxy_headers(headers);
     // HTTP/2 may split cookies into several headers (RFC 9113, section 8.2.3).
@@ -103,18 +152,21 @@ pub fn rewrite_request(headers: &mut HeaderMap, origin: Origin<'_>) {
         }
     }
     let Origin { client, scheme, authority } = origin;
-    let node = if client.is_ipv6() { format!("\"[{client}]\"") } else { client.to_string() };
-    let forwarding = [
-        (HOST, authority.to_owned()),
-        (HeaderName::from_static("x-forwarded-for"), client.to_string()),
-        (HeaderName::from_static("x-forwarded-host"), authority.to_owned()),
-        (HeaderName::from_static("x-forwarded-proto"), scheme.to_owned()),
-        (HeaderName::from_static("forwarded"), format!("for={node};host=\"{authority}\";proto={scheme}")),
-    ];
-    for (name, value) in forwarding {
-        if let Ok(value) = HeaderValue::from_str(&value) {
-            headers.insert(name, value);
-        }
+    let (port, (open, close)) = (origin.port(), if client.is_ipv6() { ("\"[", "]\"") } else { ("", "") });
+    let forwarded = format!("for={open}{client}{close};host=\"{authority}\";proto={scheme}");
+    let values = [authority.to_owned(), client.to_string(), forwarded].map(HeaderValue::try_from);
+    let [Ok(host), Ok(address), Ok(forwarded)] = values else { return };
+    let default_port = HeaderValue::from_static(if scheme == "https" { "443" } else { "80" });
+    headers.insert(HOST, host.clone());
+    for (name, value) in [
+        ("x-forwarded-for", address.clone()),
+        ("x-forwarded-host", host),
+        ("x-forwarded-port", port.map_or(default_port, HeaderValue::from)),
+        ("x-forwarded-proto", HeaderValue::from_static(scheme)),
+        ("x-real-ip", address),
+        ("forwarded", forwarded),
+    ] {
+        headers.insert(HeaderName::from_static(name), value);
     }
 }
 
@@ -176,7 +228,9 @@ mod tests {
                 "host: a.example:8443",
                 "x-forwarded-for: 192.0.2.7",
                 "x-forwarded-host: a.example:8443",
+                "x-forwarded-port: 8443",
                 "x-forwarded-proto: https",
+                "x-real-ip: 192.0.2.7",
             ]
         );
         let lines = rewritten(&[], "2001:db8::7");
@@ -212,7 +266,11 @@ mod tests {
             ],
             "192.0.2.7",
         );
-        assert_eq!(lines.iter().filter(|line| !line.contains("forwarded")).count(), 2, "{lines:?}");
+        assert_eq!(
+            lines.iter().filter(|line| !line.contains("forwarded") && !line.contains("real-ip")).count(),
+            2,
+            "{lines:?}"
+        );
         assert!(lines.contains(&"cookie: a=1; b=2".to_owned()), "{lines:?}");
         let mut response = headers(&[("connection", "keep-alive"), ("keep-alive", "timeout=5"), ("etag", "1")]);
         rewrite_response(&mut response, false);

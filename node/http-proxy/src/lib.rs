@@ -5,10 +5,14 @@
 //! connections from `pool`, and [`server`] listens. The caller supplies the routing table and the [`Upstreams`] that
 //! connect to machines. [`certificates`] parses certificates, and [`acme`] orders them.
 //!
+//! [`policy`] selects the access rules for a path, and `access` enforces them.
+//!
 //! `direct` forwards ordinary HTTP/1.1 requests without hyper, and leaves all others to the gateway.
 //!
 //! This package does not use the ledger or locate machines.
 
+mod access;
+pub mod access_log;
 pub mod acme;
 mod backend_tls;
 mod backends;
@@ -18,32 +22,42 @@ pub mod certificates;
 mod clients;
 mod compress;
 mod connection;
+mod credentials;
 mod direct;
 mod early_response;
+mod endpoint;
 pub mod forwarded;
 mod gateway;
+mod half_close;
 pub mod headers;
+mod interim;
 pub mod limits;
 pub mod load;
 pub mod login;
 pub mod metrics;
 mod pages;
+mod paths;
+pub mod policy;
 mod pool;
+mod private_pools;
 mod proxy_protocol;
+mod rotation;
 pub mod rules;
 mod sender;
 pub mod server;
+mod spool;
 mod stall;
 pub mod table;
 #[cfg(test)]
 mod tests;
+mod upload;
 
 use std::io;
 
 use async_trait::async_trait;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use table::MachinePort;
+use endpoint::MachinePort;
 
 /// A connection to a machine.
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -65,4 +79,9 @@ pub trait Upstreams: Send + Sync + 'static {
 
     /// Checks the credentials presented at a login-protected host.
     async fn auth_check(&self, tenant: &str, host: &str, check: login::AuthCheckV1) -> login::AuthVerdictV1;
+
+    /// The directory for request bodies that are too large to buffer in memory.
+    fn spool_dir(&self) -> std::path::PathBuf {
+        std::env::temp_dir()
+    }
 }

@@ -10,7 +10,7 @@ pub const CLIENT_CONNECTIONS_MAX: usize = 1_024;
 /// Requests in flight per client. HTTP/2 carries many on one connection.
 pub const CLIENT_REQUESTS_MAX: usize = 2_048;
 /// Concurrent requests per HTTP/2 connection.
-pub const STREAMS_MAX: u32 = 128;
+pub const STREAMS_MAX: u32 = 1_024;
 /// Maximum size of the headers of a request or response, in bytes.
 pub const HEAD_BYTES_MAX: usize = 64 * 1024;
 /// How long to wait for the headers of a client's next request before closing the connection.
@@ -52,13 +52,42 @@ pub const COMPRESSIONS_MAX: usize = 256;
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a reused connection may take to accept the next request.
 pub const REUSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long an idle connection to a machine is kept.
+/// How long an idle connection to a machine is kept, unless the route sets `keep-alive`.
 pub const IDLE_MAX: Duration = Duration::from_secs(30);
 /// Maximum idle time of a connection reused for a request that cannot be retried. Many servers close idle connections
 /// after a few seconds, which could race with the request.
 pub const IDLE_NO_RETRY_MAX: Duration = Duration::from_secs(1);
-/// Maximum idle connections kept per machine port.
+/// Maximum idle connections kept per machine port and thread.
 pub const IDLE_PER_PORT_MAX: usize = 256;
+/// Clients and TLS domains for which one client connection keeps logged-in connections to machines.
+pub const PRIVATE_POOLS_MAX: usize = 16;
+/// Maximum idle connections per machine port that are kept for one logged-in client connection.
+pub const PRIVATE_IDLE_PER_PORT_MAX: usize = 2;
+/// How long an upload waits for the machine's `100 Continue`. Clients commonly wait for one second.
+pub const CONTINUE_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long an unneeded HTTP/2 request body is discarded before its stream is reset. Some versions of curl drop a
+/// complete response if a reset follows it.
+pub const HTTP2_LINGER_MAX: Duration = Duration::from_secs(5);
+/// Responses with status 103 that are forwarded per request.
+pub const EARLY_HINTS_MAX: usize = 8;
+/// How often the ingress checks whether a client that has finished sending is still connected.
+pub const HALF_CLOSE_PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a response body may pause if its client has half-closed the connection.
+pub const HALF_CLOSED_SILENCE_MAX: Duration = Duration::from_secs(60);
+/// Bytes of a request body that are kept in case an HTTP/2 server refuses the stream.
+pub const RESEND_BYTES_MAX: usize = 64 * 1024;
+/// How often in a row a request is sent to an HTTP/2 server that refuses it, before another machine is tried.
+pub const HTTP2_ATTEMPTS_MAX: usize = 4;
+/// Requests whose bodies are buffered at once. A tenant may use half of what the others leave.
+pub const SPOOL_REQUESTS_MAX: usize = 8_192;
+/// Bytes of a buffered request body that are kept in memory.
+pub const SPOOL_MEMORY_BYTES_MAX: usize = 32 * 1024;
+/// Maximum size of a buffered request body.
+pub const SPOOL_BODY_BYTES_MAX: u64 = 1024 * 1024 * 1024;
+/// Disk space for all buffered request bodies. A tenant may use half of what the others leave.
+pub const SPOOL_DISK_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
+/// Disk space that buffered request bodies leave free.
+pub const SPOOL_FREE_BYTES_MIN: u64 = 512 * 1024 * 1024;
 /// Maximum attempts for a request whose upstream connection keeps breaking, so that a request that crashes a machine
 /// cannot crash all of them.
 pub const FAILED_ATTEMPTS_MAX: usize = 2;
@@ -81,3 +110,32 @@ pub const ORDER_TIMEOUT: Duration = Duration::from_secs(120);
 pub const LOGINS_PER_SECOND: u64 = 20;
 /// Burst allowance for logins: a client may send this period's worth of requests at once.
 pub const LOGIN_BURST: Duration = Duration::from_secs(10);
+/// The default idle timeout for trusted proxies. A load balancer must be the side that closes an idle connection, and
+/// some keep theirs for 600 s.
+pub const PROXY_IDLE_TIMEOUT: Duration = Duration::from_secs(620);
+/// Entries in a rate limit table, one per client and route. A tenant may use half of those that others do not use.
+pub const RATE_ENTRIES_MAX: usize = 131_072;
+/// Entries that each tenant may have even if the table is full.
+pub const RATE_ENTRIES_RESERVED: usize = 256;
+/// Maximum distinct sets of access rules that one request is checked against.
+pub const POLICIES_PER_REQUEST_MAX: usize = 16;
+/// How often a request is checked again because its rules changed during authentication.
+pub const ACCESS_RECHECKS_MAX: usize = 2;
+/// Timeout for a password check, and for the response of an authentication service.
+pub const AUTH_TIMEOUT: Duration = Duration::from_secs(10);
+/// Bytes that are read of the response with which an authentication service admits a request.
+pub const AUTH_BODY_BYTES_MAX: usize = 64 * 1024;
+/// Maximum size of an `Authorization` header with a password, in bytes.
+pub const CREDENTIALS_BYTES_MAX: usize = 1_024;
+/// Threads that hash passwords at once. A tenant uses at most one.
+pub const PASSWORD_THREADS_MAX: usize = 2;
+/// Requests that wait for a password check. A tenant may use half of the slots that others do not use.
+pub const PASSWORD_CHECKS_MAX: usize = 512;
+/// Failed or unfinished password checks of one client at one domain.
+pub const PASSWORD_ATTEMPTS_MAX: u32 = 100;
+/// A client regains one password attempt after this time.
+pub const PASSWORD_ATTEMPT_INTERVAL: Duration = Duration::from_secs(2);
+/// Verified passwords that are cached per tenant.
+pub const CACHED_PASSWORDS_MAX: usize = 1_024;
+/// How long an unused password stays in the cache.
+pub const CACHED_PASSWORD_IDLE_MAX: Duration = Duration::from_secs(3_600);

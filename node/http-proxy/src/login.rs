@@ -5,7 +5,6 @@ mod cookies;
 pub(crate) mod exceptions;
 
 use http_body_util::{BodyExt, Limited};
-use hyper::body::Incoming;
 use hyper::header::{ACCEPT, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderMap, HeaderValue, ORIGIN};
 use hyper::{Method, Request, Response, StatusCode};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
@@ -14,7 +13,7 @@ use url::form_urlencoded;
 
 use self::cookies::{CookieKind, Cookies};
 pub use self::cookies::{PENDING_SECONDS, SESSION_SECONDS, VERSION_PREFIX};
-use crate::body::ResponseBody;
+use crate::body::{ClientBody, ResponseBody};
 use crate::pages;
 
 /// On a login-protected domain, the ingress itself serves the paths under this prefix.
@@ -82,7 +81,7 @@ pub enum AuthVerdictV1 {
 }
 
 /// The request's session cookie. `None` for the ingress's own login pages.
-pub(crate) fn session_cookie(request: &Request<Incoming>, scheme: &str) -> Option<String> {
+pub(crate) fn session_cookie(request: &Request<ClientBody>, scheme: &str) -> Option<String> {
     let cookies = Cookies { request: request.headers(), is_https: scheme == "https" };
     cookies.get(CookieKind::Session).filter(|_| !request.uri().path().starts_with(AUTH_PREFIX))
 }
@@ -224,7 +223,7 @@ fn redirect_to_login(path: &str) -> Response<ResponseBody> {
 /// Handles a request that has no valid session or targets a login page.
 pub(crate) async fn handle<F: Future<Output = AuthVerdictV1>>(
     origin: &str,
-    request: Request<Incoming>,
+    request: Request<ClientBody>,
     check: impl Fn(AuthCheckV1) -> F,
 ) -> Response<ResponseBody> {
     let (parts, body) = request.into_parts();

@@ -11,9 +11,11 @@ fn explanation(status: StatusCode) -> &'static str {
     match status {
         StatusCode::BAD_REQUEST => "The request is invalid.",
         StatusCode::UNAUTHORIZED => "Login required. Log in at /.smartnode/login.",
+        StatusCode::FORBIDDEN => "Access from your address is not allowed.",
         StatusCode::NOT_FOUND => "The requested page was not found.",
         StatusCode::METHOD_NOT_ALLOWED => "The request method is not allowed.",
         StatusCode::REQUEST_TIMEOUT => "The request timed out.",
+        StatusCode::PAYLOAD_TOO_LARGE => "The request body is too large.",
         StatusCode::TOO_MANY_REQUESTS => "Too many requests. Try again in a moment.",
         StatusCode::BAD_GATEWAY => "The service did not return a valid response. Try again in a moment.",
         StatusCode::SERVICE_UNAVAILABLE => "The service is temporarily unavailable. Try again in a moment.",

@@ -10,10 +10,18 @@ use tokio::net::TcpStream;
 const HEADER_BYTES_MAX: usize = 1_024;
 const V1_SIGNATURE: &[u8] = b"PROXY ";
 const V2_SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
+/// The extension `PP2_TYPE_SSL`. Its lowest bit is set if the client used TLS.
+const V2_TLS_EXTENSION: u8 = 0x20;
+
+pub(crate) struct ProxiedClient {
+    pub address: IpAddr,
+    /// Whether the proxy reports that it has terminated TLS.
+    pub used_tls: bool,
+}
 
 /// Consumes the PROXY header at the start of a connection and returns the client's address. Returns `None` if there is
 /// no header or it has no address, as in a proxy's health checks.
-pub(crate) async fn read_client_address(stream: &mut TcpStream) -> io::Result<Option<IpAddr>> {
+pub(crate) async fn read_client(stream: &mut TcpStream) -> io::Result<Option<ProxiedClient>> {
     let mut head = [0; HEADER_BYTES_MAX];
     let length = stream.peek(&mut head).await?;
     let head = &mut head[..length];
@@ -22,7 +30,23 @@ pub(crate) async fn read_client_address(stream: &mut TcpStream) -> io::Result<Op
     }
     let (bytes, client) = parse(head).ok_or(io::ErrorKind::InvalidData)?;
     stream.read_exact(&mut head[..bytes]).await?;
-    Ok(client.map(|client| client.to_canonical()))
+    let used_tls = tls_flags(&head[..bytes]).is_some_and(|flags| flags & 1 == 1);
+    Ok(client.map(|address| ProxiedClient { address: address.to_canonical(), used_tls }))
+}
+
+/// The first byte of a version 2 header's TLS extension.
+fn tls_flags(header: &[u8]) -> Option<u8> {
+    let (&[_, family, _, _], body) = header.strip_prefix(V2_SIGNATURE)?.split_first_chunk::<4>()?;
+    let address_bytes = if family >> 4 == 1 { 12 } else { 36 };
+    let mut extensions = body.get(address_bytes..)?;
+    loop {
+        let (&[kind, high, low], rest) = extensions.split_first_chunk::<3>()?;
+        let (value, rest) = rest.split_at_checked(u16::from_be_bytes([high, low]).into())?;
+        if kind == V2_TLS_EXTENSION {
+            return value.first().copied();
+        }
+        extensions = rest;
+    }
 }
 
 /// Parses a PROXY header. Returns its length in bytes and the client's address, if any.

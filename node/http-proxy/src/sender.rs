@@ -8,15 +8,20 @@ use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
+use hyper::body::Incoming;
+use hyper::client::conn::TrySendError;
 use hyper::client::conn::http1::{Builder, SendRequest};
+use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::Duplex;
-use crate::body::RequestBody;
 use crate::early_response::EarlyResponseStream;
 use crate::limits::{HEAD_BYTES_MAX, HEADERS_MAX};
+use crate::upload::RequestBody;
+
+pub(crate) type SendResult = Result<Response<Incoming>, TrySendError<Request<RequestBody>>>;
 
 pub(crate) struct Sender {
     pub http: SendRequest<RequestBody>,

@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 
 use rustls::ServerConfig;
 use rustls::crypto::ring::default_provider;
@@ -77,7 +76,8 @@ impl Proxy {
             compressions: fabric::Shares::new(COMPRESSIONS_MAX, COMPRESSIONS_MAX),
             logins: Default::default(),
             in_flight: fabric::Shares::new(CONNECTIONS_MAX, CONNECTIONS_MAX),
-            request_counter: AtomicUsize::new(0),
+            access: Default::default(),
+            spool: Default::default(),
             became_ready: watch::Sender::default(),
             upgraded: tasks.clone(),
             draining: CancellationToken::new(),
@@ -103,8 +103,10 @@ impl Proxy {
         ListenerHandle { address, _guard: closed.drop_guard() }
     }
 
-    /// Closes idle upstream connections that have expired or whose machine no longer exists.
+    /// Closes idle upstream connections that have expired or whose machine no longer exists, and frees
+    /// expired rate limit entries.
     pub fn prune(&self, exists: impl Fn(&MachinePort) -> bool) {
+        self.gateway.access.prune();
         self.gateway.backends.prune(&exists);
         self.gateway.pool.prune(exists);
     }
@@ -144,19 +146,21 @@ impl Proxy {
     }
 
     async fn serve(self, mut stream: TcpStream, mut conn: ClientConnection, scheme: Scheme) {
+        let mut used_tls = false;
         if self.gateway.trusted.contains(conn.address) {
-            let header = timeout(HEAD_TIMEOUT, proxy_protocol::read_client_address(&mut stream)).await;
+            let header = timeout(self.gateway.idle_timeout(&conn), proxy_protocol::read_client(&mut stream)).await;
             let Ok(Ok(client)) = header else { return tracing::debug!("failed to read the PROXY protocol header") };
             if let Some(client) = client {
-                let Some(client) = self.clients.admit(client) else { return };
-                conn = client;
+                let Some(admitted) = self.clients.admit(client.address) else { return };
+                (conn, used_tls) = (admitted, client.used_tls);
+                conn.is_proxied = true;
             }
         }
         let evicted = conn.evicted();
         let served = async {
             let stream = WriteTimeout::new(stream);
             let (stream, scheme): (Box<dyn Duplex>, _) = match scheme {
-                Scheme::Http => (Box::new(stream), "http"),
+                Scheme::Http => (Box::new(stream), if used_tls { "https" } else { "http" }),
                 Scheme::Https => (Box::pin(self.accept_tls(stream)).await?, "https"),
             };
             Connection { gateway: self.gateway.clone(), client: Arc::new(conn), scheme }.serve(stream).await;

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
@@ -90,10 +91,10 @@ impl Activity {
         MachineWait(self.clone())
     }
 
-    /// Returns once the connection has waited only for its client during a whole [`CLIENT_STALL_TIMEOUT`].
-    pub(crate) async fn stalled(&self) {
+    /// Returns once the connection has waited only for its client during a whole `period`.
+    pub(crate) async fn stalled(&self, period: Duration) {
         loop {
-            sleep(CLIENT_STALL_TIMEOUT).await;
+            sleep(period).await;
             if self.waiting.load(Ordering::Acquire) == 0 && !self.has_progressed.swap(false, Ordering::Relaxed) {
                 return;
             }

@@ -1,27 +1,21 @@
 //! The routing table, which maps domains and paths to machines.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use fabric::model::{RouteOptions, has_path_prefix, wildcard_of};
-use fabric::{MachineId, NodeId};
+use fabric::model::{RouteOptions, wildcard_of};
 use rustls::sign::CertifiedKey;
 
+use crate::access_log::HostLog;
+pub use crate::endpoint::MachinePort;
 use crate::limits::APP_RETRY_WINDOW;
 use crate::load::Load;
 use crate::metrics::DomainMetrics;
-
-/// A machine port that connections are routed to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct MachinePort {
-    pub machine: MachineId,
-    /// The node that runs the machine.
-    pub node: NodeId,
-    /// `None` means the port that the image exposes.
-    pub port: Option<u16>,
-}
+use crate::policy::{Policies, Policy};
+use crate::rotation::Rotation;
+use crate::{paths, rules};
 
 /// A machine behind a domain.
 #[derive(Debug, Clone)]
@@ -55,14 +49,21 @@ pub struct VirtualHost {
     pub name: String,
     /// The path prefixes that have options, each with the [merged](crate::rules::merge) options of its machines.
     pub rules: Vec<(String, RouteOptions)>,
+    pub policies: Policies,
+    pub rotation: Rotation,
+    pub access_log: HostLog,
     /// Pays for the CPU time of this domain's requests.
     pub account: netvirt::budget::Account,
     /// Path prefixes, each with its machines.
     pub paths: BTreeMap<String, Vec<Target>>,
     /// Path prefixes of services that have scaled to zero, with those services' traffic shares.
     pub scaled_to_zero: BTreeMap<String, Vec<[u8; 2]>>,
+    /// Path prefixes that only keep the access rules of a service without replicas.
+    pub dormant: BTreeSet<String>,
     /// The domain's certificate, if it has one.
     pub key: Option<Arc<CertifiedKey>>,
+    /// Whether plain HTTP is refused even without a usable `key`, as after a certificate has expired.
+    pub requires_https: bool,
     /// The ACME account thumbprint, while a challenge for the domain is pending.
     pub thumbprint: Option<String>,
     pub metrics: DomainMetrics,
@@ -77,8 +78,22 @@ pub struct VirtualHost {
 impl VirtualHost {
     /// Returns the longest prefix that matches `path` on segment boundaries, and that prefix's machines.
     pub fn route(&self, path: &str) -> Option<(&str, &[Target])> {
-        let found = self.paths.iter().filter(|(prefix, _)| has_path_prefix(path, prefix));
+        let found = self.paths.iter().filter(|(prefix, _)| paths::strip_prefix(path, prefix).is_some());
         found.max_by_key(|(prefix, _)| prefix.len()).map(|(prefix, targets)| (&prefix[..], &targets[..]))
+    }
+
+    /// Adds the access rules in one machine's options for the route with this prefix.
+    pub fn add_policy(&mut self, prefix: &str, options: &RouteOptions) {
+        self.policies.add(prefix, options);
+    }
+
+    pub(crate) fn policies_for(&self, path: &str) -> Vec<Arc<Policy>> {
+        self.policies.covering(path, self.paths.keys())
+    }
+
+    /// Whether plain HTTP is served only on routes with `allow-http`.
+    pub fn is_https_only(&self) -> bool {
+        self.requires_https || self.key.is_some()
     }
 
     /// Whether this site can serve every route by itself.
@@ -86,6 +101,7 @@ impl VirtualHost {
         self.paths.iter().all(|(prefix, targets)| {
             targets.iter().any(|target| target.rank == 0 && target.is_ready && target.share[0] < target.share[1])
                 || self.scaled_to_zero.contains_key(prefix)
+                || self.dormant.contains(prefix)
         })
     }
 
@@ -94,10 +110,14 @@ impl VirtualHost {
         self.rules.iter().find(|(path, _)| path == prefix).map(|(_, options)| options)
     }
 
-    /// Like [`Self::route`], but only if the request needs nothing but forwarding: no login, option or wake-up.
+    /// Like [`Self::route`], but only if the request needs nothing but forwarding: no login, option or wake-up. Access
+    /// rules affect all routes of their domain.
     pub fn plain_route(&self, path: &str) -> Option<(&str, &[Target])> {
         self.route(path).filter(|(prefix, _)| {
-            !self.requires_login && self.rule(prefix).is_none() && !self.scaled_to_zero.contains_key(*prefix)
+            !self.requires_login
+                && self.policies.is_empty()
+                && self.rule(prefix).is_none_or(rules::is_plain)
+                && !self.scaled_to_zero.contains_key(*prefix)
         })
     }
 }
@@ -109,6 +129,10 @@ pub struct Table {
     pub hosts: BTreeMap<String, VirtualHost>,
     /// `None` while the HTTPS port is closed.
     pub https_port: Option<u16>,
+    /// The domain that serves requests for unknown hosts.
+    pub default_host: Option<String>,
+    /// How long a client's connection may be idle. `None` uses the defaults in [`crate::limits`].
+    pub client_idle_timeout: Option<Duration>,
 }
 
 impl Table {
@@ -141,7 +165,12 @@ pub fn normalize_host(authority: &str) -> String {
 impl Target {
     /// A ready machine with the ID `[number; 16]` that takes all requests.
     pub(crate) fn numbered(number: u8) -> Self {
-        let endpoint = MachinePort { machine: MachineId([number; 16]), node: NodeId::default(), port: None };
+        let endpoint = MachinePort {
+            machine: fabric::MachineId([number; 16]),
+            node: fabric::NodeId::default(),
+            port: None,
+            from_network: false,
+        };
         let (load, options) = (Arc::default(), Arc::default());
         Target { endpoint, is_ready: true, is_app: false, rank: 0, share: [0, 100], load, options }
     }

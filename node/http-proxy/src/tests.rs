@@ -1,10 +1,16 @@
 //! Tests an ingress on loopback with simple in-memory machines.
 
+mod access;
 mod acme;
 mod both_paths;
 mod differential;
+mod forwarding;
+mod logging;
 mod routes;
 mod scripted;
+mod threads;
+mod uploads;
+mod verification;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -135,7 +141,7 @@ fn world_with_proxies(behaviors: &[Behavior], proxies: &[&str]) -> Fixture {
     let machines = Arc::new(FakeMachines { behaviors: shared, connections, woken, started });
     let targets = (0..behaviors.len() as u8).map(Target::numbered).collect();
     let vhost = VirtualHost { name: HOST.into(), paths: [(String::new(), targets)].into(), ..VirtualHost::default() };
-    let table = Table { hosts: [(HOST.to_owned(), vhost)].into(), https_port: None };
+    let table = Table { hosts: [(HOST.to_owned(), vhost)].into(), ..Table::default() };
     let (tables, table_rx) = watch::channel(Arc::new(table));
     let trusted = proxies.iter().map(|proxy| proxy.parse().unwrap()).collect();
     let ingress = Proxy::new(machines.clone(), table_rx, TrustedProxies(trusted)).unwrap();

@@ -7,7 +7,7 @@ use fabric::human::with_causes;
 use fabric::model::{self, Desired, Name};
 use fabric::{MachineId, NodeId, wire};
 use raft_store::command::{self, AcmeZone, CertificateCommand, Command, IngressCommand, Outcome};
-use raft_store::state::State;
+use raft_store::state::{CertificateRecord, State};
 use smartnode_api::handler::*;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::failure::Failure;
@@ -17,6 +17,7 @@ use smartnode_cluster::unexpected_outcome;
 use smartnode_http_proxy::certificates;
 
 use crate::certificate_status::{certificate_view, zone_view};
+use crate::coverage::Coverage;
 use crate::handle::Ingress;
 use crate::rates::{RATES, Rates};
 
@@ -47,9 +48,52 @@ fn domain_url(state: &State, host: &str, has_certificate: bool) -> String {
     }
 }
 
+/// The certificate that the ingress serves for `host`, or else the record of its first order.
+fn shown_certificate<'a>(
+    state: &'a State,
+    coverage: &'a Coverage,
+    tenant: &Name,
+    host: &str,
+    now_ms: u64,
+) -> Option<&'a CertificateRecord> {
+    coverage.select(tenant, host, now_ms).or_else(|| state.certificate_for(tenant, host).map(|record| &**record))
+}
+
+/// The routed names that use the certificate that is stored for `domain`.
+fn served_names(state: &State, coverage: &Coverage, tenant: &Name, domain: &str, now_ms: u64) -> Vec<String> {
+    let mut names = coverage.served_names(tenant, domain, &routed_hosts(state, tenant), now_ms);
+    // Nodes of version 0.5 ignore a certificate's further names.
+    names.retain(|name| state.settings.feature_level > 5 || model::host_matches(domain, name));
+    names
+}
+
+/// Returns the routed names that will use an upload. Without `force`, refuses one after which a name would have no
+/// certificate, or one that fewer clients accept.
+fn check_upload(state: &State, upload: CertificateRecord, force: bool, now_ms: u64) -> Result<Vec<String>> {
+    let mut coverage = Coverage::of_tenant(state, &upload.tenant);
+    if !force {
+        coverage.check_upload(upload.clone(), &routed_hosts(state, &upload.tenant), now_ms).map_err(|error| {
+            Failure::new("invalid", with_causes(&error)).hint("to replace the working certificate anyway, add --force")
+        })?;
+    }
+    let upload = Arc::new(upload);
+    coverage.insert(&upload);
+    Ok(served_names(state, &coverage, &upload.tenant, &upload.domain, now_ms))
+}
+
+/// The sorted names of the ingress nodes that receive no private keys.
+fn nodes_without_keys(state: &State) -> Vec<String> {
+    let nodes = state.settings.extension.ingress_ports.keys().filter_map(|node| state.nodes.get(node));
+    let mut names: Vec<String> =
+        nodes.filter(|it| it.role != model::Role::Voter).map(|it| it.name.to_string()).collect();
+    names.sort();
+    names
+}
+
 /// A tenant's domain, with the machines that serve it.
 fn domain_view(
     state: &State,
+    coverage: &Coverage,
     tenant: &Name,
     host: &str,
     now_ms: u64,
@@ -59,10 +103,11 @@ fn domain_view(
         spec.options.domains.iter().filter_map(|text| model::Domain::parse(text)).filter(|it| it.host == host).collect()
     };
     let (mut machines, mut routes) = (Vec::<DomainMachine>::new(), Vec::<DomainRoute>::new());
-    let mut add_routes = |kind: &str, name: &Name, spec: &model::MachineSpec| {
+    let mut add_routes = |kind: &str, name: &Name, spec: &model::MachineSpec, loopback_routes: &[String]| {
         for route in routes_of(spec) {
             let (kind, name) = (kind.to_owned(), name.to_string());
-            routes.push(DomainRoute { path: route.path, kind, name, options: route.options });
+            let legacy_loopback = state.is_legacy_loopback(loopback_routes, &route);
+            routes.push(DomainRoute { path: route.path, kind, name, options: route.options, legacy_loopback });
         }
     };
     for machine in state.machines_at(host).filter(|machine| machine.tenant == *tenant) {
@@ -74,19 +119,22 @@ fn domain_view(
             machines.push(DomainMachine { path: route.path, machine, node, port: route.port, ready });
         }
         if machine.desired != Desired::Deleted && state.service_of(machine.id).is_none() {
-            add_routes("machine", &machine.name, &machine.spec);
+            add_routes("machine", &machine.name, &machine.spec, &machine.spec.options.history.loopback_routes);
         }
     }
     for service in state.services_at(host).into_iter().filter(|service| service.tenant == *tenant) {
-        add_routes("service", &service.name, &service.spec.machine);
+        add_routes("service", &service.name, &service.spec.machine, &service.options.loopback_routes);
     }
     routes.sort_by(|a, b| (&a.path, &a.name).cmp(&(&b.path, &b.name)));
     machines.sort_by(|a, b| (&a.path, &a.machine).cmp(&(&b.path, &b.machine)));
+    let record = shown_certificate(state, coverage, tenant, host, now_ms);
+    let has_certificate = record.is_some_and(|it| it.certificate.is_some());
     Domain {
-        certificate: state.certificate_for(tenant, host).map(|it| certificate_view(state, tenant, &it.domain, now_ms)),
+        certificate: record.map(|it| certificate_view(state, tenant, &it.domain, now_ms)),
         unicode: model::unicode_host(host),
         domain: host.to_owned(),
-        url: domain_url(state, host, state.certificate_for(tenant, host).is_some_and(|it| it.certificate.is_some())),
+        url: domain_url(state, host, has_certificate),
+        nodes_without_key: if has_certificate { nodes_without_keys(state).into() } else { Default::default() },
         machines,
         routes,
         login: state.domain_login(tenant, host).is_some(),
@@ -133,10 +181,13 @@ impl IngressBackend for Ingress {
             (*node == self.cluster.me() || active.contains_key(node)) && !supplements.is_unready(*node, *machine)
         };
         let now_ms = self.cluster.ledger().now_ms();
-        let all: Vec<(String, Domain)> = self.cluster.ledger().read(|state| {
+        // Certificates are parsed outside the ledger's lock.
+        let all: Vec<(String, Domain)> = {
+            let state = &self.cluster.ledger().read(State::clone);
+            let coverage = &Coverage::of_tenant(state, tenant);
             let hosts = state.hosts_after(tenant, query.cursor(), query.limit + 1);
-            hosts.iter().map(|host| (host.clone(), domain_view(state, tenant, host, now_ms, &is_ready))).collect()
-        });
+            hosts.iter().map(|it| (it.clone(), domain_view(state, coverage, tenant, it, now_ms, &is_ready))).collect()
+        };
         let mut page = self.requests.paginate(query, all.into_iter());
         if !page.items.is_empty()
             && let Some(rates) = self.total_rates().await
@@ -151,7 +202,8 @@ impl IngressBackend for Ingress {
         self.requests.prepare_read(read).await?;
         self.requests.check_tenant(tenant)?;
         let now_ms = self.cluster.ledger().now_ms();
-        let all = self.cluster.ledger().read(|state| {
+        let all = {
+            let state = &self.cluster.ledger().read(State::clone);
             // Wildcards are listed before their first order, because they wait for the user.
             let mut domains = routed_hosts(state, tenant);
             domains.retain(|host| model::is_wildcard(host) && crate::acme::is_public(host));
@@ -160,7 +212,7 @@ impl IngressBackend for Ingress {
             domains.dedup();
             let page = domains.iter().filter(|domain| query.is_after_cursor(domain)).take(query.limit + 1);
             page.map(|it| (it.clone(), certificate_view(state, tenant, it, now_ms))).collect::<Vec<_>>()
-        });
+        };
         Ok(self.requests.paginate(query, all.into_iter()))
     }
 
@@ -174,24 +226,41 @@ impl IngressBackend for Ingress {
     ) -> Result<Certificate> {
         let domain = &normalize_host(domain);
         self.tenancy.check_certificate_tenant(&write.caller, tenant, domain)?;
-        let PutCertificate { chain, key } = upload;
+        let PutCertificate { chain, key, force } = upload;
+        let (chain, key) = (certificates::normalize_chain(&chain), certificates::normalize_key(&key));
         let parsed = certificates::Certificate::from_pem(&chain, &key)
             .map_err(|error| Failure::new("invalid", format!("invalid certificate: {}", with_causes(&error))))?;
         if !parsed.covers(domain) {
             let rule = format!("a domain that the certificate covers ({})", parsed.names.join(", "));
             return Err(Failure::invalid("domain", domain, rule));
         }
-        if parsed.not_after_ms <= self.cluster.now_ms() {
-            return Err(Failure::new("invalid", "the certificate has expired"));
-        }
+        let now_ms = self.cluster.now_ms();
+        let issuer = certificates::Chain::from_pem(&chain)
+            .and_then(|chain| chain.check(domain, now_ms).map(|()| Some(chain.issuer)))
+            .map_err(|error| Failure::new("invalid", with_causes(&error)))?;
         let until_ms = Some(parsed.not_after_ms);
         let (not_before_ms, not_after_ms) = (parsed.not_before_ms, parsed.not_after_ms);
         let certificate = command::Certificate { chain, key: Some(key), not_before_ms, not_after_ms };
+        let blank = CertificateRecord::new(tenant.clone(), domain, u64::MAX);
+        let record = CertificateRecord { certificate: Some(certificate.clone()), is_uploaded: true, ..blank };
+        // The working certificate may just have been added through another node. Without a leader, the write fails.
+        let _ = self.cluster.ledger().linearizable().await;
+        let routed_domains = Some(check_upload(&self.cluster.ledger().read(State::clone), record, force, now_ms)?);
         let action = CertificateCommand::Upload(Box::new(certificate));
         match self.write_certificate(write, tenant, domain, action).await? {
             Outcome::Done { revision } => {
                 let (domain, unicode) = (domain.clone(), model::unicode_host(domain));
-                Ok(Certificate { domain, unicode, given: true, until_ms, revision, ..Certificate::default() })
+                Ok(Certificate {
+                    domain,
+                    unicode,
+                    given: true,
+                    until_ms,
+                    issuer,
+                    names: parsed.names,
+                    routed_domains,
+                    revision,
+                    ..Certificate::default()
+                })
             }
             other => Err(unexpected_outcome(&other)),
         }
@@ -223,13 +292,19 @@ impl Ingress {
         self.requests.prepare_read(&read).await?;
         self.requests.check_tenant(tenant)?;
         let (domain, now_ms) = (normalize_host(&domain), self.cluster.ledger().now_ms());
-        let found = self.cluster.ledger().read(|state| match state.certificate_for(tenant, &domain) {
+        let state = &self.cluster.ledger().read(State::clone);
+        let coverage = Coverage::of_tenant(state, tenant);
+        // The name's own certificate goes first even if it has expired, because writes need its revision.
+        let own = state.certificates.get(&(tenant.clone(), domain.clone())).filter(|it| it.certificate.is_some());
+        let record = own.map(|it| &**it).or_else(|| shown_certificate(state, &coverage, tenant, &domain, now_ms));
+        let found = match record {
             Some(record) => Some(certificate_view(state, tenant, &record.domain, now_ms)),
             None => state.has_route_at(tenant, &domain).then(|| certificate_view(state, tenant, &domain, now_ms)),
-        });
+        };
         let found =
             found.ok_or_else(|| Failure::not_found("certificate", domain).hint("smartnode certificate list"))?;
-        Ok(WithEtag::ok(found.revision, found))
+        let routed_domains = Some(served_names(state, &coverage, tenant, &found.domain, now_ms));
+        Ok(WithEtag::ok(found.revision, Certificate { routed_domains, ..found }))
     }
 
     async fn get_acme_dns(self: Arc<Self>, read: Read) -> Result<Json<AcmeDnsZone>> {

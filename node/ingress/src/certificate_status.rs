@@ -9,6 +9,7 @@ use raft_store::state::{AcmeDns, CertificateRecord, State};
 use smartnode_api_types::types::{AcmeDnsZone, Certificate, DnsRecord};
 
 use crate::acme::is_public;
+use crate::coverage::chain_of;
 
 fn dns_record(name: &str, kind: &str, value: String) -> DnsRecord {
     DnsRecord { name: format!("{name}."), kind: kind.to_owned(), value }
@@ -18,14 +19,16 @@ fn pending_reason(state: &State, domain: &str, record: Option<&CertificateRecord
     let settings = &state.settings.extension;
     let text = match record {
         _ if !is_public(domain) => "ACME servers cannot validate this name; upload a certificate",
-        _ if is_wildcard(domain) && settings.acme_dns.is_none() => {
-            "wildcards need DNS validation; an operator can enable it: smartnode certificate dns --zone NAME"
-        }
         Some(record) if record.order.as_ref().is_some_and(|order| order.until_ms > now_ms) => "order in progress",
         Some(record) if record.not_before_ms > now_ms => {
             let delay = human::duration(Duration::from_millis(record.not_before_ms - now_ms));
             return format!("order failed; next attempt in {delay}");
         }
+        _ if is_wildcard(domain) && settings.acme_dns.is_none() => {
+            "wildcards need DNS validation; an operator can enable it: smartnode certificate dns --zone NAME \
+             (or with --acme-config, for names in smartnode domain list)"
+        }
+        Some(record) if record.last_error.is_some() => "order failed; waiting for an ingress node to repeat it",
         _ if state.acme_accounts.is_empty() => {
             "no ACME account yet; a voter must run with --ingress and --acme-directory, and reach that server"
         }
@@ -42,11 +45,15 @@ pub(crate) fn certificate_view(state: &State, tenant: &Name, domain: &str, now_m
     let error = record.and_then(|record| record.last_error.clone());
     let is_pending = !given && (until_ms.is_none() || error.is_some());
     let dns = state.settings.extension.acme_dns.as_ref().filter(|_| !given && is_public(domain));
+    let chain = record.and_then(chain_of);
     Certificate {
         domain: domain.to_owned(),
         unicode: unicode_host(domain),
         given,
         until_ms,
+        issuer: chain.as_ref().map(|chain| chain.issuer.clone()),
+        names: chain.map(|chain| chain.names).unwrap_or_default(),
+        routed_domains: None,
         error,
         pending: is_pending.then(|| pending_reason(state, domain, record, now_ms)),
         dns_record: dns.map(|dns| {

@@ -15,6 +15,7 @@ use raft_store::state::Topic;
 use smartnode_cluster::{Cluster, Health, sleep_or_shutdown, unready_machines};
 use smartnode_proxy::{ListenerV1, ProtocolV1, ProxyHandle, Section, encode_table};
 use smartnode_settings::ingress::{Acme, IngressPorts};
+use smartnode_settings::traffic::TrafficOptions;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -22,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::acme;
 use crate::handle::Ingress;
-use crate::proxy_messages::{RouteStatus, TableInputs};
+use crate::proxy_messages::{ProxySettings, RouteStatus, TableInputs};
 
 /// Interval for checking health and published ports.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -58,6 +59,7 @@ impl Ingress {
         setting: IngressPorts,
         acme: Option<Acme>,
         trusted: Vec<Subnet>,
+        traffic: &TrafficOptions,
     ) -> Option<RunningIngress> {
         tokio::spawn(record_ports(self.cluster.clone(), setting.0.into_iter().flatten().collect()));
         let _ = self.proxy.set(proxy.clone());
@@ -67,7 +69,11 @@ impl Ingress {
         // The previous daemon may have had other ports.
         proxy.retain(Section::Ingress, &|open| listeners.is_some_and(|listeners| listeners.contains(open)));
         let [http, https] = listeners?;
-        let state = State { inputs: TableInputs { trusted, ..TableInputs::default() }, ..State::default() };
+        let settings = ProxySettings {
+            default_host: traffic.default_host.clone(),
+            client_idle_timeout_ms: traffic.client_idle_timeout.map(|timeout| timeout.as_millis() as u64),
+        };
+        let state = State { inputs: TableInputs { trusted, settings, ..TableInputs::default() }, ..State::default() };
         let controller = Controller { ingress: self.clone(), proxy, http, https, state };
         let stop = CancellationToken::new();
         let task = tokio::spawn(run(controller, acme, stop.clone()));
@@ -105,7 +111,7 @@ async fn run(mut controller: Controller, acme: Option<Acme>, stop: CancellationT
         () = controller.run(config.clone()) => {}
         () = watch_config(ingress.cluster.ledger(), &proxy, &config_tx) => {}
         () = crate::acme_dns::serve(&ingress, config.clone()) => {}
-        () = order_certificates(&ingress.cluster, acme, config) => {}
+        () = order_certificates(&ingress, acme, config) => {}
     }
 }
 
@@ -127,10 +133,10 @@ async fn watch_config(ledger: &Ledger, proxy: &ProxyHandle, config_tx: &watch::S
 }
 
 /// Runs the ACME renewal loop if ACME is configured and this node is a voter.
-async fn order_certificates(cluster: &Cluster, acme: Option<Acme>, config: watch::Receiver<Arc<IngressView>>) {
+async fn order_certificates(ingress: &Ingress, acme: Option<Acme>, config: watch::Receiver<Arc<IngressView>>) {
     match acme {
         // Workers get no private keys from the ledger.
-        Some(acme) if cluster.role() == Role::Voter => acme::run(cluster.clone(), acme, config).await,
+        Some(acme) if ingress.cluster.role() == Role::Voter => acme::run(ingress, acme, config).await,
         _ => std::future::pending().await,
     }
 }
@@ -155,6 +161,7 @@ struct State {
 #[derive(Debug, PartialEq, Eq)]
 struct StatusInputs {
     health: Health,
+    is_level_5: bool,
     tenants_revision: u64,
     running: Vec<(MachineId, Option<Digest>)>,
     unready: BTreeSet<MachineId>,
@@ -200,7 +207,9 @@ impl Controller {
         // Gossip lacks this node's own machines just after a restart.
         let local = self.ingress.agent.machine_states().list().await.unwrap_or_default();
         let me = self.ingress.cluster.me();
+        let is_level_5 = self.ingress.cluster.ledger().read(|state| state.settings.feature_level == 5);
         let inputs = StatusInputs {
+            is_level_5,
             health: if view.routes.is_empty() { Health::default() } else { Health::of(&self.ingress.cluster) },
             tenants_revision: self.ingress.cluster.ledger().revision(&[Topic::Tenants]),
             running: local.iter().filter(|machine| machine.is_up()).map(|it| (it.id, it.image)).collect(),
@@ -230,7 +239,7 @@ impl Controller {
         let mut ready: Vec<MachineId> = ready.map(|route| route.machine).collect();
         ready.sort();
         self.state.status_inputs = is_complete.then_some(inputs);
-        Some(RouteStatus { ready, exposed_ports, payers: self.payers(view), https_port: None })
+        Some(RouteStatus { is_level_5, ready, exposed_ports, payers: self.payers(view), https_port: None })
     }
 
     async fn exposed_port(&mut self, machine: MachineId, image: Option<Digest>) -> Option<u16> {

@@ -13,10 +13,13 @@ use smartnode_proxy::ProxyHandle;
 use smartnode_scheduler::Scheduler;
 use smartnode_tenancy::Oidc;
 use smartnode_tenancy::Tenancy;
+use tokio::sync::mpsc;
 
 use crate::rates::RateReports;
-
+use crate::route_counts::RouteSampleV1;
 use crate::site_routes::{SiteRoute, site_routes};
+
+const QUEUED_REPORTS_MAX: usize = 16;
 
 /// Serves the admin API for domains and the RPCs sent by ingress nodes. Every node has an `Ingress`, even if it does
 /// not run the HTTP proxy (see [`Ingress::start`]).
@@ -35,10 +38,14 @@ pub struct Ingress {
     /// The routes to other sites in the proxy's table.
     pub(crate) site_routes: Mutex<BTreeMap<MachineId, SiteRoute>>,
     pub(crate) closed_ports: Mutex<Vec<u16>>,
+    pub(crate) has_invalid_acme_config: Mutex<bool>,
+    pub(crate) samples_tx: mpsc::Sender<Vec<RouteSampleV1>>,
+    samples_rx: tokio::sync::Mutex<mpsc::Receiver<Vec<RouteSampleV1>>>,
 }
 
 impl Ingress {
     pub fn new(requests: Requests, tenancy: Arc<Tenancy>, agent: Arc<Agent>, scheduler: Arc<Scheduler>) -> Arc<Self> {
+        let (samples_tx, samples_rx) = mpsc::channel(QUEUED_REPORTS_MAX);
         Arc::new(Ingress {
             cluster: requests.cluster().clone(),
             requests,
@@ -51,6 +58,9 @@ impl Ingress {
             oidc: Oidc::default(),
             site_routes: Mutex::default(),
             closed_ports: Mutex::default(),
+            has_invalid_acme_config: Mutex::default(),
+            samples_tx,
+            samples_rx: samples_rx.into(),
         })
     }
 
@@ -69,6 +79,11 @@ impl Ingress {
         crate::scale_from_zero::wake(self, host, path).await;
     }
 
+    /// Whether the last attempt to load the file of `--acme-config` failed.
+    pub fn has_invalid_acme_config(&self) -> bool {
+        *self.has_invalid_acme_config.lock()
+    }
+
     /// The ingress ports on which this node fails to listen.
     pub fn closed_ports(&self) -> Vec<u16> {
         self.closed_ports.lock().clone()
@@ -77,6 +92,11 @@ impl Ingress {
     /// Request rates of all ingress nodes.
     pub fn rates(&self) -> &RateReports {
         &self.rates
+    }
+
+    /// Waits for the next request counts from the proxy process.
+    pub async fn next_route_samples(&self) -> Option<Vec<RouteSampleV1>> {
+        self.samples_rx.lock().await.recv().await
     }
 
     /// The OpenMetrics lines of the proxy process, if it runs.

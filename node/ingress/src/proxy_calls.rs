@@ -16,6 +16,7 @@ use crate::auth::{AuthCheckRequestV1, AuthCheckResponseV1, Authenticator};
 use crate::handle::Ingress;
 use crate::proxy_messages::{ProxyRatesV1, ProxyUsageV1};
 use crate::rates::{self, REPORT_INTERVAL, Rates};
+use crate::route_counts::ProxySamplesV1;
 use crate::scale_from_zero::{self, WakeRequestV1};
 
 /// How long the rates of a proxy process count.
@@ -53,6 +54,14 @@ impl ProxyCalls {
             WakeRequestV1::TYPE => {
                 let WakeRequestV1 { host, path } = wire::decode(request)?;
                 scale_from_zero::wake(&self.ingress, &host, &path).await;
+            }
+            ProxySamplesV1::TYPE => {
+                let ProxySamplesV1(samples) = wire::decode(request)?;
+                if self.proxy.has_inherited_table(Section::Ingress)
+                    || self.ingress.samples_tx.try_send(samples).is_err()
+                {
+                    return Ok(None);
+                }
             }
             ProxyRatesV1::TYPE => {
                 let total = self.add_rates(wire::decode(request)?);

@@ -12,12 +12,21 @@ pub(crate) struct TableInputs {
     /// An encoded `IngressView`.
     pub view: Vec<u8>,
     pub trusted: Vec<Subnet>,
+    pub settings: ProxySettings,
     pub status: RouteStatus,
+}
+
+#[derive(Archive, Serialize, Deserialize, Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct ProxySettings {
+    /// The domain that serves requests for unknown hosts.
+    pub default_host: Option<String>,
+    pub client_idle_timeout_ms: Option<u64>,
 }
 
 /// The inputs that change independently of the routes.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct RouteStatus {
+    pub is_level_5: bool,
     /// Sorted.
     pub ready: Vec<MachineId>,
     /// The ports that the images of local machines expose.

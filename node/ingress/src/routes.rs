@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use fabric::human::with_causes;
-use fabric::model::{Name, RouteOptions, wildcard_of};
+use fabric::model::{BasicUser, Name, RouteOptions, wildcard_of};
 use fabric::{MachineId, NodeId};
-use raft_store::feed::{IngressRoute, IngressView, LoginV1, ROUTE_APP_PREFIX};
+use raft_store::feed::{DORMANT_MACHINE, IngressRoute, IngressView, LoginV1, ROUTE_APP_PREFIX};
 use raft_store::state::CertificateRecord;
 use smartnode_http_proxy::certificates::Certificate;
 use smartnode_http_proxy::load::Load;
@@ -14,7 +14,11 @@ use smartnode_http_proxy::metrics::IngressMetrics;
 use smartnode_http_proxy::rules;
 use smartnode_http_proxy::table::{MachinePort, Table, Target, VirtualHost};
 
+use crate::coverage::Coverage;
 use crate::site_routes::{REMOTE_NODE, options_text, site_routes};
+
+/// Bounds the hashes that one request can be checked against.
+const PASSWORD_LISTS_MAX: usize = 4;
 
 /// Builds routing tables, and keeps load counters and parsed certificates across rebuilds.
 #[derive(Default)]
@@ -22,6 +26,9 @@ pub(crate) struct TableBuilder {
     loads: BTreeMap<MachineId, Arc<Load>>,
     /// Parsed certificates by tenant and domain, with their record's revision. `None` if the certificate is unusable.
     certificates: BTreeMap<(Name, String), (u64, Option<Certificate>)>,
+    coverage: Coverage,
+    /// Omits the redirects that 0.5 nodes do not send, and that routes cannot yet turn off.
+    pub is_level_5: bool,
 }
 
 impl TableBuilder {
@@ -34,8 +41,9 @@ impl TableBuilder {
         is_ready: impl Fn(NodeId, MachineId) -> bool,
     ) -> Table {
         self.read_certificates(&config.certificates);
+        self.coverage.update(&config.certificates);
         let mut hosts: BTreeMap<String, VirtualHost> = BTreeMap::new();
-        let options = parse_options(config);
+        let options = parse_options(config, self.is_level_5);
         let app_groups = config.options.iter().filter(|group| group.text.starts_with(ROUTE_APP_PREFIX));
         let app_routes: BTreeSet<u32> = app_groups.flat_map(|group| group.routes.iter().copied()).collect();
         for ((route, options), at) in config.routes.iter().zip(&options).zip(0..) {
@@ -44,9 +52,12 @@ impl TableBuilder {
             let targets = vhost.paths.entry(route.path.clone()).or_default();
             if route.machine == MachineId::default() {
                 vhost.scaled_to_zero.entry(route.path.clone()).or_default().push(route.share);
+            } else if route.machine == DORMANT_MACHINE {
+                vhost.dormant.insert(route.path.clone());
             }
             let Some(node) = route.node else { continue };
-            let endpoint = MachinePort { machine: route.machine, node, port: route.port };
+            let from_network = !options.is_from_loopback();
+            let endpoint = MachinePort { machine: route.machine, node, port: route.port, from_network };
             let load = self.loads.entry(route.machine).or_default().clone();
             let is_ready = is_ready(node, route.machine);
             let (is_app, options) = (app_routes.contains(&at), options.clone());
@@ -57,7 +68,7 @@ impl TableBuilder {
         }
         let mut routed: BTreeSet<MachineId> = config.routes.iter().map(|route| route.machine).collect();
         for (route, at, rank) in site_routes(config) {
-            let endpoint = MachinePort { machine: route.id(), node: REMOTE_NODE, port: None };
+            let endpoint = MachinePort { machine: route.id(), node: REMOTE_NODE, port: None, from_network: false };
             let targets = hosts.get_mut(&route.host).and_then(|vhost| vhost.paths.get_mut(&route.path));
             if let Some(targets) = targets.filter(|_| routed.insert(endpoint.machine)) {
                 let (load, options) = (self.loads.entry(endpoint.machine).or_default().clone(), options[at].clone());
@@ -68,7 +79,7 @@ impl TableBuilder {
         self.loads.retain(|machine, _| routed.contains(machine));
         metrics.retain(|host| hosts.contains_key(host));
         self.add_names_below_wildcards(&mut hosts, config, now_ms);
-        Table { hosts, https_port: https }
+        Table { hosts, https_port: https, ..Table::default() }
     }
 
     fn virtual_host(
@@ -79,13 +90,12 @@ impl TableBuilder {
         now_ms: u64,
     ) -> VirtualHost {
         let exact = (route.tenant.clone(), route.host.clone());
-        let wildcard = wildcard_of(&route.host).map(|wildcard| (route.tenant.clone(), wildcard));
-        let valid = |key: &(Name, String)| self.valid_certificate(key, now_ms);
-        let certificate = valid(&exact).or_else(|| valid(wildcard.as_ref()?));
+        let selected = self.select_certificate(&route.tenant, &route.host, now_ms);
         let record = find_certificate(&config.certificates, &exact);
         let order = record.and_then(|record| record.order.as_ref()).filter(|order| order.until_ms > now_ms);
         VirtualHost {
-            key: certificate.map(|certificate| certificate.key.clone()),
+            key: selected.and_then(|record| self.parsed(record)).map(|certificate| certificate.key.clone()),
+            requires_https: selected.is_some(),
             thumbprint: order.map(|order| order.thumbprint.clone()),
             metrics: metrics.for_domain(&route.host),
             tenant: route.tenant.as_str().into(),
@@ -96,22 +106,30 @@ impl TableBuilder {
         }
     }
 
-    fn valid_certificate(&self, key: &(Name, String), now_ms: u64) -> Option<&Certificate> {
-        let (_, certificate) = self.certificates.get(key)?;
-        certificate.as_ref().filter(|parsed| (parsed.not_before_ms..parsed.not_after_ms).contains(&now_ms))
+    fn select_certificate(&self, tenant: &Name, host: &str, now_ms: u64) -> Option<&CertificateRecord> {
+        let has_record = |name: String| self.certificates.contains_key(&(tenant.clone(), name));
+        let applies = !self.is_level_5 || has_record(host.to_owned()) || wildcard_of(host).is_some_and(has_record);
+        // Workers have no keys. They keep the behaviour of 0.5 until routes can have `allow-http`.
+        let has_key = |record: &CertificateRecord| record.certificate.as_ref().is_some_and(|it| it.key.is_some());
+        self.coverage.select(tenant, host, now_ms).filter(|record| applies && (!self.is_level_5 || has_key(record)))
+    }
+
+    fn parsed(&self, record: &CertificateRecord) -> Option<&Certificate> {
+        self.certificates.get(&(record.tenant.clone(), record.domain.clone()))?.1.as_ref()
     }
 
     /// Copies a wildcard's entry for each name that it routes and that has its own login or uploaded certificate.
     fn add_names_below_wildcards(&self, hosts: &mut BTreeMap<String, VirtualHost>, config: &IngressView, now_ms: u64) {
         // Logins come first, so that a name with both gets its login.
         let logins = config.logins.iter().map(|LoginV1(tenant, host)| (tenant, host, true));
-        let uploaded = config.certificates.iter().filter(|it| it.is_uploaded).map(|it| (&it.tenant, &it.domain, false));
+        let uploaded = self.coverage.uploaded_names().map(|(tenant, name)| (tenant, name, false));
         for (tenant, host, requires_login) in logins.chain(uploaded) {
             let wildcard = wildcard_of(host).filter(|_| !hosts.contains_key(host)).and_then(|name| hosts.get(&name));
             let Some(mut vhost) = wildcard.filter(|it| *it.tenant == *tenant.as_str()).cloned() else { continue };
             vhost.requires_login |= requires_login;
-            if let Some(certificate) = self.valid_certificate(&(tenant.clone(), host.clone()), now_ms) {
-                vhost.key = Some(certificate.key.clone());
+            if let Some(record) = self.select_certificate(tenant, host, now_ms) {
+                vhost.key = self.parsed(record).map(|certificate| certificate.key.clone());
+                vhost.requires_https = true;
             }
             hosts.insert(host.clone(), vhost);
         }
@@ -138,11 +156,14 @@ impl TableBuilder {
 }
 
 /// The options of each route in the view.
-fn parse_options(config: &IngressView) -> Vec<Arc<RouteOptions>> {
+fn parse_options(config: &IngressView, is_level_5: bool) -> Vec<Arc<RouteOptions>> {
     let mut all: Vec<Arc<RouteOptions>> = std::iter::repeat_n(Arc::default(), config.routes.len()).collect();
     for group in &config.options {
-        // The ledger has validated the text.
-        let options = Arc::new(RouteOptions::parse(options_text(&group.text)).unwrap_or_default());
+        // The ledger has validated the text. Options that this version cannot read may restrict access.
+        let mut options =
+            RouteOptions::parse(options_text(&group.text)).unwrap_or_else(|_| smartnode_http_proxy::policy::deny_all());
+        options.no_slash_redirect |= is_level_5 && options.strip_prefix;
+        let options = Arc::new(options);
         for at in &group.routes {
             if let Some(slot) = all.get_mut(*at as usize) {
                 *slot = options.clone();
@@ -152,10 +173,48 @@ fn parse_options(config: &IngressView) -> Vec<Arc<RouteOptions>> {
     all
 }
 
+/// Removes unready machines whose passwords differ from those of all ready ones, and returns them. A replica that
+/// fails to start must not change who can log in.
+fn defer_new_passwords(targets: &mut Vec<Target>) -> Vec<MachineId> {
+    let serving = targets.iter().filter(|it| it.is_ready && it.share[0] < it.share[1]);
+    let serving: Vec<_> = serving.filter(|it| !it.options.basic_auth.is_empty()).map(|it| it.options.clone()).collect();
+    let is_deferred = |target: &mut Target| {
+        !target.is_ready && !serving.is_empty() && serving.iter().all(|it| it.basic_auth != target.options.basic_auth)
+    };
+    targets.extract_if(.., is_deferred).map(|target| target.endpoint.machine).collect()
+}
+
+/// The users of all machines that take requests, if their lists differ. A request has only one password, so it could
+/// not pass both an old and a new list.
+fn merged_users(targets: &[Target]) -> Option<Vec<BasicUser>> {
+    let mut lists: Vec<&[BasicUser]> = Vec::new();
+    for users in targets.iter().filter(|it| it.share[0] < it.share[1]).map(|it| it.options.basic_auth.as_slice()) {
+        if !users.is_empty() && !lists.contains(&users) {
+            lists.push(users);
+        }
+    }
+    let mut users = (2..=PASSWORD_LISTS_MAX).contains(&lists.len()).then(|| lists.concat())?;
+    users.sort_by(|a, b| (&a.name, &a.hash).cmp(&(&b.name, &b.hash)));
+    users.dedup();
+    Some(users)
+}
+
 /// Merges the options of each route's machines. Stopped and draining machines count only if the route has no other.
 fn add_rules(hosts: &mut BTreeMap<String, VirtualHost>, routes: &[IngressRoute], options: &[Arc<RouteOptions>]) {
     let has_share = |[from, to]: [u8; 2]| from < to;
     let defaults = RouteOptions::default();
+    let mut deferred = BTreeMap::<MachineId, Vec<(String, String)>>::new();
+    let mut users = BTreeMap::<String, BTreeMap<String, Vec<BasicUser>>>::new();
+    for (host, vhost) in hosts.iter_mut() {
+        for (path, targets) in &mut vhost.paths {
+            for machine in defer_new_passwords(targets) {
+                deferred.entry(machine).or_default().push((host.clone(), path.clone()));
+            }
+            if let Some(merged) = merged_users(targets) {
+                users.entry(host.clone()).or_default().insert(path.clone(), merged);
+            }
+        }
+    }
     // Machines with options come first, because only they create a rule.
     for has_options in [true, false] {
         for (route, options) in
@@ -164,6 +223,16 @@ fn add_rules(hosts: &mut BTreeMap<String, VirtualHost>, routes: &[IngressRoute],
             let Some(vhost) = hosts.get_mut(&route.host).filter(|_| has_share(route.share)) else { continue };
             if route.node.is_none() && vhost.paths[&route.path].iter().any(|target| has_share(target.share)) {
                 continue;
+            }
+            if deferred.get(&route.machine).is_some_and(|it| it.contains(&(route.host.clone(), route.path.clone()))) {
+                continue;
+            }
+            match users.get(&route.host).and_then(|paths| paths.get(&route.path)) {
+                Some(merged) if !options.basic_auth.is_empty() => {
+                    let options = RouteOptions { basic_auth: merged.clone(), ..RouteOptions::clone(options) };
+                    vhost.add_policy(&route.path, &options);
+                }
+                _ => vhost.add_policy(&route.path, options),
             }
             match vhost.rules.iter_mut().find(|(path, _)| *path == route.path) {
                 Some((_, shared)) => rules::merge(shared, options),
@@ -209,6 +278,25 @@ mod tests {
     }
 
     #[test]
+    fn certificate_serves_all_names_of_its_tenant_even_after_expiry() {
+        let names = ["*.c.test", "c.test", "x.d.test", "foreign.test"];
+        let uploaded = crate::coverage::tests::uploaded(&names, 900);
+        let mut routes = ["a.c.test", "c.test", "*.d.test", "foreign.test"].map(|host| route(1, host, "", Some(1)));
+        routes[3].tenant = "other".parse().unwrap();
+        let on_worker = Arc::new(uploaded.without_key());
+        for (record, now_ms, has_key) in [(uploaded.clone(), 0, true), (uploaded, 901, true), (on_worker, 0, false)] {
+            let config = IngressView { routes: routes.to_vec(), certificates: vec![record], ..IngressView::default() };
+            let table = TableBuilder::default().build(&config, &IngressMetrics::default(), (now_ms, None), |_, _| true);
+            let tls = |host: &str| table.find(host).map(|it| (it.key.is_some(), it.requires_https)).unwrap();
+            assert_eq!(["a.c.test", "c.test", "x.d.test"].map(tls), [(has_key, true); 3]);
+            assert_eq!(["y.d.test", "foreign.test"].map(tls), [(false, false); 2]);
+            let mut mixed = TableBuilder { is_level_5: true, ..TableBuilder::default() };
+            let mixed = mixed.build(&config, &IngressMetrics::default(), (now_ms, None), |_, _| true);
+            assert_eq!(mixed.hosts["a.c.test"].is_https_only(), has_key);
+        }
+    }
+
+    #[test]
     fn open_paths_apply_once_the_old_machines_are_draining() {
         for (old_node, expected) in [(Some(1), "sticky"), (None, "sticky open=/hooks")] {
             let config = IngressView {
@@ -219,6 +307,35 @@ mod tests {
             let table = TableBuilder::default().build(&config, &IngressMetrics::default(), (0, None), |_, _| true);
             assert_eq!(table.hosts["a.example"].rule("").unwrap().to_string(), expected);
             assert!(table.hosts["a.example"].plain_route("/").is_none());
+        }
+    }
+
+    #[test]
+    fn new_password_applies_once_its_machine_is_ready() {
+        let text = |digit: &str| format!("basic-auth=ann:$2b$04${}", digit.repeat(53));
+        let group = |digit, at| raft_store::feed::RouteOptionsV1 { text: text(digit), routes: vec![at] };
+        let config = IngressView {
+            routes: vec![route(1, "a.example", "", Some(1)), route(2, "a.example", "", Some(2))],
+            options: vec![group("1", 0), group("2", 1)],
+            ..IngressView::default()
+        };
+        for (ready, machines) in [(0, 2), (1, 1), (2, 2)] {
+            let metrics = IngressMetrics::default();
+            let table = TableBuilder::default().build(&config, &metrics, (0, None), |node, _| node.0[0] <= ready);
+            assert_eq!(table.targets().count(), machines);
+            let policies = format!("{:?}", table.hosts["a.example"].policies);
+            assert_eq!((policies.matches("basic_auth").count(), policies.matches("$2b$").count()), (1, machines));
+        }
+    }
+
+    #[test]
+    fn route_without_machines_is_healthy_only_if_it_is_dormant() {
+        for (machine, is_healthy) in [(DORMANT_MACHINE, true), (MachineId([2; 16]), false)] {
+            let admin = IngressRoute { machine, ..route(0, "a.example", "/admin", None) };
+            let config =
+                IngressView { routes: vec![route(1, "a.example", "", Some(1)), admin], ..IngressView::default() };
+            let table = TableBuilder::default().build(&config, &IngressMetrics::default(), (0, None), |_, _| true);
+            assert_eq!(table.hosts["a.example"].is_healthy(), is_healthy);
         }
     }
 

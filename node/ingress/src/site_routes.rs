@@ -1,6 +1,6 @@
 //! Routes to other sites. The routing table lists each site as a machine on the node [`REMOTE_NODE`].
 
-use fabric::model::Name;
+use fabric::model::{Name, RouteOptions};
 use fabric::{Digest, MachineId, NodeId};
 use raft_store::feed::{IngressRoute, IngressView, ROUTE_APP_PREFIX};
 use raft_store::state::{ROUTE_SITE_ACTIVE, ROUTE_SITES_SEPARATOR};
@@ -15,13 +15,20 @@ pub struct SiteRoute {
     pub tenant: Name,
     pub host: String,
     pub path: String,
+    /// See [`RouteOptions::protections`].
+    pub protections: Vec<String>,
 }
 
 impl SiteRoute {
     pub(crate) fn id(&self) -> MachineId {
-        let SiteRoute { site, tenant, host, path } = self;
+        let SiteRoute { site, tenant, host, path, protections } = self;
+        // A route that loses a protection must not reuse the connections that the other site accepted with it.
+        let key = format!(
+            "{site} {tenant} {host} {path}{}",
+            protections.iter().flat_map(|it| [" ", it.as_str()]).collect::<String>()
+        );
         let mut id = MachineId::default();
-        id.0.copy_from_slice(&Digest::of(format!("{site} {tenant} {host} {path}").as_bytes()).0[..16]);
+        id.0.copy_from_slice(&Digest::of(key.as_bytes()).0[..16]);
         id
     }
 }
@@ -37,12 +44,18 @@ pub(crate) fn site_routes(view: &IngressView) -> Vec<(SiteRoute, usize, u8)> {
     let mut found = Vec::new();
     for group in &view.options {
         let Some((_, sites)) = group.text.split_once(ROUTE_SITES_SEPARATOR) else { continue };
+        let protections = RouteOptions::parse(options_text(&group.text)).unwrap_or_default().protections();
         for at in group.routes.iter().map(|at| *at as usize) {
             let Some(IngressRoute { tenant, host, path, .. }) = view.routes.get(at) else { continue };
             for (site, rank) in sites.split(' ').zip(1..=u8::MAX) {
                 let (site, rank) = site.strip_prefix(ROUTE_SITE_ACTIVE).map_or((site, rank), |site| (site, 0));
-                let route =
-                    SiteRoute { site: site.to_owned(), tenant: tenant.clone(), host: host.clone(), path: path.clone() };
+                let route = SiteRoute {
+                    site: site.to_owned(),
+                    tenant: tenant.clone(),
+                    host: host.clone(),
+                    path: path.clone(),
+                    protections: protections.clone(),
+                };
                 found.push((route, at, rank));
             }
         }

@@ -265,6 +265,7 @@ impl Lab {
             processes::kill(*pid);
         }
         processes::proxies_of(&self.hosts[index].data_dir).into_iter().for_each(processes::kill);
+        processes::dns_standbys_of(&self.hosts[index].data_dir).into_iter().for_each(processes::kill);
         processes::kill_machines(&self.hosts[index].data_dir);
         if let Some(mut daemon) = self.hosts[index].daemon.take() {
             let _ = daemon.wait();

@@ -25,6 +25,11 @@ pub fn proxies_of(data_dir: &Path) -> Vec<i32> {
     find_processes("smartnode-proxy", data_dir)
 }
 
+/// Process ids of a node's DNS standby and of its predecessor, if that is still exiting.
+pub fn dns_standbys_of(data_dir: &Path) -> Vec<i32> {
+    find_processes("smartnode-dns", data_dir)
+}
+
 fn find_processes(name: &str, data_dir: &Path) -> Vec<i32> {
     let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
     let is_match = |pid: &i32| {
@@ -75,8 +80,15 @@ pub fn kill_machines(data_dir: &Path) {
 /// unmounts everything at or below the data directory.
 pub fn remove_leftovers(data_dir: &Path) {
     let deadline = Instant::now() + KILL_TIMEOUT;
-    let pids =
-        || [supervisors_of(data_dir), proxies_of(data_dir), find_processes("smartnode-nursery", data_dir)].concat();
+    let pids = || {
+        [
+            supervisors_of(data_dir),
+            proxies_of(data_dir),
+            dns_standbys_of(data_dir),
+            find_processes("smartnode-nursery", data_dir),
+        ]
+        .concat()
+    };
     loop {
         pids().into_iter().for_each(kill);
         let groups = machine_cgroups(data_dir);

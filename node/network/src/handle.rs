@@ -33,6 +33,8 @@ pub struct NetworkParts {
     pub runtime: Arc<dyn MachineConnections>,
     /// Created before the node starts, because the runtime and the transport need it.
     pub overlay: Overlay,
+    /// Whether the kernel may forward published ports.
+    pub uses_dnat: bool,
 }
 
 /// The overlay networks, published ports and VPN gateway of a node.
@@ -43,6 +45,7 @@ pub struct Network {
     pub(crate) host: Arc<dyn Host>,
     pub(crate) runtime: Arc<dyn MachineConnections>,
     pub(crate) overlay: Overlay,
+    pub(crate) uses_dnat: bool,
     pub(crate) port_errors: watch::Sender<BTreeMap<MachineId, String>>,
     /// The published ports that are bound, or are about to be. Valid once `port_progress` has an index.
     pub(crate) open_ports: watch::Sender<Vec<(PortKind, SocketAddr)>>,
@@ -53,7 +56,7 @@ pub struct Network {
 }
 
 impl Network {
-    pub fn new(NetworkParts { requests, tenancy, host, runtime, overlay }: NetworkParts) -> Arc<Self> {
+    pub fn new(NetworkParts { requests, tenancy, host, runtime, overlay, uses_dnat }: NetworkParts) -> Arc<Self> {
         let cluster = requests.cluster().clone();
         let (port_errors, port_progress) = (watch::Sender::default(), watch::Sender::default());
         let kernel_targets = watch::Sender::default();
@@ -65,6 +68,7 @@ impl Network {
             host,
             runtime,
             overlay,
+            uses_dnat,
             port_errors,
             open_ports: watch::Sender::default(),
             counted_ports: watch::Sender::default(),

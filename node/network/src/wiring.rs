@@ -40,8 +40,14 @@ impl Network {
         if self.cluster.seams().disk.instance_id().is_some() {
             tasks.push(Box::pin(vpn::run(self.cluster.clone(), self.overlay.clone())));
             tasks.push(Box::pin(publish::kernel::driver::run(self.clone())));
+            tasks.push(Box::pin(self.clone().guard_rules()));
         }
         tasks
+    }
+
+    async fn guard_rules(self: Arc<Self>) {
+        self.cluster.shutdown().run_until_cancelled(self.overlay.switches().guard_rules()).await;
+        self.cluster.shutdown().cancelled().await;
     }
 
     /// Reconciles this node's overlay networks with the ledger.

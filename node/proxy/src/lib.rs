@@ -14,6 +14,7 @@
 //! its connections and exits. Tables can therefore change freely between versions, and only `protocol` must be stable.
 
 mod context;
+pub mod dns;
 mod handle;
 mod manager;
 mod ports;
@@ -27,9 +28,10 @@ mod table;
 pub use context::Context;
 pub use handle::ProxyHandle;
 pub use manager::{ARGV0, Manager, RunningManager};
-pub use process::{HttpServer, serve};
+pub use process::{HttpServer, build_runtime, serve};
 pub use protocol::{ConnectV1, ListenerV1, ProtocolV1, StreamKindV1};
 pub use relay::Backend;
 pub use relayed_stream::RelayedStream;
+pub use smartnode_tcp_tunnel::{Endpoint, Ticket};
 pub use socket::{PROXY_SOCKET, RELAY_SOCKET, stop_all};
 pub use table::{PortRoute, PortTable, PortTarget, Section, decode_table, encode_table};

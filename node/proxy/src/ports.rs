@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -15,7 +16,7 @@ use fabric::model::PortKind;
 use fabric::{MachineId, Shares};
 use netvirt::budget::{self, Account};
 use netvirt::limits::{ACCEPT_RETRY_DELAY, CONNECT_TIMEOUT, DRAIN_TIMEOUT};
-use netvirt::proxy::{ProxyTimeouts, copy_bidirectional};
+use netvirt::proxy::{ResetOnDrop, copy_with_resets};
 use netvirt::udp_proxy::UdpProxy;
 use nix::sys::resource::{Resource, getrlimit};
 use smartnode_runtime::Duplex;
@@ -36,6 +37,8 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(100);
 /// Later retry delays are the time waited so far divided by this value.
 const BACKOFF_DIVISOR: u32 = 4;
+/// How much longer a client waits if this node's daemon is down or a machine's node is unreachable, as in a restart.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection takes two file descriptors. Counting three leaves a third of them for other uses.
 const DESCRIPTORS_PER_CONNECTION: u64 = 3;
 
@@ -152,15 +155,17 @@ impl Port {
     }
 
     async fn forward(&self, client: TcpStream, from: SocketAddr) -> io::Result<()> {
-        let (upstream, target) = timeout(CONNECT_TIMEOUT, Box::pin(self.connect(from))).await?;
-        let header =
-            if target.expects_proxy_header { proxy_header(from, self.listener.address) } else { String::new() };
+        let connected = Box::pin(self.connect_in_time(from)).await;
+        // A normal close would look like an empty response.
+        let (upstream, target) = connected.inspect_err(|_| drop(client.set_zero_linger()))?;
+        let header = if target.expects_proxy_header { proxy_header(from, client.local_addr()?) } else { String::new() };
         // Send small responses immediately.
         let _ = client.set_nodelay(true);
         match upstream {
             Upstream::Local(mut machine) => {
+                let client = ResetOnDrop::new(client)?;
                 machine.write_all(header.as_bytes()).await?;
-                copy_bidirectional(client, machine, ProxyTimeouts::DEFAULT).await
+                copy_with_resets(client, machine).await
             }
             Upstream::Remote(mut daemon) => {
                 protocol::send(&mut daemon.socket, CLIENT, header.as_bytes(), Some(client.as_fd())).await?;
@@ -170,6 +175,20 @@ impl Port {
                 Ok(())
             }
         }
+    }
+
+    async fn connect_in_time(&self, client: SocketAddr) -> io::Result<(Upstream, PortTarget)> {
+        let is_cut_off = || self.routing.borrow().route.targets.iter().any(|it| !self.context.is_reachable(it.node));
+        let daemon_misses = || self.context.daemon_misses.load(Ordering::Relaxed);
+        let (was_cut_off, misses_before) = (is_cut_off(), daemon_misses());
+        let mut connecting = pin!(self.connect(client));
+        if let Ok(connected) = timeout(CONNECT_TIMEOUT, &mut connecting).await {
+            return Ok(connected);
+        }
+        if !was_cut_off && !is_cut_off() && daemon_misses() == misses_before {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        Ok(timeout(RESTART_TIMEOUT, connecting).await?)
     }
 
     async fn connect_datagrams(self: Arc<Self>, client: SocketAddr) -> io::Result<Box<dyn Duplex>> {
@@ -184,7 +203,11 @@ impl Port {
         let (mut routing, mut since) = (self.routing.subscribe(), Instant::now());
         loop {
             let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
-            let targets = routing.borrow_and_update().route.round_robin(rotation, client.ip());
+            let mut targets = routing.borrow_and_update().route.round_robin(rotation, client.ip());
+            for target in &mut targets {
+                target.is_node_up &= self.context.is_reachable(target.node);
+            }
+            targets.sort_by_key(|target| !target.is_node_up);
             let attempt = async move {
                 if let Some(connected) = self.connect_any(targets, client).await {
                     return Some(connected);
@@ -233,6 +256,7 @@ impl Port {
         let client = (!target.expects_proxy_header).then_some(client);
         let (port_kind, kind) = match self.listener.protocol {
             ProtocolV1::Udp => (PortKind::Udp, StreamKindV1::Datagrams),
+            _ if target.expects_proxy_header => (PortKind::Proxy, StreamKindV1::Client),
             _ => (PortKind::Tcp, StreamKindV1::Client),
         };
         if node == self.context.node {

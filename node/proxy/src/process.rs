@@ -3,6 +3,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::num::NonZeroUsize;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use nix::sys::socket::Backlog;
 use nix::unistd::{dup2_stderr, dup2_stdin};
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, UnixListener, UnixStream};
+use tokio::runtime::{Builder, Runtime};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -86,6 +88,13 @@ struct Server {
     null_device: File,
 }
 
+/// The runtime of the proxy process. By default it has one thread per core.
+pub fn build_runtime(threads: Option<NonZeroUsize>) -> io::Result<Runtime> {
+    let threads = threads.or_else(|| std::thread::available_parallelism().ok()).map_or(1, NonZeroUsize::get);
+    let mut builder = if threads == 1 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
+    builder.worker_threads(threads).thread_name("proxy").enable_all().build()
+}
+
 /// Runs the proxy until it has drained, or its socket is deleted. Standard input is that socket.
 pub fn serve(context: Arc<Context>, http: Arc<dyn HttpServer>, fingerprint: String) -> BoxFuture<io::Result<()>> {
     Box::pin(async move {
@@ -108,6 +117,7 @@ pub fn serve(context: Arc<Context>, http: Arc<dyn HttpServer>, fingerprint: Stri
             biased;
             () = server.run(control) => {}
             () = server.watch_data_dir(inode) => {}
+            () = server.context.follow_unreachable() => {}
         }
         Ok(())
     })
@@ -269,5 +279,16 @@ impl Server {
                 state.listeners.retain(|open| open.id != id);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn runtime_has_one_thread_per_core_unless_configured() {
+        let workers = [0, 1, 3].map(|count| build_runtime(NonZeroUsize::new(count)).unwrap().metrics().num_workers());
+        assert_eq!(workers, [std::thread::available_parallelism().unwrap().get(), 1, 3]);
     }
 }

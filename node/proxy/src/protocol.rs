@@ -30,7 +30,7 @@ pub(crate) const PING: u8 = 6;
 pub(crate) const DRAIN: u8 = 7;
 /// Requests the proxy's metrics as text.
 pub(crate) const METRICS: u8 = 8;
-/// Requests a stream to another node. The body is a [`ConnectV1`].
+/// Requests a stream to another node. The body is a [`ConnectV1`]. The response is empty, or a ticket for TCP.
 pub(crate) const CONNECT: u8 = 9;
 /// Passes a client's socket. The body is sent to the machine before the client's data.
 pub(crate) const CLIENT: u8 = 10;
@@ -39,6 +39,12 @@ pub(crate) const CALL: u8 = 11;
 /// Requests the health of a machine on another node. The body is the node's id, then the machine's. The response is one
 /// byte, which is 1 for a healthy machine.
 pub(crate) const HEALTH: u8 = 12;
+/// Subscribes to the nodes that are stopping or cut off. Each response is the concatenation of all their ids.
+pub(crate) const UNREACHABLE: u8 = 13;
+/// Requests a node's endpoint for TCP tunnels. The body is its id. The response is empty if it has none.
+pub(crate) const TCP_ENDPOINT: u8 = 14;
+/// The tags of error responses: the machine's port is closed, or a daemon on the path is stopping.
+const ERRORS: [(u8, io::ErrorKind); 2] = [(254, io::ErrorKind::ConnectionRefused), (255, io::ErrorKind::ResourceBusy)];
 
 const HEADER_BYTES: usize = 5;
 /// The largest message is the ingress table, which includes all certificates.
@@ -75,6 +81,9 @@ pub enum StreamKindV1 {
     Upstream,
     /// As `Upstream`, once the machine is ready.
     UpstreamWhenReady,
+    /// As the previous two, from a non-loopback address. Routes have this option from feature level 6 on.
+    NetworkUpstream,
+    NetworkUpstreamWhenReady,
 }
 
 /// Requests a stream to a machine on another node.
@@ -115,7 +124,10 @@ impl Message {
     }
 
     pub(crate) fn unexpected(&self) -> io::Error {
-        io::Error::other(format!("unexpected message with tag {}", self.tag))
+        match ERRORS.into_iter().find(|(tag, _)| *tag == self.tag) {
+            Some((_, kind)) => kind.into(),
+            None => io::Error::other(format!("unexpected message with tag {}", self.tag)),
+        }
     }
 }
 
@@ -155,6 +167,14 @@ pub(crate) async fn request(
     if response.tag == OK { Ok(response.body) } else { Err(response.unexpected()) }
 }
 
+/// Reports the kind of an error to the peer, if it has a tag. Returns the error.
+pub(crate) async fn send_error(stream: &mut UnixStream, error: io::Error) -> io::Error {
+    if let Some((tag, _)) = ERRORS.into_iter().find(|(_, kind)| *kind == error.kind()) {
+        let _closed = send(stream, tag, &[], None).await;
+    }
+    error
+}
+
 /// Waits until a peer that has nothing more to send closes the connection. Cancel-safe.
 pub(crate) async fn closed(stream: &mut UnixStream) {
     let _ = stream.read_u8().await;
@@ -167,6 +187,15 @@ mod tests {
     use fabric::Digest;
 
     use super::*;
+
+    #[tokio::test]
+    async fn error_response_keeps_its_kind() {
+        let (mut proxy, mut daemon) = UnixStream::pair().unwrap();
+        for (_, kind) in ERRORS {
+            let _sent = send_error(&mut daemon, kind.into()).await;
+            assert_eq!(request(&mut proxy, CONNECT, &[], None).await.unwrap_err().kind(), kind);
+        }
+    }
 
     #[tokio::test]
     async fn descriptors_stay_with_their_messages() {

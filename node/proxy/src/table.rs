@@ -83,7 +83,7 @@ pub fn decode_table<T: Archive<Archived: Readable<T>>>(bytes: &[u8]) -> io::Resu
     rkyv::from_bytes::<T, rancor::Error>(&aligned).map_err(|_| io::Error::other("invalid routing table"))
 }
 
-/// The PROXY protocol v1 header, with the client's address and the published one.
+/// The PROXY protocol v1 header, with the client's address and the one that it connected to.
 pub(crate) fn proxy_header(client: SocketAddr, listen: SocketAddr) -> String {
     let (from, to) = (client.ip().to_canonical(), listen.ip().to_canonical());
     let (family, any): (_, IpAddr) = match from {

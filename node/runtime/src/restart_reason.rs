@@ -8,6 +8,13 @@ pub fn with_attempt(cause: &str, attempt: u32, when: &str) -> String {
     fabric::reason!(Restart, cause, attempt, when).to_string()
 }
 
+pub(crate) const HEALTH_CHECK_FAILED: &str = "health check failed";
+
+/// Whether a process with this exit reason was stopped for being unhealthy. Supervisors report only text.
+pub fn is_health_failure(reason: &str) -> bool {
+    reason.starts_with(HEALTH_CHECK_FAILED)
+}
+
 /// Why the process last exited. The restart moves the cause from the status reason to the saved runs.
 pub(crate) fn last_exit(status: &MachineStatus, last_saved: impl FnOnce() -> Option<PastRun>) -> Option<String> {
     let code = status.exit_code?;

@@ -273,6 +273,22 @@ pub trait MachineConnections: MachineStates {
     /// [`RuntimeError::Connect`] if nothing listens on the port.
     async fn connect(&self, id: MachineId, port: u16) -> Result<Box<dyn Duplex>, RuntimeError>;
 
+    /// Like [`MachineConnections::connect`], but the machine sees a non-loopback source address, unless it listens only
+    /// on loopback.
+    async fn connect_from_network(&self, id: MachineId, port: u16) -> Result<Box<dyn Duplex>, RuntimeError> {
+        self.connect(id, port).await
+    }
+
+    /// Connects the ingress. A reset that follows a response is a read error instead of the end of the stream.
+    async fn connect_ingress(
+        &self,
+        id: MachineId,
+        port: u16,
+        from_network: bool,
+    ) -> Result<Box<dyn Duplex>, RuntimeError> {
+        if from_network { self.connect_from_network(id, port).await } else { self.connect(id, port).await }
+    }
+
     /// Connects to a UDP port of the machine. Each datagram on the stream has a two-byte big-endian length prefix. The
     /// stream closes when the process exits.
     ///

@@ -19,6 +19,7 @@ use thiserror::Error;
 use crate::admin_tls::AdminTls;
 use crate::config::LogFormat;
 use crate::ingress::IngressPorts;
+use crate::traffic::TrafficArgs;
 
 /// Name of the file in the data directory.
 pub const CLUSTER_FILE: &str = "cluster";
@@ -78,6 +79,11 @@ pub struct SavedOptionsExtension {
     /// Proxies whose forwarding headers the ingress trusts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trusted_proxies: Option<Vec<String>>,
+    /// Absolute path of the ACME configuration file, or `off`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub acme_config: Option<String>,
+    #[serde(flatten)]
+    pub traffic: TrafficArgs,
     /// Fields written by newer versions.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
@@ -230,7 +236,8 @@ pub(crate) mod tests {
         assert_eq!(ClusterFile::load(&disk).unwrap(), None);
         sample_file().save(&disk).unwrap();
         assert_eq!(ClusterFile::load(&disk).unwrap(), Some(sample_file()));
-        let newer = SavedOptionsExtension { reboot_absence_ms: Some(1), ..SavedOptionsExtension::default() };
+        let traffic = TrafficArgs { ingress_threads: Some(2), dnat: Some(false), ..TrafficArgs::default() };
+        let newer = SavedOptionsExtension { reboot_absence_ms: Some(1), traffic, ..SavedOptionsExtension::default() };
         let saved = ClusterFile { saved: SavedOptions { extension: newer, ..sample_file().saved }, ..sample_file() };
         saved.save(&disk).unwrap();
         assert_eq!(ClusterFile::load(&disk).unwrap(), Some(saved));

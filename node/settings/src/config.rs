@@ -20,8 +20,10 @@ use thiserror::Error;
 use crate::admin_tls::AdminTls;
 use crate::cluster_file::{self, ClusterFile, SavedOptions, SavedOptionsExtension};
 use crate::ingress::{self, Acme, IngressPorts};
+use crate::traffic::{InvalidOption, TrafficArgs, TrafficOptions};
 use crate::units;
 
+pub use crate::units::FABRIC_PORT;
 pub use smartnode_api_types::client::ADMIN_PORT;
 
 /// The default configuration file.
@@ -42,8 +44,6 @@ pub const SOCKET_FILE: &str = "admin.sock";
 pub const LOG_FILE: &str = "smartnode.log";
 /// The previous log.
 pub const LOG_FILE_OLD: &str = "smartnode.log.1";
-/// Port of the fabric (UDP).
-pub const FABRIC_PORT: u16 = 7420;
 /// The default planned downtime announced before a host reboot. Long enough for a server's memory test at boot.
 const REBOOT_ABSENCE: Duration = Duration::from_secs(600);
 /// Allowed CPU overcommit, in millicores offered per core. Beyond this a host cannot honour any reservation.
@@ -150,9 +150,14 @@ pub struct NodeArgs {
     /// Contact email address for the ACME account
     #[arg(long, env = "SMARTNODE_ACME_CONTACT", value_name = "ADDRESS")]
     pub acme_contact: Option<String>,
+    /// TOML file with DNS providers and an external account binding for ACME [default: off]
+    #[arg(long, env = "SMARTNODE_ACME_CONFIG", value_name = "FILE", value_parser = text::path_parser())]
+    pub acme_config: Option<PathBuf>,
     /// Trust forwarding headers from this proxy address or subnet; "off" trusts none (repeatable)
     #[arg(long = "trusted-proxy", env = "SMARTNODE_TRUSTED_PROXIES", value_delimiter = ',', value_name = "CIDR")]
     pub trusted_proxies: Vec<String>,
+    #[command(flatten)]
+    pub traffic: TrafficArgs,
 }
 
 /// Chooses the environment variable for a renamed option: `former` if it is set and `current` is not, otherwise
@@ -202,8 +207,19 @@ pub struct ConfigFile {
     acme_directory: Option<String>,
     #[serde(alias = "acme-contact")]
     acme_contact: Option<String>,
+    #[serde(alias = "acme-config")]
+    acme_config: Option<PathBuf>,
     #[serde(alias = "trusted-proxies")]
     trusted_proxies: Option<Vec<String>>,
+    #[serde(alias = "ingress-default-domain")]
+    ingress_default_domain: Option<String>,
+    #[serde(alias = "ingress-idle-timeout")]
+    ingress_idle_timeout: Option<String>,
+    #[serde(alias = "ingress-threads")]
+    ingress_threads: Option<usize>,
+    dnat: Option<bool>,
+    #[serde(alias = "tcp-tunnels")]
+    tcp_tunnels: Option<bool>,
 }
 
 /// Deserializes a duration such as "10m".
@@ -259,6 +275,7 @@ pub struct NodeOptions {
     pub acme: Option<Acme>,
     /// Proxies whose forwarding headers the ingress trusts.
     pub trusted_proxies: Vec<Subnet>,
+    pub traffic: TrafficOptions,
     /// The options set explicitly at this or an earlier start, to be saved for the next one.
     pub saved: SavedOptions,
 }
@@ -334,7 +351,25 @@ impl ConfigFile {
     fn resolve_paths(self, path: &Path) -> Self {
         let resolve = |named: Option<PathBuf>| named.map(|named| text::resolve_path(path, named));
         let admin_tls = self.admin_tls.map(|tls| tls.map_paths(|file| text::resolve_path(path, file)));
-        ConfigFile { data_dir: resolve(self.data_dir), admin_socket: resolve(self.admin_socket), admin_tls, ..self }
+        let acme_config =
+            self.acme_config.map(|file| if is_off(&file) { file } else { text::resolve_path(path, file) });
+        ConfigFile {
+            data_dir: resolve(self.data_dir),
+            admin_socket: resolve(self.admin_socket),
+            admin_tls,
+            acme_config,
+            ..self
+        }
+    }
+
+    fn traffic(&self) -> TrafficArgs {
+        TrafficArgs {
+            ingress_default_domain: self.ingress_default_domain.clone(),
+            ingress_idle_timeout: self.ingress_idle_timeout.clone(),
+            ingress_threads: self.ingress_threads,
+            dnat: self.dnat,
+            tcp_tunnels: self.tcp_tunnels,
+        }
     }
 }
 
@@ -362,13 +397,25 @@ fn absolute(option: &'static str, path: &Path) -> Result<PathBuf, ConfigError> {
         .map_err(|error| ConfigError::Invalid { option, message: format!("{}: {error}", path.display()) })
 }
 
-/// Converts a socket path to the absolute UTF-8 form in which it is saved.
-fn socket_path(path: &Path) -> Result<String, ConfigError> {
-    let path = absolute("admin_socket", path)?.into_os_string().into_string();
-    path.map_err(|path| ConfigError::Invalid {
-        option: "admin_socket",
-        message: format!("path {} is not valid UTF-8", path.display()),
-    })
+fn is_off(path: &Path) -> bool {
+    path == Path::new(ingress::OFF)
+}
+
+fn acme_config_path(path: &Path) -> Result<String, ConfigError> {
+    if is_off(path) { Ok(ingress::OFF.to_owned()) } else { saved_path("acme_config", path) }
+}
+
+fn resolve_acme(saved: &SavedOptionsExtension) -> Result<Option<Acme>, ConfigError> {
+    let acme = Acme::from_options(saved.acme_directory.as_deref(), saved.acme_contact.as_deref())
+        .map_err(|error| ConfigError::Invalid { option: "acme_directory", message: error.to_string() })?;
+    let config = saved.acme_config.as_ref().map(PathBuf::from).filter(|path| !is_off(path));
+    Ok(acme.map(|acme| Acme { config, ..acme }))
+}
+
+/// Converts a path to the absolute UTF-8 form in which it is saved.
+fn saved_path(option: &'static str, path: &Path) -> Result<String, ConfigError> {
+    let path = absolute(option, path)?.into_os_string().into_string();
+    path.map_err(|path| ConfigError::Invalid { option, message: format!("path {} is not valid UTF-8", path.display()) })
 }
 
 /// Whether the directory belongs to a node that is still a member.
@@ -406,11 +453,14 @@ impl NodeOptions {
         file: ConfigFile,
         previous: SavedOptions,
     ) -> Result<Self, ConfigError> {
+        let traffic = flags.traffic.or(file.traffic());
+        let acme_config = flags.acme_config.or(file.acme_config).as_deref().map(acme_config_path).transpose()?;
         let flag_labels = if flags.labels.is_empty() { flags.all_labels } else { flags.labels };
         let labels = if flag_labels.is_empty() { file.labels } else { Some(flag_labels.into_iter().collect()) };
         let names = if flags.admin_names.is_empty() { file.admin_names } else { Some(flags.admin_names) };
         let proxies = if flags.trusted_proxies.is_empty() { file.trusted_proxies } else { Some(flags.trusted_proxies) };
-        let socket = flags.admin_socket.or(file.admin_socket).map(|path| socket_path(&path)).transpose()?;
+        let socket =
+            flags.admin_socket.or(file.admin_socket).map(|path| saved_path("admin_socket", &path)).transpose()?;
         let reboot_absence = flags.reboot_absence.or(file.reboot_absence).map(|absence| absence.as_millis() as u64);
         let core_millis = flags.overcommit_cpu.or(file.overcommit_cpu.map(|factor| (factor * 1000.0).round() as u32));
         // Make the TLS paths absolute, since the daemon reads the files again later from another working directory.
@@ -433,12 +483,13 @@ impl NodeOptions {
                 acme_directory: flags.acme_directory.or(file.acme_directory).or(extension.acme_directory),
                 acme_contact: flags.acme_contact.or(file.acme_contact).or(extension.acme_contact),
                 trusted_proxies: proxies.or(extension.trusted_proxies),
+                acme_config: acme_config.or(extension.acme_config),
+                traffic: traffic.or(extension.traffic),
                 ..extension
             },
         };
-        let acme =
-            Acme::from_options(saved.extension.acme_directory.as_deref(), saved.extension.acme_contact.as_deref())
-                .map_err(|error| ConfigError::Invalid { option: "acme_directory", message: error.to_string() })?;
+        let traffic = saved.extension.traffic.resolve();
+        let traffic = traffic.map_err(|InvalidOption { option, message }| ConfigError::Invalid { option, message })?;
         let trusted_proxies = ingress::parse_proxies(saved.extension.trusted_proxies.as_deref().unwrap_or_default())
             .map_err(|error| ConfigError::Invalid { option: "trusted_proxies", message: error.to_string() })?;
         let options = NodeOptions {
@@ -457,7 +508,8 @@ impl NodeOptions {
             reserved_memory: saved.extension.keep_memory.unwrap_or(0),
             transfer_rate: saved.extension.transfer_rate.unwrap_or(0),
             ingress: saved.extension.ingress.unwrap_or_default(),
-            acme,
+            acme: resolve_acme(&saved.extension)?,
+            traffic,
             trusted_proxies,
             saved,
             data_dir,
@@ -613,6 +665,29 @@ mod tests {
     }
 
     #[test]
+    fn traffic_and_acme_options_persist_until_reset() {
+        let text = "ingress_default_domain = 'A.example'\ningress_idle_timeout = '2m'\ningress_threads = 3\n\
+            dnat = false\ntcp_tunnels = false\nacme_directory = 'https://acme.example'\nacme_config = 'acme.toml'";
+        let again = merge_saved(NodeArgs::default(), "", merge(NodeArgs::default(), text).unwrap().saved).unwrap();
+        let (default_host, client_idle_timeout) = (Some("a.example".into()), Some(Duration::from_secs(120)));
+        let expected = TrafficOptions {
+            default_host,
+            client_idle_timeout,
+            threads: Some(3),
+            uses_dnat: false,
+            uses_tcp_tunnels: false,
+        };
+        assert_eq!(again.traffic, expected);
+        assert!(again.acme.unwrap().config.unwrap().is_absolute());
+
+        let text = "ingress_default_domain = 'off'\ningress_idle_timeout = 'auto'\ningress_threads = 0\n\
+            dnat = true\ntcp_tunnels = true\nacme_config = 'off'";
+        let reset = merge_saved(NodeArgs::default(), text, again.saved).unwrap();
+        assert_eq!(reset.traffic, merge(NodeArgs::default(), "").unwrap().traffic);
+        assert_eq!(reset.acme.unwrap().config, None);
+    }
+
+    #[test]
     fn invalid_options_are_rejected() {
         for bad in [
             "advertise = \"0.0.0.0:7420\"",
@@ -622,6 +697,9 @@ mod tests {
             "reboot_absence = \"0s\"",
             "overcommit_cpu = 0.5",
             "overcommit_cpu = 17",
+            "ingress_threads = 257",
+            "ingress_idle_timeout = \"0s\"",
+            "ingress_default_domain = \"example.org/path\"",
             "acme_directory = \"http://acme.example/directory\"",
             "trusted_proxies = [\"10.0.0.1/8\"]",
         ] {

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::str::FromStr;
 
 use fabric::model::{Subnet, SubnetError};
@@ -12,7 +13,7 @@ use crate::limits::PROXIES_MAX;
 /// Default ports of HTTP and HTTPS.
 const DEFAULT_PORTS: [u16; 2] = [80, 443];
 /// Disables an option that an earlier start saved.
-const OFF: &str = "off";
+pub(crate) const OFF: &str = "off";
 
 /// An invalid ingress option.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -85,6 +86,8 @@ pub struct Acme {
     pub directory: String,
     /// Contact email address for the ACME account.
     pub contact: Option<String>,
+    /// The file with DNS providers and an external account binding.
+    pub config: Option<PathBuf>,
 }
 
 impl Acme {
@@ -106,7 +109,7 @@ impl Acme {
             return Err(OptionError::AcmeDirectory { directory: directory.to_owned() });
         }
         let contact = contact.filter(|contact| *contact != OFF).map(str::to_owned);
-        Ok(Some(Acme { directory: directory.to_owned(), contact }))
+        Ok(Some(Acme { directory: directory.to_owned(), contact, config: None }))
     }
 }
 

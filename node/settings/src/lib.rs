@@ -11,6 +11,7 @@ pub mod error;
 pub mod escape;
 pub mod ingress;
 pub mod limits;
+pub mod traffic;
 pub mod units;
 
 /// The smartnode version.

@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use fabric::limits::RESERVED_PORTS;
 use fabric::model::{Domain, VolumeMount, normalize_route};
+use smartnode_api_types::client::ADMIN_PORT;
 use smartnode_api_types::types::{Attachment, Protocol, Publish};
 use thiserror::Error;
 
-use crate::config::{ADMIN_PORT, FABRIC_PORT};
+/// Port of the fabric (UDP).
+pub const FABRIC_PORT: u16 = 7420;
 
 #[derive(Debug, Error, Clone, PartialEq, Eq)]
 #[error("invalid value {value:?}: expected {what}")]
@@ -127,9 +129,12 @@ pub fn parse_key_value(text: &str) -> Result<(String, String), ParseValueError> 
 /// # Errors
 /// For an invalid host name, path or option, or a port outside 1 to 65535.
 pub fn parse_domain(text: &str) -> Result<String, ParseValueError> {
-    let invalid =
-        || parse_error(text, "a domain such as shop.example.org, shop.example.org/api or shop.example.org=8080");
-    Domain::parse(text).ok_or_else(invalid)?;
+    if Domain::parse(text).is_none() && !Domain::has_invalid_path(text) {
+        return Err(parse_error(
+            text,
+            "a domain such as shop.example.org, shop.example.org/api or shop.example.org=8080",
+        ));
+    }
     normalize_route(text).map(|route| route.to_string()).map_err(|error| ParseValueError {
         value: error.value.trim_matches('"').replace("\\\"", "\""),
         what: error.rule.to_string(),
@@ -152,7 +157,7 @@ fn parse_port_range(text: &str) -> Option<RangeInclusive<u16>> {
 pub type Ports = Vec<Publish>;
 
 /// Parses a port mapping: `8080:80`, `127.0.0.1:8080:80`, `[::1]:8080:80` or `8000-8009:8000-8009`, optionally followed
-/// by `/tcp`, `/udp` or `/proxy`.
+/// by `/tcp`, `/udp` or `/proxy`, and by the option `no-dnat`, as in `/no-dnat` or `/udp,no-dnat`.
 ///
 /// # Errors
 /// Fails on any other format, ranges of different lengths, a port outside 1 to 65535, or a host port that is reserved
@@ -160,11 +165,13 @@ pub type Ports = Vec<Publish>;
 pub fn parse_publish(text: &str) -> Result<Ports, ParseValueError> {
     let invalid =
         || parse_error(text, "a port mapping such as 8080:80, 127.0.0.1:8080:80, 53:53/udp or 8000-8009:8000-8009");
-    let (rest, protocol) = match text.rsplit_once('/') {
+    let stripped = text.strip_suffix("/no-dnat").or_else(|| text.strip_suffix(",no-dnat"));
+    let (mapping, no_dnat) = (stripped.unwrap_or(text), stripped.is_some());
+    let (rest, protocol) = match mapping.rsplit_once('/') {
         Some((rest, "tcp")) => (rest, Protocol::Tcp),
         Some((rest, "udp")) => (rest, Protocol::Udp),
         Some((rest, "proxy")) => (rest, Protocol::Proxy),
-        _ => (text, Protocol::Tcp),
+        _ => (mapping, Protocol::Tcp),
     };
     let (rest, machine) = rest.rsplit_once(':').ok_or_else(invalid)?;
     let (ip, host) = match rest.rsplit_once(':') {
@@ -182,7 +189,7 @@ pub fn parse_publish(text: &str) -> Result<Ports, ParseValueError> {
     if RESERVED_PORTS.iter().any(|port| host.contains(port)) {
         return Err(parse_error(text, "a host port other than 22, 7420 and 7421, which are reserved on every node"));
     }
-    let each = |(host_port, machine_port)| Publish { ip: ip.clone(), host_port, machine_port, protocol };
+    let each = |(host_port, machine_port)| Publish { ip: ip.clone(), host_port, machine_port, protocol, no_dnat };
     Ok(host.zip(machine).map(each).collect())
 }
 
@@ -272,6 +279,15 @@ pub fn parse_peer(text: &str) -> Result<String, ParseValueError> {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn no_dnat_follows_the_protocol() {
+        for text in ["5432:5432/no-dnat", "[::1]:53:53/udp,no-dnat"] {
+            let port = parse_publish(text).unwrap().remove(0);
+            assert!(port.no_dnat && port.to_string() == text, "{text}");
+        }
+        assert!(parse_publish("80:80/sctp,no-dnat").is_err());
+    }
 
     #[test]
     fn bit_rates_need_a_unit_and_have_limits() {

@@ -198,6 +198,9 @@ pub(crate) enum Request {
         tenant: Name,
         host: String,
         path: String,
+        /// The protective route options that the sender's ingress enforces. Sites of version 0.5 send none.
+        #[serde(default)]
+        protections: Vec<String>,
     },
     /// Creates, updates or, without ports, deletes the proxy for an export.
     Import {

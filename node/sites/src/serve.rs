@@ -132,8 +132,8 @@ impl Sites {
             }
             Request::CheckNames { needs, .. } => self.read(|state| check_needs(state, granted, &needs)).map(reply)?,
             Request::Group(group, request) => self.serve_group(granted, &group, request).await?,
-            Request::Ingress { host, path, .. } => {
-                Continuation::Splice(self.connect_route(granted, &host, &path).await?)
+            Request::Ingress { host, path, protections, .. } => {
+                Continuation::Splice(self.connect_route(granted, &host, &path, &protections).await?)
             }
             Request::Import { export, alias, ports, .. } => {
                 reply(self.put_import(granted, (&export, &alias), &ports).await?)

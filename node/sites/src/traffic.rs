@@ -4,12 +4,12 @@
 
 use std::time::Duration;
 
-use fabric::model::{Desired, Domain, MachineRecord, Name, RolloutState};
+use fabric::model::{Desired, Domain, MachineRecord, Name, RolloutState, RouteOptions, RouteSource};
 use fabric::{ConnectionClass, MachineId, NodeId, codes, random_bytes, wire};
 use raft_store::command::Command;
 use raft_store::state::State;
 use serde_json::{Value, json};
-use smartnode_agent::EXPOSED_PORT;
+use smartnode_agent::{EXPOSED_PORT, UpstreamRequestV1};
 use smartnode_api_types::backend::{Duplex, Result};
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
@@ -36,7 +36,13 @@ const ATTEMPTS_MAX: usize = 3;
 const WAKE_TIMEOUT: Duration = Duration::from_secs(20);
 const WAKE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-type Backend = (NodeId, MachineId, u16);
+#[derive(Clone, Copy)]
+struct Backend {
+    node: NodeId,
+    machine: MachineId,
+    port: u16,
+    from_network: bool,
+}
 
 /// The machine's node, if it may get new connections.
 fn serving_node(state: &State, health: &Health, machine: &MachineRecord) -> Option<NodeId> {
@@ -45,6 +51,16 @@ fn serving_node(state: &State, health: &Health, machine: &MachineRecord) -> Opti
     let is_active = machine.desired == Desired::Running && !state.is_machine_draining(machine.id);
     let is_ready = health.active.contains(&node) && !health.is_unready(node, machine.id);
     (is_active && is_ready && share.is_none_or(|[from, to]| from < to)).then_some(node)
+}
+
+/// Requests from another site bypass this site's ingress, so the other ingress must protect the route too.
+fn check_protections(route: &Domain, enforced: &[String]) -> Result<()> {
+    match RouteOptions::parse(&route.options)?.protections().into_iter().find(|name| !enforced.contains(name)) {
+        Some(name) => {
+            Err(Failure::denied(format!("route {} needs the option {name} at both sites", route.host_path())))
+        }
+        None => Ok(()),
+    }
 }
 
 impl Sites {
@@ -68,12 +84,14 @@ impl Sites {
     async fn connect_any(&self, backends: Vec<Backend>) -> Result<Pipe> {
         let first = usize::from(u16::from_le_bytes(random_bytes(&*self.cluster.seams().entropy)));
         for attempt in 0..backends.len().min(ATTEMPTS_MAX) {
-            let (node, machine, port) = backends[(first + attempt) % backends.len()];
+            let Backend { node, machine, port, from_network } = backends[(first + attempt) % backends.len()];
             if self.is_unhealthy(machine).await {
                 continue;
             }
+            let request = UpstreamRequestV1 { machine, port, from_network, when_ready: false, ticket: None };
             let connected = match node == self.cluster.me() {
-                true => self.parts.agent.connect_port(machine, port).await.map(Pipe::split),
+                true => self.parts.agent.connect_upstream(request).await.map(Pipe::split),
+                false if from_network => self.parts.agent.open_upstream(node, request).await.map(Pipe::from),
                 false => {
                     let header = wire::encode(&ConnectRequestV1 { machine, port });
                     self.cluster
@@ -90,7 +108,13 @@ impl Sites {
     }
 
     /// Connects to a local machine that serves a route.
-    pub(crate) async fn connect_route(&self, granted: &Granted, host: &str, path: &str) -> Result<Pipe> {
+    pub(crate) async fn connect_route(
+        &self,
+        granted: &Granted,
+        host: &str,
+        path: &str,
+        enforced: &[String],
+    ) -> Result<Pipe> {
         let (tenant, deadline) = (granted.tenant(), Instant::now() + WAKE_TIMEOUT);
         loop {
             let health = self.health();
@@ -99,14 +123,29 @@ impl Sites {
                     domains.iter().filter_map(|it| Domain::parse(it)).find(|it| it.host == host && it.path == path)
                 };
                 let backend = |machine: &MachineRecord| {
-                    let port = route(&machine.spec.options.domains)?.port.unwrap_or(EXPOSED_PORT);
-                    Some((serving_node(state, &health, machine)?, machine.id, port))
+                    let domain = route(&machine.spec.options.domains)?;
+                    let port = domain.port.unwrap_or(EXPOSED_PORT);
+                    let from_network = state.route_source(machine, &domain) == RouteSource::Network;
+                    Some(Backend {
+                        node: serving_node(state, &health, machine)?,
+                        machine: machine.id,
+                        port,
+                        from_network,
+                    })
                 };
                 let backends = state.machines_at(host).filter(|it| it.tenant == *tenant).filter_map(backend).collect();
                 let mut idle =
                     state.scale_to_zero_services_at(host).filter(|it| it.tenant == *tenant && !it.options.stopped);
                 (backends, idle.any(|service| route(&service.spec.machine.options.domains).is_some()))
             });
+            self.read(|state| {
+                let running =
+                    state.machines_at(host).filter(|it| it.tenant == *tenant && it.desired == Desired::Running);
+                let routes = running.flat_map(|it| &it.spec.options.domains).filter_map(|it| Domain::parse(it));
+                routes
+                    .filter(|it| it.host == host && it.path == path)
+                    .try_for_each(|it| check_protections(&it, enforced))
+            })?;
             match self.connect_any(backends).await {
                 Err(_) if scales_to_zero && Instant::now() < deadline => self.parts.ingress.wake(host, path).await,
                 result => return result,
@@ -116,8 +155,9 @@ impl Sites {
     }
 
     /// Connects this node's ingress to another site.
-    pub async fn connect_ingress(&self, SiteRoute { site, tenant, host, path }: SiteRoute) -> Result<Duplex> {
-        let ((), pipe) = self.open(&site, &Request::Ingress { tenant, host, path }).await?;
+    pub async fn connect_ingress(&self, route: SiteRoute) -> Result<Duplex> {
+        let SiteRoute { site, tenant, host, path, protections } = route;
+        let ((), pipe) = self.open(&site, &Request::Ingress { tenant, host, path, protections }).await?;
         Ok(pipe::into_duplex(pipe))
     }
 
@@ -129,7 +169,10 @@ impl Sites {
                 Some(service) => service.members.keys().filter_map(|id| state.machines.get(id)).collect(),
                 None => state.machine_by_name(tenant, name).into_iter().collect(),
             };
-            machines.into_iter().filter_map(|it| Some((serving_node(state, &health, it)?, it.id, port))).collect()
+            let backend = |it: &MachineRecord| {
+                Some(Backend { node: serving_node(state, &health, it)?, machine: it.id, port, from_network: false })
+            };
+            machines.into_iter().filter_map(backend).collect()
         });
         self.connect_any(backends).await
     }
@@ -207,5 +250,19 @@ impl Sites {
             expected_revision: None,
         };
         self.parts.requests.write(&granted.write(), command).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn protected_routes_refuse_sites_that_do_not_protect_them() {
+        let route = Domain::parse("a.example sticky allow=10.0.0.0/8 rate=1/s").unwrap();
+        assert!(check_protections(&route, &[]).is_err());
+        assert!(check_protections(&route, &["rate".into()]).is_err());
+        assert!(check_protections(&route, &["allow".into(), "rate".into()]).is_ok());
+        assert!(check_protections(&Domain::parse("a.example sticky").unwrap(), &[]).is_ok());
     }
 }

@@ -22,6 +22,7 @@ use crate::state::denials::DenialLog;
 use crate::state::history::History;
 use crate::state::logs::Logs;
 use crate::state::peer_events::PeerEvents;
+use crate::state::route_history::RouteHistories;
 use crate::state::usage::UsageMeter;
 use crate::state::watchlist::Watchlist;
 use crate::transport::SinkTransport;
@@ -59,6 +60,8 @@ pub struct Telemetry {
     pub(crate) api: OnceLock<Weak<dyn LocalApi>>,
     pub(crate) conditions: watch::Sender<NodeCondition>,
     pub(crate) history: History,
+    /// Filled on voters and standbys.
+    pub(crate) route_histories: Mutex<RouteHistories>,
     pub(crate) logs: Logs,
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) watchlist: Mutex<Watchlist>,

@@ -20,6 +20,7 @@ mod outbox_reads;
 mod sinks;
 mod state;
 mod status;
+mod traffic;
 mod transport;
 mod usage;
 
@@ -29,6 +30,7 @@ use fabric::{BoxFuture, RpcRouter, StreamRouter};
 use parking_lot::Mutex;
 use smartnode_api::handler::Route;
 use smartnode_cluster::Starting;
+use smartnode_ingress::access_log::AccessLogFiles;
 use smartnode_storage::logs::LogStore;
 use tokio::sync::{mpsc, watch};
 
@@ -54,6 +56,7 @@ pub mod messages {
     pub use crate::logs::copies::LogCopyMessageV1;
     pub use crate::logs::retention::RetainLogsRequestV1;
     pub use crate::outbox_reads::{OutboxRequestV1, OutboxResponseV1};
+    pub use crate::traffic::rpc::{TrafficRequestV1, TrafficResponseV1};
     pub use crate::usage::UnsentUsageV1;
     pub use crate::usage::intake::UsageMessageV1;
 }
@@ -68,6 +71,8 @@ pub fn register(router: &mut RpcRouter, _streams: &mut StreamRouter, starting: &
     audit_repair::register(router, starting);
     logs::copies::register(router, starting);
     logs::retention::register(router, starting);
+    traffic::rpc::register(router, starting);
+    traffic::search::register(router, starting);
 }
 
 /// The admin API routes that this package serves.
@@ -77,6 +82,8 @@ pub fn routes(handle: &Weak<Telemetry>) -> Vec<Route> {
         denials::routes(handle),
         logs::api::routes(handle),
         sinks::routes(handle),
+        traffic::history::routes(handle),
+        traffic::search::routes(handle),
         usage::routes(handle),
     ]
     .concat()
@@ -108,6 +115,7 @@ impl Telemetry {
             api: OnceLock::new(),
             conditions: watch::Sender::default(),
             history: Default::default(),
+            route_histories: Mutex::default(),
             logs: Default::default(),
             usage: Mutex::default(),
         });
@@ -137,6 +145,8 @@ impl Telemetry {
             tasks.push(Box::pin(logs::retention::run_pruner(self.clone())));
             tasks.push(Box::pin(logs::repair::run(self.clone())));
             tasks.push(Box::pin(audit_repair::run(self.clone())));
+            tasks.push(Box::pin(traffic::history::run_reporter(self.clone())));
+            tasks.push(Box::pin(traffic::retention::run(self.clone(), AccessLogFiles::new(data))));
         }
         tasks.push(Box::pin(audit::run_archiver(self.clone())));
         tasks.push(Box::pin(events::peers::run(self.clone())));

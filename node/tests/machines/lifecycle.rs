@@ -273,16 +273,47 @@ async fn process_sees_the_client_address() {
     let again = peer_address(Some("192.0.2.7:5000")).await;
     assert!(again.starts_with("192.0.2.7:") && again != "192.0.2.7:5000", "the port is in use: {again}");
     // The server listens on IPv4 only.
-    assert!(peer_address(Some("[2001:db8::7]:5000")).await.starts_with("127.0.0.1:"));
+    assert!(peer_address(Some("[2001:db8::7]:5000")).await.starts_with("169.254.0.1:"));
     assert!(peer_address(None).await.starts_with("127.0.0.1:"));
 
-    // Without a network, the machine has no route for sending a datagram to the client.
-    let client = Some("192.0.2.7:5000".parse().unwrap());
-    let mut stream = world.runtime.connect_client(id, PortKind::Udp, 8080, client).await.unwrap();
-    stream.write_all(&[0, 1, b'?']).await.unwrap();
-    let mut response = vec![0; timeout(testing::deadline(), stream.read_u16()).await.unwrap().unwrap().into()];
-    stream.read_exact(&mut response).await.unwrap();
-    assert_eq!(response, b"127.0.0.1");
+    // The machine has no network, and so no route of its own to the client.
+    for (client, seen) in
+        [("192.0.2.7:5000", "192.0.2.7"), ("[2001:db8::7]:5000", "169.254.0.1"), ("[::1]:5000", "127.0.0.1")]
+    {
+        let mut stream = world.runtime.connect_client(id, PortKind::Udp, 8080, client.parse().ok()).await.unwrap();
+        stream.write_all(&[0, 1, b'?']).await.unwrap();
+        let mut response = vec![0; timeout(testing::deadline(), stream.read_u16()).await.unwrap().unwrap().into()];
+        stream.read_exact(&mut response).await.unwrap();
+        assert_eq!(String::from_utf8_lossy(&response), seen);
+    }
+}
+
+/// Listens on each argument, from port 8000 on, and responds with the client's address.
+const LISTEN_ON_EACH: &str = r#"use IO::Socket::IP; my $port = 8000;
+for my $ip (@ARGV) {
+    my $s = IO::Socket::IP->new(LocalHost => $ip, LocalPort => $port++, Listen => 5, V6Only => 1, GetAddrInfoFlags => 0) or die $@;
+    if (!fork()) { while (my $c = $s->accept()) { syswrite($c, $c->peerhost); close($c); } }
+}
+$| = 1; print "listening\n"; sleep;"#;
+
+#[tokio::test]
+#[ignore = "needs root and namespaces"]
+async fn only_loopback_listeners_see_the_ingress_as_local() {
+    let cases = [("::", "fd73:6d61:7274::1"), ("0.0.0.0", "169.254.0.1"), ("127.0.0.1", "127.0.0.1"), ("::1", "::1")];
+    let world = World::new();
+    let mut launch = world.script_launch(1, "");
+    launch.spec.command = vec!["perl".into(), "-e".into(), LISTEN_ON_EACH.into()];
+    launch.spec.command.extend(cases.map(|(listener, _)| listener.to_owned()));
+    let id = world.start(&launch).await;
+    world.expect_state(id, MachineState::Running).await;
+    world.expect_line(id, "listening").await;
+    for (port, (listener, expected)) in (8000..).zip(cases) {
+        let mut stream = world.runtime.connect_from_network(id, port).await.unwrap();
+        let mut seen = String::new();
+        timeout(testing::deadline(), stream.read_to_string(&mut seen)).await.unwrap().unwrap();
+        assert_eq!(seen, expected, "listener on {listener}");
+    }
+    assert!(world.runtime.connect_from_network(id, 9000).await.is_err());
 }
 
 #[tokio::test]

@@ -44,6 +44,11 @@ pub enum CertificateCommandV1 {
     DnsChallenge(String),
     /// Ends the delay after a failed order, because its cause has been fixed.
     Retry,
+    /// Like `Fail`, but the domain is not the cause, so later delays do not grow.
+    Postpone {
+        reason: String,
+        back_off_ms: u64,
+    },
 }
 pub type CertificateCommand = CertificateCommandV1;
 
@@ -55,7 +60,7 @@ impl CertificateCommandV1 {
             CertificateCommandV1::Delete => "delete-certificate",
             CertificateCommandV1::Order { .. } => "order-certificate",
             CertificateCommandV1::Issued(_) => "renew-certificate",
-            CertificateCommandV1::Fail { .. } => "give-up-certificate",
+            CertificateCommandV1::Fail { .. } | CertificateCommandV1::Postpone { .. } => "give-up-certificate",
             CertificateCommandV1::DnsChallenge(_) => "put-dns-challenge",
             CertificateCommandV1::Retry => "retry-certificate",
         }
@@ -119,9 +124,10 @@ impl IngressCommandV1 {
     }
 
     pub(super) fn needs_level(&self) -> u32 {
-        use CertificateCommandV1::{DnsChallenge, Retry};
+        use CertificateCommandV1::{DnsChallenge, Postpone, Retry};
         match self {
             IngressCommandV1::Zone(_) | IngressCommandV1::Certificate { command: DnsChallenge(_) | Retry, .. } => 5,
+            IngressCommandV1::Certificate { command: Postpone { .. }, .. } => 6,
             _ => 3,
         }
     }

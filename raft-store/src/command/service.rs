@@ -121,7 +121,7 @@ impl ServiceCommandV1 {
             ServiceCommandV1::Create(update) | ServiceCommandV1::Change { change: ServiceChange::Spec(update), .. }
                 if update.spec.machine.env.len() > fabric::limits::ENV_MAX_LEVEL_4 =>
             {
-                5
+                update.spec.machine.options.needs_level().max(5)
             }
             ServiceCommandV1::Create(request)
             | ServiceCommandV1::Change { change: ServiceChange::Spec(request), .. } => {

@@ -328,6 +328,14 @@ fn dns_challenge_commands_keep_their_encoding() {
 }
 
 #[test]
+fn postponing_an_order_requires_level_6_and_keeps_its_encoding() {
+    let postpone = CertificateCommand::Postpone { reason: "busy".into(), back_off_ms: 7 };
+    let command = certificate_command("default", "a.example", postpone);
+    assert_eq!(command.needs_level(), 6);
+    assert_eq!(Digest::of(&encode_envelope(command)).short(), "94d9615809");
+}
+
+#[test]
 fn lease_waiver_command_keeps_its_encoding() {
     let command = Command::SetLeaseWaiver { machine: MachineId([1; 16]), epoch: 2, returned: Some(7) };
     assert_eq!(Digest::of(&encode_envelope(command)).short(), "ca0d15f836");

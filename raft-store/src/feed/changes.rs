@@ -1,6 +1,6 @@
 //! The keys that differ between two states. Computed once, and shared by the deltas of all nodes.
 
-use fabric::model::{MachineRecord, Name, Vni};
+use fabric::model::{Desired, MachineRecord, Name, Vni};
 use fabric::{MachineId, NodeId};
 
 use super::{FeedView, LedgerMember};
@@ -70,6 +70,9 @@ impl Changes {
             for service in [before, after].into_iter().flatten() {
                 let members = service.members.iter().filter(|(_, it)| !is_same_share || it.drain_start_ms.is_some());
                 changes.machines.extend(members.map(|(id, _)| *id));
+                // The routes of a deleted replica depend on whether its service is dormant.
+                let replicas = service.members.keys().filter_map(|id| new.machines.get(id));
+                changes.machines.extend(replicas.filter(|it| it.desired == Desired::Deleted).map(|it| it.id));
                 changes.machines.extend(service.options.evictions.iter().map(|it| it.machine));
             }
         }

@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use fabric::model::{Desired, Domain, MachineRecord, Name, ServiceMember, ServiceRecord};
+use fabric::model::{Desired, Domain, MachineRecord, Name, RouteOptions, RouteSource, ServiceMember, ServiceRecord};
 use fabric::wire::{self, Record, WireError};
 use fabric::{Digest, MachineId, NodeId, records};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::Frames;
 use crate::command::AcmeAccount;
-use crate::state::{AcmeDns, CertificateRecord, State};
+use crate::limits::{FEATURE_LEVEL, ROUTE_SOURCE_LEVEL};
+use crate::state::{AcmeDns, CertificateRecord, ROUTE_SITES_SEPARATOR, State};
 
 /// Routes a host name and path to a machine, or to a service that currently has no machine.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -23,7 +24,7 @@ pub struct IngressRouteV1 {
     /// The tenant that has the domain.
     pub tenant: Name,
     /// The target machine. All zero if the service is scaled to zero and a request must wake it. A placeholder id if
-    /// the service's next machine has not been created yet.
+    /// the service's next machine has not been created yet, or [`DORMANT_MACHINE`].
     pub machine: MachineId,
     /// The machine's owner. `None` if the machine is unscheduled, stopped or being replaced, so that new requests go
     /// elsewhere.
@@ -32,6 +33,9 @@ pub struct IngressRouteV1 {
     pub share: [u8; 2],
 }
 pub type IngressRoute = IngressRouteV1;
+
+/// The machine of a route that only keeps the access rules of a service without replicas.
+pub const DORMANT_MACHINE: MachineId = MachineId([0xff; 16]);
 
 /// One frame of routes.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -50,13 +54,27 @@ pub const ROUTE_APP_PREFIX: char = '\u{1}';
 /// Route options, stored once for the routes that have them. Requires feature level 5.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct RouteOptionsV1 {
-    /// See [`fabric::model::RouteOptions`].
+    /// See [`RouteOptions`].
     pub text: String,
     /// Indexes into [`IngressView::routes`].
     pub routes: Vec<u32>,
 }
 
-records!(IngressRoutesV1 = (132, 1), RouteOptionsV1 = (760, 1), LoginV1 = (580, 1));
+/// The feature level that the route options need. A node that missed an upgrade fails to decode this frame. Without it,
+/// that node would ignore the options that it cannot parse, and serve protected routes to everyone.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct RouteLevelV1(u32);
+
+records!(IngressRoutesV1 = (132, 1), RouteOptionsV1 = (760, 1), RouteLevelV1 = (993, 1), LoginV1 = (580, 1));
+
+/// Encodes a [`RouteLevelV1`] if any of these options come from a ledger of feature level 6, which names all sources.
+pub(super) fn level_frame<'a>(mut options: impl Iterator<Item = &'a String>) -> Option<Vec<u8>> {
+    let has_source = options.any(|text| {
+        let mut parts = text.trim_start_matches(ROUTE_APP_PREFIX).split(ROUTE_SITES_SEPARATOR);
+        parts.next().and_then(RouteSource::in_options).is_some()
+    });
+    has_source.then(|| wire::encode(&RouteLevelV1(ROUTE_SOURCE_LEVEL)))
+}
 
 /// Whether the service gets machines without a request having to wake it. While such a service has no machine, it keeps
 /// its routes and requests wait.
@@ -93,41 +111,73 @@ pub(super) fn group_options(
     (routes, groups)
 }
 
+/// Whether the machine is leaving a service that was set to 0 replicas. Its routes would fail the domain's health check,
+/// and [`placeholder_routes`] keeps the protected ones.
+fn leaves_dormant_service(state: &State, machine: &MachineRecord) -> bool {
+    state.service_of(machine.id).is_some_and(|service| {
+        let is_retired = service.members.get(&machine.id).is_some_and(|member| member.drain_start_ms.is_some());
+        (is_retired || machine.desired == Desired::Deleted)
+            && service.replicas() == 0
+            // Only changes to a service with domains have the ingress topic.
+            && !service.spec.machine.options.domains.is_empty()
+            && is_dormant(state, service)
+    })
+}
+
 /// A machine's routes, with their options.
 pub(super) fn machine_routes(state: &State, machine: &MachineRecord) -> Vec<(IngressRoute, String)> {
+    if leaves_dormant_service(state, machine) {
+        return Vec::new();
+    }
     let is_active = machine.desired == Desired::Running && !state.is_machine_draining(machine.id);
     let node = machine.placement.filter(|_| is_active).map(|placement| placement.node);
     let share = state.service_of(machine.id).and_then(|service| service.spec.options.share);
-    parse_routes(&machine.spec.options.domains, &machine.tenant, machine.id, node, share)
+    let routes = state.resolved_routes(&machine.spec, state.loopback_routes(machine));
+    table_entries(routes, &machine.tenant, machine.id, node, share)
 }
 
-/// A service's routes, with their options, while it has no machine.
+/// Requests do not wait for a stopped service.
+fn has_machines_soon(service: &ServiceRecord) -> bool {
+    !service.options.stopped && (service.spec.scales_to_zero() || expects_machines(service))
+}
+
+/// Whether neither a new machine nor another site will serve the service's routes.
+pub(super) fn is_dormant(state: &State, service: &ServiceRecord) -> bool {
+    !has_machines_soon(service) && !state.has_fallback_sites(service)
+}
+
+/// A service's routes, with their options, while it has no machine. A dormant service keeps only its protected routes,
+/// whose requests must not fall through to a broader, public route.
 pub(super) fn placeholder_routes(state: &State, service: &ServiceRecord) -> Vec<(IngressRoute, String)> {
     let is_active = |(id, member): (&MachineId, &ServiceMember)| {
         let machine = state.machines.get(id).filter(|machine| machine.desired == Desired::Running);
         member.drain_start_ms.is_none() && machine.is_some()
     };
     let spec = &service.spec;
-    // Requests do not wait for a stopped service.
-    let has_machines_soon = !service.options.stopped && (spec.scales_to_zero() || expects_machines(service));
-    let holds_requests = has_machines_soon || state.has_fallback_sites(service);
-    if spec.machine.options.domains.is_empty() || !holds_requests || service.members.iter().any(is_active) {
+    if spec.machine.options.domains.is_empty() || service.members.iter().any(is_active) {
         return Vec::new();
     }
-    let machine =
-        if spec.scales_to_zero() && has_machines_soon { MachineId::default() } else { placeholder_id(service) };
-    parse_routes(&spec.machine.options.domains, &service.tenant, machine, None, spec.options.share)
+    let mut routes = state.resolved_routes(&spec.machine, &service.options.loopback_routes);
+    let machine = if is_dormant(state, service) {
+        routes.retain(|route| RouteOptions::parse(&route.options).is_ok_and(|it| !it.protections().is_empty()));
+        DORMANT_MACHINE
+    } else if spec.scales_to_zero() && has_machines_soon(service) {
+        MachineId::default()
+    } else {
+        placeholder_id(service)
+    };
+    table_entries(routes, &service.tenant, machine, None, spec.options.share)
 }
 
-fn parse_routes(
-    domains: &[String],
+fn table_entries(
+    routes: Vec<Domain>,
     tenant: &Name,
     machine: MachineId,
     node: Option<NodeId>,
     share: Option<[u8; 2]>,
 ) -> Vec<(IngressRoute, String)> {
     let share = share.unwrap_or([0, 100]);
-    let routes = domains.iter().filter_map(|text| Domain::parse(text)).map(|Domain { host, path, port, options }| {
+    let routes = routes.into_iter().map(|Domain { host, path, port, options }| {
         (IngressRoute { host, path, port, tenant: tenant.clone(), machine, node, share }, options)
     });
     routes.collect()
@@ -164,6 +214,7 @@ impl IngressView {
     pub fn encode(&self) -> Vec<u8> {
         let routes = self.routes.chunks(ROUTES_PER_FRAME).map(|batch| wire::encode(&IngressRoutesV1(batch.to_vec())));
         let routes = routes.chain(self.options.iter().map(wire::encode));
+        let routes = routes.chain(level_frame(self.options.iter().map(|group| &group.text)));
         let certificates = self.certificates.iter().map(|record| wire::encode(&**record));
         let (accounts, logins) = (self.accounts.iter().map(wire::encode), self.logins.iter().map(wire::encode));
         let accounts = accounts.chain(self.acme_dns.as_deref().map(wire::encode));
@@ -177,6 +228,8 @@ impl IngressView {
             match wire::verify(frame)?.0.kind {
                 IngressRoutesV1::TYPE => view.routes.extend(wire::decode::<IngressRoutesV1>(frame)?.0),
                 RouteOptionsV1::TYPE => view.options.push(wire::decode(frame)?),
+                RouteLevelV1::TYPE if wire::decode::<RouteLevelV1>(frame)?.0 <= FEATURE_LEVEL => {}
+                RouteLevelV1::TYPE => return Err(WireError::Body),
                 LoginV1::TYPE => view.logins.push(wire::decode(frame)?),
                 AcmeDns::TYPE => view.acme_dns = Some(Box::new(wire::decode(frame)?)),
                 AcmeAccount::TYPE => view.accounts.push(wire::decode(frame)?),
@@ -193,7 +246,6 @@ mod tests {
 
     use super::*;
     use crate::command::{CertificateCommand, Command, ServiceCommand, ServiceStep};
-    use crate::limits::FEATURE_LEVEL;
     use crate::snapshot::CaKeys;
     use crate::state::tests::*;
 
@@ -211,7 +263,7 @@ mod tests {
         let summary = |route: &IngressRoute| (route.host.clone(), route.path.clone(), route.port, route.node);
         let expected = |node| ("a.example".to_owned(), "/api".to_owned(), Some(8080), node);
         assert_eq!(view.routes.iter().map(summary).collect::<Vec<_>>(), [expected(Some(node_id(2))), expected(None)]);
-        assert_eq!(view.options, [RouteOptionsV1 { text: "sticky".into(), routes: vec![0, 1] }]);
+        assert_eq!(view.options, [RouteOptionsV1 { text: "sticky source=network".into(), routes: vec![0, 1] }]);
         assert_eq!(IngressView::decode((1, 9), &view.encode()), Ok(view.clone()));
 
         let worker_view = IngressView::from_state(&world.state, (1, 9), CaKeys::Without);
@@ -227,8 +279,25 @@ mod tests {
         world.run(1, MachineSpec { options, ..spec(GIB) }, 2);
         let options = |world: &World| IngressView::from_state(&world.state, (1, 9), CaKeys::Without).options;
         assert_eq!(options(&world), []);
-        world.ok(Command::SetFeatureLevel { level: FEATURE_LEVEL });
+        world.ok(Command::SetFeatureLevel { level: 5 });
         assert_eq!(options(&world), [RouteOptionsV1 { text: ROUTE_APP_PREFIX.into(), routes: vec![0] }]);
+    }
+
+    #[test]
+    fn outdated_nodes_cannot_decode_newer_routes() {
+        for level in [5, 6] {
+            let mut world = World::at_level(level);
+            let options = MachineOptions { domains: vec!["a.example sticky".into()], ..MachineOptions::default() };
+            world.create(1, MachineSpec { options, ..spec(GIB) });
+            let table = crate::feed::IngressTable::from_state(&world.state, CaKeys::Without);
+            let marker = wire::encode(&RouteLevelV1(6));
+            for bytes in [table.encode(), table.to_view((1, 9)).encode()] {
+                assert_eq!(Frames(&bytes).any(|frame| frame.unwrap() == marker), level == 6);
+            }
+            // Version 0.5 decodes every unknown frame as a certificate.
+            assert!(wire::decode::<CertificateRecord>(&marker).is_err());
+        }
+        assert!(IngressView::decode((1, 9), &wire::encode(&RouteLevelV1(FEATURE_LEVEL + 1))).is_err());
     }
 
     #[test]

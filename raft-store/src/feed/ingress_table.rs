@@ -13,7 +13,8 @@ use super::Frames;
 use super::changes::{Changes, policies_differ};
 use super::delta::encode_delta;
 use super::ingress::{
-    IngressRoute, IngressView, LoginV1, ROUTE_APP_PREFIX, group_options, machine_routes, placeholder_routes,
+    IngressRoute, IngressView, LoginV1, ROUTE_APP_PREFIX, group_options, is_dormant, level_frame, machine_routes,
+    placeholder_routes,
 };
 use super::sorted::{patch, reduce};
 use crate::command::{AcmeAccount, PolicyKind};
@@ -21,10 +22,13 @@ use crate::limits::APP_ROUTE_LEVEL;
 use crate::snapshot::CaKeys;
 use crate::state::{CertificateRecord, State, Topic, changed_records};
 
+/// The first byte of a dormant service's key.
+const DORMANT_RANK: u8 = b'3';
+
 /// The routes of a machine, or of a service that has no machine.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RouteGroupV1 {
-    /// Sorts machines first, then services that are scaled to zero, then other services.
+    /// Sorts machines first, then services that are scaled to zero, then other services, then dormant ones.
     key: Vec<u8>,
     /// Each route with its options.
     routes: Vec<(IngressRoute, String)>,
@@ -79,7 +83,11 @@ fn route_groups<'a>(
     }
     let machines = machines.map(|it| ([&[0][..], &it.id.0[..]].concat(), machine_routes(state, it)));
     let services = services.map(|it| {
-        let rank = if it.spec.scales_to_zero() { 1 } else { 2 };
+        let rank = match it.spec.scales_to_zero() {
+            _ if is_dormant(state, it) => char::from(DORMANT_RANK),
+            true => '1',
+            false => '2',
+        };
         (format!("{rank}{}\0{}", it.tenant, it.name).into_bytes(), placeholder_routes(state, it))
     });
     let (allowed, mut groups) = (state.login_exception_filter(), Vec::new());
@@ -104,6 +112,29 @@ fn route_groups<'a>(
     }
     groups.sort_by(group_order);
     groups
+}
+
+/// A dormant service does not reserve its hosts, which another tenant may have taken. Its routes therefore apply only
+/// at hosts that its own tenant serves, and only to paths without another route.
+fn effective_routes(groups: &[RouteGroupV1]) -> Vec<&(IngressRoute, String)> {
+    let (active, dormant) = groups.split_at(groups.partition_point(|group| group.key.first() != Some(&DORMANT_RANK)));
+    let mut routes: Vec<&(IngressRoute, String)> = active.iter().flat_map(|group| &group.routes).collect();
+    if dormant.is_empty() {
+        return routes;
+    }
+    let mut by_host: BTreeMap<&str, Vec<&IngressRoute>> = BTreeMap::new();
+    for (route, _) in active.iter().flat_map(|group| &group.routes) {
+        by_host.entry(route.host.as_str()).or_default().push(route);
+    }
+    for entry in dormant.iter().flat_map(|group| &group.routes) {
+        let IngressRoute { host, path, tenant, .. } = &entry.0;
+        let wildcard = wildcard_of(host).unwrap_or_default();
+        let Some(others) = by_host.get(host.as_str()).or_else(|| by_host.get(wildcard.as_str())) else { continue };
+        if others.iter().all(|other| other.tenant == *tenant && (other.host != *host || other.path != *path)) {
+            routes.push(entry);
+        }
+    }
+    routes
 }
 
 fn all_route_groups(state: &State) -> Vec<RouteGroupV1> {
@@ -142,7 +173,7 @@ impl IngressTable {
     }
 
     pub(crate) fn to_view(&self, at: (u64, u64)) -> IngressView {
-        let (routes, options) = group_options(self.groups.iter().flat_map(|group| &group.routes).cloned());
+        let (routes, options) = group_options(effective_routes(&self.groups).into_iter().cloned());
         let logins = self.groups.iter().flat_map(|group| &group.logins).map(|it| (it.0.clone(), it.1.clone()));
         let logins = logins.collect::<BTreeSet<_>>().into_iter().map(|(tenant, host)| LoginV1(tenant, host));
         IngressView { at, routes, options, logins: logins.collect(), ..self.tls.clone() }
@@ -151,6 +182,8 @@ impl IngressTable {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = wire::encode(&IngressHeadV1 { group_count: self.groups.len() as u32, has_keys: self.has_keys });
         self.groups.iter().for_each(|group| out.extend(wire::encode(group)));
+        let options = self.groups.iter().flat_map(|group| &group.routes).map(|(_, options)| options);
+        out.extend(level_frame(options).unwrap_or_default());
         out.extend(self.tls.encode());
         out
     }

@@ -170,7 +170,9 @@ impl State {
         match command {
             CertificateCommand::Order { .. } => self.charge_acme_order(tenant)?,
             CertificateCommand::DnsChallenge(value) => self.put_dns_challenge(node, (tenant, domain), value)?,
-            CertificateCommand::Issued(_) | CertificateCommand::Fail { .. } => self.remove_dns_challenge(node),
+            CertificateCommand::Issued(_) | CertificateCommand::Fail { .. } | CertificateCommand::Postpone { .. } => {
+                self.remove_dns_challenge(node)
+            }
             _ => {}
         }
         record.revision = revision;
@@ -203,7 +205,10 @@ impl CertificateRecordV1 {
             CertificateCommand::Order { .. } => order
                 .is_some_and(|order| order.node != node && order.until_ms > now_ms)
                 .then_some(reason!(AcmeInProgress)),
-            CertificateCommand::Issued(_) | CertificateCommand::Fail { .. } | CertificateCommand::DnsChallenge(_) => {
+            CertificateCommand::Issued(_)
+            | CertificateCommand::Fail { .. }
+            | CertificateCommand::Postpone { .. }
+            | CertificateCommand::DnsChallenge(_) => {
                 order.is_none_or(|order| order.node != node).then_some(reason!(AcmeNotRequested))
             }
         }
@@ -230,11 +235,12 @@ impl CertificateRecordV1 {
                 self.certificate = Some((**certificate).clone());
                 (self.order, self.last_error, self.failures, self.not_before_ms) = (None, None, 0, 0);
             }
-            CertificateCommand::Fail { reason, back_off_ms } => {
+            CertificateCommand::Fail { reason, back_off_ms } | CertificateCommand::Postpone { reason, back_off_ms } => {
                 let longest = 24 * BACK_OFF_MAX.as_millis() as u64;
                 self.order = None;
                 self.last_error = Some(truncate(reason, REASON_BYTES_MAX));
-                self.failures = self.failures.saturating_add(1);
+                let is_counted = matches!(command, CertificateCommand::Fail { .. });
+                self.failures = self.failures.saturating_add(is_counted.into()).max(1);
                 self.not_before_ms = now_ms.saturating_add((*back_off_ms).min(longest));
             }
         }

@@ -93,6 +93,10 @@ impl State {
         if [Topic::Settings, Topic::Tenants, Topic::Certificates, Topic::Domains].iter().any(|it| topics.contains(it)) {
             topics.push(Topic::Ingress);
         }
+        if before.settings.feature_level != self.settings.feature_level {
+            // The layout of a network's view depends on the feature level.
+            topics.extend(self.networks.keys().copied().map(Topic::Network));
+        }
         let states = [before, self];
         // The old and the new record are each looked up in their own state.
         macro_rules! visit {
@@ -117,6 +121,11 @@ impl State {
             topics.extend(service.options.addresses.keys().copied().map(Topic::Network));
             // Machines of an earlier version may have domains, which the service's traffic share also applies to.
             topics.extend((has_domains(service) || service.spec.options.share.is_some()).then_some(Topic::Ingress));
+            if !self.services.contains_key(&(service.tenant.clone(), service.name.clone())) {
+                // Machines that were already being deleted are unchanged, but lose the service's sources and sites.
+                let members = service.members.keys().filter_map(|id| state.machines.get(id));
+                topics.extend(members.filter(|it| !it.spec.options.domains.is_empty()).map(|_| Topic::Ingress));
+            }
             for machine in drain_changes(states, service).filter_map(|id| state.machines.get(&id)) {
                 traffic_topics(machine, true, &mut topics);
             }

@@ -63,6 +63,7 @@ impl State {
             return Err(Refusal::new(codes::INVALID, reason!(FeatureLevelLowered, current)).field("level", level));
         }
         self.begin_sink_handover(level);
+        self.record_loopback_routes(level);
         self.settings.feature_level = level;
         Ok(Outcome::Done { revision: self.revision() })
     }

@@ -96,6 +96,10 @@ impl DeploymentRequestV1 {
         }
     }
 
+    fn has_deleted_versions(&self) -> bool {
+        self.is_removal && self.version == 0 && self.result.as_ref().is_some_and(|result| result.error.is_none())
+    }
+
     /// The error, unless the request was cancelled.
     pub fn failure(&self) -> Option<&Refusal> {
         self.result.as_ref()?.error.as_ref().filter(|error| error.code != codes::CANCELLED)
@@ -133,9 +137,9 @@ impl DeploymentRecordV1 {
 
     /// The requests that deployed or monitored a version, oldest first.
     pub fn requests_of(&self, version: u64) -> impl DoubleEndedIterator<Item = &DeploymentRequest> {
-        // Numbers start again after a project is deleted.
-        let created_ms = self.versions.first().filter(|first| first.number == 1).map_or(0, |first| first.created_ms);
-        self.requests.iter().filter(move |it| it.version == version && !it.is_removal && it.started_ms >= created_ms)
+        // Numbers start again after a project is deleted. Times cannot order requests: a clock correction moves them back.
+        let first = self.requests.iter().rposition(DeploymentRequest::has_deleted_versions).unwrap_or(0);
+        self.requests[first..].iter().filter(move |it| it.version == version && !it.is_removal)
     }
 
     fn running_mut(&mut self) -> Option<&mut DeploymentRequest> {

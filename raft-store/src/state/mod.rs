@@ -53,6 +53,7 @@ mod records;
 mod resources;
 mod roles;
 mod rotation;
+mod route_sources;
 mod routes;
 mod secrets;
 mod service_tokens;

@@ -192,7 +192,8 @@ impl RunScenario {
         let software: Arc<dyn Software> = match scenario.has_sites {
             true => Arc::new(Sites::new(scenario.nodes, calm_us, Budget::default(), Driver::Script)?),
             false => {
-                Arc::new(Nodes::new(calm_us, Budget::default(), None).with_script(scenario.database, logged.clone()))
+                let nodes = Nodes::new(calm_us, Budget::default(), None).with_streams(&scenario.steps);
+                Arc::new(nodes.with_script(scenario.database, logged.clone()))
             }
         };
         let transcript = Transcript::default();

@@ -34,7 +34,7 @@ fn check_port(state: &State, facts: &Facts<'_>, listen: ListenAddr, rule: Option
     let ready = ready_machines(state, facts, listen);
     let mut expected: BTreeSet<SocketAddr> = ready.iter().filter_map(|it| local_socket(it, facts, listen)).collect();
     // Behind an input firewall, the kernel cannot share a port with the proxy.
-    if facts.has_input_firewall && expected.len() < ready.len() {
+    if (facts.has_input_firewall && expected.len() < ready.len()) || facts.proxied.contains(&listen) {
         expected.clear();
     }
     let forwarded: BTreeSet<SocketAddr> = rule.iter().flat_map(|rule| &rule.backends).copied().collect();
@@ -79,6 +79,7 @@ mod tests {
             me: node(1),
             view: &FeedView::default(),
             open: &[listen],
+            proxied: &[],
             backends: &[1, 2].map(|n| Backend { machine: MachineId([n; 16]), kind: PortKind::Tcp, address: socket(n) }),
             addresses: &[],
             is_ready: &|_, _| true,

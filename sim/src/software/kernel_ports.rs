@@ -57,10 +57,13 @@ fn plan_and_check(ledger: &Ledger, roster: &Roster, rng: &mut StdRng) -> Option<
             return None;
         }
         let host = random_facts(state, rng);
+        let mut proxied: Vec<_> = host.open.iter().copied().filter(|_| rng.random_bool(OBSTACLE_CHANCE)).collect();
+        proxied.sort();
         let facts = Facts {
             me: ledger.node(),
             view: &view,
             open: &host.open,
+            proxied: &proxied,
             backends: &host.backends,
             addresses: &[],
             is_ready: &|_: NodeId, machine: MachineId| !host.unready.contains(&machine),

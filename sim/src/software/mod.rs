@@ -36,3 +36,4 @@ pub mod sharing;
 pub mod sinks;
 pub mod sites;
 pub mod stationary;
+pub mod streams;

@@ -39,7 +39,7 @@ use crate::invariants::{roles, trusted_cas};
 use crate::kernel::RunningMachine;
 use crate::net::address;
 use crate::ports::FakePorts;
-use crate::scenario::{Expectation, Layout, MoveKill, StepError};
+use crate::scenario::{Expectation, Layout, MoveKill, Step, StepError, StepKind};
 use crate::software::admins::Admins;
 use crate::software::bills::BillObserver;
 use crate::software::budget::Budget;
@@ -94,6 +94,7 @@ pub struct Nodes {
     site: Option<SiteWorkload>,
     /// Replaces the random operators.
     script: Option<ScriptedOperator>,
+    has_streams: bool,
     logged: LoggedSituations,
     clocks: ClockObserver,
     bills: BillObserver,
@@ -135,6 +136,7 @@ impl Nodes {
             rotations: None,
             site: None,
             script: None,
+            has_streams: false,
             logged: LoggedSituations::default(),
             clocks: ClockObserver::default(),
             bills: BillObserver::default(),
@@ -160,6 +162,14 @@ impl Nodes {
         let script = database.map(|it| ScriptedOperator::new(it, self.roster.clone(), self.volume_store.clone()));
         let nodes = if script.is_some() { self.with_database(0) } else { self };
         Nodes { script, logged, ..nodes }
+    }
+
+    /// Adds the stream workload if a step expects one of its counters.
+    pub fn with_streams(self, steps: &[Step]) -> Self {
+        let is_counter = |name: &str| name.starts_with(super::streams::COUNTER_PREFIX);
+        let expects =
+            |step: &Step| matches!(&step.kind, StepKind::Expect(Expectation::Reached(name)) if is_counter(name));
+        Nodes { has_streams: steps.iter().any(expects), ..self }
     }
 
     /// Adds the CA rotation and role change workloads if `seed` is even.
@@ -391,6 +401,7 @@ impl Nodes {
             labels: None,
             reserved_ports: BTreeSet::new(),
             transfer_rate: if boot.seed.is_multiple_of(4) { 1 << 20 } else { 0 },
+            uses_dnat: !boot.seed.is_multiple_of(7),
             snapshot_every,
         };
         self.kv.discard_if_corrupted(boot, &self.roster)?;
@@ -485,8 +496,13 @@ impl Nodes {
     /// Runs all workloads on a node until its daemon exits.
     async fn run_workloads(&self, boot: &Boot, node: &Node) -> anyhow::Result<ExitAction> {
         let ledger = node.cluster().ledger();
+        let streams = async {
+            if self.has_streams {
+                super::streams::run(boot, node, &self.roster).await;
+            }
+        };
         let work = async {
-            self.drive(boot, node).await;
+            tokio::join!(self.drive(boot, node), streams);
             std::future::pending::<()>().await;
         };
         // The daemon exits when its ledger has stopped, and is restarted.

@@ -13,9 +13,13 @@ use crate::software::budget::Budget;
 use crate::software::roster::Roster;
 
 /// The two routes of each pair conflict.
-const RIVALS: [[&str; 2]; 2] = [
+const RIVALS: [[&str; 2]; 3] = [
     ["shop.example sticky compress", "shop.example protocol=h2c timeout=5m bearer open=/hooks"],
     ["www.blog.example redirect=blog.example", "blog.example redirect=www.blog.example"],
+    [
+        "wiki.example/caf%C3%A9 allow=10.0.0.0/8 rate=5/s burst=9 max-body=1M buffer source=loopback",
+        "wiki.example/caf%C3%A9 forward-auth=http://shop.example/auth keep-alive=off allow-http access-log=off",
+    ],
 ];
 const INTERVAL: Duration = Duration::from_secs(1);
 

@@ -1,5 +1,6 @@
 //! nginx and haproxy as HTTP proxies, and nginx as the origin server.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
@@ -58,9 +59,9 @@ pub(crate) fn write_origin_config(cluster: &Cluster) -> Result<PathBuf> {
     write_config(cluster, "origin.conf", &nginx_config("origin", &cluster.path(""), &http))
 }
 
-/// Runs nginx on the first host.
-pub(crate) fn start_nginx(cluster: &Cluster, configuration: &Path) -> Result<Process> {
-    Process::start(cluster.command_on(0, "nginx").args(["-e", "stderr", "-c"]).arg(configuration))
+/// Runs nginx on a host.
+pub(crate) fn start_nginx(cluster: &Cluster, at: usize, configuration: &Path) -> Result<Process> {
+    Process::start(cluster.command_on(at, "nginx").args(["-e", "stderr", "-c"]).arg(configuration))
 }
 
 /// Starts nginx as a proxy in front of the origin on the same host. `pem` contains a certificate and its key.
@@ -68,32 +69,59 @@ pub(crate) fn start_nginx(cluster: &Cluster, configuration: &Path) -> Result<Pro
 /// Both proxies get buffers as large as those of the ingress.
 pub(crate) fn start_nginx_proxy(cluster: &Cluster, Ports { http, https }: Ports, pem: &str) -> Result<Process> {
     let tls = format!("ssl_protocols TLSv1.3; ssl_certificate {pem}; ssl_certificate_key {pem};");
-    start_proxy(cluster, &format!("listen {http}; listen {https} ssl; {tls}"))
+    let log = access_log(cluster);
+    start_proxy(cluster, &format!("listen {http}; listen {https} ssl; {tls} {log}"))
 }
 
-/// Like [`start_nginx_proxy`], without TLS.
+/// Like [`start_nginx_proxy`], without TLS or an access log.
 pub(crate) fn start_nginx_http_proxy(cluster: &Cluster, port: u16) -> Result<Process> {
     start_proxy(cluster, &format!("listen {port};"))
 }
 
-fn start_proxy(cluster: &Cluster, listeners: &str) -> Result<Process> {
+/// Starts nginx on the first host, which forwards over TLS to nginx in front of the origin on the second host.
+pub(crate) fn start_nginx_chain(cluster: &Cluster, Ports { http, https }: Ports, pem: &str) -> Result<[Process; 2]> {
+    let near = format!(
+        "listen {http}; {} proxy_ssl_protocols TLSv1.3; proxy_ssl_conf_command Ciphersuites TLS_AES_128_GCM_SHA256;",
+        access_log(cluster)
+    );
+    let far = format!("listen {https} ssl; ssl_protocols TLSv1.3; ssl_certificate {pem}; ssl_certificate_key {pem};");
+    Ok([
+        start_proxy_on(cluster, 0, &near, "https", (cluster.lab.host(1).address, https).into())?,
+        start_proxy_on(cluster, 1, &far, "http", ([127, 0, 0, 1], ORIGIN_PORT).into())?,
+    ])
+}
+
+/// Buffered, since the ingress also writes its log in batches.
+fn access_log(cluster: &Cluster) -> String {
+    format!("access_log {} combined buffer=64k flush=1s;", cluster.path("nginx-access.log").display())
+}
+
+fn start_proxy(cluster: &Cluster, server: &str) -> Result<Process> {
+    start_proxy_on(cluster, 0, server, "http", ([127, 0, 0, 1], ORIGIN_PORT).into())
+}
+
+fn start_proxy_on(cluster: &Cluster, at: usize, server: &str, scheme: &str, upstream: SocketAddr) -> Result<Process> {
     let http = format!(
-        "upstream origin {{ server 127.0.0.1:{ORIGIN_PORT}; keepalive 64; keepalive_requests 1000000000; }}\n\
+        "upstream origin {{ server {upstream}; keepalive 64; keepalive_requests 1000000000; }}\n\
          proxy_buffer_size 128k; proxy_buffers 4 128k; proxy_max_temp_file_size 0;\n\
-         server {{ {listeners} location / {{ proxy_pass http://origin; proxy_http_version 1.1; \
+         server {{ {server} location / {{ proxy_pass {scheme}://origin; proxy_http_version 1.1; \
          proxy_set_header Connection \"\"; proxy_set_header X-Forwarded-For $remote_addr; }} }}"
     );
-    start_nginx(cluster, &write_config(cluster, "nginx.conf", &nginx_config("nginx", &cluster.path(""), &http))?)
+    let name = format!("nginx{at}");
+    let config = write_config(cluster, &format!("{name}.conf"), &nginx_config(&name, &cluster.path(""), &http))?;
+    start_nginx(cluster, at, &config)
 }
 
 /// Like [`start_nginx_proxy`], for haproxy.
 pub(crate) fn start_haproxy(cluster: &Cluster, Ports { http, https }: Ports, pem: &str) -> Result<Process> {
     let text = format!(
-        "global\n  maxconn 4096\n  tune.bufsize 131072\n\
+        "global\n  maxconn 4096\n  tune.bufsize 131072\n  log stdout format raw local0\n\
          defaults\n  mode http\n  option forwardfor\n  timeout connect 5s\n  timeout client 60s\n  timeout server 60s\n\
-         frontend ingress\n  bind 0.0.0.0:{http}\n  bind 0.0.0.0:{https} ssl crt {pem}\n  default_backend origin\n\
+         frontend ingress\n  log global\n  option httplog\n  \
+         bind 0.0.0.0:{http}\n  bind 0.0.0.0:{https} ssl crt {pem}\n  default_backend origin\n\
          backend origin\n  http-reuse always\n  server one 127.0.0.1:{ORIGIN_PORT}\n"
     );
     let config = write_config(cluster, "haproxy.cfg", &text)?;
-    Process::start(cluster.command_on(0, "haproxy").args(["-db", "-f"]).arg(config))
+    let log = std::fs::File::create(cluster.path("haproxy-access.log"))?;
+    Process::start(cluster.command_on(0, "haproxy").args(["-db", "-f"]).arg(config).stdout(log))
 }

@@ -168,6 +168,8 @@ impl World {
                     .collect();
             }
             ("@sink", path) => Some(format!("http://{monitor}:{}/{path}", monitor::PORT)),
+            // Command lines have no quoting, so plus signs separate the options.
+            ("@route", route) => Some(route.replace('+', " ")),
             ("@monitor", _) => Some(format!("{monitor}/32")),
             ("@repository", _) => {
                 let path = self.directory.join(format!("backups-{site}-{tenant}"));

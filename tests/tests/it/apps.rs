@@ -169,6 +169,9 @@ fn app_deploys_and_rolls_back() {
     assert!(output.stderr.contains("--network default"), "{output:?}");
     let refused = || request_at(&cluster, 0, 8085, REQUEST).filter(|(_, body)| body.contains("--network default"));
     poll::until("fetch reports the missing network", refused);
+    fs::write(app.join("main.js"), "export default { fetch() { throw new Error('broken'); } };").unwrap();
+    cluster.cli(0, &["app", "deploy", path, "--name=asking", "--health-path=/up"]).expect(5, &["health check", "500"]);
+    assert!(refused().is_some(), "a version that fails its requests gets no traffic");
 
     cluster.cli(0, &["app", "delete", "shop", "--yes"]).ok();
     assert!(!cluster.cli(0, &["app", "list", "-o", "name"]).ok().stdout.contains("shop"));

@@ -42,7 +42,7 @@ auth-zone:
 "#;
 const ZONE_HEAD: &str = "$TTL 1\n. SOA root. root. 1 1 1 1000000 1\n. NS root.\nroot. A 10.77.0.254\n";
 /// Responds with its argument and the request's host.
-const SERVER_SCRIPT: &str = r#"
+pub(crate) const SERVER_SCRIPT: &str = r#"
     socket(S, 2, 1, 0) && bind(S, pack("S n x12", 2, 80)) && listen(S, 9) or die $!;
     while (accept(C, S)) {
         while (<C>) { $host = $1 if /^host: (\S+)/i; last if /^\r?$/ }
@@ -52,7 +52,7 @@ const SERVER_SCRIPT: &str = r#"
 "#;
 
 /// A shell on the network outside the cluster, without the developer's proxy settings.
-fn outside(cluster: &Cluster, script: &str) -> Command {
+pub(crate) fn outside(cluster: &Cluster, script: &str) -> Command {
     let mut shell = Command::new("nsenter");
     shell.arg(format!("--net=/run/netns/{}", cluster.lab.switch_namespace())).args(["sh", "-ec", script]);
     shell.env_clear().env("PATH", std::env::var_os("PATH").unwrap()).current_dir(cluster.path("")).stdin(Stdio::null());
@@ -120,7 +120,7 @@ fn printed_records(cluster: &Cluster, line: &str) -> Vec<String> {
 }
 
 /// Waits until a request that verifies the certificate with `ca` returns the `expected` body or status.
-fn wait_https(cluster: &Cluster, host: &str, ca: &str, expected: &str) {
+pub(crate) fn wait_https(cluster: &Cluster, host: &str, ca: &str, expected: &str) {
     let curl =
         format!("curl -sS -m 20 -w ' [%{{http_code}}]' --cacert {ca} --resolve {host}:443:10.77.0.1 https://{host}/");
     let fetch = || CommandOutput::from_output(&outside(cluster, &format!("{curl} 2>&1")).output().unwrap()).stdout;
@@ -135,6 +135,17 @@ fn check_overlaps_are_refused(cluster: &Cluster) {
         cluster.run(&line).expect(5, &["overlaps", "another tenant"]);
     }
     cluster.run("--tenant other domain add x.bücher.example.org").expect(5, &["overlaps a wildcard"]);
+}
+
+/// The worker has no private keys, and must not serve plain HTTP instead.
+fn check_worker_is_reported(cluster: &Cluster) {
+    cluster.run("ingress list").expect(0, &[INTRANET, "self-signed certificate: n2", "allow-http"]);
+    let health = "/.well-known/smartnode-health";
+    for (node, path, status) in [(1, health, "200"), (2, health, "503"), (2, "/", "301")] {
+        let curl = format!("curl -si -m 20 --noproxy '*' -H Host:{INTRANET} http://10.77.0.{node}{path}");
+        let fetch = || CommandOutput::from_output(&outside(cluster, &curl).output().unwrap()).stdout;
+        poll::until_or(|| (fetch().split(' ').nth(1) == Some(status)).then_some(()), fetch);
+    }
 }
 
 /// A name that only the wildcard routes can still have its own certificate and login.
@@ -212,6 +223,7 @@ fn wildcard_certificate_is_issued_once_the_printed_records_exist() {
     }
     wait_https(&cluster, INTRANET, "root.pem", "[200]");
     assert!(cluster.run("ingress list").ok().stdout.contains(WILDCARD));
+    check_worker_is_reported(&cluster);
     check_settings_below_wildcard(&cluster);
     check_console(&cluster, &records[..3]);
 }

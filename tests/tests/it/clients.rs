@@ -1,7 +1,7 @@
 //! Tests that published ports and the ingress preserve the client's address, and deliver a response even if the server
 //! closes the connection early.
 
-use std::io::{self, Read, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
@@ -21,11 +21,13 @@ const ADDRESS_SERVER: &str = r#"
     while ($from = accept(C, T)) { syswrite(C, name($from)); close(C) }
 "#;
 
-/// A Perl server that reads only the start of each request, responds with 413, and closes the connection.
+/// A Perl server that reads only the start of each request, responds with 413, and closes the connection. It waits for
+/// unread data first (`MSG_PEEK`), so that closing always causes a reset.
 const REJECTING_SERVER: &str = r#"
     socket(S, 2, 1, 0) && setsockopt(S, 1, 2, 1) && bind(S, pack("S n x12", 2, 80)) && listen(S, 99) or die $!;
     while (accept(C, S)) {
         sysread(C, $_, 99);
+        recv(C, $_, 1, 2);
         syswrite(C, "HTTP/1.1 413 Too Large\r\nContent-Length: 4\r\nConnection: close\r\n\r\nbig\n");
         close(C);
     }
@@ -44,8 +46,8 @@ fn create_server(cluster: &Cluster, name: &str, flags: &[&str], script: &str, ar
     cluster.cli(0, &[&head[..], flags, &rest, arguments].concat()).ok();
 }
 
-/// Sends `text` to a host's port and returns the whole response.
-fn send_tcp(cluster: &Cluster, host: usize, port: u16, text: &[u8]) -> io::Result<String> {
+/// Sends `text` to a host's port. Returns the whole response, and the error that ended the connection.
+fn send_tcp(cluster: &Cluster, host: usize, port: u16, text: &[u8]) -> io::Result<(String, Option<ErrorKind>)> {
     let address = SocketAddr::new(cluster.lab.host(host).address, port);
     // Connect from the network outside the cluster. The socket stays in that namespace after `in_network` returns.
     let mut stream =
@@ -53,11 +55,7 @@ fn send_tcp(cluster: &Cluster, host: usize, port: u16, text: &[u8]) -> io::Resul
     stream.set_read_timeout(Some(deadline()))?;
     let mut response = String::new();
     let (sent, received) = (stream.write_all(text), stream.read_to_string(&mut response));
-    // The kernel also forwards the server's reset, which follows the response.
-    if (sent.is_err() || received.is_err()) && !cluster.is_forwarded_by_kernel(host, stream.local_addr()?) {
-        sent.and(received)?;
-    }
-    Ok(response)
+    Ok((response, sent.and(received).err().map(|error| error.kind())))
 }
 
 /// Sends a datagram to a host's port and returns the response.
@@ -96,30 +94,38 @@ fn servers_see_client_addresses_and_early_responses_arrive() {
     );
     for (host, port) in [(0, 8080), (1, 8080), (0, 8081), (1, 8081)] {
         let what = format!("port {port} of n{} preserves the client address", host + 1);
-        let by_tcp = || (send_tcp(&cluster, host, port, b"").ok()? == CLIENT_IP).then_some(());
+        let by_tcp = || (send_tcp(&cluster, host, port, b"").ok()? == (CLIENT_IP.to_owned(), None)).then_some(());
         poll::until(&format!("{what}, by TCP"), by_tcp);
         let by_udp = || (send_udp(&cluster, host, port).ok()? == CLIENT_IP).then_some(());
         poll::until(&format!("{what}, by UDP"), by_udp);
     }
+    check_early_responses(&cluster);
+}
 
-    create_server(&cluster, "strict", &["--publish", "8082:80", "--domain", HOST], REJECTING_SERVER, &[]);
-    create_server(&cluster, "busy", &["--publish", "8083:80"], BUSY_SERVER, &[]);
+fn check_early_responses(cluster: &Cluster) {
+    let flags = ["--publish", "8082:80", "--publish", "8084:80/no-dnat", "--domain", HOST];
+    create_server(cluster, "strict", &flags, REJECTING_SERVER, &[]);
+    create_server(cluster, "busy", &["--publish", "8083:80"], BUSY_SERVER, &[]);
     let length = 2 << 20;
     let head = format!("POST / HTTP/1.1\r\nHost: {HOST}\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n");
     let upload = [head.as_bytes(), &vec![7u8; length]].concat();
-    let (big, busy) = ((&upload[..], "big\n"), (&b"PING\r\n"[..], "-ERR max number of clients reached\r\n"));
-    // Through the published port on either node, and through the ingress.
-    for (host, port, (sent, expected)) in
-        [(0, 8082, big), (1, 8082, big), (0, 80, big), (0, 8083, busy), (1, 8083, busy)]
-    {
-        let send = || send_tcp(&cluster, host, port, sent);
-        let responds = || send().ok().filter(|response| response.ends_with(expected));
-        poll::until(&format!("port {port} of n{} forwards to the machine", host + 1), responds);
-        let responses: Vec<io::Result<String>> = (0..20).map(|_| send()).collect();
-        let received = responses
-            .iter()
-            .filter(|response| response.as_ref().is_ok_and(|response| response.ends_with(expected)))
-            .count();
-        assert_eq!(received, 20, "port {port} of n{}: {responses:?}", host + 1);
+    let check = |host: usize, port: u16, sent: &[u8], expected: &str, endings: &[Option<ErrorKind>]| {
+        let (send, path) = (|| send_tcp(cluster, host, port, sent), format!("port {port} of n{}", host + 1));
+        let responds = || send().ok().filter(|(response, _)| response.ends_with(expected));
+        poll::until(&format!("{path} forwards to the machine"), responds);
+        for _ in 0..20 {
+            let (response, ending) = send().expect(&path);
+            assert!(response.ends_with(expected) && endings.contains(&ending), "{path}: {response:?}, {ending:?}");
+        }
+    };
+    let (reset, busy) = (Some(ErrorKind::ConnectionReset), "-ERR max number of clients reached\r\n");
+    // The ingress ends a complete response normally. Published ports forward the server's reset.
+    check(0, 80, &upload, "big\n", &[None]);
+    check(1, 8084, &upload, "big\n", &[reset]);
+    for host in [0, 1] {
+        check(host, 8082, &upload, "big\n", &[reset]);
+        check(host, 8083, b"", busy, &[None]);
+        // The server itself sends a reset only if the request arrives before it closes the connection.
+        check(host, 8083, b"PING\r\n", busy, &[None, reset]);
     }
 }

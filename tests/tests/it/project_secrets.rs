@@ -77,3 +77,25 @@ fn up_keeps_rotated_secrets_and_snapshots_volumes() {
     smartnode_tests::poll::until_true("the version is reverted", || run("projects shop").contains("last error"));
     assert_eq!(secret(), "five");
 }
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn start_does_not_repeat_a_migration_on_restored_data() {
+    let cluster = &Cluster::with_image(1, "uprestore");
+    let run = |line: &str| cli(cluster, line).ok().stdout;
+    let service = |script: &str| json!({ "image": IMAGE, "command": ["/bin/sh", "-c", script], "network_mode": "none", "volumes": ["data:/data"] });
+    for script in ["echo rows > /data/table", ": > /data/table"] {
+        let mut services = json!({ "db": service(IDLE), "migrate": service(script) });
+        services["migrate"]["x-one-shot"] = true.into();
+        let file = json!({ "name": "shop", "services": services, "volumes": { "data": {} } });
+        fs::write(cluster.path("compose.yaml"), file.to_string()).expect("a file");
+        run("up --wait --stable-for 0s --snapshot");
+    }
+    run("projects stop");
+    run("snapshot restore shop-data-before-v2 --group --yes --wait");
+    cli(cluster, "projects start").expect(5, &["restored to before version 2", "up -p shop --rollback"]);
+    run("up -p shop --rollback --wait --stable-for 0s");
+    run("projects stop");
+    run("projects start");
+    assert_eq!(run("exec db cat /data/table"), "rows\n");
+}

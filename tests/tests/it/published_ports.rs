@@ -116,6 +116,20 @@ fn check_replicas(cluster: &Cluster) {
     assert_eq!(reply(&stream), closed);
 }
 
+fn check_rule_added_without_a_daemon(cluster: &Cluster, port: SocketAddr) {
+    let set = "set $(nft list tables | grep -o 'inet smartnode-.*') monitored";
+    shell(cluster, &format!("nft list {set} | grep -q 'timeout 30s'"));
+    poll::until_true("the proxy serves new connections", || {
+        // Has the same effect as the timeout.
+        shell(cluster, &format!("nft flush {set}"));
+        !is_in_kernel(cluster, &connect(cluster, port).expect("the port stays open"))
+    });
+    let chain = "type filter hook input priority 0; tcp dport 8080 reject with tcp reset";
+    shell(cluster, &format!("nft 'table inet host {{ chain rules {{ {chain}; }}; }}'"));
+    assert!(connect(cluster, port).is_err(), "the host firewall was bypassed");
+    shell(cluster, "nft delete table inet host");
+}
+
 #[test]
 #[ignore = "needs root and namespaces"]
 fn kernel_forwards_ports_to_local_machines_without_the_daemon() {
@@ -146,6 +160,7 @@ fn kernel_forwards_ports_to_local_machines_without_the_daemon() {
 
     cluster.kill_daemon(0);
     assert_eq!(reply(&connect_in_kernel(&cluster, port)), expected);
+    check_rule_added_without_a_daemon(&cluster, port);
     cluster.start_and_wait(0);
     cluster.run_ok("machine delete own --yes");
     create_server(&cluster, "next", "--node n1 --network lan -p 8081:80/udp");

@@ -109,7 +109,9 @@ fn reference_lists_every_metric() {
         (telemetry, "gauge(&format!(\"", "{"),
         (telemetry, "registry.register(\"", "\""),
         ("node/agent", "registry.register(\"", "\""),
+        ("node/ingress", "registry.register(\"", "\""),
         ("node/http-proxy", "registry.register(\"", "\""),
+        ("node/tcp-tunnel", "registry.register(\"", "\""),
     ];
     let node_metrics = patterns.into_iter().flat_map(|prefix| names_in(&sources, prefix));
     let api_metrics = names_in(&sources, ("node/api", "registry.register(\"", "\""));

@@ -1,6 +1,7 @@
 //! Connections to published ports and to the ingress survive restarts and upgrades of the daemon.
 #![expect(clippy::disallowed_methods, reason = "drives real processes and sockets")]
 
+mod across_nodes;
 mod clients;
 
 use std::io;

@@ -74,6 +74,21 @@ fn grant_at_fra(sites: &TwoSites, tenants: &str) {
 
 #[test]
 #[ignore = "needs root and namespaces"]
+fn standby_of_a_lost_site_is_promoted_after_a_forced_unlink() {
+    let sites = TwoSites::linked(2, "siteul");
+    pack_image(&sites);
+    sites.run_ok("volume create data --size 16MiB");
+    create_server(&sites, "machine create db --volume data:/data --wait");
+    write_word(&sites, FRA, "db", "/data/word", "kept");
+    sites.run_ok("standby create db --site ams --every 1s --wait");
+    sites.wan.set_cut(true);
+    sites.run(AMS, "site unlink fra --force --yes").ok();
+    sites.run(AMS, "standby promote db --force --yes --wait").ok();
+    assert_eq!(read(&sites, AMS, "db", "/data/word"), "kept");
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
 fn a_site_reaches_only_granted_tenants_with_the_same_path() {
     let sites = TwoSites::linked(2, "sitegr");
     for (at, parent) in [(FRA, "beta"), (AMS, "acme")] {

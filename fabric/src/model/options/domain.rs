@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use percent_encoding::{percent_decode_str, percent_encode_byte};
+
 use super::host_name::parse_host;
 
 const PATH_BYTES_MAX: usize = 255;
@@ -29,11 +31,13 @@ impl Domain {
         };
         let (host, path) = host_path.split_once('/').unwrap_or((host_path, ""));
         let host = parse_host(host)?;
-        let path = match path.strip_suffix('/').unwrap_or(path) {
-            "" => String::new(),
-            path => format!("/{path}"),
-        };
-        is_path(&path).then(|| Domain { host, path, port, options: options.to_owned() })
+        Some(Domain { host, path: normalize_path(path)?, port, options: options.to_owned() })
+    }
+
+    /// Whether `text` has a valid host, followed by an invalid path.
+    pub fn has_invalid_path(text: &str) -> bool {
+        let address = text.split([' ', '=']).next().and_then(|address| address.split_once('/'));
+        address.is_some_and(|(host, path)| parse_host(host).is_some() && normalize_path(path).is_none())
     }
 
     pub fn host_path(&self) -> String {
@@ -51,11 +55,28 @@ impl fmt::Display for Domain {
     }
 }
 
-/// Whether `path` is a normalized URL path, with no empty, `.` or `..` segments.
-fn is_path(path: &str) -> bool {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~!$&'()*+,;:@".contains(&byte);
-    let is_part = |part: &str| !matches!(part, "" | "." | "..") && part.bytes().all(is_plain);
-    path.is_empty() || (path.len() <= PATH_BYTES_MAX && path.split('/').skip(1).all(is_part))
+/// Gives each path one spelling: `café` and `c%61f%c3%a9/` become `/caf%C3%A9`. `path` has no leading slash.
+fn normalize_path(path: &str) -> Option<String> {
+    let path = path.strip_suffix('/').unwrap_or(path);
+    if path.len() > 3 * PATH_BYTES_MAX || path.contains(['?', '#', '=']) {
+        return None;
+    }
+    let mut normalized = String::new();
+    for segment in path.split('/').filter(|_| !path.is_empty()) {
+        let segment = percent_decode_str(segment).decode_utf8().ok()?;
+        // Servers disagree on the meaning of these.
+        if matches!(&*segment, "" | "." | "..") || segment.contains(|it: char| it.is_control() || "/\\%".contains(it)) {
+            return None;
+        }
+        normalized.push('/');
+        for byte in segment.bytes() {
+            match byte.is_ascii_alphanumeric() || b"-._~!$&'()*+,;:@".contains(&byte) {
+                true => normalized.push(char::from(byte)),
+                false => normalized.push_str(percent_encode_byte(byte)),
+            }
+        }
+    }
+    (normalized.len() <= PATH_BYTES_MAX).then_some(normalized)
 }
 
 #[cfg(test)]
@@ -72,6 +93,8 @@ mod tests {
             ("xn--bcher-kva.example=80", "xn--bcher-kva.example=80"),
             ("*.Bücher.example/api=80", "*.xn--bcher-kva.example/api=80"),
             ("shop", "shop"),
+            ("shop/café", "shop/caf%C3%A9"),
+            ("shop/c%61f%c3%a9/a%20b%3D=80", "shop/caf%C3%A9/a%20b%3D=80"),
         ] {
             assert_eq!(Domain::parse(typed).map(|domain| domain.to_string()).as_deref(), Some(form), "{typed}");
         }
@@ -96,6 +119,13 @@ mod tests {
             "a.example/..",
             "a.example//b",
             "a.example/b?c",
+            "a.example/%2e%2E",
+            "a.example/b%2Fc",
+            "a.example/b%5Cc",
+            "a.example/%2561",
+            "a.example/%00",
+            "a.example/%C3",
+            "a.example/100%",
             "*.example",
             long.as_str(),
         ] {

@@ -71,6 +71,9 @@ pub struct MachineHistory {
     /// The epoch of an unconfirmed placement in which the machine may already run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub starting_epoch: Option<u64>,
+    /// The routes (`HOST/PATH`) that a standalone machine had before feature level 6. They default to `source=loopback`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub loopback_routes: Vec<String>,
 }
 
 impl MachineHistory {

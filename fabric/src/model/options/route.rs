@@ -1,53 +1,31 @@
 //! Options of an ingress route. They follow its domain: `api.example.org=50051 protocol=h2c timeout=5m`.
 
+mod access;
+mod backend;
+mod display;
+mod headers;
+mod units;
+
 use std::fmt;
 
 use super::domain::Domain;
+use super::host_name::parse_host;
+use crate::model::Subnet;
 use crate::model::check::Invalid;
 use crate::model::check::rule::{ENTRY_BYTES_MAX, LIST_MAX, check_at_most, invalid};
 use crate::reason;
-use crate::reason::Reason;
+use crate::reason::{HIDDEN, Reason};
 
-const TIMEOUT_SECONDS_MAX: u32 = 24 * 3_600;
-/// Maximum headers, and maximum open paths, of one route.
+pub use access::{AuthUrl, BasicUser, RequestRate};
+pub use backend::{BackendProtocol, BackendVerify, KeepAlive, RouteSource};
+use headers::parse_header;
+use units::parse_seconds;
+
+/// Maximum values of most repeatable options.
 const REPEATS_MAX: usize = 16;
-const TIME_UNITS: [(char, u32); 3] = [('h', 3_600), ('m', 60), ('s', 1)];
-/// Changing one of these would corrupt the response or the client's connection.
-const FRAMING_HEADERS: &str =
-    "connection content-encoding content-length keep-alive proxy-connection te trailer transfer-encoding upgrade";
-
-/// The protocol between the ingress and a machine.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum BackendProtocol {
-    #[default]
-    Http,
-    Https,
-    /// HTTP/2 without TLS.
-    H2c,
-    /// HTTP/2 over TLS.
-    H2,
-}
-
-impl BackendProtocol {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Http => "http",
-            Self::Https => "https",
-            Self::H2c => "h2c",
-            Self::H2 => "h2",
-        }
-    }
-
-    fn parse(text: &str) -> Option<Self> {
-        match text {
-            "http" => Some(Self::Http),
-            "https" => Some(Self::Https),
-            "h2c" | "grpc" => Some(Self::H2c),
-            "h2" | "grpcs" => Some(Self::H2),
-            _ => None,
-        }
-    }
-}
+const SUBNETS_MAX: usize = 64;
+const USERS_MAX: usize = 32;
+const REPEATABLE: &str = "open header allow basic-auth auth-header request-header keep-header verify-ca verify-pin";
 
 /// The destination of a redirect: `[SCHEME://]HOST[:PORT][/PATH]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,6 +74,8 @@ pub struct RouteOptions {
     pub redirect: Option<Redirect>,
     pub sticky: bool,
     pub strip_prefix: bool,
+    /// With `strip_prefix`: forwards `/app` instead of redirecting it to `/app/`.
+    pub no_slash_redirect: bool,
     pub compress: bool,
     /// Behind a login: accepts a member's token in `Authorization`.
     pub bearer: bool,
@@ -105,6 +85,32 @@ pub struct RouteOptions {
     pub open_paths: Vec<String>,
     /// Names and values of response headers. An empty value removes the header.
     pub headers: Vec<(String, String)>,
+    /// Client addresses that may use the route. Empty allows all.
+    pub allow: Vec<Subnet>,
+    pub rate: Option<RequestRate>,
+    /// Requests that a client may send at once. `None` uses the requests of one period of `rate`.
+    pub burst: Option<u32>,
+    /// Empty requires no password. A user may have several, so that one can be rotated.
+    pub basic_auth: Vec<BasicUser>,
+    pub forward_auth: Option<AuthUrl>,
+    /// Lower-case names of headers that are copied from the authentication service's response to the request.
+    pub auth_headers: Vec<String>,
+    /// Names and values of request headers. An empty value removes the header.
+    pub request_headers: Vec<(String, String)>,
+    /// Lower-case names of headers that are normally removed, but are kept if a trusted proxy sent them.
+    pub keep_headers: Vec<String>,
+    pub max_body_bytes: Option<u64>,
+    /// Receives the whole request body before it is forwarded with a length.
+    pub buffer: bool,
+    /// `None` uses the ingress's default.
+    pub keep_alive: Option<KeepAlive>,
+    /// Serves plain HTTP instead of redirecting to HTTPS.
+    pub allow_http: bool,
+    /// `None` accepts any certificate.
+    pub verify: Option<BackendVerify>,
+    pub no_access_log: bool,
+    /// In a spec, `None` depends on the age of the route. In the ingress table, use [`Self::is_from_loopback`].
+    pub source: Option<RouteSource>,
 }
 
 impl RouteOptions {
@@ -115,7 +121,7 @@ impl RouteOptions {
         let mut seen = Vec::new();
         for word in &words {
             let (name, value) = word.split_once('=').map_or((&word[..], None), |(name, value)| (name, Some(value)));
-            if !matches!(name, "open" | "header") && seen.contains(&name) {
+            if seen.contains(&name) && !REPEATABLE.split(' ').any(|repeatable| repeatable == name) {
                 return Err(invalid_route(word, reason!(RouteOptionOnce)));
             }
             seen.push(name);
@@ -123,7 +129,52 @@ impl RouteOptions {
         }
         check_at_most("domains", options.open_paths.len(), REPEATS_MAX, "open paths")?;
         check_at_most("domains", options.headers.len(), REPEATS_MAX, "headers")?;
+        check_at_most("domains", options.allow.len(), SUBNETS_MAX, "allowed subnets")?;
+        check_at_most("domains", options.basic_auth.len(), USERS_MAX, "users")?;
+        check_at_most("domains", options.auth_headers.len(), REPEATS_MAX, "auth headers")?;
+        check_at_most("domains", options.request_headers.len(), REPEATS_MAX, "request headers")?;
+        check_at_most("domains", options.keep_headers.len(), REPEATS_MAX, "kept headers")?;
+        let trusted = options.verify.as_ref().map_or(0, |verify| verify.authorities.len() + verify.pins.len());
+        check_at_most("domains", trusted, REPEATS_MAX, "trusted certificates")?;
         Ok(options)
+    }
+
+    /// Whether the ingress connects from 127.0.0.1. Only for options from the ingress table, in which the ledger has
+    /// resolved the default. A ledger below feature level 6 names no source.
+    #[inline]
+    pub fn is_from_loopback(&self) -> bool {
+        self.source != Some(RouteSource::Network)
+    }
+
+    /// The names of the options that keep requests from a machine. Linked sites exchange them.
+    pub fn protections(&self) -> Vec<String> {
+        let all = [
+            ("allow", !self.allow.is_empty()),
+            ("rate", self.rate.is_some()),
+            ("basic-auth", !self.basic_auth.is_empty()),
+            ("forward-auth", self.forward_auth.is_some()),
+            ("max-body", self.max_body_bytes.is_some()),
+        ];
+        all.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name.to_owned()).collect()
+    }
+
+    /// Whether an ingress of feature level 5 supports all of these options.
+    fn fits_level_5(&self) -> bool {
+        let RouteOptions { protocol, timeout_seconds, sticky, strip_prefix, compress, bearer, preflight, .. } = *self;
+        let supported = RouteOptions {
+            protocol,
+            timeout_seconds,
+            redirect: self.redirect.clone().filter(|redirect| !redirect.path.contains('%')),
+            sticky,
+            strip_prefix,
+            compress,
+            bearer,
+            preflight,
+            open_paths: self.open_paths.iter().filter(|path| !path.contains('%')).cloned().collect(),
+            headers: self.headers.clone(),
+            ..RouteOptions::default()
+        };
+        *self == supported
     }
 
     fn set(&mut self, name: &str, value: Option<&str>) -> Result<(), Reason> {
@@ -139,6 +190,7 @@ impl RouteOptions {
             "redirect" => self.redirect = Some(Redirect::parse(text).ok_or(reason!(RouteRedirect))?),
             "sticky" => self.sticky = flag()?,
             "strip-prefix" => self.strip_prefix = flag()?,
+            "slash-redirect" => self.no_slash_redirect = !flag()?,
             "compress" => self.compress = flag()?,
             "bearer" => self.bearer = flag()?,
             "preflight" => self.preflight = flag()?,
@@ -147,9 +199,61 @@ impl RouteOptions {
                 self.open_paths.push(address.ok_or(reason!(RouteOpenPath))?.path);
             }
             "header" => self.headers.push(parse_header(text)?),
+            "allow" => {
+                for subnet in text.split(',') {
+                    self.allow.push(access::parse_subnet(subnet.trim())?);
+                }
+            }
+            "rate" => self.rate = Some(RequestRate::parse(text).ok_or(reason!(RouteRate))?),
+            "burst" => self.burst = Some(access::parse_requests(text).ok_or(reason!(RouteBurst))?),
+            "basic-auth" => self.basic_auth.push(BasicUser::parse(text)?),
+            "forward-auth" => self.forward_auth = Some(AuthUrl::parse(text).ok_or(reason!(RouteForwardAuth))?),
+            "auth-header" => self.auth_headers.push(headers::parse_name(text)?),
+            "request-header" => self.request_headers.push(headers::parse_request_header(text)?),
+            "keep-header" => self.keep_headers.push(headers::parse_name(text)?),
+            "max-body" => self.max_body_bytes = Some(units::parse_bytes(text).ok_or(reason!(RouteMaxBody))?),
+            "buffer" => self.buffer = flag()?,
+            "keep-alive" => self.keep_alive = Some(KeepAlive::parse(text).ok_or(reason!(RouteKeepAlive))?),
+            "allow-http" => self.allow_http = flag()?,
+            "verify" if flag().is_ok_and(|is_set| !is_set) => {}
+            "verify" => {
+                let name = parse_host(text).filter(|name| !name.contains('*')).ok_or(reason!(RouteVerifyName));
+                self.verify.get_or_insert_default().server_name = if flag().is_ok() { None } else { Some(name?) };
+            }
+            "verify-ca" => {
+                let authority = backend::parse_authority(text).ok_or(reason!(RouteVerifyCa))?;
+                self.verify.get_or_insert_default().authorities.push(authority);
+            }
+            "verify-pin" => {
+                let pin = backend::parse_pin(text).ok_or(reason!(RouteVerifyPin))?;
+                self.verify.get_or_insert_default().pins.push(pin);
+            }
+            "access-log" => self.no_access_log = !flag()?,
+            "source" => self.source = Some(RouteSource::parse(text).ok_or(reason!(RouteSourceName))?),
             _ => return Err(reason!(RouteOptionName)),
         }
         Ok(())
+    }
+
+    /// Rejects options that lack an option which they depend on, or that contradict each other.
+    fn check_combination(&self) -> Result<(), Reason> {
+        let has_tls = matches!(self.protocol, BackendProtocol::Https | BackendProtocol::H2);
+        let changes_request = !self.request_headers.is_empty() || !self.keep_headers.is_empty() || self.buffer;
+        match &self.verify {
+            _ if self.redirect.is_some() && (changes_request || self.keep_alive.is_some()) => {
+                Err(reason!(RouteRedirectOnly))
+            }
+            _ if self.burst.is_some() && self.rate.is_none() => Err(reason!(RouteOptionNeeds, "rate", "burst")),
+            _ if !self.auth_headers.is_empty() && self.forward_auth.is_none() => {
+                Err(reason!(RouteOptionNeeds, "forward-auth", "auth-header"))
+            }
+            _ if self.no_slash_redirect && !self.strip_prefix => {
+                Err(reason!(RouteOptionNeeds, "strip-prefix", "slash-redirect"))
+            }
+            Some(_) if !has_tls => Err(reason!(RouteOptionNeeds, "protocol=https or protocol=h2", "verify")),
+            Some(verify) if !verify.authorities.is_empty() && !verify.pins.is_empty() => Err(reason!(RouteCaOrPin)),
+            _ => Ok(()),
+        }
     }
 
     /// Rejects options that can have no effect on a route with this path prefix.
@@ -158,6 +262,7 @@ impl RouteOptions {
         if self.redirect.is_some() && (forwards || self.sticky || self.strip_prefix || self.compress) {
             return Err(reason!(RouteRedirectOnly));
         }
+        self.check_combination()?;
         if self.strip_prefix && prefix.is_empty() {
             return Err(reason!(RouteNeedsPath));
         }
@@ -165,43 +270,6 @@ impl RouteOptions {
             true => Ok(()),
             false => Err(reason!(RouteOpenOutside, prefix)),
         }
-    }
-}
-
-/// The canonical form, which the ledger stores.
-impl fmt::Display for RouteOptions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut separator = "";
-        let mut word = |text: fmt::Arguments<'_>| write!(f, "{}{text}", std::mem::replace(&mut separator, " "));
-        if self.protocol != BackendProtocol::Http {
-            word(format_args!("protocol={}", self.protocol.name()))?;
-        }
-        if let Some(seconds) = self.timeout_seconds {
-            let (unit, size) =
-                TIME_UNITS.into_iter().find(|(_, size)| seconds.is_multiple_of(*size)).unwrap_or(('s', 1));
-            word(format_args!("timeout={}{unit}", seconds / size))?;
-        }
-        if let Some(redirect) = &self.redirect {
-            word(format_args!("redirect={redirect}"))?;
-        }
-        let flags = [
-            ("sticky", self.sticky),
-            ("strip-prefix", self.strip_prefix),
-            ("compress", self.compress),
-            ("bearer", self.bearer),
-            ("preflight", self.preflight),
-        ];
-        for (name, _) in flags.iter().filter(|(_, is_set)| *is_set) {
-            word(format_args!("{name}"))?;
-        }
-        for path in &self.open_paths {
-            word(format_args!("open={}", if path.is_empty() { "/" } else { path }))?;
-        }
-        for (name, value) in &self.headers {
-            let line = format!("{name}: {}", value.replace('\\', "\\\\").replace('"', "\\\""));
-            word(format_args!("header=\"{}\"", line.trim_end()))?;
-        }
-        Ok(())
     }
 }
 
@@ -216,7 +284,9 @@ pub fn normalize_route(text: &str) -> Result<Domain, Invalid> {
     if text.contains(' ') {
         check_at_most("domains", text.len(), ENTRY_BYTES_MAX, "bytes")?;
     }
-    let domain = Domain::parse(text).ok_or_else(|| invalid_route(text, reason!(RouteSyntax)))?;
+    let domain = Domain::parse(text).ok_or_else(|| {
+        invalid_route(text, if Domain::has_invalid_path(text) { reason!(RoutePath) } else { reason!(RouteSyntax) })
+    })?;
     let options = RouteOptions::parse(&domain.options)?;
     options.check_applicable(&domain.path).map_err(|rule| invalid_route(text, rule))?;
     Ok(Domain { options: options.to_string(), ..domain })
@@ -239,7 +309,28 @@ pub(super) fn check_routes(entries: &[String]) -> Result<(), Invalid> {
     Ok(())
 }
 
+/// Hides the password hashes and request header values in a text that ends with route options. Returns `None` if it
+/// has neither.
+pub fn hide_route_secrets(text: &str) -> Option<String> {
+    let start = ["basic-auth=", "request-header="].into_iter().filter_map(|name| text.find(name)).min()?;
+    let (public, rest) = text.split_at(start);
+    let Ok(mut options) = RouteOptions::parse(rest) else { return Some(format!("{public}{HIDDEN}")) };
+    let hashes = options.basic_auth.iter_mut().map(|user| &mut user.hash);
+    for secret in hashes.chain(options.request_headers.iter_mut().map(|(_, value)| value)) {
+        HIDDEN.clone_into(secret);
+    }
+    Some(format!("{public}{options}"))
+}
+
+/// Whether a valid entry of `domains` uses syntax that feature level 6 introduced.
+pub(super) fn needs_level_6(text: &str) -> bool {
+    let (address, options) = text.split_once(' ').unwrap_or((text, ""));
+    address.contains('%') || RouteOptions::parse(options).is_ok_and(|options| !options.fits_level_5())
+}
+
 fn invalid_route(text: &str, rule: Reason) -> Invalid {
+    // The value may be a plain password, which must not reach logs or the audit trail.
+    let text = text.split_once("basic-auth=").map_or(text.to_owned(), |(before, _)| format!("{before}basic-auth=..."));
     invalid("domains", format!("{text:?}"), rule)
 }
 
@@ -263,76 +354,5 @@ fn split_words(text: &str) -> Option<Vec<String>> {
     (!is_quoted).then_some(words)
 }
 
-/// Parses `90s`, `5m` or `1h30m`.
-fn parse_seconds(mut text: &str) -> Option<u32> {
-    let mut seconds: u32 = 0;
-    for (unit, size) in TIME_UNITS {
-        if let Some((count, rest)) = text.split_once(unit) {
-            seconds = seconds.checked_add(count.parse::<u32>().ok()?.checked_mul(size)?)?;
-            text = rest;
-        }
-    }
-    (text.is_empty() && (1..=TIMEOUT_SECONDS_MAX).contains(&seconds)).then_some(seconds)
-}
-
-fn parse_header(text: &str) -> Result<(String, String), Reason> {
-    let (name, value) = text.split_once(':').ok_or(reason!(RouteHeader))?;
-    let is_name = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-    if !is_name || !value.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic()) {
-        return Err(reason!(RouteHeader));
-    }
-    if FRAMING_HEADERS.split(' ').any(|framing| framing.eq_ignore_ascii_case(name)) {
-        return Err(reason!(RouteFramingHeader));
-    }
-    Ok((name.to_owned(), value.trim().to_owned()))
-}
-
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::reason::ReasonCode;
-
-    #[test]
-    fn options_have_one_canonical_form() {
-        for (typed, stored) in [
-            ("A.example  sticky timeout=1h30m protocol=grpc ", "a.example protocol=h2c timeout=90m sticky"),
-            ("a.example=80 protocol=http compress=false", "a.example=80"),
-            ("a.example/x open=/x/y/ strip-prefix=true", "a.example/x strip-prefix open=/x/y"),
-            ("a.example open=/ preflight bearer", "a.example bearer preflight open=/"),
-            ("a.example redirect=https://B.example:8443/c/", "a.example redirect=https://b.example:8443/c"),
-            (r#"a header=Server: header="X:a=\"b c\" \\""#, r#"a header="Server:" header="X: a=\"b c\" \\""#),
-        ] {
-            assert_eq!(normalize_route(typed).unwrap().to_string(), stored);
-            assert_eq!(check_routes(&[stored.to_owned()]), Ok(()));
-        }
-    }
-
-    #[test]
-    fn invalid_options_name_their_rule() {
-        for (text, code) in [
-            ("a stiky", ReasonCode::RouteOptionName),
-            ("a sticky=cookie", ReasonCode::RouteFlag),
-            ("a protocol=ftp", ReasonCode::RouteProtocol),
-            ("a timeout=1s timeout=2s", ReasonCode::RouteOptionOnce),
-            ("a timeout=5", ReasonCode::RouteTimeout),
-            ("a timeout=500ms", ReasonCode::RouteTimeout),
-            ("a timeout=25h", ReasonCode::RouteTimeout),
-            ("a timeout=4000000000h", ReasonCode::RouteTimeout),
-            ("a redirect=javascript://b", ReasonCode::RouteRedirect),
-            ("a redirect=b sticky", ReasonCode::RouteRedirectOnly),
-            ("a strip-prefix", ReasonCode::RouteNeedsPath),
-            ("a open=", ReasonCode::RouteOpenPath),
-            ("a open=/b/../c", ReasonCode::RouteOpenPath),
-            ("a/b open=/bc", ReasonCode::RouteOpenOutside),
-            ("a header=\"X: 1", ReasonCode::RouteQuote),
-            ("a header=\"X: 1\r\nY: 2\"", ReasonCode::RouteHeader),
-            ("a header=Content-Length:0", ReasonCode::RouteFramingHeader),
-            (&format!("a{}", " header=X:1".repeat(17)), ReasonCode::CountLimit),
-            (&format!("a header=X:{}", "1".repeat(4_096)), ReasonCode::CountLimit),
-        ] {
-            assert!(normalize_route(text).unwrap_err().rule.code() == Some(code), "{text}");
-        }
-        assert!(check_routes(&["a=1".into(), "a=2".into()]).is_ok());
-        assert!(check_routes(&["a=1".into(), "a=2 sticky".into()]).is_err());
-    }
-}
+mod tests;

@@ -55,6 +55,10 @@ impl Delivery {
         Delivery { total_bytes: 0, marks, round: Round::EMPTY, round_start: now }
     }
 
+    pub(super) fn total_bytes(&self) -> u64 {
+        self.total_bytes
+    }
+
     pub(super) fn record_acked(&mut self, bytes: u64) {
         self.total_bytes += bytes;
         self.round.delivered_bytes += bytes;

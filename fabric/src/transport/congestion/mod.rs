@@ -62,6 +62,10 @@ impl Congestion {
         }
     }
 
+    pub(super) fn acked_bytes(&self) -> u64 {
+        self.delivery.total_bytes()
+    }
+
     /// Recently lost packets per million.
     pub(super) fn loss_ppm(&self) -> u32 {
         self.loss_rate.ppm()

@@ -204,3 +204,32 @@ async fn unreachable_peer_is_relayed_until_direct_path_works() {
     };
     timeout(DIRECT_RETRY_INTERVAL + deadline(), until_direct).await.expect("it is reached directly again");
 }
+
+async fn until(condition: impl Fn() -> bool) {
+    while !condition() {
+        tokio::time::sleep(SECOND / 20).await;
+    }
+}
+
+#[tokio::test]
+async fn published_streams_are_relayed_until_direct_path_works() {
+    let cluster = Cluster::new();
+    let ((a, b), c) = (cluster.pair(), cluster.node());
+    for (one, other) in [(&a, &c), (&b, &c), (&c, &a), (&c, &b)] {
+        one.add_peer(other);
+        one.transport.call(other.id(), ECHO, vec![1], deadline()).await.unwrap();
+        one.transport.data_path(other.id(), deadline()).await.unwrap();
+    }
+    let (blackhole, class) = (HostUdp.bind(loopback()).unwrap(), ConnectionClass::Published);
+    a.transport.set_peer_address(b.id(), blackhole.local_addr().unwrap());
+    let mut stream = a.transport.open_stream(b.id(), class, PIPE, vec![], deadline()).await.unwrap();
+    let is_relayed = || a.transport.shared.pool().live_link(b.id(), class).unwrap().is_relayed();
+    assert!(is_relayed());
+
+    a.transport.relocate(b.id(), b.transport.local_addr().unwrap());
+    let until_direct = until(|| !is_relayed());
+    timeout(DIRECT_RETRY_INTERVAL + deadline(), until_direct).await.expect("the direct path is used again");
+    stream.write_u8(7).await.unwrap();
+    stream.shutdown().await.unwrap();
+    assert_eq!(stream.read_u8().await.unwrap(), 7, "the relayed stream continues");
+}

@@ -13,6 +13,8 @@ use super::*;
 
 #[derive(Debug, Default)]
 struct Net {
+    /// Packets from the first address to the second one are dropped.
+    cuts: Mutex<Vec<(SocketAddr, SocketAddr)>>,
     sockets: Mutex<BTreeMap<SocketAddr, Arc<MemorySocket>>>,
     /// While set, all packets are dropped.
     partitioned: AtomicBool,
@@ -50,7 +52,8 @@ impl AsyncUdpSocket for MemorySocket {
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         self.net.packet_count.fetch_add(1, Ordering::Relaxed);
         let to = self.net.sockets.lock().get(&transmit.destination).cloned();
-        let blackholed = self.net.blackholed.lock().contains(&transmit.destination.ip());
+        let blackholed = self.net.blackholed.lock().contains(&transmit.destination.ip())
+            || self.net.cuts.lock().contains(&(self.address, transmit.destination));
         let Some(to) = to.filter(|_| !blackholed && !self.net.partitioned.load(Ordering::Relaxed)) else {
             return Ok(());
         };
@@ -339,4 +342,65 @@ async fn half_open_handshakes_do_not_block_service() {
     drop(half_open);
     tokio::time::sleep(4 * HANDSHAKE_TIMEOUT).await;
     assert!(!b.transport.shared.handshakes.is_busy(), "half-open handshakes end");
+}
+
+/// Three nodes without data connections, and a stream for a published port from the first to the second.
+async fn published_stream_on(net: &Arc<Net>) -> ([Node; 3], Stream) {
+    let cluster = Cluster::new();
+    let ((a, b), (c, _)) = (cluster_pair_on(&cluster, net), cluster_pair_on(&cluster, net));
+    for node in [&a, &b] {
+        node.add_peer(&c);
+        node.echo(&c, b"x").await.unwrap();
+    }
+    let stream = open_published(&a, &b).await;
+    ([a, b, c], stream)
+}
+
+async fn open_published(from: &Node, to: &Node) -> Stream {
+    from.transport.open_stream(to.id(), ConnectionClass::Published, PIPE, vec![], HANDSHAKE_TIMEOUT).await.unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn relay_takes_over_within_seconds_of_a_cut_in_either_direction() {
+    for cuts in [&[(0, 1)][..], &[(1, 0)], &[(0, 1), (1, 0)]] {
+        let net = Arc::new(Net::default());
+        let (nodes, mut stream) = published_stream_on(&net).await;
+        let address = |at: usize| nodes[at].transport.local_addr().unwrap();
+        net.cuts.lock().extend(cuts.iter().map(|(from, to)| (address(*from), address(*to))));
+        let start = Instant::now();
+        stream.read_u8().await.unwrap_err();
+        open_published(&nodes[0], &nodes[1]).await;
+        assert!(start.elapsed() < 5 * SECOND, "{cuts:?}: {:?}", start.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn published_stream_survives_an_outage_of_all_paths() {
+    for outage_ms in (500..5_000).step_by(500) {
+        let net = Arc::new(Net::default());
+        let (_nodes, mut stream) = published_stream_on(&net).await;
+        net.partitioned.store(true, Ordering::Relaxed);
+        tokio::time::sleep(Duration::from_millis(outage_ms)).await;
+        net.partitioned.store(false, Ordering::Relaxed);
+        tokio::time::sleep(IDLE_TIMEOUT).await;
+        stream.write_u8(7).await.unwrap();
+        stream.shutdown().await.unwrap();
+        assert_eq!(stream.read_u8().await.unwrap(), 7, "after {outage_ms} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn published_dial_completes_as_soon_as_the_peer_reconnects() {
+    let net = Arc::new(Net::default());
+    let (a, b) = pair_on(&net);
+    net.partitioned.store(true, Ordering::Relaxed);
+    let reconnect = async {
+        // Between the retransmissions after 1 s and 3 s.
+        tokio::time::sleep(3 * SECOND / 2).await;
+        net.partitioned.store(false, Ordering::Relaxed);
+        b.echo(&a, b"x").await.unwrap();
+        Instant::now()
+    };
+    let (_stream, reconnected) = tokio::join!(open_published(&a, &b), reconnect);
+    assert!(reconnected.elapsed() < SECOND / 2, "{:?}", reconnected.elapsed());
 }

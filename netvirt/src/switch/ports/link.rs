@@ -125,6 +125,8 @@ impl MachinePorts {
     fn configure_namespace(&self) -> io::Result<()> {
         if self.guest.is_none() {
             write_sysctl(&format!("ipv4/conf/{INTERFACE}/src_valid_mark"), "1")?;
+            // An FTP server binds to the link's address. Only IPv4 accepts a local route for that.
+            fabric::ignore_not_found(write_sysctl("ipv6/ip_nonlocal_bind", "1"))?;
             return Ok(());
         }
         // Keep the guest's bridged traffic out of conntrack.

@@ -40,6 +40,8 @@ pub(super) fn container(addresses: &[IpAddr], translated: &[Listen]) -> String {
         script.rule_with_set(&before, &mut entries, "");
     }
     script.base_chain("replies", "route hook output priority -140");
+    // The proxy also connects to the link's address.
+    script.rule(&format!("meta l4proto tcp meta mark {PROXY_MARK} accept"));
     for address in addresses {
         let ip = Version::of(*address).ip;
         script.rule(&format!("ct direction reply ct original {ip} daddr {address} meta mark set {LINK_MARK}"));

@@ -9,6 +9,7 @@
 //! translate, so missing or outdated rules cost only speed. Links, rules and flows outlive the daemon.
 
 pub(super) mod flows;
+pub(super) mod host_rules;
 pub(super) mod link;
 mod link_rules;
 pub(super) mod reach;

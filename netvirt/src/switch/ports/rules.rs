@@ -1,13 +1,14 @@
 //! Generates the host's rules for published ports. No IO.
 //!
 //! The first packet of a connection is counted against its tenant's limit, and then either translated or left to the
-//! proxy. Three sets let the kernel choose the proxy without the daemon:
+//! proxy. Four sets let the kernel choose the proxy without the daemon:
 //!
 //! | set | holds |
 //! |---|---|
 //! | `suspended` | ports whose machine has refused a connection, or whose packets another firewall has dropped |
 //! | `pending` | clients whose first packet was translated but has not left the host; a retry shows that it was dropped |
-//! | `admitted` | clients that the host's input firewall has recently accepted, since DNAT would bypass it |
+//! | `admitted` | clients that the host's input firewall has recently accepted, in case its rules change |
+//! | `monitored` | both IP versions, while a daemon checks the host's rules, which DNAT could otherwise bypass |
 
 use std::net::SocketAddr;
 
@@ -25,6 +26,16 @@ const LIMIT_MAX: u64 = 1 << 22;
 /// Timeouts in seconds. With the kernel's defaults of 60 to 120, unanswered handshakes would fill a tenant's limit
 /// and closed connections would fill the conntrack table.
 const TCP_TIMEOUTS: &str = "syn_sent: 10, syn_recv: 10, time_wait: 5, close: 5";
+const MONITORED_SET: &str = "monitored { type nf_proto; flags timeout; timeout 30s; }";
+
+/// Allows DNAT for new connections until the timeout of [`MONITORED_SET`].
+pub(in crate::switch) fn dnat_renewal(table: &str) -> String {
+    let mut script = Script::new(table);
+    script.command("add set", MONITORED_SET);
+    script.command("flush set", "monitored");
+    script.command("add element", "monitored { ipv4, ipv6 }");
+    script.text
+}
 
 /// The rules of one node.
 pub(in crate::switch) struct PortRules<'a> {
@@ -62,6 +73,7 @@ impl PortRules<'_> {
             expiring(&format!("admitted{v}"), &key, 10);
         }
         script.command("flush set", "suspended");
+        script.command("add set", MONITORED_SET);
         script.command("add set", "connections { type mark; size 1048576; flags dynamic; }");
         script
             .command("add set", "full { typeof numgen inc mod 2; size 65535; flags dynamic, timeout; timeout 10ms; }");
@@ -86,6 +98,7 @@ impl PortRules<'_> {
         script.rule_with_set(&to_other_node, &mut self.wildcard_ports(), "redirect");
         script.rule("accept");
         script.chain("eligible");
+        script.rule("meta nfproto != @monitored goto to_proxy");
         script.rule("ip saddr 127.0.0.0/8 goto to_proxy");
         script.rule("ip6 saddr { ::1, fe80::/10 } goto to_proxy");
         script.rule(&format!("{PORT} @suspended goto to_proxy"));

@@ -80,6 +80,10 @@ impl Agent {
 
 #[async_trait]
 impl StreamBackend for Agent {
+    fn wall_ms(&self) -> u64 {
+        self.cluster.seams().clock.wall().as_millis() as u64
+    }
+
     async fn logs(
         &self,
         read: &Read,

@@ -20,6 +20,27 @@ pub struct MuteAlarms {
     pub why: String,
 }
 
+/// The requests to a route, summed over all ingress nodes. Each list has one value per point, or null if it is unknown.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct RouteHistory {
+    /// The start of the first point.
+    pub from_ms: u64,
+    /// The duration of a point.
+    pub step_ms: u64,
+    /// All requests.
+    pub requests_per_second: Vec<Option<f64>>,
+    /// Responses with a 4xx status, and requests that the client abandoned.
+    pub client_errors_per_second: Vec<Option<f64>>,
+    /// Responses with a 5xx status.
+    pub server_errors_per_second: Vec<Option<f64>>,
+    /// The estimated median of the time to the first response byte.
+    pub latency_p50_ms: Vec<Option<f64>>,
+    /// The estimated 99th percentile of that time.
+    pub latency_p99_ms: Vec<Option<f64>>,
+    /// No node that stores the history responded.
+    pub partial: bool,
+}
+
 operations! {
     tag: "sinks";
 
@@ -49,6 +70,22 @@ operations! {
         id: "search", tag: "logs", permission: allow("search", "log", READ), options: [ReadOptions],
         query: SearchLogsQuery,
         request: Empty, response: 200 Json<types::LogMatches>,
+    }
+
+    /// Search the access log of a tenant's routes.
+    ///
+    /// `name` selects the current routes of a machine or service. `stderr` marks the lines with a 5xx status.
+    SearchAccessLog(tenant: &str) = GET "/v1/tenants/{tenant}/ingress/logs" {
+        id: "search_access", tag: "logs", permission: allow("search", "log", READ),
+        options: [ReadOptions, SearchLogsQuery], query: AccessLogQuery,
+        request: Empty, response: 200 Json<types::LogMatches>,
+    }
+
+    /// Get the request rate, error rate and latency of a route.
+    GetRouteHistory(tenant: &str) = GET "/v1/tenants/{tenant}/ingress/history" {
+        id: "of_route", tag: "domains", permission: allow("see", "history", VIEW),
+        options: [ReadOptions, HistoryOptions], query: RouteHistoryQuery,
+        request: Empty, response: 200 Json<RouteHistory>,
     }
 
     /// Get a tenant's log retention.
@@ -128,5 +165,17 @@ parameters! {
         Optional BEFORE: &str = "before";
         /// Number of most recent matches. Default: 1000
         Optional LINES: u32 = "lines";
+    }
+
+    /// Parameters of [`SearchAccessLog`].
+    pub struct AccessLogQuery {
+        /// Filter by domain, or by route: `example.org/api`, or `example.org/` for the route without a path
+        Optional ROUTE: &str = "route";
+    }
+
+    /// Parameters of [`GetRouteHistory`].
+    pub struct RouteHistoryQuery {
+        /// The domain and the path prefix, such as `example.org/api`
+        Required ROUTE: &str = "route";
     }
 }

@@ -16,7 +16,7 @@ pub const APP_VARIABLE_PREFIX: &str = "APP_VAR_";
 /// The tenant whose engine is available to all tenants. It must have no parent, so only operators can create it.
 pub const SHARED_ENGINES_TENANT: &str = "smartnode-engines";
 /// The values of [`AppSettings::clear`].
-pub const APP_CLEARABLE_SETTINGS: [&str; 4] = ["port", "domains", "networks", "schedules"];
+pub const APP_CLEARABLE_SETTINGS: [&str; 5] = ["port", "domains", "networks", "schedules", "health_path"];
 /// Maximum size of [`AppWorker::manifest`].
 pub const APP_MANIFEST_BYTES_MAX: usize = 8 << 20;
 
@@ -180,11 +180,15 @@ pub struct AppSettings {
     /// Resource limits; replaces all of them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limits: Option<AppLimits>,
+    /// An instance is healthy only while a GET request for this path returns a status below 400. Requires feature
+    /// level 6.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub health_path: Option<String>,
     /// Variables to remove. Requires feature level 6.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub remove_env: Vec<String>,
-    /// Settings whose current values are not kept: `port`, `domains`, `networks` or `schedules`. Requires feature
-    /// level 6.
+    /// Settings whose current values are not kept: `port`, `domains`, `networks`, `schedules` or `health_path`.
+    /// Requires feature level 6.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub clear: Vec<String>,
     /// The JavaScript engine.

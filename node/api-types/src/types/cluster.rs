@@ -80,6 +80,8 @@ pub enum AlertKind {
     Tenant,
     /// A Compose project.
     Project,
+    /// An ingress route.
+    Route,
     /// A kind added in a later version.
     #[serde(other)]
     Other,
@@ -87,12 +89,13 @@ pub enum AlertKind {
 
 impl AlertKind {
     /// All known kinds, most urgent first.
-    pub const ALL: [AlertKind; 8] = [
+    pub const ALL: [AlertKind; 9] = [
         AlertKind::Cluster,
         AlertKind::Node,
         AlertKind::Machine,
         AlertKind::Service,
         AlertKind::Project,
+        AlertKind::Route,
         AlertKind::Volume,
         AlertKind::Certificate,
         AlertKind::Tenant,
@@ -109,6 +112,7 @@ impl AlertKind {
             AlertKind::Certificate => "certificate",
             AlertKind::Tenant => "tenant",
             AlertKind::Project => "project",
+            AlertKind::Route => "route",
             AlertKind::Other => "other",
         }
     }

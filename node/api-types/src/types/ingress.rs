@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::NodeName;
+use super::{NodeList, NodeName};
 
 /// A domain that routes to machines.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -23,6 +23,10 @@ pub struct Domain {
     /// The certificate. Without one, the ingress serves an untrusted certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<Certificate>,
+    /// The ingress nodes that cannot serve the certificate, because workers receive no private keys.
+    #[serde(default)]
+    #[schema(value_type = Vec<String>)]
+    pub nodes_without_key: NodeList,
     /// Whether access is restricted to users with a role in the tenant.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub login: bool,
@@ -42,6 +46,9 @@ pub struct DomainRoute {
     pub name: String,
     /// The options as in the spec's `domains`, such as `timeout=5m sticky`.
     pub options: String,
+    /// The ingress connects from 127.0.0.1, because the route predates version 0.6 and has no `source` option.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub legacy_loopback: bool,
 }
 
 /// A machine that a domain routes to.
@@ -75,6 +82,15 @@ pub struct Certificate {
     /// Expiry time. Absent until a certificate is issued.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until_ms: Option<u64>,
+    /// The distinguished name of the CA that signed the certificate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub issuer: Option<String>,
+    /// The DNS names in the certificate.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub names: Vec<String>,
+    /// The routed domains that use the certificate. Absent in lists.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub routed_domains: Option<Vec<String>>,
     /// Why the last certificate order failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "trouble")]
@@ -127,4 +143,7 @@ pub struct PutCertificate {
     pub chain: String,
     /// The PEM private key.
     pub key: String,
+    /// Replace a working certificate even if a routed name loses it, or fewer clients would trust the new one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
 }

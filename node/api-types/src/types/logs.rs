@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::NodeList;
+
 /// A tenant's log retention.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -53,6 +55,10 @@ pub struct LogMatches {
     pub next: Option<String>,
     /// Lines may be missing, because the nodes that store them did not respond or because of `gaps`.
     pub partial: bool,
+    /// The ingress nodes that did not respond to an access log search. Empty for tenants.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub unreachable: NodeList,
     /// The searched periods in which the tenant has lost lines, oldest first. At most 100.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gaps: Vec<LogGap>,

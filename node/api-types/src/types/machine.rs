@@ -61,12 +61,15 @@ pub struct Publish {
     /// Protocol. Default: TCP.
     #[serde(default, skip_serializing_if = "Protocol::is_default")]
     pub protocol: Protocol,
+    /// Always forward through the node's proxy, and never with the kernel's DNAT.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_dnat: bool,
 }
 
 impl Publish {
     /// A TCP port published on all host addresses.
     pub fn new(host_port: u16, machine_port: u16) -> Self {
-        Publish { ip: None, host_port, machine_port, protocol: Protocol::Tcp }
+        Publish { ip: None, host_port, machine_port, protocol: Protocol::Tcp, no_dnat: false }
     }
 }
 
@@ -83,7 +86,12 @@ impl fmt::Display for Publish {
             Protocol::Udp => "/udp",
             Protocol::Proxy => "/proxy",
         };
-        write!(f, "{}:{}{protocol}", self.host_port, self.machine_port)
+        let option = match self.protocol {
+            _ if !self.no_dnat => "",
+            Protocol::Tcp => "/no-dnat",
+            _ => ",no-dnat",
+        };
+        write!(f, "{}:{}{protocol}{option}", self.host_port, self.machine_port)
     }
 }
 
@@ -256,7 +264,11 @@ pub struct MachineSpec {
     pub volumes: Vec<String>,
     /// Ingress routes to the machine: `HOST[/PATH][=PORT]`, such as `shop.example.org/api=8080`. Options follow,
     /// separated by spaces: `protocol=http|https|h2c|h2`, `timeout=5m`, `sticky`, `redirect=HOST`, `strip-prefix`,
-    /// `header="NAME: VALUE"`, `compress`, and behind a login `bearer`, `open=/PATH` and `preflight`.
+    /// `header="NAME: VALUE"`, `compress`, `slash-redirect=off`, `allow=CIDR`, `rate=10/s`, `burst=N`,
+    /// `basic-auth=USER:BCRYPT-HASH`, `forward-auth=URL`, `auth-header=NAME`, `request-header="NAME: VALUE"`,
+    /// `keep-header=NAME`, `max-body=10M`, `buffer`, `keep-alive=off|30s`, `allow-http`, `verify[=NAME]`,
+    /// `verify-ca=PEM`, `verify-pin=SHA256`, `access-log=off`, `source=network|loopback`, and behind a login `bearer`,
+    /// `open=/PATH` and `preflight`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub domains: Vec<String>,
     /// The tenant's key-value store to expose at `/run/smartnode/kv.sock`. An app's store is named after the app.
@@ -391,6 +403,12 @@ impl CreateMachine {
         let mut options = spec.take_options();
         options.domains = options.domains.into_iter().map(normalize_domain).collect();
         (options.publish_udp, options.publish_proxy) = (udp, proxy);
+        for port in spec.publish.iter().filter(|port| port.no_dnat) {
+            let list = if port.protocol == Protocol::Udp { &mut options.no_dnat_udp } else { &mut options.no_dnat_tcp };
+            list.push(port.clone().try_into()?);
+        }
+        // Responses group the ports by protocol. Sending one back must not change the spec.
+        options.no_dnat_tcp.sort_by_key(|port| (port.host_port, port.ip));
         let spec = model::MachineSpec {
             image: parse_name("image", &spec.image)?,
             command: spec.command,
@@ -585,7 +603,7 @@ impl From<(PortKind, model::Publish)> for Publish {
             PortKind::Proxy => Protocol::Proxy,
         };
         let ip = port.ip.map(|ip| ip.to_string());
-        Publish { ip, host_port: port.host_port, machine_port: port.machine_port, protocol }
+        Publish { ip, host_port: port.host_port, machine_port: port.machine_port, protocol, no_dnat: false }
     }
 }
 
@@ -598,7 +616,8 @@ convert_variants!(
 );
 
 pub(super) fn spec_from_model(spec: model::MachineSpec, pinned: Option<String>) -> MachineSpec {
-    let publish = spec.ports().map(Into::into).collect();
+    let convert = |(kind, port)| Publish { no_dnat: spec.is_dnat_off(kind, port), ..Publish::from((kind, port)) };
+    let publish = spec.ports().map(convert).collect();
     MachineSpec {
         command: spec.command,
         env: spec.env.into_iter().collect(),

@@ -354,7 +354,7 @@ pub enum VersionState {
 /// A setting that differs between two project versions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct VersionDifference {
-    /// The keys that lead to the setting, such as `services`, `web`, `image`.
+    /// The path of the setting, such as `services`, `web`, `image`.
     pub path: Vec<String>,
     /// The earlier value. Absent if the setting was added.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -1,7 +1,5 @@
 //! Resource usage history of machines.
 
-use fabric::{Clock, KernelClock};
-
 use super::*;
 use crate::backend::HistoryScope;
 use crate::types::{History, TimeArg};
@@ -26,7 +24,7 @@ async fn query_history(
 ) -> Result<Json<History>> {
     let since = params
         .get::<TimeArg>(ops::HistoryOptions::SINCE, "a duration such as 24h, or a time such as 2026-01-31T12:00:00Z")?;
-    let from_ms = since.unwrap_or(DEFAULT_SINCE).to_unix_ms(KernelClock.wall().as_millis() as u64);
+    let from_ms = since.unwrap_or(DEFAULT_SINCE).to_unix_ms(api.backends.stream.wall_ms());
     Ok(Json(api.backends.history.history(read, &scope, from_ms).await?))
 }
 

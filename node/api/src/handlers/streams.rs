@@ -13,7 +13,6 @@ use axum::http::header::{CONNECTION, CONTENT_TYPE, UPGRADE};
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::sse::{Event as SseEvent, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
-use fabric::{Clock, KernelClock};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt};
 use hyper::upgrade::{OnUpgrade, Upgraded};
@@ -135,7 +134,7 @@ async fn logs(
 ) -> ApiResult<Response> {
     let (tenant, name) = api.authorize_resource(&read.caller, "machine", &path)?;
     let slot = api.stream_slot(&read.caller)?;
-    let lines = api.backends.stream.logs(&read, &tenant, &name, parse_log_query(&params)?).await?;
+    let lines = api.backends.stream.logs(&read, &tenant, &name, parse_log_query(&api, &params)?).await?;
     Ok(log_response(&api, &read, lines, slot))
 }
 
@@ -190,15 +189,15 @@ async fn logs_by_label(
         if rights::check_resource(&*api.backends.auth, &read.caller, &tenant, ("machine", &name)).is_err() {
             continue;
         }
-        let lines = api.backends.stream.logs(read, &tenant, &name, parse_log_query(params)?).await?;
+        let lines = api.backends.stream.logs(read, &tenant, &name, parse_log_query(api, params)?).await?;
         let with_machine = move |line: LogLine| LogLine { machine: Some(name.to_string()), ..line };
         logs.push(lines.map(move |line| line.map(&with_machine)));
     }
     Ok(log_response(api, read, stream::select_all(logs).boxed(), slot))
 }
 
-fn parse_log_query(params: &Params<impl ops::Accepts<ops::LogsQuery>>) -> Result<LogQuery> {
-    let now_ms = u64::try_from(KernelClock.wall().as_millis()).unwrap_or(u64::MAX);
+fn parse_log_query(api: &ApiState, params: &Params<impl ops::Accepts<ops::LogsQuery>>) -> Result<LogQuery> {
+    let now_ms = api.backends.stream.wall_ms();
     let time = |key: ops::Key<ops::LogsQuery, &str>| -> Result<Option<u64>> {
         let time = params.get::<TimeArg>(key, "a duration such as 10m, or a time such as 2026-01-31T12:00:00Z")?;
         Ok(time.map(|time| time.to_unix_ms(now_ms)))

@@ -168,8 +168,11 @@ pub struct DeployArgs {
     /// Route this domain and path to the app, or "none"; replaces the current list (repeatable) [default: unchanged]
     ///
     /// Options follow in the same argument, as in 'example.org sticky timeout=5m': protocol=https|grpc|grpcs|h2c|h2,
-    /// timeout=TIME, sticky, redirect=HOST, strip-prefix, header="NAME: VALUE", compress; behind a login: bearer,
-    /// open=/PATH, preflight
+    /// timeout=TIME, sticky, redirect=HOST, strip-prefix, header="NAME: VALUE", compress, slash-redirect=off,
+    /// request-header="NAME: VALUE", keep-header=NAME, buffer, keep-alive=off|TIME, allow-http, access-log=off,
+    /// source=network|loopback; access: allow=CIDR, rate=N/s|m|h, burst=N, max-body=SIZE, basic-auth=USER:HASH,
+    /// forward-auth=URL, auth-header=NAME; TLS backends: verify, verify=NAME, verify-ca=PEM, verify-pin=SHA256; behind
+    /// a login: bearer, open=/PATH, preflight
     #[arg(long = "domain", value_name = "HOST[/PATH]", value_parser = |text: &str| or_none(text, parse_domain))]
     pub(super) domains: Vec<OrNone<String>>,
     /// Number of instances, or a range for autoscaling; 0..10 scales to zero while the ingress receives no requests
@@ -199,6 +202,10 @@ pub struct DeployArgs {
         conflicts_with_all = ["environment", "port", "domains", "instances", "schedules", "db", "networks", "cpu_time", "memory", "run_time", "body", "subrequests", "sites", "shared_kv"]
     )]
     pub preview: bool,
+    /// Path that must return a status below 400 for an instance to be healthy, or "none" [default: unchanged]
+    #[arg(long, value_name = "PATH", conflicts_with = "preview")]
+    #[arg(value_parser = |text: &str| or_none(text, str::parse::<String>))]
+    pub(super) health_path: Option<OrNone<String>>,
     /// Time the instances must stay healthy before the version succeeds [default: 15s]
     #[arg(long, value_name = "DURATION", value_parser = units::parse_duration, conflicts_with = "preview")]
     pub stable_for: Option<Duration>,
@@ -221,6 +228,7 @@ fn parse_domain(text: &str) -> Result<String, ArgError> {
         Some(domain) if domain.port.is_none() => {
             Ok(units::parse_domain(&Domain { port: Some(APP_PORT), ..domain }.to_string())?)
         }
+        None if Domain::has_invalid_path(text) => Ok(units::parse_domain(text)?),
         _ => Err(ArgError::Expected("a domain with an optional path, such as shop.example.org or example.org/shop")),
     }
 }

@@ -98,6 +98,7 @@ fn settings(args: &DeployArgs, app: Option<&App>, build: Option<&Build>, engine:
         ("domains", has_none(&args.domains)),
         ("networks", has_none(&args.networks)),
         ("schedules", has_none(&args.schedules)),
+        ("health_path", has_none(args.health_path.as_slice())),
     ];
     AppSettings {
         env: args.source.environment.iter().cloned().collect(),
@@ -110,6 +111,7 @@ fn settings(args: &DeployArgs, app: Option<&App>, build: Option<&Build>, engine:
         domains: values(&args.domains),
         networks: values(&args.networks),
         schedules: values(&args.schedules),
+        health_path: args.health_path.clone().and_then(|path| path.0),
         engine,
     }
 }

@@ -1,22 +1,26 @@
 //! `logs`: the output of one machine, or the merged output of a project's machines.
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use serde_json::Value;
 use smartnode_api_types::failure::{Class, Failure};
-use smartnode_api_types::ops;
-use smartnode_api_types::types::Machine;
+use smartnode_api_types::ops::{self, Accepts, Call, SearchLogsQuery};
+use smartnode_api_types::types::{LogMatches, Machine, TimeArg};
 use smartnode_settings::error::{CliError, Exit, Result};
+use tokio::time::Instant;
 
 use super::project::{ProjectArgs, belongs_to, project_label};
 use super::service_names::{check_names, check_project, exists, find_service};
+use crate::access_follow::{self, Backlog};
 use crate::flags::{Tail, parse_tail};
 use crate::lists::list_all;
-use crate::log_search::search;
+use crate::log_search::print_matches;
 use crate::merged_logs::{LogSelection, print_logs};
+use crate::output;
 use crate::session::Session;
 use crate::streams::{self, LogsArgs as OfMachine, validate_time};
 
 #[derive(Debug, Args)]
+#[command(group(ArgGroup::new("stored").args(["search", "access"]).multiple(true)))]
 pub struct LogsArgs {
     /// Machine or service names [default: all services of the current project]
     #[arg(value_name = "NAME")]
@@ -25,10 +29,13 @@ pub struct LogsArgs {
     #[arg(short, long)]
     follow: bool,
     /// Search the tenant's retained logs, including those of deleted machines; '' matches every line
-    #[arg(long, value_name = "TEXT", conflicts_with_all = ["follow", "files", "project_name"])]
+    #[arg(long, value_name = "TEXT", conflicts_with_all = ["files", "project_name"])]
     search: Option<String>,
+    /// Show the ingress access log; NAME can also be a domain or a route
+    #[arg(long, conflicts_with_all = ["files", "project_name"])]
+    access: bool,
     /// Continue a search with older lines, from the cursor that it printed
-    #[arg(long, value_name = "CURSOR", requires = "search")]
+    #[arg(long, value_name = "CURSOR", requires = "stored", conflicts_with = "follow")]
     before: Option<String>,
     /// Number of lines to show from the end of each machine's log
     #[arg(short = 'n', long, value_name = "LINES", default_value = "all", value_parser = parse_tail)]
@@ -58,20 +65,16 @@ pub(crate) async fn logs(session: &mut Session, args: LogsArgs) -> Result<()> {
     if args.no_color {
         anstream::ColorChoice::Never.write_global();
     }
-    if let LogsArgs { search: Some(text), names, since, until, tail, before, .. } = args {
-        check_search_scope(session, &names)?;
-        let name = match names.first() {
-            Some(name) => Some(search_name(session, name).await?),
-            None => None,
-        };
-        let call = ops::SearchLogs::at(session.tenant())
-            .with(ops::SearchLogsQuery::SEARCH, &text)
-            .with_each(ops::SearchLogsQuery::NAME, name.as_deref())
-            .with_each(ops::SearchLogsQuery::SINCE, since.as_deref())
-            .with_each(ops::SearchLogsQuery::UNTIL, until.as_deref())
-            .with_each(ops::SearchLogsQuery::LINES, tail.0.map(|lines| u32::try_from(lines).unwrap_or(u32::MAX)))
-            .with_each(ops::SearchLogsQuery::BEFORE, before.as_deref());
-        return search(session, call).await;
+    if args.access || args.search.is_some() {
+        check_search_scope(session, &args.names, if args.access { "--access" } else { "--search" })?;
+        if args.access {
+            return access_log(session, args).await;
+        }
+        if args.follow {
+            return Err(CliError::new(Exit::Usage, "--search cannot be used with --follow, except with --access"));
+        }
+        let found = search(session, &args).await?;
+        return print_matches(session, found);
     }
     let mut project = ProjectArgs::current(&session.global);
     project.files.extend_from_slice(&args.files);
@@ -115,12 +118,73 @@ pub(crate) async fn logs(session: &mut Session, args: LogsArgs) -> Result<()> {
     service_logs(session, &name, args, not_found).await
 }
 
-fn check_search_scope(session: &Session, names: &[String]) -> Result<()> {
+fn with_filters<O: Accepts<SearchLogsQuery>>(call: Call<O>, args: &LogsArgs) -> Call<O> {
+    call.with_each(SearchLogsQuery::SEARCH, args.search.as_deref())
+        .with_each(SearchLogsQuery::SINCE, args.since.as_deref())
+        .with_each(SearchLogsQuery::UNTIL, args.until.as_deref())
+        .with_each(SearchLogsQuery::LINES, args.tail.0.map(|lines| u32::try_from(lines).unwrap_or(u32::MAX)))
+        .with_each(SearchLogsQuery::BEFORE, args.before.as_deref())
+}
+
+async fn search(session: &mut Session, args: &LogsArgs) -> Result<LogMatches> {
+    let name = match args.names.first() {
+        Some(name) => Some(search_name(session, name).await?),
+        None => None,
+    };
+    let call = ops::SearchLogs::at(session.tenant()).with_each(SearchLogsQuery::NAME, name.as_deref());
+    Ok(session.client.call(with_filters(call, args)).await?)
+}
+
+async fn access_log(session: &mut Session, mut args: LogsArgs) -> Result<()> {
+    if args.follow && args.until.is_some() {
+        return Err(CliError::new(Exit::Usage, "--until cannot be used with --access --follow"));
+    }
+    let call = ops::SearchAccessLog::at(session.tenant());
+    let call = match args.names.first().map(String::as_str) {
+        Some(route) if route.contains(['.', '/']) => call.with(ops::AccessLogQuery::ROUTE, route),
+        Some(name) => {
+            let service = find_service(session, name).await?;
+            call.with(SearchLogsQuery::NAME, service.as_deref().unwrap_or(name))
+        }
+        None => call,
+    };
+    let is_shown = !args.follow || args.tail.0 != Some(0);
+    if !is_shown {
+        // The newest line marks where the new ones start.
+        args.tail.0 = Some(1);
+    }
+    let since = args.since.as_deref().and_then(|text| text.parse::<TimeArg>().ok());
+    let (searched_at, since_ms) = (Instant::now(), since.map_or(0, |time| time.to_unix_ms(output::now_ms())));
+    let page = search_access_log(session, with_filters(call.clone(), &args)).await?;
+    if !args.follow {
+        return print_matches(session, page);
+    }
+    let call = call.with_each(SearchLogsQuery::SEARCH, args.search.as_deref());
+    access_follow::follow(session, call, Backlog { page, searched_at, since_ms, is_shown }).await
+}
+
+async fn search_access_log(session: &mut Session, call: Call<ops::SearchAccessLog>) -> Result<LogMatches> {
+    match session.client.call(call).await {
+        Err(failure) if failure.refusal.code == "no-such-path" => {
+            Err(CliError::new(Exit::Conflict, "the access log requires smartnode 0.6 on the node that serves the API")
+                .hint("smartnode node list"))
+        }
+        found => Ok(found?),
+    }
+}
+
+fn check_search_scope(session: &Session, names: &[String], flag: &str) -> Result<()> {
     if names.len() > 1 {
-        return Err(CliError::new(Exit::Usage, "--search accepts at most one name; omit it to search all machines"));
+        return Err(CliError::new(
+            Exit::Usage,
+            format!("{flag} accepts at most one name; omit it to search all machines"),
+        ));
     }
     if names.is_empty() && session.global.project.is_set() {
-        return Err(CliError::new(Exit::Usage, "--search cannot be limited to a project; name one of its services"));
+        return Err(CliError::new(
+            Exit::Usage,
+            format!("{flag} cannot be limited to a project; name one of its services"),
+        ));
     }
     Ok(())
 }
@@ -133,9 +197,8 @@ async fn search_name(session: &mut Session, name: &str) -> Result<String> {
     {
         return Ok(name.to_owned());
     }
-    let any_line = ops::SearchLogs::at(session.tenant())
-        .with(ops::SearchLogsQuery::NAME, name)
-        .with(ops::SearchLogsQuery::LINES, 1);
+    let any_line =
+        ops::SearchLogs::at(session.tenant()).with(SearchLogsQuery::NAME, name).with(SearchLogsQuery::LINES, 1);
     let may_have_lines = match session.client.call(any_line).await {
         Ok(found) if !found.lines.is_empty() => return Ok(name.to_owned()),
         Ok(found) => found.partial || found.more_before_ms.is_some(),

@@ -81,7 +81,7 @@ fn alert_finding(alert: &Alert) -> Finding {
         AlertKind::Service | AlertKind::Project => "services",
         AlertKind::Volume => "volumes",
         AlertKind::Tenant => "tenants",
-        AlertKind::Certificate => "domains",
+        AlertKind::Certificate | AlertKind::Route => "domains",
         AlertKind::Cluster | AlertKind::Other => "cluster",
     };
     // Older nodes do not include a suggested command in their alerts.

@@ -2,7 +2,8 @@
 //!
 //! Also works without a daemon, without root or with a broken configuration, and reports those as findings.
 
-use std::net::SocketAddr;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
@@ -11,15 +12,17 @@ use serde::de::DeserializeOwned;
 use smartnode_api_types::client::Client;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::ops::{self, Call, JsonOperation};
-use smartnode_api_types::types::{Event, List, Liveness, Network, Node, Tenant};
+use smartnode_api_types::types::{Event, List, Liveness, Network, Node, Protocol, Tenant};
 use smartnode_runtime::preflight::clock_is_synced;
 use smartnode_settings::config::{ADMIN_PORT, DATA_DIR, FABRIC_PORT, LOCK_FILE, NodeArgs, NodeOptions};
 use smartnode_settings::error::{CliError, Exit};
 use tokio::time::timeout;
 
 use crate::doctor::cluster::{self, DaemonState};
+use crate::doctor::firewall::{self, NeededPort};
 use crate::doctor::{Finding, Level, facts, host};
 use crate::flags::Global;
+use crate::lists::list_all;
 use crate::output::{self, Row};
 use crate::session::{Session, is_locked};
 
@@ -62,6 +65,7 @@ struct ClusterInfo {
     tenants: Vec<Tenant>,
     tokens: Vec<smartnode_api_types::types::ApiToken>,
     events: Vec<Event>,
+    published_ports: BTreeSet<NeededPort>,
     /// The text of `/metrics`.
     metrics: String,
 }
@@ -81,7 +85,10 @@ pub(crate) async fn collect_findings(global: &Global) -> Vec<Finding> {
     let (daemon, info, daemon_findings) = match Session::new(global.clone()) {
         Ok(mut session) => {
             let (daemon, info) = query_daemon(&mut session.client, &data_dir).await;
-            let daemon_findings = cluster::check_daemon(&daemon, env!("CARGO_PKG_VERSION"), now_ms);
+            let mut daemon_findings = cluster::check_daemon(&daemon, env!("CARGO_PKG_VERSION"), now_ms);
+            if !info.tenants.is_empty() {
+                daemon_findings.extend(route_findings(&mut session).await);
+            }
             (daemon, info, daemon_findings)
         }
         Err(error) => {
@@ -118,8 +125,30 @@ pub(crate) async fn collect_findings(global: &Global) -> Vec<Finding> {
     findings
 }
 
+/// Checks the routes of all tenants. Stops at the first failure, because each further request could time out too.
+async fn route_findings(session: &mut Session) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let tenants = list_all(session, ops::ListTenants::at().full_page()).await;
+    for tenant in tenants.map(|list| list.items).unwrap_or_default() {
+        let Ok(domains) = list_all(session, ops::ListDomains::at(&tenant.name).full_page()).await else { break };
+        findings.extend(super::routes::check_sources(&tenant.name, &domains.items));
+        if let Some(problem) = crate::certificate::missing_keys(&domains.items) {
+            findings.push(Finding::warning("routes", problem, crate::certificate::MISSING_KEYS_HINT));
+        }
+        for problem in crate::ingress::missing_auth_routes(&domains.items) {
+            findings.push(Finding::warning(
+                "routes",
+                problem,
+                "give the authentication service a domain in the same tenant",
+            ));
+        }
+    }
+    findings
+}
+
 fn host_findings(global: &Global, data_dir: &Path, daemon: &DaemonState, info: &ClusterInfo) -> Vec<Finding> {
     let options = NodeOptions::resolve(&global.place, NodeArgs::default());
+    let ingress = options.as_ref().ok().and_then(|options| options.ingress.0);
     let (listen, admin) =
         options.map_or((FABRIC_PORT, ADMIN_PORT), |options| (options.listen.port(), options.admin_listen.port()));
     let is_up = !matches!(daemon, DaemonState::Stopped | DaemonState::NotMember) || is_locked(data_dir);
@@ -147,8 +176,18 @@ fn host_findings(global: &Global, data_dir: &Path, daemon: &DaemonState, info: &
     let mut path_mtus = facts::path_mtus(&peers);
     path_mtus.extend(cluster::reduced_mtus(&info.networks, own_name));
     findings.extend(host::check_mtu(&path_mtus));
+    findings.extend(netvirt::switch::dnat_obstacles().into_iter().map(|cause| Finding::ok("dnat", cause)));
+    // A live peer proves that packets from other nodes arrive.
     let has_live_peer = others().any(|node| node.liveness == Liveness::Alive);
-    findings.extend(host::check_firewalls(&facts::firewall_rules(), listen, has_live_peer));
+    let mut ports =
+        Vec::from_iter((!has_live_peer).then_some(NeededPort { number: listen, protocol: "udp", user: "this node" }));
+    ports.extend(ingress.into_iter().flatten().map(|number| NeededPort {
+        number,
+        protocol: "tcp",
+        user: "the ingress",
+    }));
+    ports.extend(&info.published_ports);
+    findings.extend(netvirt::switch::inspect_firewall().iter().flat_map(|ruleset| firewall::check(ruleset, &ports)));
     findings
 }
 
@@ -163,6 +202,7 @@ async fn query_daemon(client: &mut Client, data_dir: &Path) -> (DaemonState, Clu
         networks: fetch_networks(client).await,
         tenants: fetch_items(client, ops::ListTenants::at().full_page()).await,
         tokens: fetch_items(client, ops::ListApiTokens::at().full_page()).await,
+        published_ports: fetch_published_ports(client).await,
         events: fetch_events(client).await,
         metrics: client.call_text(ops::GetMetrics::at()).await.unwrap_or_default(),
     };
@@ -185,6 +225,25 @@ fn classify_failure(failure: &Failure, data_dir: &Path) -> DaemonState {
 /// Fetches the first page of a list. Returns no items if the request fails.
 async fn fetch_items<T>(client: &mut Client, call: Call<impl JsonOperation<Output = List<T>>>) -> Vec<T> {
     client.call(call).await.map(|list| list.items).unwrap_or_default()
+}
+
+/// Fetches the ports that machines publish for other hosts.
+async fn fetch_published_ports(client: &mut Client) -> BTreeSet<NeededPort> {
+    /// No further tenant is listed after this many machines.
+    const MACHINES_MAX: usize = 2_000;
+    let mut machines = vec![];
+    for tenant in fetch_items(client, ops::ListTenants::at().full_page()).await {
+        if machines.len() < MACHINES_MAX {
+            machines.extend(fetch_items(client, ops::ListMachines::at(&tenant.name).full_page()).await);
+        }
+    }
+    let is_loopback = |ip: &str| ip.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+    let published = machines.iter().flat_map(|machine| &machine.spec.publish);
+    let ports = published.filter(|port| !port.ip.as_deref().is_some_and(is_loopback)).map(|port| {
+        let protocol = if matches!(port.protocol, Protocol::Udp) { "udp" } else { "tcp" };
+        NeededPort { number: port.host_port, protocol, user: "a published port" }
+    });
+    ports.collect()
 }
 
 /// Fetches up to [`NETWORKS_MAX`] networks across all tenants, including each network's per-node status.
@@ -233,11 +292,9 @@ fn parse_metric(text: &str, name: &str) -> Option<i64> {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
     use smartnode_api::fake::TestServer;
 
     use super::*;
-    use crate::Cli;
 
     #[test]
     fn checks_are_renamed_only_in_the_table() {
@@ -263,8 +320,7 @@ mod tests {
         assert!(matches!(daemon, DaemonState::Running(_)) && !info.nodes.is_empty(), "{daemon:?}");
 
         let directory = data.path().to_str().unwrap();
-        let cli = Cli::try_parse_from(["smartnode", "version", "--data-dir", directory]).unwrap();
-        let findings = collect_findings(&cli.global).await;
+        let findings = collect_findings(&Global::from_flags(&["--data-dir", directory])).await;
         let found = |check: &str| findings.iter().find(|finding| finding.check == check).map(|finding| finding.result);
         assert_eq!((found("daemon"), found("space").is_some()), (Some(Level::Warning), true), "{findings:?}");
         assert_eq!(found("quorum"), None);

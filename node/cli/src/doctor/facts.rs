@@ -43,15 +43,6 @@ pub(crate) enum LoadableModules {
     None,
 }
 
-/// The firewall rules, as printed by their tools.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct FirewallRules {
-    /// Output of `nft --json list ruleset`; none if this process may not read the rules.
-    pub nft: Option<Vec<u8>>,
-    /// Output of `iptables-legacy -S`; empty if that is not in use.
-    pub legacy: String,
-}
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CertificateExpiry {
     /// Expiry time, measured from the Unix epoch.
@@ -184,18 +175,6 @@ pub(crate) fn certificate_expiry(data_dir: &Path) -> Option<CertificateExpiry> {
         at: credentials.expires_at(),
         is_renewal_due: credentials.renewal_due(KernelClock.wall()),
     })
-}
-
-pub(crate) fn firewall_rules() -> FirewallRules {
-    // Running iptables-legacy creates its kernel tables as a side effect, so run it only if the `filter` table already
-    // exists.
-    let tables = fs::read_to_string("/proc/net/ip_tables_names").unwrap_or_default();
-    let legacy =
-        tables.lines().any(|table| table == "filter").then(|| command_output("iptables-legacy", &["-S"])).flatten();
-    FirewallRules {
-        nft: command_output("nft", &["--json", "list", "ruleset"]),
-        legacy: String::from_utf8_lossy(&legacy.unwrap_or_default()).into_owned(),
-    }
 }
 
 /// Describes the processes bound to the node's UDP peer port and TCP admin port, in that order. `None` means that the

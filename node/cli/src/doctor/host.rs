@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use fabric::human;
 use fabric::limits::CLOCK_SKEW_MAX;
-use netvirt::switch;
 use smartnode_runtime::preflight::{Check, PRIVILEGE_CHECK};
 use smartnode_storage::space::{DiskSpace, watermarks};
 
-use super::facts::{CertificateExpiry, FirewallRules, LoadableModules};
-use super::{Finding, Level};
+use super::Finding;
+use super::facts::{CertificateExpiry, LoadableModules};
 
 /// Warning threshold for fsync latency, which delays every cluster write.
 const SYNC_SLOW: Duration = Duration::from_millis(50);
@@ -223,57 +222,10 @@ pub(crate) fn check_mtu(path_mtus: &[(String, u32)]) -> Option<Finding> {
     })
 }
 
-/// Finds third-party firewall rules that drop machine traffic, or traffic from other nodes to `port`. The port check is
-/// skipped if `has_live_peer`, which proves that packets from other nodes arrive.
-pub(crate) fn check_firewalls(rules: &FirewallRules, port: u16, has_live_peer: bool) -> Vec<Finding> {
-    let Some(ruleset) = &rules.nft else { return vec![] };
-    let mut findings = vec![];
-    for chain in switch::blocking_chains(ruleset) {
-        findings.push(match switch::is_auto_configured(&chain) {
-            true => Finding::ok(
-                "firewall",
-                format!("{chain} drops forwarded traffic; this node adds exceptions for its networks"),
-            ),
-            false => {
-                let message = format!("{chain} drops outbound traffic from machines");
-                Finding::warning("firewall", message, switch::remedy(&chain))
-            }
-        });
-    }
-    if !has_live_peer {
-        let port_text = port.to_string();
-        let closed = switch::default_deny_chains(ruleset, "input", &port_text).into_iter();
-        let legacy = rules.legacy.lines().any(|line| line == "-P INPUT DROP") && !rules.legacy.contains(&port_text);
-        for chain in closed.chain(legacy.then(|| "ip filter INPUT".to_owned())) {
-            let message = format!(
-                "{chain} drops inbound traffic and has no rule for port {port}, so this node may be unreachable"
-            );
-            findings.push(Finding::warning("firewall", message, allow_command(&chain, ruleset, port)));
-        }
-    }
-    if findings.iter().all(|finding| finding.result == Level::Ok) {
-        findings.push(Finding::ok("firewall", "no conflicting firewall rules"));
-    }
-    findings
-}
-
-/// The command that opens the port in the firewall that owns the chain.
-fn allow_command(chain: &str, ruleset: &[u8], port: u16) -> String {
-    let is_ufw = || String::from_utf8_lossy(ruleset).contains("ufw-user-input");
-    match chain {
-        _ if chain.starts_with("inet firewalld ") => {
-            format!("firewall-cmd --permanent --add-port={port}/udp && firewall-cmd --reload")
-        }
-        "ip filter INPUT" | "ip6 filter INPUT" if is_ufw() => format!("ufw allow {port}/udp"),
-        "ip filter INPUT" => format!("iptables -I INPUT -p udp --dport {port} -j ACCEPT"),
-        "ip6 filter INPUT" => format!("ip6tables -I INPUT -p udp --dport {port} -j ACCEPT"),
-        _ => format!("nft 'insert rule {chain} udp dport {port} accept'"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::doctor::Level;
 
     fn assert_finding(finding: &Finding, result: Level, expected: &str) {
         let text = format!("{} {}", finding.message, finding.next.as_deref().unwrap_or_default());
@@ -377,32 +329,6 @@ mod tests {
         assert_finding(&to(&[9_000, 1_500]).unwrap(), Level::Ok, "1500");
         assert_finding(&to(&[1_500, 1_420]).unwrap(), Level::Warning, "--mtu 1320");
         assert_finding(&to(&[1_500, 1_200]).unwrap(), Level::Problem, "n1200");
-    }
-
-    #[test]
-    fn firewall_hint_matches_the_firewall_in_use() {
-        let chain = |family: &str, table: &str, name: &str, hook: &str| {
-            format!(
-                r#"{{"chain": {{"family": "{family}", "table": "{table}", "name": "{name}", "hook": "{hook}", "policy": "drop"}}}}"#
-            )
-        };
-        let rules = |chains: &[String]| FirewallRules {
-            nft: Some(format!(r#"{{"nftables": [{}]}}"#, chains.join(", ")).into_bytes()),
-            legacy: String::new(),
-        };
-        let docker = rules(&[chain("ip", "filter", "FORWARD", "forward")]);
-        assert_finding(&check_firewalls(&docker, 7420, false)[0], Level::Ok, "adds exceptions for its networks");
-        let own = rules(&[chain("inet", "filter", "forward", "forward"), chain("inet", "filter", "input", "input")]);
-        let found = check_firewalls(&own, 7420, false);
-        assert_finding(&found[0], Level::Warning, "nft 'insert rule inet filter forward iifname");
-        assert_finding(&found[1], Level::Warning, "nft 'insert rule inet filter input udp dport 7420 accept'");
-        assert_eq!(check_firewalls(&own, 7420, true).len(), 1, "other nodes reach this one");
-        let ufw = r#"{"chain": {"family": "ip", "table": "filter", "name": "ufw-user-input"}}"#;
-        let found = check_firewalls(&rules(&[chain("ip", "filter", "INPUT", "input"), ufw.into()]), 7420, false);
-        assert_finding(&found[0], Level::Warning, "ufw allow 7420/udp");
-        let legacy = FirewallRules { legacy: "-P INPUT DROP\n-P FORWARD ACCEPT\n".into(), ..rules(&[]) };
-        assert_finding(&check_firewalls(&legacy, 7420, false)[0], Level::Warning, "iptables -I INPUT");
-        assert!(check_firewalls(&FirewallRules::default(), 7420, false).is_empty(), "nothing is known");
     }
 
     #[test]

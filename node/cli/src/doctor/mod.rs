@@ -7,10 +7,12 @@
 pub(crate) mod cluster;
 pub(crate) mod command;
 pub(crate) mod facts;
+mod firewall;
 pub(crate) mod host;
 mod isolation;
 mod links;
 pub(crate) mod redact;
+mod routes;
 mod sockets;
 
 use serde::Serialize;

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use fabric::model::hide_route_secrets;
 use serde_json::Value;
 
 pub(crate) const REDACTED: &str = "...";
@@ -108,7 +109,7 @@ impl Secrets {
                 }
             }
             Value::Array(items) => items.iter_mut().for_each(|item| self.redact_json(item)),
-            Value::String(text) => *text = self.redact(text),
+            Value::String(text) => *text = self.redact(&hide_route_secrets(text).unwrap_or_else(|| text.clone())),
             _ => {}
         }
     }

@@ -55,16 +55,19 @@ pub struct MachineFlags {
     /// Memory limit [default: the node's capacity]
     #[arg(long, value_name = "SIZE", value_parser = units::parse_size)]
     pub burst_memory: Option<u64>,
-    /// Publish the machine's PORT as port HOST on every node. Accepts ranges (8000-8009:8000-8009), /udp, and /proxy
-    /// for the PROXY protocol (repeatable)
+    /// Publish the machine's PORT as port HOST on every node. Accepts ranges (8000-8009:8000-8009), /udp, /proxy for
+    /// the PROXY protocol, and /no-dnat or /udp,no-dnat to bypass kernel forwarding (repeatable)
     #[arg(short, long, value_name = "[IP:]HOST:PORT[/udp]", value_parser = units::parse_publish)]
     pub publish: Vec<Ports>,
     /// Route HTTP requests for this domain to the machine through the ingress; PORT defaults to the image's exposed
     /// port (repeatable)
     ///
     /// Options follow in the same argument, as in 'example.org sticky timeout=5m': protocol=https|grpc|grpcs|h2c|h2,
-    /// timeout=TIME, sticky, redirect=HOST, strip-prefix, header="NAME: VALUE", compress; behind a login: bearer,
-    /// open=/PATH, preflight
+    /// timeout=TIME, sticky, redirect=HOST, strip-prefix, header="NAME: VALUE", compress, slash-redirect=off,
+    /// request-header="NAME: VALUE", keep-header=NAME, buffer, keep-alive=off|TIME, allow-http, access-log=off,
+    /// source=network|loopback; access: allow=CIDR, rate=N/s|m|h, burst=N, max-body=SIZE, basic-auth=USER:HASH,
+    /// forward-auth=URL, auth-header=NAME; TLS backends: verify, verify=NAME, verify-ca=PEM, verify-pin=SHA256; behind
+    /// a login: bearer, open=/PATH, preflight
     #[arg(long = "domain", value_name = "HOST[/PATH][=PORT]", value_parser = units::parse_domain)]
     pub domains: Vec<String>,
     /// Connect to a network, optionally with fixed addresses, or "none"; the first network has the default route
@@ -202,6 +205,7 @@ pub(crate) async fn create(
             created.name
         ));
     }
+    crate::route_changes::warn(session, &[], &created.spec.domains).await;
     warn_missing_copies(session, &body.spec.volumes, copies).await;
     let created = match session.should_wait() {
         true => wait_for_machine(session, &created.name, "running").await?.unwrap_or(created),

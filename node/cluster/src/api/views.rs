@@ -72,7 +72,9 @@ pub fn node_view(cluster: &Cluster, ledger: &LedgerStatus, record: NodeRecord) -
     });
     let role = cluster.role();
     let (free, machines, last_copies) = cluster.ledger().read(|ledger| {
-        let volumes = ledger.last_copies_on(record.id).filter(|volume| volume_holders(ledger, volume, role).len() == 1);
+        let volumes = ledger.last_copies_on(record.id).filter(|volume| {
+            volume_holders(ledger, volume, role).difference(&ledger.partial_holders(volume)).count() == 1
+        });
         let last_copies = volumes.map(|volume| format!("{}/{}", volume.tenant, volume.name));
         let last_copies: Vec<String> = last_copies.take(LAST_COPIES_MAX).collect();
         (ledger.free_capacity(record.id), ledger.machine_count_on(record.id) as u32, last_copies)

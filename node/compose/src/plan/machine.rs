@@ -133,6 +133,9 @@ pub struct Publish {
     /// `udp`, or `proxy` for TCP with the PROXY protocol. Empty for plain TCP.
     #[serde(default, skip_serializing_if = "is_default")]
     pub protocol: String,
+    /// Always forward through the node's proxy.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub no_dnat: bool,
 }
 
 impl fmt::Display for Publish {
@@ -144,7 +147,12 @@ impl fmt::Display for Publish {
             None => {}
         }
         let slash = if self.protocol.is_empty() { "" } else { "/" };
-        write!(f, "{}:{}{slash}{}", self.host_port, self.machine_port, self.protocol)
+        write!(f, "{}:{}{slash}{}", self.host_port, self.machine_port, self.protocol)?;
+        match self.no_dnat {
+            true if self.protocol.is_empty() => f.write_str("/no-dnat"),
+            true => f.write_str(",no-dnat"),
+            false => Ok(()),
+        }
     }
 }
 
@@ -401,7 +409,8 @@ impl ServiceContext<'_> {
             match first {
                 Some(host_port) => {
                     let ip = port.text_of("host_ip").map(str::to_owned);
-                    published.push(Publish { ip, host_port, machine_port, protocol });
+                    let no_dnat = port.get("x-dnat").is_some_and(|flag| flag.value == Value::Flag(false));
+                    published.push(Publish { ip, host_port, machine_port, protocol, no_dnat });
                 }
                 None => report(Level::Refused, format!("invalid port {host_ports:?}: expected 1-65535")),
             }

@@ -282,6 +282,7 @@ pub fn plan_services(disk: &dyn Files, full_project: &Project, services: &[Strin
         budget.charge(network.size().values * (VALUE_BYTES + key.len()))?;
     }
     diagnostics::check_support(&Shape::Keys(FILE), &project.root, "", &mut findings);
+    routes::check_passwords(&full_project.root, &mut findings);
     let built_images = builds::BuiltImages::of(full_project);
     let mut storage = mounts::StoragePlan::default();
     let (mut services, mut builds, mut graph) = (BTreeMap::new(), vec![], DependencyGraph::new());

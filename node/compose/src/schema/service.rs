@@ -238,6 +238,7 @@ const PORT: &[Key] = &[
     ("published", Text, Supported),
     ("protocol", Text, Supported),
     ("app_protocol", Text, Ignored),
+    ("x-dnat", Flag, Supported),
 ];
 
 const LIMITS: &[Key] = &[("soft", Count, Supported), ("hard", Count, Supported)];

@@ -313,7 +313,9 @@ pub(crate) fn expand_ports(node: Node, _: &ParseContext<'_>) -> Result<Vec<Node>
         ComposeError::at(&node.location, format!("invalid port {line:?}"))
             .hint("use a format such as 80, 8080:80, 127.0.0.1:8080:80, 53:53/udp or 8000-8009:8000-8009")
     };
-    let (rest, protocol) = line.split_once('/').unwrap_or((line, "tcp"));
+    let without_option = line.strip_suffix("/no-dnat").or_else(|| line.strip_suffix(",no-dnat"));
+    let mapping = without_option.unwrap_or(line);
+    let (rest, protocol) = mapping.split_once('/').unwrap_or((mapping, "tcp"));
     // `proxy` is a smartnode extension: TCP with a PROXY protocol header, which carries the client's address.
     if !matches!(protocol, "tcp" | "udp" | "sctp" | "proxy") {
         return Err(invalid());
@@ -356,6 +358,7 @@ pub(crate) fn expand_ports(node: Node, _: &ParseContext<'_>) -> Result<Vec<Node>
         let target = entry(location, "target", Value::Count(target.into()));
         let mut entries =
             vec![text_entry(location, "mode", "ingress"), target, text_entry(location, "protocol", protocol)];
+        entries.extend(without_option.map(|_| entry(location, "x-dnat", Value::Flag(false))));
         entries.extend(ip.map(|ip| text_entry(location, "host_ip", ip)));
         entries.extend(published.map(|port| entry(location, "published", Value::Text(port))));
         to_mapping(&node, entries)

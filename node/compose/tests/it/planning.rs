@@ -419,6 +419,7 @@ services:
     labels: {a.b: c}
     deploy: {resources: {limits: {cpus: '0.05', memory: 32m}}, placement: {constraints: [node.hostname==n1, node.zone!=a], x-prefer: [zone==b]}}
   agent: {image: agent, network_mode: none, restart: 'no', deploy: {mode: global}}
+  db: {image: db, ports: ['83:83/no-dnat', '83:83/udp,no-dnat'], x-domains: ['d.example basic-auth=a:$$2b$$10$$b']}
 networks: {front: , back: }
 volumes: {data: }
 configs: {motd: {content: \"hello\\n\"}}
@@ -464,7 +465,29 @@ fn long_route_syntax_becomes_options_and_unknown_keys_are_refused() {
         ("{domain: a, stiky: true}", "unknown key \"stiky\""),
         ("{sticky: true}", "missing key `domain`"),
         ("{domain: a, headers: [b]}", "expected a mapping"),
+        ("{domain: a, allow: []}", "`allow` is empty"),
+        ("{domain: a, basic_auth: }", "`basic_auth` is empty"),
+        ("{domain: a, basic_auth: 'anna:plain'}", "hash-password"),
     ] {
         assert!(messages(&plan(route), Level::Refused)[0].contains(message), "{route}");
     }
+}
+
+#[test]
+fn access_options_and_the_dnat_choice_have_a_long_syntax() {
+    let plan = plan_for(
+        "
+services:
+  web:
+    image: web
+    ports: [{target: 80, published: 81, x-dnat: false}, '82:80/udp,no-dnat', {target: 80, published: 83, x-dnat: true}]
+    x-domains:
+      - {domain: a, allow: [10.0.0.0/8, '::1'], basic_auth: 'b:$$2b$$c', keep_headers: D, request_headers: {E: f}}
+",
+    );
+    let machine = &plan.services[0].machine;
+    let expected = r#"a allow="10.0.0.0/8" allow="::1" basic-auth="b:$2b$c" keep-header="D" request-header="E: f""#;
+    assert_eq!(machine.domains, [expected]);
+    let ports: Vec<String> = machine.publish.iter().map(ToString::to_string).collect();
+    assert_eq!(ports, ["81:80/no-dnat", "82:80/udp,no-dnat", "83:80"]);
 }

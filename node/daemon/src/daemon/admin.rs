@@ -24,7 +24,9 @@ fn read_certificate([chain, key]: &[PathBuf; 2]) -> Result<CustomCertificate, Cl
             )
         })
     };
-    CustomCertificate::from_pem(&bytes(chain)?, &bytes(key)?).map_err(|error| {
+    let chain_pem = smartnode_ingress::normalize_chain(&String::from_utf8_lossy(&bytes(chain)?));
+    let key_pem = smartnode_ingress::normalize_key(&String::from_utf8_lossy(&bytes(key)?));
+    CustomCertificate::from_pem(chain_pem.as_bytes(), key_pem.as_bytes()).map_err(|error| {
         let base = CliError::from_error(Exit::Usage, &error);
         CliError { cause: format!("failed to load {} and {}: {}", chain.display(), key.display(), base.cause), ..base }
             .hint("provide the certificate chain and its private key in PEM format")

@@ -1,6 +1,6 @@
 //! Deploys an app version: packs its modules into an image, and runs that image as a service.
 
-use fabric::model::{DEFAULT_NETWORK, Domain, KV_SOCKET, NODE_SOCKETS_DIR};
+use fabric::model::{DEFAULT_NETWORK, Domain, KV_SOCKET, NODE_SOCKETS_DIR, normalize_route};
 use fabric::{Digest, Refusal, codes, human};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -8,19 +8,20 @@ use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::types::{
     APP_CLEARABLE_SETTINGS, APP_LABEL, APP_PORT, APP_VARIABLE_PREFIX, AppCode, AppInstances, AppLimits, AppSettings,
-    Attachment, MachineSpec, Publish, PutApp, ServiceSpec, Share, parse_chunks,
+    Attachment, MachineSpec, Publish, PutApp, ServiceSpec, Share, create_merge_patch, parse_chunks,
 };
 
 use super::rollout::{
-    ScalingPatch, ServicePatch, create_service, find_free_port, is_rollout_started, patch_service, start_check,
-    update_patch, wait_ready,
+    ScalingPatch, ServicePatch, create_service, find_free_port, is_rollout_started, patch_service, update_patch,
+    wait_ready,
 };
 use super::service::{Service, find_app, image_name, require_app, versions};
 use super::uploaded::{self, EXTERNAL_ENGINE_BYTES, EXTERNAL_ENGINES};
 use super::worker::{QUICKJS, Target, Worker};
-use super::{database, links, previews, schedules, secrets, version};
+use super::{database, health, links, previews, schedules, secrets, version};
 use crate::client::{DeployJob, to_json};
 use crate::context::{DEPLOY_LEVEL, ImageFile, WORKERS_LEVEL};
+use crate::route_changes::{warn_missing_auth, warn_removed_rules};
 
 const DEFAULT_INSTANCES_MAX: u32 = 10;
 /// Autoscaling target as a percentage of an instance's guaranteed 0.1 cores. 500% is half a core, and an instance can
@@ -75,6 +76,8 @@ fn validate_app(name: &str, request: &PutApp, before: Option<&Service>, is_stati
         let message = format!("total module size of {} exceeds the limit of 8 MiB", human::bytes(bytes as u64));
         return Err(Failure::new("too-large", message).hint("store data in env.KV or env.DB"));
     }
+    // The request is stored before it runs, and an invalid route may contain a plain password.
+    settings.domains.iter().try_for_each(|text| normalize_route(text).map(drop))?;
     schedules::check(&settings.schedules)?;
     if !settings.schedules.is_empty() && !modules.values().any(|source| source.contains("scheduled")) {
         let message = "--cron requires the app to export a `scheduled` handler";
@@ -129,7 +132,7 @@ fn modules_path(name: &str, before: Option<&Service>) -> String {
     current.unwrap_or_else(|| format!("/var/cache/smartnode/apps/{name}/app.json"))
 }
 
-/// Routes a domain without a port to the app's port. Invalid domains are left for the service's validation.
+/// Routes a domain without a port to the app's port.
 fn with_app_port(text: &str) -> String {
     match Domain::parse(text) {
         Some(domain) => Domain { port: domain.port.or(Some(APP_PORT)), ..domain }.to_string(),
@@ -153,6 +156,7 @@ impl Deploy {
         dry_run: bool,
     ) -> Result<(Self, bool)> {
         check_removals(&request.settings, job.context.feature_level())?;
+        health::validate(&request.settings, job.context.feature_level())?;
         let before = if request.preview { Some(require_app(job, name).await?) } else { find_app(job, name).await? };
         let target = Target { name, before: before.as_ref(), modules: &modules_path(name, before.as_ref()), dry_run };
         let worker = Worker::prepare(job, &target, &mut request).await?;
@@ -310,11 +314,13 @@ impl Deploy {
             }
             let (machine, update) = (Some(self.requested_fields_patch(&machine, app)), update_patch(app));
             patch_service(job, name, ServicePatch { machine, replicas, scaling, share: None, update }).await?;
+            warn_removed_rules(job, &app.spec.machine.domains, &self.settings.domains).await;
         } else {
             let scaling = scaling.flatten().map(ScalingPatch::with_defaults);
             let spec = ServiceSpec { replicas: replicas.unwrap_or(1), scaling, ..ServiceSpec::new(machine) };
             self.create(job, name, spec).await?;
         }
+        warn_missing_auth(job, self.settings.domains.clone()).await;
         wait_ready(job, name).await
     }
 
@@ -365,7 +371,11 @@ impl Deploy {
             volumes: db.then(|| database::mount_entry(name)).into_iter().collect(),
             kv: name.to_owned(),
             // The ingress of older nodes would wait for the check when it wakes the app.
-            health: if job.context.feature_level() >= WORKERS_LEVEL { start_check() } else { Default::default() },
+            health: if job.context.feature_level() >= WORKERS_LEVEL {
+                health::requested(&self.settings).unwrap_or_else(health::start_check)
+            } else {
+                Default::default()
+            },
             ..MachineSpec::with_image(image_name(name, self.number))
         })
     }
@@ -387,6 +397,9 @@ impl Deploy {
                     fields.entry(field).or_insert(Value::Null);
                 }
             }
+        }
+        if let Some(check) = health::requested(&self.settings) {
+            machine["health"] = create_merge_patch(&to_json(&app.spec.machine.health), &to_json(&check));
         }
         if *db && !database::is_enabled(app) {
             machine["volumes"] =
@@ -443,6 +456,7 @@ mod tests {
         assert_eq!(field("shop", "index.js", json!({})).unwrap(), "main");
         for (settings, expected) in [
             (json!({ "schedules": ["@daily"] }), "schedules"),
+            (json!({ "domains": ["a.example basic-auth=ann:plain"] }), "domains"),
             (json!({ "engine": { "name": "../sh", "chunks": [] } }), "engine"),
             (json!({ "db": true, "instances": { "min": 1, "max": 2 } }), "instances"),
         ] {

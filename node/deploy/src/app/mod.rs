@@ -7,6 +7,7 @@
 
 mod database;
 mod deploy;
+mod health;
 mod links;
 mod manifest;
 mod object_keys;

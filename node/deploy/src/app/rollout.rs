@@ -9,9 +9,10 @@ use serde_json::Value;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{
-    APP_PORT, CreateService, HealthCheck, Machine, MachineSpec, Scaling, ServiceSpec, Share, create_merge_patch,
+    APP_PORT, CreateService, Machine, MachineSpec, Scaling, ServiceSpec, Share, create_merge_patch,
 };
 
+use super::health::start_check;
 use super::service::Service;
 use crate::client::{DeployJob, ServiceWrite, to_json};
 use crate::output::FailedMachineLog;
@@ -48,11 +49,6 @@ pub(crate) struct UpdatePatch {
     parallelism: u32,
 }
 
-/// An app listens only after its code has started and its migrations have run, so this check proves a successful start.
-pub(crate) fn start_check() -> HealthCheck {
-    HealthCheck { test: vec!["TCP".to_owned(), APP_PORT.to_string()], report_only: true, ..HealthCheck::default() }
-}
-
 /// Removes the monitoring period that an app got before it had the [`start_check`]. The period stays until a version
 /// with the check runs, because a failed update restores the earlier template but not the period.
 pub(crate) fn update_patch(app: &Service) -> Option<UpdatePatch> {
@@ -84,9 +80,9 @@ pub(crate) async fn create_service(
     mut spec: ServiceSpec,
     is_port_fixed: bool,
 ) -> Result<()> {
-    match spec.machine.health == start_check() {
-        true => (spec.update.monitor_ms, spec.update.parallelism) = (0, PARALLELISM),
-        false => spec.update.monitor_ms = MONITOR_MS,
+    match spec.machine.health.is_default() {
+        true => spec.update.monitor_ms = MONITOR_MS,
+        false => (spec.update.monitor_ms, spec.update.parallelism) = (0, PARALLELISM),
     }
     let mut request = CreateService { name: name.to_owned(), spec };
     let mut tries = 0;

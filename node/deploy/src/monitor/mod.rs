@@ -53,7 +53,7 @@ pub(crate) fn check_period(stable_ms: Option<u64>) -> Result<()> {
     }
 }
 
-/// The error of a request whose earlier executor had begun to revert it.
+/// The error of a request whose earlier executor had started to revert it.
 pub(crate) fn interrupted_failure() -> Failure {
     Failure::new(codes::FAILED, "a service failed during the deployment").hint("smartnode events")
 }

@@ -4,14 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
 use fabric::Digest;
+use fabric::model::{EpochOrigin, VolumeRecord};
 use raft_store::command::OriginChange;
 use smartnode_api_types::backend::*;
 use smartnode_api_types::frames::{ExecFrame, FRAME_PAYLOAD_BYTES_MAX};
 use smartnode_api_types::types::{CopyFiles, parse_name};
-use smartnode_project::Claims;
+use smartnode_project::{Claims, PROJECT_LABEL};
 
 use super::{NodeDeployContext, wait_for_exit};
-use crate::context::{DeployContext, DeployVolumes};
+use crate::context::{DeployContext, DeployVolumes, RestoredVolume};
 
 /// Maximum number of paths per `rm` command.
 const REMOVE_BATCH: usize = 32;
@@ -32,6 +33,20 @@ impl DeployVolumes for NodeDeployContext<'_> {
             let volume = volume.parse().ok().and_then(|name| state.volume_by_name(&self.tenant, &name));
             let users = volume.into_iter().flat_map(|volume| state.users_of(volume));
             users.filter_map(|machine| machine.spec.labels.get(label).cloned()).collect()
+        })
+    }
+
+    fn restored_volumes(&self, project: &str) -> Vec<RestoredVolume> {
+        self.deployer.cluster.ledger().read(|state| {
+            let restored = |volume: &VolumeRecord| {
+                let primary = volume.primary?;
+                let EpochOrigin::Volume(source) = primary.origin else { return None };
+                let users = state.users_of(volume);
+                users.iter().filter_map(|user| user.spec.labels.get(PROJECT_LABEL)).find(|it| *it == project)?;
+                let snapshot_ms = state.volumes.get(&source)?.created_ms;
+                Some(RestoredVolume { name: volume.name.clone(), snapshot_ms, restored_ms: primary.since_ms })
+            };
+            state.volumes_of(&self.tenant).filter_map(restored).collect()
         })
     }
 

@@ -16,6 +16,7 @@ use super::fill::HELPER_SUFFIX;
 use super::{claims, storage};
 use crate::client::{DeployJob, Kind};
 use crate::existing_service::ExistingService;
+use crate::route_changes::lost_source_notes;
 
 /// The request to delete a project. Networks, secrets and volumes are discovered through the project's services, so
 /// they are listed here before the services are deleted.
@@ -88,6 +89,8 @@ impl Down {
         let mut down =
             Down { networks, secrets: owned_secrets(&services, planned, &prefix), volumes, ..Down::default() };
         down.secrets.retain(|_| with_secrets);
+        let service_names = services.iter().map(|service| service.name.clone()).collect();
+        down.notes = lost_source_notes(job, service_names).await;
         down.keep_shared(name, &claims);
         if let Some(plan) = planned.filter(|_| !with_volumes && level >= ORIGIN_LEVEL) {
             down.claim_mounted(plan, in_use, &claims);

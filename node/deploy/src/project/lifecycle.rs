@@ -35,6 +35,9 @@ pub(crate) struct Lifecycle {
     completed: BTreeSet<String>,
     /// Whether each service's own time limits extend the timeout.
     pub(super) extends_waits: bool,
+    /// A one-shot service that this request runs again.
+    #[serde(skip)]
+    pub(super) migration: Option<String>,
     #[serde(default)]
     notes: Vec<String>,
     /// The monitor of a pending version, which continues after this request.
@@ -67,9 +70,12 @@ impl Lifecycle {
                 .hint(format!("smartnode projects start {name}")));
         }
         let mut plan = DeploymentPlan::default();
+        let is_one_shot = |it: &ExistingService| {
+            it.has_one_shot_label() || planned.iter().any(|own| own.name == it.name && own.is_one_shot)
+        };
         let is_skipped = |it: &mut ExistingService| {
             let own = planned.iter().find(|own| own.name == it.name);
-            let is_one_shot = it.has_one_shot_label() || own.is_some_and(|own| own.is_one_shot);
+            let is_one_shot = is_one_shot(it);
             let is_running = it.current_machines().any(|machine| machine.state == MachineState::Running);
             let is_rejected = is_rolled_back && !planned.is_empty() && (is_one_shot || own.is_none());
             match action {
@@ -90,7 +96,9 @@ impl Lifecycle {
             let change = PlannedChange::new(PlannedAction::Update, "service", &service.name);
             plan.changes.push(PlannedChange { fields: vec![action.verb().to_owned()], ..change });
         }
-        Ok((Lifecycle { notes: plan.notes.clone(), ..Self::new(action, services, planned) }, plan))
+        let mut started = services.iter().filter(|it| action != LifecycleAction::Stop && is_affected(action, it));
+        let migration = started.find(|it| is_one_shot(it)).map(|it| it.name.clone());
+        Ok((Lifecycle { migration, notes: plan.notes.clone(), ..Self::new(action, services, planned) }, plan))
     }
 
     fn new(action: LifecycleAction, services: Vec<ExistingService>, planned: &[Service]) -> Self {
@@ -116,7 +124,16 @@ impl Lifecycle {
         if action == LifecycleAction::Stop {
             stages.reverse();
         }
-        Lifecycle { action, stages, healthy, completed, extends_waits: false, notes: Vec::new(), monitor: None }
+        Lifecycle {
+            action,
+            stages,
+            healthy,
+            completed,
+            extends_waits: false,
+            migration: None,
+            notes: Vec::new(),
+            monitor: None,
+        }
     }
 
     /// Safe to rerun after an interruption.

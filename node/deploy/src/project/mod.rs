@@ -131,6 +131,7 @@ async fn prepare_up(
     let secrets = set_secrets(job, &planned, &mut spec, secret_options, &mut up.notes).await?;
     let new = secrets.iter().filter(|secret| secret.action != PlannedAction::Keep).map(|secret| secret.name.clone());
     let mut plan = up.plan(job, name, &spec, &new.collect::<Vec<_>>()).await?;
+    spec::check_routes(&planned)?;
     plan.changes.splice(..0, secrets);
     plan.notes.append(&mut up.notes);
     plan.remarks = planned.remarks.iter().map(ToString::to_string).collect();
@@ -259,6 +260,9 @@ async fn prepare_lifecycle(
     // Without a usable compose file, the services change in no particular order.
     let services = version.map(|version| view::planned_services(name, version)).unwrap_or_default();
     let (mut lifecycle, plan) = Lifecycle::prepare(job, name, action, &services, restored.is_some()).await?;
+    if let Some((record, migration)) = record.zip(lifecycle.migration.as_ref()) {
+        snapshots::check_not_restored(job, record, migration)?;
+    }
     lifecycle.extends_waits = extends_waits;
     lifecycle.monitor = record.and_then(running_monitor).filter(|_| action != LifecycleAction::Stop).map(Box::new);
     let version = versions_of(record).last().filter(|_| lifecycle.monitor.is_some()).map_or(0, |last| last.number);

@@ -27,6 +27,7 @@ use super::update_rules;
 use crate::client::{DeployJob, ServiceWrite, not_found_as_none};
 use crate::context::DEPLOY_LEVEL;
 use crate::existing_service::ExistingService;
+use crate::route_changes::warn_removed_rules;
 
 const LISTED_VARIABLES_MAX: usize = 10;
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(300);
@@ -422,6 +423,12 @@ impl<'a> ServiceReconciler<'a> {
         {
             // An update that replaces no machine leaves the rollout paused.
             self.job.write_service(name, &ServiceWrite::Resume {}, false).await?;
+        }
+        if let (ServiceWrite::Update { spec, .. }, Some(existing)) = (&request, existing) {
+            let routes = |spec: &Value| serde_json::from_value::<Vec<String>>(spec["machine"]["domains"].clone());
+            if let (Ok(old), Ok(new)) = (routes(&existing.spec), routes(spec)) {
+                warn_removed_rules(&self.job, &old, &new).await;
+            }
         }
         self.job.note(match request {
             ServiceWrite::Update { .. } if changes == ServiceChanges::default() => {

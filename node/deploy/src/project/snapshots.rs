@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use fabric::codes;
 use fabric::model::VolumeMount;
+use raft_store::state::DeploymentRecord;
 use smartnode_api_types::backend::Result;
 use smartnode_api_types::failure::Failure;
 use smartnode_api_types::types::{CreateVolume, Machine, Volume};
@@ -139,6 +140,25 @@ pub(super) async fn take(
         if !covered.contains(&source.name) {
             let snapshot = job.create_volume(&volumes.request(source, version)).await.map_err(describe)?;
             covered.extend(wait_for_group(job, &snapshot.name).await.map_err(describe)?);
+        }
+    }
+    Ok(())
+}
+
+/// Refuses to repeat a migration on data that was restored from a release's snapshot after the last deployment. That
+/// migration is the likely reason for the restore.
+pub(super) fn check_not_restored(job: &DeployJob<'_>, record: &DeploymentRecord, migration: &str) -> Result<()> {
+    let (project, deployments) = (&record.key.name, record.requests.iter().filter(|request| request.kind == "up"));
+    let last_ms = deployments.clone().next_back().map_or(0, |request| request.started_ms);
+    for volume in job.context.restored_volumes(project).iter().filter(|volume| volume.restored_ms > last_ms) {
+        if let Some(up) = deployments.clone().find(|it| (it.started_ms..it.changed_ms).contains(&volume.snapshot_ms)) {
+            let (name, version) = (&volume.name, up.version);
+            let message = format!(
+                "volume {name} was restored to before version {version}, and {migration} would migrate it again"
+            );
+            return Err(Failure::new("conflict", message).hint(format!(
+                "return to the earlier version with `smartnode up -p {project} --rollback`, or migrate with `smartnode up`"
+            )));
         }
     }
     Ok(())

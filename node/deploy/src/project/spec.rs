@@ -8,6 +8,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use fabric::codes;
 use fabric::human::count;
+use fabric::model::normalize_route;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use smartnode_api_types::backend::Result;
@@ -94,6 +95,15 @@ pub(crate) fn check_supported(plan: &Plan) -> Result<()> {
         unsupported.join("; ")
     );
     Err(Failure::new(codes::INVALID, message))
+}
+
+/// Rejects invalid routes before the project is stored, since they may contain a plain password.
+pub(super) fn check_routes(plan: &Plan) -> Result<()> {
+    for service in &plan.services {
+        let checked = service.machine.domains.iter().try_for_each(|text| normalize_route(text).map(drop));
+        checked.map_err(|error| with_location(&["services", &service.key, "x-domains"], "", error.into()))?;
+    }
+    Ok(())
 }
 
 /// The absolute base directory for a source's relative paths.

@@ -37,6 +37,7 @@ use crate::client::DeployJob;
 use crate::context::{DEPLOY_LEVEL, GoodTemplate};
 use crate::existing_service::ExistingService;
 use crate::monitor::{self, Monitor};
+use crate::route_changes::warn_missing_auth;
 
 /// Maximum number of retries when a concurrently created network takes the chosen subnet.
 const SUBNET_RETRIES_MAX: u32 = 8;
@@ -346,7 +347,7 @@ impl Up {
         own.filter(|it| it.status.state == MachineState::Exited && it.desired != Desired::Deleted).collect()
     }
 
-    /// What the version records about deploying `services`.
+    /// Builds the version's record of the deployment of `services`.
     fn resolve(&self, reconciler: &ServiceReconciler<'_>, services: &[&plan::Service]) -> Result<Resolved> {
         let mut undeployed = self.edited.clone();
         undeployed.retain(|key| services.iter().all(|service| service.key != *key));
@@ -409,6 +410,7 @@ impl Up {
         self.stop_later_services(job, &state).await?;
         // Record claims again, since machines may have created volumes in the meantime.
         claims::record(job, plan).await?;
+        warn_missing_auth(job, plan.services.iter().flat_map(|it| it.machine.domains.clone()).collect()).await;
         report_problems(job, job.list(Some(&label_selector(name))).await?).await;
         let Some(version) = version else { return self.remove_unused(job, plan, &retained).await.map(|()| None) };
         let (subject, urls) = (format!("version {version} of project {name}"), release::urls(job, &services).await);

@@ -14,13 +14,15 @@ use super::buffer::Buffer;
 use super::framing::Framing;
 use super::head::ResponseHead;
 use crate::Duplex;
+use crate::access_log::Entry;
+use crate::half_close::ClientStream;
 use crate::limits::DIRECT_BYTES_MAX;
 
 /// Up to this size, copying a body behind its head costs less than a vectored write.
 const COPY_BYTES_MAX: usize = 2048;
 
 pub(super) struct Client {
-    pub stream: Box<dyn Duplex>,
+    pub stream: ClientStream,
     /// Starts with the current request until its response is complete, so that hyper can take over.
     pub input: Vec<u8>,
     /// Size of the current request.
@@ -31,19 +33,23 @@ pub(super) struct Client {
 
 impl Client {
     pub(super) fn new(stream: Box<dyn Duplex>) -> Self {
+        let stream = ClientStream::new(stream);
         Client { stream, input: Vec::with_capacity(DIRECT_BYTES_MAX), request_bytes: 0, output: Vec::new() }
     }
 
     /// Reads more input. Returns false if the connection is closed.
     pub(super) fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
-        poll_read_buf(Pin::new(&mut *self.stream), cx, &mut self.input).map(|read| matches!(read, Ok(1..)))
+        poll_read_buf(Pin::new(&mut self.stream), cx, &mut self.input).map(|read| matches!(read, Ok(1..)))
     }
 
     /// Detects a client that disconnects while it waits. Like hyper, stops reading at a pipelined request.
-    pub(super) fn has_disconnected(&mut self, cx: &mut Context<'_>) -> bool {
+    pub(super) fn has_disconnected(&mut self, cx: &mut Context<'_>, awaits_head: bool) -> bool {
         self.input.len() == self.request_bytes
             && self.input.len() < DIRECT_BYTES_MAX
-            && self.poll_fill(cx) == Poll::Ready(false)
+            && match poll_read_buf(Pin::new(&mut self.stream), cx, &mut self.input) {
+                Poll::Ready(Ok(0)) => self.stream.poll_disconnected(cx, awaits_head).is_ready(),
+                read => matches!(read, Poll::Ready(Err(_))),
+            }
     }
 
     /// Completes the response head in `output`.
@@ -55,14 +61,18 @@ impl Client {
         self.output.extend_from_slice(if closes { b"Connection: close\r\n\r\n" } else { b"\r\n" });
     }
 
-    /// Sends the head in `output` and the body, which starts in `buffer`. Returns whether the connection to the machine
-    /// can be reused, or `None` if either side failed.
+    /// Sends the head in `output` and the body, which starts in `buffer`. Returns `None` if either side failed.
+    ///
+    /// `release` receives the connection to the machine, if it can be reused. It runs before the last write, because
+    /// another thread can receive the client's next request before that write returns.
     pub(super) async fn relay(
         &mut self,
         head: &ResponseHead,
         buffer: &mut Buffer,
-        machine: &mut dyn Duplex,
-    ) -> Option<bool> {
+        mut machine: Box<dyn Duplex>,
+        entry: &mut Entry,
+        release: impl FnOnce(Option<Box<dyn Duplex>>),
+    ) -> Option<()> {
         let (mut framing, mut start) = (head.framing, head.bytes);
         loop {
             let received = &mut buffer.bytes[start..];
@@ -75,20 +85,30 @@ impl Client {
                     if is_last { b"\r\n0\r\n\r\n" } else { b"\r\n" }
                 }
             };
-            self.send(&received[..decoded.data], suffix).await?;
-            // Bytes after the end of the body must not become another client's response.
-            let has_excess = decoded.consumed < received.len();
-            buffer.release();
             if decoded.is_last {
-                return Some(!head.closes && !has_excess);
+                // Bytes after the end of the body must not become another client's response.
+                let has_excess = decoded.consumed < received.len();
+                release((!head.closes && !has_excess).then_some(machine));
+                self.send(&received[..decoded.data], suffix).await?;
+                entry.add_bytes(decoded.data);
+                buffer.release();
+                return Some(());
             }
+            self.send(&received[..decoded.data], suffix).await?;
+            entry.add_bytes(decoded.data);
+            buffer.release();
             start = 0;
-            poll_fn(|cx| match buffer.poll_fill(cx, machine) {
-                Poll::Pending if self.has_disconnected(cx) => Poll::Ready(None),
+            poll_fn(|cx| match buffer.poll_fill(cx, &mut *machine) {
+                Poll::Pending if self.has_disconnected(cx, false) => Poll::Ready(None),
                 read => read.map(|read| read.ok().filter(|count| *count > 0)),
             })
             .await?;
         }
+    }
+
+    pub(super) async fn send_interim(&mut self, response: &[u8]) -> Option<()> {
+        self.output.clear();
+        self.send(response, b"").await
     }
 
     /// Sends `output`, `data` and `suffix`, normally with one system call.

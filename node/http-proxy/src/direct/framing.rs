@@ -1,7 +1,7 @@
 //! Finds the data and the end of a response body (RFC 9112, sections 6 and 7.1). Pure.
 //!
-//! The caller encodes chunks again, so a machine's chunk extensions and trailers never reach the client. Clients that
-//! accept trailers send `TE`, and hyper serves them.
+//! The caller encodes chunks again, so a machine's chunk extensions and trailers never reach the client. Responses that
+//! announce trailers are left to hyper.
 
 use crate::limits::{CHUNK_EXTENSION_BYTES_MAX, HEAD_BYTES_MAX};
 

@@ -60,6 +60,8 @@ pub(super) struct RequestHead {
     pub bytes: usize,
     /// Position of the path, without the query, in the rewritten request.
     pub path: Range<usize>,
+    /// Position of the first `User-Agent` value in the rewritten request.
+    pub user_agent: Range<usize>,
     pub is_head: bool,
     pub can_retry: bool,
     /// The client does not reuse the connection.
@@ -80,12 +82,14 @@ pub(super) struct ResponseHead {
 /// Header names, by their meaning to a proxy.
 #[derive(Clone, Copy)]
 enum Field {
+    Authorization,
     Connection,
     ContentLength,
     Cookie,
     Date,
     Host,
     TransferEncoding,
+    UserAgent,
     /// Removed without further effect.
     HopByHop,
     /// Requests a protocol feature that only hyper implements.
@@ -104,6 +108,9 @@ fn classify(name: &str) -> Field {
         7 if is("upgrade") || is("trailer") => Field::Extension,
         10 if is("connection") => Field::Connection,
         10 if is("keep-alive") => Field::HopByHop,
+        10 if is("user-agent") => Field::UserAgent,
+        13 if is("authorization") => Field::Authorization,
+        14 if is("http2-settings") => Field::HopByHop,
         14 if is("content-length") => Field::ContentLength,
         16 if is("proxy-connection") => Field::HopByHop,
         17 if is("transfer-encoding") => Field::TransferEncoding,
@@ -129,9 +136,14 @@ pub(super) fn rewrite_request(
     require((is_idempotent || matches!(method, "POST" | "PATCH")) && is_plain_target(target))?;
     output.clear();
     push(output, &[method.as_bytes(), b" ", target.as_bytes(), b" HTTP/1.1\r\n"]);
-    let (mut authority, mut length, mut cookie, mut closes) = (None, None, None, false);
+    let (mut authority, mut length, mut cookie, mut user_agent, mut closes) = (None, None, None, None, false);
     for header in &*request.headers {
         match classify(header.name) {
+            Field::Authorization => require(!headers::is_connection_login(header.value))?,
+            Field::UserAgent => {
+                let start = output.len() + "user-agent: ".len();
+                user_agent.get_or_insert(start..start + header.value.len());
+            }
             Field::Host => require(authority.replace(header.value).is_none())?,
             Field::ContentLength => require(length.replace(parse_length(header.value)?).is_none())?,
             Field::Cookie => require(cookie.replace(header.value).is_none())?,
@@ -157,6 +169,7 @@ pub(super) fn rewrite_request(
     Ok(RequestHead {
         bytes: head_bytes + length,
         path: path_start..path_start + target.find('?').unwrap_or(target.len()),
+        user_agent: user_agent.unwrap_or_default(),
         is_head: method == "HEAD",
         can_retry: is_idempotent && length == 0,
         closes,
@@ -197,7 +210,7 @@ pub(super) fn rewrite_response(input: &[u8], is_head: bool, output: &mut Vec<u8>
             }
             Field::Extension => return Err(Declined::Unusual),
             Field::HopByHop => false,
-            Field::Cookie | Field::Host | Field::Other => true,
+            Field::Authorization | Field::Cookie | Field::Host | Field::UserAgent | Field::Other => true,
         };
         if is_forwarded {
             push_header(output, header);

@@ -5,28 +5,94 @@
 //! the request, the request is retried only if it is idempotent (RFC 9110, section 9.2.2) and has no body.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use fabric::MachineId;
 use fabric::model::BackendProtocol;
-use hyper::body::{Body, Incoming};
+use hyper::body::Body;
 use hyper::header::HeaderValue;
+use hyper::http::request::Parts;
 use hyper::upgrade::{self, OnUpgrade};
 use hyper::{Request, Response, StatusCode, Uri, Version, header};
 use hyper_util::rt::TokioIo;
 use netvirt::proxy::{self, ProxyTimeouts};
 use tokio::time::{Instant, sleep};
 
-use super::exchange::{ExchangeFailure, Hop, Lease, RetryableRequest, UpstreamResponse};
+use super::exchange::{ExchangeFailure, Hop, Lease, RetryableRequest, UpstreamResponse, response_timeout};
 use super::{FailedAttempt, Gateway, RequestedUrl, Routed};
-use crate::balancer::{choose, in_share};
-use crate::body::{RequestBody, ResponseBody};
+use crate::access_log::{Attempt, Cause};
+use crate::balancer::{choose, in_share, number_request};
+use crate::body::{ClientBody, RequestBody, ResponseBody};
 use crate::clients::ClientConnection;
 use crate::limits::*;
 use crate::login::{self, IdentityV1};
+use crate::private_pools::PrivatePools;
 use crate::rules::{self, StickyCookie};
-use crate::table::Target;
-use crate::{compress, headers, pages};
+use crate::spool::SpoolError;
+use crate::table::{Target, VirtualHost};
+use crate::{access, compress, headers, pages};
+
+/// Why a request gets an error page.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Failure {
+    status: StatusCode,
+    cause: Cause,
+}
+
+const TOO_LARGE: Failure = Failure::new(StatusCode::PAYLOAD_TOO_LARGE, Cause::BodyTooLarge);
+const NO_ROUTE: Failure = Failure::new(StatusCode::NOT_FOUND, Cause::NoRoute);
+
+impl Failure {
+    const fn new(status: StatusCode, cause: Cause) -> Self {
+        Failure { status, cause }
+    }
+
+    fn of_exchange(failure: ExchangeFailure) -> Self {
+        let (status, cause) = match failure {
+            ExchangeFailure::Unsent(cause) => (StatusCode::SERVICE_UNAVAILABLE, cause),
+            ExchangeFailure::Lost(cause) => (StatusCode::BAD_GATEWAY, cause),
+            ExchangeFailure::Refused => (StatusCode::BAD_GATEWAY, Cause::ConnectionLost),
+            ExchangeFailure::ResponseTimeout => (StatusCode::GATEWAY_TIMEOUT, Cause::ResponseTimeout),
+            ExchangeFailure::UploadTimeout => (StatusCode::REQUEST_TIMEOUT, Cause::UploadTimeout),
+        };
+        Failure { status, cause }
+    }
+
+    fn of_direct_path(attempt: FailedAttempt) -> Self {
+        let failure = match attempt.was_sent {
+            true => ExchangeFailure::Lost(attempt.cause),
+            false => ExchangeFailure::Unsent(attempt.cause),
+        };
+        Failure::of_exchange(failure)
+    }
+
+    fn of_spool(error: SpoolError) -> Self {
+        tracing::debug!(%error, "failed to buffer a request body");
+        match error {
+            SpoolError::TooLarge => TOO_LARGE,
+            SpoolError::Full | SpoolError::Disk(_) => Failure::new(StatusCode::SERVICE_UNAVAILABLE, Cause::BufferFull),
+            SpoolError::Timeout => Failure::new(StatusCode::REQUEST_TIMEOUT, Cause::UploadTimeout),
+            SpoolError::Incomplete => Failure::new(StatusCode::BAD_REQUEST, Cause::ClientClosed),
+        }
+    }
+
+    fn into_page(self) -> Response<ResponseBody> {
+        self.cause.tag(pages::error_page(self.status))
+    }
+}
+
+/// Turns the head of a client's request into that for any of the route's machines.
+fn rewrite_head(parts: &mut Parts, route: Routed<'_>, identity: Option<IdentityV1>) {
+    let kept = route.is_from_trusted_proxy.then(|| rules::kept_headers(route.options, &parts.headers));
+    headers::rewrite_request(&mut parts.headers, route.origin);
+    if let Some(kept) = kept {
+        parts.headers.extend(kept);
+    }
+    identity.iter().for_each(|user| login::set_identity(&mut parts.headers, user));
+    parts.uri = parts.uri.path_and_query().map_or_else(Uri::default, |path| Uri::from(path.clone()));
+    parts.version = Version::HTTP_11;
+    // The other extensions stay, since one holds the original case of the header names.
+    parts.extensions.remove::<OnUpgrade>();
+}
 
 impl Gateway {
     pub(super) async fn forward(
@@ -34,30 +100,73 @@ impl Gateway {
         conn: &Arc<ClientConnection>,
         route: Routed<'_>,
         identity: Option<IdentityV1>,
-        mut request: Request<Incoming>,
+        mut request: Request<ClientBody>,
+        attempt: &mut Attempt,
     ) -> Response<ResponseBody> {
         let wants_upgrade = headers::upgrade_protocol(request.headers()).is_some();
         let client = wants_upgrade.then(|| (upgrade::on(&mut request), conn.clone()));
         let (mut parts, body) = request.into_parts();
+        let (interim, is_http1) = (body.interim.clone(), parts.version < Version::HTTP_2);
         let body = RequestBody::new(&parts, body);
-        headers::rewrite_request(&mut parts.headers, route.origin);
-        identity.iter().for_each(|user| login::set_identity(&mut parts.headers, user));
-        if !body.is_end_stream() && body.size_hint().exact().is_none() {
+        let upload = body.progress();
+        rewrite_head(&mut parts, route, identity);
+        if let Some(location) = rules::slash_location(route.options, route.prefix, &parts) {
+            return route.with_headers(pages::redirect(true, &location));
+        }
+        let private = parts.extensions.remove::<PrivatePools>().map(|pools| (route.origin.client, pools));
+        let result = match self.prepare_body(route, &mut parts, body).await {
+            Ok(body) => {
+                let message = RetryableRequest { interim, private, ..RetryableRequest::new(parts, body, attempt) };
+                self.fetch_response(route, message, client).await
+            }
+            Err(failure) => Err(failure),
+        };
+        let result = result.map_err(|failure| if upload.is_too_large() { TOO_LARGE } else { failure });
+        let mut response = result.unwrap_or_else(|failure| route.with_headers(failure.into_page()));
+        if is_http1 && upload.awaits_continue() {
+            // The client may or may not send the body now, so the start of its next request is unknown.
+            response.headers_mut().entry(header::CONNECTION).or_insert(HeaderValue::from_static("close"));
+        }
+        response
+    }
+
+    /// Applies the route's body limit and buffering, and sets the framing headers.
+    async fn prepare_body(
+        &self,
+        route: Routed<'_>,
+        parts: &mut Parts,
+        mut body: RequestBody,
+    ) -> Result<RequestBody, Failure> {
+        if route.options.max_body_bytes.is_some_and(|bytes| !body.limit(bytes)) {
+            return Err(TOO_LARGE);
+        }
+        if route.options.buffer && !body.is_end_stream() {
+            let (directory, pause_max) = (self.upstreams.spool_dir(), response_timeout(route.options));
+            let storing = Box::pin(self.spool.store(body, &route.vhost.tenant, directory, pause_max));
+            body = storing.await.map_err(Failure::of_spool)?;
+            parts.headers.insert(header::CONTENT_LENGTH, body.size_hint().lower().into());
+            parts.headers.remove(header::TRAILER);
+        } else if body.size_hint().exact().is_none() {
             // Without this header, hyper drops the body of a `GET` request. Some services rely on such bodies.
             parts.headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
         }
-        parts.uri = parts.uri.path_and_query().map_or_else(Uri::default, |path| Uri::from(path.clone()));
-        parts.version = Version::HTTP_11;
-        // The other extensions stay, since one holds the original case of the header names.
-        parts.extensions.remove::<OnUpgrade>();
-        let sticky = route.options.sticky.then(|| StickyCookie::read(&parts.headers, route.prefix));
-        let can_retry = parts.method.is_idempotent() && body.is_end_stream();
-        let mut message = RetryableRequest { parts, body: Some(body), can_retry };
-        let preferred = sticky.as_ref().and_then(|cookie| cookie.machine);
-        let (upstream, target) = match self.send_with_retries(route.url, preferred, &mut message).await {
-            Ok(answered) => answered,
-            Err(status) => return route.with_headers(pages::error_page(status)),
-        };
+        Ok(body)
+    }
+
+    /// Gets a machine's response, and applies the route's options to it.
+    async fn fetch_response(
+        &self,
+        route: Routed<'_>,
+        mut message: RetryableRequest<'_>,
+        client: Option<(OnUpgrade, Arc<ClientConnection>)>,
+    ) -> Result<Response<ResponseBody>, Failure> {
+        let endpoints = || route.vhost.paths.get(route.prefix).into_iter().flatten().map(|target| target.endpoint);
+        let is_routed = |id: MachineId| endpoints().any(|endpoint| endpoint.machine == id);
+        let sticky = route.options.sticky.then(|| StickyCookie::read(&message.parts.headers, route.prefix, is_routed));
+        let private = message.private.as_ref();
+        let logged_in = private.and_then(|(client, pools)| endpoints().find(|it| pools.has_connection(*client, *it)));
+        let preferred = logged_in.map(|endpoint| endpoint.machine).or_else(|| sticky.as_ref()?.machine);
+        let (upstream, target) = self.send_with_retries(route.url, preferred, &mut message).await?;
         let mut response = self.relay_response(upstream, client);
         rules::set_headers(&target.options, response.headers_mut());
         if let Some(cookie) = sticky {
@@ -67,9 +176,17 @@ impl Gateway {
             && compress::negotiate(&message.parts, &mut response)
             && let Some(share) = self.compressions.try_acquire(&route.vhost.tenant)
         {
-            return compress::gzip(response).map(|body| body.holding(Box::new(share)));
+            return Ok(compress::gzip(response).map(|body| body.holding(Box::new(share))));
         }
-        response
+        Ok(response)
+    }
+
+    /// Sends a request of the ingress itself, without a body.
+    pub(super) async fn subrequest(&self, url: &RequestedUrl, parts: Parts) -> Result<Response<ResponseBody>, Failure> {
+        let mut unlogged = Attempt::default();
+        let mut message = RetryableRequest::new(parts, RequestBody::empty(), &mut unlogged);
+        let (upstream, _) = self.send_with_retries(url, None, &mut message).await?;
+        Ok(self.relay_response(upstream, None))
     }
 
     /// Tries machines until one responds, starting with the `preferred` one if it is ready.
@@ -77,35 +194,35 @@ impl Gateway {
         &self,
         url: &RequestedUrl,
         preferred: Option<MachineId>,
-        message: &mut RetryableRequest,
-    ) -> Result<(UpstreamResponse, Target), StatusCode> {
+        message: &mut RetryableRequest<'_>,
+    ) -> Result<(UpstreamResponse, Target), Failure> {
         let (mut tables, mut became_ready) = (self.tables.clone(), self.became_ready.subscribe());
         let earlier = message.parts.extensions.remove::<FailedAttempt>();
         let deadline = earlier.map_or_else(Instant::now, |attempt| attempt.start) + READY_WAIT_TIMEOUT;
         let mut failed = Vec::from_iter(earlier.map(|attempt| attempt.endpoint));
         let mut lost_connections = usize::from(earlier.is_some_and(|attempt| attempt.was_sent));
+        let untried = Failure::new(StatusCode::SERVICE_UNAVAILABLE, Cause::NoReadyMachine);
+        let mut last = earlier.map_or(untried, Failure::of_direct_path);
+        *message.attempt =
+            Attempt { machine: earlier.map(|it| it.endpoint.machine), failure: earlier.map(|it| it.cause) };
         loop {
             let table = tables.borrow_and_update().clone();
-            let vhost = table.find(&url.host).ok_or(StatusCode::NOT_FOUND)?;
-            let (prefix, targets) = vhost.route(&url.path).ok_or(StatusCode::NOT_FOUND)?;
-            let request_number = self.request_counter.fetch_add(1, Ordering::Relaxed);
-            if vhost
-                .scaled_to_zero
-                .get(prefix)
-                .is_some_and(|shares| shares.iter().any(|share| in_share(*share, request_number)))
-            {
-                self.wake(&vhost.name, prefix);
+            let vhost = table.find(&url.host).ok_or(NO_ROUTE)?;
+            if !access::is_still_admitted(&message.parts, vhost, &url.path) {
+                return Err(Failure::new(StatusCode::SERVICE_UNAVAILABLE, Cause::RulesChanged));
             }
+            let (prefix, targets) = vhost.route(&url.path).ok_or(NO_ROUTE)?;
             let pinned = preferred.and_then(|id| targets.iter().find(|target| target.endpoint.machine == id));
-            let pinned = pinned.and_then(|target| choose(std::slice::from_ref(target), &failed, request_number));
+            let pinned = pinned.and_then(|target| choose(std::slice::from_ref(target), &failed, 0));
+            // Returning clients do not count, or new ones could all get the same machine.
+            let request_number = number_request(vhost, prefix, if pinned.is_some() { 1 } else { targets.len() });
+            self.wake(vhost, prefix, request_number);
             let Some(target) = pinned.or_else(|| choose(targets, &failed, request_number)) else {
                 if Instant::now() >= deadline {
-                    return Err(if lost_connections > 0 {
-                        StatusCode::BAD_GATEWAY
-                    } else {
-                        StatusCode::SERVICE_UNAVAILABLE
-                    });
+                    let status = if lost_connections > 0 { StatusCode::BAD_GATEWAY } else { last.status };
+                    return Err(Failure { status, ..last });
                 }
+                message.attempt.failure = Some(last.cause);
                 failed.clear();
                 self.watch_readiness(targets);
                 tokio::select! {
@@ -116,26 +233,34 @@ impl Gateway {
                 }
                 continue;
             };
-            match self.send_to_target(Hop { host: &vhost.name, prefix, target }, message).await {
+            if message.attempt.machine.is_none() {
+                *message.attempt = Attempt { machine: Some(target.endpoint.machine), failure: None };
+            }
+            let failure = match self.send_to_target(Hop { host: &vhost.name, prefix, target }, message).await {
                 Ok(upstream) => return Ok((upstream, target.clone())),
-                Err(ExchangeFailure::ResponseTimeout) => return Err(StatusCode::GATEWAY_TIMEOUT),
-                Err(ExchangeFailure::UploadTimeout) => return Err(StatusCode::REQUEST_TIMEOUT),
-                Err(ExchangeFailure::Unsent) => {}
-                Err(ExchangeFailure::ConnectionLost) => {
+                Err(failure) => failure,
+            };
+            last = Failure::of_exchange(failure);
+            *message.attempt = Attempt { machine: Some(target.endpoint.machine), failure: Some(last.cause) };
+            match failure {
+                ExchangeFailure::Unsent(_) => {}
+                ExchangeFailure::Lost(_) if message.can_retry && lost_connections + 1 < FAILED_ATTEMPTS_MAX => {
                     lost_connections += 1;
-                    if !message.can_retry || lost_connections >= FAILED_ATTEMPTS_MAX {
-                        return Err(StatusCode::BAD_GATEWAY);
-                    }
                 }
+                _ => return Err(last),
             }
             target.load.penalize();
             failed.push(target.endpoint);
         }
     }
 
-    /// Wakes a service that is scaled to zero. Does not wait, since another machine may be able to serve this request.
-    fn wake(&self, host: &str, path: &str) {
-        let (upstreams, host, path) = (self.upstreams.clone(), host.to_owned(), path.to_owned());
+    /// Wakes a service that is scaled to zero, if the request is in its share. Does not wait, since another machine may
+    /// be able to serve the request.
+    fn wake(&self, vhost: &VirtualHost, prefix: &str, request_number: usize) {
+        if !vhost.scaled_to_zero.get(prefix).into_iter().flatten().any(|share| in_share(*share, request_number)) {
+            return;
+        }
+        let (upstreams, host, path) = (self.upstreams.clone(), vhost.name.clone(), prefix.to_owned());
         tokio::spawn(async move { upstreams.wake(&host, &path).await });
     }
 
@@ -147,12 +272,13 @@ impl Gateway {
         for target in eligible.take(READINESS_WATCHES_MAX) {
             let Some(awaited) = target.load.try_begin_wait() else { continue };
             let is_plain = target.options.protocol == BackendProtocol::Http;
+            let keep_alive = rules::keep_alive(&target.options);
             let (upstreams, pool, became_ready, endpoint) =
                 (self.upstreams.clone(), self.pool.clone(), self.became_ready.clone(), target.endpoint);
             tokio::spawn(async move {
                 let Ok(stream) = upstreams.connect_when_ready(endpoint).await else { return };
                 if is_plain {
-                    pool.put_stream(endpoint, stream);
+                    pool.put_stream(endpoint, stream, keep_alive);
                 }
                 awaited.mark_ready();
                 became_ready.send_modify(|count| *count = count.wrapping_add(1));
@@ -177,8 +303,10 @@ impl Gateway {
                 }
             });
         }
-        // The client did not request an upgrade, so the response is invalid.
-        let Some((client, conn)) = client else { return pages::error_page(StatusCode::BAD_GATEWAY) };
+        let Some((client, conn)) = client.filter(|_| !headers::upgrades_to_http(response.headers())) else {
+            // The machine was not offered this upgrade.
+            return Failure::new(StatusCode::BAD_GATEWAY, Cause::InvalidResponse).into_page();
+        };
         let machine = upgrade::on(&mut response);
         self.upgraded.spawn(netvirt::budget::metered(async move {
             // Keep counting towards the client's connection limit and the machine's load until the upgraded connection

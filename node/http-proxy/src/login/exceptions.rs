@@ -2,12 +2,14 @@
 
 use fabric::ApiToken;
 use fabric::model::RouteOptions;
-use hyper::body::{Body, Incoming};
+use hyper::body::Body;
 use hyper::header::{ACCESS_CONTROL_REQUEST_METHOD, AUTHORIZATION, HeaderMap, ORIGIN, UPGRADE};
 use hyper::{Method, Request};
 use percent_encoding::percent_decode_str;
 
 use super::cookies;
+use crate::body::ClientBody;
+use crate::credentials::BasicCredentials;
 use crate::rules;
 
 /// Some frameworks take the path or the method from these headers. Names are compared without punctuation.
@@ -15,8 +17,12 @@ const OVERRIDE_HEADERS: [&str; 5] =
     ["xoriginalurl", "xrewriteurl", "xhttpmethod", "xhttpmethodoverride", "xmethodoverride"];
 
 /// Removes a cluster token from the request, so that the machine cannot use it. The application's own tokens stay.
+/// Clients such as git send the token as the password of any user.
 pub(crate) fn take_bearer_token(headers: &mut HeaderMap) -> Option<String> {
     let token = headers.get_all(AUTHORIZATION).iter().find_map(|value| {
+        if let Some(credentials) = BasicCredentials::parse(value) {
+            return String::from_utf8(credentials.password).ok().filter(|token| token.parse::<ApiToken>().is_ok());
+        }
         let (scheme, token) = value.to_str().ok()?.split_once(' ')?;
         let token = token.trim();
         (scheme.eq_ignore_ascii_case("bearer") && token.parse::<ApiToken>().is_ok()).then(|| token.to_owned())
@@ -26,7 +32,7 @@ pub(crate) fn take_bearer_token(headers: &mut HeaderMap) -> Option<String> {
 }
 
 /// Whether the request needs no credentials.
-pub(crate) fn is_exempt(options: &RouteOptions, request: &Request<Incoming>) -> bool {
+pub(crate) fn is_exempt(options: &RouteOptions, request: &Request<ClientBody>) -> bool {
     let (path, headers) = (request.uri().path(), request.headers());
     let is_preflight = request.method() == Method::OPTIONS
         && headers.contains_key(ORIGIN)

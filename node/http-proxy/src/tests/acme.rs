@@ -22,6 +22,8 @@ struct FakeAcmeServer {
     order: Mutex<(&'static str, String)>,
     /// The `replaces` field of each order.
     replaced: Mutex<Vec<Value>>,
+    /// The status and headers of the response to the next order.
+    refusal: Mutex<Option<&'static str>>,
 }
 
 /// Decodes base64url without padding.
@@ -53,6 +55,7 @@ impl FakeAcmeServer {
             issuer: Issuer::new(CertificateParams::default(), KeyPair::generate().unwrap()),
             thumbprint: Mutex::default(),
             replaced: Mutex::default(),
+            refusal: Mutex::default(),
             order: Mutex::new(("pending", String::new())),
         });
         let serving = server.clone();
@@ -71,6 +74,11 @@ impl FakeAcmeServer {
             let mut body = vec![0; length.unwrap_or(0)];
             stream.read_exact(&mut body).await.unwrap();
             let path = request.split(' ').nth(1).unwrap();
+            let refusal = self.refusal.lock().take_if(|_| path == "/order");
+            if let Some(head) = refusal {
+                stream.write_all(format!("HTTP/1.1 {head}\r\nContent-Length: 2\r\n\r\n{{}}").as_bytes()).await.unwrap();
+                continue;
+            }
             let response = self.respond(path, &body).await;
             let location = format!("http://{}{path}/1", self.address);
             let status = if response.contains("urn:ietf:params:acme:error:") { "400 Bad Request" } else { "200 OK" };
@@ -154,7 +162,7 @@ async fn certificate_is_issued_and_replaced_once_challenge_is_served() {
     let world = world(&[Behavior::Responds]);
     let server = FakeAcmeServer::start(world.http.address).await;
     let directory = format!("http://{}/directory", server.address);
-    let first = AcmeClient::register(&directory, Some("admin@example.org")).await.unwrap();
+    let first = AcmeClient::register(&directory, Some("admin@example.org"), None).await.unwrap();
     let forgotten = obtain(&first, None).await.unwrap_err();
     assert!(forgotten.is_unknown_account(), "{forgotten:?}");
     *server.thumbprint.lock() = first.thumbprint().to_owned();
@@ -173,6 +181,19 @@ async fn certificate_is_issued_and_replaced_once_challenge_is_served() {
 
     let window = client.renewal_window(&chain).await.unwrap();
     assert_eq!((window.start_ms, window.end_ms), (60_000, 120_000));
+    for (head, expected) in [
+        ("429 Limited\r\nRetry-After: 77", Some((77, false))),
+        (
+            "503 Busy\r\nDate: Fri, 01 Jan 2027 00:00:00 GMT\r\nRetry-After: Fri, 01 Jan 2027 00:02:00 GMT",
+            Some((120, true)),
+        ),
+        ("429 Limited\r\nRetry-After: soon", Some((600, false))),
+        ("500 Error", None),
+    ] {
+        *server.refusal.lock() = Some(head);
+        let error = obtain(&client, Some(&chain)).await.expect_err("the order is not repeated without `replaces`");
+        assert_eq!(error.throttled().map(|it| (it.retry_after.as_secs(), it.is_outage())), expected);
+    }
     let last_replaced = || server.replaced.lock().last().unwrap().clone();
     obtain(&client, Some(&chain)).await.unwrap();
     assert!(last_replaced().as_str().unwrap().ends_with(".AIdlQyE"), "the serial number keeps its leading zero");

@@ -49,6 +49,22 @@ async fn paths_share_one_connection_to_a_machine() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn machine_is_released_before_the_client_has_the_whole_response() {
+    for headers in ["", "TE: trailers\r\n"] {
+        // The request fits into this stream, but the response does not.
+        let (mut ingress, (mut slow, far)) = (Scripted::new(), tokio::io::duplex(64));
+        tokio::spawn(ingress.admit().serve(Box::new(far)));
+        slow.write_all(&head("GET /", headers)).await.unwrap();
+        let mut machine = ingress.accept().await;
+        machine.write_all(OK).await.unwrap();
+        receive(&mut machine).await;
+        assert_counted(&ingress, 1);
+        assert!(relay(&mut ingress.connect(Path::Direct), GET, &mut machine).await.starts_with("get"));
+        assert!(receive(&mut slow).await.bytes.ends_with(b"ok"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn unencoded_query_is_encoded_and_the_body_is_unchanged() {
     for path in PATHS {
         let mut ingress = Scripted::new();

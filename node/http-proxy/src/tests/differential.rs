@@ -1,6 +1,8 @@
 //! Sends the same seeded messages through the direct path and through hyper alone. The machine and the client must
-//! receive the same messages, with the same boundaries. `HTTP_SEEDS=n` runs more cases.
+//! receive the same messages, with the same boundaries. `HTTP_FIRST_SEED=n` and `HTTP_SEEDS=count` select other cases,
+//! and `make fuzz ONLY=http-paths` runs random ones.
 
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 
 use rand::rngs::StdRng;
@@ -8,6 +10,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::io::{AsyncWriteExt, DuplexStream};
 
 use super::scripted::*;
+use crate::limits::{DIRECT_BYTES_MAX, HEAD_BYTES_MAX};
 
 const REQUEST_LINES: &str =
     "GET /a?b=c HTTP/1.1|POST /a HTTP/1.1|HEAD / HTTP/1.1|PUT /%2e/{x} HTTP/1.1|GET /? HTTP/1.1";
@@ -18,18 +21,21 @@ const ODD_STATUS_LINES: &str = "HTTP/1.0 200 OK|HTTP/1.1 204 No Content|HTTP/1.1
     HTTP/1.1 101 Switching|HTTP/1.1 103 Hints\r\nLink: a\r\n\r\nHTTP/1.1 200 OK|HTTP/1.1 200 é|\r\nHTTP/1.1 200 OK";
 const HEADERS: &str = "Accept: */*|X-Empty:|X-Pad: \t a b \t|X-Text: é|Cookie: a=1|Date: today|Keep-Alive: 5|\
     Connection: Keep-Alive|X_Forwarded_For: 10.0.0.1|Forwarded: for=b|Proxy: b|x-real-IP: b|Proxy-Connection: close|\
-    Proxy-Authorization: a|Proxy-Authenticate: a|Content_Length: 3";
+    Proxy-Authorization: a|Proxy-Authenticate: a|Content_Length: 3|User-Agent: a|Authorization: Basic a|\
+    HTTP2-Settings: a|X-Forwarded-Port: 1";
 const ODD_HEADERS: &str = "Content-Length: 5|Content-Length: 0|Content-Length: 3|Content-Length: 05|Content-Length: +5|\
     Content-Length: -1|Content-Length: 5, 5|Content-Length: 0x5|Content-Length:|Content-Length : 5|Content-Length:\r\n 5|\
     Content-Length: 18446744073709551621|Transfer-Encoding: chunked|Transfer-Encoding: CHUNKED|\
     Transfer-Encoding: gzip, chunked|Transfer-Encoding: chunked, gzip|Transfer-Encoding: identity|\
     Transfer-Encoding : chunked| Transfer-Encoding: chunked|Transfer-Encoding: \x0bchunked|A: b\nContent-Length: 5|\
     A: b\rContent-Length: 5|A: \0|Host: b|Connection: close|Connection: content-length|Connection: accept, close|\
-    Upgrade: b|TE: trailers|Trailer: sum|Expect: nothing";
+    Upgrade: b|TE: trailers|Trailer: sum|Expect: nothing|Expect: 100-continue|Authorization: NTLM a|\
+    Connection: upgrade\r\nUpgrade: h2c|Transfer-Encoding: chunked\r\nTrailer: sum";
 const SIZE_LINES: &str = "5|005|5 \t|5;a=b|5 ;a=\"b\"";
 const ODD_SIZE_LINES: &str = "| 5|+5|0x5|5 5|4|6|5;a\nb|5\r|5\n|ffffffffffffffff|10000000000000005";
 const TRAILERS: &str = "||Sum: 7\r\n|A:\r\nB: é\r\n";
 const ODD_TRAILERS: &str = "Sum\r\n|Sum : 7\r\n| Sum: 7\r\n|Sum: \0\r\n|Sum: 7\r|Content-Length: 9\r\n";
+const TOKENS: &str = "\r\n|\n|\r|\r\n\r\n| |\t|:|,|;|0|9|%|/|?|\"|\0|\x7f|é|0\r\n\r\n|chunked|close|HTTP/1.1";
 
 struct Generator(StdRng);
 
@@ -67,15 +73,31 @@ impl Generator {
         }
         let head = [&[first_line][..], &headers, &["", ""]].concat().join(self.pick("\r\n", "\n"));
         let mut bytes = (head + &body).into_bytes();
-        let at = self.0.random_range(0..bytes.len());
-        match self.0.random_range(0..30) {
-            0 => bytes.truncate(at),
-            1 => drop(bytes.remove(at)),
-            2 => bytes[at] = self.0.random(),
-            3 => bytes.insert(at, b"\r\n :\t0"[at % 6]),
-            _ => {}
+        while !bytes.is_empty() && self.0.random_bool(0.35) {
+            self.mutate(&mut bytes);
         }
         bytes
+    }
+
+    fn mutate(&mut self, bytes: &mut Vec<u8>) {
+        let mut at = self.0.random_range(0..bytes.len());
+        // Parsers differ most at delimiters.
+        if self.0.random() {
+            at += bytes[at..].iter().position(|byte| b"\r\n: ".contains(byte)).unwrap_or(0);
+        }
+        let end = bytes.len().min(at + self.0.random_range(1..40));
+        let (range, replacement) = match self.0.random_range(0..10) {
+            0 => (at..bytes.len(), Vec::new()),
+            1 => (at..at + 1, Vec::new()),
+            2 => (at..end, Vec::new()),
+            3 => (at..at + 1, vec![self.0.random()]),
+            4 => (at..at + 1, vec![bytes[at] ^ (1u8 << self.0.random_range(0..8u8))]),
+            5 => (at..at, bytes[at..end].to_vec()),
+            // Moves the end of the head to either side of the direct path's limit.
+            6 => (at..at, vec![b'a'; DIRECT_BYTES_MAX - self.0.random_range(0..200)]),
+            _ => (at..at, self.pick(TOKENS, ODD_HEADERS).into()),
+        };
+        bytes.splice(range, replacement);
     }
 }
 
@@ -132,7 +154,12 @@ async fn observe_requests(ingress: &mut Scripted, path: Path, requests: &[u8], s
     write_split(&mut client, requests, seed).await;
     loop {
         let received = receive(&mut client).await;
-        seen.extend(received.text().lines().filter(|line| !line.starts_with("date:")).map(str::to_owned));
+        let mut text = received.text();
+        if requests.len() > HEAD_BYTES_MAX {
+            // For a head that is both invalid and too large, hyper's status depends on the size of its reads.
+            text = text.replace("431 request header fields too large", "400 bad request");
+        }
+        seen.extend(text.lines().filter(|line| !line.starts_with("date:")).map(str::to_owned));
         machines.extend(std::iter::from_fn(|| ingress.dialed.try_recv().ok()));
         let before = seen.len();
         for machine in &mut machines {
@@ -160,7 +187,11 @@ async fn observe_response(ingress: &mut Scripted, path: Path, response: &[u8], s
     client.write_all(request.as_bytes()).await.unwrap();
     write_split(&mut ingress.accept().await, response, seed).await;
     let mut received = receive(&mut client).await;
-    let message = take_message(&mut received.bytes, is_head);
+    let mut hints = String::new();
+    while received.bytes.starts_with(b"HTTP/1.1 103") {
+        hints += &take_message(&mut received.bytes, false).unwrap();
+    }
+    let message = take_message(&mut received.bytes, is_head).map(|message| hints + &message);
     assert!(if message.is_some() { received.bytes.is_empty() } else { received.is_closed }, "seed {seed}");
     message
 }
@@ -171,8 +202,10 @@ fn has_bare_line_feed_in_trailers(response: &[u8]) -> bool {
     text.rsplit_once("\n0\r\n").is_some_and(|(_, trailers)| trailers.replace("\r\n", "").contains('\n'))
 }
 
-fn seeds() -> u64 {
-    std::env::var("HTTP_SEEDS").map_or(2_000, |count| count.parse().unwrap())
+fn seeds() -> Range<u64> {
+    let read = |name, default: u64| std::env::var(name).map_or(default, |number| number.parse().unwrap());
+    let first = read("HTTP_FIRST_SEED", 0);
+    first..first + read("HTTP_SEEDS", 2_000)
 }
 
 fn excerpt(bytes: &[u8]) -> String {
@@ -181,14 +214,14 @@ fn excerpt(bytes: &[u8]) -> String {
 
 /// The comparison proves nothing unless many cases stay on the direct path, and many leave it.
 fn assert_both_paths_ran(ingress: &Scripted) {
-    let percent = ingress.handovers.load(Ordering::Relaxed) as u64 * 100 / seeds();
-    assert!((20..80).contains(&percent), "{percent} % of the cases were handed to hyper");
+    let percent = ingress.handovers.load(Ordering::Relaxed) * 100 / seeds().count();
+    assert!(seeds().count() < 1_000 || (20..80).contains(&percent), "{percent} % of the cases were handed to hyper");
 }
 
 #[tokio::test(start_paused = true)]
 async fn requests_are_parsed_as_by_hyper() {
     let mut ingress = Scripted::new();
-    for seed in 0..seeds() {
+    for seed in seeds() {
         let mut generator = Generator(StdRng::seed_from_u64(seed));
         let line = generator.pick(REQUEST_LINES, ODD_REQUEST_LINES);
         let host = generator.pick("Host: a|host: A.:80", "Host: a|Host:|Host: b|Host: a:\"|Hos: a");
@@ -204,7 +237,7 @@ async fn requests_are_parsed_as_by_hyper() {
 #[tokio::test(start_paused = true)]
 async fn responses_are_parsed_as_by_hyper() {
     let mut ingress = Scripted::new();
-    for seed in 0..seeds() {
+    for seed in seeds() {
         let mut generator = Generator(StdRng::seed_from_u64(seed));
         let line = generator.pick(STATUS_LINES, ODD_STATUS_LINES);
         let response = generator.message(line, Vec::new());

@@ -81,7 +81,7 @@ async fn request_h2c(world: &Fixture, encoding: &str) -> Response<Incoming> {
 #[tokio::test]
 async fn prefix_is_stripped_and_headers_are_set() {
     let world = world(&[Behavior::Refuses, Behavior::Responds]);
-    configure(&world.tables, "/api", "strip-prefix header=X-A:1");
+    configure(&world.tables, "/api", "strip-prefix slash-redirect=off header=X-A:1");
     for (path, forwarded) in [("/api", "/"), ("/api?a", "/?a"), ("/api/api/b?c", "/api/b?c")] {
         let response = request(&world, &format!("GET {path}"), "X-Forwarded-Prefix: /forged\r\n").await;
         for part in [&format!("get {forwarded} http"), "x-forwarded-prefix: /api\r\n", "x-a: 1\r\n"] {
@@ -170,7 +170,7 @@ async fn http2_backend_shares_a_connection_and_keeps_trailers_under_compression(
         let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
         let _closed = builder.serve_connection(TokioIo::new(stream), service).await;
     });
-    for (encoding, tag) in [("gzip", "W/\"1\""), ("identity", "\"1\"")] {
+    for (encoding, tag) in [("gzip", "W/\"1-ingress-gzip\""), ("identity", "\"1\"")] {
         let (head, body) = request_h2c(&world, encoding).await.into_parts();
         assert_eq!([&head.headers["etag"], &head.headers["vary"]], [tag, "Accept-Encoding"]);
         assert!(!head.headers.contains_key("server"));

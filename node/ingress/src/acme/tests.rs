@@ -1,8 +1,11 @@
 use fabric::{MachineId, NodeId};
+use raft_store::command::{self, AcmeAccount};
 use raft_store::feed::IngressRoute;
-use raft_store::state::{AcmeOrder, CertificateRecord};
+use raft_store::state::{AcmeDns, AcmeOrder, CertificateRecord};
 use smartnode_http_proxy::acme::RenewalWindow;
 
+use super::account::stored_credentials;
+use super::failure::retry_delay;
 use super::*;
 
 fn config(hosts: &[&str], certificates: Vec<CertificateRecord>) -> IngressView {
@@ -31,9 +34,7 @@ fn record(domain: &str, valid: Option<[u64; 2]>) -> CertificateRecord {
 
 #[test]
 fn certificates_are_ordered_when_due_unless_provided() {
-    let due_at = |view: &IngressView, now_ms| {
-        due_domains(view, &Checks::default(), now_ms).into_values().next().map(str::to_owned)
-    };
+    let due_at = |view: &IngressView, now_ms| first_due(view, &Checks::default(), now_ms).map(str::to_owned);
     let host = "a.example.org";
     assert_eq!(due_at(&config(&["shop", "web.acme.internal", host], vec![]), 0).as_deref(), Some(host));
     let valid = config(&[host], vec![record(host, Some([0, 900]))]);
@@ -57,10 +58,7 @@ fn certificates_are_ordered_when_due_unless_provided() {
 fn renewals_go_before_new_domains() {
     let hosts = ["a.example.org", "b.example.org", "c.example.org"];
     let view = config(&hosts, vec![record(hosts[1], Some([0, 900]))]);
-    assert_eq!(
-        [0, 800].map(|now_ms| due_domains(&view, &Checks::default(), now_ms).into_values().next().unwrap()),
-        hosts[..2]
-    );
+    assert_eq!([0, 800].map(|now_ms| first_due(&view, &Checks::default(), now_ms).unwrap()), hosts[..2]);
 }
 
 #[test]
@@ -91,7 +89,11 @@ const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
 fn first_due<'a>(view: &'a IngressView, checks: &Checks, now_ms: u64) -> Option<&'a str> {
-    due_domains(view, checks, now_ms).into_values().next()
+    let mut coverage = Coverage::default();
+    coverage.update(&view.certificates);
+    let local =
+        Local { checks, origin: &Origin::new("production", 100), coverage: &coverage, has_provider: &|_, _| false };
+    due_domains(view, &local, now_ms).into_values().next().map(|domains| domains[0])
 }
 
 /// Checks in which the server has suggested these days for [`HOST`], at time 0.
@@ -148,4 +150,28 @@ fn new_cname_record_ends_the_back_off_once() {
     let (lookup, check) = checks.next_due(true, 0).unwrap();
     let retries = [Some(false), Some(true), None, Some(true)].map(|found| check.set_delegated(found, 0));
     assert_eq!((lookup, retries), (Lookup::Cname, [false, true, false, false]));
+}
+
+#[test]
+fn certificate_from_another_directory_is_replaced_once() {
+    let is_due = |chain: String, directories: &[&str]| {
+        let mut record = record(HOST, Some([0, 900]));
+        record.certificate.as_mut().unwrap().chain = chain;
+        let accounts =
+            directories.iter().map(|it| AcmeAccount { directory: (*it).into(), credentials: None }).collect();
+        first_due(&IngressView { accounts, ..config(&[HOST], vec![record]) }, &Checks::default(), 200).is_some()
+    };
+    let from = |directory, issued_ms| Origin::new(directory, 0).label("", issued_ms);
+    assert!(is_due(from("staging", 99), &[]));
+    assert!(!is_due(from("staging", 101), &[]), "nodes with different directories must not take turns");
+    assert!(!is_due(from("production", 99), &["production", "staging"]));
+    assert!(is_due(String::new(), &["production", "staging"]));
+    assert!(!is_due(String::new(), &["production"]));
+}
+
+#[test]
+fn further_name_in_a_self_signed_certificate_is_ordered() {
+    let certificates = vec![crate::coverage::tests::uploaded(&["example.org", HOST], 900)];
+    let view = IngressView { certificates, ..config(&[HOST], vec![]) };
+    assert_eq!(first_due(&view, &Checks::default(), 0), Some(HOST));
 }

@@ -1,8 +1,10 @@
 //! The half of the ingress that runs in the proxy process. It has no access to the ledger or to other nodes.
 
+mod recording;
 mod session_cache;
 mod upstreams;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -10,11 +12,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::model::Name;
-use fabric::{Clock, KernelClock, MachineId, wire};
+use fabric::{Clock, KernelClock, MachineId, NodeId, wire};
 use parking_lot::Mutex;
 use prometheus_client::encoding::text::encode_registry;
 use prometheus_client::registry::Registry;
 use raft_store::feed::{IngressRoute, IngressView};
+use smartnode_http_proxy::balancer::continue_rotations;
 use smartnode_http_proxy::forwarded::TrustedProxies;
 use smartnode_http_proxy::metrics::IngressMetrics;
 use smartnode_http_proxy::server::{Proxy, Scheme};
@@ -24,8 +27,9 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use self::recording::Recording;
 use self::upstreams::{NodeUpstreams, RoutedMachine};
-use crate::proxy_messages::{ProxyRatesV1, ProxyUsageV1, RouteStatus, TableInputs};
+use crate::proxy_messages::{ProxyRatesV1, ProxySettings, ProxyUsageV1, RouteStatus, TableInputs};
 use crate::rates::{REPORT_INTERVAL, TableMeter};
 use crate::routes::TableBuilder;
 
@@ -40,6 +44,7 @@ struct State {
     builder: TableBuilder,
     view: IngressView,
     status: RouteStatus,
+    settings: ProxySettings,
     is_daemon_down: bool,
     /// The machine ports to which idle connections are kept, sorted.
     endpoints: Vec<MachinePort>,
@@ -50,6 +55,7 @@ pub struct IngressServer {
     context: Arc<Context>,
     upstreams: Arc<NodeUpstreams>,
     metrics: IngressMetrics,
+    recording: Arc<Recording>,
     tables: watch::Sender<Arc<Table>>,
     state: Mutex<State>,
     /// Created with the first table, so that it costs nothing on a node without an ingress.
@@ -64,21 +70,30 @@ impl IngressServer {
     pub fn new(context: Arc<Context>) -> Arc<Self> {
         let upstreams = Arc::new(NodeUpstreams::new(context.clone()));
         let (metrics, tables, state, proxy) = Default::default();
-        Arc::new(IngressServer { context, upstreams, metrics, tables, state, proxy })
+        let recording = Recording::new(context.clone());
+        Arc::new(IngressServer { context, upstreams, metrics, recording, tables, state, proxy })
     }
 
     fn rebuild(&self, state: &mut State) {
-        let State { builder, view, status, is_daemon_down, endpoints } = state;
-        let is_reachable = |node| node == self.context.node || !*is_daemon_down;
+        let State { builder, view, status, settings, is_daemon_down, endpoints } = state;
+        let is_reachable = |node| node == self.context.node || !*is_daemon_down && self.context.is_reachable(node);
         let is_ready = |node, machine| {
             is_reachable(node)
                 && (node == crate::site_routes::REMOTE_NODE || status.ready.binary_search(&machine).is_ok())
         };
         let now_ms = KernelClock.wall().as_millis() as u64;
+        builder.is_level_5 = status.is_level_5;
         let mut table = builder.build(view, &self.metrics, (now_ms, status.https_port), is_ready);
         for vhost in table.hosts.values_mut() {
             vhost.account = self.context.budgets.account(payer(status, &vhost.tenant));
+            vhost.access_log = self.recording.for_host(vhost);
         }
+        table.default_host.clone_from(&settings.default_host);
+        table.client_idle_timeout = settings.client_idle_timeout_ms.map(Duration::from_millis);
+        continue_rotations(&mut table, &self.tables.borrow());
+        // A recent readiness report would keep the machine's connections in use.
+        let unreachable = table.targets().filter(|target| !is_reachable(target.endpoint.node));
+        unreachable.filter(|target| target.load.is_reported_ready()).for_each(|target| target.load.penalize());
         *endpoints = table.endpoints().filter(|endpoint| is_reachable(endpoint.node)).collect();
         endpoints.sort();
         self.tables.send_replace(Arc::new(table));
@@ -99,6 +114,12 @@ impl IngressServer {
                 sleep(PRUNE_INTERVAL).await;
                 self.prune(&self.state.lock());
             }
+            self.rebuild(&mut self.state.lock());
+        }
+    }
+
+    async fn follow_reachability(self: Arc<Self>, mut nodes: watch::Receiver<BTreeSet<NodeId>>) {
+        while nodes.changed().await.is_ok() {
             self.rebuild(&mut self.state.lock());
         }
     }
@@ -129,13 +150,15 @@ impl IngressServer {
 #[async_trait]
 impl HttpServer for IngressServer {
     fn set_table(self: Arc<Self>, table: &[u8]) -> io::Result<()> {
-        let TableInputs { view, trusted, status } = decode_table(table)?;
+        let TableInputs { view, trusted, settings, status } = decode_table(table)?;
         let view = IngressView::decode((0, 0), &view).map_err(io::Error::other)?;
         if self.proxy.get().is_none() {
             let proxy = Proxy::new(self.upstreams.clone(), self.tables.subscribe(), TrustedProxies(trusted));
             let _ = self.proxy.set(proxy.map_err(io::Error::other)?);
             tokio::spawn(self.clone().maintain());
             tokio::spawn(self.clone().report());
+            tokio::spawn(self.clone().follow_reachability(self.context.watch_unreachable()));
+            self.recording.start();
         }
         let machine = |route: &IngressRoute| RoutedMachine {
             id: route.machine,
@@ -146,7 +169,7 @@ impl HttpServer for IngressServer {
         machines.sort_by_key(|machine| machine.id);
         self.upstreams.set_machines(machines);
         let mut state = self.state.lock();
-        (state.view, state.status) = (view, status);
+        (state.view, state.status, state.settings) = (view, status, settings);
         self.rebuild(&mut state);
         Ok(())
     }
@@ -170,6 +193,8 @@ impl HttpServer for IngressServer {
     fn metrics(&self) -> String {
         let (mut registry, mut text) = (Registry::with_prefix("smartnode"), String::new());
         self.metrics.register(&mut registry);
+        self.recording.register(&mut registry);
+        self.context.tunnels.register(&mut registry);
         // Writing to a string cannot fail.
         let _ = encode_registry(&mut text, &registry);
         text
@@ -179,6 +204,7 @@ impl HttpServer for IngressServer {
         if let Some(proxy) = self.proxy.get() {
             proxy.drain().await;
             proxy.prune(|_| false);
+            self.recording.finish().await;
             self.report_usage().await;
         }
     }

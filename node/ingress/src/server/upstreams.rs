@@ -1,11 +1,12 @@
-//! Connects the ingress to machines: directly on this node, and through the daemon on any other.
+//! Connects the ingress to machines: directly on this node, and through a tunnel on any other.
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use fabric::model::{Name, PortKind};
+use fabric::model::Name;
 use fabric::{Digest, MachineId, wire};
 use parking_lot::Mutex;
 use smartnode_agent::{EXPOSED_PORT, READY_TIMEOUT};
@@ -47,6 +48,12 @@ fn find(machines: &[RoutedMachine], id: MachineId) -> Option<&RoutedMachine> {
     machines.binary_search_by_key(&id, |machine| machine.id).ok().map(|at| &machines[at])
 }
 
+/// Keeps the kind of the socket's error, from which the access log derives its cause.
+fn with_source_kind(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
+    let kind = error.source().and_then(|source| source.downcast_ref::<io::Error>()).map(io::Error::kind);
+    io::Error::new(kind.unwrap_or(io::ErrorKind::Other), error)
+}
+
 impl NodeUpstreams {
     pub(super) fn new(context: Arc<Context>) -> Self {
         NodeUpstreams { context, machines: Mutex::default(), waking: Mutex::default(), sessions: Mutex::default() }
@@ -62,10 +69,10 @@ impl NodeUpstreams {
     }
 
     async fn connect_remote(&self, target: MachinePort, kind: StreamKindV1) -> io::Result<Box<dyn Duplex>> {
-        let MachinePort { machine, node, port } = target;
+        let MachinePort { machine, node, port, .. } = target;
         let payer = find(&self.machines.lock(), machine).and_then(|machine| machine.payer.clone());
         let request = ConnectV1 { kind, node, machine, port: port.unwrap_or(EXPOSED_PORT), client: None, payer };
-        Ok(Box::new(self.context.connect_remote(&request).await?))
+        Ok(Box::new(self.context.connect_upstream(&request).await?))
     }
 }
 
@@ -76,17 +83,22 @@ impl Upstreams for NodeUpstreams {
             return Err(io::Error::other("the machine is not healthy"));
         }
         if target.node != self.context.node {
-            return self.connect_remote(target, StreamKindV1::Upstream).await;
+            let kind = if target.from_network { StreamKindV1::NetworkUpstream } else { StreamKindV1::Upstream };
+            return self.connect_remote(target, kind).await;
         }
         let port = target.port.or_else(|| find(&self.machines.lock(), target.machine)?.exposed_port);
         let port = port.ok_or_else(|| io::Error::other("the machine has not started yet"))?;
-        let stream = self.context.machines.connect(target.machine, PortKind::Tcp, port, None).await;
-        Ok(Box::new(stream.map_err(io::Error::other)?))
+        let stream = self.context.machines.connect_ingress(target.machine, port, target.from_network).await;
+        Ok(Box::new(stream.map_err(with_source_kind)?))
     }
 
     async fn connect_when_ready(&self, target: MachinePort) -> io::Result<Box<dyn Duplex>> {
         if target.node != self.context.node {
-            return self.connect_remote(target, StreamKindV1::UpstreamWhenReady).await;
+            let kind = match target.from_network {
+                true => StreamKindV1::NetworkUpstreamWhenReady,
+                false => StreamKindV1::UpstreamWhenReady,
+            };
+            return self.connect_remote(target, kind).await;
         }
         let start = Instant::now();
         while start.elapsed() < READY_TIMEOUT {
@@ -117,6 +129,10 @@ impl Upstreams for NodeUpstreams {
             }
             sleep(RETRY_DELAY).await;
         }
+    }
+
+    fn spool_dir(&self) -> PathBuf {
+        self.context.data_dir.clone()
     }
 
     async fn wake(&self, host: &str, path: &str) {

@@ -36,9 +36,11 @@ fn forecast_notes(node: &Name, loss: &DataLoss) -> Vec<String> {
 
 impl Migrator {
     fn schedule_shutdown(&self) {
-        let shutdown = self.cluster.shutdown().clone();
+        let (shutdown, agent) = (self.cluster.shutdown().clone(), self.agent.clone());
         tokio::spawn(async move {
             tokio::time::sleep(SHUTDOWN_DELAY).await;
+            // The lease is renewed only until the shutdown.
+            agent.drain_tunnels().await;
             shutdown.cancel();
         });
     }

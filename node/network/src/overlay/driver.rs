@@ -262,6 +262,7 @@ impl Overlay {
         }
         let mut errors = BTreeMap::new();
         let obsolete: Vec<Vni> = open.keys().filter(|vni| !networks.contains(vni)).copied().collect();
+        let mut is_rebuilt = remove_stale || !obsolete.is_empty();
         for vni in obsolete {
             self.0.plane.remove_network(vni);
             match open[&vni].switch.close().await {
@@ -274,6 +275,7 @@ impl Overlay {
         }
         for wanted in planned {
             let vni = wanted.plan.network.vni;
+            is_rebuilt |= open.get(&vni).is_none_or(|it| !it.has_members || it.plan.network != wanted.plan.network);
             let result = self.reconcile_one(&mut open, vni, wanted, view.at.1).await;
             let checked = match open.get_mut(&vni).filter(|_| result.is_ok()) {
                 Some(opened) => opened.repair_attachments(vni, &view, runtime).await,
@@ -285,6 +287,13 @@ impl Overlay {
             }
         }
         *self.0.failures.lock() = errors;
+        // Without this node's record, the previous daemon's standby has the better names.
+        if view.node.is_some() && (self.0.planner.lock().take_name_changes() || is_rebuilt) {
+            let unbalanced = open.iter().filter(|(_, it)| it.services_error.is_some()).map(|(vni, _)| *vni);
+            let (planner, unbalanced) = (self.0.planner.clone(), unbalanced.collect::<Vec<_>>());
+            let source = Arc::new(move || planner.lock().name_snapshot(&unbalanced));
+            self.0.switches.update_dns_standby(&Vec::from_iter(networks), source);
+        }
         drop(open);
         self.0.view.send_if_modified(|current| !Arc::ptr_eq(&std::mem::replace(current, view.clone()), &view));
         failures

@@ -1,9 +1,12 @@
 //! Switches on the real host, implemented with [`netvirt::switch`].
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::io;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use fabric::model::{Subnet, Vni};
@@ -14,11 +17,14 @@ use netvirt::dns::server::Server;
 use netvirt::netns::Netns;
 use netvirt::plane::{Bridge, Plane};
 use netvirt::switch::{
-    self, EgressGateway, EgressPolicy, LabelsByAddress, MachineFirewall, Port, PortTable, Service, SwitchError,
+    self, EgressGateway, EgressPolicy, HostFirewall, LabelsByAddress, MachineFirewall, Port, PortTable, RulesetChange,
+    RulesetWatch, Service, SwitchError,
 };
 use netvirt::tap::Tap;
+use smartnode_proxy::dns::{DnsStandby, SnapshotSource};
 use tokio::net::TcpListener;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Notify, watch};
+use tokio::time::timeout;
 
 use super::lan::Lan;
 use super::{Switch, Switches};
@@ -26,12 +32,15 @@ use crate::error::NetworkError;
 
 /// Counter name for frames dropped by the firewall, in addition to those of [`netvirt::drops::Reason`].
 const DENIED: &str = "denied";
+/// Minimum time between checks of the host's ruleset, which other software may change constantly.
+const RULESET_PAUSE: Duration = Duration::from_millis(500);
 
 /// Creates switches in network namespaces whose names identify the node.
 #[derive(Debug)]
 pub struct HostSwitches {
     prefix: String,
     egress: Arc<SharedEgress>,
+    dns: Arc<DnsStandby>,
 }
 
 /// Egress through the host, shared by all networks.
@@ -39,6 +48,8 @@ pub struct HostSwitches {
 struct SharedEgress {
     node: NodeId,
     state: Mutex<EgressState>,
+    /// Set while the node has rules on the host.
+    firewall: watch::Sender<Option<HostFirewall>>,
 }
 
 #[derive(Debug, Default)]
@@ -58,6 +69,7 @@ impl SharedEgress {
             Some(uplink) => uplink,
             None => {
                 let uplink = uplink.insert(EgressGateway::open(self.node, nodes).await?);
+                self.firewall.send_replace(Some(uplink.firewall()));
                 // The first machine may contact the cluster's ports as soon as it starts.
                 if let Some(ports) = ports.as_ref().filter(|ports| !ports.reach.nodes.is_empty()) {
                     let _retried_and_reported_later = uplink.set_ports(ports).await;
@@ -68,6 +80,44 @@ impl SharedEgress {
         uplink.connect(switch, config, ports.as_ref().map(|ports| &ports.reach)).await
     }
 
+    /// `has_changed` is set if other software has changed the ruleset.
+    async fn apply_rules(&self, state: &mut EgressState, has_changed: bool) -> Result<(), SwitchError> {
+        let Some(uplink) = &mut state.uplink else { return Ok(()) };
+        if has_changed {
+            uplink.invalidate_firewall();
+        }
+        let result = uplink.apply_rules(&state.nodes).await;
+        let (firewall, may_differ) = (uplink.firewall(), uplink.take_legacy_poll() || has_changed);
+        self.firewall.send_if_modified(|current| current.replace(firewall) != Some(firewall) || may_differ);
+        result
+    }
+
+    async fn watch_ruleset(&self, changed: &Notify, deleted: &Notify) -> io::Result<Infallible> {
+        let ruleset = RulesetWatch::open(self.node)?;
+        loop {
+            let change = ruleset.changed().await?;
+            // While this is borrowed, the node cannot start to remove its rules.
+            let firewall = self.firewall.borrow();
+            if change == RulesetChange::TableDeleted && firewall.is_some() {
+                if let Err(error) = ruleset.resume_nat() {
+                    tracing::debug!(%error, "failed to resume NAT; open connections may be reset");
+                }
+                deleted.notify_one();
+            }
+            changed.notify_one();
+        }
+    }
+
+    async fn restore_rules(&self, changed: &Notify, deleted: &Notify) {
+        loop {
+            changed.notified().await;
+            if let Err(error) = self.apply_rules(&mut *self.state.lock().await, true).await {
+                tracing::debug!(%error, "failed to restore the host's rules; retrying in the next pass");
+            }
+            let _timed_out = timeout(RULESET_PAUSE, deleted.notified()).await;
+        }
+    }
+
     /// Removes a network's egress. For the last network, also removes the shared host setup.
     async fn disable(&self, vni: Vni, has_other_networks: bool) -> Result<(), SwitchError> {
         let uplink = &mut self.state.lock().await.uplink;
@@ -75,6 +125,7 @@ impl SharedEgress {
             uplink.disconnect(vni).await?;
         }
         if !has_other_networks {
+            self.firewall.send_replace(None);
             EgressGateway::close(self.node).await?;
             *uplink = None;
         }
@@ -85,9 +136,9 @@ impl SharedEgress {
 impl HostSwitches {
     /// Creates the switch factory for `node`. The node id goes into the namespace names, because several nodes may
     /// share a host.
-    pub fn new(node: NodeId) -> Self {
-        let egress = SharedEgress { node, state: Mutex::default() };
-        HostSwitches { prefix: switch::namespace_prefix(node), egress: Arc::new(egress) }
+    pub fn new(node: NodeId, dns: Arc<DnsStandby>) -> Self {
+        let egress = SharedEgress { node, state: Mutex::default(), firewall: watch::Sender::default() };
+        HostSwitches { prefix: switch::namespace_prefix(node), egress: Arc::new(egress), dns }
     }
 
     fn netns_name(&self, vni: Vni) -> String {
@@ -103,7 +154,7 @@ impl Switches for HostSwitches {
         }
         let name = self.netns_name(network.vni);
         let switch = switch::Switch::open(&name, network, ports).await?;
-        let names = switch.start_dns()?;
+        let names = self.dns.start_server(network.vni, switch.bind_dns(&self.dns.sockets(network.vni))?)?;
         Ok(Arc::new(HostSwitch {
             prefix: self.prefix.clone(),
             name,
@@ -124,6 +175,7 @@ impl Switches for HostSwitches {
             }
         }
         if had_any && networks.is_empty() {
+            self.egress.firewall.send_replace(None);
             EgressGateway::close(self.egress.node).await?;
         }
         result
@@ -146,14 +198,27 @@ impl Switches for HostSwitches {
         // Hold the lock while the rules change, so that a network opened concurrently cannot install outdated rules.
         let mut state = self.egress.state.lock().await;
         state.nodes.clone_from(nodes);
-        match &mut state.uplink {
-            Some(uplink) => uplink.apply_rules(nodes).await.map_err(NetworkError::from),
-            None => Ok(()),
+        self.egress.apply_rules(&mut state, false).await.map_err(NetworkError::from)
+    }
+
+    async fn guard_rules(&self) {
+        let (changed, deleted) = (Notify::new(), Notify::new());
+        tokio::select! {
+            biased;
+            result = self.egress.watch_ruleset(&changed, &deleted) => {
+                let Err(error) = result;
+                tracing::debug!(%error, "failed to watch the nftables ruleset; polling it");
+            }
+            () = self.egress.restore_rules(&changed, &deleted) => {}
         }
     }
 
-    async fn has_input_firewall(&self) -> Option<bool> {
-        self.egress.state.lock().await.uplink.as_ref().map(EgressGateway::has_input_firewall)
+    fn update_dns_standby(&self, networks: &[Vni], source: SnapshotSource) {
+        self.dns.update(networks, source);
+    }
+
+    fn firewall(&self) -> watch::Receiver<Option<HostFirewall>> {
+        self.egress.firewall.subscribe()
     }
 
     async fn set_ports(&self, table: PortTable) -> Result<(), NetworkError> {
@@ -161,7 +226,7 @@ impl Switches for HostSwitches {
         let table = ports.insert(table);
         let Some(uplink) = uplink else { return Ok(()) };
         // A firewall may have been found since the table was planned.
-        table.has_input_firewall |= uplink.has_input_firewall();
+        table.has_input_firewall |= uplink.firewall().filters_input;
         uplink.set_ports(table).await.map_err(NetworkError::from)
     }
 }

@@ -83,16 +83,31 @@ pub(super) struct Members {
     /// The services whose backends [`Members::settle`] must choose again.
     outdated: Vec<String>,
     changes: MemberChanges,
+    /// Set whenever a DNS response may have changed.
+    pub has_new_names: bool,
 }
 
 impl Members {
     pub(super) fn new(me: NodeId, network: NetworkRecord) -> Self {
         let (extras, machines, services, floating, index, warmups, outdated, changes) = Default::default();
-        Members { me, network, extras, machines, services, floating, index, warmups, outdated, changes }
+        Members {
+            me,
+            network,
+            extras,
+            machines,
+            services,
+            floating,
+            index,
+            warmups,
+            outdated,
+            changes,
+            has_new_names: true,
+        }
     }
 
     /// Adds or replaces the members in `view`, and removes the other members of `changed`.
     pub(super) fn update(&mut self, mut view: NetworkView, changed: &ChangedMembers, conditions: &Conditions<'_>) {
+        self.has_new_names = true;
         view.neighbours.sort_by_key(|it| it.machine);
         for id in &changed.machines {
             if view.neighbours.binary_search_by_key(id, |it| it.machine).is_err() {
@@ -166,6 +181,7 @@ impl Members {
         outdated.extend(machines.iter().filter_map(|id| service_of(&self.machines.get(id)?.neighbour)));
         outdated.sort();
         outdated.dedup();
+        self.has_new_names |= !outdated.is_empty();
         outdated.iter().for_each(|name| self.choose_backends(name, conditions));
         let floating = self.extras.floating.iter();
         let floating: Vec<Service> =
@@ -258,6 +274,21 @@ impl Members {
             Some((_, floating)) if addresses.is_empty() && is_balanced => floating.addresses.clone(),
             _ => addresses,
         }
+    }
+
+    /// All names that [`Members::addresses_of`] may resolve, and all addresses that [`Members::name_at`] does.
+    pub(super) fn dns_keys(&self) -> (BTreeSet<String>, Vec<IpAddr>) {
+        let mut names: BTreeSet<String> = self.extras.floating.iter().map(|(name, _)| name.clone()).collect();
+        let mut addresses = Vec::new();
+        for (key, _) in &self.index {
+            match key {
+                Key::Local => {}
+                Key::Address(address) => addresses.push(*address),
+                Key::Name(name) => names.extend([name.clone()]),
+                Key::Alias(alias) => names.extend([alias.clone(), format!("{TASKS_LABEL}.{alias}")]),
+            }
+        }
+        (names, addresses)
     }
 
     fn alias_addresses(&self, alias: &str, is_balanced: bool) -> Vec<IpAddr> {

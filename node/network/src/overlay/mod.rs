@@ -22,9 +22,11 @@ use fabric::model::{GuestNic, Subnet, Vni};
 use netvirt::directory::Network;
 use netvirt::dns::DnsZone;
 use netvirt::plane::{Bridge, Plane};
-use netvirt::switch::{EgressPolicy, LabelsByAddress, MachineFirewall, Port, PortTable, Service};
+use netvirt::switch::{EgressPolicy, HostFirewall, LabelsByAddress, MachineFirewall, Port, PortTable, Service};
 use netvirt::tap::Tap;
+use smartnode_proxy::dns::SnapshotSource;
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 
 pub use self::host::HostSwitches;
 use crate::error::NetworkError;
@@ -54,10 +56,17 @@ pub trait Switches: Send + Sync {
     /// stay blocked.
     async fn block_addresses(&self, nodes: &BTreeSet<IpAddr>) -> Result<(), NetworkError>;
 
-    /// Whether other software filters the host's incoming connections. `None` while the host forwards no packets for
-    /// this node, as before its first network.
-    async fn has_input_firewall(&self) -> Option<bool> {
-        None
+    /// Restores this node's rules as soon as other software changes the host's ruleset. Returns if the kernel does not
+    /// report changes, which leaves the periodic [`Switches::block_addresses`].
+    async fn guard_rules(&self) {}
+
+    /// Updates the names that resolve in `networks` while no daemon runs.
+    fn update_dns_standby(&self, _networks: &[Vni], _source: SnapshotSource) {}
+
+    /// The host's firewall, or `None` while the node has no network. Marked as changed whenever other software has
+    /// changed the ruleset, once this node has restored its own rules.
+    fn firewall(&self) -> watch::Receiver<Option<HostFirewall>> {
+        watch::channel(None).1
     }
 
     /// Sets the kernel's rules for published ports. They are in effect while the node has a network.

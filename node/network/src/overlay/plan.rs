@@ -12,6 +12,7 @@ use netvirt::switch::{EgressPolicy, LabelsByAddress, MachineFirewall, Port, Serv
 use raft_store::feed::{FeedView, Neighbour, NetworkUpdate};
 use raft_store::state::ChangedMembers;
 use smartnode_cluster::Health;
+use smartnode_proxy::dns::{NameSnapshot, NetworkNames};
 use tokio::time::Instant;
 
 use super::members::{Conditions, Members};
@@ -181,6 +182,21 @@ impl Planner {
         content
     }
 
+    /// Whether a DNS response may have changed since the previous call.
+    pub(super) fn take_name_changes(&mut self) -> bool {
+        let mut has_changed = false;
+        for members in self.networks.iter_mut().flat_map(|it| &mut it.members) {
+            has_changed |= std::mem::take(&mut members.has_new_names);
+        }
+        has_changed
+    }
+
+    /// All DNS names. This host cannot forward the service addresses of the `unbalanced` networks.
+    pub(super) fn name_snapshot(&self, unbalanced: &[Vni]) -> NameSnapshot {
+        let networks = self.networks.iter().map(|it| it.names(!unbalanced.contains(&it.record().vni)));
+        NameSnapshot { networks: networks.collect(), multihomed: self.multihomed.clone() }
+    }
+
     /// The networks whose names a client of `vni` can resolve, in order of precedence. A machine in several networks
     /// can resolve names from all of them, whichever network's DNS server it queries.
     pub(super) fn visible_to(&self, vni: Vni, client: IpAddr) -> impl Iterator<Item = &Members> {
@@ -198,6 +214,25 @@ impl Topology {
     /// The networks of the same tenant. Another tenant could inject DNS names, or labels that match firewall rules.
     fn trusted(&self) -> impl Iterator<Item = &Members> {
         self.members.iter().filter(move |it| it.network.tenant == self.record().tenant)
+    }
+
+    fn names(&self, is_balanced: bool) -> NetworkNames {
+        let (mut addresses, mut names) = (BTreeMap::new(), BTreeMap::new());
+        for members in self.trusted() {
+            let (own_names, own_addresses) = members.dns_keys();
+            for name in own_names {
+                let found = members.addresses_of(&name, is_balanced);
+                if !found.is_empty() {
+                    addresses.entry(name).or_insert(found);
+                }
+            }
+            for (address, name) in own_addresses.into_iter().filter_map(|ip| Some((ip, members.name_at(ip)?))) {
+                names.entry(address).or_insert(name);
+            }
+        }
+        let NetworkRecord { vni, tenant, subnets, .. } = self.record();
+        let (addresses, names) = (addresses.into_iter().collect(), names.into_iter().collect());
+        NetworkNames { vni: *vni, tenant: tenant.to_string(), subnets: subnets.clone(), addresses, names }
     }
 
     fn settle(&mut self, before: &Health, conditions: &Conditions<'_>) -> Option<Delta> {

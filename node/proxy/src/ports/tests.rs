@@ -1,3 +1,5 @@
+use std::collections::BTreeSet;
+
 use async_trait::async_trait;
 use fabric::NodeId;
 use tempfile::TempDir;
@@ -7,6 +9,7 @@ use super::*;
 use crate::relay::{Backend, Relay};
 
 const CLOSED_PORT: u16 = 9;
+const CUT_OFF: NodeId = NodeId([9; 32]);
 const HEALTHY: MachineId = MachineId([1; 16]);
 const UNHEALTHY: MachineId = MachineId([2; 16]);
 const UNKNOWN: MachineId = MachineId([3; 16]);
@@ -16,7 +19,7 @@ struct Echo;
 
 #[async_trait]
 impl Backend for Echo {
-    async fn connect(&self, request: &ConnectV1) -> io::Result<Box<dyn Duplex>> {
+    async fn connect(&self, request: &ConnectV1, _: Option<crate::Ticket>) -> io::Result<Box<dyn Duplex>> {
         if request.port == CLOSED_PORT {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
@@ -28,8 +31,16 @@ impl Backend for Echo {
         Ok(Box::new(near))
     }
 
+    async fn tcp_endpoint(&self, _: NodeId) -> io::Result<Option<crate::Endpoint>> {
+        Ok(None)
+    }
+
     async fn is_healthy(&self, _: NodeId, machine: MachineId) -> io::Result<bool> {
         if machine == UNKNOWN { Err(io::ErrorKind::TimedOut.into()) } else { Ok(machine == HEALTHY) }
+    }
+
+    fn unreachable_nodes(&self) -> watch::Receiver<BTreeSet<NodeId>> {
+        watch::channel(BTreeSet::from([CUT_OFF])).1
     }
 
     async fn call(&self, _: &[u8]) -> io::Result<Vec<u8>> {
@@ -41,14 +52,14 @@ struct Node {
     dir: TempDir,
     connections: Connections,
     listeners: Vec<Box<dyn Send>>,
-    _relay: Relay,
+    relay: Relay,
 }
 
 impl Node {
     fn new() -> Self {
         let (dir, mut relay) = (tempfile::tempdir().unwrap(), Relay::new(Arc::new(Echo)));
         relay.listen(dir.path()).unwrap();
-        Node { dir, connections: Connections::new().unwrap(), listeners: vec![], _relay: relay }
+        Node { dir, connections: Connections::new().unwrap(), listeners: vec![], relay }
     }
 
     /// Publishes a port whose first machine refuses connections. Each owner may have two connections.
@@ -126,4 +137,43 @@ async fn connection_outlives_its_listener_until_the_port_is_unpublished() {
     assert!(connect(&port).await.is_err());
     port.unpublish();
     assert!(timeout(fabric::testing::deadline(), client.read_u8()).await.unwrap().is_err());
+}
+
+#[tokio::test]
+async fn proxy_header_names_the_local_address_of_a_wildcard_listener() {
+    let mut node = Node::new();
+    let model = node.publish("acme", true);
+    let socket = netvirt::proxy::bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = socket.local_addr().unwrap();
+    let wildcard = ListenerV1 { address: ([0, 0, 0, 0], address.port()).into(), ..model.listener };
+    let port = Port::new(model.context.clone(), wildcard);
+    port.set_route(&model.routing.borrow().route);
+    let _accepting = port.listen(socket.into(), &node.connections).unwrap();
+    let (mut client, mut header) = (TcpStream::connect(address).await.unwrap(), String::new());
+    client.shutdown().await.unwrap();
+    client.read_to_string(&mut header).await.unwrap();
+    assert!(header.starts_with("PROXY TCP4 127.0.0.1 127.0.0.1 "), "{header}");
+}
+
+#[tokio::test]
+async fn machine_on_an_unreachable_node_is_the_last_resort() {
+    let mut node = Node::new();
+    let port = node.publish("acme", false);
+    let (context, mut unreachable) = (port.context.clone(), port.context.watch_unreachable());
+    tokio::spawn(async move { context.follow_unreachable().await });
+    unreachable.changed().await.unwrap();
+    let target = |node| PortTarget { node, machine: HEALTHY, is_node_up: true, is_ready: true, ..Default::default() };
+    port.set_route(&PortRoute { targets: [CUT_OFF, NodeId::default()].map(target).into(), ..PortRoute::default() });
+    for _ in 0..2 {
+        assert_ne!(port.connect(port.listener.address).await.1.node, CUT_OFF);
+    }
+}
+
+#[tokio::test]
+async fn stopping_daemon_serves_a_recent_client_and_then_resets_it() {
+    let mut node = Node::new();
+    let mut client = connect(&node.publish("acme", false)).await.unwrap();
+    let ((), echoed) = tokio::join!(node.relay.stop(), echo(&mut client));
+    echoed.unwrap();
+    assert_eq!(client.read_u8().await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
 }

@@ -1,7 +1,7 @@
 //! Detects open client connections to a machine from the kernel's socket table.
 //!
 //! The table covers all inbound connections: those from the machine's networks, and those from published ports and the
-//! ingress, which arrive at its loopback address. Outbound connections do not count.
+//! ingress, which arrive on its loopback interface. Outbound connections do not count.
 #![expect(clippy::disallowed_methods, reason = "reads the kernel's list of sockets")]
 
 use std::collections::BTreeSet;

@@ -10,7 +10,7 @@ use std::os::fd::OwnedFd;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
 
-use super::dial::Destination;
+use super::dial::{Destination, is_external};
 use super::reply_routing::in_namespace;
 use crate::client_ip;
 use crate::protocol::Request;
@@ -30,7 +30,8 @@ impl Destination {
         let pid = updates.borrow().line.pid;
         let namespace = self.request(Request::Network).await?;
         let refused = |source| RuntimeError::Connect { id, port, source };
-        let client = match client {
+        let is_external = client.is_some_and(is_external);
+        let client = match self.preservable(client) {
             Some(client) if self.udp_rules.load(id, pid, &namespace).await => Some(client),
             _ => None,
         };
@@ -38,7 +39,7 @@ impl Destination {
             Some(guest) => {
                 in_namespace(&namespace, || connect_socket(SocketAddr::new(guest, port), None)).and_then(into_async)
             }
-            None => connect_in(&namespace, port, client),
+            None => connect_in(&namespace, port, client, is_external),
         };
         let socket = socket.map_err(refused)?;
         let (near, far) = tokio::io::duplex(FRAME_BYTES_MAX);
@@ -60,7 +61,12 @@ impl Destination {
 
 /// Connects a socket to a UDP port in a network namespace. Fails with [`io::ErrorKind::ConnectionRefused`] if nothing
 /// listens there.
-fn connect_in(namespace: &OwnedFd, port: u16, client: Option<SocketAddr>) -> io::Result<tokio::net::UdpSocket> {
+fn connect_in(
+    namespace: &OwnedFd,
+    port: u16,
+    client: Option<SocketAddr>,
+    is_external: bool,
+) -> io::Result<tokio::net::UdpSocket> {
     let inside = || {
         let tables = ["udp", "udp6"].map(|name| fs::read_to_string(format!("/proc/thread-self/net/{name}")));
         let tables: String = tables.into_iter().flatten().collect();
@@ -68,9 +74,15 @@ fn connect_in(namespace: &OwnedFd, port: u16, client: Option<SocketAddr>) -> io:
         // A server bound to `::` may be IPv6-only and unable to serve IPv4 clients. Detect this by checking whether the
         // port can still be bound for IPv4.
         let is_free = || !bound.iter().any(IpAddr::is_ipv4) && UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).is_ok();
-        let accepted = client.filter(|client| client.is_ipv6() || !is_free());
-        let preserved = accepted.and_then(|client| Some((client, reply_source_ip(client)?)));
-        let attempts = candidate_addresses(&bound, preserved).into_iter();
+        let is_accepted = |source: &SocketAddr| source.is_ipv6() || !is_free();
+        let preserved = client.filter(is_accepted).and_then(|client| {
+            let unrouted = || client_ip::add_unrouted_reply_rule(client.ip(), port).ok();
+            Some((client, reply_source_ip(client).or_else(unrouted)?))
+        });
+        let node = client_ip::NODE_ADDRESSES.into_iter().map(|ip| SocketAddr::new(ip, 0));
+        let node = node.filter(|source| is_external && is_accepted(source) && client_ip::add_node_routes().is_ok());
+        let node = node.filter_map(|source| Some((source, reply_source_ip(source)?)));
+        let attempts = candidate_addresses(&bound, preserved.into_iter().chain(node));
         let mut sockets = attempts.filter_map(|(ip, client)| connect_socket(SocketAddr::new(ip, port), client).ok());
         sockets.next().ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionRefused))
     };
@@ -99,11 +111,13 @@ fn reply_source_ip(client: SocketAddr) -> Option<IpAddr> {
     Some(connect_socket(client, None).ok()?.local_addr().ok()?.ip())
 }
 
-/// Lists the server addresses to try, in order, for a server bound to `bound`. Each is paired with the client's address
-/// if that can be used as the source. `preserved` holds the client's address and the source IP that replies to it would
-/// have.
-fn candidate_addresses(bound: &[IpAddr], preserved: Option<(SocketAddr, IpAddr)>) -> Vec<(IpAddr, Option<SocketAddr>)> {
-    let by_client = preserved.into_iter().flat_map(|(client, local)| {
+/// Lists the server addresses to try, in order, for a server bound to `bound`. Each is paired with one of the `sources`
+/// if that can be used. A source comes with the address from which a wildcard socket would reply to it.
+fn candidate_addresses(
+    bound: &[IpAddr],
+    sources: impl Iterator<Item = (SocketAddr, IpAddr)>,
+) -> impl Iterator<Item = (IpAddr, Option<SocketAddr>)> {
+    let by_client = sources.flat_map(move |(client, local)| {
         let targets = bound.iter().filter_map(move |ip| match ip {
             IpAddr::V4(ip) if ip.is_unspecified() => Some(local).filter(IpAddr::is_ipv4),
             IpAddr::V6(ip) if ip.is_unspecified() => Some(local),
@@ -122,7 +136,7 @@ fn candidate_addresses(bound: &[IpAddr], preserved: Option<(SocketAddr, IpAddr)>
         }
     }
     plain.sort_by_key(|ip| !ip.is_loopback());
-    by_client.chain(plain.into_iter().map(|ip| (ip, None))).collect()
+    by_client.chain(plain.into_iter().map(|ip| (ip, None)))
 }
 
 /// The addresses bound to a UDP port, from `/proc/net/udp` and `/proc/net/udp6`.
@@ -192,10 +206,10 @@ mod tests {
    37: 00000000000000000000000000000000:0038 00000000000000000000000000000000:0000 07 00000000:00000000 0 0
    38: 0000000000000000FFFF00000500090A:0039 00000000000000000000000000000000:0000 07 00000000:00000000 0 0
 ";
-        let found = |port, preserved| {
-            let attempts = candidate_addresses(&bound_addresses(table, port), preserved);
-            let labels =
-                attempts.iter().map(|(ip, client)| if client.is_some() { format!("{ip}!") } else { ip.to_string() });
+        let found = |port, preserved: Option<(SocketAddr, IpAddr)>| {
+            let bound = bound_addresses(table, port);
+            let attempts = candidate_addresses(&bound, preserved.into_iter());
+            let labels = attempts.map(|(ip, client)| if client.is_some() { format!("{ip}!") } else { ip.to_string() });
             labels.collect::<Vec<_>>().join(" ")
         };
         let all = ["127.0.0.1", "", "10.9.0.5", "::1 127.0.0.1 10.9.0.5", "10.9.0.5"];

@@ -47,13 +47,29 @@ impl MachineDialer {
         port: u16,
         client: Option<SocketAddr>,
     ) -> BoxFuture<Result<Box<dyn Duplex>, RuntimeError>> {
+        let found = self.find_running(id, port);
+        Box::pin(async move { found.await?.connect(kind, port, client).await })
+    }
+
+    /// See [`crate::traits::MachineConnections::connect_ingress`].
+    pub fn connect_ingress(
+        self: &Arc<Self>,
+        id: MachineId,
+        port: u16,
+        from_network: bool,
+    ) -> BoxFuture<Result<Box<dyn Duplex>, RuntimeError>> {
+        let found = self.find_running(id, port);
+        Box::pin(async move { found.await?.connect_ingress(port, from_network).await })
+    }
+
+    fn find_running(self: &Arc<Self>, id: MachineId, port: u16) -> BoxFuture<Result<Arc<Destination>, RuntimeError>> {
         let found = self.find(id);
         Box::pin(async move {
             let machine = found.await.map_err(|error| io_error("connect to the machine's supervisor")(error))?;
             if machine.status.borrow().line.display_state() != MachineState::Running {
                 return Err(RuntimeError::Connect { id, port, source: io::ErrorKind::HostUnreachable.into() });
             }
-            machine.connect(kind, port, client).await
+            Ok(machine)
         })
     }
 

@@ -21,6 +21,23 @@ impl MachineConnections for ContainerRuntime {
         self.connect_client(id, PortKind::Tcp, port, None).await
     }
 
+    async fn connect_from_network(&self, id: MachineId, port: u16) -> Result<Box<dyn Duplex>, RuntimeError> {
+        self.running_process(id).await?;
+        let machine = self.dialer.find(id).await.map_err(|source| RuntimeError::Connect { id, port, source })?;
+        machine.connect_from_network(port).await
+    }
+
+    async fn connect_ingress(
+        &self,
+        id: MachineId,
+        port: u16,
+        from_network: bool,
+    ) -> Result<Box<dyn Duplex>, RuntimeError> {
+        self.running_process(id).await?;
+        let machine = self.dialer.find(id).await.map_err(|source| RuntimeError::Connect { id, port, source })?;
+        machine.connect_ingress(port, from_network).await
+    }
+
     async fn connect_udp(&self, id: MachineId, port: u16) -> Result<Box<dyn Duplex>, RuntimeError> {
         self.connect_client(id, PortKind::Udp, port, None).await
     }

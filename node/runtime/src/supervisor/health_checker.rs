@@ -19,6 +19,7 @@ use super::{exec_helper, net};
 use crate::limits::HEALTH_TEXT_BYTES_MAX;
 use crate::process::Process;
 use crate::record::LaunchRecord;
+use crate::restart_reason::HEALTH_CHECK_FAILED;
 use crate::sys;
 
 /// Delay between process start and the first check.
@@ -74,7 +75,7 @@ impl HealthChecker {
 
     /// User-facing reason why the process is unhealthy.
     pub(crate) fn failure_reason(&self) -> String {
-        format!("health check failed {} times: {}", self.check.retries, self.last_error)
+        format!("{HEALTH_CHECK_FAILED} {} times: {}", self.check.retries, self.last_error)
     }
 
     /// Resets the health state for a new run.

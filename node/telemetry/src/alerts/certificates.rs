@@ -35,7 +35,7 @@ fn certificate_problem(record: &CertificateRecord, now_ms: u64) -> Option<(&'sta
 /// The certificates that a machine or service uses, and that have a problem by `until_ms`.
 pub(super) fn at_risk(state: &State, until_ms: u64) -> Vec<(Name, String)> {
     let failing = state.certificates.iter().filter(|(_, it)| certificate_problem(it, until_ms).is_some());
-    failing.filter(|(_, it)| state.has_route_matching(&it.tenant, &it.domain)).map(|(key, _)| key.clone()).collect()
+    failing.filter(|(_, it)| smartnode_ingress::is_certificate_routed(state, it)).map(|(key, _)| key.clone()).collect()
 }
 
 pub(crate) fn alerts(state: &State, keys: &[(Name, String)], now_ms: u64) -> Vec<Alert> {

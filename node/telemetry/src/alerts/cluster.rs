@@ -94,6 +94,10 @@ fn node_problems(name: &str, view: &NodeView, now_ms: u64) -> Vec<(&'static str,
         let skew = human::duration(Duration::from_millis(ahead_ms.unsigned_abs()));
         alerts.push(("clock", format!("clock is {skew} {side} cluster time"), on_node("timedatectl set-ntp true")));
     }
+    if view.condition.has_invalid_acme_config {
+        let message = "failed to load the file of --acme-config; certificate orders may fail".to_owned();
+        alerts.push(("acme-config", message, on_node("smartnode events | grep acme-config-invalid")));
+    }
     if let Some(ends_ms) = view.condition.certificate_expiry_ms {
         let message = match ends_ms.checked_sub(now_ms) {
             Some(left) => format!("certificate expires in {}", human::duration(Duration::from_millis(left))),

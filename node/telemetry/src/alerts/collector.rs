@@ -18,6 +18,7 @@ use super::{AlertReport, NodeView, Observed, Quorum, evaluate};
 use crate::duty::{Duty, PARTITION_TIMEOUT, leaderless_for};
 use crate::handle::Telemetry;
 use crate::outbox_reads;
+use crate::traffic::history::failing_routes;
 
 /// Maximum machines whose status is requested at once.
 const POLLED_MACHINES_MAX: usize = 1_024;
@@ -104,10 +105,11 @@ pub(super) async fn collect_for(telemetry: &Telemetry, duty: Duty) -> AlertSnaps
     let degraded_primaries: BTreeSet<NodeId> = nodes.iter().filter_map(with_degraded).collect();
     let alive: BTreeSet<NodeId> =
         nodes.iter().filter(|(_, view)| view.liveness == Liveness::Alive).map(|(node, _)| *node).collect();
-    let (Observations { statuses, unreachable }, volumes, retained_checkpoints) = tokio::join!(
+    let (Observations { statuses, unreachable }, volumes, retained_checkpoints, failing_routes) = tokio::join!(
         telemetry.agent.observe(&polled),
         telemetry.volumes.degraded_on(degraded_primaries),
-        Box::pin(telemetry.volumes.superseded_on(alive))
+        Box::pin(telemetry.volumes.superseded_on(alive)),
+        Box::pin(failing_routes(telemetry))
     );
     let quorum = observe_quorum(cluster, &nodes);
     // Read the ledger first: open alerts leave it only after they are in the outbox.
@@ -121,6 +123,7 @@ pub(super) async fn collect_for(telemetry: &Telemetry, duty: Duty) -> AlertSnaps
         volumes: volumes.problems,
         volumes_at_risk: volumes.at_risk,
         retained_checkpoints,
+        failing_routes,
         quorum,
         unresponsive,
         reported,

@@ -81,8 +81,10 @@ impl Telemetry {
         let mut machines = downtime.update((now, cluster.now_ms()), &wanted, &statuses);
         machines.extend(wanted.keys().filter(|machine| self.logs.has_lost_lines(**machine, now)));
         let closed_ingress_ports = self.ingress.closed_ports();
+        let has_invalid_acme_config = self.ingress.has_invalid_acme_config();
         self.conditions.send_if_modified(|current| {
-            let updated = NodeCondition { machines, volumes, closed_ingress_ports, ..current.clone() };
+            let updated =
+                NodeCondition { machines, volumes, closed_ingress_ports, has_invalid_acme_config, ..current.clone() };
             std::mem::replace(current, updated) != *current
         });
     }
@@ -94,6 +96,7 @@ impl Telemetry {
             if level >= ALERTS_LEVEL { self.conditions.borrow().clone() } else { NodeCondition::default() };
         if level < INGRESS_PORTS_LEVEL {
             condition.closed_ingress_ports.clear();
+            condition.has_invalid_acme_config = false;
         }
         condition
     }

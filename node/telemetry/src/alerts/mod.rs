@@ -26,6 +26,7 @@ pub(crate) mod notifier;
 mod placement;
 pub(crate) mod policies;
 mod projects;
+mod routes;
 mod services;
 mod sites;
 mod tenants;
@@ -48,6 +49,7 @@ use smartnode_api_types::types::{self, AlertIdentity, AlertKind};
 
 use crate::outbox::View;
 use crate::outbox::alerts::ReportedAlerts;
+use crate::state::route_history::FailingRouteV1;
 use crate::state::watchlist::Watchlist;
 
 /// A problem of a resource or of the cluster.
@@ -174,6 +176,7 @@ pub(crate) struct Observed {
     pub volumes_at_risk: BTreeMap<VolumeId, String>,
     /// Standby volumes whose newer data a sync has overwritten, each with the id and time of its retention.
     pub retained_checkpoints: BTreeMap<VolumeId, (VolumeId, u64)>,
+    pub failing_routes: Vec<FailingRouteV1>,
     /// `None` on a worker, which lacks the records of other nodes.
     pub quorum: Option<Quorum>,
     /// Live nodes that did not return the requested statuses.
@@ -234,6 +237,7 @@ pub(crate) fn evaluate(state: &State, watchlist: &Watchlist, observed: &Observed
         alerts.extend(constraints::alerts(state, watchlist));
     }
     alerts.extend(certificates::alerts(state, &watchlist.certificates, now_ms));
+    alerts.extend(routes::alerts(state, &observed.failing_routes));
     alerts.extend(tenants::alerts(state, watchlist));
     alerts.extend(sites::alerts(state, now_ms));
     alerts.extend(sites::retention_alerts(state, observed));

@@ -20,8 +20,17 @@ const FIRE_DELAY: Duration = Duration::from_secs(4);
 /// An alert resolves once its problem has been absent this long.
 const RESOLVE_DELAY: Duration = Duration::from_secs(10);
 /// Codes of problems that often come and go. They resolve only after `INTERMITTENT_DELAY`.
-const INTERMITTENT_CODES: [&str; 8] =
-    ["crashes", "unhealthy", "machines", "service-down", "overload", "memory", "copies", "failover-at-risk"];
+const INTERMITTENT_CODES: [&str; 9] = [
+    "crashes",
+    "unhealthy",
+    "machines",
+    "service-down",
+    "overload",
+    "memory",
+    "copies",
+    "failover-at-risk",
+    "error-rate",
+];
 const INTERMITTENT_DELAY: Duration = Duration::from_secs(60);
 /// An alert that returns this soon after resolving is flapping.
 const FLAP_WINDOW: Duration = Duration::from_secs(600);

@@ -47,7 +47,7 @@ const PHRASES: &[(&str, &str)] = &[
     ("restore-disk", "restored a quarantined disk to machine {}"),
     ("restore-kept-volume", "restored retained data to volume {}"),
     ("retire-ca", "retired the old CA"),
-    ("retry-certificate", "found the CNAME record that validates {}"),
+    ("retry-certificate", "retried the certificate order for {}"),
     ("revoke-api-token", "revoked API token {}"),
     ("revoke-token", "revoked join token {}"),
     ("rotate-ca", "started a CA rotation"),

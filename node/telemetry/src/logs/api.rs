@@ -31,22 +31,44 @@ const AGE_RANGE_MS: [u64; 2] = [60_000, 366 * 24 * 3_600_000];
 const CURSOR_LEVEL: u32 = 5;
 /// Default and maximum number of lines in a response.
 const LINE_LIMITS: [u32; 2] = [1_000, 10_000];
+pub(crate) const TIME_RULE: &str = "a duration such as 3d, or a time such as 2026-01-31T12:00:00Z";
 const SEARCH_TEXT_BYTES_MAX: usize = 1_024;
 
 /// Selects lines from a tenant's logs.
-struct LogSearch {
+pub(crate) struct LogSearch {
     /// A case-insensitive substring.
-    text: String,
+    pub text: String,
     /// A machine or service name.
-    name: Option<Name>,
+    pub name: Option<Name>,
     /// Inclusive.
-    since: Option<TimeArg>,
+    pub since: Option<TimeArg>,
     /// Exclusive.
-    until: Option<TimeArg>,
+    pub until: Option<TimeArg>,
     /// The `next` cursor of an earlier response.
     before: Option<String>,
     /// Maximum number of lines. The newest are returned.
-    limit: u32,
+    pub limit: u32,
+}
+
+impl LogSearch {
+    pub(crate) fn parse(params: &Params<impl ops::Accepts<ops::SearchLogsQuery>>) -> Result<Self> {
+        let rule = format!("1 to {}", LINE_LIMITS[1]);
+        let search = LogSearch {
+            text: params.get(ops::SearchLogsQuery::SEARCH, "a string")?.unwrap_or_default(),
+            name: params.get(ops::SearchLogsQuery::NAME, "a name")?,
+            since: params.get(ops::SearchLogsQuery::SINCE, TIME_RULE)?,
+            until: params.get(ops::SearchLogsQuery::UNTIL, TIME_RULE)?,
+            before: params.get(ops::SearchLogsQuery::BEFORE, "a cursor")?,
+            limit: params.get(ops::SearchLogsQuery::LINES, &rule)?.unwrap_or(LINE_LIMITS[0]),
+        };
+        if !(1..=LINE_LIMITS[1]).contains(&search.limit) {
+            return Err(Failure::invalid("lines", search.limit, rule));
+        }
+        if search.text.len() > SEARCH_TEXT_BYTES_MAX {
+            return Err(Failure::invalid("search", search.text, format!("at most {SEARCH_TEXT_BYTES_MAX} bytes")));
+        }
+        Ok(search)
+    }
 }
 
 fn parse_cursor(text: &str) -> Option<LineKey> {
@@ -98,22 +120,7 @@ impl Telemetry {
         params: Params<ops::SearchLogs>,
         tenant: TenantPath,
     ) -> Result<Json<LogMatches>> {
-        const TIME_RULE: &str = "a duration such as 3d, or a time such as 2026-01-31T12:00:00Z";
-        let (tenant, rule) = (api.authorize_tenant(&read.caller, &tenant)?, format!("1 to {}", LINE_LIMITS[1]));
-        let search = LogSearch {
-            text: params.get(ops::SearchLogsQuery::SEARCH, "a string")?.unwrap_or_default(),
-            name: params.get(ops::SearchLogsQuery::NAME, "a name")?,
-            since: params.get(ops::SearchLogsQuery::SINCE, TIME_RULE)?,
-            until: params.get(ops::SearchLogsQuery::UNTIL, TIME_RULE)?,
-            before: params.get(ops::SearchLogsQuery::BEFORE, "a cursor")?,
-            limit: params.get(ops::SearchLogsQuery::LINES, &rule)?.unwrap_or(LINE_LIMITS[0]),
-        };
-        if !(1..=LINE_LIMITS[1]).contains(&search.limit) {
-            return Err(Failure::invalid("lines", search.limit, rule));
-        }
-        if search.text.len() > SEARCH_TEXT_BYTES_MAX {
-            return Err(Failure::invalid("search", search.text, format!("at most {SEARCH_TEXT_BYTES_MAX} bytes")));
-        }
+        let (tenant, search) = (api.authorize_tenant(&read.caller, &tenant)?, LogSearch::parse(&params)?);
         self.search_all_nodes(&read, &tenant, search).await.map(Json)
     }
 
@@ -160,7 +167,7 @@ impl Telemetry {
             stderr: it.stderr,
             text: it.text,
         });
-        Ok(LogMatches { lines: lines.collect(), more_before_ms, next, partial, gaps })
+        Ok(LogMatches { lines: lines.collect(), more_before_ms, next, partial, gaps, ..LogMatches::default() })
     }
 
     async fn get_log_retention(

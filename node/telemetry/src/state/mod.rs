@@ -5,5 +5,6 @@ pub(crate) mod history;
 pub(crate) mod log_catalog;
 pub(crate) mod logs;
 pub(crate) mod peer_events;
+pub(crate) mod route_history;
 pub(crate) mod usage;
 pub(crate) mod watchlist;

@@ -125,3 +125,20 @@ fn uploaded_certificate_is_not_renewed_by_acme() {
     world.apply_as(token, None, delete(None)).unwrap();
     assert_eq!(world.err(delete(None)), codes::NOT_FOUND);
 }
+
+#[test]
+fn postponed_orders_wait_without_adding_failures() {
+    let mut world = World::at_level(6);
+    let send = |command| certificate_command("default", HOST, command);
+    let order = || send(CertificateCommand::Order { thumbprint: "t".into(), timeout_ms: 60_000 });
+    let postpone = || send(CertificateCommand::Postpone { reason: "busy".into(), back_off_ms: 5_000 });
+    assert_eq!(postpone().needs_level(), 6);
+    for _ in 0..3 {
+        world.ok_from(2, order());
+        assert_eq!(world.err_from(3, postpone()), codes::TOO_EARLY);
+        world.ok_from(2, postpone());
+        assert_eq!(world.err_from(3, order()), codes::TOO_EARLY);
+        world.at_ms += 5_000;
+    }
+    assert_eq!(world.state.certificate_for(&name("default"), HOST).unwrap().failures, 1);
+}

@@ -176,6 +176,18 @@ fn a_write_wakes_only_the_loops_that_it_concerns() {
 }
 
 #[test]
+fn a_new_feature_level_wakes_the_networks() {
+    let mut world = World::at_level(4);
+    let (tenant, subnets) = (name("default"), vec!["10.0.0.0/16".parse().unwrap()]);
+    world.ok(Command::CreateNetwork { tenant, name: name("lan"), subnets, mtu: None, firewall: vec![] });
+    world.ok(put_policy("default", "laptop", vpn_client("lan", 1, vec![])));
+    let vni = *world.state.networks.keys().next().unwrap();
+    let before = NetworkView::from_state(&world.state, vni);
+    assert!(woken(&mut world, Command::SetFeatureLevel { level: 5 }).contains(&Topic::Network(vni)));
+    assert_ne!(NetworkView::from_state(&world.state, vni), before);
+}
+
+#[test]
 fn the_overlay_reads_only_changed_members() {
     let (mut world, mut cursor) = (two_networks(), OverlayCursor::default());
     assert!(read(&mut cursor, &world).networks[0].is_complete);
@@ -199,4 +211,21 @@ fn a_watcher_sees_undone_changes_and_added_topics() {
     assert!(early.take_changed() && !early.take_changed() && !late.take_changed());
     late.set_topics(&[Topic::Services]);
     assert!(late.take_changed());
+}
+
+#[test]
+fn deleting_a_service_wakes_the_ingress_for_its_outdated_machines() {
+    let mut world = busy_cluster();
+    world.ok(Command::SetFeatureLevel { level: 6 });
+    let mut service = world.state.services.values().next().unwrap().clone();
+    service.spec.machine.options.domains.clear();
+    let update = ServiceSpecUpdate { spec: service.spec, pull: false };
+    world.ok(change_service("web", fabric::model::ServiceChange::Spec(Box::new(update))));
+    for machine in service.members.keys().copied() {
+        world.ok(Command::SetDesired { machine, desired: Desired::Deleted, exited_run: None, expected_revision: None });
+    }
+    let before = world.state.clone();
+    world.ok(service_command("web", ServiceCommand::Delete { expected_revision: None }));
+    assert!(world.state.topics_since(&before).contains(&Topic::Ingress));
+    assert_topics_cover(&before, &world.state);
 }

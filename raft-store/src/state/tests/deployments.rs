@@ -119,6 +119,20 @@ fn monitored_version_succeeds_only_with_its_monitor() {
 }
 
 #[test]
+fn requests_belong_to_versions_by_order_whatever_their_times() {
+    let mut world = world();
+    begin_request(&mut world, 1);
+    world.ok(end_command(fencing_token(1, 1), None));
+    let mut record = shop_deployment(&world).clone();
+    record.versions[0].created_ms += 3_600_000;
+    assert_eq!(record.requests_of(1).count(), 1);
+    let first = record.requests[0].clone();
+    let again = DeploymentRequest { id: fencing_token(3, 1).request, ..first.clone() };
+    record.requests.extend([DeploymentRequest { is_removal: true, version: 0, ..first }, again.clone()]);
+    assert!(record.requests_of(1).eq([&again]));
+}
+
+#[test]
 fn lock_outlives_later_requests_and_interrupts_none() {
     let mut world = world();
     begin_request(&mut world, 1);

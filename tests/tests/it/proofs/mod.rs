@@ -1,11 +1,14 @@
 //! End-to-end tests with real third-party software, which take minutes: `make proofs`.
 
+mod acme_providers;
 mod audit_archive;
 mod bills;
 mod cold_start;
 mod console;
 mod databases;
 mod departures;
+mod forwarding;
+mod ftp;
 mod guests;
 mod layouts;
 mod outbox;

@@ -97,10 +97,17 @@ fn browser_keeps_its_machine_logs_in_and_edits_a_route() {
     browser.check_layouts("routes");
     browser.navigate("do/route-change/service/shop-web/wiki.localhost%2Fapi");
     browser.fill("Open paths", "/api/status");
+    browser.fill("Allowed addresses", "10.0.0.1/8");
+    browser.wait_text("without host bits");
+    browser.fill("Allowed addresses", "127.0.0.1\n::1");
+    browser.fill("Request headers", "X-Edited: in the console");
     browser.wait_text("Validation passed");
     browser.check_layouts("route-options");
     browser.click("Start rolling update");
     wait_response(&cluster, "http://wiki.localhost/api/status", "served /status");
+    wait_response(&cluster, "http://wiki.localhost/api/status", "in the console");
+    browser.navigate("domains");
+    browser.wait_text("allow=127.0.0.1/32 allow=::1/128");
     wait_response(&cluster, "http://wiki.localhost/api/hooks", "401");
     cluster.cli(0, &words("service scale shop-web=2 --wait")).ok();
 

@@ -95,10 +95,18 @@ impl Fixture {
         self.names.planner.lock().content(self.names.vni)
     }
 
-    /// Runs a pass first.
+    /// Runs a pass first, and checks that the DNS standby would respond alike.
     fn resolve(&self, name: &str) -> Vec<IpAddr> {
         self.pass();
-        self.names.addresses(ip(60_000), name).unwrap_or_default()
+        let Names { planner, vni, is_balanced } = &self.names;
+        let snapshot = std::sync::Arc::new(planner.lock().name_snapshot((!is_balanced).then_some(*vni).as_slice()));
+        let (client, standby) = (ip(60_000), snapshot.zone(*vni).unwrap().hosts);
+        let addresses = self.names.addresses(client, name);
+        assert_eq!(standby.addresses(client, name), addresses, "{name}");
+        for address in addresses.iter().flatten() {
+            assert_eq!(standby.name_at(client, *address), self.names.name_at(client, *address));
+        }
+        addresses.unwrap_or_default()
     }
 }
 

@@ -14,6 +14,7 @@ use crate::publish::{ListenAddr, port_routes};
 #[derive(Default, PartialEq, Eq)]
 pub(super) struct Inputs {
     pub open: Vec<ListenAddr>,
+    pub proxied: Vec<ListenAddr>,
     pub backends: Vec<Backend>,
     pub addresses: Vec<NodeAddress>,
     pub health: Health,
@@ -53,12 +54,14 @@ impl PlanCache {
         if self.inputs.as_ref() == Some(&inputs) {
             return false;
         }
-        let Inputs { open, backends, addresses, health, ready_here, has_input_firewall } = &*self.inputs.insert(inputs);
+        let Inputs { open, proxied, backends, addresses, health, ready_here, has_input_firewall } =
+            &*self.inputs.insert(inputs);
         let is_ready = |node: NodeId, machine: MachineId| {
             if node == me { ready_here.contains(&machine) } else { !health.is_unready(node, machine) }
         };
         let (view, has_input_firewall) = (&*self.view, *has_input_firewall);
-        self.planned = plan(&Facts { me, view, open, backends, addresses, is_ready: &is_ready, has_input_firewall });
+        self.planned =
+            plan(&Facts { me, view, open, proxied, backends, addresses, is_ready: &is_ready, has_input_firewall });
         true
     }
 }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::model::{MachineState, PortKind};
+use fabric::model::{MachineState, PortKind, Publish};
 use netvirt::switch::{Flow, MachinePorts, PortLink, PortTable, end_flows};
 use raft_store::feed::FeedView;
 use smartnode_cluster::{AddressCache, Health, is_unready};
@@ -13,6 +13,7 @@ use smartnode_runtime::ObservedMachine;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cache::{Inputs, PlanCache};
+use super::host::{HostMonitor, SettledRules};
 use super::machines::{Grant, Guest, LocalMachine, forwardable_ports, guest_address};
 use super::plan::{KernelTarget, NodeAddress};
 use crate::handle::Network;
@@ -44,6 +45,11 @@ struct Reconciler {
     /// The UDP listeners of the previous pass.
     udp_listeners: BTreeSet<SocketAddr>,
     host_addresses: AddressCache,
+    host: HostMonitor,
+    /// The ports of local machines that only the proxy may serve, sorted.
+    proxied: Vec<ListenAddr>,
+    /// The same, when flows were last ended.
+    cleared: Vec<ListenAddr>,
     cache: PlanCache,
     /// The errors of the current pass.
     failures: Vec<String>,
@@ -59,16 +65,37 @@ async fn reconcile(network: Arc<Network>) {
     let (mut views, mut open, mut runs) =
         (network.overlay.views(), network.open_ports.subscribe(), network.runtime.watch());
     let (machines, lingering, grants, udp_listeners, host_addresses, cache, failures) = Default::default();
+    let (host, proxied, cleared) = Default::default();
+    let mut firewalls = network.overlay.switches().firewall();
     let started_at = Instant::now();
-    let mut reconciler =
-        Reconciler { network, started_at, machines, lingering, grants, udp_listeners, host_addresses, cache, failures };
+    let mut reconciler = Reconciler {
+        network,
+        started_at,
+        machines,
+        lingering,
+        grants,
+        udp_listeners,
+        host_addresses,
+        host,
+        proxied,
+        cleared,
+        cache,
+        failures,
+    };
     loop {
         runs.mark_unchanged();
         let view = views.borrow_and_update().clone();
         let mut listeners = open.borrow_and_update().clone();
         let warned = std::mem::take(&mut reconciler.failures);
         reconciler.cache.set_view(&view);
-        reconciler.pass(&view, &listeners).await;
+        let has_input_firewall = {
+            let firewall = firewalls.borrow_and_update();
+            if firewall.has_changed() {
+                reconciler.host.invalidate();
+            }
+            firewall.map(|it| it.filters_input)
+        };
+        reconciler.pass(&view, &listeners, has_input_firewall).await;
         listeners.retain(|listen| reconciler.cache.is_published(listen));
         reconciler.network.counted_ports.send_replace(Some(listeners));
         for reason in reconciler.failures.iter().filter(|reason| !warned.contains(reason)) {
@@ -78,6 +105,7 @@ async fn reconcile(network: Arc<Network>) {
         sleep(PASS_DELAY).await;
         tokio::select! {
             biased;
+            Ok(()) = firewalls.changed() => reconciler.host.invalidate(),
             Ok(()) = views.changed() => {}
             Ok(()) = open.changed() => {}
             Ok(()) = runs.changed() => {}
@@ -105,17 +133,30 @@ fn has_process(machine: &ObservedMachine) -> bool {
     matches!(machine.status.state, MachineState::Running | MachineState::Frozen)
 }
 
+fn is_listener_of((kind, address): &ListenAddr, (other, port): &(PortKind, Publish)) -> bool {
+    (kind, address.port()) == (other, port.host_port)
+        && (address.ip().is_unspecified() || port.ip == Some(address.ip()))
+}
+
+fn arrived_at(flow: &Flow, listeners: &[ListenAddr]) -> bool {
+    listeners.iter().any(|(kind, listen)| {
+        (*kind, listen.port()) == (flow.kind, flow.published.port())
+            && (listen.ip().is_unspecified() || *listen == flow.published)
+    })
+}
+
 impl Reconciler {
-    async fn pass(&mut self, view: &FeedView, open: &[ListenAddr]) {
+    /// `firewall` is whether the host filters incoming packets, or `None` while the node has no network.
+    async fn pass(&mut self, view: &FeedView, open: &[ListenAddr], firewall: Option<bool>) {
         let network = self.network.clone();
         let Ok(observed) = network.runtime.list().await else { return };
-        let firewall = network.overlay.switches().has_input_firewall().await;
         // These keep their namespaces, and so their links, alive until the rules no longer use them.
         let _exited = self.remove_exited(&observed);
         let is_complete = self.refresh_machines(view, &observed, firewall.is_some()).await;
         if !is_complete && self.grants.is_none() && self.started_at.elapsed() < STARTUP_TIMEOUT {
             return;
         }
+        let settled = self.choose_proxied(view, open).await;
         let (table, mut targets) = self.plan(view, open, &observed, firewall.unwrap_or_default());
         if let Err(error) = network.overlay.switches().set_ports(table).await {
             self.failures.push(error.to_string());
@@ -123,6 +164,46 @@ impl Reconciler {
         }
         network.kernel_targets.send_if_modified(|current| std::mem::replace(current, targets) != *current);
         self.end_stale_flows(open);
+        self.end_proxied_flows(settled);
+    }
+
+    async fn choose_proxied(&mut self, view: &FeedView, open: &[ListenAddr]) -> Option<SettledRules> {
+        let listeners = |ports: &[(PortKind, Publish)]| -> Vec<ListenAddr> {
+            open.iter().copied().filter(|listen| ports.iter().any(|port| is_listener_of(listen, port))).collect()
+        };
+        let linked = self.machines.iter().filter(|machine| machine.namespace.link().is_some());
+        let local = listeners(&linked.flat_map(|machine| &machine.published).copied().collect::<Vec<_>>());
+        if local.is_empty() {
+            self.proxied.clear();
+            return None;
+        }
+        let settled = self.host.refresh().await;
+        let mut disabled = Vec::new();
+        for spec in view.machines.iter().map(|record| &record.spec) {
+            disabled
+                .extend(spec.ports().filter(|(kind, port)| !self.network.uses_dnat || spec.is_dnat_off(*kind, *port)));
+        }
+        self.proxied = [self.host.obstructed(self.network.cluster.me(), &local), listeners(&disabled)].concat();
+        self.proxied.sort();
+        settled
+    }
+
+    /// UDP flows and TCP handshakes continue through the proxy once their entry is gone. An established connection
+    /// cannot, so it ends only if it conflicts with the host's rules.
+    fn end_proxied_flows(&mut self, settled: Option<SettledRules>) {
+        let (me, proxied) = (self.network.cluster.me(), &self.proxied);
+        let is_due = settled.is_some() || self.cleared != *proxied;
+        let must_end = |flow: &Flow| {
+            let can_move = flow.kind == PortKind::Udp || flow.is_connecting;
+            arrived_at(flow, proxied) && (can_move || settled.as_ref().is_some_and(|it| it.conflict_with(me, flow)))
+        };
+        if is_due
+            && !proxied.is_empty()
+            && let Err(error) = end_flows(&must_end)
+        {
+            tracing::warn!(%error, "failed to move connections from DNAT to the proxy");
+        }
+        self.cleared.clone_from(proxied);
     }
 
     fn remove_exited(&mut self, observed: &[ObservedMachine]) -> Vec<LocalMachine> {
@@ -174,6 +255,7 @@ impl Reconciler {
                 }
             }
             if let Some(machine) = self.machines.iter_mut().find(|machine| has_gateway && machine.id == id)
+                && (self.network.uses_dnat || machine.namespace.has_interface())
                 && let Err(error) = machine.refresh(record, runtime).await
             {
                 self.failures.push(error.to_string());
@@ -212,7 +294,8 @@ impl Reconciler {
         // Readiness only decides the turns of local machines.
         let health = if backends.is_empty() { Health::default() } else { Health::of(cluster) };
         let (open, ready_here) = (open.to_vec(), ready.map(|it| it.id).collect());
-        self.cache.update(me, Inputs { open, backends, addresses, health, ready_here, has_input_firewall });
+        let proxied = self.proxied.clone();
+        self.cache.update(me, Inputs { open, proxied, backends, addresses, health, ready_here, has_input_firewall });
         let (mut table, targets) = self.cache.planned.clone();
         let links = self.machines.iter().filter_map(|machine| machine.namespace.link());
         table.links = links.chain(self.lingering.iter().map(|it| &it.link)).cloned().collect();
@@ -234,11 +317,7 @@ impl Reconciler {
         let revoked: Vec<Grant> = self.grants.iter().flatten().filter(|it| !grants.contains(it)).copied().collect();
         let inherited = if self.grants.is_none() { open } else { &added };
         let is_stale = |flow: &Flow| {
-            let is_at = |(kind, listen): &ListenAddr| {
-                (*kind, listen.port()) == (flow.kind, flow.published.port())
-                    && (listen.ip().is_unspecified() || *listen == flow.published)
-            };
-            (inherited.iter().any(is_at) || revoked.iter().any(|grant| grant.has_port_of(flow)))
+            (arrived_at(flow, inherited) || revoked.iter().any(|grant| grant.has_port_of(flow)))
                 && !grants.iter().any(|grant| grant.covers(flow))
         };
         if !(revoked.is_empty() && inherited.is_empty())

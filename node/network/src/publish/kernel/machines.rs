@@ -118,6 +118,7 @@ impl LocalMachine {
 
     fn container_sockets(&self, record: &MachineRecord) -> Result<Vec<Socket>, SwitchError> {
         let own: Vec<Vec<IpAddr>> = record.interfaces.iter().map(|interface| interface.addresses.clone()).collect();
+        let link = self.namespace.link().map(|link| link.addresses.as_slice()).unwrap_or_default();
         let (mut sockets, key) = (Vec::new(), |it: &Socket| (it.kind, it.port, it.is_ipv6));
         for kind in [PortKind::Tcp, PortKind::Udp] {
             let ports: Vec<u16> = self.machine_ports(kind).collect();
@@ -127,7 +128,7 @@ impl LocalMachine {
             self.namespace.listeners(kind, &mut |bound| {
                 let (port, is_ipv6) = (bound.port(), bound.is_ipv6());
                 if ports.contains(&port) && !sockets.iter().any(|it| key(it) == (kind, port, is_ipv6)) {
-                    sockets.extend(delivery(kind, bound.ip(), &own).map(|delivery| Socket {
+                    sockets.extend(delivery(kind, bound.ip(), &own, link).map(|delivery| Socket {
                         kind,
                         port,
                         is_ipv6,

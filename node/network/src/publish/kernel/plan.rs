@@ -38,6 +38,8 @@ pub struct Facts<'a> {
     pub view: &'a FeedView,
     /// The ports on which this node listens. Another process may hold the others.
     pub open: &'a [ListenAddr],
+    /// The ports that only the proxy may serve, sorted.
+    pub proxied: &'a [ListenAddr],
     pub backends: &'a [Backend],
     pub addresses: &'a [NodeAddress],
     pub is_ready: &'a dyn Fn(NodeId, MachineId) -> bool,
@@ -65,7 +67,8 @@ pub fn plan(facts: &Facts<'_>) -> (PortTable, Vec<KernelTarget>) {
         }
         targets.retain(|target| target.node.is_some_and(|node| (facts.is_ready)(node, target.machine)));
         let mut backends = Vec::new();
-        for is_ipv6 in [false, true].into_iter().filter(|_| !ip.is_loopback()) {
+        let allows_dnat = !ip.is_loopback() && facts.proxied.binary_search(&listen).is_err();
+        for is_ipv6 in [false, true].into_iter().filter(|_| allows_dnat) {
             let local = targets.iter().filter(|target| target.node == Some(facts.me)).filter_map(|target| {
                 let wanted = (target.machine, target.kind, target.port, is_ipv6);
                 facts
@@ -133,8 +136,11 @@ pub(super) enum Delivery {
 }
 
 /// The delivery to a socket that is bound to `bound`, or `None` if only the proxy can reach it. `own` has the addresses
-/// of the machine's networks, in order.
-pub(super) fn delivery(kind: PortKind, bound: IpAddr, own: &[Vec<IpAddr>]) -> Option<Delivery> {
+/// of the machine's networks, in order, and `link` those of its link.
+pub(super) fn delivery(kind: PortKind, bound: IpAddr, own: &[Vec<IpAddr>], link: &[IpAddr]) -> Option<Delivery> {
+    if kind == PortKind::Tcp && link.contains(&bound) {
+        return Some(Delivery::Direct);
+    }
     if !bound.is_unspecified() {
         return own.iter().any(|network| network.contains(&bound)).then_some(Delivery::Translated(bound));
     }
@@ -165,6 +171,7 @@ mod tests {
             me: ME,
             view: &FeedView { published_ports, ingress_listeners, ..FeedView::default() },
             open: &[(PortKind::Tcp, "[::]:8080".parse().unwrap())],
+            proxied: &[],
             backends: &[Backend {
                 machine: MachineId([1; 16]),
                 kind: PortKind::Tcp,
@@ -190,6 +197,7 @@ mod tests {
         assert_eq!(share(planned(PortKind::Tcp, |facts| facts.is_ready = &|node, _| node == ME)), (1, 1));
         assert_eq!(share(planned(PortKind::Tcp, |facts| facts.is_ready = &|node, _| node != ME)), (0, 0));
         assert_eq!(share(planned(PortKind::Tcp, |facts| facts.has_input_firewall = true)), (0, 0));
+        assert_eq!(share(planned(PortKind::Tcp, |facts| facts.proxied = facts.open)), (0, 0));
         assert_eq!(share(planned(PortKind::Proxy, |_| {})), (0, 0));
     }
 
@@ -207,9 +215,9 @@ mod tests {
     #[test]
     fn loopback_sockets_are_left_to_the_proxy() {
         let own = IpAddr::from([10, 9, 0, 5]);
-        let to = |kind, bound: &str| delivery(kind, bound.parse().unwrap(), &[vec![own]]);
+        let to = |kind, bound: &str| delivery(kind, bound.parse().unwrap(), &[vec![own]], &[[240, 0, 0, 4].into()]);
         assert_eq!([to(PortKind::Tcp, "127.0.0.1"), to(PortKind::Udp, "::")], [None; 2]);
-        assert_eq!(to(PortKind::Tcp, "::"), Some(Delivery::Direct));
+        assert_eq!([to(PortKind::Tcp, "::"), to(PortKind::Tcp, "240.0.0.4")], [Some(Delivery::Direct); 2]);
         assert_eq!([to(PortKind::Tcp, "10.9.0.5"), to(PortKind::Udp, "0.0.0.0")], [Some(Delivery::Translated(own)); 2]);
     }
 }

@@ -14,7 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 use smartnode_runtime::Meters;
 
 use self::ring::Ring;
-pub(crate) use self::ring::{STEP_MS, Span, UsageValues};
+pub(crate) use self::ring::{STEP_MS, Span, TIERS, UsageValues};
 
 /// Maximum number of subjects, at up to 25 KiB each. The longest idle ones are evicted first.
 const SUBJECTS_MAX: usize = 4_096;

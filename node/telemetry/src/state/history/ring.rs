@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 /// Time between two samples, milliseconds.
 pub(crate) const STEP_MS: u64 = 10_000;
 /// Samples per point and number of points for each resolution: an hour, a day and a week.
-const TIERS: [(u64, usize); 3] = [(1, 360), (30, 288), (360, 168)];
+pub(crate) const TIERS: [(u64, usize); 3] = [(1, 360), (30, 288), (360, 168)];
 /// If the clock jumps back by more than this many samples, the history is reset. After a smaller jump, new samples are
 /// ignored until the clock catches up.
 const BACKWARD_SAMPLES_MAX: u64 = 6;

@@ -12,7 +12,7 @@ const NO_GROWTH: &[(&str, &str)] = &[
     ("Command", "Forget ForgetLost Place Starting Confirm Failed Ended Release Takeover UseDisk"),
     ("Command", "MoveBegin MoveSwitch MoveAbort MoveMeasured SetLeaseWaiver"),
     ("AccessCommand", "RemoveMember RevokeToken"),
-    ("CertificateCommand", "Delete Issued DnsChallenge Retry"),
+    ("CertificateCommand", "Delete Issued DnsChallenge Retry Postpone"),
     ("DeployAction", "Claim End Cancel Monitor Lock"),
     ("IngressCommand", "Account Zone"),
     ("GroupAction", "Restore"),
