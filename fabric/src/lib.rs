@@ -7,6 +7,7 @@
 
 pub mod codes;
 pub mod extension;
+pub mod host_changes;
 pub mod human;
 pub mod json;
 pub mod limits;
