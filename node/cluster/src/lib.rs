@@ -42,8 +42,8 @@ pub mod fixtures;
 
 pub use address::{AdvertisedAddress, StartupAddress, address_at_start, initial_address, reports_unreachable};
 pub use admission::{admit, renew, sign_tombstone};
-pub use api::ca::routes;
 pub use api::nodes::{LAST_VOTER_HINT, local_root_only, token_already_issued};
+pub use api::routes;
 pub use api::views::{find_node, node_view};
 pub use bootstrap::{
     BootstrapError, DEFAULT_TENANT, MemberOptions, init_cluster, join_cluster, lock_data_dir, member_options,

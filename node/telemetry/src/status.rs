@@ -133,6 +133,8 @@ fn status_view(telemetry: &Telemetry) -> StatusView {
         balancing: migrator.balancing_status(),
         blocked_drains: migrator.blocked_drains(),
         feature_level,
+        feature_level_held: (cluster.role() == fabric::model::Role::Voter)
+            .then(|| cluster.ledger().read(|state| state.is_level_held())),
         started_ms: cluster.started_ms(),
         staleness_ms: staleness_ms(cluster),
     }

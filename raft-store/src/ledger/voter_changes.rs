@@ -1,5 +1,6 @@
 //! Applies the Raft membership changes that `voters::plan` proposes. The leader makes one change at a time, after the
-//! previous one has committed. Also raises the cluster's feature level once all nodes support a higher one.
+//! previous one has committed. Also raises the cluster's feature level once all nodes support a higher one,
+//! unless the level is held.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{PoisonError, Weak};
@@ -15,6 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::Inner;
 use crate::codes;
 use crate::command::{Actor, Command, Envelope};
+use crate::policies::level_hold;
 use crate::tuning::{
     CATCH_UP_ENTRIES, IDLE_AFTER, IDLE_VOTER_CHECK_INTERVAL, LEAVING_TTL, MEMBER_CHANGE_TIMEOUT, TRANSFER_TIMEOUT,
     VOTER_CHECK_INTERVAL,
@@ -182,8 +184,13 @@ impl Inner {
     /// unknown level blocks this, since it may return with its old binary. A non-member that is down does not block it,
     /// and must be upgraded before it can rejoin, because the level is never lowered.
     async fn raise_feature_level(&self, is_discovering: bool) {
+        let is_expiring = || self.shared.read().state.has_expiring_level_hold();
+        if is_expiring() && self.apply_whole_log().await && is_expiring() {
+            return self.propose_as_system(level_hold::hold()).await;
+        }
+        let is_held = || self.shared.read().state.is_level_held();
         let current = self.shared.read().state.settings.feature_level;
-        if current == 0 || current >= self.shared.max_feature_level {
+        if current == 0 || current >= self.shared.max_feature_level || is_held() {
             return;
         }
         let members =
@@ -196,16 +203,26 @@ impl Inner {
         let others = members.into_iter().chain(admitted).filter(|node| *node != self.me);
         let level = others.map(|node| self.gossip.feature_level(node).unwrap_or(0)).min();
         let level = level.map_or(self.shared.max_feature_level, |others| others.min(self.shared.max_feature_level));
-        if level <= current {
+        // A new or restarted leader may not have applied the hold yet. The state machine cannot make this check,
+        // because an older version halts at the entry even if it was rejected.
+        if level <= current || !self.apply_whole_log().await || is_held() {
             return;
         }
         tracing::info!(name: "level-raised", level, "raising the feature level because all nodes now support the new level");
-        let mut envelope = Envelope {
-            actor: Actor::system(self.me),
-            idempotency: None,
-            at_ms: 0,
-            command: Command::SetFeatureLevel { level },
-        };
+        self.propose_as_system(Command::SetFeatureLevel { level }).await;
+    }
+
+    /// Waits until this leader has applied the entries that are in its log now. Fails if its term ends meanwhile.
+    async fn apply_whole_log(&self) -> bool {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let deadline = Instant::now() + MEMBER_CHANGE_TIMEOUT;
+        metrics.state.is_leader()
+            && self.wait_applied(metrics.last_log_index.unwrap_or(0), deadline).await.is_ok()
+            && self.raft.metrics().borrow_watched().current_term == metrics.current_term
+    }
+
+    async fn propose_as_system(&self, command: Command) {
+        let mut envelope = Envelope { actor: Actor::system(self.me), idempotency: None, at_ms: 0, command };
         // On failure, the next reconcile pass retries.
         let _ = self.propose(&mut envelope, Instant::now() + MEMBER_CHANGE_TIMEOUT).await;
     }

@@ -5,6 +5,7 @@
 
 pub mod billing;
 pub mod connectivity;
+pub mod level_hold;
 pub mod log_retention;
 pub mod logins;
 pub mod mutes;

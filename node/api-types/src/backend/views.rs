@@ -269,6 +269,8 @@ pub struct StatusView {
     pub blocked_drains: Vec<crate::types::BlockedDrain>,
     /// Feature level of the cluster.
     pub feature_level: u32,
+    /// `None` if this node lacks that part of the ledger.
+    pub feature_level_held: Option<bool>,
     /// When this daemon started, Unix milliseconds.
     pub started_ms: u64,
     /// Maximum age of the data.

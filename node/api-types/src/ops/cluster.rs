@@ -72,6 +72,18 @@ operations! {
         ],
     }
 
+    /// Hold the feature level, so that upgraded nodes can return to their previous version. Operators only.
+    HoldFeatureLevel() = PUT "/v1/feature-level/hold" {
+        id: "hold_feature_level", permission: allow("update", "node", OPERATOR_ONLY), options: [WriteOptions],
+        request: Empty, response: 204 Empty = "The level is held",
+    }
+
+    /// Release the hold. The feature level rises once all nodes support a higher one, and is never lowered. Operators only.
+    ReleaseFeatureLevel() = DELETE "/v1/feature-level/hold" {
+        id: "release_feature_level", permission: allow("update", "node", OPERATOR_ONLY), options: [WriteOptions],
+        request: Empty, response: 204 Empty = "The level is not held",
+    }
+
     /// Check that the daemon responds. Needs no token.
     CheckHealth() = GET "/healthz" {
         id: "healthz", tag: "health", permission: PUBLIC,

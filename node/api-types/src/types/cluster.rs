@@ -291,6 +291,9 @@ pub struct Status {
     pub blocked_drains: Vec<BlockedDrain>,
     /// Feature level of the cluster.
     pub feature_level: u32,
+    /// Whether an operator holds the feature level. Absent on workers and witnesses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub feature_level_held: Option<bool>,
     /// When this daemon started.
     pub started_ms: u64,
     /// Maximum age of this data.
@@ -369,6 +372,7 @@ impl From<StatusView> for Status {
             balancing: view.balancing,
             blocked_drains: view.blocked_drains,
             feature_level: view.feature_level,
+            feature_level_held: view.feature_level_held,
             started_ms: view.started_ms,
             staleness_ms: view.staleness_ms,
             unreachable: view.alerts.unreachable.iter().map(ToString::to_string).collect(),

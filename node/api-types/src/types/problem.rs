@@ -45,6 +45,17 @@ fn json_field(field: &str) -> &str {
     }
 }
 
+/// Upgrading the nodes does not enable a feature while the feature level is held.
+fn hint_of(refusal: &Refusal) -> Option<String> {
+    const FINALIZE: &str = "if the upgrade is held, finalize it: smartnode node feature-level finalize";
+    match &refusal.hint {
+        hint if refusal.code != fabric::codes::FEATURE_LEVEL => hint.clone(),
+        Some(hint) if hint.contains(FINALIZE) => Some(hint.clone()),
+        Some(hint) => Some(format!("{hint}; {FINALIZE}")),
+        None => Some(FINALIZE.to_owned()),
+    }
+}
+
 impl From<&Failure> for Problem {
     fn from(failure: &Failure) -> Self {
         let refusal = &failure.refusal;
@@ -56,7 +67,7 @@ impl From<&Failure> for Problem {
             code: refusal.code.clone(),
             field: refusal.field.as_deref().map(|field| json_field(field).into()),
             value: refusal.value.clone(),
-            hint: refusal.hint.clone(),
+            hint: hint_of(refusal),
         }
     }
 }

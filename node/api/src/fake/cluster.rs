@@ -126,6 +126,7 @@ impl StatusBackend for Fake {
             balancing: None,
             blocked_drains: vec![],
             feature_level: 1,
+            feature_level_held: Some(false),
             started_ms: 1,
             staleness_ms: 0,
         })

@@ -130,8 +130,7 @@ impl Requests {
     }
 }
 
-/// The admin API routes that this package serves.
-pub fn routes(handle: &Weak<Requests>) -> Vec<Route> {
+pub(super) fn routes(handle: &Weak<Requests>) -> Vec<Route> {
     vec![
         bind_method(ops::GetCa, handle, Requests::get_ca),
         bind_method(ops::RotateCa, handle, Requests::post_rotation),

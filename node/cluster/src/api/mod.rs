@@ -1,5 +1,17 @@
-//! The admin API for nodes, join tokens and CA rotation.
+//! The admin API for nodes, join tokens, CA rotation and the feature level.
 
 pub(crate) mod ca;
+mod feature_level;
 pub(crate) mod nodes;
 pub(crate) mod views;
+
+use std::sync::Weak;
+
+use smartnode_api::handler::Route;
+
+use crate::requests::Requests;
+
+/// The admin API routes that this package serves.
+pub fn routes(handle: &Weak<Requests>) -> Vec<Route> {
+    ca::routes(handle).into_iter().chain(feature_level::routes(handle)).collect()
+}

@@ -20,11 +20,14 @@ pub(super) fn with_upgrade_hint(refusal: Refusal, mut state: State, envelope: En
     if !can_help(&state, &refusal) {
         return refusal;
     }
+    let upgrade = match state.is_level_held() {
+        true => "finalize the upgrade to enable this: smartnode node feature-level finalize",
+        false => "upgrade all nodes to enable this (`smartnode node list` shows versions)",
+    };
     state.settings.feature_level = FEATURE_LEVEL;
     if !would_succeed(state, &Envelope { idempotency: None, ..envelope }) {
         return refusal;
     }
-    let upgrade = "upgrade all nodes to enable this (`smartnode node list` shows versions)";
     let hint = refusal.hint.as_ref().map_or_else(|| upgrade.to_owned(), |hint| format!("{hint}; or {upgrade}"));
     refusal.hint(hint)
 }

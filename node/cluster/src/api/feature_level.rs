@@ -1,0 +1,34 @@
+//! Admin API handlers that hold and release the feature level.
+
+use std::sync::{Arc, Weak};
+
+use raft_store::codes;
+use raft_store::policies::level_hold;
+use smartnode_api::handler::*;
+use smartnode_api_types::backend::{Result, Write};
+use smartnode_api_types::ops;
+
+use crate::requests::Requests;
+
+pub(super) fn routes(handle: &Weak<Requests>) -> Vec<Route> {
+    vec![
+        bind_method(ops::HoldFeatureLevel, handle, Requests::hold_level),
+        bind_method(ops::ReleaseFeatureLevel, handle, Requests::release_level),
+    ]
+}
+
+impl Requests {
+    async fn hold_level(self: Arc<Self>, write: Write) -> Result<StatusCode> {
+        require_operator(&write.caller)?;
+        self.set_policy(&write, level_hold::hold()).await?;
+        Ok(StatusCode::NO_CONTENT)
+    }
+
+    async fn release_level(self: Arc<Self>, write: Write) -> Result<StatusCode> {
+        require_operator(&write.caller)?;
+        match self.set_policy(&write, level_hold::release()).await {
+            Err(failure) if failure.refusal.code != codes::NOT_FOUND => Err(failure),
+            _ => Ok(StatusCode::NO_CONTENT),
+        }
+    }
+}
