@@ -23,6 +23,9 @@ pub struct DrainArgs {
     /// Leave pinned machines on the node instead of failing
     #[arg(long)]
     keep_pinned: bool,
+    /// Reboot virtual machines on their new nodes instead of migrating them live
+    #[arg(long)]
+    cold: bool,
     #[command(flatten)]
     budget: BudgetArgs,
 }
@@ -47,7 +50,7 @@ impl BudgetArgs {
 
     pub(crate) fn options(&self, keep_pinned: bool) -> DrainNode {
         let job_timeout_ms = self.job_timeout.map(|timeout| timeout.as_millis() as u64);
-        DrainNode { force: self.force, keep_pinned, max_unavailable: self.max_unavailable, job_timeout_ms }
+        DrainNode { force: self.force, keep_pinned, cold: false, max_unavailable: self.max_unavailable, job_timeout_ms }
     }
 }
 
@@ -64,8 +67,11 @@ pub struct MoveArgs {
     /// Keep the machine's service available, as a drain does; the machine may be replaced instead of moved
     #[arg(long)]
     pub graceful: bool,
+    /// Reboot a virtual machine on the destination instead of migrating it live
+    #[arg(long)]
+    pub cold: bool,
     /// Cancel the move in progress; the machine stays on its current node
-    #[arg(long, conflicts_with_all = ["to", "max_outage", "graceful"])]
+    #[arg(long, conflicts_with_all = ["to", "max_outage", "graceful", "cold"])]
     pub cancel: bool,
 }
 
@@ -80,7 +86,7 @@ pub(crate) async fn run(session: &mut Session, args: MoveArgs) -> Result<(), Cli
         return output::print_name(session.global.output, &machine, &machine.name);
     }
     let max_outage_ms = args.max_outage.map(|limit| limit.as_millis() as u64);
-    let body = MoveMachine { to: args.to, max_outage_ms, graceful: args.graceful, site };
+    let body = MoveMachine { to: args.to, max_outage_ms, graceful: args.graceful, cold: args.cold, site };
     let operation = session.write(ops::MoveMachine::at(session.tenant(), &args.name).body(&body)).await?;
     if body.site.is_some() {
         return super::site::standbys::follow(session, operation).await;
@@ -95,7 +101,7 @@ pub(crate) fn extend_timeout(session: &mut Session, job_timeout_ms: Option<u64>)
 
 /// `node drain`.
 pub(crate) async fn drain(session: &mut Session, args: DrainArgs) -> Result<(), CliError> {
-    let options = args.budget.options(args.keep_pinned);
+    let options = DrainNode { cold: args.cold, ..args.budget.options(args.keep_pinned) };
     let operation = session.write(ops::DrainNode::at(&args.node).body(&Some(options))).await?;
     extend_timeout(session, options.job_timeout_ms);
     follow_and_print(session, operation).await

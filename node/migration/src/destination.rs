@@ -260,6 +260,7 @@ pub(crate) async fn dry_run(
     migrator: &Migrator,
     record: &MachineRecord,
     (owner, to): (NodeId, NodeId),
+    cold: bool,
 ) -> Result<Vec<MachineMove>, Refusal> {
     let (cluster, request) = (&migrator.cluster, EstimateRequestV1 { machine: record.id, to });
     let EstimateResponseV1 { disk_bytes, rtt_us: path_us } = if owner == cluster.me() {
@@ -277,7 +278,11 @@ pub(crate) async fn dry_run(
     let mut checks: Vec<MoveCheck> =
         candidate.iter().flat_map(|node| preflight_checks(&spec, node, image_bytes)).map(to_api).collect();
     checks.extend(
-        record.spec.options.is_vm().then(|| to_api(live_check(cluster, record, (owner, to), companions.is_empty()))),
+        record
+            .spec
+            .options
+            .is_vm()
+            .then(|| to_api(live_check(cluster, record, (owner, to), companions.is_empty(), cold))),
     );
     let (from, to) = (cluster.node_name(owner), cluster.node_name(to));
     let forecast = Forecast::initial(rtt, past);
@@ -315,6 +320,7 @@ fn live_check(
     record: &MachineRecord,
     (from, to): (NodeId, NodeId),
     is_alone: bool,
+    cold: bool,
 ) -> PreflightCheck {
     let supplements = cluster.gossip().supplements();
     let obstacle = match [from, to].map(|node| supplements.host(node).and_then(|host| host.hypervisor.as_ref())) {
@@ -324,6 +330,7 @@ fn live_check(
         _ => Some("a node has not reported its QEMU version".to_owned()),
     };
     let message = match obstacle {
+        None if cold => "a cold move was requested, so the guest will reboot, which increases downtime".to_owned(),
         None => {
             format!("live migration with {} of memory", fabric::human::bytes(record.spec.guest_memory_bytes()))
         }

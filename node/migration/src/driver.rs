@@ -34,7 +34,7 @@ use crate::errors::{ABORTED_MESSAGE, RUNNING_TIMEOUT, not_running_yet, start_fai
 use crate::group::{self, MoveGroup};
 use crate::migrator::Migrator;
 use crate::payload::{self, OPEN_TIMEOUT, StoppedMachines, TransferParams};
-use crate::{destination, idempotency};
+use crate::{destination, idempotency, live};
 
 const RESERVATION_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for recording a finished move's outage in the ledger.
@@ -53,6 +53,8 @@ pub(crate) struct MoveParams {
     pub key: Option<IdempotencyKey>,
     /// The machine is stopped only once the predicted outage is below this limit.
     pub max_outage: Option<Duration>,
+    /// A VM is shut down instead of migrated live.
+    pub cold: bool,
 }
 
 /// Move parameters that were added after the first version of [`MoveRequestV1`].
@@ -62,6 +64,9 @@ pub struct MoveExtension {
     /// See [`MoveParams::max_outage`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_outage_ms: Option<u64>,
+    /// See [`MoveParams::cold`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub cold: bool,
 }
 
 /// Header of the stream that requests a move from the owner.
@@ -112,11 +117,17 @@ pub(crate) async fn execute(
         ..destination::describe_move(record, from.clone())
     };
     progress.report_moves(group::members(cluster, record).iter().map(describe));
+    if params.cold {
+        live::check_cold_support(cluster, record, placement.node)?;
+    }
     let moving = async {
         if placement.node == cluster.me() {
             return Ok(move_from_here(migrator, record, params, progress).await);
         }
-        let options = MoveExtension { max_outage_ms: params.max_outage.map(|limit| limit.as_millis() as u64) };
+        let options = MoveExtension {
+            max_outage_ms: params.max_outage.map(|limit| limit.as_millis() as u64),
+            cold: params.cold && record.spec.options.is_vm(),
+        };
         let header = MoveRequestV1 { machine: record.id, to: params.to, key, options };
         forward_to_owner(cluster, placement.node, record, header, progress).await
     };
@@ -247,7 +258,7 @@ pub(crate) async fn serve(starting: Starting<Migrator>, request: StreamRequest) 
     let mut steps = migrator.requests.operations().watch();
     let outcome = {
         let max_outage = header.options.max_outage_ms.map(Duration::from_millis);
-        let params = MoveParams { to: header.to, key: header.key, max_outage };
+        let params = MoveParams { to: header.to, key: header.key, max_outage, cold: header.options.cold };
         let moving = move_from_here(&migrator, &record, params, &progress);
         let moving = abort_on_cancel(&migrator.cluster, &record, &progress, moving);
         tokio::pin!(moving);
@@ -298,7 +309,7 @@ async fn send_progress(
 async fn move_from_here(
     migrator: &Arc<Migrator>,
     record: &MachineRecord,
-    MoveParams { to, key, max_outage }: MoveParams,
+    MoveParams { to, key, max_outage, cold }: MoveParams,
     progress: &Progress,
 ) -> Result<(), Refusal> {
     progress.set_phase("preflight", 20);
@@ -336,7 +347,7 @@ async fn move_from_here(
             migrator.agent.lease().drop_waiver(marker.machine).await?;
         }
         create_missing_disks(migrator, &group.machines).await?;
-        let params = TransferParams { to, max_outage, begin_index: applied.index };
+        let params = TransferParams { to, max_outage, cold, begin_index: applied.index };
         let mut stopped = payload::send_all(migrator, &group, params, progress).await?;
         let exited = record_exits(migrator, &group).await?;
         stopped.were_running.retain(|machine| !exited.contains(machine));
@@ -746,6 +757,15 @@ impl Migrator {
         to: NodeId,
         progress: &'a Progress,
     ) -> BoxFuture<'a, Result<(), Refusal>> {
-        Box::pin(execute(self, record, MoveParams { to, key: None, max_outage: None }, progress))
+        self.migrate_with(record, MoveParams { to, key: None, max_outage: None, cold: false }, progress)
+    }
+
+    pub(crate) fn migrate_with<'a>(
+        self: &'a Arc<Self>,
+        record: &'a MachineRecord,
+        params: MoveParams,
+        progress: &'a Progress,
+    ) -> BoxFuture<'a, Result<(), Refusal>> {
+        Box::pin(execute(self, record, params, progress))
     }
 }

@@ -11,6 +11,8 @@ pub(crate) const RUNNING_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const ABORTED_MESSAGE: &str = "the move was aborted; the machine remains on the source node";
 /// Other nodes match this text. Do not change it.
 const LIVE_MIGRATION: &str = "the live migration";
+pub(crate) const LIVE_FAILURE_HINT: &str =
+    "the machine is still running on the source node; try again, or add --cold to reboot it on the destination";
 
 /// This node is stopping before the move's outcome is known.
 pub(crate) fn unknown_outcome(name: &Name) -> Refusal {
@@ -26,7 +28,7 @@ pub(crate) fn not_running_yet(name: &Name) -> Refusal {
 
 /// The move was aborted because the guest stayed paused for longer than `limit`.
 pub(crate) fn pause_exceeded(limit: Duration) -> Refusal {
-    Refusal::timeout(LIVE_MIGRATION, limit).hint("try again; the machine is still running on the source node")
+    Refusal::timeout(LIVE_MIGRATION, limit).hint(LIVE_FAILURE_HINT)
 }
 
 /// Recognizes a [`pause_exceeded`], which may come from another node.

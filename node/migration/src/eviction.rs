@@ -19,6 +19,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use crate::destination::{self, find_destination};
+use crate::driver::MoveParams;
 use crate::errors::{is_pause_exceeded, is_start_failure};
 use crate::graceful::{Pacer, Policy};
 use crate::migrator::Migrator;
@@ -148,7 +149,7 @@ async fn evict(
 ) -> (String, Result<(), Refusal>) {
     let (Eviction { record, from, to }, cluster) = (&machine, &migrator.cluster);
     let name = format!("{}/{}", record.tenant, record.name);
-    let transfer = Box::pin(move_with_retries(migrator, &machine, placement_lock, progress));
+    let transfer = Box::pin(move_with_retries(migrator, &machine, pacer.is_cold(), placement_lock, progress));
     let mut result = pacer.run(record, (*from, *to), Some(transfer)).await;
     let is_deleted = |state: &State| state.machines.get(&record.id).is_some_and(|it| it.desired == Desired::Deleted);
     if result.is_ok() && cluster.ledger().read(is_deleted) && !has_left(cluster, *from, record).await {
@@ -185,14 +186,15 @@ fn is_peer_restarting(cluster: &Cluster) -> bool {
 async fn move_with_retries(
     migrator: &Arc<Migrator>,
     machine: &Eviction,
+    cold: bool,
     placement_lock: &PlacementLock,
     progress: &Progress,
 ) -> Result<(), Refusal> {
-    let mut result = move_one(migrator, machine, placement_lock, progress).await;
+    let mut result = move_one(migrator, machine, cold, placement_lock, progress).await;
     for pause in RETRY_DELAYS {
         if result.as_ref().is_err_and(|refusal| is_retryable(refusal, is_peer_restarting(&migrator.cluster))) {
             let _ = timeout(pause, progress.cancelled.cancelled()).await;
-            result = move_one(migrator, machine, placement_lock, progress).await;
+            result = move_one(migrator, machine, cold, placement_lock, progress).await;
         }
     }
     let has_failed = result.as_ref().is_err_and(|refusal| refusal.code != "cancelled");
@@ -203,6 +205,7 @@ async fn move_with_retries(
 pub(crate) async fn move_one(
     migrator: &Arc<Migrator>,
     machine: &Eviction,
+    cold: bool,
     placement_lock: &PlacementLock,
     parent: &Progress,
 ) -> Result<(), Refusal> {
@@ -230,7 +233,7 @@ pub(crate) async fn move_one(
     };
     let step = migrator.requests.operations().begin("move", Some(record.tenant.clone()), record.name.as_str())?;
     let moved = {
-        let mut moving = migrator.migrate(record, to, &step);
+        let mut moving = migrator.migrate_with(record, MoveParams { to, key: None, max_outage: None, cold }, &step);
         let is_reserved = |state: &State| {
             let placement = state.machines.get(&record.id).and_then(|record| record.placement);
             placement.is_none_or(|placement| placement.node != *from || placement.active_move.is_some())

@@ -74,6 +74,11 @@ impl<'a> Pacer<'a> {
         Pacer { migrator, progress, policy, started: Instant::now(), slots, causes: Mutex::default() }
     }
 
+    /// Whether VMs are shut down instead of migrated live.
+    pub(crate) fn is_cold(&self) -> bool {
+        self.policy.options.cold
+    }
+
     /// Runs `transfer` once the budget allows, and waits until the machine is ready again. Skips it if the machine is
     /// replaced or deleted instead. Without a transfer, waits only for the machine's jobs.
     pub(crate) fn run<'b>(

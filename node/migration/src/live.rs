@@ -10,15 +10,18 @@ use std::time::Duration;
 
 use fabric::model::{Desired, Hypervisor, MachineOptions, MachineRecord, MachineState};
 use fabric::{ConnectionClass, MachineId, MoveId, NodeId, Refusal, Stream, records, wire};
+use raft_store::codes;
+use raft_store::limits::feature_level_of;
 use rkyv::{Archive, Deserialize, Serialize};
 use smartnode_agent::MarkerV1;
-use smartnode_cluster::MEMORY_STREAM;
+use smartnode_cluster::{Cluster, MEMORY_STREAM};
 use smartnode_runtime::{Duplex, Monitor};
 use smartnode_vm::protocol;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
+use crate::errors::LIVE_FAILURE_HINT;
 use crate::migrator::Migrator;
 
 /// Error code from a destination that cannot receive the VM live, so that the VM must reboot there.
@@ -30,6 +33,8 @@ pub(crate) const MEMORY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 /// How long the destination may take to start QEMU. For a node's first guest, this includes packing QEMU into an image.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 const CHUNK_BYTES: usize = 256 << 10;
+/// Nodes that support this feature level accept a request for a cold move.
+const COLD_MOVE_LEVEL: u32 = 6;
 
 /// Header of a guest memory stream. The destination acknowledges the complete transfer with one byte.
 #[derive(Archive, Serialize, Deserialize, Debug, Clone, PartialEq, Eq)]
@@ -58,6 +63,22 @@ pub(crate) fn incompatibility(options: &MachineOptions, from: &Hypervisor, to: &
     }
 }
 
+/// Rejects a cold move from an older node, which would ignore the option and migrate the guest live.
+pub(crate) fn check_cold_support(cluster: &Cluster, record: &MachineRecord, owner: NodeId) -> Result<(), Refusal> {
+    let owner_level = || cluster.gossip_states().get(&owner).and_then(|state| feature_level_of(&state.version));
+    let is_supported = || {
+        owner == cluster.me()
+            || cluster.ledger().read(|state| state.settings.feature_level) >= COLD_MOVE_LEVEL
+            || owner_level() >= Some(COLD_MOVE_LEVEL)
+    };
+    if !record.spec.options.is_vm() || record.desired != Desired::Running || is_supported() {
+        return Ok(());
+    }
+    Err(Refusal::new(codes::FEATURE_LEVEL, "a cold move requires version 0.6 or later on the source node").hint(
+        format!("stop the machine before moving it: smartnode --tenant {} machine stop {}", record.tenant, record.name),
+    ))
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MemoryProgress {
     /// Bytes still to send while the guest runs.
@@ -75,8 +96,7 @@ pub(crate) struct OutgoingGuest {
 }
 
 fn transfer_error(error: io::Error) -> Refusal {
-    Refusal::new("transfer", format!("failed to transfer guest memory: {error}"))
-        .hint("try again; the machine is still running on the source node")
+    Refusal::new("transfer", format!("failed to transfer guest memory: {error}")).hint(LIVE_FAILURE_HINT)
 }
 
 /// Copies until EOF.

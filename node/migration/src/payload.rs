@@ -72,6 +72,8 @@ pub(crate) struct TransferParams {
     pub to: NodeId,
     /// Maximum allowed downtime.
     pub max_outage: Option<Duration>,
+    /// A VM is shut down instead of migrated live.
+    pub cold: bool,
     /// The ledger's index at which the move was announced.
     pub begin_index: u64,
 }
@@ -199,7 +201,7 @@ pub(crate) async fn send_all(
         return Err(Refusal::internal("no machines to move"));
     };
     let mut payload = Payload::open(migrator, group, params.to, progress_callback(progress)).await?;
-    let can_stay_live = group.machines.len() == 1 && !migrator.volumes.may_roll_back(record);
+    let can_stay_live = !params.cold && group.machines.len() == 1 && !migrator.volumes.may_roll_back(record);
     progress.set_phase("sync", SYNC_PERMILLE);
     let ready = async {
         payload.converge(&record.spec.options.history.moves, params.max_outage, progress).await?;

@@ -238,7 +238,8 @@ async fn move_with_retries(
     let mut attempts = 0;
     loop {
         attempts += 1;
-        let Err(refusal) = Box::pin(move_one(migrator, &eviction, &PlacementLock::default(), progress)).await else {
+        let Err(refusal) = Box::pin(move_one(migrator, &eviction, false, &PlacementLock::default(), progress)).await
+        else {
             tracing::info!(machine = %machine.name, "moved a machine with its disk");
             return Ok(());
         };

@@ -199,7 +199,8 @@ impl Admins {
         let target =
             node.cluster().ledger().read(|state| state.nodes.values().map(|node| node.name.clone()).choose(rng));
         let Some(name) = target else { return };
-        let options = DrainNode { force: rng.random_bool(FORCE_CHANCE), ..DrainNode::default() };
+        let force = rng.random_bool(FORCE_CHANCE);
+        let options = DrainNode { force, cold: force, ..DrainNode::default() };
         let started = backends.migration.drain(&root_write(backends), name.as_str(), options).await;
         boot.recorder.event(format_args!("admin drain {name}: {:?}", started.map(drop).map_err(|f| f.refusal.code)));
     }

@@ -22,6 +22,9 @@ pub struct DrainNode {
     pub force: bool,
     /// Leave pinned machines and their volumes on the node, instead of failing.
     pub keep_pinned: bool,
+    /// Shut down virtual machines and boot them on their destinations, instead of migrating them live.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub cold: bool,
     /// Overrides the disruption budget of every service.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_unavailable: Option<u32>,
@@ -57,6 +60,10 @@ pub struct MoveMachine {
     /// operators.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub graceful: bool,
+    /// Shut down a virtual machine and boot it on the destination, instead of migrating it live. Other machines, and
+    /// moves between sites, are always cold.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cold: bool,
     /// A linked site to move the machine to, with its placement group and their volumes. Excludes the other fields.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub site: Option<String>,

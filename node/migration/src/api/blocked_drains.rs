@@ -38,7 +38,7 @@ impl Migrator {
             let jobs = state.machines_on(node).filter(|machine| is_running_job(state, machine));
             jobs.map(|job| format!("{}/{}: the job is still running", job.tenant, job.name)).collect()
         });
-        let options = DrainNode { force: false, keep_pinned: true, max_unavailable: None, job_timeout_ms: None };
+        let options = DrainNode { keep_pinned: true, ..DrainNode::default() };
         for planned in self.plan_drain(node, options) {
             reasons.extend(planned.reason.map(|reason| format!("{}/{}: {reason}", planned.tenant, planned.machine)));
         }

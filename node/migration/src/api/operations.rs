@@ -19,7 +19,7 @@ use crate::driver::{self, MoveParams};
 use crate::eviction::{self, Eviction};
 use crate::graceful::{Pacer, Policy};
 use crate::migrator::Migrator;
-use crate::{balancing, budget, drain, idempotency, outage};
+use crate::{balancing, budget, drain, idempotency, live, outage};
 
 /// The result of a background task. Its error is a plain `Refusal`, since it does not become an HTTP response.
 type TaskResult<T> = std::result::Result<T, Refusal>;
@@ -404,13 +404,16 @@ impl MigrationBackend for Migrator {
         if params.graceful {
             self.check_graceful(&write.caller, &record)?;
         }
+        if params.cold {
+            live::check_cold_support(&self.cluster, &record, owner)?;
+        }
         outage::check_limit(max_outage, &record.spec.options.history.moves)?;
         if write.dry_run {
-            let moves = destination::dry_run(self, &record, (owner, to)).await?;
+            let moves = destination::dry_run(self, &record, (owner, to), params.cold).await?;
             return self.requests.dry_run_operation("move", (Some(tenant), name), (moves, Vec::new()));
         }
         let planned = destination::describe_move(&record, self.cluster.node_name(owner));
-        let request_params = MoveParams { to, key, max_outage };
+        let request_params = MoveParams { to, key, max_outage, cold: params.cold };
         let action = if params.graceful { Move::Graceful(request_params, owner) } else { Move::New(request_params) };
         let mut view = self.start_move_operation((write, request), record, action)?;
         if view.moves.is_empty() {
