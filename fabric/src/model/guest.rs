@@ -36,6 +36,32 @@ impl MachineKind {
     }
 }
 
+/// How a node decides whether its virtual machines use KVM.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum KvmMode {
+    /// Use KVM if it passes a test.
+    #[default]
+    Auto,
+    /// Use KVM if QEMU can initialize it, without booting a kernel first.
+    SkipTest,
+    /// Always emulate.
+    Off,
+}
+
+impl std::str::FromStr for KvmMode {
+    type Err = serde::de::value::Error;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text {
+            "auto" => Ok(KvmMode::Auto),
+            "skip-test" => Ok(KvmMode::SkipTest),
+            "off" => Ok(KvmMode::Off),
+            _ => Err(serde::de::Error::custom("expected auto, skip-test or off")),
+        }
+    }
+}
+
 /// A virtual machine's network interface.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct GuestNic {

@@ -8,7 +8,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use fabric::limits::HOST_ADDRESSES_MAX;
-use fabric::model::{Capacity, Hypervisor, Pressure, Subnet};
+use fabric::model::{Capacity, Hypervisor, KvmMode, Pressure, Subnet};
 use smartnode_storage::space::{DiskSpace, space};
 
 /// The host reserves 1/N of its memory and disk for itself.
@@ -135,6 +135,10 @@ impl ThisHost {
     /// Sets how many millicores are offered per physical core.
     pub fn with_core_millis(self, core_millis: u32) -> Self {
         ThisHost { core_millis, ..self }
+    }
+
+    pub fn with_kvm(self, mode: KvmMode) -> Self {
+        ThisHost { hypervisor: smartnode_vm::host::ProbeCache::new(mode), ..self }
     }
 
     /// Sets how much memory is reserved for other processes.

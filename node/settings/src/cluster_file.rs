@@ -9,7 +9,7 @@ use std::io;
 use std::net::SocketAddr;
 
 use fabric::extension;
-use fabric::model::{Labels, Name, Role};
+use fabric::model::{KvmMode, Labels, Name, Role};
 use fabric::wire::{self, WireError};
 use fabric::{ClusterId, Disk, NodeId, records};
 use rkyv::with::Skip;
@@ -60,6 +60,8 @@ pub struct SavedOptionsExtension {
     /// Bytes of memory reserved for the host.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keep_memory: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kvm: Option<KvmMode>,
     /// Limit for outgoing transfers in bytes per second; zero for none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub transfer_rate: Option<u64>,

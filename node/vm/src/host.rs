@@ -11,7 +11,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use fabric::Backoff;
-use fabric::model::{Hypervisor, PROCESSOR_BYTES_MAX};
+use fabric::model::{Hypervisor, KvmMode, PROCESSOR_BYTES_MAX};
 use parking_lot::Mutex;
 
 use crate::cpu;
@@ -31,6 +31,9 @@ const MODULE_DIRS: [&str; 2] = ["/usr/lib/x86_64-linux-gnu/qemu", "/usr/lib64/qe
 const RESCAN_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout for a kernel's first line of output under KVM.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout of later attempts, for which no machine waits.
+const RETRY_BOOT_TIMEOUT: Duration = Duration::from_secs(40);
+const KVM_DEVICE: &str = "/dev/kvm";
 /// Delay before a KVM probe that timed out is repeated. It doubles each time, since on some hosts KVM never works.
 const RETRY_DELAY_INITIAL: Duration = Duration::from_secs(30);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
@@ -56,54 +59,136 @@ pub struct Probe {
     pub hypervisor: Option<Hypervisor>,
     /// The version of an installed QEMU that is too old.
     pub outdated_qemu: Option<(u16, u16)>,
-    /// KVM did not respond in time, perhaps because the host was busy.
-    pub timed_out: bool,
+    /// Why guests are emulated. `None` if they use KVM or cannot run.
+    pub kvm_unavailable: Option<KvmUnavailable>,
     /// CPU mitigation features that KVM can pass to guests.
     pub mitigations: Vec<String>,
 }
 
+/// Why a host with QEMU does not use KVM.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KvmUnavailable {
+    Disabled,
+    NoDevice,
+    /// The host is itself a virtual machine, and has no kernel image for the test.
+    Untested,
+    TestFailed,
+    /// KVM did not respond in time, perhaps because the host was busy.
+    TimedOut,
+}
+
+impl KvmUnavailable {
+    /// The cause and its remedy.
+    pub fn describe(self) -> &'static str {
+        match self {
+            Self::Disabled => "KVM is disabled by --kvm off",
+            Self::NoDevice => {
+                "/dev/kvm is missing; enable hardware virtualization and load the module kvm_intel or kvm_amd"
+            }
+            Self::Untested => {
+                "no kernel image was found for testing nested KVM; to use KVM anyway, set --kvm skip-test"
+            }
+            Self::TestFailed => {
+                "QEMU exited during the KVM test; it needs access to /dev/kvm and an x86-64-v2 CPU with AES"
+            }
+            Self::TimedOut => {
+                "the KVM test timed out and the daemon will retry it; to use KVM anyway, set --kvm skip-test"
+            }
+        }
+    }
+}
+
+impl From<RecvTimeoutError> for KvmUnavailable {
+    fn from(error: RecvTimeoutError) -> Self {
+        match error {
+            RecvTimeoutError::Timeout => Self::TimedOut,
+            RecvTimeoutError::Disconnected => Self::TestFailed,
+        }
+    }
+}
+
+/// The kernel that must boot before KVM is used, if any. Only nested KVM is known to initialize and then fail to run
+/// guests, so a physical host without a kernel image needs no boot test.
+fn kernel_to_test(
+    mode: KvmMode,
+    has_device: bool,
+    kernel: Option<PathBuf>,
+    cpuinfo: &str,
+) -> Result<Option<PathBuf>, KvmUnavailable> {
+    let is_nested = cpuinfo.split_whitespace().any(|flag| flag == "hypervisor");
+    match mode {
+        KvmMode::Off => Err(KvmUnavailable::Disabled),
+        _ if !has_device => Err(KvmUnavailable::NoDevice),
+        KvmMode::SkipTest => Ok(None),
+        KvmMode::Auto if kernel.is_none() && is_nested => Err(KvmUnavailable::Untested),
+        KvmMode::Auto => Ok(kernel),
+    }
+}
+
+/// Tests KVM, and returns the mitigation features that it offers.
+fn test_kvm(qemu: &Path, mode: KvmMode, cpuinfo: &str, timeout: Duration) -> Result<Vec<String>, KvmUnavailable> {
+    if let Some(kernel) = kernel_to_test(mode, Path::new(KVM_DEVICE).exists(), find_kernel(Path::new("/")), cpuinfo)? {
+        test_boot(qemu, &kernel, timeout)?;
+    }
+    // No guest code runs here, so a delay means only that the host is busy.
+    let response =
+        run_until_line(kvm_command(qemu).args(["-S", "-qmp", "stdio"]), QUERY_CPU, "cpu-query", RETRY_BOOT_TIMEOUT)?;
+    Ok(cpu::mitigations_in(&response))
+}
+
 /// Probes QEMU and KVM. May take several seconds.
-pub fn probe() -> Probe {
+pub fn probe(mode: KvmMode) -> Probe {
+    probe_within(mode, BOOT_TIMEOUT)
+}
+
+fn probe_within(mode: KvmMode, timeout: Duration) -> Probe {
     let Some(qemu) = required_files().into_iter().next() else { return Probe::default() };
     let output = Command::new(&qemu).arg("--version").stdin(Stdio::null()).output();
     let version = match output.ok().and_then(|output| parse_version(&String::from_utf8_lossy(&output.stdout))) {
         Some(version) if version >= QEMU_VERSION_MIN => version,
         outdated_qemu => return Probe { outdated_qemu, ..Probe::default() },
     };
-    let boot = find_kernel().filter(|_| Path::new("/dev/kvm").exists()).map(|kernel| test_boot(&qemu, &kernel));
-    let has_kvm = matches!(boot, Some(Ok(_)));
-    let features =
-        has_kvm.then(|| run_until_line(kvm_command(&qemu).args(["-S", "-qmp", "stdio"]), QUERY_CPU, "cpu-query"));
+    let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let kvm = test_kvm(&qemu, mode, &cpuinfo, timeout);
     Probe {
         hypervisor: Some(Hypervisor {
             version,
-            has_kvm,
+            has_kvm: kvm.is_ok(),
             has_uefi: UEFI_FILES.iter().all(|file| Path::new(file).exists()),
-            processor: parse_processor(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default()),
+            processor: parse_processor(&cpuinfo),
         }),
         outdated_qemu: None,
-        timed_out: [&boot, &features].contains(&&Some(Err(RecvTimeoutError::Timeout))),
-        mitigations: cpu::mitigations_in(&features.and_then(Result::ok).unwrap_or_default()),
+        kvm_unavailable: kvm.as_ref().err().copied(),
+        mitigations: kvm.unwrap_or_default(),
     }
 }
 
 /// Repeats the probe while it times out, storing each result in `latest`. Stops early if `latest` is dropped.
-fn probe_until_conclusive(latest: &Weak<Mutex<Option<Probe>>>, delay: Duration, mut probe: impl FnMut() -> Probe) {
+fn probe_until_conclusive(
+    latest: &Weak<Mutex<Option<Probe>>>,
+    delay: Duration,
+    mut probe: impl FnMut(Duration) -> Probe,
+) {
+    let mut timeout = BOOT_TIMEOUT;
     let mut backoff = Backoff::new(delay, RETRY_DELAY_MAX);
     while let Some(latest) = latest.upgrade() {
-        let result = probe();
-        let timed_out = result.timed_out;
+        let result = probe(timeout);
+        let timed_out = result.kvm_unavailable == Some(KvmUnavailable::TimedOut);
         *latest.lock() = Some(result);
         if !timed_out {
             return;
         }
+        timeout = RETRY_BOOT_TIMEOUT;
         std::thread::sleep(backoff.advance());
     }
 }
 
-/// Caches the result of [`probe`]. Probes again in the background when QEMU or its firmware is installed or removed.
+/// Caches the result of [`probe`]. Probes again in the background when QEMU, its firmware or KVM is added or removed.
 #[derive(Debug, Default)]
-pub struct ProbeCache(Mutex<Option<CacheEntry>>);
+pub struct ProbeCache {
+    mode: KvmMode,
+    entry: Mutex<Option<CacheEntry>>,
+}
 
 #[derive(Debug)]
 struct CacheEntry {
@@ -113,15 +198,21 @@ struct CacheEntry {
 }
 
 impl ProbeCache {
+    pub fn new(mode: KvmMode) -> Self {
+        ProbeCache { mode, entry: Mutex::default() }
+    }
+
     /// The last result; pending during the first probe.
     pub fn get(&self) -> Poll<Probe> {
-        let mut last = self.0.lock();
+        let mut last = self.entry.lock();
         if last.as_ref().is_none_or(|last| last.checked_at.elapsed() > RESCAN_INTERVAL) {
-            let files = required_files();
+            let mut files = required_files();
+            files.extend(Path::new(KVM_DEVICE).exists().then(|| PathBuf::from(KVM_DEVICE)));
             let unchanged = last.take().filter(|last| last.files == files).map(|last| last.result);
             let result = unchanged.unwrap_or_else(|| {
                 let result = Arc::new(Mutex::new(None));
-                let latest = Arc::downgrade(&result);
+                let (latest, mode) = (Arc::downgrade(&result), self.mode);
+                let probe = move |timeout| probe_within(mode, timeout);
                 std::thread::spawn(move || probe_until_conclusive(&latest, RETRY_DELAY_INITIAL, probe));
                 result
             });
@@ -145,10 +236,15 @@ fn parse_processor(cpuinfo: &str) -> String {
         + suffix
 }
 
-/// Finds a kernel image in `/boot` for the KVM probe.
-fn find_kernel() -> Option<PathBuf> {
-    let files = fs::read_dir("/boot").ok()?.flatten();
-    files.filter(|file| file.file_name().to_string_lossy().starts_with("vmlinuz")).map(|file| file.path()).max()
+/// Finds a kernel image for the KVM test: in `/boot`, beside the modules as on image-based systems, or where NixOS has it.
+fn find_kernel(root: &Path) -> Option<PathBuf> {
+    let list = |directory: &str| fs::read_dir(root.join(directory)).into_iter().flatten().flatten();
+    let in_boot = list("boot").filter(|file| file.file_name().to_string_lossy().starts_with("vmlinuz"));
+    let in_boot = in_boot.map(|file| file.path()).filter(|path| path.is_file()).max();
+    in_boot.or_else(|| {
+        let with_modules = list("lib/modules").map(|directory| directory.path().join("vmlinuz"));
+        with_modules.chain([root.join("run/booted-system/kernel")]).filter(|path| path.is_file()).max()
+    })
 }
 
 fn kvm_command(qemu: &Path) -> Command {
@@ -160,15 +256,20 @@ fn kvm_command(qemu: &Path) -> Command {
 
 /// Boots a kernel under KVM. Opening `/dev/kvm` is not a sufficient test: on some nested hosts firmware runs, but no
 /// kernel does.
-fn test_boot(qemu: &Path, kernel: &Path) -> Result<String, RecvTimeoutError> {
+fn test_boot(qemu: &Path, kernel: &Path, timeout: Duration) -> Result<String, RecvTimeoutError> {
     let arguments = ["-serial", "stdio", "-append", "console=ttyS0 earlyprintk=serial panic=-1", "-kernel"];
     /// Released text: the first line that the kernel prints.
     const BANNER: &str = "Linux version";
-    run_until_line(kvm_command(qemu).args(arguments).arg(kernel), "", BANNER)
+    run_until_line(kvm_command(qemu).args(arguments).arg(kernel), "", BANNER, timeout)
 }
 
 /// Runs a command until it prints a line that contains `marker`. `Disconnected` means that it exited first, or did not start.
-fn run_until_line(command: &mut Command, input: &str, marker: &'static str) -> Result<String, RecvTimeoutError> {
+fn run_until_line(
+    command: &mut Command,
+    input: &str,
+    marker: &'static str,
+    timeout: Duration,
+) -> Result<String, RecvTimeoutError> {
     let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
     let mut child = child.map_err(|_| RecvTimeoutError::Disconnected)?;
     if let Some(stdin) = &mut child.stdin {
@@ -179,7 +280,7 @@ fn run_until_line(command: &mut Command, input: &str, marker: &'static str) -> R
     let lines = child.stdout.take().into_iter().flat_map(|output| BufReader::new(output).split(b'\n'));
     let mut lines = lines.map_while(Result::ok).map(|line| String::from_utf8_lossy(&line).into_owned());
     std::thread::spawn(move || lines.find(|line| line.contains(marker)).map(|line| sender.send(line)));
-    let line = receiver.recv_timeout(BOOT_TIMEOUT);
+    let line = receiver.recv_timeout(timeout);
     let _ = child.kill();
     let _ = child.wait();
     line
@@ -201,17 +302,45 @@ mod tests {
     #[test]
     fn timed_out_probe_is_published_and_retried() {
         let (latest, mut attempts) = (Arc::new(Mutex::new(None)), 0);
-        probe_until_conclusive(&Arc::downgrade(&latest), Duration::ZERO, || {
+        probe_until_conclusive(&Arc::downgrade(&latest), Duration::ZERO, |timeout| {
             attempts += 1;
+            assert_eq!(timeout > BOOT_TIMEOUT, attempts > 1);
             assert_eq!(latest.lock().is_some(), attempts > 1);
-            Probe { timed_out: attempts < 3, ..Probe::default() }
+            Probe { kvm_unavailable: (attempts < 3).then_some(KvmUnavailable::TimedOut), ..Probe::default() }
         });
         assert_eq!(attempts, 3);
     }
 
     #[test]
+    fn only_nested_hosts_need_a_kernel_image() {
+        let (physical, nested, kernel) = ("flags : svm aes", "flags : svm hypervisor aes", || Some(PathBuf::from("k")));
+        assert_eq!(kernel_to_test(KvmMode::Auto, true, kernel(), nested), Ok(kernel()));
+        assert_eq!(kernel_to_test(KvmMode::Auto, true, None, physical), Ok(None));
+        assert_eq!(kernel_to_test(KvmMode::Auto, true, None, nested), Err(KvmUnavailable::Untested));
+        assert_eq!(kernel_to_test(KvmMode::SkipTest, true, kernel(), nested), Ok(None));
+        assert_eq!(kernel_to_test(KvmMode::SkipTest, false, None, physical), Err(KvmUnavailable::NoDevice));
+        assert_eq!(kernel_to_test(KvmMode::Off, true, kernel(), physical), Err(KvmUnavailable::Disabled));
+    }
+
+    #[test]
+    fn kernel_images_are_found_outside_boot() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir(root.path().join("boot")).unwrap();
+        std::os::unix::fs::symlink("removed", root.path().join("boot/vmlinuz.old")).unwrap();
+        assert_eq!(find_kernel(root.path()), None);
+        for path in ["lib/modules/6.1/vmlinuz", "boot/vmlinuz-6.1"].map(|path| root.path().join(path)) {
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(&path, "").unwrap();
+            assert_eq!(find_kernel(root.path()), Some(path));
+        }
+    }
+
+    #[test]
     fn an_exit_is_not_a_timeout() {
-        assert_eq!(run_until_line(&mut Command::new("cat"), "a\nb c\n", "c").as_deref(), Ok("b c"));
-        assert_eq!(run_until_line(&mut Command::new("true"), "", "c"), Err(RecvTimeoutError::Disconnected));
+        assert_eq!(run_until_line(&mut Command::new("cat"), "a\nb c\n", "c", BOOT_TIMEOUT).as_deref(), Ok("b c"));
+        assert_eq!(
+            run_until_line(&mut Command::new("true"), "", "c", BOOT_TIMEOUT),
+            Err(RecvTimeoutError::Disconnected)
+        );
     }
 }
