@@ -10,6 +10,7 @@
 
 mod load;
 mod pool;
+mod threads;
 mod throttle;
 mod v1;
 mod v2;
@@ -28,6 +29,7 @@ pub use load::load_source;
 pub(crate) use load::{Load, LoadMeter};
 pub(crate) use pool::idle_micros;
 pub use pool::{BurstLimits, Pool, TenantCpuUsage};
+use threads::ThreadState;
 pub(crate) use throttle::{BYTES_PER_OPERATION, Disk};
 
 /// CPU time and memory that a machine has used.
@@ -182,6 +184,18 @@ impl Host {
         names.sort();
         names.dedup();
         names
+    }
+
+    /// Moves KVM's kernel threads out of the machines' groups. Supervisors from before version 0.6 outlive an upgrade,
+    /// and cannot confirm a freeze while such a thread is present.
+    pub(crate) fn evict_kernel_threads(&self, prefix: &str) {
+        let Host::V2(mount) = self else { return };
+        let pids = read_pids(&mount.join(prefix).join("cgroup.procs"));
+        for pid in pids.into_iter().filter(|pid| ThreadState::read(*pid) == ThreadState::Kernel) {
+            if let Err(error) = write(&mount.join("cgroup.procs"), pid.to_string()) {
+                tracing::debug!(pid, %error, "failed to move a kernel thread out of a machine's cgroup");
+            }
+        }
     }
 
     /// Whether one of a restricted tenant's machines has been asked to freeze, and has not frozen yet.

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use fabric::model::Resources;
 
 use super::pool::{Weights, cap_processes, raise_cap};
+use super::threads::{ThreadState, have_halted};
 use super::{
     Group, Usage, create_group, groups_in, parents, read_field, read_number, read_pids, remove_group, write, write_sum,
 };
@@ -29,9 +30,20 @@ pub(super) fn group(mount: &Path, prefix: &str, name: &str) -> V2Group {
     V2Group { mount: mount.to_owned(), dir: mount.join(prefix).join(name) }
 }
 
-pub(super) fn is_freezing(group: &Path) -> bool {
+fn is_freeze_requested(group: &Path) -> bool {
     read_number(&group.join("cgroup.freeze")) == Some(1)
-        && read_field(&group.join("cgroup.events"), "frozen") == Some(0)
+}
+
+/// `None` if the group does not exist.
+fn is_frozen(group: &Path) -> Option<bool> {
+    let is_reported = read_field(&group.join("cgroup.events"), "frozen")? == 1;
+    let is_halted = || have_halted(&read_pids(&group.join("cgroup.threads")), ThreadState::read);
+    // The request is read twice, since another process may thaw the group meanwhile.
+    Some(is_reported || (is_freeze_requested(group) && is_halted() && is_freeze_requested(group)))
+}
+
+pub(super) fn is_freezing(group: &Path) -> bool {
+    is_freeze_requested(group) && is_frozen(group) == Some(false)
 }
 
 /// The group of one machine.
@@ -162,8 +174,7 @@ impl Group for V2Group {
     }
 
     fn is_frozen(&self) -> io::Result<bool> {
-        let events = self.dir.join("cgroup.events");
-        read_field(&events, "frozen").map(|frozen| frozen == 1).ok_or_else(|| io::ErrorKind::NotFound.into())
+        is_frozen(&self.dir).ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
     fn processes(&self) -> Vec<u32> {
@@ -206,6 +217,22 @@ mod tests {
     #[test]
     fn weights_keep_proportions_within_the_kernels_range() {
         assert_eq!((cpu_weight(1), cpu_weight(1000), cpu_weight(4000), cpu_weight(1_024_000)), (1, 100, 400, 10_000));
+    }
+
+    #[test]
+    fn halted_threads_confirm_only_a_requested_freeze() {
+        use nix::sys::wait::{Id, WaitPidFlag, waitid};
+        let (group, mut child) = (tempfile::tempdir().unwrap(), std::process::Command::new("true").spawn().unwrap());
+        let pid = nix::unistd::Pid::from_raw(child.id().cast_signed());
+        waitid(Id::Pid(pid), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT).unwrap();
+        let check = |freeze: &str, thread: nix::unistd::Pid| {
+            write(&group.path().join("cgroup.events"), "populated 1\nfrozen 0\n").unwrap();
+            write(&group.path().join("cgroup.freeze"), freeze).unwrap();
+            write(&group.path().join("cgroup.threads"), thread.to_string()).unwrap();
+            is_frozen(group.path()).unwrap()
+        };
+        assert_eq!([check("1", pid), check("0", pid), check("1", nix::unistd::gettid())], [true, false, false]);
+        child.wait().unwrap();
     }
 
     #[test]
