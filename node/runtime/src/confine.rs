@@ -6,6 +6,7 @@
 //! machine's user namespace, and `--security-opt no-new-privileges` disables them.
 #![expect(clippy::disallowed_methods, reason = "writes /proc/self, not the data directory")]
 
+pub(crate) mod apparmor;
 pub(crate) mod identity;
 
 use std::collections::BTreeMap;

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use super::cgroup::Host;
+pub use super::confine::apparmor::AppArmorState;
 use super::supervisor::ARGV0_PROBE;
 use super::sys;
 

@@ -9,6 +9,7 @@ use fabric::model::MachineState;
 use tokio::time::timeout;
 
 use super::{ContainerRuntime, entry, io_error, sweep};
+use crate::confine::apparmor;
 use crate::limits::START_TIMEOUT;
 use crate::record::{START_FILE, UPPER};
 use crate::traits::MachineLifecycle;
@@ -32,6 +33,10 @@ impl MachineLifecycle for ContainerRuntime {
 
     async fn start(&self, launch: &Launch) -> Result<(), RuntimeError> {
         let id = launch.id;
+        if apparmor::is_enabled() {
+            // AppArmor may have been installed or its profiles unloaded since the daemon started.
+            let _ = tokio::task::spawn_blocking(apparmor::ensure_loaded).await;
+        }
         self.shared.adopt().await?;
         self.wait_if_exiting(id).await?;
         let mut updates = match self.shared.watch(id) {

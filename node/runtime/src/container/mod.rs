@@ -49,6 +49,7 @@ pub use self::dialer::MachineDialer;
 use self::entry::Shared;
 use self::fork_server::ForkServer;
 use super::cgroup::Host;
+use super::confine::apparmor;
 use super::governor::Governor;
 use super::limits::{CONTROL_TIMEOUT, GRACE_MAX, KILL_TIMEOUT, START_TIMEOUT};
 use super::process::Process;
@@ -112,6 +113,7 @@ impl ContainerRuntime {
         create(&shared.machines_dir())?;
         create(&shared.quarantine_dir())?;
         kernel_tables::raise_host_limits();
+        apparmor::ensure_loaded();
         Ok(ContainerRuntime { shared, exe, governor, fork_server: Arc::default(), networks: config.networks, dialer })
     }
 

@@ -24,7 +24,7 @@ use nix::unistd::{Pid, read};
 use super::control::Connection;
 use super::{init, launcher, log_writer};
 use crate::cgroup;
-use crate::confine::raise_oom_score;
+use crate::confine::{apparmor, raise_oom_score};
 use crate::limits::HANG_UP_GRACE;
 use crate::process::Process;
 use crate::record::{LAUNCH_FILE, LaunchRecord};
@@ -135,6 +135,7 @@ pub fn enter_namespaces(process: Process, launch: &LaunchRecord, namespaces: Clo
         return Err(io::Error::other("the machine has exited"));
     }
     raise_oom_score("self");
+    apparmor::enter_on_exec();
     // Prevent ptrace. Until exec, this process and its child are more privileged than the machine's processes, which
     // may have `SYS_PTRACE`.
     prctl::set_dumpable(false)?;

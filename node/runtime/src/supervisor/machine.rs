@@ -16,7 +16,7 @@ use std::os::fd::AsRawFd;
 
 use super::init;
 use crate::cgroup::Group;
-use crate::confine::raise_oom_score;
+use crate::confine::{apparmor, raise_oom_score};
 use crate::limits::UIDS_PER_MACHINE;
 use crate::record::LaunchRecord;
 use crate::{SecretFiles, rootfs, sys};
@@ -92,6 +92,8 @@ impl InitProcess {
     ) -> io::Result<Self> {
         let (ours, theirs) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
         let cgroup_fd = group.dir_for_clone3();
+        // The supervisor itself never calls exec.
+        apparmor::enter_on_exec();
         let forked = match persistent {
             None => sys::fork_into(MACHINE_NAMESPACES | RUN_NAMESPACES, cgroup_fd.as_ref().map(AsFd::as_fd)),
             Some(persistent) => fork_for_restart(persistent, cgroup_fd.as_ref().map(AsFd::as_fd)),
