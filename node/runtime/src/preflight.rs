@@ -5,9 +5,11 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use nix::sys::statfs::{BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, FsType, XFS_SUPER_MAGIC, statfs};
+
 use super::cgroup::Host;
 pub use super::confine::apparmor::AppArmorState;
-use super::supervisor::ARGV0_PROBE;
+use super::supervisor::{ARGV0_PROBE, PROBE_UNSUPPORTED};
 use super::sys;
 
 /// Name of the privilege check, which concerns this process rather than the host.
@@ -57,29 +59,33 @@ fn effective_capabilities() -> u64 {
     hex.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok()).unwrap_or(0)
 }
 
-fn kernel_version() -> (u32, u32, String) {
-    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let mut numbers = release.trim().split(['.', '-']).map(|part| part.parse().unwrap_or(0));
-    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0), release.trim().to_owned())
-}
+const KERNEL_FIX: &str = "install a kernel with overlayfs on idmapped mounts: Linux 5.19 or later, or a vendor kernel \
+    with that backport; on Ubuntu 22.04, apt install linux-generic-hwe-22.04";
 
-/// Runs all checks and probes the file system of `data`, leaving no files behind. `exe` is the path of this binary.
+/// Runs all checks and mounts a machine's root on the file system of `data`, leaving no files behind. The kernel's
+/// version is ignored, since vendors backport features. `data` need not exist yet. `exe` is the path of this binary.
 pub fn preflight_in(data: &Path, exe: &Path) -> Preflight {
     let mut report = preflight();
     if report.ok() {
-        let result = probe_file_system(data, exe);
-        report.checks.push(Check {
-            requirement: "file system for machine disks",
-            ok: result.is_ok(),
-            found: format!(
-                "{}: {}",
-                data.display(),
-                result.map_or_else(|error| error.to_string(), |()| "supported".into())
-            ),
-            fix: "use a --data-dir on ext4, xfs or btrfs",
-        });
+        let dir = data.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
+        let file_system = statfs(dir).ok().map(|it| it.filesystem_type());
+        report.checks.push(mount_check(dir, file_system, probe_file_system(dir, exe)));
     }
     report
+}
+
+/// The kernel returns the same errors for its own missing support as for an unsuitable file system.
+fn mount_check(dir: &Path, file_system: Option<FsType>, result: Result<(), ProbeError>) -> Check {
+    let is_suitable =
+        file_system.is_some_and(|it| [EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC, BTRFS_SUPER_MAGIC].contains(&it));
+    let (requirement, fix) = match result {
+        Err(ProbeError::Failed { is_unsupported: true, .. }) if is_suitable => {
+            ("overlayfs on idmapped mounts", KERNEL_FIX)
+        }
+        _ => ("file system for machine disks", "use a writable --data-dir with free space on ext4, xfs or btrfs"),
+    };
+    let found = result.as_ref().map_or_else(ToString::to_string, |()| "supported".into());
+    Check { requirement, ok: result.is_ok(), found: format!("{}: {found}", dir.display()), fix }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -87,7 +93,7 @@ enum ProbeError {
     #[error("failed to run the probe: {0}")]
     Spawn(std::io::Error),
     #[error("{}", String::from_utf8_lossy(.stderr).trim())]
-    Failed { stderr: Vec<u8> },
+    Failed { stderr: Vec<u8>, is_unsupported: bool },
 }
 
 fn probe_file_system(data: &Path, exe: &Path) -> Result<(), ProbeError> {
@@ -96,7 +102,10 @@ fn probe_file_system(data: &Path, exe: &Path) -> Result<(), ProbeError> {
     let output = command.output().map_err(ProbeError::Spawn)?;
     match output.status.success() {
         true => Ok(()),
-        false => Err(ProbeError::Failed { stderr: output.stderr }),
+        false => Err(ProbeError::Failed {
+            stderr: output.stderr,
+            is_unsupported: output.status.code() == Some(PROBE_UNSUPPORTED),
+        }),
     }
 }
 
@@ -134,12 +143,13 @@ fn cgroup_fix(proc_cgroups: &str, cmdline: &str) -> &'static str {
 pub fn preflight() -> Preflight {
     let root = nix::unistd::geteuid().is_root();
     let admin = effective_capabilities() & (1 << CAP_SYS_ADMIN) != 0;
-    let (major, minor, release) = kernel_version();
+    let has_idmap = sys::has_mount_setattr();
     let namespaces = std::fs::read_to_string("/proc/sys/user/max_user_namespaces");
     let namespaces: u64 = namespaces.ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
     let overlay = has_overlay();
     let groups = Host::detect();
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
+    let release = read("/proc/sys/kernel/osrelease");
     let check = |what, ok, found: String, fix| Check { requirement: what, ok, found, fix };
     Preflight {
         checks: vec![
@@ -149,7 +159,12 @@ pub fn preflight() -> Preflight {
                 format!("uid {}{}", nix::unistd::geteuid(), if admin { "" } else { ", no CAP_SYS_ADMIN" }),
                 "run the node as root",
             ),
-            check("Linux 5.19 (overlay on idmapped mounts)", (major, minor) >= (5, 19), release, "upgrade the kernel"),
+            check(
+                "mount_setattr system call",
+                has_idmap,
+                format!("{} in Linux {}", if has_idmap { "available" } else { "missing" }, release.trim()),
+                KERNEL_FIX,
+            ),
             check(
                 "user namespaces",
                 namespaces > 0,
@@ -176,6 +191,17 @@ mod tests {
         assert!(cgroup_fix("cpu\t0\t9\t1\nmemory\t0\t9\t0\n", "").contains("cgroup_enable=memory"));
         assert!(cgroup_fix("", "quiet cgroup_disable=memory\n").contains("cgroup_enable=memory"));
         assert!(cgroup_fix("memory\t0\t9\t1\n", "cgroup_disable=memory cgroup_enable=memory").starts_with("mount"));
+    }
+
+    #[test]
+    fn a_refused_mount_on_a_suitable_file_system_needs_another_kernel() {
+        let fix = |file_system, is_unsupported| {
+            mount_check(Path::new("/"), Some(file_system), Err(ProbeError::Failed { stderr: vec![], is_unsupported }))
+                .fix
+        };
+        assert_eq!(fix(XFS_SUPER_MAGIC, true), KERNEL_FIX);
+        assert!(fix(XFS_SUPER_MAGIC, false).contains("free space"));
+        assert!(fix(nix::sys::statfs::NFS_SUPER_MAGIC, true).contains("--data-dir"));
     }
 
     #[test]

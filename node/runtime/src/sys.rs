@@ -170,6 +170,14 @@ pub(crate) fn set_mount_attr(mount: &OwnedFd, set: u64, user_ns: Option<&OwnedFd
     Ok(())
 }
 
+/// Whether the kernel has the newest system call that machines need.
+pub(crate) fn has_mount_setattr() -> bool {
+    // SAFETY: the kernel rejects the size of zero before it reads either pointer.
+    let result =
+        unsafe { libc::syscall(libc::SYS_mount_setattr, -1, c"".as_ptr(), 0, std::ptr::null::<MountAttr>(), 0usize) };
+    check_errno(result).err().and_then(|error| error.raw_os_error()) != Some(libc::ENOSYS)
+}
+
 /// Creates a detached mount of a new file system. Errors name the rejected option or step.
 pub(crate) fn new_mount(kind: &CStr, options: &[(&CStr, &CStr)], attributes: u64) -> io::Result<OwnedFd> {
     const FSOPEN_CLOEXEC: c_uint = 1;

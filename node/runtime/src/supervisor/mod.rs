@@ -28,6 +28,7 @@ mod run;
 use std::io;
 use std::path::Path;
 
+pub(crate) use fs_probe::PROBE_UNSUPPORTED;
 use nix::sys::signal::Signal;
 pub use run::supervise;
 
