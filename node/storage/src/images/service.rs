@@ -554,12 +554,14 @@ impl Images for ImageStore {
     }
 
     async fn fetch(&self, digest: Digest, holders: Vec<NodeId>) -> Result<ReadyImage, Refusal> {
+        // Unpacking can take longer than the grace period.
+        let _pin = self.cache().unneeded.pin(digest);
         let image = self.fetch_chunks(digest, holders).await?;
         self.unpack(digest, image).await
     }
 
     async fn download(&self, digest: Digest, holders: Vec<NodeId>) -> Result<(), Refusal> {
-        self.cache().unneeded.mark_needed(&digest);
+        let _pin = self.cache().unneeded.pin(digest);
         self.fetch_chunks(digest, holders).await.map(drop)
     }
 
@@ -631,6 +633,7 @@ impl Images for ImageStore {
     }
 
     async fn export(&self, digest: Digest, name: Option<Reference>, mut to: ArchiveWriter) -> Result<(), Refusal> {
+        let _pin = self.cache().unneeded.pin(digest);
         export(&self.store, digest, name, &mut to).await.map_err(|error| image_error(&error))?;
         // Without a clean shutdown the reader would treat the stream as truncated.
         to.shutdown().await.map_err(|error| image_error(&error))
@@ -673,6 +676,7 @@ impl Images for ImageStore {
     }
 
     async fn send_to_site(&self, digest: Digest, pipe: &mut Pipe) -> Result<(), Refusal> {
+        let _pin = self.cache().unneeded.pin(digest);
         exchange::send(&self.store, digest, pipe).await.map_err(exchange_error)
     }
 
@@ -682,7 +686,7 @@ impl Images for ImageStore {
         admit: SizeCheck<'_>,
         pipe: &mut Pipe,
     ) -> Result<(), Refusal> {
-        self.cache().unneeded.mark_needed(&image.0);
+        let _pin = self.cache().unneeded.pin(image.0);
         let received = exchange::receive(&self.store, image, admit, pipe).await;
         received.inspect_err(|_| self.request_gc()).map_err(exchange_error)
     }

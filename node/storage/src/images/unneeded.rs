@@ -1,6 +1,7 @@
 //! Tracks which images have been unneeded for a while. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fabric::Digest;
@@ -10,12 +11,21 @@ use fabric::Digest;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct UnneededImages {
     since: BTreeMap<Digest, Duration>,
+    /// An image is pinned while a clone of its token exists.
+    pins: BTreeMap<Digest, Arc<()>>,
 }
 
 impl UnneededImages {
     /// Records that the image is needed now.
     pub(crate) fn mark_needed(&mut self, digest: &Digest) {
         self.since.remove(digest);
+    }
+
+    /// Treats the image as needed until the returned token is dropped.
+    #[must_use]
+    pub(crate) fn pin(&mut self, digest: Digest) -> Arc<()> {
+        self.mark_needed(&digest);
+        self.pins.entry(digest).or_default().clone()
     }
 
     /// Updates the tracked images: those in `local` that are not in `needed`. Returns the ones that have been unneeded
@@ -28,7 +38,8 @@ impl UnneededImages {
         needed: &BTreeSet<Digest>,
     ) -> Vec<Digest> {
         self.since.retain(|digest, _| local.contains(digest) && !needed.contains(digest));
-        for digest in local.difference(needed) {
+        self.pins.retain(|_, token| Arc::strong_count(token) > 1);
+        for digest in local.difference(needed).filter(|digest| !self.pins.contains_key(*digest)) {
             self.since.entry(*digest).or_insert(now);
         }
         let mut expired: Vec<_> = self.since.iter().filter(|(_, since)| **since + grace <= now).collect();
@@ -65,6 +76,21 @@ mod tests {
             [a],
             "deleted images are no longer tracked"
         );
-        assert_eq!(images, UnneededImages { since: BTreeMap::from([(a, at(59))]) });
+        assert_eq!(images.since, BTreeMap::from([(a, at(59))]));
+    }
+
+    #[test]
+    fn grace_period_starts_when_the_last_pin_is_dropped() {
+        let (image, mut images) = (Digest([1; 32]), UnneededImages::default());
+        let (first, second) = (images.pin(image), images.pin(image));
+        let mut expired_at = |seconds| {
+            images
+                .update(Duration::from_secs(seconds), Duration::from_secs(30), &[image].into(), &BTreeSet::new())
+                .len()
+        };
+        drop(first);
+        assert_eq!([0, 100].map(&mut expired_at), [0, 0]);
+        drop(second);
+        assert_eq!([200, 229, 230].map(expired_at), [0, 0, 1]);
     }
 }
