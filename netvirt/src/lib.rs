@@ -19,7 +19,6 @@ pub mod frame;
 pub mod limits;
 pub mod netns;
 pub mod plane;
-pub mod proxy;
 pub mod replies;
 pub mod superframe;
 pub mod switch;
@@ -28,4 +27,4 @@ pub mod udp_proxy;
 pub mod vnet;
 pub mod vpn;
 
-pub use proxy::ProxyError;
+pub use smartnode_tcp_proxy::{self as proxy, ProxyError};

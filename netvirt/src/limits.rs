@@ -2,24 +2,12 @@
 
 use std::time::Duration;
 
-/// Listen backlog per port.
-pub const BACKLOG: u32 = 4_096;
+pub use smartnode_tcp_proxy::LINGER_MAX;
+
 /// The kernel scans all connections of a counter for each new one, so larger limits are split over several counters.
 pub const EXACT_CONNECTION_LIMIT_MAX: u64 = 1_024;
-/// Maximum copy buffer size per connection and direction.
-pub const COPY_BUFFER_BYTES_MAX: usize = 64 * 1024;
-/// Initial copy buffer size per connection and direction.
-pub const COPY_BYTES_INITIAL: usize = 4 * 1024;
 /// Timeout for connecting to a machine.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// After one side has closed its half, the connection is closed when nothing is transferred for this long.
-pub const HALF_CLOSED_IDLE_MAX: Duration = Duration::from_secs(300);
-/// How long a write may stall before the connection is closed. While a write is blocked, a disconnect of the other side
-/// cannot be detected.
-pub const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(3600);
-/// How long to keep reading and discarding client data after the machine has closed the connection. Closing earlier
-/// would send a TCP reset, which could destroy the response.
-pub const LINGER_MAX: Duration = Duration::from_secs(30);
 /// Retry delay after `accept` fails, for example when out of file descriptors.
 pub const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Grace period for connections of a dropped proxy, and for data from a disconnected client.

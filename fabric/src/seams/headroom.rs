@@ -8,7 +8,6 @@ use std::fs::File;
 use std::io;
 
 use nix::errno::Errno;
-use nix::fcntl::{FallocateFlags, fallocate};
 use parking_lot::Mutex;
 use redb::StorageBackend;
 use redb::backends::FileBackend;
@@ -63,7 +62,7 @@ impl PreallocatedFile {
         let (Ok(at), Ok(length)) = (i64::try_from(allocated.end), i64::try_from(target - allocated.end)) else {
             return;
         };
-        match fallocate(&self.file, FallocateFlags::FALLOC_FL_KEEP_SIZE, at, length) {
+        match super::os::preallocate(&self.file, at, length) {
             Ok(()) => allocated.end = target,
             // The file system does not support it, so no further attempt is made.
             Err(Errno::EOPNOTSUPP) => allocated.end = u64::MAX,

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 mod headroom;
+mod os;
 pub(crate) mod real;
 mod udp;
 

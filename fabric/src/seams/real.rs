@@ -13,9 +13,10 @@ use std::time::{Duration, SystemTime};
 use ring::rand::SecureRandom;
 
 use nix::sys::socket::setsockopt;
-use nix::sys::socket::sockopt::{RcvBuf, RcvBufForce};
+use nix::sys::socket::sockopt::RcvBuf;
 
 use super::headroom::{PreallocatedFile, headroom_bytes};
+use super::os::{BOOT_CLOCK, RcvBufForce, evict_from_page_cache};
 use super::udp::Socket;
 use super::{Clock, Disk, Entropy, Seams, Udp};
 
@@ -27,7 +28,7 @@ pub struct KernelClock;
 
 impl Clock for KernelClock {
     fn boottime(&self) -> Duration {
-        let now = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).expect("Linux has CLOCK_BOOTTIME");
+        let now = nix::time::clock_gettime(BOOT_CLOCK).expect("the kernel has this clock");
         Duration::from(now)
     }
     fn wall(&self) -> Duration {
@@ -181,9 +182,9 @@ impl Disk for HostDirectory {
         // Evict the file from the page cache. After a failed fsync, the cache can hold data that never reached the
         // disk. If redb read and relied on it, the next power loss would corrupt the database. The call is advisory, so
         // errors are ignored.
-        let _ = nix::fcntl::posix_fadvise(&file, 0, 0, nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+        let _ = evict_from_page_cache(&file);
         let disk = nix::sys::statvfs::statvfs(&self.root);
-        let total = disk.map_or(0, |fs| fs.blocks().saturating_mul(fs.fragment_size()));
+        let total = disk.map_or(0, |fs| fs.fragment_size().saturating_mul(fs.blocks() as _));
         Ok(Box::new(PreallocatedFile::new(file, if grows { headroom_bytes(total) } else { 0 })?))
     }
 }

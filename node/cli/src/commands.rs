@@ -15,7 +15,7 @@ use super::certificate::CertificateCommand;
 use super::cluster::{LeaveArgs, StatusArgs, StopArgs};
 use super::compose;
 use super::daemon::{InitArgs, JoinArgs, StartArgs};
-use super::debug::DebugCommand;
+use super::debug_args::DebugCommand;
 use super::disk::DiskCommand;
 use super::domain::DomainCommand;
 use super::flags::Global;

@@ -14,7 +14,7 @@ use smartnode_api_types::backend::Duplex;
 use smartnode_api_types::frames::ExecFrame;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::CopyFiles;
-use smartnode_runtime::files::{CopyStats, Tree, UnpackOptions, pack_filtered, unpack};
+use smartnode_file_copy::{CopyStats, Tree, UnpackOptions, pack_filtered, unpack};
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;

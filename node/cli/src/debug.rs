@@ -11,7 +11,6 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use clap::Subcommand;
 use fabric::human;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -22,6 +21,7 @@ use smartnode_api_types::ops;
 use smartnode_settings::config::{CONFIG_FILE, DATA_DIR, LOG_FILE, LOG_FILE_OLD};
 use smartnode_settings::error::{CliError, Exit};
 
+use super::debug_args::DebugCommand;
 use super::flags::Global;
 use super::output;
 use super::session::{Session, local_token};
@@ -47,19 +47,6 @@ const HOST_INFO_COMMANDS: [&str; 9] = [
     "systemctl cat smartnode",
     "systemctl status --no-pager --lines=0 smartnode",
 ];
-
-#[derive(Debug, Subcommand)]
-#[command(defer = true)]
-pub enum DebugCommand {
-    /// Write a diagnostics archive
-    ///
-    /// The archive contains doctor's findings, the cluster state, events and the daemon's log. It contains no secrets.
-    Bundle {
-        /// File to create [default: smartnode-debug-TIME.tar.gz]
-        #[arg(value_name = "FILE")]
-        file: Option<PathBuf>,
-    },
-}
 
 #[derive(Debug, Serialize)]
 struct BundleFile {

@@ -6,7 +6,6 @@ use smartnode_api_types::types;
 use smartnode_settings::error::{CliError, Exit};
 
 use super::commands::{Cli, Command};
-use super::daemon::Daemon;
 use super::flags::Output;
 use super::machine::MachineCommand;
 use super::member::MemberCommand;
@@ -17,12 +16,15 @@ use super::site;
 use super::tenant::TenantCommand;
 use super::token::TokenCommand;
 use super::{
-    app, backup, cluster, compose, daemon, debug, demo, disk, doctor, image, ingress, login, member, node, output,
-    recover, run, secret, service, streams, systemd_unit, tenant, token, volume,
+    app, backup, cluster, compose, disk, edition, image, ingress, login, member, node, output, recover, run, secret,
+    service, streams, tenant, token, volume,
 };
 
+/// Runs a command that needs a node on this host. In the client, it returns an error.
+pub(crate) type NodeCommandRunner<'a> = &'a dyn Fn(Cli) -> Result<u8, CliError>;
+
 /// Runs a command and returns the exit code. For `exec`, this is the exit code of the remote process.
-pub(crate) fn dispatch(cli: Cli, daemon: Daemon) -> Result<u8, CliError> {
+pub(crate) fn dispatch(cli: Cli, run_node_command: NodeCommandRunner<'_>) -> Result<u8, CliError> {
     if cli.global.dry_run {
         check_dry_run(&cli.command)?;
     }
@@ -50,7 +52,7 @@ pub(crate) fn dispatch(cli: Cli, daemon: Daemon) -> Result<u8, CliError> {
             ));
     }
     let (output, is_done, is_stream) = (cli.global.output, !cli.global.dry_run, is_stream(&cli.command));
-    let code = run_command(cli, daemon)?;
+    let code = run_command(cli, run_node_command)?;
     if code == 0 && !is_stream {
         output::ensure_document(output, is_done)?;
     }
@@ -92,11 +94,17 @@ fn is_stream(command: &Command) -> bool {
     )
 }
 
-fn run_command(cli: Cli, daemon: Daemon) -> Result<u8, CliError> {
+fn run_command(cli: Cli, run_node_command: NodeCommandRunner<'_>) -> Result<u8, CliError> {
     match cli.command {
-        Command::Init(init) => daemon::run(&cli.global, init.into_launch(), daemon).map(|()| 0),
-        Command::Join(join) => daemon::run(&cli.global, join.into_launch(cli.global.timeout)?, daemon).map(|()| 0),
-        Command::Start(start) => daemon::run(&cli.global, start.into_launch(), daemon).map(|()| 0),
+        Command::Init(_)
+        | Command::Join(_)
+        | Command::Start(_)
+        | Command::Unit(_)
+        | Command::Restore(_)
+        | Command::Doctor
+        | Command::Debug(_)
+        | Command::Demo { .. }
+        | Command::CounterServer { .. } => run_node_command(cli),
         Command::Version => cluster::version(cli.global.output).map(|()| 0),
         Command::Completion { shell } => {
             // The script is generated in memory, since the generator panics when its output is closed.
@@ -105,32 +113,28 @@ fn run_command(cli: Cli, daemon: Daemon) -> Result<u8, CliError> {
             output::print_text(cli.global.output, "script", &String::from_utf8_lossy(&script)).map(|()| 0)
         }
         Command::Manual { directory } => Ok(clap_mangen::generate_to(super::help::manual(), directory).map(|()| 0)?),
-        Command::Unit(unit) => systemd_unit::run(unit, &cli.global).map(|()| 0),
         Command::Context(command) => block_on(login::run(&cli.global, command)).map(|()| 0),
         Command::Config(config) => compose::config(&cli.global, &config).map(|()| 0),
         Command::Audit(command) => block_on(super::audit::run(&cli.global, command)).map(|()| 0),
         Command::Ingress(ingress::IngressCommand::HashPassword(args)) => {
             super::password_hash::run(&cli.global, &args).map(|()| 0)
         }
-        Command::Doctor => block_on(doctor::command::run(&cli.global)),
-        Command::Debug(debug) => block_on(debug::run(&cli.global, debug)).map(|()| 0),
-        Command::Restore(restore) => block_on(backup::restore(&cli.global, restore, daemon.restore)).map(|()| 0),
-        Command::Demo { app, sites } => block_on(demo::command::run(&cli.global, app, sites)).map(|()| 0),
         Command::SiteProxy { ports } => block_on(site::proxy::serve(ports)).map(|()| 0),
         Command::AppServer(args) => block_on(app::serve(*args)).map(|()| 0),
         Command::App(command) if app::local_command_name(&command).is_some() => {
             block_on(app::run_local(&cli.global, command)).map(|()| 0)
         }
-        Command::CounterServer { port, file } => Ok(demo::counter::serve(port, &file).map(|()| 0)?),
         command => {
             let session = Session::new(cli.global)?;
             // A token may lack the rights for a command that an error hint suggests, so hints are checked against it.
             // Without a token, the caller is root or owns the node.
             let restricted = session.global.token_file.is_some().then(|| session.client.duplicate());
             let lookup = session.global.site.is_none().then(|| session.client.duplicate());
+            let has_address = session.global.admin.is_some();
             block_on(async {
                 match (Box::pin(run_client(session, command)).await, restricted) {
                     (Err(error), Some(client)) => Err(super::hints::restrict(&client, error).await),
+                    (Err(error), None) if !has_address => Err(edition::explain_missing_context(error)),
                     (Ok(0), _) => match lookup.filter(|_| output::has_empty_list()) {
                         Some(client) => super::tenant_scope::check_tenant(client).await.map(|()| 0),
                         None => Ok(0),

@@ -6,6 +6,9 @@
 //!
 //! `commands` defines all commands, and `dispatch` runs them. Command modules import neither of these. The shared
 //! modules (`flags`, `session`, `output`, `progress`, `lists`, `files`, `stdin`) import no command module.
+//!
+//! [`client_main`] is the same command line without `node_commands`. Only that entry point compiles for macOS.
+#![cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "the arguments of node commands are only parsed"))]
 
 mod absence;
 mod access_follow;
@@ -26,15 +29,20 @@ mod context_name;
 mod copy;
 mod daemon;
 mod daemon_process;
+#[cfg(target_os = "linux")]
 mod debug;
+mod debug_args;
+#[cfg(target_os = "linux")]
 pub mod demo;
 mod deployment;
 mod details;
 mod disk;
 mod dispatch;
+#[cfg(target_os = "linux")]
 mod doctor;
 mod domain;
 mod dry_run;
+mod edition;
 mod environment;
 mod files;
 mod flags;
@@ -55,6 +63,8 @@ mod merged_logs;
 mod migration;
 mod network;
 mod node;
+#[cfg(target_os = "linux")]
+mod node_commands;
 mod node_role;
 mod output;
 mod overview;
@@ -104,7 +114,7 @@ use smartnode_settings::error::{CliError, Exit, Result};
 
 pub use self::commands::{Cli, Command};
 pub use self::daemon::{Daemon, OpenBackup, RestoreFn, log_to_stderr};
-use self::dispatch::{block_on, dispatch};
+use self::dispatch::{NodeCommandRunner, block_on, dispatch};
 
 /// Parses the arguments, including `argv[0]`.
 fn parse(arguments: impl Iterator<Item = OsString>) -> Result<Cli, clap::Error> {
@@ -130,7 +140,18 @@ fn parse(arguments: impl Iterator<Item = OsString>) -> Result<Cli, clap::Error> 
 
 /// Parses this process's arguments and runs the command. `daemon` provides the entry points for commands that run a
 /// node.
+#[cfg(target_os = "linux")]
 pub fn main(daemon: Daemon) -> ExitCode {
+    parse_and_run(&|cli| node_commands::run(cli, daemon))
+}
+
+/// The entry point of the client, which refuses node commands.
+pub fn client_main() -> ExitCode {
+    edition::set_client();
+    parse_and_run(&|_| Err(edition::node_command_error()))
+}
+
+fn parse_and_run(run_node_command: NodeCommandRunner<'_>) -> ExitCode {
     if let Some(args) = app::parse_server_args(std::env::args_os()) {
         return exit_code(block_on(app::serve(args)).map(|()| 0), false);
     }
@@ -163,7 +184,7 @@ pub fn main(daemon: Daemon) -> ExitCode {
         }
     };
     let quiet = cli.global.quiet;
-    exit_code(dispatch(cli, daemon), quiet)
+    exit_code(dispatch(cli, run_node_command), quiet)
 }
 
 /// Formats clap's error for an invalid value. Both clap and the value parser may quote the value, so the second mention

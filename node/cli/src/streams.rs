@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use clap::Args;
 use fabric::NodeId;
-use netvirt::proxy::{self, ProxyTimeouts};
 use serde_json::json;
 use smartnode_api_types::client::Client;
 use smartnode_api_types::failure::{Class, Failure};
@@ -12,6 +11,7 @@ use smartnode_api_types::ops::{self, Call};
 use smartnode_api_types::types::{Event, LogLine, Problem, TimeArg};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::limits::FORWARDS_MAX;
+use smartnode_tcp_proxy::{self as proxy, ProxyTimeouts};
 use tokio::net::TcpListener;
 
 use super::flags::{Output, Tail, parse_tail};

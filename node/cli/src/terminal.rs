@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use clap::Args;
 use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
+use rustix::termios::tcgetwinsize;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::frames::ExecFrame;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::{Exec, Window};
-use smartnode_runtime::terminal::{self, window_size};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::limits::EXEC_HEARTBEAT;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -79,8 +79,7 @@ pub(crate) async fn exec(session: &mut Session, args: ExecArgs) -> Result<u8> {
         env,
         user: args.user.unwrap_or_default(),
         workdir: args.workdir.unwrap_or_default(),
-        terminal: has_terminal
-            .then(|| current_window().unwrap_or_else(|| to_api_window(terminal::WindowSize::default()))),
+        terminal: has_terminal.then(|| current_window().unwrap_or(DEFAULT_WINDOW)),
     };
     let stream = session
         .client
@@ -202,13 +201,13 @@ impl Drop for RawMode {
     }
 }
 
-fn to_api_window(window: terminal::WindowSize) -> Window {
-    Window { rows: window.rows, columns: window.columns }
-}
+pub(crate) const DEFAULT_WINDOW: Window = Window { rows: 24, columns: 80 };
 
 /// The size of this terminal.
-fn current_window() -> Option<Window> {
-    window_size(io::stdout()).or_else(|| window_size(io::stdin())).map(to_api_window)
+pub(crate) fn current_window() -> Option<Window> {
+    let sizes = [tcgetwinsize(io::stdout()), tcgetwinsize(io::stdin())];
+    let size = sizes.into_iter().flatten().find(|size| size.ws_row > 0 && size.ws_col > 0)?;
+    Some(Window { rows: size.ws_row, columns: size.ws_col })
 }
 
 /// Detects the detach sequence in terminal input.

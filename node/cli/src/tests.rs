@@ -11,13 +11,12 @@ use smartnode_api_types::failure::Failure;
 use smartnode_settings::error::{CliError, Exit};
 
 use super::session::Session;
-use super::{Cli, Command, Daemon, dispatch};
+use super::{Cli, Command, dispatch};
 use crate::machine::MachineCommand;
 use crate::node::NodeCommand;
 
 /// A stub, since these tests never start a daemon.
-const NO_DAEMON: Daemon =
-    Daemon { run: |_, _| unreachable!(), warnings: |_| unreachable!(), restore: |_, _, _, _| unreachable!() };
+const NO_DAEMON: dispatch::NodeCommandRunner<'_> = &|_| unreachable!();
 
 fn parse(line: &str) -> Result<Cli, clap::Error> {
     super::parse(std::iter::once("smartnode").chain(line.split_whitespace()).map(Into::into))

@@ -80,7 +80,10 @@ fn write_redirect_page(link: &str) -> std::io::Result<PathBuf> {
 /// The command that opens the user's browser, if any.
 pub(crate) fn browser_command() -> Option<std::ffi::OsString> {
     let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-    let desktop_default = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(is_set).then(|| "xdg-open".into());
+    let desktop_default = match std::env::consts::OS {
+        "macos" => (!is_set(&"SSH_CONNECTION")).then(|| "open".into()),
+        _ => ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(is_set).then(|| "xdg-open".into()),
+    };
     std::env::var_os("BROWSER").or(desktop_default)
 }
 

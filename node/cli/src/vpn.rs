@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use boringtun::x25519::{PublicKey, StaticSecret};
 use clap::{Args, Subcommand};
 use fabric::{KernelEntropy, random_bytes};
 use qrcode::render::unicode::Dense1x2;
@@ -127,7 +128,7 @@ async fn create(session: &mut Session, args: CreateArgs) -> Result<()> {
     let request = CreateVpnClient {
         name: args.name,
         network: args.network,
-        public_key: STANDARD.encode(netvirt::vpn::public_key(private)),
+        public_key: STANDARD.encode(PublicKey::from(&StaticSecret::from(private))),
         addresses: args.addresses,
         labels: args.labels.into_iter().collect(),
         gateways: args.gateways.iter().map(|(node, _)| node.clone()).collect(),

@@ -15,7 +15,6 @@ mod client_ip;
 mod confine;
 pub mod container;
 pub mod fd_passing;
-pub mod files;
 mod governor;
 mod kernel_tables;
 mod lease;
@@ -57,6 +56,7 @@ pub use governor::TenantThrottle;
 use lease::LEASE_EXPIRED;
 pub use process::Process;
 pub use secrets::{SecretFiles, SecretFilesV1};
+pub use smartnode_file_copy as files;
 pub use traits::Runtime;
 
 /// Epoch of a VM that was started to receive a migrating guest. Such a VM has no networks and no volumes.

@@ -25,7 +25,7 @@ pub struct DiskSpace {
 pub fn space(dir: &Path) -> Option<DiskSpace> {
     let fs = nix::sys::statvfs::statvfs(dir).ok()?;
     let bytes = |blocks: u64| blocks.saturating_mul(fs.fragment_size());
-    let (total_bytes, free_bytes) = (bytes(fs.blocks()), bytes(fs.blocks_available()));
+    let (total_bytes, free_bytes) = (bytes(fs.blocks() as _), bytes(fs.blocks_available() as _));
     let inode_bytes = match fs.files() {
         0 => free_bytes,
         files => (u128::from(total_bytes) * u128::from(fs.files_available()) / u128::from(files)) as u64,

@@ -12,6 +12,7 @@ mod error;
 mod events;
 mod front;
 mod logs;
+mod os;
 mod peers;
 mod port;
 mod process;

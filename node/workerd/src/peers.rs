@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use nix::sys::socket::{setsockopt, sockopt};
 use smartnode_platform::engine::Log;
 use smartnode_platform::server::Listen;
 use smartnode_retry::retry;
@@ -77,20 +76,13 @@ async fn connect(peers: &Peers, app: &str) -> Result<Stream, DialError> {
         match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.unwrap_or_else(|late| Err(late.into())) {
             Ok(stream) => {
                 stream.set_nodelay(true)?;
-                detect_dead_peer(&stream).map_err(io::Error::from)?;
+                crate::os::detect_dead_peer(&stream, DEAD_PEER_SECS).map_err(io::Error::from)?;
                 return Ok(Box::new(stream));
             }
             Err(error) => failure = error.into(),
         }
     }
     Err(failure)
-}
-
-fn detect_dead_peer(stream: &TcpStream) -> nix::Result<()> {
-    setsockopt(stream, sockopt::KeepAlive, &true)?;
-    setsockopt(stream, sockopt::TcpKeepIdle, &(DEAD_PEER_SECS / 2))?;
-    setsockopt(stream, sockopt::TcpKeepInterval, &1)?;
-    setsockopt(stream, sockopt::TcpUserTimeout, &(DEAD_PEER_SECS * 1000))
 }
 
 async fn dial(peers: &Peers, peer: &Peer) -> Result<Stream, DialError> {

@@ -10,7 +10,6 @@ use std::os::fd::{AsRawFd, OwnedFd};
 
 use nix::sys::signal::{Signal, kill};
 use nix::sys::socket::{Backlog, Shutdown, SockaddrStorage, bind, listen, setsockopt, shutdown, sockopt};
-use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 
 pub(crate) struct PendingPort {
@@ -32,7 +31,7 @@ impl PendingPort {
     /// Opens the real port. The child is paused meanwhile, since `accept` fails on a socket that does not listen.
     pub(crate) fn open(self, child: Pid) -> io::Result<SocketAddr> {
         kill(child, Signal::SIGSTOP)?;
-        waitid(Id::Pid(child), WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT)?;
+        crate::os::wait_until_stopped(child)?;
         self.rebind()?;
         kill(child, Signal::SIGCONT)?;
         self.socket.local_addr()

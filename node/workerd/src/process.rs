@@ -13,7 +13,6 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use nix::sys::prctl;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, getppid, mkdtemp};
 use smartnode_platform::program::{LocationMap, Program};
@@ -27,6 +26,7 @@ use crate::app::{Bundle, Settings};
 use crate::config::{self, Config, Content};
 use crate::error::{Error, StartError};
 use crate::logs::{self, Line, Parser};
+use crate::os::{CA_BUNDLES, exit_with_parent};
 use crate::port::PendingPort;
 use crate::procfs;
 use crate::watchdog::{SAMPLE_INTERVAL, Violation, Watchdog};
@@ -37,7 +37,6 @@ const LINE_BYTES_MAX: usize = 256 << 10;
 const IDLE_SAMPLES: u32 = 25;
 /// A process that uses less CPU time between two samples is idle.
 const IDLE_CPU: Duration = Duration::from_millis(10);
-const CA_BUNDLES: [&str; 2] = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
 
 /// workerd's TCP ports by socket name.
 pub(crate) type Ports = BTreeMap<String, u16>;
@@ -161,7 +160,7 @@ impl Launch<'_> {
         command.stdout(writer.try_clone()?).stderr(writer).process_group(0).kill_on_drop(true);
         let parent = Pid::this();
         let die_with_parent = move || {
-            prctl::set_pdeathsig(Signal::SIGKILL)?;
+            exit_with_parent()?;
             if getppid() == parent { Ok(()) } else { Err(io::ErrorKind::Interrupted.into()) }
         };
         #[expect(unsafe_code, reason = "only the child can set its parent-death signal")]

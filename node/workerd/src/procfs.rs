@@ -2,7 +2,6 @@
 
 use std::fs;
 
-use nix::time::ClockId;
 use nix::unistd::Pid;
 
 use crate::watchdog::Sample;
@@ -11,7 +10,7 @@ use crate::watchdog::Sample;
 const ESTABLISHED: &str = "01";
 
 pub(crate) fn sample(pid: Pid) -> Sample {
-    let cpu = ClockId::pid_cpu_clock_id(pid).and_then(ClockId::now).map(Into::into).unwrap_or_default();
+    let cpu = crate::os::cpu_time(pid).unwrap_or_default();
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let kib = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next()?.parse().ok());
     Sample { cpu, memory_bytes: kib.unwrap_or(0u64) << 10 }

@@ -23,10 +23,15 @@ use super::store::LocalStore;
 /// Directory for the exported app, under the temp directory.
 const EXPORT_DIR: &str = "smartnode-engine";
 
-/// Whether a file is an ELF binary rather than a wrapper script.
-fn is_elf(path: &Path) -> bool {
+const ELF_MAGIC: [u8; 4] = *b"\x7fELF";
+const MACH_O_MAGIC: [u8; 4] = 0xfeed_facf_u32.to_le_bytes();
+/// The start of a binary that this host can run.
+const LOCAL_MAGIC: [u8; 4] = if cfg!(target_os = "macos") { MACH_O_MAGIC } else { ELF_MAGIC };
+
+/// Distinguishes a binary from a wrapper script, and from a binary for another operating system.
+fn has_magic(path: &Path, expected: [u8; 4]) -> bool {
     let mut magic = [0; 4];
-    File::open(path).is_ok_and(|mut file| file.read_exact(&mut magic).is_ok()) && magic == *b"\x7fELF"
+    File::open(path).is_ok_and(|mut file| file.read_exact(&mut magic).is_ok()) && magic == expected
 }
 
 impl Engine {
@@ -54,8 +59,16 @@ impl Engine {
         }
     }
 
-    /// Finds the engine's binary for the app in this folder.
+    /// Finds the Linux binary to upload with the app in this folder.
     pub fn find_binary(self, app: &Path) -> Result<PathBuf> {
+        self.find_with_magic(app, ELF_MAGIC).map_err(|error| match LOCAL_MAGIC {
+            ELF_MAGIC => error,
+            _ => CliError::new(error.exit, format!("no Linux binary of {} in node_modules or PATH", self.name()))
+                .hint("download the Linux release for the nodes' architecture, and append its directory to PATH"),
+        })
+    }
+
+    fn find_with_magic(self, app: &Path, magic: [u8; 4]) -> Result<PathBuf> {
         let (app, name) = (std::path::absolute(app)?, self.name());
         let path = std::env::var_os("PATH").unwrap_or_default();
         let packages = app.ancestors().map(|folder| folder.join("node_modules"));
@@ -63,7 +76,7 @@ impl Engine {
             packages.flat_map(|packages| self.npm_paths().iter().map(move |candidate| packages.join(candidate)));
         let global = std::env::split_paths(&path).map(|folder| folder.join(name));
         let mut candidates = local.chain(global).filter_map(|candidate| candidate.canonicalize().ok());
-        candidates.find(|path| is_elf(path)).ok_or_else(|| {
+        candidates.find(|path| has_magic(path, magic)).ok_or_else(|| {
             let message = format!("{name} not found in node_modules or PATH");
             CliError::new(Exit::NotFound, message).hint(format!("npm install --save-dev {name}"))
         })
@@ -128,7 +141,7 @@ pub(crate) fn exec_engine(engine: Engine, args: AppServerArgs) -> Result<()> {
 /// engine prints its own errors.
 pub(crate) async fn run_dev(engine: Engine, args: &DevArgs, store: &LocalStore) -> Result<()> {
     engine.tcp_address(&args.listen.listen)?;
-    let flags = engine.flags(&engine.find_binary(&args.source.folder)?);
+    let flags = engine.flags(&engine.find_with_magic(&args.source.folder, LOCAL_MAGIC)?);
     let app = entry_path(&args.source, find_project(&args.source)?.as_ref());
     let mut sources = SourceWatcher::new(&args.source.folder);
     loop {

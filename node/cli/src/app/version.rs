@@ -267,7 +267,7 @@ impl Builder<'_> {
             return Ok(path);
         }
         let missing = |reason: &str| CliError::new(Exit::NotFound, reason);
-        match release_for(engines, std::env::consts::ARCH) {
+        match release_for(engines, &workerd::local_platform()) {
             Some(release) if self.session.global.dry_run => {
                 release.cached().ok_or_else(|| missing("a dry run does not download workerd"))
             }

@@ -20,8 +20,8 @@ use smartnode_settings::error::{CliError, Exit, Result};
 use crate::progress::Progress;
 
 pub(crate) const PINNED_VERSION: &str = "1.20261211.1";
-/// For each CPU architecture: the npm package, and its digest at [`PINNED_VERSION`].
-const PACKAGES: [(&str, &str, &str); 2] = [
+/// For each platform: the npm package, and its digest at [`PINNED_VERSION`]. An architecture alone means Linux.
+const PACKAGES: [(&str, &str, &str); 4] = [
     (
         "x86_64",
         "@cloudflare/workerd-linux-64",
@@ -31,6 +31,16 @@ const PACKAGES: [(&str, &str, &str); 2] = [
         "aarch64",
         "@cloudflare/workerd-linux-arm64",
         "sha512-drxdKW9jzxRBLEnBkgXoGzDsM/sUQsgyjMtp3IOQzqepqGi4MdHq8Q36kC0Cjfc3NzW7AfpV2C2upUD4n2PrBg==",
+    ),
+    (
+        "macos-x86_64",
+        "@cloudflare/workerd-darwin-64",
+        "sha512-GudjtwLsONqO+yhSXbY2mE+NbEVya7GOAT7rb5sDpliBLXjiruCmprHRRypoJ3xWQGR04Jl4RiDle9eUkHAgag==",
+    ),
+    (
+        "macos-aarch64",
+        "@cloudflare/workerd-darwin-arm64",
+        "sha512-DPOh6GJptWrSZSxU2UY+zHK0trurvHgEzX3eGpUow9lRtJTtwXINMCxeOra1M2Pt5RZx6QL5VtGnASoQNRfXyQ==",
     ),
 ];
 /// Names a binary to run on this host instead of a download.
@@ -239,11 +249,17 @@ pub(crate) fn configured_binary() -> Result<Option<PathBuf>> {
     found.map(Some).map_err(|error| error.hint(format!("correct or unset {BINARY_VARIABLE}")))
 }
 
+/// This host's name in [`PACKAGES`]. It equals a node's architecture only if both can run the same binary.
+pub(crate) fn local_platform() -> String {
+    use std::env::consts::{ARCH, OS};
+    if OS == "linux" { ARCH.to_owned() } else { format!("{OS}-{ARCH}") }
+}
+
 /// The pinned workerd for this host, downloaded on first use.
 pub(crate) async fn local_binary(quiet: bool) -> Result<PathBuf> {
     match configured_binary()? {
         Some(path) => Ok(path),
-        None => Release::pinned(std::env::consts::ARCH)?.binary(quiet).await.map_err(|error| {
+        None => Release::pinned(&local_platform())?.binary(quiet).await.map_err(|error| {
             let is_download = error.hint.as_ref().is_some_and(|hint| hint.contains("--file"));
             if is_download {
                 error.hint(format!("set {BINARY_VARIABLE} to the path of a workerd binary"))

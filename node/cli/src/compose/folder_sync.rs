@@ -10,8 +10,8 @@ use smartnode_api_types::ops;
 use smartnode_api_types::types::{ItemResponse, PlannedFolder, ProjectFolder};
 use smartnode_compose::files::{FileKind, Files};
 use smartnode_compose::plan::Plan;
+use smartnode_file_copy::{Tree, pack_filtered};
 use smartnode_project::manifest::{Changes, Manifest};
-use smartnode_runtime::files::{Tree, pack_filtered};
 use smartnode_settings::error::{CliError, Exit, Result};
 
 use super::folder_scan::{FolderScan, SyncState, is_copied_with, is_deleted};

@@ -9,6 +9,7 @@ use clap::builder::styling::Styles;
 use clap::{Arg, ArgAction, Command, CommandFactory};
 
 use crate::commands::Cli;
+use crate::edition;
 
 /// Headings of the top-level page, each with its commands.
 const GROUPS: [(&str, &str); 12] = [
@@ -33,8 +34,15 @@ const EXAMPLES_PER_PAGE_MAX: usize = 3;
 const FIRST_STEPS: &str = "  smartnode init --detach              Create a cluster on this host
   smartnode run -p 8080:80 nginx:1.27  Serve nginx on port 8080 of every node
   smartnode token create               Print the command that joins another host
+";
 
-You can omit \"machine\", \"image\", \"node\" and \"service\": smartnode pull nginx
+const CLIENT_FIRST_STEPS: &str = "  smartnode context login URL          Log in to a cluster
+  smartnode run -p 8080:80 nginx:1.27  Serve nginx on port 8080 of every node
+
+This is the client. To run a node, install the smartnode package on Linux.
+";
+
+const TIPS: &str = "You can omit \"machine\", \"image\", \"node\" and \"service\": smartnode pull nginx
 For a command's options and examples, run: smartnode COMMAND --help
 ";
 
@@ -46,14 +54,19 @@ pub(crate) fn pages() -> Command {
     let root = root.arg(help_flag().global(true).help_heading(None).display_order(999));
     let mut body = String::new();
     for (title, names) in GROUPS {
+        let names: Vec<&str> = names.split(' ').filter(|name| edition::has_command(name)).collect();
+        if names.is_empty() {
+            continue;
+        }
         body += &format!("{}\n", heading(title));
-        for command in names.split(' ').filter_map(|name| root.find_subcommand(name)) {
+        for command in names.into_iter().filter_map(|name| root.find_subcommand(name)) {
             let (bold, summary) = (*root.get_styles().get_literal(), command.get_about().unwrap_or_default());
             body += &format!("  {bold}{:<15}{bold:#}{summary}\n", command.get_name());
         }
         body.push('\n');
     }
-    body += &format!("{}\n{FIRST_STEPS}", heading("Get started"));
+    let first_steps = if edition::is_client() { CLIENT_FIRST_STEPS } else { FIRST_STEPS };
+    body += &format!("{}\n{first_steps}\n{TIPS}", heading("Get started"));
     let root = with_examples(root, "smartnode", |command, examples| {
         with_help_layout(command, &format!("{{all-args}}\n\n{}\n  {}\n", heading("Examples"), examples.join("\n  ")))
     });

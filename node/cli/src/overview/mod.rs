@@ -11,7 +11,6 @@ use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use nix::fcntl::OFlag;
-use smartnode_runtime::terminal::window_size;
 use smartnode_settings::error::{CliError, Exit, Result};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe::Receiver;
@@ -22,7 +21,7 @@ use self::screen::{Effect, Screen};
 use super::flags::Output;
 use super::output;
 use super::session::Session;
-use super::terminal::{RawMode, termination_signal};
+use super::terminal::{DEFAULT_WINDOW, RawMode, current_window, termination_signal};
 use super::top::{self, TopArgs};
 
 /// Short, because key handling blocks during a request.
@@ -43,7 +42,9 @@ impl Terminal {
     fn enter() -> Result<Self> {
         let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_NOCTTY | OFlag::O_CLOEXEC;
         let open = |path: &str| nix::fcntl::open(path, flags, nix::sys::stat::Mode::empty());
-        let keys = open("/proc/self/fd/0").or_else(|_| open("/dev/tty")).map_err(io::Error::from)?;
+        // macOS has no /proc, and cannot poll /dev/tty.
+        let by_name = |_| open(&nix::unistd::ttyname(io::stdin())?.to_string_lossy());
+        let keys = open("/proc/self/fd/0").or_else(by_name).or_else(|_| open("/dev/tty")).map_err(io::Error::from)?;
         let keys = Receiver::from_owned_fd_unchecked(keys)?;
         let terminal = Terminal { keys, _raw: RawMode::enable() };
         output::try_write(io::stdout(), ENTER_SCREEN)?;
@@ -94,7 +95,7 @@ async fn browse(session: &mut Session, screen: &mut Screen, interval: Duration) 
             }
             next_refresh = Instant::now() + interval;
         }
-        let window = window_size(io::stdout()).unwrap_or_default();
+        let window = current_window().unwrap_or(DEFAULT_WINDOW);
         output::try_write(io::stdout(), screen.draw(window.rows.into(), window.columns.into()))?;
         if pending_keys.is_empty() {
             tokio::select! {

@@ -374,5 +374,5 @@ pub(super) fn sync_path(path: &Path) -> Result<(), StoreError> {
 
 pub(super) fn sync_file_system(path: &Path) -> Result<(), StoreError> {
     let dir = File::open(path).map_err(io_error(path))?;
-    rustix::fs::syncfs(&dir).map_err(|errno| io_error(path)(errno.into()))
+    crate::os::syncfs(&dir).map_err(|errno| io_error(path)(errno.into()))
 }

@@ -15,10 +15,11 @@ use std::time::Duration;
 use fabric::Digest;
 use fabric::wire::{self, Record};
 
-use super::RepoError;
 use super::keys::BlockName;
+use super::patch::encode_patch;
 use super::repo::BackupContent;
 use super::writer::BackupWriter;
+use super::{BackupProgress, RepoError};
 use crate::images::Pipe;
 use crate::stream::{self, StreamError, blocking, read_block, read_frame, write_record};
 use crate::transfer::SpaceCheck;
@@ -32,9 +33,6 @@ use crate::volumes::{
 const SYNC_TIMEOUT: Duration = Duration::from_secs(900);
 /// Maximum blocks spooled for upload: 2 GiB.
 const SPOOL_BLOCKS_MAX: u64 = 524_288;
-
-/// Progress callback: `(done, total)`.
-pub type BackupProgress<'a> = &'a (dyn Fn(u64, u64) + Send + Sync);
 
 /// A volume's content at one point in time.
 pub struct VolumeCheckpoint {
@@ -145,24 +143,6 @@ pub async fn read_checkpoint(
             spool.receive_run(&stream::decode(&frame)?, &mut primary, &mut *space).await?;
         }
     }
-}
-
-/// Encodes a chunk's new blocks as a patch: a bitmap of the new blocks, then their content.
-fn encode_patch(bits: [u64; 4], chunk: &[u8]) -> Vec<u8> {
-    let mut patch: Vec<u8> = bits.iter().flat_map(|word| word.to_le_bytes()).collect();
-    let is_new = |block: &usize| (bits[block / 64] >> (block % 64)) & 1 == 1;
-    let blocks: Vec<&[u8]> = chunk.chunks(BLOCK as usize).collect();
-    (0..blocks.len()).filter(is_new).for_each(|block| patch.extend_from_slice(blocks[block]));
-    patch
-}
-
-/// Decodes the output of [`encode_patch`] into blocks, each with its index in the chunk. `None` if it is invalid.
-pub(crate) fn decode_patch(patch: &[u8]) -> Option<Vec<(u64, &[u8])>> {
-    let (head, blocks) = patch.split_at_checked(32)?;
-    let is_new = |block: &u64| (head[*block as usize / 8] >> (block % 8)) & 1 == 1;
-    let numbers: Vec<u64> = (0..CHUNK_BLOCKS).filter(is_new).collect();
-    let is_complete = blocks.len() as u64 == numbers.len() as u64 * BLOCK;
-    is_complete.then(|| numbers.into_iter().zip(blocks.chunks(BLOCK as usize)).collect())
 }
 
 impl VolumeCheckpoint {

@@ -27,6 +27,7 @@ use crate::stream::StreamError;
 mod archive;
 pub mod aws_credentials;
 mod bucket;
+#[cfg(target_os = "linux")]
 mod checkpoint;
 mod directory;
 mod index;
@@ -34,6 +35,7 @@ mod keys;
 mod listing;
 mod lock;
 mod pack;
+mod patch;
 mod prune;
 mod read;
 mod repo;
@@ -46,7 +48,8 @@ mod tests;
 mod writer;
 
 pub use archive::ArchiveBuilder;
-pub use checkpoint::{BackupProgress, VolumeCheckpoint, pre_copy, read_checkpoint};
+#[cfg(target_os = "linux")]
+pub use checkpoint::{VolumeCheckpoint, pre_copy, read_checkpoint};
 pub use keys::{BackupKey, KeyError, WriteKey};
 pub use lock::{LockEpoch, LockHolder};
 pub use read::VerifyReport;
@@ -55,6 +58,9 @@ pub use smartnode_http_client::s3::S3Credentials;
 pub use store::{ListError, Object, ObjectStore, StoreError};
 pub use target::StoreConfig;
 pub use writer::BackupWriter;
+
+/// Progress callback: `(done, total)`.
+pub type BackupProgress<'a> = &'a (dyn Fn(u64, u64) + Send + Sync);
 
 /// Why an operation on backups failed.
 #[derive(Debug, Error)]

@@ -11,11 +11,12 @@ use fabric::{Digest, human, random_bytes};
 use tokio::io::AsyncWrite;
 use tokio::task::JoinHandle;
 
+use super::BackupProgress;
 use super::RepoError;
-use super::checkpoint::{BackupProgress, decode_patch};
 use super::index::Index;
 use super::keys::{BackupKey, BlockName};
 use super::pack::Extent;
+use super::patch::decode_patch;
 use super::repo::{Backup, Repository, id_of};
 use super::store::StoreError;
 use crate::stream::{blocking, finish, write_block, write_record};

@@ -9,12 +9,11 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
-use rustix::fs::{
-    AtFlags, FileType, Gid, Mode, OFlags, ResolveFlags, Stat, Timespec, Timestamps, Uid, XattrFlags, fsetxattr,
-};
+use rustix::fs::{AtFlags, FileType, Gid, Mode, OFlags, Stat, Timespec, Timestamps, Uid, XattrFlags, fsetxattr};
 
 use super::flush;
 use super::limits::{COMPONENT_BYTES_MAX, FLUSH_EACH_MAX, PATH_BYTES_MAX};
+use crate::os;
 
 /// Whether `path` is a plain relative path: components of 1 to 255 bytes, none of them `.` or `..`, no NUL.
 pub fn is_safe_path(path: &[u8]) -> bool {
@@ -54,8 +53,6 @@ pub struct ConfinedDir {
     root: OwnedFd,
 }
 
-const BENEATH: ResolveFlags = ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_MAGICLINKS);
-
 impl ConfinedDir {
     pub fn open(path: &Path) -> io::Result<Self> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
@@ -72,7 +69,7 @@ impl ConfinedDir {
         }
         let path = if path.is_empty() { b"." } else { path };
         let flags = flags | OFlags::CLOEXEC | OFlags::NOFOLLOW;
-        Ok(rustix::fs::openat2(&self.root, path, flags, mode, BENEATH)?)
+        Ok(os::open_beneath(&self.root, path, flags, mode)?)
     }
 
     /// Opens a directory; the empty path is the root. Fails if the path contains a symlink.
@@ -87,7 +84,7 @@ impl ConfinedDir {
         }
         let dir = parent(path);
         let name = dir.map_or(path, |dir| &path[dir.len() + 1..]);
-        Ok((self.open_at(dir.unwrap_or_default(), OFlags::PATH | OFlags::DIRECTORY, Mode::empty())?, name))
+        Ok((self.open_at(dir.unwrap_or_default(), os::LOOKUP | OFlags::DIRECTORY, Mode::empty())?, name))
     }
 
     /// Creates a directory with mode 0700. Fails if the path exists or its parent is missing.
@@ -136,14 +133,14 @@ impl ConfinedDir {
     /// Creates a FIFO with mode 0600.
     pub fn make_fifo(&self, path: &[u8]) -> io::Result<()> {
         let (dir, name) = self.open_parent(path)?;
-        Ok(rustix::fs::mknodat(dir, name, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?)
+        Ok(os::mknodat(dir, name, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?)
     }
 
     /// Creates an overlay whiteout: a character device 0/0, which belongs to no driver. Requires permission to create
     /// device nodes.
     pub fn make_whiteout(&self, path: &[u8]) -> io::Result<()> {
         let (dir, name) = self.open_parent(path)?;
-        Ok(rustix::fs::mknodat(dir, name, FileType::CharacterDevice, Mode::empty(), 0)?)
+        Ok(os::mknodat(dir, name, FileType::CharacterDevice, Mode::empty(), 0)?)
     }
 
     /// Removes `path` with everything below it, if it exists.
@@ -166,7 +163,7 @@ impl ConfinedDir {
                 rustix::fs::fchown(&fd, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))?;
             }
         }
-        rustix::fs::fchmod(&fd, Mode::from_raw_mode(meta.mode & 0o7777))?;
+        rustix::fs::fchmod(&fd, Mode::from_raw_mode((meta.mode & 0o7777) as _))?;
         for (name, value) in meta.xattrs {
             fsetxattr(&fd, name.as_slice(), value, XattrFlags::empty())?;
         }
@@ -187,7 +184,7 @@ impl ConfinedDir {
             }
         }
         if !is_link {
-            rustix::fs::chmodat(&dir, name, Mode::from_raw_mode(meta.mode & 0o7777), AtFlags::empty())?;
+            rustix::fs::chmodat(&dir, name, Mode::from_raw_mode((meta.mode & 0o7777) as _), AtFlags::empty())?;
         }
         if let Some(mtime) = meta.mtime {
             rustix::fs::utimensat(&dir, name, &timestamps(mtime), AtFlags::SYMLINK_NOFOLLOW)?;
@@ -215,7 +212,7 @@ impl ConfinedDir {
 
     /// Flushes the whole file system to the disk.
     pub fn sync_file_system(&self) -> io::Result<()> {
-        Ok(rustix::fs::syncfs(&self.root)?)
+        Ok(os::syncfs(&self.root)?)
     }
 }
 
@@ -224,9 +221,21 @@ fn timestamps((seconds, nanos): (i64, u32)) -> Timestamps {
     Timestamps { last_access: time, last_modification: time }
 }
 
+/// Names of a file's extended attributes; empty if the file system does not support them.
+pub(super) fn xattr_names(fd: BorrowedFd<'_>) -> io::Result<Vec<Vec<u8>>> {
+    let mut list = vec![0; 64 * 1024];
+    let length = match rustix::fs::flistxattr(fd, list.as_mut_slice()) {
+        Ok(length) => length,
+        Err(rustix::io::Errno::OPNOTSUPP) => 0,
+        Err(error) => return Err(error.into()),
+    };
+    let names = list[..length].split(|b| *b == 0).filter(|name| !name.is_empty());
+    Ok(names.map(<[u8]>::to_vec).collect())
+}
+
 /// Removes attributes that are transferred with layers, except for those in `keep`.
 fn drop_xattrs(fd: &OwnedFd, keep: &[(Vec<u8>, Vec<u8>)]) -> io::Result<()> {
-    for name in super::scan::xattr_names(fd.as_fd())? {
+    for name in xattr_names(fd.as_fd())? {
         if super::entry::is_portable_xattr(&name) && !keep.iter().any(|(keep_name, _)| *keep_name == name) {
             rustix::fs::fremovexattr(fd, name.as_slice())?;
         }
@@ -244,7 +253,7 @@ fn remove_at(dir: BorrowedFd<'_>, name: &[u8], depth: usize) -> io::Result<()> {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "directories are nested too deeply"));
     }
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let subdir = rustix::fs::openat2(dir, name, flags, Mode::empty(), BENEATH)?;
+    let subdir = os::open_beneath(dir, name, flags, Mode::empty())?;
     for child in rustix::fs::Dir::read_from(&subdir)? {
         let child = child?;
         let child = child.file_name().to_bytes();

@@ -7,5 +7,6 @@ pub mod confined;
 pub mod entry;
 pub mod flush;
 pub mod limits;
+#[cfg(target_os = "linux")]
 pub mod scan;
 pub mod write;

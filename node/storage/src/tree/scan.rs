@@ -21,7 +21,7 @@ use fabric::limits::CHUNK_BYTES;
 use rustix::fs::{AtFlags, FileType, SeekFrom, Stat};
 use thiserror::Error;
 
-use super::confined::{ConfinedDir, Xattrs};
+use super::confined::{ConfinedDir, Xattrs, xattr_names};
 use super::entry::{
     Layer, LayerEntryV1, LayerError, LayerKindV1, LimitCounter, block_count, block_len, display_path, is_portable_xattr,
 };
@@ -287,18 +287,6 @@ fn flush_cutoff(root_dir: &ConfinedDir, settle_time: Duration) -> io::Result<Opt
     let now = nix::time::clock_gettime(nix::time::ClockId::CLOCK_REALTIME)?;
     root_dir.sync_file_system()?;
     Ok(Some((now.tv_sec() - settle_time.as_secs() as i64, now.tv_nsec() as u64)))
-}
-
-/// Names of a file's extended attributes; empty if the file system does not support them.
-pub fn xattr_names(fd: BorrowedFd<'_>) -> io::Result<Vec<Vec<u8>>> {
-    let mut list = vec![0; 64 * 1024];
-    let length = match rustix::fs::flistxattr(fd, list.as_mut_slice()) {
-        Ok(length) => length,
-        Err(rustix::io::Errno::OPNOTSUPP) => 0,
-        Err(error) => return Err(error.into()),
-    };
-    let names = list[..length].split(|b| *b == 0).filter(|name| !name.is_empty());
-    Ok(names.map(<[u8]>::to_vec).collect())
 }
 
 fn read_xattrs(fd: BorrowedFd<'_>, path: &[u8]) -> Result<Xattrs, ScanError> {

@@ -4,8 +4,6 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use rustix::fs::FallocateFlags;
-
 use super::confined::{ConfinedDir, Meta};
 use super::entry::{LayerEntryV1, LayerKindV1};
 use crate::zeros::is_zero;
@@ -71,8 +69,7 @@ pub fn write_sparsely(file: &File, mut at: u64, mut bytes: &[u8]) -> io::Result<
 
 /// Makes a range read as zeros, as a hole if possible.
 pub fn punch_hole(file: &File, at: u64, length: usize) -> io::Result<()> {
-    let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-    match rustix::fs::fallocate(file, flags, at, length as u64) {
+    match crate::os::punch_hole(file, at, length as u64) {
         Err(rustix::io::Errno::OPNOTSUPP) => file.write_all_at(&vec![0; length], at),
         other => Ok(other?),
     }

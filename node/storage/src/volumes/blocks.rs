@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 /// Bytes of a block: the size of a page, and of the blocks of most file systems.
 pub(crate) const BLOCK: u64 = 4096;
+/// Blocks per chunk (1 MiB). A chunk is the unit of digests, and the largest block run in a stream.
+pub(crate) const CHUNK_BLOCKS: u64 = 256;
 /// Blocks per bitmap section. A section covers 128 MiB of a volume and takes 4 KiB of memory.
 const BLOCKS_PER_SECTION: u64 = 32_768;
 const WORDS_PER_SECTION: usize = BLOCKS_PER_SECTION as usize / 64;

@@ -11,9 +11,8 @@ use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
 use super::blocks::BLOCK;
+pub(crate) use super::blocks::CHUNK_BLOCKS;
 
-/// Blocks per chunk (1 MiB). A chunk is the unit of digests, and the largest block run in a stream.
-pub(crate) const CHUNK_BLOCKS: u64 = 256;
 const CHUNK_BYTES: u64 = CHUNK_BLOCKS * BLOCK;
 
 /// A volume's file, open for reading.

@@ -8,13 +8,11 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{
-    AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, Stat, fstat, openat, openat2, readlinkat, statat,
-};
+use rustix::fs::{AtFlags, Dev, Dir, FileType, Mode, OFlags, Stat, fstat, openat, readlinkat, statat};
 use rustix::io::Errno;
 use tar::{Builder, EntryType, Header};
 
-use super::{CopyStats, DEPTH_MAX, Tree, with_path};
+use super::{CopyStats, DEPTH_MAX, Tree, os, with_path};
 
 /// Maximum hard-linked files to track; further ones are copied once per name.
 const LINKS_MAX: usize = 65_536;
@@ -53,7 +51,7 @@ pub fn pack_filtered(
 struct Packer<'a, W: Write> {
     archive: Builder<W>,
     /// The first name of each hard-linked file, by device and inode.
-    links: BTreeMap<(u64, u64), PathBuf>,
+    links: BTreeMap<(Dev, u64), PathBuf>,
     filter: &'a dyn Fn(&Path) -> bool,
     copied: CopyStats,
 }
@@ -61,7 +59,7 @@ struct Packer<'a, W: Write> {
 fn header_of(stat: &Stat, kind: EntryType) -> Header {
     let mut header = Header::new_gnu();
     header.set_entry_type(kind);
-    header.set_mode(stat.st_mode & 0o7777);
+    header.set_mode((stat.st_mode & 0o7777) as _);
     header.set_uid(stat.st_uid.into());
     header.set_gid(stat.st_gid.into());
     header.set_mtime(u64::try_from(stat.st_mtime).unwrap_or(0));
@@ -127,9 +125,7 @@ impl<W: Write> Packer<'_, W> {
         match FileType::from_raw_mode(stat.st_mode) {
             FileType::Directory => {
                 self.archive.append_data(&mut header_of(&stat, EntryType::Directory), tar_path, io::empty())?;
-                let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
-                let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-                return match openat2(parent, name, flags, Mode::empty(), resolve) {
+                return match os::open_subdirectory(parent, name) {
                     Err(Errno::XDEV) => Ok(None),
                     opened => Ok(Some(opened?)),
                 };

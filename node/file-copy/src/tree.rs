@@ -1,11 +1,13 @@
 //! A directory tree that path lookups cannot escape.
 
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 
-use rustix::fs::{FileType, Mode, OFlags, ResolveFlags};
+use rustix::fs::{FileType, Mode, OFlags};
 use rustix::io::Errno;
+
+use crate::os;
 
 /// Maximum attempts to open a path. `openat2` fails with `EAGAIN` if a directory is renamed during the lookup.
 const ATTEMPTS_MAX: usize = 64;
@@ -23,28 +25,27 @@ pub enum FileKind {
 #[derive(Debug)]
 pub struct Tree {
     root: OwnedFd,
-    resolve: ResolveFlags,
+    follows_symlinks: bool,
 }
 
 impl Tree {
     /// A tree whose links resolve as if it were the root directory, as in a machine.
     pub fn rooted(root: OwnedFd) -> Self {
-        Tree { root, resolve: ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS }
+        Tree { root, follows_symlinks: true }
     }
 
     /// The root directory of this process.
     pub fn process_root() -> io::Result<Self> {
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let flags = os::LOOKUP | OFlags::DIRECTORY | OFlags::CLOEXEC;
         Ok(Tree::rooted(rustix::fs::open("/", flags, Mode::empty())?))
     }
 
     /// A tree in which symlinks are never followed. Use it as the target for untrusted archives, which may create
     /// symlinks.
     pub fn no_symlinks(directory: &Path) -> io::Result<Self> {
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let flags = os::LOOKUP | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let root = rustix::fs::open(directory, flags, Mode::empty())?;
-        let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
-        Ok(Tree { root, resolve })
+        Ok(Tree { root, follows_symlinks: false })
     }
 
     /// Opens the file at a path; an empty path is the root.
@@ -53,10 +54,11 @@ impl Tree {
     /// When it does not exist, or can only be reached by a link that is not allowed.
     pub(super) fn open(&self, path: &[u8], flags: OFlags, mode: Mode) -> io::Result<OwnedFd> {
         let path: &[u8] = if path.is_empty() { b"." } else { path };
+        let open = if self.follows_symlinks { os::open_in_root } else { os::open_beneath };
         for _ in 0..ATTEMPTS_MAX {
-            match rustix::fs::openat2(&self.root, path, flags | OFlags::CLOEXEC, mode, self.resolve) {
+            match open(self.root.as_fd(), path, flags | OFlags::CLOEXEC, mode) {
                 Err(Errno::AGAIN) => {}
-                Err(Errno::LOOP) if self.resolve.contains(ResolveFlags::NO_SYMLINKS) => {
+                Err(Errno::LOOP) if !self.follows_symlinks => {
                     return Err(io::Error::other("the path contains a symbolic link"));
                 }
                 opened => return Ok(opened?),
@@ -75,12 +77,12 @@ impl Tree {
         if [&b""[..], b".", b".."].contains(&name) {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "the path does not end in a file name"));
         }
-        Ok((self.open(parent_path, OFlags::PATH | OFlags::DIRECTORY, Mode::empty())?, name))
+        Ok((self.open(parent_path, os::LOOKUP | OFlags::DIRECTORY, Mode::empty())?, name))
     }
 
     /// The kind of file at a path, after resolving symlinks if this tree follows them.
     pub fn kind(&self, path: &[u8]) -> io::Result<FileKind> {
-        match self.open(path, OFlags::PATH, Mode::empty()) {
+        match self.open(path, os::LOOKUP, Mode::empty()) {
             Ok(found) => Ok(match FileType::from_raw_mode(rustix::fs::fstat(&found)?.st_mode) {
                 FileType::Directory => FileKind::Directory,
                 _ => FileKind::File,

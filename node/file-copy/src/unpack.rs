@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 
 use rustix::fs::{
     AtFlags, Dir, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid, chmodat, chownat, fchmod, fchown, fstat,
-    ftruncate, futimens, linkat, mkdirat, mknodat, openat, symlinkat, unlinkat,
+    ftruncate, futimens, linkat, mkdirat, openat, symlinkat, unlinkat,
 };
 use rustix::io::Errno;
 use tar::{Archive, Entry, EntryType, Header};
@@ -186,7 +186,7 @@ impl Unpacker<'_> {
             false => None,
         };
         let time = Timespec { tv_sec: i64::try_from(header.mtime().unwrap_or(0)).unwrap_or(0), tv_nsec: 0 };
-        Ok(Meta { mode: Mode::from_raw_mode(header.mode().unwrap_or(0o644) & mode_mask), owner, time })
+        Ok(Meta { mode: Mode::from_raw_mode((header.mode().unwrap_or(0o644) & mode_mask) as _), owner, time })
     }
 
     fn write_entry<R: Read>(
@@ -216,7 +216,7 @@ impl Unpacker<'_> {
             }
             EntryType::Fifo => {
                 let (parent, name) = self.clear_path(path)?;
-                mknodat(&parent, name, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?;
+                crate::os::create_fifo(&parent, name)?;
                 set_owner(&parent, name, &meta)?;
                 chmodat(&parent, name, meta.mode, AtFlags::empty())?;
             }

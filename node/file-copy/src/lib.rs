@@ -4,6 +4,7 @@
 //! Neither machines nor their archives are trusted: the kernel confines every path to a directory, see [`Tree`].
 //! Devices and sockets are skipped.
 
+mod os;
 mod pack;
 mod tree;
 mod unpack;

@@ -15,9 +15,20 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 
-use crate::limits::{
-    BACKLOG, COPY_BUFFER_BYTES_MAX, COPY_BYTES_INITIAL, HALF_CLOSED_IDLE_MAX, LINGER_MAX, WRITE_STALL_TIMEOUT,
-};
+/// Listen backlog per port.
+const BACKLOG: u32 = 4_096;
+/// Maximum copy buffer size per connection and direction.
+const COPY_BUFFER_BYTES_MAX: usize = 64 * 1024;
+/// Initial copy buffer size per connection and direction.
+const COPY_BYTES_INITIAL: usize = 4 * 1024;
+/// After one side has closed its half, the connection is closed when nothing is transferred for this long.
+const HALF_CLOSED_IDLE_MAX: Duration = Duration::from_secs(300);
+/// How long a write may stall before the connection is closed. While a write is blocked, a disconnect of the other side
+/// cannot be detected.
+const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(3600);
+/// How long to keep reading and discarding client data after the machine has closed the connection. Closing earlier
+/// would send a TCP reset, which could destroy the response.
+pub const LINGER_MAX: Duration = Duration::from_secs(30);
 
 /// Why a port cannot be opened.
 #[derive(Debug, Error)]
@@ -70,7 +81,7 @@ fn try_bind(address: SocketAddr) -> io::Result<TcpSocket> {
     Ok(socket)
 }
 
-pub(crate) fn listen_error(address: SocketAddr, source: io::Error) -> ProxyError {
+pub fn listen_error(address: SocketAddr, source: io::Error) -> ProxyError {
     match source.kind() {
         io::ErrorKind::AddrInUse => ProxyError::InUse(address),
         io::ErrorKind::AddrNotAvailable => ProxyError::NotLocal(address),

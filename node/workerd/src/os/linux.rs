@@ -1,0 +1,33 @@
+//! Process and socket control on Linux.
+
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+use nix::sys::socket::{setsockopt, sockopt};
+use nix::sys::wait::{Id, WaitPidFlag, waitid};
+use nix::time::ClockId;
+use nix::unistd::Pid;
+use tokio::net::TcpStream;
+
+pub(crate) const CA_BUNDLES: &[&str] = &["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
+
+/// Runs between `fork` and `exec`, so it must neither allocate nor lock.
+pub(crate) fn exit_with_parent() -> nix::Result<()> {
+    nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)
+}
+
+pub(crate) fn cpu_time(pid: Pid) -> nix::Result<Duration> {
+    ClockId::pid_cpu_clock_id(pid).and_then(ClockId::now).map(Into::into)
+}
+
+/// Also returns if the child exits, without reaping it.
+pub(crate) fn wait_until_stopped(child: Pid) -> nix::Result<()> {
+    waitid(Id::Pid(child), WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT).map(drop)
+}
+
+pub(crate) fn detect_dead_peer(stream: &TcpStream, timeout_secs: u32) -> nix::Result<()> {
+    setsockopt(stream, sockopt::KeepAlive, &true)?;
+    setsockopt(stream, sockopt::TcpKeepIdle, &(timeout_secs / 2))?;
+    setsockopt(stream, sockopt::TcpKeepInterval, &1)?;
+    setsockopt(stream, sockopt::TcpUserTimeout, &(timeout_secs * 1000))
+}
