@@ -6,7 +6,8 @@
 
 use fabric::extension::{Extensible, ExtensionV1};
 use fabric::model::{
-    ImageRecord, MachineRecord, Name, NetworkRecord, NodeRecord, ServiceRecord, TenantRecord, Tombstone, VolumeRecord,
+    ImageRecord, ImageVariants, MachineRecord, Name, NetworkRecord, NodeRecord, ServiceRecord, TenantRecord, Tombstone,
+    VolumeRecord,
 };
 use fabric::wire::{self, Record, WireError};
 use fabric::{Digest, MachineId, VolumeId, records};
@@ -134,6 +135,7 @@ fn body_frames(state: &State, keys: CaKeys) -> impl Iterator<Item = Vec<u8>> + '
         tokens,
         tenants,
         images,
+        image_variants,
         networks,
         machines,
         services,
@@ -181,6 +183,7 @@ fn body_frames(state: &State, keys: CaKeys) -> impl Iterator<Item = Vec<u8>> + '
         .chain(frames(policies.values().map(|record| &**record)))
         .chain(metering_frames(metering))
         .chain(frames(domains.values()))
+        .chain(frames(image_variants.values()))
         .chain(frames(responses.iter().map(|response| &**response)))
         .chain(frames(audit.iter().map(|entry| &**entry)))
 }
@@ -352,6 +355,7 @@ impl State {
             TenantPolicyRecord => |r| self.tenant_policies.insert(r.tenant.clone(), r),
             PolicyRecord => |r| self.policies.insert(r.key.clone(), r.into()),
             AlertRecord => |r| self.alerts.insert(r.key.clone(), r),
+            ImageVariants => |r| self.image_variants.insert((r.tenant.clone(), r.image), r),
             DomainRecord => |r| self.domains.insert(r.host.clone(), r),
             IdempotencyRecord => |r| self.push_idempotency_record(r),
             AuditEntry => |r| self.audit.push_back(r.into()),

@@ -4,6 +4,7 @@
 //! [`MachineOptions`] for a machine spec. Values are plain data; functions such as [`check_spec`] validate input.
 
 mod access;
+mod architecture;
 mod check;
 mod firewall;
 mod guest;
@@ -21,14 +22,15 @@ mod vm_spec;
 mod volume;
 
 pub use access::{AccessRole, AccessRoleError, AccessRoleV1, SERVICE_SUBJECT_PREFIX};
+pub use architecture::{ImageVariant, ImageVariants, MissingVariant, VM_ARCHITECTURE, VariantPulls, node_architecture};
 pub use check::{addresses_overlap, check_firewall, check_labels, check_network, check_spec, check_zone};
 pub use firewall::{
     FirewallAction, FirewallDirection, FirewallPeer, FirewallProtocol, FirewallRule, FirewallRuleError, FirewallTag,
     NewFlow,
 };
 pub use guest::{
-    DISK_BYTES_LABEL, DISK_FILE, DISK_FORMAT_LABEL, GUEST_FACING_IP, GuestNic, Hypervisor, IN_VM_FLAG, MONITOR_SOCKET,
-    MachineKind, NicAddress, PROCESSOR_BYTES_MAX, SCREEN_COMMAND,
+    DISK_BYTES_LABEL, DISK_FILE, DISK_FORMAT_LABEL, GUEST_FACING_IP, GuestNic, Hypervisor, IN_VM_FLAG, KvmMode,
+    MONITOR_SOCKET, MachineKind, NicAddress, PROCESSOR_BYTES_MAX, SCREEN_COMMAND,
 };
 pub use image_usage::total_image_bytes;
 pub use machine::{

@@ -1,12 +1,45 @@
 //! Commands that change tenant and cluster settings, and related node reports.
 
-use fabric::MachineId;
 use fabric::human::count;
-use fabric::model::{BackupPlan, Limit, Name};
+use fabric::model::{BackupPlan, ImageVariant, Limit, MissingVariant, Name, VariantPulls};
+use fabric::{Digest, MachineId, NodeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::ca::{CA_ROTATION_LEVEL, CaCommand};
 use super::role::{ROLE_CHANGE_LEVEL, RoleCommand};
+
+/// The feature level that introduced node architectures, image variants and registry mirrors.
+pub const IMAGE_VARIANTS_LEVEL: u32 = 6;
+
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum VariantActionV1 {
+    /// Records the architecture of the image itself. Without `pulls`, an existing record is unchanged.
+    Describe {
+        architecture: Option<String>,
+        pulls: Option<VariantPulls>,
+    },
+    Add(ImageVariant),
+    Fail(MissingVariant),
+}
+pub type VariantAction = VariantActionV1;
+
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct VariantCommandV1 {
+    pub tenant: Name,
+    pub image: Digest,
+    pub action: VariantAction,
+}
+pub type VariantCommand = VariantCommandV1;
+
+/// A server that is tried before a registry.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct RegistryMirrorV1 {
+    /// `SCHEME://HOST[:PORT][/PREFIX]`.
+    pub url: String,
+    /// Whether the registry is contacted if the mirror fails.
+    pub fallback: bool,
+}
+pub type RegistryMirror = RegistryMirrorV1;
 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum SettingCommandV1 {
@@ -49,6 +82,14 @@ pub enum SettingCommandV1 {
     Ca(Box<CaCommand>),
     /// A step of a promotion or demotion.
     Role(Box<RoleCommand>),
+    /// A node's report of its CPU architecture.
+    Architecture(Box<(NodeId, String)>),
+    Variant(Box<VariantCommand>),
+    /// Sets or deletes the mirror of a registry.
+    Mirror {
+        registry: String,
+        mirror: Option<Box<RegistryMirror>>,
+    },
 }
 pub type SettingCommand = SettingCommandV1;
 
@@ -67,6 +108,20 @@ impl SettingCommandV1 {
             SettingCommandV1::CorrectTime { .. } => "correct-time",
             SettingCommandV1::Ca(command) => command.verb(),
             SettingCommandV1::Role(command) => command.verb(),
+            SettingCommandV1::Architecture(_) => "report-architecture",
+            SettingCommandV1::Variant(_) if self.is_report() => "describe-image",
+            SettingCommandV1::Variant(_) => "add-image-variant",
+            SettingCommandV1::Mirror { mirror: Some(_), .. } => "set-registry-mirror",
+            SettingCommandV1::Mirror { mirror: None, .. } => "delete-registry-mirror",
+        }
+    }
+
+    /// Whether the command only records an observation. It is audited only if it is rejected.
+    pub fn is_report(&self) -> bool {
+        match self {
+            SettingCommandV1::Architecture(_) => true,
+            SettingCommandV1::Variant(command) => !matches!(command.action, VariantAction::Add(_)),
+            _ => false,
         }
     }
 
@@ -79,6 +134,9 @@ impl SettingCommandV1 {
             SettingCommandV1::CorrectTime { .. } => "the cluster".to_owned(),
             SettingCommandV1::Ca(command) => command.audit_target(),
             SettingCommandV1::Role(command) => command.node.to_string(),
+            SettingCommandV1::Architecture(report) => report.0.to_string(),
+            SettingCommandV1::Variant(command) => command.image.short(),
+            SettingCommandV1::Mirror { registry, .. } => registry.clone(),
         }
     }
 
@@ -89,6 +147,9 @@ impl SettingCommandV1 {
             SettingCommandV1::CorrectTime { .. } => crate::time::TIME_LEVEL,
             SettingCommandV1::Ca(_) => CA_ROTATION_LEVEL,
             SettingCommandV1::Role(_) => ROLE_CHANGE_LEVEL,
+            SettingCommandV1::Architecture(_) | SettingCommandV1::Variant(_) | SettingCommandV1::Mirror { .. } => {
+                IMAGE_VARIANTS_LEVEL
+            }
             _ => 3,
         }
     }

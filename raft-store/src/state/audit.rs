@@ -242,6 +242,7 @@ impl State {
             Secret(request) => (request.qualified_name().map(|(tenant, _)| tenant.clone()), request.audit_target()),
             Setting(request) => match &**request {
                 SettingCommand::Quota { tenant, .. } => (Some(tenant.clone()), tenant.to_string()),
+                SettingCommand::Variant(command) => (Some(command.tenant.clone()), request.audit_target()),
                 SettingCommand::Role(command) => (None, self.node_subject(command.node)),
                 SettingCommand::Rebalance { machines, .. } => self.batch_subject(machines.iter().copied()),
                 _ => (None, request.audit_target()),

@@ -61,6 +61,7 @@ impl State {
             | MoveBegin { machine, .. }
             | MoveSwitch { machine, .. } => self.owns(node, *machine),
             Setting(_) if command.node_of_role_step(crate::command::RoleStep::Finish) == Some(node) => true,
+            Setting(request) => matches!(&**request, SettingCommand::Architecture(report) if report.0 == node),
             // Both the source and the destination may abort a move.
             MoveAbort { machine, .. } => self.index.has_claim(node, *machine),
             MoveMeasured { machine, epoch, .. } => self.has_moved_away(node, *machine, *epoch),
@@ -153,6 +154,7 @@ impl State {
             CreateTenant { parent: Some(parent), .. } => self.is_within(parent, actor),
             DeleteTenant { name, .. } | SetQuota { name, .. } => name != actor && self.is_within(name, actor),
             Setting(request) => match &**request {
+                SettingCommand::Variant(command) => self.allows_variant_command(actor, command),
                 SettingCommand::Quota { tenant, .. } => tenant != actor && self.is_within(tenant, actor),
                 _ => false,
             },

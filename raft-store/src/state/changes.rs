@@ -191,7 +191,7 @@ fn changed_tables(before: &State, after: &State) -> Vec<Topic> {
         Tombstones: tombstones;
         Tokens: tokens;
         Tenants: tenants, tenant_policies;
-        Images: images;
+        Images: images, image_variants;
         Networks: networks;
         Machines: machines;
         Services: services;
@@ -207,6 +207,7 @@ fn changed_tables(before: &State, after: &State) -> Vec<Topic> {
     let (old, new) = (&before.settings, &after.settings);
     let identity = |settings: &Settings| (settings.cluster_id, settings.epoch, settings.feature_level);
     topics.extend((identity(old) != identity(new) || old.extension != new.extension).then_some(Topic::Settings));
+    topics.extend((old.extension.architectures != new.extension.architectures).then_some(Topic::Nodes));
     topics.extend((old.audit_head != new.audit_head).then_some(Topic::Audit));
     let (old, new) = (&before.metering, &after.metering);
     let is_same = old.lines.ptr_eq(&new.lines)

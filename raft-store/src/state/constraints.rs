@@ -67,9 +67,12 @@ impl State {
         Some(Mismatch { requirement: reason!(RequiredConstraint, text), needs_approval: unmet.is_none() })
     }
 
-    /// Like [`State::find_mismatch`], for machines that must share a node.
+    /// Like [`State::find_mismatch`], for machines that must share a node. Also checks the CPU architecture.
     pub fn find_group_mismatch(&self, node: NodeId, machines: &[&MachineRecord]) -> Option<Mismatch> {
-        machines.iter().find_map(|machine| self.find_mismatch(node, &machine.spec.options.constraints))
+        machines.iter().find_map(|machine| {
+            self.find_mismatch(node, &machine.spec.options.constraints)
+                .or_else(|| self.architecture_mismatch(node, &machine.tenant, &machine.spec, machine.image))
+        })
     }
 
     /// Counts the preferred constraints that a node does not meet. Preferences need no approval.

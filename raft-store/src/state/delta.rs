@@ -38,7 +38,7 @@ macro_rules! plain_tables {
     ($action:ident) => {
         $action!(cas, nodes, absences, placement_revisions, tombstones, former_nodes, tokens, tenants, images);
         $action!(networks, services, certificates, acme_accounts, secrets, secret_keys, alerts, members, api_tokens);
-        $action!(volume_origins, tenant_policies, domains, policies);
+        $action!(volume_origins, tenant_policies, domains, policies, image_variants);
         $action!(metering.lines, metering.last_batches, metering.payers);
     };
 }
@@ -93,7 +93,7 @@ impl StateDelta {
             cas: _, nodes: _, absences: _, placement_revisions: _, tombstones: _, former_nodes: _, tokens: _,
             tenants: _, images: _, networks: _, services: _, certificates: _, acme_accounts: _, secrets: _,
             secret_keys: _, alerts: _, members: _, api_tokens: _, volume_origins: _, tenant_policies: _, domains: _,
-            policies: _, machines: _, volumes: _, deployments: _, idempotency: _, index: _,
+            policies: _, machines: _, volumes: _, deployments: _, idempotency: _, index: _, image_variants: _,
             metering: Metering { lines: _, last_batches: _, payers: _, undelivered, acme_orders },
             settings, audit, idempotency_order,
         } = new;

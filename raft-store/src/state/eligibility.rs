@@ -97,9 +97,11 @@ impl State {
     /// Whether a service may use a node. A paused update keeps the constraints of the last good template.
     pub fn is_service_node(&self, service: &ServiceRecord, node: NodeId, purpose: Purpose) -> bool {
         let paused = service.last_good_template.filter(|_| service.rollout.state == RolloutState::Paused);
-        let spec = paused.and_then(|number| service.find_template(number)).map_or(&service.spec.machine, |it| it.0);
+        let (spec, image) =
+            paused.and_then(|number| service.find_template(number)).unwrap_or((&service.spec.machine, service.image));
         self.check_eligibility(node, &service.tenant, purpose).is_ok()
             && self.find_mismatch(node, &spec.options.constraints).is_none()
+            && self.architecture_mismatch(node, &service.tenant, spec, image).is_none()
     }
 
     /// Returns a function that checks whether the machines using `volume` could fail over to a given node.

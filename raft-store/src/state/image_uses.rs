@@ -17,6 +17,8 @@ pub enum ImageUser {
     Service,
     /// An earlier version of a service.
     Rollback,
+    /// A referenced image, of which this is the variant for another architecture.
+    Variant,
 }
 
 /// One or more references of one kind from a tenant to an image.
@@ -56,10 +58,14 @@ impl ImageUses {
             }
         };
         let machines = after.machines.changes_since(&before.machines).filter(|(old, new)| {
-            old.zip(*new).is_none_or(|(old, new)| old.image != new.image || old.tenant != new.tenant)
+            old.zip(*new)
+                .is_none_or(|(old, new)| old.image_digests().ne(new.image_digests()) || old.tenant != new.tenant)
         });
         for (machine, is_new) in machines.flat_map(new_then_old) {
-            count(machine.image, &machine.tenant, ImageUser::Machine, is_new);
+            machine.image_digests().for_each(|digest| count(digest, &machine.tenant, ImageUser::Machine, is_new));
+        }
+        for (record, is_new) in changed_records(&before.image_variants, &after.image_variants).flat_map(new_then_old) {
+            record.others.iter().for_each(|it| count(it.digest, &record.tenant, ImageUser::Variant, is_new));
         }
         for (service, is_new) in changed_records(&before.services, &after.services).flat_map(new_then_old) {
             count(service.image, &service.tenant, ImageUser::Service, is_new);

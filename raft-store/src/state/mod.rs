@@ -15,6 +15,7 @@ mod access;
 mod acme;
 mod acme_dns;
 mod alerts;
+mod architectures;
 mod audit;
 mod authorize;
 mod certificates;
@@ -82,8 +83,8 @@ mod wildcards;
 use std::sync::Arc;
 
 use fabric::model::{
-    Capacity, ImageRecord, ImageSource, MachineRecord, Name, NetworkRecord, NodeRecord, ServiceRecord, TenantRecord,
-    Tombstone, Vni, VolumeRecord,
+    Capacity, ImageRecord, ImageSource, ImageVariants, MachineRecord, Name, NetworkRecord, NodeRecord, ServiceRecord,
+    TenantRecord, Tombstone, Vni, VolumeRecord,
 };
 use fabric::{Digest, IdempotencyKey, MachineId, NodeId, Refusal, TokenId, VolumeId, reason};
 use imbl::{OrdMap, Vector};
@@ -165,6 +166,8 @@ pub struct State {
     pub tenants: OrdMap<Name, TenantRecord>,
     /// Images by (tenant, name).
     pub images: OrdMap<(Name, Name), ImageRecord>,
+    /// The architectures of referenced images, by (tenant, digest).
+    pub image_variants: OrdMap<(Name, Digest), ImageVariants>,
     pub networks: OrdMap<Vni, NetworkRecord>,
     pub machines: Table<MachineId, MachineRecord>,
     /// Services by (tenant, name).
@@ -228,7 +231,12 @@ impl State {
             .and_then(|()| self.execute_with_limits(&entry, envelope));
         let result = self.encode_response(result);
         self.cache_response(entry.index, envelope, &result);
-        if !matches!(&envelope.command, Command::Policy(request) if request.key().is_none() && result.is_ok()) {
+        let is_report = match &envelope.command {
+            Command::Policy(request) => request.key().is_none(),
+            Command::Setting(request) => request.is_report(),
+            _ => false,
+        };
+        if !is_report || result.is_err() {
             self.append_audit(entry.index, envelope, subject, &result);
         }
         reasons::decode_response(result)
@@ -351,6 +359,7 @@ impl State {
             tokens: self.tokens.clone(),
             tenants: self.tenants.clone(),
             images: self.images.clone(),
+            image_variants: self.image_variants.clone(),
             networks: self.networks.clone(),
             machines: self.machines.clone(),
             services: self.services.clone(),

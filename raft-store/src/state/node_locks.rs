@@ -77,6 +77,7 @@ impl State {
     pub(super) fn remove_node_locks(&mut self, node: NodeId) {
         let settings = &mut self.settings.extension;
         settings.unapproved_labels.remove(&node);
+        settings.architectures.remove(&node);
         for nodes in [&mut settings.self_cordoned, &mut settings.locked_zones, &mut settings.locked_labels] {
             nodes.remove(&node);
         }

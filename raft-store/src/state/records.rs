@@ -74,6 +74,12 @@ pub struct SettingsExtension {
     /// `None` disables DNS-01 challenges.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub acme_dns: Option<Box<super::AcmeDns>>,
+    /// The CPU architecture that each node has reported.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub architectures: BTreeMap<NodeId, String>,
+    /// By registry.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub registry_mirrors: BTreeMap<String, crate::command::RegistryMirror>,
 }
 
 /// A node's current role change and its last demotion.

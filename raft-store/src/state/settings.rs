@@ -10,8 +10,11 @@ use super::cluster::millis;
 use super::volumes::backups::{new_schedule, record_backup_result};
 use super::{State, truncate};
 use crate::codes;
-use crate::command::{Command, Outcome, SettingCommand};
+use crate::command::{Command, Outcome, RegistryMirror, SettingCommand};
 use crate::limits::REASON_BYTES_MAX;
+
+const MIRRORS_MAX: usize = 32;
+const MIRROR_BYTES_MAX: usize = 512;
 
 /// Whether a machine that was rebalanced at `at_ms` may not be moved again yet.
 fn in_cooldown(at_ms: u64, now_ms: u64) -> bool {
@@ -27,6 +30,9 @@ impl State {
             SettingCommand::CorrectTime { time_ms } => Ok(self.correct_time(*time_ms)),
             SettingCommand::Ca(command) => self.change_ca(command),
             SettingCommand::Role(command) => self.change_role(command, term),
+            SettingCommand::Architecture(report) => self.set_architecture(report.0, &report.1),
+            SettingCommand::Variant(command) => self.apply_variant(command),
+            SettingCommand::Mirror { registry, mirror } => self.set_mirror(registry, mirror.as_deref()),
             SettingCommand::Balance { after_ms } => self.set_balancing(*after_ms),
             SettingCommand::Rebalance { machines, .. } => self.record_rebalance(machines),
             SettingCommand::BackUp { plan } => {
@@ -49,6 +55,22 @@ impl State {
     /// Whether a machine was rebalanced too recently to be moved again.
     pub fn in_balance_cooldown(&self, machine: MachineId, now_ms: u64) -> bool {
         self.settings.extension.balanced.get(&machine).is_some_and(|at_ms| in_cooldown(*at_ms, now_ms))
+    }
+
+    fn set_mirror(&mut self, registry: &str, mirror: Option<&RegistryMirror>) -> Result<Outcome, Refusal> {
+        let (noun, mirrors) = ("registry mirror", &mut self.settings.extension.registry_mirrors);
+        if registry.len() + mirror.map_or(0, |it| it.url.len()) > MIRROR_BYTES_MAX {
+            return Err(Refusal::new(codes::INVALID, reason!(InvalidPolicy, noun)));
+        }
+        let Some(mirror) = mirror else {
+            let not_found = || Refusal::new(codes::NOT_FOUND, reason!(PolicyNotFound, noun, registry));
+            return mirrors.remove(registry).map(|_| Outcome::Removed).ok_or_else(not_found);
+        };
+        if mirrors.len() >= MIRRORS_MAX && !mirrors.contains_key(registry) {
+            return Err(Refusal::new(codes::LIMIT, reason!(PolicyLimitReached, noun, MIRRORS_MAX)));
+        }
+        mirrors.insert(registry.to_owned(), mirror.clone());
+        Ok(Outcome::Done { revision: self.revision() })
     }
 
     fn set_balancing(&mut self, after_ms: Option<u64>) -> Result<Outcome, Refusal> {

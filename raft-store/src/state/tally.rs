@@ -85,6 +85,7 @@ fn tally_diff(before: &State, after: &State) -> [Vec<(Name, Tally)>; 2] {
         services: |it| &it.tenant, record_tally(record_bytes(it), &[(Resource::Services, 1)]);
         networks: |it| &it.tenant, record_tally(fabric::wire::encoded_len(it), &[(Resource::Networks, 1)]);
         images: |it| &it.tenant, record_tally(record_bytes(it), &[(Resource::Images, 1)]);
+        image_variants: |it| &it.tenant, record_tally(fabric::wire::encoded_len(it), &[]);
         volumes: |it| &it.tenant, record_tally(record_bytes(it), &[(Resource::VolumeCount, (!it.deleted).into()), (Resource::VolumeRecords, 1)]);
         volume_origins: |it| &it.tenant, record_tally(it.size_bytes(), &[]);
         secrets: |it| &it.tenant, record_tally(fabric::wire::encoded_len(&**it), &[
@@ -109,9 +110,12 @@ fn tally_diff(before: &State, after: &State) -> [Vec<(Name, Tally)>; 2] {
     // Images share layers, so their size is counted per tenant and not per record.
     let images = changed_records(&before.images, &after.images);
     let mut tenants: Vec<&Name> = images.filter_map(|(old, new)| Some(&old.or(new)?.tenant)).collect();
+    let variants = changed_records(&before.image_variants, &after.image_variants);
+    tenants.extend(variants.filter_map(|(old, new)| Some(&old.or(new)?.tenant)));
+    tenants.sort();
     tenants.dedup();
     for tenant in tenants {
-        let bytes = [before, after].map(|state| fabric::model::total_image_bytes(&mut state.images_of(tenant)));
+        let bytes = [before, after].map(|state| state.image_bytes(state.images_of(tenant)));
         push_change(&mut diff, bytes.map(|bytes| Some((tenant, Tally::one(Resource::ImageBytes).times(bytes)))));
     }
     diff
@@ -137,6 +141,7 @@ fn may_grow_usage(command: &Command) -> bool {
         }
         Volume(volume) => volume.qualified_name().is_some() && command.verb() != "delete-volume",
         Image(request) => matches!(request.action, crate::command::ImageAction::Register { .. }),
+        Setting(_) => command.verb() == "add-image-variant",
         Secret(_) => command.verb() == "set-secret",
         Ingress { .. } => matches!(command.verb(), "put-certificate" | "order-certificate"),
         Access(request) => matches!(**request, AccessCommand::PutMember { .. } | AccessCommand::CreateToken(_)),
@@ -218,6 +223,7 @@ impl State {
         // copies part of it.
         let before = if may_fail { self.clone() } else { self.clone_tables() };
         let result = self.execute(entry, command, actor);
+        self.sync_image_variants(&before);
         let grown = self.update_tallies(&before);
         if may_fail && result.is_ok() {
             let checked = self

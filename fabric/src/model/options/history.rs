@@ -1,6 +1,8 @@
 //! A machine's history in the ledger: its last abandoned disk, its moves, and the nodes where it failed to start.
 
-use crate::ids::NodeId;
+use std::collections::BTreeMap;
+
+use crate::ids::{Digest, NodeId};
 use crate::model::Name;
 
 /// Number of moves that are kept for each machine; older ones are dropped.
@@ -74,6 +76,9 @@ pub struct MachineHistory {
     /// The routes (`HOST/PATH`) that a standalone machine had before feature level 6. They default to `source=loopback`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub loopback_routes: Vec<String>,
+    /// The other variants of the machine's image, by architecture.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub image_variants: BTreeMap<String, Digest>,
 }
 
 impl MachineHistory {

@@ -17,6 +17,7 @@ pub struct ImageView {
     pub record: ImageRecord,
     /// Names of the nodes that have a copy.
     pub nodes: Vec<String>,
+    pub architectures: Option<crate::types::ImageArchitectures>,
 }
 
 /// Options for the import of an archive.

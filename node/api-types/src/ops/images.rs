@@ -2,7 +2,7 @@
 
 use super::content::{Binary, Download, Empty, Item, Json, Page};
 use super::options::{ListOptions, ReadOptions, WriteOptions};
-use super::permission::{DEPLOY, OPERATOR_ONLY, USE, VIEW, allow, allow_scoped};
+use super::permission::{DEPLOY, OPERATOR_ONLY, USE, VIEW, VIEW_CLUSTER, allow, allow_scoped};
 use crate::types;
 
 operations! {
@@ -77,6 +77,30 @@ operations! {
     PrefetchImage(tenant: &str, name: &str) = POST "/v1/tenants/{tenant}/images/{name}/prefetch" {
         id: "prefetch", permission: allow("prefetch", "image", USE), options: [WriteOptions],
         request: Json<types::PrefetchImage>, response: 202 Json<types::Operation>,
+    }
+
+    /// Add the content of another image as this image's variant for that CPU architecture.
+    AddImageVariant(tenant: &str, name: &str) = POST "/v1/tenants/{tenant}/images/{name}/variants" {
+        id: "add_variant", permission: allow("import", "image", DEPLOY), options: [WriteOptions],
+        request: Json<types::AddImageVariant>, response: 200 Json<types::Image>,
+    }
+
+    /// List the cluster's registry mirrors, sorted by registry.
+    ListRegistryMirrors() = GET "/v1/registry-mirrors" {
+        id: "list_mirrors", permission: allow("see", "mirror", VIEW_CLUSTER), options: [ListOptions, ReadOptions],
+        request: Empty, response: 200 Page<types::RegistryMirror>,
+    }
+
+    /// Set the mirror of a registry, for the pulls and update checks of all tenants. Operators only.
+    SetRegistryMirror(registry: &str) = PUT "/v1/registry-mirrors/{registry}" {
+        id: "set_mirror", permission: allow("set", "mirror", OPERATOR_ONLY), options: [WriteOptions],
+        request: Json<types::SetRegistryMirror>, response: 200 Json<types::RegistryMirror>,
+    }
+
+    /// Delete the mirror of a registry. Operators only.
+    DeleteRegistryMirror(registry: &str) = DELETE "/v1/registry-mirrors/{registry}" {
+        id: "delete_mirror", permission: allow("delete", "mirror", OPERATOR_ONLY), options: [WriteOptions],
+        request: Empty, response: 204 Empty = "Deleted",
     }
 
     /// Delete an image that no machine uses.

@@ -111,6 +111,9 @@ pub struct InstallAppEngine {
     pub integrity: Option<String>,
     /// Digests of the uploaded chunks of the binary, in order.
     pub chunks: Vec<String>,
+    /// Adds the binary to the tenant's engine of this version, for another CPU architecture.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub variant: bool,
 }
 
 /// An installed engine.
@@ -127,6 +130,9 @@ pub struct InstalledAppEngine {
     pub shared: bool,
     /// Whether new versions of apps get this engine.
     pub active: bool,
+    /// The CPU architectures that have a binary: `amd64` or `arm64`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub architectures: Vec<String>,
     /// Size of the binary.
     pub size_bytes: u64,
     /// When it was installed.
@@ -138,6 +144,9 @@ pub struct InstalledAppEngine {
 pub struct AppEngines {
     /// The node's CPU architecture: `x86_64` or `aarch64`.
     pub architecture: String,
+    /// The architectures of all nodes that run machines: `amd64` or `arm64`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cluster_architectures: Vec<String>,
     /// The tenant's own engine and the shared one, most recently installed first.
     pub items: Vec<InstalledAppEngine>,
 }

@@ -88,6 +88,47 @@ pub struct StoredRegistryLogin {
     pub plain_http: bool,
 }
 
+/// A request to set the mirror of a registry.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SetRegistryMirror {
+    /// `[http://]HOST[:PORT][/PREFIX]`, up to 200 bytes. The prefix is prepended to repository names.
+    pub url: String,
+    /// Whether to contact the registry itself if the mirror fails. Default: true.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fallback: Option<bool>,
+}
+
+/// A server that is tried before a registry.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct RegistryMirror {
+    /// The registry's host and port, such as `docker.io`.
+    pub registry: String,
+    /// The mirror's URL.
+    pub url: String,
+    /// Whether the registry itself is contacted if the mirror fails.
+    pub fallback: bool,
+}
+
+/// A request to add a variant to an image.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AddImageVariant {
+    /// Name of the tenant's image for another architecture. It can be deleted afterwards.
+    pub from: String,
+}
+
+/// The CPU architectures on which an image runs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ImageArchitectures {
+    /// The architectures that have a variant, such as `amd64`. Empty if the image runs anywhere.
+    pub available: Vec<String>,
+    /// The cluster's other architectures, each with the reason why it has no variant.
+    pub missing: BTreeMap<String, String>,
+    /// Whether any node has a matching architecture.
+    pub runnable: bool,
+}
+
 /// A request to delete unused images.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
@@ -118,7 +159,7 @@ pub struct PullImage {
     /// Image reference, such as `nginx:1.27` or `ghcr.io/owner/app:2`. Defaults to the previously pulled reference.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reference: Option<String>,
-    /// Target platform, such as `linux/arm64`. Defaults to that of the responding node.
+    /// The only platform to pull, such as `linux/arm64`. Default: those of the cluster's nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub platform: Option<String>,
     /// Registry credentials.
@@ -169,10 +210,13 @@ pub struct Image {
     #[serde(default)]
     #[schema(value_type = Vec<String>)]
     pub nodes: NodeList,
+    /// Absent until the cluster has recorded the image's architecture, and in the response that creates the image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub architectures: Option<ImageArchitectures>,
 }
 
 impl From<ImageView> for Image {
-    fn from(ImageView { record, nodes }: ImageView) -> Self {
+    fn from(ImageView { record, nodes, architectures }: ImageView) -> Self {
         Image {
             tenant: record.tenant.to_string(),
             name: record.name.to_string(),
@@ -183,13 +227,14 @@ impl From<ImageView> for Image {
             reference: Some(record.source.reference).filter(|reference| !reference.is_empty()),
             update_available: None,
             nodes: nodes.into(),
+            architectures,
         }
     }
 }
 
 impl From<model::ImageRecord> for Image {
     fn from(record: model::ImageRecord) -> Self {
-        ImageView { record, nodes: Vec::new() }.into()
+        ImageView { record, nodes: Vec::new(), architectures: None }.into()
     }
 }
 

@@ -208,6 +208,9 @@ pub struct Node {
     /// `zone` and `labels.KEY` for each value that no operator has approved. Workers do not report this.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unapproved: Vec<String>,
+    /// CPU architecture: `amd64` or `arm64`. Absent until the node has reported it, and in responses from a worker.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub architecture: Option<String>,
     /// Latest gossiped state. Absent if none was received.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gossip: Option<NodeGossip>,
@@ -295,6 +298,7 @@ impl From<NodeView> for Node {
             removal_warning: view.removal_warning,
             changing_role: view.changing_role,
             unapproved: view.unapproved,
+            architecture: view.architecture,
             gossip: view.state.map(|state| NodeGossip {
                 version: state.version,
                 memory_available_bytes: state.memory_available_bytes,

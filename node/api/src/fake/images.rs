@@ -17,7 +17,7 @@ fn image_record(tenant: &Name, image: Name, reference: &str) -> ImageRecord {
 }
 
 fn view(record: ImageRecord) -> ImageView {
-    ImageView { record, nodes: vec!["n1".into()] }
+    ImageView { record, nodes: vec!["n1".into()], architectures: None }
 }
 
 impl Fake {

@@ -84,6 +84,7 @@ pub fn node_view(cluster: &Cluster, ledger: &LedgerStatus, record: NodeRecord) -
     let is_witness =
         ledger.witnesses.contains(&record.id) || cluster.ledger().read(|state| state.is_witness(record.id));
     NodeView {
+        architecture: cluster.ledger().read(|state| state.architecture_of(record.id).map(str::to_owned)),
         unapproved: match role {
             fabric::model::Role::Voter => cluster.ledger().read(|state| state.unapproved_settings(&record)),
             _ => Vec::new(),

@@ -37,7 +37,7 @@ impl State {
             if member.template == service.template || member.drain_start_ms.is_some() || is_stray {
                 continue;
             }
-            let mut new = MachineRecord { spec: service.spec.machine.clone(), ..old.clone() };
+            let mut new = MachineRecord { spec: service.spec.machine.clone(), image: service.image, ..old.clone() };
             new.spec.pinned = member.node.or(new.spec.pinned);
             new.spec.options.resolve_replica_volumes(member);
             if let Err(refusal) = self.reserve_replacement(old, &new, owner, &mut free, check_node) {
@@ -67,7 +67,7 @@ impl State {
         vacated.memory_bytes = vacated.memory_bytes.saturating_add(released.memory_bytes);
         let remaining = |node| -> Result<Capacity, Reason> {
             self.check_eligibility(node, &new.tenant, Purpose::Failover).map_err(|why| why.reason())?;
-            self.find_mismatch(node, &new.spec.options.constraints).map_or(Ok(()), |it| Err(it.reason()))?;
+            self.find_group_mismatch(node, &[new]).map_or(Ok(()), |it| Err(it.reason()))?;
             check_node(node).map_or(Ok(()), |reason| Err(Reason::from(reason)))?;
             let before = if node == owner { vacated } else { free_on(node) };
             let cpu_millis = before.cpu_millis.checked_sub(needed.cpu_millis).ok_or(reason!(HasNoCpu))?;
@@ -111,8 +111,18 @@ impl State {
         let has_node = |service: &ServiceRecord| {
             self.nodes.keys().any(|node| self.is_service_node(service, *node, Purpose::Running))
         };
-        if after.spec.every_node && !constraints.is_empty() && has_node(before) && !has_node(after) {
-            let message = reason!(NoMatchingNode, reason!(RequiredConstraint, constraints.join(" and ")));
+        let unmet = || match constraints.is_empty() {
+            false => Some(reason!(RequiredConstraint, constraints.join(" and "))),
+            true => self.nodes.keys().find_map(|node| {
+                Some(self.architecture_mismatch(*node, &after.tenant, &after.spec.machine, after.image)?.requirement)
+            }),
+        };
+        if after.spec.every_node
+            && has_node(before)
+            && !has_node(after)
+            && let Some(requirement) = unmet()
+        {
+            let message = reason!(NoMatchingNode, requirement);
             return Err(Refusal::new(codes::NO_NODE, message).hint(reason!(CheckNodes)));
         }
         // Skip the check when scaling down, which frees capacity and may remove the blocked machines. The controller

@@ -111,3 +111,76 @@ fn storing_an_image_again_ends_the_backoff_of_its_machines() {
     world.ok(same);
     assert_eq!(world.machine(1).not_before_ms, 0);
 }
+
+const ARM_SHELL: Digest = Digest([77; 32]);
+
+/// Node 2 is ARM64. The other nodes and the image `shell`, whose digest is returned, are x86-64.
+fn mixed_world() -> (World, Digest) {
+    let mut world = World::at_level(IMAGE_VARIANTS_LEVEL);
+    for n in 1..=4 {
+        world.ok_from(n, Command::set_architecture(node_id(n), if n == 2 { "arm64" } else { "amd64" }));
+    }
+    let shell = world.state.images[&(name("default"), name("shell"))].digest;
+    world.ok(describe_as_amd64(shell));
+    (world, shell)
+}
+
+fn describe_as_amd64(image: Digest) -> Command {
+    let action = VariantAction::Describe { architecture: Some("amd64".into()), pulls: None };
+    Command::image_variant(&name("default"), image, action)
+}
+
+fn add_arm64(image: Digest, digest: Digest) -> Command {
+    let variant = fabric::model::ImageVariant { architecture: "arm64".into(), digest, size_bytes: 500, layers: vec![] };
+    Command::image_variant(&name("default"), image, VariantAction::Add(variant))
+}
+
+#[test]
+fn a_machine_reaches_a_node_only_with_a_variant_for_it() {
+    let (mut world, shell) = mixed_world();
+    world.create(2, spec(GIB));
+    assert!(refusal_message(world.place(2, &[2])).contains("CPU architecture of image shell (amd64)"));
+    world.run(1, spec(GIB), 1);
+    assert_eq!(world.err(move_begin(1, 1, 1, 2)), codes::NO_NODE);
+    world.ok(add_arm64(shell, ARM_SHELL));
+    assert_eq!(world.err(add_arm64(shell, Digest([78; 32]))), codes::EXISTS);
+    assert_eq!((used_bytes(&world), world.machine(1).restarts), (500, 0));
+    assert_eq!(["amd64", "arm64"].map(|it| world.machine(1).image_for(Some(it))), [shell, ARM_SHELL]);
+    world.ok(move_begin(1, 1, 1, 2));
+}
+
+#[test]
+fn variants_outlive_the_name_and_end_with_the_last_machine() {
+    let (mut world, shell) = mixed_world();
+    world.ok(add_arm64(shell, ARM_SHELL));
+    world.run(1, spec(GIB), 2);
+    world.ok(put_image("default", "shell", 9));
+    world.ok(put_image("default", "next", 9));
+    let is_kept =
+        |world: &World| crate::state::ImageUses::of(&world.state).list().iter().any(|it| it.digest == ARM_SHELL);
+    assert!(is_kept(&world) && world.state.variants_of(&name("default"), shell).is_some());
+
+    let next = world.state.images[&(name("default"), name("next"))].digest;
+    world.ok(describe_as_amd64(next));
+    let change = update(1, MachineSpec { image: name("next"), ..spec(GIB) }, world.machine(1).revision);
+    assert_eq!(world.err(change.clone()), codes::PLACED);
+    world.ok(add_arm64(next, Digest([78; 32])));
+    world.ok(change);
+    assert_eq!(world.machine(1).image_for(Some("arm64")), Digest([78; 32]));
+    assert!(!is_kept(&world));
+}
+
+#[test]
+fn architectures_and_variants_need_the_level_and_the_rights() {
+    assert_eq!(world().err(Command::set_architecture(node_id(1), "amd64")), codes::FEATURE_LEVEL);
+    let (mut world, shell) = mixed_world();
+    assert_eq!(world.err_from(4, Command::set_architecture(node_id(1), "arm64")), codes::DENIED);
+    assert_eq!(world.err_from(4, Command::set_architecture(node_id(4), "s390x")), codes::INVALID);
+    let tenant = Actor { tenant: Some(name("default")), ..Actor::system(node_id(1)) };
+    assert!(world.state.authorize(&tenant, &add_arm64(shell, ARM_SHELL)).is_ok());
+    assert!(world.state.authorize(&tenant, &describe_as_amd64(shell)).is_err());
+    let mut privileged = spec(GIB);
+    privileged.options.cap_add = vec!["SYS_ADMIN".into()];
+    world.create(1, privileged);
+    assert!(world.state.authorize(&tenant, &add_arm64(shell, ARM_SHELL)).is_err());
+}
