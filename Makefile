@@ -1,6 +1,6 @@
 # Two commands do all their own set-up on a fresh Debian 12 with Rust: `make demo` and `make test`.
 
-.PHONY: help demo demo-release test test-e2e test-long unit lint lint-workflows check-arm64 test-all proofs test-console test-api test-guests chaos chaos-vm soak bench bench-check bench-overlay peers build package release audit test-package sim swarm mutants fuzz docs fmt setup tools browser clients virtual clean
+.PHONY: help demo demo-release test test-e2e test-long unit lint lint-workflows check-arm64 test-all proofs test-console test-api test-guests test-hosts chaos chaos-vm soak bench bench-check bench-overlay peers build package release audit test-package sim swarm mutants fuzz docs fmt setup tools browser clients virtual clean
 
 # Checks the host, then installs the given groups of scripts/setup.
 prepare = @./scripts/preflight $@ $(1) && ./scripts/setup $(1)
@@ -66,6 +66,15 @@ test-console: ## test the console in Chromium, with node failures and partitions
 test-guests: ## test host reboots, power loss and cloning in VMs (root; several minutes); ONLY=name for one test
 	@./scripts/setup packages guests
 	./scripts/guests/run $(PROGRAM)
+
+tests_arm64 = $(findstring arm64,$(or $(HOSTS),arm64))
+test-hosts: ## test the package on emulated Debian 12, Debian 13 and ARM64 hosts (root; before a release); HOSTS=name, ONLY=filter
+	@./scripts/setup package hosts $(if $(tests_arm64),arm64)
+	$(if $(PACKAGE),,./scripts/build)
+	$(if $(ARM64_PACKAGE),,$(if $(tests_arm64),./scripts/cargo-arm64 build --release --locked -p smartnode --bin smartnode))
+	PATH="$$PATH:/usr/sbin:/sbin" cargo run --profile quick --locked -p smartnode-host-tests -- \
+	  PACKAGE=target/release/smartnode ARM64_PACKAGE=target/arm64/aarch64-unknown-linux-gnu/release/smartnode \
+	  $(foreach name,PACKAGE ARM64_PACKAGE HOSTS ONLY KEEP ICOUNT,$(if $($(name)),'$(name)=$($(name))'))
 
 chaos: setup ## run real nodes under seeded faults, with a report in target/chaos (root; two minutes per seed); FROM=n, SEEDS=n, SECONDS=n
 	./scripts/chaos $(or $(FROM),1) $(or $(SEEDS),2) $(or $(SECONDS),60)

@@ -1,0 +1,48 @@
+//! The tests, in the order that needs the fewest restarts of a host.
+
+mod basics;
+mod file_systems;
+mod firewalls;
+mod ipv6;
+mod kvm;
+
+use crate::host::Host;
+
+pub(crate) const ALL_HOSTS: &[&str] = &["debian12", "debian13", "arm64"];
+const X86_HOSTS: &[&str] = &["debian12", "debian13"];
+
+pub(crate) struct Check {
+    pub(crate) name: &'static str,
+    pub(crate) hosts: &'static [&'static str],
+    pub(crate) run: fn(&Host),
+}
+
+macro_rules! check {
+    ($hosts:expr, $function:path) => {
+        Check { name: stringify!($function), hosts: $hosts, run: $function }
+    };
+}
+
+pub(crate) const CHECKS: &[Check] = &[
+    check!(ALL_HOSTS, basics::container),
+    check!(ALL_HOSTS, basics::port_ingress_and_egress),
+    check!(X86_HOSTS, firewalls::final_reject),
+    check!(X86_HOSTS, firewalls::final_drop),
+    check!(X86_HOSTS, firewalls::nftables_restart),
+    check!(X86_HOSTS, firewalls::ufw),
+    check!(ALL_HOSTS, basics::app),
+    check!(X86_HOSTS, kvm::boot),
+    check!(X86_HOSTS, kvm::live_move),
+    check!(X86_HOSTS, kvm::pause_without_quorum),
+    check!(X86_HOSTS, kvm::cold_move),
+    check!(X86_HOSTS, kvm::cold_drain),
+    check!(X86_HOSTS, kvm::failover),
+    check!(X86_HOSTS, kvm::linux_guest),
+    check!(ALL_HOSTS, basics::volume_copy),
+    check!(ALL_HOSTS, basics::reboot),
+    check!(ALL_HOSTS, basics::purge),
+    check!(X86_HOSTS, ipv6::without_ipv4),
+    check!(X86_HOSTS, file_systems::ext4),
+    check!(X86_HOSTS, file_systems::xfs),
+    check!(X86_HOSTS, file_systems::btrfs),
+];

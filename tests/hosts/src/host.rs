@@ -1,0 +1,166 @@
+//! One emulated host. Its state is in files of the current directory, so a later run can attach to it.
+
+use std::cell::{Cell, RefCell};
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use serde_json::Value;
+
+use crate::network::{HOST_V6, ROUTER_V6, serve_once};
+use crate::shell::{Output, local, quote, try_local, until};
+
+const SSH: &str = "ssh -F none -i key -o IdentitiesOnly=yes -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null \
+    -o BatchMode=yes -o LogLevel=ERROR -o ConnectTimeout=60 -o ControlMaster=auto -o ControlPersist=yes \
+    -o ControlPath=run/ssh -o ServerAliveInterval=5 -o ServerAliveCountMax=100 -l root";
+const KERNEL_OPTIONS: &str = "root=/dev/vda rw quiet net.ifnames=0 mitigations=off tsc=reliable no_timer_check \
+    cryptomgr.notests init_on_alloc=0 nosoftlockup nowatchdog";
+/// Exists while the host runs with [`Clock::Instructions`].
+const ICOUNT_MARKER: &str = "run/icount";
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum Clock {
+    /// Required for a cluster with a node outside the host.
+    Real,
+    /// Time follows the executed instructions, so slow emulation does not expire leases or timeouts.
+    Instructions,
+}
+
+pub(crate) struct Host {
+    pub(crate) name: &'static str,
+    /// The Debian package for this host.
+    pub(crate) package: PathBuf,
+    /// The x86-64 package, for nodes outside the host.
+    pub(crate) native_package: PathBuf,
+    clock: Cell<Clock>,
+    deferred: RefCell<Vec<String>>,
+}
+
+/// Sends a QMP command and waits for its result. Returns false if QEMU is not running.
+pub(crate) fn monitor(command: &str) -> bool {
+    let Ok(mut socket) = UnixStream::connect("run/monitor") else { return false };
+    let request = format!(r#"{{"execute": "qmp_capabilities"}}{{"execute": "{command}", "id": "last"}}"#);
+    socket.write_all(request.as_bytes()).is_ok()
+        && BufReader::new(socket).lines().map_while(Result::ok).any(|line| line.contains(r#""last""#))
+}
+
+fn disconnect() {
+    try_local(&format!("{SSH} -O exit {HOST_V6}"));
+}
+
+/// Stops QEMU without a shutdown, so that the host's page cache is lost.
+pub(crate) fn cut_power() {
+    if monitor("stop") {
+        monitor("quit");
+        until("the host is off", || Path::new("run/pid").exists(), |exists| !exists);
+    }
+    disconnect();
+}
+
+impl Host {
+    /// Resumes the host that an earlier run kept, or boots a new one.
+    pub(crate) fn start(name: &'static str, package: PathBuf, native_package: PathBuf, clock: Clock) -> Self {
+        let host = Self { name, package, native_package, clock: Cell::new(clock), deferred: RefCell::default() };
+        if monitor("cont") {
+            host.clock.set(if Path::new(ICOUNT_MARKER).exists() { Clock::Instructions } else { Clock::Real });
+        } else {
+            local("rm -rf run; mkdir run; qemu-img create -q -f qcow2 -b ../disk -F raw run/disk");
+            local("truncate --size=16G run/spare");
+            host.power_on();
+        }
+        host
+    }
+
+    /// Boots the host. `/dev/vdb` is a spare disk.
+    pub(crate) fn power_on(&self) {
+        let (qemu, console) = match self.name {
+            "arm64" => ("qemu-system-aarch64 -machine virt -cpu cortex-a72", "ttyAMA0"),
+            // This CPU model has AMD-V, which gives the host a working /dev/kvm.
+            _ => ("qemu-system-x86_64 -machine q35 -cpu max,la57=off", "ttyS0"),
+        };
+        let (marker, icount) = match self.clock.get() {
+            Clock::Real => ("rm -f", ""),
+            Clock::Instructions => ("touch", "-icount shift=0,sleep=on"),
+        };
+        local(&format!(
+            "{marker} {ICOUNT_MARKER}
+            {qemu} {icount} -daemonize -pidfile run/pid -nodefaults -display none -accel tcg,tb-size=1024 -m 4096 \
+            -kernel kernel -initrd initrd -append '{KERNEL_OPTIONS} console={console}' \
+            -drive file=run/disk,format=qcow2,if=virtio,cache=unsafe,discard=unmap \
+            -drive file=run/spare,format=raw,if=virtio,cache=unsafe,discard=unmap \
+            -netdev tap,id=net,ifname=tap0,script=no,downscript=no -device virtio-net-pci,netdev=net,romfile= \
+            -device virtio-rng-pci -serial file:console.log -qmp unix:run/monitor,server=on,wait=off"
+        ));
+        self.until("the host has booted", "true");
+    }
+
+    /// Restarts the host if it runs with the other clock.
+    pub(crate) fn use_clock(&self, clock: Clock) {
+        if self.clock.replace(clock) != clock {
+            self.run("sync");
+            cut_power();
+            self.power_on();
+        }
+    }
+
+    pub(crate) fn reboot(&self) {
+        let boot_id = self.run("cat /proc/sys/kernel/random/boot_id");
+        // The connection may close before the command returns.
+        self.try_run("systemctl reboot");
+        disconnect();
+        self.until("the host has rebooted", &format!("grep -v {boot_id} /proc/sys/kernel/random/boot_id"));
+    }
+
+    /// Runs a bash script as root, with `set -e`. In it, `sn` is the CLI with a long timeout and no prompts.
+    pub(crate) fn try_run(&self, script: &str) -> Output {
+        let script = format!("set -e; sn() {{ smartnode --timeout 10m --yes \"$@\"; }}; {script}");
+        try_local(&format!("exec {SSH} {HOST_V6} {}", quote(&format!("timeout 850 bash -c {}", quote(&script)))))
+    }
+
+    /// Like [`Self::try_run`], but requires success and returns the standard output.
+    #[track_caller]
+    pub(crate) fn run(&self, script: &str) -> String {
+        let started = Instant::now();
+        let output = self.try_run(script);
+        println!("    {:3} s  {:.110}", started.elapsed().as_secs(), script.lines().next().unwrap_or_default());
+        output.checked(script)
+    }
+
+    /// Repeats a script until it succeeds.
+    #[track_caller]
+    pub(crate) fn until(&self, condition: &str, script: &str) -> String {
+        until(condition, || self.try_run(script), |output| output.success).stdout
+    }
+
+    /// The JSON output of a CLI command, or null if it has none.
+    pub(crate) fn json(&self, arguments: &str) -> Value {
+        serde_json::from_str(&self.try_run(&format!("sn -o json {arguments}")).stdout).unwrap_or_default()
+    }
+
+    /// Copies a file over plain TCP, since encryption is slow under emulation.
+    pub(crate) fn upload(&self, from: &Path, to: &str) {
+        let file = File::open(from).unwrap_or_else(|error| panic!("failed to open {}: {error}", from.display()));
+        self.run(&format!("cat < /dev/tcp/{ROUTER_V6}/{} > {to}", serve_once(ROUTER_V6, file).port()));
+    }
+
+    /// Runs a script after the current test, even if that fails. The last one added runs first.
+    pub(crate) fn defer(&self, script: &str) {
+        self.deferred.borrow_mut().push(script.to_owned());
+    }
+
+    pub(crate) fn clean_up(&self) {
+        for script in self.deferred.take().iter().rev() {
+            let output = self.try_run(script);
+            if !output.success {
+                println!("    failed to clean up: {script}: {}", output.stderr);
+            }
+        }
+    }
+
+    pub(crate) fn save_diagnostics(&self, path: &str) {
+        let script = "set +e; journalctl -b -n 500; nft list ruleset; smartnode machine list; smartnode events";
+        fs::write(path, self.try_run(script).stdout).unwrap();
+    }
+}
