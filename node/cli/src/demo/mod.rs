@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use smartnode_lab::{Isolation, Lab};
-use smartnode_runtime::preflight::preflight;
+use smartnode_runtime::preflight::preflight_in;
 use smartnode_settings::error::{CliError, Exit};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -131,7 +131,7 @@ fn detect_host_support() -> (Isolation, Vec<String>) {
     if isolation == Isolation::Loopback {
         skipped
             .push("skipped the machine, failover and migration steps: they require root and network namespaces".into());
-    } else if let Some(missing) = preflight().unmet_requirements() {
+    } else if let Some(missing) = preflight_in(&std::env::temp_dir(), "/proc/self/exe".as_ref()).unmet_requirements() {
         skipped.push(format!("skipped the machine, failover and migration steps: this host lacks {missing}"));
     }
     (isolation, skipped)
