@@ -112,12 +112,16 @@ build: ## build an optimized, stripped binary and a separate debug symbol file
 	@./scripts/setup compiler
 	./scripts/build
 
-package: ## build the Debian package in target/
+package: ## build the Debian package and the RPM in target/, for this host's glibc
 	@./scripts/setup package
 	./scripts/build
 	./scripts/package
 
-release: package ## write archives, Debian packages, debug symbols, licences and checksums to target/artifacts
+release: ## write archives and packages for glibc 2.28 to target/artifacts; needs micromamba; ARCH=aarch64 cross-builds
+	@./scripts/setup package $(if $(filter-out $(shell uname -m),$(filter aarch64,$(ARCH))),arm64)
+	./scripts/with-sysroot $(or $(ARCH),$(shell uname -m)) ./scripts/build
+	./scripts/check-glibc target/release/smartnode
+	./scripts/package
 	./scripts/release
 
 audit: ## check the dependencies for security advisories, licences and bans (downloads the RustSec database)
