@@ -6,9 +6,15 @@ use smartnode_daemon::{daemon, dns_standby, proxy};
 fn main() -> std::process::ExitCode {
     let args: Vec<_> = std::env::args_os().collect();
     let helper = smartnode_runtime::supervisor::dispatch(&args).or_else(|| smartnode_vm::dispatch(&args));
-    let helper = helper.or_else(|| dns_standby::dispatch(&args));
+    let helper =
+        helper.or_else(|| dns_standby::dispatch(&args)).or_else(|| smartnode_daemon::uninstall::dispatch(&args));
     if let Some(code) = helper.or_else(|| proxy::dispatch(&args, smartnode_cli::log_to_stderr)) {
         return std::process::ExitCode::from(u8::try_from(code).unwrap_or(1));
     }
-    smartnode_cli::main(Daemon { run: daemon::run, warnings: daemon::warnings, restore: smartnode_recovery::restore })
+    smartnode_cli::main(Daemon {
+        run: daemon::run,
+        enroll: daemon::enroll,
+        warnings: daemon::warnings,
+        restore: smartnode_recovery::restore,
+    })
 }
