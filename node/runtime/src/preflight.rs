@@ -115,8 +115,15 @@ fn has_overlay() -> bool {
         let file_systems = std::fs::read_to_string("/proc/filesystems").unwrap_or_default();
         file_systems.split_whitespace().any(|name| name == "overlay")
     };
+    if is_listed() {
+        return true;
+    }
     // A failure of modprobe shows when the list is read again.
-    is_listed() || (Command::new(fabric::find_binary("modprobe")).arg("overlay").output().is_ok() && is_listed())
+    let is_loaded = Command::new(fabric::find_binary("modprobe")).arg("overlay").output().is_ok() && is_listed();
+    if is_loaded {
+        fabric::host_changes::record("kernel module overlay", "not loaded", "loaded");
+    }
+    is_loaded
 }
 
 /// Whether the wall clock is synchronized, e.g. by NTP. `None` if unknown.

@@ -186,6 +186,13 @@ impl Host {
         names
     }
 
+    /// Enables the controllers before any supervisor does, since only the daemon records changed host settings.
+    pub(crate) fn enable_root_controllers(&self) {
+        if let Host::V2(mount) = self {
+            v2::enable_root_controllers(mount);
+        }
+    }
+
     /// Moves KVM's kernel threads out of the machines' groups. Supervisors from before version 0.6 outlive an upgrade,
     /// and cannot confirm a freeze while such a thread is present.
     pub(crate) fn evict_kernel_threads(&self, prefix: &str) {

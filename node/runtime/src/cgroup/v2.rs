@@ -71,6 +71,15 @@ fn enable_controllers(group: &Path) -> io::Result<()> {
     if missing.is_empty() { Ok(()) } else { write(&file, missing.join(" ")) }
 }
 
+pub(super) fn enable_root_controllers(mount: &Path) {
+    let file = mount.join("cgroup.subtree_control");
+    let read = || std::fs::read_to_string(&file).unwrap_or_default();
+    let before = read();
+    // Each supervisor tries again, and reports the error.
+    let _ = enable_controllers(mount);
+    fabric::host_changes::record(&file.to_string_lossy(), &before, &read());
+}
+
 /// Converts a CPU guarantee to `cpu.weight`: 100 per core, within 1 to 10,000.
 fn cpu_weight(cpu_millis: u32) -> u64 {
     (u64::from(cpu_millis) * WEIGHTS.per_core / 1000).clamp(WEIGHTS.min, WEIGHTS.max)

@@ -106,6 +106,7 @@ impl ContainerRuntime {
         }
         let host = Host::detect().map_err(|error| RuntimeError::Unsupported(error.to_string()))?;
         let prefix = format!("smartnode-{}", config.node.short());
+        host.enable_root_controllers();
         host.evict_kernel_threads(&prefix);
         let governor = Arc::new(Governor::new(host.clone(), &prefix, &data));
         let dialer = MachineDialer::new(data.clone());
