@@ -224,7 +224,7 @@ pub enum Command {
     #[command(subcommand)]
     Audit(AuditCommand),
     /// Diagnose problems with this host and the cluster
-    Doctor,
+    Doctor(crate::doctor_args::DoctorArgs),
     /// Collect diagnostics for a bug report
     #[command(subcommand)]
     Debug(DebugCommand),

@@ -79,7 +79,7 @@ fn uses_project_flags(command: &Command) -> bool {
 fn is_host_command(command: &Command) -> bool {
     use Command::*;
     matches!(command, Init(_) | Join(_) | Start(_) | Stop(_) | Leave(_) | Recover(_) | Backup(_) | Restore(_))
-        || matches!(command, Unit(_) | Context(_) | Audit(_) | Doctor | Debug(_) | Ui(_) | Demo { .. })
+        || matches!(command, Unit(_) | Context(_) | Audit(_) | Doctor(_) | Debug(_) | Ui(_) | Demo { .. })
 }
 
 /// Whether stdout carries a process's output or a sequence of records, either of which may be empty.
@@ -101,7 +101,7 @@ fn run_command(cli: Cli, run_node_command: NodeCommandRunner<'_>) -> Result<u8, 
         | Command::Start(_)
         | Command::Unit(_)
         | Command::Restore(_)
-        | Command::Doctor
+        | Command::Doctor(_)
         | Command::Debug(_)
         | Command::Demo { .. }
         | Command::CounterServer { .. } => run_node_command(cli),
@@ -318,7 +318,7 @@ pub(crate) async fn run_client(mut session: Session, command: Command) -> Result
         Command::Backup(backup) => backup::run(session, backup).await,
         Command::Init(_) | Command::Join(_) | Command::Start(_) | Command::Exec(_) | Command::Config(_) => Ok(()),
         Command::Version | Command::Completion { .. } | Command::Unit(_) | Command::Context(_) => Ok(()),
-        Command::Audit(_) | Command::Doctor | Command::Debug(_) | Command::Restore(_) => Ok(()),
+        Command::Audit(_) | Command::Doctor(_) | Command::Debug(_) | Command::Restore(_) => Ok(()),
         Command::Demo { .. } | Command::CounterServer { .. } | Command::Manual { .. } | Command::AppServer(_) => Ok(()),
     }?;
     Ok(0)

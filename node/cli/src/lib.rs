@@ -40,6 +40,7 @@ mod disk;
 mod dispatch;
 #[cfg(target_os = "linux")]
 mod doctor;
+mod doctor_args;
 mod domain;
 mod dry_run;
 mod edition;
@@ -133,7 +134,7 @@ fn parse(arguments: impl Iterator<Item = OsString>) -> Result<Cli, clap::Error> 
     cli.global.compose_directory = compose_directory;
     cli.global.prefers_local_node = matches!(
         cli.command,
-        Command::Stop(_) | Command::Leave(_) | Command::Recover(_) | Command::Doctor | Command::Debug(_)
+        Command::Stop(_) | Command::Leave(_) | Command::Recover(_) | Command::Doctor(_) | Command::Debug(_)
     );
     Ok(cli)
 }

@@ -13,7 +13,7 @@ pub(crate) fn run(cli: Cli, daemon: Daemon) -> Result<u8> {
         Command::Join(join) => daemon::run(&cli.global, join.into_launch(cli.global.timeout)?, daemon).map(|()| 0),
         Command::Start(start) => daemon::run(&cli.global, start.into_launch(), daemon).map(|()| 0),
         Command::Unit(unit) => systemd_unit::run(unit, &cli.global).map(|()| 0),
-        Command::Doctor => block_on(doctor::command::run(&cli.global)),
+        Command::Doctor(args) => block_on(doctor::command::run(&cli.global, args)),
         Command::Debug(debug) => block_on(debug::run(&cli.global, debug)).map(|()| 0),
         Command::Restore(restore) => block_on(backup::restore(&cli.global, restore, daemon.restore)).map(|()| 0),
         Command::Demo { app, sites } => block_on(demo::command::run(&cli.global, app, sites)).map(|()| 0),

@@ -16,7 +16,7 @@ mod confine;
 pub mod container;
 pub mod fd_passing;
 mod governor;
-mod kernel_tables;
+pub mod kernel_tables;
 mod lease;
 pub mod limits;
 pub mod log;

@@ -9,7 +9,12 @@ use nix::time::ClockId;
 use nix::unistd::Pid;
 use tokio::net::TcpStream;
 
-pub(crate) const CA_BUNDLES: &[&str] = &["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
+pub(crate) const CA_BUNDLES: &[&str] = &[
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+];
 
 /// Runs between `fork` and `exec`, so it must neither allocate nor lock.
 pub(crate) fn exit_with_parent() -> nix::Result<()> {
