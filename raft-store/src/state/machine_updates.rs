@@ -51,7 +51,8 @@ impl State {
             true => machine.image,
             false => self.image_of(&machine.tenant, &spec.image)?.digest,
         };
-        let assigned = self.reassign_addresses(&machine, &spec.networks)?;
+        self.check_new_image(&machine, &spec, image)?;
+        let assigned = self.reassign_addresses(&machine, &spec)?;
         if spec == machine.spec && image == machine.image {
             return Ok(Outcome::Done { revision: machine.revision });
         }

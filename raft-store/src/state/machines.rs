@@ -111,7 +111,7 @@ impl State {
             self.now_ms(),
         );
         self.check_group(&record)?;
-        let assigned = self.assign_addresses(id, tenant, &spec.networks)?;
+        let assigned = self.assign_addresses(id, tenant, spec)?;
         let revision = self.revision();
         let interfaces = self.commit_addresses(assigned);
         self.create_missing_volumes(id, tenant, spec);

@@ -10,7 +10,8 @@ use std::net::{IpAddr, SocketAddr};
 use fabric::human::count;
 use fabric::limits::{NETWORKS_MAX, NETWORKS_PER_TENANT_MAX};
 use fabric::model::{
-    Attachment, FirewallRule, Interface, Mac, MachineRecord, Name, NetworkRecord, ServiceRecord, Subnet, Vni,
+    Attachment, FirewallRule, Interface, Mac, MachineRecord, MachineSpec, Name, NetworkRecord, ServiceRecord, Subnet,
+    Vni,
 };
 use fabric::{MachineId, Reason, Refusal, reason};
 use imbl::{OrdMap, OrdSet};
@@ -21,6 +22,9 @@ use super::violation::{Invariant, Violation};
 use super::{State, check_name, check_revision};
 use crate::codes;
 use crate::command::Outcome;
+
+/// Feature level from which virtual machines can join a LAN.
+const LAN_VM_LEVEL: u32 = 6;
 
 /// Machines and addresses in a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -286,26 +290,39 @@ impl State {
         }
     }
 
+    /// Whether all nodes can connect a virtual machine to a LAN.
+    pub fn supports_lan_vms(&self) -> bool {
+        self.settings.feature_level >= LAN_VM_LEVEL
+    }
+
+    /// Whether a guest gets the addresses for `wanted` from the LAN's DHCP server. The ledger then records none.
+    pub fn uses_lan_dhcp(&self, tenant: &Name, spec: &MachineSpec, wanted: &Attachment) -> bool {
+        spec.options.is_vm()
+            && wanted.addresses.is_empty()
+            && self.supports_lan_vms()
+            && self.network_by_name(tenant, &wanted.network).is_some_and(|network| self.lan_of(network).is_some())
+    }
+
     /// Chooses the addresses of a new machine, without reserving them.
     pub(super) fn assign_addresses(
         &self,
         machine: MachineId,
         tenant: &Name,
-        networks: &[Attachment],
+        spec: &MachineSpec,
     ) -> Result<Vec<AddressAssignment>, Refusal> {
-        networks
-            .iter()
-            .map(|wanted| self.assign_interface(machine, self.network_of(tenant, &wanted.network)?, wanted))
-            .collect()
+        spec.networks.iter().map(|wanted| self.assign_interface(machine, tenant, spec, wanted)).collect()
     }
 
     /// Chooses the addresses of an updated machine. It keeps its existing addresses unless the spec requests others.
     pub(super) fn reassign_addresses(
         &self,
         machine: &MachineRecord,
-        networks: &[Attachment],
+        spec: &MachineSpec,
     ) -> Result<Vec<AddressAssignment>, Refusal> {
         let with_existing = |wanted: &Attachment| {
+            if self.uses_lan_dhcp(&machine.tenant, spec, wanted) {
+                return wanted.clone();
+            }
             let mut attachments = machine.spec.networks.iter().zip(&machine.interfaces);
             let current = attachments
                 .find(|(attachment, _)| attachment.network == wanted.network)
@@ -319,20 +336,23 @@ impl State {
             let addresses = wanted.addresses.iter().chain(retained).copied().collect();
             Attachment { network: wanted.network.clone(), addresses }
         };
-        let wanted: Vec<Attachment> = networks.iter().map(with_existing).collect();
-        self.assign_addresses(machine.id, &machine.tenant, &wanted)
+        let wanted = spec.networks.iter().map(with_existing);
+        wanted.map(|wanted| self.assign_interface(machine.id, &machine.tenant, spec, &wanted)).collect()
     }
 
     fn assign_interface(
         &self,
         machine: MachineId,
-        network: &NetworkRecord,
+        tenant: &Name,
+        spec: &MachineSpec,
         wanted: &Attachment,
     ) -> Result<AddressAssignment, Refusal> {
+        let network = self.network_of(tenant, &wanted.network)?;
+        let uses_dhcp = self.uses_lan_dhcp(tenant, spec, wanted);
         let empty = NetworkMembers::default();
         let members = self.index.members.get(&network.vni).unwrap_or(&empty);
         let mac = Mac::for_interface(machine, network.vni);
-        if self.lan_of(network).is_some() && wanted.addresses.len() < network.subnets.len() {
+        if self.lan_of(network).is_some() && !uses_dhcp && wanted.addresses.len() < network.subnets.len() {
             let name = &network.name;
             return Err(Refusal::new(codes::INVALID, reason!(LanAddressRequired, name))
                 .field("networks", name)
@@ -355,6 +375,9 @@ impl State {
             interface: Interface { vni: network.vni, addresses: Vec::new() },
             cursors: network.last_assigned.clone(),
         };
+        if uses_dhcp {
+            return Ok(assigned);
+        }
         for (subnet, cursor) in network.subnets.iter().zip(&mut assigned.cursors) {
             let requested = wanted.addresses.iter().find(|address| subnet.contains(**address)).copied();
             let address =
@@ -457,7 +480,9 @@ impl State {
                 };
                 let fits = |(subnet, address): (&Subnet, &IpAddr)| subnet.is_assignable(*address);
                 let all_fit = network.subnets.iter().zip(&interface.addresses).all(fits);
-                if !all_fit || network.subnets.len() != interface.addresses.len() {
+                let uses_dhcp =
+                    interface.addresses.is_empty() && machine.spec.options.is_vm() && self.lan_of(network).is_some();
+                if !all_fit || (network.subnets.len() != interface.addresses.len() && !uses_dhcp) {
                     return Err(Invariant::Networks.violated(format!(
                         "machine {:?} has addresses of another network: {interface:?}",
                         machine.id

@@ -45,6 +45,7 @@ impl State {
             return service;
         }
         let attachments = service.spec.machine.networks.iter().filter(|attachment| attachment.addresses.is_empty());
+        let attachments = attachments.filter(|it| !self.uses_lan_dhcp(&service.tenant, &service.spec.machine, it));
         let networks = attachments.filter_map(|attachment| self.network_by_name(&service.tenant, &attachment.network));
         let new = networks.filter(|network| !service.options.addresses.contains_key(&network.vni));
         let reserved: Vec<_> =

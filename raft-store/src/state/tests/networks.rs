@@ -154,3 +154,26 @@ fn firewall_rules_are_replaced_as_a_whole() {
     assert_eq!(world.apply_as(other.clone(), None, set_on_machine(&[])).unwrap_err().code, codes::NOT_FOUND);
     assert_eq!(world.apply_as(other, None, set_on_network(&[], None)).unwrap_err().code, codes::DENIED);
 }
+
+#[test]
+fn only_virtual_machines_use_the_dhcp_server_of_a_lan() {
+    let mut world = World::at_level(5);
+    let (tenant, subnets) = (name("default"), vec!["192.168.1.0/24".parse().unwrap()]);
+    world.ok(crate::policies::connectivity::create_lan(&tenant, &name("home"), "eth0".into(), subnets, 1_500));
+    let vm = |addresses: &[&str]| {
+        let mut spec = MachineSpec { networks: vec![attach("home", addresses)], ..spec(GIB) };
+        (spec.options.kind, spec.options.volumes) = (fabric::model::MachineKind::Vm, vec!["disk:/".into()]);
+        spec
+    };
+    assert_eq!(world.err(create_in("default", 1, vm(&[]))), codes::INVALID, "as on a node of 0.5");
+    world.ok(Command::SetFeatureLevel { level: 6 });
+    assert_eq!(world.err(create_machine(2, "default", vec![attach("home", &[])])), codes::INVALID);
+    world.ok(create_in("default", 1, vm(&[])));
+    assert!(addresses(&world, 1).is_empty());
+    for wanted in [&["192.168.1.50"][..], &[]] {
+        let update = Box::new(MachineUpdate { spec: vm(wanted), restart: false, pull: false, keep_disk: false });
+        let revision = world.machine(1).revision;
+        world.ok(Command::UpdateMachine { machine: machine_id(1), update, revision });
+        assert_eq!(addresses(&world, 1), attach("home", wanted).addresses);
+    }
+}
