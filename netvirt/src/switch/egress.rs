@@ -20,6 +20,7 @@ use fabric::{Digest, NodeId};
 use tokio::time::Instant;
 
 use super::egress_rules::{EgressPolicy, host_rules, refuse_rules};
+use super::forwarding::restriction_rules;
 use super::host_firewall::{HostFirewall, Ruleset};
 use super::host_names::{MTU, VETH_PREFIX, pair_addresses, table_name, veth_prefix};
 use super::links::Links;
@@ -58,10 +59,6 @@ pub fn host_subnets() -> Vec<Subnet> {
     subnets.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// Bridge name prefixes of Docker, podman, CNI, libvirt, LXC, LXD and Incus. They are exempt from smartnode's
-/// forwarding restrictions, because these tools may start later and also need forwarding.
-const FOREIGN_BRIDGES: [&str; 9] = ["docker", "br-", "podman", "cni", "nerdctl", "virbr", "lxcbr", "lxdbr", "incusbr"];
-
 /// The host as the egress gateway for a node's networks.
 #[derive(Debug)]
 pub struct EgressGateway {
@@ -72,8 +69,12 @@ pub struct EgressGateway {
     /// Name prefix of the host-side interfaces of this node's networks.
     prefix: String,
     /// IP versions that the host did not forward until smartnode enabled it. For these, unrelated traffic is still not
-    /// forwarded (see [`Family::restriction_rules`]).
+    /// forwarded (see [`restriction_rules`]).
     restricted_families: Vec<Family>,
+    /// Name patterns of the interfaces that the operator has exempted from that restriction.
+    forward_interfaces: Vec<String>,
+    /// Whether the node's table may have a copy of ufw's output rules.
+    has_ufw_rules: bool,
     started_at: Instant,
     /// When third-party firewalls were last checked.
     last_check: Option<Instant>,
@@ -106,7 +107,11 @@ struct ConnectedNetwork {
 impl EgressGateway {
     /// Prepares the host for a node's networks, and blocks machines from reaching `nodes`. Steps completed before an
     /// error are harmless.
-    pub async fn open(node: NodeId, nodes: &BTreeSet<IpAddr>) -> Result<Self, SwitchError> {
+    pub async fn open(
+        node: NodeId,
+        nodes: &BTreeSet<IpAddr>,
+        forward_interfaces: &[String],
+    ) -> Result<Self, SwitchError> {
         let host = host_namespace()?;
         let (links, table, prefix) = (Links::connect(&host)?, table_name(node), veth_prefix(node));
         let mut egress = EgressGateway {
@@ -115,6 +120,8 @@ impl EgressGateway {
             table,
             prefix,
             restricted_families: Vec::new(),
+            forward_interfaces: forward_interfaces.to_vec(),
+            has_ufw_rules: true,
             started_at: Instant::now(),
             last_check: None,
             has_input_firewall: true,
@@ -144,7 +151,11 @@ impl EgressGateway {
     /// Applies or restores all host rules, blocking machines from reaching `nodes`. On error the previous rules stay in
     /// effect. Must be called periodically, or published ports fall back to the proxy.
     pub async fn apply_rules(&mut self, nodes: &BTreeSet<IpAddr>) -> Result<(), SwitchError> {
-        let restrictions: String = self.restricted_families.iter().map(|family| family.restriction_rules()).collect();
+        let restrictions: String = self
+            .restricted_families
+            .iter()
+            .map(|family| restriction_rules(family.table(), &self.forward_interfaces))
+            .collect();
         let flush = self.started_at.elapsed() > STARTUP_GRACE;
         let refuse = refuse_rules(&self.table, self.can_reject);
         let rules =
@@ -178,7 +189,18 @@ impl EgressGateway {
         self.has_input_firewall = ruleset.as_ref().ok().is_none_or(Ruleset::filters_input);
         self.has_polled_legacy = !host_firewall::legacy_binaries().is_empty();
         let ruleset = ruleset?;
-        host_firewall::update_exceptions(&self.host, &ruleset, &self.prefix, &self.table).await
+        let copied = self.copy_ufw_rules(&ruleset).await;
+        host_firewall::update_exceptions(&self.host, &ruleset, &self.prefix, &self.table).await.and(copied)
+    }
+
+    /// Applies `ufw deny out` rules to machines.
+    async fn copy_ufw_rules(&mut self, ruleset: &Ruleset) -> Result<(), SwitchError> {
+        let rules = host_firewall::read_ufw_rules(&self.host, ruleset)?;
+        if self.has_ufw_rules || !rules.is_empty() {
+            nft(&self.host, &host_firewall::ufw_script(&self.table, &self.prefix, &rules)).await?;
+            self.has_ufw_rules = !rules.is_empty();
+        }
+        Ok(())
     }
 
     /// Makes the next [`EgressGateway::apply_rules`] check third-party firewalls.
@@ -358,27 +380,6 @@ impl Family {
         }
     }
 
-    /// Rules that restrict forwarding to smartnode networks, [`FOREIGN_BRIDGES`] and DNAT traffic. Packets within a
-    /// host bridge pass too: they are not routed, but `br_netfilter` sends them through this hook.
-    fn restriction_rules(self) -> String {
-        let table = self.table();
-        let bridge_rules: String = FOREIGN_BRIDGES
-            .iter()
-            .map(|prefix| format!("add rule {table} forward iifname \"{prefix}*\" accept\n"))
-            .collect();
-        format!(
-            "table {table} {{ chain forward {{ type filter hook forward priority filter; policy accept; }}; }}
-flush table {table}
-add rule {table} forward iifname \"{VETH_PREFIX}*\" accept
-add rule {table} forward oifname \"{VETH_PREFIX}*\" accept
-add rule {table} forward ct state established,related accept
-add rule {table} forward ct status dnat accept
-add rule {table} forward meta iifkind \"bridge\" meta oifkind \"bridge\" accept
-{bridge_rules}add rule {table} forward drop
-"
-        )
-    }
-
     fn enable_forwarding(self) -> io::Result<()> {
         if let Family::V6 = self {
             // With forwarding on, the host ignores router advertisements unless `accept_ra` is 2 (`ip-sysctl.rst`), and
@@ -386,10 +387,10 @@ add rule {table} forward meta iifkind \"bridge\" meta oifkind \"bridge\" accept
             for interface in super::ipv6_conf_names()? {
                 let accepts = format!("ipv6/conf/{interface}/accept_ra");
                 if read_sysctl(&accepts)? == "1" {
-                    write_sysctl(&accepts, "2")?;
+                    fabric::host_changes::write(&format!("/proc/sys/net/{accepts}"), "2")?;
                 }
             }
         }
-        write_sysctl(self.sysctl(), "1")
+        fabric::host_changes::write(&format!("/proc/sys/net/{}", self.sysctl()), "1")
     }
 }

@@ -8,11 +8,13 @@
 
 mod parse;
 mod ruleset;
+mod ufw;
 
 use std::process::{Command, Stdio};
 
 use self::ruleset::{Backend, Edit};
 pub use self::ruleset::{DefaultDeny, Ruleset};
+pub(super) use self::ufw::ufw_script;
 use super::{SwitchError, kernel_error, nft, run_nft};
 use crate::netns::Netns;
 
@@ -41,6 +43,24 @@ pub(super) async fn read(host: &Netns) -> Result<Ruleset, SwitchError> {
         return Ok(ruleset);
     }
     host.within(|| Ok(with_legacy_rules(ruleset))).map_err(kernel_error("list iptables-legacy rules"))
+}
+
+/// Returns ufw's output rules in nft syntax, if any of them denies traffic.
+pub(super) fn read_ufw_rules(host: &Netns, ruleset: &Ruleset) -> Result<Vec<String>, SwitchError> {
+    let mut rules = Vec::new();
+    for table in ruleset.tables.iter().filter(|table| table.ufw_denials("output").next().is_some()) {
+        // nft omits the arguments of iptables extensions.
+        let binary = match table.backend {
+            Backend::Iptables(binary) => binary,
+            Backend::Nft if table.name == "ip6 filter" => "ip6tables-nft",
+            Backend::Nft => "iptables-nft",
+        };
+        let list = || run(binary, &["--wait=5", "-S"]).ok_or_else(|| std::io::Error::other(format!("{binary} failed")));
+        let mut listed = Ruleset::default();
+        listed.add_iptables(binary, &host.within(list).map_err(kernel_error("list the rules of ufw"))?);
+        rules.extend(listed.tables.iter().flat_map(|table| table.ufw_output_rules()));
+    }
+    Ok(rules)
 }
 
 /// Reads the host's rules for a report. Blocking. Returns `None` if this process may not read them.
@@ -107,7 +127,7 @@ fn run_iptables(binary: &str, edit: &Edit<'_>, prefix: &str, comment: &str) -> s
 }
 
 /// Runs a command in the calling thread's network namespace and returns its output on success.
-fn run(binary: &str, arguments: &[&str]) -> Option<String> {
+pub(super) fn run(binary: &str, arguments: &[&str]) -> Option<String> {
     let mut command = Command::new(fabric::find_binary(binary));
     let output = command.args(arguments).stdin(Stdio::null()).output().ok()?;
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())

@@ -1,4 +1,4 @@
-//! Node options that tune the ingress and published ports. Pure.
+//! Node options that tune the ingress, published ports and IP forwarding. Pure.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 use crate::units;
 
 const THREADS_MAX: usize = 256;
+const INTERFACES_MAX: usize = 32;
+const INTERFACE_BYTES_MAX: usize = 15;
 const IDLE_TIMEOUTS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(3_600);
 
 // The options as the operator gave them, in flags, in the file, or at an earlier start.
@@ -41,6 +43,10 @@ pub struct TrafficArgs {
         value_parser = clap::builder::BoolishValueParser::new())]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tcp_tunnels: Option<bool>,
+    /// Other interfaces whose traffic this host may route, such as "tailscale0,wg*", or "all" [default: none]
+    #[arg(long, env = "SMARTNODE_FORWARD_INTERFACES", value_name = "NAMES")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub forward_interfaces: Option<String>,
 }
 
 /// The validated form of [`TrafficArgs`].
@@ -54,6 +60,8 @@ pub struct TrafficOptions {
     pub threads: Option<usize>,
     pub uses_dnat: bool,
     pub uses_tcp_tunnels: bool,
+    /// Interface names, in which a final `*` matches any rest.
+    pub forward_interfaces: Vec<String>,
 }
 
 #[derive(Debug)]
@@ -66,6 +74,24 @@ fn invalid(option: &'static str, expected: &str, value: impl fmt::Debug) -> Inva
     InvalidOption { option, message: format!("expected {expected}, got {value:?}") }
 }
 
+fn parse_interfaces(text: &str) -> Result<Vec<String>, InvalidOption> {
+    let names = || text.split(',').map(str::trim);
+    let is_valid = |name: &str| {
+        let mut stem = name.strip_suffix('*').unwrap_or(name).bytes();
+        (1..=INTERFACE_BYTES_MAX).contains(&name.len())
+            && stem.all(|it| it.is_ascii_alphanumeric() || b"-_.".contains(&it))
+    };
+    match text {
+        "none" => Ok(Vec::new()),
+        "all" => Ok(vec!["*".to_owned()]),
+        _ if names().count() <= INTERFACES_MAX && names().all(is_valid) => Ok(names().map(str::to_owned).collect()),
+        _ => {
+            let expected = format!("all, none, or up to {INTERFACES_MAX} interface names such as tailscale0,wg*");
+            Err(invalid("forward_interfaces", &expected, text))
+        }
+    }
+}
+
 impl TrafficArgs {
     /// Takes each unset option from `fallback`.
     pub(crate) fn or(self, fallback: Self) -> Self {
@@ -75,6 +101,7 @@ impl TrafficArgs {
             ingress_threads: self.ingress_threads.or(fallback.ingress_threads),
             dnat: self.dnat.or(fallback.dnat),
             tcp_tunnels: self.tcp_tunnels.or(fallback.tcp_tunnels),
+            forward_interfaces: self.forward_interfaces.or(fallback.forward_interfaces),
         }
     }
 
@@ -96,6 +123,21 @@ impl TrafficArgs {
             threads: self.ingress_threads.filter(|threads| *threads > 0),
             uses_dnat: self.dnat.unwrap_or(true),
             uses_tcp_tunnels: self.tcp_tunnels.unwrap_or(true),
+            forward_interfaces: parse_interfaces(self.forward_interfaces.as_deref().unwrap_or("none"))?,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn interface_names_are_validated() {
+        assert_eq!(parse_interfaces("eth0.7, wg*").unwrap(), ["eth0.7", "wg*"]);
+        assert_eq!(parse_interfaces("all").unwrap(), ["*"]);
+        for text in ["", "wg0,", "w*g", "a\" drop", "sixteen-bytes-16", &["a"; 33].join(",")] {
+            assert!(parse_interfaces(text).is_err(), "{text}");
+        }
     }
 }

@@ -262,3 +262,47 @@ fn flush_is_reported_and_open_connections_resume_before_the_rules_return() {
     transfer();
     cluster.lab.signal_daemon(0, Signal::SIGCONT);
 }
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn forwarding_follows_ufw_output_rules_and_the_listed_interfaces() {
+    let mut cluster = Cluster::with_hosts(2, "fwd");
+    shell(&cluster, "echo 0 > /proc/sys/net/ipv4/ip_forward");
+    cluster.lab.start_daemon(0, &["init", "--forward-interfaces", "wg*"]).unwrap();
+    cluster.wait_ready(0);
+    cluster.pack_tools("default");
+    let (web, _) = create_machine(&cluster, "web", "");
+    let [open, denied] = [81, 82].map(|port| cluster.in_network(None, || TcpListener::bind((LAN_HOST, port))).unwrap());
+    shell(&cluster, "iptables-nft -N ufw-user-output; iptables-nft -P FORWARD DROP");
+    shell(&cluster, "iptables-nft -A ufw-user-output -p tcp -m multiport --dports 82:84,90 -j DROP");
+    poll::until_true("the rule applies to the machine", || {
+        connect(&web, &open).is_ok() && connect(&web, &denied).is_err()
+    });
+    shell(&cluster, "iptables-nft -F ufw-user-output; iptables-nft -P FORWARD ACCEPT");
+    poll::until_true("the rule is gone", || connect(&web, &denied).is_ok());
+
+    // The second host becomes a VPN peer, which reaches the LAN only through the first.
+    let peer = cluster.lab.host(1).namespace().unwrap();
+    shell(
+        &cluster,
+        &format!("ip -n {peer} link set eth0 down; iptables-nft -t nat -A POSTROUTING -s 10.66.0.2 -j MASQUERADE"),
+    );
+    let link = |name: &str| {
+        let script = format!(
+            "ip link add {name} up type veth peer vpn netns {peer}; ip address add 10.66.0.1/24 dev {name}
+            ip -n {peer} link set vpn up; ip -n {peer} address add 10.66.0.2/24 dev vpn
+            ip -n {peer} route add {LAN_HOST} via 10.66.0.1"
+        );
+        shell(&cluster, &script)
+    };
+    let client = Netns::open_or_create(peer).unwrap();
+    link("tun0");
+    let data_dir = cluster.lab.host(0).data_dir.to_str().unwrap();
+    poll::until_true("doctor reports the dropped packets", || {
+        assert!(connect(&client, &open).is_err());
+        cluster.cli(0, &["doctor", "--data-dir", data_dir, "-o", "json"]).stdout.contains("from tun0")
+    });
+    shell(&cluster, "ip link delete tun0");
+    link("wg0");
+    poll::until_true("the listed interface is forwarded", || connect(&client, &open).is_ok());
+}

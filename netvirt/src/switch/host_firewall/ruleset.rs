@@ -108,20 +108,6 @@ impl Ruleset {
         self.denying(Hook::Forward)
     }
 
-    /// Whether a `ufw deny out` rule has no identical `ufw route` rule. Only the latter applies to machines.
-    pub fn has_host_only_ufw_denial(&self) -> bool {
-        // Rules from nft are identified by their handles, and cannot be compared.
-        self.tables.iter().filter(|table| table.backend != Backend::Nft).any(|table| {
-            let denials = |hook: &str| -> Vec<&str> {
-                let chain = ["ufw", "ufw6"].iter().find_map(|ufw| table.chain(&format!("{ufw}-user-{hook}")));
-                let rules = chain.into_iter().flat_map(|chain| &chain.rules).filter(|it| it.action == Action::Deny);
-                rules.filter_map(|rule| rule.id.split("-j ").next()).collect()
-            };
-            let routed = denials("forward");
-            denials("output").iter().any(|matches| !routed.contains(matches))
-        })
-    }
-
     fn denying(&self, hook: Hook) -> Vec<DefaultDeny<'_>> {
         let all =
             self.tables.iter().flat_map(|table| table.chains.iter().map(move |chain| DefaultDeny { table, chain }));
@@ -130,7 +116,7 @@ impl Ruleset {
 }
 
 impl Table {
-    fn chain(&self, name: &str) -> Option<&Chain> {
+    pub(super) fn chain(&self, name: &str) -> Option<&Chain> {
         self.chains.iter().find(|chain| chain.name == name)
     }
 

@@ -115,3 +115,21 @@ fn ports_are_matched_by_number_and_protocol() {
         assert!(!chain.has_rule_for(8080, "udp"));
     }
 }
+
+#[test]
+fn ufw_output_rules_are_copied_after_the_route_exceptions() {
+    let ufw = |rules: &str| iptables(&format!("-N @output; -N @forward; {rules}").replace('@', "ufw-user-"));
+    let copied = ufw("-A @output -o eth+ -p udp -m udp --dport 53 -j ACCEPT; -A @forward -d 192.0.2.7/32 -j ACCEPT; \
+        -A @output -d 192.0.2.0/24 -p tcp -m multiport --dports 25,90:99 -m comment --comment \"'dapp_Mail'\" -j DROP");
+    let expected = [
+        "meta nfproto ipv4 ip daddr 192.0.2.7/32 accept",
+        "meta nfproto ipv4 oifname \"eth*\" meta l4proto udp th dport { 53 } accept",
+        "meta nfproto ipv4 ip daddr 192.0.2.0/24 meta l4proto tcp th dport { 25,90-99 } goto refuse",
+    ];
+    assert_eq!(copied.tables[0].ufw_output_rules(), expected);
+    assert!(!copied.has_host_only_ufw_denial());
+    for matches in ["-s 192.0.2.1/32", "! -d 192.0.2.1/32", "-p tcp -m tcp --sport 25", "-o a;b"] {
+        let skipped = ufw(&format!("-A @output {matches} -j REJECT"));
+        assert!(skipped.tables[0].ufw_output_rules().is_empty() && skipped.has_host_only_ufw_denial(), "{matches}");
+    }
+}
