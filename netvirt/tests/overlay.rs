@@ -2,6 +2,7 @@
 //! machines. Machines on different nodes are connected only through the data plane.
 
 mod common;
+mod lan;
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream};

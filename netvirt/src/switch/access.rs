@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use fabric::model::Subnet;
 
 use super::links::Links;
-use super::{BRIDGE, PORT_PREFIX, Port, Switch, SwitchError, disable_dad, guests, kernel_error, nft, write_sysctl};
+use super::{BRIDGE, PORT_PREFIX, Port, Switch, SwitchError, disable_dad, kernel_error, nft, write_sysctl};
 use crate::directory::Network;
 use crate::netns::Netns;
 use crate::tap::Tap;
@@ -44,28 +44,21 @@ impl Switch {
     }
 }
 
-/// Attaches a machine to the host LAN of `network` by creating the macvlan `interface` in its namespace. The interface
+/// Attaches a container to the host LAN of `network` by creating the macvlan `interface` in its namespace. The interface
 /// disappears with that namespace. Safe to retry after an error.
-pub async fn attach_to_lan(
+pub(super) async fn attach_to_lan(
+    host_links: &Links,
     network: &Network,
     port: &Port,
     (machine_ns, interface): (&Netns, &str),
     is_default: bool,
 ) -> Result<(), SwitchError> {
-    let host = Netns::of_process(std::process::id()).map_err(kernel_error("open this host's network namespace"))?;
-    let (host_links, inside, temp_name) =
-        (Links::connect(&host)?, Links::connect(machine_ns)?, port.name().replace(PORT_PREFIX, "e-"));
-    if guests::bridge_of(&inside, interface).await?.is_some() {
-        return Err(kernel_error("attach the machine to a LAN")(std::io::Error::other(
-            "only containers are supported",
-        )));
-    }
+    let (inside, temp_name) = (Links::connect(machine_ns)?, port.name().replace(PORT_PREFIX, "e-"));
     if inside.index(interface).await?.is_none() {
         if inside.index(&temp_name).await?.is_none() {
-            let name = network.lan_interface.clone().unwrap_or_default();
-            let parent = host_links.index(&name).await?.ok_or(SwitchError::MissingInterface { name })?;
-            host_links.remove(&temp_name).await?;
-            host_links.create_macvlan(parent, &temp_name, machine_ns).await?;
+            host_links
+                .create_macvlan(network.lan_interface.as_deref().unwrap_or_default(), &temp_name, machine_ns)
+                .await?;
         }
         inside.rename(&temp_name, interface, port.mac).await?;
     }

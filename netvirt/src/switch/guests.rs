@@ -54,7 +54,12 @@ pub(super) async fn bridge_of(inside: &Links, interface: &str) -> Result<Option<
 /// user namespace. The bridge is therefore promiscuous, and these rules mark such replies for local delivery.
 fn rules(nics: &[GuestNic]) -> String {
     let mut reflection_rules = String::new();
-    for nic in nics {
+    let mut dhcp_rules = String::new();
+    for (number, nic) in nics.iter().enumerate() {
+        // The monitor is the only DHCP server of a NIC with assigned addresses.
+        if !nic.addresses.is_empty() {
+            let _ = writeln!(dhcp_rules, "iifname \"tap{number}\" ether type ip udp dport 67 drop");
+        }
         // Drop the guest's own broadcasts, which the switch sends back in hairpin mode. The guest would mistake its own
         // probes for an address conflict.
         let _ = writeln!(
@@ -69,8 +74,7 @@ chain before {{ type filter hook prerouting priority -300;
 iifname \"tap*\" ip daddr {GUEST_FACING_IP} meta pkttype set host
 {reflection_rules}}}
 chain through {{ type filter hook forward priority -300;
-iifname \"tap*\" ether type ip udp dport 67 drop
-iifname \"tap*\" ip daddr {GUEST_FACING_IP} drop
+{dhcp_rules}iifname \"tap*\" ip daddr {GUEST_FACING_IP} drop
 iifname \"tap*\" arp daddr ip {GUEST_FACING_IP} drop
 }}
 chain taken {{ type filter hook input priority -300; iifname \"eth*\" drop; }}

@@ -55,6 +55,14 @@ fn netlink_error(what: impl Into<String>) -> impl FnOnce(Error) -> SwitchError {
     |source| SwitchError::Netlink { what: what.into(), source }
 }
 
+/// Like [`netlink_error`], for creating an interface whose driver is `module`.
+fn create_error(module: &'static str, name: &str) -> impl FnOnce(Error) -> SwitchError {
+    move |source| match &source {
+        Error::NetlinkError(error) if error.raw_code() == -libc::EOPNOTSUPP => SwitchError::MissingModule(module),
+        _ => SwitchError::Netlink { what: format!("create {module} interface {name}"), source },
+    }
+}
+
 fn already_exists(error: &Error) -> bool {
     matches!(error, Error::NetlinkError(error) if error.raw_code() == -libc::EEXIST)
 }
@@ -134,7 +142,7 @@ impl Links {
     pub(super) async fn create_bridge(&self, name: &str, mac: Mac) -> Result<(), SwitchError> {
         let bridge = LinkBridge::new(name).mcast_querier(true).mcast_query_use_ifaddr(true);
         let bridge = bridge.address(mac.0.to_vec()).down().build();
-        self.handle.link().add(bridge).execute().await.map_err(netlink_error("create the bridge"))
+        self.handle.link().add(bridge).execute().await.map_err(create_error("bridge", name))
     }
 
     pub(super) async fn set_promiscuous(&self, name: &str) -> Result<(), SwitchError> {
@@ -147,7 +155,7 @@ impl Links {
         // Create the peer in its namespace, since moving it there takes about 15 ms.
         let peer = LinkUnspec::new_with_name(end).setns_by_fd(other.namespace.as_fd().as_raw_fd()).build();
         let pair = LinkVeth::new(name, end).set_info_data(InfoData::Veth(InfoVeth::Peer(peer))).build();
-        self.handle.link().add(pair).execute().await.map_err(netlink_error(format!("create interface {name}")))?;
+        self.handle.link().add(pair).execute().await.map_err(create_error("veth", name))?;
         if self.require_index(name).await? != other.require_index(end).await? {
             return Ok(());
         }
@@ -164,7 +172,7 @@ impl Links {
         let peer = LinkUnspec::new_with_name(end).address(mac()).arp(false).multicast(false);
         let peer = InfoData::Veth(InfoVeth::Peer(peer.setns_by_fd(other.as_fd().as_raw_fd()).build()));
         let pair = LinkVeth::new(name, end).address(mac()).arp(false).multicast(false).set_info_data(peer).build();
-        self.handle.link().add(pair).execute().await.map_err(netlink_error(format!("create interface {name}")))
+        self.handle.link().add(pair).execute().await.map_err(create_error("veth", name))
     }
 
     pub(super) async fn set_up(&self, name: &str, mtu: u16) -> Result<(), SwitchError> {
@@ -207,11 +215,45 @@ impl Links {
         Ok(())
     }
 
-    /// Creates the macvlan interface `end` on `parent` and moves it to another namespace.
-    pub(super) async fn create_macvlan(&self, parent: u32, end: &str, other: &Netns) -> Result<(), SwitchError> {
-        let macvlan = LinkMacVlan::new(end, parent, MacVlanMode::Bridge).down().build();
-        self.handle.link().add(macvlan).execute().await.map_err(netlink_error("create a macvlan interface"))?;
-        self.move_to_namespace(end, other).await
+    /// Creates the macvlan interface `end` on `parent`, in another namespace.
+    pub(super) async fn create_macvlan(&self, parent: &str, end: &str, other: &Netns) -> Result<(), SwitchError> {
+        let macvlan = LinkMacVlan::new(end, self.require_index(parent).await?, MacVlanMode::Bridge);
+        let macvlan = macvlan.setns_by_fd(other.as_fd().as_raw_fd()).down().build();
+        self.handle.link().add(macvlan).execute().await.map_err(|error| {
+            let remedy = match &error {
+                Error::NetlinkError(it) if it.raw_code() == -libc::EOPNOTSUPP => " (load the macvlan kernel module)",
+                Error::NetlinkError(it) if it.raw_code() == -libc::EBUSY => " (attach to its bridge or bond instead)",
+                _ => "",
+            };
+            netlink_error(format!("create a macvlan interface on {parent}{remedy}"))(error)
+        })
+    }
+
+    /// Fails if `mtu` exceeds that of the `parent` interface.
+    pub(super) async fn set_macvlan_mtu(&self, name: &str, mtu: u16, parent: &str) -> Result<(), SwitchError> {
+        let link = LinkUnspec::new_with_name(name).mtu(mtu.into()).build();
+        self.set(&format!("use the network's MTU of {mtu} on {parent}"), link).await
+    }
+
+    /// The gateways of all routes.
+    pub(super) async fn routers(&self) -> Result<BTreeSet<IpAddr>, SwitchError> {
+        let mut routes =
+            std::pin::pin!(self.handle.route().get(RouteMessageBuilder::<IpAddr>::new().build()).execute());
+        let gateway = |attribute: &RouteAttribute| match attribute {
+            RouteAttribute::Gateway(RouteAddress::Inet(ip)) => Some(IpAddr::V4(*ip)),
+            RouteAttribute::Gateway(RouteAddress::Inet6(ip)) => Some(IpAddr::V6(*ip)),
+            _ => None,
+        };
+        let mut routers = BTreeSet::new();
+        while let Some(route) = routes.try_next().await.map_err(netlink_error("list routes"))? {
+            for attribute in &route.attributes {
+                routers.extend(gateway(attribute));
+                if let RouteAttribute::MultiPath(hops) = attribute {
+                    routers.extend(hops.iter().flat_map(|hop| &hop.attributes).filter_map(gateway));
+                }
+            }
+        }
+        Ok(routers)
     }
 
     async fn move_to_namespace(&self, end: &str, other: &Netns) -> Result<(), SwitchError> {

@@ -20,9 +20,12 @@ mod conntrack;
 mod egress;
 mod egress_rules;
 mod firewall;
+mod forwarding;
 mod guests;
 mod host_firewall;
 mod host_names;
+mod lan;
+mod lan_rules;
 mod links;
 mod loopback;
 mod netlink;
@@ -48,13 +51,14 @@ use tokio::net::TcpListener;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-pub use self::access::attach_to_lan;
 pub use self::conntrack::Flow;
 pub use self::egress::{EgressGateway, host_subnets};
 pub use self::egress_rules::EgressPolicy;
 pub use self::firewall::{LabelsByAddress, MachineFirewall};
+pub use self::forwarding::blocked_interfaces;
 pub use self::guests::create_nics;
 pub use self::host_firewall::{DefaultDeny, HostFirewall, Ruleset, inspect_firewall};
+pub use self::lan::LanSwitch;
 use self::links::Links;
 use self::nftables::Nftables;
 pub use self::ports::flows::end_flows;
@@ -115,6 +119,8 @@ pub enum SwitchError {
         what: String,
         source: rtnetlink::Error,
     },
+    #[error("this host lacks the kernel module {0}: run `modprobe {0}`, or reboot if the kernel was upgraded")]
+    MissingModule(&'static str),
     #[error("interface {name} not found")]
     MissingInterface { name: String },
     /// The `nft` rules could not be read or set.
@@ -240,7 +246,7 @@ impl Switch {
     ) -> Result<(), SwitchError> {
         let name = port.name();
         self.install_rules(port)?;
-        let (inside, is_guest) = self.ensure_veth(port, machine_ns, interface).await?;
+        let (inside, is_guest) = ensure_veth(&self.links, self.network.mtu, port, machine_ns, interface).await?;
         if is_guest {
             self.links.add_to_bridge(&name, BRIDGE, self.network.mtu, false).await?;
             return self.links.add_fdb_entry(&name, port.mac).await;
@@ -269,42 +275,7 @@ impl Switch {
 
     /// Runs the slow part of [`Switch::attach`] in advance: creates the machine's interface without connecting it.
     pub async fn prepare_attach(&self, port: &Port, machine_ns: &Netns, interface: &str) -> Result<(), SwitchError> {
-        self.ensure_veth(port, machine_ns, interface).await.map(drop)
-    }
-
-    /// Creates the machine's veth pair if needed. Returns a netlink connection to the machine's namespace, and whether
-    /// the machine is a VM.
-    async fn ensure_veth(
-        &self,
-        port: &Port,
-        machine_ns: &Netns,
-        interface: &str,
-    ) -> Result<(Links, bool), SwitchError> {
-        let name = port.name();
-        // The machine's end of the pair gets a temporary unique name, and is renamed when it gets its MAC.
-        let (inside, temp_name) = (Links::connect(machine_ns)?, name.replace(PORT_PREFIX, "e-"));
-        let is_inside = inside.index(&temp_name).await?.is_some() || inside.index(interface).await?.is_some();
-        if self.links.index(&name).await?.is_none() || !is_inside {
-            // Remove any interface left from the machine's previous run. An open connection can keep that run's
-            // namespace alive.
-            self.links.remove(&name).await?;
-            if is_inside {
-                // The other end is in a deleted network namespace, which the DNS standby's sockets keep alive.
-                inside.remove(&temp_name).await?;
-                inside.remove(interface).await?;
-            }
-            self.links.create_veth(&name, &temp_name, &inside).await?;
-        }
-        let guest_bridge = guests::bridge_of(&inside, interface).await?;
-        if inside.index(&temp_name).await?.is_some() {
-            inside
-                .rename(&temp_name, interface, if guest_bridge.is_some() { guests::INTERFACE_MAC } else { port.mac })
-                .await?;
-        }
-        if let Some(bridge) = &guest_bridge {
-            inside.add_to_bridge(interface, bridge, self.network.mtu, true).await?;
-        }
-        Ok((inside, guest_bridge.is_some()))
+        ensure_veth(&self.links, self.network.mtu, port, machine_ns, interface).await.map(drop)
     }
 
     /// Routes 127.0.0.11 to this network's gateway, if the machine has an IPv4 address in it.
@@ -490,6 +461,42 @@ impl Bridge for Switch {
     }
 }
 
+/// Creates the machine's veth pair if needed. Returns a netlink connection to the machine's namespace, and whether
+/// the machine is a VM.
+async fn ensure_veth(
+    links: &Links,
+    mtu: u16,
+    port: &Port,
+    machine_ns: &Netns,
+    interface: &str,
+) -> Result<(Links, bool), SwitchError> {
+    let name = port.name();
+    // The machine's end of the pair gets a temporary unique name, and is renamed when it gets its MAC.
+    let (inside, temp_name) = (Links::connect(machine_ns)?, name.replace(PORT_PREFIX, "e-"));
+    let is_inside = inside.index(&temp_name).await?.is_some() || inside.index(interface).await?.is_some();
+    if links.index(&name).await?.is_none() || !is_inside {
+        // Remove any interface left from the machine's previous run. An open connection can keep that run's
+        // namespace alive.
+        links.remove(&name).await?;
+        if is_inside {
+            // The other end is in a deleted network namespace, which the DNS standby's sockets keep alive.
+            inside.remove(&temp_name).await?;
+            inside.remove(interface).await?;
+        }
+        links.create_veth(&name, &temp_name, &inside).await?;
+    }
+    let guest_bridge = guests::bridge_of(&inside, interface).await?;
+    if inside.index(&temp_name).await?.is_some() {
+        inside
+            .rename(&temp_name, interface, if guest_bridge.is_some() { guests::INTERFACE_MAC } else { port.mac })
+            .await?;
+    }
+    if let Some(bridge) = &guest_bridge {
+        inside.add_to_bridge(interface, bridge, mtu, true).await?;
+    }
+    Ok((inside, guest_bridge.is_some()))
+}
+
 /// The loopback DNS address; `None` in a network without IPv4.
 fn resolver_of(network: &Network) -> Option<IpAddr> {
     let has_ipv4 = network.subnets.iter().filter_map(|subnet| subnet.gateway()).any(|gateway| gateway.is_ipv4());
@@ -516,8 +523,10 @@ async fn enable_br_netfilter(namespace: &Netns) -> Result<(), SwitchError> {
     namespace
         .within(|| set_nf_call("1"))
         .map_err(kernel_error("enable the br_netfilter kernel module (required by the firewall)"))?;
+    fabric::host_changes::record("kernel module br_netfilter", "not loaded", "loaded");
     // Loading the module also enabled filtering on the host's own bridges, so turn that off again.
-    set_nf_call("0").map_err(kernel_error("configure this host's bridges"))
+    let disable = |kind| fabric::host_changes::write(&format!("/proc/sys/net/bridge/bridge-nf-call-{kind}"), "0");
+    BRIDGE_NF_FAMILIES.into_iter().try_for_each(disable).map_err(kernel_error("configure this host's bridges"))
 }
 
 /// Sets the sysctls that the bridge needs to act as the gateway. Duplicate address detection is disabled, since no

@@ -1,6 +1,6 @@
 //! Refuses logins, certificates, firewall rules and limits that would have no effect.
 
-use fabric::model::{Attachment, Bound, MachineSpec, Name};
+use fabric::model::{Attachment, Bound, MachineSpec, Name, Probe};
 use fabric::{Refusal, codes};
 use raft_store::command::PolicyKey;
 use raft_store::policies::logins::{delete_login, require_login};
@@ -63,14 +63,32 @@ fn check_no_login(state: &State, caller: &Caller, tenant: &Name, host: &str) -> 
     }
 }
 
-/// Rejects a virtual machine on a LAN-attached network, because no node could start it.
+/// Rejects a virtual machine on a LAN-attached network while some nodes could not start it.
 fn check_vm_networks(state: &State, tenant: &Name, spec: &MachineSpec) -> Result<()> {
+    let is_unsupported = spec.options.is_vm() && !state.supports_lan_vms();
     let mut networks = spec.networks.iter().filter_map(|it| state.network_by_name(tenant, &it.network));
-    let Some(lan) = networks.find(|it| spec.options.is_vm() && state.lan_of(it).is_some()) else { return Ok(()) };
-    let message = format!("network {} is attached to a LAN, which virtual machines cannot join", lan.name);
+    let Some(lan) = networks.find(|it| is_unsupported && state.lan_of(it).is_some()) else { return Ok(()) };
+    let message = format!("network {} is attached to a LAN, which virtual machines cannot join before 0.6", lan.name);
     Err(Refusal::new(codes::INVALID, message)
         .field("networks", &lan.name)
-        .hint("use an overlay network, and publish ports with --publish")
+        .hint("upgrade all nodes, and finalize the upgrade")
+        .into())
+}
+
+/// Rejects options for which a node must connect to a guest, if only the LAN's DHCP server knows its address.
+fn check_guest_address(state: &State, tenant: &Name, spec: &MachineSpec) -> Result<()> {
+    let (leased, assigned): (Vec<_>, Vec<_>) =
+        spec.networks.iter().partition(|it| state.uses_lan_dhcp(tenant, spec, it));
+    let networks = assigned.iter().filter_map(|it| state.network_by_name(tenant, &it.network));
+    let has_address = networks.flat_map(|network| &network.subnets).any(|subnet| subnet.base().is_ipv4());
+    let needs_address = spec.ports().next().is_some()
+        || !spec.options.domains.is_empty()
+        || matches!(spec.options.health.probe(), Ok(Some(Probe::Tcp(_) | Probe::Http(..))));
+    let Some(lan) = leased.first().filter(|_| needs_address && !has_address) else { return Ok(()) };
+    let message = "published ports, domains, and TCP or HTTP health checks need an address that is not from DHCP";
+    Err(Refusal::new(codes::INVALID, message.to_owned())
+        .field("networks", &lan.network)
+        .hint(format!("use --network {0}:ADDRESS, or --network default --network {0}", lan.network))
         .into())
 }
 
@@ -134,6 +152,7 @@ impl Tenancy {
         if old.is_none_or(|old| old.networks != new.networks) {
             self.cluster.ledger().read(|state| check_vm_networks(state, tenant, new))?;
         }
+        self.cluster.ledger().read(|state| check_guest_address(state, tenant, new))?;
         let find = |spec| self.cluster.ledger().read(|state| find_ineffective_field(state, tenant, spec));
         let existing = old.filter(|old| old.firewall == new.firewall).and_then(find);
         match find(new).filter(|found| Some(*found) != existing) {

@@ -1,5 +1,5 @@
 //! A DHCP server (RFC 2131) that assigns a guest NIC its IPv4 address. The guest is alone on its bridge, and leases
-//! never expire.
+//! never expire. For a NIC without addresses, the LAN's server responds, and this one only logs the address.
 
 use std::ffi::OsString;
 use std::io;
@@ -33,12 +33,25 @@ pub(crate) fn listen(number: usize) -> io::Result<UdpSocket> {
 
 pub(crate) async fn serve(socket: UdpSocket, plan: Plan, nic: GuestNic) {
     let mut bytes = [0; 1_500];
+    let mut logged = None;
     while let Ok(length) = socket.recv(&mut bytes).await {
+        if nic.addresses.is_empty()
+            && let Some(address) = requested_address(&bytes[..length])
+            && logged.replace(address) != Some(address)
+        {
+            eprintln!("smartnode: the guest requested {address} from the LAN's DHCP server");
+        }
         if let Some(reply) = respond(&bytes[..length], &plan, &nic) {
             // The guest retries if this fails.
             let _ = socket.send_to(&reply, (Ipv4Addr::BROADCAST, DHCP_CLIENT_PORT)).await;
         }
     }
+}
+
+fn requested_address(bytes: &[u8]) -> Option<Ipv4Addr> {
+    let packet = DhcpPacket::new_checked(bytes).ok()?;
+    let request = DhcpRepr::parse(&packet).ok()?;
+    request.requested_ip.filter(|_| request.message_type == DhcpMessageType::Request)
 }
 
 fn v4(ip: IpAddr) -> Option<Ipv4Addr> {

@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -17,8 +17,8 @@ use netvirt::dns::server::Server;
 use netvirt::netns::Netns;
 use netvirt::plane::{Bridge, Plane};
 use netvirt::switch::{
-    self, EgressGateway, EgressPolicy, HostFirewall, LabelsByAddress, MachineFirewall, Port, PortTable, RulesetChange,
-    RulesetWatch, Service, SwitchError,
+    self, EgressGateway, EgressPolicy, HostFirewall, LabelsByAddress, LanSwitch, MachineFirewall, Port, PortTable,
+    RulesetChange, RulesetWatch, Service, SwitchError,
 };
 use netvirt::tap::Tap;
 use smartnode_proxy::dns::{DnsStandby, SnapshotSource};
@@ -32,6 +32,8 @@ use crate::error::NetworkError;
 
 /// Counter name for frames dropped by the firewall, in addition to those of [`netvirt::drops::Reason`].
 const DENIED: &str = "denied";
+/// Ends the namespace name of a LAN-attached network, which needs no egress.
+const LAN_SUFFIX: &str = "-lan";
 /// Minimum time between checks of the host's ruleset, which other software may change constantly.
 const RULESET_PAUSE: Duration = Duration::from_millis(500);
 
@@ -47,6 +49,7 @@ pub struct HostSwitches {
 #[derive(Debug)]
 struct SharedEgress {
     node: NodeId,
+    forward_interfaces: Vec<String>,
     state: Mutex<EgressState>,
     /// Set while the node has rules on the host.
     firewall: watch::Sender<Option<HostFirewall>>,
@@ -58,17 +61,19 @@ struct EgressState {
     uplink: Option<EgressGateway>,
     /// Node addresses, which machines must not reach.
     nodes: BTreeSet<IpAddr>,
+    /// The open LAN-attached networks, whose guests must not claim those addresses.
+    lans: Vec<Weak<LanSwitch>>,
     /// `None` until this daemon knows the published ports.
     ports: Option<PortTable>,
 }
 
 impl SharedEgress {
     async fn enable(&self, switch: &switch::Switch, config: &EgressPolicy) -> Result<(), SwitchError> {
-        let EgressState { uplink, nodes, ports } = &mut *self.state.lock().await;
+        let EgressState { uplink, nodes, ports, .. } = &mut *self.state.lock().await;
         let uplink = match uplink {
             Some(uplink) => uplink,
             None => {
-                let uplink = uplink.insert(EgressGateway::open(self.node, nodes).await?);
+                let uplink = uplink.insert(EgressGateway::open(self.node, nodes, &self.forward_interfaces).await?);
                 self.firewall.send_replace(Some(uplink.firewall()));
                 // The first machine may contact the cluster's ports as soon as it starts.
                 if let Some(ports) = ports.as_ref().filter(|ports| !ports.reach.nodes.is_empty()) {
@@ -136,8 +141,9 @@ impl SharedEgress {
 impl HostSwitches {
     /// Creates the switch factory for `node`. The node id goes into the namespace names, because several nodes may
     /// share a host.
-    pub fn new(node: NodeId, dns: Arc<DnsStandby>) -> Self {
-        let egress = SharedEgress { node, state: Mutex::default(), firewall: watch::Sender::default() };
+    pub fn new(node: NodeId, dns: Arc<DnsStandby>, forward_interfaces: Vec<String>) -> Self {
+        let egress =
+            SharedEgress { node, forward_interfaces, state: Mutex::default(), firewall: watch::Sender::default() };
         HostSwitches { prefix: switch::namespace_prefix(node), egress: Arc::new(egress), dns }
     }
 
@@ -150,7 +156,12 @@ impl HostSwitches {
 impl Switches for HostSwitches {
     async fn open(&self, network: &Network, ports: &[Port]) -> Result<Arc<dyn Switch>, NetworkError> {
         if network.lan_interface.is_some() {
-            return Ok(Arc::new(Lan(network.clone())));
+            let (name, host) = (self.netns_name(network.vni) + LAN_SUFFIX, Netns::of_process(std::process::id())?);
+            let switch = Arc::new(LanSwitch::open(&name, network, &host).await?);
+            let mut state = self.egress.state.lock().await;
+            switch.protect(&state.nodes).await?;
+            state.lans.push(Arc::downgrade(&switch));
+            return Ok(Arc::new(Lan { switch }));
         }
         let name = self.netns_name(network.vni);
         let switch = switch::Switch::open(&name, network, ports).await?;
@@ -169,7 +180,7 @@ impl Switches for HostSwitches {
         let retained: BTreeSet<String> = networks.iter().map(|vni| self.netns_name(*vni)).collect();
         let names = Netns::list_names(&self.prefix)?;
         let (mut result, had_any) = (Ok(()), !names.is_empty());
-        for name in names.into_iter().filter(|name| !retained.contains(name)) {
+        for name in names.into_iter().filter(|name| !retained.contains(name.trim_end_matches(LAN_SUFFIX))) {
             if let Err(error) = Netns::remove(&name) {
                 result = Err(NetworkError::RemoveNamespace { name, error });
             }
@@ -198,7 +209,13 @@ impl Switches for HostSwitches {
         // Hold the lock while the rules change, so that a network opened concurrently cannot install outdated rules.
         let mut state = self.egress.state.lock().await;
         state.nodes.clone_from(nodes);
-        self.egress.apply_rules(&mut state, false).await.map_err(NetworkError::from)
+        let mut result = self.egress.apply_rules(&mut state, false).await;
+        state.lans.retain(|lan| lan.strong_count() > 0);
+        let lans: Vec<Arc<LanSwitch>> = state.lans.iter().filter_map(Weak::upgrade).collect();
+        for lan in lans {
+            result = result.and(lan.protect(nodes).await);
+        }
+        Ok(result?)
     }
 
     async fn guard_rules(&self) {
@@ -326,7 +343,8 @@ impl Switch for HostSwitch {
     async fn close(&self) -> Result<(), NetworkError> {
         Netns::remove(&self.name).map_err(|error| NetworkError::RemoveNamespace { name: self.name.clone(), error })?;
         // If the namespaces cannot be listed, assume that other networks exist and keep the shared egress setup.
-        let others = Netns::list_names(&self.prefix).map_or(true, |names| !names.is_empty());
+        let others =
+            Netns::list_names(&self.prefix).map_or(true, |names| names.iter().any(|name| !name.ends_with(LAN_SUFFIX)));
         self.egress.disable(self.vni, others).await.map_err(NetworkError::from)
     }
 }

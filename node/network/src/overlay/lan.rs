@@ -1,21 +1,23 @@
-//! A network on the host's LAN. Machines have their own NICs there, so the node does no forwarding, filtering or name
+//! A network on the host's LAN. Machines have their own NICs there, so the node provides no routing, firewall or name
 //! resolution.
 
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use fabric::MachineId;
 use fabric::model::Vni;
-use netvirt::directory::Network;
 use netvirt::dns::DnsZone;
 use netvirt::netns::Netns;
 use netvirt::plane::{Bridge, Plane};
-use netvirt::switch::{EgressPolicy, LabelsByAddress, MachineFirewall, Port, Service, attach_to_lan};
+use netvirt::switch::{EgressPolicy, LabelsByAddress, LanSwitch, MachineFirewall, Port, Service};
 
 use super::Switch;
 use crate::error::NetworkError;
 
-pub(crate) struct Lan(pub Network);
+pub(crate) struct Lan {
+    pub switch: Arc<LanSwitch>,
+}
 
 impl Bridge for Lan {
     fn deliver(&self, _: &[&[u8]]) {}
@@ -30,14 +32,17 @@ impl Switch for Lan {
         interface: &str,
         is_default: bool,
     ) -> Result<(), NetworkError> {
-        let attached = attach_to_lan(&self.0, port, (&Netns::from(namespace), interface), is_default).await;
+        let attached = self.switch.attach(port, &Netns::from(namespace), interface, is_default).await;
         attached.map_err(NetworkError::AttachToLan)
     }
-    async fn detach(&self, _: MachineId) -> Result<(), NetworkError> {
-        Ok(())
+    async fn prepare_attach(&self, port: &Port, namespace: OwnedFd, interface: &str) -> Result<(), NetworkError> {
+        self.switch.prepare_attach(port, &Netns::from(namespace), interface).await.map_err(NetworkError::AttachToLan)
     }
-    async fn detached_ports(&self, _: &[Port]) -> Result<Vec<Port>, NetworkError> {
-        Ok(Vec::new())
+    async fn detach(&self, machine: MachineId) -> Result<(), NetworkError> {
+        Ok(self.switch.detach(machine).await?)
+    }
+    async fn detached_ports(&self, ports: &[Port]) -> Result<Vec<Port>, NetworkError> {
+        Ok(self.switch.broken_ports(ports).await?)
     }
     async fn set_firewall(&self, _: &[MachineFirewall], _: &LabelsByAddress) -> Result<(), NetworkError> {
         Ok(())
@@ -54,12 +59,13 @@ impl Switch for Lan {
     fn set_dns_zone(&self, _: DnsZone) {}
     async fn forward(&self, _: Plane, _: Vni) {}
     async fn drop_counts(&self) -> Vec<(String, u64)> {
-        Vec::new()
+        let counts = self.switch.drop_counts().await.unwrap_or_default();
+        counts.into_iter().map(|(reason, count)| (reason.name().to_owned(), count)).collect()
     }
     async fn diagnose_egress(&self) -> Option<String> {
         None
     }
     async fn close(&self) -> Result<(), NetworkError> {
-        Ok(())
+        Ok(self.switch.close().await?)
     }
 }

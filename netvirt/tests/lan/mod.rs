@@ -1,0 +1,144 @@
+//! Guests on a host's LAN. Namespaces stand in for the host, its router and the guest.
+
+use std::os::fd::AsRawFd;
+
+use fabric::model::{GuestNic, Mac, Vni};
+use fabric::{MachineId, testing};
+use netvirt::directory::{Network, Tenant};
+use netvirt::drops::Reason;
+use netvirt::switch::{LanSwitch, Port, create_nics};
+use nix::sys::socket::{self, AddressFamily, MsgFlags, SockFlag, SockType};
+
+use crate::common::Host;
+
+const MAC: Mac = Mac([2, 0, 0, 0, 0, 9]);
+const PING_ROUTER: &str = "ping -c 1 -W 1 10.8.0.1";
+
+struct Lan {
+    switch: LanSwitch,
+    port: Port,
+    host: Host,
+    router: Host,
+    machine: Host,
+    guest: Host,
+    _namespace: Host,
+}
+
+impl Lan {
+    async fn new(addresses: &[&str]) -> Self {
+        let [host, router, machine, guest, namespace] = ["host", "router", "vm", "guest", "lan"].map(Host::new);
+        let subnets = vec!["10.8.0.0/24".parse().unwrap()];
+        let mut network = Network::new(Vni::new(8).unwrap(), Tenant::from_name("home"), subnets, 1_500);
+        network.lan_interface = Some("eth0".into());
+        let switch = LanSwitch::open(&namespace.name, &network, &host.namespace).await.unwrap();
+        switch.protect(&["10.8.0.2", "fd08::2"].map(|ip| ip.parse().unwrap()).into()).await.unwrap();
+        let nic = GuestNic { mac: MAC.0, mtu: 1_500, addresses: Vec::new() };
+        create_nics(&machine.namespace, &[nic], 0).await.unwrap();
+        machine.ip(&format!("link add tap9 up master br0 type veth peer eth0 address {MAC} netns {}", guest.name));
+        guest.ip("link set eth0 up");
+        guest.ip("address add 10.8.0.50/24 dev eth0");
+        let addresses = addresses.iter().map(|ip| ip.parse().unwrap()).collect();
+        let port = Port { machine: MachineId([9; 16]), mac: MAC, addresses };
+        let lan = Lan { switch, port, host, router, machine, guest, _namespace: namespace };
+        lan.connect_host();
+        lan
+    }
+
+    fn connect_host(&self) {
+        self.host.ip(&format!("link add eth0 up type veth peer eth0 netns {}", self.router.name));
+        self.router.ip("link set eth0 up");
+        self.router.ip("address add 10.8.0.1/24 dev eth0");
+        self.host.ip("address add 10.8.0.2/24 dev eth0");
+        self.host.ip("route add default via 10.8.0.1");
+    }
+
+    async fn attach(&self) {
+        self.switch.attach(&self.port, &self.machine.namespace, "eth0", true).await.unwrap();
+        self.guest.ip("neighbour flush all");
+        let reached = async { while !self.guest.try_run(PING_ROUTER).await.0 {} };
+        tokio::time::timeout(testing::deadline(), reached).await.expect("the guest reaches the router");
+    }
+
+    async fn drops(&self, reason: Reason) -> u64 {
+        self.switch.drop_counts().await.unwrap().into_iter().find(|(it, _)| *it == reason).unwrap().1
+    }
+
+    /// Broadcasts a frame from the guest. `payload` starts with the Ethernet type.
+    async fn assert_dropped(&self, source: [u8; 6], payload: &[u8], reason: Reason) {
+        let (frame, before) = ([&[0xff; 6][..], &source, payload].concat(), self.drops(reason).await);
+        let send = || {
+            let mut own = nix::ifaddrs::getifaddrs()?.filter(|it| it.interface_name == "eth0");
+            let link = own.find_map(|it| it.address?.as_link_addr().copied()).unwrap();
+            let sender = socket::socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None)?;
+            Ok(socket::sendto(sender.as_raw_fd(), &frame, &link, MsgFlags::empty())?)
+        };
+        self.guest.namespace.within(send).unwrap();
+        let counted = async { while self.drops(reason).await == before {} };
+        assert!(tokio::time::timeout(testing::deadline(), counted).await.is_ok(), "not {reason}: {payload:x?}");
+    }
+}
+
+fn arp(mac: [u8; 6], ip: [u8; 4]) -> Vec<u8> {
+    [&[8, 6, 0, 1, 8, 0, 6, 4, 0, 1][..], &mac, &ip, &[0; 6], &ip].concat()
+}
+
+/// A message whose target address, if its kind has one, is the host's.
+fn icmpv6(kind: u8) -> Vec<u8> {
+    let (own, host) = (MAC.link_local().octets(), ((0xfd08_u128 << 112) + 2).to_be_bytes());
+    [&[0x86, 0xdd, 0x60, 0, 0, 0, 0, 24, 58, 255][..], &own, &host, &[kind], &[0; 7], &host].concat()
+}
+
+/// A datagram of zeros from 0.0.0.0 to 255.255.255.255.
+fn udp(from: u8, to: u8) -> Vec<u8> {
+    let header = [8, 0, 0x45, 0, 0, 128, 0, 0, 0, 0, 64, 17, 0x7a, 0x6e];
+    [&header[..], &[0; 4], &[0xff; 4], &[0, from, 0, to, 0, 108], &[0; 102]].concat()
+}
+
+#[tokio::test]
+#[ignore = "needs root and namespaces"]
+async fn guest_cannot_pose_as_a_node_a_router_or_a_dhcp_server() {
+    let lan = Lan::new(&[]).await;
+    lan.attach().await;
+    let valid = arp(MAC.0, [10, 8, 0, 50]);
+    lan.assert_dropped([2; 6], &valid, Reason::SpoofedMac).await;
+    for (payload, reason) in [
+        (arp([2; 6], [10, 8, 0, 50]), Reason::SpoofedMac),
+        (udp(68, 67), Reason::SpoofedMac),
+        (arp(MAC.0, [10, 8, 0, 1]), Reason::SpoofedAddress),
+        (arp(MAC.0, [10, 8, 0, 2]), Reason::SpoofedAddress),
+        (arp(MAC.0, [10, 7, 0, 50]), Reason::SpoofedAddress),
+        (icmpv6(136), Reason::SpoofedAddress),
+        (icmpv6(134), Reason::RogueService),
+        (udp(67, 68), Reason::RogueService),
+        ([&[0x81, 0, 0, 7][..], &valid].concat(), Reason::VlanTagged),
+        (vec![0x88; 50], Reason::UnsupportedProtocol),
+    ] {
+        lan.assert_dropped(MAC.0, &payload, reason).await;
+    }
+    let fixed = Lan::new(&["10.8.0.50"]).await;
+    fixed.attach().await;
+    fixed.assert_dropped(MAC.0, &arp(MAC.0, [10, 8, 0, 51]), Reason::SpoofedAddress).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root and namespaces"]
+async fn guest_is_connected_only_while_it_is_attached() {
+    let lan = Lan::new(&[]).await;
+    let prepare = || lan.switch.prepare_attach(&lan.port, &lan.machine.namespace, "eth0");
+    lan.host.ip("link set eth0 mtu 1400");
+    assert!(prepare().await.unwrap_err().to_string().contains("MTU of 1500 on eth0"));
+    lan.host.ip("link set eth0 mtu 1500");
+    prepare().await.unwrap();
+    assert!(!lan.guest.try_run(PING_ROUTER).await.0);
+    lan.attach().await;
+
+    let ports = std::slice::from_ref(&lan.port);
+    assert!(lan.switch.broken_ports(ports).await.unwrap().is_empty());
+    lan.host.ip("link delete eth0");
+    lan.connect_host();
+    assert_eq!(lan.switch.broken_ports(ports).await.unwrap(), ports);
+    lan.attach().await;
+
+    lan.switch.detach(lan.port.machine).await.unwrap();
+    assert!(!lan.guest.try_run(PING_ROUTER).await.0);
+}

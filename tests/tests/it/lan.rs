@@ -1,0 +1,64 @@
+//! Virtual machines on a host's LAN.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use fabric::testing::deadline;
+use smartnode_tests::Cluster;
+use smartnode_tests::connectivity::wait_eq;
+use smartnode_tests::guards::KillOnDrop;
+use smartnode_tests::guests::tiny_disk;
+use smartnode_tests::tenants::words;
+
+/// The host that is not a node.
+const ROUTER: usize = 2;
+const LEASED: &str = "10.77.0.120";
+const GUEST_PAGE: &str = "hello from the guest\n";
+
+fn start_dhcp_server(cluster: &Cluster) -> KillOnDrop {
+    let flags = "--no-daemon --conf-file=/dev/null --port=0 --leasefile-ro --no-ping --dhcp-option=option:mtu,1500";
+    let binary = fabric::find_binary("dnsmasq");
+    assert!(binary.is_absolute(), "dnsmasq not found; run scripts/setup virtual");
+    let mut server = cluster.command_on(ROUTER, binary.to_str().unwrap());
+    KillOnDrop(server.args(words(flags)).arg(format!("--dhcp-range={LEASED},{LEASED}")).spawn().unwrap())
+}
+
+#[test]
+#[ignore = "needs root, namespaces, QEMU and dnsmasq"]
+fn a_virtual_machine_keeps_its_dhcp_lease_in_a_live_move() {
+    let mut cluster = Cluster::with_first_node(3, "lease");
+    let _server = start_dhcp_server(&cluster);
+    cluster.run_ok("network create home --attach eth0 --subnet 10.77.0.0/24");
+    let flags = "--kind vm --memory 192MiB --disk 128MiB --network home --wait --timeout 4m";
+    cluster.run_ok(&format!("machine create vm --image {} {flags}", tiny_disk().display()));
+    let token = cluster.create_token(1);
+    cluster.join(1, &token);
+    cluster.wait_members(2);
+    cluster.exec_in_guest(0, "vm", "netstat -ltn | grep ':7 '");
+    wait_eq(GUEST_PAGE, || cluster.fetch_on(ROUTER, LEASED));
+    assert!(cluster.run_ok("machine logs vm").stdout.contains(&format!("the guest requested {LEASED}")));
+    cluster.cli(0, &words("machine update vm --publish 8080:80")).expect_failure("not from DHCP");
+
+    let mut client = cluster.in_network(Some(ROUTER), || TcpStream::connect((LEASED, 7))).unwrap();
+    client.set_read_timeout(Some(deadline())).unwrap();
+    let mut echo = || client.write_all(b"x").and_then(|()| client.read_exact(&mut [0]));
+    cluster.kill_daemon(0);
+    echo().expect("the LAN works without the daemon");
+    cluster.start(0);
+    cluster.wait_ready(0);
+    cluster.wait_members(2);
+    for node in ["n2", "n1", "n2"] {
+        // The destination may still be probing its hypervisor.
+        let command = format!("machine move vm --to {node} --wait --timeout 4m");
+        smartnode_tests::poll::until_true("the move can be live", || {
+            cluster.cli(0, &words(&format!("{command} --dry-run -o json"))).stdout.contains("live migration with")
+        });
+        cluster.run_ok(&command);
+        echo().expect("the connection survives the move");
+    }
+
+    cluster.run_ok("machine update vm --network home:10.77.0.50 --publish 8080:80 --wait --timeout 4m");
+    cluster.exec_in_guest(0, "vm", "ifconfig eth0 | grep 10.77.0.50");
+    wait_eq(GUEST_PAGE, || cluster.fetch_on(ROUTER, "10.77.0.50"));
+    wait_eq(GUEST_PAGE, || cluster.fetch_on(ROUTER, "10.77.0.1:8080"));
+}
