@@ -24,12 +24,17 @@ const HOST_TABLE_LIMITS: [(&str, u64); 5] = [
     ("/proc/sys/kernel/pty/max", 1 << 18),
 ];
 
+/// The paths of the host's limits, each with the value to which the daemon raises it.
+pub fn host_limits() -> impl Iterator<Item = (&'static str, u64)> {
+    INOTIFY_LIMITS.map(|(host, wanted, ..)| (host, wanted)).into_iter().chain(HOST_TABLE_LIMITS)
+}
+
 /// Raises the limits of the host if they are too low for many machines.
 pub(crate) fn raise_host_limits() {
-    for (host, wanted) in INOTIFY_LIMITS.map(|(host, wanted, ..)| (host, wanted)).into_iter().chain(HOST_TABLE_LIMITS) {
+    for (host, wanted) in host_limits() {
         let current = fs::read_to_string(host).ok().and_then(|text| text.trim().parse::<u64>().ok());
         if current.is_some_and(|current| current < wanted)
-            && let Err(error) = fs::write(host, wanted.to_string())
+            && let Err(error) = fabric::host_changes::write(host, &wanted.to_string())
         {
             tracing::warn!(%error, "failed to raise the kernel limit {host}; all machines on this host share this limit and may reach it");
         }

@@ -45,6 +45,11 @@ pub enum StartError {
     DateTooNew { requested: String, supported: String },
     #[error("the main module does not export the Durable Object class {0}")]
     MissingClass(String),
+    #[error(
+        "workerd needs a kernel with 48-bit virtual addresses (CONFIG_ARM64_VA_BITS=48) and no address space limit; \
+         Raspberry Pi OS often has 39 bits"
+    )]
+    AddressSpace,
     /// Top-level code threw an exception.
     #[error("the app failed to start: {0}")]
     Exception(String),

@@ -137,6 +137,10 @@ pub(crate) fn start_error(is_error: bool, text: &str) -> Option<StartError> {
             StartError::Exception(exception.into())
         });
     }
+    // TCMalloc prints this before it aborts.
+    if text.contains("MmapAligned() failed") {
+        return Some(StartError::AddressSpace);
+    }
     if text.contains("the newest date supported") {
         return Some(StartError::DateTooNew { requested: quoted(0), supported: quoted(1) });
     }
@@ -217,5 +221,8 @@ mod tests {
         let thrown = start_error(true, "service app: Uncaught Error: no key");
         assert_eq!(thrown, Some(StartError::Exception("Error: no key".into())));
         assert_eq!(start_error(false, "a harmless warning"), None);
+        let abort = "7 tcmalloc/system-alloc.cc:769] MmapAligned() failed - unable to allocate with tag";
+        let Some(Line::Engine { is_error, text }) = Parser::default().parse(abort) else { panic!("ignored") };
+        assert_eq!(start_error(is_error, &text), Some(StartError::AddressSpace));
     }
 }

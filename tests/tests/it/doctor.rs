@@ -1,6 +1,9 @@
 //! The `doctor` and `debug bundle` commands.
 #![expect(clippy::disallowed_methods, reason = "writes a node's log, and reads its token")]
 
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
+
 use serde_json::Value;
 use smartnode_tests::machines::IDLE;
 use smartnode_tests::{Cluster, CommandOutput, poll};
@@ -49,4 +52,39 @@ fn doctor_finds_lost_quorum_and_bundle_omits_secrets() {
         (result == "problem" && details.contains("n2") && details.contains("n3")).then_some(())
     });
     assert_eq!(run_doctor(&cluster).code, 1);
+}
+
+fn tenant_count(cluster: &Cluster) -> Option<usize> {
+    Some(cluster.get(0, "/v1/tenants")?["items"].as_array()?.len())
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn probe_finds_a_port_that_fails_only_sometimes_and_cleans_up_when_killed() {
+    let cluster = Cluster::with_ingress(2, "probe");
+    let data = cluster.lab.host(0).data_dir.display().to_string();
+    let probe = ["doctor", "--probe", "--from", "n2", "--port", "8099", "--data-dir", &data, "-o", "json"];
+    let rule = "add table inet t; add chain inet t c { type filter hook input priority 0; }; \
+                add rule inet t c tcp dport 8099 tcp flags == syn numgen inc mod 2 == 1 reject with tcp reset";
+    cluster.run_on(0, "nft", &[rule]).ok();
+    cluster.run_on(0, "sh", &["-c", "echo 0 > /proc/sys/net/ipv4/ip_forward"]).ok();
+    cluster.wait_members(2);
+    let tenants = tenant_count(&cluster).unwrap();
+
+    let output = cluster.cli(0, &probe);
+    assert_eq!(output.code, 1, "{output:?}");
+    let result = |check: &str| check_result(&output.json(), check).unwrap_or_default();
+    for check in ["probe-machine", "probe-volume", "probe-dns", "probe-egress", "probe-ingress"] {
+        assert_eq!(result(check).0, "ok", "{check}: {output:?}");
+    }
+    assert!(result("probe-port").1.contains(" of 20 failed"), "{output:?}");
+    assert!(output.stdout.contains("net.ipv4.ip_forward: 0 -> 1"), "{output:?}");
+    assert_eq!(tenant_count(&cluster), Some(tenants));
+
+    let mut killed = cluster.client(0, &probe).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut progress = BufReader::new(killed.stderr.take().unwrap()).lines().map_while(Result::ok);
+    assert!(progress.any(|line| line.contains("in the temporary tenant")));
+    killed.kill().unwrap();
+    killed.wait().unwrap();
+    poll::until_true("the guard deletes the tenant", || tenant_count(&cluster) == Some(tenants));
 }

@@ -132,7 +132,11 @@ pub(crate) fn check_nodes(nodes: &[Node], alerts: &[Alert], now_ms: u64) -> Vec<
     });
     let mut findings: Vec<Finding> = nodes.iter().filter(is_missing).map(finding).chain(unreachable).collect();
     if findings.is_empty() && !nodes.is_empty() && !nodes.iter().any(has_alert) {
-        findings.push(Finding::ok("nodes", format!("{}, none missing", human::count(nodes.len(), "node"))));
+        let total = human::count(nodes.len(), "node");
+        findings.push(match nodes.iter().filter(|node| node.liveness != Liveness::Alive).count() {
+            0 => Finding::ok("nodes", format!("{total}, none missing")),
+            count => Finding::info("nodes", format!("{total}, {count} suspect or in a planned downtime")),
+        });
     }
     findings
 }
@@ -328,6 +332,7 @@ mod tests {
             "the daemon already reports it"
         );
         assert_finding(&check_nodes(&all[..1], &[], NOW)[0], Level::Ok, "1 node");
+        assert_finding(&check_nodes(&all[2..], &[], NOW)[0], Level::Info, "planned downtime");
         all[0].problem = Some("no other node can open a connection to it".into());
         assert_finding(
             &check_nodes(&all[..1], &[], NOW)[0],

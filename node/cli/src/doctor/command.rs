@@ -12,15 +12,16 @@ use serde::de::DeserializeOwned;
 use smartnode_api_types::client::Client;
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::ops::{self, Call, JsonOperation};
-use smartnode_api_types::types::{Event, List, Liveness, Network, Node, Protocol, Tenant};
-use smartnode_runtime::preflight::clock_is_synced;
+use smartnode_api_types::types::{Event, List, Liveness, Network, Node, Protocol, Role, Tenant};
+use smartnode_runtime::preflight::{AppArmorState, clock_is_synced};
 use smartnode_settings::config::{ADMIN_PORT, DATA_DIR, FABRIC_PORT, LOCK_FILE, NodeArgs, NodeOptions};
 use smartnode_settings::error::{CliError, Exit};
 use tokio::time::timeout;
 
 use crate::doctor::cluster::{self, DaemonState};
 use crate::doctor::firewall::{self, NeededPort};
-use crate::doctor::{Finding, Level, facts, host};
+use crate::doctor::{Finding, Level, addresses, apps, changes, facts, host, probe, sockets};
+use crate::doctor_args::DoctorArgs;
 use crate::flags::Global;
 use crate::lists::list_all;
 use crate::output::{self, Row};
@@ -38,6 +39,8 @@ impl Row for Finding {
     fn cells(&self, _: u64) -> Vec<String> {
         let result = match self.result {
             Level::Ok => "ok",
+            Level::Info => "info",
+            Level::Skipped => "skipped",
             Level::Warning => "warning",
             Level::Problem => "problem",
         };
@@ -68,11 +71,30 @@ struct ClusterInfo {
     published_ports: BTreeSet<NeededPort>,
     /// The text of `/metrics`.
     metrics: String,
+    /// The data that is missing or incomplete, each with the cause.
+    gaps: BTreeSet<String>,
 }
 
 /// Runs `doctor`. Returns exit code 1 if any finding has the level `Problem`.
-pub(crate) async fn run(global: &Global) -> Result<u8, CliError> {
-    let items = collect_findings(global).await;
+pub(crate) async fn run(global: &Global, args: DoctorArgs) -> Result<u8, CliError> {
+    if global.dry_run && (args.probe || args.task.is_some()) {
+        return Err(CliError::new(
+            Exit::Usage,
+            "smartnode doctor --probe does not support --dry-run; nothing was done",
+        ));
+    }
+    if probe::run_helper(global, &args).await? {
+        return Ok(0);
+    }
+    let mut session = Session::new(global.clone());
+    let probed = match session {
+        Ok(ref mut session) if args.probe => Box::pin(probe::run(session, &args)).await?,
+        Err(error) if args.probe => return Err(error),
+        _ => vec![Finding::skipped("probe", "real machines, volumes and connections; use --probe")],
+    };
+    // After the probe, whose machines may cause the first changes to the host.
+    let mut items = inspect(global, session).await;
+    items.extend(probed);
     let is_healthy = items.iter().all(|finding| finding.result != Level::Problem);
     output::print_items(global.output, items)?;
     Ok(if is_healthy { 0 } else { Exit::Failed as u8 })
@@ -80,9 +102,13 @@ pub(crate) async fn run(global: &Global) -> Result<u8, CliError> {
 
 /// Runs all checks: first the host, then the daemon, then the cluster.
 pub(crate) async fn collect_findings(global: &Global) -> Vec<Finding> {
+    inspect(global, Session::new(global.clone())).await
+}
+
+async fn inspect(global: &Global, session: Result<Session, CliError>) -> Vec<Finding> {
     let data_dir = global.place.resolve().map_or_else(|_| DATA_DIR.into(), |(data_dir, _)| data_dir);
     let now_ms = output::now_ms();
-    let (daemon, info, daemon_findings) = match Session::new(global.clone()) {
+    let (daemon, info, daemon_findings) = match session {
         Ok(mut session) => {
             let (daemon, info) = query_daemon(&mut session.client, &data_dir).await;
             let mut daemon_findings = cluster::check_daemon(&daemon, env!("CARGO_PKG_VERSION"), now_ms);
@@ -97,7 +123,9 @@ pub(crate) async fn collect_findings(global: &Global) -> Vec<Finding> {
             (DaemonState::Denied("not checked".into()), ClusterInfo::default(), vec![broken])
         }
     };
-    let mut findings = host_findings(global, &data_dir, &daemon, &info);
+    let mut findings = changes::list(&data_dir);
+    findings.extend(requirement_findings(global, &data_dir));
+    findings.extend(host_findings(global, &data_dir, &daemon, &info));
     findings.extend(daemon_findings);
     if let DaemonState::Running(status) = &daemon {
         findings.push(cluster::check_quorum(status));
@@ -108,6 +136,9 @@ pub(crate) async fn collect_findings(global: &Global) -> Vec<Finding> {
     };
     findings.extend(cluster::check_nodes(&info.nodes, alerts, now_ms));
     findings.extend(super::links::check_links(&info.metrics));
+    findings.extend(info.gaps.iter().map(|gap| Finding::skipped("cluster", gap)));
+    let abandoned = info.tenants.iter().filter(|tenant| probe::is_abandoned(tenant, now_ms));
+    findings.extend(abandoned.map(|tenant| probe::leftover_finding(&tenant.name, "its probe did not finish")));
     findings.extend(cluster::check_versions(&info.nodes));
     findings.extend(cluster::check_identities(&info.nodes, &info.events, now_ms));
     findings.extend(cluster::check_networks(&info.networks));
@@ -130,7 +161,10 @@ async fn route_findings(session: &mut Session) -> Vec<Finding> {
     let mut findings = Vec::new();
     let tenants = list_all(session, ops::ListTenants::at().full_page()).await;
     for tenant in tenants.map(|list| list.items).unwrap_or_default() {
-        let Ok(domains) = list_all(session, ops::ListDomains::at(&tenant.name).full_page()).await else { break };
+        let Ok(domains) = list_all(session, ops::ListDomains::at(&tenant.name).full_page()).await else {
+            findings.push(Finding::skipped("routes", format!("failed to list the domains of {}", tenant.name)));
+            break;
+        };
         findings.extend(super::routes::check_sources(&tenant.name, &domains.items));
         if let Some(problem) = crate::certificate::missing_keys(&domains.items) {
             findings.push(Finding::warning("routes", problem, crate::certificate::MISSING_KEYS_HINT));
@@ -143,6 +177,30 @@ async fn route_findings(session: &mut Session) -> Vec<Finding> {
             ));
         }
     }
+    findings
+}
+
+/// The checks that do not depend on the daemon.
+fn requirement_findings(global: &Global, data_dir: &Path) -> Vec<Finding> {
+    let mut findings = host::check_kernel(&facts::preflight_checks(data_dir));
+    findings.push(host::check_modules(&facts::missing_modules()));
+    findings.push(host::check_devices(facts::missing_devices(), nix::unistd::geteuid().is_root()));
+    findings.extend(host::check_loop_devices(Path::new("/dev/loop-control").exists()));
+    findings.push(host::check_binaries(&facts::missing_binaries(), facts::package_manager()));
+    findings.push(apps::check_ca_bundle(&smartnode_storage::images::service::host_ca_bundles()));
+    findings.extend(apps::check_address_space(&facts::memory_map()));
+    let kvm = NodeOptions::resolve(&global.place, NodeArgs::default()).map(|options| options.kvm).unwrap_or_default();
+    findings.push(host::check_hypervisor(&smartnode_vm::host::probe(kvm)));
+    findings.extend(match facts::measure_syncs(data_dir) {
+        Ok(syncs) => host::check_sync_latency(&syncs, data_dir),
+        Err(error) => {
+            let message = format!("failed to write to {}: {error}", data_dir.display());
+            let is_denied = error.kind() == std::io::ErrorKind::PermissionDenied;
+            Some(if is_denied { Finding::skipped("disk", message) } else { Finding::problem("disk", message, "dmesg") })
+        }
+    });
+    findings.extend(facts::disk_space(data_dir).map(|space| host::check_disk_space(space, data_dir)));
+    findings.extend(smartnode_storage::volumes::count_buffered_volumes(data_dir).map(host::check_btrfs));
     findings
 }
 
@@ -162,32 +220,39 @@ fn host_findings(global: &Global, data_dir: &Path, daemon: &DaemonState, info: &
     if info.nodes.is_empty() {
         peers = facts::saved_peers(data_dir);
     }
-    let mut findings = host::check_kernel(&facts::preflight_checks(data_dir));
-    findings.push(host::check_modules(&facts::missing_modules()));
-    findings.push(host::check_devices(facts::missing_devices()));
-    findings.push(host::check_binaries(&facts::missing_binaries()));
-    findings.push(host::check_hypervisor(&smartnode_vm::host::probe()));
-    findings.extend(host::check_sync_latency(&facts::measure_syncs(data_dir).unwrap_or_default(), data_dir));
-    findings.extend(facts::disk_space(data_dir).map(|space| host::check_disk_space(space, data_dir)));
-    findings.extend(smartnode_storage::volumes::count_buffered_volumes(data_dir).map(host::check_btrfs));
-    findings.push(host::check_clock(clock_is_synced(), parse_metric(&info.metrics, "smartnode_clock_ahead_ms")));
+    let has_live_peer = others().any(|node| node.liveness == Liveness::Alive);
+    let ahead_ms = parse_metric(&info.metrics, "smartnode_clock_ahead_ms").filter(|_| has_live_peer);
+    let mut findings = vec![host::check_clock(clock_is_synced(), ahead_ms)];
     findings.extend(facts::certificate_expiry(data_dir).map(|ends| host::check_certificate(ends, KernelClock.wall())));
     findings.extend(host::check_ports([(listen, "udp"), (admin, "tcp")], &facts::port_owners(listen, admin), is_up));
+    if let DaemonState::Running(status) = daemon
+        && let Ok(advertised) = status.address.parse::<SocketAddr>()
+    {
+        findings.extend(addresses::check_listener(advertised, listen, sockets::is_ipv4_only(listen)));
+        findings.extend(addresses::check_egress(advertised, facts::has_ipv4_default_route(), &info.networks));
+    }
+    let runs_machines =
+        matches!(daemon, DaemonState::Running(it) if it.role != Role::Witness && it.no_machines.is_none());
+    findings.extend(host::check_apparmor(AppArmorState::detect(), runs_machines));
     let mut path_mtus = facts::path_mtus(&peers);
     path_mtus.extend(cluster::reduced_mtus(&info.networks, own_name));
     findings.extend(host::check_mtu(&path_mtus));
-    findings.extend(netvirt::switch::dnat_obstacles().into_iter().map(|cause| Finding::ok("dnat", cause)));
-    // A live peer proves that packets from other nodes arrive.
-    let has_live_peer = others().any(|node| node.liveness == Liveness::Alive);
-    let mut ports =
-        Vec::from_iter((!has_live_peer).then_some(NeededPort { number: listen, protocol: "udp", user: "this node" }));
+    findings.extend(netvirt::switch::dnat_obstacles().into_iter().map(|cause| Finding::info("dnat", cause)));
+    // A live peer does not prove that this port is open, since this node may have opened the connection.
+    let mut ports = vec![NeededPort { number: listen, protocol: "udp", user: "this node" }];
     ports.extend(ingress.into_iter().flatten().map(|number| NeededPort {
         number,
         protocol: "tcp",
         user: "the ingress",
     }));
     ports.extend(&info.published_ports);
-    findings.extend(netvirt::switch::inspect_firewall().iter().flat_map(|ruleset| firewall::check(ruleset, &ports)));
+    match netvirt::switch::inspect_firewall() {
+        Some(ruleset) => findings.extend(firewall::check(&ruleset, &ports)),
+        None => findings.push(Finding::skipped("firewall", "failed to read the rules, which requires root and nft")),
+    }
+    if matches!(daemon, DaemonState::Stopped | DaemonState::Unresponsive(_) | DaemonState::Denied(_)) {
+        findings.push(Finding::skipped("firewall", "published ports, which only the daemon can list"));
+    }
     findings
 }
 
@@ -197,14 +262,18 @@ async fn query_daemon(client: &mut Client, data_dir: &Path) -> (DaemonState, Clu
         Ok(status) => status,
         Err(failure) => return (classify_failure(&failure, data_dir), ClusterInfo::default()),
     };
+    let mut fetcher = Fetcher { client, gaps: BTreeSet::new() };
+    let tenants = fetcher.items("tenants", ops::ListTenants::at().full_page()).await;
+    let metrics = fetcher.client.call_text(ops::GetMetrics::at()).await;
     let info = ClusterInfo {
-        nodes: fetch_items(client, ops::ListNodes::at().full_page()).await,
-        networks: fetch_networks(client).await,
-        tenants: fetch_items(client, ops::ListTenants::at().full_page()).await,
-        tokens: fetch_items(client, ops::ListApiTokens::at().full_page()).await,
-        published_ports: fetch_published_ports(client).await,
-        events: fetch_events(client).await,
-        metrics: client.call_text(ops::GetMetrics::at()).await.unwrap_or_default(),
+        nodes: fetcher.items("nodes", ops::ListNodes::at().full_page()).await,
+        networks: fetcher.networks(&tenants).await,
+        tokens: fetcher.items("tokens", ops::ListApiTokens::at().full_page()).await,
+        published_ports: fetcher.published_ports(&tenants).await,
+        events: fetch_events(fetcher.client).await,
+        metrics: fetcher.or_gap("links and clock skew", metrics).unwrap_or_default(),
+        tenants,
+        gaps: fetcher.gaps,
     };
     (DaemonState::Running(Box::new(status)), info)
 }
@@ -222,49 +291,65 @@ fn classify_failure(failure: &Failure, data_dir: &Path) -> DaemonState {
     }
 }
 
-/// Fetches the first page of a list. Returns no items if the request fails.
-async fn fetch_items<T>(client: &mut Client, call: Call<impl JsonOperation<Output = List<T>>>) -> Vec<T> {
-    client.call(call).await.map(|list| list.items).unwrap_or_default()
+/// Fetches cluster data, and records the parts that are missing.
+struct Fetcher<'a> {
+    client: &'a mut Client,
+    gaps: BTreeSet<String>,
 }
 
-/// Fetches the ports that machines publish for other hosts.
-async fn fetch_published_ports(client: &mut Client) -> BTreeSet<NeededPort> {
-    /// No further tenant is listed after this many machines.
-    const MACHINES_MAX: usize = 2_000;
-    let mut machines = vec![];
-    for tenant in fetch_items(client, ops::ListTenants::at().full_page()).await {
-        if machines.len() < MACHINES_MAX {
-            machines.extend(fetch_items(client, ops::ListMachines::at(&tenant.name).full_page()).await);
-        }
+impl Fetcher<'_> {
+    fn or_gap<T>(&mut self, subject: &str, result: Result<T, Failure>) -> Option<T> {
+        self.gaps.extend(result.as_ref().err().map(|failure| format!("{subject}: {}", failure.refusal.message)));
+        result.ok()
     }
-    let is_loopback = |ip: &str| ip.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
-    let published = machines.iter().flat_map(|machine| &machine.spec.publish);
-    let ports = published.filter(|port| !port.ip.as_deref().is_some_and(is_loopback)).map(|port| {
-        let protocol = if matches!(port.protocol, Protocol::Udp) { "udp" } else { "tcp" };
-        NeededPort { number: port.host_port, protocol, user: "a published port" }
-    });
-    ports.collect()
-}
 
-/// Fetches up to [`NETWORKS_MAX`] networks across all tenants, including each network's per-node status.
-async fn fetch_networks(client: &mut Client) -> Vec<Network> {
-    let mut all = vec![];
-    for tenant in fetch_items(client, ops::ListTenants::at().full_page()).await {
-        let remaining = NETWORKS_MAX - all.len();
-        for network in
-            fetch_items(client, ops::ListNetworks::at(&tenant.name).with(ops::ListOptions::LIMIT, NETWORKS_MAX as u32))
-                .await
-                .into_iter()
-                .take(remaining)
-        {
-            let result = client.call(ops::GetNetwork::at(&tenant.name, &network.name)).await;
-            all.extend(result.ok().map(|response| response.item));
+    /// Fetches the first page of a list.
+    async fn items<T>(&mut self, subject: &str, call: Call<impl JsonOperation<Output = List<T>>>) -> Vec<T> {
+        let result = self.client.call(call).await;
+        let Some(list) = self.or_gap(subject, result) else { return Vec::new() };
+        if list.next_cursor.is_some() {
+            self.gaps.insert(format!("{subject} after the first {}", list.items.len()));
         }
-        if all.len() >= NETWORKS_MAX {
-            break;
-        }
+        list.items
     }
-    all
+
+    /// Fetches the ports that machines publish for other hosts.
+    async fn published_ports(&mut self, tenants: &[Tenant]) -> BTreeSet<NeededPort> {
+        /// No further tenant is listed after this many machines.
+        const MACHINES_MAX: usize = 2_000;
+        let mut machines = vec![];
+        for tenant in tenants {
+            if machines.len() >= MACHINES_MAX {
+                self.gaps.insert(format!("ports of machines after the first {}", machines.len()));
+                break;
+            }
+            machines.extend(self.items("ports of machines", ops::ListMachines::at(&tenant.name).full_page()).await);
+        }
+        let is_loopback = |ip: &str| ip.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+        let published = machines.iter().flat_map(|machine| &machine.spec.publish);
+        let ports = published.filter(|port| !port.ip.as_deref().is_some_and(is_loopback)).map(|port| {
+            let protocol = if matches!(port.protocol, Protocol::Udp) { "udp" } else { "tcp" };
+            NeededPort { number: port.host_port, protocol, user: "a published port" }
+        });
+        ports.collect()
+    }
+
+    /// Fetches up to [`NETWORKS_MAX`] networks, including each network's per-node status.
+    async fn networks(&mut self, tenants: &[Tenant]) -> Vec<Network> {
+        let (mut all, mut requests) = (vec![], 0);
+        for tenant in tenants {
+            for network in self.items("networks", ops::ListNetworks::at(&tenant.name).full_page()).await {
+                if requests == NETWORKS_MAX {
+                    self.gaps.insert(format!("networks after the first {NETWORKS_MAX}"));
+                    return all;
+                }
+                requests += 1;
+                let result = self.client.call(ops::GetNetwork::at(&tenant.name, &network.name)).await;
+                all.extend(self.or_gap("networks", result).map(|response| response.item));
+            }
+        }
+        all
+    }
 }
 
 /// The events that the daemon has stored.

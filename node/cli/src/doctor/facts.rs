@@ -3,7 +3,7 @@
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{SocketAddr, UdpSocket};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -23,8 +23,16 @@ const MODULES: [(&str, &str); 3] = [
     ("nf_tables", "/sys/module/nf_tables"),
     ("br_netfilter", "/proc/sys/net/bridge"),
 ];
-/// External binaries that a node needs.
-const REQUIRED_BINARIES: [&str; 2] = ["nft", "modprobe"];
+/// Further modules for networks and volumes. If they are built in, only the kernel's module lists show them.
+const LISTED_MODULES: [&str; 7] = ["veth", "nft_ct", "nft_nat", "nft_masq", "nft_chain_nat", "loop", "ext4"];
+/// External binaries that a node needs, each with its package.
+pub(crate) const REQUIRED_BINARIES: [(&str, &str); 5] = [
+    ("nft", "nftables"),
+    ("modprobe", "kmod"),
+    ("mkfs.ext4", "e2fsprogs"),
+    ("e2fsck", "e2fsprogs"),
+    ("resize2fs", "e2fsprogs"),
+];
 /// Maximum number of fsync calls to time.
 const SYNC_SAMPLES: usize = 8;
 /// The fsync measurement stops early once it has taken this long.
@@ -62,10 +70,10 @@ fn existing_ancestor(directory: &Path) -> PathBuf {
     directory.ancestors().find(|it| it.is_dir()).unwrap_or(Path::new("/")).to_owned()
 }
 
-/// Checks that the kernel can run machines. Also checks the data directory, if it exists.
+/// Checks that the kernel can run machines. Also checks the file system of the data directory.
 pub(crate) fn preflight_checks(data_dir: &Path) -> Vec<Check> {
     match std::env::current_exe() {
-        Ok(program) if data_dir.is_dir() => preflight_in(data_dir, &program).checks,
+        Ok(program) => preflight_in(data_dir, &program).checks,
         _ => preflight().checks,
     }
 }
@@ -89,7 +97,13 @@ pub(crate) fn missing_modules() -> (Vec<&'static str>, LoadableModules) {
     let listed = lists.map(Result::unwrap_or_default).concat();
     let is_missing =
         |(name, marker): &(&str, &str)| !Path::new(marker).exists() && !listed.contains(&format!("/{name}.ko"));
-    (MODULES.into_iter().filter(is_missing).map(|(name, _)| name).collect(), loadable)
+    let mut missing: Vec<_> = MODULES.into_iter().filter(is_missing).map(|(name, _)| name).collect();
+    if loadable == LoadableModules::RunningKernel {
+        missing.extend(
+            LISTED_MODULES.into_iter().filter(|name| is_missing(&(*name, format!("/sys/module/{name}").as_str()))),
+        );
+    }
+    (missing, loadable)
 }
 
 /// If the host cannot create TAP devices, returns a message of the form `problem: fix`.
@@ -100,11 +114,24 @@ pub(crate) fn missing_devices() -> Option<&'static str> {
 }
 
 pub(crate) fn missing_binaries() -> Vec<&'static str> {
-    let is_missing = |program: &&str| {
-        let started = Command::new(fabric::find_binary(program)).arg("--version").stdin(Stdio::null()).output();
-        started.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
-    };
-    REQUIRED_BINARIES.into_iter().filter(is_missing).collect()
+    REQUIRED_BINARIES.into_iter().map(|(name, _)| name).filter(|name| !is_installed(name)).collect()
+}
+
+fn is_installed(binary: &str) -> bool {
+    fabric::find_binary(binary).is_absolute()
+}
+
+pub(crate) fn package_manager() -> &'static str {
+    ["apt", "dnf", "zypper"].into_iter().find(|name| is_installed(name)).unwrap_or("apt")
+}
+
+pub(crate) fn memory_map() -> String {
+    fs::read_to_string("/proc/self/maps").unwrap_or_default()
+}
+
+pub(crate) fn has_ipv4_default_route() -> bool {
+    let routes = fs::read_to_string("/proc/net/route").unwrap_or_default();
+    routes.lines().any(|line| line.split_whitespace().nth(1) == Some("00000000"))
 }
 
 /// Counts this host's IP addresses, excluding loopback, IPv6 link-local and those on smartnode's own interfaces.
@@ -122,12 +149,11 @@ pub(crate) fn routable_address_count() -> usize {
 /// The kernel's path MTU to each peer. Sends no packets.
 pub(crate) fn path_mtus(peers: &[(String, SocketAddr)]) -> Vec<(String, u32)> {
     let mtu = |to: SocketAddr| {
-        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
+        let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
         socket.connect(to).ok()?;
         u32::try_from(getsockopt(&socket, sockopt::IpMtu).ok()?).ok()
     };
-    let peers = peers.iter().filter(|(_, address)| address.is_ipv4());
-    peers.filter_map(|(name, address)| Some((name.clone(), mtu(*address)?))).collect()
+    peers.iter().filter_map(|(name, address)| Some((name.clone(), mtu(*address)?))).collect()
 }
 
 /// Reads the peer addresses that the daemon saved in order to reconnect after a restart.
@@ -201,7 +227,7 @@ mod tests {
     fn loopback_has_a_large_mtu() {
         let found =
             path_mtus(&[("n1".into(), ([127, 0, 0, 1], 7420).into()), ("n2".into(), "[::1]:7420".parse().unwrap())]);
-        assert_eq!(found.len(), 1);
+        assert_eq!(found.len(), 1 + usize::from(UdpSocket::bind("[::1]:0").is_ok()));
         assert!(found[0].1 >= 1_280, "{found:?}");
     }
 }

@@ -21,11 +21,12 @@ pub(super) fn check(ruleset: &Ruleset, ports: &[NeededPort]) -> Vec<Finding> {
     let mut findings = vec![];
     for chain in ruleset.denying_forwarding() {
         let name = chain.name();
-        let ok = |state: &str| Finding::ok("firewall", format!("{name} drops forwarded traffic by default; {state}"));
+        let info =
+            |state: &str| Finding::info("firewall", format!("{name} drops forwarded traffic by default; {state}"));
         findings.push(if chain.has_exception() {
-            ok("machines have an exception, and the rules before it apply to them")
+            info("machines have an exception, and the rules before it apply to them")
         } else if chain.is_auto_configured() && !ruleset.has_networks {
-            ok("this node adds exceptions for its networks once it has any")
+            info("this node adds exceptions for its networks once it has any")
         } else {
             let message = format!("{name} drops outbound traffic from machines");
             Finding::warning("firewall", message, chain.forwarding_command())
@@ -49,8 +50,9 @@ pub(super) fn check(ruleset: &Ruleset, ports: &[NeededPort]) -> Vec<Finding> {
         let hint = "repeat each rule for forwarded traffic: ufw route deny to ADDRESS";
         findings.push(Finding::warning("firewall", message, hint));
     }
-    if findings.iter().all(|finding| finding.result == Level::Ok) {
-        findings.push(Finding::ok("firewall", "no conflicting firewall rules"));
+    if findings.iter().all(|finding| finding.result == Level::Info) {
+        let message = "no conflicting default policy or final rule; to test the other rules, use --probe";
+        findings.push(Finding::ok("firewall", message));
     }
     findings
 }

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use fabric::human;
 use fabric::limits::CLOCK_SKEW_MAX;
-use smartnode_runtime::preflight::{Check, PRIVILEGE_CHECK};
+use smartnode_runtime::preflight::{AppArmorState, Check, PRIVILEGE_CHECK};
 use smartnode_storage::space::{DiskSpace, watermarks};
 
 use super::Finding;
-use super::facts::{CertificateExpiry, LoadableModules};
+use super::facts::{CertificateExpiry, LoadableModules, REQUIRED_BINARIES};
 
 /// Warning threshold for fsync latency, which delays every cluster write.
 const SYNC_SLOW: Duration = Duration::from_millis(50);
@@ -45,25 +45,29 @@ pub(crate) fn check_kernel(checks: &[Check]) -> Vec<Finding> {
 pub(crate) fn check_modules((missing, loadable): &(Vec<&'static str>, LoadableModules)) -> Finding {
     let names = missing.join(", ");
     match loadable {
-        _ if missing.is_empty() => Finding::ok("modules", "all network kernel modules are available"),
+        LoadableModules::RunningKernel if missing.is_empty() => {
+            Finding::ok("modules", "the kernel modules for bridges, NAT and volumes are installed")
+        }
+        _ if missing.is_empty() => Finding::skipped("modules", "the running kernel has no module list; use --probe"),
         LoadableModules::RunningKernel => {
-            let message = format!("missing kernel modules required for networks: {names}");
-            Finding::problem("modules", message, "apt install linux-modules-extra-$(uname -r)")
+            let next = "install linux-modules-extra-$(uname -r) on Ubuntu, or kernel-modules-extra on Fedora and RHEL";
+            Finding::problem("modules", format!("missing kernel modules: {names}"), next)
         }
         LoadableModules::OtherKernels => {
             let message = format!("cannot load {names} until the host reboots into its upgraded kernel");
             Finding::problem("modules", message, "systemctl reboot")
         }
         LoadableModules::None => {
-            Finding::ok("modules", format!("this kernel has no loadable modules; {names} may be built in"))
+            Finding::skipped("modules", format!("this kernel has no loadable modules; {names} may be built in"))
         }
     }
 }
 
 /// Checks the devices that networks need. `missing` has the form `problem: fix`.
-pub(crate) fn check_devices(missing: Option<&str>) -> Finding {
+pub(crate) fn check_devices(missing: Option<&str>, is_root: bool) -> Finding {
     match missing.map(|missing| missing.split_once(": ").unwrap_or((missing, "ls -l /dev/net/tun"))) {
-        None => Finding::ok("devices", "all required network devices are available"),
+        None if is_root => Finding::ok("devices", "/dev/net/tun is available"),
+        None => Finding::skipped("devices", "opening /dev/net/tun may require root"),
         Some((problem, next)) => Finding::problem(
             "devices",
             format!("{problem}; machine networking is unavailable, and some machines cannot start"),
@@ -72,16 +76,38 @@ pub(crate) fn check_devices(missing: Option<&str>) -> Finding {
     }
 }
 
+pub(crate) fn check_loop_devices(has_control: bool) -> Option<Finding> {
+    let message = "this host has no /dev/loop-control, so machines cannot use volumes";
+    (!has_control).then(|| Finding::warning("devices", message, "modprobe loop"))
+}
+
 /// Checks the external binaries that a node needs.
-pub(crate) fn check_binaries(missing: &[&'static str]) -> Finding {
-    match missing {
-        [] => Finding::ok("programs", "nft and modprobe are installed"),
-        // modprobe is only needed if a kernel module must be loaded.
-        ["modprobe"] => Finding::warning("programs", "modprobe is not installed", "apt install kmod"),
-        _ => {
-            let message = format!("missing binaries required for networks: {}", missing.join(", "));
-            Finding::problem("programs", message, "apt install nftables kmod")
-        }
+pub(crate) fn check_binaries(missing: &[&'static str], package_manager: &str) -> Finding {
+    if missing.is_empty() {
+        return Finding::ok("programs", format!("installed: {}", REQUIRED_BINARIES.map(|(name, _)| name).join(", ")));
+    }
+    let needed = REQUIRED_BINARIES.into_iter().filter(|(name, _)| missing.contains(name));
+    let mut packages: Vec<_> = needed.map(|(_, package)| package).collect();
+    packages.dedup();
+    let message = format!("not installed: {}", missing.join(", "));
+    let next = format!("{package_manager} install {}", packages.join(" "));
+    // The others are needed only for volumes, or if a kernel module must be loaded.
+    match missing.contains(&"nft") {
+        true => Finding::problem("programs", message, next),
+        false => Finding::warning("programs", message, next),
+    }
+}
+
+pub(crate) fn check_apparmor(state: AppArmorState, runs_machines: bool) -> Option<Finding> {
+    let risk = |state: &str| format!("the profile for machines is {state}, so the host's profiles may restrict them");
+    match state {
+        AppArmorState::NotNeeded => None,
+        AppArmorState::Loaded => Some(Finding::ok("apparmor", "the profile for machines is loaded")),
+        AppArmorState::Unknown => Some(Finding::skipped("apparmor", "listing profiles requires root and securityfs")),
+        AppArmorState::Disabled => Some(Finding::info("apparmor", risk("disabled"))),
+        AppArmorState::NotLoaded => runs_machines.then(|| {
+            Finding::warning("apparmor", risk("not loaded"), "install the apparmor package, and restart the daemon")
+        }),
     }
 }
 
@@ -90,15 +116,20 @@ pub(crate) fn check_hypervisor(probe: &smartnode_vm::host::Probe) -> Finding {
     if let Some((major, minor)) = probe.outdated_qemu {
         let message =
             format!("virtual machines: unavailable (found QEMU {major}.{minor}, but 7.2 or later is required)");
-        return Finding::ok("guests", message);
+        return Finding::info("guests", message);
     }
     let support = match &probe.hypervisor {
         None => "unavailable (requires x86-64 and `apt install qemu-system-x86 qemu-utils ovmf`)".to_owned(),
-        Some(it) if it.has_kvm => it.to_string(),
-        Some(it) if probe.timed_out => format!("{it}. The KVM probe timed out; the daemon retries it periodically"),
-        Some(it) => format!("{it}. VMs will be slow, since KVM is missing or failed to boot a kernel from /boot"),
+        Some(it) => match probe.kvm_unavailable {
+            Some(cause) => format!("{it}. VMs will be slow: {}", cause.describe()),
+            None => it.to_string(),
+        },
     };
-    Finding::ok("guests", format!("virtual machines: {support}"))
+    let message = format!("virtual machines: {support}");
+    match probe.hypervisor.as_ref().is_some_and(|it| it.has_kvm) {
+        true => Finding::ok("guests", message),
+        false => Finding::info("guests", message),
+    }
 }
 
 /// Reports how volumes on btrfs are written. `buffered` is the number of volume files without the NOCOW attribute.
@@ -156,7 +187,7 @@ pub(crate) fn check_certificate(expiry: CertificateExpiry, now: Duration) -> Fin
         }
         (_, true) => {
             let message = format!(
-                "the certificate expires in {} and was not renewed, since no voter was reachable",
+                "the certificate expires in {} and was not renewed; the daemon must run and reach a voter",
                 human::duration(left)
             );
             Finding::warning("certificate", message, "smartnode status")
@@ -181,17 +212,20 @@ pub(crate) fn check_clock(is_synced: Option<bool>, ahead_ms: Option<i64>) -> Fin
         (Some(false), _) => Finding::warning("clock", "the clock is not synchronized with NTP", ENABLE_NTP),
         (_, Some(_)) => Finding::ok("clock", "in sync with the other nodes"),
         (Some(true), None) => Finding::ok("clock", "synchronized"),
-        (None, None) => Finding::ok("clock", "not checked: no other node's clock is available for comparison"),
+        (None, None) => Finding::skipped("clock", "no other node's clock is available for comparison"),
     }
 }
 
-/// Checks the node's ports for conflicts. If `daemon_is_up`, a port in use is assumed to belong to the local daemon.
+/// Checks the node's ports for conflicts.
 pub(crate) fn check_ports(ports: [(u16, &str); 2], holders: &[Option<String>; 2], daemon_is_up: bool) -> Vec<Finding> {
     let finding = |((port, protocol), holder): ((u16, &str), &Option<String>)| {
         let name = format!("{port}/{protocol}");
         let flag = if protocol == "udp" { "--listen 0.0.0.0" } else { "--admin-listen 127.0.0.1" };
         match holder {
-            Some(_) if daemon_is_up => Finding::ok("ports", format!("{name} is in use by this node")),
+            Some(holder) if daemon_is_up && holder.starts_with("smartnode") => {
+                Finding::ok("ports", format!("{name} is in use by {holder}"))
+            }
+            Some(holder) if daemon_is_up => Finding::info("ports", format!("{name} is in use by {holder}")),
             Some(holder) => Finding::problem(
                 "ports",
                 format!("{name} is in use by {holder}"),
@@ -218,7 +252,7 @@ pub(crate) fn check_mtu(path_mtus: &[(String, u32)]) -> Option<Finding> {
             let create = format!("smartnode network create NAME --mtu {}", smallest - 100);
             Finding::warning("mtu", format!("{message}, so full-size packets between machines are fragmented"), create)
         }
-        _ => Finding::ok("mtu", format!("path MTU to the other nodes is {smallest}")),
+        _ => Finding::ok("mtu", format!("the smallest known path MTU to another node is {smallest}")),
     })
 }
 
@@ -230,7 +264,7 @@ mod tests {
     fn assert_finding(finding: &Finding, result: Level, expected: &str) {
         let text = format!("{} {}", finding.message, finding.next.as_deref().unwrap_or_default());
         assert!(finding.result == result && text.contains(expected), "{expected:?} in {finding:?}");
-        assert_eq!(finding.next.is_none(), result == Level::Ok, "{finding:?}");
+        assert_eq!(finding.next.is_some(), matches!(result, Level::Warning | Level::Problem), "{finding:?}");
     }
 
     const DATA: &str = "/var/lib/smartnode";
@@ -251,7 +285,7 @@ mod tests {
         assert_finding(
             &check_modules(&(vec!["tun"], LoadableModules::RunningKernel)),
             Level::Problem,
-            "missing kernel modules required for networks: tun",
+            "missing kernel modules: tun",
         );
         assert_finding(
             &check_modules(&(vec!["tun", "bridge"], LoadableModules::OtherKernels)),
@@ -260,18 +294,19 @@ mod tests {
         );
         assert_finding(
             &check_modules(&(vec!["nf_tables"], LoadableModules::None)),
-            Level::Ok,
+            Level::Skipped,
             "nf_tables may be built in",
         );
-        assert_finding(&check_devices(None), Level::Ok, "");
+        assert_finding(&check_devices(None, true), Level::Ok, "");
+        assert_finding(&check_devices(None, false), Level::Skipped, "root");
         assert_finding(
-            &check_devices(Some("this host has no /dev/net/tun: mknod")),
+            &check_devices(Some("this host has no /dev/net/tun: mknod"), true),
             Level::Problem,
             "networking is unavailable, and some machines cannot start mknod",
         );
-        assert_finding(&check_binaries(&[]), Level::Ok, "nft");
-        assert_finding(&check_binaries(&["nft"]), Level::Problem, "apt install nftables");
-        assert_finding(&check_binaries(&["modprobe"]), Level::Warning, "kmod");
+        assert_finding(&check_binaries(&[], "apt"), Level::Ok, "nft");
+        assert_finding(&check_binaries(&["nft"], "apt"), Level::Problem, "apt install nftables");
+        assert_finding(&check_binaries(&["modprobe", "e2fsck"], "dnf"), Level::Warning, "dnf install kmod e2fsprogs");
     }
 
     #[test]
@@ -303,7 +338,7 @@ mod tests {
         assert_finding(&check_clock(Some(false), Some(-12)), Level::Warning, "not synchronized");
         assert_finding(&check_clock(None, Some(-5_000)), Level::Warning, "5.0s behind");
         assert_finding(&check_clock(Some(true), Some(3_600_000)), Level::Problem, "1h 0m ahead of");
-        assert_finding(&check_clock(None, None), Level::Ok, "");
+        assert_finding(&check_clock(None, None), Level::Skipped, "");
     }
 
     #[test]
@@ -319,7 +354,8 @@ mod tests {
         );
         let found = check_ports(own, &nginx, true);
         assert_eq!(found.len(), 1, "the other one is not to be seen from here");
-        assert_finding(&found[0], Level::Ok, "7421/tcp is in use by this node");
+        assert_finding(&found[0], Level::Info, "7421/tcp is in use by nginx");
+        assert_finding(&check_ports(own, &[None, Some("smartnode (pid 7)".into())], true)[0], Level::Ok, "pid 7");
     }
 
     #[test]

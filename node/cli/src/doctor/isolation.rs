@@ -45,7 +45,11 @@ pub(crate) fn check_tenants(tenants: &[Tenant], default_is_shared: bool) -> Opti
 pub(crate) fn check_host(setting: impl Fn(&str) -> Option<String>, addresses: usize, has_aead: bool) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (name, min, resource) in SHARED_KERNEL_TABLES {
-        if let Some(size) = setting(name).and_then(|size| size.parse::<u64>().ok()).filter(|size| *size < min) {
+        let Some(size) = setting(name).and_then(|size| size.parse::<u64>().ok()) else {
+            findings.push(Finding::skipped("walls", format!("failed to read {name}")));
+            continue;
+        };
+        if size < min {
             let message = format!("{name} is {size}, so one tenant can use up all {resource}");
             findings.push(Finding::warning(
                 "walls",
@@ -85,7 +89,9 @@ mod tests {
     #[test]
     fn reports_small_tables_many_addresses_and_unrestricted_tenants() {
         assert_eq!(check_host(|_| Some("4194304".into()), 16, false)[0].result, Level::Ok);
-        let found = check_host(|name| (name == "kernel.pid_max").then(|| "32768".into()), 20, true);
+        assert!(check_host(|_| None, 1, false).iter().all(|finding| finding.result == Level::Skipped));
+        let found =
+            check_host(|name| Some(if name == "kernel.pid_max" { "32768" } else { "4194304" }.into()), 20, true);
         assert!(found.len() == 3 && found[0].message.starts_with("kernel.pid_max is 32768"), "{found:?}");
         let tenant = |(name, guarded): (&str, bool)| {
             let fields =

@@ -2,8 +2,11 @@
 //!
 //! [`facts`] inspects this host, and [`command`] queries the daemon. Findings are pure functions of that data: [`host`]
 //! for the host, [`cluster`] for the cluster. [`redact`] removes secrets from data to be shared. Nothing here makes
-//! repairs: a node repairs what it can on its own.
+//! repairs: a node repairs what it can on its own. Only [`probe`] changes the cluster, and only temporarily.
 
+mod addresses;
+mod apps;
+mod changes;
 pub(crate) mod cluster;
 pub(crate) mod command;
 pub(crate) mod facts;
@@ -11,6 +14,7 @@ mod firewall;
 pub(crate) mod host;
 mod isolation;
 mod links;
+mod probe;
 pub(crate) mod redact;
 mod routes;
 mod sockets;
@@ -21,7 +25,12 @@ use serde::Serialize;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Level {
+    /// Checked, and healthy.
     Ok,
+    /// A fact that is neither healthy nor unhealthy.
+    Info,
+    /// Not checked.
+    Skipped,
     /// Works, but is degraded or may fail soon.
     Warning,
     /// Something does not work.
@@ -44,6 +53,14 @@ pub(crate) struct Finding {
 impl Finding {
     pub(crate) fn ok(check: &'static str, message: impl Into<String>) -> Self {
         Finding { check, result: Level::Ok, message: message.into(), next: None }
+    }
+
+    pub(crate) fn info(check: &'static str, message: impl Into<String>) -> Self {
+        Finding { result: Level::Info, ..Finding::ok(check, message) }
+    }
+
+    pub(crate) fn skipped(check: &'static str, cause: impl std::fmt::Display) -> Self {
+        Finding { result: Level::Skipped, ..Finding::ok(check, format!("not checked: {cause}")) }
     }
 
     pub(crate) fn warning(check: &'static str, message: impl Into<String>, next: impl Into<String>) -> Self {

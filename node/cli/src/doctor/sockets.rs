@@ -35,6 +35,14 @@ pub(crate) fn port_owner(protocol: Protocol, port: u16) -> Option<String> {
     Some(socket_owner(inode).unwrap_or_else(|| "another process".into()))
 }
 
+/// Whether a UDP port is bound, but not for IPv6.
+pub(crate) fn is_ipv4_only(port: u16) -> bool {
+    let is_bound = |path: &str| {
+        !listening_inodes(&fs::read_to_string(path).unwrap_or_default(), port, Protocol::Udp.listen_state()).is_empty()
+    };
+    is_bound("/proc/net/udp") && !is_bound("/proc/net/udp6")
+}
+
 /// Inodes of the sockets that listen at a port.
 fn listening_inodes(listing: &str, port: u16, state: &str) -> Vec<u64> {
     let port = format!("{port:04X}");

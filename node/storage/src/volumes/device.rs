@@ -113,7 +113,9 @@ impl Device {
         if let Some(device) = Self::find_attached(image, &meta)? {
             return Ok(device);
         }
-        let control = OpenOptions::new().read(true).write(true).open("/dev/loop-control")?;
+        let control = OpenOptions::new().read(true).write(true).open("/dev/loop-control").map_err(|error| {
+            io::Error::other(format!("volumes need the kernel module loop (modprobe loop): /dev/loop-control: {error}"))
+        })?;
         for _ in 0..ATTACH_ATTEMPTS {
             let number = ioctl::<u8>(&control, LOOP_CTL_GET_FREE, None)?;
             let device = Self::open(number, true)?;

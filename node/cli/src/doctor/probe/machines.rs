@@ -1,0 +1,101 @@
+//! Starts the probe's machines, and runs tasks in them. Each runs its own node's binary on an almost empty image, so
+//! the probe needs no registry and works across architectures.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use smartnode_api_types::client::Body;
+use smartnode_api_types::frames::ExecFrame;
+use smartnode_api_types::ops;
+use smartnode_api_types::types::Node;
+use smartnode_settings::error::{CliError, Exit, Result};
+use smartnode_storage::images::service::OWN_BINARY_LINK;
+
+use super::task::{Action, LIFETIME, Outcome, SERVER_PORT, Task};
+use crate::session::Session;
+use crate::waiting::wait_for_machine;
+
+/// The name of the image, the network and the volume.
+pub(super) const RESOURCE: &str = "probe";
+const OUTPUT_BYTES_MAX: usize = 4 << 10;
+/// Added to `--timeout` for the pauses between a task's connections.
+const TASK_MARGIN: Duration = Duration::from_secs(10);
+
+fn archive(files: &[(&str, &[u8])]) -> io::Result<Vec<u8>> {
+    let mut builder = tar::Builder::new(Vec::new());
+    for (path, content) in files {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(content.len() as u64);
+        header.set_mode(0o644);
+        header.set_uid(0);
+        header.set_gid(0);
+        builder.append_data(&mut header, path, *content)?;
+    }
+    builder.into_inner()
+}
+
+/// Imports the image, in the format of `docker save`.
+pub(super) async fn import_image(session: &mut Session) -> Result<()> {
+    let layer = archive(&[("etc/nsswitch.conf", b"hosts: dns\n".as_slice())])?;
+    let mut digest = "sha256:".to_owned();
+    digest.extend(ring::digest::digest(&ring::digest::SHA256, &layer).as_ref().iter().map(|it| format!("{it:02x}")));
+    let config = json!({ "os": "linux", "rootfs": { "type": "layers", "diff_ids": [digest] } }).to_string();
+    let manifest = json!([{ "Config": "config.json", "RepoTags": [], "Layers": ["layer.tar"] }]).to_string();
+    let files = [("manifest.json", manifest.as_bytes()), ("config.json", config.as_bytes()), ("layer.tar", &layer[..])];
+    let call = ops::ImportImage::at(session.tenant()).with(ops::ImportImageQuery::NAME, RESOURCE);
+    session.client.call_upload(call, Body::from(archive(&files)?)).await?;
+    Ok(())
+}
+
+/// The part of a spec that connects a machine to the network and publishes its server.
+///
+/// The port is bound to one address. If it were published on all, each machine's own node would serve it, and no
+/// connection would pass another host's firewall.
+pub(super) fn published_at(address: SocketAddr) -> Value {
+    json!({
+        "networks": [{ "network": RESOURCE }],
+        "publish": [{ "ip": address.ip().to_string(), "host_port": address.port(), "machine_port": SERVER_PORT }],
+    })
+}
+
+/// Starts a server that responds with the tenant's name. `spec` has the fields that differ between machines.
+pub(super) async fn start(session: &mut Session, name: &str, node: &Node, mut spec: Value) -> Result<()> {
+    let task = Task { action: Action::Serve { reply: session.tenant().to_owned() }, timeout: LIFETIME };
+    spec["image"] = json!(RESOURCE);
+    spec["engine"] = json!(true);
+    spec["command"] = json!(["doctor", "--task", json!(task).to_string()]);
+    spec["node"] = json!(node.name);
+    spec["restart"] = json!("never");
+    spec["stop_signal"] = json!("SIGKILL");
+    spec["cpu_millis"] = json!(50);
+    spec["memory_bytes"] = json!(32 << 20);
+    let body = json!({ "name": name, "spec": spec });
+    session.write_no_response(ops::CreateMachine::at(session.tenant()).partial_body(&body)).await?;
+    wait_for_machine(session, name, "running").await.map(drop)
+}
+
+/// Fails only if the task could not run.
+pub(super) async fn run_task(session: &Session, machine: &str, action: Action) -> Result<Outcome> {
+    let task = Task { action, timeout: session.global.timeout / 4 };
+    let body = json!({ "argv": [OWN_BINARY_LINK, "doctor", "--task", json!(task).to_string()] });
+    let failed = |cause: &str| CliError::new(Exit::Failed, format!("failed to run the test: {}", cause.trim()));
+    let run = async {
+        let mut client = session.client.duplicate();
+        let mut stream = client.call_upgrade(ops::Exec::at(session.tenant(), machine).partial_body(&body)).await?;
+        let mut output = Vec::new();
+        while output.len() <= OUTPUT_BYTES_MAX {
+            match ExecFrame::read(&mut stream).await? {
+                Some(ExecFrame::Stdout(bytes) | ExecFrame::Stderr(bytes)) => output.extend(bytes),
+                Some(ExecFrame::Failed(cause)) => return Err(failed(&cause)),
+                Some(ExecFrame::Exit(code)) if output.is_empty() => return Err(failed(&format!("exit code {code}"))),
+                None => return Err(failed("the connection to the machine closed")),
+                Some(_) => break,
+            }
+        }
+        serde_json::from_slice::<Outcome>(&output).map_err(|_| failed(&String::from_utf8_lossy(&output)))
+    };
+    let limit = session.global.timeout.saturating_add(TASK_MARGIN);
+    tokio::time::timeout(limit, run).await.map_err(|_| failed("timed out"))?
+}
