@@ -326,12 +326,9 @@ impl VolumeDir {
             self.remove(DIRTY)?;
             // The file is sparse: its zeros need not be written, now or later.
             let options = "nodiscard,lazy_itable_init=1,lazy_journal_init=1";
-            run_tool(
-                "mkfs.ext4",
-                &["-q", "-F", "-b", "4096", "-m", "0", "-e", "remount-ro", "-E", options],
-                &path,
-                &[0],
-            )?;
+            let layout = ["-b", "4096", "-I", "256", "-m", "0", "-O", EXT4_FEATURES];
+            let behaviour = ["-q", "-F", "-e", "remount-ro", "-E", options];
+            run_tool("mkfs.ext4", &[&layout[..], &behaviour[..]].concat(), &path, &[0])?;
             let device = Device::attach(&path)?;
             // Some applications require an empty directory.
             rustix::fs::unlinkat(device.mount_root()?, "lost+found", AtFlags::REMOVEDIR)?;
@@ -361,6 +358,11 @@ impl VolumeDir {
     }
 }
 
+/// Every node must be able to mount and repair a volume, so its features do not follow the creating host's defaults.
+/// e2fsprogs 1.43 supports all of these.
+const EXT4_FEATURES: &str = "none,has_journal,ext_attr,resize_inode,dir_index,filetype,extent,64bit,flex_bg,\
+                             sparse_super,large_file,huge_file,dir_nlink,extra_isize,metadata_csum";
+
 /// Runs a file system tool on a file or device. Returns its exit code, and fails unless that is in `ok_codes`.
 pub(crate) fn run_tool(tool: &str, arguments: &[&str], file: &Path, ok_codes: &[i32]) -> io::Result<i32> {
     let output = Command::new(fabric::find_binary(tool)).args(arguments).arg(file).output().map_err(|error| {
@@ -384,6 +386,18 @@ mod tests {
         dir.create_dir().unwrap();
         fs::write(dir.file(IMAGE), superblock::fake(4096)).unwrap();
         dir
+    }
+
+    #[test]
+    fn ext4_features_ignore_the_hosts_defaults() {
+        let directory = tempfile::tempdir().unwrap();
+        let (config, image) = (directory.path().join("mke2fs.conf"), directory.path().join(IMAGE));
+        fs::write(&config, "[fs_types]\next4 = {\nfeatures = inline_data,metadata_csum_seed\n}\n").unwrap();
+        let mut mkfs = Command::new(fabric::find_binary("mkfs.ext4"));
+        mkfs.env("MKE2FS_CONFIG", config).args(["-q", "-O", EXT4_FEATURES]).arg(&image).arg("16M");
+        assert!(mkfs.output().unwrap().status.success());
+        // The superblock's compatible, incompatible and read-only feature masks.
+        assert_eq!(fs::read(image).unwrap()[0x45c..0x468], [0x3c, 0x2c2, 0x46b].map(u32::to_le_bytes).concat());
     }
 
     #[test]

@@ -4,8 +4,11 @@
 //! machine, since a freshly forked process inherits it. Such tools are therefore given the device, never its backing
 //! file: they open it exclusively, which fails while it is mounted anywhere.
 
+use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +25,9 @@ const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Exit codes of `e2fsck` after which a file system has no errors.
 const FSCK_OK_CODES: [i32; 3] = [0, 1, 2];
+/// Offset of `s_feature_compat` on the device.
+const COMPAT_FEATURES_OFFSET: u64 = 0x45c;
+const COMPAT_ORPHAN_FILE: u32 = 0x1000;
 
 /// A description of the repairs; none if none were needed.
 pub(crate) type RepairReport = Option<String>;
@@ -77,6 +83,25 @@ async fn try_mount_async(device: &Arc<Device>) -> io::Result<Result<OwnedFd, Nee
     blocking(move || try_mount(&device)).await?
 }
 
+/// Runs `e2fsck`. Fails with [`io::ErrorKind::Unsupported`] if it is too old, which does not mean damage.
+fn repair(device: &Path) -> io::Result<i32> {
+    run_tool("e2fsck", &["-f", "-y"], device, &FSCK_OK_CODES).map_err(|error| {
+        let message = "repairing this volume needs e2fsprogs 1.47 or later, for the ext4 feature orphan_file";
+        if needs_newer_tools(device) { io::Error::new(io::ErrorKind::Unsupported, message) } else { error }
+    })
+}
+
+/// Volumes from before 0.6 have the default features of the host that created them.
+#[expect(clippy::disallowed_methods, reason = "loop devices are not simulated")]
+fn needs_newer_tools(device: &Path) -> bool {
+    let mut mask = [0; 4];
+    let read = File::open(device).and_then(|file| file.read_exact_at(&mut mask, COMPAT_FEATURES_OFFSET));
+    // A dry run, on a path where it could do no harm. The last argument is the size.
+    let accepts =
+        |feature: &str| run_tool("mkfs.ext4", &["-nqF", "-O", feature, "/dev/null"], Path::new("16M"), &[0]).is_ok();
+    read.is_ok() && u32::from_le_bytes(mask) & COMPAT_ORPHAN_FILE != 0 && accepts("extent") && !accepts("orphan_file")
+}
+
 /// Creates a detached mount of a volume, after repairing it if necessary. The machine then mounts the same file system.
 ///
 /// # Errors
@@ -92,9 +117,11 @@ pub(crate) async fn mount(device: &Arc<Device>) -> Result<(OwnedFd, RepairReport
         return Ok((blocking(move || owned_device.mount_root()).await??, None));
     }
     tracing::warn!(device = path, reason = problem.to_string(), "running e2fsck on a volume");
-    let checked = blocking(move || run_tool("e2fsck", &["-f", "-y"], &owned_device.path, &FSCK_OK_CODES)).await?;
+    let checked = blocking(move || repair(&owned_device.path)).await?;
     match (checked, try_mount_async(device).await?) {
-        (Err(error), _) if error.kind() == io::ErrorKind::NotFound => Err(error.into()),
+        (Err(error), _) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::Unsupported) => {
+            Err(error.into())
+        }
         (Ok(0), Ok(root)) => Ok((root, Some(format!("{problem}; e2fsck found no damage")))),
         (_, Ok(root)) => {
             let lost = "any orphaned files are in lost+found";
