@@ -1,11 +1,11 @@
-//! Starts a daemon: in the foreground, or in the background with its log in the data directory.
+//! Starts a daemon: in the foreground, under systemd, or in the background with its log in the data directory.
 #![expect(clippy::disallowed_methods, reason = "prepares the process of the daemon before there are seams")]
 
 use std::ffi::OsString;
 use std::fs::OpenOptions;
 use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
 use std::time::Duration;
@@ -15,10 +15,13 @@ use fabric::BoxFuture;
 use futures_util::future::LocalBoxFuture;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use smartnode_api_types::client::{Address, Client};
+use smartnode_api_types::failure::Failure;
 use smartnode_api_types::ops;
 use smartnode_api_types::types::Status;
 use smartnode_backup::Backup;
-use smartnode_settings::config::{LOG_FILE, LogFormat, NodeArgs, NodeOptions, RESTARTED_ENV, StartMode, text};
+use smartnode_settings::config::{
+    LOG_FILE, LogFormat, NodeArgs, NodeOptions, RESTARTED_ENV, StartMode, is_member, text,
+};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 use tracing_subscriber::EnvFilter;
@@ -33,6 +36,7 @@ use super::output;
 use super::progress::Progress;
 use super::session::{is_locked, local_token};
 use super::stdin::read_join_token;
+use super::systemd_unit::start::{self as unit, DaemonPaths};
 
 /// Set in a background daemon's environment to make it detach from the terminal.
 const DETACHED_ENV: &str = "SMARTNODE_DETACHED";
@@ -45,6 +49,8 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub struct Daemon {
     /// Runs a node until it is stopped.
     pub run: fn(NodeOptions, StartMode) -> BoxFuture<Result<()>>,
+    /// Creates or joins a cluster and saves the options, without running the node.
+    pub enroll: fn(NodeOptions, StartMode) -> BoxFuture<Result<()>>,
     /// Finds problems with the options that do not prevent a start.
     pub warnings: fn(&NodeOptions) -> Vec<String>,
     /// Restores a cluster from a backup.
@@ -66,6 +72,8 @@ pub struct DaemonLaunch {
     pub node: NodeArgs,
     /// Whether the daemon runs in the background.
     pub detach: bool,
+    /// Whether the systemd unit runs the daemon.
+    pub systemd: bool,
     /// Whether to create a cluster, join one, or resume as a member.
     pub mode: StartMode,
 }
@@ -77,6 +85,15 @@ pub(crate) struct RunArgs {
     /// Run in the background, and return when the node is ready
     #[arg(long, help_heading = None)]
     detach: bool,
+    /// Enable and start the systemd unit, and return when the node is ready
+    #[arg(long, help_heading = None, conflicts_with = "detach")]
+    systemd: bool,
+}
+
+impl RunArgs {
+    fn into_launch(self, mode: StartMode) -> DaemonLaunch {
+        DaemonLaunch { node: self.node, detach: self.detach, systemd: self.systemd, mode }
+    }
 }
 
 #[derive(Debug, Args)]
@@ -108,13 +125,13 @@ pub struct JoinArgs {
 
 impl InitArgs {
     pub fn into_launch(self) -> DaemonLaunch {
-        DaemonLaunch { node: self.run.node, detach: self.run.detach, mode: StartMode::Init }
+        self.run.into_launch(StartMode::Init)
     }
 }
 
 impl StartArgs {
     pub fn into_launch(self) -> DaemonLaunch {
-        DaemonLaunch { node: self.run.node, detach: self.run.detach, mode: StartMode::Start { peers: self.peers } }
+        self.run.into_launch(StartMode::Start { peers: self.peers })
     }
 }
 
@@ -131,7 +148,7 @@ impl JoinArgs {
                 .hint("create one on an existing node: smartnode token create"));
         }
         let start = StartMode::Join { peers: self.peers, token, timeout };
-        Ok(DaemonLaunch { node: self.run.node, detach: self.run.detach, mode: start })
+        Ok(self.run.into_launch(start))
     }
 }
 
@@ -139,11 +156,14 @@ impl JoinArgs {
 pub(crate) fn run(global: &Global, run: DaemonLaunch, daemon: Daemon) -> Result<()> {
     let options = NodeOptions::resolve(&global.place, run.node)?;
     let warnings = (daemon.warnings)(&options);
-    if run.detach {
+    if run.detach || run.systemd {
         for warning in warnings.iter().filter(|_| !global.quiet) {
             output::print_diagnostic(&format!("warning: {warning}"));
         }
-        return spawn_detached(global, &options, &run.mode);
+        return match run.systemd {
+            true => start_unit(global, &options, run.mode, daemon),
+            false => spawn_detached(global, &options, &run.mode),
+        };
     }
     let mut file = None;
     if std::env::var_os(DETACHED_ENV).is_some() {
@@ -231,19 +251,80 @@ fn spawn_detached(global: &Global, options: &NodeOptions, start: &StartMode) -> 
     let child = command.spawn()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let status = runtime.block_on(wait_ready(global, options, child, &log, log_offset))?;
+    report_ready(global, &status, &format!("log file: {}", log.display()))
+}
+
+/// Creates or joins the cluster in this process, so that the token is never stored. Then starts the unit, whose daemon
+/// uses the saved options.
+fn start_unit(global: &Global, options: &NodeOptions, mode: StartMode, daemon: Daemon) -> Result<()> {
+    let (data_dir, config) = (options.data_dir.clone(), global.place.config.clone());
+    unit::check_unit(&DaemonPaths { binary: std::env::current_exe()?, data_dir, config })?;
+    let unit_options = || NodeOptions::resolve(&global.place, NodeArgs::default());
+    // A repeated `init` or `join` has the flags that the first one applied.
+    let is_restart = matches!(mode, StartMode::Start { .. }) && is_member(&options.data_dir);
+    check_unsaved_options(options, &unit_options()?, is_restart)?;
     if !global.quiet {
-        output::print_diagnostic(&format!(
-            "node {} is ready at {}; log file: {}",
-            status.node,
-            status.address,
-            log.display()
-        ));
+        let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false);
+        tracing_subscriber::registry().with(EnvFilter::new("warn")).with(log.without_time().with_target(false)).init();
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on((daemon.enroll)(options.clone(), mode))?;
+    let (effective, mut expected) = (unit_options()?, options.saved.clone());
+    expected.listen = expected.listen.or(effective.saved.listen);
+    if effective.saved != expected {
+        output::print_diagnostic("warning: a flag differs from the configuration file; the unit uses the file's value");
+    }
+    unit::enable_and_start()?;
+    let status = runtime.block_on(wait_unit_ready(global, &effective))?;
+    report_ready(global, &status, "log: journalctl -u smartnode")
+}
+
+/// Rejects flags that would not reach the unit's daemon. `from_file` has the options without any flags.
+fn check_unsaved_options(options: &NodeOptions, from_file: &NodeOptions, is_restart: bool) -> Result<()> {
+    let lost = [
+        ("--name", from_file.name.is_some() && from_file.name != options.name),
+        ("--advertise", from_file.advertise.is_some() && from_file.advertise != options.advertise),
+        ("--zone", (is_restart || from_file.zone.is_some()) && from_file.zone != options.zone),
+        ("--label", (is_restart || from_file.labels.is_some()) && from_file.labels != options.labels),
+    ];
+    let Some((flag, _)) = lost.iter().find(|(_, is_lost)| *is_lost) else { return Ok(()) };
+    Err(CliError::new(Exit::Usage, format!("{flag} differs from the configuration file, which the systemd unit uses"))
+        .hint("set the value in the configuration file, and omit the flag"))
+}
+
+async fn wait_unit_ready(global: &Global, options: &NodeOptions) -> Result<Status> {
+    let progress = Progress::new(global.quiet);
+    let deadline = tokio::time::Instant::now() + global.timeout;
+    loop {
+        let reason = match ready_status(options).await {
+            Ok(status) => return Ok(status),
+            Err(failure) => failure.refusal.message.clone(),
+        };
+        if tokio::time::Instant::now() >= deadline {
+            let message = format!("timed out waiting for the node to become ready: {reason}");
+            return Err(CliError::new(Exit::Timeout, message).hint(unit::JOURNAL_HINT));
+        }
+        progress.update(&reason);
+        tokio::time::sleep(READY_POLL_INTERVAL).await;
+    }
+}
+
+async fn ready_status(options: &NodeOptions) -> std::result::Result<Status, Failure> {
+    let mut client = Client::new(Address::Unix(options.admin_socket.clone()), local_token(&options.data_dir));
+    client.timeout = Duration::from_secs(2);
+    client.call_text(ops::CheckReady::at()).await?;
+    client.call(ops::GetStatus::at()).await
+}
+
+fn report_ready(global: &Global, status: &Status, log: &str) -> Result<()> {
+    if !global.quiet {
+        output::print_diagnostic(&format!("node {} is ready at {}; {log}", status.node, status.address));
         output::print_diagnostic(&status.summary);
         if let Some(why) = &status.no_machines {
             output::print_diagnostic(&format!("warning: this node cannot run machines: {why}"));
         }
     }
-    output::print_object(global.output, &status, &status.node, String::new)
+    output::print_object(global.output, status, &status.node, String::new)
 }
 
 /// The arguments of this process without `--detach` and the token.
@@ -269,7 +350,6 @@ async fn wait_ready(
 ) -> Result<Status> {
     let progress = Progress::new(global.quiet);
     let deadline = tokio::time::Instant::now() + global.timeout;
-    let socket: PathBuf = options.admin_socket.clone();
     loop {
         if let Some(status) = child.try_wait()? {
             let exit = match status.code() {
@@ -284,13 +364,8 @@ async fn wait_ready(
             let message = format!("the daemon exited ({status}). Last log lines:\n{}", read_log_tail(log, log_offset));
             return Err(CliError::new(exit, message.trim_end()).hint(format!("see the full log in {}", log.display())));
         }
-        let mut client = Client::new(Address::Unix(socket.clone()), local_token(&options.data_dir));
-        client.timeout = Duration::from_secs(2);
-        match client.call_text(ops::CheckReady::at()).await {
-            Ok(_) => match client.call(ops::GetStatus::at()).await {
-                Ok(status) => return Ok(status),
-                Err(failure) => progress.update(&failure.refusal.message),
-            },
+        match ready_status(options).await {
+            Ok(status) => return Ok(status),
             Err(failure) if failure.refusal.code == "unreachable" => {
                 progress.update(&startup_status(&read_log_tail(log, log_offset)))
             }
@@ -369,6 +444,17 @@ mod tests {
         assert!(error.hint.unwrap().contains("--data-dir"));
         let denied = CliError::unusable_path(&data, &std::io::ErrorKind::PermissionDenied.into());
         assert_eq!(denied.exit, Exit::Denied);
+    }
+
+    #[test]
+    fn flags_that_the_unit_would_ignore_are_rejected() {
+        let directory = tempfile::tempdir().unwrap();
+        let place = smartnode_settings::config::PathArgs { data_dir: Some(directory.path().into()), config: None };
+        let base = NodeOptions::resolve(&place, NodeArgs::default()).unwrap();
+        let zone = |zone: Option<&str>| NodeOptions { zone: zone.map(str::to_owned), ..base.clone() };
+        let accepts = |file, is_restart| check_unsaved_options(&zone(Some("a")), &zone(file), is_restart).is_ok();
+        assert!(accepts(None, false) && accepts(Some("a"), true));
+        assert!(!accepts(Some("b"), false) && !accepts(None, true));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+pub(crate) const UNIT_NAME: &str = "smartnode.service";
 /// Directories where `unit install` and packages put units. systemd uses the first unit that it finds.
 pub(crate) const UNIT_DIRS: [&str; 2] = ["/etc/systemd/system", "/usr/lib/systemd/system"];
 
@@ -22,6 +23,14 @@ pub(crate) fn exec_start_binary(text: &str) -> Option<&Path> {
         None => command.split_whitespace().next(),
     };
     binary.filter(|binary| !binary.is_empty()).map(Path::new)
+}
+
+/// The path that a unit's last `ExecStart=` passes to a flag.
+pub(crate) fn start_argument(text: &str, flag: &str) -> Option<PathBuf> {
+    let command = text.lines().filter_map(|line| line.trim().strip_prefix("ExecStart=")).next_back()?;
+    let value = command.split_once(&format!(" {flag}"))?.1.strip_prefix([' ', '='])?;
+    let path = value.strip_prefix('"').map_or(value.split(' ').next(), |quoted| quoted.split('"').next());
+    path.map(PathBuf::from)
 }
 
 /// Whether `unit install` can skip writing, because the packaged unit already has the `desired` content. False if there

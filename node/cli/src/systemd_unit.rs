@@ -1,6 +1,8 @@
 //! `unit`: installs and removes the systemd unit, which is generated from `contrib/smartnode.service`.
 #![expect(clippy::disallowed_methods, reason = "writes the host's unit file, which no seam covers")]
 
+pub(crate) mod start;
+
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{self, Command, Stdio};
@@ -12,7 +14,9 @@ use smartnode_settings::config::{DATA_DIR, text};
 use smartnode_settings::error::{CliError, Exit};
 
 use super::flags::{Global, Output};
-use super::install_conflicts::{UNIT_DIRS, Unit, can_use_packaged_unit, exec_start_binary, find_conflicts};
+use super::install_conflicts::{
+    UNIT_DIRS, UNIT_NAME, Unit, can_use_packaged_unit, exec_start_binary, find_conflicts, start_argument,
+};
 use super::output;
 use super::session::is_locked;
 
@@ -37,7 +41,6 @@ pub struct UnitArgs {
 }
 
 const UNIT_TEMPLATE: &str = include_str!("../../../contrib/smartnode.service");
-const UNIT_NAME: &str = "smartnode.service";
 const TEMPLATE_BINARY: &str = "/usr/local/bin/smartnode";
 
 fn io_error(verb: &str, path: &Path, error: &io::Error) -> CliError {
@@ -134,12 +137,6 @@ pub(crate) fn run(command: UnitCommand, global: &Global) -> Result<(), CliError>
         UnitCommand::Uninstall(args) => uninstall(global, &args.unit_dir),
         UnitCommand::Inspect => inspect(global),
     }
-}
-
-/// The path that [`render_unit`] wrote for a flag.
-fn start_argument(unit: &str, flag: &str) -> Option<PathBuf> {
-    let command = unit.lines().find_map(|line| line.strip_prefix("ExecStart="))?;
-    Some(command.split_once(&format!(" {flag} \""))?.1.split_once('"')?.0.into())
 }
 
 fn install(global: &Global, directory: &Path) -> Result<(), CliError> {

@@ -8,7 +8,7 @@ pub(crate) mod tracking;
 
 use std::cmp::Reverse;
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use fabric::model::{NatInfo, NodeState};
 use fabric::{Seams, Udp};
@@ -22,8 +22,9 @@ use crate::start::{NodeConfig, StartError, known_peers, parse_address};
 
 /// Maximum number of peers whose routes are checked.
 const ROUTES_MAX: usize = 8;
-/// A documentation address (RFC 5737), used to find the default route.
-const DEFAULT_ROUTE_PROBE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
+/// Documentation addresses (RFC 5737, RFC 3849), used to look up the default routes. Nothing is sent to them.
+const DEFAULT_ROUTE_PROBES: [IpAddr; 2] =
+    [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 
 /// The current address at which peers reach this node. Shared between clones.
 #[derive(Debug, Clone)]
@@ -162,28 +163,42 @@ fn select_address(current: IpAddr, listen: SocketAddr, sources: &[IpAddr]) -> So
 
 /// Source addresses of the routes to peers, excluding those that peers could not reply to.
 fn route_sources(udp: &dyn Udp, listen: SocketAddr, peers: impl Iterator<Item = SocketAddr>) -> Vec<IpAddr> {
-    let mut targets: Vec<SocketAddr> = peers.take(ROUTES_MAX).collect();
-    if targets.is_empty() {
-        targets.push(DEFAULT_ROUTE_PROBE);
+    let mut sources: Vec<_> = peers.take(ROUTES_MAX).map(|peer| route_source(udp, peer)).collect();
+    if sources.is_empty() {
+        sources.push(default_source(udp));
     }
-    let is_usable = |ip: &IpAddr| !ip.is_loopback() && (ip.is_ipv4() || listen.is_ipv6());
-    targets.into_iter().filter_map(|peer| udp.source_address(peer)).filter(is_usable).collect()
+    sources.into_iter().flatten().filter(|ip| ip.is_ipv4() || listen.is_ipv6()).collect()
+}
+
+fn route_source(udp: &dyn Udp, destination: SocketAddr) -> Option<IpAddr> {
+    let is_link_local = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    let is_usable = |ip: &IpAddr| !ip.is_loopback() && (!is_link_local(ip) || is_link_local(&destination.ip()));
+    udp.source_address(destination).filter(is_usable)
+}
+
+/// The source address of the default route. It is an IPv6 address only if there is no such route for IPv4.
+pub fn default_source(udp: &dyn Udp) -> Option<IpAddr> {
+    DEFAULT_ROUTE_PROBES.into_iter().find_map(|ip| route_source(udp, SocketAddr::new(ip, 9)))
 }
 
 /// The address for bootstrapping or joining: the configured one, else the listen address, else the source address of
 /// the route to the peer.
 pub fn initial_address(udp: &dyn Udp, options: &NodeOptions, peer: Option<SocketAddr>) -> Result<SocketAddr, CliError> {
-    if let Some(configured) = options.advertise {
-        return Ok(configured);
+    let port = options.listen.port();
+    let configured = options.advertise.or(Some(options.listen).filter(|listen| !listen.ip().is_unspecified()));
+    let detect = || peer.map_or_else(|| default_source(udp), |peer| route_source(udp, peer));
+    let Some(address) = configured.or_else(|| Some(SocketAddr::new(detect()?, port))) else {
+        return Err(CliError::new(
+            Exit::Usage,
+            "failed to detect the advertise address: this host has no usable route",
+        )
+        .hint("set the address with --advertise IP:PORT"));
+    };
+    if address.is_ipv6() && options.saved.listen.is_some_and(|listen| listen.is_ipv4()) {
+        let message = format!("cannot advertise the IPv6 address {address} while listening on {}", options.listen);
+        return Err(CliError::new(Exit::Usage, message).hint(format!("use --listen [::]:{port}")));
     }
-    if !options.listen.ip().is_unspecified() {
-        return Ok(options.listen);
-    }
-    match udp.source_address(peer.unwrap_or(DEFAULT_ROUTE_PROBE)) {
-        Some(ip) if !ip.is_loopback() => Ok(SocketAddr::new(ip, options.listen.port())),
-        _ => Err(CliError::new(Exit::Usage, "failed to detect the advertise address: this host has no usable route")
-            .hint("set the address with --advertise IP:PORT")),
-    }
+    Ok(address)
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 
 mod admin;
 mod heap;
+mod listen;
 mod power;
 mod restart;
 
@@ -60,7 +61,7 @@ const REBOOT_ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Problems with the options that do not prevent a start.
 pub fn warnings(options: &NodeOptions) -> Vec<String> {
-    smartnode_ingress::acme_config_warning(options).into_iter().collect()
+    smartnode_ingress::acme_config_warning(options).into_iter().chain(listen::mismatch_warning(options)).collect()
 }
 
 /// Runs a node until shutdown.
@@ -82,25 +83,48 @@ fn with_disk_full_hint(error: CliError, data_dir: &Path) -> CliError {
     ))
 }
 
-async fn run_node(options: NodeOptions, start: StartMode) -> Result<(), CliError> {
+/// Creates or joins a cluster and saves the options, but leaves running the node to a service manager.
+pub fn enroll(mut options: NodeOptions, start: StartMode) -> BoxFuture<Result<(), CliError>> {
+    Box::pin(async move {
+        let data_dir = options.data_dir.clone();
+        let seams = fabric::host_seams(&data_dir).map_err(|error| CliError::unusable_path(&data_dir, &error))?;
+        let _lock = retry_while_busy(|| lock_data_dir(&data_dir)).await?;
+        admin::load_certificate(&options)?;
+        prepare(&seams, &mut options, start).await.map_err(|error| with_disk_full_hint(error, &data_dir))?;
+        smartnode_cluster::member_id(&*seams.disk).map_err(|error| start_error(&error, &data_dir))?;
+        listen::pin_address(&*seams.disk, &options)
+    })
+}
+
+/// Makes the locked data directory ready for a node with these options.
+async fn prepare(seams: &Seams, options: &mut NodeOptions, start: StartMode) -> Result<ThisHost, CliError> {
+    check_not_removed(seams, options)?;
+    let host = ThisHost::new(&options.data_dir)
+        .with_core_millis(options.core_millis)
+        .with_kvm(options.kvm)
+        .with_excluded_memory(options.reserved_memory);
+    smartnode_agent::release_reserve_if_full(&host);
+    // Check the ports before joining: a node that cannot listen must not be admitted.
+    retry_while_busy(|| check_ports_free(options)).await?;
+    check_secret_modes(&options.data_dir)?;
+    become_member(seams, &host, options, start).await?;
+    check_name_unchanged(seams, options)?;
+    if let Some(file) = load_cluster_file(seams, options)? {
+        listen::select_ip_version(seams, &file, options);
+    }
+    save_options(seams, options)?;
+    ensure_admin_token(&*seams.disk, &*seams.entropy)
+        .map_err(|error| CliError::unusable_path(&options.data_dir, &error))?;
+    Ok(host)
+}
+
+async fn run_node(mut options: NodeOptions, start: StartMode) -> Result<(), CliError> {
     restart::reap_inherited_children().await;
     let seams =
         fabric::host_seams(&options.data_dir).map_err(|error| CliError::unusable_path(&options.data_dir, &error))?;
     let lock = retry_while_busy(|| lock_data_dir(&options.data_dir)).await?;
-    check_not_removed(&seams, &options)?;
-    let host = ThisHost::new(&options.data_dir)
-        .with_core_millis(options.core_millis)
-        .with_excluded_memory(options.reserved_memory);
-    smartnode_agent::release_reserve_if_full(&host);
-    // Check the ports before joining: a node that cannot listen must not be admitted.
-    retry_while_busy(|| check_ports_free(&options)).await?;
     let certificate = admin::load_certificate(&options)?;
-    check_secret_modes(&options.data_dir)?;
-    become_member(&seams, &host, &options, start).await?;
-    check_name_unchanged(&seams, &options)?;
-    save_options(&seams, &options)?;
-    ensure_admin_token(&*seams.disk, &*seams.entropy)
-        .map_err(|error| CliError::unusable_path(&options.data_dir, &error))?;
+    let host = prepare(&seams, &mut options, start).await?;
 
     let me = smartnode_cluster::member_id(&*seams.disk).map_err(|error| start_error(&error, &options.data_dir))?;
     fabric::enable_traffic_threads();
@@ -381,7 +405,8 @@ async fn become_member(
                     .hint("copy the whole token, or create a new one on a cluster node: smartnode token create")
             })?;
             let peers = resolve_peers(&peers).await?;
-            let local = member_options(options, initial_advertise_address(options, peers.first().copied())?)?;
+            let peer = listen::preferred_peer(&*seams.udp, peers.iter().copied()).or(peers.first().copied());
+            let local = member_options(options, initial_advertise_address(options, peer)?)?;
             let joined = join_cluster(seams, host, &local, &peers, &token, timeout).await;
             let cluster = joined.map_err(|error| bootstrap_error(&error, &options.data_dir))?;
             tracing::info!(%cluster, advertise = %local.advertise, "joined the cluster");

@@ -16,6 +16,7 @@ mod role;
 #[cfg(test)]
 mod route_tests;
 mod state_gossip;
+pub mod uninstall;
 mod wiring;
 
 use std::collections::BTreeSet;

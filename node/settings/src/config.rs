@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use clap::Args;
 use fabric::limits::ABSENCE_MAX;
-use fabric::model::{Labels, Name, Subnet};
+use fabric::model::{KvmMode, Labels, Name, Subnet};
 use fabric::{extension, human};
 use serde::Deserialize;
 use thiserror::Error;
@@ -94,7 +94,7 @@ pub struct NodeArgs {
     /// Name of the node; cannot be changed later [default: the host name]
     #[arg(long, env = "SMARTNODE_NAME", value_name = "NAME")]
     pub name: Option<Name>,
-    /// UDP address for cluster traffic [default: 0.0.0.0:7420]
+    /// UDP address for cluster traffic [default: 0.0.0.0:7420, or [::]:7420 in an IPv6 cluster]
     #[arg(long, env = "SMARTNODE_LISTEN", value_name = "IP:PORT")]
     pub listen: Option<SocketAddr>,
     /// Address at which other nodes reach this node; saved for later starts [default: detected automatically]
@@ -136,6 +136,9 @@ pub struct NodeArgs {
         env = env_name("SMARTNODE_RESERVED_MEMORY", "SMARTNODE_KEEP_MEMORY"),
         value_name = "SIZE", value_parser = units::parse_size)]
     pub keep_memory: Option<u64>,
+    /// Use of KVM for virtual machines: auto (if it passes a test), skip-test or off [default: auto]
+    #[arg(long, env = "SMARTNODE_KVM", value_name = "MODE")]
+    pub kvm: Option<KvmMode>,
     /// Limit the moves, volume copies and images that this node sends to a total rate, such as 20Mbit [default: off]
     #[arg(long, env = "SMARTNODE_TRANSFER_RATE", value_name = "RATE", value_parser = units::parse_bit_rate)]
     pub transfer_rate: Option<u64>,
@@ -199,6 +202,7 @@ pub struct ConfigFile {
         deserialize_with = "size"
     )]
     reserved_memory: Option<u64>,
+    kvm: Option<KvmMode>,
     #[serde(default, alias = "transfer-rate", deserialize_with = "bit_rate")]
     transfer_rate: Option<u64>,
     #[serde(alias = "front-door", alias = "front_door")]
@@ -267,6 +271,7 @@ pub struct NodeOptions {
     pub core_millis: u32,
     /// Bytes of memory reserved for the host.
     pub reserved_memory: u64,
+    pub kvm: KvmMode,
     /// Limit for outgoing transfers in bytes per second; zero for none.
     pub transfer_rate: u64,
     /// The HTTP and HTTPS ports of the ingress.
@@ -477,6 +482,7 @@ impl NodeOptions {
                 reboot_absence_ms: reboot_absence.or(extension.reboot_absence_ms),
                 core_millis: core_millis.or(extension.core_millis),
                 keep_memory: flags.keep_memory.or(file.reserved_memory).or(extension.keep_memory),
+                kvm: flags.kvm.or(file.kvm).or(extension.kvm),
                 transfer_rate: flags.transfer_rate.or(file.transfer_rate).or(extension.transfer_rate),
                 admin_tls: admin_tls.or(extension.admin_tls),
                 ingress: flags.ingress.or(file.ingress).or(extension.ingress),
@@ -506,6 +512,7 @@ impl NodeOptions {
             reboot_absence: saved.extension.reboot_absence_ms.map_or(REBOOT_ABSENCE, Duration::from_millis),
             core_millis: saved.extension.core_millis.unwrap_or(1000),
             reserved_memory: saved.extension.keep_memory.unwrap_or(0),
+            kvm: saved.extension.kvm.unwrap_or_default(),
             transfer_rate: saved.extension.transfer_rate.unwrap_or(0),
             ingress: saved.extension.ingress.unwrap_or_default(),
             acme: resolve_acme(&saved.extension)?,

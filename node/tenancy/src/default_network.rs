@@ -3,7 +3,7 @@
 //! This includes each tenant's `default` network, which is created when the first machine joins it and deleted with the
 //! tenant.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use fabric::model::{DEFAULT_NETWORK, MachineSpec, Name, Subnet};
 use raft_store::codes;
@@ -17,6 +17,8 @@ use crate::handle::Tenancy;
 
 /// The Ethernet MTU.
 const LAN_MTU: u16 = 1_500;
+/// RFC 8200, section 5.
+const IPV6_MTU_MIN: u16 = 1_280;
 
 /// Private subnets, starting with those that other software rarely picks.
 fn candidates_v4() -> impl Iterator<Item = Subnet> {
@@ -132,6 +134,13 @@ impl Tenancy {
         self.requests.write_policy(write, create_lan(tenant, &new.name, interface, subnets, mtu)).await
     }
 
+    /// Whether some node may be IPv6-only, so that its machines need an IPv6 address for egress.
+    fn may_lack_ipv4_egress(&self) -> bool {
+        let is_ipv6 = |address: &str| address.parse::<SocketAddr>().is_ok_and(|address| address.is_ipv6());
+        smartnode_cluster::default_source(&*self.cluster.seams().udp).is_some_and(|ip| ip.is_ipv6())
+            || self.cluster.ledger().read(|state| state.nodes.values().any(|node| is_ipv6(&node.address)))
+    }
+
     /// Picks private subnets that are free according to this node's ledger replica, skipping those already `refused`.
     fn free_subnets(&self, tenant: &Name, new: &NewNetwork, refused: &[Subnet]) -> Result<Vec<Subnet>> {
         let mut taken = self.host.subnets();
@@ -142,7 +151,8 @@ impl Tenancy {
         let nodes = self.cluster.node_addresses(&*self.host);
         let addresses = || nodes.trusted.iter().chain(nodes.gossiped.values().flatten());
         let contains_host = |subnet: &Subnet| addresses().any(|address| subnet.contains(*address));
-        let v6 = new.ipv6.then(|| first_free(candidates_v6(), &taken, contains_host));
+        let has_v6 = new.ipv6 || (new.mtu.is_none_or(|mtu| mtu >= IPV6_MTU_MIN) && self.may_lack_ipv4_egress());
+        let v6 = has_v6.then(|| first_free(candidates_v6(), &taken, contains_host));
         std::iter::once(first_free(candidates_v4(), &taken, contains_host)).chain(v6).collect::<Option<_>>().ok_or_else(
             || {
                 let network = &new.name;

@@ -1,7 +1,7 @@
 //! Runs the commands and files of docs/guides/tutorial.md on three test hosts.
 //!
 //! The hosts have no internet access and no systemd. The ACME test server Pebble replaces Let's Encrypt, a local
-//! registry with this host's PostgreSQL replaces Docker Hub, and shell functions replace `apt` and `systemctl`.
+//! registry with this host's PostgreSQL replaces Docker Hub, and scripts replace `apt` and `systemctl`.
 #![expect(clippy::disallowed_methods, reason = "writes files and drives real processes")]
 
 use std::fs;
@@ -26,7 +26,16 @@ const DNS_RECORDS: &str =
 
 const HOST_FUNCTIONS: &str = r#"
     apt() { :; }
-    systemctl() { [ "$*" = "start smartnode" ] && smartnode start --detach; }
+    mkdir -p "$SMARTNODE_DATA_DIR.bin"
+    PATH="$SMARTNODE_DATA_DIR.bin:$PATH"
+    install /dev/stdin "$SMARTNODE_DATA_DIR.bin/systemctl" <<'END'
+#!/bin/sh
+case "$1" in
+    show) echo loaded ;;
+    cat) echo "ExecStart=$(command -v smartnode) start --data-dir $SMARTNODE_DATA_DIR --config $SMARTNODE_CONFIG" ;;
+    start | restart) exec env -u SMARTNODE_NAME -u SMARTNODE_ADVERTISE smartnode start --detach ;;
+esac
+END
 "#;
 
 const PEBBLE_CONFIG: &str = r#"{"pebble": {

@@ -20,22 +20,29 @@ const CHECK_NOT_MEMBER: &str = "if [ -e /var/lib/smartnode/cluster ]; then
   exit 1
 fi";
 
-/// Installs the packages that networks and volumes need. Does nothing on hosts without apt, where `doctor` reports
-/// missing packages.
-const INSTALL_DEPENDENCIES: &str =
-    "if command -v apt-get >/dev/null && ! { command -v nft && command -v mkfs.ext4; } >/dev/null; then
+/// Installs the packages that networks, volumes and HTTPS need. Does nothing on hosts without apt or dnf, where
+/// `doctor` reports missing packages.
+const INSTALL_DEPENDENCIES: &str = "if command -v nft && command -v mkfs.ext4 &&
+  { command -v update-ca-certificates || command -v update-ca-trust; }; then
+  :
+elif command -v apt-get; then
   apt update || true
-  apt install --no-install-recommends nftables e2fsprogs
+  apt install --no-install-recommends nftables e2fsprogs ca-certificates
+elif command -v dnf; then
+  dnf install --assumeyes --quiet nftables e2fsprogs ca-certificates
 fi";
 
-/// Hands the daemon over to systemd after the join, if the host has systemd.
-const ENABLE_UNIT: &str = "if [ -d /run/systemd/system ]; then
+/// Joins with the arguments in `$@`, under systemd if the host has it. Versions before 0.6 lack `--systemd`.
+const JOIN: &str = r#"if [ -d /run/systemd/system ]; then
   systemctl cat smartnode >/dev/null 2>&1 || smartnode unit install
-  smartnode stop
-  systemctl enable --now smartnode
+  case $(smartnode join --help) in
+    *--systemd*) smartnode join "$@" --systemd ;;
+    *) smartnode join "$@" --detach; smartnode stop; systemctl enable --now smartnode ;;
+  esac
 else
+  smartnode join "$@" --detach
   echo 'this host has no systemd; after each reboot, run on the host: smartnode start --detach'
-fi";
+fi"#;
 
 #[derive(Debug, Args)]
 pub struct AddArgs {
@@ -65,14 +72,14 @@ pub(crate) async fn add(session: &mut Session, args: AddArgs) -> Result<()> {
     session.info(&format!("installing on {}", args.host));
     args.installer.install(&ssh)?;
     if args.role != Role::Witness {
-        ssh.run("install nftables and e2fsprogs", &format!("{APT_FUNCTION}\n{INSTALL_DEPENDENCIES}"), Input::Text(""))?;
+        ssh.run("install required packages", &format!("{APT_FUNCTION}\n{INSTALL_DEPENDENCIES}"), Input::Text(""))?;
     }
     let token = session.client.call(ops::CreateJoinToken::at().body(&request)).await?;
     let peers = token.join.split(' ').skip(2).take_while(|word| *word != "--token");
     let label = format!("--label={SSH_LABEL}={}", args.host);
     let join_args: Vec<String> =
         peers.chain([label.as_str()]).chain(args.flags.iter().map(String::as_str)).map(shell_quote).collect();
-    let script = format!("smartnode join {} --token - --detach\n{ENABLE_UNIT}", join_args.join(" "));
+    let script = format!("set -- {} --token -\n{JOIN}", join_args.join(" "));
     let joined = ssh.run("join the cluster", &script, Input::Text(&format!("{}\n", token.token)));
     // Revoke the token, which is still valid if the join failed.
     let _ = session.client.call_only(ops::RevokeJoinToken::at(&token.id)).await;

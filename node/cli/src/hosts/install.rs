@@ -1,4 +1,4 @@
-//! Installs smartnode on a host, as a plain binary or a Debian package.
+//! Installs smartnode on a host, as a plain binary, a Debian package or an RPM.
 
 use std::path::{Path, PathBuf};
 
@@ -20,9 +20,13 @@ if ! version=$("$at.new" version); then
   echo "the binary does not run on this host ($(uname -m), $(getconf GNU_LIBC_VERSION 2>/dev/null || echo no glibc)); pass a compatible one with --binary"
   exit 1
 fi
+case $version in *"client only"*) echo "this binary is the client; pass a full one with --binary"; exit 1 ;; esac
 if ! cmp -s "$at.new" "$at"; then
   if dpkg-query --search "$at" >/dev/null 2>&1; then
     echo "$at is managed by dpkg; pass the new package with --binary FILE.deb"
+    exit 1
+  elif rpm --query --file "$at" >/dev/null 2>&1; then
+    echo "$at is managed by rpm; pass the new package with --binary FILE.rpm"
     exit 1
   fi
   sync "$at.new"
@@ -32,18 +36,49 @@ echo "$version""#;
 
 /// Script that installs a Debian package. It runs `apt update` first, because fresh hosts have empty package lists. A
 /// failed update is ignored, since the dependencies may already be installed.
-const INSTALL_PACKAGE: &str = r#"directory=$(mktemp -d)
+const INSTALL_DEB: &str = r#"apt update || true
+apt install --allow-downgrades "$package"
+smartnode version"#;
+
+/// dnf installs exactly the given version, even if that is a downgrade.
+const INSTALL_RPM: &str = r#"if command -v dnf >/dev/null; then
+  dnf install --assumeyes --quiet "$package"
+else
+  rpm --upgrade --oldpackage --replacepkgs "$package"
+fi
+smartnode version"#;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Format {
+    Binary,
+    Deb,
+    Rpm,
+}
+
+impl Format {
+    /// Script that installs its standard input, and prints the version.
+    fn install_script(self) -> String {
+        let (extension, install) = match self {
+            Format::Binary => return INSTALL_BINARY.into(),
+            Format::Deb => ("deb", INSTALL_DEB),
+            Format::Rpm => ("rpm", INSTALL_RPM),
+        };
+        format!(
+            r#"directory=$(mktemp -d)
 trap 'rm -rf "$directory"' EXIT
 chmod 755 "$directory"
-cat > "$directory/smartnode.deb"
-apt update || true
-apt install "$directory/smartnode.deb"
-smartnode version"#;
+package="$directory/smartnode.{extension}"
+cat > "$package"
+{APT_FUNCTION}
+{install}"#
+        )
+    }
+}
 
 #[derive(Debug, Args)]
 pub(crate) struct InstallArgs {
-    /// Binary or Debian package to install [default: the running binary]
-    #[arg(long = "binary", alias = "program", value_name = "FILE")]
+    /// Binary, Debian package or RPM to install [default: the running binary]
+    #[arg(long = "binary", alias = "program", value_name = "FILE", required = crate::edition::is_client())]
     program: Option<PathBuf>,
     /// SSH option, such as Port=2222 or IdentityFile=KEY (repeatable)
     #[arg(long = "ssh-option", value_name = "OPTION")]
@@ -55,8 +90,20 @@ impl InstallArgs {
         Ssh { host, options: self.ssh_options.clone(), is_local: false, connect_hint: None }
     }
 
+    fn format(&self) -> Format {
+        match self.file().and_then(Path::extension).and_then(|it| it.to_str()) {
+            Some("deb") => Format::Deb,
+            Some("rpm") => Format::Rpm,
+            _ => Format::Binary,
+        }
+    }
+
     pub(crate) fn is_package(&self) -> bool {
-        self.program.as_deref().and_then(Path::extension).is_some_and(|it| it == "deb")
+        self.format() != Format::Binary
+    }
+
+    pub(crate) fn file(&self) -> Option<&Path> {
+        self.program.as_deref()
     }
 
     /// Installs the binary and returns its version. If it cannot be read or does not run on the host, the old one stays
@@ -64,9 +111,7 @@ impl InstallArgs {
     pub(crate) fn install(&self, ssh: &Ssh) -> Result<String> {
         // This path still refers to the running binary after its file has been replaced.
         let file = self.program.as_deref().unwrap_or(Path::new("/proc/self/exe"));
-        let script =
-            if self.is_package() { format!("{APT_FUNCTION}\n{INSTALL_PACKAGE}") } else { INSTALL_BINARY.into() };
-        let output = ssh.run("install smartnode", &script, Input::File(file))?;
+        let output = ssh.run("install smartnode", &self.format().install_script(), Input::File(file))?;
         Ok(output.lines().last().and_then(|line| line.split(' ').nth(1)).unwrap_or_default().to_owned())
     }
 }
@@ -81,7 +126,7 @@ mod tests {
     fn install_with(apt_get: &str) -> Output {
         let directory = tempfile::tempdir().unwrap();
         let setup = r#"printf '#!/bin/sh\n%s\n' "$0" > apt-get; chmod +x apt-get; PATH=$PWD:$PATH; smartnode() { :; }"#;
-        let script = format!("{setup}\n{APT_FUNCTION}\n{INSTALL_PACKAGE}");
+        let script = format!("{setup}\n{}", Format::Deb.install_script());
         Command::new("sh").args(["-ec", &script, apt_get]).current_dir(directory.path()).output().unwrap()
     }
 
