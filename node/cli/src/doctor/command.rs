@@ -246,6 +246,7 @@ fn host_findings(global: &Global, data_dir: &Path, daemon: &DaemonState, info: &
         user: "the ingress",
     }));
     ports.extend(&info.published_ports);
+    findings.extend(netvirt::switch::blocked_interfaces().into_iter().map(firewall::check_blocked));
     match netvirt::switch::inspect_firewall() {
         Some(ruleset) => findings.extend(firewall::check(&ruleset, &ports)),
         None => findings.push(Finding::skipped("firewall", "failed to read the rules, which requires root and nft")),

@@ -46,8 +46,8 @@ pub(super) fn check(ruleset: &Ruleset, ports: &[NeededPort]) -> Vec<Finding> {
         }
     }
     if ruleset.has_host_only_ufw_denial() {
-        let message = "`ufw deny out` rules do not apply to machines, whose traffic is forwarded";
-        let hint = "repeat each rule for forwarded traffic: ufw route deny to ADDRESS";
+        let message = "a `ufw deny out` rule with a source or an unusual protocol does not apply to machines";
+        let hint = "repeat the rule for forwarded traffic: ufw route deny to ADDRESS";
         findings.push(Finding::warning("firewall", message, hint));
     }
     if findings.iter().all(|finding| finding.result == Level::Info) {
@@ -55,6 +55,13 @@ pub(super) fn check(ruleset: &Ruleset, ports: &[NeededPort]) -> Vec<Finding> {
         findings.push(Finding::ok("firewall", message));
     }
     findings
+}
+
+/// Reports the packets that `smartnode-closed` has dropped, by incoming interface.
+pub(super) fn check_blocked((interface, packets): (String, u64)) -> Finding {
+    let message = format!("table smartnode-closed drops forwarded packets from {interface} ({packets} so far)");
+    let hint = format!("if this host should route them, restart the node with --forward-interfaces {interface}");
+    Finding::warning("forwarding", message, hint)
 }
 
 #[cfg(test)]
@@ -85,7 +92,7 @@ mod tests {
 
     #[test]
     fn ufw_output_denial_is_a_warning_until_it_has_a_route_rule() {
-        let output = "-N ufw-user-output\n-N ufw-user-forward\n-A ufw-user-output -d 192.0.2.1/32 -j REJECT";
+        let output = "-N ufw-user-output\n-N ufw-user-forward\n-A ufw-user-output -p gre -d 192.0.2.1/32 -j REJECT";
         let with_route = |ip: &str| iptables(&format!("{output}\n-A ufw-user-forward -d {ip}/32 -j DROP"));
         assert!(hints(&with_route("192.0.2.2"), &[])[0].contains("ufw route deny"));
         assert!(hints(&with_route("192.0.2.1"), &[]).is_empty());

@@ -16,7 +16,7 @@ use smartnode_api_types::ops;
 use smartnode_settings::config::{NodeArgs, NodeOptions, is_member};
 use smartnode_settings::error::{CliError, Exit, Result};
 
-use self::plan::Plan;
+use self::plan::{Endpoint, Plan};
 use self::steps::{Ingress, Steps};
 pub(super) use self::tenant::is_abandoned;
 use super::Finding;
@@ -43,8 +43,9 @@ pub(super) async fn run_helper(global: &Global, args: &DoctorArgs) -> Result<boo
 pub(super) async fn run(session: &mut Session, args: &DoctorArgs) -> Result<Vec<Finding>> {
     let own_name = session.client.call(ops::GetStatus::at()).await?.node;
     let nodes = list_all(session, ops::ListNodes::at().full_page()).await?.items;
-    let plan = Plan::new(args, &nodes, &own_name, u16::from_le_bytes(random_bytes(&KernelEntropy)))?;
-    let ingress = if plan.target.node.name == own_name { local_ingress(session) } else { Ingress::Unknown };
+    let mut plan = Plan::new(args, &nodes, &own_name, u16::from_le_bytes(random_bytes(&KernelEntropy)))?;
+    let ingress =
+        if plan.target.node.name == own_name { inspect_local(session, &mut plan.target)? } else { Ingress::Unknown };
     let mut findings = Vec::new();
     for old in list_all(session, ops::ListTenants::at().full_page()).await?.items {
         if is_abandoned(&old, output::now_ms()) {
@@ -99,11 +100,19 @@ pub(super) fn leftover_finding(name: &str, cause: &str) -> Finding {
     Finding::warning("probe-cleanup", message, format!("smartnode tenant delete {name} --cascade"))
 }
 
-fn local_ingress(session: &Session) -> Ingress {
-    match NodeOptions::resolve(&session.global.place, NodeArgs::default()) {
-        Ok(options) if session.is_local() && is_member(&options.data_dir) => {
-            options.ingress.0.map_or(Ingress::Disabled, |[http, _]| Ingress::Port(http))
+/// Checks the port and finds the ingress, if the session's node is on this host.
+fn inspect_local(session: &Session, target: &mut Endpoint) -> Result<Ingress> {
+    let options = NodeOptions::resolve(&session.global.place, NodeArgs::default()).ok();
+    let Some(options) = options.filter(|options| session.is_local() && is_member(&options.data_dir)) else {
+        return Ok(Ingress::Unknown);
+    };
+    match std::net::TcpListener::bind(target.address).map_err(|error| error.kind()) {
+        Err(io::ErrorKind::AddrNotAvailable) => target.is_behind_nat = true,
+        Err(io::ErrorKind::AddrInUse) => {
+            let message = format!("port {} is in use on {}", target.address.port(), target.node.name);
+            return Err(CliError::new(Exit::Conflict, message).hint("pass an unused port with --port"));
         }
-        _ => Ingress::Unknown,
+        _ => {}
     }
+    Ok(options.ingress.0.map_or(Ingress::Disabled, |[http, _]| Ingress::Port(http)))
 }

@@ -15,6 +15,8 @@ pub(super) struct Endpoint {
     pub node: Node,
     /// Where the node's machine publishes its server.
     pub address: SocketAddr,
+    /// Other nodes cannot reach a port that is bound to `address`.
+    pub is_behind_nat: bool,
 }
 
 pub(super) struct Plan {
@@ -39,6 +41,10 @@ fn obstacle(node: &Node) -> Option<&'static str> {
     }
 }
 
+fn is_behind_nat(node: &Node) -> bool {
+    node.gossip.as_ref().is_some_and(|gossip| gossip.public_address.is_some())
+}
+
 fn find<'a>(nodes: &'a [Node], name: &str) -> Result<&'a Node> {
     let error = |exit, message: String| CliError::new(exit, message).hint("smartnode node list");
     let node = nodes.iter().find(|node| node.name == name || node.id == name);
@@ -51,7 +57,11 @@ fn find<'a>(nodes: &'a [Node], name: &str) -> Result<&'a Node> {
 
 fn endpoint(node: &Node, port: u16) -> Result<Endpoint> {
     let address: SocketAddr = node.address.parse().map_err(|error| CliError::from_error(Exit::Failed, &error))?;
-    Ok(Endpoint { node: node.clone(), address: SocketAddr::new(address.ip().to_canonical(), port) })
+    Ok(Endpoint {
+        node: node.clone(),
+        address: SocketAddr::new(address.ip().to_canonical(), port),
+        is_behind_nat: is_behind_nat(node),
+    })
 }
 
 impl Plan {
@@ -60,7 +70,9 @@ impl Plan {
         let others = nodes.iter().filter(|node| node.id != target.id && obstacle(node).is_none());
         let peer = match &args.from {
             Some(name) => Some(find(nodes, name)?),
-            None => others.filter(|node| node.free.memory_bytes > 0).max_by_key(|node| node.free.memory_bytes),
+            None => others
+                .filter(|node| node.free.memory_bytes > 0)
+                .max_by_key(|node| (!is_behind_nat(node), node.free.memory_bytes)),
         };
         if peer.is_some_and(|peer| peer.id == target.id) {
             return Err(CliError::new(Exit::Usage, format!("--from must name another node than {}", target.name)));

@@ -131,8 +131,8 @@ impl Steps<'_> {
             let outcome = run_task(self.session, SERVER, Action::Connect { server: server.clone() }).await;
             return Test { check, subject, next, doubt: None }.finding(outcome);
         }
-        let Some(Endpoint { node: other, address }) = peer else {
-            return Finding::skipped(check, "no other node can run a machine; pass --egress HOST:PORT");
+        let Some(Endpoint { node: other, address, is_behind_nat: false }) = peer else {
+            return Finding::skipped(check, "no other node to connect to; pass --egress HOST:PORT");
         };
         let subject = format!("connections from a machine on {node} to {} at {address}", other.name);
         let doubt = Some(format!("either {node} blocks egress, or this random port is closed on {}", other.name));
@@ -142,6 +142,9 @@ impl Steps<'_> {
 
     async fn test_port(&self, peer: &Endpoint) -> Finding {
         let address = self.plan.target.address;
+        if self.plan.target.is_behind_nat {
+            return Finding::skipped(PORT, format!("{} is behind NAT", self.node()));
+        }
         let mut test = self.inbound_test(PORT, peer, address);
         if self.args.port.is_none() {
             test.doubt = Some("a firewall may close this random port".to_owned());
@@ -153,7 +156,9 @@ impl Steps<'_> {
 
     async fn test_ingress(&self, peer: &Endpoint) -> Finding {
         let (port, doubt) = match self.ingress {
-            Ingress::Port(port) => (Some(port), None),
+            Ingress::Port(port) => {
+                (Some(port), self.plan.target.is_behind_nat.then(|| "the node is behind NAT".to_owned()))
+            }
             Ingress::Disabled => (None, None),
             Ingress::Unknown => {
                 (self.cluster_ingress_port().await, Some(format!("{} may have no ingress on this port", self.node())))
