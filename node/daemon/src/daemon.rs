@@ -99,6 +99,7 @@ pub fn enroll(mut options: NodeOptions, start: StartMode) -> BoxFuture<Result<()
 /// Makes the locked data directory ready for a node with these options.
 async fn prepare(seams: &Seams, options: &mut NodeOptions, start: StartMode) -> Result<ThisHost, CliError> {
     check_not_removed(seams, options)?;
+    fabric::host_changes::open(&options.data_dir);
     let host = ThisHost::new(&options.data_dir)
         .with_core_millis(options.core_millis)
         .with_kvm(options.kvm)
@@ -447,7 +448,8 @@ fn build_host_services(
     dns: Arc<DnsStandby>,
 ) -> Result<HostServices, CliError> {
     let data = options.data_dir.clone();
-    let overlay = Overlay::new(node, Plane::new(node, clock.clone()), Box::new(HostSwitches::new(node, dns)));
+    let switches = HostSwitches::new(node, dns, options.traffic.forward_interfaces.clone());
+    let overlay = Overlay::new(node, Plane::new(node, clock.clone()), Box::new(switches));
     let networks = Arc::new(overlay.clone());
     let opened = ContainerRuntime::open(ContainerConfig { data: data.clone(), node, exe: None, networks });
     let (runtime, host): (Arc<dyn Runtime>, Arc<dyn Host>) = match opened {

@@ -19,6 +19,7 @@ const FILES: &[&str] = &[
     TRUST_FILE,
     BOOT_FILE,
     fabric::BROWSER_CERT_FILE,
+    fabric::host_changes::FILE,
     smartnode_settings::cluster_file::CLUSTER_FILE,
     smartnode_settings::cluster_file::HOST_FILE,
     smartnode_tenancy::ADMIN_TOKEN_FILE,

@@ -224,6 +224,8 @@ pub struct ConfigFile {
     dnat: Option<bool>,
     #[serde(alias = "tcp-tunnels")]
     tcp_tunnels: Option<bool>,
+    #[serde(alias = "forward-interfaces")]
+    forward_interfaces: Option<String>,
 }
 
 /// Deserializes a duration such as "10m".
@@ -374,6 +376,7 @@ impl ConfigFile {
             ingress_threads: self.ingress_threads,
             dnat: self.dnat,
             tcp_tunnels: self.tcp_tunnels,
+            forward_interfaces: self.forward_interfaces.clone(),
         }
     }
 }
@@ -683,6 +686,7 @@ mod tests {
             threads: Some(3),
             uses_dnat: false,
             uses_tcp_tunnels: false,
+            forward_interfaces: Vec::new(),
         };
         assert_eq!(again.traffic, expected);
         assert!(again.acme.unwrap().config.unwrap().is_absolute());
