@@ -40,7 +40,9 @@ mod wiring;
 #[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;
 
-pub use address::{AdvertisedAddress, StartupAddress, address_at_start, initial_address, reports_unreachable};
+pub use address::{
+    AdvertisedAddress, StartupAddress, address_at_start, default_source, initial_address, reports_unreachable,
+};
 pub use admission::{admit, renew, sign_tombstone};
 pub use api::nodes::{LAST_VOTER_HINT, local_root_only, token_already_issued};
 pub use api::routes;

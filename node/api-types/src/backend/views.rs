@@ -211,6 +211,7 @@ pub struct NodeView {
     pub changing_role: bool,
     /// The declared zone and labels that no operator has approved.
     pub unapproved: Vec<String>,
+    pub architecture: Option<String>,
 }
 
 /// A machine: record, owner, observed status.

@@ -70,6 +70,7 @@ impl ClusterBackend for Fake {
             max_absence_ms: Vec::new(),
             changing_role: false,
             unapproved: Vec::new(),
+            architecture: None,
         }))
     }
     async fn cordon(&self, write: &Write, node: &str, cordoned: bool) -> Result<One<NodeView>> {
