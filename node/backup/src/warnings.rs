@@ -27,6 +27,12 @@ impl Backup {
                 ));
             }
         }
+        if state.is_level_held() {
+            warnings.push(
+                "restoring releases the held feature level; to stay on an older version, restore with that version"
+                    .into(),
+            );
+        }
         let links = state.site_links().filter(|(_, link)| link.cluster.is_some()).count();
         if links > 0 {
             warnings.push(format!(

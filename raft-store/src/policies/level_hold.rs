@@ -5,7 +5,7 @@
 //! therefore stored as a cluster-wide alert mute whose name selects no alert.
 
 use super::mutes::{self, Mute};
-use crate::command::Command;
+use crate::command::{Command, PolicyKey, PolicyKind};
 use crate::state::State;
 
 /// The name of the mute.
@@ -22,6 +22,12 @@ impl State {
     /// Whether the hold was set as an ordinary mute, which another mute would remove after its expiry.
     pub(crate) fn has_expiring_level_hold(&self) -> bool {
         self.mute(None, MUTE_NAME).is_some_and(|mute| mute.value.until_ms < NEVER_MS)
+    }
+
+    /// Ends the hold in a restored cluster. Version 0.5 would ignore its backup lineage and its paused site links, and
+    /// prune the original cluster's backups.
+    pub(crate) fn remove_level_hold(&mut self) {
+        self.policies.remove(&PolicyKey::new(PolicyKind::Mute, None, MUTE_NAME));
     }
 }
 
