@@ -52,7 +52,8 @@ pub struct StatusArgs {
 pub(crate) fn version(output: Output) -> Result<()> {
     let version = Version::current();
     output::print_object(output, &version, &version.version, || {
-        format!("smartnode {} (API {}, wire protocol {})\n", version.version, version.api, version.protocol)
+        let edition = if crate::edition::is_client() { ", client only" } else { "" };
+        format!("smartnode {} (API {}, wire protocol {}{edition})\n", version.version, version.api, version.protocol)
     })
 }
 
@@ -142,6 +143,7 @@ fn status_text(status: &Status, limit: usize, tenant: &str) -> String {
     rows.push(("ledger", format!("{} entries, epoch {}", status.applied, status.epoch)));
     let up = Duration::from_millis(output::now_ms().saturating_sub(status.started_ms));
     rows.push(("daemon", format!("version {}, up {}", status.version, human::duration(up))));
+    rows.extend(crate::hosts::upgrade_state(status).map(|state| ("upgrade", state)));
     rows.retain(|(key, _)| !is_partial || !matches!(*key, "nodes" | "machines"));
     let lines: String = rows.iter().map(|(key, value)| format!("{key:<9} {value}\n")).collect();
     let unreachable = match status.unreachable.as_slice() {

@@ -33,6 +33,9 @@ pub enum NodeCommand {
     ///
     /// The upgrade stops at the first node that does not become healthy.
     Upgrade(super::hosts::UpgradeArgs),
+    /// Keep an upgrade reversible, or finalize it
+    #[command(subcommand)]
+    FeatureLevel(super::hosts::LevelCommand),
     /// Set a node's zone or labels
     ///
     /// These values take precedence over the node's own configuration.
@@ -274,6 +277,7 @@ pub(crate) async fn run(session: &mut Session, command: NodeCommand) -> Result<(
         }
         NodeCommand::Add(args) => super::hosts::add(session, args).await,
         NodeCommand::Upgrade(args) => super::hosts::upgrade(session, args).await,
+        NodeCommand::FeatureLevel(command) => super::hosts::change_level(session, command).await,
         NodeCommand::Promote(args) => super::node_role::set_role(session, &args.node, Role::Voter).await,
         NodeCommand::Demote(args) => super::node_role::set_role(session, &args.node, Role::Worker).await,
         NodeCommand::Cordon(args) => {

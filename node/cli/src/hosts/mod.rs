@@ -1,10 +1,13 @@
 //! `node add` and `node upgrade`: manage hosts over SSH.
 
 mod add;
+mod feature_level;
 mod install;
 mod replicas;
+mod rollback;
 mod ssh;
 mod upgrade;
 
 pub(crate) use self::add::{AddArgs, add};
+pub(crate) use self::feature_level::{LevelCommand, change_level, upgrade_state};
 pub(crate) use self::upgrade::{UpgradeArgs, is_older, upgrade};

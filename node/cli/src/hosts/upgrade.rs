@@ -7,7 +7,7 @@ use clap::Args;
 use serde_json::json;
 use smartnode_api_types::failure::Class;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{DrainNode, Liveness, Node, Operation, RaftRole, Role, Status};
+use smartnode_api_types::types::{Alert, DrainNode, Liveness, Node, Operation, RaftRole, Role, Status};
 use smartnode_settings::error::{CliError, Exit, Result};
 use smartnode_settings::units;
 use tokio::time::{Instant, sleep};
@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 use super::add::SSH_LABEL;
 use super::install::{APT_FUNCTION, InstallArgs};
 use super::replicas;
+use super::rollback::{RollbackArgs, without_alerts};
 use super::ssh::{Input, Ssh, parse_destination};
 use crate::lists::list_all;
 use crate::migration::{BudgetArgs, extend_timeout};
@@ -23,6 +24,9 @@ use crate::session::Session;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for the cluster to be healthy before upgrading the first node.
 const PRECHECK_TIMEOUT: Duration = Duration::from_secs(10);
+
+const HELD_NOTE: &str = "the feature level is held. Enable the new features with `smartnode node feature-level \
+                         finalize`, or go back with `smartnode node upgrade --rollback --binary FILE`";
 
 /// Ends the script if the daemon already runs the installed binary.
 const EXIT_IF_CURRENT: &str = r#"for process in /proc/[0-9]*; do
@@ -68,6 +72,10 @@ pub struct UpgradeArgs {
     budget: BudgetArgs,
     #[command(flatten)]
     installer: InstallArgs,
+    #[command(flatten)]
+    way_back: RollbackArgs,
+    #[arg(skip)]
+    tolerated: Vec<Alert>,
 }
 
 impl UpgradeArgs {
@@ -124,7 +132,11 @@ fn plan_upgrade(mut all: Vec<Node>, args: &UpgradeArgs, status: &Status, is_loca
 
 /// Returns the reason why the upgrade must wait, if any: the cluster is unhealthy, or the `expected` node has not
 /// rejoined with its new version.
-async fn find_blocker(session: &mut Session, expected: Option<(&Node, &str)>) -> Result<Option<String>> {
+async fn find_blocker(
+    session: &mut Session,
+    tolerated: &[Alert],
+    expected: Option<(&Node, &str)>,
+) -> Result<Option<String>> {
     if let Some((node, version)) = expected {
         let current = session.client.call(ops::GetNode::at(&node.id)).await?;
         let has_version = current.item.gossip.is_some_and(|it| it.version == version);
@@ -132,14 +144,19 @@ async fn find_blocker(session: &mut Session, expected: Option<(&Node, &str)>) ->
             return Ok(Some(format!("{} has not rejoined with version {version}", node.name)));
         }
     }
-    Ok(crate::cluster::upgrade_blocker(session.client.call(ops::GetStatus::at()).await?))
+    Ok(crate::cluster::upgrade_blocker(without_alerts(session.client.call(ops::GetStatus::at()).await?, tolerated)))
 }
 
-async fn wait_healthy(session: &mut Session, expected: Option<(&Node, &str)>, timeout: Duration) -> Result<()> {
+async fn wait_healthy(
+    session: &mut Session,
+    tolerated: &[Alert],
+    expected: Option<(&Node, &str)>,
+    timeout: Duration,
+) -> Result<()> {
     let deadline = Instant::now() + timeout;
     loop {
         // Errors are retried, since the node that serves this client may be the one restarting.
-        let why = match find_blocker(session, expected).await {
+        let why = match find_blocker(session, tolerated, expected).await {
             Ok(None) => return Ok(()),
             Ok(Some(why)) => why,
             Err(error) => error.to_string(),
@@ -237,12 +254,21 @@ async fn upgrade_one(
         true => reboot(ssh, args.node_timeout).await?,
         false => drop(ssh.run("restart the daemon", &format!("{EXIT_IF_CURRENT}\n{RESTART}"), Input::Text(""))?),
     }
-    wait_healthy(session, Some((node, &version)), args.node_timeout).await?;
+    wait_healthy(session, &args.tolerated, Some((node, &version)), args.node_timeout).await?;
     if (needs_drain || !machines.is_empty()) && !node.draining {
         undrain(session, node, &machines).await?;
-        wait_healthy(session, None, args.node_timeout).await?;
+        wait_healthy(session, &args.tolerated, None, args.node_timeout).await?;
     }
     session.info(&format!("{} is running version {version}; the cluster is healthy", node.name));
+    Ok(())
+}
+
+fn check_host(node: &Node, ssh: &Ssh, should_reboot: bool) -> Result<()> {
+    let script = format!("{}\nsmartnode status --quiet -o json", if should_reboot { CHECK_UNIT_ENABLED } else { "" });
+    if !ssh.run("run preflight checks", &script, Input::Text(""))?.contains(&format!("\"{}\"", node.id)) {
+        return Err(upgrade_error(format!("host {} does not run node {}", ssh.host, node.name))
+            .hint(format!("specify the node's host as {}=USER@HOST", node.name)));
+    }
     Ok(())
 }
 
@@ -263,20 +289,20 @@ pub(crate) async fn upgrade(session: &mut Session, mut args: UpgradeArgs) -> Res
                 .info(&format!("warning: no replicas are moved, because {cause}; requests can fail during restarts"));
         }
     }
+    args.tolerated = args.way_back.tolerated_alerts(&status);
     // Rebooting the local host would kill this command.
     let is_local = session.is_local();
     let should_reboot = |node: &Node| args.reboot && !(is_local && node.name == status.node);
     for (node, ssh) in &hosts {
-        let script =
-            format!("{}\nsmartnode status --quiet -o json", if should_reboot(node) { CHECK_UNIT_ENABLED } else { "" });
-        if !ssh.run("run preflight checks", &script, Input::Text(""))?.contains(&format!("\"{}\"", node.id)) {
-            return Err(upgrade_error(format!("host {} does not run node {}", ssh.host, node.name))
-                .hint(format!("specify the node's host as {}=USER@HOST", node.name)));
-        }
+        check_host(node, ssh, should_reboot(node))?;
     }
-    wait_healthy(session, None, PRECHECK_TIMEOUT)
+    wait_healthy(session, &args.tolerated, None, PRECHECK_TIMEOUT)
         .await
         .map_err(|error| error.hint("nothing was changed; check: smartnode status"))?;
+    let connections: Vec<&Ssh> = hosts.iter().map(|(_, ssh)| ssh).collect();
+    let is_held = args.way_back.prepare(session, &status, args.installer.file(), &connections).await?;
+    let (doing, done) =
+        if args.way_back.rollback { ("rolling back", "rolled back") } else { ("upgrading", "upgraded") };
     let names = |hosts: &[(Node, Ssh)]| hosts.iter().map(|(node, _)| node.name.as_str()).collect::<Vec<_>>().join(" ");
     if session.global.dry_run {
         for (node, _) in &hosts {
@@ -286,12 +312,11 @@ pub(crate) async fn upgrade(session: &mut Session, mut args: UpgradeArgs) -> Res
                 replicas::move_away(session, node).await?;
             }
         }
-        session
-            .info(&format!("dry run: all hosts are reachable and would be upgraded in this order: {}", names(&hosts)));
-        return session.report_done("the nodes would be upgraded");
+        session.info(&format!("dry run: all hosts are reachable and would be {done} in this order: {}", names(&hosts)));
+        return session.report_done(&format!("the nodes would be {done}"));
     }
     for (index, host @ (node, ssh)) in hosts.iter().enumerate() {
-        session.info(&format!("upgrading {} at {}", node.name, ssh.host));
+        session.info(&format!("{doing} {} at {}", node.name, ssh.host));
         let (name, rest) = (&node.name, names(&hosts[index..]));
         let mut hint = format!("the upgrade stopped at {name}; later nodes are unchanged. Remaining nodes: {rest}");
         if has_drains && !node.cordoned {
@@ -305,7 +330,10 @@ pub(crate) async fn upgrade(session: &mut Session, mut args: UpgradeArgs) -> Res
                 .info(&format!("skipped rebooting {}, since this command runs on it; reboot it manually", node.name));
         }
     }
-    session.report_done(&format!("upgraded: {}", names(&hosts)))
+    if is_held && !args.way_back.rollback {
+        session.info(HELD_NOTE);
+    }
+    session.report_done(&format!("{done}: {}", names(&hosts)))
 }
 
 #[cfg(test)]
