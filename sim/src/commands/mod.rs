@@ -153,6 +153,8 @@ pub(crate) enum SoftwareKind {
 
 /// For one seed in this many, all hosts start on an earlier version and are upgraded one by one.
 const UPGRADE_SEED_PERIOD: u64 = 3;
+/// The last seed of every this many holds the feature level during an upgrade.
+const HOLD_SEED_PERIOD: u64 = 12;
 
 /// A run with sites keeps one in this many of the fault plan's actions, since few transfers start at the full rate.
 /// `None` leaves only the faults between sites.
@@ -170,6 +172,8 @@ impl Settings {
             SoftwareKind::Node => {
                 let upgrades = seed.is_multiple_of(UPGRADE_SEED_PERIOD).then_some(seed / UPGRADE_SEED_PERIOD);
                 let nodes = Nodes::new(calm_us, budget, upgrades).with_rotations(seed);
+                let is_held = seed % HOLD_SEED_PERIOD == HOLD_SEED_PERIOD - 1;
+                let nodes = if is_held { nodes.with_held_upgrade() } else { nodes };
                 let nodes = if self.faults.has(Fault::Island) { nodes.with_stationary(seed) } else { nodes };
                 // The database workload damages volumes, so it runs only if the disk corruption fault is enabled.
                 Arc::new(if self.faults.has(Fault::Rot) { nodes.with_database(seed) } else { nodes })

@@ -20,6 +20,7 @@ pub mod feed_views;
 pub(crate) mod fixtures;
 pub mod garbage;
 pub mod good_copies;
+pub mod held_level;
 pub mod isolated;
 pub mod kernel_ports;
 pub mod kv_handover;

@@ -18,6 +18,7 @@ pub mod fuzzer;
 pub mod greedy_tenant;
 mod guests;
 mod handles;
+pub mod held_upgrade;
 pub mod history;
 pub mod kernel_ports;
 pub mod kv;

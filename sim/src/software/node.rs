@@ -49,6 +49,7 @@ use crate::software::database::{self, Database, ScriptedOperator};
 use crate::software::fake_host::{FakeImages, IdleHost};
 use crate::software::fuzzer::Fuzzer;
 use crate::software::greedy_tenant::{self, GreedyTenant};
+use crate::software::held_upgrade::HeldUpgrade;
 use crate::software::history::{History, WRITES_IN_CALM_US, is_full_replica};
 use crate::software::kv::KvWorkload;
 use crate::software::operators::Operators;
@@ -90,6 +91,7 @@ pub struct Nodes {
     database: Option<Database>,
     stationary: Option<Stationary>,
     rotations: Option<Rotations>,
+    held_upgrade: Option<HeldUpgrade>,
     /// Replaces all other workloads if the cluster is one of several sites.
     site: Option<SiteWorkload>,
     /// Replaces the random operators.
@@ -134,6 +136,7 @@ impl Nodes {
             database: None,
             stationary: None,
             rotations: None,
+            held_upgrade: None,
             site: None,
             script: None,
             has_streams: false,
@@ -177,6 +180,11 @@ impl Nodes {
         Nodes { rotations: seed.is_multiple_of(2).then(Rotations::default), ..self }
     }
 
+    /// Runs the cluster at the previous release's feature level, while hosts change between both versions.
+    pub fn with_held_upgrade(self) -> Self {
+        Nodes { held_upgrade: Some(HeldUpgrade::default()), ..self }
+    }
+
     /// Makes the cluster one of several sites, which share `volume_store`.
     pub(super) fn into_site(self, workload: SiteWorkload, volume_store: VolumeStore) -> Self {
         Nodes { site: Some(workload), volume_store, ..self }
@@ -189,7 +197,20 @@ impl Nodes {
     }
 
     fn version(&self, boot: &Boot) -> &'static str {
-        self.roster.version(boot.host, self.upgrade_seed)
+        match &self.held_upgrade {
+            Some(upgrade) => upgrade.version(boot),
+            None => self.roster.version(boot.host, self.upgrade_seed),
+        }
+    }
+
+    fn is_upgrade_final(&self) -> bool {
+        self.held_upgrade.as_ref().map_or_else(|| self.roster.are_all_upgraded(), HeldUpgrade::is_finalized)
+    }
+
+    /// Shares a branch with the disk check, since another branch of `join!` would change the schedule of every seed.
+    async fn confirm_disk_and_upgrade(&self, boot: &Boot, cluster: &Cluster) {
+        let Some(upgrade) = &self.held_upgrade else { return self.confirm_disk(boot).await };
+        tokio::join!(self.confirm_disk(boot), upgrade.run(boot, cluster, &self.roster));
     }
 
     /// The views that the hosts in `up` have of the other nodes.
@@ -486,7 +507,7 @@ impl Nodes {
             operators,
             self.observe_volumes(ledger),
             self.fuzzer.run(boot, node),
-            self.confirm_disk(boot),
+            self.confirm_disk_and_upgrade(boot, node.cluster()),
             self.bills.watch(boot, node.cluster()),
             self.kv.run(boot, node, &self.roster),
             self.clocks.watch(boot, ledger, &self.roster),
@@ -574,6 +595,7 @@ impl Software for Nodes {
     fn boot(&self, boot: Boot) -> BoxFuture<()> {
         let this = self.clone();
         self.roster.record_boot(boot.host);
+        self.held_upgrade.iter().for_each(|upgrade| upgrade.install(&boot, &self.roster));
         Box::pin(async move {
             let failures = AtomicU64::new(boot.disk.counts().failures());
             let running = async {
@@ -659,7 +681,7 @@ impl Software for Nodes {
             violations.extend(ledger.read(|state| self.script.as_ref()?.final_violation(state)));
             let level = ledger.read(|state| state.settings.feature_level);
             self.roster.record_coverage(&format!("feature-level-{level}"));
-            if level < FEATURE_LEVEL && self.roster.are_all_upgraded() {
+            if level < FEATURE_LEVEL && self.is_upgrade_final() {
                 violations
                     .push(format!("I9: all nodes support feature level {FEATURE_LEVEL}, but the cluster has {level}"));
             }
