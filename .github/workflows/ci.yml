@@ -66,6 +66,7 @@ jobs:
         with:
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: mamba-org/setup-micromamba@v2
       - run: make release
       - uses: actions/upload-artifact@v6
         with:

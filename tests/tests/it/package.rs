@@ -1,4 +1,4 @@
-//! Installs, upgrades and removes the Debian package in a temporary overlay of this host's file system. `make
+//! Installs, upgrades and removes the packages in a temporary overlay of this host's file system. `make
 //! test-package` also tests it with systemd.
 #![expect(clippy::disallowed_methods, reason = "builds and installs a package")]
 
@@ -20,7 +20,14 @@ for place in run tmp var/lib/smartnode; do
 done
 cp "$2" "$1/root/tmp/smartnode.deb"
 cp "$3" "$1/root/tmp/later.deb"
+cp "$4" "$1/root/tmp/smartnode.rpm"
 ip link set lo up
+# An IPv6-only host, whose link leads nowhere.
+ip link add uplink type veth peer name router
+ip link set uplink up
+ip link set router up
+ip address add fd00::2/64 dev uplink nodad
+ip route add default via fd00::1
 exec chroot "$1/root" /bin/sh -euxc '
     cd /tmp
     export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin DEBIAN_FRONTEND=noninteractive
@@ -28,16 +35,38 @@ exec chroot "$1/root" /bin/sh -euxc '
     /usr/bin/smartnode version
     test -e /usr/lib/systemd/system/smartnode.service
     bash -n /usr/share/bash-completion/completions/smartnode
-    /usr/bin/smartnode init --name n1 --advertise 127.0.0.1:7420 --ingress --detach
+    /usr/bin/smartnode init --name n1 --systemd 2>&1 | grep "systemd is not running"
+    /usr/bin/smartnode init --name n1 --listen 0.0.0.0:7420 --detach 2>&1 | grep "cannot advertise the IPv6 address"
+    test ! -e /var/lib/smartnode/cluster
+    /usr/bin/smartnode init --name n1 --ingress --detach
+    ss --ipv6 --udp --listening --numeric | grep :7420
+    /usr/bin/smartnode network create lan
+    /usr/bin/smartnode network list | grep fd5a:
     curl --silent --noproxy "*" --retry 120 --retry-delay 1 --retry-connrefused http://127.0.0.1/
     dpkg --install --force-depends later.deb 2>&1 | tee said
     grep -q "started by hand" said
     /usr/bin/smartnode status
     test -S /var/lib/smartnode/proxy.sock
+    /usr/bin/smartnode stop
+    # Stands in for the network of a machine, since this host has no cgroups.
+    prefix=$(/usr/bin/smartnode package-removal /var/lib/smartnode)
+    nft add table inet "$prefix"
+    ip netns add "$prefix-1"
+    ip netns add unrelated
     dpkg --remove smartnode
+    if nft list table inet "$prefix"; then exit 1; fi
     test ! -e /usr/bin/smartnode
     test ! -e /var/lib/smartnode/proxy.sock
     dpkg --purge smartnode
+    test "$(ls /run/netns)" = unrelated
+
+    rpm --install --nodeps smartnode.rpm
+    /usr/bin/smartnode start --detach
+    rpm --reinstall --nodeps smartnode.rpm
+    /usr/bin/smartnode status
+    rpm --erase smartnode
+    flock --wait 120 /var/lib/smartnode/lock true
+    test ! -e /usr/bin/smartnode
     test -e /var/lib/smartnode/cluster
 '
 "#;
@@ -67,12 +96,17 @@ fn package_install_upgrade_and_removal_keep_the_data() {
     // Strip the binary to keep the package small, since most of it is symbols.
     run(Command::new("strip").arg("--strip-all").arg("-o").arg(&binary).arg(smartnode_tests::smartnode()));
     let project = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    run(Command::new(project.join("scripts/package")).args([&binary, folder.path()]));
+    for format in ["deb", "rpm"] {
+        run(Command::new(project.join("scripts/package")).args([&binary, folder.path()]).arg(format));
+    }
     run(Command::new("sh").args(["-c", REPACK_SCRIPT, "sh"]).arg(folder.path()));
     std::fs::create_dir(path("host")).unwrap();
     let namespaces = ["--mount", "--net", "--pid", "--uts", "--ipc", "--fork", "--kill-child"];
     let mut command = Command::new("unshare");
     command.args(namespaces).args(["sh", "-c", INSTALL_SCRIPT, "sh"]);
-    let log = run(command.args(["host", "smartnode.deb", "later.deb"].map(path)));
-    assert!(log.contains("n1 is ready") && log.contains("a purge leaves /var/lib/smartnode"), "{log}");
+    let log = run(command.args(["host", "smartnode.deb", "later.deb", "smartnode.rpm"].map(path)));
+    assert!(
+        log.contains("n1 is ready at [fd00::2]:7420") && log.contains("a purge leaves /var/lib/smartnode"),
+        "{log}"
+    );
 }
