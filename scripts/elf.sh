@@ -3,7 +3,7 @@
 
 # Prints x86_64 or aarch64.
 elf_architecture() {
-  case "$(LC_ALL=C readelf --file-header "$1" | grep Machine:)" in
+  case "$(LC_ALL=C readelf --file-header "$1" 2>&1 | grep Machine:)" in
     *X86-64) echo x86_64 ;;
     *AArch64) echo aarch64 ;;
     *) echo "error: $1 is not a binary for x86-64 or ARM64" >&2; return 1 ;;
