@@ -22,7 +22,7 @@ use crate::doctor::cluster::{self, DaemonState};
 use crate::doctor::firewall::{self, NeededPort};
 use crate::doctor::{Finding, Level, addresses, apps, changes, facts, host, probe, sockets};
 use crate::doctor_args::DoctorArgs;
-use crate::flags::Global;
+use crate::flags::{Global, Output};
 use crate::lists::list_all;
 use crate::output::{self, Row};
 use crate::session::{Session, is_locked};
@@ -96,8 +96,18 @@ pub(crate) async fn run(global: &Global, args: DoctorArgs) -> Result<u8, CliErro
     let mut items = inspect(global, session).await;
     items.extend(probed);
     let is_healthy = items.iter().all(|finding| finding.result != Level::Problem);
-    output::print_items(global.output, items)?;
+    match global.output {
+        Output::Json | Output::Yaml => output::print_object(global.output, &document(items), "", String::new)?,
+        _ => output::print_items(global.output, items)?,
+    }
     Ok(if is_healthy { 0 } else { Exit::Failed as u8 })
+}
+
+/// Scripts expect every item of a healthy host to be `ok`, so findings without a verdict go into `notes`.
+fn document(findings: Vec<Finding>) -> serde_json::Value {
+    let (notes, items): (Vec<_>, Vec<_>) =
+        findings.into_iter().partition(|it| matches!(it.result, Level::Info | Level::Skipped));
+    serde_json::json!({ "items": items, "notes": notes, "staleness_ms": 0, "unreachable": [] })
 }
 
 /// Runs all checks: first the host, then the daemon, then the cluster.
@@ -239,7 +249,11 @@ fn host_findings(global: &Global, data_dir: &Path, daemon: &DaemonState, info: &
     findings.extend(host::check_mtu(&path_mtus));
     findings.extend(netvirt::switch::dnat_obstacles().into_iter().map(|cause| Finding::info("dnat", cause)));
     // A live peer does not prove that this port is open, since this node may have opened the connection.
-    let mut ports = vec![NeededPort { number: listen, protocol: "udp", user: "this node" }];
+    let mut ports = vec![NeededPort {
+        number: listen,
+        protocol: "udp",
+        user: if has_live_peer { firewall::CONNECTED_NODE } else { "this node" },
+    }];
     ports.extend(ingress.into_iter().flatten().map(|number| NeededPort {
         number,
         protocol: "tcp",
@@ -389,6 +403,13 @@ mod tests {
             assert_eq!(finding.cells(0)[1], label);
             assert_eq!(serde_json::to_value(&finding).unwrap()["check"], check);
         }
+    }
+
+    #[test]
+    fn json_items_have_only_the_released_results() {
+        let json = document(vec![Finding::skipped("a", ""), Finding::info("b", ""), Finding::ok("c", "")]);
+        assert_eq!(json["items"], serde_json::json!([{ "check": "c", "result": "ok", "message": "" }]));
+        assert_eq!(json["notes"][0]["result"], "skipped");
     }
 
     #[test]

@@ -7,6 +7,10 @@ use super::{Finding, Level};
 /// Maximum number of closed ports that are reported per chain.
 const CLOSED_PORTS_MAX: usize = 10;
 
+/// The user of the node port while a peer is connected. A rule for the peers' addresses may admit them, so a missing rule
+/// for the port is no warning.
+pub(super) const CONNECTED_NODE: &str = "this node, despite its connected peers,";
+
 /// A port that other hosts must reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct NeededPort {
@@ -39,6 +43,10 @@ pub(super) fn check(ruleset: &Ruleset, ports: &[NeededPort]) -> Vec<Finding> {
             let message = format!(
                 "{name} drops inbound traffic and has no rule for port {number}/{protocol}, so {user} may be unreachable"
             );
+            if *user == CONNECTED_NODE {
+                findings.push(Finding::skipped("firewall", format!("{message}; to open it: {command}")));
+                continue;
+            }
             // One ufw command covers both IP versions.
             if findings.iter().all(|finding| finding.next.as_ref() != Some(&command)) {
                 findings.push(Finding::warning("firewall", message, command));

@@ -116,7 +116,7 @@ pub(crate) fn check_hypervisor(probe: &smartnode_vm::host::Probe) -> Finding {
     if let Some((major, minor)) = probe.outdated_qemu {
         let message =
             format!("virtual machines: unavailable (found QEMU {major}.{minor}, but 7.2 or later is required)");
-        return Finding::info("guests", message);
+        return Finding::ok("guests", message);
     }
     let support = match &probe.hypervisor {
         None => "unavailable (requires x86-64 and `apt install qemu-system-x86 qemu-utils ovmf`)".to_owned(),
@@ -125,11 +125,7 @@ pub(crate) fn check_hypervisor(probe: &smartnode_vm::host::Probe) -> Finding {
             None => it.to_string(),
         },
     };
-    let message = format!("virtual machines: {support}");
-    match probe.hypervisor.as_ref().is_some_and(|it| it.has_kvm) {
-        true => Finding::ok("guests", message),
-        false => Finding::info("guests", message),
-    }
+    Finding::ok("guests", format!("virtual machines: {support}"))
 }
 
 /// Reports how volumes on btrfs are written. `buffered` is the number of volume files without the NOCOW attribute.
