@@ -154,7 +154,9 @@ impl DiskMonitor {
         ledger.read(|state| {
             let tenant = |id: &MachineId| state.machines.get(id).map(|record| record.tenant.clone());
             owned.extend(machines.iter().filter_map(|(id, bytes)| Some((tenant(id)?, Some(*id), *bytes))));
-            let local = state.images.values().filter(|image| stored.contains(&image.digest));
+            let local = state.images.values().filter(|image| {
+                state.variant_digests(&image.tenant, image.digest).iter().any(|it| stored.contains(it))
+            });
             let unique: BTreeMap<_, _> = local.map(|image| ((&image.tenant, image.digest), image)).collect();
             let unique: Vec<_> = unique.into_values().collect();
             for images in unique.chunk_by(|one, other| one.tenant == other.tenant) {

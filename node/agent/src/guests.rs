@@ -82,7 +82,7 @@ impl Agent {
         let (spec, options, labels) = (&record.spec, &record.spec.options, &launch.config.labels);
         // Reject images with extra files: the monitor could load one as a library, and it has access to devices that
         // tenants must not get.
-        let is_bare = self.images.store().inspect(record.image).await?.entries <= 2;
+        let is_bare = self.images.store().inspect(self.images.local_variant(record)).await?.entries <= 2;
         let Some(format) = labels.get(DISK_FORMAT_LABEL).filter(|_| is_bare) else {
             let message =
                 format!("image {} is not a virtual machine disk: expected qcow2, raw, VMDK, OVA or ISO", spec.image);

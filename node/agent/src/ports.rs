@@ -95,7 +95,8 @@ pub(crate) async fn resolve_port(agent: &Agent, machine: MachineId, port: u16) -
     if port != EXPOSED_PORT {
         return Ok(port);
     }
-    let image = agent.cluster.ledger().read(|state| state.machines.get(&machine).map(|record| record.image));
+    let image =
+        agent.cluster.ledger().read(|state| state.machines.get(&machine).map(|it| agent.images.local_variant(it)));
     let image = image.ok_or_else(|| Refusal::new("not-found", "machine not found on this node"))?;
     agent.exposed_port(image).await
 }

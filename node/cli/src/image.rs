@@ -6,6 +6,7 @@
 mod archive;
 mod login;
 mod lookup;
+mod mirror;
 mod prune;
 mod pull;
 
@@ -16,7 +17,7 @@ use clap::Subcommand;
 use fabric::human;
 use smartnode_api_types::limits::API_PACK_TIMEOUT;
 use smartnode_api_types::ops;
-use smartnode_api_types::types::{CheckImage, CreateImage, Image, PrefetchImage, RegistryLogin};
+use smartnode_api_types::types::{AddImageVariant, CheckImage, CreateImage, Image, PrefetchImage, RegistryLogin};
 use smartnode_settings::error::Result;
 use smartnode_settings::units;
 use smartnode_storage::registry::Reference;
@@ -42,7 +43,7 @@ pub enum ImageCommand {
         /// Name of the image in the cluster [default: derived from the reference]
         #[arg(long, value_name = "NAME")]
         name: Option<String>,
-        /// Platform, such as linux/arm64 [default: the node's platform]
+        /// Pull only this platform, such as linux/arm64 [default: those of all nodes]
         #[arg(long, value_name = "PLATFORM")]
         platform: Option<String>,
     },
@@ -71,6 +72,15 @@ pub enum ImageCommand {
         /// Absolute paths of binaries, files and directories
         #[arg(required = true, num_args = 1.., value_name = "PATH")]
         paths: Vec<String>,
+    },
+    /// Add a variant for another CPU architecture to an image
+    ///
+    /// Images from a registry get their variants automatically.
+    AddVariant {
+        /// Image name or registry reference
+        name: String,
+        /// Image for the other architecture; it can be deleted afterwards
+        other: String,
     },
     /// Export an image as an archive for docker, podman or skopeo
     Export {
@@ -118,6 +128,9 @@ pub enum ImageCommand {
         #[arg(long, value_name = "DURATION", value_parser = units::parse_duration)]
         min_age: Option<Duration>,
     },
+    /// Manage registry mirrors
+    #[command(subcommand)]
+    Mirror(mirror::MirrorCommand),
     /// List the registry logins stored in the cluster
     Logins,
     /// Log in to a registry
@@ -144,7 +157,7 @@ impl ImageCommand {
 }
 
 impl Row for Image {
-    const COLUMNS: &'static [&'static str] = &["name", "from", "size", "nodes", "digest", "created"];
+    const COLUMNS: &'static [&'static str] = &["name", "from", "size", "nodes", "digest", "created", "arch"];
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let mut from = self.reference.as_deref().map_or_else(|| "-".to_owned(), short_reference);
         if self.update_available == Some(true) {
@@ -157,6 +170,11 @@ impl Row for Image {
             if self.nodes.is_empty() { "-".to_owned() } else { self.nodes.join(", ") },
             self.digest.chars().take(10).collect(),
             human::age(now_ms, self.created_ms),
+            match &self.architectures {
+                None => "-".to_owned(),
+                Some(it) if it.available.is_empty() => "any".to_owned(),
+                Some(it) => it.available.join(","),
+            },
         ]
     }
 }
@@ -178,6 +196,8 @@ pub(crate) async fn run(session: &mut Session, command: ImageCommand) -> Result<
             print_image(session, &image)
         }
         ImageCommand::FromHost { name, paths } => create_from_host(session, name, paths).await,
+        ImageCommand::AddVariant { name, other } => add_variant(session, &name, &other).await,
+        ImageCommand::Mirror(command) => mirror::run(session, command).await,
         ImageCommand::Export { name, file } => {
             let resolved = resolve_name(session, &name).await?;
             archive::export(session, &resolved, &file).await
@@ -218,6 +238,13 @@ pub(crate) async fn run(session: &mut Session, command: ImageCommand) -> Result<
     }
 }
 
+async fn add_variant(session: &mut Session, name: &str, other: &str) -> Result<()> {
+    let (resolved, from) = (resolve_name(session, name).await?, resolve_name(session, other).await?);
+    session.client.timeout = API_PACK_TIMEOUT;
+    session.write(ops::AddImageVariant::at(session.tenant(), &resolved).body(&AddImageVariant { from })).await?;
+    session.report_done(&format!("image {other} added to {name} as a variant"))
+}
+
 async fn create_from_host(session: &mut Session, name: String, paths: Vec<String>) -> Result<()> {
     let paths = if session.is_local() { paths.into_iter().map(absolute_path).collect() } else { paths };
     let progress = Progress::new(session.global.quiet);
@@ -235,6 +262,9 @@ fn print_image(session: &Session, image: &Image) -> Result<()> {
     if session.global.dry_run {
         let size = human::bytes(image.size_bytes);
         session.info(&format!("image {} would be created ({size}, digest {})", image.name, image.digest));
+    }
+    for (architecture, reason) in image.architectures.iter().flat_map(|it| &it.missing) {
+        session.info(&format!("image {} does not run on {architecture} nodes: {reason}", image.name));
     }
     output::print_name(session.global.output, image, &image.name)
 }
@@ -282,6 +312,7 @@ mod tests {
             revision: 1,
             reference: Some("docker.io/library/nginx:1.27".into()),
             update_available: Some(true),
+            architectures: None,
             nodes: vec!["n1".to_owned(), "n2".to_owned()].into(),
         };
         assert_eq!(image.cells(0)[1..4], ["nginx:1.27 (update available)", "1 MiB", "n1, n2"]);

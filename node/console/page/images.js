@@ -6,8 +6,9 @@ import { bytes, familiar, named } from './words.js';
 import { registrySection } from './registries.js';
 
 export const images = () => listing('Images', { path: T('images'), list: items(T('images')), line: cli('image', 'list'), acts: [opens('Prune', 'member', ['image-prune']), opens('Pull image', 'deployer', ['image-pull'], 'main')],
-  none: ['No images yet', 'Pull one from a registry, or import an archive.', cli('image', 'pull', 'nginx:1.27')], heads: ['Image', 'Source', '#Size', 'Age', seesCluster() && '~Nodes', ''],
-  row: (i) => [i.name, [familiar(i.reference || ''), i.update_available && [' ', state('warn', 'update available')]], bytes(i.size_bytes), age(i.created_ms), i.nodes?.join(', '),
+  none: ['No images yet', 'Pull one from a registry, or import an archive.', cli('image', 'pull', 'nginx:1.27')], heads: ['Image', 'Source', '#Size', 'Age', '~Architectures', seesCluster() && '~Nodes', ''],
+  row: (i) => [i.name, [familiar(i.reference || ''), i.update_available && [' ', state('warn', 'update available')]], bytes(i.size_bytes), age(i.created_ms),
+    i.architectures && (i.architectures.available.join(', ') || 'any'), i.nodes?.join(', '),
     acts(opens('Delete', 'member', ['image-delete', i.name]))] }, registrySection());
 
 const nameOf = (v) => named(v.name || v.reference.split('/').at(-1).toLowerCase().replace(/[^a-z0-9]+/g, '-').slice(0, 63).replace(/^-|-$/g, ''));

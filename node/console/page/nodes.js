@@ -60,7 +60,7 @@ function node(name) {
     ? table('Machines', ['Machine', 'State', '#Memory'], worstFirst(machines, stateOf), (m) => [to('machines', m.name), state(...stateOf(m, out)), bytes(m.status.memory_bytes)]) : h('p.soft', 'None.'))),
   h('div', section('Details', null, facts([['Zone', n.zone], ['Dedicated to', n.dedicated_to], ['CPU', `${cores(given('cpu_millis'))} of ${cores(n.capacity.cpu_millis)} guaranteed`],
     ['Memory', `${bytes(given('memory_bytes'))} of ${bytes(n.capacity.memory_bytes)} guaranteed`], ['Disk', bytes(n.capacity.disk_bytes)], ['Raft role', n.gossip?.raft],
-    ['Version', n.gossip?.version], ['Kernel', n.gossip?.kernel], ['NAT address', n.gossip?.public_address],
+    ['Version', n.gossip?.version], ['Kernel', n.gossip?.kernel], ['Architecture', n.architecture], ['NAT address', n.gossip?.public_address],
     ['Labels', joined(Object.entries(n.labels).map((pair) => pair.join('=')))], ['Only copy of', n.last_copies?.join(', ')]]), command(bare('node', 'inspect', name))))));
 }
 

@@ -4,8 +4,8 @@
 //! the most recently installed engine, and does not depend on that image afterwards. A tenant can use its own engine and
 //! the one of [`SHARED_ENGINES_TENANT`], which no other tenant can change.
 
-use fabric::codes;
-use fabric::model::{ImageRecord, Name};
+use fabric::model::{ImageRecord, ImageVariant, Name, node_architecture};
+use fabric::{Digest, codes};
 use raft_store::state::State;
 use smartnode_api_types::backend::{Read, Result, Write};
 use smartnode_api_types::failure::Failure;
@@ -72,13 +72,11 @@ pub(crate) fn require_level(feature_level: u32) -> Result<()> {
     Err(Failure::new(codes::FEATURE_LEVEL, message).hint("find the nodes to upgrade: smartnode node list"))
 }
 
-/// The CPU architecture of an ELF binary.
-fn architecture_of(head: &[u8]) -> Option<&'static str> {
-    match head.starts_with(b"\x7fELF").then(|| head.get(18..20))?? {
-        [0x3e, 0] => Some("x86_64"),
-        [0xb7, 0] => Some("aarch64"),
-        _ => Some("another architecture"),
-    }
+/// The other variants of an installed engine, or of an app version that has one.
+pub(crate) fn other_variants(state: &State, tenant: &Name, image: Digest) -> Vec<ImageVariant> {
+    let engine = installed(state, tenant).into_iter().find(|(engine, _)| engine.digest == image);
+    let owner = engine.as_ref().map_or(tenant, |(engine, _)| &engine.tenant);
+    state.variants_of(owner, image).map(|it| it.others.clone()).unwrap_or_default()
 }
 
 fn validate(request: &InstallAppEngine) -> Result<()> {
@@ -96,6 +94,18 @@ fn validate(request: &InstallAppEngine) -> Result<()> {
 }
 
 impl Deployer {
+    pub(crate) fn check_engine_architecture(&self, found: &str) -> Result<()> {
+        let mut expected = Vec::from_iter(self.cluster.ledger().read(State::architectures));
+        if expected.is_empty() {
+            expected.push(node_architecture(std::env::consts::ARCH).to_owned());
+        }
+        if expected.iter().any(|name| name == found) {
+            return Ok(());
+        }
+        let message = format!("the engine is built for {found}: expected a binary for {}", expected.join(" or "));
+        Err(Failure::new(codes::INVALID, message))
+    }
+
     pub(crate) async fn list_engines(&self, read: &Read, tenant: &Name) -> Result<AppEngines> {
         self.requests.prepare_read(read).await?;
         self.requests.check_tenant(tenant)?;
@@ -103,19 +113,29 @@ impl Deployer {
         require_level(ledger.read(|state| state.settings.feature_level))?;
         let mut items = Vec::new();
         for (image, version) in ledger.read(|state| installed(state, tenant)) {
-            let manifest = self.images.store().manifest(image.digest, self.cluster.image_sources(image.digest)).await;
-            let variables = manifest.ok().flatten().map(|manifest| manifest.env).unwrap_or_default();
+            let variants = self.images.variants_of(&image.tenant, image.digest);
+            // Each architecture has its own npm package.
+            let own = variants
+                .as_ref()
+                .map_or(Some(image.digest), |it| it.digest_for(node_architecture(std::env::consts::ARCH)));
+            let manifest = match own {
+                Some(own) => self.images.store().manifest(own, self.cluster.image_sources(own)).await.ok().flatten(),
+                None => None,
+            };
+            let variables = manifest.map(|manifest| manifest.env).unwrap_or_default();
             items.push(InstalledAppEngine {
                 name: WORKERD.to_owned(),
                 version,
                 integrity: variables.into_iter().find(|(name, _)| name == INTEGRITY_VARIABLE).map(|(_, value)| value),
                 shared: ledger.read(|state| is_shared(state, &image.tenant)),
                 active: items.is_empty(),
+                architectures: variants.map(|it| it.architectures()).unwrap_or_default(),
                 size_bytes: image.size_bytes,
                 created_ms: image.created_ms,
             });
         }
-        Ok(AppEngines { architecture: std::env::consts::ARCH.to_owned(), items })
+        let cluster_architectures = ledger.read(State::architectures).into_iter().collect();
+        Ok(AppEngines { architecture: std::env::consts::ARCH.to_owned(), cluster_architectures, items })
     }
 
     pub(crate) async fn install_engine(
@@ -127,17 +147,13 @@ impl Deployer {
     ) -> Result<InstalledAppEngine> {
         validate(&request)?;
         let read = Read { caller: write.caller.clone(), linearizable: true };
-        let before = self.list_engines(&read, tenant).await?;
-        let InstallAppEngine { version, integrity, chunks } = request;
+        self.list_engines(&read, tenant).await?;
+        let InstallAppEngine { version, integrity, chunks, variant } = request;
         let chunks = parse_chunks(&chunks)?;
-        match architecture_of(&context.read_chunks(&chunks[..1]).await?) {
-            Some(found) if found == before.architecture => {}
-            found => {
-                let found = found.map_or("not a Linux binary".to_owned(), |found| format!("built for {found}"));
-                let message = format!("the engine is {found}: expected a binary for {}", before.architecture);
-                return Err(Failure::new(codes::INVALID, message));
-            }
-        }
+        let found = smartnode_images::elf_architecture(&context.read_chunks(&chunks[..1]).await?);
+        self.check_engine_architecture(
+            found.ok_or_else(|| Failure::new(codes::INVALID, "the engine is not a Linux binary"))?,
+        )?;
         if write.dry_run {
             return Ok(InstalledAppEngine { name: WORKERD.to_owned(), version, integrity, ..Default::default() });
         }
@@ -145,7 +161,13 @@ impl Deployer {
         let installed_at = ("SMARTNODE_ENGINE_INSTALLED_MS".to_owned(), self.cluster.ledger().now_ms().to_string());
         let env = integrity.map(|it| (INTEGRITY_VARIABLE.to_owned(), it)).into_iter().chain([installed_at]).collect();
         let files = vec![ImageFile { path: WORKERD_PATH.to_owned(), mode: 0o755, chunks }];
-        context.pack_app_image(&image_name(&version), &AppImage { files, borrowed: Vec::new(), env }).await?;
+        let (name, content) = (image_name(&version), AppImage { files, borrowed: Vec::new(), env });
+        if variant {
+            let base = context.image_variables(&name).await?.ok_or_else(|| Failure::not_found("engine", &version))?;
+            context.add_app_variant(base.0, &content, None).await?;
+        } else {
+            context.pack_app_image(&name, &content).await?;
+        }
         let all = self.cluster.ledger().read(|state| installed(state, tenant));
         for (old, _) in all.iter().filter(|(image, _)| image.tenant == *tenant).skip(1) {
             context.delete_image(old.name.as_str()).await?;
@@ -171,19 +193,17 @@ mod tests {
     #[test]
     fn invalid_request_names_the_field() {
         let field = |version: &str, integrity: Option<String>, chunks: usize| {
-            let request = InstallAppEngine { version: version.into(), integrity, chunks: vec![String::new(); chunks] };
+            let request = InstallAppEngine {
+                version: version.into(),
+                integrity,
+                chunks: vec![String::new(); chunks],
+                variant: false,
+            };
             validate(&request).err().and_then(|failure| failure.refusal.field)
         };
         assert_eq!(field("1.2.3", Some(format!("sha512-{}==", "A".repeat(86))), 1), None);
         assert_eq!(field("latest", None, 1).unwrap(), "version");
         assert_eq!(field("1", Some("sha1-abc".into()), 1).unwrap(), "integrity");
         assert_eq!(field("1", None, 0).unwrap(), "chunks");
-    }
-
-    #[test]
-    fn architecture_is_read_from_the_elf_header() {
-        let head = |machine: u8| [&b"\x7fELF"[..], &[0; 14], &[machine, 0]].concat();
-        assert_eq!((architecture_of(&head(0x3e)), architecture_of(&head(0xb7))), (Some("x86_64"), Some("aarch64")));
-        assert_eq!((architecture_of(b"#!/usr/bin/env node\n\n"), architecture_of(b"\x7fELF")), (None, None));
     }
 }

@@ -119,7 +119,9 @@ impl<'a> NodeDeployContext<'a> {
         let (tenant, digest, size_bytes) = (self.tenant.clone(), *digest, *size_bytes);
         let command = Command::PutImage { tenant, name, digest, size_bytes, expected_revision: None };
         deployer.copy_image(&self.tenant, digest).await;
-        deployer.requests.write(&self.write_options(), command).await.map(drop)
+        deployer.requests.write(&self.write_options(), command).await?;
+        deployer.images.record_architecture(&self.tenant, digest).await;
+        Ok(())
     }
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use fabric::model::{ImageRecord, ImageSource, Name};
+use fabric::model::{ImageRecord, ImageSource, Name, VariantPulls};
 use fabric::{Digest, NodeId, Refusal, human};
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
@@ -34,7 +34,8 @@ use tokio::sync::watch;
 
 use crate::pruning::{image_command, is_limit};
 use crate::service::ImageService;
-use crate::{distribution, logins};
+use crate::variants::architectures_view;
+use crate::{distribution, logins, mirrors};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of nodes that prefetch an image at the same time.
@@ -190,22 +191,27 @@ impl ImageService {
 
     /// The images that a tenant has registered or runs. A pull may reuse local data only from these, so that it cannot
     /// expose another tenant's images.
-    fn images_used_by(&self, tenant: &Name) -> BTreeSet<Digest> {
+    pub(crate) fn images_used_by(&self, tenant: &Name) -> BTreeSet<Digest> {
         self.cluster.ledger().read(|state| {
             let named = state.images_of(tenant).map(|image| image.digest);
-            named.chain(state.machine_images().filter(|(owner, _)| owner == tenant).map(|(_, image)| *image)).collect()
+            let running = state.machine_images().filter(|(owner, _)| owner == tenant).map(|(_, image)| *image);
+            named.chain(running).flat_map(|image| state.variant_digests(tenant, image)).collect()
         })
     }
 
     /// Adds the nodes that have each image. Also returns the names of nodes that did not respond.
     async fn with_locations(&self, records: Vec<ImageRecord>) -> (Vec<ImageView>, Vec<Name>) {
-        let digests: BTreeSet<Digest> = records.iter().map(|record| record.digest).collect();
+        let variants =
+            |it: &ImageRecord| self.cluster.ledger().read(|state| state.variant_digests(&it.tenant, it.digest));
+        let digests: BTreeSet<Digest> = records.iter().flat_map(variants).collect();
         let (copies, unreachable) = distribution::locate_images(self, &digests).await;
         let views = records.into_iter().map(|record| {
-            let nodes = copies.get(&record.digest).into_iter().flatten();
+            let nodes = variants(&record).into_iter().filter_map(|digest| copies.get(&digest)).flatten();
             let mut nodes: Vec<String> = nodes.map(|node| self.cluster.node_name(*node)).collect();
             nodes.sort();
-            ImageView { record, nodes }
+            nodes.dedup();
+            let architectures = self.cluster.ledger().read(|state| architectures_view(state, &record));
+            ImageView { record, nodes, architectures }
         });
         let unreachable = unreachable.into_iter().filter_map(|node| self.cluster.node_name(node).parse().ok());
         (views.collect(), unreachable.collect())
@@ -227,32 +233,45 @@ impl ImageService {
         let pulled = tokio::select! {
             biased;
             () = progress.cancelled.cancelled() => Err(Refusal::new("cancelled", "the pull was cancelled")),
-            pulled = self.pull_and_register(job, report) => pulled,
+            pulled = Box::pin(self.pull_all_variants(job, report)) => pulled,
             never = reporting => match never {},
         };
         progress.finish(pulled);
     }
 
-    async fn pull_and_register(
-        &self,
-        PullJob { actor, tenant, name, mut pull }: PullJob,
-        report: ProgressFn,
-    ) -> TaskResult<()> {
+    async fn pull_all_variants(&self, mut job: PullJob, report: ProgressFn) -> TaskResult<()> {
         // A login may have just been stored, or the image pruned, through another node.
         self.cluster.ledger().linearizable().await?;
-        pull.credentials = self.credentials(&tenant, &pull.reference, pull.credentials.clone()).await?;
-        let text = pull.reference.to_string();
-        let existing = self.image_record(&tenant, &name).ok().filter(|existing| existing.source.reference == text);
-        if let Some(existing) = existing.as_ref().filter(|_| pull.platform.is_none())
-            && self.store.resolve_digest(pull.clone()).await? == existing.source.named
-            && self.image_record(&tenant, &name).is_ok()
-        {
-            return Ok(());
+        job.pull.credentials = self.credentials(&job.tenant, &job.pull.reference, job.pull.credentials.clone()).await?;
+        let (image, index) = self.pull_and_register(&job, &report).await?;
+        let PullJob { actor, tenant, pull, .. } = &job;
+        if pull.platform.is_some() {
+            return self.describe(tenant, image, Some(VariantPulls::Never)).await;
         }
-        let tenant_created_ms = self.tenant_created_ms(&tenant);
-        let details = self.store.pull(&tenant, pull, report).await?;
+        let pulls = if pull.policy == RegistryPolicy::Any { VariantPulls::AsOperator } else { VariantPulls::AsTenant };
+        self.describe(tenant, image, Some(pulls)).await?;
+        self.pull_other_variants(actor, (tenant, image), (pull, &index), &report).await
+    }
+
+    /// Returns the image's digest, and the digest that its reference has in the registry.
+    async fn pull_and_register(
+        &self,
+        PullJob { actor, tenant, name, pull }: &PullJob,
+        report: &ProgressFn,
+    ) -> TaskResult<(Digest, String)> {
+        let text = pull.reference.to_string();
+        let existing = self.image_record(tenant, name).ok().filter(|existing| existing.source.reference == text);
+        if let Some(existing) = existing.as_ref().filter(|_| pull.platform.is_none())
+            && self.resolve_in_registry(tenant, pull.clone()).await? == existing.source.named
+            && self.image_record(tenant, name).is_ok()
+        {
+            return Ok((existing.digest, existing.source.named.clone()));
+        }
+        let tenant_created_ms = self.tenant_created_ms(tenant);
+        let details = self.pull_first_variant(tenant, pull, report).await?;
         let mut content = ImageContent { is_pulled: true, ..self.content_of(&details).await? };
         if let Some(existing) = existing
+            && self.variants_of(tenant, existing.digest).is_none_or(|it| it.others.is_empty())
             && self.has_same_manifest(existing.digest, &details).await
         {
             // The multi-platform index changed, but this platform's manifest did not. Keep the old digest, so that
@@ -261,16 +280,17 @@ impl ImageService {
         }
         // During a long download, the tenant may have been deleted and another one created with the same name.
         self.cluster.ledger().linearizable().await?;
-        if tenant_created_ms != 0 && self.tenant_created_ms(&tenant) != tenant_created_ms {
+        if tenant_created_ms != 0 && self.tenant_created_ms(tenant) != tenant_created_ms {
             return Err(Refusal::new("not-found", format!("tenant {tenant} was deleted during the pull")));
         }
-        let command = self.register_command((&tenant, &name), &details, content);
-        self.free_space_for(&actor, &command).await?;
+        let digest = content.digest;
+        let command = self.register_command((tenant, name), &details, content);
+        self.free_space_for(actor, &command).await?;
         let applied = loop {
             match self.cluster.ledger().write(actor.clone(), None, command.clone()).await {
                 // A concurrent pull may have taken the freed space.
                 Err(LedgerError::Refused(refusal)) if is_limit(&refusal) => {
-                    if !self.free_space_for(&actor, &command).await? {
+                    if !self.free_space_for(actor, &command).await? {
                         return Err(refusal);
                     }
                 }
@@ -278,7 +298,7 @@ impl ImageService {
             }
         };
         self.cluster.catch_up(applied.index).await;
-        Ok(())
+        Ok((digest, details.origin.unwrap_or_default().resolved_digest))
     }
 
     /// The command that registers a pulled or imported image under a name.
@@ -321,9 +341,10 @@ impl ImageService {
     }
 
     /// Prefetches an image on a few nodes at a time, so that finished nodes can serve it to the others.
-    async fn distribute_image(&self, digest: Digest, nodes: Vec<NodeId>, progress: &Progress) -> TaskResult<()> {
+    async fn distribute_image(&self, nodes: Vec<(NodeId, Digest)>, progress: &Progress) -> TaskResult<()> {
         let (total, mut done, mut failures) = (nodes.len(), 0, Vec::new());
-        let fetches = stream::iter(nodes).map(|node| async move { (node, self.prefetch_on(node, digest).await) });
+        let fetches =
+            stream::iter(nodes).map(|(node, digest)| async move { (node, self.prefetch_on(node, digest).await) });
         let mut fetches = std::pin::pin!(fetches.buffer_unordered(PREFETCH_CONCURRENCY));
         while let Some((node, fetched)) = fetches.next().await {
             done += 1;
@@ -368,6 +389,9 @@ impl ImageBackend for ImageService {
             expected_revision: write.if_revision,
         };
         let outcome = self.requests.write(write, command).await?;
+        if !write.dry_run {
+            self.record_architecture(tenant, packed.digest).await;
+        }
         Ok(self.written_image(write, &outcome, (tenant, name), (packed.digest, packed.size_bytes)))
     }
 
@@ -436,8 +460,14 @@ impl ImageBackend for ImageService {
         let request = write.idempotency.map(|key| IdempotentRequest::new(&write.caller.subject, key, &detail));
         let subject = reference.short_name();
         let own = Some(self.images_used_by(tenant));
-        let pull =
-            PullRequest { reference, credentials: to_credentials(params.login), platform, policy, reusable: own };
+        let pull = PullRequest {
+            reference,
+            location: None,
+            credentials: to_credentials(params.login),
+            platform,
+            policy,
+            reusable: own,
+        };
         self.requests.throttle_write(&write.caller).await?;
         let job = PullJob { actor, tenant: tenant.clone(), name: name.clone(), pull };
         let service = self.to_arc();
@@ -456,8 +486,8 @@ impl ImageBackend for ImageService {
         let reference = parse_reference(&record.source.reference)?;
         let policy = self.allowed_registries(&read.caller, tenant, &reference)?;
         let credentials = self.credentials(tenant, &reference, to_credentials(login)).await?;
-        let pull = PullRequest { reference, credentials, platform: None, policy, reusable: None };
-        let has_update = self.store.resolve_digest(pull).await? != record.source.named;
+        let pull = PullRequest { reference, location: None, credentials, platform: None, policy, reusable: None };
+        let has_update = self.resolve_in_registry(tenant, pull).await? != record.source.named;
         Ok(types::Image { update_available: Some(has_update), ..record.into() })
     }
 
@@ -479,6 +509,9 @@ impl ImageBackend for ImageService {
         }
         // A dry run does not register the image, so garbage collection removes the imported data.
         let outcome = self.requests.write(write, command).await?;
+        if !write.dry_run {
+            self.record_architecture(tenant, details.digest).await;
+        }
         Ok(self.written_image(write, &outcome, (tenant, name), (details.digest, details.size_bytes)))
     }
 
@@ -502,16 +535,43 @@ impl ImageBackend for ImageService {
 
 /// The admin API routes that this package serves.
 pub fn routes(handle: &Weak<ImageService>) -> Vec<Route> {
-    vec![
+    let mut routes = vec![
+        bind_method(ops::AddImageVariant, handle, ImageService::add_image_variant),
         bind_method(ops::PrefetchImage, handle, ImageService::prefetch_image),
         bind_method(ops::PruneImages, handle, ImageService::prune_images),
         bind_method(ops::ListRegistryLogins, handle, ImageService::list_registry_logins),
         bind_method(ops::SetRegistryLogin, handle, ImageService::set_registry_login),
         bind_method(ops::DeleteRegistryLogin, handle, ImageService::delete_registry_login),
-    ]
+    ];
+    routes.extend(mirrors::routes(handle));
+    routes
 }
 
 impl ImageService {
+    async fn add_image_variant(
+        self: Arc<Self>,
+        api: ApiState,
+        write: Write,
+        path: ResourcePath,
+        JsonBody(request): JsonBody<types::AddImageVariant>,
+    ) -> Result<Json<types::Image>> {
+        let (tenant, name) = &api.authorize_resource(&write.caller, "image", &path)?;
+        let from = types::parse_name("from", &request.from)?;
+        self.cluster.ledger().linearizable().await?;
+        let (record, variant) = (self.image_record(tenant, name)?, self.image_record(tenant, &from)?);
+        if write.if_revision.is_some_and(|revision| revision != record.revision) {
+            return Err(Failure::new(fabric::codes::REVISION, format!("image {name} has changed")));
+        }
+        if record.digest == variant.digest {
+            return Err(Failure::invalid("from", &from, "an image for another CPU architecture"));
+        }
+        self.describe(tenant, record.digest, None).await?;
+        let command = self.variant_command(tenant, record.digest, variant.digest).await?;
+        self.requests.write(&write, command).await?;
+        let architectures = self.cluster.ledger().read(|state| architectures_view(state, &record));
+        Ok(Json(types::Image { architectures, ..record.into() }))
+    }
+
     async fn prefetch_image(
         self: Arc<Self>,
         api: ApiState,
@@ -522,6 +582,10 @@ impl ImageService {
         let (tenant, name) = &api.authorize_resource(&write.caller, "image", &path)?;
         check_node_choice(&write.caller, !request.nodes.is_empty())?;
         let (digest, nodes) = (self.image_record(tenant, name)?.digest, self.prefetch_targets(tenant, &request.nodes)?);
+        let nodes: Vec<(NodeId, Digest)> = self.cluster.ledger().read(|state| {
+            let variant = |node| state.variants_of(tenant, digest)?.digest_for(state.architecture_of(node)?);
+            nodes.iter().map(|node| (*node, variant(*node).unwrap_or(digest))).collect()
+        });
         let service = self.to_arc();
         let operation = self.requests.spawn_operation(
             (&write, None),
@@ -530,7 +594,7 @@ impl ImageService {
                 let result = tokio::select! {
                     biased;
                     () = progress.cancelled.cancelled() => Err(Refusal::new("cancelled", "the prefetch was cancelled")),
-                    result = service.distribute_image(digest, nodes, &progress) => result,
+                    result = service.distribute_image(nodes, &progress) => result,
                 };
                 progress.finish(result);
             },

@@ -22,7 +22,8 @@ const ATTEMPTS_MAX: usize = 3;
 
 /// All names of an image, or its digest if it has none.
 fn describe(state: &State, digest: Digest) -> Vec<String> {
-    let tags = state.images.values().filter(|image| image.digest == digest);
+    let tags =
+        state.images.values().filter(|image| state.variant_digests(&image.tenant, image.digest).contains(&digest));
     let names: Vec<String> = tags.map(|image| format!("image {}/{}", image.tenant, image.name)).collect();
     if names.is_empty() { vec![format!("image {}", digest.short())] } else { names }
 }

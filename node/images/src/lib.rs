@@ -4,9 +4,11 @@
 //! implements. Start reading at [`ImageService::ensure_image`]; `replication` decides which nodes keep a copy.
 
 mod api;
+mod backfill;
 mod distribution;
 mod last_copy;
 mod logins;
+mod mirrors;
 mod pruning;
 mod references;
 mod replication;
@@ -14,6 +16,7 @@ mod retention;
 mod service;
 mod serving;
 mod sites;
+mod variants;
 
 use std::sync::Arc;
 
@@ -23,6 +26,7 @@ use smartnode_cluster::{IMAGE_REFS_RPC, IMAGE_STREAM, Starting};
 pub use self::api::{parse_reference, routes};
 pub use self::references::{active_images, filter_referenced, image_reference, referenced_images, used_images};
 pub use self::service::{DeployedImages, ImageService};
+pub use self::variants::elf_architecture;
 
 #[doc(hidden)]
 pub mod messages {
@@ -40,6 +44,11 @@ pub fn register(router: &mut RpcRouter, streams: &mut StreamRouter, starting: &S
 impl ImageService {
     /// The background tasks, which run until shutdown.
     pub fn tasks(self: &Arc<Self>) -> Vec<BoxFuture<()>> {
-        vec![Box::pin(replication::run(self.clone())), Box::pin(pruning::run(self.clone()))]
+        let mut tasks: Vec<BoxFuture<()>> =
+            vec![Box::pin(replication::run(self.clone())), Box::pin(pruning::run(self.clone()))];
+        if self.architecture().is_some() {
+            tasks.push(Box::pin(backfill::run(self.clone())));
+        }
+        tasks
     }
 }

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::model::{ImageRecord, Name, total_image_bytes};
+use fabric::model::{ImageRecord, Name};
 use fabric::{Refusal, codes};
-use raft_store::command::{Actor, Command, Envelope, IMAGE_RETENTION_LEVEL, ImageAction, ImageCommand};
+use raft_store::command::{Actor, Command, Envelope, IMAGE_RETENTION_LEVEL, ImageAction, ImageCommand, SettingCommand};
 use raft_store::ledger::LedgerError;
 use raft_store::state::{EntryContext, State, Topic};
 use smartnode_api_types::backend::Write;
@@ -100,8 +100,8 @@ impl ImageService {
             }
             removed.insert(image.name.clone());
         }
-        let left = total_image_bytes(&mut state.images_of(tenant).filter(|image| !removed.contains(&image.name)));
-        let freed_bytes = total_image_bytes(&mut state.images_of(tenant)).saturating_sub(left);
+        let left = state.image_bytes(state.images_of(tenant).filter(|image| !removed.contains(&image.name)));
+        let freed_bytes = state.image_bytes(state.images_of(tenant)).saturating_sub(left);
         Ok(PrunedImages { images: removed.iter().map(Name::to_string).collect(), freed_bytes, recent, more })
     }
 
@@ -109,14 +109,22 @@ impl ImageService {
     fn evictions<'a>(&self, state: &'a State, actor: &Actor, command: &Command) -> Vec<&'a ImageRecord> {
         let is_over =
             |state: &State| simulate(&mut state.clone(), actor, command.clone()).is_err_and(|it| is_limit(&it));
-        let Command::Image(request) = command else { return Vec::new() };
+        let (tenant, name, digest) = match command {
+            Command::Image(request) => (&request.tenant, Some(&request.name), None),
+            Command::Setting(setting) => match &**setting {
+                SettingCommand::Variant(request) => (&request.tenant, None, Some(request.image)),
+                _ => return Vec::new(),
+            },
+            _ => return Vec::new(),
+        };
         if !is_over(state) {
             return Vec::new();
         }
-        let (used, unused) = self.split_by_use(state, &request.tenant);
+        let (used, unused) = self.split_by_use(state, tenant);
         let (mut after, mut evicted) = (state.clone(), Vec::new());
         for candidate in retention::candidates(&used, &unused, self.cluster.now_ms()) {
-            let is_removable = !candidate.is_new && candidate.image.name != request.name;
+            let is_removable =
+                !candidate.is_new && Some(&candidate.image.name) != name && Some(candidate.image.digest) != digest;
             if is_removable && simulate(&mut after, actor, prune_command(state, candidate.image)).is_ok() {
                 evicted.push(candidate.image);
                 if !is_over(&after) {

@@ -31,7 +31,9 @@ pub fn used_images(uses: &[ImageUse]) -> BTreeSet<Digest> {
 /// Images that nodes keep unpacked, so that machines start at once. An unpacked image shares no files with others, so
 /// an unused one is included only if it counts in full towards its tenant's limit.
 pub fn active_images(uses: &[ImageUse]) -> BTreeSet<Digest> {
-    let is_active = |it: &&ImageUse| !matches!(it.user, ImageUser::Tag { has_layers: true } | ImageUser::Rollback);
+    let is_active = |it: &&ImageUse| {
+        !matches!(it.user, ImageUser::Tag { has_layers: true } | ImageUser::Rollback | ImageUser::Variant)
+    };
     uses.iter().filter(is_active).map(|it| it.digest).collect()
 }
 

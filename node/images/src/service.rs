@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock, Weak};
 
 use fabric::limits::SHARED_LAYERS_MAX;
-use fabric::model::{EgressFilter, Name};
+use fabric::model::{EgressFilter, MachineRecord, Name};
 use fabric::{Digest, Refusal};
 use raft_store::command::ImageContent;
 use raft_store::state::State;
@@ -22,6 +22,7 @@ pub trait DeployedImages: Send + Sync {
 pub struct ImageService {
     this: Weak<ImageService>,
     host: Arc<dyn Host>,
+    architecture: Option<String>,
     disk_space: OnceLock<watch::Receiver<DiskSpaceState>>,
     deployments: OnceLock<Weak<dyn DeployedImages>>,
     pub(crate) cluster: Cluster,
@@ -33,6 +34,7 @@ impl ImageService {
     pub fn new(requests: Requests, host: Arc<dyn Host>, store: Arc<dyn Images>) -> Arc<Self> {
         Arc::new_cyclic(|this| ImageService {
             this: this.clone(),
+            architecture: host.architecture(),
             host,
             disk_space: OnceLock::new(),
             deployments: OnceLock::new(),
@@ -72,6 +74,16 @@ impl ImageService {
             }
         }
         Ok(content)
+    }
+
+    /// This node's CPU architecture.
+    pub fn architecture(&self) -> Option<&str> {
+        self.architecture.as_deref()
+    }
+
+    /// The variant of a machine's image that this node runs.
+    pub fn local_variant(&self, machine: &MachineRecord) -> Digest {
+        machine.image_for(self.architecture())
     }
 
     /// The local image store.

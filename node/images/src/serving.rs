@@ -21,9 +21,15 @@ async fn denied_images(cluster: &Cluster, peer: Peer) -> BTreeSet<Digest> {
     let compute_denied = || {
         let (owned, needed): (BTreeSet<(Name, Digest)>, BTreeSet<Digest>) = cluster.ledger().read(|state| {
             let tagged = state.images.values().map(|image| (image.tenant.clone(), image.digest));
-            let needed =
-                state.machines_on(peer.id).chain(state.machines_reserved_on(peer.id)).map(|machine| machine.image);
-            (tagged.chain(state.machine_images().cloned()).collect(), needed.collect())
+            let needed = state
+                .machines_on(peer.id)
+                .chain(state.machines_reserved_on(peer.id))
+                .flat_map(|machine| machine.image_digests());
+            let variants = state
+                .image_variants
+                .values()
+                .flat_map(|it| it.others.iter().map(|other| (it.tenant.clone(), other.digest)));
+            (tagged.chain(variants).chain(state.machine_images().cloned()).collect(), needed.collect())
         });
         let is_restricted =
             |(tenant, _): &(Name, Digest)| cluster.ledger().bounds_of(tenant).is_some_and(|it| it.is_restricted);

@@ -1,9 +1,9 @@
 //! Registers the images that arrive from another site.
 
 use fabric::Digest;
-use fabric::model::{ImageRecord, Name};
+use fabric::model::{ImageRecord, ImageVariant, Name};
 
-use raft_store::command::{Command, ImageAction, ImageCommand, ImageContent};
+use raft_store::command::{Command, ImageAction, ImageCommand, ImageContent, VariantAction};
 use smartnode_api_types::backend::{Result, Write};
 use smartnode_storage::images::Pipe;
 
@@ -43,7 +43,29 @@ impl ImageService {
         let (size_bytes, reference, resolved_digest) = (details.size_bytes, origin.reference, origin.resolved_digest);
         self.requests
             .write(write, register(ImageAction::Register { content, size_bytes, reference, resolved_digest }))
-            .await
-            .map(drop)
+            .await?;
+        self.record_architecture(tenant, digest).await;
+        Ok(())
+    }
+
+    /// Receives a further variant of one of the tenant's images.
+    pub async fn receive_variant_from_site(
+        &self,
+        write: &Write,
+        (tenant, image): (&Name, Digest),
+        (architecture, digest): (&str, Digest),
+        pipe: &mut Pipe,
+    ) -> Result<()> {
+        let actor = self.requests.actor(&write.caller)?;
+        self.cluster.ledger().linearizable().await?;
+        let admit = |size_bytes| {
+            let variant =
+                ImageVariant { architecture: architecture.to_owned(), digest, size_bytes, layers: Vec::new() };
+            let command = Command::image_variant(tenant, image, VariantAction::Add(variant));
+            self.requests.dry_run_command(actor.clone(), command).map(drop).map_err(|failure| *failure.refusal)
+        };
+        let owned = self.images_used_by(tenant).into_iter().collect();
+        self.store.receive_from_site((digest, owned), &admit, pipe).await?;
+        Ok(self.add_variant(&actor, tenant, image, digest).await?)
     }
 }

@@ -244,8 +244,12 @@ impl Controller {
 
     async fn exposed_port(&mut self, machine: MachineId, image: Option<Digest>) -> Option<u16> {
         // The runtime does not know the image if the launch record is damaged.
-        let image =
-            image.or_else(|| self.ingress.cluster.ledger().read(|it| Some(it.machines.get(&machine)?.image)))?;
+        let image = image.or_else(|| {
+            self.ingress
+                .cluster
+                .ledger()
+                .read(|it| Some(self.ingress.agent.images().local_variant(it.machines.get(&machine)?)))
+        })?;
         if let Some((_, port)) = self.state.image_ports.iter().find(|(known, _)| *known == image) {
             return Some(*port);
         }

@@ -120,7 +120,12 @@ fn candidate_nodes(ingress: &Ingress, machine: &MachineRecord) -> Vec<NodeId> {
     // The inventory comes from gossip, which lists only some of each node's images. For this node, check the image
     // store directly.
     if let Some(here) = inventory.get_mut(&ingress.cluster.me()) {
-        here.has_image = ingress.agent.images().store().local_images().contains(&machine.image);
+        here.has_image = ingress
+            .agent
+            .images()
+            .store()
+            .local_images()
+            .contains(&machine.image_for(ingress.agent.images().architecture()));
     }
     rank_nodes(machine, &inventory)
 }

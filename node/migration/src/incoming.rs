@@ -64,7 +64,11 @@ async fn prepare_move(migrator: &Migrator, source: NodeId, id: MoveId, machine: 
             let placement = record.placement?;
             let moving = placement.active_move?;
             let ours = moving.id == id && moving.to == migrator.cluster.me() && placement.node == source;
-            ours.then_some((record.image, placement.epoch, record.interfaces.first().map(|_| record.revision)))
+            ours.then_some((
+                migrator.images.local_variant(record),
+                placement.epoch,
+                record.interfaces.first().map(|_| record.revision),
+            ))
         })
     };
     let mut changed = migrator.cluster.ledger().watch(&[Topic::Node(migrator.cluster.me())]);

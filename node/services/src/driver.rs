@@ -43,7 +43,7 @@ const LOG_TAIL_LINES: u32 = 20;
 /// Proposals in flight. Concurrent writes share their disk syncs.
 const PROPOSALS_MAX: usize = 32;
 /// The topics that decide which nodes may run a service.
-const NODE_TOPICS: [Topic; 3] = [Topic::Nodes, Topic::Tenants, Topic::Settings];
+const NODE_TOPICS: [Topic; 4] = [Topic::Images, Topic::Nodes, Topic::Tenants, Topic::Settings];
 
 /// One run of a machine: id, epoch and start time.
 type RunKey = (MachineId, u64, Option<u64>);

@@ -181,6 +181,13 @@ pub(crate) enum Request {
         name: Name,
         digest: Digest,
     },
+    /// Like `Image`, for a further variant of an image that the tenant has.
+    ImageVariant {
+        tenant: Name,
+        image: Digest,
+        architecture: String,
+        digest: Digest,
+    },
     /// Returns whether a version of a secret has the value with this digest.
     HasSecret {
         tenant: Name,
@@ -231,6 +238,7 @@ impl Request {
             Request::Group(GroupRef { tenant, .. }, _)
             | Request::Call { tenant, .. }
             | Request::Image { tenant, .. }
+            | Request::ImageVariant { tenant, .. }
             | Request::HasSecret { tenant, .. }
             | Request::CheckNames { tenant, .. }
             | Request::Ingress { tenant, .. }
@@ -243,7 +251,10 @@ impl Request {
     pub(crate) fn lane(&self) -> Lane {
         match self {
             Request::Api(_) | Request::Ingress { .. } | Request::Export { .. } => Lane::Traffic,
-            Request::Image { .. } | Request::Kv { .. } | Request::Group(_, GroupRequest::Volume { .. }) => Lane::Bulk,
+            Request::Image { .. }
+            | Request::ImageVariant { .. }
+            | Request::Kv { .. }
+            | Request::Group(_, GroupRequest::Volume { .. }) => Lane::Bulk,
             _ => Lane::Control,
         }
     }

@@ -12,7 +12,7 @@ use smartnode_api_types::backend::{Caller, Result, Rights};
 use smartnode_api_types::failure::{Class, Failure};
 use smartnode_api_types::ops::content::JsonContent;
 use smartnode_api_types::ops::{self, Accepts, Any, Call};
-use smartnode_api_types::types::{MachineSpec, SetSecret, parse_name};
+use smartnode_api_types::types::{ImageArchitectures, MachineSpec, SetSecret, parse_name};
 use smartnode_storage::stream::{IDLE_TIMEOUT, StreamError, check_not_refused, read_frame};
 
 use self::aliases::candidates;
@@ -182,16 +182,42 @@ impl Remote<'_> {
     }
 
     async fn send_image(&self, name: &Name, digest: Digest) -> Result<()> {
-        if self.find(self.at(ops::GetImage::at, name)).await?.is_some_and(|image| image["digest"] == json!(digest)) {
-            return Ok(());
+        let mut remote = self.find(self.at(ops::GetImage::at, name)).await?.filter(|it| it["digest"] == json!(digest));
+        if remote.is_none() {
+            let request = Request::Image { tenant: self.tenant.clone(), name: name.clone(), digest };
+            self.transfer_image(name, digest, &request).await?;
         }
+        let Some(variants) = self.sites.parts.images.variants_of(self.tenant, digest) else { return Ok(()) };
+        if remote.is_none() {
+            remote = self.find(self.at(ops::GetImage::at, name)).await?;
+        }
+        // A site below feature level 6 has no variants.
+        let remote = remote.and_then(|it| serde_json::from_value(it["architectures"].clone()).ok());
+        let Some(ImageArchitectures { available, missing, runnable }) = remote else { return Ok(()) };
+        if !runnable && missing.keys().all(|it| variants.digest_for(it).is_none()) {
+            let reasons: Vec<String> = missing.iter().map(|(name, reason)| format!("{name}: {reason}")).collect();
+            let message = format!("no node at site {} can run image {name} ({})", self.site, reasons.join("; "));
+            return Err(Failure::new("conflict", message).hint(format!("smartnode image add-variant {name} OTHER")));
+        }
+        for variant in variants.others {
+            if !available.contains(&variant.architecture) {
+                let (tenant, architecture) = (self.tenant.clone(), variant.architecture);
+                let request = Request::ImageVariant { tenant, image: digest, architecture, digest: variant.digest };
+                match self.transfer_image(name, variant.digest, &request).await {
+                    // The site has pulled the variant itself.
+                    Err(failure) if failure.refusal.code == codes::EXISTS => {}
+                    sent => sent?,
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn transfer_image(&self, name: &Name, digest: Digest, request: &Request) -> Result<()> {
         let images = &self.sites.parts.images;
         // Before the site starts to wait for it.
         images.store().download(digest, self.sites.cluster.image_sources(digest)).await?;
-        let ((), mut pipe) = self
-            .sites
-            .open(self.site, &Request::Image { tenant: self.tenant.clone(), name: name.clone(), digest })
-            .await?;
+        let ((), mut pipe) = self.sites.open(self.site, request).await?;
         let sent = async {
             images.store().send_to_site(digest, &mut pipe).await?;
             match read_frame(&mut pipe.reader, IDLE_TIMEOUT * 3)

@@ -36,6 +36,13 @@ pub(crate) enum Continuation {
     Splice(Pipe),
     Api(Caller),
     Image(Box<Write>, Name, Name, Digest),
+    ImageVariant {
+        write: Box<Write>,
+        tenant: Name,
+        image: Digest,
+        architecture: String,
+        digest: Digest,
+    },
     Kv(Name, Name, u16),
 }
 
@@ -125,6 +132,10 @@ impl Sites {
             Request::Image { name, digest, .. } => {
                 Continuation::Image(Box::new(granted.write()), tenant.clone(), name, digest)
             }
+            Request::ImageVariant { image, architecture, digest, .. } => {
+                let (write, tenant) = (Box::new(granted.write()), tenant.clone());
+                Continuation::ImageVariant { write, tenant, image, architecture, digest }
+            }
             Request::HasSecret { reference, digest, .. } => {
                 let decrypt =
                     |it: SecretRef| self.read(|state| smartnode_secrets::decrypt_secret(state, tenant, &it)).ok();
@@ -200,6 +211,14 @@ impl Sites {
         Ok(serde_json::from_slice(&response).unwrap_or_default())
     }
 
+    async fn finish_image(received: Result<()>, mut pipe: Pipe) {
+        if let Err(failure) = &received {
+            // The sender may still expect the image protocol.
+            let _ = smartnode_storage::stream::write_record(&mut pipe.writer, &*failure.refusal).await;
+        }
+        let _ = pipe.writer.shutdown().await;
+    }
+
     async fn continue_stream(&self, continuation: Continuation, limits: &SiteLimits, mut pipe: Pipe) {
         match continuation {
             Continuation::Reply(_) => {}
@@ -212,11 +231,14 @@ impl Sites {
             Continuation::Image(write, tenant, name, digest) => {
                 let _permit = limits.transfers.acquire().await;
                 let received = self.parts.images.receive_from_site(&write, (&tenant, &name), digest, &mut pipe).await;
-                if let Err(failure) = &received {
-                    // The sender may still expect the image protocol.
-                    let _ = smartnode_storage::stream::write_record(&mut pipe.writer, &*failure.refusal).await;
-                }
-                let _ = pipe.writer.shutdown().await;
+                Self::finish_image(received, pipe).await;
+            }
+            Continuation::ImageVariant { write, tenant, image, architecture, digest } => {
+                let (_permit, images) = (limits.transfers.acquire().await, &self.parts.images);
+                let received = images
+                    .receive_variant_from_site(&write, (&tenant, image), (&architecture, digest), &mut pipe)
+                    .await;
+                Self::finish_image(received, pipe).await;
             }
             Continuation::Kv(tenant, store, kind) => {
                 let _permit = limits.requests.acquire().await;

@@ -50,8 +50,8 @@ const GROUP_MAX: usize = 256;
 pub(crate) enum Suitability {
     /// The volume's machines can fail over to the node.
     Failover,
-    /// The node is in the tenant's pool, but is cordoned, is too small, lacks a hypervisor or misses a constraint of
-    /// the machines or of their other volumes.
+    /// The node is in the tenant's pool, but is cordoned, is too small, lacks a hypervisor, cannot run the images,
+    /// or misses a constraint of the machines or of their other volumes.
     Restricted,
     /// The node is shared and the tenant has dedicated nodes. The copy only preserves the data.
     Fallback,
@@ -200,6 +200,10 @@ pub(crate) fn has_ineligible_copy(state: &State, volume: &VolumeRecord) -> bool 
     on_members.any(|copy| {
         state.check_eligibility(copy.node, &volume.tenant, Purpose::Failover).is_err()
             || state.find_mismatch(copy.node, &volume.options.constraints).is_some()
+            || state
+                .users_of(volume)
+                .iter()
+                .any(|it| state.architecture_mismatch(copy.node, &it.tenant, &it.spec, it.image).is_some())
     })
 }
 

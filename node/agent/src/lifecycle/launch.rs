@@ -206,7 +206,8 @@ impl Agent {
     /// Fails if no node has the image, or an exclusive machine has no lease.
     pub fn build_launch<'a>(&'a self, record: &'a MachineRecord, epoch: u64) -> BoxFuture<'a, Result<Launch, Refusal>> {
         Box::pin(async move {
-            let image = self.images.ensure_image(record.image).await?;
+            let variant = self.images.local_variant(record);
+            let image = self.images.ensure_image(variant).await?;
             let resources = effective_limits(&record.spec, self.offered_capacity).resources;
             let mut spec = MachineSpec { resources, ..record.spec.clone() };
             let restricted = self.cluster.ledger().bounds_of(&record.tenant).filter(|bounds| bounds.is_restricted);
@@ -223,7 +224,7 @@ impl Agent {
                 tenant: record.tenant.clone(),
                 name: record.name.clone(),
                 spec,
-                image: record.image,
+                image: variant,
                 rootfs: image.rootfs,
                 config: super::image::to_runtime_config(image.config),
                 resolvers: dns_resolvers(&self.cluster, record),

@@ -48,6 +48,9 @@ pub struct InstallArgs {
     /// Install for all current and future tenants (operators only)
     #[arg(long)]
     all_tenants: bool,
+    /// Install for one CPU architecture, in addition to others of the same version [default: those of all nodes]
+    #[arg(long, value_name = "ARCH", value_parser = ["amd64", "arm64"])]
+    arch: Option<String>,
 }
 
 fn parse_version(text: &str) -> Result<String, ArgError> {
@@ -61,7 +64,7 @@ fn parse_integrity(text: &str) -> Result<String, ArgError> {
 }
 
 impl Row for InstalledAppEngine {
-    const COLUMNS: &'static [&'static str] = &["name", "version", "scope", "active", "size", "installed"];
+    const COLUMNS: &'static [&'static str] = &["name", "version", "scope", "active", "size", "installed", "arch"];
     fn cells(&self, now_ms: u64) -> Vec<String> {
         vec![
             self.name.clone(),
@@ -70,6 +73,7 @@ impl Row for InstalledAppEngine {
             if self.active { "yes" } else { "no" }.to_owned(),
             human::bytes(self.size_bytes),
             human::age(now_ms, self.created_ms),
+            if self.architectures.is_empty() { "-".to_owned() } else { self.architectures.join(",") },
         ]
     }
 }
@@ -90,15 +94,50 @@ impl Package {
         })
     }
 
-    /// Uploads and installs the binary.
-    pub(crate) async fn install(self, session: &Session) -> Result<InstalledAppEngine> {
+    /// Installs the binary, and the pinned release for the cluster's other architectures if it has this version.
+    pub(crate) async fn install(self, session: &Session, engines: &AppEngines) -> Result<InstalledAppEngine> {
+        let mut installed = self.send(session, false).await?;
+        for architecture in missing_architectures(&installed, engines) {
+            if installed.version == PINNED_VERSION {
+                match Package::download(Release::pinned(&architecture)?, session.global.quiet).await {
+                    Ok(package) => installed = package.send(session, true).await?,
+                    Err(error) => session.info(&format!("failed to get workerd for {architecture}: {}", error.cause)),
+                }
+            }
+        }
+        report_missing(session, &installed, engines);
+        Ok(installed)
+    }
+
+    async fn send(self, session: &Session, variant: bool) -> Result<InstalledAppEngine> {
         let file = File::open(&self.binary).map_err(failed("read", &self.binary))?;
         let chunks = upload(session, "workerd", file).await?;
-        let request = InstallAppEngine { version: self.version, integrity: self.integrity, chunks };
+        let request = InstallAppEngine { version: self.version, integrity: self.integrity, chunks, variant };
         // A separate client has no idempotency key, which belongs to the command's main request.
         let mut client = session.client.duplicate();
         client.timeout = API_BULK_TIMEOUT;
         Ok(client.call(ops::InstallAppEngine::at(session.tenant()).body(&request)).await?)
+    }
+}
+
+fn missing_architectures(installed: &InstalledAppEngine, engines: &AppEngines) -> Vec<String> {
+    let is_missing = |name: &&String| !installed.architectures.is_empty() && !installed.architectures.contains(name);
+    engines.cluster_architectures.iter().filter(is_missing).cloned().collect()
+}
+
+pub(crate) fn report_missing(session: &Session, installed: &InstalledAppEngine, engines: &AppEngines) {
+    for name in missing_architectures(installed, engines) {
+        let scope = if installed.shared { " --all-tenants" } else { "" };
+        let command = format!("smartnode app engine install --version {} --arch {name}{scope}", installed.version);
+        session.info(&format!("workerd is not installed for {name} nodes; to use them, run: {command}"));
+    }
+}
+
+/// The responding node's architecture, unless only nodes of another one run machines.
+pub(crate) fn default_architecture(engines: &AppEngines) -> &str {
+    match &engines.cluster_architectures[..] {
+        [only] => only,
+        _ => &engines.architecture,
     }
 }
 
@@ -201,7 +240,9 @@ async fn ensure_shared_tenant(session: &mut Session) -> Result<()> {
 }
 
 async fn install(session: &mut Session, args: &InstallArgs) -> Result<()> {
-    let (pinned, dry_run) = (Release::pinned(&fetch(session).await?.architecture)?, session.global.dry_run);
+    let engines = fetch(session).await?;
+    let architecture = args.arch.as_deref().unwrap_or_else(|| default_architecture(&engines));
+    let (pinned, dry_run) = (Release::pinned(architecture)?, session.global.dry_run);
     let package = match &args.file {
         Some(path) => Some(open_file(path, args, pinned, dry_run)?),
         None if dry_run => select_release(args, pinned).map(|_| None)?,
@@ -215,7 +256,17 @@ async fn install(session: &mut Session, args: &InstallArgs) -> Result<()> {
         session.report_dry_run();
         return session.report_done("workerd can be installed");
     };
-    let version = package.install(session).await?.version;
+    let version = package.version.clone();
+    if args.arch.is_none() && args.file.is_none() {
+        package.install(session, &engines).await?;
+    } else {
+        let existing = engines.items.iter().find(|it| it.version == version && it.shared == args.all_tenants);
+        let is_variant = existing
+            .zip(args.arch.as_ref())
+            .is_some_and(|(it, name)| missing_architectures(it, &engines).contains(name));
+        let installed = package.send(session, is_variant).await?;
+        report_missing(session, &installed, &engines);
+    }
     let scope = if args.all_tenants { "all tenants".to_owned() } else { format!("tenant {}", session.global.tenant()) };
     session.report_done(&format!("installed workerd {version} for {scope}; apps get it with their next deployment"))
 }

@@ -12,6 +12,19 @@ use smartnode_storage::images::{PackOptions, PackedImage};
 
 use super::NodeDeployContext;
 use crate::context::{ActiveEngine, AppImage, BorrowedFile, DeployImages, ImageFile};
+use crate::engines::{self, WORKERD_PATH};
+
+impl NodeDeployContext<'_> {
+    async fn pack_app(&self, app: &AppImage, engine: Option<Digest>) -> Result<PackedImage> {
+        let (uploads, env) = (self.uploaded_files(&app.files).await?, app.env.clone());
+        let mut options = PackOptions { uploads, env, ..PackOptions::default() };
+        for file in &app.borrowed {
+            let image = engine.filter(|_| file.path == WORKERD_PATH).unwrap_or(file.image);
+            options.stored.push(self.stored_file(&BorrowedFile { image, path: file.path.clone() }).await?);
+        }
+        Ok(self.deployer.images.store().pack_files(options).await?)
+    }
+}
 
 #[async_trait]
 impl DeployImages for NodeDeployContext<'_> {
@@ -36,25 +49,46 @@ impl DeployImages for NodeDeployContext<'_> {
     }
 
     async fn pack_image(&self, image: &str, files: &[ImageFile], with_binary: bool) -> Result<Option<String>> {
+        // The only executable upload is an engine.
+        let engine = files.iter().find(|file| file.mode & 0o111 != 0).and_then(|file| file.chunks.first().copied());
+        if let Some(chunk) = engine
+            && let Some(found) = smartnode_images::elf_architecture(&self.read_chunks(&[chunk]).await?)
+        {
+            self.deployer.check_engine_architecture(found)?;
+        }
         let inputs = self.uploaded_files(files).await?;
         let packed = self.deployer.images.store().pack_uploads(inputs, with_binary).await?;
         self.register_image(image, &packed).await?;
         Ok(packed.manifest.command.into_iter().next())
     }
 
-    async fn pack_app_image(&self, image: &str, content: &AppImage) -> Result<()> {
-        let (uploads, env) = (self.uploaded_files(&content.files).await?, content.env.clone());
-        let mut options = PackOptions { uploads, env, ..PackOptions::default() };
-        for file in &content.borrowed {
-            options.stored.push(self.stored_file(file).await?);
-        }
-        let PackedImage { digest, size_bytes, manifest, .. } = self.deployer.images.store().pack_files(options).await?;
+    async fn pack_app_image(&self, image: &str, app: &AppImage) -> Result<()> {
+        let PackedImage { digest, size_bytes, manifest, .. } = self.pack_app(app, None).await?;
         let content = ImageContent { digest, is_pulled: false, layers: manifest.engine_layers() };
         let action =
             ImageAction::Register { content, size_bytes, reference: String::new(), resolved_digest: String::new() };
         let command = ImageCommand { tenant: self.tenant.clone(), name: parse_name("image", image)?, action };
         self.deployer.copy_image(&self.tenant, digest).await;
-        self.deployer.requests.write(&self.write_options(), Command::Image(Box::new(command))).await.map(drop)
+        self.deployer.requests.write(&self.write_options(), Command::Image(Box::new(command))).await?;
+        self.deployer.images.record_architecture(&self.tenant, digest).await;
+        let Some(engine) = app.borrowed.iter().find(|file| file.path == WORKERD_PATH) else { return Ok(()) };
+        let others =
+            self.deployer.cluster.ledger().read(|state| engines::other_variants(state, &self.tenant, engine.image));
+        for other in others {
+            // An earlier version may have the same content.
+            let known = self.deployer.images.variants_of(&self.tenant, digest);
+            if known.is_none_or(|it| it.digest_for(&other.architecture).is_none()) {
+                self.add_app_variant(digest, app, Some(other.digest)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn add_app_variant(&self, image: Digest, app: &AppImage, engine: Option<Digest>) -> Result<()> {
+        let variant = self.pack_app(app, engine).await?.digest;
+        self.deployer.copy_image(&self.tenant, variant).await;
+        let actor = self.deployer.requests.actor(&self.write_options().caller)?;
+        Ok(self.deployer.images.add_variant(&actor, &self.tenant, image, variant).await?)
     }
 
     async fn image_variables(&self, image: &str) -> Result<Option<(Digest, Vec<(String, String)>)>> {

@@ -37,7 +37,15 @@ impl<'a> Requirements<'a> {
     }
 
     pub(super) fn missed_preferences(&self, node: NodeId) -> usize {
-        self.machines.iter().map(|it| self.state.missed_preferences(node, &it.spec.options.preferences)).sum()
+        let missed = self.machines.iter().map(|it| self.state.missed_preferences(node, &it.spec.options.preferences));
+        missed.sum::<usize>() + usize::from(self.machines.iter().any(|it| self.moves_data_to_other_cpu(it, node)))
+    }
+
+    /// A disk or volume may hold binaries and files for one architecture. Stateless replicas have none.
+    fn moves_data_to_other_cpu(&self, machine: &MachineRecord, node: NodeId) -> bool {
+        let current = machine.placement.and_then(|placement| self.state.architecture_of(placement.node));
+        current.is_some_and(|current| self.state.architecture_of(node).is_some_and(|other| other != current))
+            && (machine.spec.service().is_none() || !machine.spec.options.volumes.is_empty())
     }
 }
 
@@ -50,12 +58,19 @@ pub struct NodeComparison {
     pub preferred: Vec<NodeId>,
 }
 
+fn has_mixed_architectures(state: &State) -> bool {
+    let mut all = state.settings.extension.architectures.values();
+    all.next().is_some_and(|first| all.any(|other| other != first))
+}
+
 /// Compares all nodes with `current`, where `group` runs.
 pub fn compare_nodes(cluster: &Cluster, group: &[MachineRecord], current: NodeId) -> NodeComparison {
     let machines: Vec<&MachineRecord> = group.iter().collect();
     // Balancing calls this for every machine, and most have no requirements.
     if group.iter().all(|it| it.spec.options.constraints.is_empty() && it.spec.options.preferences.is_empty())
-        && cluster.ledger().read(|state| Requirements::new(state, &machines).lans.is_empty())
+        && cluster
+            .ledger()
+            .read(|state| Requirements::new(state, &machines).lans.is_empty() && !has_mixed_architectures(state))
     {
         return NodeComparison::default();
     }

@@ -135,8 +135,12 @@ impl BatchInventory {
             };
             node.mismatch = requirements.mismatch(node.id, gossip);
             node.missed_preferences = requirements.missed_preferences(node.id);
-            node.has_image = gossip.is_some_and(|reported| reported.images.contains(&machine.image));
-            node.image_fit = image.zip(gossip).map_or(ImageFit::Enough, |(image, it)| estimate_fit(image, it));
+            let variant = machine.image_for(state.architecture_of(node.id));
+            node.has_image = gossip.is_some_and(|reported| reported.images.contains(&variant));
+            node.image_fit = image
+                .filter(|_| !node.has_image)
+                .zip(gossip)
+                .map_or(ImageFit::Enough, |(image, it)| estimate_fit(image, it));
             node.failure_rank = machine.spec.options.history.failure_recency(node.id);
             node.has_copies = copy_nodes.contains(&node.id);
             (node.free, node.siblings) = (observed.free, 0);

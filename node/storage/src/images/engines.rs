@@ -24,6 +24,11 @@ impl ImageManifest {
         })
     }
 
+    /// The chunk with the engine's ELF header.
+    pub fn first_engine_chunk(&self) -> Option<Digest> {
+        self.engines().find_map(|(.., chunks)| chunks.first().copied())
+    }
+
     /// The id and size of each engine. The ledger counts them like layers, once per tenant.
     pub fn engine_layers(&self) -> Vec<(Digest, u64)> {
         let id = |chunks: &[Digest]| Digest::of(&chunks.iter().flat_map(|chunk| chunk.0).collect::<Vec<u8>>());

@@ -162,7 +162,8 @@ impl RegistryClient {
     async fn send(&self, request: impl Fn(&reqwest::Client) -> RequestBuilder) -> Result<Response, RegistryError> {
         let auth = self.auth.lock().await.clone();
         let first = self.with_auth(request(&self.http), &auth).send().await?;
-        if first.status() != StatusCode::UNAUTHORIZED {
+        // After a redirect, the challenge is another server's, whose token service must not get these credentials.
+        if first.status() != StatusCode::UNAUTHORIZED || first.url().origin() != self.address.origin() {
             return self.check_status(first).await;
         }
         let headers = first.headers().get_all(WWW_AUTHENTICATE).iter();

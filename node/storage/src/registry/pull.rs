@@ -36,7 +36,9 @@ pub type ProgressFn = Arc<dyn Fn(Progress) + Send + Sync>;
 #[derive(Debug, Clone)]
 pub struct PullRequest {
     pub reference: Reference,
-    /// Registry credentials, used only for this pull.
+    /// Replaces `reference` in requests, for a mirror or a pinned digest. The image keeps its name.
+    pub location: Option<Reference>,
+    /// Credentials for the contacted registry, used only for this pull.
     pub credentials: Credentials,
     /// `None` selects this node's platform.
     pub platform: Option<Platform>,
@@ -44,6 +46,12 @@ pub struct PullRequest {
     pub policy: RegistryPolicy,
     /// Local images whose layers may be reused; `None` means all.
     pub reusable: Option<BTreeSet<Digest>>,
+}
+
+impl PullRequest {
+    pub fn location(&self) -> &Reference {
+        self.location.as_ref().unwrap_or(&self.reference)
+    }
 }
 
 /// The manifest that a reference resolved to.
@@ -84,10 +92,10 @@ async fn find_manifest(
 /// a newer image.
 pub async fn resolve_digest(request: &PullRequest) -> Result<String, ImportError> {
     let registry =
-        RegistryClient::new(&request.reference, &request.credentials, Timeouts::default(), request.policy.clone())?;
+        RegistryClient::new(request.location(), &request.credentials, Timeouts::default(), request.policy.clone())?;
     match registry.fetch_digest().await? {
         Some(digest) => Ok(digest),
-        None => Ok(sha256(&registry.fetch_manifest(request.reference.version(), DOCUMENT_BYTES_MAX).await?)),
+        None => Ok(sha256(&registry.fetch_manifest(request.location().version(), DOCUMENT_BYTES_MAX).await?)),
     }
 }
 
@@ -143,9 +151,9 @@ async fn download(
     on_progress: ProgressFn,
 ) -> Result<(Digest, Image), ImportError> {
     let registry =
-        Arc::new(RegistryClient::new(&request.reference, &request.credentials, timeouts, request.policy.clone())?);
+        Arc::new(RegistryClient::new(request.location(), &request.credentials, timeouts, request.policy.clone())?);
     let platform = request.platform.clone().unwrap_or_else(Platform::host);
-    let found = find_manifest(&registry, &request.reference, &platform).await?;
+    let found = find_manifest(&registry, request.location(), &platform).await?;
     let layers = document::source_layers(&found.manifest);
     if layers.len() > LAYERS_MAX {
         return Err(ImportError::Document(format!("the image has {} layers; the limit is {LAYERS_MAX}", layers.len())));

@@ -82,6 +82,12 @@ impl Reference {
         self.parsed.digest.as_deref()
     }
 
+    /// The image with this digest in the same repository.
+    pub fn with_digest(&self, digest: &str) -> Result<Self, ReferenceError> {
+        let pinned: Reference = format!("{}/{}@{digest}", self.registry(), self.repository()).parse()?;
+        Ok(Reference { plain_http: self.plain_http, ..pinned })
+    }
+
     /// The version to request from the registry: the digest, or else the tag.
     pub fn version(&self) -> &str {
         self.digest().or(self.parsed.tag.as_deref()).unwrap_or("latest")

@@ -144,6 +144,7 @@ fn request(fake: &FakeRegistry, name: &str, login: bool) -> PullRequest {
     let login = Credentials::Password { user: "me".into(), password: if login { "secret" } else { "wrong" }.into() };
     PullRequest {
         reference: format!("http://{}/{name}", fake.address).parse().unwrap(),
+        location: None,
         credentials: if fake.needs_login { login } else { Credentials::Anonymous },
         platform: Some("arm64".parse().unwrap()),
         policy: RegistryPolicy::Any,
@@ -377,4 +378,14 @@ async fn html_error_page_gives_a_short_message() {
         let error = run_pull(&store, &request(&fake, "app:1", false)).await.unwrap_err().to_string();
         assert!(error.contains(expected) && error.len() < 200, "{error}");
     }
+}
+
+#[tokio::test]
+async fn credentials_do_not_follow_a_redirect_to_another_registry() {
+    let (first, other) = (start_registry(|_| ()).await, start_registry(|fake| fake.needs_login = true).await);
+    let redirect = format!("307 Moved\r\nLocation: http://{}/v2/app/manifests/1", other.address);
+    first.faults.lock().push_back(("manifests", InjectedFault::Respond(redirect.leak(), Vec::new())));
+    let credentials = request(&other, "app:1", true).credentials;
+    resolve_digest(&PullRequest { credentials, ..request(&first, "app:1", true) }).await.unwrap_err();
+    assert_eq!(*other.requests.lock(), ["/v2/app/manifests/1 "]);
 }
