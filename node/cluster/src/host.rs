@@ -33,6 +33,10 @@ pub trait Host: Debug + Send + Sync {
     fn total(&self) -> Capacity;
     /// Current resource usage.
     fn usage(&self) -> Usage;
+    /// The CPU architecture, such as `amd64`. A host without one runs any image.
+    fn architecture(&self) -> Option<String> {
+        None
+    }
     /// Pressure stall information, if the kernel provides it.
     fn pressure(&self) -> Option<Pressure> {
         None
@@ -199,6 +203,11 @@ fn parse_routes(text: &str) -> Vec<Subnet> {
 }
 
 impl Host for ThisHost {
+    fn architecture(&self) -> Option<String> {
+        // Lets tests form a mixed cluster on one host.
+        let faked = std::env::var("SMARTNODE_TEST_ARCHITECTURE").ok();
+        faked.or_else(|| Some(fabric::model::node_architecture(std::env::consts::ARCH).to_owned()))
+    }
     fn kernel_status(&self) -> (String, bool) {
         let release = read_proc_file("sys/kernel/osrelease");
         let release = release.chars().filter(char::is_ascii_graphic).take(fabric::limits::KERNEL_BYTES_MAX).collect();

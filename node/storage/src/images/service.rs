@@ -512,6 +512,9 @@ fn is_plain_http_response(error: &RegistryError) -> bool {
     with_causes(error).contains(PLAIN_HTTP_ERROR)
 }
 
+/// The field of the error for an image that lacks the requested platform.
+pub const PLATFORM_FIELD: &str = "platform";
+
 fn import_error(error: &ImportError) -> Refusal {
     let reject = |code: &str, hint: &str| Refusal::new(code, with_causes(error)).hint(hint);
     match error {
@@ -534,8 +537,9 @@ fn import_error(error: &ImportError) -> Refusal {
                  http://",
             ),
         },
-        ImportError::Platform { .. } => {
+        ImportError::Platform { wanted, .. } => {
             reject("invalid", "select an available platform, for example --platform linux/arm64")
+                .field(PLATFORM_FIELD, wanted)
         }
         ImportError::Disk(_) => reject(
             "invalid",
