@@ -217,8 +217,13 @@ impl Builder<'_> {
         let (dry_run, mut engine) = (self.session.global.dry_run, named(Engine::Workerd));
         if !build.manifest.is_static {
             let is_missing = engines.items.is_empty() && self.app.is_none_or(|app| app.engine_version.is_none());
-            let download =
-                async { Package::download(Release::pinned(&engines.architecture)?, self.session.global.quiet).await };
+            let download = async {
+                Package::download(
+                    Release::pinned(super::installed::default_architecture(engines))?,
+                    self.session.global.quiet,
+                )
+                .await
+            };
             let package = match is_missing && !dry_run {
                 true => match download.await {
                     Ok(package) => Some(package),
@@ -226,9 +231,12 @@ impl Builder<'_> {
                 },
                 false => None,
             };
+            if let Some(active) = engines.items.first() {
+                super::installed::report_missing(self.session, active, engines);
+            }
             self.start_on_workerd(&mut build, engines).await?;
             if let Some(package) = package {
-                match package.install(self.session).await {
+                match package.install(self.session, engines).await {
                     Ok(installed) => self.session.info(&format!("installed workerd {}", installed.version)),
                     Err(error) => return self.fall_back(error).await,
                 }
@@ -314,7 +322,8 @@ mod tests {
         let select = |version: &str, integrity: Option<&str>, architecture| {
             let (version, integrity) = (version.to_owned(), integrity.map(str::to_owned));
             let items = vec![InstalledAppEngine { version, integrity, ..InstalledAppEngine::default() }];
-            release_for(&AppEngines { architecture: "x86_64".to_owned(), items }, architecture).map(|it| it.version)
+            release_for(&AppEngines { architecture: "x86_64".to_owned(), items, ..AppEngines::default() }, architecture)
+                .map(|it| it.version)
         };
         assert_eq!(select("1.2.3", Some("sha512-x"), "x86_64").as_deref(), Some("1.2.3"));
         assert_eq!((select("1.2.3", Some("sha512-x"), "aarch64"), select("1.2.3", None, "x86_64")), (None, None));

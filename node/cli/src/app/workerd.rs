@@ -86,7 +86,9 @@ pub(crate) struct Release {
 
 impl Release {
     pub(crate) fn pinned(architecture: &str) -> Result<Self> {
-        let found = PACKAGES.iter().find(|(name, ..)| *name == architecture);
+        let found = PACKAGES
+            .iter()
+            .find(|(name, ..)| *name == architecture || fabric::model::node_architecture(name) == architecture);
         let (_, package, integrity) =
             found.ok_or_else(|| CliError::new(Exit::Failed, format!("workerd is not available for {architecture}")))?;
         Ok(Release { package, version: PINNED_VERSION.to_owned(), integrity: (*integrity).to_owned() })
