@@ -193,6 +193,7 @@ impl Row for Node {
         "kernel",
         "due",
         "tenant",
+        "arch",
     ];
     fn cells(&self, now_ms: u64) -> Vec<String> {
         let lower = |text: String| text.to_lowercase();
@@ -232,6 +233,7 @@ impl Row for Node {
             self.gossip.as_ref().map(|it| it.kernel.clone()).filter(|it| !it.is_empty()).unwrap_or_else(|| "-".into()),
             pending_maintenance(self),
             self.dedicated_to.clone().unwrap_or_else(|| "-".into()),
+            self.architecture.clone().unwrap_or_else(|| "-".into()),
         ]
     }
 }
