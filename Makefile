@@ -1,6 +1,6 @@
 # Two commands do all their own set-up on a fresh Debian 12 with Rust: `make demo` and `make test`.
 
-.PHONY: help demo demo-release test test-e2e test-long unit lint lint-workflows check-arm64 test-all proofs test-console test-api test-guests test-hosts chaos chaos-vm soak bench bench-check bench-overlay peers build package release audit test-package sim swarm mutants fuzz docs fmt setup tools browser clients virtual clean
+.PHONY: help demo demo-release test test-e2e test-long unit lint lint-workflows check-arm64 test-client test-all proofs test-console test-api test-guests test-hosts chaos chaos-vm soak bench bench-check bench-overlay peers build package release audit test-package sim swarm mutants fuzz docs fmt setup tools browser clients virtual clean
 
 # Checks the host, then installs the given groups of scripts/setup.
 prepare = @./scripts/preflight $@ $(1) && ./scripts/setup $(1)
@@ -55,6 +55,13 @@ check-arm64: ## cross-build for ARM64, and run that binary as a witness under qe
 	cargo build --profile quick --locked -p smartnode --no-default-features
 	./scripts/test-witness target/quick/smartnode \
 	  qemu-aarch64 -L /usr/aarch64-linux-gnu target/arm64/aarch64-unknown-linux-gnu/debug/smartnode
+
+test-client: ## type-check the client for macOS, and test it on Linux against a cluster (root; needs micromamba)
+	@./scripts/setup packages nextest macos
+	./scripts/check-macos
+	cargo build --profile quick --locked --workspace --all-targets
+	PATH="$$PWD/target/tools/nextest/bin:$$PATH:/usr/sbin:/sbin" \
+	  cargo nextest run --cargo-profile quick --locked --workspace --run-ignored all client_only::
 
 proofs: ## long end-to-end tests with real databases, images and runtimes; ONLY=name for one (root)
 	./scripts/proofs $(ONLY)

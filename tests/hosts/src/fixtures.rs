@@ -33,9 +33,11 @@ pub(crate) fn ensure_package(host: &Host) {
 pub(crate) fn ensure_node(host: &Host) {
     ensure_package(host);
     if !host.try_run("test -e /var/lib/smartnode/cluster").success {
-        host.run("sn init --detach --name n1 --ingress");
-        // Older releases do not start the unit themselves.
-        host.run("systemctl is-active smartnode || { sn stop; systemctl start smartnode; }");
+        if host.run("smartnode version -o name").starts_with("0.5.") {
+            host.run("sn init --detach --name n1 --ingress; sn stop; systemctl start smartnode");
+        } else {
+            host.run("sn init --systemd --name n1 --ingress");
+        }
     }
     host.until("n1 is ready", "sn image inspect busybox || sn image from-host busybox /bin/busybox");
 }

@@ -23,6 +23,10 @@ pub(super) fn ufw(host: &Host) {
     assert_web_works(host, HOST_V4, EXTERNAL_V4);
     assert_serves(HOST_V6, WEB_PORT, WEB_DOMAIN, WEB_BODY);
 
+    host.run(&format!("ufw deny out to {EXTERNAL_V4}"));
+    until("`ufw deny out` applies to the machine", || has_egress(host, EXTERNAL_V4), |has| !*has);
+    host.run(&format!("ufw delete deny out to {EXTERNAL_V4}"));
+    until("the machine has egress again", || has_egress(host, EXTERNAL_V4), |has| *has);
     host.run(&format!("ufw route deny to {EXTERNAL_V4}"));
     assert!(!has_egress(host, EXTERNAL_V4), "the machine bypasses `ufw route deny`");
 

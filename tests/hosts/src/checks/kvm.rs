@@ -87,6 +87,7 @@ fn ensure_counter_on_worker(host: &Host) -> Tick {
 
 pub(super) fn boot(host: &Host) {
     ensure_counter(host);
+    assert_eq!(host.run("cat /proc/$(pgrep qemu-system)/attr/current"), "smartnode-machine (enforce)");
 }
 
 pub(super) fn live_move(host: &Host) {

@@ -1,10 +1,13 @@
 //! The tests, in the order that needs the fewest restarts of a host.
 
+mod apparmor;
 mod basics;
+mod doctor;
 mod file_systems;
 mod firewalls;
 mod ipv6;
 mod kvm;
+mod mixed;
 
 use crate::host::Host;
 
@@ -30,6 +33,9 @@ pub(crate) const CHECKS: &[Check] = &[
     check!(X86_HOSTS, firewalls::final_drop),
     check!(X86_HOSTS, firewalls::nftables_restart),
     check!(X86_HOSTS, firewalls::ufw),
+    check!(X86_HOSTS, doctor::probe_finds_closed_ports),
+    check!(X86_HOSTS, apparmor::host_profiles_do_not_attach_to_machines),
+    check!(&["arm64"], mixed::machine_moves_between_architectures),
     check!(ALL_HOSTS, basics::app),
     check!(X86_HOSTS, kvm::boot),
     check!(X86_HOSTS, kvm::live_move),
