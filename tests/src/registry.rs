@@ -4,6 +4,8 @@
 use std::fs;
 use std::process::Stdio;
 
+use serde_json::json;
+
 use crate::cluster::Cluster;
 use crate::guards::KillOnDrop;
 use crate::poll;
@@ -38,5 +40,25 @@ impl Registry {
     pub fn push(&self, cluster: &Cluster, image: &str, name: &str) {
         let (from, to) = (format!("oci:{image}"), format!("docker://127.0.0.1:{}/{name}", self.port));
         cluster.run_on(0, "skopeo", &["--insecure-policy", "copy", "--dest-tls-verify=false", &from, &to]).ok();
+    }
+
+    /// Pushes an index of the repository's images that are tagged with these architectures.
+    pub fn push_index(&self, cluster: &Cluster, repository: &str, tag: &str, architectures: &[&str]) {
+        let base = format!("http://127.0.0.1:{}/v2/{repository}/manifests", self.port);
+        let [manifest_type, index_type] =
+            ["manifest", "index"].map(|it| format!("application/vnd.oci.image.{it}.v1+json"));
+        let describe = |architecture: &&str| {
+            let (accept, url) = (format!("Accept: {manifest_type}"), format!("{base}/{architecture}"));
+            let head = cluster.run_on(0, "curl", &["-sfI", "-H", &accept, &url]).ok().stdout;
+            let header =
+                |name: &str| head.lines().find_map(|line| line.strip_prefix(name)).expect("a header").to_owned();
+            let size: u64 = header("Content-Length: ").parse().expect("a number");
+            json!({ "mediaType": manifest_type, "digest": header("Docker-Content-Digest: "), "size": size,
+                "platform": { "os": "linux", "architecture": architecture } })
+        };
+        let manifests: Vec<_> = architectures.iter().map(describe).collect();
+        let index = json!({ "schemaVersion": 2, "mediaType": index_type, "manifests": manifests }).to_string();
+        let (content_type, url) = (format!("Content-Type: {index_type}"), format!("{base}/{tag}"));
+        cluster.run_on(0, "curl", &["-sf", "-X", "PUT", "-H", &content_type, "-d", &index, &url]).ok();
     }
 }

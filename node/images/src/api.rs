@@ -500,7 +500,11 @@ impl ImageBackend for ImageService {
     ) -> Result<ImageRecord> {
         self.requests.check_tenant(tenant)?;
         self.check_feature_level()?;
-        let import = ImportOptions { name: params.image, platform: parse_platform(params.platform.as_deref())? };
+        let architectures = self.cluster.ledger().read(|state| state.architectures());
+        let other =
+            architectures.into_iter().find(|name| params.platform.is_none() && *name != Platform::host().architecture);
+        let (platform, fallback) = (parse_platform(params.platform.as_deref())?, parse_platform(other.as_deref())?);
+        let import = ImportOptions { name: params.image, platform, fallback };
         let details = self.store.import(tenant, archive, import, Arc::new(|_| ())).await?;
         let name = params.name.unwrap_or_else(|| default_name(&details));
         let command = self.register_command((tenant, &name), &details, self.content_of(&details).await?);

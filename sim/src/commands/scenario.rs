@@ -192,7 +192,7 @@ impl RunScenario {
         let software: Arc<dyn Software> = match scenario.has_sites {
             true => Arc::new(Sites::new(scenario.nodes, calm_us, Budget::default(), Driver::Script)?),
             false => {
-                let nodes = Nodes::new(calm_us, Budget::default(), None).with_streams(&scenario.steps);
+                let nodes = Nodes::new(calm_us, Budget::default(), None).with_expected_workloads(&scenario.steps);
                 Arc::new(nodes.with_script(scenario.database, logged.clone()))
             }
         };

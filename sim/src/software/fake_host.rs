@@ -14,14 +14,27 @@ use smartnode_storage::images::service::{ImageDetails, Images, ReadyImage, SizeC
 use smartnode_storage::images::{PackedImage, Pipe};
 use smartnode_storage::space::DiskSpace;
 
+use crate::actor::Boot;
 use crate::disk::HostDisk;
-use crate::software::projects;
+use crate::software::{architectures, projects};
 
 /// A host of fixed size that is never busy, but whose disk can become full.
 #[derive(Debug)]
-pub(super) struct IdleHost(pub HostDisk);
+pub(super) struct IdleHost {
+    disk: HostDisk,
+    architecture: Option<&'static str>,
+}
+
+impl IdleHost {
+    pub(super) fn new(boot: &Boot, is_mixed: bool) -> Self {
+        IdleHost { disk: boot.disk.clone(), architecture: is_mixed.then(|| architectures::of_host(boot)) }
+    }
+}
 
 impl Host for IdleHost {
+    fn architecture(&self) -> Option<String> {
+        self.architecture.map(str::to_owned)
+    }
     fn total(&self) -> Capacity {
         Capacity { cpu_millis: 8_000, memory_bytes: 16 << 30, disk_bytes: 1 << 40 }
     }
@@ -29,7 +42,7 @@ impl Host for IdleHost {
         Usage { memory_available_bytes: 8 << 30, load_millis: 100 }
     }
     fn disk(&self) -> Option<DiskSpace> {
-        let (total_bytes, free_bytes) = self.0.space();
+        let (total_bytes, free_bytes) = self.disk.space();
         Some(DiskSpace { total_bytes, free_bytes })
     }
     fn hypervisor(&self) -> Poll<Option<Hypervisor>> {
@@ -60,13 +73,17 @@ impl Images for FakeImages {
         request: smartnode_storage::images::service::PullRequest,
         _: smartnode_storage::images::service::ProgressFn,
     ) -> Result<ImageDetails, Refusal> {
-        Ok(projects::pulled_image(request.reference.to_string()))
+        match request.platform {
+            Some(platform) => architectures::pull(request.reference.repository(), &platform.architecture),
+            None => Ok(projects::pulled_image(request.reference.to_string())),
+        }
     }
     async fn layer_sizes(&self, _: Digest) -> Result<Vec<u64>, Refusal> {
         Ok(vec![1, 1])
     }
     async fn inspect(&self, digest: Digest) -> Result<ImageDetails, Refusal> {
-        Ok(ImageDetails { digest, size_bytes: 1, entries: 1, config: ImageConfig::default(), origin: None })
+        let plain = ImageDetails { digest, size_bytes: 1, entries: 1, config: ImageConfig::default(), origin: None };
+        Ok(architectures::inspect(digest).unwrap_or(plain))
     }
     fn local_images(&self) -> Vec<Digest> {
         Vec::new()

@@ -3,10 +3,11 @@
 
 use std::fs;
 use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 use std::thread;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use smartnode_tests::machines::{IDLE, IMAGE};
 use smartnode_tests::registry::Registry;
 use smartnode_tests::{Cluster, CommandOutput, poll};
@@ -133,4 +134,90 @@ fn registry_image_runs_on_any_node() {
     cli(cluster, 0, &["image", "export", "again", &back]).ok();
     assert_eq!(archive_config(cluster, &out)["Env"], serde_json::json!(["WHO=app"]));
     assert_eq!(archive_config(cluster, &out), archive_config(cluster, &back));
+}
+
+/// Runs a command, whose arguments contain no spaces, on the first host.
+fn run(cluster: &Cluster, line: &str) -> CommandOutput {
+    cli(cluster, 0, &line.split(' ').collect::<Vec<_>>())
+}
+
+/// Pushes `app:amd64`, `app:arm64` and the index `app:1`. Both have this host's binaries, and print their label.
+fn push_variants(cluster: &Cluster, registry: &Registry) {
+    let [archive, image] = ["base.tar", "layout:1"].map(|name| cluster.path(name).display().to_string());
+    cli(cluster, 0, &["image", "export", IMAGE, &archive]).ok();
+    let (from, to) = (format!("oci-archive:{archive}"), format!("oci:{image}"));
+    cluster.run_on(0, "skopeo", &["--insecure-policy", "copy", &from, &to]).ok();
+    for name in ["amd64", "arm64"] {
+        let (label, cmd) = (format!("--architecture={name}"), format!("--config.cmd=echo built for {name}; {IDLE}"));
+        let config = ["config", "--image", &image, &label, "--config.cmd=/bin/sh", "--config.cmd=-c", &cmd];
+        cluster.run_on(0, "umoci", &config).ok();
+        registry.push(cluster, &image, &format!("app:{name}"));
+    }
+    registry.push_index(cluster, "app", "1", &["amd64", "arm64"]);
+}
+
+/// Makes the second host a worker that reports ARM64.
+fn join_arm64_worker(cluster: &mut Cluster) {
+    let wrapper = cluster.path("smartnode-arm64");
+    let binary = std::mem::replace(&mut cluster.lab.host_mut(1).binary, wrapper.clone());
+    fs::write(&wrapper, format!("#!/bin/sh\nexec env SMARTNODE_TEST_ARCHITECTURE=arm64 {binary:?} \"$@\"\n")).unwrap();
+    fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755)).unwrap();
+    let token = run(cluster, "token create --role worker -o json").ok().json();
+    cluster.join(1, token["token"].as_str().expect("a token"));
+    cluster.lab.host_mut(1).binary = binary;
+    cluster.wait_ready(1);
+    cluster.wait_alive(0, 2);
+}
+
+/// The mirror on port 5001 would accept the password that is stored for the registry.
+fn check_mirror_login(cluster: &Cluster) {
+    let (htpasswd, password) = (cluster.path("htpasswd"), cluster.path("password"));
+    fs::write(&htpasswd, HTPASSWD).and_then(|()| fs::write(&password, PASSWORD)).unwrap();
+    let _mirror = Registry::start(cluster, 5001, &format!("auth: {{htpasswd: {{realm: test, path: {htpasswd:?}}}}}\n"));
+    let login = |registry: &str| {
+        let args = ["image", "login", registry, "--username", "me", "--password-stdin", "--cluster"];
+        let output = user_command(cluster, 0, &args).stdin(fs::File::open(&password).unwrap()).output();
+        CommandOutput::from_output(&output.unwrap()).ok();
+    };
+    login("http://127.0.0.1:5000");
+    let pull = "image pull http://127.0.0.1:5000/app:amd64";
+    run(cluster, "image mirror set 127.0.0.1:5000 http://127.0.0.1:5001").ok();
+    run(cluster, pull).ok();
+    run(cluster, "image mirror set 127.0.0.1:5000 http://127.0.0.1:5001 --no-fallback").ok();
+    run(cluster, pull).expect(4, &["mirror http://127.0.0.1:5001", "requires a login"]);
+    login("http://127.0.0.1:5001");
+    run(cluster, pull).ok();
+}
+
+#[test]
+#[ignore = "needs root and namespaces"]
+fn node_of_another_architecture_gets_its_variant_through_a_mirror() {
+    let cluster = &mut Cluster::with_first_node(2, "arch");
+    cluster.pack_image(0);
+    let registry = Registry::start(cluster, 5000, "");
+    push_variants(cluster, &registry);
+    // Only the mirror exists.
+    run(cluster, "image mirror set 127.0.0.1:5999 http://127.0.0.1:5000").ok();
+    for (name, tag) in [("both", "1"), ("x86", "amd64")] {
+        run(cluster, &format!("image pull 127.0.0.1:5999/app:{tag} --name {name}")).ok();
+        run(cluster, &format!("machine create {name} --image {name} --wait")).ok();
+    }
+    // The later variant must come from the pulled index, although the tag has moved.
+    registry.push_index(cluster, "app", "1", &["amd64"]);
+    assert!(run(cluster, "image list --check").ok().stdout.contains("app:1 (update available)"));
+
+    join_arm64_worker(cluster);
+    poll::until_true("the image has both variants", || {
+        let image = run(cluster, "image inspect both -o json").ok().json();
+        image["architectures"]["available"] == json!(["amd64", "arm64"])
+    });
+    run(cluster, "machine move both --to n2").ok();
+    wait_log(cluster, "both", "built for arm64");
+    run(cluster, "machine move x86 --to n2").expect_failure("CPU architecture of image x86 (amd64)");
+
+    run(cluster, "image pull 127.0.0.1:5999/app:arm64 --name arm").ok();
+    run(cluster, "image add-variant x86 arm").ok();
+    run(cluster, "machine move x86 --to n2").ok();
+    wait_log(cluster, "x86", "built for arm64");
+    check_mirror_login(cluster);
 }

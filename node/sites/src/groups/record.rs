@@ -113,9 +113,11 @@ impl Group {
             let mut spec = machine.spec.clone();
             spec.options.history = Default::default();
             text.push_str(&format!("{spec:?}{}", machine.image));
+            text.extend(state.variant_digests(&machine.tenant, machine.image).iter().skip(1).map(Digest::to_string));
         }
         for service in self.record.machines.iter().filter_map(|name| state.service(self.tenant(), name)) {
             text.push_str(&format!("{:?}{}", service.spec, service.image));
+            text.extend(state.variant_digests(&service.tenant, service.image).iter().skip(1).map(Digest::to_string));
         }
         Digest::of(text.as_bytes())
     }

@@ -35,6 +35,8 @@ pub struct ImportOptions {
     pub name: Option<String>,
     /// Defaults to this node's platform.
     pub platform: Option<Platform>,
+    /// Accepted if the archive lacks that platform.
+    pub fallback: Option<Platform>,
 }
 
 /// Imports an image from an archive; reads `from` to its end.

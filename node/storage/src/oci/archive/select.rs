@@ -37,6 +37,11 @@ fn missing_part(what: &str) -> ImportError {
     ImportError::Document(format!("the archive is missing {what}"))
 }
 
+fn check_platform(platform: &Platform, options: &ImportOptions, config: &[u8]) -> Result<(), ImportError> {
+    let parsed = parse_config_for(platform, config);
+    parsed.or_else(|error| parse_config_for(options.fallback.as_ref().ok_or(error)?, config)).map(drop)
+}
+
 /// Selects the requested image.
 ///
 /// # Errors
@@ -113,7 +118,10 @@ fn from_oci_layout(
         return Err(ambiguous_error(images.iter().filter_map(|image| image_names(image).into_iter().next())));
     }
     let choose = |images: &[Descriptor]| {
-        let chosen = platform.choose(images).cloned();
+        let chosen = platform
+            .choose(images)
+            .or_else(|available| options.fallback.as_ref().ok_or(available)?.choose(images))
+            .cloned();
         chosen.map_err(|available| ImportError::Platform { wanted: platform.clone(), available })
     };
     let (top_level, mut chosen) = (first.clone(), if same_digest { first.clone() } else { choose(&images)? });
@@ -129,7 +137,7 @@ fn from_oci_layout(
     }
     let manifest: Box<ImageManifest> = manifest.ok_or_else(|| missing_part("a manifest"))?;
     let config = read_document(&archive, &manifest.config, "the configuration")?;
-    parse_config_for(platform, &config)?;
+    check_platform(platform, options, &config)?;
     let mut origin = OriginV1 {
         reference: full_reference(image_names(&top_level).first()),
         resolved_digest: top_level.digest.clone(),
@@ -172,7 +180,7 @@ fn from_docker_save(
         return Err(ambiguous_error(images.iter().chain([&image]).flat_map(tags)));
     }
     let config = archive.documents.get(&image.config).ok_or_else(|| missing_part("the configuration"))?.clone();
-    parse_config_for(platform, &config)?;
+    check_platform(platform, options, &config)?;
     let expected = diff_ids(&config).unwrap_or_default();
     let loaded = archive.take_layers(&image.layers)?;
     let actual = loaded.iter().map(|(_, loaded)| loaded.diff_id.as_ref());

@@ -11,7 +11,8 @@ use crate::oci::document::blob_path;
 use crate::oci::fixtures::{Tar, find_entry, gzip, temp_store};
 
 async fn import_bytes(store: &Store, archive: &[u8], name: Option<&str>) -> Result<(Digest, Image), ImportError> {
-    let options = ImportOptions { name: name.map(str::to_owned), platform: Some("amd64".parse().unwrap()) };
+    let options =
+        ImportOptions { name: name.map(str::to_owned), platform: Some("amd64".parse().unwrap()), fallback: None };
     import(store, archive, options, Arc::new(|_| ())).await
 }
 

@@ -49,7 +49,8 @@ async fn export_then_import_round_trips() {
     let ((_a, source), (_b, target)) = (temp_store(), temp_store());
     let (digest, image) = sample_image(&source);
     let archive = export_bytes(&source, digest).await;
-    let options = ImportOptions { name: Some("app:1".into()), platform: Some("amd64".parse().unwrap()) };
+    let options =
+        ImportOptions { name: Some("app:1".into()), platform: Some("amd64".parse().unwrap()), fallback: None };
     let (new_digest, imported) = import(&target, &archive[..], options, Arc::new(|_| ())).await.unwrap();
     assert_eq!(target.read_tree(&imported).unwrap(), source.read_tree(&image).unwrap());
     assert_eq!(imported.origin().unwrap().reference, "docker.io/library/app:1");
