@@ -50,9 +50,24 @@ pub(crate) fn check(build: &Build) -> Result<(&'static str, PathBuf)> {
     find_builder()
 }
 
+/// Selects the cluster's platform if the file names none, and no node has this host's CPU architecture.
+async fn for_cluster(session: &mut Session, build: &Build) -> Build {
+    // Tenants cannot list nodes, but this response has their architectures.
+    let engines = session.client.call(ops::ListAppEngines::at(session.tenant())).await.unwrap_or_default();
+    let mut build = build.clone();
+    if let [only] = &engines.cluster_architectures[..]
+        && only != fabric::model::node_architecture(std::env::consts::ARCH)
+        && !build.arguments.iter().any(|argument| argument == "--platform")
+    {
+        build.arguments.extend(["--platform".to_owned(), format!("linux/{only}")]);
+    }
+    build
+}
+
 /// Builds an image, and imports it into the cluster.
 pub(crate) async fn build(session: &mut Session, build: &Build) -> Result<()> {
     let (name, binary) = check(build)?;
+    let build = &for_cluster(session, build).await;
     let run_error = |error: io::Error| CliError::new(Exit::Failed, format!("failed to run {name}: {error}"));
     session.info(&format!("building {} with {name}", build.image));
     let inline = write_inline_dockerfile(build)?;
