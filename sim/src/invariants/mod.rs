@@ -6,6 +6,7 @@ pub mod addresses;
 pub mod admissions;
 pub mod alerts;
 pub mod applied_spec;
+pub mod architectures;
 pub mod bills;
 pub mod capacity;
 pub mod cluster_time;

@@ -2,6 +2,7 @@
 //! includes self-tests for the simulator.
 
 pub mod admins;
+pub mod architectures;
 pub mod bills;
 pub mod budget;
 pub mod calls;

@@ -97,6 +97,7 @@ pub struct Nodes {
     /// Replaces the random operators.
     script: Option<ScriptedOperator>,
     has_streams: bool,
+    is_mixed: bool,
     logged: LoggedSituations,
     clocks: ClockObserver,
     bills: BillObserver,
@@ -140,6 +141,7 @@ impl Nodes {
             site: None,
             script: None,
             has_streams: false,
+            is_mixed: false,
             logged: LoggedSituations::default(),
             clocks: ClockObserver::default(),
             bills: BillObserver::default(),
@@ -167,12 +169,15 @@ impl Nodes {
         Nodes { script, logged, ..nodes }
     }
 
-    /// Adds the stream workload if a step expects one of its counters.
-    pub fn with_streams(self, steps: &[Step]) -> Self {
-        let is_counter = |name: &str| name.starts_with(super::streams::COUNTER_PREFIX);
-        let expects =
-            |step: &Step| matches!(&step.kind, StepKind::Expect(Expectation::Reached(name)) if is_counter(name));
-        Nodes { has_streams: steps.iter().any(expects), ..self }
+    /// Adds the workloads whose counters a step expects.
+    pub fn with_expected_workloads(self, steps: &[Step]) -> Self {
+        let expects = |prefix: &str| {
+            steps
+                .iter()
+                .any(|it| matches!(&it.kind, StepKind::Expect(Expectation::Reached(n)) if n.starts_with(prefix)))
+        };
+        let is_mixed = expects(super::architectures::COUNTER_PREFIX);
+        Nodes { has_streams: expects(super::streams::COUNTER_PREFIX), is_mixed, ..self }
     }
 
     /// Adds the CA rotation and role change workloads if `seed` is even.
@@ -335,7 +340,7 @@ impl Nodes {
             feature_level: feature_level_of(self.version(boot)).unwrap_or(FEATURE_LEVEL),
         };
         if boot.host == self.hosts(boot)[0] && installs == 0 {
-            init_cluster(&boot.seams, &IdleHost(boot.disk.clone()), &identity)?;
+            init_cluster(&boot.seams, &IdleHost::new(boot, false), &identity)?;
             return Ok(());
         }
         let peers: Vec<SocketAddr> = self
@@ -352,7 +357,7 @@ impl Nodes {
             let node = NodeKey::load_or_generate(&*boot.seams.disk, &*boot.seams.entropy)?.id();
             self.roster.set_node(boot.host, node);
             if let Some(token) = self.roster.token(boot.host) {
-                let (host, no_retry) = (IdleHost(boot.disk.clone()), Duration::ZERO);
+                let (host, no_retry) = (IdleHost::new(boot, false), Duration::ZERO);
                 match join_cluster(&boot.seams, &host, &identity, &peers, &token, no_retry).await {
                     Ok(_) => {
                         let violation = self.roster.record_admission(&token, node);
@@ -398,7 +403,7 @@ impl Nodes {
         let me = member_id(&*boot.seams.disk)?;
         let switches = FakeSwitches::new(boot, &self.overlay_net);
         let parts = HostServices {
-            host: Arc::new(IdleHost(boot.disk.clone())),
+            host: Arc::new(IdleHost::new(boot, self.is_mixed)),
             runtime: boot.machines.clone(),
             layers: boot.layers.clone(),
             volumes: Arc::new(FakeVolumes::new(
@@ -520,6 +525,8 @@ impl Nodes {
         let streams = async {
             if self.has_streams {
                 super::streams::run(boot, node, &self.roster).await;
+            } else if self.is_mixed {
+                super::architectures::run(boot, ledger, &self.roster).await;
             }
         };
         let work = async {
