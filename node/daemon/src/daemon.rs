@@ -489,6 +489,9 @@ fn build_host_services(
 struct ZeroCapacityHost(ThisHost);
 
 impl Host for ZeroCapacityHost {
+    fn architecture(&self) -> Option<String> {
+        self.0.architecture()
+    }
     fn total(&self) -> Capacity {
         Capacity::default()
     }
