@@ -77,6 +77,16 @@ impl ChangeTracker {
         }
     }
 
+    /// Closes the dirty log of an unmounted device before the device is released. Another file can reuse its number at
+    /// once. That file's writes would count as this volume's, and hide corruption of the same blocks.
+    pub(crate) fn close_log_if_unmounted(&self, device: &Device) {
+        if let ChangeTracker::Traced { tracer, .. } = self
+            && let Ok(Some(_exclusive)) = device.open_exclusive()
+        {
+            tracer.lock().close_logs(&[device.number]);
+        }
+    }
+
     /// Whether the kernel reports changes; otherwise each call of [`Self::take`] reads the whole volume.
     pub(crate) fn is_traced(&self) -> bool {
         matches!(self, ChangeTracker::Traced { .. })

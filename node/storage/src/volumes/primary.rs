@@ -337,6 +337,10 @@ impl LiveVolume {
         let removed = self.replicas.remove(&node);
         let is_used = self.device.as_ref().is_some_and(|device| device.is_mounted());
         if self.replicas.is_empty() && self.detached.is_empty() && !is_used {
+            // The watch is locked only while a cancelled sync finishes. The tracer then closes the log later.
+            if let (Some(watch), Some(device)) = (self.watch.as_ref().and_then(|it| it.try_lock()), &self.device) {
+                watch.changes.close_log_if_unmounted(device);
+            }
             self.close();
         }
         removed.map(|replica| replica.pipe)

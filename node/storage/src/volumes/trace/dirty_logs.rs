@@ -100,10 +100,15 @@ impl Tracer {
         let is_done = |writes: &DeviceWrites| writes.is_released && !writes.log.as_ref().is_some_and(is_attached);
         let done = self.devices.iter().filter(|(_, writes)| is_done(writes));
         let done: Vec<u32> = done.map(|(device, _)| *device).collect();
-        if !done.is_empty() {
+        self.close_logs(&done);
+    }
+
+    /// Logs the last writes of devices that get no more, and stops following them.
+    pub(crate) fn close_logs(&mut self, devices: &[u32]) {
+        if !devices.is_empty() {
             self.drain();
         }
-        for mut writes in done.iter().filter_map(|device| self.devices.remove(device)) {
+        for mut writes in devices.iter().filter_map(|device| self.devices.remove(device)) {
             writes.update_log(|log| log.save(DETACHED));
         }
     }

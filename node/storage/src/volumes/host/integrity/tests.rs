@@ -10,6 +10,7 @@ use super::*;
 use crate::volumes::Stamp;
 use crate::volumes::device::Device;
 use crate::volumes::dir::IMAGE;
+use crate::volumes::dirty_log::{DETACHED, DirtyLog};
 use crate::volumes::traits::*;
 
 const VOLUME: VolumeId = VolumeId([7; 16]);
@@ -140,6 +141,13 @@ async fn externally_modified_image_syncs_only_once_accepted() {
     pair.primary.accept_damage(VOLUME).await.unwrap();
     pair.sync(0).await.unwrap();
     assert!(is_corrupted(&pair.copy));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and loop devices"]
+async fn dirty_log_of_an_idle_volume_is_closed_before_its_device_can_be_reused() {
+    let pair = Pair::synced().await;
+    assert_eq!(DirtyLog::open(&pair.primary.dir(VOLUME)).unwrap().cursor, DETACHED);
 }
 
 #[tokio::test(flavor = "multi_thread")]
