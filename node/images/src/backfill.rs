@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use fabric::model::{ImageRecord, ImageVariants, Name, VariantPulls};
+use fabric::model::{ImageVariants, Name, VariantPulls};
 use fabric::{Digest, Refusal, codes};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -158,15 +158,9 @@ async fn pull_variants(service: &ImageService, tenant: &Name, image: Digest) -> 
     let details = service.store.inspect_local_or_remote(image, cluster.image_sources(image)).await?;
     let origin = details.origin.unwrap_or_default();
     let reference = origin.reference.parse::<Reference>().map_err(|it| Refusal::new(codes::INVALID, it.to_string()))?;
-    // A later pull may have found the same content in a newer index.
-    let index = cluster.ledger().read(|state| {
-        let is_tag = |it: &&ImageRecord| it.digest == image && it.source.pulled && !it.source.named.is_empty();
-        state.images_of(tenant).find(is_tag).map(|it| it.source.named.clone())
-    });
-    let index = index.unwrap_or(origin.resolved_digest);
     let credentials = service.credentials(tenant, &reference, Credentials::Anonymous).await?;
     let reusable = Some(service.images_used_by(tenant));
     let request = PullRequest { reference, location: None, credentials, platform: None, policy, reusable };
     let report: ProgressFn = Arc::new(|_| ());
-    service.pull_other_variants(&actor, (tenant, image), (&request, &index), &report).await
+    service.pull_other_variants(&actor, (tenant, image), (&request, &origin.resolved_digest), &report).await
 }

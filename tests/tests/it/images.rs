@@ -211,13 +211,13 @@ fn node_of_another_architecture_gets_its_variant_through_a_mirror() {
         let image = run(cluster, "image inspect both -o json").ok().json();
         image["architectures"]["available"] == json!(["amd64", "arm64"])
     });
-    run(cluster, "machine move both --to n2").ok();
+    run(cluster, "machine move both --to n2 --wait").ok();
     wait_log(cluster, "both", "built for arm64");
-    run(cluster, "machine move x86 --to n2").expect_failure("CPU architecture of image x86 (amd64)");
+    run(cluster, "machine move x86 --to n2 --wait").expect_failure("CPU architecture of image x86 (amd64)");
 
     run(cluster, "image pull 127.0.0.1:5999/app:arm64 --name arm").ok();
     run(cluster, "image add-variant x86 arm").ok();
-    run(cluster, "machine move x86 --to n2").ok();
+    run(cluster, "machine move x86 --to n2 --wait").ok();
     wait_log(cluster, "x86", "built for arm64");
     check_mirror_login(cluster);
 }
