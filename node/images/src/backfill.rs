@@ -124,7 +124,9 @@ async fn complete_images(service: &ImageService) {
         }
         tokio::select! {
             biased;
-            Some(tenant) = tasks.next() => _ = busy.remove(&tenant),
+            Some(tenant) = tasks.next() => {
+                busy.remove(&tenant);
+            }
             is_running = sleep_or_shutdown(cluster, PASS_INTERVAL) => if !is_running { return },
         }
     }

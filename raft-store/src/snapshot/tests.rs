@@ -60,6 +60,8 @@ fn every_record_type_round_trips() {
     world.ok(create_service("web", 1));
     world.ok(change_service("web", ServiceChange::Spec(Box::new(request))));
     world.ok(put_pulled_image("default", "nginx", 3, "docker.io/library/nginx:1.27"));
+    let describe = crate::command::VariantAction::Describe { architecture: Some("amd64".into()), pulls: None };
+    world.ok(Command::image_variant(&name("default"), world.machine(1).image, describe));
     world.ok(certificate_command("default", "a.example", CertificateCommand::Upload(Box::new(certificate(1)))));
     world.ok(put_acme_account("https://acme.example"));
     world.ok(Command::Secret(Box::new(SecretCommand::Rotate(secret_key(1)))));
@@ -104,6 +106,7 @@ fn assert_has_every_record_type(state: State) {
         tokens,
         tenants,
         images,
+        image_variants,
         networks,
         machines,
         services,
@@ -142,6 +145,7 @@ fn assert_has_every_record_type(state: State) {
         &[
             tenant_policies.len(),
             domains.len(),
+            image_variants.len(),
             policies.len(),
             lines.len(),
             batches.len(),
