@@ -11,6 +11,8 @@ pub(crate) const WEB_DOMAIN: &str = "web.example.test";
 pub(crate) const WEB_BODY: &str = "hello";
 /// The CLI of the node `n2`.
 pub(crate) const N2: &str = "nsenter --net=/run/netns/n2 smartnode --data-dir /srv/n2 --timeout 10m";
+pub(crate) const RECONNECT_N2: &str =
+    "tc qdisc replace dev to-n2 root pfifo limit 1000; tc -n n2 qdisc replace dev eth0 root pfifo limit 1000";
 /// Removes all nodes from the host, but keeps the package.
 pub(crate) const REMOVE_NODES: &str = "if [ -e /var/lib/smartnode/cluster ]; then
         systemctl start smartnode
@@ -82,6 +84,12 @@ pub(crate) fn ensure_second_node(host: &Host) {
         "systemctl is-active n2 || systemd-run --collect --unit n2 -p Type=notify -p Delegate=yes {N2} {command}"
     ));
     until("n2 is alive", || host.json("node inspect n2"), |node| node["liveness"] == "alive");
+}
+
+/// Drops all packets to and from `n2`, until [`RECONNECT_N2`] runs or the test ends.
+pub(crate) fn disconnect_n2(host: &Host) {
+    host.defer(RECONNECT_N2);
+    host.run("tc qdisc replace dev to-n2 root pfifo limit 0; tc -n n2 qdisc replace dev eth0 root pfifo limit 0");
 }
 
 /// The x86-64 worker `peer`, which runs without emulation on the router. It leaves the cluster when dropped.

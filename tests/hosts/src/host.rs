@@ -77,8 +77,8 @@ impl Host {
     pub(crate) fn power_on(&self) {
         let (qemu, console) = match self.name {
             "arm64" => ("qemu-system-aarch64 -machine virt -cpu cortex-a72", "ttyAMA0"),
-            // This CPU model has AMD-V, which gives the host a working /dev/kvm.
-            _ => ("qemu-system-x86_64 -machine q35 -cpu max,la57=off", "ttyS0"),
+            // This CPU model has AMD-V, which gives the host a working /dev/kvm. The disabled features are slow.
+            _ => ("qemu-system-x86_64 -machine q35 -cpu max,la57=off,erms=off,fsrm=off,smap=off", "ttyS0"),
         };
         let (marker, icount) = match self.clock.get() {
             Clock::Real => ("rm -f", ""),

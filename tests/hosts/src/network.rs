@@ -25,7 +25,8 @@ pub(crate) fn create() {
             address add {ROUTER_V6}/64 dev tap0 nodad
             address add {EXTERNAL_V4}/32 dev lo
             address add {EXTERNAL_V6}/128 dev lo
-            link set tap0 up'"
+            link set tap0 up
+            route add 10.78.0.0/24 via {HOST_V4}'"
         ));
     }
 }

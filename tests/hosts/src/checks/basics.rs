@@ -1,8 +1,8 @@
 //! The tests for every host.
 
 use crate::fixtures::{
-    WEB_BODY, WEB_DOMAIN, WEB_PORT, assert_web_works, ensure_node, ensure_second_node, ensure_web, until_running,
-    until_synced,
+    WEB_BODY, WEB_DOMAIN, WEB_PORT, assert_web_works, disconnect_n2, ensure_node, ensure_second_node, ensure_web,
+    until_running, until_synced,
 };
 use crate::host::Host;
 use crate::network::{EXTERNAL_V4, HOST_V4, assert_serves, get};
@@ -32,7 +32,7 @@ pub(super) fn app(host: &Host) {
 /// Reads the data from the copy, after cutting off the node that wrote it.
 pub(super) fn volume_copy(host: &Host) {
     ensure_second_node(host);
-    host.defer("ip link set to-n2 up; sn node uncordon n1; sn machine delete db --wait; sn volume delete db");
+    host.defer("sn node uncordon n1; sn machine delete db --wait; sn volume delete db");
     host.run(
         "sn node cordon n1; sn volume create db --size 64MiB --copies 1 --every 2s
         sn machine create db --image busybox -v db:/data --wait -- /bin/busybox sleep 1d
@@ -41,7 +41,7 @@ pub(super) fn volume_copy(host: &Host) {
     until_running(host, "db", "n2");
     host.run("sn machine exec db -- /bin/busybox sh -c 'echo copied > /data/file; sync'");
     assert_eq!(until_synced(host, "db"), "n1");
-    host.run("ip link set to-n2 down");
+    disconnect_n2(host);
     until_running(host, "db", "n1");
     assert_eq!(host.run("sn machine exec db -- /bin/busybox cat /data/file"), "copied");
 }

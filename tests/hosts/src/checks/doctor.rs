@@ -9,7 +9,10 @@ use crate::network::{EXTERNAL_V4, HOST_V4, serve_once};
 
 fn probe(host: &Host) -> Value {
     let server = serve_once(EXTERNAL_V4, std::io::empty());
-    host.json(&format!("doctor --probe --node n1 --from peer --port 8090 --egress {server}"))
+    // A closed port takes half of the timeout.
+    let options = format!("--timeout 2m --node n1 --from peer --port 8090 --egress {server}");
+    let output = host.try_run(&format!("smartnode doctor --probe -o json {options}"));
+    serde_json::from_str(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
 }
 
 #[track_caller]

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::fixtures::{ensure_second_node, until_running, until_synced};
+use crate::fixtures::{RECONNECT_N2, disconnect_n2, ensure_second_node, until_running, until_synced};
 use crate::host::{Clock, Host};
 use crate::shell::{local, until};
 
@@ -133,11 +133,10 @@ pub(super) fn cold_drain(host: &Host) {
 pub(super) fn failover(host: &Host) {
     let before = ensure_counter_on_worker(host);
     assert_eq!(until_synced(host, "counter-disk"), "n1");
-    host.defer("ip link set to-n2 up");
-    host.run("ip link set to-n2 down");
+    disconnect_n2(host);
     until_running(host, "counter", "n1");
     // Once n2 is back, it must discard its paused guest.
-    host.run("ip link set to-n2 up");
+    host.run(RECONNECT_N2);
     assert_ne!(next_tick(host).boot_id, before.boot_id, "the old guest is still running");
 }
 
