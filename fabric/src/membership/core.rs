@@ -254,7 +254,9 @@ impl MembershipCore {
     fn rejoin_as(&mut self, now: MembershipTime, identity: Identity) {
         if !self.has_left {
             let result = self.foca.change_identity(identity, &mut self.actions);
-            self.apply_actions(now, result, true);
+            // foca stops probing until its next update, which never comes if all peers are unreachable.
+            let resumed = self.foca.apply_many(std::iter::empty(), false, &mut self.actions);
+            self.apply_actions(now, result.and(resumed), true);
             self.discover_now(now);
         }
     }

@@ -474,6 +474,16 @@ fn address_change_propagates() {
 }
 
 #[test]
+fn failure_is_detected_after_an_address_change_without_reachable_peers() {
+    let mut world = World::joined(2, 14);
+    world.kill(1);
+    let clock = world.clock();
+    world.hosts[0].core.handle(clock, MembershipInput::SetAddress(([10, 9, 9, 9], 1).into()));
+    world.run_until(ms(60_000), |world| !world.deaths.is_empty());
+    assert!(world.deaths.contains_key(&(0, id(1))));
+}
+
+#[test]
 fn node_supersedes_the_incarnation_of_its_clone() {
     let mut world = World::joined(4, 18);
     let (clock, other_address, copy) = (world.clock(), SocketAddr::from(([10, 9, 9, 9], 1)), WALL_MS + 3_600_000);
