@@ -2,10 +2,9 @@
 //! closes the connection early.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpStream, UdpSocket};
+use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use fabric::testing::{deadline, scaled};
 use smartnode_tests::{Cluster, poll};
 
 const CLIENT_IP: &str = "10.77.0.254";
@@ -49,10 +48,7 @@ fn create_server(cluster: &Cluster, name: &str, flags: &[&str], script: &str, ar
 /// Sends `text` to a host's port. Returns the whole response, and the error that ended the connection.
 fn send_tcp(cluster: &Cluster, host: usize, port: u16, text: &[u8]) -> io::Result<(String, Option<ErrorKind>)> {
     let address = SocketAddr::new(cluster.lab.host(host).address, port);
-    // Connect from the network outside the cluster. The socket stays in that namespace after `in_network` returns.
-    let mut stream =
-        cluster.in_network(None, || TcpStream::connect_timeout(&address, scaled(Duration::from_secs(1))))?;
-    stream.set_read_timeout(Some(deadline()))?;
+    let mut stream = cluster.connect_from_outside(address)?;
     let mut response = String::new();
     let (sent, received) = (stream.write_all(text), stream.read_to_string(&mut response));
     Ok((response, sent.and(received).err().map(|error| error.kind())))
