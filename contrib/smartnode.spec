@@ -6,7 +6,7 @@ Summary: Peer-to-peer cluster manager for containers and virtual machines
 License: MIT OR Apache-2.0
 Requires: ca-certificates, nftables
 Requires(post,preun,postun): coreutils, findutils, grep, sed, util-linux
-Recommends: e2fsprogs, iproute
+Recommends: e2fsprogs, iproute, kmod
 
 # The files are packed unchanged, and the result does not depend on the build host.
 %global __os_install_post %{nil}

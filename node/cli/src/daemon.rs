@@ -281,7 +281,10 @@ fn start_unit(global: &Global, options: &NodeOptions, mode: StartMode, daemon: D
 
 /// Rejects flags that would not reach the unit's daemon. `from_file` has the options without any flags.
 fn check_unsaved_options(options: &NodeOptions, from_file: &NodeOptions, is_restart: bool) -> Result<()> {
+    // A member's listen address may be a saved option, which a flag does replace.
+    let file_sets_listen = from_file.saved.listen.is_some() && !is_member(&options.data_dir);
     let lost = [
+        ("--listen", file_sets_listen && from_file.listen != options.listen),
         ("--name", from_file.name.is_some() && from_file.name != options.name),
         ("--advertise", from_file.advertise.is_some() && from_file.advertise != options.advertise),
         ("--zone", (is_restart || from_file.zone.is_some()) && from_file.zone != options.zone),
@@ -300,6 +303,9 @@ async fn wait_unit_ready(global: &Global, options: &NodeOptions) -> Result<Statu
             Ok(status) => return Ok(status),
             Err(failure) => failure.refusal.message.clone(),
         };
+        if !is_locked(&options.data_dir) {
+            return Err(CliError::new(Exit::Failed, "the daemon exited after its start").hint(unit::JOURNAL_HINT));
+        }
         if tokio::time::Instant::now() >= deadline {
             let message = format!("timed out waiting for the node to become ready: {reason}");
             return Err(CliError::new(Exit::Timeout, message).hint(unit::JOURNAL_HINT));
