@@ -259,7 +259,8 @@ async fn upgrade_one(
         undrain(session, node, &machines).await?;
         wait_healthy(session, &args.tolerated, None, args.node_timeout).await?;
     }
-    session.info(&format!("{} is running version {version}; the cluster is healthy", node.name));
+    let health = if args.tolerated.is_empty() { "the cluster is healthy" } else { "no further resource has an alert" };
+    session.info(&format!("{} is running version {version}; {health}", node.name));
     Ok(())
 }
 

@@ -11,7 +11,8 @@ use super::deletion_wait::would_succeed;
 /// Whether an upgrade could resolve a refusal at all. Only then is it worth cloning the state to find out.
 pub(super) fn can_help(state: &State, refusal: &Refusal) -> bool {
     // Level 0 means unknown, as on a worker.
-    (1..FEATURE_LEVEL).contains(&state.settings.feature_level) && refusal.code != codes::FEATURE_LEVEL
+    (1..FEATURE_LEVEL).contains(&state.settings.feature_level)
+        && (refusal.code != codes::FEATURE_LEVEL || state.is_level_held())
 }
 
 /// Adds an upgrade hint if the command would succeed at the latest feature level. `state` is the state in which it was
@@ -19,6 +20,11 @@ pub(super) fn can_help(state: &State, refusal: &Refusal) -> bool {
 pub(super) fn with_upgrade_hint(refusal: Refusal, mut state: State, envelope: Envelope) -> Refusal {
     if !can_help(&state, &refusal) {
         return refusal;
+    }
+    if refusal.code == codes::FEATURE_LEVEL {
+        let message =
+            format!("this request is unavailable while feature level {} is held", state.settings.feature_level);
+        return Refusal { message, hint: None, ..refusal };
     }
     let upgrade = match state.is_level_held() {
         true => "finalize the upgrade to enable this: smartnode node feature-level finalize",
