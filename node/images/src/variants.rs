@@ -95,6 +95,16 @@ impl ImageService {
             Some(known) => known.architecture,
             None => self.detect_architecture(image).await?,
         };
+        // The disk of an emulated machine is a layer on top of the foreign variant, which must stay in use.
+        let is_emulated = |state: &State| {
+            let is_foreign = |node| {
+                state.architecture_of(node).zip(architecture.as_deref()).is_some_and(|(own, needed)| own != needed)
+            };
+            state
+                .machines_of(tenant)
+                .any(|it| it.image == image && it.placement.is_some_and(|at| at.confirmed && is_foreign(at.node)))
+        };
+        let pulls = pulls.or_else(|| self.cluster.ledger().read(is_emulated).then_some(VariantPulls::Never));
         let command = Command::image_variant(tenant, image, VariantAction::Describe { architecture, pulls });
         self.cluster.submit(command).await.map(drop)
     }
@@ -163,6 +173,25 @@ impl ImageService {
         }
     }
 
+    /// Avoids a download that the ledger would deny.
+    fn check_may_add(
+        &self,
+        actor: &Actor,
+        (tenant, image): (&Name, Digest),
+        architecture: &str,
+    ) -> Result<(), Refusal> {
+        let empty =
+            ImageVariant { architecture: architecture.to_owned(), digest: image, size_bytes: 0, layers: Vec::new() };
+        let command = Command::image_variant(tenant, image, VariantAction::Add(empty));
+        if self.requests.dry_run_command(actor.clone(), command).is_err_and(|it| it.refusal.code == codes::DENIED) {
+            return Err(Refusal::new(
+                codes::DENIED,
+                "the image runs with added capabilities or devices, so an operator must pull it",
+            ));
+        }
+        Ok(())
+    }
+
     /// Pulls the missing variants of a registered image from `index`, the digest that its tag had. A platform that the
     /// registry lacks is recorded, but is not an error.
     pub(crate) async fn pull_other_variants(
@@ -175,6 +204,7 @@ impl ImageService {
         let Some(variants) = self.variants_of(tenant, image) else { return Ok(()) };
         for architecture in self.cluster.ledger().read(|state| missing_architectures(state, &variants)) {
             let pull = async {
+                self.check_may_add(actor, (tenant, image), &architecture)?;
                 let location = request.reference.with_digest(index);
                 let location = Some(location.map_err(|error| Refusal::new(codes::INVALID, error.to_string()))?);
                 let request = PullRequest { location, ..for_architecture(request, &architecture) };
