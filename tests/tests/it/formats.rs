@@ -6,14 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
-use smartnode_tests::modules::parse_modules;
 use smartnode_tests::project::{packages, root};
-use syn::{Attribute, Fields, Item, Meta};
+use syn::{Fields, Item};
 
 const DECLARED_PATH: &str = "tests/tests/it/formats.txt";
 const RELEASED_PATH: &str = "tests/data/released-formats.txt";
 /// If this variable is set, the test records the current formats as released.
 const RECORD_VAR: &str = "SMARTNODE_RECORD_FORMATS";
+const DERIVE: &str = "\n#[derive(";
 const BEHAVIOURS: [&str; 4] = ["gated", "ignored", "transient", "refused"];
 /// The row that lists the top level of a data directory.
 const FILES: &str = "file";
@@ -26,11 +26,16 @@ const STORED_API_TYPES: &str =
 /// The names in each package: `Type`, `Type.field`, `Type.Variant` and `Type.Variant.field`.
 type Names = BTreeSet<(String, String)>;
 
-fn is_decoded(attributes: &[Attribute]) -> bool {
-    attributes.iter().any(|attribute| {
-        matches!(&attribute.meta, Meta::List(list)
-            if list.path.is_ident("derive") && list.tokens.to_string().contains("Deserialize"))
-    })
+/// The top-level types that derive `Deserialize`. Relies on rustfmt's layout, since parsing whole files is slow.
+fn decoded_items(source: &str) -> Vec<Item> {
+    let is_last_line = |line: &&str| !line.starts_with([' ', '/']) && line.ends_with([';', '}']);
+    let parse = |rest: &str| -> Option<Item> {
+        rest.split_once(")]").filter(|(traits, _)| traits.contains("Deserialize"))?;
+        let length = rest.lines().take_while(|line| !is_last_line(line)).count() + 1;
+        let text = format!("#[derive({}", rest.lines().take(length).collect::<Vec<_>>().join("\n"));
+        Some(syn::parse_str(&text).unwrap_or_else(|error| panic!("{error} in {text}")))
+    };
+    source.match_indices(DERIVE).filter_map(|(at, _)| parse(&source[at + DERIVE.len()..])).collect()
 }
 
 fn with_fields(parent: String, fields: &Fields) -> Vec<String> {
@@ -40,8 +45,8 @@ fn with_fields(parent: String, fields: &Fields) -> Vec<String> {
 
 fn names_of(item: &Item) -> Vec<String> {
     match item {
-        Item::Struct(item) if is_decoded(&item.attrs) => with_fields(item.ident.to_string(), &item.fields),
-        Item::Enum(item) if is_decoded(&item.attrs) => {
+        Item::Struct(item) => with_fields(item.ident.to_string(), &item.fields),
+        Item::Enum(item) => {
             let variants = item.variants.iter();
             let variants = variants.flat_map(|it| with_fields(format!("{}.{}", item.ident, it.ident), &it.fields));
             variants.chain([item.ident.to_string()]).collect()
@@ -58,7 +63,8 @@ fn current_names() -> Names {
         if is_skipped && package != "node/api-types" {
             continue;
         }
-        for name in parse_modules(&files, "lib.rs").iter().flat_map(|module| &module.items).flat_map(names_of) {
+        let sources = files.iter().filter(|(path, _)| !path.contains("tests"));
+        for name in sources.flat_map(|(_, source)| decoded_items(source)).flat_map(|item| names_of(&item)) {
             if !is_skipped || STORED_API_TYPES.split(' ').any(|stored| name.split('.').next() == Some(stored)) {
                 names.insert((package.clone(), name));
             }
