@@ -79,8 +79,9 @@ fn check_vm_networks(state: &State, tenant: &Name, spec: &MachineSpec) -> Result
 fn check_guest_address(state: &State, tenant: &Name, spec: &MachineSpec) -> Result<()> {
     let (leased, assigned): (Vec<_>, Vec<_>) =
         spec.networks.iter().partition(|it| state.uses_lan_dhcp(tenant, spec, it));
-    let networks = assigned.iter().filter_map(|it| state.network_by_name(tenant, &it.network));
-    let has_address = networks.flat_map(|network| &network.subnets).any(|subnet| subnet.base().is_ipv4());
+    let mut networks = assigned.iter().map(|it| state.network_by_name(tenant, &it.network));
+    // The default network may not exist yet.
+    let has_address = networks.any(|network| network.is_none_or(|it| it.subnets.iter().any(|it| it.base().is_ipv4())));
     let needs_address = spec.ports().next().is_some()
         || !spec.options.domains.is_empty()
         || matches!(spec.options.health.probe(), Ok(Some(Probe::Tcp(_) | Probe::Http(..))));

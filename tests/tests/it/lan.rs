@@ -38,6 +38,11 @@ fn a_virtual_machine_keeps_its_dhcp_lease_in_a_live_move() {
     wait_eq(GUEST_PAGE, || cluster.fetch_on(ROUTER, LEASED));
     assert!(cluster.run_ok("machine logs vm").stdout.contains(&format!("the guest requested {LEASED}")));
     cluster.cli(0, &words("machine update vm --publish 8080:80")).expect_failure("not from DHCP");
+    let second = format!("machine create two --image {} --network default {flags}", tiny_disk().display());
+    cluster.run_ok(&format!("{second} --publish 8081:80"));
+    cluster.exec_in_guest(0, "two", "true");
+    wait_eq(GUEST_PAGE, || cluster.fetch_on(ROUTER, "10.77.0.1:8081"));
+    cluster.run_ok("machine delete two --yes");
 
     let mut client = cluster.in_network(Some(ROUTER), || TcpStream::connect((LEASED, 7))).unwrap();
     client.set_read_timeout(Some(deadline())).unwrap();
