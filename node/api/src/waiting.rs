@@ -96,6 +96,11 @@ pub(crate) fn machine_wait_reason(
         None => format!("machine {name} is {state}"),
     };
     let Some(status) = status else {
+        let has_failed = matches!(awaited, AwaitedState::Running | AwaitedState::Ready) && view.record.failures > 0;
+        if has_failed && lacks_host_requirement(&view.record) {
+            return Err(Failure::new("conflict", describe("unable to start"))
+                .hint("the machine starts by itself once a host meets the requirement"));
+        }
         return Ok(match &view.node {
             None if awaited == AwaitedState::Stopped => None,
             None if view.record.failures == 0 => Some(describe("waiting for a node")),
@@ -109,6 +114,7 @@ pub(crate) fn machine_wait_reason(
             }
             None => Some(describe("waiting to start")),
             Some(node) if current.unreachable.contains(node) => Some(describe_unreachable(view, node)),
+            Some(_) if has_failed && why.is_some() => Some(describe("waiting to start")),
             Some(node) => Some(describe_without_status(awaited, name, node)),
         });
     };
@@ -147,6 +153,17 @@ pub(crate) fn machine_wait_reason(
         AwaitedState::Ready if status.state == MachineState::Running => Ok(Some(describe("not ready yet"))),
         _ => Ok(Some(describe(&format!("{:?}", status.state).to_lowercase()))),
     }
+}
+
+/// Whether the last start failed for lack of a package or kernel module, and no other node is likely to have it.
+fn lacks_host_requirement(record: &fabric::model::MachineRecord) -> bool {
+    /// The ledger stores these failures as free text, without a code.
+    const REMEDIES: [&str; 4] =
+        ["install e2fsprogs", "install nftables", "install the nftables package", "kernel module"];
+    /// Attempts that the scheduler gets to find another node.
+    const ATTEMPTS: u32 = 3;
+    let is_missing = record.wait_reason.as_ref().is_some_and(|reason| REMEDIES.iter().any(|it| reason.contains(it)));
+    is_missing && (record.spec.pinned.is_some() || record.failures >= ATTEMPTS)
 }
 
 fn describe_unreachable(view: &MachineView, node: &Name) -> String {

@@ -80,6 +80,7 @@ fn probe_finds_a_port_that_fails_only_sometimes_and_cleans_up_when_killed() {
     assert!(result("probe-port").1.contains(" of 20 failed"), "{output:?}");
     assert!(output.stdout.contains("net.ipv4.ip_forward: 0 -> 1"), "{output:?}");
     assert_eq!(tenant_count(&cluster), Some(tenants));
+    assert!(!cluster.run_ok("volume retained list").stdout.contains("probe"));
 
     let mut killed = cluster.client(0, &probe).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     let mut progress = BufReader::new(killed.stderr.take().unwrap()).lines().map_while(Result::ok);

@@ -116,6 +116,25 @@ async fn read_can_be_linearizable_and_has_an_etag() {
 }
 
 #[tokio::test]
+async fn wait_reports_a_failed_start_and_ends_if_a_package_is_missing() {
+    let server = TestServer::new().await;
+    server.fake.add_machine("web");
+    for (failures, reason, class) in [
+        (3, "failed to fetch the image", Class::Timeout),
+        (1, "install e2fsprogs", Class::Timeout),
+        (3, "install e2fsprogs", Class::Conflict),
+    ] {
+        server.fake.update_state(|state| {
+            let record = state.machines.get_mut(&name("web")).unwrap();
+            (record.failures, record.wait_reason) = (failures, Some(reason.to_owned()));
+        });
+        let path = format!("{MACHINES}/web?wait=ready&timeout_ms=1");
+        let failure = server.root_client().get::<Value>(&path).await.unwrap_err();
+        assert!(failure.class == class && failure.refusal.message.contains(reason), "{failure}");
+    }
+}
+
+#[tokio::test]
 async fn a_request_may_wait_for_a_state() {
     let server = TestServer::new().await;
     server.fake.add_machine("web");

@@ -217,6 +217,7 @@ fn requirement_findings(global: &Global, data_dir: &Path) -> Vec<Finding> {
 fn host_findings(global: &Global, data_dir: &Path, daemon: &DaemonState, info: &ClusterInfo) -> Vec<Finding> {
     let options = NodeOptions::resolve(&global.place, NodeArgs::default());
     let ingress = options.as_ref().ok().and_then(|options| options.ingress.0);
+    let is_ipv6 = options.as_ref().is_ok_and(|options| options.listen.is_ipv6());
     let (listen, admin) =
         options.map_or((FABRIC_PORT, ADMIN_PORT), |options| (options.listen.port(), options.admin_listen.port()));
     let is_up = !matches!(daemon, DaemonState::Stopped | DaemonState::NotMember) || is_locked(data_dir);
@@ -234,7 +235,12 @@ fn host_findings(global: &Global, data_dir: &Path, daemon: &DaemonState, info: &
     let ahead_ms = parse_metric(&info.metrics, "smartnode_clock_ahead_ms").filter(|_| has_live_peer);
     let mut findings = vec![host::check_clock(clock_is_synced(), ahead_ms)];
     findings.extend(facts::certificate_expiry(data_dir).map(|ends| host::check_certificate(ends, KernelClock.wall())));
-    findings.extend(host::check_ports([(listen, "udp"), (admin, "tcp")], &facts::port_owners(listen, admin), is_up));
+    findings.extend(host::check_ports(
+        [(listen, "udp"), (admin, "tcp")],
+        &facts::port_owners(listen, admin),
+        is_up,
+        is_ipv6,
+    ));
     if let DaemonState::Running(status) = daemon
         && let Ok(advertised) = status.address.parse::<SocketAddr>()
     {

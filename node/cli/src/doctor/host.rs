@@ -213,10 +213,19 @@ pub(crate) fn check_clock(is_synced: Option<bool>, ahead_ms: Option<i64>) -> Fin
 }
 
 /// Checks the node's ports for conflicts.
-pub(crate) fn check_ports(ports: [(u16, &str); 2], holders: &[Option<String>; 2], daemon_is_up: bool) -> Vec<Finding> {
+pub(crate) fn check_ports(
+    ports: [(u16, &str); 2],
+    holders: &[Option<String>; 2],
+    daemon_is_up: bool,
+    is_ipv6: bool,
+) -> Vec<Finding> {
     let finding = |((port, protocol), holder): ((u16, &str), &Option<String>)| {
         let name = format!("{port}/{protocol}");
-        let flag = if protocol == "udp" { "--listen 0.0.0.0" } else { "--admin-listen 127.0.0.1" };
+        let flag = match protocol {
+            "udp" if is_ipv6 => "--listen [::]",
+            "udp" => "--listen 0.0.0.0",
+            _ => "--admin-listen 127.0.0.1",
+        };
         match holder {
             Some(holder) if daemon_is_up && holder.starts_with("smartnode") => {
                 Finding::ok("ports", format!("{name} is in use by {holder}"))
@@ -341,17 +350,21 @@ mod tests {
     fn ports_are_reported_as_own_free_or_taken() {
         let own = [(7420, "udp"), (7421, "tcp")];
         let nginx = [None, Some("nginx (process 12)".to_owned())];
-        let found = check_ports(own, &nginx, false);
+        let found = check_ports(own, &nginx, false, false);
         assert_finding(&found[0], Level::Ok, "7420/udp is free");
         assert_finding(
             &found[1],
             Level::Problem,
             "in use by nginx (process 12) smartnode start --detach --admin-listen 127.0.0.1:7431",
         );
-        let found = check_ports(own, &nginx, true);
+        let found = check_ports(own, &nginx, true, false);
         assert_eq!(found.len(), 1, "the other one is not to be seen from here");
         assert_finding(&found[0], Level::Info, "7421/tcp is in use by nginx");
-        assert_finding(&check_ports(own, &[None, Some("smartnode (pid 7)".into())], true)[0], Level::Ok, "pid 7");
+        assert_finding(
+            &check_ports(own, &[None, Some("smartnode (pid 7)".into())], true, false)[0],
+            Level::Ok,
+            "pid 7",
+        );
     }
 
     #[test]

@@ -15,7 +15,6 @@ use smartnode_storage::images::service::OWN_BINARY_LINK;
 
 use super::task::{Action, LIFETIME, Outcome, SERVER_PORT, Task};
 use crate::session::Session;
-use crate::waiting::wait_for_machine;
 
 /// The name of the image, the network and the volume.
 pub(super) const RESOURCE: &str = "probe";
@@ -73,7 +72,8 @@ pub(super) async fn start(session: &mut Session, name: &str, node: &Node, mut sp
     spec["memory_bytes"] = json!(32 << 20);
     let body = json!({ "name": name, "spec": spec });
     session.write_no_response(ops::CreateMachine::at(session.tenant()).partial_body(&body)).await?;
-    wait_for_machine(session, name, "running").await.map(drop)
+    let ready = ops::GetMachine::at(session.tenant(), name).wait("ready");
+    session.wait_for::<Value>(ready, "smartnode tenant list").await.map(drop)
 }
 
 /// Fails only if the task could not run.

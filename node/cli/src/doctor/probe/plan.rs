@@ -45,6 +45,10 @@ fn is_behind_nat(node: &Node) -> bool {
     node.gossip.as_ref().is_some_and(|gossip| gossip.public_address.is_some())
 }
 
+fn is_ipv6(node: &Node) -> bool {
+    node.address.starts_with('[')
+}
+
 fn find<'a>(nodes: &'a [Node], name: &str) -> Result<&'a Node> {
     let error = |exit, message: String| CliError::new(exit, message).hint("smartnode node list");
     let node = nodes.iter().find(|node| node.name == name || node.id == name);
@@ -72,7 +76,7 @@ impl Plan {
             Some(name) => Some(find(nodes, name)?),
             None => others
                 .filter(|node| node.free.memory_bytes > 0)
-                .max_by_key(|node| (!is_behind_nat(node), node.free.memory_bytes)),
+                .max_by_key(|node| (is_ipv6(node) == is_ipv6(target), !is_behind_nat(node), node.free.memory_bytes)),
         };
         if peer.is_some_and(|peer| peer.id == target.id) {
             return Err(CliError::new(Exit::Usage, format!("--from must name another node than {}", target.name)));

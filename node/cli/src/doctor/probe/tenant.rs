@@ -16,12 +16,14 @@ use tokio::process::{Child, Command};
 
 use super::task::LIFETIME;
 use crate::flags::Global;
+use crate::lists::list_all;
 use crate::session::Session;
 
 const PREFIX: &str = "doctor-probe-";
 const SUFFIX_DIGITS: usize = 12;
 /// Makes `doctor --probe` the guard of the named tenant.
 const GUARD_VARIABLE: &str = "_SMARTNODE_PROBE_GUARD";
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const GUARD_ATTEMPTS: u32 = 30;
 const GUARD_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -49,8 +51,24 @@ pub(super) async fn create(session: &mut Session, name: &str) -> Result<()> {
 pub(super) async fn delete(session: &mut Session, name: &str) -> Result<()> {
     // An interrupted request may still occupy the connection.
     session.client = session.client.duplicate();
+    let has_volume = !session.client.call(ops::ListVolumes::at(name).linearizable()).await?.items.is_empty();
     let operation = session.write(ops::PurgeTenant::at(name)).await?;
-    session.follow_operation(operation).await.map(drop)
+    session.follow_operation(operation).await?;
+    if has_volume { delete_retained_volume(session, name).await } else { Ok(()) }
+}
+
+/// A node retains a deleted volume for a week. The data appears shortly after the deletion, or never if the volume was
+/// not formatted.
+async fn delete_retained_volume(session: &mut Session, tenant: &str) -> Result<()> {
+    let started = tokio::time::Instant::now();
+    while started.elapsed() < session.global.timeout / 4 {
+        let retained = list_all(session, ops::ListRetainedVolumes::at().full_page()).await?.items;
+        if let Some(volume) = retained.iter().find(|volume| volume.tenant.as_deref() == Some(tenant)) {
+            return session.write_no_response(ops::DeleteRetainedVolume::at(&volume.id)).await;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// Starts a process that deletes the tenant when its standard input closes. It gets this command's arguments, and thus
