@@ -19,7 +19,7 @@ use crate::software::roster::Roster;
 
 /// The workload runs in scenarios that expect a counter with this prefix.
 pub const COUNTER_PREFIX: &str = "variant-";
-const TENANT: &str = "mixed";
+pub(super) const TENANT: &str = "mixed";
 const REPLICAS: u32 = 4;
 const INTERVAL: Duration = Duration::from_millis(100);
 

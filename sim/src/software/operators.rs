@@ -228,6 +228,7 @@ fn is_operator_owned(record: &MachineRecord) -> bool {
         && !database::owns(&record.tenant)
         && !stationary::owns(&record.tenant)
         && !super::constraints::owns(&record.tenant)
+        && record.tenant.as_str() != super::architectures::TENANT
         && !super::domains::owns(&record.tenant)
 }
 
