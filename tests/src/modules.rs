@@ -1,4 +1,4 @@
-//! Parses a package into modules for the project's lint tests, without its test code. Does no IO.
+//! Parses a package into modules for the project's lint tests, without its test code and macOS code. Does no IO.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ pub fn parse_modules<'a>(files: &'a BTreeMap<String, String>, root: &str) -> Vec
     };
     let (mut found, mut pending) = (Vec::new(), Vec::from_iter(parse(&Path::new(), root)));
     while let Some(mut module) = pending.pop() {
-        for item in std::mem::take(&mut module.items).into_iter().filter(|item| !is_for_tests(attributes(item))) {
+        for item in std::mem::take(&mut module.items).into_iter().filter(|item| !is_excluded(attributes(item))) {
             match item {
                 Item::Mod(child) => {
                     let path = child_path(&module.path, &child.ident);
@@ -37,7 +37,7 @@ pub fn parse_modules<'a>(files: &'a BTreeMap<String, String>, root: &str) -> Vec
                     });
                 }
                 Item::Impl(mut block) => {
-                    block.items.retain(|item| !matches!(item, ImplItem::Fn(method) if is_for_tests(&method.attrs)));
+                    block.items.retain(|item| !matches!(item, ImplItem::Fn(method) if is_excluded(&method.attrs)));
                     module.items.push(Item::Impl(block));
                 }
                 item => module.items.push(item),
@@ -70,8 +70,10 @@ fn attributes(item: &Item) -> &[Attribute] {
     }
 }
 
-fn is_for_tests(attributes: &[Attribute]) -> bool {
+fn is_excluded(attributes: &[Attribute]) -> bool {
     attributes.iter().any(|attribute| {
-        matches!(&attribute.meta, Meta::List(list) if list.path.is_ident("cfg") && list.tokens.to_string() == "test")
+        let Meta::List(list) = &attribute.meta else { return false };
+        let condition = list.tokens.to_string().replace(' ', "");
+        list.path.is_ident("cfg") && matches!(condition.as_str(), "test" | "not(target_os=\"linux\")")
     })
 }
