@@ -161,11 +161,12 @@ fn only_virtual_machines_use_the_dhcp_server_of_a_lan() {
     let (tenant, subnets) = (name("default"), vec!["192.168.1.0/24".parse().unwrap()]);
     world.ok(crate::policies::connectivity::create_lan(&tenant, &name("home"), "eth0".into(), subnets, 1_500));
     let vm = |addresses: &[&str]| {
-        let mut spec = MachineSpec { networks: vec![attach("home", addresses)], ..spec(GIB) };
+        let mut spec = MachineSpec { networks: vec![attach("home", addresses)], command: vec![], ..spec(GIB) };
         (spec.options.kind, spec.options.volumes) = (fabric::model::MachineKind::Vm, vec!["disk:/".into()]);
         spec
     };
-    assert_eq!(world.err(create_in("default", 1, vm(&[]))), codes::INVALID, "as on a node of 0.5");
+    let refusal = world.apply(create_in("default", 1, vm(&[]))).unwrap_err();
+    assert_eq!(refusal.field.as_deref(), Some("networks"), "as on a node of 0.5");
     world.ok(Command::SetFeatureLevel { level: 6 });
     assert_eq!(world.err(create_machine(2, "default", vec![attach("home", &[])])), codes::INVALID);
     world.ok(create_in("default", 1, vm(&[])));
